@@ -66,12 +66,15 @@ build_archive() {
 }
 
 # The build writes generated code beside its sources, so it runs on a copy.
-build_wheel() {
+build_wheels() {
+    local pip=("$work/python/bin/python" -m pip --quiet --disable-pip-version-check --no-input)
     mkdir "$work/sources"
     (cd "$root" && cp --recursive --parents proto clients/python "$work/sources")
     python3 -m venv "$work/python"
-    "$work/python/bin/python" -m pip --quiet --disable-pip-version-check --no-input \
-        wheel --no-deps --wheel-dir "$built" "$work/sources/clients/python" >&2
+    "${pip[@]}" wheel --no-deps --wheel-dir "$built" --config-settings name=evenkeel-client \
+        "$work/sources/clients/python" >&2
+    # For scripts that install the file of releases before 0.5.0.
+    "${pip[@]}" wheel --no-deps --wheel-dir "$built" "$work/sources/clients/python" >&2
 }
 
 if [ "$#" -gt 1 ] || [[ "${1:-}" == -* ]]; then
@@ -106,7 +109,7 @@ architecture="$(dpkg-deb --field "$package" Architecture)"
 build_archive
 "$root/deploy/image/archive.py" "$binary" "$built/evenkeel-$version-linux-$architecture.oci.tar" > /dev/null
 helm package "$root/deploy/helm/evenkeel" --destination "$built" > /dev/null
-build_wheel
+build_wheels
 (cd "$built" && sha256sum evenkeel* > SHA256SUMS)
 mv -- "$built"/* "$folder"
 printf '%s\n' "$folder"/*

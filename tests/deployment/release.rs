@@ -24,7 +24,8 @@ const INSTALL_PACKAGE: &str = r#"
     exec cat"#;
 
 const USE_WHEEL: &str = r#"
-import sys, evenkeel
+import importlib.metadata, sys, evenkeel
+assert importlib.metadata.version("evenkeel-client")
 assert evenkeel.__file__.startswith(sys.prefix), evenkeel.__file__
 client = evenkeel.Client([sys.argv[1]], timeout=120, attempt_timeout=30)
 assert client.get("order-1").value == b"paid"
@@ -157,13 +158,14 @@ async fn archive_package_and_wheel_of_a_release_work() {
     let temporary = tempfile::tempdir().unwrap();
     let at = |name: &str| temporary.path().join(name);
     let architecture = run(&mut command("dpkg", ["--print-architecture"])).trim().to_owned();
-    let [archive, package, image, chart, wheel] = build_release(
+    let [archive, package, image, chart, wheel, _] = build_release(
         &at("dist"),
         [
             format!("evenkeel-{VERSION}-linux-{architecture}.tar.gz"),
             format!("evenkeel_{VERSION}-1_{architecture}.deb"),
             format!("evenkeel-{VERSION}-linux-{architecture}.oci.tar"),
             format!("evenkeel-{VERSION}.tgz"),
+            format!("evenkeel_client-{VERSION}-py3-none-any.whl"),
             format!("evenkeel-{VERSION}-py3-none-any.whl"),
         ],
     );
