@@ -22,7 +22,7 @@ def load(grant: evenkeel.Grant) -> None:
     try:
         grant.get(f"deployments/{grant.shard}/status")
     except evenkeel.EvenkeelError as error:
-        # An exception in a callback would stop the member.
+        # An exception would hand the shard to another member.
         print(error, file=sys.stderr)
 
 

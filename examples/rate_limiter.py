@@ -1,6 +1,7 @@
-"""Lets a user make five requests an hour, however many servers they reach: `rate_limiter.py USER`."""
+"""Lets a user make five requests in each hour, however many servers they reach: `rate_limiter.py USER`."""
 
 import sys
+import time
 
 import evenkeel
 
@@ -9,8 +10,9 @@ WINDOW_SECONDS = 3600
 
 
 def is_allowed(client: evenkeel.Client, user: str) -> bool:
-    # The first request creates the counter, and its expiry ends the window.
-    return client.increment(f"requests/{user}", ttl=WINDOW_SECONDS) <= REQUESTS_MAX
+    # Each window has its own counter, so it ends on time by this server's clock. Expiry is late, and only cleans up.
+    window = int(time.time() // WINDOW_SECONDS)
+    return client.increment(f"requests/{user}/{window}", ttl=2 * WINDOW_SECONDS + 1) <= REQUESTS_MAX
 
 
 if __name__ == "__main__":

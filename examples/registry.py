@@ -4,7 +4,7 @@ import asyncio
 import socket
 import sys
 
-from evenkeel import aio
+from evenkeel import OutcomeUnknown, Overloaded, Unavailable, aio
 
 
 async def show(services: aio.Mirror) -> None:
@@ -21,8 +21,11 @@ async def show(services: aio.Mirror) -> None:
 async def register(client: aio.Client, name: str) -> None:
     while True:
         async with client.session(ttl=5) as session:
-            await session.put(f"services/{name}", socket.gethostname())
-            await session.lost.wait()
+            try:
+                await session.put(f"services/{name}", socket.gethostname())
+                await session.lost.wait()
+            except (Unavailable, OutcomeUnknown, Overloaded) as error:
+                print(f"not registered yet: {error}", file=sys.stderr)
 
 
 async def main() -> None:

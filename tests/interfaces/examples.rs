@@ -231,10 +231,13 @@ async fn the_registry_forgets_the_dead_and_the_limit_is_shared() {
     first.kill();
     wait_for_output(&second, "['b']").await;
 
-    // They share a log.
+    // They share a log, and the limit of this hour.
+    let hour = || now() / Duration::from_secs(3_600).as_nanos();
+    let began = hour();
     let mut servers = ["user"; 2].map(|name| launcher.python(name, "rate_limiter.py"));
     for server in &mut servers {
         assert!(server.ended().await.success(), "{}", server.log());
     }
-    assert_eq!(["allowed", "refused"].map(|word| servers[0].log().matches(word).count()), [5, 3]);
+    let [allowed, refused] = ["allowed", "refused"].map(|word| servers[0].log().matches(word).count());
+    assert!(allowed + refused == 8 && (allowed == 5 || hour() > began), "{}", servers[0].log());
 }
