@@ -1,10 +1,11 @@
 //! What the gateway serves to programs that are not ours: Zeebe's Python client, Camunda's SDK and a
 //! validator of OpenAPI documents, all unmodified from PyPI, in front of real processes. Also our own Python
-//! client, and the examples.
+//! client, the contract of all clients, and the examples.
 //!
 //! Tests that need Python and packages from PyPI run only with `--include-ignored`.
 
 mod camunda_sdk;
+mod conformance;
 mod examples;
 mod export_receivers;
 mod exporting;

@@ -9,9 +9,6 @@ use tempfile::TempDir;
 
 use super::python::{python_with, run};
 
-/// So few that a test can make a watch miss changes.
-const CHANGES_RETAINED: i64 = 20;
-
 pub fn repository(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)
 }
@@ -75,14 +72,13 @@ async fn the_python_client_passes_its_tests() {
     spec.replication_factor = 1;
     let secured = Secured::new().await;
     let with_tls = Cluster::start(spec.clone().secured(&secured)).await;
-    let plain = Cluster::start(spec.gateways(2).broker("data.changes_retained_max", CHANGES_RETAINED)).await;
-    plain.wait_for_version("0.4").await;
+    let plain = Cluster::start(spec).await;
+    plain.wait_for_version("0.5").await;
     let mut pytest = Command::new(python);
     pytest
         .args(["-B", "-m", "pytest", "-q", "-p", "no:cacheprovider"])
         .arg(repository("clients/python/tests"))
         .env("EVENKEEL_GATEWAY", gateways_of(&plain))
-        .env("CHANGES_RETAINED", CHANGES_RETAINED.to_string())
         .env("SECURED_GATEWAY", gateways_of(&with_tls))
         .env("SECURED_FOLDER", secured.path(""));
     if let Err(failure) = run(&mut pytest) {

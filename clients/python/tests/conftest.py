@@ -1,4 +1,7 @@
-"""The tests use the cluster that tests/interfaces/python_client.rs starts, and names in these variables."""
+"""Tests of what only the Python client has; tests/conformance has the rules of all clients.
+
+They use the cluster that tests/interfaces/python_client.rs starts, and names in these variables.
+"""
 
 import os
 import time
@@ -8,11 +11,6 @@ import pytest
 from proxy import Proxy
 
 import evenkeel
-
-
-@pytest.fixture
-def gateways():
-    return os.environ["EVENKEEL_GATEWAY"].split(",")
 
 
 @pytest.fixture
@@ -39,7 +37,7 @@ def until():
 
 
 @pytest.fixture
-def proxy(gateways):
-    proxy = Proxy(gateways[0])
+def proxy():
+    proxy = Proxy(os.environ["EVENKEEL_GATEWAY"])
     yield proxy
     proxy.close()

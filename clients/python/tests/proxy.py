@@ -12,7 +12,6 @@ class Proxy:
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
         self._sockets = []
-        self.drops_responses = False
         self._refuses = False
         threading.Thread(target=self._accept, daemon=True).start()
 
@@ -23,7 +22,7 @@ class Proxy:
                 connection.shutdown(socket.SHUT_RDWR)
 
     def restore(self):
-        self._refuses = self.drops_responses = False
+        self._refuses = False
 
     def close(self):
         self.cut()
@@ -38,11 +37,10 @@ class Proxy:
                     continue
                 far = socket.create_connection(self._gateway)
                 self._sockets += [near, far]
-                threading.Thread(target=self._copy, args=(near, far, False), daemon=True).start()
-                threading.Thread(target=self._copy, args=(far, near, True), daemon=True).start()
+                threading.Thread(target=self._copy, args=(near, far), daemon=True).start()
+                threading.Thread(target=self._copy, args=(far, near), daemon=True).start()
 
-    def _copy(self, source, sink, responses):
+    def _copy(self, source, sink):
         with suppress(OSError):
             while data := source.recv(1 << 16):
-                if not (responses and self.drops_responses):
-                    sink.sendall(data)
+                sink.sendall(data)

@@ -1,10 +1,9 @@
 import time
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import evenkeel
-from evenkeel import PRESENT, Check, Client, Increment, Put, Touch
+from evenkeel import PRESENT, Check, Increment, Put, Touch
 
 
 def test_a_record_expires_once_and_not_early(client, name):
@@ -31,28 +30,10 @@ def test_a_batch_spans_colocated_keys(client, name):
     assert refused.value.reason == "NOT_A_NUMBER"
 
 
-def test_a_session_outlives_its_ttl_until_it_is_cut_off(client, proxy, name, until):
-    with Client(proxy.address).session(ttl=3) as session:
-        for _ in range(2):
-            session.put(name, "v")
-        assert not session.lost.wait(5) and client.get(name).version == 2
-        proxy.cut()
-        until(lambda: client.get(name) is None)
-        assert session.lost.is_set()
-
-
-def test_a_key_lock_has_one_holder_and_leaves_nothing(client, name):
-    client.colocate(name, 0)
-
-    def hold(_):
-        with client.lock_key(f"{name}/lock", ttl=30) as lock:
-            with pytest.raises(evenkeel.LockTimeout):
-                client.lock_key(f"{name}/lock", wait=0)
-            return lock.increment(f"{name}/count"), lock
-
-    with ThreadPoolExecutor(4) as threads:
-        locks = [lock for _, lock in sorted(threads.map(hold, range(8)))]
-    assert [lock.token for lock in locks] == sorted({lock.token for lock in locks})
-    with pytest.raises(evenkeel.Fenced):
-        locks[-1].put(f"{name}/count", "late")
-    assert [record.value for record in client.scan(name)] == [b"8"]
+def test_a_key_lock_refuses_to_change_its_own_ttl(client, name):
+    with client.lock_key(name, ttl=60) as lock:
+        for operation in (Put(name, "v", ttl=5), evenkeel.SetTtl(name, None), Increment(name)):
+            with pytest.raises(evenkeel.Refused) as refused:
+                lock.batch([operation])
+            assert refused.value.reason == "KEY_LOCKED"
+        assert client.get(name).ttl == 60

@@ -1,5 +1,4 @@
 import threading
-import time
 
 import pytest
 
@@ -24,25 +23,6 @@ def test_a_leaving_member_unloads_before_the_next_loads(client, name, until):
         first.leave()
         until(lambda: len(second.owned) == 3)
         assert [event[1:] for event in events if event[0] == 2] == [("a", "load"), ("a", "unload"), ("b", "load")]
-
-
-def test_a_different_shard_count_is_refused(client, name):
-    with client.join(name, shards=2, load=ignore, unload=ignore), pytest.raises(evenkeel.Refused) as refused:
-        client.join(name, shards=3, load=ignore, unload=ignore)
-    assert refused.value.reason == "SHARDS_DIFFER"
-
-
-def test_a_member_that_is_cut_off_unloads_and_joins_again(proxy, name, until):
-    unloaded = threading.Event()
-    near = Client(proxy.address, timeout=60)
-    with near.join(name, shards=1, load=ignore, unload=lambda _: unloaded.set(), timeout=4) as member:
-        until(lambda: member.owned)
-        old_id, [old] = member.id, member.owned
-        proxy.cut()
-        assert unloaded.wait(60)
-        proxy.restore()
-        until(lambda: member.owned)
-        assert member.id != old_id and member.owned[0].token > old.token
 
 
 def test_a_shard_that_fails_goes_to_another_member_and_harms_no_other(client, name, until):
@@ -94,13 +74,6 @@ def test_a_hidden_coroutine_is_refused(client, name):
         client.join(name, shards=1, load=lambda _: load(), unload=ignore).wait(60)
 
 
-def test_a_wait_bounds_a_lock_behind_a_silent_gateway(proxy, name):
-    proxy.drops_responses, began = True, time.monotonic()
-    with pytest.raises(evenkeel.Unavailable):
-        Client(proxy.address, timeout=600).try_lock(name)
-    assert time.monotonic() - began < 60
-
-
 def test_a_pool_serves_as_a_registry(client, name):
     member = client.join(name, shards=0, info="a:1", load=ignore, unload=ignore)
     with client.watch_pool(name) as pools:
@@ -109,16 +82,15 @@ def test_a_pool_serves_as_a_registry(client, name):
         assert any(not pool.members for pool in pools)
 
 
-def test_a_lock_has_one_holder_and_fences_the_last(client, name, monkeypatch):
-    with client.lock(name, wait=0, timeout=60) as first:
-        first.put(name, "first")
-        with pytest.raises(evenkeel.LockTimeout):
-            client.lock(name, wait=0.2)
+def test_a_callback_may_close_the_client(client, name, until):
+    own = Client()
+    assert own.join(name, shards=1, load=lambda _: own.close(), unload=ignore, timeout=300).wait(60)
+    until(lambda: not client.pool(name).members)
+
+
+def test_the_fence_of_a_job_comes_from_its_variable(client, name, monkeypatch):
+    with client.lock(name) as first:
         assert first.is_held and client.try_lock(name) is None
-    assert first.lost.is_set() and not first.is_held
-    with client.lock(name) as second:
         monkeypatch.setenv("EVENKEEL_FENCE", f"{name}/0/{first.token}")
-        for late in (first, Client()):
-            with pytest.raises(evenkeel.Fenced):
-                late.put(name, "late")
-        assert second.get(name).value == b"first"
+    with client.lock(name), pytest.raises(evenkeel.Fenced):
+        Client().put(name, "late")

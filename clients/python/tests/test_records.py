@@ -54,29 +54,12 @@ def test_bad_input_gets_a_typed_error(client):
     for gateways in ([], "", "http://localhost:1", "::1"):
         with pytest.raises(ValueError):
             Client(gateways)
+    with pytest.raises(ValueError):
+        evenkeel.Cursor.parse("1:x")
+    with pytest.raises(evenkeel.InvalidArgument):
+        client.watch("prefix", key="key")
     with pytest.raises(ValueError, match="unencrypted"):
         Client("gateway.invalid", token="secret")
-
-
-def test_a_write_whose_response_is_lost_is_applied_once(client, gateways, proxy, name):
-    with Client([proxy.address, gateways[1]], timeout=60, attempt_timeout=1) as failing:
-        failing._gateways.calls.failed(1)
-        failing.get(name)
-        proxy.drops_responses = True
-        assert failing.put(name, "v", expect=ABSENT).version == 1
-    assert client.get(name).version == 1
-
-
-def test_an_unsent_write_is_told_from_one_in_doubt(client, proxy, name, until):
-    with Client(proxy.address, timeout=5) as failing:
-        failing.get(name)
-        proxy.drops_responses = True
-        with pytest.raises(evenkeel.OutcomeUnknown):
-            failing.put(name, "v")
-    until(lambda: client.get(name))
-    proxy.cut()
-    with Client(proxy.address, timeout=0.5) as failing, pytest.raises(evenkeel.Unavailable):
-        failing.put(name, "w")
 
 
 def test_both_sides_of_a_fork_write(client, name):

@@ -1,0 +1,183 @@
+"""A real broker and gateway with tokens, and the suite's own view of them, which does not depend on the client."""
+
+import asyncio
+import json
+import ssl
+import tempfile
+from contextlib import AsyncExitStack, closing
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from pathlib import Path
+from urllib.parse import quote
+
+from processes import WAIT_SECONDS, environment, reserve_port, start, stop, until
+
+
+class Cluster:
+    def __init__(self, binary, partitions=1, tls=False, data=""):
+        """`data` has settings for the broker's section of that name."""
+        self.binary, self._partitions, self._tls, self._data = str(Path(binary).resolve()), partitions, tls, data
+        self._cleanup, self._tokens, self._processes = AsyncExitStack(), {}, {}
+
+    async def __aenter__(self):
+        async with AsyncExitStack() as unless_started:
+            unless_started.push_async_exit(self._cleanup)
+            self.folder = Path(self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="evenkeel-conformance-")))
+            self.port, self.api_port, *self._ports = (reserve_port(self._cleanup) for _ in range(5))
+            self.ca_file = str(self.folder / "ca/ca.crt") if self._tls else None
+            if self._tls:
+                await self.run(
+                    "tls", "init", self.folder / "ca", "--broker", "127.0.0.1", "--gateway-host", "localhost"
+                )
+            self.token_file = await self._issue("suite", "write,operate")
+            await self.start("broker")
+            await self.start("gateway")
+            await self.wait_until_ready()
+            unless_started.pop_all()
+        return self
+
+    async def __aexit__(self, *_):
+        await self._cleanup.aclose()
+
+    async def start(self, role):
+        broker_port, broker_monitoring, gateway_monitoring = self._ports
+        settings = [f'cluster.brokers = ["0=127.0.0.1:{broker_port}"]', f'auth.tokens_file = "{self.folder}/tokens"']
+        if role == "broker":
+            settings += ["cluster.node_id = 0", f"cluster.partitions = {self._partitions}"]
+            settings += ["cluster.replication_factor = 1", f'data.directory = "{self.folder}/data"']
+            settings += [f"network.port = {broker_port}", f"network.monitoring_port = {broker_monitoring}"]
+            settings += [f"data.{line}" for line in self._data.splitlines()]
+        else:
+            settings += [f"network.port = {self.port}", f"network.api_port = {self.api_port}"]
+            settings += [f"network.monitoring_port = {gateway_monitoring}"]
+        if self._tls:
+            own = self.folder / f"ca/{role}-0"
+            settings += [f'tls.ca_file = "{self.ca_file}"', f'tls.certificate_file = "{own}.crt"']
+            settings += [f'tls.key_file = "{own}.key"']
+        file = self.folder / f"{role}.toml"
+        file.write_text("\n".join([*settings, "limits.threads = 1"]))
+        command = [self.binary, role, "--config", file]
+        self._processes[role] = await start(command, self.folder / f"{role}.log", self._cleanup)
+
+    async def kill(self, role):
+        await stop(self._processes[role])
+
+    async def wait_until_ready(self):
+        async def probe():
+            for role, process in self._processes.items():
+                assert process.returncode is None, (self.folder / f"{role}.log").read_text()
+            written, listed = (
+                await self.http("PUT", "/v2/records/ready?ttlMs=1000"),
+                await self.http("GET", "/v2/records"),
+            )
+            return max(written, listed)
+
+        await until(probe, lambda response: response[0] < 300)
+
+    async def run(self, *words, **variables):
+        """Runs a command of the binary, and returns its output."""
+        pipe, variables = asyncio.subprocess.PIPE, environment(XDG_CONFIG_HOME=str(self.folder), **variables)
+        process = await asyncio.create_subprocess_exec(self.binary, *words, stdout=pipe, stderr=pipe, env=variables)
+        self._cleanup.push_async_callback(stop, process)
+        output, errors = await process.communicate()
+        assert process.returncode == 0, errors.decode()
+        return output.decode()
+
+    async def issue(self, name):
+        """Returns the file of a new token that may write, once the gateway accepts it."""
+        file = await self._issue(name, "write")
+        await self._await_status(self._tokens[name][1], 200)
+        return file
+
+    async def revoke(self, name):
+        _, secret = self._tokens.pop(name)
+        self._publish_tokens()
+        await self._await_status(secret, 401)
+
+    async def http(self, method, path, body=None, token=None, port=None):
+        """Returns the status and the body. Without a response, the status is 599."""
+
+        def exchange():
+            try:
+                with closing(self._request(method, path, body, token, port)) as connection:
+                    response = connection.getresponse()
+                    return response.status, response.read().decode()
+            except (OSError, HTTPException) as error:
+                return 599, repr(error)
+
+        return await asyncio.to_thread(exchange)
+
+    async def get(self, key):
+        status, body = await self.http("GET", f"/v2/records/{quote(key)}")
+        assert status in (200, 404), body
+        return body if status == 200 else None
+
+    async def put(self, key, value, ttl_ms=None):
+        await self._succeed("PUT", f"/v2/records/{quote(key)}" + (f"?ttlMs={ttl_ms}" if ttl_ms else ""), value)
+
+    async def delete(self, key):
+        await self._succeed("DELETE", f"/v2/records/{quote(key)}")
+
+    async def batch(self, key, values):
+        operations = [{"put": {"key": key, "value": value}} for value in values]
+        await self._succeed("POST", "/v2/batch", json.dumps({"operations": operations}))
+
+    async def page(self, prefix):
+        return json.loads(await self._succeed("GET", f"/v2/records?limit=1000&prefix={quote(prefix)}"))
+
+    async def keys(self, prefix):
+        return [record["key"] for record in (await self.page(prefix))["records"]]
+
+    async def colocate(self, prefix):
+        rule = json.dumps({"prefix": prefix, "segments": 0})
+        await until(lambda: self.http("POST", "/v2/colocations", rule), lambda response: response[0] < 300)
+
+    async def members(self, pool):
+        status, body = await self.http("GET", f"/v1/pools/{pool}")
+        assert status in (200, 404), body
+        return json.loads(body).get("members", [])
+
+    async def next_event(self, prefix, cursor, port=None):
+        """The value and the cursor of the first change after a cursor, from the HTTP API."""
+
+        def read():
+            headers, event = {"Accept": "text/event-stream", "Last-Event-ID": cursor}, {}
+            with closing(
+                self._request("GET", f"/v2/records?prefix={quote(prefix)}", None, None, port, headers)
+            ) as open_:
+                response = open_.getresponse()
+                assert response.status == 200, response.read()
+                while (line := response.readline().decode()) and (line.strip() or "data" not in event):
+                    name, _, value = line.partition(":")
+                    event[name] = value.strip()
+            return json.loads(event["data"])["value"], event["id"]
+
+        return await asyncio.to_thread(read)
+
+    def _request(self, method, path, body, token, port, headers=()):
+        if self._tls:
+            context = ssl.create_default_context(cafile=self.ca_file)
+            connection = HTTPSConnection("localhost", port or self.api_port, timeout=WAIT_SECONDS, context=context)
+        else:
+            connection = HTTPConnection("127.0.0.1", port or self.api_port, timeout=WAIT_SECONDS)
+        authorization = {"Authorization": f"Bearer {token or self._tokens['suite'][1]}"}
+        connection.request(method, path, body, authorization | dict(headers))
+        return connection
+
+    async def _succeed(self, method, path, body=None):
+        status, text = await self.http(method, path, body)
+        assert status < 300, f"{method} {path}: {text}"
+        return text
+
+    async def _issue(self, name, roles):
+        file = self.folder / f"{name}.token"
+        line = await self.run("token", f"t{len(list(self.folder.glob('*.token')))}", "--role", roles, "--out", file)
+        self._tokens[name] = (line, file.read_text().strip())
+        self._publish_tokens()
+        return file
+
+    def _publish_tokens(self):
+        (self.folder / "tokens.new").write_text("".join(line for line, _ in self._tokens.values()))
+        (self.folder / "tokens.new").replace(self.folder / "tokens")
+
+    async def _await_status(self, token, status):
+        await until(lambda: self.http("GET", "/cluster/v2/caller", token=token), lambda response: response[0] == status)

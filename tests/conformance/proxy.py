@@ -1,0 +1,214 @@
+"""An HTTP/2 proxy in front of a gateway, which injects faults into connections and into single calls.
+
+It passes frames on as they are, so a client sees the gateway's own settings, pings and flow control. Only headers are
+encoded again, without compression. Streams then share no state, and one can be held back or replaced.
+"""
+
+import asyncio
+import math
+import re
+import time
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+import hpack
+
+DATA, HEADERS, RST_STREAM, WINDOW_UPDATE, CONTINUATION = 0, 1, 3, 8, 9
+END_STREAM, END_HEADERS, PADDED, PRIORITY = 0x1, 0x4, 0x8, 0x20
+PREFACE_BYTES = 24
+UNIMPLEMENTED = 12
+METHODS_OF_0_4 = re.compile(
+    r"/evenkeel\.(v1\.\w+/\w+|v2\.Pools/ReportFailure|v2\.Records/(Write|Get|List|Watch|Colocate|Describe|RaiseTokens))"
+)
+
+# What can happen to a response, besides being replaced by `http_status` or `grpc_status`.
+DISCONNECT, HOLD = "disconnect", "hold"
+
+
+def http_status(code):
+    """A proxy's error page."""
+    return ((":status", str(code)), ("content-type", "text/html"))
+
+
+def grpc_status(code):
+    """A proxy's own gRPC status, which has no details."""
+    return ((":status", "200"), ("content-type", "application/grpc"), ("grpc-status", str(code)))
+
+
+def frame(kind, flags, stream, payload):
+    return len(payload).to_bytes(3, "big") + bytes([kind, flags]) + stream.to_bytes(4, "big") + payload
+
+
+def headers_frame(flags, stream, headers):
+    block = hpack.Encoder().encode([hpack.NeverIndexedHeaderTuple(*header) for header in headers], huffman=False)
+    return frame(HEADERS, flags & END_STREAM | END_HEADERS, stream, block)
+
+
+@dataclass
+class Fault:
+    """Befalls the responses to requests that contain `marker`, so the gateway has served those."""
+
+    marker: bytes
+    effect: object
+    times: float
+    struck: asyncio.Event = field(default_factory=asyncio.Event)
+    held: list = field(default_factory=list)
+
+    def end(self):
+        """Delivers what was held."""
+        self.times, self.effect = 0, None
+        for pipe, data in self.held:
+            pipe.send(data)
+
+
+@dataclass
+class Exchange:
+    path: str
+    request: bytes = b""
+    fault: Fault | None = None
+    is_forwarded: bool = True
+    is_replaced: bool = False
+
+
+class Proxy:
+    def __init__(self, port, upstream):
+        self.port, self.upstream, self.address = port, upstream, f"127.0.0.1:{port}"
+        # Seconds, each way.
+        self.latency = 0
+        self.is_silent = False
+        # Responds to newer methods as a gateway of release 0.4.0 does.
+        self.is_old = False
+        self.exchanges, self.faults, self._connections, self._server = [], [], set(), None
+
+    async def up(self):
+        self._server = await asyncio.start_server(self._serve, "127.0.0.1", self.port)
+
+    def down(self):
+        """Refuses connections, and breaks those that are open."""
+        self._server.close()
+        self.disconnect()
+
+    def disconnect(self):
+        for connection in list(self._connections):
+            connection.close()
+
+    def inject(self, marker, effect, times=math.inf):
+        self.faults.append(Fault(marker.encode(), effect, times))
+        return self.faults[-1]
+
+    async def _serve(self, reader, writer):
+        with suppress(OSError):
+            far_reader, far_writer = await asyncio.open_connection("127.0.0.1", self.upstream)
+            connection = Connection(self, Pipe(self, writer), Pipe(self, far_writer))
+            self._connections.add(connection)
+            if self._server.is_serving():
+                await connection.run(reader, far_reader)
+            connection.close()
+            self._connections.remove(connection)
+        writer.close()
+
+
+class Pipe:
+    """One direction of a connection."""
+
+    def __init__(self, proxy, writer):
+        self._proxy, self._writer, self._queue = proxy, writer, asyncio.Queue()
+        self._task = asyncio.create_task(self._deliver())
+
+    def send(self, data):
+        if not self._proxy.is_silent:
+            self._queue.put_nowait((time.monotonic() + self._proxy.latency, data))
+
+    def close(self):
+        self._task.cancel()
+        self._writer.transport.abort()
+
+    async def _deliver(self):
+        while True:
+            due, data = await self._queue.get()
+            if due > time.monotonic():
+                await asyncio.sleep(due - time.monotonic())
+            if not self._writer.is_closing():
+                self._writer.write(data)
+
+
+class Connection:
+    def __init__(self, proxy, to_client, to_gateway):
+        self._proxy, self._to_client, self._to_gateway = proxy, to_client, to_gateway
+        self._streams = {}
+
+    def close(self):
+        self._to_client.close()
+        self._to_gateway.close()
+
+    async def run(self, from_client, from_gateway):
+        with suppress(asyncio.IncompleteReadError):
+            self._to_gateway.send(await from_client.readexactly(PREFACE_BYTES))
+            await asyncio.gather(self._pump(from_client, self._request), self._pump(from_gateway, self._response))
+
+    async def _pump(self, reader, handle):
+        decoder = hpack.Decoder()
+        decoder.max_allowed_table_size = 1 << 20
+        with suppress(OSError, asyncio.IncompleteReadError):
+            while True:
+                kind, flags, stream, payload = await read_frame(reader)
+                if kind == HEADERS:
+                    headers = decoder.decode(await read_header_block(reader, flags, payload))
+                    handle(kind, stream, headers, headers_frame(flags, stream, headers))
+                else:
+                    handle(kind, stream, payload, frame(kind, flags, stream, payload))
+        self.close()
+
+    def _request(self, kind, stream, content, encoded):
+        if kind == HEADERS and stream not in self._streams:
+            self._streams[stream] = exchange = Exchange(dict(content)[":path"])
+            self._proxy.exchanges.append(exchange)
+            if self._proxy.is_old and not METHODS_OF_0_4.fullmatch(exchange.path):
+                exchange.is_forwarded = False
+                self._to_client.send(headers_frame(END_STREAM, stream, grpc_status(UNIMPLEMENTED)))
+        exchange = self._streams.get(stream)
+        if exchange and not exchange.is_forwarded:
+            return discard(kind, content, self._to_client)
+        if kind == DATA:
+            exchange.request += content
+            for fault in self._proxy.faults:
+                if not exchange.fault and fault.times > 0 and fault.marker in exchange.request:
+                    exchange.fault, fault.times = fault, fault.times - 1
+        return self._to_gateway.send(encoded)
+
+    def _response(self, kind, stream, content, encoded):
+        exchange = self._streams.get(stream)
+        if exchange and exchange.is_replaced:
+            return discard(kind, content, self._to_gateway)
+        fault = exchange and exchange.fault
+        if not fault or not fault.effect or kind not in (HEADERS, DATA, RST_STREAM):
+            return self._to_client.send(encoded)
+        fault.struck.set()
+        if fault.effect == HOLD:
+            return fault.held.append((self._to_client, encoded))
+        if fault.effect == DISCONNECT:
+            return self.close()
+        exchange.is_replaced = True
+        return self._to_client.send(headers_frame(END_STREAM, stream, fault.effect))
+
+
+def discard(kind, payload, to_sender):
+    """The sender gets back the connection's window that the frame took."""
+    if kind == DATA and payload:
+        to_sender.send(frame(WINDOW_UPDATE, 0, 0, len(payload).to_bytes(4, "big")))
+
+
+async def read_frame(reader):
+    head = await reader.readexactly(9)
+    payload = await reader.readexactly(int.from_bytes(head[:3], "big"))
+    return head[3], head[4], int.from_bytes(head[5:], "big"), payload
+
+
+async def read_header_block(reader, flags, payload):
+    block = payload[1 : len(payload) - payload[0]] if flags & PADDED else payload
+    block = block[5:] if flags & PRIORITY else block
+    while not flags & END_HEADERS:
+        kind, flags, _, more = await read_frame(reader)
+        assert kind == CONTINUATION
+        block += more
+    return block

@@ -1,0 +1,16 @@
+"""One module for each part of the contract."""
+
+from . import calls, closing, credentials, elections, locks, pools, records, reverse_proxies, sessions, watches
+
+__all__ = [
+    "calls",
+    "closing",
+    "credentials",
+    "elections",
+    "locks",
+    "pools",
+    "records",
+    "reverse_proxies",
+    "sessions",
+    "watches",
+]

@@ -1,0 +1,75 @@
+"""Gateways, retries and outcomes."""
+
+import asyncio
+
+from processes import until
+from proxy import DISCONNECT, HOLD, grpc_status, http_status
+from stage import SHORT_TIMEOUT_MS, persist, scenario, scenario_for
+
+# A bare 12, UNIMPLEMENTED, is how older gateways refuse a method.
+LOSSES = {
+    "connection": [DISCONNECT],
+    "silence": [HOLD],
+    "error_page": [http_status(code) for code in (400, 401, 403, 404, 413, 429, 500, 502, 504)],
+    "bare_status": [grpc_status(code) for code in (3, 5, 7, 8, 9, 11, 13, 14, 16)],
+}
+
+
+@scenario
+async def dead_and_silent_gateways_are_passed_over(stage):
+    dead, silent, sound = [await stage.proxy() for _ in range(3)]
+    dead.down()
+    silent.is_silent = True
+    for count, order in enumerate([(dead, silent, sound), (silent, sound, dead)], 1):
+        client = await stage.client(*(proxy.address for proxy in order))
+        assert await client.increment(key=stage.name) == count
+
+
+@scenario_for(**LOSSES)
+async def a_write_whose_response_is_lost_applies_once(stage, effects):
+    client, proxy = await stage.proxied_client()
+    for count, effect in enumerate(effects, 1):
+        fault = proxy.inject(stage.name, effect, times=1)
+        assert await client.increment(key=stage.name) == count, effect
+        assert fault.struck.is_set()
+    assert await stage.cluster.get(stage.name) == str(len(effects))
+
+
+@scenario_for(**LOSSES)
+async def a_write_without_any_response_is_unknown(stage, effects):
+    client, proxy = await stage.proxied_client(timeout_ms=SHORT_TIMEOUT_MS * 2)
+    await persist(lambda: client.get(key=stage.name))
+
+    async def lose(key, effect):
+        proxy.inject(key, effect)
+        await client.increment(key=key).fails("unknown")
+        assert await until(lambda: stage.cluster.get(key)) == "1", effect
+
+    await asyncio.gather(*(lose(f"{stage.name}/{number}", effect) for number, effect in enumerate(effects)))
+
+
+@scenario
+async def a_read_that_only_a_proxy_refuses_is_unavailable(stage):
+    client, proxy = await stage.proxied_client(timeout_ms=SHORT_TIMEOUT_MS)
+    proxy.inject(stage.name, http_status(403))
+    await client.get(key=stage.name).fails("unavailable")
+
+
+@scenario
+async def a_write_that_was_never_sent_is_unavailable(stage):
+    client, proxy = await stage.proxied_client(timeout_ms=SHORT_TIMEOUT_MS)
+    proxy.down()
+    await client.put(key=stage.name, value="v").fails("unavailable")
+
+
+@scenario
+async def a_refused_retry_leaves_the_first_attempt_unknown(stage):
+    token_file = await stage.cluster.issue(stage.name)
+    client, proxy = await stage.proxied_client(timeout_ms=20_000, token_file=token_file)
+    fault = proxy.inject(stage.name, HOLD)
+    write = client.increment(key=stage.name)
+    await until(lambda: stage.cluster.get(stage.name))
+    await stage.cluster.revoke(stage.name)
+    proxy.disconnect()
+    fault.end()
+    await write.fails("unknown")

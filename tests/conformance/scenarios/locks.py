@@ -1,0 +1,170 @@
+"""What pool locks, key locks and leaderships have in common, and their fences."""
+
+import asyncio
+
+from processes import until
+from proxy import DISCONNECT, HOLD
+from stage import LONG_TTL_MS, OUTAGE_SECONDS, SHORT_TIMEOUT_MS, TTL_MS, outlast_ttl, scenario, scenario_for
+
+
+def pool_lock(client, name, ttl_ms=LONG_TTL_MS, **options):
+    return client.lock(name=name, ttl_ms=ttl_ms, **options)
+
+
+def key_lock(client, name, ttl_ms=LONG_TTL_MS, **options):
+    return client.lock_key(key=name, ttl_ms=ttl_ms, **options)
+
+
+def election(client, name, ttl_ms=LONG_TTL_MS, **options):
+    return client.campaign(key=name, value="candidate", ttl_ms=ttl_ms, **options)
+
+
+RECORD_LOCKS = {"key_lock": key_lock, "election": election}
+LOCKS = {"pool_lock": pool_lock, **RECORD_LOCKS}
+
+
+@scenario_for(**LOCKS)
+async def a_lock_has_one_holder_for_longer_than_its_ttl(stage, take):
+    client = await stage.client()
+    first = await take(client, stage.name, TTL_MS, wait_ms=30_000)
+    waiter = take(client, stage.name)
+    await outlast_ttl()
+    assert not await first.lost() and await waiter.is_pending_after(0)
+    for wait_ms in (0, 500):
+        # On a busy machine, so short a wait may end without a response.
+        await until(
+            lambda wait_ms=wait_ms: take(client, stage.name, wait_ms=wait_ms).fails(
+                "timeout", "unavailable", "unknown"
+            ),
+            lambda failure: failure.kind == "timeout",
+        )
+    await first.close()
+    assert await first.lost() and (await waiter).token > first.token
+
+
+@scenario_for(**LOCKS)
+async def a_holder_that_is_cut_off_knows_it_and_is_fenced(stage, take):
+    (near, proxy), name = await stage.proxied_client(), f"{stage.name}.lock"
+    await stage.cluster.colocate(stage.name)
+    first = await take(near, name, TTL_MS)
+    await first.put(key=stage.name, value="first")
+    proxy.down()
+    second = await take(await stage.client(), name)
+    assert await first.lost()
+    await proxy.up()
+    await first.put(key=stage.name, value="late").fails("refused", reason="FENCED")
+    assert (await second.get(key=stage.name))["value"] == "first"
+
+
+@scenario_for(**LOCKS)
+async def a_lock_has_the_calls_of_its_client(stage, take):
+    key = f"{stage.name}.count"
+    await stage.cluster.colocate(stage.name)
+    lock = await take(await stage.client(), f"{stage.name}.lock")
+    watch = await lock.watch(prefix=key)
+    await lock.put(key=key, value="1", ttl_ms=LONG_TTL_MS)
+    assert await lock.increment(key=key) == 2
+    await lock.touch(key=key)
+    assert await lock.list(prefix=key) == await lock.batch(operations=[{"get": {"key": key}}])
+    await lock.delete(key=key)
+    assert [(await watch.next())["deleted"] for _ in range(3)] == [False, False, True]
+
+
+@scenario_for(**LOCKS)
+async def waiters_outlast_an_outage(stage, take):
+    holder = await take(await stage.client(), stage.name)
+    client, proxy = await stage.proxied_client(timeout_ms=SHORT_TIMEOUT_MS)
+    early = take(client, stage.name, TTL_MS)
+    assert await early.is_pending_after(4)
+    proxy.down()
+    late = take(client, f"{stage.name}.free", TTL_MS)
+    # A waiter may look at the lock only every 10 s.
+    assert await early.is_pending_after(OUTAGE_SECONDS * 2) and await late.is_pending_after(0)
+    await proxy.up()
+    await holder.close()
+    assert not await (await early).lost() and not await (await late).lost()
+
+
+@scenario
+async def waiters_outlast_a_broker_that_is_down(stage):
+    await stage.own_cluster()
+    await stage.cluster.put("lock", "somebody", LONG_TTL_MS)
+    client = await stage.client(timeout_ms=SHORT_TIMEOUT_MS)
+    early = key_lock(client, "lock", TTL_MS)
+    assert await early.is_pending_after(2)
+    await stage.cluster.kill("broker")
+    late = [key_lock(client, "free", TTL_MS), pool_lock(client, "free", TTL_MS)]
+    assert await early.is_pending_after(OUTAGE_SECONDS * 2)
+    await stage.cluster.start("broker")
+    await stage.cluster.wait_until_ready()
+    await stage.cluster.delete("lock")
+    await asyncio.gather(early, *late)
+
+
+@scenario_for(**LOCKS)
+async def a_wait_ends_behind_a_silent_gateway(stage, take):
+    client, proxy = await stage.proxied_client(timeout_ms=600_000)
+    proxy.is_silent = True
+    await asyncio.wait_for(take(client, stage.name, wait_ms=500).fails("unavailable", "unknown", "timeout"), 30)
+
+
+@scenario_for(**LOCKS)
+async def a_lock_is_acquired_although_the_response_is_lost(stage, take):
+    client, proxy = await stage.proxied_client()
+    proxy.inject(stage.name, DISCONNECT, times=2)
+    await (await take(client, stage.name, wait_ms=40_000)).close()
+    await take(client, stage.name, wait_ms=40_000)
+
+
+@scenario_for(**LOCKS)
+async def a_waiter_that_gives_up_in_doubt_leaves_no_lock(stage, take):
+    client, proxy = await stage.proxied_client()
+    await client.get(key="connects")
+    fault = proxy.inject(stage.name, HOLD)
+    await take(client, stage.name, wait_ms=3_000).fails("unavailable", "unknown", "timeout")
+    await fault.struck.wait()
+    fault.end()
+    await take(await stage.client(), stage.name, wait_ms=40_000)
+
+
+@scenario_for(**RECORD_LOCKS)
+async def a_write_to_its_own_key_keeps_a_lock_as_it_is(stage, take):
+    client = await stage.client()
+    lock = await take(client, stage.name, TTL_MS)
+    for value in ("10.0.0.7:80", "10.0.0.8:80"):
+        await lock.put(key=stage.name, value=value)
+    await outlast_ttl()
+    assert await client.get(key=stage.name) == {"key": stage.name, "value": "10.0.0.8:80", "ttl_ms": TTL_MS}
+    assert not await lock.lost()
+    await lock.close()
+    assert await stage.cluster.get(stage.name) is None
+
+
+@scenario
+async def a_key_lock_works_with_an_older_gateway(stage):
+    client, proxy = await stage.proxied_client()
+    proxy.is_old = True
+    first = await key_lock(client, stage.name, TTL_MS)
+    waiter = key_lock(client, stage.name)
+    await outlast_ttl()
+    assert not await first.lost() and await waiter.is_pending_after(0)
+    await first.close()
+    await (await waiter).close()
+    await until(lambda: stage.cluster.get(stage.name), lambda value: value is None)
+
+
+@scenario_for(**RECORD_LOCKS)
+async def what_a_fenced_client_opens_keeps_its_fence(stage, take):
+    plain, key = await stage.client(), f"{stage.name}.data"
+    await stage.cluster.colocate(stage.name)
+    first = await pool_lock(plain, stage.name)
+    fenced = await stage.client(fence=f"{stage.name}/0/{first.token}")
+    lock = await take(fenced, f"{stage.name}.lock")
+    await lock.put(key=key, value="in time")
+    await first.close()
+    await pool_lock(plain, stage.name)
+    await lock.put(key=key, value="late").fails("refused", reason="FENCED")
+    await fenced.put(key=key, value="late").fails("refused", reason="FENCED")
+    await take(fenced, f"{stage.name}.other").fails("refused", reason="FENCED")
+    await (await fenced.session(ttl_ms=TTL_MS)).put(key=key, value="late").fails("refused", reason="FENCED")
+    assert await stage.cluster.get(key) == "in time"

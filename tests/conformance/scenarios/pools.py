@@ -1,0 +1,34 @@
+"""Members of pools."""
+
+from processes import until
+from stage import LONG_TTL_MS, SHORT_TIMEOUT_MS, TTL_MS, persist, scenario
+
+
+def owns(member, count):
+    return until(member.owned, lambda owned: len(owned) == count)
+
+
+@scenario
+async def a_member_that_leaves_hands_its_shards_on(stage):
+    client = await stage.client()
+    first = await client.join(pool=stage.name, shards=3, ttl_ms=LONG_TTL_MS)
+    before = await owns(first, 3)
+    await client.join(pool=stage.name, shards=4, ttl_ms=LONG_TTL_MS).fails("refused", reason="SHARDS_DIFFER")
+    second = await client.join(pool=stage.name, shards=3, ttl_ms=LONG_TTL_MS)
+    await first.close()
+    after = await owns(second, 3)
+    assert all(new[1] > old[1] for old, new in zip(before, after, strict=True))
+
+
+@scenario
+async def a_member_that_is_cut_off_unloads_in_time_and_joins_again(stage):
+    near, proxy = await stage.proxied_client(timeout_ms=SHORT_TIMEOUT_MS)
+    first = await persist(lambda: near.join(pool=stage.name, shards=1, ttl_ms=TTL_MS))
+    await owns(first, 1)
+    proxy.down()
+    second = await (await stage.client()).join(pool=stage.name, shards=1, ttl_ms=LONG_TTL_MS)
+    [[_, token]] = await owns(second, 1)
+    assert await first.owned() == []
+    await second.close()
+    await proxy.up()
+    assert (await owns(first, 1))[0][1] > token

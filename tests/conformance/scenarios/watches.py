@@ -1,0 +1,83 @@
+"""Watches, cursors and mirrors."""
+
+import asyncio
+import uuid
+
+from processes import until
+from proxy import http_status
+from stage import OUTAGE_SECONDS, SHORT_TIMEOUT_MS, persist, scenario
+
+
+@scenario
+async def a_watch_delivers_each_change_once_across_an_outage(stage):
+    client, proxy = await stage.proxied_client(timeout_ms=SHORT_TIMEOUT_MS)
+    watch = await persist(lambda: client.watch(prefix=stage.name))
+    await stage.cluster.put(stage.name, "1")
+    assert (await watch.next())["value"] == "1"
+    proxy.down()
+    change = watch.next()
+    await stage.cluster.put(stage.name, "2")
+    await stage.cluster.delete(stage.name)
+    assert await change.is_pending_after(OUTAGE_SECONDS)
+    proxy.inject(stage.name, http_status(403), times=1)
+    await proxy.up()
+    assert (await change)["value"] == "2"
+    assert (await watch.next())["deleted"]
+
+
+@scenario
+async def a_cursor_is_the_same_text_in_the_http_api(stage):
+    client, cursor = await stage.client(), (await stage.cluster.page(stage.name))["positions"]
+    await stage.cluster.batch(stage.name, "abcde")
+    await stage.cluster.batch(stage.name, "fg")
+    for value, reader in zip("abcdefg", ["client", "client", "http"] * 3, strict=False):
+        if reader == "client":
+            watch = await client.watch(prefix=stage.name, after=cursor)
+            change = await watch.next()
+            found, cursor = change["value"], change["cursor"]
+            await watch.close()
+        else:
+            found, cursor = await stage.cluster.next_event(stage.name, cursor)
+        assert found == value, f"{reader} delivered {found!r} in place of {value!r}"
+
+
+@scenario
+async def a_cursor_of_another_cluster_is_refused(stage):
+    client = await stage.client()
+    cursor = f"{uuid.uuid4()}@{(await stage.cluster.page(stage.name))['positions'].partition('@')[2]}"
+
+    async def first_change():
+        await (await client.watch(prefix=stage.name, after=cursor)).next()
+
+    [failure] = await asyncio.gather(first_change(), return_exceptions=True)
+    assert getattr(failure, "reason", None) == "POSITION_NOT_AVAILABLE", repr(failure)
+
+
+@scenario
+async def a_watch_of_one_key_sees_no_other(stage):
+    client, key = await stage.client(), f"{stage.name}/a"
+    await stage.cluster.colocate(f"{stage.name}/")
+    watch = await client.watch(key=key)
+    await stage.cluster.put(key + "b", "other")
+    await stage.cluster.batch(key, "12")
+    first = await watch.next()
+    assert (first["key"], first["value"]) == (key, "1")
+    resumed = await client.watch(key=key, after=first["cursor"])
+    assert (await resumed.next())["value"] == "2"
+
+
+@scenario
+async def a_mirror_lists_again_after_it_has_missed_changes(stage):
+    await stage.own_cluster(data="changes_retained_max = 20")
+    client, proxy = await stage.proxied_client(timeout_ms=SHORT_TIMEOUT_MS)
+    await stage.cluster.put("old", "v")
+    mirror = await persist(lambda: client.mirror(prefix="o"))
+    proxy.down()
+    await stage.cluster.delete("old")
+    for _ in range(10):
+        await stage.cluster.batch("other", map(str, range(50)))
+    await asyncio.sleep(OUTAGE_SECONDS)
+    assert await mirror.contents() == {"old": "v"}
+    await proxy.up()
+    await until(mirror.contents, lambda contents: contents == {"other": "49"})
+    assert any("/List" in exchange.path for exchange in proxy.exchanges[2:])

@@ -1,0 +1,40 @@
+//! Runs `tests/conformance` with the adapter of each client.
+
+use std::ffi::OsStr;
+use std::process::Command;
+
+use evenkeel_harness::slot;
+
+use super::python::run;
+use super::python_client::{python_with_client, repository};
+
+/// The scenarios that cancel a call, which a blocking client cannot.
+const CANCELLING: usize = 9;
+
+/// `adapter` is a command. It may report `may_skip` scenarios as unsupported.
+async fn conforms(adapter: &[&OsStr], may_skip: usize) {
+    let mut suite = Command::new(python_with_client());
+    suite.arg("-B").arg(repository("tests/conformance")).args(["--binary", env!("CARGO_BIN_EXE_evenkeel")]);
+    suite.args(["--may-skip", &may_skip.to_string(), "--"]).args(adapter);
+    let _slot = slot().await;
+    if let Err(failure) = run(&mut suite) {
+        panic!("{failure}");
+    }
+}
+
+async fn python_conforms(client: &str, may_skip: usize) {
+    let (python, adapter) = (python_with_client(), repository("tests/conformance/adapters/python_client.py"));
+    conforms(&[python.as_os_str(), adapter.as_os_str(), OsStr::new(client)], may_skip).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python, PyPI, nginx and haproxy"]
+async fn the_blocking_python_client_conforms() {
+    python_conforms("blocking", CANCELLING).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python, PyPI, nginx and haproxy"]
+async fn the_asyncio_client_conforms() {
+    python_conforms("asyncio", 0).await;
+}
