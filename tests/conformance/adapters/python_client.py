@@ -101,7 +101,7 @@ class Operations:
         if item == "ended":
             raise evenkeel.Closed("the stream has ended")
         if not isinstance(item, evenkeel.Change):
-            return item and {"value": item.value.decode()}
+            return item and {"value": item.value.decode(), "token": item.token}
         key, value = item.record.key.decode(), item.record.value.decode()
         return {"key": key, "value": value, "deleted": item.deleted, "cursor": str(on.cursor)}
 

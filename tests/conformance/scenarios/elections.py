@@ -18,13 +18,14 @@ async def observers_follow_leaders_and_their_values(stage):
     observer = await client.observe(key=stage.name)
     assert await observer.next() is None
     first = await campaign(client, stage, "a")
-    assert await observer.next() == {"value": "a"}
+    assert await observer.next() == {"value": "a", "token": first.token}
     candidate = campaign(client, stage, "b")
     await first.proclaim(value="a2")
-    assert await observer.next() == await (await client.observe(key=stage.name)).next() == {"value": "a2"}
+    for other in (observer, await client.observe(key=stage.name)):
+        assert await other.next() == {"value": "a2", "token": first.token}
     await first.close()
     second = await candidate
-    assert await next_leader(observer) == {"value": "b"} and second.token > first.token
+    assert await next_leader(observer) == {"value": "b", "token": second.token}
     await first.proclaim(value="late").fails("refused", reason="FENCED")
     await second.close()
     assert await observer.next() is None
@@ -53,4 +54,4 @@ async def an_observer_outlasts_an_outage(stage):
     await proxy.up()
     assert await change.is_pending_after(4), "an unchanged leader was reported again"
     await leader.proclaim(value="b")
-    assert await change == {"value": "b"}
+    assert await change == {"value": "b", "token": leader.token}

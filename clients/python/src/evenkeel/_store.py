@@ -13,6 +13,7 @@ from evenkeel.records import (
     Data,
     Delete,
     Increment,
+    Leader,
     Operation,
     Page,
     Put,
@@ -83,7 +84,7 @@ class Reader:
         """Returns a local copy of the records whose keys begin with `prefix`, once it is complete."""
         return Mirror(self, prefix)
 
-    def observe(self, key: Data) -> Stream[Record | None]:
+    def observe(self, key: Data) -> Stream[Leader | None]:
         """Yields an election's leader now and after each change, through any outage. `None` means no leader."""
         return Stream(self._gateways, LeaderFeed(self._gateways.calls, to_bytes(key)))
 

@@ -12,7 +12,7 @@ from evenkeel import errors
 from evenkeel._calls import Attempt, Calls, T, backoff, now
 from evenkeel._status import CLOSED, Status
 from evenkeel.pools import Pool
-from evenkeel.records import Change, Cursor, Record
+from evenkeel.records import Change, Cursor, Leader, Record
 from evenkeel.v1 import pools_pb2
 from evenkeel.v1 import records_pb2 as v1
 from evenkeel.v2 import records_pb2 as v2
@@ -86,7 +86,7 @@ class PoolFeed(Feed[Pool]):
         self.pending.append(Pool._of(pools_pb2.Pool.FromString(encoded)))
 
 
-class LeaderFeed(Feed[Record | None]):
+class LeaderFeed(Feed[Leader | None]):
     """An election's leader now, and after each change."""
 
     _resume_timeout = math.inf
@@ -95,14 +95,15 @@ class LeaderFeed(Feed[Record | None]):
         super().__init__(calls, "v3.Elections/Observe")
         self._key = key
         # Empty until the first response.
-        self._last: list[Record | None] = []
+        self._last: list[Leader | None] = []
 
     def _request(self) -> Message:
         return elections_pb2.ObserveRequest(key=self._key)
 
     def _decode(self, encoded: bytes) -> None:
         response = elections_pb2.ObserveResponse.FromString(encoded)
-        leader = Record._of(response.leader) if response.HasField("leader") else None
+        record = Record._of(response.leader) if response.HasField("leader") else None
+        leader = Leader(record.value, response.token or None, record) if record else None
         if not response.unchanged and [leader] != self._last:
             self._last = [leader]
             self.pending.append(leader)

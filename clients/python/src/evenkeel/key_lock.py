@@ -2,6 +2,7 @@
 
 import logging
 import threading
+import time
 from contextlib import suppress
 from itertools import count
 from typing import TypeVar
@@ -14,7 +15,7 @@ from evenkeel._gateways import Gateways, Stream
 from evenkeel._operations import Guard, Operations
 from evenkeel._store import Store
 from evenkeel._streams import LeaderFeed
-from evenkeel.records import Data, Record, _TakeLock, to_bytes
+from evenkeel.records import Data, Leader, _TakeLock, to_bytes
 from evenkeel.session import Session
 
 _log = logging.getLogger("evenkeel")
@@ -67,7 +68,7 @@ class Contender:
         self._gateways, self._operations, self._take = gateways, operations, _TakeLock(key, value, ttl)
         self._key, self._is_abandoned = to_bytes(key), False
         self._session = Session(gateways, operations, ttl)
-        self._leaders: Stream[Record | None] | None = None
+        self._leaders: Stream[Leader | None] | None = None
 
     def abandon(self) -> None:
         """Ends `acquire` from another thread, or releases what it has got."""
@@ -75,6 +76,7 @@ class Contender:
         self._session._begin_close()
 
     def acquire(self, kind: type[L], wait: Wait) -> L:
+        failures = 0
         try:
             while not self._is_abandoned:
                 try:
@@ -88,6 +90,8 @@ class Contender:
                     self._session._begin_close()
                     if not self._session._over.wait(wait.left()):
                         raise
+                    failures += 1
+                    time.sleep(wait.at_most(backoff(failures)))
                 self._session = Session(self._gateways, self._operations, self._take.ttl)
             raise errors.Closed("the wait for the lock was abandoned")
         except BaseException:

@@ -294,6 +294,15 @@ class Page:
 
 
 @dataclass(frozen=True)
+class Leader:
+    """Who leads an election. `token` is that of its lock, unless it was taken below cluster version 0.5."""
+
+    value: bytes
+    token: int | None
+    record: Record
+
+
+@dataclass(frozen=True)
 class Change:
     """One event of a watch. For a delete, `record` has the key and its last version, and no value."""
 

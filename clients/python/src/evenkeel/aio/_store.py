@@ -14,6 +14,7 @@ from evenkeel.records import (
     Data,
     Delete,
     Increment,
+    Leader,
     Operation,
     Page,
     Put,
@@ -80,7 +81,7 @@ class Reader:
         return Mirror(self._gateways, self._operations, prefix, records, feed)
 
     @opens
-    async def observe(self, key: Data) -> Stream[Record | None]:
+    async def observe(self, key: Data) -> Stream[Leader | None]:
         return Stream(self._gateways, LeaderFeed(self._gateways.calls, to_bytes(key)))
 
 
