@@ -2,8 +2,8 @@
 
 import logging
 import threading
+import time
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
 from typing_extensions import Self
@@ -130,13 +130,15 @@ class Session(Reader):
 
     def _settle(self, put: Batch) -> None:
         """Repeats a put until it has an outcome, or its record would have expired."""
-        written = None
-        with suppress(errors.Refused):
-            while written is None and put.doubt.since and (left := put.doubt.since + self._ttl - now()) > 0:
-                if self._gateways._closed:
+        written, failures = None, 0
+        while written is None and put.doubt.since and (left := put.doubt.since + self._ttl - now()) > 0:
+            try:
+                [written] = self._gateways.run(put.send(left))
+            except errors.EvenkeelError as error:
+                if self._gateways._closed or not isinstance(error, errors._PASSING):
                     break
-                with suppress(*errors._PASSING):
-                    [written] = self._gateways.run(put.send(left))
+                failures += 1
+                time.sleep(backoff(failures))
         if written is None and put.doubt.since:
             self.lost.set()
         self._end_put(put, written)
@@ -172,18 +174,20 @@ class Session(Reader):
                 raise
 
     def _keep_alive(self) -> None:
-        failures = 0
+        attempts = 0
         while left := self._left():
             with self._changed:
                 records = list(self._held.values())
                 due = min((held.renewed for held in records), default=now()) + self._ttl / 3
                 if now() < due:
+                    attempts = 0
                     if not self.lost.is_set():
                         self._changed.wait(min(due - now(), left))
                     continue
-            failures = 0 if self._apply(Touch, records, left, self._renewed) else failures + 1
-            # A record that is being rewritten stays due.
-            self.lost.wait(min(backoff(failures + 1), self._left()))
+            self._apply(Touch, records, left, self._renewed)
+            # Records stay due after a failure, and while they are being rewritten.
+            attempts += 1
+            self.lost.wait(min(backoff(attempts), self._left() / 4))
 
     def _renewed(self, records: list[Held], changed: list[Held], sent: float) -> None:
         with self._changed:
@@ -200,7 +204,7 @@ class Session(Reader):
         timeout: float,
         done: Callable[[list[Held], list[Held], float], object],
     ) -> bool:
-        """Reports each part that has succeeded to `done`. Returns whether all have."""
+        """Reports each part that has succeeded to `done`. Returns whether another attempt could do more."""
         is_old = now() < self._is_old_until or self._operations.fence is not None
         split, call = (_renewal.batches, _renewal.in_a_batch) if is_old else (_renewal.messages, _renewal.in_one_call)
         deadline, failures = now() + timeout, []
@@ -221,8 +225,7 @@ class Session(Reader):
                 self.lost.set()
         if failures:
             _log.warning("cannot %s a session's records: %s", "renew" if action is Touch else "delete", failures[0])
-        # A refusal to delete is final, and those records expire.
-        return not any(action is Touch or isinstance(failure, errors._PASSING) for failure in failures)
+        return any(isinstance(failure, errors._PASSING) for failure in failures)
 
     def _begin_close(self) -> None:
         if self._home.is_here:
@@ -243,7 +246,9 @@ class Session(Reader):
 
     def _release(self, records: list[Held]) -> None:
         """Tries for as long as they would live."""
-        deadline = now() + self._ttl
-        while now() < deadline and not self._gateways._closed:
-            if self._apply(Delete, records, deadline - now(), lambda *_: None):
+        deadline, failures = now() + self._ttl, 0
+        while self._apply(Delete, records, deadline - now(), lambda *_: None):
+            failures += 1
+            if self._gateways._closed or now() + (pause := backoff(failures)) >= deadline:
                 return
+            time.sleep(pause)
