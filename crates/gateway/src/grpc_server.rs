@@ -24,8 +24,8 @@ use tonic::transport::server::Connected;
 use tonic::{Request, Status};
 use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::HealthReporter;
+use tower::util::MapResponseLayer;
 
-use crate::access;
 use crate::admission::budget::Budget;
 use crate::admission::request_bodies::BodyLimiter;
 use crate::health::{self, HEALTH_NAMES, PublicHealth};
@@ -34,6 +34,7 @@ use crate::memory::{STREAM_WINDOW_BYTES, WRITE_STREAMS_MAX};
 use crate::records::service::RecordsService;
 use crate::topology::service::TopologyService;
 use crate::wiring::Wired;
+use crate::{access, grpc_errors};
 
 /// Most reflection streams open at once. The rest of a stream is not read while its client reads no
 /// responses.
@@ -119,6 +120,7 @@ pub(crate) async fn serve<IO: AsyncRead + AsyncWrite + Connected + Unpin + Send 
         .http2_keepalive_interval(Some(KEEPALIVE))
         .http2_keepalive_timeout(Some(KEEPALIVE))
         .http2_max_pending_accept_reset_streams(Some(RESET_STREAMS_MAX))
+        .layer(MapResponseLayer::new(grpc_errors::finish))
         .layer(GrpcGuard::new(security.guard(), access::grpc_need).with_admissions(access::stays_open))
         .layer(TraceLayer::new(trace_names::grpc))
         .serve_with_incoming_shutdown(routes.prepare(), connections, stopping.cancelled_owned())

@@ -26,6 +26,7 @@ mod controller_adapter;
 mod credentials;
 pub mod fuzz;
 mod gateway;
+mod grpc_errors;
 mod grpc_server;
 mod health;
 mod http;

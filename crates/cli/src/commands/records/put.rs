@@ -110,7 +110,7 @@ fn read_value() -> Result<Vec<u8>, Failure> {
 /// gRPC refuses a message far above the gateway's limits before the gateway sees it, and names its own limit.
 fn refused(error: ClientError) -> Failure {
     match error.refusal() {
-        Some(refusal) if refusal.code == Code::OutOfRange && refusal.reason.is_empty() => too_large(),
+        Some(refusal) if refusal.code == Code::OutOfRange => too_large(),
         _ => error.into(),
     }
 }
