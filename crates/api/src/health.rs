@@ -97,6 +97,8 @@ pub enum FindingKind {
     ChangeStalled,
     ShardsUnowned,
     BackupOld,
+    /// A backup by release 0.3.0 or earlier may have left out TTLs or rules of co-location.
+    BackupLossy,
 }
 
 /// A problem or a warning, with its remedy.

@@ -14,10 +14,12 @@ use tonic::Code;
 
 use crate::clock::ticker;
 use crate::metric_definitions;
-use crate::system_store::{SystemStore, SystemStoreError};
+use crate::system_store::{Expect, SystemStore, SystemStoreError};
 
 /// Holds a [`Backup`], from cluster version 0.3.
 const LAST_KEY: &str = "backup/last";
+/// Holds the Unix time of the last backup that may have lost TTLs or rules. Earlier releases ignore it.
+const LOSSY_KEY: &str = "backup/lossy";
 const POLL_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Stored, so the field names are fixed.
@@ -86,6 +88,17 @@ fn replacement(stored: Option<&Backup>, reported: Backup, now: u64) -> Option<Ba
 pub(crate) async fn last_begun_at(store: &SystemStore) -> Result<Option<SystemTime>, SystemStoreError> {
     let last = store.get::<Backup>(LAST_KEY).await?;
     Ok(last.and_then(|last| UNIX_EPOCH.checked_add(Duration::from_secs(last.value.begun_at_unix_seconds))))
+}
+
+/// Records that a backup may have lost TTLs or rules, so that every gateway warns of it.
+pub async fn record_lossy(store: &SystemStore, now: SystemTime) -> Result<(), SystemStoreError> {
+    let seconds = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    store.put(LOSSY_KEY, &seconds, Expect::Anything).await.map(drop)
+}
+
+pub(crate) async fn last_lossy_at(store: &SystemStore) -> Result<Option<SystemTime>, SystemStoreError> {
+    let last = store.get::<u64>(LOSSY_KEY).await?;
+    Ok(last.and_then(|last| UNIX_EPOCH.checked_add(Duration::from_secs(last.value))))
 }
 
 /// Keeps the metrics current until the topology closes. They are absent until the first read, so that 0 always

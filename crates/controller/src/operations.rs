@@ -70,6 +70,7 @@ impl OperationsReader {
             has_changes.then_some(())?;
             let last_backup = backups::last_begun_at(&self.store).await.ok()?;
             found.no_backup_since = last_backup.or(found.no_backup_since).or_else(|| Some(SystemTime::now()));
+            found.lossy_backup_at = backups::last_lossy_at(&self.store).await.ok()?;
             Some(())
         };
         let change = async {

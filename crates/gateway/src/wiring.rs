@@ -96,6 +96,7 @@ impl Wired {
         let activity = ActivityLog::new(options.rebalance.idle_bytes_per_s.unsigned_abs());
         background.spawn(activity.clone().follow(topology.clone()));
         let records = Arc::new(records);
+        background.spawn(Arc::clone(&records.old_backups).run(store.clone()));
         let verdicts = Verdicts {
             topology: topology.clone(),
             operations,

@@ -70,7 +70,7 @@ impl Records for RecordsService {
             (request.get_ref().prefix.is_empty().then(|| Arc::clone(&self.old_backups)), Instant::now());
         let convert = move |changes: Result<v2::WatchResponse, Status>| {
             let changes = changes?;
-            backups.iter().try_for_each(|backups| backups.check_changes(opened, &changes))?;
+            backups.iter().for_each(|backups| backups.note_changes(opened, &changes));
             Ok(changes.into())
         };
         Ok(Self::watch(self, self.rights(&request)?, request)

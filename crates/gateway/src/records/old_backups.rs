@@ -1,25 +1,32 @@
-//! Refuses the `evenkeel backup` of releases up to 0.3.0 where it would silently leave out TTLs or rules.
+//! Notices the `evenkeel backup` of releases up to 0.3.0 where it leaves out TTLs or rules, for a warning in the verdict.
 //!
 //! That program does not name itself. It watches all keys, and lists one whole partition after another in pages
-//! of 1,000.
+//! of 1,000. Other programs may do the same, so it is served.
 
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
+use evenkeel_controller::backups::record_lossy;
+use evenkeel_controller::system_store::SystemStore;
 use evenkeel_protocol::KNOWS_TTLS;
 use evenkeel_protocol::v1::{Consistency, ListRequest};
 use evenkeel_protocol::v2::WatchResponse;
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep};
 use tonic::Request;
-
-use crate::refusals::Refusal;
 
 /// How long after its last page a backup may still follow changes.
 const FOLLOWS_MAX: Duration = Duration::from_secs(60);
+/// The least time between two writes to the system group.
+const RECORD_INTERVAL: Duration = Duration::from_secs(60);
 
-/// When this gateway last served such a page.
 #[derive(Default)]
-pub(super) struct OldBackups(Mutex<Option<Instant>>);
+pub(crate) struct OldBackups {
+    /// When this gateway last served such a page.
+    last_page: Mutex<Option<Instant>>,
+    noticed: Notify,
+}
 
 impl OldBackups {
     pub(super) fn may_be_one(request: &Request<ListRequest>) -> bool {
@@ -31,24 +38,33 @@ impl OldBackups {
             && !request.metadata().contains_key(KNOWS_TTLS)
     }
 
-    pub(super) fn check_page(&self, has_ttls_or_rules: bool) -> Result<(), Refusal> {
+    pub(super) fn note_page(&self, has_ttls_or_rules: bool) {
+        *self.last_page.lock() = Some(Instant::now());
         if has_ttls_or_rules {
-            return Err(refusal());
+            self.noticed.notify_one();
         }
-        *self.0.lock() = Some(Instant::now());
-        Ok(())
     }
 
     /// For a watch of all keys: the first TTL may be written during a backup.
-    pub(super) fn check_changes(&self, opened: Instant, changes: &WatchResponse) -> Result<(), Refusal> {
+    pub(super) fn note_changes(&self, opened: Instant, changes: &WatchResponse) {
         let has_ttl = changes.events.iter().flat_map(|event| &event.record).any(|record| record.ttl_ms > 0);
-        let is_backup = || self.0.lock().is_some_and(|at| at >= opened && at.elapsed() < FOLLOWS_MAX);
-        if has_ttl && is_backup() { Err(refusal()) } else { Ok(()) }
+        if has_ttl && self.last_page.lock().is_some_and(|at| at >= opened && at.elapsed() < FOLLOWS_MAX) {
+            self.noticed.notify_one();
+        }
     }
-}
 
-fn refusal() -> Refusal {
-    let problem = "this looks like a backup by release 0.3.0 or earlier, which would lose TTLs and co-location; use \
-                   evenkeel 0.4.0 or later. Other programs can use evenkeel.v2, or another page size than 1000";
-    Refusal::Conflict { reason: "BACKUP_TOO_OLD", problem: problem.to_owned() }
+    /// Stores what was noticed, so that every gateway's verdict shows it. Never returns.
+    pub(crate) async fn run(self: Arc<Self>, store: SystemStore) {
+        loop {
+            self.noticed.notified().await;
+            tracing::warn!(
+                "a program lists records as the backup of release 0.3.0 does, which loses TTLs and co-location"
+            );
+            if let Err(error) = record_lossy(&store, SystemTime::now()).await {
+                tracing::warn!("the verdict cannot warn of that yet: {error}");
+                self.noticed.notify_one();
+            }
+            sleep(RECORD_INTERVAL).await;
+        }
+    }
 }

@@ -56,8 +56,8 @@ pub(crate) enum WriteMethod {
 }
 
 pub(crate) struct RecordsService {
-    pub(super) old_backups: Arc<OldBackups>,
-    router: Arc<Router>,
+    pub(crate) old_backups: Arc<OldBackups>,
+    pub(super) router: Arc<Router>,
     pub(crate) authentication: Authentication,
     fences: Box<dyn FenceChecker>,
     limits: Limits,
@@ -355,7 +355,7 @@ impl RecordsService {
             let (page, is_extended) =
                 list::page(&self.router, &self.pages, request, partitions, value_bytes_max, deadline).await?;
             if may_be_old_backup {
-                self.old_backups.check_page(is_extended)?;
+                self.old_backups.note_page(is_extended);
             }
             permit = self.responses.try_acquire(page.encoded_len(), connection)?;
             Ok(page)
