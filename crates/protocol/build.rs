@@ -32,6 +32,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .bytes(".")
         // openraft wants its response type to be serializable.
         .type_attribute(".evenkeel.internal.v1.Outcome", serde)
+        .field_attribute(".evenkeel.internal.v1.Outcome.Applied.records", "#[serde(skip)]")
         .type_attribute(".evenkeel.v1.BatchResult", serde)
         .type_attribute(".evenkeel.internal.v1.Misrouted", serde)
         // The system group holds these as JSON.

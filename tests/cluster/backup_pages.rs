@@ -128,7 +128,7 @@ async fn a_lost_cluster_is_recovered_into_one_of_another_size() {
         spec.broker("raft.lease", RELAXED_LEASE).gateway("routing.park_timeout", RELAXED_PARK_TIMEOUT)
     };
     let mut old = Cluster::start(spec(3, 3)).await;
-    let uuid = old.wait_for_version("0.4").await;
+    let uuid = old.wait_for_version("0.5").await;
     fill(&old.client(), 300).await;
     write_fenced(&old.client()).await;
     let old_token = write_fenced(&old.client()).await;
@@ -289,7 +289,7 @@ async fn a_backup_below_cluster_version_0_3_succeeds_unrecorded() {
 async fn a_backup_dated_in_the_future_is_not_taken_for_the_newest() {
     let folder = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(Spec::new(1, 1)).await;
-    let uuid = cluster.wait_for_version("0.4").await;
+    let uuid = cluster.wait_for_version("0.5").await;
     let terminal = Terminal::new(folder.path(), &cluster, READER);
     let misdated = format!("evenkeel-29990101T020000Z-{}.jsonl.zst", &uuid[..8]);
     terminal.succeeds(&format!("evenkeel backup {misdated} && evenkeel backup --directory .")).await;

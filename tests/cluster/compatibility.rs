@@ -238,8 +238,8 @@ async fn assert_whole(cluster: &Cluster, fixture: &Fixture) {
 async fn data_of_0_1_0_opens_and_upgrades() {
     let fixture = Fixture::of("0.1.0");
     let mut cluster = Cluster::start(fixture.spec()).await;
-    let uuid = cluster.wait_for_version("0.4").await;
-    cluster.wait_for_data_format(4).await;
+    let uuid = cluster.wait_for_version("0.5").await;
+    cluster.wait_for_data_format(5).await;
     assert_answers(&cluster, &fixture).await;
 
     // The converted directories must open, too.
@@ -250,7 +250,7 @@ async fn data_of_0_1_0_opens_and_upgrades() {
     for process in cluster.brokers.iter_mut().chain(&mut cluster.gateways) {
         process.restart();
     }
-    assert_eq!(cluster.wait_for_version("0.4").await, uuid);
+    assert_eq!(cluster.wait_for_version("0.5").await, uuid);
     assert_whole(&cluster, &fixture).await;
     assert_replicas_move(&mut cluster, &fixture).await;
 }
@@ -286,7 +286,7 @@ async fn data_of_0_1_0_keeps_its_format_while_held_back() {
 async fn data_of_0_2_0_opens_with_its_cluster_uuid() {
     let fixture = Fixture::of("0.2.0");
     let mut cluster = Cluster::start(fixture.spec()).await;
-    assert_eq!(cluster.wait_for_version("0.4").await, fixture.answers["/cluster/v2/brokers"]["clusterUuid"]);
+    assert_eq!(cluster.wait_for_version("0.5").await, fixture.answers["/cluster/v2/brokers"]["clusterUuid"]);
     assert_whole(&cluster, &fixture).await;
     assert_replicas_move(&mut cluster, &fixture).await;
 }
@@ -304,8 +304,8 @@ async fn data_of_0_4_0_opens_with_its_map_and_fence() {
 async fn assert_map_and_fence(release: &str) {
     let fixture = Fixture::of(release);
     let cluster = Cluster::start(fixture.spec()).await;
-    cluster.wait_for_version("0.4").await;
-    cluster.wait_for_data_format(4).await;
+    cluster.wait_for_version("0.5").await;
+    cluster.wait_for_data_format(5).await;
     for name in ["identity.json", "layout.json", "map.json", "replicas.json"] {
         let json = std::fs::read_to_string(cluster.data_directory(2).join(name)).unwrap();
         assert!(json.contains("\"checksum\""), "{name}: {json}");

@@ -55,7 +55,7 @@ async fn rebuild_as_advised(cluster: &mut Cluster, node: usize) {
 /// Broker 1 goes back to an old copy. Broker 2 does not notice, so they forget writes that only broker 0 still has.
 async fn forked_by_an_old_copy(later_writes: usize) {
     let mut cluster = Cluster::start(Spec::new(3, 1)).await;
-    identified(&cluster, "0.4").await;
+    identified(&cluster, "0.5").await;
     write(&cluster, "common", 3).await;
     let copy = tempfile::tempdir().unwrap();
     cluster.wait_until_caught_up(2).await;
@@ -108,7 +108,7 @@ async fn a_diverged_replica_that_is_ahead_is_quarantined() {
 /// A cluster in which broker 0 leads and has written one value, with the partition's term and last index.
 async fn with_value(brokers: u64, value: &str, restart_checksum: bool) -> (Cluster, (u64, u64)) {
     let cluster = Cluster::start_balanced(Spec::new(brokers, 1).broker("raft.lease", RELAXED_LEASE)).await;
-    identified(&cluster, "0.4").await;
+    identified(&cluster, "0.5").await;
     let position = cluster.client().put("k", value.to_owned(), None).await.unwrap().position;
     if restart_checksum {
         let command = Command { restart_checksum, ..Default::default() }.encode_to_vec().into();

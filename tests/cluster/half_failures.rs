@@ -96,7 +96,7 @@ async fn a_broker_with_a_hung_disk_is_replaced() {
 async fn a_broker_without_file_descriptors_says_so() {
     use rustix::process::{Resource, getrlimit, prlimit};
     let cluster = Cluster::start(Spec::new(1, 1)).await;
-    cluster.wait_for_data_format(4).await;
+    cluster.wait_for_data_format(5).await;
     let (pid, mut limit) = (Some(cluster.brokers[0].pid()), getrlimit(Resource::Nofile));
     limit.current = Some(5);
     let before = prlimit(pid, Resource::Nofile, limit).unwrap();

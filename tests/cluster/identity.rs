@@ -64,7 +64,7 @@ async fn count(cluster: &Cluster, prefix: &str) -> usize {
 /// The last broker's directory from another cluster of the same name and shape, and that cluster's UUID.
 async fn foreign_volume(spec: &Spec) -> (tempfile::TempDir, String) {
     let mut cluster = Cluster::start(spec.clone()).await;
-    let uuid = identified(&cluster, "0.4").await;
+    let uuid = identified(&cluster, "0.5").await;
     write(&cluster, "foreign").await;
     let (volume, last) = (tempfile::tempdir().unwrap(), cluster.brokers.len() - 1);
     cluster.kill(last);
@@ -77,7 +77,7 @@ async fn a_foreign_volume_is_refused_until_emptied() {
     let spec = Spec::new(3, 3);
     let (volume, theirs) = foreign_volume(&spec).await;
     let mut cluster = Cluster::start(spec).await;
-    let ours = identified(&cluster, "0.4").await;
+    let ours = identified(&cluster, "0.5").await;
     assert_ne!(ours, theirs);
     write(&cluster, "own").await;
     cluster.stop(2).await;
@@ -93,7 +93,7 @@ async fn a_foreign_volume_is_refused_until_emptied() {
 
     std::fs::remove_dir_all(cluster.data_directory(2)).unwrap();
     cluster.restart(2);
-    assert_eq!(identified(&cluster, "0.4").await, ours);
+    assert_eq!(identified(&cluster, "0.5").await, ours);
     cluster.rebalance_until_balanced().await;
     assert_eq!((count(&cluster, "own").await, count(&cluster, "foreign").await), (20, 0));
 }
@@ -112,7 +112,7 @@ async fn a_foreign_volume_without_a_uuid_does_not_adopt_one() {
     identity["format"] = 1.into();
     std::fs::write(volume.path().join("identity.json"), identity.to_string()).unwrap();
     let mut cluster = Cluster::start(spec).await;
-    let ours = identified(&cluster, "0.4").await;
+    let ours = identified(&cluster, "0.5").await;
     cluster.stop(3).await;
     copy_over(volume.path(), &cluster.data_directory(3));
     cluster.restart(3);
@@ -131,7 +131,7 @@ async fn a_gateway_does_not_route_to_a_foreign_broker() {
     spec.replication_factor = 1;
     let (volume, theirs) = foreign_volume(&spec).await;
     let mut cluster = Cluster::start(spec).await;
-    let ours = identified(&cluster, "0.4").await;
+    let ours = identified(&cluster, "0.5").await;
     cluster.kill(1);
     copy_over(volume.path(), &cluster.data_directory(1));
     cluster.restart(1);
@@ -145,7 +145,7 @@ async fn a_gateway_does_not_route_to_a_foreign_broker() {
 #[tokio::test]
 async fn a_gateway_follows_its_brokers_into_a_new_cluster() {
     let mut cluster = Cluster::start(Spec::new(3, 3)).await;
-    let first = identified(&cluster, "0.4").await;
+    let first = identified(&cluster, "0.5").await;
     write(&cluster, "first").await;
     (0..3).for_each(|node| cluster.kill(node));
     for node in 0..3 {
@@ -170,9 +170,9 @@ async fn the_version_rises_once_no_broker_holds_it_back() {
         configure(&cluster, node, "cluster.version_max", "");
         cluster.stop_and_return(node).await;
     }
-    assert_eq!(identified(&cluster, "0.4").await, uuid);
-    assert_eq!(identity_file(&cluster.data_directory(0)).unwrap()["format"], 4);
+    assert_eq!(identified(&cluster, "0.5").await, uuid);
+    assert_eq!(identity_file(&cluster.data_directory(0)).unwrap()["format"], 5);
     for line in ["status", "doctor"] {
-        until_printed(&cluster, line, &format!("cluster {uuid}, version 0.4")).await;
+        until_printed(&cluster, line, &format!("cluster {uuid}, version 0.5")).await;
     }
 }

@@ -115,7 +115,7 @@ async fn retired_founders_with_empty_disks_lead_a_gateway_to_their_cluster() {
         shaped.cluster.restart(node);
     }
     shaped.cluster.gateways[0].restart();
-    assert_eq!(shaped.cluster.wait_for_version("0.4").await, shaped.uuid);
+    assert_eq!(shaped.cluster.wait_for_version("0.5").await, shaped.uuid);
     shaped.until_recovered().await;
 }
 
@@ -144,7 +144,7 @@ async fn a_second_cluster_stays_stopped_until_it_is_pinned() {
     cluster.gateways[0].set("cluster.uuid", &second);
     (0..2).for_each(|node| cluster.restart(node));
     restart_gateway(&mut cluster);
-    assert_eq!(cluster.wait_for_version("0.4").await, second);
+    assert_eq!(cluster.wait_for_version("0.5").await, second);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -16,7 +16,7 @@ async fn start(brokers: u64, partitions: u32, replication_factor: u32) -> Cluste
     let mut spec = Spec::new(brokers, partitions).broker("raft.lease", RELAXED_LEASE);
     spec.replication_factor = replication_factor;
     let cluster = Cluster::start(spec).await;
-    identified(&cluster, "0.4").await;
+    identified(&cluster, "0.5").await;
     cluster.wait_for_map("the cluster map", |_| true).await;
     cluster
 }

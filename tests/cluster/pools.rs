@@ -109,7 +109,7 @@ fn counts([previous, requested, accepted, current]: [u64; 4]) -> Value {
 #[tokio::test(flavor = "multi_thread")]
 async fn members_share_shards_through_rebalances_and_deaths() {
     let mut cluster = Cluster::start(Spec::new(3, 2).gateways(2)).await;
-    cluster.wait_for_version("0.4").await;
+    cluster.wait_for_version("0.5").await;
     let fleet = Fleet::new(&cluster, 12);
     let rebalance = format!("/v1/pools/{POOL}/rebalance");
     let by_esc = format!("/ESCManager/internal/ownership/rebalance?pool={POOL}");
@@ -169,7 +169,7 @@ async fn members_share_shards_through_rebalances_and_deaths() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_needs_only_http_and_bad_requests_change_nothing() {
     let cluster = Cluster::start(Spec::new(1, 2)).await;
-    cluster.wait_for_version("0.4").await;
+    cluster.wait_for_version("0.5").await;
     let join = |id: &str| json!({"memberId": id, "name": "<b>\u{1b}", "shards": 2, "timeoutMs": 300_000});
     let with = |field: &str, value: Value| {
         let mut body = join("c");
@@ -248,7 +248,7 @@ async fn a_member_needs_only_http_and_bad_requests_change_nothing() {
 async fn many_members_keep_their_shards_through_a_rolling_restart() {
     const MEMBERS: usize = 256;
     let mut cluster = Cluster::start(Spec::new(3, 1).gateways(2)).await;
-    cluster.wait_for_version("0.4").await;
+    cluster.wait_for_version("0.5").await;
     let fleet = Fleet::new(&cluster, 4_096);
     let join = async |number: usize| {
         fleet.join(fleet.options(&number.to_string(), Duration::from_secs(20)), None).await

@@ -44,7 +44,7 @@ async fn value(cluster: &Cluster, key: &str) -> Option<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn misplaced_records_are_found_backed_up_and_repaired() {
     let cluster = Cluster::start(Spec::new(3, PARTITIONS)).await;
-    cluster.wait_for_version("0.4").await;
+    cluster.wait_for_version("0.5").await;
     // Each is stranded in a later partition than its home, so its line in a backup would win.
     let mut keys = (0..).map(|order| format!("orders/{order}/total")).filter(|key| {
         partition_of(key.as_bytes(), PARTITIONS) > partition_under(&rules(), key.as_bytes(), PARTITIONS)

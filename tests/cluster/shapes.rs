@@ -52,7 +52,7 @@ impl Shaped {
     pub async fn start(shape: Shape) -> Self {
         let spec = Spec::new(if shape == Shape::GrownFromOne { 1 } else { 3 }, PARTITIONS);
         let mut cluster = Cluster::start(spec.gateway("routing.park_timeout", RELAXED_PARK_TIMEOUT)).await;
-        let uuid = cluster.wait_for_version("0.4").await;
+        let uuid = cluster.wait_for_version("0.5").await;
         // From here on, founders wait to be claimed. A busy machine may take longer than the default.
         cluster.brokers.iter_mut().for_each(|founder| founder.set("cluster.bootstrap_delay", "2m"));
         write(&cluster).await;

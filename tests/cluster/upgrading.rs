@@ -13,7 +13,7 @@ use tonic::transport::Endpoint;
 async fn data_of_a_newer_version_is_refused_untouched() {
     let mut cluster = Cluster::start(Spec::new(1, 1)).await;
     cluster.client().put("key", "value", None).await.unwrap();
-    cluster.wait_for_data_format(4).await;
+    cluster.wait_for_data_format(5).await;
     cluster.kill(0);
     let folder = cluster.data_directory(0);
     let segment = folder.join("log").join("00000000000000000001.log");
@@ -56,7 +56,7 @@ async fn a_peer_with_only_newer_versions_is_refused() {
     let as_broker = RaftClient::new(newer).probe(ProbeRequest::default()).await.unwrap_err();
     for refused in [as_gateway, as_broker] {
         assert_eq!(refused.code(), Code::FailedPrecondition);
-        for part in ["8 to 9", "1 to 4", "upgrade"] {
+        for part in ["8 to 9", "1 to 5", "upgrade"] {
             assert!(refused.message().contains(part), "{part:?} is missing in: {}", refused.message());
         }
     }

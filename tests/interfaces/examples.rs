@@ -23,7 +23,7 @@ struct Launcher {
 
 impl Launcher {
     async fn new(cluster: &Cluster) -> Self {
-        cluster.wait_for_version("0.4").await;
+        cluster.wait_for_version("0.5").await;
         Self { gateways: gateways_of(cluster), logs: tempfile::tempdir().unwrap() }
     }
 

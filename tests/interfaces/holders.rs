@@ -115,7 +115,7 @@ async fn holders_in_three_languages_never_overlap() {
     println!("SOAK_SEED={seed}");
     python_with_client();
     let (mut cluster, folder) = (Cluster::start(Spec::new(1, 2)).await, tempfile::tempdir().unwrap());
-    cluster.wait_for_version("0.4").await;
+    cluster.wait_for_version("0.5").await;
     let (path, client) = (folder.path().join("journal"), cluster.client());
     let journal = File::options().create(true).append(true).open(&path).unwrap();
     let (mut holders, mut rng) = (holders(&cluster, &path, seed), StdRng::seed_from_u64(seed));

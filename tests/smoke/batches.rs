@@ -14,7 +14,7 @@ async fn batch(cluster: &Cluster, operations: Value) -> (u16, Value) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_batch_spans_colocated_keys_and_applies_whole_and_once() {
     let mut cluster = Cluster::start(Spec::new(1, 12).gateways(2)).await;
-    cluster.wait_for_version("0.4").await;
+    cluster.wait_for_version("0.5").await;
     let order = json!([
         {"increment": {"key": "orders/42/total", "by": 7}},
         {"put": {"key": "orders/42/lines/1", "value": "tea", "ifAbsent": true}},

@@ -8,6 +8,7 @@ mod batches;
 mod dashboard_json;
 mod dev_cluster;
 mod draining;
+mod elections;
 mod expiry;
 mod failover;
 mod http_records;

@@ -15,7 +15,7 @@ const LONG: Duration = Duration::from_secs(120);
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lock_fences_its_last_holder_and_a_mirror_follows() {
     let mut cluster = Cluster::start(Spec::new(1, 2)).await;
-    cluster.wait_for_version("0.4").await;
+    cluster.wait_for_version("0.5").await;
     let client = cluster.client();
     client.put("job/old", "0", None).await.unwrap();
     let mut mirror = client.mirror("job/").await.unwrap();
@@ -59,7 +59,7 @@ async fn a_lock_fences_its_last_holder_and_a_mirror_follows() {
 #[tokio::test(flavor = "multi_thread")]
 async fn loads_are_limited_and_only_begun_ones_are_unloaded() {
     let cluster = Cluster::start(Spec::new(1, 1)).await;
-    cluster.wait_for_version("0.4").await;
+    cluster.wait_for_version("0.5").await;
     let mut options = JoinOptions::new(POOL, 10, "slow");
     (options.timeout, options.loads_max) = (LONG, 3.try_into().unwrap());
     let (begun, unloaded) = (Arc::new(Mutex::new(BTreeSet::new())), Arc::new(Mutex::new(BTreeSet::new())));

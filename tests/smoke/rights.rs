@@ -47,6 +47,8 @@ async fn a_token_reaches_only_its_prefixes_on_every_path() {
             (Method::PUT, "/v1/records/", may_write),
             (Method::GET, "/v2/records/", may_read),
             (Method::GET, "/v2/records?prefix=", may_read),
+            (Method::GET, "/v2/records?end=z&start=", false),
+            (Method::GET, "/v2/elections/leader?key=", may_read),
             (Method::GET, "/v1/pools/", may_read),
             (Method::DELETE, "/v2/records/", may_write),
         ] {

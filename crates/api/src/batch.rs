@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::records::Record;
+
 /// Operations on keys of one partition. Each sees those before it, and all or none are applied.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -23,6 +25,12 @@ pub enum BatchOperation {
     Touch(Operands),
     /// Adds to an int64 in decimal text. No record counts as 0.
     Increment(Operands),
+    /// Changes the value, and keeps the TTL. The record must exist.
+    Update(Operands),
+    /// Replaces and restarts the TTL, and keeps the value. The record must exist.
+    SetTtl(Operands),
+    /// Returns the record.
+    Get(Operands),
 }
 
 /// A key, at most one condition, and what the operation needs.
@@ -32,14 +40,19 @@ pub struct Operands {
     pub key: Option<String>,
     /// In place of `key`.
     pub key_base64: Option<String>,
-    /// For `put`.
+    /// For `put` and `update`.
     pub value: Option<String>,
     /// In place of `value`.
     pub value_base64: Option<String>,
-    /// For `put`, and for an `increment` that creates the record: 1 second to 365 days.
+    /// For `put`, `setTtl`, and an `increment` that creates the record: 1 second to 365 days.
     pub ttl_ms: Option<i64>,
-    /// For `increment`; by default 1.
-    pub by: Option<i64>,
+    /// For `setTtl`, in place of `ttlMs`: removes the TTL.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub permanent: bool,
+    /// For `increment`, which refuses null; by default 1.
+    #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<i64>)]
+    pub by: Option<Option<i64>>,
     #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub if_absent: Option<bool>,
@@ -65,7 +78,7 @@ fn not_null<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(given: D) -> 
 pub struct BatchApplied {
     pub partition_id: u32,
     pub position: u64,
-    /// Of every record that was put or incremented. Null while the cluster has no UUID.
+    /// Of every record that was written. Null for a batch of gets, and while the cluster has no UUID.
     #[schema(required)]
     pub revision: Option<String>,
     /// Greater than the partition's earlier tokens. Absent unless an operation has a TTL.
@@ -85,6 +98,10 @@ pub struct OperationResult {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub value: Option<String>,
+    /// Absent unless it was a get of a record that exists.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub record: Option<Record>,
 }
 
 /// Keys share a partition if they agree in the prefix and in so many further parts between slashes.

@@ -18,6 +18,7 @@ pub mod batch;
 pub mod brokers;
 pub mod caller;
 pub mod changes;
+pub mod elections;
 pub mod health;
 pub mod load;
 pub mod misplaced;

@@ -25,11 +25,11 @@ pub struct Record {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub revision: Option<Option<String>>,
-    /// Absent unless the value is UTF-8, and in a `delete` event.
+    /// Absent unless the value is UTF-8, with `keysOnly`, and in a `delete` event.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub value: Option<String>,
-    /// Absent if the value is UTF-8, and in a `delete` event.
+    /// Absent if the value is UTF-8, with `keysOnly`, and in a `delete` event.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false, content_encoding = "base64")]
     pub value_base64: Option<String>,
@@ -39,6 +39,10 @@ pub struct Record {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub ttl_ms: Option<u64>,
+    /// About how much of the TTL is left; in an event, was left at the change. Absent if the record is permanent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub expires_in_ms: Option<u64>,
     /// Absent unless this is the `delete` event at the end of a TTL.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]

@@ -19,8 +19,8 @@ enum Kind {
     Plain,
 }
 
-/// Every method of the packages `evenkeel.v1` and `evenkeel.v2`.
-const METHODS: [(&str, Need, Kind); 24] = [
+/// Every method of the public packages.
+const METHODS: [(&str, Need, Kind); 33] = [
     ("v1.Records/Put", Need::Keyed(Role::Write), Kind::Bounded("Put")),
     ("v1.Records/Get", Need::Keyed(Role::Read), Kind::Bounded("Get")),
     ("v1.Records/Delete", Need::Keyed(Role::Write), Kind::Bounded("Delete")),
@@ -46,6 +46,16 @@ const METHODS: [(&str, Need, Kind); 24] = [
     ("v2.Records/Get", Need::Keyed(Role::Read), Kind::Bounded("Get")),
     ("v2.Records/List", Need::Keyed(Role::Read), Kind::Bounded("List")),
     ("v2.Records/Watch", Need::Keyed(Role::Read), Kind::StaysOpen),
+    // Its handler requires `write` unless the batch only reads.
+    ("v3.Records/Write", Need::Keyed(Role::Read), Kind::Bounded("Batch")),
+    ("v3.Records/List", Need::Keyed(Role::Read), Kind::Bounded("List")),
+    ("v3.Records/Watch", Need::Keyed(Role::Read), Kind::StaysOpen),
+    ("v3.Records/Renew", Need::Keyed(Role::Write), Kind::Bounded("Batch")),
+    ("v3.Records/Release", Need::Keyed(Role::Write), Kind::Bounded("Batch")),
+    ("v3.Elections/Campaign", Need::Keyed(Role::Write), Kind::Bounded("Batch")),
+    ("v3.Elections/Proclaim", Need::Keyed(Role::Write), Kind::Bounded("Batch")),
+    ("v3.Elections/Resign", Need::Keyed(Role::Write), Kind::Bounded("Batch")),
+    ("v3.Elections/Observe", Need::Keyed(Role::Read), Kind::StaysOpen),
 ];
 
 /// The role that a gRPC call requires, from its path `/package.Service/Method`.

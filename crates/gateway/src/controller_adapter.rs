@@ -145,7 +145,12 @@ impl SystemGroup for ControllerAdapter {
             .router
             .write(
                 SYSTEM_GROUP,
-                crate::records::writes::Write { operations, request_id: None, fence: None, deadline },
+                crate::records::writes::Write {
+                    operations: operations.into_iter().map(Into::into).collect(),
+                    request_id: None,
+                    fence: None,
+                    deadline,
+                },
             )
             .await
         {

@@ -9,7 +9,7 @@ use evenkeel_protocol::gateway_protocol::gateway_server::GatewayServer;
 use evenkeel_protocol::v1::cluster_server::ClusterServer;
 use evenkeel_protocol::v1::pools_server::PoolsServer;
 use evenkeel_protocol::v1::records_server::RecordsServer;
-use evenkeel_protocol::{FILE_DESCRIPTOR_SET, MESSAGE_BYTES_MAX, v2};
+use evenkeel_protocol::{FILE_DESCRIPTOR_SET, MESSAGE_BYTES_MAX, v2, v3};
 use evenkeel_server::http::MemoryPermit;
 use evenkeel_server::traces::TraceLayer;
 use evenkeel_transport::{GrpcGuard, Security};
@@ -77,6 +77,12 @@ pub(crate) fn routes(
             stopping.clone(),
         )
     };
+    let records_v3 = v3::records_server::RecordsServer::from_arc(Arc::clone(records))
+        .max_decoding_message_size(message_bytes_max)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let elections = v3::elections_server::ElectionsServer::from_arc(Arc::clone(records))
+        .max_decoding_message_size(message_bytes_max)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let records = RecordsServer::from_arc(Arc::clone(records))
         .max_decoding_message_size(message_bytes_max)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -96,6 +102,12 @@ pub(crate) fn routes(
         ))
         .add_service(
             BodyLimiter::new(records_v2, bodies.clone(), message_bytes_max).guarded(gatekeeper.clone()),
+        )
+        .add_service(
+            BodyLimiter::new(records_v3, bodies.clone(), message_bytes_max).guarded(gatekeeper.clone()),
+        )
+        .add_service(
+            BodyLimiter::new(elections, bodies.clone(), message_bytes_max).guarded(gatekeeper.clone()),
         )
         .add_service(BodyLimiter::new(pools, bodies.clone(), message_bytes_max).guarded(gatekeeper))
         .add_service(BodyLimiter::new(

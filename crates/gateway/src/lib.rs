@@ -40,6 +40,7 @@ mod options;
 mod outcomes;
 mod pools;
 mod records;
+mod records_json;
 mod refusals;
 mod rights;
 mod topology;

@@ -10,7 +10,7 @@ use evenkeel_protocol::v1::{
     HeartbeatRequest, JoinRequest, Pool, PoolMember, RaiseFenceRequest, RaiseFenceResponse, WatchPoolRequest,
     pools_server,
 };
-use evenkeel_protocol::{CONFIRMS_OFFERS, NotAFence, v2};
+use evenkeel_protocol::{CONFIRMS_OFFERS, NotAFence, v2, v3};
 use evenkeel_transport::{Connection, Role};
 use futures::stream::{self, BoxStream, StreamExt};
 use prost::Message;
@@ -176,7 +176,7 @@ impl pools_server::Pools for PoolsService {
     async fn write(&self, request: Request<FencedWrite>) -> Result<Response<BatchResponse>, Status> {
         let rights = self.records.rights(&request)?;
         let (metadata, extensions, FencedWrite { fence, operations, request_id }) = request.into_parts();
-        let write = v2::WriteRequest {
+        let write = v3::WriteRequest {
             fence: Some(required(fence)?),
             ..BatchRequest { operations, request_id }.into()
         };

@@ -152,6 +152,21 @@ pub(crate) enum Refusal {
     )]
     NeedsV0_4 { version: ClusterVersion },
     #[error(
+        "keeping or setting only a TTL, changing a leader's value, gets in a batch, ranges and lists of keys need cluster \
+         version 0.5, and the cluster is at {version}; upgrade every broker and remove cluster.version_max from their settings"
+    )]
+    NeedsV0_5 { version: ClusterVersion },
+    #[error(
+        "operation {operation}: the record is a key lock, and nothing was written; change its value with a write that \
+         keeps the TTL, or delete it to break the lock"
+    )]
+    KeyLocked { operation: u32 },
+    #[error(
+        "the key is in partition {partition}, which the watch or its positions do not cover; read the record again and \
+         watch from there"
+    )]
+    KeyElsewhere { partition: PartitionId },
+    #[error(
         "operation {operation}: the record is not a decimal int64, and nothing was written; put a number, or delete it"
     )]
     NotANumber { operation: u32 },
@@ -199,6 +214,22 @@ impl Refusal {
         Self::Invalid { reason, field: field.into(), problem: problem.into() }
     }
 
+    /// For a write that may be repeated whatever became of it.
+    pub(crate) fn repeatable(self) -> Self {
+        match self {
+            Self::OutcomeUnknown { partition, .. } => Self::ReadTimedOut { partition },
+            other => other,
+        }
+    }
+
+    /// Whether a condition on a revision did not hold.
+    pub(crate) fn is_lost_revision(&self) -> bool {
+        matches!(
+            self,
+            Self::PreconditionFailed { .. } | Self::RevisionDiffers { .. } | Self::ForeignRevision { .. }
+        )
+    }
+
     fn code_and_reason(&self) -> (Code, &'static str) {
         match self {
             Self::TooManyInFlight { .. } => (Code::ResourceExhausted, "TOO_MANY_IN_FLIGHT"),
@@ -228,16 +259,18 @@ impl Refusal {
                 (Code::FailedPrecondition, "PRECONDITION_FAILED")
             }
             // Not FAILED_PRECONDITION, which makes a client read the record and try again forever.
-            Self::NeedsV0_4 { .. } | Self::ClusterVersionTooLow { .. } => {
+            Self::NeedsV0_4 { .. } | Self::NeedsV0_5 { .. } | Self::ClusterVersionTooLow { .. } => {
                 (Code::Unimplemented, "CLUSTER_VERSION_TOO_LOW")
             }
             Self::UnknownPartition { .. } => (Code::NotFound, "UNKNOWN_PARTITION"),
             Self::TooLarge { reason, .. } | Self::Invalid { reason, .. } => (Code::InvalidArgument, reason),
             Self::NotBegun { .. }
+            | Self::KeyElsewhere { .. }
             | Self::OutOfRange { .. }
             | Self::BeyondEnd { .. }
             | Self::ForeignCursor { .. } => (Code::OutOfRange, "POSITION_NOT_AVAILABLE"),
             Self::Fenced { .. } => (Code::FailedPrecondition, "FENCED"),
+            Self::KeyLocked { .. } => (Code::FailedPrecondition, "KEY_LOCKED"),
             Self::NotANumber { .. } => (Code::FailedPrecondition, "NOT_A_NUMBER"),
             Self::Overflow { .. } => (Code::FailedPrecondition, "OVERFLOW"),
             Self::Misrouted | Self::RoutingUnknown => (Code::Unavailable, "NO_TOPOLOGY"),
@@ -273,6 +306,7 @@ impl Refusal {
             }
             Self::ReadTimedOut { partition }
             | Self::NotBegun { partition }
+            | Self::KeyElsewhere { partition }
             | Self::BrokerOverloaded { partition } => {
                 vec![("partition_id", partition.to_string())]
             }
@@ -294,10 +328,12 @@ impl Refusal {
                 vec![("operation", operation.to_string()), ("cluster_uuid", ours.to_string())]
             }
             Self::ForeignCursor { ours, .. } => vec![("cluster_uuid", ClusterUuid::to_wire(*ours))],
-            Self::NotANumber { operation } | Self::Overflow { operation } => {
+            Self::NotANumber { operation } | Self::Overflow { operation } | Self::KeyLocked { operation } => {
                 vec![("operation", operation.to_string())]
             }
-            Self::NeedsV0_4 { version } | Self::ClusterVersionTooLow { version } => {
+            Self::NeedsV0_4 { version }
+            | Self::NeedsV0_5 { version }
+            | Self::ClusterVersionTooLow { version } => {
                 vec![("cluster_version", version.to_string())]
             }
             Self::UnknownPartition { partition, partitions_count } => vec![
@@ -358,6 +394,9 @@ impl Refusal {
             Self::RequestLate { .. }
             | Self::Pool(_)
             | Self::NeedsV0_4 { .. }
+            | Self::NeedsV0_5 { .. }
+            | Self::KeyLocked { .. }
+            | Self::KeyElsewhere { .. }
             | Self::NotANumber { .. }
             | Self::Overflow { .. }
             | Self::Conflict { .. }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use evenkeel_protocol::v2::BatchOperation;
-use evenkeel_protocol::v2::batch_operation::Operation;
+use evenkeel_protocol::v3::BatchOperation;
+use evenkeel_protocol::v3::batch_operation::Operation;
 use evenkeel_transport::{Admission, Caller, Denied, Prefixes, Role, Security};
 use tonic::Extensions;
 
@@ -82,6 +82,16 @@ impl Rights {
         }
     }
 
+    /// For a call whose role depends on its request.
+    pub(crate) fn require(&self, needs: Role) -> Result<(), Refusal> {
+        match &self.0 {
+            Principal::Known { caller, .. } if !self.has_role(needs) => {
+                Err(Denied::Forbidden { name: caller.name.clone(), has: caller.roles, needs }.into())
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// For a call that stays open: its token may have been revoked or changed.
     pub(crate) fn refresh(&mut self) -> Result<(), Denied> {
         if let Principal::Known { caller, admission: Some(admission), unconfirmed } = &mut self.0 {
@@ -146,7 +156,7 @@ impl Rights {
 
     pub(crate) fn check_batch(&self, operations: &[BatchOperation]) -> Result<(), Refusal> {
         operations.iter().try_for_each(|operation| {
-            let needs = if matches!(operation.operation, Some(Operation::Check(_))) {
+            let needs = if matches!(operation.operation, Some(Operation::Check(_) | Operation::Get(_))) {
                 Role::Read
             } else {
                 Role::Write

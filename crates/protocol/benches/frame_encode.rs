@@ -10,7 +10,8 @@ use evenkeel_protocol::internal::v1::{
     AppendFrame, AppendRequest, Command, Entry, LogId, RaftVote, Write, WriteFrame, entry,
 };
 use evenkeel_protocol::v1::{RequestId, StreamedWrite, StreamedWrites};
-use evenkeel_protocol::v2::{BatchOperation, BatchPut, batch_operation};
+use evenkeel_protocol::v2::BatchPut;
+use evenkeel_protocol::v3::{BatchOperation, batch_operation};
 use prost::Message;
 
 const WRITES: u64 = 256;

@@ -24,8 +24,11 @@ impl ClusterVersion {
     /// Groups that begin again after an accepted loss, TTLs, increments and co-location: data directory 4,
     /// snapshot 4 and wire 4.
     pub const V0_4: Self = Self(4);
+    /// Key locks that the cluster protects, writes that keep or set only a TTL, gets in batches, and ranges: data
+    /// directory 5 and wire 5.
+    pub const V0_5: Self = Self(5);
     /// The highest version that this program supports.
-    pub const NEWEST: Self = Self::V0_4;
+    pub const NEWEST: Self = Self::V0_5;
 
     /// Reads a protobuf field, which release 0.1.0 leaves at 0.
     #[must_use]

@@ -9,6 +9,8 @@ use crate::v1::{ListResponse, PartitionPosition};
 
 /// Its text, `[UUID@]PARTITION:POSITION,…`, is that of an event id of the HTTP API, and may be stored.
 /// Release 0.1.0 issues and reads only the form without a UUID.
+///
+/// Inside a batch the text ends in `~PARTITION:COUNT,…`. Parsing drops that, so the batch is delivered again.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cursor {
     /// Any other cluster refuses the positions. `None` skips that check.
@@ -75,6 +77,7 @@ impl FromStr for Cursor {
     type Err = NotACursor;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (text, inside) = text.split_once('~').unwrap_or((text, ""));
         let (cluster, parts) = match text.split_once('@') {
             Some((uuid, parts)) => (Some(uuid.parse().map_err(|_| NotACursor)?), parts),
             None => (None, text),
@@ -86,8 +89,10 @@ impl FromStr for Cursor {
                 if position == "?" { Self::NOT_BEGUN } else { position.parse().ok()? },
             ))
         };
-        let positions: Option<_> = parts.split(',').filter(|part| !part.is_empty()).map(position).collect();
-        Ok(Self { cluster, positions: positions.ok_or(NotACursor)? })
+        let positions = |parts: &str| -> Option<BTreeMap<u32, u64>> {
+            parts.split(',').filter(|part| !part.is_empty()).map(position).collect()
+        };
+        Ok(Self { cluster, positions: positions(inside).and(positions(parts)).ok_or(NotACursor)? })
     }
 }
 
@@ -100,7 +105,8 @@ mod tests {
         for text in ["", "1:5,2:7", "67e55044-10b1-426f-9247-bb680e5fe0c8@1:5,2:7"] {
             assert_eq!(text.parse::<Cursor>().unwrap().to_string(), text);
         }
-        for wrong in ["x", "1", "1:", "1:2:3", "1=2", "@1:2", "x@1:2", "1:-2"] {
+        assert_eq!("1:5~1:2".parse::<Cursor>(), "1:5".parse());
+        for wrong in ["x", "1:5~x", "1", "1:", "1:2:3", "1=2", "@1:2", "x@1:2", "1:-2"] {
             assert_eq!(wrong.parse::<Cursor>(), Err(NotACursor), "{wrong}");
         }
     }

@@ -19,6 +19,7 @@ mod revision;
 mod routing;
 pub mod unclaimed;
 mod v1_conversions;
+mod v3_conversions;
 pub mod wire_version;
 
 pub use agent_prefix::{AgentPrefix, PrefixedChannel};
@@ -32,7 +33,7 @@ pub use fence::{
     is_pool_under, token_floor,
 };
 pub use ids::{Epoch, NodeId, PartitionId, Position, Priority, SYSTEM_GROUP, parse_broker};
-pub use operations::TTL_MS;
+pub use operations::{OUTCOME_RECORDS_BYTES_MAX, TTL_MS};
 pub use revision::{NotARevision, Revision};
 pub use routing::{partition_of, partition_under};
 pub use v1_conversions::KNOWS_TTLS;

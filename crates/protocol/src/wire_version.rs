@@ -17,7 +17,7 @@ use crate::{ClusterVersion, NodeId};
 /// The oldest version that this program understands.
 pub const OLDEST: u32 = 1;
 /// The newest version that this program understands.
-pub const NEWEST: u32 = 4;
+pub const NEWEST: u32 = 5;
 
 const PRODUCT: &str = "evenkeel-wire/";
 /// Precedes the node id of the broker that a call is meant for.
@@ -129,7 +129,7 @@ mod tests {
         assert!(check(Request::new(()), NodeId(1)).is_ok());
         let refused = checked("evenkeel-wire/8-9 tonic/0.14.9").unwrap_err();
         assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
-        assert!(refused.message().contains("8 to 9") && refused.message().contains("1 to 4"), "{refused}");
+        assert!(refused.message().contains("8 to 9") && refused.message().contains("1 to 5"), "{refused}");
         for unreadable in
             ["evenkeel-wire/", "evenkeel-wire/2-1", "evenkeel-wire/99999999999-1", "evenkeel-wire/a-b"]
         {

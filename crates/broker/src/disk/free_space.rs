@@ -26,8 +26,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use evenkeel_protocol::internal::v1 as pb;
-use evenkeel_protocol::v2::BatchOperation;
-use evenkeel_protocol::v2::batch_operation::Operation;
+use evenkeel_protocol::v3::BatchOperation;
+use evenkeel_protocol::v3::batch_operation::Operation;
 use evenkeel_protocol::{PartitionId, SYSTEM_GROUP};
 use evenkeel_raft_storage::{Command, DataDirectory, DiskSpace, Offload, StateStore};
 use prost::Message;
@@ -87,7 +87,10 @@ impl Headroom {
 
 fn adds_nothing(Command(bytes): &Command) -> bool {
     let deletes = |write: &BatchOperation| {
-        matches!(write.operation, Some(Operation::Delete(_) | Operation::Touch(_) | Operation::Check(_)))
+        matches!(
+            write.operation,
+            Some(Operation::Delete(_) | Operation::Touch(_) | Operation::Check(_) | Operation::Get(_))
+        )
     };
     let command = pb::Command::decode(bytes.clone());
     command.is_ok_and(|command| !command.operations.is_empty() && command.operations.iter().all(deletes))

@@ -7,7 +7,7 @@ use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::internal::v1::broker_server;
 use evenkeel_protocol::internal::v1::refused::Reason;
-use evenkeel_raft_storage::{ExportingPhase, ListPage, PartitionReader};
+use evenkeel_raft_storage::{ExportingPhase, ListPage, PartitionReader, Scan};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use tokio::sync::OwnedSemaphorePermit;
@@ -103,6 +103,9 @@ impl broker_server::Broker for BrokerService {
         let result = match self.readable(request.partition_id, stale).await {
             Err(ReadRefusal::NotLeader(n)) => R::NotLeader(n),
             Err(ReadRefusal::Refused(r)) => R::Refused(r),
+            Ok((replica, _)) if !request.keys.is_empty() && replica.awaits_routing() => {
+                R::Refused(routing_unknown())
+            }
             Ok((replica, _permit)) => match list(&replica, request).await {
                 Ok(ListPage { records, more, position, last_token }) => {
                     let routing = replica.reader().routing().as_deref().cloned();
@@ -112,7 +115,7 @@ impl broker_server::Broker for BrokerService {
                         pb::Page { records, more, position: Some(position), last_token, routing },
                     ))
                 }
-                Err(error) => R::Refused(refused(Reason::Storage, error.to_string())),
+                Err(refusal) => R::Refused(refusal),
             },
         };
         Ok(Response::new(pb::BrokerListResponse { result: Some(result) }))
@@ -225,11 +228,26 @@ async fn get(replica: &Arc<Replica>, key: bytes::Bytes) -> std::io::Result<pb::b
     replica.reader().off_runtime(move |reader| super::gets::read_one(reader, &key)).await
 }
 
-async fn list(replica: &Arc<Replica>, request: pb::BrokerListRequest) -> std::io::Result<ListPage> {
+async fn list(replica: &Arc<Replica>, request: pb::BrokerListRequest) -> Result<ListPage, pb::Refused> {
     let limit = request.limit.clamp(1, LIST_RECORDS_MAX) as usize;
     let bytes_max = request.bytes_max.clamp(1, LIST_BYTES_MAX) as usize;
+    let unreadable = |error: std::io::Error| refused(Reason::Storage, error.to_string());
     let read = move |reader: &PartitionReader| {
-        reader.list_page(&request.prefix, &request.after_key, &request.before_key, limit, bytes_max)
+        let pb::BrokerListRequest { prefix, first_key, after_key, before_key, keys_only, keys, .. } = request;
+        if let Some(refusal) = keys.iter().find_map(|key| gets::misrouted(reader, key)) {
+            return Err(refusal);
+        }
+        if !keys.is_empty() {
+            return reader.get_many(keys, bytes_max).map_err(unreadable);
+        }
+        let scan = Scan {
+            prefix: &prefix,
+            first_key: &first_key,
+            after_key: &after_key,
+            before_key: &before_key,
+            keys_only,
+        };
+        reader.scan(scan, limit, bytes_max).map_err(unreadable)
     };
-    replica.reader().off_runtime(read).await?
+    replica.reader().off_runtime(read).await.map_err(unreadable)?
 }

@@ -141,16 +141,21 @@ fn are_cached(reader: &PartitionReader, gets: &[Get]) -> bool {
 }
 
 pub fn read_one(reader: &PartitionReader, key: &[u8]) -> GetResult {
-    if let Some(misrouted) = reader.refuses(key) {
-        return GetResult::Refused(pb::Refused {
-            misrouted: Some(misrouted),
-            ..refused(Reason::Malformed, pb::Misrouted::REASON)
-        });
+    if let Some(refusal) = misrouted(reader, key) {
+        return GetResult::Refused(refusal);
     }
-    match reader.get(key) {
-        Ok(record) => GetResult::Found(pb::Found { record }),
+    match reader.find(key) {
+        Ok(found) => GetResult::Found(found),
         Err(error) => GetResult::Refused(refused(Reason::Storage, error.to_string())),
     }
+}
+
+/// The refusal of a key that the partition does not serve.
+pub fn misrouted(reader: &PartitionReader, key: &[u8]) -> Option<pb::Refused> {
+    Some(pb::Refused {
+        misrouted: Some(reader.refuses(key)?),
+        ..refused(Reason::Malformed, pb::Misrouted::REASON)
+    })
 }
 
 /// The responses to as many of the first gets as fit, at least one, and their size in bytes.

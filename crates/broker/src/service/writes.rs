@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use evenkeel_protocol::internal::v1::refused::Reason;
 use evenkeel_protocol::internal::v1::{self as pb};
-use evenkeel_protocol::{COMMAND_BYTES_MAX, SYSTEM_GROUP};
+use evenkeel_protocol::{COMMAND_BYTES_MAX, MESSAGE_BYTES_MAX, OUTCOME_RECORDS_BYTES_MAX, SYSTEM_GROUP};
 use evenkeel_raft_storage::Command;
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -26,7 +26,9 @@ use crate::service::writes::proposals::{TaggedWrite, bytes_of};
 
 /// Results that wait for one gateway's connection.
 const RESULTS_MAX: usize = 16_384;
-const FRAME_RESULTS_MAX: usize = 1_024;
+const FRAME_RESULTS_MAX: usize = 512;
+/// A frame that is too large would break the stream.
+const _: () = assert!(FRAME_RESULTS_MAX * OUTCOME_RECORDS_BYTES_MAX <= MESSAGE_BYTES_MAX / 2);
 
 type Results = mpsc::Sender<pb::WriteResult>;
 

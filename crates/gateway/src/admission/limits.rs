@@ -4,7 +4,7 @@ use std::fmt::Display;
 
 use bytes::Bytes;
 use evenkeel_protocol::v1::{Precondition, RequestId, Revision, precondition};
-use evenkeel_protocol::v2::{BatchOperation, batch_operation};
+use evenkeel_protocol::v3::{BatchOperation, batch_operation};
 use evenkeel_protocol::{PartitionId, TTL_MS};
 
 use crate::options::Limits;
@@ -64,7 +64,7 @@ impl Limits {
         at: impl Display,
     ) -> Result<(), Refusal> {
         let key = operation.key().ok_or_else(|| {
-            let problem = format!("{at}operation is missing or unknown; set put or delete, or in evenkeel.v2 check, touch or increment");
+            let problem = format!("{at}operation is missing or unknown; set put or delete, or an operation of evenkeel.v2 or v3 in their Write");
             Refusal::invalid("EMPTY_OPERATION", format!("{at}operation"), problem)
         })?;
         self.check_key(key, format_args!("{at}key"))?;

@@ -6,7 +6,8 @@ use axum::http::{HeaderMap, Method, Uri, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use evenkeel_api::batch::{Batch, BatchApplied, Colocation, Colocations};
-use evenkeel_protocol::v2::{self, WriteRequest};
+use evenkeel_protocol::v2;
+use evenkeel_protocol::v3::WriteRequest;
 use evenkeel_transport::Role;
 use tonic::Request;
 
@@ -18,20 +19,22 @@ use super::grpc_problem;
 use super::operation::{Operation, get, post, string};
 use super::pools::{fence, fence_parameter, required, respond};
 use super::query::Parameters;
-use super::records::request_id;
+use super::records::{TTL_HEADER, request_id};
 use super::rules::Rules;
 use super::state::SharedState;
 use crate::batch_json;
+use crate::records::batch_reads;
 use crate::records::service::WriteMethod;
 use crate::refusals::Refusal;
 use crate::rights::Rights;
 
 pub(super) fn operations() -> Vec<Operation> {
-    let too_low = "It needs cluster version 0.4 (CLUSTER_VERSION_TOO_LOW); nothing was changed";
+    let too_low = "It needs cluster version 0.4, or 0.5 for update, setTtl and get (CLUSTER_VERSION_TOO_LOW); nothing was changed";
     let operations = [
-        fence_parameter(post("/v2/batch", apply, Rules::role(Role::Write)))
+        fence_parameter(post("/v2/batch", apply, Rules::role(Role::Read)))
             .keyed()
             .named("applyBatch", "Applies operations to keys of one partition, all or none")
+            .description("Requires the role write, unless it has only gets without conditions.")
             .header(
                 "Idempotency-Key",
                 string(),
@@ -39,7 +42,7 @@ pub(super) fn operations() -> Vec<Operation> {
             )
             .json_body::<Batch>("The operations")
             .json::<BatchApplied>(200, "All were applied")
-            .problem(409, "An increment failed (NOT_A_NUMBER, OVERFLOW); nothing was written")
+            .problem(409, "An increment failed (NOT_A_NUMBER, OVERFLOW), or a record is a lock (KEY_LOCKED); nothing was written")
             .problem(501, too_low)
             .errors(&[PRECONDITION_FAILED, OUTCOME_UNKNOWN, DISK_FULL, TOO_LARGE]),
         get("/v2/colocations", list)
@@ -63,8 +66,18 @@ async fn apply(
     headers: HeaderMap,
     body: Bytes,
 ) -> Response {
+    let operations =
+        batch_json::parse(&body).map_err(|problem| Refusal::invalid("BAD_BODY", "body", problem));
+    let is_read = operations.as_deref().is_ok_and(batch_reads::is_read);
     let applied = async {
+        if !is_read {
+            rights.require(Role::Write)?;
+        }
         Parameters::of(&uri, &[])?;
+        if headers.contains_key(TTL_HEADER) {
+            let problem = "a batch takes no Evenkeel-Ttl-Ms; give ttlMs in its operations";
+            return Err(Refusal::invalid("BAD_TTL", "Evenkeel-Ttl-Ms", problem).into());
+        }
         if headers.contains_key(header::IF_MATCH) || headers.contains_key(header::IF_NONE_MATCH) {
             return Err(Refusal::invalid(
                 "BAD_PRECONDITION",
@@ -73,18 +86,20 @@ async fn apply(
             )
             .into());
         }
-        let operations =
-            batch_json::parse(&body).map_err(|problem| Refusal::invalid("BAD_BODY", "body", problem))?;
         let request = WriteRequest {
-            operations,
+            operations: operations?,
             request_id: request_id(&headers, &Method::POST, &[], &body, None)?,
             fence: fence(&headers)?,
         };
         state.records.wait_for_revisions().await;
-        state.records.write(&rights, WriteMethod::Batch, Request::new(request)).await
+        state.records.write(&rights, WriteMethod::Batch, Request::new(request)).await.map(batch_json::applied)
     };
+    // A write that has been applied can no longer be refused for the size of its response.
+    if is_read {
+        return respond(&state, &uri, applied).await;
+    }
     match applied.await {
-        Ok(applied) => Json(batch_json::applied(applied)).into_response(),
+        Ok(applied) => Json(applied).into_response(),
         Err(status) => grpc_problem::response(&status, &uri),
     }
 }

@@ -21,13 +21,13 @@ use super::errors::{
 };
 use super::operation::{Operation, integer_from, post};
 use super::query::Parameters;
-use super::records_json::{deleted_json, page_token, record_json, token_text};
 use super::rules::Rules;
 use super::state::SharedState;
 use super::{grpc_problem, partitions};
 use crate::json_body;
 use crate::records::misplaced::MISPLACED_PER_PAGE_MAX;
 use crate::records::repair::{self, KeyVersion};
+use crate::records_json::{deleted_json, page_token, record_json, token_text};
 use crate::refusals::Refusal;
 
 pub(super) fn operations() -> Vec<Operation> {

@@ -60,6 +60,19 @@ impl Parameters {
         })
     }
 
+    /// False if it is not given.
+    pub(super) fn switch(&self, name: &'static str) -> Result<bool, Refusal> {
+        match self.given(name) {
+            None => Ok(false),
+            Some(given) if given.eq_ignore_ascii_case(b"true") => Ok(true),
+            Some(given) if given.eq_ignore_ascii_case(b"false") => Ok(false),
+            Some(other) => {
+                let problem = format!("{name} = \"{}\": write true or false", other.escape_ascii());
+                Err(Refusal::invalid("BAD_PARAMETER", name, problem))
+            }
+        }
+    }
+
     pub(super) fn consistency(&self) -> Result<Consistency, Refusal> {
         let is = |given: &[u8], name| same_name(&String::from_utf8_lossy(given), name);
         match &*self.bytes("consistency") {

@@ -1,7 +1,7 @@
 //! Records over plain HTTP, for curl and for programs without gRPC: the same service, with the same limits,
 //! roles, metrics and errors.
 //!
-//! A record is its value: the body is raw bytes. Lists and watches are JSON, see `records_json.rs`. `/v1` and
+//! A record is its value: the body is raw bytes. Lists and watches are JSON, see `crate::records_json`. `/v1` and
 //! `/v2` differ only in their entity tags, see `entity_tags.rs`.
 
 use axum::Json;
@@ -10,10 +10,10 @@ use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use evenkeel_api::problem::Reason;
-use evenkeel_api::records::{Deleted, RecordPage, WatchError, Written};
-use evenkeel_protocol::v2::{BatchPut, WriteRequest, batch_operation};
-
-use evenkeel_protocol::v1::{BatchDelete, GetRequest, ListRequest, RequestId};
+use evenkeel_api::records::{Deleted, Record, RecordPage, WatchError, Written};
+use evenkeel_protocol::v1::{BatchDelete, GetRequest, RequestId};
+use evenkeel_protocol::v2::BatchPut;
+use evenkeel_protocol::v3::{BatchUpdate, ListRequest, WriteRequest, batch_operation};
 use evenkeel_protocol::{ClusterUuid, Cursor, Revision};
 use evenkeel_server::http::RouteInput;
 use evenkeel_transport::Role;
@@ -26,28 +26,29 @@ use super::errors::{
     BAD_GATEWAY, BAD_REQUEST, CONFLICT, DISK_FULL, NOT_FOUND, OUTCOME_UNKNOWN, OVERLOADED,
     PRECONDITION_FAILED, TOO_LARGE, UNAVAILABLE, problem_with,
 };
-use super::operation::{Operation, delete, get, integer_from, one_of, put, string};
+use super::operation::{Operation, delete, get, integer_from, one_of, put, string, switch};
 use super::query::{Parameters, decoded};
-use super::records_json::{page_token, record_json, revision_text, token_text};
 use super::rules::Rules;
 use super::state::{HttpState, SharedState};
 use super::{event_streams, grpc_problem, pools, watches};
 use crate::admission::responses::with_permit_in_bytes;
 use crate::records::cluster_identity::uuid_to_issue;
 use crate::records::service::{RecordsService, WriteMethod};
+use crate::records_json::{page_token, record_json, revision_text, token_text};
 use crate::refusals::Refusal;
 use crate::rights::Rights;
 
 const POSITION: &str = "evenkeel-position";
 const PARTITION: &str = "evenkeel-partition";
+pub(super) const TTL_HEADER: &str = "evenkeel-ttl-ms";
+const EXPIRES_IN_HEADER: &str = "evenkeel-expires-in-ms";
 const OCTET_STREAM: &str = "application/octet-stream";
 const IDEMPOTENCY_KEY_BYTES_MAX: usize = 256;
 
 pub(super) fn operations() -> Vec<Operation> {
     let (v1, v2) = (TagKind::Version, TagKind::Revision);
     let in_v1 = "Like /v2/records/{key}, but the ETag is the version, which restarts at 1 after a delete or a restore.";
-    let too_low =
-        "If-Match needs cluster version 0.2, and ttlMs 0.4 (CLUSTER_VERSION_TOO_LOW); nothing was written";
+    let too_low = "If-Match needs cluster version 0.2, ttlMs 0.4, and keepTtl 0.5 (CLUSTER_VERSION_TOO_LOW); nothing was written";
     let not_modified = describe_read("/v2/records/{*key}", "readRecordV2", v2)
         .response(304, "The record has an ETag that If-None-Match names");
     let operations = [
@@ -70,6 +71,7 @@ pub(super) fn operations() -> Vec<Operation> {
                 integer_from(1_000),
                 "The record expires after this many milliseconds, up to 365 days",
             )
+            .query("keepTtl", switch(), "Changes only the value. The record must exist")
             .problem(
                 415,
                 "The body has a Content-Encoding, and would be stored undecoded; nothing was written",
@@ -92,9 +94,13 @@ fn describe_list(path: &'static str, id: &str) -> Operation {
         .named(id, "Lists records in key order, or watches their changes")
         .description(
             "A page is not a snapshot. Keys and values that are not UTF-8 are in keyBase64 and valueBase64. \
-             With Accept: text/event-stream, the only query parameters are prefix and lastEventId.",
+             With Accept: text/event-stream, the only query parameters are prefix, key and lastEventId.",
         )
         .query("prefix", string(), "Only keys that start with this")
+        .query("start", string(), "Only this key and greater ones")
+        .query("end", string(), "Only smaller keys")
+        .query("keysOnly", switch(), "Leaves the values out")
+        .query("key", string(), "Only this key, in place of prefix; events only")
         .query("limit", limit, "The most records on a page")
         .query("pageToken", string(), "The nextPageToken of the previous page; opaque")
         .query("partition", integer_from(1), "Only this partition")
@@ -116,6 +122,7 @@ fn describe_list(path: &'static str, id: &str) -> Operation {
             "The changes after Last-Event-ID are no longer kept, or it or pageToken is from another cluster: \
              list the records again and watch from there",
         )
+        .problem(501, "start, end and keysOnly need cluster version 0.5 (CLUSTER_VERSION_TOO_LOW)")
         .errors(&[NOT_FOUND])
 }
 
@@ -146,6 +153,7 @@ fn write_rules(path: &str) -> Rules {
 fn describe_write(path: &'static str, id: &str, tags: TagKind) -> Operation {
     let operation = write_parameters(put(path, write, write_rules(path)), tags)
         .named(id, "Writes a record")
+        .header("Evenkeel-Ttl-Ms", integer_from(1_000), "The record expires after this many milliseconds")
         .body(OCTET_STREAM, any_bytes(), "The value: any bytes, or none")
         .errors(&[TOO_LARGE]);
     let operation = record_headers(operation.json::<Written>(200, "The record was replaced"), tags);
@@ -261,8 +269,8 @@ async fn read(State(state): State<SharedState>, rights: Rights, uri: Uri, header
         }
     };
     if record.ttl_ms > 0 {
-        response.headers_mut().insert("evenkeel-ttl-ms", record.ttl_ms.into());
-        response.headers_mut().insert("evenkeel-expires-in-ms", record.expires_in_ms.into());
+        response.headers_mut().insert(TTL_HEADER, record.ttl_ms.into());
+        response.headers_mut().insert(EXPIRES_IN_HEADER, record.expires_in_ms.into());
     }
     let tag = tags.etag(record.version, revision);
     add_headers(response.headers_mut(), tags, tag, record.position, record.partition_id);
@@ -279,22 +287,21 @@ async fn write(
 ) -> Response {
     let tags = TagKind::of_path(uri.path());
     let written = async {
-        let parameters = Parameters::of(&uri, if tags == TagKind::Revision { &["ttlMs"] } else { &[] })?;
-        let bad_ttl = || {
-            Refusal::invalid(
-                "BAD_TTL",
-                "ttlMs",
-                "ttlMs: write a whole number of milliseconds, from 1 second to 365 days",
-            )
-        };
-        let ttl_ms = parameters
-            .given("ttlMs")
-            .map(|given| String::from_utf8_lossy(given).parse().map_err(|_| bad_ttl()))
-            .transpose()?;
+        let parameters =
+            Parameters::of(&uri, if tags == TagKind::Revision { &["ttlMs", "keepTtl"] } else { &[] })?;
         let (key, precondition) = (key(&uri)?, tags.precondition(&headers)?);
-        let request_id = request_id(&headers, &method, &key, &value, ttl_ms)?;
-        let operations =
-            vec![batch_operation::Operation::Put(BatchPut { key, value, precondition, ttl_ms }).into()];
+        let (ttl_ms, keeps_ttl) = (ttl_ms(&parameters, &headers)?, parameters.switch("keepTtl")?);
+        if keeps_ttl && ttl_ms.is_some() {
+            return Err(Refusal::invalid("BAD_TTL", "keepTtl", "give keepTtl or a TTL, not both").into());
+        }
+        // No put has a TTL of 0, so the same key and value without keepTtl are another request.
+        let request_id = request_id(&headers, &method, &key, &value, ttl_ms.or(keeps_ttl.then_some(0)))?;
+        let operation = if keeps_ttl {
+            batch_operation::Operation::Update(BatchUpdate { key, value, precondition })
+        } else {
+            batch_operation::Operation::Put(BatchPut { key, value, precondition, ttl_ms })
+        };
+        let operations = vec![operation.into()];
         let request = Request::new(WriteRequest { operations, request_id, fence: pools::fence(&headers)? });
         ready(&state, tags).await.write(&rights, WriteMethod::Put, request).await
     };
@@ -316,6 +323,28 @@ async fn write(
         }
         Err(status) => grpc_problem::response(&status, &uri),
     }
+}
+
+/// The TTL of a put: its parameter, or the header that a get has returned.
+fn ttl_ms(parameters: &Parameters, headers: &HeaderMap) -> Result<Option<u64>, Refusal> {
+    let in_query = parameters.given("ttlMs").map(|given| ("ttlMs", &given[..]));
+    let in_headers =
+        headers.get_all(TTL_HEADER).into_iter().map(|given| ("Evenkeel-Ttl-Ms", given.as_bytes()));
+    let mut ttl_ms = None;
+    for (name, given) in in_query.into_iter().chain(in_headers) {
+        let refused = |problem| Refusal::invalid("BAD_TTL", name, format!("{name}: {problem}"));
+        let given: u64 = String::from_utf8_lossy(given)
+            .parse()
+            .map_err(|_| refused("write a whole number of milliseconds, from 1 second to 365 days"))?;
+        if ttl_ms.replace(given).is_some_and(|other| other != given) {
+            return Err(refused("another TTL is given too; give one"));
+        }
+    }
+    if ttl_ms.is_none() && headers.contains_key(EXPIRES_IN_HEADER) {
+        let problem = "Evenkeel-Expires-In-Ms sets no TTL; send Evenkeel-Ttl-Ms, or neither";
+        return Err(Refusal::invalid("BAD_TTL", "Evenkeel-Expires-In-Ms", problem));
+    }
+    Ok(ttl_ms)
 }
 
 async fn remove(
@@ -357,13 +386,20 @@ async fn list_or_watch(
         return watches::watch(records, rights, &uri, &headers).await;
     }
     let listed = async {
-        let parameters = Parameters::of(&uri, &["prefix", "limit", "pageToken", "consistency", "partition"])?;
+        let parameters = Parameters::of(
+            &uri,
+            &["prefix", "limit", "pageToken", "consistency", "partition", "start", "end", "keysOnly"],
+        )?;
+        let keys_only = parameters.switch("keysOnly")?;
         let request = ListRequest {
             prefix: parameters.bytes("prefix"),
             partition_id: parameters.number("partition", 0)?,
             page_size: i32::try_from(parameters.number("limit", 0)?).unwrap_or(i32::MAX),
             page_token: page_token(&parameters.bytes("pageToken"))?,
             consistency: parameters.consistency()?.into(),
+            start: parameters.bytes("start"),
+            end: parameters.bytes("end"),
+            keys_only,
         };
         let (_, page, _permit) = records.list(&rights, Request::new(request), false).await?.into_parts();
         let cluster = uuid_to_issue(ClusterUuid::from_wire(&page.cluster_uuid), &records.topology().borrow());
@@ -372,7 +408,12 @@ async fn list_or_watch(
         let page = RecordPage {
             next_page_token: token_text(&page.next_page_token),
             positions,
-            records: page.records.iter().map(record_json).collect(),
+            records: page
+                .records
+                .iter()
+                .map(record_json)
+                .map(|record| if keys_only { Record { value: None, ..record } } else { record })
+                .collect(),
         };
         let body = serde_json::to_string(&page).expect("a page has only string keys");
         // As JSON a record takes up to six times its bytes, and it is the JSON that waits for the client.

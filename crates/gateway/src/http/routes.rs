@@ -52,6 +52,7 @@ fn sections() -> Vec<Section> {
             "Read, write, list and watch records.",
             &[records::operations, super::batch::operations],
         ),
+        section("Elections", "Key locks, leader election and sessions.", &[super::elections::operations]),
         section("Pools", "Share out work among processes, and fence their writes.", &[pools::operations]),
         section(
             "Cluster",

@@ -22,8 +22,9 @@ use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use evenkeel_api::records::WatchError;
 use evenkeel_cluster::topology::SharedTopology;
-use evenkeel_protocol::v1::{WatchRequest, watch_event};
+use evenkeel_protocol::v1::watch_event;
 use evenkeel_protocol::v2::{WatchEvent, WatchResponse};
+use evenkeel_protocol::v3::WatchRequest;
 use evenkeel_protocol::{ClusterUuid, Cursor};
 use evenkeel_server::http::{HEADER_BYTES_MAX, LargeMessage, Unsent, in_chunks};
 use futures::{Stream, StreamExt};
@@ -35,9 +36,9 @@ use tonic::{Request, Status};
 use super::event_streams::LAST_EVENT_ID;
 use super::grpc_problem;
 use super::query::Parameters;
-use super::records_json::{deleted_json, record_json};
 use crate::records::cluster_identity::uuid_to_issue;
 use crate::records::service::RecordsService;
+use crate::records_json::{deleted_json, record_json};
 use crate::refusals::Refusal;
 use crate::rights::Rights;
 
@@ -58,7 +59,7 @@ const ID_BYTES_MAX: usize = HEADER_BYTES_MAX - (16 << 10);
 
 type Changes = crate::records::service::WatchStream;
 
-/// Streams the changes of keys with a prefix, after `Last-Event-ID` or from now on.
+/// Streams the changes of one key or of those with a prefix, after `Last-Event-ID` or from now on.
 pub(super) async fn watch(
     records: &RecordsService,
     rights: Rights,
@@ -74,8 +75,15 @@ pub(super) async fn watch(
 
 /// `sent` tracks how much of the stream the client has read.
 fn response(stream: EventStream, sent: LargeMessage) -> Response {
+    event_response(stream.events(), sent)
+}
+
+pub(super) fn event_response(
+    events: impl Stream<Item = Result<Event, Infallible>> + Send + 'static,
+    sent: LargeMessage,
+) -> Response {
     let keep_alive = KeepAlive::new().interval(KEEP_ALIVE);
-    let mut response = Sse::new(stream.events()).keep_alive(keep_alive).into_response();
+    let mut response = Sse::new(events).keep_alive(keep_alive).into_response();
     response.extensions_mut().insert(sent);
     in_chunks(response.map(tonic::body::Body::new)).map(axum::body::Body::new)
 }
@@ -88,7 +96,7 @@ async fn start(
     unsent: Unsent,
 ) -> Result<EventStream, Status> {
     // Browsers cannot set the header on their first request.
-    let parameters = Parameters::of(uri, &["prefix", "lastEventId"])?;
+    let parameters = Parameters::of(uri, &["prefix", "key", "lastEventId"])?;
     let given = match headers.get(LAST_EVENT_ID) {
         Some(value) => value.as_bytes().to_vec(),
         None => parameters.bytes("lastEventId").to_vec(),
@@ -98,17 +106,34 @@ async fn start(
             "Last-Event-ID: not a list of PARTITION:POSITION; send the id of an event as it was, or none";
         Refusal::invalid("BAD_AFTER", "Last-Event-ID", problem)
     })?;
-    let (prefix, after) = (parameters.bytes("prefix"), cursor.after());
-    let cluster_uuid = ClusterUuid::to_wire(cursor.cluster);
-    let mut request = Request::new(WatchRequest { prefix, partition_ids: Vec::new(), after, cluster_uuid });
+    let key = parameters.bytes("key");
+    if key.is_empty() && parameters.given("key").is_some() {
+        return Err(Refusal::invalid(
+            "EMPTY_KEY",
+            "key",
+            "key is empty; give a key, or leave it out to watch a prefix",
+        )
+        .into());
+    }
+    let mut request = Request::new(WatchRequest {
+        prefix: parameters.bytes("prefix"),
+        key: key.clone(),
+        partition_ids: Vec::new(),
+        after: cursor.after(),
+        cluster_uuid: ClusterUuid::to_wire(cursor.cluster),
+    });
     request.extensions_mut().insert(unsent);
     let changes = records.watch(rights, request).await?.into_inner();
-    let partitions = records.partitions_known();
-    for partition in 1..=partitions as u32 {
-        cursor.positions.entry(partition).or_insert(Cursor::NOT_BEGUN);
+    let partitions: Vec<u32> = if key.is_empty() {
+        (1..=records.partitions_known() as u32).collect()
+    } else {
+        vec![records.partition_of(&key)]
+    };
+    for partition in &partitions {
+        cursor.positions.entry(*partition).or_insert(Cursor::NOT_BEGUN);
     }
     let mut stream = EventStream { inside, ..EventStream::new(changes, cursor, records.topology().clone()) };
-    stream.wait_for_start(partitions).await?;
+    stream.wait_for_start(partitions.len()).await?;
     check_length(&stream.cursor)?;
     Ok(stream)
 }
@@ -287,7 +312,7 @@ impl EventStream {
     }
 }
 
-fn error_event(status: &Status) -> Event {
+pub(super) fn error_event(status: &Status) -> Event {
     let error = WatchError { detail: status.message().to_owned(), cause: grpc_problem::cause(status) };
     Event::default().event("error").json_data(error).expect("a problem has only string keys")
 }

@@ -4,7 +4,7 @@ use evenkeel_cluster::topology::SeenLeader;
 use evenkeel_protocol::internal::v1::refused::Reason;
 use evenkeel_protocol::internal::v1::{Misrouted, outcome, write_result};
 use evenkeel_protocol::v1::BatchResponse;
-use evenkeel_protocol::{ClusterUuid, NodeId, PartitionId, Position, Revision};
+use evenkeel_protocol::{ClusterUuid, NodeId, OUTCOME_RECORDS_BYTES_MAX, PartitionId, Position, Revision};
 
 use super::cluster_identity::revision;
 use super::replay::RetryReason;
@@ -41,6 +41,16 @@ pub(crate) fn applied(
         }
         outcome::Outcome::Malformed(malformed) if malformed.request_id_reused => {
             Err(Refusal::RequestIdReused)
+        }
+        outcome::Outcome::Malformed(outcome::Malformed { locked_operation: Some(operation), .. }) => {
+            Err(Refusal::KeyLocked { operation })
+        }
+        outcome::Outcome::Malformed(malformed) if malformed.gets_too_large => {
+            let problem = format!(
+                "the gets have found more than {OUTCOME_RECORDS_BYTES_MAX} bytes, and nothing was written; send them in a \
+                 batch of only gets without conditions, and make the writes depend on their revisions"
+            );
+            Err(Refusal::invalid("GETS_TOO_LARGE", "operations", problem))
         }
         outcome::Outcome::Malformed(malformed) => Err(Refusal::BrokerMisbehaved { detail: malformed.reason }),
     }

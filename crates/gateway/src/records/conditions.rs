@@ -6,7 +6,7 @@
 use evenkeel_cluster::topology::Topology;
 use evenkeel_controller::pools::Refused;
 use evenkeel_protocol::v1::precondition::Condition;
-use evenkeel_protocol::v2::BatchOperation;
+use evenkeel_protocol::v3::BatchOperation;
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, Revision};
 
 use crate::refusals::Refusal;
@@ -18,8 +18,8 @@ pub(crate) struct Requirements {
     needs_v0_2: bool,
     /// The write has a fence, which brokers before cluster version 0.3 would ignore.
     is_fenced: bool,
-    /// Brokers before cluster version 0.4 would ignore a TTL, and each would refuse the rest in its own way.
-    needs_v0_4: bool,
+    /// The version that the operations need. Earlier brokers would ignore a TTL, and each would refuse the rest in its own way.
+    operations_need: ClusterVersion,
     /// The first operation that names each cluster. Two are enough to hold one that is foreign.
     clusters: Vec<(u32, ClusterUuid)>,
 }
@@ -28,7 +28,7 @@ impl Requirements {
     pub(crate) fn of(operations: &[BatchOperation]) -> Self {
         let mut requirements = Self::default();
         for (index, operation) in (0..).zip(operations) {
-            requirements.needs_v0_4 |= !operation.is_plain();
+            requirements.operations_need = requirements.operations_need.max(operation.needs());
             match operation.precondition().and_then(|given| given.condition) {
                 Some(Condition::RevisionEquals(revision)) => {
                     requirements.needs_v0_2 = true;
@@ -54,8 +54,11 @@ impl Requirements {
         if self.is_fenced && version < ClusterVersion::V0_3 {
             return Err(Refused::ClusterVersionTooLow { version }.into());
         }
-        if self.needs_v0_4 && version < ClusterVersion::V0_4 {
-            return Err(Refusal::NeedsV0_4 { version });
+        if version < self.operations_need {
+            return Err(match self.operations_need {
+                ClusterVersion::V0_4 => Refusal::NeedsV0_4 { version },
+                _ => Refusal::NeedsV0_5 { version },
+            });
         }
         if !self.needs_v0_2 {
             return Ok(());
@@ -74,7 +77,7 @@ impl Requirements {
 mod tests {
     use evenkeel_protocol::Position;
     use evenkeel_protocol::v1::{BatchDelete, Precondition};
-    use evenkeel_protocol::v2::batch_operation;
+    use evenkeel_protocol::v3::batch_operation;
 
     use super::*;
 

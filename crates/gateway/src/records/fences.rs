@@ -49,18 +49,17 @@ pub(super) async fn raise(
         partitions.extend(1..=partitions_count);
     }
     let partition_ids: Vec<u32> = partitions.into_iter().collect();
-    let fence = &fence;
-    let raise_in = |id| async move {
-        let write = router.write(
-            PartitionId(id),
-            Write { operations: Vec::new(), request_id: None, fence: Some(fence.clone()), deadline },
-        );
-        match Box::pin(write).await {
-            // Unlike other writes, this one may be repeated whatever became of it.
-            Err(Refusal::OutcomeUnknown { partition, .. }) => Err(Refusal::ReadTimedOut { partition }),
-            raised => raised.map(drop),
-        }
-    };
-    stream::iter(partition_ids.clone()).map(Ok).try_for_each_concurrent(IN_FLIGHT_MAX, raise_in).await?;
+    let raise = |id| raise_in(router, &fence, PartitionId(id), deadline);
+    stream::iter(partition_ids.clone()).map(Ok).try_for_each_concurrent(IN_FLIGHT_MAX, raise).await?;
     Ok(RaiseFenceResponse { partition_ids, partitions_count })
+}
+
+pub(super) async fn raise_in(
+    router: &Router,
+    fence: &Fence,
+    partition: PartitionId,
+    deadline: Instant,
+) -> Result<(), Refusal> {
+    let write = Write { operations: Vec::new(), request_id: None, fence: Some(fence.clone()), deadline };
+    Box::pin(router.write(partition, write)).await.map(drop).map_err(Refusal::repeatable)
 }

@@ -7,8 +7,9 @@ use evenkeel_protocol::v1::{
     BatchDelete, BatchRequest, BatchResponse, DeleteRequest, DeleteResponse, GetRequest, GetResponse,
     ListRequest, ListResponse, PutRequest, PutResponse, StreamedWrites, WatchRequest, WatchResponse,
 };
-use evenkeel_protocol::v2::batch_operation::Operation;
-use evenkeel_protocol::v2::{self, BatchPut, WriteRequest, WriteResponse};
+use evenkeel_protocol::v2::{self, BatchPut};
+use evenkeel_protocol::v3::batch_operation::Operation;
+use evenkeel_protocol::v3::{WriteRequest, WriteResponse};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use tokio::time::Instant;
@@ -60,7 +61,9 @@ impl Records for RecordsService {
 
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
         let may_be_old_backup = OldBackups::may_be_one(&request);
-        Ok(Self::list(self, &self.rights(&request)?, request, may_be_old_backup).await?.map(Into::into))
+        Ok(Self::list(self, &self.rights(&request)?, request.map(Into::into), may_be_old_backup)
+            .await?
+            .map(Into::into))
     }
 
     type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
@@ -73,7 +76,7 @@ impl Records for RecordsService {
             backups.iter().for_each(|backups| backups.note_changes(opened, &changes));
             Ok(changes.into())
         };
-        Ok(Self::watch(self, self.rights(&request)?, request)
+        Ok(Self::watch(self, self.rights(&request)?, request.map(Into::into))
             .await?
             .map(|changes| changes.map(convert).boxed()))
     }

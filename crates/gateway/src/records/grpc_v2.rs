@@ -34,9 +34,9 @@ pub(crate) struct RecordsV2 {
 impl Records for RecordsV2 {
     async fn write(&self, request: Request<WriteRequest>) -> Result<Response<WriteResponse>, Status> {
         self.records
-            .write(&self.records.rights(&request)?, WriteMethod::Batch, request)
+            .write(&self.records.rights(&request)?, WriteMethod::Batch, request.map(Into::into))
             .await
-            .map(Response::new)
+            .map(|written| Response::new(written.into()))
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
@@ -44,13 +44,13 @@ impl Records for RecordsV2 {
     }
 
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
-        self.records.list(&self.records.rights(&request)?, request, false).await
+        self.records.list(&self.records.rights(&request)?, request.map(Into::into), false).await
     }
 
     type WatchStream = WatchStream;
 
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<WatchStream>, Status> {
-        self.records.watch(self.records.rights(&request)?, request).await
+        self.records.watch(self.records.rights(&request)?, request.map(Into::into)).await
     }
 
     async fn colocate(&self, request: Request<Colocation>) -> Result<Response<Keyspace>, Status> {

@@ -17,8 +17,9 @@ use std::pin::pin;
 use bytes::Bytes;
 use evenkeel_cluster::topology::Topology;
 use evenkeel_protocol::internal::v1::{BrokerListRequest, Page};
-use evenkeel_protocol::v1::{Consistency, ListRequest, PartitionPosition};
+use evenkeel_protocol::v1::{Consistency, PartitionPosition};
 use evenkeel_protocol::v2::{ListResponse, Record};
+use evenkeel_protocol::v3::ListRequest;
 use evenkeel_protocol::{ClusterUuid, PartitionId};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, TryFutureExt, TryStreamExt};
@@ -68,8 +69,19 @@ pub(crate) async fn page(
     let token = PageToken::decode(&request.page_token, &request.prefix)?;
     let stale = request.consistency() == Consistency::Stale;
     // Slices of the request would keep the whole message in memory while a partition has no leader.
-    let prefix = Bytes::copy_from_slice(&request.prefix);
+    let [prefix, first_key, before_key] =
+        [&request.prefix, &request.start, &request.end].map(|key| Bytes::copy_from_slice(key));
+    let keys_only = request.keys_only;
     drop(request);
+    if !before_key.is_empty() && first_key > before_key {
+        let (start, end) = (first_key.escape_ascii(), before_key.escape_ascii());
+        let problem =
+            format!("the range is reversed: start \"{start}\" sorts after end \"{end}\"; swap them");
+        return Err(Refusal::invalid("BAD_RANGE", "start", problem));
+    }
+    if keys_only || !first_key.is_empty() || !before_key.is_empty() {
+        router.require_v0_5(deadline).await?;
+    }
     if let Some(theirs) = token.cluster {
         check_cluster(&router.topology, theirs, deadline).await?;
     }
@@ -78,6 +90,9 @@ pub(crate) async fn page(
     let bytes_max = (PAGE_BYTES_MAX / partitions.len()).max(PARTITION_BYTES_MIN);
     let ask = BrokerListRequest {
         prefix,
+        first_key,
+        before_key,
+        keys_only,
         after_key: token.after_key.clone(),
         limit: u32::try_from(part_of_page(page_size, partitions.len())).unwrap_or(u32::MAX),
         stale,
@@ -98,6 +113,12 @@ pub(crate) async fn page(
     Ok((response(merged, positions, cluster, &router.topology.borrow()), is_extended))
 }
 
+/// What every listed key begins with, as far as the request shows it. Pure.
+pub(super) fn common_prefix(ListRequest { prefix, start, end, .. }: &ListRequest) -> &[u8] {
+    let shared = start.iter().zip(end.iter()).take_while(|(of_start, of_end)| of_start == of_end).count();
+    if shared > prefix.len() { &start[..shared] } else { prefix }
+}
+
 /// Asks each partition once, `fan_out` at a time. Returns the merged page, and the position of each partition
 /// whose broker gave one.
 async fn read_parts(
@@ -115,7 +136,7 @@ async fn read_parts(
     loop {
         // Once the page has to end with its last record, only what precedes that can still get into it.
         let last = merged.records.last().filter(|_| merged.more);
-        let before_key = last.map_or_else(Bytes::new, |last| last.key.clone());
+        let before_key = last.map_or(&ask.before_key, |last| &last.key).clone();
         asked.extend(partitions.by_ref().take(fan_out - asked.len()).map(|partition| {
             let before_key = before_key.clone();
             let ask = BrokerListRequest { partition_id: partition.0, before_key, ..ask.clone() };
@@ -189,7 +210,7 @@ fn part_of_page(page_size: usize, partitions: usize) -> usize {
 
 /// Waits until every partition has a broker that can be asked, and only then for one of the few permits: a
 /// partition without a leader keeps no permit from others.
-async fn acquire_permit<'a>(
+pub(super) async fn acquire_permit<'a>(
     router: &Router,
     pages: &'a Semaphore,
     partitions: &[PartitionId],

@@ -1,14 +1,18 @@
 //! Requests for records. [`service`] checks a request, and `writes`, `streamed_writes`, `reads`, `list` or
 //! `watch` sends it to brokers through the [`router`]. `replay` decides what follows a failed attempt.
+//! `sessions` and `elections` are built from these.
 
 mod attempt;
+pub(crate) mod batch_reads;
 pub(crate) mod cluster_identity;
 pub(crate) mod colocations;
 mod conditions;
+mod elections;
 mod exemptions;
 mod fences;
 mod grpc_v1;
 pub(crate) mod grpc_v2;
+mod grpc_v3;
 mod list;
 pub(crate) mod misplaced;
 mod old_backups;
@@ -21,6 +25,7 @@ mod request_ids;
 pub(crate) mod router;
 mod routing_source;
 pub(crate) mod service;
+pub(crate) mod sessions;
 mod stream_load;
 mod streamed_writes;
 pub(crate) mod watch;

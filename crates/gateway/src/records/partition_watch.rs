@@ -266,7 +266,13 @@ impl PartitionWatch {
         self.cluster = self.cluster.or_else(|| self.router.cluster_uuid());
         changes.cluster_uuid = ClusterUuid::to_wire(self.cluster);
         let puts = changes.events.iter_mut().filter(|event| event.kind() == watch_event::Kind::Put);
-        puts.filter_map(|put| put.record.as_mut()).for_each(|record| set_revision(record, self.cluster));
+        puts.filter_map(|put| put.record.as_mut()).for_each(|record| {
+            set_revision(record, self.cluster);
+            // Brokers leave it out if the change has started the TTL.
+            if record.expires_in_ms == 0 {
+                record.expires_in_ms = record.ttl_ms;
+            }
+        });
         news.then_some(changes)
     }
 }

@@ -3,14 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use evenkeel_cluster::topology::{BrokerView, Topology};
-use evenkeel_protocol::internal::v1::Refused;
 use evenkeel_protocol::internal::v1::refused::Reason;
+use evenkeel_protocol::internal::v1::{BrokerGetRequest, Found, Refused};
 use evenkeel_protocol::{NodeId, PartitionId};
 use rand::seq::SliceRandom;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Code, Status};
 
+use super::cluster_identity::set_revision;
 use super::replay::{Next, Replay, RetryReason};
 use super::router::{Router, sheds};
 use crate::links::broker_link::{BrokerLink, ReadResponse};
@@ -22,6 +24,32 @@ use crate::refusals::Refusal;
 const STALE_ATTEMPT_MAX: Duration = Duration::from_secs(1);
 
 impl Router {
+    /// Reads one key, and follows a partition that says it belongs elsewhere.
+    pub(super) async fn get(
+        &self,
+        key: &Bytes,
+        stale: bool,
+        deadline: Instant,
+    ) -> Result<(PartitionId, Found), Refusal> {
+        let partitions = self.partitions_count(deadline).await?;
+        let mut is_rerouted = false;
+        let (partition, mut found) = loop {
+            let partition = self.partitioner(partitions)(key);
+            let found = self.read(partition, stale, true, deadline, |broker, until| {
+                let ask = BrokerGetRequest { partition_id: partition.0, key: key.clone(), stale };
+                async move { broker.get(ask, until).await }
+            });
+            match found.await {
+                Err(Refusal::Misrouted) if !is_rerouted => is_rerouted = true,
+                found => break (partition, found?),
+            }
+        };
+        if let Some(record) = &mut found.record {
+            set_revision(record, self.cluster_uuid());
+        }
+        Ok((partition, found))
+    }
+
     /// Calls brokers until one returns a value, or until `deadline`. `call` gets the attempt's deadline.
     /// `alone` is false for one of many reads of a single request, which has one permit to wait for all of
     /// them.

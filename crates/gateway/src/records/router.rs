@@ -14,6 +14,7 @@ use prost::Message;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
+use super::cluster_identity::wait_for_new_cluster;
 use super::exemptions;
 use super::replay::{Replay, RetryReason};
 use super::request_ids::Lanes;
@@ -116,6 +117,23 @@ impl Router {
     /// `None` until the cluster has one and a broker has reported it.
     pub(crate) fn cluster_uuid(&self) -> Option<ClusterUuid> {
         self.topology.borrow().cluster_uuid
+    }
+
+    /// Refuses below cluster version 0.5. A new cluster gets a moment to leave the first version.
+    pub(super) async fn require_v0_5(&self, deadline: Instant) -> Result<(), Refusal> {
+        self.partitions_count(deadline).await?;
+        Box::pin(wait_for_new_cluster(&self.topology, deadline, |view| {
+            view.cluster_version > ClusterVersion::V0_1
+        }))
+        .await;
+        let version = self.topology.borrow().cluster_version;
+        if version < ClusterVersion::V0_5 { Err(Refusal::NeedsV0_5 { version }) } else { Ok(()) }
+    }
+
+    /// The key's partition by the known rules. A broker must have reported the number of partitions.
+    pub(crate) fn partition_of(&self, key: &[u8]) -> PartitionId {
+        let partitions_count = self.topology.borrow().partitions_count.max(1);
+        self.partitioner(partitions_count)(key)
     }
 
     pub(super) fn rules(&self) -> KnownRules {

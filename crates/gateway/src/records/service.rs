@@ -1,28 +1,26 @@
 //! What gRPC and HTTP share for records: checks a request, finds its partition, and routes it.
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_cluster::topology::{SharedTopology, Topology};
-use evenkeel_protocol::internal::v1::BrokerGetRequest;
 use evenkeel_protocol::v1::{
-    BatchResponse, BatchResult, Consistency, Fence, GetRequest, ListRequest, RaiseFenceResponse,
-    StreamedWrites, WatchRequest,
+    BatchResponse, BatchResult, Consistency, Fence, GetRequest, RaiseFenceResponse, StreamedWrites,
 };
-use evenkeel_protocol::v2::{
-    GetResponse, ListResponse, OperationResult, WatchResponse, WriteRequest, WriteResponse, batch_operation,
-};
-use evenkeel_server::http::{LargeMessage, with_permits};
+use evenkeel_protocol::v2::{GetResponse, ListResponse, WatchResponse};
+use evenkeel_protocol::v3::batch_operation::Operation;
+use evenkeel_protocol::v3::{ListRequest, OperationResult, WatchRequest, WriteRequest, WriteResponse};
+use evenkeel_server::http::{LargeMessage, MemoryPermit, with_permits};
 use evenkeel_transport::{Connection, Role};
-use futures::{Stream, StreamExt};
+use futures::StreamExt;
+use futures::stream::BoxStream;
 use prost::Message;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Code, Extensions, Request, Response, Status, Streaming};
 
 use super::attempt::batch_response;
 use super::cluster_identity::{self, check_cluster, set_revision};
@@ -31,7 +29,7 @@ use super::old_backups::OldBackups;
 use super::router::{Router, less_margin};
 use super::streamed_writes::StreamedWriteResults;
 use super::writes::Write;
-use super::{fences, list, routing_source, watch, watch_delivery};
+use super::{batch_reads, fences, list, routing_source, watch, watch_delivery};
 use crate::access;
 use crate::admission::budget::{Budget, Permit};
 use crate::admission::limits::{SEVERAL_PARTITIONS, check_request_id};
@@ -44,7 +42,9 @@ use crate::options::{Limits, Options};
 use crate::refusals::Refusal;
 use crate::rights::{Authentication, Rights};
 
-pub(crate) type WatchStream = Pin<Box<dyn Stream<Item = Result<WatchResponse, Status>> + Send>>;
+pub(crate) type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
+/// The messages of a stream, the large ones with their permits.
+pub(super) type Messages<T> = BoxStream<'static, Result<(T, Option<MemoryPermit>), Refusal>>;
 pub(super) type WriteResults = DropIfUnread<StreamedWriteResults<Streaming<StreamedWrites>>>;
 
 /// Under which name a write is counted, and its errors name fields.
@@ -60,7 +60,7 @@ pub(crate) struct RecordsService {
     pub(super) router: Arc<Router>,
     pub(crate) authentication: Authentication,
     fences: Box<dyn FenceChecker>,
-    limits: Limits,
+    pub(super) limits: Limits,
     watchers: Watchers,
     pub(crate) responses: ResponseBudget,
     /// Pages of lists in flight.
@@ -70,9 +70,9 @@ pub(crate) struct RecordsService {
     stopping: CancellationToken,
     put: MethodMetrics,
     delete: MethodMetrics,
-    get: MethodMetrics,
+    pub(super) get: MethodMetrics,
     list: MethodMetrics,
-    batch: MethodMetrics,
+    pub(super) batch: MethodMetrics,
     write_stream: MethodMetrics,
     watch: MethodMetrics,
 }
@@ -135,6 +135,11 @@ impl RecordsService {
         self.router.topology.borrow().partitions_count as usize
     }
 
+    /// The key's partition, as far as this gateway knows.
+    pub(crate) fn partition_of(&self, key: &[u8]) -> u32 {
+        self.router.partition_of(key).0
+    }
+
     /// Follows the cluster as this gateway sees it.
     pub(crate) fn topology(&self) -> &tokio::sync::watch::Receiver<SharedTopology> {
         &self.router.topology
@@ -173,7 +178,7 @@ impl RecordsService {
     }
 
     /// Runs a unary request under a permit, and records its metrics.
-    fn run_unary<T>(
+    pub(super) fn run_unary<T>(
         &self,
         metrics: &MethodMetrics,
         work: impl Future<Output = Result<T, Refusal>>,
@@ -209,7 +214,11 @@ impl RecordsService {
         method: WriteMethod,
         request: Request<WriteRequest>,
     ) -> Result<WriteResponse, Status> {
+        if !batch_reads::is_read(&request.get_ref().operations) {
+            rights.require(Role::Write)?;
+        }
         if let Some(fence) = &request.get_ref().fence {
+            rights.require(Role::Write)?;
             rights.check_pool(Role::Write, &fence.pool)?;
             // Until the fence is checked the write waits here, so it counts as in flight.
             let _permit = self.admit()?;
@@ -226,43 +235,67 @@ impl RecordsService {
             if method != WriteMethod::Batch {
                 request.operations.iter().try_for_each(|only| self.limits.check_operation(only, ""))?;
             }
-            rights.check_batch(&request.operations)?;
-            check_request_id(request.request_id.as_ref())?;
-            let (WriteRequest { operations, request_id, fence }, partitions) =
-                self.router.partitions_count_for(request, deadline).await?;
-            let check = || self.limits.check_batch(&operations, self.router.partitioner(partitions));
-            let partition = match check() {
-                Err(Refusal::Invalid { reason: SEVERAL_PARTITIONS, .. }) => {
-                    let _parked = self
-                        .router
-                        .parked
-                        .try_acquire(operations.iter().map(Message::encoded_len).sum())
-                        .ok_or(Refusal::RoutingUnknown)?;
-                    // Boxed because it is large and rarely needed.
-                    Box::pin(routing_source::refresh(&self.router, deadline)).await?;
-                    check()?
-                }
-                checked => checked?,
-            };
-            let count = operations.len();
-            let increments: Vec<usize> = (0..count)
-                .filter(|at| {
-                    matches!(operations[*at].operation, Some(batch_operation::Operation::Increment(_)))
-                })
-                .collect();
-            let (partition, mut applied) =
-                self.router.write(partition, Write { operations, request_id, fence, deadline }).await?;
-            let (values, token) = (std::mem::take(&mut applied.values), applied.token);
-            let BatchResponse { partition_id, position, results, revision } =
-                batch_response(partition, count, applied, self.router.cluster_uuid())?;
-            let mut results: Vec<_> = results
-                .into_iter()
-                .map(|BatchResult { version, existed }| OperationResult { version, existed, value: None })
-                .collect();
-            increments.into_iter().zip(values).for_each(|(at, value)| results[at].value = Some(value));
-            Ok(WriteResponse { partition_id, position, results, revision, token })
+            self.apply(rights, request, deadline).await
         });
         Ok(written.await?.into_inner())
+    }
+
+    /// Checks and carries out a write whose fence has been checked, and which has its permit.
+    pub(super) async fn apply(
+        &self,
+        rights: &Rights,
+        request: WriteRequest,
+        deadline: Instant,
+    ) -> Result<WriteResponse, Refusal> {
+        rights.check_batch(&request.operations)?;
+        check_request_id(request.request_id.as_ref())?;
+        let (WriteRequest { operations, request_id, fence }, partitions) =
+            self.router.partitions_count_for(request, deadline).await?;
+        let check = || self.limits.check_batch(&operations, self.router.partitioner(partitions));
+        let partition = match check() {
+            Err(Refusal::Invalid { reason: SEVERAL_PARTITIONS, .. }) => {
+                let _parked = self
+                    .router
+                    .parked
+                    .try_acquire(operations.iter().map(Message::encoded_len).sum())
+                    .ok_or(Refusal::RoutingUnknown)?;
+                // Boxed because it is large and rarely needed.
+                Box::pin(routing_source::refresh(&self.router, deadline)).await?;
+                check()?
+            }
+            checked => checked?,
+        };
+        if batch_reads::is_read(&operations) {
+            return Box::pin(batch_reads::read(&self.router, &self.pages, operations, fence, deadline)).await;
+        }
+        let count = operations.len();
+        let indexes = |of: fn(&Operation) -> bool| -> Vec<usize> {
+            (0..count).filter(|at| operations[*at].operation.as_ref().is_some_and(of)).collect()
+        };
+        let increments = indexes(|operation| matches!(operation, Operation::Increment(_)));
+        let mut gets = indexes(|operation| matches!(operation, Operation::Get(_)));
+        let (partition, mut applied) =
+            self.router.write(partition, Write { operations, request_id, fence, deadline }).await?;
+        let (values, records) = (std::mem::take(&mut applied.values), std::mem::take(&mut applied.records));
+        let (token, cluster) = (applied.token, self.router.cluster_uuid());
+        let BatchResponse { partition_id, position, results, revision } =
+            batch_response(partition, count, applied, cluster)?;
+        let mut results: Vec<_> = results
+            .into_iter()
+            .map(|BatchResult { version, existed }| OperationResult {
+                version,
+                existed,
+                value: None,
+                record: None,
+            })
+            .collect();
+        increments.into_iter().zip(values).for_each(|(at, value)| results[at].value = Some(value));
+        gets.retain(|at| results[*at].existed);
+        for (at, mut record) in gets.into_iter().zip(records) {
+            set_revision(&mut record, cluster);
+            results[at].record = Some(record);
+        }
+        Ok(WriteResponse { partition_id, position, results, revision, token })
     }
 
     pub(super) async fn open_write_stream(
@@ -313,22 +346,8 @@ impl RecordsService {
             // A slice would keep the whole message in memory while the partition has no leader.
             let key = Bytes::copy_from_slice(&request.key);
             drop(request);
-            let partitions = self.router.partitions_count(deadline).await?;
-            let mut is_rerouted = false;
-            let (partition, mut record) = loop {
-                let partition = self.router.partitioner(partitions)(&key);
-                let found = self.router.read(partition, stale, true, deadline, |broker, until| {
-                    let ask = BrokerGetRequest { partition_id: partition.0, key: key.clone(), stale };
-                    async move { broker.get(ask, until).await }
-                });
-                match found.await {
-                    Err(Refusal::Misrouted) if !is_rerouted => is_rerouted = true,
-                    found => break (partition, found?.record),
-                }
-            };
-            if let Some(record) = &mut record {
-                set_revision(record, self.router.cluster_uuid());
-            }
+            let (partition, found) = self.router.get(&key, stale, deadline).await?;
+            let record = found.record;
             let bytes = record.as_ref().map_or(0, |record| record.value.len());
             permit = self.responses.try_acquire(bytes, connection)?;
             Ok(GetResponse { record, partition_id: partition.0 })
@@ -343,13 +362,17 @@ impl RecordsService {
         request: Request<ListRequest>,
         may_be_old_backup: bool,
     ) -> Result<Response<ListResponse>, Status> {
-        rights.check(Role::Read, &request.get_ref().prefix)?;
+        rights.check(Role::Read, list::common_prefix(request.get_ref()))?;
         let deadline = self.deadline(request.metadata());
         let connection = connection_of(&request);
         let request = request.into_inner();
         let mut permit = None;
         self.run_unary(&self.list, async {
-            self.limits.check_prefix(&request.prefix, "prefix")?;
+            for (key, field) in
+                [(&request.prefix, "prefix"), (&request.start, "start"), (&request.end, "end")]
+            {
+                self.limits.check_prefix(key, field)?;
+            }
             let (request, partitions) = self.router.partitions_count_for(request, deadline).await?;
             let value_bytes_max = self.limits.value_bytes_max;
             let (page, is_extended) =
@@ -366,48 +389,70 @@ impl RecordsService {
 
     pub(crate) async fn watch(
         &self,
-        mut rights: Rights,
+        rights: Rights,
         request: Request<WatchRequest>,
     ) -> Result<Response<WatchStream>, Status> {
-        rights.check(Role::Read, &request.get_ref().prefix)?;
+        let (_, extensions, request) = request.into_parts();
+        self.deliver(&extensions, self.changes(rights, request, extensions.get().cloned())).await
+    }
+
+    /// Opens a stream, counted as a watch, and cuts off a client that does not read it.
+    pub(super) async fn deliver<T: Message + 'static>(
+        &self,
+        extensions: &Extensions,
+        open: impl Future<Output = Result<Messages<T>, Refusal>>,
+    ) -> Result<Response<BoxStream<'static, Result<T, Status>>>, Status> {
+        let message = LargeMessage::default();
+        // A stream over HTTP sends events instead of these messages, and passes in the handle that tracks them.
+        let unsent = extensions.get().cloned().unwrap_or_else(|| message.unsent());
+        let delivered = observe(&self.watch, open).await?.map(|messages| {
+            let delivered = watch_delivery::deliver(messages, unsent, self.slow_watcher_timeout);
+            Box::pin(delivered.map(|item| item.map_err(Status::from)))
+        });
+        Ok(with_permits(delivered, message).map(StreamExt::boxed))
+    }
+
+    /// Checks a watch, and opens it.
+    pub(super) async fn changes(
+        &self,
+        mut rights: Rights,
+        request: WatchRequest,
+        connection: Option<Arc<Connection>>,
+    ) -> Result<Messages<WatchResponse>, Refusal> {
+        let is_of_key = !request.key.is_empty();
+        let (watched, field) = if is_of_key { (&request.key, "key") } else { (&request.prefix, "prefix") };
+        rights.check(Role::Read, watched)?;
+        self.limits.check_prefix(watched, field)?;
+        let watched = watched.to_vec();
         // A watch has no end, so the caller's deadline does not bound the wait for the first broker.
         let deadline = Instant::now() + self.router.park_timeout;
         // An HTTP/1 connection has only one watch at a time, so it shares its count with no other.
-        let connection = connection_of(&request).unwrap_or_else(|| Arc::new(Connection::new(None, None)));
-        let message = LargeMessage::default();
-        // A watch over HTTP sends events instead of these messages, and passes in the handle that tracks
-        // them.
-        let unsent = request.extensions().get().cloned().unwrap_or_else(|| message.unsent());
-        let request = request.into_inner();
-        observe(&self.watch, async {
-            self.limits.check_prefix(&request.prefix, "prefix")?;
-            let permit = self.watchers.admit()?;
-            let (request, partitions) = self.router.partitions_count_for(request, deadline).await?;
-            let cluster = watch::cluster_of(&request)?;
-            if let Some(theirs) = cluster {
-                check_cluster(&self.router.topology, theirs, deadline).await?;
-            }
-            let starts = watch::starts(&request, partitions)?;
-            let permits = (permit, self.watchers.admit_partitions(starts.len())?);
-            let prefix = request.prefix.to_vec();
-            let stopping = self.stopping.clone();
-            let changes =
-                watch::changes(&self.router, &request.prefix, cluster, starts, &connection, stopping);
-            // Released with the changes, even if the watcher was cut off and does not read even that.
-            let held = changes.map(move |item| {
-                let _ = &permits;
-                rights.recheck(&prefix).and(item)
-            });
-            let delivered = watch_delivery::deliver(Box::pin(held), unsent, self.slow_watcher_timeout);
-            Ok(Box::pin(delivered.map(|item| item.map_err(Status::from))))
-        })
-        .await
-        .map(|changes| with_permits(changes, message).map(|changes| Box::pin(changes) as WatchStream))
+        let connection = connection.unwrap_or_else(|| Arc::new(Connection::new(None, None)));
+        let permit = self.watchers.admit()?;
+        let (mut request, partitions) = self.router.partitions_count_for(request, deadline).await?;
+        let cluster = watch::cluster_of(&request)?;
+        if let Some(theirs) = cluster {
+            check_cluster(&self.router.topology, theirs, deadline).await?;
+        }
+        if is_of_key {
+            Box::pin(watch::narrow_to_key(&self.router, &mut request, deadline)).await?;
+        }
+        let starts = watch::starts(&request, partitions)?;
+        let permits = (permit, self.watchers.admit_partitions(starts.len())?);
+        let (router, stopping) = (Arc::clone(&self.router), self.stopping.clone());
+        let changes = watch::changes(&router, &watched, cluster, starts, &connection, stopping);
+        // Released with the changes, even if the watcher was cut off and does not read even that.
+        let held = changes.map(move |item| {
+            let _ = &permits;
+            let changes = rights.recheck(&watched).and(item)?;
+            if is_of_key { watch::of_key(&router, &watched, changes) } else { Ok(changes) }
+        });
+        Ok(held.boxed())
     }
 }
 
 /// The caller's `grpc-timeout` minus a margin, or `most` if that is shorter.
-fn time_allowed(metadata: &MetadataMap, most: Duration) -> Duration {
+pub(super) fn time_allowed(metadata: &MetadataMap, most: Duration) -> Duration {
     let given =
         metadata.get("grpc-timeout").and_then(|value| value.to_str().ok()).and_then(parse_grpc_timeout);
     given.map_or(most, |given| less_margin(given).min(most))

@@ -20,7 +20,7 @@ use evenkeel_protocol::internal::v1::outcome;
 use evenkeel_protocol::v1::{
     BatchResponse, RequestId, StreamedResult, StreamedResults, StreamedWrite, StreamedWrites, streamed_result,
 };
-use evenkeel_protocol::{NodeId, PartitionId, v2};
+use evenkeel_protocol::{NodeId, PartitionId, v3};
 use evenkeel_server::traces::{Kind, Span, begin};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -87,7 +87,7 @@ type Outcome = Result<outcome::Outcome, Refusal>;
 
 /// Where a valid write goes first, and its deadline.
 struct Route {
-    operations: Vec<v2::BatchOperation>,
+    operations: Vec<v3::BatchOperation>,
     partition: PartitionId,
     leader: Option<NodeId>,
     seen: SeenLeader,
@@ -182,7 +182,7 @@ where
         if is_over || self.is_stopping || topology.partitions_count == 0 || !self.load.is_full_of_waiting() {
             return false;
         }
-        let first = next.operations.first().cloned().map(v2::BatchOperation::from);
+        let first = next.operations.first().cloned().map(v3::BatchOperation::from);
         let partition =
             self.limits.check_batch(first.as_slice(), self.router.partitioner(topology.partitions_count));
         partition.is_ok_and(|id| topology.partition(id).is_none_or(|view| view.leader.is_none()))

@@ -8,16 +8,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_protocol::v1::WatchRequest;
 use evenkeel_protocol::v2::WatchResponse;
+use evenkeel_protocol::v3::WatchRequest;
 use evenkeel_protocol::{ClusterUuid, Cursor, PartitionId, SYSTEM_GROUP};
 use evenkeel_transport::Connection;
 use futures::stream::{self, Stream, StreamExt};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::partition_watch::{Changes, PartitionWatch};
-use super::router::Router;
+use super::router::{KnownRules, Router};
+use super::routing_source;
 use crate::refusals::Refusal;
 
 /// A client that has received nothing about a partition for this long is sent its position again. Usually the
@@ -48,6 +49,43 @@ pub(crate) fn changes(
     });
     let stopped = stream::once(async { Err(Refusal::Stopping) });
     stream::select_all(watches).take_until(stopping.cancelled_owned()).chain(stopped)
+}
+
+/// Turns the watch of a key into one of its prefix in its partition. [`of_key`] filters the changes.
+pub(super) async fn narrow_to_key(
+    router: &Router,
+    request: &mut WatchRequest,
+    deadline: Instant,
+) -> Result<(), Refusal> {
+    if !request.prefix.is_empty() || !request.partition_ids.is_empty() {
+        let problem = "a watch of one key takes no prefix and no partitions; give one or the other";
+        return Err(Refusal::invalid("BAD_WATCH", "key", problem));
+    }
+    if matches!(router.rules(), KnownRules::Unknown) {
+        routing_source::refresh(router, deadline).await?;
+    }
+    let partition = router.partition_of(&request.key);
+    let resumes = !request.after.is_empty();
+    request.after.retain(|after| after.partition_id == partition.0);
+    if resumes && request.after.is_empty() {
+        return Err(Refusal::KeyElsewhere { partition });
+    }
+    (request.prefix, request.partition_ids) = (request.key.clone(), vec![partition.0]);
+    Ok(())
+}
+
+/// Leaves out the changes of longer keys. Fails once a new rule of co-location has moved the key.
+pub(super) fn of_key(
+    router: &Router,
+    key: &[u8],
+    (mut changes, permit): Changes,
+) -> Result<Changes, Refusal> {
+    let partition = router.partition_of(key);
+    if partition.0 != changes.partition_id {
+        return Err(Refusal::KeyElsewhere { partition });
+    }
+    changes.events.retain(|event| event.record.as_ref().is_some_and(|record| record.key == key));
+    Ok((changes, permit))
 }
 
 /// Yields for each message of a watch of the system group, until that fails.
@@ -140,7 +178,6 @@ mod tests {
     use evenkeel_server::http::{LargeMessage, MemoryPermit, with_permits};
     use prost::Message;
     use tokio::sync::watch as published;
-    use tokio::time::Instant;
     use tonic::{Response, Status};
 
     use super::*;

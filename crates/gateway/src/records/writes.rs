@@ -8,7 +8,7 @@ use bytes::Bytes;
 use evenkeel_cluster::topology::{SeenLeader, Topology};
 use evenkeel_protocol::internal::v1::{self as internal, Command, Misrouted, outcome};
 use evenkeel_protocol::v1::{Fence, RequestId};
-use evenkeel_protocol::v2::BatchOperation;
+use evenkeel_protocol::v3::BatchOperation;
 use evenkeel_protocol::{ClusterVersion, NodeId, PartitionId, token_floor};
 use metrics::Gauge;
 use prost::Message;
@@ -322,7 +322,8 @@ impl Router {
             matches!(
                 checked,
                 Err(Refusal::ClusterVersionTooLow { .. }
-                    | Refusal::NeedsV0_4 { version: ClusterVersion::V0_1 })
+                    | Refusal::NeedsV0_4 { version: ClusterVersion::V0_1 }
+                    | Refusal::NeedsV0_5 { version: ClusterVersion::V0_1 })
             )
         };
         if !is_early(&checked) {
@@ -433,7 +434,7 @@ mod tests {
     async fn a_parked_revision_is_not_replayed_to_another_cluster() {
         use evenkeel_protocol::ClusterVersion;
         use evenkeel_protocol::v1::{BatchDelete, Precondition, precondition};
-        use evenkeel_protocol::v2::batch_operation;
+        use evenkeel_protocol::v3::batch_operation;
 
         use crate::records::reads::tests::{contacts, led_by};
 

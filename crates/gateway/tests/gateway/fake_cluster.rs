@@ -19,7 +19,7 @@ use evenkeel_protocol::internal::v1::membership_server::MembershipServer;
 use evenkeel_protocol::internal::v1::{self as pb, outcome, refused, step_down_response, write_result};
 use evenkeel_protocol::v1::{self, precondition, watch_event};
 use evenkeel_protocol::v2;
-use evenkeel_protocol::v2::batch_operation;
+use evenkeel_protocol::v3::{self, batch_operation};
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use prost::Message;
@@ -122,7 +122,7 @@ struct State {
 
 /// Takes effect right before the next write to the system group that names the last of its keys.
 struct Rival {
-    operations: Vec<v2::BatchOperation>,
+    operations: Vec<v3::BatchOperation>,
     /// The records keep their versions, see [`FakeCluster::write_anew`].
     anew: bool,
 }
@@ -520,7 +520,7 @@ impl FakeCluster {
                     _ => state.gets[node as usize] += 1,
                 }
                 let record = state.partitions[request.partition_id as usize].records.get(&request.key);
-                pb::broker_get_response::Result::Found(pb::Found { record: record.cloned() })
+                pb::broker_get_response::Result::Found(pb::Found { record: record.cloned(), lock_token: 0 })
             }
         };
         pb::BrokerGetResponse { result: Some(result) }
@@ -615,13 +615,13 @@ fn followers(leader: u64, nodes: &[Node]) -> Vec<pb::FollowerLag> {
         .collect()
 }
 
-fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> v2::BatchOperation {
+fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> v3::BatchOperation {
     let put = v2::BatchPut { key: key.into(), value: value.into(), precondition: None, ttl_ms: None };
-    v2::BatchOperation { operation: Some(batch_operation::Operation::Put(put)) }
+    v3::BatchOperation { operation: Some(batch_operation::Operation::Put(put)) }
 }
 
 /// The key that is written, and the condition for that.
-fn target(operation: &v2::BatchOperation) -> (&Bytes, Option<&v1::Precondition>) {
+fn target(operation: &v3::BatchOperation) -> (&Bytes, Option<&v1::Precondition>) {
     match operation.operation.as_ref().unwrap() {
         batch_operation::Operation::Put(put) => (&put.key, put.precondition.as_ref()),
         batch_operation::Operation::Delete(delete) => (&delete.key, delete.precondition.as_ref()),
@@ -630,7 +630,7 @@ fn target(operation: &v2::BatchOperation) -> (&Bytes, Option<&v1::Precondition>)
 }
 
 /// Puts records of the system group without changing their versions.
-fn apply_anew(system: &mut Partition, puts: &[v2::BatchOperation]) {
+fn apply_anew(system: &mut Partition, puts: &[v3::BatchOperation]) {
     let before: Vec<_> =
         puts.iter().map(|put| system.records.get(target(put).0).map(|record| record.version)).collect();
     apply(system, 0, puts);
@@ -640,7 +640,7 @@ fn apply_anew(system: &mut Partition, puts: &[v2::BatchOperation]) {
     }
 }
 
-fn apply(partition: &mut Partition, id: u32, operations: &[v2::BatchOperation]) -> outcome::Outcome {
+fn apply(partition: &mut Partition, id: u32, operations: &[v3::BatchOperation]) -> outcome::Outcome {
     for (operation, index) in operations.iter().zip(0..) {
         let (key, condition) = target(operation);
         let version = partition.records.get(key).map_or(0, |record| record.version);
@@ -691,7 +691,7 @@ fn apply(partition: &mut Partition, id: u32, operations: &[v2::BatchOperation]) 
             other => panic!("{other:?} is not modelled"),
         }
     }
-    outcome::Outcome::Applied(outcome::Applied { position, results, token: 0, values: Vec::new() })
+    outcome::Outcome::Applied(outcome::Applied { position, results, ..Default::default() })
 }
 
 struct FakeBroker {

@@ -3,7 +3,8 @@
 //! Format 1 is what release 0.1.0 reads; it ignores `cluster`. Format 2 has the same fields, and is written
 //! from cluster version 0.2 on, so that 0.1.0 refuses a directory whose WAL it would misread. Format 3
 //! does the same to 0.2.0 from cluster version 0.3 on: it knows neither forgotten groups nor fences. Format 4 keeps
-//! 0.3.0 out from cluster version 0.4 on: it would begin a lost partition again, empty.
+//! 0.3.0 out from cluster version 0.4 on: it would begin a lost partition again, empty. Format 5 keeps 0.4.0 out: it
+//! would misread key locks.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -75,7 +76,8 @@ impl Identity {
 
     pub(super) fn with_cluster(&self, cluster: ClusterIdentity) -> Self {
         let format = match cluster.version {
-            version if version >= ClusterVersion::V0_4 => FORMAT,
+            version if version >= ClusterVersion::V0_5 => FORMAT,
+            ClusterVersion::V0_4 => 4,
             ClusterVersion::V0_3 => 3,
             version if version >= ClusterVersion::V0_2 => 2,
             _ => 1,
@@ -111,6 +113,7 @@ mod tests {
             (ClusterVersion::V0_2, 2),
             (ClusterVersion::V0_3, 3),
             (ClusterVersion::V0_4, 4),
+            (ClusterVersion::V0_5, 5),
         ] {
             cluster.version = version;
             open().set_cluster_identity(cluster.clone()).unwrap();

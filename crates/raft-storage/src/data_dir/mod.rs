@@ -56,7 +56,7 @@ use crate::disk::files::{has_entries, remove_dir, set_flag, sync_dir};
 const IDENTITY_FILE: &str = "identity.json";
 
 /// The newest version of the directory's layout and of the identity file.
-const FORMAT: u32 = 4;
+const FORMAT: u32 = 5;
 
 /// The layout that the directory was bootstrapped with.
 pub const LAYOUT_FILE: &str = "layout.json";

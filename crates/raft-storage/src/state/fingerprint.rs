@@ -5,8 +5,8 @@ use std::num::NonZeroU64;
 use evenkeel_protocol::internal::v1::Fence;
 use evenkeel_protocol::v1::Precondition;
 use evenkeel_protocol::v1::precondition::Condition;
-use evenkeel_protocol::v2::BatchOperation;
-use evenkeel_protocol::v2::batch_operation::Operation;
+use evenkeel_protocol::v3::BatchOperation;
+use evenkeel_protocol::v3::batch_operation::Operation;
 use xxhash_rust::xxh3::xxh3_64;
 
 /// A hash of a command's operations, in order. It is stored, so it must not change between releases.
@@ -20,11 +20,15 @@ impl Fingerprint {
         let hash = operations.iter().fold(0, |earlier, operation| {
             let (kind, value) = match &operation.operation {
                 None => (0, 0),
-                Some(Operation::Put(put)) => (1, xxh3_64(&put.value)),
+                // A campaign is a put below cluster version 0.5, and may be repeated after the version has risen.
+                Some(Operation::Put(_) | Operation::Lock(_)) => (1, xxh3_64(operation.value())),
                 Some(Operation::Delete(_)) => (2, 0),
                 Some(Operation::Check(_)) => (3, 0),
                 Some(Operation::Touch(_)) => (4, 0),
                 Some(Operation::Increment(increment)) => (5, increment.by.unwrap_or(1).cast_unsigned()),
+                Some(Operation::Update(update)) => (6, xxh3_64(&update.value)),
+                Some(Operation::SetTtl(_)) => (7, 0),
+                Some(Operation::Get(_)) => (8, 0),
             };
             let key = operation.key().map_or(0, |key| xxh3_64(key));
             let (condition, operand) =

@@ -6,7 +6,7 @@
 //! | `p` partition u32 | [`PartitionRow`]: what is applied, counts, and the running checksum |
 //! | `m` partition u32 | JSON of openraft's stored membership; separate: it is large and rarely changes |
 //! | `g` scope | empty; this generation is not (or no longer) live and is to be dropped |
-//! | `r` scope, key | version u64, position u64, value. If the version's top bit is set, TTL u64 and deadline u64 precede the value |
+//! | `r` scope, key | version u64, position u64, value. If the version's top bit is set, TTL u64 and deadline u64 precede the value. If the next bit is set too, a [`Lock`] follows them; only from cluster version 0.5 on |
 //! | `d` scope, deadline u64, key | empty; one for each record with a TTL. Only from cluster version 0.4 on |
 //! | `o` scope | the rules of co-location, an encoded `Routing`. Only from cluster version 0.4 on |
 //! | `a` scope, number u64 | responses to requests, each: client id u64, length u32, then sequence u64, position u64, encoded `Outcome` with the write's fingerprint as an extra field |
@@ -39,6 +39,9 @@ pub(crate) const RECORD_HEAD_BYTES: usize = 16;
 
 /// Longest key of a record that the layout can hold; far above what gateways accept.
 pub(crate) const KEY_BYTES_MAX: usize = 32 * 1024;
+
+/// A deadline is this much later than the TTL. The next two ticks may count time from before the write.
+pub const DEADLINE_MARGIN_MS: u64 = 1_000;
 
 /// The kinds of keys that have a scope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -122,6 +125,15 @@ pub(crate) fn number_of_key(key: &[u8]) -> io::Result<u64> {
 
 /// Set in the stored version of a record with a TTL.
 const EXPIRES: u64 = 1 << 63;
+/// Set as well for a key lock.
+const LOCKED: u64 = 1 << 62;
+
+/// How a key lock was taken: position u64, token u64. Both outlast changes of its value.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct Lock {
+    pub position: u64,
+    pub token: u64,
+}
 
 /// The value of a row `r`.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -131,6 +143,8 @@ pub(crate) struct StoredRecord {
     /// Both are 0 if it is permanent.
     pub ttl_ms: u64,
     pub deadline: u64,
+    /// Only with a TTL.
+    pub lock: Option<Lock>,
     pub value: Bytes,
 }
 
@@ -140,14 +154,28 @@ impl StoredRecord {
         let (version, position) = (numbers.u64_le()?, numbers.u64_le()?);
         let (ttl_ms, deadline) =
             if version & EXPIRES == 0 { (0, 0) } else { (numbers.u64_le()?, numbers.u64_le()?) };
+        let lock = if version & LOCKED == 0 || deadline == 0 {
+            None
+        } else {
+            Some(Lock { position: numbers.u64_le()?, token: numbers.u64_le()? })
+        };
         let value = stored.slice(stored.len() - numbers.0.len()..);
-        Ok(Self { version: version & !EXPIRES, position, ttl_ms, deadline, value })
+        Ok(Self { version: version & !(EXPIRES | LOCKED), position, ttl_ms, deadline, lock, value })
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let numbers: &[u64] = match self.deadline {
-            0 => &[self.version, self.position],
-            deadline => &[self.version | EXPIRES, self.position, self.ttl_ms, deadline],
+        debug_assert!(self.lock.is_none() || self.deadline > 0, "a key lock is never permanent");
+        let numbers: &[u64] = match (self.deadline, self.lock) {
+            (0, _) => &[self.version, self.position],
+            (deadline, None) => &[self.version | EXPIRES, self.position, self.ttl_ms, deadline],
+            (deadline, Some(lock)) => &[
+                self.version | EXPIRES | LOCKED,
+                self.position,
+                self.ttl_ms,
+                deadline,
+                lock.position,
+                lock.token,
+            ],
         };
         let mut stored = Vec::with_capacity(self.head().bytes as usize);
         numbers.iter().for_each(|number| stored.extend_from_slice(&number.to_le_bytes()));
@@ -156,13 +184,20 @@ impl StoredRecord {
     }
 
     pub(crate) fn head(&self) -> RecordHead {
-        let bytes = RECORD_HEAD_BYTES * if self.deadline == 0 { 1 } else { 2 } + self.value.len();
+        let pairs = 1 + usize::from(self.deadline > 0) + usize::from(self.lock.is_some());
+        let bytes = RECORD_HEAD_BYTES * pairs + self.value.len();
         RecordHead {
             version: self.version,
             position: self.position,
             bytes: bytes as u32,
             deadline: self.deadline,
+            is_lock: self.lock.is_some(),
         }
+    }
+
+    /// How much of its TTL is left at this time of the partition's clock.
+    pub(crate) fn expires_in_ms(&self, clock_ms: u64) -> u64 {
+        self.deadline.saturating_sub(DEADLINE_MARGIN_MS).saturating_sub(clock_ms)
     }
 
     pub(crate) fn into_record(self, partition_id: GroupId, key: Bytes) -> Record {
@@ -180,6 +215,7 @@ pub(crate) struct RecordHead {
     pub bytes: u32,
     /// By the partition's clock; 0 if it is permanent.
     pub deadline: u64,
+    pub is_lock: bool,
 }
 
 impl RecordHead {

@@ -37,7 +37,10 @@ impl PackedOutcome {
                 Self::Other(Box::new(Outcome { outcome: Some(outcome::Outcome::Applied(forgotten)) }))
             }
             Some(outcome::Outcome::Applied(applied))
-                if applied.position == position && applied.values.is_empty() && applied.token == 0 =>
+                if applied.position == position
+                    && applied.values.is_empty()
+                    && applied.records.is_empty()
+                    && applied.token == 0 =>
             {
                 match applied.results[..] {
                     [result] => Self::Single(result),
@@ -59,8 +62,7 @@ impl PackedOutcome {
             outcome: Some(outcome::Outcome::Applied(outcome::Applied {
                 position,
                 results,
-                token: 0,
-                values: Vec::new(),
+                ..Default::default()
             })),
         }
     }
@@ -99,7 +101,7 @@ mod tests {
             (vec![result(u64::MAX, true), result(u64::MAX, false), result(0, true)], 30),
         ];
         for (results, bytes_max) in table {
-            let applied = outcome::Applied { position: 7, results, token: 0, values: Vec::new() };
+            let applied = outcome::Applied { position: 7, results, ..Default::default() };
             let outcome = Outcome { outcome: Some(outcome::Outcome::Applied(applied)) };
             let kept = PackedOutcome::new(7, &outcome);
             assert_eq!(kept.outcome(7), outcome);

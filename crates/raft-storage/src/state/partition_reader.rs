@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use evenkeel_protocol::Position;
-use evenkeel_protocol::internal::v1::{ExportedPosition, Misrouted, Routing};
+use evenkeel_protocol::internal::v1::{ExportedPosition, Found, Misrouted, Routing};
 use evenkeel_protocol::v2::Record;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -23,13 +23,14 @@ use super::checksum::Checksum;
 use super::incarnation::Incarnation;
 use super::layout::{Kind, PartitionRow, Scope, StoredRecord, number_of_key};
 use super::markers::{MarkerWait, Markers};
-use super::records::DEADLINE_MARGIN_MS;
 use super::store_inner::StoreInner;
 use crate::lsm::database::StateView;
 use crate::type_config::GroupId;
 
 /// How many times a read starts over because a snapshot was installed meanwhile.
 const ATTEMPTS_MAX: usize = 16;
+/// More than a record takes in a response besides its key and its value.
+const RECORD_OVERHEAD_BYTES: usize = 128;
 
 /// What the state machine shares with its readers. It is stored after the batch that it describes, except for
 /// `changes_first`, which is stored before: a reader that sees a change trimmed must also see that it is no
@@ -74,6 +75,20 @@ pub struct ListPage {
     pub last_token: u64,
 }
 
+/// Which records a page has. Each of the keys may be empty, for no bound.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Scan<'a> {
+    pub prefix: &'a [u8],
+    /// This key and greater ones.
+    pub first_key: &'a [u8],
+    /// Only greater keys.
+    pub after_key: &'a [u8],
+    /// Only smaller keys.
+    pub before_key: &'a [u8],
+    /// Leaves the values out.
+    pub keys_only: bool,
+}
+
 /// When a record is due by its partition's clock, and its key.
 pub type Deadline = (u64, Bytes);
 
@@ -114,14 +129,37 @@ impl PartitionReader {
 
     /// The record with this key, if it exists.
     pub fn get(&self, key: &[u8]) -> io::Result<Option<Record>> {
-        let stored =
-            self.on_live_generation(|scope| self.store.database.get(&scope.key(Kind::Record, key)))?;
-        stored.map(|stored| self.record(Bytes::copy_from_slice(key), stored.into())).transpose()
+        Ok(self.find(key)?.record)
     }
 
-    /// Records in key order whose keys begin with `prefix` and lie between `after_key` and `before_key`.
-    /// Either may be empty; otherwise `before_key` has to be the greater one. Stops at `limit` records or
-    /// about `bytes_max` bytes of keys and values, but returns at least one.
+    /// The same, with its token if it is a key lock.
+    pub fn find(&self, key: &[u8]) -> io::Result<Found> {
+        let stored =
+            self.on_live_generation(|scope| self.store.database.get(&scope.key(Kind::Record, key)))?;
+        let Some(stored) = stored else { return Ok(Found::default()) };
+        let stored = StoredRecord::decode(stored.into())?;
+        let lock_token = stored.lock.map_or(0, |lock| lock.token);
+        Ok(Found { record: Some(self.record(Bytes::copy_from_slice(key), stored)), lock_token })
+    }
+
+    /// The records of those keys that exist, in their order, as of one log index. If several exceed `bytes_max`, the
+    /// page has `more` and no records.
+    pub fn get_many(&self, keys: Vec<Bytes>, bytes_max: usize) -> io::Result<ListPage> {
+        let (view, scope, row) = self.view()?;
+        let mut page = ListPage::at(&row);
+        let mut bytes = 0;
+        for key in keys {
+            let Some(stored) = view.get(&scope.key(Kind::Record, &key))? else { continue };
+            bytes += RECORD_OVERHEAD_BYTES + key.len() + stored.len();
+            if bytes > bytes_max && !page.records.is_empty() {
+                return Ok(ListPage { more: true, ..ListPage::at(&row) });
+            }
+            page.records.push(self.record(key, StoredRecord::decode(stored.into())?));
+        }
+        Ok(page)
+    }
+
+    /// [`Self::scan`] for the most common bounds.
     pub fn list_page(
         &self,
         prefix: &[u8],
@@ -130,34 +168,44 @@ impl PartitionReader {
         limit: usize,
         bytes_max: usize,
     ) -> io::Result<ListPage> {
+        self.scan(Scan { prefix, after_key, before_key, ..Scan::default() }, limit, bytes_max)
+    }
+
+    /// Records in key order. Stops at `limit` records or about `bytes_max` bytes of keys and values, but returns at
+    /// least one.
+    pub fn scan(&self, scan: Scan<'_>, limit: usize, bytes_max: usize) -> io::Result<ListPage> {
         let (view, scope, row) = self.view()?;
-        let position = row.position();
-        let from = if after_key >= prefix && !after_key.is_empty() {
-            let mut from = scope.key(Kind::Record, after_key);
-            from.push(0);
-            from
-        } else {
-            scope.key(Kind::Record, prefix)
-        };
-        let end = match before_key {
+        let mut page = ListPage::at(&row);
+        let mut from = scope.key(Kind::Record, scan.prefix.max(scan.first_key));
+        if !scan.after_key.is_empty() {
+            from = from.max([&scope.key(Kind::Record, scan.after_key)[..], &[0]].concat());
+        }
+        let end = match scan.before_key {
             [] => scope.end(Kind::Record).to_vec(),
-            _ => scope.key(Kind::Record, before_key),
+            before_key => scope.key(Kind::Record, before_key),
         };
-        let mut records = Vec::new();
+        if from >= end {
+            return Ok(page);
+        }
         let mut bytes = 0;
         for item in view.range(&from, &end) {
             let (key, stored) = item?;
             let key = Bytes::from(key).slice(Scope::PREFIX_BYTES..);
-            if !key.starts_with(prefix) {
+            if !key.starts_with(scan.prefix) {
                 break;
             }
-            if records.len() >= limit || (bytes >= bytes_max && !records.is_empty()) {
-                return Ok(ListPage { records, more: true, position, last_token: row.last_token });
+            if page.records.len() >= limit || (bytes >= bytes_max && !page.records.is_empty()) {
+                page.more = true;
+                break;
             }
-            bytes += key.len() + stored.len();
-            records.push(self.record(key, stored.into())?);
+            let mut stored = StoredRecord::decode(stored.into())?;
+            if scan.keys_only {
+                stored.value = Bytes::new();
+            }
+            bytes += key.len() + stored.head().bytes as usize;
+            page.records.push(self.record(key, stored));
         }
-        Ok(ListPage { records, more: false, position, last_token: row.last_token })
+        Ok(page)
     }
 
     /// Changes after a position, in order, for keys that begin with `prefix`. Stops at about `limit` events
@@ -323,10 +371,17 @@ impl PartitionReader {
         ))
     }
 
-    fn record(&self, key: Bytes, stored: Bytes) -> io::Result<Record> {
-        let stored = StoredRecord::decode(stored)?;
-        let expires_in_ms =
-            stored.deadline.saturating_sub(DEADLINE_MARGIN_MS).saturating_sub(self.clock_ms());
-        Ok(Record { expires_in_ms, ..stored.into_record(self.shared.partition, key) })
+    fn record(&self, key: Bytes, stored: StoredRecord) -> Record {
+        Record {
+            expires_in_ms: stored.expires_in_ms(self.clock_ms()),
+            ..stored.into_record(self.shared.partition, key)
+        }
+    }
+}
+
+impl ListPage {
+    /// An empty page of the state that has this row.
+    fn at(row: &PartitionRow) -> Self {
+        Self { records: Vec::new(), more: false, position: row.position(), last_token: row.last_token }
     }
 }

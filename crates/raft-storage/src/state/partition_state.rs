@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use evenkeel_protocol::internal::v1 as internal;
 use evenkeel_protocol::internal::v1::{Misrouted, Outcome, Routing, outcome};
 use evenkeel_protocol::v1::RequestId;
-use evenkeel_protocol::v2::batch_operation::Operation;
-use evenkeel_protocol::v2::{BatchOperation, WatchEvent};
+use evenkeel_protocol::v2::WatchEvent;
+use evenkeel_protocol::v3::BatchOperation;
+use evenkeel_protocol::v3::batch_operation::Operation;
 use openraft::EntryPayload;
 use parking_lot::Mutex;
 use prost::Message;
@@ -169,9 +170,15 @@ impl PartitionState {
         };
         command.tick.as_ref().is_none_or(|tick| tick.keys.is_empty())
             && command.operations.iter().all(|operation| {
-                let needs_value =
-                    matches!(operation.operation, Some(Operation::Touch(_) | Operation::Increment(_)));
-                operation.key().is_none_or(|key| is_cached(key, needs_value))
+                let reads = !matches!(
+                    operation.operation,
+                    Some(Operation::Put(_) | Operation::Delete(_) | Operation::Check(_) | Operation::Lock(_))
+                );
+                let tests_lock = |key: &[u8]| {
+                    operation.precondition().is_some()
+                        && self.versions.get(key).is_some_and(|head| head.is_lock)
+                };
+                operation.key().is_none_or(|key| is_cached(key, reads || tests_lock(key)))
             })
     }
 
@@ -254,20 +261,24 @@ impl PartitionState {
         {
             let refusal = outcome::Malformed {
                 reason: Misrouted::REASON.into(),
-                request_id_reused: false,
                 misrouted: Some(misrouted),
+                ..Default::default()
             };
             return Ok(Outcome { outcome: Some(outcome::Outcome::Malformed(refusal)) });
         }
+        let at = Moment {
+            token: command.token_floor.max(self.row.last_token.saturating_add(1)),
+            ..self.moment(position)
+        };
         let mut outcome = match &command.fence {
-            None => self.stage_operations(batch, position, command.operations)?,
+            None => self.stage_operations(batch, at, command.operations)?,
             Some(fence) if !fences::is_well_formed(fence) => {
                 return Ok(malformed("a fence's pool name is empty or too long"));
             }
-            Some(fence) => self.stage_fenced(batch, position, fence, command.operations)?,
+            Some(fence) => self.stage_fenced(batch, at, fence, command.operations)?,
         };
         if let (outcome::Outcome::Applied(applied), 1..) = (&mut outcome, command.token_floor) {
-            applied.token = command.token_floor.max(self.row.last_token.saturating_add(1));
+            applied.token = at.token;
             self.row.last_token = applied.token;
         }
         let outcome = Outcome { outcome: Some(outcome) };
@@ -280,7 +291,7 @@ impl PartitionState {
     fn stage_fenced(
         &mut self,
         batch: &mut Batch,
-        position: u64,
+        at: Moment,
         fence: &internal::Fence,
         operations: Vec<BatchOperation>,
     ) -> io::Result<outcome::Outcome> {
@@ -289,7 +300,7 @@ impl PartitionState {
         if fence.token < current_token {
             return Ok(outcome::Outcome::Fenced(outcome::Fenced { current_token }));
         }
-        let outcome = self.stage_operations(batch, position, operations)?;
+        let outcome = self.stage_operations(batch, at, operations)?;
         // A failed precondition has told the new owner something that the old one must not change.
         if fence.token > current_token && !matches!(outcome, outcome::Outcome::Malformed(_)) {
             self.fences.raise(key, fence.token);
@@ -300,11 +311,11 @@ impl PartitionState {
     fn stage_operations(
         &mut self,
         batch: &mut Batch,
-        position: u64,
+        at: Moment,
         operations: Vec<BatchOperation>,
     ) -> io::Result<outcome::Outcome> {
-        let executed = batch.records.execute(self.moment(position), operations, self)?;
-        Ok(executed.map_or_else(|rejection| rejection, |written| self.account(batch, position, written)))
+        let executed = batch.records.execute(at, operations, self)?;
+        Ok(executed.map_or_else(|rejection| rejection, |written| self.account(batch, at.position, written)))
     }
 
     fn stage_tick(&mut self, batch: &mut Batch, position: u64, tick: internal::Tick) -> io::Result<Outcome> {
@@ -317,16 +328,16 @@ impl PartitionState {
     }
 
     fn moment(&self, position: u64) -> Moment {
-        Moment { partition: self.partition, position, clock_ms: self.row.clock_ms }
+        Moment { partition: self.partition, position, clock_ms: self.row.clock_ms, token: 0 }
     }
 
     fn account(&mut self, batch: &mut Batch, position: u64, written: Written) -> outcome::Outcome {
-        let Written { results, values, events, records_added, bytes_added } = written;
+        let Written { results, values, records, events, records_added, bytes_added, .. } = written;
         let bytes = self.row.records_bytes.get_or_insert_default();
         *bytes = bytes.saturating_add_signed(bytes_added);
         self.row.records_count = self.row.records_count.saturating_add_signed(records_added);
         self.stage_changes(batch, position, events);
-        outcome::Outcome::Applied(outcome::Applied { position, results, values, token: 0 })
+        outcome::Outcome::Applied(outcome::Applied { position, results, values, records, token: 0 })
     }
 
     fn stage_changes(&mut self, batch: &mut Batch, position: u64, events: Vec<WatchEvent>) {
@@ -511,11 +522,11 @@ fn reused(RequestId { client_id, sequence }: RequestId) -> Outcome {
         "client id {client_id} has used sequence {sequence} for a different write, so this one was not applied; \
          give each new write a higher sequence, and each process its own random client id"
     );
-    let malformed = outcome::Malformed { reason, request_id_reused: true, misrouted: None };
+    let malformed = outcome::Malformed { reason, request_id_reused: true, ..Default::default() };
     Outcome { outcome: Some(outcome::Outcome::Malformed(malformed)) }
 }
 
 fn malformed(reason: &str) -> Outcome {
-    let malformed = outcome::Malformed { reason: reason.into(), request_id_reused: false, misrouted: None };
+    let malformed = outcome::Malformed { reason: reason.into(), ..Default::default() };
     Outcome { outcome: Some(outcome::Outcome::Malformed(malformed)) }
 }

@@ -9,19 +9,18 @@ use std::collections::hash_map::Entry;
 use std::io;
 
 use bytes::Bytes;
-use evenkeel_protocol::has_bug;
 use evenkeel_protocol::internal::v1::outcome::{Malformed, NotIncremented, Outcome, PreconditionFailed};
 use evenkeel_protocol::v1::precondition::Condition;
 use evenkeel_protocol::v1::watch_event::Kind;
 use evenkeel_protocol::v1::{BatchResult, Precondition};
-use evenkeel_protocol::v2::batch_operation::Operation;
-use evenkeel_protocol::v2::{BatchOperation, WatchEvent};
+use evenkeel_protocol::v2::{Record, WatchEvent};
+use evenkeel_protocol::v3::BatchOperation;
+use evenkeel_protocol::v3::batch_operation::Operation;
+use evenkeel_protocol::{OUTCOME_RECORDS_BYTES_MAX, has_bug};
+use prost::Message;
 
-use super::layout::{KEY_BYTES_MAX, RecordHead, StoredRecord};
+use super::layout::{DEADLINE_MARGIN_MS, KEY_BYTES_MAX, Lock, RecordHead, StoredRecord};
 use crate::GroupId;
-
-/// A deadline is this much later than the TTL. The next two ticks may count time from before the write.
-pub const DEADLINE_MARGIN_MS: u64 = 1_000;
 
 /// The records before the current apply batch.
 pub(crate) trait Stored {
@@ -35,6 +34,8 @@ pub(crate) struct Moment {
     pub partition: GroupId,
     pub position: u64,
     pub clock_ms: u64,
+    /// The token that the command takes, if it takes one.
+    pub token: u64,
 }
 
 impl Moment {
@@ -64,6 +65,9 @@ enum Effect {
 pub(crate) struct Written {
     pub results: Vec<BatchResult>,
     pub values: Vec<i64>,
+    /// What its gets have found, and the size of that.
+    pub records: Vec<Record>,
+    records_bytes: usize,
     pub events: Vec<WatchEvent>,
     /// How many more records there are than before.
     pub records_added: i64,
@@ -115,11 +119,11 @@ impl StagedRecords {
         let mut undo = Vec::new();
         for (index, (key, operation, expected)) in (0..).zip(operations) {
             let current = self.head(&key, stored)?;
-            let effect = if expected.matches(current)
-                && (current.version > 0 || !matches!(operation, Operation::Touch(_)))
-            {
-                effect(at, operation, current, || self.record(&key, stored), &mut written.values)?
-                    .map_err(|failed| Outcome::NotIncremented(NotIncremented { operation: index, ..failed }))
+            let read = || self.record(&key, stored);
+            let needs_record =
+                matches!(operation, Operation::Touch(_) | Operation::Update(_) | Operation::SetTtl(_));
+            let effect = if expected.matches(current, read)? && (current.version > 0 || !needs_record) {
+                effect(at, (index, operation), current, read, &mut written)?
             } else {
                 // Release 0.1.0 knows the other conditions, and must reach the same outcome for them.
                 let current_position =
@@ -192,9 +196,12 @@ impl StagedRecords {
     ) -> Option<Staged> {
         let existed = current.version > 0;
         let mut emit = |kind: Kind, record: StoredRecord, expired| {
+            // 0 stands for the whole TTL, as in the events of earlier releases.
+            let left = record.expires_in_ms(at.clock_ms);
+            let expires_in_ms = if left < record.ttl_ms { left.max(1) } else { 0 };
             written.events.push(WatchEvent {
                 kind: kind.into(),
-                record: Some(record.into_record(at.partition, key.clone())),
+                record: Some(Record { expires_in_ms, ..record.into_record(at.partition, key.clone()) }),
                 expired,
             })
         };
@@ -252,42 +259,85 @@ impl StagedRecords {
     }
 }
 
-/// Of an operation whose condition holds. An increment adds its sum to `values`.
+/// Of an operation whose condition holds. Increments and gets add what they return to `written`.
 fn effect(
     at: Moment,
-    operation: Operation,
+    (index, operation): (u32, Operation),
     current: RecordHead,
     read: impl FnOnce() -> io::Result<Option<StoredRecord>>,
-    values: &mut Vec<i64>,
-) -> io::Result<Result<Effect, NotIncremented>> {
+    written: &mut Written,
+) -> io::Result<Result<Effect, Outcome>> {
     let next = |value, ttl_ms: u64| StoredRecord {
         version: current.version + 1,
         position: at.position,
         ttl_ms,
         deadline: at.deadline(ttl_ms),
+        lock: None,
         value,
     };
+    let updated =
+        |value, before| StoredRecord { version: current.version + 1, position: at.position, value, ..before };
     Ok(Ok(match operation {
+        Operation::Put(_) | Operation::Increment(_) | Operation::SetTtl(_) if current.is_lock => {
+            let reason = "the record is a key lock, and nothing was written".into();
+            return Ok(Err(Outcome::Malformed(Malformed {
+                reason,
+                locked_operation: Some(index),
+                ..Malformed::default()
+            })));
+        }
         Operation::Put(put) => Effect::Put(next(put.value, put.ttl_ms.unwrap_or(0))),
+        Operation::Lock(lock) => Effect::Put(StoredRecord {
+            lock: Some(Lock { position: at.position, token: at.token }),
+            ..next(lock.value, lock.ttl_ms)
+        }),
+        Operation::Update(update) => Effect::Put(updated(update.value, read()?.unwrap_or_default())),
+        Operation::SetTtl(set) => {
+            Effect::Put(next(read()?.unwrap_or_default().value, set.ttl_ms.unwrap_or(0)))
+        }
         Operation::Delete(_) if current.version > 0 => Effect::Delete { expired: false },
         Operation::Touch(_) if current.deadline > 0 => read()?.map_or(Effect::Nothing, |record| {
             Effect::Renew(StoredRecord { deadline: at.deadline(record.ttl_ms), ..record })
         }),
         Operation::Delete(_) | Operation::Touch(_) | Operation::Check(_) => Effect::Nothing,
+        Operation::Get(get) => {
+            return Ok(read()?
+                .map_or(Ok(()), |record| written.add_found(at, &get.key, record))
+                .map(|()| Effect::Nothing));
+        }
         Operation::Increment(increment) => {
             let before =
                 read()?.unwrap_or_else(|| next(Bytes::from_static(b"0"), increment.ttl_ms.unwrap_or(0)));
             let number = std::str::from_utf8(&before.value).ok().and_then(|text| text.parse::<i64>().ok());
             let Some(sum) = number.and_then(|number| number.checked_add(increment.by.unwrap_or(1))) else {
-                return Ok(Err(NotIncremented { operation: 0, overflows: number.is_some() }));
+                return Ok(Err(Outcome::NotIncremented(NotIncremented {
+                    operation: index,
+                    overflows: number.is_some(),
+                })));
             };
-            values.push(sum);
-            Effect::Put(StoredRecord {
-                deadline: before.deadline,
-                ..next(sum.to_string().into(), before.ttl_ms)
-            })
+            written.values.push(sum);
+            Effect::Put(updated(sum.to_string().into(), before))
         }
     }))
+}
+
+impl Written {
+    fn add_found(&mut self, at: Moment, key: &[u8], stored: StoredRecord) -> Result<(), Outcome> {
+        // Copied: the outcome is remembered, and slices would keep whole frames and blocks in memory.
+        let (key, expires_in_ms) = (Bytes::copy_from_slice(key), stored.expires_in_ms(at.clock_ms));
+        let record = Record { expires_in_ms, ..stored.into_record(at.partition, key) };
+        self.records_bytes += record.encoded_len();
+        if self.records_bytes > OUTCOME_RECORDS_BYTES_MAX {
+            let reason = "the gets have found too much, and nothing was written".into();
+            return Err(Outcome::Malformed(Malformed {
+                reason,
+                gets_too_large: true,
+                ..Malformed::default()
+            }));
+        }
+        self.records.push(Record { value: Bytes::copy_from_slice(&record.value), ..record });
+        Ok(())
+    }
 }
 
 fn check_form(operation: BatchOperation) -> Result<(Bytes, Operation, Expected), &'static str> {
@@ -299,6 +349,9 @@ fn check_form(operation: BatchOperation) -> Result<(Bytes, Operation, Expected),
     }
     if key.len() > KEY_BYTES_MAX {
         return Err("a key is too long");
+    }
+    if matches!(&operation, Operation::Lock(lock) if lock.ttl_ms == 0) {
+        return Err("a lock has no TTL");
     }
     let precondition =
         precondition.filter(|_| !(has_bug!(TouchAnyRevision) && matches!(operation, Operation::Touch(_))));
@@ -318,14 +371,22 @@ impl Expected {
         }
     }
 
-    fn matches(self, current: RecordHead) -> bool {
+    fn matches(
+        self,
+        current: RecordHead,
+        read: impl FnOnce() -> io::Result<Option<StoredRecord>>,
+    ) -> io::Result<bool> {
         let exists = current.version > 0;
-        match self {
+        Ok(match self {
             Self::Anything => true,
             Self::Absent => !exists,
             Self::Present => exists,
             Self::Version(version) => current.version == version,
+            // The revision with which a lock was taken holds as long as the lock.
+            Self::Position(position) if current.is_lock && current.position != position => {
+                read()?.and_then(|record| record.lock).is_some_and(|lock| lock.position == position)
+            }
             Self::Position(position) => exists && current.position == position,
-        }
+        })
     }
 }

@@ -220,8 +220,7 @@ mod tests {
         let applied = outcome::Applied {
             position,
             results: vec![BatchResult { version: 3, existed: true }; results],
-            token: 0,
-            values: Vec::new(),
+            ..Default::default()
         };
         Outcome { outcome: Some(outcome::Outcome::Applied(applied)) }
     }

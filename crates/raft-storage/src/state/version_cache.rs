@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     fn head(version: u64) -> RecordHead {
-        RecordHead { version, position: 10 * version, bytes: 0, deadline: 0 }
+        RecordHead { version, position: 10 * version, ..RecordHead::default() }
     }
 
     #[test]

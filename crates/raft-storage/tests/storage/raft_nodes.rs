@@ -10,7 +10,8 @@ use std::time::Duration;
 use evenkeel_protocol::internal::v1 as internal;
 use evenkeel_protocol::internal::v1::outcome::Outcome;
 use evenkeel_protocol::v1::RequestId;
-use evenkeel_protocol::v2::{BatchOperation, BatchPut, batch_operation::Operation};
+use evenkeel_protocol::v2::BatchPut;
+use evenkeel_protocol::v3::{BatchOperation, batch_operation::Operation};
 use evenkeel_raft_storage::type_config::raft;
 use evenkeel_raft_storage::{
     Command, GroupId, GroupLog, OpenStoreError, PartitionReader, PartitionStateMachine, Snapshot, StateStore,

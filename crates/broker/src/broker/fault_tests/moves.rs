@@ -154,7 +154,7 @@ async fn a_leader_moves_away_and_back_with_one_transfer_each() {
             assert_eq!(members.voters.len(), replicas as usize, "{members:?}");
             assert!(matches!(
                 mover.cluster.read(to as usize).await,
-                Some(Get::Found(pb::Found { record: Some(_) }))
+                Some(Get::Found(pb::Found { record: Some(_), .. }))
             ));
         }
     }

@@ -296,8 +296,9 @@ mod tests {
 
     use axum::Router;
     use axum::routing::post;
-    use evenkeel_protocol::v2::batch_operation::Operation;
-    use evenkeel_protocol::v2::{BatchOperation, BatchPut};
+    use evenkeel_protocol::v2::BatchPut;
+    use evenkeel_protocol::v3::BatchOperation;
+    use evenkeel_protocol::v3::batch_operation::Operation;
     use evenkeel_raft_storage::testing::SimulatedState;
     use evenkeel_raft_storage::{
         DataDirectory, EXPORTERS_MAX, Offload, StateStore, StoreOptions, Wal, WalOptions,

@@ -94,6 +94,10 @@ pub async fn batch(
     };
     let operations =
         batch_json::parse(&body.map_err(|error| unusable(error.to_string()))?).map_err(unusable)?;
+    let operations: Result<Vec<_>, _> =
+        operations.into_iter().map(evenkeel_protocol::v2::BatchOperation::try_from).collect();
+    let operations =
+        operations.map_err(|_| unusable("send update, setTtl and get to POST /v2/batch".to_owned()))?;
     let applied = match fence.write(&connection.client().await?, operations).await {
         // The gateway's message says which operation it was.
         Err(error) if error.is_precondition_failed() => {

@@ -6,6 +6,7 @@ mod checksums;
 mod commands;
 mod fences;
 mod forget;
+mod key_locks;
 mod markers;
 mod model;
 mod sizes;
@@ -18,8 +19,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use evenkeel_protocol::internal::v1::{self as internal, Outcome, outcome};
 use evenkeel_protocol::v1::{BatchDelete, Precondition, RequestId, Revision, precondition::Condition};
-use evenkeel_protocol::v2::{
-    BatchIncrement, BatchKey, BatchOperation, BatchPut, Record, batch_operation::Operation,
+use evenkeel_protocol::v2::{BatchIncrement, BatchKey, BatchPut, Record};
+use evenkeel_protocol::v3::{
+    BatchLock, BatchOperation, BatchSetTtl, BatchUpdate, batch_operation::Operation,
 };
 use openraft::entry::RaftEntry;
 use openraft::{EntryPayload, Membership};
@@ -117,7 +119,8 @@ fn text(bytes: &[u8]) -> &str {
 
 /// `[^pool/shard/token] [#client.sequence] put KEY VALUE [CONDITION] ; del KEY [CONDITION] ; ...`, where a condition is `absent`,
 /// `exists`, `vN` for a version or `@N` for the revision at a position. `!absent` and `!exists` are false.
-/// There are also `touch KEY [CONDITION]` and `add KEY NUMBER [CONDITION]`; `put:MS` and `add:MS` give a TTL. A tick is a
+/// There are also `touch KEY [CONDITION]` and `add KEY NUMBER [CONDITION]`; `put:MS` and `add:MS` give a TTL.
+/// `update KEY VALUE`, `ttl[:MS] KEY` and `get KEY` take a condition too, and `lock:MS KEY VALUE` none. A tick is a
 /// command of its own: `tick FROM TO [KEY]...`.
 fn parse(text: &str) -> Bytes {
     if let ["tick", from, to, keys @ ..] = &text.split(' ').collect::<Vec<_>>()[..] {
@@ -183,6 +186,22 @@ fn parse_operation(text: &str) -> BatchOperation {
         "touch" => {
             Operation::Touch(BatchKey { key: bytes(words[1]), precondition: precondition(words.get(2)) })
         }
+        "update" => Operation::Update(BatchUpdate {
+            key: bytes(words[1]),
+            value: bytes(words[2]),
+            precondition: precondition(words.get(3)),
+        }),
+        "ttl" => Operation::SetTtl(BatchSetTtl {
+            key: bytes(words[1]),
+            precondition: precondition(words.get(2)),
+            ttl_ms,
+        }),
+        "get" => Operation::Get(BatchKey { key: bytes(words[1]), precondition: precondition(words.get(2)) }),
+        "lock" => Operation::Lock(BatchLock {
+            key: bytes(words[1]),
+            value: bytes(words[2]),
+            ttl_ms: ttl_ms.unwrap_or(0),
+        }),
         "del" => {
             Operation::Delete(BatchDelete { key: bytes(words[1]), precondition: precondition(words.get(2)) })
         }
@@ -199,7 +218,8 @@ fn describe(outcome: &Outcome) -> String {
                 .results
                 .iter()
                 .map(|r| format!(" v{}{}", r.version, if r.existed { "+" } else { "" }));
-            format!("@{}{}", applied.position, results.collect::<String>())
+            let found = applied.records.iter().map(|record| format!(" {}", describe_record(record)));
+            format!("@{}{}", applied.position, results.chain(found).collect::<String>())
         }
         Some(outcome::Outcome::PreconditionFailed(f)) => {
             let position =
@@ -209,6 +229,9 @@ fn describe(outcome: &Outcome) -> String {
         Some(outcome::Outcome::NotIncremented(n)) => format!("not incremented: {}", n.operation),
         Some(outcome::Outcome::Fenced(f)) => format!("fenced by {}", f.current_token),
         Some(outcome::Outcome::Superseded(s)) => format!("superseded by {}", s.last_sequence),
+        Some(outcome::Outcome::Malformed(outcome::Malformed { locked_operation: Some(n), .. })) => {
+            format!("locked: {n}")
+        }
         Some(outcome::Outcome::Malformed(m)) if m.request_id_reused => "reused".into(),
         Some(outcome::Outcome::Malformed(m)) => format!("malformed: {}", m.reason),
     }

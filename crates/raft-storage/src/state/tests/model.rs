@@ -27,6 +27,7 @@ struct Entry {
     value: usize,
     ttl_ms: Option<u64>,
     deadline: Option<u64>,
+    is_lock: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -35,6 +36,10 @@ enum Verb {
     Increment { ttl_ms: Option<u64> },
     Touch,
     Delete,
+    Update,
+    SetTtl { ttl_ms: Option<u64> },
+    Get,
+    Lock,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -42,6 +47,13 @@ struct Op {
     key: char,
     verb: Verb,
     condition: Option<u64>,
+}
+
+impl Op {
+    /// A lock always requires that the key is absent.
+    fn new(key: char, verb: Verb, condition: Option<u64>) -> Self {
+        Self { key, verb, condition: if verb == Verb::Lock { Some(0) } else { condition } }
+    }
 }
 
 /// (client id, sequence).
@@ -118,14 +130,18 @@ impl Model {
 
     fn write(&mut self, position: u64, ops: &[Op]) -> String {
         let (mut records, mut reported) = (self.records.clone(), Vec::new());
-        let mut respond = format!("@{position}");
+        let (mut respond, mut found) = (format!("@{position}"), String::new());
         for (n, op) in ops.iter().enumerate() {
             let key = op.key.to_string();
             let before = records.remove(&key);
             let version = before.map_or(0, |entry| entry.version);
-            if op.condition.is_some_and(|wanted| wanted != version) || op.verb == Verb::Touch && version == 0
-            {
+            let needs_record = matches!(op.verb, Verb::Touch | Verb::Update | Verb::SetTtl { .. });
+            if op.condition.is_some_and(|wanted| wanted != version) || needs_record && version == 0 {
                 return format!("failed {n} at v{version}");
+            }
+            let replaces = matches!(op.verb, Verb::Put { .. } | Verb::Increment { .. } | Verb::SetTtl { .. });
+            if replaces && before.is_some_and(|entry| entry.is_lock) {
+                return format!("locked: {n}");
             }
             let deadline = |ttl_ms: Option<u64>| ttl_ms.map(|ms| self.clock_ms + ms + DEADLINE_MARGIN_MS);
             let zero = |ttl_ms| Entry { ttl_ms, deadline: deadline(ttl_ms), ..Entry::default() };
@@ -136,6 +152,17 @@ impl Model {
                 Verb::Increment { ttl_ms } => Some(added_to(before.unwrap_or(zero(ttl_ms)))),
                 Verb::Touch => before.map(|entry| Entry { deadline: deadline(entry.ttl_ms), ..entry }),
                 Verb::Delete => None,
+                Verb::Update => before.map(|entry| added_to(Entry { value: 0, ..entry })),
+                Verb::SetTtl { ttl_ms } => {
+                    before.map(|entry| Entry { value: entry.value, ..added_to(zero(ttl_ms)) })
+                }
+                Verb::Lock => Some(Entry { is_lock: true, ..added_to(zero(Some(2_000))) }),
+                Verb::Get => {
+                    found.extend(
+                        before.map(|of| format!(" {key}={}@{}v{}", of.value, of.position, of.version)),
+                    );
+                    before
+                }
             };
             match after {
                 Some(entry) if entry.version > version => {
@@ -150,7 +177,7 @@ impl Model {
         }
         self.records = records;
         self.reported.extend(reported);
-        respond
+        respond + &found
     }
 
     fn keys(&self) -> String {
@@ -176,6 +203,10 @@ fn command_text(id: Id, ops: &[Op]) -> String {
             Verb::Increment { ttl_ms } => format!("add{} {key} {n}{condition}", ttl(ttl_ms)),
             Verb::Touch => format!("touch {key}{condition}"),
             Verb::Delete => format!("del {key}{condition}"),
+            Verb::Update => format!("update {key} {n}{condition}"),
+            Verb::SetTtl { ttl_ms } => format!("ttl{} {key}{condition}", ttl(ttl_ms)),
+            Verb::Get => format!("get {key}{condition}"),
+            Verb::Lock => format!("lock:2000 {key} {n}"),
         }
     });
     id + &ops.collect::<Vec<_>>().join(" ; ")
@@ -187,15 +218,18 @@ fn steps(version: ClusterVersion) -> impl Strategy<Value = Vec<Step>> {
     for ttl_ms in [None, Some(1_000), Some(3_000)].into_iter().filter(|_| has_ttls) {
         verbs.extend([Verb::Put { ttl_ms }, Verb::Increment { ttl_ms }, Verb::Touch]);
     }
+    if version >= ClusterVersion::V0_5 {
+        verbs.extend([None, Some(3_000)].map(|ttl_ms| Verb::SetTtl { ttl_ms }));
+        verbs.extend([Verb::Update, Verb::Get, Verb::Lock].repeat(2));
+    }
     let (key, verb) = (|| prop::char::range('a', 'e'), prop::sample::select(verbs));
     let op = (key(), verb.clone(), prop::option::weighted(0.3, 0u64..4))
-        .prop_map(|(key, verb, condition)| Op { key, verb, condition });
+        .prop_map(|(key, verb, condition)| Op::new(key, verb, condition));
     let id = prop::option::weighted(0.6, (1u64..4, 1u64..12));
     let command = (id, prop::collection::vec(op, 1..5));
     // A few writes that recur, so that some requests are retries.
-    let recurring = (1u64..4, 1u64..12, verb).prop_map(|(client, sequence, verb)| {
-        (Some((client, sequence)), vec![Op { key: 'a', verb, condition: None }])
-    });
+    let recurring = (1u64..4, 1u64..12, verb)
+        .prop_map(|(client, sequence, verb)| (Some((client, sequence)), vec![Op::new('a', verb, None)]));
     let write = prop_oneof![2 => command, 1 => recurring].prop_map(|(id, ops)| Proposal::Write(id, ops));
     // Whole seconds, so that the clock often stops exactly at a deadline.
     let tick = (0u64..3, prop::collection::vec(key(), 0..5))
@@ -269,7 +303,7 @@ fn page_by_page(partition: &Partition, first: Position) -> Vec<WatchEvent> {
 /// Works for stores on disk and simulated ones; snapshots go from one to the other and back.
 fn does_what_a_plain_map_does(runtime: &tokio::runtime::Runtime, [here, there]: [&StateStore; 2]) {
     let partitions = AtomicU32::new(1);
-    for version in [ClusterVersion::V0_1, ClusterVersion::V0_2, ClusterVersion::V0_4] {
+    for version in [ClusterVersion::V0_1, ClusterVersion::V0_2, ClusterVersion::V0_4, ClusterVersion::V0_5] {
         [here, there].iter().for_each(|store| store.set_cluster_version(version));
         let config = ProptestConfig { cases: 50, failure_persistence: None, ..ProptestConfig::default() };
         proptest!(config, |(steps in steps(version))| {

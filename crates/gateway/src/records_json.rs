@@ -13,26 +13,27 @@ use evenkeel_protocol::{Revision, v2};
 use crate::refusals::Refusal;
 
 /// A record with its value.
-pub(super) fn record_json(record: &v2::Record) -> Record {
+pub(crate) fn record_json(record: &v2::Record) -> Record {
     let (value, value_base64) = text_or_base64(&record.value);
     Record {
         value,
         value_base64,
         ttl_ms: (record.ttl_ms > 0).then_some(record.ttl_ms),
+        expires_in_ms: (record.ttl_ms > 0).then_some(record.expires_in_ms),
         revision: Some(revision_text(record.revision)),
         ..deleted_json(record)
     }
 }
 
 /// A deleted record has neither a value nor a revision.
-pub(super) fn deleted_json(record: &v2::Record) -> Record {
+pub(crate) fn deleted_json(record: &v2::Record) -> Record {
     let (key, key_base64) = text_or_base64(&record.key);
     let v2::Record { partition_id, position, version, .. } = *record;
     Record { key, key_base64, partition_id, position, version, ..Record::default() }
 }
 
 /// `None` while the cluster has no UUID.
-pub(super) fn revision_text(revision: Option<v1::Revision>) -> Option<String> {
+pub(crate) fn revision_text(revision: Option<v1::Revision>) -> Option<String> {
     revision.map(|revision| Revision::from(revision).to_string())
 }
 
@@ -44,12 +45,12 @@ fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
 }
 
 /// A page token as text; `None` for the empty one, which marks the last page.
-pub(super) fn token_text(token: &[u8]) -> Option<String> {
+pub(crate) fn token_text(token: &[u8]) -> Option<String> {
     (!token.is_empty()).then(|| URL_SAFE_NO_PAD.encode(token))
 }
 
 /// Decodes a page token from such a text.
-pub(super) fn page_token(text: &[u8]) -> Result<Bytes, Refusal> {
+pub(crate) fn page_token(text: &[u8]) -> Result<Bytes, Refusal> {
     URL_SAFE_NO_PAD.decode(text).map(Bytes::from).map_err(|_| {
         let problem =
             "pageToken is not the nextPageToken of a page; leave it out to begin with the first page";

@@ -1,0 +1,244 @@
+//! Key locks, elections and sessions. Keys are in bodies and queries, since they may have slashes.
+
+use axum::extract::State;
+use axum::http::{HeaderMap, Method, Uri};
+use axum::response::Response;
+use axum::response::sse::Event;
+use bytes::Bytes;
+use evenkeel_api::elections::{
+    Campaign, CampaignResult, Election, HeldRecord, Proclamation, Resigned, SessionRecords, SessionResult,
+};
+use evenkeel_protocol::Revision;
+use evenkeel_protocol::v1::RequestId;
+use evenkeel_protocol::v3::{
+    CampaignRequest, CampaignResponse, Held, ObserveRequest, ObserveResponse, ProclaimRequest, SessionRequest,
+};
+use evenkeel_server::http::LargeMessage;
+use evenkeel_transport::Role;
+use futures::{StreamExt, stream};
+use tonic::{Request, Status};
+use utoipa::openapi::{Content, Object};
+
+use super::errors::{
+    BAD_GATEWAY, BAD_REQUEST, DISK_FULL, OUTCOME_UNKNOWN, OVERLOADED, TOO_LARGE, UNAVAILABLE,
+};
+use super::operation::{Operation, get, post, string};
+use super::pools::{FENCE_HEADER, required, respond};
+use super::query::Parameters;
+use super::records::request_id;
+use super::rules::Rules;
+use super::state::{HttpState, SharedState};
+use super::watches::{error_event, event_response};
+use super::{event_streams, grpc_problem};
+use crate::batch_json;
+use crate::records::sessions::Action;
+use crate::records_json::{record_json, revision_text};
+use crate::refusals::Refusal;
+use crate::rights::Rights;
+
+pub(super) fn operations() -> Vec<Operation> {
+    let writes = Rules::role(Role::Write);
+    let too_low = "The cluster version is below 0.4 (CLUSTER_VERSION_TOO_LOW)";
+    let of_session = |operation: Operation| {
+        operation
+            .json_body::<SessionRecords>("Records of any partitions")
+            .json::<SessionResult>(200, "Done, except for those that are lost. Safe to repeat")
+    };
+    let changes = [
+        post("/v2/elections/campaign", campaign, writes)
+            .named("campaign", "Takes a key lock, or waits for it")
+            .header(
+                "Idempotency-Key",
+                string(),
+                "Makes one attempt, before the wait, and a repeated request gets its result. If not elected, use a new key",
+            )
+            .json_body::<Campaign>("The candidate")
+            .json::<CampaignResult>(200, "Elected or not")
+            .problem(501, too_low)
+            .errors(&[OUTCOME_UNKNOWN]),
+        post("/v2/elections/proclaim", proclaim, writes)
+            .named("proclaim", "Changes the leader's value")
+            .header("Idempotency-Key", string(), "A repeated request is applied once")
+            .json_body::<Proclamation>("The lock and its new value")
+            .response(200, "It was changed")
+            .content("application/json", Content::new(Some(Object::new())))
+            .problem(409, "The lock was taken below cluster version 0.5 (NOT_A_LOCK)")
+            .problem(412, "The lock has gone (FENCED)")
+            .problem(501, "The cluster version is below 0.5 (CLUSTER_VERSION_TOO_LOW)")
+            .errors(&[OUTCOME_UNKNOWN]),
+        post("/v2/elections/resign", resign, writes)
+            .named("resign", "Frees a key lock")
+            .json_body::<HeldRecord>("The lock")
+            .json::<Resigned>(200, "The caller no longer holds it. Safe to repeat"),
+        of_session(post("/v2/sessions/renew", renew, writes))
+            .named("renewSession", "Restarts the TTLs of records and key locks")
+            .problem(501, too_low),
+        of_session(post("/v2/sessions/release", release, writes))
+            .named("releaseSession", "Deletes the records that nobody else has changed"),
+    ];
+    let leader = get("/v2/elections/leader", leader)
+        .named("electionLeader", "Who holds a key lock")
+        .query("key", string(), "The lock")
+        .json::<Election>(200, "The leader. With Accept: text/event-stream, a leader event now and after changes. An error event ends the stream.")
+        .content("text/event-stream", Content::new(Some(string())));
+    let all = changes.into_iter().map(|operation| operation.errors(&[TOO_LARGE, DISK_FULL])).chain([leader]);
+    all.map(|operation| operation.keyed().errors(&[BAD_REQUEST, OVERLOADED, BAD_GATEWAY, UNAVAILABLE]))
+        .collect()
+}
+
+/// Empty if it is not given.
+fn bytes(name: &str, text: Option<String>, encoded: Option<String>) -> Result<Bytes, Refusal> {
+    let given = batch_json::bytes(name, text, encoded);
+    given.map(Option::unwrap_or_default).map_err(|problem| Refusal::invalid("BAD_BODY", name, problem))
+}
+
+fn held(HeldRecord { key, key_base64, revision }: HeldRecord) -> Result<Held, Refusal> {
+    let revision: Revision = revision
+        .parse()
+        .map_err(|error| Refusal::invalid("BAD_BODY", "revision", format!("revision: {error}")))?;
+    Ok(Held { key: bytes("key", key, key_base64)?, revision: Some(revision.into()) })
+}
+
+/// Refuses what these routes would otherwise ignore, and returns the request id.
+fn checked(uri: &Uri, headers: &HeaderMap, body: &[u8]) -> Result<Option<RequestId>, Refusal> {
+    Parameters::of(uri, &[])?;
+    if headers.contains_key(FENCE_HEADER) {
+        return Err(Refusal::invalid(
+            "BAD_FENCE",
+            "Evenkeel-Fence",
+            "elections and sessions take no fence; leave it out",
+        ));
+    }
+    request_id(headers, &Method::POST, uri.path().as_bytes(), body, None)
+}
+
+async fn campaign(
+    State(state): State<SharedState>,
+    rights: Rights,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Response {
+    let result = async {
+        let request_id = checked(&uri, &headers, &body)?;
+        let Campaign { key, key_base64, value, value_base64, ttl_ms, wait_ms } =
+            required(&body, "key and ttlMs")?;
+        let (key, value) = (bytes("key", key, key_base64)?, bytes("value", value, value_base64)?);
+        let request = CampaignRequest { key, value, ttl_ms, wait_ms: wait_ms.unwrap_or(0), request_id };
+        let CampaignResponse { lock, token, waited_ms } =
+            state.records.campaign(&rights, Request::new(request)).await?.into_inner();
+        let elected = lock.is_some();
+        let revision = revision_text(lock.and_then(|lock| lock.revision));
+        Ok(CampaignResult { elected, revision, token: elected.then_some(token), waited_ms })
+    };
+    respond(&state, &uri, result).await
+}
+
+async fn proclaim(
+    State(state): State<SharedState>,
+    rights: Rights,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Response {
+    let proclaimed = async {
+        let request_id = checked(&uri, &headers, &body)?;
+        let Proclamation { key, key_base64, revision, value, value_base64 } =
+            required(&body, "key, revision and value")?;
+        if value.is_none() && value_base64.is_none() {
+            return Err(Refusal::invalid("BAD_BODY", "value", "give a value").into());
+        }
+        let lock = Some(held(HeldRecord { key, key_base64, revision })?);
+        let request = ProclaimRequest { lock, value: bytes("value", value, value_base64)?, request_id };
+        state.records.proclaim(&rights, Request::new(request)).await?;
+        Ok(serde_json::Map::new())
+    };
+    respond(&state, &uri, proclaimed).await
+}
+
+async fn resign(
+    State(state): State<SharedState>,
+    rights: Rights,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Response {
+    let resigned = async {
+        checked(&uri, &headers, &body)?;
+        let lock = held(required(&body, "key and revision")?)?;
+        Ok(Resigned {
+            was_held: state.records.resign(&rights, Request::new(lock)).await?.into_inner().was_held,
+        })
+    };
+    respond(&state, &uri, resigned).await
+}
+
+async fn renew(
+    State(state): State<SharedState>,
+    rights: Rights,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Response {
+    for_session(&state, &rights, Action::Renew, &uri, &headers, &body).await
+}
+
+async fn release(
+    State(state): State<SharedState>,
+    rights: Rights,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Response {
+    for_session(&state, &rights, Action::Release, &uri, &headers, &body).await
+}
+
+async fn for_session(
+    state: &HttpState,
+    rights: &Rights,
+    action: Action,
+    uri: &Uri,
+    headers: &HeaderMap,
+    body: &[u8],
+) -> Response {
+    let done = async {
+        checked(uri, headers, body)?;
+        let SessionRecords { records } = required(body, "records")?;
+        let request = SessionRequest { records: records.into_iter().map(held).collect::<Result<_, _>>()? };
+        let done = state.records.for_session(rights, action, Request::new(request)).await?;
+        Ok(SessionResult { lost: done.into_inner().lost })
+    };
+    respond(state, uri, done).await
+}
+
+fn election(ObserveResponse { leader, token, .. }: ObserveResponse) -> Election {
+    Election { leader: leader.as_ref().map(record_json), token: (token > 0).then_some(token) }
+}
+
+async fn leader(State(state): State<SharedState>, rights: Rights, uri: Uri, headers: HeaderMap) -> Response {
+    let key = match Parameters::of(&uri, &["key"]) {
+        Ok(parameters) => parameters.bytes("key"),
+        Err(refusal) => return grpc_problem::response(&refusal.into(), &uri),
+    };
+    if event_streams::are_accepted(&headers) {
+        return observe(&state, rights, key)
+            .await
+            .unwrap_or_else(|status| grpc_problem::response(&status, &uri));
+    }
+    let found = async { Ok(election(state.records.leader(&rights, key).await?.into_inner())) };
+    respond(&state, &uri, found).await
+}
+
+async fn observe(state: &HttpState, rights: Rights, key: Bytes) -> Result<Response, Status> {
+    let (sent, mut request) = (LargeMessage::default(), Request::new(ObserveRequest { key }));
+    request.extensions_mut().insert(sent.unsent());
+    let leaders = state.records.observe_leader(rights, request).await?.into_inner();
+    let events = leaders.map(|next| match next {
+        Ok(next) if next.unchanged => Event::default().comment("unchanged"),
+        Ok(next) => {
+            Event::default().event("leader").json_data(election(next)).expect("it has only string keys")
+        }
+        Err(status) => error_event(&status),
+    });
+    Ok(event_response(stream::iter([Event::default().comment("observing")]).chain(events).map(Ok), sent))
+}

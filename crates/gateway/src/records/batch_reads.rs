@@ -1,0 +1,72 @@
+//! A batch of only gets: one linearizable read of a partition, without a log entry.
+
+use bytes::Bytes;
+use evenkeel_protocol::internal::v1::BrokerListRequest;
+use evenkeel_protocol::v1::Fence;
+use evenkeel_protocol::v2::BatchKey;
+use evenkeel_protocol::v3::batch_operation::Operation;
+use evenkeel_protocol::v3::{BatchOperation, OperationResult, WriteResponse};
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use super::cluster_identity::set_revision;
+use super::router::Router;
+use super::{fences, list};
+use crate::refusals::Refusal;
+
+/// What clients accept by default. One larger record still passes alone.
+const FOUND_BYTES_MAX: u64 = 4 << 20;
+
+/// Whether a batch is such a read.
+pub(crate) fn is_read(operations: &[BatchOperation]) -> bool {
+    let is_get = |given: &BatchOperation| {
+        matches!(given.operation, Some(Operation::Get(BatchKey { precondition: None, .. })))
+    };
+    !operations.is_empty() && operations.iter().all(is_get)
+}
+
+/// Reads a checked batch under a permit of `pages`. A fence is raised first.
+pub(super) async fn read(
+    router: &Router,
+    pages: &Semaphore,
+    operations: Vec<BatchOperation>,
+    fence: Option<Fence>,
+    deadline: Instant,
+) -> Result<WriteResponse, Refusal> {
+    // Slices would keep the whole message in memory while the partition has no leader.
+    let keys: Vec<Bytes> =
+        operations.into_iter().filter_map(|get| Some(Bytes::copy_from_slice(get.key()?))).collect();
+    router.require_v0_5(deadline).await?;
+    let mut is_rerouted = false;
+    let (partition, page) = loop {
+        let partition = router.partition_of(&keys[0]);
+        if let Some(fence) = &fence {
+            fences::raise_in(router, fence, partition, deadline).await?;
+        }
+        let _permit = list::acquire_permit(router, pages, &[partition], false, deadline).await?;
+        let page = router.read(partition, false, false, deadline, |broker, _| {
+            let (partition_id, keys) = (partition.0, keys.clone());
+            let ask =
+                BrokerListRequest { partition_id, keys, bytes_max: FOUND_BYTES_MAX, ..Default::default() };
+            async move { broker.list(ask).await }
+        });
+        match page.await {
+            Err(Refusal::Misrouted) if !is_rerouted => is_rerouted = true,
+            page => break (partition, page?),
+        }
+    };
+    if page.more {
+        let problem =
+            format!("the gets have found more than {FOUND_BYTES_MAX} bytes; send fewer in one batch");
+        return Err(Refusal::invalid("GETS_TOO_LARGE", "operations", problem));
+    }
+    let (mut found, cluster) = (page.records.into_iter().peekable(), router.cluster_uuid());
+    let results = keys.iter().map(|key| {
+        found.next_if(|record| record.key == *key).map_or_else(OperationResult::default, |mut record| {
+            set_revision(&mut record, cluster);
+            OperationResult { version: record.version, existed: true, value: None, record: Some(record) }
+        })
+    });
+    let (results, position) = (results.collect(), page.position.unwrap_or_default());
+    Ok(WriteResponse { partition_id: partition.0, position, results, revision: None, token: 0 })
+}

@@ -1,0 +1,285 @@
+//! Key locks and elections. A lock is a record, so these are writes and a watch of its key.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use evenkeel_protocol::v1::precondition::Condition;
+use evenkeel_protocol::v1::watch_event::Kind;
+use evenkeel_protocol::v1::{Precondition, RequestId};
+use evenkeel_protocol::v2::{BatchPut, WatchResponse};
+use evenkeel_protocol::v3::batch_operation::Operation;
+use evenkeel_protocol::v3::{
+    BatchLock, BatchOperation, BatchUpdate, CampaignRequest, CampaignResponse, Held, ObserveRequest,
+    ObserveResponse, ProclaimRequest, ProclaimResponse, ResignResponse, SessionRequest, WatchRequest,
+    WriteRequest, WriteResponse,
+};
+use evenkeel_server::http::MemoryPermit;
+use evenkeel_transport::{Connection, Role};
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
+use tokio::time::{Instant, timeout_at};
+use tonic::{Request, Response, Status};
+
+use super::router::Router;
+use super::service::{Messages, RecordsService, time_allowed};
+use super::sessions::{Action, still_held};
+use crate::admission::responses::{ResponseBudget, connection_of};
+use crate::refusals::Refusal;
+use crate::rights::Rights;
+
+const WAIT_MAX: Duration = Duration::from_secs(60);
+
+impl RecordsService {
+    pub(crate) async fn campaign(
+        &self,
+        rights: &Rights,
+        request: Request<CampaignRequest>,
+    ) -> Result<Response<CampaignResponse>, Status> {
+        let (began, connection) = (Instant::now(), connection_of(&request));
+        let allowed = time_allowed(request.metadata(), WAIT_MAX + self.router.park_timeout);
+        let CampaignRequest { key, value, ttl_ms, wait_ms, request_id } = request.into_inner();
+        // The rest of the time is for an attempt that begins at the end of the wait.
+        let wait_until = began + Duration::from_millis(wait_ms.into()).min(WAIT_MAX).min(allowed * 9 / 10);
+        let candidate = BatchLock { key, value, ttl_ms };
+        self.limits.check_operation(&Operation::Lock(candidate.clone()).into(), "")?;
+        rights.check(Role::Write, &candidate.key)?;
+        // Nothing else bounds the values of those who wait.
+        let _memory = self.responses.try_acquire(candidate.value.len(), connection.clone())?;
+        loop {
+            let waited_ms = if request_id.is_some() { 0 } else { began.elapsed().as_millis() as u32 };
+            let deadline = (began + allowed).min(Instant::now() + self.router.park_timeout);
+            let attempt =
+                self.run_unary(&self.batch, self.try_lock(rights, candidate.clone(), request_id, deadline));
+            if let Some(WriteResponse { revision, token, .. }) = attempt.await?.into_inner() {
+                let lock = Some(Held { key: candidate.key, revision });
+                return Ok(Response::new(CampaignResponse { lock, token, waited_ms }));
+            }
+            // The outcome is remembered under the request id, so there can be no second attempt with it.
+            let vacancy =
+                Box::pin(self.await_vacancy(rights.clone(), candidate.key.clone(), connection.clone()));
+            let is_vacant = Instant::now() < wait_until
+                && timeout_at(wait_until, vacancy).await.ok().transpose()?.is_some();
+            if !is_vacant || request_id.is_some() {
+                return Ok(Response::new(CampaignResponse::default()));
+            }
+        }
+    }
+
+    /// `None` if another holds it.
+    async fn try_lock(
+        &self,
+        rights: &Rights,
+        lock: BatchLock,
+        request_id: Option<RequestId>,
+        deadline: Instant,
+    ) -> Result<Option<WriteResponse>, Refusal> {
+        let operation = match self.router.require_v0_5(deadline).await {
+            Ok(()) => Operation::Lock(lock),
+            // As clients of release 0.4.0 do it.
+            Err(Refusal::NeedsV0_5 { .. }) => {
+                let precondition = Some(Precondition { condition: Some(Condition::MustNotExist(true)) });
+                Operation::Put(BatchPut {
+                    key: lock.key,
+                    value: lock.value,
+                    precondition,
+                    ttl_ms: Some(lock.ttl_ms),
+                })
+            }
+            Err(refusal) => return Err(refusal),
+        };
+        let request = WriteRequest { operations: vec![operation.into()], request_id, fence: None };
+        match self.apply(rights, request, deadline).await {
+            Err(Refusal::PreconditionFailed { .. }) => Ok(None),
+            written => written.map(Some),
+        }
+    }
+
+    async fn await_vacancy(
+        &self,
+        rights: Rights,
+        key: Bytes,
+        connection: Option<Arc<Connection>>,
+    ) -> Result<(), Refusal> {
+        let mut leaders = self.leaders(rights, key, connection).await?;
+        while let Some((seen, _)) = leaders.try_next().await? {
+            if !seen.unchanged && seen.leader.is_none() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn proclaim(
+        &self,
+        rights: &Rights,
+        request: Request<ProclaimRequest>,
+    ) -> Result<Response<ProclaimResponse>, Status> {
+        let deadline = self.deadline(request.metadata());
+        let ProclaimRequest { lock, value, request_id } = request.into_inner();
+        let lock = lock.unwrap_or_default();
+        self.run_unary(&self.batch, async {
+            let update = BatchUpdate { key: lock.key.clone(), value, precondition: still_held(&lock) };
+            let update = BatchOperation::from(Operation::Update(update));
+            self.limits.check_operation(&update, "")?;
+            rights.check(Role::Write, &lock.key)?;
+            self.router.require_v0_5(deadline).await?;
+            // An ordinary record would get a new revision, and its holder would lose it.
+            let (_, found) = self.router.get(&lock.key, false, deadline).await?;
+            if found.lock_token == 0 && found.record.is_some_and(|record| record.revision == lock.revision) {
+                let problem = "the record was not taken by a campaign at cluster version 0.5, and nothing was written; \
+                               resign, and campaign again";
+                return Err(Refusal::Conflict { reason: "NOT_A_LOCK", problem: problem.to_owned() });
+            }
+            match self.apply(rights, WriteRequest { operations: vec![update], request_id, fence: None }, deadline).await {
+                Err(refusal) if refusal.is_lost_revision() => {
+                    let problem = "the lock has expired or passed on, and nothing was written; stop leading, and campaign again";
+                    Err(Refusal::Conflict { reason: "FENCED", problem: problem.to_owned() })
+                }
+                written => written.map(|_| ProclaimResponse {}),
+            }
+        })
+        .await
+    }
+
+    pub(crate) async fn resign(
+        &self,
+        rights: &Rights,
+        request: Request<Held>,
+    ) -> Result<Response<ResignResponse>, Status> {
+        let request = request.map(|lock| SessionRequest { records: vec![lock] });
+        let released = self.for_session(rights, Action::Release, request).await?;
+        Ok(released.map(|released| ResignResponse { was_held: released.lost.is_empty() }))
+    }
+
+    /// Who holds the lock now.
+    pub(crate) async fn leader(
+        &self,
+        rights: &Rights,
+        key: Bytes,
+    ) -> Result<Response<ObserveResponse>, Status> {
+        self.run_unary(&self.get, async {
+            self.limits.check_key(&key, "key")?;
+            rights.check(Role::Read, &key)?;
+            read_leader(&self.router, &key).await
+        })
+        .await
+    }
+
+    pub(crate) async fn observe_leader(
+        &self,
+        rights: Rights,
+        request: Request<ObserveRequest>,
+    ) -> Result<Response<BoxStream<'static, Result<ObserveResponse, Status>>>, Status> {
+        let (_, extensions, ObserveRequest { key }) = request.into_parts();
+        self.deliver(&extensions, self.leaders(rights, key, extensions.get().cloned())).await
+    }
+
+    async fn leaders(
+        &self,
+        rights: Rights,
+        key: Bytes,
+        connection: Option<Arc<Connection>>,
+    ) -> Result<Messages<ObserveResponse>, Refusal> {
+        self.limits.check_key(&key, "key")?;
+        // A slice would keep the whole request in memory.
+        let key = Bytes::copy_from_slice(&key);
+        let watch = WatchRequest { key: key.clone(), ..WatchRequest::default() };
+        let changes = self.changes(rights, watch, connection.clone()).await?;
+        let (router, responses) = (Arc::clone(&self.router), self.responses.clone());
+        let observer = Observer { router, responses, connection, key, changes, seen: Seen::Nothing };
+        let leaders = stream::try_unfold(observer, |mut observer| async move {
+            let next = Box::pin(observer.next()).await?;
+            Ok(next.map(|next| (next, observer)))
+        });
+        Ok(leaders.boxed())
+    }
+}
+
+async fn read_leader(router: &Router, key: &Bytes) -> Result<ObserveResponse, Refusal> {
+    let (_, found) = router.get(key, false, Instant::now() + router.park_timeout).await?;
+    Ok(ObserveResponse { leader: found.record, token: found.lock_token, unchanged: false })
+}
+
+/// What an observer was last sent.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Seen {
+    Nothing,
+    Vacancy,
+    /// The position of the leader's record.
+    Leader(u64),
+}
+
+/// What a message of the watch means for an observer.
+#[derive(Debug, PartialEq)]
+enum Step {
+    Unchanged,
+    Vacant,
+    /// Events lack the token, so the record is read.
+    Read,
+}
+
+impl Seen {
+    /// `last` is the kind and position of the message's last event. A read may have been ahead of the watch.
+    fn step(self, last: Option<(Kind, u64)>) -> Step {
+        match (self, last) {
+            (Self::Nothing, _) => Step::Read,
+            (_, None) => Step::Unchanged,
+            (Self::Leader(seen), Some((_, position))) if position <= seen => Step::Unchanged,
+            (_, Some((Kind::Delete, _))) => Step::Vacant,
+            (_, Some(_)) => Step::Read,
+        }
+    }
+}
+
+struct Observer {
+    router: Arc<Router>,
+    responses: ResponseBudget,
+    connection: Option<Arc<Connection>>,
+    key: Bytes,
+    changes: Messages<WatchResponse>,
+    seen: Seen,
+}
+
+impl Observer {
+    /// One response for each message of the watch. The first read follows the watch's start, so it misses nothing.
+    async fn next(&mut self) -> Result<Option<(ObserveResponse, Option<MemoryPermit>)>, Refusal> {
+        let last_of = |(changes, _): (WatchResponse, _)| {
+            changes.events.last().and_then(|event| Some((event.kind(), event.record.as_ref()?.position)))
+        };
+        let Some(last) = self.changes.try_next().await?.map(last_of) else { return Ok(None) };
+        let unchanged = Some((ObserveResponse { unchanged: true, ..ObserveResponse::default() }, None));
+        let now = match self.seen.step(last) {
+            Step::Unchanged => return Ok(unchanged),
+            Step::Vacant => ObserveResponse::default(),
+            Step::Read => read_leader(&self.router, &self.key).await?,
+        };
+        let seen = now.leader.as_ref().map_or(Seen::Vacancy, |leader| Seen::Leader(leader.position));
+        if std::mem::replace(&mut self.seen, seen) == seen {
+            return Ok(unchanged);
+        }
+        let bytes = now.leader.as_ref().map_or(0, |leader| leader.value.len());
+        Ok(Some((now, self.responses.try_acquire(bytes, self.connection.clone())?)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_observer_never_goes_back_behind_its_read() {
+        let table = [
+            (Seen::Nothing, None, Step::Read),
+            (Seen::Vacancy, None, Step::Unchanged),
+            (Seen::Vacancy, Some((Kind::Put, 3)), Step::Read),
+            (Seen::Leader(5), Some((Kind::Delete, 4)), Step::Unchanged),
+            (Seen::Leader(5), Some((Kind::Put, 5)), Step::Unchanged),
+            (Seen::Leader(5), Some((Kind::Put, 6)), Step::Read),
+            (Seen::Leader(5), Some((Kind::Delete, 6)), Step::Vacant),
+        ];
+        for (seen, last, expected) in table {
+            assert_eq!(seen.step(last), expected, "{seen:?} {last:?}");
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! The gRPC services `evenkeel.v3.Records` and `evenkeel.v3.Elections`.
+
+use evenkeel_protocol::v2::ListResponse;
+use evenkeel_protocol::v3::elections_server::Elections;
+use evenkeel_protocol::v3::records_server::Records;
+use evenkeel_protocol::v3::{
+    CampaignRequest, CampaignResponse, Held, ListRequest, ObserveRequest, ObserveResponse, ProclaimRequest,
+    ProclaimResponse, ResignResponse, SessionRequest, SessionResponse, WatchRequest, WriteRequest,
+    WriteResponse,
+};
+use futures::stream::BoxStream;
+use prost::Message;
+use tonic::{Request, Response, Status};
+
+use super::batch_reads::is_read;
+use super::service::{RecordsService, WatchStream, WriteMethod};
+use super::sessions::Action;
+use crate::admission::responses::{connection_of, with_permit};
+
+#[tonic::async_trait]
+impl Records for RecordsService {
+    async fn write(&self, request: Request<WriteRequest>) -> Result<Response<WriteResponse>, Status> {
+        let (is_read, connection) = (is_read(&request.get_ref().operations), connection_of(&request));
+        let response = Self::write(self, &self.rights(&request)?, WriteMethod::Batch, request).await?;
+        // A write that has been applied can no longer be refused.
+        let permit =
+            if is_read { self.responses.try_acquire(response.encoded_len(), connection)? } else { None };
+        Ok(with_permit(Response::new(response), permit))
+    }
+
+    async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
+        Self::list(self, &self.rights(&request)?, request, false).await
+    }
+
+    type WatchStream = WatchStream;
+
+    async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<WatchStream>, Status> {
+        Self::watch(self, self.rights(&request)?, request).await
+    }
+
+    async fn renew(&self, request: Request<SessionRequest>) -> Result<Response<SessionResponse>, Status> {
+        self.for_session(&self.rights(&request)?, Action::Renew, request).await
+    }
+
+    async fn release(&self, request: Request<SessionRequest>) -> Result<Response<SessionResponse>, Status> {
+        self.for_session(&self.rights(&request)?, Action::Release, request).await
+    }
+}
+
+#[tonic::async_trait]
+impl Elections for RecordsService {
+    async fn campaign(
+        &self,
+        request: Request<CampaignRequest>,
+    ) -> Result<Response<CampaignResponse>, Status> {
+        Self::campaign(self, &self.rights(&request)?, request).await
+    }
+
+    async fn proclaim(
+        &self,
+        request: Request<ProclaimRequest>,
+    ) -> Result<Response<ProclaimResponse>, Status> {
+        Self::proclaim(self, &self.rights(&request)?, request).await
+    }
+
+    async fn resign(&self, request: Request<Held>) -> Result<Response<ResignResponse>, Status> {
+        Self::resign(self, &self.rights(&request)?, request).await
+    }
+
+    type ObserveStream = BoxStream<'static, Result<ObserveResponse, Status>>;
+
+    async fn observe(
+        &self,
+        request: Request<ObserveRequest>,
+    ) -> Result<Response<Self::ObserveStream>, Status> {
+        self.observe_leader(self.rights(&request)?, request).await
+    }
+}

@@ -1,0 +1,135 @@
+//! Renews or deletes the records of a session, whatever their partitions. The cluster stores no session.
+
+use std::collections::BTreeMap;
+
+use evenkeel_protocol::PartitionId;
+use evenkeel_protocol::v1::precondition::Condition;
+use evenkeel_protocol::v1::{BatchDelete, Precondition};
+use evenkeel_protocol::v2::BatchKey;
+use evenkeel_protocol::v3::batch_operation::Operation;
+use evenkeel_protocol::v3::{BatchOperation, Held, SessionRequest, SessionResponse};
+use futures::{StreamExt, TryStreamExt, stream};
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+
+use super::router::Router;
+use super::service::RecordsService;
+use super::writes::Write;
+use crate::refusals::Refusal;
+use crate::rights::Rights;
+
+const RECORDS_MAX: usize = 10_000;
+const BATCH_MAX: usize = 500;
+/// Enough that partitions without a leader rarely hold up the others.
+const BATCHES_IN_FLIGHT_MAX: usize = 128;
+/// For each batch that is sent record by record.
+const RECORDS_IN_FLIGHT_MAX: usize = 8;
+
+/// What to do with each record that still has its revision.
+#[derive(Clone, Copy)]
+pub(crate) enum Action {
+    Renew,
+    Release,
+}
+
+/// An operation, and the index of its record in the request.
+type Indexed = (u32, BatchOperation);
+
+/// A missing revision makes a condition that is refused as incomplete.
+pub(super) fn still_held(held: &Held) -> Option<Precondition> {
+    Some(Precondition { condition: Some(Condition::RevisionEquals(held.revision.unwrap_or_default())) })
+}
+
+impl Action {
+    fn on(self, held: Held) -> BatchOperation {
+        let (precondition, key) = (still_held(&held), held.key);
+        match self {
+            Self::Renew => Operation::Touch(BatchKey { key, precondition }).into(),
+            Self::Release => Operation::Delete(BatchDelete { key, precondition }).into(),
+        }
+    }
+}
+
+impl RecordsService {
+    /// Tries every partition, even if another fails.
+    pub(crate) async fn for_session(
+        &self,
+        rights: &Rights,
+        action: Action,
+        request: Request<SessionRequest>,
+    ) -> Result<Response<SessionResponse>, Status> {
+        let deadline = self.deadline(request.metadata());
+        let request = request.into_inner();
+        self.run_unary(&self.batch, async {
+            let count = request.records.len();
+            if count > RECORDS_MAX {
+                let problem = format!(
+                    "{count} records are named, at most {RECORDS_MAX} are allowed; split the request"
+                );
+                return Err(Refusal::invalid("TOO_MANY_OPERATIONS", "records", problem));
+            }
+            let (request, partitions) = self.router.partitions_count_for(request, deadline).await?;
+            let partition_of = self.router.partitioner(partitions);
+            let mut by_partition = BTreeMap::<PartitionId, Vec<Indexed>>::new();
+            for (index, held) in (0..).zip(request.records) {
+                let (partition, operation) = (partition_of(&held.key), action.on(held));
+                self.limits.check_operation(&operation, format_args!("records[{index}]."))?;
+                rights.check_batch(std::slice::from_ref(&operation))?;
+                by_partition.entry(partition).or_default().push((index, operation));
+            }
+            let mut batches = Vec::new();
+            for (partition, records) in &by_partition {
+                batches.extend(
+                    records.chunks(BATCH_MAX).map(|batch| send(&self.router, *partition, batch, deadline)),
+                );
+            }
+            let sent: Vec<_> = stream::iter(batches).buffer_unordered(BATCHES_IN_FLIGHT_MAX).collect().await;
+            let mut lost = sent.into_iter().collect::<Result<Vec<_>, _>>()?.concat();
+            lost.sort_unstable();
+            Ok(SessionResponse { lost })
+        })
+        .await
+    }
+}
+
+/// Returns the indexes of the lost records. One of them fails the batch, which is then sent record by record.
+async fn send(
+    router: &Router,
+    partition: PartitionId,
+    batch: &[Indexed],
+    deadline: Instant,
+) -> Result<Vec<u32>, Refusal> {
+    if batch.len() > 1 {
+        let operations = batch.iter().map(|(_, operation)| operation.clone()).collect();
+        match write(router, partition, operations, deadline).await {
+            Err(refusal) if refusal.is_lost_revision() || refusal == Refusal::Misrouted => {}
+            written => return written.map(|()| Vec::new()),
+        }
+    }
+    let alone: Vec<_> = batch.iter().map(|record| send_alone(router, partition, record, deadline)).collect();
+    let lost: Vec<_> = stream::iter(alone).buffer_unordered(RECORDS_IN_FLIGHT_MAX).try_collect().await?;
+    Ok(lost.into_iter().flatten().collect())
+}
+
+/// Returns the record's index if it is lost.
+async fn send_alone(
+    router: &Router,
+    partition: PartitionId,
+    (index, operation): &Indexed,
+    deadline: Instant,
+) -> Result<Option<u32>, Refusal> {
+    match write(router, partition, vec![operation.clone()], deadline).await {
+        Err(refusal) if refusal.is_lost_revision() => Ok(Some(*index)),
+        written => written.map(|()| None),
+    }
+}
+
+async fn write(
+    router: &Router,
+    partition: PartitionId,
+    operations: Vec<BatchOperation>,
+    deadline: Instant,
+) -> Result<(), Refusal> {
+    let write = Write { operations, request_id: None, fence: None, deadline };
+    Box::pin(router.write(partition, write)).await.map(drop).map_err(Refusal::repeatable)
+}
