@@ -71,7 +71,7 @@ async fn a_leader_keeps_its_lock_through_writes_until_it_resigns() {
     cluster.kill(0);
     cluster.restart(0);
     cluster.client().put("restarted", "", None).await.unwrap();
-    let session = SessionRequest { records: first.lock.iter().cloned().collect() };
+    let session = SessionRequest { records: first.lock.iter().cloned().collect(), fence: None };
     assert!(
         RecordsClient::new(cluster.channel(0)).renew(session).await.unwrap().into_inner().lost.is_empty()
     );
@@ -157,7 +157,7 @@ async fn batches_ranges_sessions_and_watches_need_no_partition() {
 
     client.put("k13", "taken", None).await.unwrap();
     client.delete("k30", None).await.unwrap();
-    let session = SessionRequest { records: held };
+    let session = SessionRequest { records: held, fence: None };
     assert_eq!(records.renew(session.clone()).await.unwrap().into_inner().lost, [3, 20]);
     assert_eq!(records.release(session).await.unwrap().into_inner().lost, [3, 20]);
     assert_eq!(get(&cluster, "/v2/records?prefix=k").await["records"].as_array().unwrap().len(), 1);

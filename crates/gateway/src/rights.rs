@@ -104,18 +104,22 @@ impl Rights {
     /// Checks a key, or a prefix with all of its keys.
     pub(crate) fn check(&self, needs: Role, key: impl AsRef<[u8]>) -> Result<(), Refusal> {
         let key = key.as_ref();
-        self.require(|prefixes| prefixes.allow(needs, key), || format!("{needs} \"{}\"", shown(key)))
+        self.require_prefix(|prefixes| prefixes.allow(needs, key), || format!("{needs} \"{}\"", shown(key)))
     }
 
     /// Checks the name of a pool or a lock.
     pub(crate) fn check_pool(&self, needs: Role, name: &str) -> Result<(), Refusal> {
-        self.require(
+        self.require_prefix(
             |prefixes| prefixes.allow_pool(needs, name),
             || format!("{needs} the pool \"{}\" (in a pool's name, : stands for /)", shown(name.as_bytes())),
         )
     }
 
-    fn require(&self, allow: impl Fn(&Prefixes) -> bool, what: impl Fn() -> String) -> Result<(), Refusal> {
+    fn require_prefix(
+        &self,
+        allow: impl Fn(&Prefixes) -> bool,
+        what: impl Fn() -> String,
+    ) -> Result<(), Refusal> {
         match &self.0 {
             Principal::AuthenticationOff => Ok(()),
             Principal::Known { caller, .. } if !allow(&caller.prefixes) => {

@@ -23,7 +23,7 @@ use super::errors::{
     BAD_GATEWAY, BAD_REQUEST, DISK_FULL, OUTCOME_UNKNOWN, OVERLOADED, TOO_LARGE, UNAVAILABLE,
 };
 use super::operation::{Operation, get, post, string};
-use super::pools::{FENCE_HEADER, required, respond};
+use super::pools::{FENCE_HEADER, fence, fence_parameter, required, respond};
 use super::query::Parameters;
 use super::records::request_id;
 use super::rules::Rules;
@@ -40,7 +40,8 @@ pub(super) fn operations() -> Vec<Operation> {
     let writes = Rules::role(Role::Write);
     let too_low = "The cluster version is below 0.4 (CLUSTER_VERSION_TOO_LOW)";
     let of_session = |operation: Operation| {
-        operation
+        fence_parameter(operation)
+            .problem(412, "The fence is stale (FENCED)")
             .json_body::<SessionRecords>("Records of any partitions")
             .json::<SessionResult>(200, "Done, except for those that are lost. Safe to repeat")
     };
@@ -103,11 +104,7 @@ fn held(HeldRecord { key, key_base64, revision }: HeldRecord) -> Result<Held, Re
 fn checked(uri: &Uri, headers: &HeaderMap, body: &[u8]) -> Result<Option<RequestId>, Refusal> {
     Parameters::of(uri, &[])?;
     if headers.contains_key(FENCE_HEADER) {
-        return Err(Refusal::invalid(
-            "BAD_FENCE",
-            "Evenkeel-Fence",
-            "elections and sessions take no fence; leave it out",
-        ));
+        return Err(Refusal::invalid("BAD_FENCE", "Evenkeel-Fence", "elections take no fence; leave it out"));
     }
     request_id(headers, &Method::POST, uri.path().as_bytes(), body, None)
 }
@@ -202,9 +199,10 @@ async fn for_session(
     body: &[u8],
 ) -> Response {
     let done = async {
-        checked(uri, headers, body)?;
+        Parameters::of(uri, &[])?;
         let SessionRecords { records } = required(body, "records")?;
-        let request = SessionRequest { records: records.into_iter().map(held).collect::<Result<_, _>>()? };
+        let records = records.into_iter().map(held).collect::<Result<_, _>>()?;
+        let request = SessionRequest { records, fence: fence(headers)? };
         let done = state.records.for_session(rights, action, Request::new(request)).await?;
         Ok(SessionResult { lost: done.into_inner().lost })
     };

@@ -147,7 +147,7 @@ impl RecordsService {
         rights: &Rights,
         request: Request<Held>,
     ) -> Result<Response<ResignResponse>, Status> {
-        let request = request.map(|lock| SessionRequest { records: vec![lock] });
+        let request = request.map(|lock| SessionRequest { records: vec![lock], fence: None });
         let released = self.for_session(rights, Action::Release, request).await?;
         Ok(released.map(|released| ResignResponse { was_held: released.lost.is_empty() }))
     }

@@ -217,13 +217,7 @@ impl RecordsService {
         if !batch_reads::is_read(&request.get_ref().operations) {
             rights.require(Role::Write)?;
         }
-        if let Some(fence) = &request.get_ref().fence {
-            rights.require(Role::Write)?;
-            rights.check_pool(Role::Write, &fence.pool)?;
-            // Until the fence is checked the write waits here, so it counts as in flight.
-            let _permit = self.admit()?;
-            self.fences.check(fence).await?;
-        }
+        self.check_fence(rights, request.get_ref().fence.as_ref()).await?;
         let deadline = self.deadline(request.metadata());
         let request = request.into_inner();
         let metrics = match method {
@@ -238,6 +232,15 @@ impl RecordsService {
             self.apply(rights, request, deadline).await
         });
         Ok(written.await?.into_inner())
+    }
+
+    pub(super) async fn check_fence(&self, rights: &Rights, fence: Option<&Fence>) -> Result<(), Refusal> {
+        let Some(fence) = fence else { return Ok(()) };
+        rights.require(Role::Write)?;
+        rights.check_pool(Role::Write, &fence.pool)?;
+        // Until the fence is checked the write waits here, so it counts as in flight.
+        let _permit = self.admit()?;
+        self.fences.check(fence).await
     }
 
     /// Checks and carries out a write whose fence has been checked, and which has its permit.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use evenkeel_protocol::PartitionId;
 use evenkeel_protocol::v1::precondition::Condition;
-use evenkeel_protocol::v1::{BatchDelete, Precondition};
+use evenkeel_protocol::v1::{BatchDelete, Fence, Precondition};
 use evenkeel_protocol::v2::BatchKey;
 use evenkeel_protocol::v3::batch_operation::Operation;
 use evenkeel_protocol::v3::{BatchOperation, Held, SessionRequest, SessionResponse};
@@ -58,6 +58,7 @@ impl RecordsService {
         action: Action,
         request: Request<SessionRequest>,
     ) -> Result<Response<SessionResponse>, Status> {
+        self.check_fence(rights, request.get_ref().fence.as_ref()).await?;
         let deadline = self.deadline(request.metadata());
         let request = request.into_inner();
         self.run_unary(&self.batch, async {
@@ -77,11 +78,10 @@ impl RecordsService {
                 rights.check_batch(std::slice::from_ref(&operation))?;
                 by_partition.entry(partition).or_default().push((index, operation));
             }
+            let sender = Sender { router: &self.router, fence: request.fence, deadline };
             let mut batches = Vec::new();
             for (partition, records) in &by_partition {
-                batches.extend(
-                    records.chunks(BATCH_MAX).map(|batch| send(&self.router, *partition, batch, deadline)),
-                );
+                batches.extend(records.chunks(BATCH_MAX).map(|batch| sender.send(*partition, batch)));
             }
             let sent: Vec<_> = stream::iter(batches).buffer_unordered(BATCHES_IN_FLIGHT_MAX).collect().await;
             let mut lost = sent.into_iter().collect::<Result<Vec<_>, _>>()?.concat();
@@ -92,44 +92,43 @@ impl RecordsService {
     }
 }
 
-/// Returns the indexes of the lost records. One of them fails the batch, which is then sent record by record.
-async fn send(
-    router: &Router,
-    partition: PartitionId,
-    batch: &[Indexed],
+/// Sends the operations of one request.
+struct Sender<'a> {
+    router: &'a Router,
+    fence: Option<Fence>,
     deadline: Instant,
-) -> Result<Vec<u32>, Refusal> {
-    if batch.len() > 1 {
-        let operations = batch.iter().map(|(_, operation)| operation.clone()).collect();
-        match write(router, partition, operations, deadline).await {
-            Err(refusal) if refusal.is_lost_revision() || refusal == Refusal::Misrouted => {}
-            written => return written.map(|()| Vec::new()),
+}
+
+impl Sender<'_> {
+    /// Returns the indexes of the lost records. One of them fails the batch, which is then sent record by record.
+    async fn send(&self, partition: PartitionId, batch: &[Indexed]) -> Result<Vec<u32>, Refusal> {
+        if batch.len() > 1 {
+            let operations = batch.iter().map(|(_, operation)| operation.clone()).collect();
+            match self.write(partition, operations).await {
+                Err(refusal) if refusal.is_lost_revision() || refusal == Refusal::Misrouted => {}
+                written => return written.map(|()| Vec::new()),
+            }
+        }
+        let alone: Vec<_> = batch.iter().map(|record| self.send_alone(partition, record)).collect();
+        let lost: Vec<_> = stream::iter(alone).buffer_unordered(RECORDS_IN_FLIGHT_MAX).try_collect().await?;
+        Ok(lost.into_iter().flatten().collect())
+    }
+
+    /// Returns the record's index if it is lost.
+    async fn send_alone(
+        &self,
+        partition: PartitionId,
+        (index, operation): &Indexed,
+    ) -> Result<Option<u32>, Refusal> {
+        match self.write(partition, vec![operation.clone()]).await {
+            Err(refusal) if refusal.is_lost_revision() => Ok(Some(*index)),
+            written => written.map(|()| None),
         }
     }
-    let alone: Vec<_> = batch.iter().map(|record| send_alone(router, partition, record, deadline)).collect();
-    let lost: Vec<_> = stream::iter(alone).buffer_unordered(RECORDS_IN_FLIGHT_MAX).try_collect().await?;
-    Ok(lost.into_iter().flatten().collect())
-}
 
-/// Returns the record's index if it is lost.
-async fn send_alone(
-    router: &Router,
-    partition: PartitionId,
-    (index, operation): &Indexed,
-    deadline: Instant,
-) -> Result<Option<u32>, Refusal> {
-    match write(router, partition, vec![operation.clone()], deadline).await {
-        Err(refusal) if refusal.is_lost_revision() => Ok(Some(*index)),
-        written => written.map(|()| None),
+    async fn write(&self, partition: PartitionId, operations: Vec<BatchOperation>) -> Result<(), Refusal> {
+        let write =
+            Write { operations, request_id: None, fence: self.fence.clone(), deadline: self.deadline };
+        Box::pin(self.router.write(partition, write)).await.map(drop).map_err(Refusal::repeatable)
     }
-}
-
-async fn write(
-    router: &Router,
-    partition: PartitionId,
-    operations: Vec<BatchOperation>,
-    deadline: Instant,
-) -> Result<(), Refusal> {
-    let write = Write { operations, request_id: None, fence: None, deadline };
-    Box::pin(router.write(partition, write)).await.map(drop).map_err(Refusal::repeatable)
 }
