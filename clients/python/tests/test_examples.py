@@ -2,8 +2,8 @@
 
 import asyncio
 import runpy
-import time
 from pathlib import Path
+from types import SimpleNamespace
 
 from evenkeel import aio
 
@@ -15,7 +15,7 @@ def test_the_rate_limit_ends_with_its_window(client, name, monkeypatch):
     window = example["WINDOW_SECONDS"]
 
     def is_allowed_at(moment):
-        monkeypatch.setattr(time, "time", lambda: moment)
+        monkeypatch.setitem(example["is_allowed"].__globals__, "time", SimpleNamespace(time=lambda: moment))
         return example["is_allowed"](client, name)
 
     assert [is_allowed_at(7 * window) for _ in range(6)] == [True] * 5 + [False]
