@@ -14,6 +14,8 @@ from cluster import Cluster
 from stage import SCENARIOS, Stage
 
 SCENARIO_SECONDS_MAX = 180
+# Scenarios work as they start, and mostly wait afterwards.
+START_INTERVAL_SECONDS = 0.2
 
 
 def parse_arguments():
@@ -28,7 +30,8 @@ def parse_arguments():
     return arguments
 
 
-async def run_scenario(name, cluster, adapter):
+async def run_scenario(name, cluster, adapter, delay):
+    await asyncio.sleep(delay)
     began, outcome, detail = time.monotonic(), "ok", ""
 
     async def run():
@@ -55,7 +58,12 @@ async def main(arguments):
         Cluster(arguments.binary, partitions=12) as cluster,
         Adapter(arguments.adapter, cluster.binary) as adapter,
     ):
-        outcomes = await asyncio.gather(*(run_scenario(name, cluster, adapter) for name in names))
+        # The last modules have the longest scenarios.
+        runs = [
+            run_scenario(name, cluster, adapter, place * START_INTERVAL_SECONDS)
+            for place, name in enumerate(reversed(names))
+        ]
+        outcomes = await asyncio.gather(*runs)
     passed, failed, skipped = map(outcomes.count, ("ok", "FAILED", "skipped"))
     print(f"{passed} passed, {failed} failed, {skipped} skipped of at most {arguments.may_skip}")
     return int(failed > 0 or skipped > arguments.may_skip)

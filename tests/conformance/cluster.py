@@ -4,6 +4,7 @@ import asyncio
 import json
 import ssl
 import tempfile
+import uuid
 from contextlib import AsyncExitStack, closing
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from pathlib import Path
@@ -17,6 +18,7 @@ class Cluster:
         """`data` has settings for the broker's section of that name."""
         self.binary, self._partitions, self._tls, self._data = str(Path(binary).resolve()), partitions, tls, data
         self._cleanup, self._tokens, self._processes = AsyncExitStack(), {}, {}
+        self._colocating = asyncio.Lock()
 
     async def __aenter__(self):
         async with AsyncExitStack() as unless_started:
@@ -93,12 +95,12 @@ class Cluster:
         self._publish_tokens()
         await self._await_status(secret, 401)
 
-    async def http(self, method, path, body=None, token=None, port=None):
+    async def http(self, method, path, body=None, token=None, port=None, headers=()):
         """Returns the status and the body. Without a response, the status is 599."""
 
         def exchange():
             try:
-                with closing(self._request(method, path, body, token, port)) as connection:
+                with closing(self._request(method, path, body, token, port, headers)) as connection:
                     response = connection.getresponse()
                     return response.status, response.read().decode()
             except (OSError, HTTPException) as error:
@@ -107,7 +109,7 @@ class Cluster:
         return await asyncio.to_thread(exchange)
 
     async def get(self, key):
-        status, body = await self.http("GET", f"/v2/records/{quote(key)}")
+        status, body = await self._persist("GET", f"/v2/records/{quote(key)}")
         assert status in (200, 404), body
         return body if status == 200 else None
 
@@ -129,10 +131,11 @@ class Cluster:
 
     async def colocate(self, prefix):
         rule = json.dumps({"prefix": prefix, "segments": 0})
-        await until(lambda: self.http("POST", "/v2/colocations", rule), lambda response: response[0] < 300)
+        async with self._colocating:
+            await self._succeed("POST", "/v2/colocations", rule)
 
     async def members(self, pool):
-        status, body = await self.http("GET", f"/v1/pools/{pool}")
+        status, body = await self._persist("GET", f"/v1/pools/{pool}")
         assert status in (200, 404), body
         return json.loads(body).get("members", [])
 
@@ -163,8 +166,13 @@ class Cluster:
         connection.request(method, path, body, authorization | dict(headers))
         return connection
 
+    async def _persist(self, method, path, body=None):
+        """Repeats a request that times out on a busy machine."""
+        once = {"Idempotency-Key": uuid.uuid4().hex} if method != "GET" and "colocations" not in path else {}
+        return await until(lambda: self.http(method, path, body, headers=once), lambda response: response[0] < 500)
+
     async def _succeed(self, method, path, body=None):
-        status, text = await self.http(method, path, body)
+        status, text = await self._persist(method, path, body)
         assert status < 300, f"{method} {path}: {text}"
         return text
 

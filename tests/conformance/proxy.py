@@ -67,6 +67,7 @@ class Exchange:
     request: bytes = b""
     fault: Fault | None = None
     is_forwarded: bool = True
+    has_response: bool = False
     is_replaced: bool = False
 
 
@@ -171,15 +172,18 @@ class Connection:
             return discard(kind, content, self._to_client)
         if kind == DATA:
             exchange.request += content
-            for fault in self._proxy.faults:
-                if not exchange.fault and fault.times > 0 and fault.marker in exchange.request:
-                    exchange.fault, fault.times = fault, fault.times - 1
         return self._to_gateway.send(encoded)
 
     def _response(self, kind, stream, content, encoded):
         exchange = self._streams.get(stream)
         if exchange and exchange.is_replaced:
             return discard(kind, content, self._to_gateway)
+        # A fault counts only once it meets a response, because the client may give up an attempt before.
+        for fault in self._proxy.faults if exchange and kind == HEADERS and not exchange.has_response else ():
+            if not exchange.fault and fault.times > 0 and fault.marker in exchange.request:
+                exchange.fault, fault.times = fault, fault.times - 1
+        if exchange and kind == HEADERS:
+            exchange.has_response = True
         fault = exchange and exchange.fault
         if not fault or not fault.effect or kind not in (HEADERS, DATA, RST_STREAM):
             return self._to_client.send(encoded)
