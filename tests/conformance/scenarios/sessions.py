@@ -85,3 +85,15 @@ async def closing_a_session_deletes_a_record_in_doubt(stage):
     fault.end()
     await session.close()
     await until(lambda: stage.cluster.get(stage.name), lambda value: value is None)
+
+
+@scenario
+async def a_session_is_lost_with_the_fence_of_its_client(stage):
+    plain = await stage.client()
+    first = await plain.lock(name=stage.name, ttl_ms=LONG_TTL_MS)
+    session = await (await stage.client(fence=f"{stage.name}/0/{first.token}")).session(ttl_ms=TTL_MS)
+    await session.put(key=stage.name, value="v")
+    await first.close()
+    await plain.lock(name=stage.name, ttl_ms=LONG_TTL_MS)
+    await until(lambda: stage.cluster.get(stage.name), lambda value: value is None)
+    assert await session.lost()

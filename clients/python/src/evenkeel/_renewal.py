@@ -34,7 +34,8 @@ def messages(records: Sequence[Held]) -> list[list[Held]]:
 
 def in_one_call(operations: Operations, action: Action, records: list[Held], timeout: float) -> Steps[list[Held]]:
     """Returns the records that have changed or gone."""
-    request = v3.SessionRequest(records=[v3.Held(key=held.key, revision=held.revision._message()) for held in records])
+    named = [v3.Held(key=held.key, revision=held.revision._message()) for held in records]
+    request = v3.SessionRequest(records=named, fence=operations.fence)
     method = "v3.Records/Renew" if action is Touch else "v3.Records/Release"
     response = yield from operations.calls.call(method, request, v3.SessionResponse, timeout)
     return [records[index] for index in response.lost]

@@ -205,7 +205,7 @@ class Session(Reader):
         done: Callable[[list[Held], list[Held], float], object],
     ) -> bool:
         """Reports each part that has succeeded to `done`. Returns whether another attempt could do more."""
-        is_old = now() < self._is_old_until or self._operations.fence is not None
+        is_old = now() < self._is_old_until
         split, call = (_renewal.batches, _renewal.in_a_batch) if is_old else (_renewal.messages, _renewal.in_one_call)
         deadline, failures = now() + timeout, []
 
