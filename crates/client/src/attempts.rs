@@ -6,7 +6,7 @@ use std::time::Duration;
 use evenkeel_protocol::Backoff;
 use tonic::Status;
 
-use crate::error::{ClientError, Retry, is_exhausted, is_timeout, retry_advice};
+use crate::error::{ClientError, Retry, describe, is_exhausted, is_timeout, retry_advice};
 
 /// The attempts that have failed in a row.
 #[derive(Debug, Default)]
@@ -71,10 +71,7 @@ impl GivenUp<'_> {
             (Some(problem), _) if !in_doubt => ClientError::NotTrusted { call, detail: problem.to_owned() },
             (_, Some(last)) if !in_doubt && is_exhausted(last) => ClientError::refused(call, last),
             _ => {
-                let last = last.map_or_else(
-                    || "no response".into(),
-                    |last| format!("{:?}: {}", last.code(), last.message()),
-                );
+                let last = last.map_or_else(|| "no response".into(), describe);
                 ClientError::DeadlineExceeded { call, timeout, attempts, in_doubt, last }
             }
         }
@@ -83,13 +80,17 @@ impl GivenUp<'_> {
 
 #[cfg(test)]
 mod tests {
+    use tonic::Code;
+
     use super::*;
+    use crate::error::status_with;
 
     #[test]
     fn only_overload_or_a_full_round_of_gateways_causes_a_wait() {
-        for (status, expected) in
-            [(Status::unavailable(""), [0, 0, 5, 10]), (Status::resource_exhausted(""), [5, 10, 20, 40])]
-        {
+        for (status, expected) in [
+            (Status::unavailable(""), [0, 0, 5, 10]),
+            (status_with(Code::ResourceExhausted, "DISK_FULL"), [5, 10, 20, 40]),
+        ] {
             let mut attempts = Attempts::among(3);
             assert_eq!([(); 4].map(|()| attempts.failed(&status, Duration::ZERO, 1.0).as_millis()), expected);
         }
@@ -97,7 +98,7 @@ mod tests {
 
     #[test]
     fn a_request_in_doubt_is_never_reported_as_refused() {
-        let (busy, down) = (Status::resource_exhausted(""), Status::unavailable(""));
+        let (busy, down) = (status_with(Code::ResourceExhausted, "DISK_FULL"), Status::unavailable(""));
         let table = [
             (false, Some("expired"), &down, "NotTrusted"),
             (false, None, &busy, "Refused"),

@@ -11,13 +11,15 @@ use evenkeel_protocol::v1::{
     BatchOperation, BatchRequest, BatchResponse, RequestId, TopologyRequest, TopologyResponse,
 };
 use prost::Message;
+use tokio::sync::watch;
 use tokio::time::Instant;
-use tonic::{Request, Response, Status};
+use tonic::metadata::{Ascii, MetadataValue};
+use tonic::{Code, Request, Response, Status};
 
 use crate::attempts::{Attempts, GivenUp};
 use crate::error::{ClientError, Retry, did_nothing, is_exhausted, is_rejected_unread, retry_advice};
 use crate::gateways::{Gateways, Link, Route};
-use crate::lanes::{LANES_MAX, Lanes};
+use crate::lanes::{LANES_MAX, LaneGuard, Lanes};
 use crate::options::Options;
 use crate::rpc::{AttemptTimeout, cluster, records};
 
@@ -30,12 +32,17 @@ pub const CARRIED_BYTES_PER_S_MIN: usize = 512 << 10;
 /// How long the largest write that a gateway can be configured to accept, 32 MiB, takes at that rate.
 const TRANSFER_TIME_MAX: Duration = Duration::from_secs(64);
 
+/// Held while something is released in the background; see [`crate::Client::settle`].
+pub(crate) type Cleanup = watch::Receiver<()>;
+
 #[derive(Debug)]
 pub(crate) struct Core {
     pub(crate) options: Options,
     pub(crate) gateways: Gateways,
     pub(crate) retries: AtomicU64,
     pub(crate) lanes: Arc<Lanes>,
+    /// Its receivers are the [`Cleanup`]s.
+    pub(crate) cleanups: watch::Sender<()>,
 }
 
 impl Core {
@@ -43,7 +50,7 @@ impl Core {
         let (tls, sends_token) = (options.tls.as_ref(), options.token.is_some());
         let gateways = Gateways::new(&options.gateways, options.connections_per_gateway, tls, sends_token)?;
         let lanes = Lanes::new(options.concurrent_writes_max.clamp(1, LANES_MAX));
-        Ok(Self { options, gateways, retries: AtomicU64::new(0), lanes })
+        Ok(Self { options, gateways, retries: AtomicU64::new(0), lanes, cleanups: watch::Sender::new(()) })
     }
 
     pub(crate) async fn batch(&self, operations: Vec<BatchOperation>) -> Result<BatchResponse, ClientError> {
@@ -93,8 +100,7 @@ impl Core {
         M: Clone + Message,
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let deadline = Instant::now() + self.options.call_timeout;
-        self.call_until(&mut self.gateways.first(), deadline, 0, call, message, send).await
+        self.call_until(&mut self.gateways.first(), self.deadline(), 0, call, message, send).await
     }
 
     /// Sends a write with a request id of its own. Waiting for a free id counts towards the deadline: there
@@ -109,18 +115,27 @@ impl Core {
         M: Clone + Message,
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let timeout = self.options.call_timeout;
-        let deadline = Instant::now() + timeout;
-        let Ok(lane) = tokio::time::timeout_at(deadline, self.lanes.take()).await else {
-            let last = format!(
-                "never sent: {} other writes of this client were in flight, the limit; write less at once or raise \
+        let deadline = self.deadline();
+        let lane = self.lane(call, deadline).await?;
+        let route = &mut self.gateways.first();
+        self.call_until(route, deadline, 0, call, message(lane.request_id()), send).await
+    }
+
+    /// The deadline of a call that begins now.
+    pub(crate) fn deadline(&self) -> Instant {
+        Instant::now() + self.options.call_timeout
+    }
+
+    /// Waits for a free request id.
+    pub(crate) async fn lane(&self, call: &'static str, deadline: Instant) -> Result<LaneGuard, ClientError> {
+        tokio::time::timeout_at(deadline, self.lanes.take()).await.map_err(|_| {
+            let why = format!(
+                "{} other writes of this client were in flight, the limit; write less at once or raise \
                  concurrent_writes_max",
                 self.options.concurrent_writes_max
             );
-            return Err(ClientError::DeadlineExceeded { call, timeout, attempts: 0, in_doubt: false, last });
-        };
-        let route = &mut self.gateways.first();
-        self.call_until(route, deadline, 0, call, message(lane.request_id()), send).await
+            ClientError::never_sent(call, self.options.call_timeout, &why)
+        })
     }
 
     /// `route` says where to begin, and afterwards where the response came from. `response_bytes` is how
@@ -150,6 +165,7 @@ impl Core {
                 deadline.saturating_duration_since(sent),
             );
             let request = self.request(message.clone(), timeout);
+            let token = request.metadata().get("authorization").cloned();
             let result = tokio::time::timeout(timeout, send(self.gateways.link(*route), request)).await;
             let status = match result {
                 Ok(Ok(response)) => {
@@ -160,7 +176,7 @@ impl Core {
                 Err(_) => Status::deadline_exceeded(format!("no response within {timeout:?}")),
             };
             // A gateway that rejects a call unread does not know the outcome of an earlier attempt. Another one may.
-            if retry_advice(&status) == Retry::Never && !(in_doubt && is_rejected_unread(&status)) {
+            if self.is_final(&status, token.as_ref()) && !(in_doubt && is_rejected_unread(&status)) {
                 return Err(ClientError::refused(call, &status));
             }
             let problem = self.gateways.tls_failure(*route, &status);
@@ -186,12 +202,20 @@ impl Core {
         }
     }
 
+    /// Whether another attempt would be refused as well as the one that sent this token.
+    pub(crate) fn is_final(&self, status: &Status, sent: Option<&MetadataValue<Ascii>>) -> bool {
+        let is_replaced =
+            || self.options.token.as_ref().map(|token| token.read_within(Duration::ZERO)).as_ref() != sent;
+        retry_advice(status) == Retry::Never
+            && !(matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) && is_replaced())
+    }
+
     pub(crate) fn request<M>(&self, message: M, timeout: Duration) -> Request<M> {
         let mut request = Request::new(message);
         request.set_timeout(timeout);
         request.extensions_mut().insert(AttemptTimeout(timeout));
         if let Some(token) = &self.options.token {
-            request.metadata_mut().insert("authorization", token.header().clone());
+            request.metadata_mut().insert("authorization", token.current_header());
         }
         if let Some(traceparent) = &self.options.traceparent {
             request.metadata_mut().insert("traceparent", traceparent.clone());
@@ -220,7 +244,6 @@ mod tests {
 
     use evenkeel_protocol::v1::{BatchPut, GetRequest, batch_operation};
     use tokio::time::sleep;
-    use tonic::Code;
     use tonic_types::{ErrorDetails, StatusExt};
 
     use super::*;

@@ -6,18 +6,20 @@ use std::sync::atomic::Ordering::Relaxed;
 use bytes::Bytes;
 use evenkeel_protocol::Cursor;
 use evenkeel_protocol::v1::{
-    BatchOperation, BatchResponse, Consistency, DeleteRequest, DeleteResponse, GetRequest, ListRequest,
-    ListResponse, Precondition, PutRequest, PutResponse, Record, RecordBackupRequest, TopologyResponse,
+    BatchDelete, BatchOperation, BatchPut, BatchResponse, BatchResult, Consistency, DeleteRequest,
+    DeleteResponse, GetRequest, ListRequest, ListResponse, Precondition, PutRequest, PutResponse, Record,
+    RecordBackupRequest, TopologyResponse, batch_operation,
 };
-use tokio::time::Instant;
 
 use crate::call::Core;
+use crate::change_cursor::ChangeCursor;
 use crate::error::ClientError;
 use crate::expect::{Condition, Expect};
 use crate::gateways::Link;
 use crate::options::Options;
 use crate::pipeline::Pipeline;
 use crate::rpc::{cluster, records};
+use crate::scope::Scope;
 use crate::shared_writes::Callers;
 use crate::watch::{Watch, WatchQuery};
 use crate::watch_topology::TopologyWatch;
@@ -54,10 +56,14 @@ impl ListQuery {
 }
 
 /// A handle to a cluster; clones share connections and request ids.
+///
+/// Grants and locks dereference to a client whose writes are refused once they have passed on. So are those of its
+/// clones, sessions, pipelines and key locks.
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(crate) core: Arc<Core>,
     pub(crate) requires_ttls: bool,
+    pub(crate) scope: Scope,
 }
 
 impl Client {
@@ -88,7 +94,7 @@ impl Client {
     /// # Errors
     /// `BadAddress`.
     pub fn new(options: Options) -> Result<Self, ClientError> {
-        Ok(Self { core: Arc::new(Core::new(options)?), requires_ttls: false })
+        Ok(Self { core: Arc::new(Core::new(options)?), requires_ttls: false, scope: Scope::default() })
     }
 
     /// How many retries this client has made, over all its calls. A call that succeeded on a retry did not
@@ -96,6 +102,12 @@ impl Client {
     #[must_use]
     pub fn retries(&self) -> u64 {
         self.core.retries.load(Relaxed)
+    }
+
+    /// Waits until the sessions and locks that were dropped, also by cancelled calls, have been released. Call it before
+    /// the process exits, or they last until their timeouts. Waits no longer than a call.
+    pub async fn settle(&self) {
+        let _ = tokio::time::timeout_at(self.core.deadline(), self.core.cleanups.closed()).await;
     }
 
     /// Writes a record.
@@ -134,6 +146,12 @@ impl Client {
         value: Bytes,
         precondition: Option<Precondition>,
     ) -> Result<PutResponse, ClientError> {
+        if !self.scope.is_empty() {
+            let put = batch_operation::Operation::Put(BatchPut { key, value, precondition });
+            let (BatchResponse { partition_id, position, revision, .. }, result) =
+                self.scoped("put", put).await?;
+            return Ok(PutResponse { partition_id, position, version: result.version, revision });
+        }
         let message = |request_id| PutRequest { key, value, precondition, request_id: Some(request_id) };
         let callers = self.stream_callers();
         let send = |link: Link, request| async move {
@@ -176,6 +194,12 @@ impl Client {
         key: Bytes,
         precondition: Option<Precondition>,
     ) -> Result<DeleteResponse, ClientError> {
+        if !self.scope.is_empty() {
+            let delete = batch_operation::Operation::Delete(BatchDelete { key, precondition });
+            let (BatchResponse { partition_id, position, .. }, result) =
+                self.scoped("delete", delete).await?;
+            return Ok(DeleteResponse { partition_id, position, existed: result.existed });
+        }
         let message = |request_id| DeleteRequest { key, precondition, request_id: Some(request_id) };
         let callers = self.stream_callers();
         let send = |link: Link, request| async move {
@@ -189,19 +213,30 @@ impl Client {
         self.core.write("delete", message, send).await
     }
 
+    async fn scoped(
+        &self,
+        call: &'static str,
+        operation: batch_operation::Operation,
+    ) -> Result<(BatchResponse, BatchResult), ClientError> {
+        let operations = vec![BatchOperation { operation: Some(operation) }];
+        let written = Box::pin(self.scope.batch(&self.core, call, operations)).await?;
+        let result = written.results.first().copied().unwrap_or_default();
+        Ok((written, result))
+    }
+
     /// Applies several writes to one partition, all or none.
     ///
     /// # Errors
     /// As [`Client::put`]; `INVALID_ARGUMENT` when the keys belong to several partitions.
     pub async fn batch(&self, operations: Vec<BatchOperation>) -> Result<BatchResponse, ClientError> {
-        self.core.batch(operations).await
+        self.scope.batch(&self.core, "batch", operations).await
     }
 
     /// Opens a stream for many writes at once, at most `in_flight_max` (up to 4,096). It carries several
     /// times as many writes per second as separate calls. Must be called inside a tokio runtime.
     #[must_use]
     pub fn pipeline(&self, in_flight_max: usize) -> Pipeline {
-        Pipeline::open(Arc::clone(&self.core), in_flight_max)
+        Pipeline::open(Arc::clone(&self.core), self.scope.clone(), in_flight_max)
     }
 
     /// Reads a record; `None` when there is none.
@@ -214,11 +249,12 @@ impl Client {
         consistency: Consistency,
     ) -> Result<Option<Record>, ClientError> {
         let request = GetRequest { key: key.into(), consistency: consistency.into() };
-        let response = self
-            .core
-            .call("get", request, |link, request| async move { records(link.channel).get(request).await })
-            .await?;
-        Ok(response.record)
+        let send = |link: Link, request| async move { records(link.channel).get(request).await };
+        let read = || async {
+            let found = self.core.call("get", request.clone(), send).await?;
+            Ok((found.partition_id, found.record))
+        };
+        self.scope.get(&self.core, &request.key, read).await
     }
 
     /// Reads one page of records, in key order. [`Cursor::of_list`] says where to watch from afterwards.
@@ -227,8 +263,8 @@ impl Client {
     /// `Refused` for an unknown partition or a bad page token; with `OUT_OF_RANGE` for a token of another
     /// cluster.
     pub async fn list(&self, query: ListQuery) -> Result<ListResponse, ClientError> {
-        let request = query.into_request();
-        let deadline = Instant::now() + self.core.options.call_timeout;
+        self.scope.before_list(&self.core, query.partition_id).await?;
+        let (request, deadline) = (query.into_request(), self.core.deadline());
         let send = |link: Link, mut request: tonic::Request<ListRequest>| async move {
             request.metadata_mut().insert(evenkeel_protocol::KNOWS_TTLS, 1.into());
             records(link.channel).list(request).await
@@ -244,7 +280,8 @@ impl Client {
     /// `Refused` with `OUT_OF_RANGE` if a position is no longer retained, with `RESOURCE_EXHAUSTED` when too
     /// many watches are open; `DeadlineExceeded` if no partition has a leader for too long.
     pub async fn watch(&self, query: WatchQuery) -> Result<Watch, ClientError> {
-        Watch::open(Arc::clone(&self.core), query, None, self.requires_ttls).await
+        let whole = Cursor { cluster: None, positions: query.after.clone() };
+        self.watch_from(whole, query).await
     }
 
     /// Watches the changes after a cursor, which a list or an earlier watch gave. Its positions replace
@@ -253,13 +290,25 @@ impl Client {
     /// # Errors
     /// As [`Client::watch`]; `Refused` with `OUT_OF_RANGE` if the cursor is from another cluster.
     pub async fn watch_from(&self, cursor: Cursor, query: WatchQuery) -> Result<Watch, ClientError> {
-        Watch::open(
-            Arc::clone(&self.core),
-            WatchQuery { after: cursor.positions, ..query },
-            cursor.cluster,
-            self.requires_ttls,
-        )
-        .await
+        self.resume_watch(cursor.into(), query).await
+    }
+
+    /// As [`Client::watch_from`], for a cursor that may lie inside a batch.
+    ///
+    /// # Errors
+    /// As [`Client::watch_from`].
+    pub async fn resume_watch(&self, cursor: ChangeCursor, query: WatchQuery) -> Result<Watch, ClientError> {
+        self.open_watch(query, Bytes::new(), cursor).await
+    }
+
+    /// An empty `key` watches what the query says.
+    pub(crate) async fn open_watch(
+        &self,
+        query: WatchQuery,
+        key: Bytes,
+        cursor: ChangeCursor,
+    ) -> Result<Watch, ClientError> {
+        Box::pin(Watch::open(Arc::clone(&self.core), query, key, cursor, self.requires_ttls)).await
     }
 
     /// The cluster as a gateway sees it.

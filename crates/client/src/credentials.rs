@@ -1,11 +1,28 @@
 //! How a client authenticates, other than by certificate.
 
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use evenkeel_transport::{UnreadableFile, read_secret};
+use parking_lot::Mutex;
 use tonic::metadata::{Ascii, MetadataValue};
+
+/// How often a token's file is read while the token is in use.
+const REREAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A bearer token. Never shown, not even by `Debug`.
 #[derive(Clone, Debug)]
 pub struct Token {
     header: MetadataValue<Ascii>,
+    file: Option<Arc<TokenFile>>,
+}
+
+#[derive(Debug)]
+struct TokenFile {
+    path: PathBuf,
+    /// When it was last read, and the last usable header.
+    latest: Mutex<(Instant, MetadataValue<Ascii>)>,
 }
 
 /// The text is not a token.
@@ -25,14 +42,52 @@ impl Token {
         }
         let mut header = MetadataValue::try_from(format!("Bearer {text}")).map_err(|_| NotAToken)?;
         header.set_sensitive(true);
-        Ok(Self { header })
+        Ok(Self { header, file: None })
     }
 
-    /// The token as the value of an `authorization` header.
+    /// Reads a token from a file, which may be replaced at any time. While the file is unusable, its last token
+    /// stays. A pipe is read once.
+    ///
+    /// # Errors
+    /// If the file cannot be read, is world-readable, or holds no token.
+    pub fn from_file(path: impl AsRef<Path>) -> Result<Self, UnreadableFile> {
+        let path = std::path::absolute(&path).unwrap_or_else(|_| path.as_ref().to_owned());
+        let header = read_header(&path)?;
+        let latest = Mutex::new((Instant::now(), header.clone()));
+        Ok(Self { header, file: path.is_file().then(|| Arc::new(TokenFile { path, latest })) })
+    }
+
+    /// The token as the value of an `authorization` header. From a file, it is the first one.
     #[must_use]
     pub fn header(&self) -> &MetadataValue<Ascii> {
         &self.header
     }
+
+    /// As [`Token::header`], with what the file held at most a second ago.
+    #[must_use]
+    pub fn current_header(&self) -> MetadataValue<Ascii> {
+        self.read_within(REREAD_INTERVAL)
+    }
+
+    pub(crate) fn read_within(&self, age_max: Duration) -> MetadataValue<Ascii> {
+        let Some(file) = &self.file else { return self.header.clone() };
+        let (read_at, header) = &mut *file.latest.lock();
+        if read_at.elapsed() >= age_max {
+            *read_at = Instant::now();
+            match read_header(&file.path) {
+                Ok(read) => *header = read,
+                Err(error) => tracing::warn!(%error, "keeping the last token"),
+            }
+        }
+        header.clone()
+    }
+}
+
+fn read_header(path: &Path) -> Result<MetadataValue<Ascii>, UnreadableFile> {
+    let token = Token::new(&String::from_utf8_lossy(&read_secret(path)?));
+    token
+        .map(|token| token.header)
+        .map_err(|error| UnreadableFile { path: path.to_owned(), problem: error.to_string() })
 }
 
 #[cfg(test)]

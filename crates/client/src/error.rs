@@ -118,7 +118,9 @@ impl ClientError {
     pub fn is_precondition_failed(&self) -> bool {
         // A caller reads the record and tries again, which never gets past a fence.
         self.code() == Some(Code::FailedPrecondition)
-            && !["FENCED", "NOT_A_NUMBER", "OVERFLOW"].iter().any(|reason| self.has_reason(reason))
+            && !["FENCED", "KEY_LOCKED", "NOT_A_LOCK", "NOT_A_NUMBER", "OVERFLOW"]
+                .iter()
+                .any(|reason| self.has_reason(reason))
     }
 
     /// Whether a write was refused because its shard has passed to another owner. Nothing was written then.
@@ -130,7 +132,7 @@ impl ClientError {
     /// With authentication, a gateway demands its highest role for a method that it does not know.
     pub(crate) fn is_unknown_method(&self) -> bool {
         self.refusal().is_some_and(|refusal| {
-            refusal.code == Code::Unimplemented && refusal.reason.is_empty()
+            refusal.code == Code::Unimplemented && ["", "UNKNOWN_METHOD"].contains(&refusal.reason.as_str())
                 || refusal.metadata.get("needs").is_some_and(|role| role == "operate")
         })
     }
@@ -147,6 +149,19 @@ impl ClientError {
         }
     }
 
+    /// For a call of `evenkeel.v3`.
+    pub(crate) fn explaining_gateway_before_0_5(self) -> Self {
+        match self {
+            Self::Refused { call, .. } if self.is_unknown_method() => Self::own_refusal(
+                call,
+                Code::Unimplemented,
+                "CLUSTER_VERSION_TOO_LOW",
+                "this needs release 0.5.0, and the gateway is older, so nothing was done; upgrade the cluster",
+            ),
+            other => other,
+        }
+    }
+
     /// The index of the operation whose condition has failed.
     pub(crate) fn failed_operation(&self) -> Option<usize> {
         self.refusal().filter(|_| self.is_precondition_failed())?.metadata.get("operation")?.parse().ok()
@@ -154,13 +169,34 @@ impl ClientError {
 
     /// A lease has ended, and nothing was written.
     pub(crate) fn fenced(call: &'static str, message: &str) -> Self {
+        Self::own_refusal(call, Code::FailedPrecondition, "FENCED", message)
+    }
+
+    fn own_refusal(call: &'static str, code: Code, reason: &str, message: &str) -> Self {
         let refusal = Refusal {
-            code: Code::FailedPrecondition,
+            code,
             message: message.to_owned(),
-            reason: "FENCED".to_owned(),
+            reason: reason.to_owned(),
             metadata: HashMap::new(),
         };
         Self::Refused { call, refusal: Box::new(refusal) }
+    }
+
+    /// A call has waited for others of this client until its deadline.
+    pub(crate) fn never_sent(call: &'static str, timeout: Duration, why: &str) -> Self {
+        Self::DeadlineExceeded {
+            call,
+            timeout,
+            attempts: 0,
+            in_doubt: false,
+            last: format!("never sent: {why}"),
+        }
+    }
+
+    /// The task that made a call has ended with its runtime.
+    pub(crate) fn runtime_stopped(call: &'static str, timeout: Duration) -> Self {
+        let last = "the runtime has stopped".to_owned();
+        Self::DeadlineExceeded { call, timeout, attempts: 1, in_doubt: true, last }
     }
 
     pub(crate) fn has_reason(&self, reason: &str) -> bool {
@@ -206,24 +242,54 @@ pub(crate) fn retry_advice(status: &Status) -> Retry {
     if asked.is_some() {
         return Retry::After(asked);
     }
-    match status.code() {
-        code if is_transient(code) => Retry::After(None),
-        Code::Internal | Code::ResourceExhausted if connection_broke(status) => Retry::After(None),
-        // Ends a watch that nobody has read for a while. A caller that reads again wants to go on.
-        Code::ResourceExhausted if reason(status).as_deref() == Some("SLOW_WATCHER") => Retry::After(None),
-        // Certificates are presented when a connection opens, so the next one presents what the file holds
-        // now.
-        Code::Unauthenticated if has_expired(status) => Retry::After(None),
-        // This side also reports this code if a response ends without a status, for example because a proxy
-        // cut it off. Gateways identify themselves.
-        Code::Unknown if reason(status).is_none() => Retry::After(None),
-        _ => Retry::Never,
-    }
+    let is_lasting = match reason(status).as_deref() {
+        // The first ends a watch that nobody has read for a while. After the second, the next connection presents
+        // what the file holds now. The third says nothing about the request.
+        Some("SLOW_WATCHER" | "CERTIFICATE_EXPIRED" | BROKER_MISBEHAVED) => false,
+        _ => is_from_gateway(status) && !is_transient(status.code()),
+    };
+    if is_lasting { Retry::Never } else { Retry::After(None) }
 }
+
+/// The reason of a failure whose outcome the gateway does not know, although its code is not transient.
+pub(crate) const BROKER_MISBEHAVED: &str = "BROKER_MISBEHAVED";
 
 /// The reason that a gateway gives; `None` for a status that did not come from one.
 fn reason(status: &Status) -> Option<String> {
     status.get_details_error_info().filter(|info| info.domain == ERROR_DOMAIN).map(|info| info.reason)
+}
+
+/// Whether a status is Evenkeel's word. A proxy may make up any other, even after the request was applied.
+pub(crate) fn is_from_gateway(status: &Status) -> bool {
+    // Gateways before release 0.5.0 give no reason for an unknown method or an oversized message.
+    reason(status).is_some()
+        || match status.code() {
+            Code::Unimplemented => http_status(status).is_none() && !connection_broke(status),
+            Code::OutOfRange => status.message().contains("message length too large"),
+            _ => false,
+        }
+}
+
+/// Whether a gateway is too old for a method.
+pub(crate) fn lacks_method(status: &Status) -> bool {
+    is_from_gateway(status) && ClientError::refused("", status).is_unknown_method()
+}
+
+/// The status of a response that was no gRPC. tonic reports it only in its message.
+fn http_status(status: &Status) -> Option<&str> {
+    let marks = ["mapped from HTTP status code ", "while receiving response with status: "];
+    marks.iter().find_map(|mark| status.message().split_once(mark)?.1.get(..3))
+}
+
+/// How an attempt has failed, for a message.
+pub(crate) fn describe(status: &Status) -> String {
+    match http_status(status) {
+        Some("413") => "HTTP 413 from a proxy; lift its limit on the size of a request, such as nginx's \
+                        client_max_body_size"
+            .to_owned(),
+        Some(code) => format!("HTTP {code} from a proxy, or from a port that does not serve gRPC"),
+        None => format!("{:?}: {}", status.code(), status.message()),
+    }
 }
 
 /// Whether a connection has outlived the certificate that it was opened with.
@@ -236,10 +302,9 @@ pub(crate) fn connection_broke(status: &Status) -> bool {
     std::error::Error::source(status).is_some()
 }
 
-/// Whether a gateway is out of capacity. HTTP/2's `ENHANCE_YOUR_CALM` becomes the same status, but says
-/// nothing about what was applied.
+/// Whether a gateway is out of capacity.
 pub(crate) fn is_exhausted(status: &Status) -> bool {
-    status.code() == Code::ResourceExhausted && !connection_broke(status)
+    status.code() == Code::ResourceExhausted && is_from_gateway(status)
 }
 
 /// Whether the attempt timed out, at the client, the connection or the gateway.
@@ -251,6 +316,7 @@ pub(crate) fn is_timeout(status: &Status) -> bool {
 /// Whether a request was refused before its message was read.
 pub(crate) fn is_rejected_unread(status: &Status) -> bool {
     matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied | Code::Unimplemented)
+        && is_from_gateway(status)
 }
 
 /// Whether a call that ended with this status certainly did nothing.
@@ -274,11 +340,25 @@ pub(crate) fn status_of_write(error: WriteError) -> Status {
     Status::with_error_details(code.into(), message.replace(PATH, ""), details)
 }
 
+/// The error that a write on a stream would have got. Any that is not a gateway's leaves it in doubt.
+pub(crate) fn write_error(status: &Status) -> WriteError {
+    let info = status.get_details_error_info().filter(|info| info.domain == ERROR_DOMAIN);
+    let (reason, metadata) = info.map(|info| (info.reason, info.metadata)).unwrap_or_default();
+    let asked = status.get_details_retry_info().and_then(|info| info.retry_delay);
+    WriteError {
+        code: if is_from_gateway(status) { status.code() } else { Code::Aborted }.into(),
+        message: status.message().to_owned(),
+        reason,
+        metadata,
+        retry_after_ms: asked.map(|asked| asked.as_millis().try_into().unwrap_or(u32::MAX)),
+    }
+}
+
 /// As `retry_advice`, for one write on a stream.
 pub(crate) fn retry_advice_of_write(error: &WriteError) -> Retry {
     match error.retry_after_ms {
         Some(asked) => Retry::After(Some(Duration::from_millis(asked.into()))),
-        None if is_transient(error.code.into()) => Retry::After(None),
+        None if is_transient(error.code.into()) || error.reason == BROKER_MISBEHAVED => Retry::After(None),
         None => Retry::Never,
     }
 }
@@ -288,24 +368,30 @@ fn is_transient(code: Code) -> bool {
     matches!(code, Code::Unavailable | Code::DeadlineExceeded | Code::Aborted | Code::Cancelled)
 }
 
+/// A status as a gateway sends it.
+#[cfg(test)]
+pub(crate) fn status_with(code: Code, reason: &str) -> Status {
+    Status::with_error_details(code, "", ErrorDetails::with_error_info(reason, ERROR_DOMAIN, HashMap::new()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn only_what_a_retry_can_cure_is_retried() {
-        let status_with = |code, reason| {
-            let details = ErrorDetails::with_error_info(reason, ERROR_DOMAIN, HashMap::new());
-            Status::with_error_details(code, "", details)
-        };
         let cases = [
             (Status::unavailable("moving"), Retry::After(None)),
             (Status::deadline_exceeded("slow"), Retry::After(None)),
             (Status::aborted("leader changed"), Retry::After(None)),
-            (Status::failed_precondition("exists"), Retry::Never),
-            (Status::invalid_argument("empty key"), Retry::Never),
-            (Status::internal("bug"), Retry::Never),
-            (Status::resource_exhausted("value too large"), Retry::Never),
+            (status_with(Code::FailedPrecondition, "PRECONDITION_FAILED"), Retry::Never),
+            (status_with(Code::Internal, BROKER_MISBEHAVED), Retry::After(None)),
+            (Status::failed_precondition("a proxy"), Retry::After(None)),
+            (Status::unimplemented(""), Retry::Never),
+            (
+                Status::unimplemented("grpc-status header missing, mapped from HTTP status code 404"),
+                Retry::After(None),
+            ),
             (broken(Code::Internal), Retry::After(None)),
             (broken(Code::ResourceExhausted), Retry::After(None)),
             (broken(Code::Unknown), Retry::After(None)),
@@ -324,13 +410,6 @@ mod tests {
 
     #[test]
     fn timeouts_are_recognized() {
-        let status_with = |code, reason: &str| {
-            Status::with_error_details(
-                code,
-                "",
-                ErrorDetails::with_error_info(reason, ERROR_DOMAIN, HashMap::new()),
-            )
-        };
         let table = [
             (Status::cancelled("Timeout expired"), true),
             (Status::deadline_exceeded("no response within 2s"), true),
@@ -354,17 +433,15 @@ mod tests {
 
     #[test]
     fn only_explicit_refusals_rule_out_a_write() {
-        let status_with = |code, reason| {
-            let details = ErrorDetails::with_error_info(reason, ERROR_DOMAIN, HashMap::new());
-            Status::with_error_details(code, "", details)
-        };
         let certain = [
-            Status::resource_exhausted("full"),
-            Status::permission_denied("expired"),
+            status_with(Code::ResourceExhausted, "DISK_FULL"),
+            status_with(Code::PermissionDenied, "FORBIDDEN"),
             status_with(Code::Unavailable, "NO_LEADER"),
         ];
         let doubtful = [
             Status::unavailable("a proxy"),
+            Status::permission_denied("a proxy"),
+            Status::resource_exhausted("a proxy"),
             status_with(Code::Unavailable, "NO_ANSWER"),
             status_with(Code::ResourceExhausted, "ANSWERS_UNTAKEN"),
             broken(Code::ResourceExhausted),

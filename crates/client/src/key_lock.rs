@@ -1,29 +1,38 @@
-//! [`KeyLock`]: a lock that is a session's record.
+//! [`KeyLock`]: a lock that is a session's record, and elections on it.
 
+use std::ops::Deref;
 use std::time::Duration;
 
 use bytes::Bytes;
+use evenkeel_protocol::Revision;
 use evenkeel_protocol::v1::Consistency;
 use evenkeel_protocol::v2::WriteResponse;
-use tokio::time::{Instant, timeout};
+use evenkeel_protocol::v3::batch_operation::Operation as Kind;
+use evenkeel_protocol::v3::{BatchLock, BatchOperation, Held};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Code;
 
 use crate::client::Client;
 use crate::error::ClientError;
-use crate::expect::Expect;
-use crate::operation::Operation;
+use crate::operation::{Operation, millis};
 use crate::session::Session;
 use crate::waits::bounded;
-use crate::watch::{Watch, WatchQuery};
 
-/// A waiter tries again after this long, even if its watch has seen nothing.
+/// A waiter tries again after this long, even if it has seen no change.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// How often it looks where it cannot observe the lock.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A lock that was acquired; see [`Client::lock_key`]. Dropping it releases the lock in the background.
+/// A lock that was acquired, or a leadership; see [`Client::lock_key`] and [`Client::campaign`]. Dropping it releases
+/// the lock in the background.
+///
+/// It has all calls of a [`Client`], as [`Client::holding`] describes.
 #[derive(Debug)]
 pub struct KeyLock {
     client: Client,
     session: Session,
-    check: Operation,
+    key: Bytes,
+    revision: Revision,
     token: u64,
 }
 
@@ -31,7 +40,8 @@ impl Client {
     /// Takes the lock that is the record `key`. There may be any number of these, and releasing one leaves nothing.
     /// It passes on `ttl` after this process has died, to waiters in no order.
     ///
-    /// Returns `None` if others hold it for all of `wait`, which may be zero or [`Duration::MAX`].
+    /// Returns `None` if others hold it for all of `wait`, which may be zero or [`Duration::MAX`]. The wait
+    /// outlasts outages, and cancelling it leaves no lock held.
     ///
     /// # Errors
     /// As [`Client::write`]; `DeadlineExceeded` at most 2 s after `wait` if the cluster does not respond.
@@ -41,67 +51,87 @@ impl Client {
         ttl: Duration,
         wait: Duration,
     ) -> Result<Option<KeyLock>, ClientError> {
-        bounded(wait, Box::pin(self.acquire_key(key.into(), ttl, wait))).await
+        self.campaign(key, format!("pid {}", std::process::id()), ttl, wait).await
+    }
+
+    /// Waits to become the leader of the election `key`: as [`Client::lock_key`], with a value that others can
+    /// [observe](Client::observe), such as an address.
+    ///
+    /// # Errors
+    /// As [`Client::lock_key`].
+    pub async fn campaign(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        ttl: Duration,
+        wait: Duration,
+    ) -> Result<Option<KeyLock>, ClientError> {
+        bounded(wait, Box::pin(self.acquire_key(key.into(), value.into(), ttl, wait))).await
+    }
+
+    /// A client whose writes are refused with the reason `FENCED` once this key lock has passed on. Their keys must
+    /// share its partition. A put to the lock's own key changes only its value.
+    ///
+    /// A [`KeyLock`] is such a client. This is for a lock that another process holds.
+    #[must_use]
+    pub fn holding(&self, key: impl Into<Bytes>, revision: Revision) -> Self {
+        let lock = Held { key: key.into(), revision: Some(revision.into()) };
+        Self { scope: self.scope.clone().with_lock(lock), ..self.clone() }
     }
 
     async fn acquire_key(
         &self,
         key: Bytes,
+        value: Bytes,
         ttl: Duration,
         wait: Duration,
     ) -> Result<Option<KeyLock>, ClientError> {
-        let (began, mut watch) = (Instant::now(), None);
+        let lock = BatchLock { key: key.clone(), value, ttl_ms: millis(Some(ttl)).unwrap_or_default() };
+        let (began, attempt) = (Instant::now(), BatchOperation { operation: Some(Kind::Lock(lock)) });
         loop {
             let session = self.session(ttl);
-            match session.put(key.clone(), format!("pid {}", std::process::id()), Some(Expect::Absent)).await
-            {
-                // A response so late leaves no time to renew.
-                Ok(_) if session.lease_left() < ttl / 3 => {
-                    session.close().await?;
-                    continue;
-                }
-                Ok(WriteResponse { revision, token, .. }) => {
-                    return Ok(Some(KeyLock {
-                        client: self.clone(),
-                        session,
-                        check: Operation::check(key, revision.unwrap_or_default()),
-                        token,
-                    }));
-                }
-                Err(error) if !error.is_precondition_failed() => return Err(error),
-                Err(_) if began.elapsed() >= wait => return Ok(None),
-                Err(_) => {}
-            }
-            let left = wait.saturating_sub(began.elapsed()).min(RETRY_INTERVAL);
-            if let Ok(Err(error)) = timeout(left, self.await_change(&key, &mut watch)).await {
-                if !error.may_pass() && !error.has_reason("POSITION_NOT_AVAILABLE") {
+            let outage = match session.write(key.clone(), attempt.clone()).await {
+                Err(error) if error.may_pass() => Some(error),
+                Err(error) if !error.is_precondition_failed() && !error.has_reason("KEY_LOCKED") => {
                     return Err(error);
                 }
-                watch = None;
+                _ => None,
+            };
+            if let Some(kept) = session.settled(&key).await {
+                // A response so late leaves no time to renew.
+                if session.lease_left() < ttl / 3 {
+                    // If that fails, the lock expires.
+                    let _ = session.close().await;
+                    continue;
+                }
+                let (revision, token) = (kept.revision.into(), kept.token);
+                let client = self.holding(key.clone(), revision);
+                return Ok(Some(KeyLock { client, session, key, revision, token }));
+            }
+            let left = wait.saturating_sub(began.elapsed());
+            if left.is_zero() {
+                return outage.map_or(Ok(None), Err);
+            }
+            if outage.is_some() {
+                sleep(POLL_INTERVAL).await;
+            } else if let Ok(Err(error)) = timeout(left.min(RETRY_INTERVAL), self.until_free(&key)).await {
+                if !error.may_pass() {
+                    return Err(error);
+                }
+                sleep(POLL_INTERVAL).await;
             }
         }
     }
 
-    /// The first call only opens the watch.
-    async fn await_change(&self, key: &Bytes, watch: &mut Option<Watch>) -> Result<(), ClientError> {
-        if let Some(watch) = watch {
-            while !watch
-                .next()
-                .await?
-                .events
-                .iter()
-                .flat_map(|event| &event.record)
-                .any(|record| record.key == key)
-            {}
-        } else if let Some(record) = self.get(key.clone(), Consistency::Linearizable).await? {
-            *watch = Some(
-                self.watch(WatchQuery {
-                    prefix: key.clone(),
-                    partition_ids: vec![record.partition_id],
-                    ..WatchQuery::default()
-                })
-                .await?,
-            );
+    async fn until_free(&self, key: &Bytes) -> Result<(), ClientError> {
+        match self.observe(key.clone()).await {
+            Ok(mut observer) => while observer.next().await?.is_some() {},
+            Err(error) if error.code() == Some(Code::Unimplemented) => {
+                while self.get(key.clone(), Consistency::Linearizable).await?.is_some() {
+                    sleep(POLL_INTERVAL).await;
+                }
+            }
+            Err(error) => return Err(error),
         }
         Ok(())
     }
@@ -112,6 +142,12 @@ impl KeyLock {
     #[must_use]
     pub fn token(&self) -> u64 {
         self.token
+    }
+
+    /// Names this holder's lock for [`Client::holding`]. It stays the same when the value changes.
+    #[must_use]
+    pub fn revision(&self) -> Revision {
+        self.revision
     }
 
     /// For how long it is certain to be held. Zero for good once it is lost.
@@ -133,15 +169,23 @@ impl KeyLock {
         &self,
         operations: impl IntoIterator<Item = Operation>,
     ) -> Result<WriteResponse, ClientError> {
-        match self.client.write(std::iter::once(self.check.clone()).chain(operations)).await {
-            Ok(written) => {
-                Ok(WriteResponse { results: written.results.into_iter().skip(1).collect(), ..written })
-            }
-            Err(error) if error.failed_operation() == Some(0) => {
-                Err(ClientError::fenced("write", "the lock has expired or passed on; nothing was written"))
-            }
-            Err(error) => Err(error),
-        }
+        self.client.write(operations).await
+    }
+
+    /// Changes the leader's value. The token and the TTL stay.
+    ///
+    /// # Errors
+    /// As [`KeyLock::write`]; `Refused` with `UNIMPLEMENTED` below cluster version 0.5.
+    pub async fn proclaim(&self, value: impl Into<Bytes>) -> Result<(), ClientError> {
+        self.client.update(self.key.clone(), value).await.map(drop)
+    }
+
+    /// Ends the leadership; the same as [`KeyLock::release`].
+    ///
+    /// # Errors
+    /// As [`Session::close`].
+    pub async fn resign(self) -> Result<(), ClientError> {
+        self.release().await
     }
 
     /// Passes the lock on.
@@ -150,5 +194,13 @@ impl KeyLock {
     /// As [`Session::close`].
     pub async fn release(self) -> Result<(), ClientError> {
         self.session.close().await
+    }
+}
+
+impl Deref for KeyLock {
+    type Target = Client;
+
+    fn deref(&self) -> &Client {
+        &self.client
     }
 }

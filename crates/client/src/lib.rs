@@ -6,8 +6,8 @@
 //! call has a deadline, each retry backs off (`backoff`). What remains is a typed [`ClientError`] that says
 //! what failed and what to do about it.
 //!
-//! [`Client::join`] shares out work among processes, [`Client::lock`] gives it to one, and [`Client::mirror`]
-//! keeps a local copy of records.
+//! [`Client::join`] shares out work among processes, [`Client::lock`] gives it to one,
+//! [`Client::campaign`] elects a leader, and [`Client::mirror`] keeps a local copy of records.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), evenkeel_client::ClientError> {
@@ -25,7 +25,9 @@
 //! ```
 
 mod attempts;
+mod batch;
 mod call;
+mod change_cursor;
 mod client;
 mod credentials;
 mod error;
@@ -34,35 +36,43 @@ mod gateways;
 mod key_lock;
 mod lanes;
 mod mirror;
+mod observer;
 mod operation;
 mod options;
 mod pipeline;
 mod pools;
 mod records_v2;
+mod records_v3;
+mod renewals;
 mod resumption;
 mod rpc;
+mod scope;
 mod session;
 mod shared_writes;
 mod waits;
 mod watch;
 mod watch_topology;
 
+pub use batch::Batch;
 pub use call::CARRIED_BYTES_PER_S_MIN;
+pub use change_cursor::ChangeCursor;
 pub use client::{Client, ListQuery};
 pub use credentials::{NotAToken, Token};
 pub use error::{ClientError, Refusal};
 pub use evenkeel_protocol::backoff::{BACKOFF_INITIAL, BACKOFF_MAX, Backoff};
 pub use evenkeel_protocol::v1::{Fence, Grant};
-pub use evenkeel_protocol::{ClusterUuid, Cursor, NotACursor, NotAFence, NotARevision, Revision, v1, v2};
-pub use evenkeel_transport::{ClientTls, ClientTlsError};
+pub use evenkeel_protocol::{ClusterUuid, Cursor, NotACursor, NotAFence, NotARevision, Revision, v1, v2, v3};
+pub use evenkeel_transport::{ClientTls, ClientTlsError, UnreadableFile};
 pub use expect::{Condition, Expect};
 pub use key_lock::KeyLock;
 pub use mirror::Mirror;
+pub use observer::{Leader, Observer};
 pub use operation::Operation;
 pub use options::Options;
 pub use pipeline::{Pipeline, Submitted};
 pub use pools::membership::{self, Unload};
 pub use pools::{FencedClient, JoinOptions, Lock, Member, PoolWatch};
+pub use records_v3::RangeQuery;
 pub use session::Session;
 pub use watch::{Watch, WatchQuery};
 pub use watch_topology::TopologyWatch;

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use evenkeel_protocol::v1::BatchDelete;
 use evenkeel_protocol::v2::batch_operation::Operation as Kind;
 use evenkeel_protocol::v2::{BatchIncrement, BatchKey, BatchOperation, BatchPut};
+use evenkeel_protocol::v3;
 
 use crate::expect::Expect;
 
@@ -13,7 +14,7 @@ use crate::expect::Expect;
 #[derive(Clone, Debug)]
 pub struct Operation(Kind);
 
-fn millis(ttl: Option<Duration>) -> Option<u64> {
+pub(crate) fn millis(ttl: Option<Duration>) -> Option<u64> {
     ttl.map(|ttl| ttl.as_millis().try_into().unwrap_or(u64::MAX))
 }
 
@@ -69,5 +70,11 @@ impl Operation {
 impl From<Operation> for BatchOperation {
     fn from(operation: Operation) -> Self {
         operation.0.into()
+    }
+}
+
+impl From<Operation> for v3::BatchOperation {
+    fn from(operation: Operation) -> Self {
+        BatchOperation::from(operation).into()
     }
 }

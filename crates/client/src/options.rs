@@ -16,7 +16,7 @@ pub struct Options {
     /// The CAs to trust, and this client's certificate. Without this, connections are not encrypted.
     /// The files may be replaced at any time.
     pub tls: Option<ClientTls>,
-    /// Sent with every call.
+    /// Sent with every call. One [from a file](Token::from_file) may be replaced at any time.
     pub token: Option<Token>,
     /// W3C `traceparent`, sent with every call: the trace that the calls are part of.
     pub traceparent: Option<MetadataValue<Ascii>>,

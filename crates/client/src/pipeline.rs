@@ -10,11 +10,12 @@
 //! wait for the response to the first.
 //!
 //! This file has the handle. `state` tracks the writes, `shared` completes them, and `driver` runs the
-//! stream.
+//! stream, and `unary` stands in for it behind a proxy's limit.
 
 mod driver;
 mod shared;
 mod state;
+mod unary;
 
 use std::future::Future;
 use std::pin::Pin;
@@ -39,6 +40,7 @@ use crate::error::ClientError;
 use crate::expect::{Condition, Expect};
 use crate::lanes::LANES_MAX;
 use crate::rpc::bytes_of;
+use crate::scope::Scope;
 
 /// A larger write is sent as a call of its own. Every gateway accepts messages of 12 MiB; one that is too
 /// large for a gateway would break the stream, for all other writes too.
@@ -50,6 +52,7 @@ const RUNTIME_ENDED: &str = "the runtime that sends the writes has ended";
 #[derive(Clone, Debug)]
 pub struct Pipeline {
     core: Arc<Core>,
+    scope: Scope,
     open: Arc<Open>,
 }
 
@@ -86,11 +89,11 @@ impl Future for Submitted {
 
 impl Pipeline {
     /// Opens no stream before the first write.
-    pub(crate) fn open(core: Arc<Core>, in_flight_max: usize) -> Self {
+    pub(crate) fn open(core: Arc<Core>, scope: Scope, in_flight_max: usize) -> Self {
         let shared = Arc::new(Shared::new(in_flight_max.clamp(1, LANES_MAX), core.options.call_timeout));
         let driver = Driver { core: Arc::clone(&core), shared: Arc::clone(&shared) };
         tokio::spawn(driver.run());
-        Self { core, open: Arc::new(Open(shared)) }
+        Self { core, scope, open: Arc::new(Open(shared)) }
     }
 
     /// Writes a record.
@@ -195,10 +198,11 @@ impl Pipeline {
         let (reply, response) = oneshot::channel();
         let submitted = Submitted { response, timeout: shared.call_timeout };
         let bytes = operations.iter().map(bytes_of).sum();
-        if bytes > STREAMED_BYTES_MAX {
-            let (core, shared) = (Arc::clone(&self.core), Arc::clone(shared));
+        // A stream carries no fence.
+        if bytes > STREAMED_BYTES_MAX || !self.scope.is_empty() {
+            let (core, scope, shared) = (Arc::clone(&self.core), self.scope.clone(), Arc::clone(shared));
             tokio::spawn(async move {
-                let response = core.batch(operations).await;
+                let response = scope.batch(&core, "batch", operations).await;
                 shared.permits.add_permits(1);
                 // The caller may have stopped waiting for it.
                 let _ = reply.send(response);

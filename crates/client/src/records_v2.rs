@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_protocol::v1::{Consistency, Fence, GetRequest};
+use evenkeel_protocol::v1::{Consistency, GetRequest};
 use evenkeel_protocol::v2::{
     BatchOperation, Colocation, DescribeRequest, Keyspace, ListResponse, RaiseTokensRequest, Record,
-    WriteRequest, WriteResponse,
+    WriteResponse,
 };
-use tokio::time::Instant;
 use tonic::Status;
 
 use crate::client::{Client, ListQuery, PAGE_BYTES_MAX};
@@ -27,17 +26,8 @@ impl Client {
         &self,
         operations: impl IntoIterator<Item = impl Into<BatchOperation>>,
     ) -> Result<WriteResponse, ClientError> {
-        self.write_fenced(operations.into_iter().map(Into::into).collect(), None).await
-    }
-
-    pub(crate) async fn write_fenced(
-        &self,
-        operations: Vec<BatchOperation>,
-        fence: Option<Fence>,
-    ) -> Result<WriteResponse, ClientError> {
-        let message = |request_id| WriteRequest { operations, request_id: Some(request_id), fence };
-        let send = |link: Link, request| async move { records_v2(link.channel).write(request).await };
-        self.core.write("write", message, send).await.map_err(ClientError::explaining_old_gateway)
+        let operations = operations.into_iter().map(|operation| operation.into().into()).collect();
+        self.scope.write(&self.core, operations).await.map(Into::into)
     }
 
     /// Writes a record that expires.
@@ -96,15 +86,16 @@ impl Client {
     ) -> Result<Option<Record>, ClientError> {
         let key = key.into();
         let send = |link: Link, request| async move { records_v2(link.channel).get(request).await };
-        match self
-            .core
-            .call("get", GetRequest { key: key.clone(), consistency: consistency.into() }, send)
-            .await
-        {
+        let read = || async {
+            let request = GetRequest { key: key.clone(), consistency: consistency.into() };
+            let found = self.core.call("get", request, send).await?;
+            Ok((found.partition_id, found.record))
+        };
+        match self.scope.get(&self.core, &key, read).await {
             Err(error) if error.is_unknown_method() && !self.requires_ttls => {
-                Ok(self.get(key, consistency).await?.map(Into::into))
+                Ok(Box::pin(self.get(key, consistency)).await?.map(Into::into))
             }
-            found => Ok(found.map_err(ClientError::explaining_old_gateway)?.record),
+            found => found.map_err(ClientError::explaining_old_gateway),
         }
     }
 
@@ -113,8 +104,8 @@ impl Client {
     /// # Errors
     /// As [`Client::list`].
     pub async fn list_with_ttls(&self, query: ListQuery) -> Result<ListResponse, ClientError> {
-        let (route, deadline) =
-            (&mut self.core.gateways.first(), Instant::now() + self.core.options.call_timeout);
+        self.scope.before_list(&self.core, query.partition_id).await?;
+        let (route, deadline) = (&mut self.core.gateways.first(), self.core.deadline());
         let send = |link: Link, request| async move { records_v2(link.channel).list(request).await };
         match self
             .core

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use evenkeel_protocol::backoff::Backoff;
 use tokio::time::Instant;
-use tonic::Status;
+use tonic::{Code, Status};
 
-use crate::error::{ClientError, Retry, is_exhausted, retry_advice};
+use crate::error::{ClientError, Retry, describe, is_exhausted, retry_advice};
 
 /// The interruption of one stream. Forget it once the stream delivers again.
 #[derive(Debug)]
@@ -51,8 +51,11 @@ impl Resumption {
     /// `Refused` if another attempt cannot help, `DeadlineExceeded` once the timeout has passed.
     pub(crate) async fn pause_after(&mut self, status: &Status) -> Result<(), ClientError> {
         self.attempts += 1;
-        let Retry::After(asked) = retry_advice(status) else {
-            return Err(ClientError::refused(self.call, status));
+        let asked = match retry_advice(status) {
+            Retry::After(asked) => asked,
+            // The stream's token was revoked. Opening another shows whether the client has a newer one.
+            Retry::Never if matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) => None,
+            Retry::Never => return Err(ClientError::refused(self.call, status)),
         };
         self.broken_since.get_or_insert_with(Instant::now);
         if self.is_over() {
@@ -61,7 +64,7 @@ impl Resumption {
                 timeout: self.timeout,
                 attempts: self.attempts,
                 in_doubt: false,
-                last: format!("{:?}: {}", status.code(), status.message()),
+                last: describe(status),
             });
         }
         // Another gateway may go on at once. An overloaded one asks the client to wait, whichever gateway is
@@ -74,7 +77,6 @@ impl Resumption {
 
 #[cfg(test)]
 mod tests {
-    use tonic::Code;
     use tonic_types::{ErrorDetails, StatusExt};
 
     use super::*;
@@ -91,7 +93,8 @@ mod tests {
         let mut resumption = Resumption::new("watch", Duration::from_secs(60));
         for ends in interruptions {
             for (code, is_kept) in ends {
-                let details = ErrorDetails::with_retry_info(Some(ASKED));
+                let mut details = ErrorDetails::with_retry_info(Some(ASKED));
+                details.set_error_info("STOPPING", evenkeel_protocol::ERROR_DOMAIN, []);
                 let began = Instant::now();
                 resumption.pause_after(&Status::with_error_details(*code, "", details)).await.unwrap();
                 assert_eq!(began.elapsed() >= ASKED, *is_kept, "{ends:?}");

@@ -6,7 +6,7 @@ use evenkeel_protocol::v1::cluster_client::ClusterClient;
 use evenkeel_protocol::v1::pools_client::PoolsClient;
 use evenkeel_protocol::v1::records_client::RecordsClient;
 use evenkeel_protocol::v1::{BatchOperation, StreamedWrite, StreamedWrites, batch_operation};
-use evenkeel_protocol::v2;
+use evenkeel_protocol::{v2, v3};
 use tonic::Request;
 use tonic::transport::Channel;
 
@@ -20,6 +20,9 @@ pub(crate) const MESSAGE_BYTES_MAX: usize = 512 << 10;
 /// Most bytes that an operation takes on the wire besides its key and value.
 const OPERATION_BYTES: usize = 60;
 
+/// Where a stream of writes cannot be opened or keeps being cut, they are unary calls for this long.
+pub(crate) const UNARY_FALLBACK: Duration = Duration::from_secs(30);
+
 /// A request extension: the attempt's timeout, for a write that is sent on a stream instead.
 #[derive(Clone, Copy)]
 pub(crate) struct AttemptTimeout(pub(crate) Duration);
@@ -30,6 +33,14 @@ pub(crate) fn records(channel: Channel) -> RecordsClient<Channel> {
 
 pub(crate) fn records_v2(channel: Channel) -> v2::records_client::RecordsClient<Channel> {
     v2::records_client::RecordsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
+}
+
+pub(crate) fn records_v3(channel: Channel) -> v3::records_client::RecordsClient<Channel> {
+    v3::records_client::RecordsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
+}
+
+pub(crate) fn elections(channel: Channel) -> v3::elections_client::ElectionsClient<Channel> {
+    v3::elections_client::ElectionsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
 }
 
 pub(crate) fn cluster(channel: Channel) -> ClusterClient<Channel> {
@@ -54,6 +65,11 @@ pub(crate) fn bytes_of(operation: &BatchOperation) -> usize {
 pub(crate) fn without_deadline<M>(mut request: Request<M>) -> Request<M> {
     request.metadata_mut().remove("grpc-timeout");
     request
+}
+
+/// Another message with the same deadline and credentials.
+pub(crate) fn like<M, N>(request: &Request<M>, message: N) -> Request<N> {
+    Request::from_parts(request.metadata().clone(), request.extensions().clone(), message)
 }
 
 /// Takes writes, each with its size, until a message is full. `None` if there are none.

@@ -1,88 +1,128 @@
 //! [`Session`]: records that vanish when their process dies. The cluster stores no session.
+//!
+//! A renewal names each record's revision, so the session must learn the outcome of every put. A put therefore runs in
+//! a task of its own, which repeats it until then, and the writes of one key take turns.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_protocol::v1::{Fence, Revision};
+use evenkeel_protocol::v1::Revision;
 use evenkeel_protocol::v2::WriteResponse;
-use futures::{StreamExt, stream};
+use evenkeel_protocol::v3::{self, Held};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;
 
+use crate::call::{Cleanup, Core};
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::expect::Expect;
+use crate::lanes::LaneGuard;
 use crate::operation::Operation;
+use crate::renewals::{self, Action, Located};
 
 const RECORDS_MAX: usize = 10_000;
-const BATCH_MAX: usize = 500;
-const BATCHES_IN_FLIGHT_MAX: usize = 16;
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// Touches its records every third of its TTL; see [`Client::session`]. Dropping it closes it in the background.
+/// Renews its records every third of its TTL; see [`Client::session`]. Dropping it closes it in the background.
 #[derive(Debug)]
 pub struct Session {
     shared: Arc<Shared>,
     keeper: JoinHandle<Result<(), ClientError>>,
-    closed: watch::Sender<()>,
+    open: Open,
+}
+
+/// Tells the keeper when the session is closed or dropped.
+#[derive(Debug)]
+struct Open {
+    core: Arc<Core>,
+    closed: Option<oneshot::Sender<Cleanup>>,
+}
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        if let Some(closed) = self.closed.take() {
+            // The keeper may have ended with its runtime.
+            let _ = closed.send(self.core.cleanups.subscribe());
+        }
+    }
 }
 
 #[derive(Debug)]
 struct Shared {
     client: Client,
-    /// Of its puts.
-    fence: Option<Fence>,
     ttl: Duration,
-    held: Mutex<BTreeMap<Bytes, Held>>,
+    records: Mutex<BTreeMap<Bytes, Kept>>,
+    /// The keys with a write in flight. Their renewals may fail, since their revisions are about to change.
+    writing: watch::Sender<BTreeSet<Bytes>>,
+    /// Its receiver belongs to the keeper, and goes when closing is over.
+    kept: watch::Sender<()>,
     lost: watch::Sender<bool>,
 }
 
-#[derive(Debug)]
-struct Held {
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Kept {
+    pub(crate) revision: Revision,
+    pub(crate) token: u64,
     partition: u32,
-    revision: Revision,
-    /// When the last successful write or touch was sent.
+    /// When the last successful write or renewal was sent.
     renewed: Instant,
-    /// Each put in flight has a clone. A touch may fail meanwhile, since the revision is about to change.
-    writers: Arc<()>,
+}
+
+impl Kept {
+    fn located(&self, key: &Bytes) -> Located {
+        (Held { key: key.clone(), revision: Some(self.revision) }, self.partition)
+    }
+}
+
+/// The right to write one key.
+struct Turn {
+    shared: Arc<Shared>,
+    key: Bytes,
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        self.shared.writing.send_if_modified(|keys| keys.remove(&self.key));
+    }
 }
 
 impl Client {
     /// Opens a session, whose records expire `ttl` after this process has died. Must be called inside a tokio runtime.
     #[must_use]
     pub fn session(&self, ttl: Duration) -> Session {
-        self.fenced_session(ttl, None)
-    }
-
-    pub(crate) fn fenced_session(&self, ttl: Duration, fence: Option<Fence>) -> Session {
+        let ((kept, keeping), (closed, mut closing)) = (watch::channel(()), oneshot::channel());
         let shared = Arc::new(Shared {
             client: self.clone(),
-            fence,
             ttl,
-            held: Mutex::default(),
+            records: Mutex::default(),
+            writing: watch::Sender::new(BTreeSet::new()),
+            kept,
             lost: watch::Sender::new(false),
         });
-        let (kept, (closed, mut closing)) = (Arc::clone(&shared), watch::channel(()));
+        let session = Arc::clone(&shared);
         let keeper = tokio::spawn(async move {
-            tokio::select! {
-                () = kept.keep_alive() => {}
-                _ = closing.changed() => {}
-            }
-            // The holder of a lost session may still be at work.
-            let _ = closing.changed().await;
-            kept.for_all(Operation::delete).await
+            let _keeping = keeping;
+            let _cleanup = tokio::select! {
+                // The holder of a lost session may still be at work.
+                () = session.keep_alive() => closing.await,
+                cleanup = &mut closing => cleanup,
+            };
+            session.release_all().await
         });
-        Session { shared, keeper, closed }
+        Session { shared, keeper, open: Open { core: Arc::clone(&self.core), closed: Some(closed) } }
     }
 }
 
 impl Session {
-    /// Writes a record, and keeps it alive.
+    /// Writes a record, and keeps it alive. If the call is cancelled or its outcome is unknown, the write goes on in the
+    /// background, and the record belongs to the session if it succeeds.
     ///
     /// # Errors
     /// As [`Client::write`]; `Refused` with the reason `FENCED` once the session is lost.
@@ -92,35 +132,37 @@ impl Session {
         value: impl Into<Bytes>,
         expect: Option<Expect>,
     ) -> Result<WriteResponse, ClientError> {
-        let (key, sent, Shared { client, fence, ttl, held, .. }) =
-            (key.into(), Instant::now(), &*self.shared);
+        let key = key.into();
+        let put = Operation::put(key.clone(), value, Some(self.shared.ttl));
+        self.write(key, expect.into_iter().fold(put, Operation::only_if).into()).await.map(Into::into)
+    }
+
+    /// `operation` creates or replaces the record `key`, with the session's TTL.
+    pub(crate) async fn write(
+        &self,
+        key: Bytes,
+        operation: v3::BatchOperation,
+    ) -> Result<v3::WriteResponse, ClientError> {
+        let Shared { client: Client { core, .. }, ttl, records, .. } = &*self.shared;
+        let deadline = core.deadline();
+        let turn = self.shared.turn("put", key, deadline).await?;
         if self.lease_left().is_zero() && !ttl.is_zero() {
             return Err(ClientError::fenced("put", "the session is lost; open another"));
         }
-        let writers = held.lock().get(&key).map(|held| Arc::clone(&held.writers));
-        if writers.is_none() && held.lock().len() >= RECORDS_MAX {
-            return Err(ClientError::refused(
-                "put",
-                &Status::invalid_argument(format!(
-                    "a session has at most {RECORDS_MAX} records; open another"
-                )),
-            ));
+        let is_new = !records.lock().contains_key(&turn.key);
+        if is_new && records.lock().len() >= RECORDS_MAX {
+            let problem = format!("a session has at most {RECORDS_MAX} records; open another");
+            return Err(ClientError::refused("put", &Status::invalid_argument(problem)));
         }
-        let put = expect.into_iter().fold(Operation::put(key.clone(), value, Some(*ttl)), Operation::only_if);
-        let written = client.write_fenced(vec![put.into()], fence.clone()).await?;
-        let mut held = held.lock();
-        if held.get(&key).is_none_or(|known| known.revision.position < written.position) {
-            held.insert(
-                key,
-                Held {
-                    partition: written.partition_id,
-                    revision: written.revision.unwrap_or_default(),
-                    renewed: sent,
-                    writers: writers.unwrap_or_default(),
-                },
-            );
-        }
-        Ok(written)
+        let (lane, (report, outcome)) = (core.lane("put", deadline).await?, oneshot::channel());
+        tokio::spawn(turn.write(lane, deadline, operation, report));
+        outcome.await.unwrap_or_else(|_| Err(ClientError::runtime_stopped("put", core.options.call_timeout)))
+    }
+
+    /// Waits until no write of this key is in doubt, and returns the session's record.
+    pub(crate) async fn settled(&self, key: &Bytes) -> Option<Kept> {
+        let _ = self.shared.writing.subscribe().wait_for(|keys| !keys.contains(key)).await;
+        self.shared.records.lock().get(key).copied()
     }
 
     /// Deletes one of the session's records.
@@ -128,10 +170,18 @@ impl Session {
     /// # Errors
     /// As [`Client::write`]. The record then expires.
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<(), ClientError> {
-        let removed = self.shared.held.lock().remove_entry(key.as_ref());
-        self.shared
-            .send(removed.map(|(key, held)| (key, held.revision)).into_iter().collect(), Operation::delete)
+        let (key, core) = (Bytes::copy_from_slice(key.as_ref()), &self.shared.client.core);
+        let turn = self.shared.turn("delete", key, core.deadline()).await?;
+        let Some(kept) = self.shared.records.lock().remove(&turn.key) else { return Ok(()) };
+        let deleted = tokio::spawn(async move {
+            let turn = turn;
+            renewals::send(&turn.shared.client.core, Action::Release, vec![kept.located(&turn.key)])
+                .await
+                .map(drop)
+        });
+        deleted
             .await
+            .unwrap_or_else(|_| Err(ClientError::runtime_stopped("delete", core.options.call_timeout)))
     }
 
     /// For how long all records are certain to stay. Zero for good once the session is lost.
@@ -140,26 +190,92 @@ impl Session {
         self.shared.lease_left()
     }
 
-    /// Returns once a record may have expired, or somebody else has changed one.
+    /// Returns once a record may have expired, somebody else has changed one, or the client's grant has passed on.
     pub async fn lost(&self) {
         let _ = self.shared.lost.subscribe().wait_for(|is_lost| *is_lost).await;
     }
 
-    /// Deletes the records that nobody else has changed.
+    /// Deletes the records that nobody else has changed. That goes on even if this call is cancelled.
     ///
     /// # Errors
     /// As [`Client::write`]. The records then expire.
     pub async fn close(self) -> Result<(), ClientError> {
-        drop(self.closed);
-        self.keeper.await.unwrap_or_else(|_| {
-            Err(ClientError::refused("close", &Status::cancelled("the runtime has stopped")))
-        })
+        drop(self.open);
+        let timeout = self.shared.client.core.options.call_timeout;
+        self.keeper.await.unwrap_or_else(|_| Err(ClientError::runtime_stopped("close", timeout)))
+    }
+}
+
+impl Turn {
+    /// Reports the outcome by the deadline. If it is unknown then, goes on for as long as the session does.
+    async fn write(
+        self,
+        lane: LaneGuard,
+        deadline: Instant,
+        operation: v3::BatchOperation,
+        report: oneshot::Sender<Result<v3::WriteResponse, ClientError>>,
+    ) {
+        let (Client { core, scope, .. }, sent) = (&self.shared.client, Instant::now());
+        let send = |deadline| scope.write_as(core, lane.request_id(), deadline, vec![operation.clone()]);
+        let outcome = send(deadline).await;
+        if let Ok(written) = &outcome {
+            self.keep(written, sent).await;
+        }
+        let is_unknown = outcome.as_ref().is_err_and(ClientError::outcome_is_unknown);
+        // The caller may have stopped waiting for it.
+        let _ = report.send(outcome);
+        while is_unknown && !self.shared.kept.is_closed() {
+            match send(core.deadline()).await {
+                Ok(written) => return self.keep(&written, sent).await,
+                Err(error) if error.may_pass() || error.is_about_credentials() => sleep(RETRY_PAUSE).await,
+                Err(_) => return,
+            }
+        }
+    }
+
+    async fn keep(&self, written: &v3::WriteResponse, sent: Instant) {
+        let (revision, token) = (written.revision.unwrap_or_default(), written.token);
+        let mut kept = Kept { revision, token, partition: written.partition_id, renewed: sent };
+        // Any attempt may have applied it. After a slow write, only a renewal shows that the record has not expired.
+        let now = Instant::now();
+        if now - sent > self.shared.ttl / 3 {
+            let lost = renewals::send(
+                &self.shared.client.core,
+                Action::Renew(&self.shared.client.scope),
+                vec![kept.located(&self.key)],
+            )
+            .await;
+            if lost.is_ok_and(|lost| lost.is_empty()) {
+                kept.renewed = now;
+            }
+        }
+        let mut records = self.shared.records.lock();
+        // A renewal of the earlier revision came before this write.
+        kept.renewed =
+            records.get(&self.key).map_or(kept.renewed, |earlier| earlier.renewed.max(kept.renewed));
+        records.insert(self.key.clone(), kept);
     }
 }
 
 impl Shared {
+    async fn turn(
+        self: &Arc<Self>,
+        call: &'static str,
+        key: Bytes,
+        deadline: Instant,
+    ) -> Result<Turn, ClientError> {
+        while !self.writing.send_if_modified(|keys| keys.insert(key.clone())) {
+            let mut writing = self.writing.subscribe();
+            if timeout_at(deadline, writing.wait_for(|keys| !keys.contains(&key))).await.is_err() {
+                let why = "the outcome of the session's last write of this key is still unknown";
+                return Err(ClientError::never_sent(call, self.client.core.options.call_timeout, why));
+            }
+        }
+        Ok(Turn { shared: Arc::clone(self), key })
+    }
+
     fn lease_left(&self) -> Duration {
-        let oldest = self.held.lock().values().map(|held| held.renewed).min();
+        let oldest = self.records.lock().values().map(|kept| kept.renewed).min();
         let left = self.ttl.saturating_sub(oldest.map_or(Duration::ZERO, |renewed| renewed.elapsed()));
         if left.is_zero() {
             self.lost.send_replace(true);
@@ -167,61 +283,57 @@ impl Shared {
         if *self.lost.borrow() { Duration::ZERO } else { left }
     }
 
-    /// Returns once the session is lost.
+    /// Returns once the session is lost. A slow renewal gets company, which may go to another gateway.
     async fn keep_alive(&self) {
-        while !self.lease_left().is_zero() {
-            sleep(self.lease_left().saturating_sub(self.ttl / 3 * 2).max(RETRY_PAUSE)).await;
-            if let Ok(Err(error)) = timeout(self.lease_left(), self.for_all(Operation::touch)).await
-                && !error.may_pass()
-            {
-                tracing::warn!(%error, "a session cannot be kept alive");
-                self.lost.send_replace(true);
-            }
-        }
-    }
-
-    async fn for_all(&self, operation: fn(Bytes) -> Operation) -> Result<(), ClientError> {
-        let mut partitions = BTreeMap::<u32, Vec<_>>::new();
-        for (key, held) in &*self.held.lock() {
-            partitions.entry(held.partition).or_default().push((key.clone(), held.revision));
-        }
-        let batches: Vec<_> =
-            partitions.values().flat_map(|records| records.chunks(BATCH_MAX)).map(<[_]>::to_vec).collect();
-        let results: Vec<_> = stream::iter(batches)
-            .map(|batch| self.send(batch, operation))
-            .buffer_unordered(BATCHES_IN_FLIGHT_MAX)
-            .collect()
-            .await;
-        results.into_iter().collect()
-    }
-
-    /// Leaves out the records that have changed.
-    async fn send(
-        &self,
-        mut batch: Vec<(Bytes, Revision)>,
-        operation: fn(Bytes) -> Operation,
-    ) -> Result<(), ClientError> {
-        while !batch.is_empty() {
-            let sent = Instant::now();
-            let operations: Vec<_> =
-                batch.iter().map(|(key, revision)| operation(key.clone()).only_if(*revision)).collect();
-            let written = self.client.write(operations).await;
-            let mut held = self.held.lock();
-            let Err(error) = written else {
-                for (key, _) in batch {
-                    held.entry(key).and_modify(|held| held.renewed = held.renewed.max(sent));
+        let (due_at, mut in_flight) = (self.ttl / 3 * 2, FuturesUnordered::new());
+        while let left = self.lease_left()
+            && !left.is_zero()
+        {
+            let pause = if in_flight.is_empty() { RETRY_PAUSE } else { self.ttl / 6 };
+            tokio::select! {
+                () = sleep(left.saturating_sub(due_at).max(pause).min(left)) => {
+                    if self.lease_left() <= due_at {
+                        in_flight.push(self.renew());
+                    }
                 }
-                break;
+                Some(()) = in_flight.next() => {}
+            }
+        }
+    }
+
+    fn located(&self) -> Vec<Located> {
+        self.records.lock().iter().map(|(key, kept)| kept.located(key)).collect()
+    }
+
+    async fn renew(&self) {
+        let (sent, asked) = (Instant::now(), self.located());
+        let lost: BTreeSet<Bytes> =
+            match renewals::send(&self.client.core, Action::Renew(&self.client.scope), asked.clone()).await {
+                Ok(lost) => lost.into_iter().map(|held| held.key).collect(),
+                Err(error) if error.is_fenced() => return self.lost.send_modify(|is_lost| *is_lost = true),
+                Err(error) => return tracing::warn!(%error, "a session was not renewed"),
             };
-            let (key, revision) =
-                batch.swap_remove(error.failed_operation().filter(|at| *at < batch.len()).ok_or(error)?);
-            if held
-                .get(&key)
-                .is_some_and(|held| held.revision == revision && Arc::strong_count(&held.writers) == 1)
-            {
+        let mut records = self.records.lock();
+        for (Held { key, revision }, _) in asked {
+            let Some(kept) = records.get_mut(&key).filter(|kept| Some(kept.revision) == revision) else {
+                continue;
+            };
+            if !lost.contains(&key) {
+                kept.renewed = kept.renewed.max(sent);
+            } else if !self.writing.borrow().contains(&key) {
                 self.lost.send_replace(true);
             }
         }
-        Ok(())
+    }
+
+    async fn release_all(&self) -> Result<(), ClientError> {
+        let (core, mut writing) = (&self.client.core, self.writing.subscribe());
+        let is_settled = timeout_at(core.deadline(), writing.wait_for(BTreeSet::is_empty)).await.is_ok();
+        renewals::send(core, Action::Release, self.located()).await?;
+        if is_settled {
+            return Ok(());
+        }
+        let (timeout, last) = (core.options.call_timeout, "the outcome of a put is still unknown".to_owned());
+        Err(ClientError::DeadlineExceeded { call: "close", timeout, attempts: 1, in_doubt: true, last })
     }
 }

@@ -12,24 +12,24 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use evenkeel_protocol::OPTIONAL_STREAM;
 use evenkeel_protocol::v1::batch_operation::Operation;
 use evenkeel_protocol::v1::{
     BatchDelete, BatchOperation, BatchPut, BatchResponse, BatchResult, DeleteRequest, DeleteResponse,
     PutRequest, PutResponse, RequestId, StreamedResult, StreamedResults, StreamedWrite, StreamedWrites,
     streamed_result,
 };
+use evenkeel_protocol::{OPTIONAL_STREAM, could_not_connect};
 use futures::Stream;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, MissedTickBehavior, interval};
-use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
-use crate::error::{is_exhausted, status_of_write};
-use crate::rpc::{AttemptTimeout, bytes_of, pack, records};
+use crate::error::{is_exhausted, is_from_gateway, status_of_write};
+use crate::rpc::{AttemptTimeout, UNARY_FALLBACK, bytes_of, pack, records};
 
 /// Occasional writers keep no streams open. It takes this many writes in flight…
 const CALLS_MAX: usize = 8;
@@ -47,8 +47,6 @@ const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
 const IDLE_MAX: Duration = Duration::from_secs(1);
 /// A stream without a response for this long is given up as soon as one of its writes is.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
-/// After a gateway fails to open a stream, writes to it are unary calls for this long.
-const UNARY_FALLBACK: Duration = Duration::from_secs(30);
 
 /// The outcome of a write; `None` if nothing was done and the write should be sent as a call.
 type Outcome = Option<Result<BatchResponse, Status>>;
@@ -166,13 +164,16 @@ impl SharedWrites {
         if !current.wants_stream(callers, Instant::now()) {
             return None;
         }
-        if let Some(open) = current.stream.as_ref().filter(|stream| !stream.state.lock().is_over) {
+        let token = metadata.get("authorization");
+        let is_usable =
+            |stream: &&Arc<Shared>| stream.token.as_ref() == token && !stream.state.lock().is_over;
+        if let Some(open) = current.stream.as_ref().filter(is_usable) {
             return Some(Arc::clone(open));
         }
-        let stream = Arc::new(Shared::default());
+        let stream = Arc::new(Shared { token: token.cloned(), ..Shared::default() });
         let mut request = Request::new(Outgoing(Arc::clone(&stream)));
         // The deadline is not copied: it belongs to one call.
-        if let Some(token) = metadata.get("authorization") {
+        if let Some(token) = token {
             request.metadata_mut().insert("authorization", token.clone());
         }
         if callers == Callers::Few {
@@ -197,6 +198,8 @@ impl SharedWrites {
 /// One stream.
 #[derive(Debug, Default)]
 struct Shared {
+    /// What it was opened with.
+    token: Option<MetadataValue<Ascii>>,
     state: Mutex<State>,
     /// Wakes the connection when there is more to send.
     sender: AtomicWaker,
@@ -374,6 +377,10 @@ impl Drop for Driver {
 impl Driver {
     async fn run(self, channel: Channel, request: Request<Outgoing>) {
         let ended = self.read(channel, request).await;
+        // A proxy may limit the size of a request, and a whole stream is one.
+        if ended.as_ref().is_some_and(|status| !is_from_gateway(status) && !could_not_connect(status)) {
+            self.writes.fall_back_to_unary();
+        }
         self.stream.end(ended.as_ref());
     }
 
@@ -381,7 +388,10 @@ impl Driver {
     async fn read(&self, channel: Channel, request: Request<Outgoing>) -> Option<Status> {
         let mut responses = match records(channel).write_stream(request).await {
             Ok(opened) => opened.into_inner(),
-            Err(status) if is_exhausted(&status) || status.code() == Code::Unimplemented => {
+            Err(status)
+                if is_exhausted(&status)
+                    || status.code() == Code::Unimplemented && is_from_gateway(&status) =>
+            {
                 self.writes.fall_back_to_unary();
                 return None;
             }

@@ -1,24 +1,26 @@
 //! A stream of changes that survives the loss of gateways and leaders: it resumes after the last position it
 //! delivered, so that no change is missed and none is seen twice.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_protocol::v1::WatchRequest;
-use evenkeel_protocol::v2::WatchResponse;
-use evenkeel_protocol::{ClusterUuid, Cursor, v1};
-use tokio::time::Instant;
+use evenkeel_protocol::v2::{WatchEvent, WatchResponse};
+use evenkeel_protocol::{ClusterUuid, Cursor, v1, v3};
 use tonic::{Request, Status, Streaming};
 
 use crate::call::Core;
-use crate::error::{ClientError, Retry, is_exhausted, retry_advice};
+use crate::change_cursor::ChangeCursor;
+use crate::error::{ClientError, Retry, is_exhausted, lacks_method, retry_advice};
 use crate::gateways::{Link, Route};
 use crate::resumption::Resumption;
-use crate::rpc::{records, records_v2, without_deadline};
+use crate::rpc::{like, records, records_v2, records_v3, without_deadline};
 
 const CALL: &str = "watch";
+/// Stands for the partition of the watched key, which only the gateway knows.
+const KEY_PARTITION: u32 = 0;
 
 /// What to watch.
 #[derive(Clone, Debug, Default)]
@@ -31,11 +33,13 @@ pub struct WatchQuery {
     pub after: BTreeMap<u32, u64>,
 }
 
-/// An open watch; see [`Client::watch`](crate::Client::watch).
+/// An open watch; see [`Client::watch`](crate::Client::watch). Cancelling a call of it loses no change.
 #[derive(Debug)]
 pub struct Watch {
     core: Arc<Core>,
     query: WatchQuery,
+    /// The only key that is watched, unless it is empty.
+    key: Bytes,
     /// The cluster that the positions belong to, once it is known. Any other refuses to resume the watch.
     cluster: Option<ClusterUuid>,
     /// Where the stream is open, or will be opened next.
@@ -44,6 +48,10 @@ pub struct Watch {
     requires_ttls: bool,
     /// The partitions that had no leader when the watch was opened, and have sent nothing since.
     not_begun: BTreeSet<u32>,
+    /// The rest of the response that [`Watch::next_change`] has begun.
+    unread: VecDeque<WatchEvent>,
+    /// As in [`ChangeCursor`].
+    inside: BTreeMap<u32, u64>,
 }
 
 #[derive(Debug)]
@@ -63,21 +71,29 @@ impl Changes {
 }
 
 impl Watch {
+    fn new(core: Arc<Core>, query: WatchQuery, key: Bytes, route: Route, requires_ttls: bool) -> Self {
+        let (cluster, stream, not_begun, unread, inside) = Default::default();
+        Self { core, query, key, cluster, route, stream, requires_ttls, not_begun, unread, inside }
+    }
+
     pub(crate) async fn open(
         core: Arc<Core>,
         query: WatchQuery,
-        cluster: Option<ClusterUuid>,
+        key: Bytes,
+        ChangeCursor { whole, inside }: ChangeCursor,
         requires_ttls: bool,
     ) -> Result<Self, ClientError> {
-        let timeout = core.options.call_timeout;
-        let route = core.gateways.first();
+        let (timeout, route) = (core.options.call_timeout, core.gateways.first());
+        let query = WatchQuery { after: whole.positions, ..query };
         let mut watch =
-            Self { core, query, cluster, route, requires_ttls, stream: None, not_begun: BTreeSet::new() };
+            Self { cluster: whole.cluster, inside, ..Self::new(core, query, key, route, requires_ttls) };
         let mut missing = BTreeSet::new();
         match tokio::time::timeout(timeout, watch.learn_positions(&mut missing)).await {
             Ok(learned) => learned?,
             // Partitions without a leader must not prevent watching the others.
-            Err(_) if !watch.query.after.is_empty() => {}
+            Err(_) if !watch.query.after.is_empty() => {
+                missing.remove(&KEY_PARTITION);
+            }
             Err(_) => {
                 let last = "no partition has a leader, or no gateway reaches one".into();
                 let (attempts, in_doubt) = (1, false);
@@ -94,7 +110,9 @@ impl Watch {
     /// being resumed.
     async fn learn_positions(&mut self, missing: &mut BTreeSet<u32>) -> Result<(), ClientError> {
         missing.extend(&self.query.partition_ids);
-        if missing.is_empty() {
+        if !self.key.is_empty() {
+            missing.insert(KEY_PARTITION);
+        } else if missing.is_empty() {
             missing.extend(1..=self.core.found_topology().await?.partitions_count);
         }
         missing.retain(|partition| !self.query.after.contains_key(partition));
@@ -102,18 +120,16 @@ impl Watch {
         while !missing.is_empty() {
             let query = WatchQuery {
                 prefix: self.query.prefix.clone(),
-                partition_ids: missing.iter().copied().collect(),
+                partition_ids: missing
+                    .iter()
+                    .copied()
+                    .filter(|id| *id != KEY_PARTITION || self.key.is_empty())
+                    .collect(),
                 after: BTreeMap::new(),
             };
-            let mut newest = Self {
-                core: Arc::clone(&self.core),
-                query,
-                cluster: self.cluster,
-                route: self.route,
-                requires_ttls: self.requires_ttls,
-                stream: None,
-                not_begun: BTreeSet::new(),
-            };
+            let mut newest =
+                Self::new(Arc::clone(&self.core), query, self.key.clone(), self.route, self.requires_ttls);
+            newest.cluster = self.cluster;
             newest.stream = Some(newest.open_stream().await?);
             // Under load answers are late, so each gateway gets as long as all those before it together.
             let timeout = self.core.options.attempt_timeout.max(silence);
@@ -121,8 +137,8 @@ impl Watch {
                 while !missing.is_empty() {
                     let WatchResponse { partition_id, position, .. } = newest.next_with_ttls().await?;
                     self.cluster = newest.cluster;
-                    if missing.remove(&partition_id) {
-                        self.query.after.insert(partition_id, position);
+                    if missing.remove(&partition_id) || missing.remove(&KEY_PARTITION) {
+                        self.query.after.entry(partition_id).or_insert(position);
                     }
                 }
                 Ok(())
@@ -145,25 +161,34 @@ impl Watch {
         let request = WatchRequest {
             prefix: self.query.prefix.clone(),
             partition_ids: self.query.partition_ids.clone(),
-            after: self.cursor().after(),
+            after: self.received().after(),
             cluster_uuid: ClusterUuid::to_wire(self.cluster),
         };
         let core = &self.core;
-        let deadline = Instant::now() + core.options.call_timeout;
-        let falls_back = !self.requires_ttls;
+        let (key, falls_back) = (&self.key, !self.requires_ttls);
         let open = |link: Link, request: Request<WatchRequest>| async move {
-            let (metadata, extensions, message) = without_deadline(request).into_parts();
-            let request = || Request::from_parts(metadata.clone(), extensions.clone(), message.clone());
-            match records_v2(link.channel.clone()).watch(request()).await {
-                Err(status) if falls_back && ClientError::refused(CALL, &status).is_unknown_method() => {
-                    Ok(records(link.channel).watch(request()).await?.map(Changes::V1))
+            let request = without_deadline(request);
+            let message = request.get_ref().clone();
+            if !key.is_empty() {
+                let WatchRequest { prefix, partition_ids, after, cluster_uuid } = message;
+                let message =
+                    v3::WatchRequest { prefix, partition_ids, after, cluster_uuid, key: key.clone() };
+                return Ok(records_v3(link.channel).watch(like(&request, message)).await?.map(Changes::V2));
+            }
+            match records_v2(link.channel.clone()).watch(like(&request, message)).await {
+                Err(status) if falls_back && lacks_method(&status) => {
+                    Ok(records(link.channel).watch(request).await?.map(Changes::V1))
                 }
                 opened => Ok(opened?.map(Changes::V2)),
             }
         };
-        Box::pin(core.call_until(&mut self.route, deadline, 0, CALL, request, open))
-            .await
-            .map_err(ClientError::explaining_old_gateway)
+        let opened =
+            Box::pin(core.call_until(&mut self.route, core.deadline(), 0, CALL, request, open)).await;
+        opened.map_err(if key.is_empty() {
+            ClientError::explaining_old_gateway
+        } else {
+            ClientError::explaining_gateway_before_0_5
+        })
     }
 
     /// The next changes of one partition. Resumes by itself if the stream breaks, or was cut because this had
@@ -183,6 +208,44 @@ impl Watch {
     /// # Errors
     /// As [`Watch::next`].
     pub async fn next_with_ttls(&mut self) -> Result<WatchResponse, ClientError> {
+        let response = match self.next_unread() {
+            Some((partition_id, first)) => WatchResponse {
+                partition_id,
+                events: std::mem::take(&mut self.unread).into(),
+                position: self.query.after.get(&partition_id).copied().unwrap_or(first),
+                cluster_uuid: ClusterUuid::to_wire(self.cluster),
+            },
+            None => self.receive().await?,
+        };
+        self.inside.remove(&response.partition_id);
+        Ok(response)
+    }
+
+    /// The next single change. [`Watch::change_cursor`] then lies right after it.
+    ///
+    /// # Errors
+    /// As [`Watch::next`].
+    pub async fn next_change(&mut self) -> Result<WatchEvent, ClientError> {
+        loop {
+            let at = self.next_unread();
+            if let Some(((partition, _), change)) = at.zip(self.unread.pop_front()) {
+                if self.next_unread() == at {
+                    *self.inside.entry(partition).or_default() += 1;
+                } else {
+                    self.inside.remove(&partition);
+                }
+                return Ok(change);
+            }
+            self.unread = self.receive().await?.events.into();
+        }
+    }
+
+    /// The partition and the position of the first change that was received but not returned.
+    fn next_unread(&self) -> Option<(u32, u64)> {
+        self.unread.front()?.record.as_ref().map(|record| (record.partition_id, record.position))
+    }
+
+    async fn receive(&mut self) -> Result<WatchResponse, ClientError> {
         let timeout = self.core.options.watch_timeout;
         let mut resumption = Resumption::new(CALL, timeout);
         loop {
@@ -231,6 +294,19 @@ impl Watch {
     /// later.
     #[must_use]
     pub fn cursor(&self) -> Cursor {
+        let mut cursor = self.received();
+        cursor.positions.extend(self.next_unread().map(|(partition, at)| (partition, at.saturating_sub(1))));
+        cursor
+    }
+
+    /// As [`Watch::cursor`], which after [`Watch::next_change`] would repeat a part of a batch. Pass it to
+    /// [`Client::resume_watch`](crate::Client::resume_watch).
+    #[must_use]
+    pub fn change_cursor(&self) -> ChangeCursor {
+        ChangeCursor { whole: self.cursor(), inside: self.inside.clone() }
+    }
+
+    fn received(&self) -> Cursor {
         let mut positions = self.query.after.clone();
         positions.extend(self.not_begun.iter().map(|partition| (*partition, Cursor::NOT_BEGUN)));
         Cursor { cluster: self.cluster, positions }
@@ -246,6 +322,18 @@ impl Watch {
         response.events.retain(|event| event.record.as_ref().is_some_and(|record| is_new(record.position)));
         if response.events.is_empty() && !is_new(response.position) {
             return false;
+        }
+        if let Some(known) = self.inside.get(&response.partition_id).copied() {
+            let is_in_batch = |event: &&WatchEvent| {
+                event.record.as_ref().map(|record| record.position)
+                    == delivered.map(|at| at.saturating_add(1))
+            };
+            let batch = response.events.iter().take_while(is_in_batch).count();
+            let skipped = batch.min(known.try_into().unwrap_or(usize::MAX));
+            response.events.drain(..skipped);
+            if skipped == batch {
+                self.inside.remove(&response.partition_id);
+            }
         }
         let last_event = response.events.iter().filter_map(|e| e.record.as_ref()).map(|r| r.position).max();
         let reached = response.position.max(last_event.unwrap_or(0)).max(delivered.unwrap_or(0));

@@ -81,6 +81,10 @@ pub async fn serve_http(routes: axum::Router) -> String {
     url
 }
 
+fn refusal(code: Code, message: &str) -> Status {
+    Status::with_error_details(code, message, ErrorDetails::with_error_info("SCRIPTED", ERROR_DOMAIN, []))
+}
+
 type Changes = Pin<Box<dyn Stream<Item = Result<WatchResponse, Status>> + Send>>;
 
 impl FakeGateway {
@@ -101,12 +105,12 @@ impl FakeGateway {
             Some(Condition::RevisionEquals(_) | Condition::MustExist(_)) => false,
         };
         if !holds {
-            return Err(Status::failed_precondition(format!("it has version {current}")));
+            return Err(refusal(Code::FailedPrecondition, &format!("it has version {current}")));
         }
         let version = current + 1;
         self.apply(&mut records, put.key, Some(put.value));
         if self.break_at.load(Relaxed) == number {
-            return Err(Status::data_loss("broken on demand"));
+            return Err(refusal(Code::DataLoss, "broken on demand"));
         }
         Ok(PutResponse { partition_id: 1, position: number, version, ..Default::default() })
     }
@@ -160,7 +164,7 @@ impl FakeGateway {
         after: u64,
     ) -> Result<WatchResponse, Status> {
         if (1..=after).contains(&self.refused_from.load(Relaxed)) {
-            return Err(Status::data_loss("broken on demand"));
+            return Err(refusal(Code::DataLoss, "broken on demand"));
         }
         // The sender belongs to this gateway, so it cannot be gone.
         let _ = changes.wait_for(|changes| changes.len() as u64 > after).await;

@@ -5,13 +5,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use futures::StreamExt;
 use tokio::time::Instant;
+use tonic::metadata::{Ascii, MetadataValue};
 use tonic::{Request, Status};
 
 use super::shared::{CALL, Outgoing, Retries, Shared, TICK_INTERVAL};
+use super::unary::{self, Fallback};
 use crate::attempts::Attempts;
 use crate::call::{Core, transfer_time};
-use crate::error::{ClientError, Retry, did_nothing, is_exhausted, retry_advice};
+use crate::credentials::Token;
+use crate::error::{ClientError, did_nothing, is_exhausted};
 use crate::gateways::Route;
 use crate::rpc::records;
 
@@ -46,6 +50,7 @@ impl Driver {
 
         let mut route = core.gateways.first();
         let mut attempts = Attempts::among(core.gateways.count());
+        let mut fallback = Fallback::default();
         loop {
             while self.shared.is_idle() {
                 if self.shared.is_over() {
@@ -54,11 +59,14 @@ impl Driver {
                 self.shared.driver.notified().await;
             }
             let timeout = self.timeout(attempts.silence);
-            let Some(Ended { status, opened, responded }) = self.stream(route, timeout).await else {
+            let token = core.options.token.as_ref().map(Token::current_header);
+            let ended = self.stream(route, timeout, token.clone(), &fallback).await;
+            let Some(Ended { status, opened, responded }) = ended else {
                 // Lets the sending half end, too.
                 self.shared.sender.wake();
                 continue;
             };
+            fallback.stream_ended(&status, self.shared.state.lock().stream_bytes, Instant::now());
             if responded {
                 attempts = Attempts::among(core.gateways.count());
             }
@@ -73,7 +81,7 @@ impl Driver {
                 if attempts.distrust(route.gateway, problem.clone()) {
                     self.shared.refuse_all(&ClientError::NotTrusted { call: CALL, detail: problem });
                 }
-            } else if retry_advice(&status) == Retry::Never {
+            } else if core.is_final(&status, token.as_ref()) {
                 self.shared.refuse_all(&ClientError::refused(CALL, &status));
             }
             if !is_exhausted(&status) {
@@ -99,24 +107,35 @@ impl Driver {
     }
 
     /// Writes on one stream until it ends, gives no response within `timeout`, or its gateway reaches no
-    /// leader. Returns `None` once the pipeline is closed and nothing is left to write.
-    async fn stream(&self, route: Route, mut timeout: Duration) -> Option<Ended> {
+    /// leader. Returns `None` if nothing is left to write, and the pipeline is closed or the fallback over.
+    async fn stream(
+        &self,
+        route: Route,
+        mut timeout: Duration,
+        token: Option<MetadataValue<Ascii>>,
+        fallback: &Fallback,
+    ) -> Option<Ended> {
         let core = &self.core;
         let stream = self.shared.state.lock().begin_stream();
-        let mut request = Request::new(Outgoing { shared: Arc::clone(&self.shared), stream });
-        if let Some(token) = &core.options.token {
-            request.metadata_mut().insert("authorization", token.header().clone());
-        }
+        let writes = Outgoing { shared: Arc::clone(&self.shared), stream };
         let silent = |timeout| {
             core.gateways.silent(route, timeout);
             Status::deadline_exceeded(format!("no response within {timeout:?}"))
         };
-        let mut client = records(core.gateways.link(route).channel);
-        let opening = tokio::time::timeout(timeout, client.write_stream(request));
-        let mut responses = match self.shared.tick_during(opening).await {
-            Ok(Ok(response)) => response.into_inner(),
-            Ok(Err(status)) => return Some(Ended { status, opened: false, responded: false }),
-            Err(_) => return Some(Ended { status: silent(timeout), opened: false, responded: false }),
+        let (channel, is_unary) = (core.gateways.link(route).channel, fallback.is_on(Instant::now()));
+        let mut responses = if is_unary {
+            unary::send(core, channel, writes)
+        } else {
+            let (mut client, mut request) = (records(channel), Request::new(writes));
+            if let Some(token) = token {
+                request.metadata_mut().insert("authorization", token);
+            }
+            let opening = tokio::time::timeout(timeout, client.write_stream(request));
+            match self.shared.tick_during(opening).await {
+                Ok(Ok(response)) => response.into_inner().boxed(),
+                Ok(Err(status)) => return Some(Ended { status, opened: false, responded: false }),
+                Err(_) => return Some(Ended { status: silent(timeout), opened: false, responded: false }),
+            }
         };
         let mut responded = false;
         let opened_at = Instant::now();
@@ -125,11 +144,11 @@ impl Driver {
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let idle = self.shared.is_idle();
-            if self.shared.is_over() {
+            if self.shared.is_over() || idle && is_unary && !fallback.is_on(Instant::now()) {
                 return None;
             }
             let status = tokio::select! {
-                message = responses.message() => match message {
+                message = responses.next() => match message.transpose() {
                     Ok(Some(message)) => {
                         if !responded {
                             core.gateways.responded(route);

@@ -15,7 +15,7 @@ use tonic::{Code, Status};
 
 use super::state::{State, Write, WriteResult};
 use crate::attempts::GivenUp;
-use crate::error::{ClientError, Retry, retry_advice_of_write, status_of_write};
+use crate::error::{BROKER_MISBEHAVED, ClientError, Retry, retry_advice_of_write, status_of_write};
 
 pub(super) const CALL: &str = "write";
 /// How often to check for passed deadlines, silence, and writes that are due to be sent again.
@@ -66,9 +66,9 @@ impl Shared {
                         if let Retry::After(asked) = retry_advice_of_write(&error) {
                             let wait = write.backoff.next_delay(rand::random(), asked);
                             let code = Code::from(error.code);
+                            write.in_doubt |= code == Code::Aborted || error.reason == BROKER_MISBEHAVED;
                             write.last = Some(error);
                             write.is_sent = false;
-                            write.in_doubt |= code == Code::Aborted;
                             state.delayed.push((Instant::now() + wait, index));
                             settled.count += 1;
                             settled.reached_no_leader |= code == Code::Unavailable;

@@ -32,6 +32,8 @@ pub(super) struct State {
     submitted: u64,
     /// Number of the current stream. Earlier ones send nothing more.
     pub(super) stream: u64,
+    /// How many bytes of writes it has sent.
+    pub(super) stream_bytes: usize,
     pub(super) closed: bool,
     /// Why a certificate was rejected at a gateway, until another one has answered.
     pub(super) tls_failure: Option<String>,
@@ -144,6 +146,7 @@ impl State {
             };
             write.attempts += 1;
             write.is_sent = true;
+            self.stream_bytes += write.bytes;
             let streamed = StreamedWrite {
                 tag: *sequence << LANE_BITS | index as u64,
                 operations: write.operations.clone(),
@@ -157,6 +160,7 @@ impl State {
     /// Begins a new stream, on which every write without a response is to be sent. Returns its number.
     pub(super) fn begin_stream(&mut self) -> u64 {
         self.delayed.clear();
+        self.stream_bytes = 0;
         let mut lanes: Vec<(u64, usize)> =
             self.in_flight().map(|(index, write)| (write.number, index)).collect();
         lanes.sort_unstable();

@@ -1,66 +1,48 @@
 //! [`FencedClient`]: reads and writes on behalf of one grant.
 
-use std::collections::BTreeSet;
+use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_protocol::v1::batch_operation::Operation;
-use evenkeel_protocol::v1::{
-    BatchDelete, BatchOperation, BatchPut, BatchResponse, Consistency, DeleteResponse, Fence, FencedWrite,
-    GetRequest, Grant, ListResponse, Precondition, PutResponse, RaiseFenceRequest, Record,
-};
-use evenkeel_protocol::{partition_of, v2};
-use parking_lot::Mutex;
+use evenkeel_protocol::v1::{BatchOperation, BatchResponse, DeleteResponse, ListResponse, PutResponse};
+use evenkeel_protocol::v1::{Consistency, Fence, Grant, Record};
+use evenkeel_protocol::v2;
 
 use super::shared::Shared;
 use crate::client::{Client, ListQuery};
 use crate::error::ClientError;
 use crate::expect::{Condition, Expect};
-use crate::gateways::Link;
-use crate::rpc::{pools, records};
 use crate::session::Session;
 
 /// A client whose writes carry a fence. A partition refuses them once a later owner of the shard has written
 /// or read there; see [`ClientError::is_fenced`].
 ///
 /// Before its first read in a partition it raises the fence there, so no earlier owner can change what it has
-/// read. Clones share what they have raised.
+/// read. Clones share what they have raised. It has all calls of a [`Client`].
 #[derive(Clone, Debug)]
 pub struct FencedClient {
     client: Client,
     fence: Fence,
-    raised: Arc<Mutex<Raised>>,
     /// `None` for a grant that another process holds.
     member: Option<Arc<Shared>>,
 }
 
-#[derive(Debug, Default)]
-struct Raised {
-    partitions: BTreeSet<u32>,
-    /// 0 until the fence has been raised somewhere.
-    partitions_count: u32,
-}
+impl Deref for FencedClient {
+    type Target = Client;
 
-impl Raised {
-    fn has_key(&self, key: &[u8]) -> bool {
-        self.partitions_count > 0 && self.partitions.contains(&partition_of(key, self.partitions_count).0)
-    }
-
-    /// Partition 0 stands for all, as in a list.
-    fn has_partition(&self, partition: u32) -> bool {
-        match partition {
-            0 => self.partitions_count > 0 && self.partitions.len() == self.partitions_count as usize,
-            partition => self.partitions.contains(&partition),
-        }
+    fn deref(&self) -> &Client {
+        &self.client
     }
 }
 
 impl Client {
-    /// A client for a grant that this process has been handed, for example in its environment.
+    /// A client for a grant that this process has been handed, for example in its environment. Its fence replaces any
+    /// that this client has.
     #[must_use]
     pub fn fenced(&self, fence: Fence) -> FencedClient {
-        FencedClient { client: self.clone(), fence, raised: Arc::default(), member: None }
+        let client = Self { scope: self.scope.clone().with_fence(fence.clone()), ..self.clone() };
+        FencedClient { client, fence, member: None }
     }
 }
 
@@ -117,7 +99,7 @@ impl FencedClient {
         value: impl Into<Bytes>,
         condition: Option<Condition>,
     ) -> Result<PutResponse, ClientError> {
-        self.send_put(key.into(), value.into(), condition.map(Into::into)).await
+        self.client.put(key, value, condition).await
     }
 
     /// As [`Client::put_if`].
@@ -130,7 +112,7 @@ impl FencedClient {
         value: impl Into<Bytes>,
         expect: impl Into<Expect>,
     ) -> Result<PutResponse, ClientError> {
-        self.send_put(key.into(), value.into(), Some(expect.into().into())).await
+        self.client.put_if(key, value, expect).await
     }
 
     /// As [`Client::delete`].
@@ -142,7 +124,7 @@ impl FencedClient {
         key: impl Into<Bytes>,
         condition: Option<Condition>,
     ) -> Result<DeleteResponse, ClientError> {
-        self.send_delete(key.into(), condition.map(Into::into)).await
+        self.client.delete(key, condition).await
     }
 
     /// As [`Client::delete_if`].
@@ -154,7 +136,7 @@ impl FencedClient {
         key: impl Into<Bytes>,
         expect: impl Into<Expect>,
     ) -> Result<DeleteResponse, ClientError> {
-        self.send_delete(key.into(), Some(expect.into().into())).await
+        self.client.delete_if(key, expect).await
     }
 
     /// As [`Client::batch`].
@@ -162,7 +144,7 @@ impl FencedClient {
     /// # Errors
     /// As [`Client::batch`]; `Refused` with the reason `FENCED` if the shard has passed on.
     pub async fn batch(&self, operations: Vec<BatchOperation>) -> Result<BatchResponse, ClientError> {
-        self.send_write("batch", operations).await
+        self.client.batch(operations).await
     }
 
     /// As [`Client::write`].
@@ -173,15 +155,13 @@ impl FencedClient {
         &self,
         operations: impl IntoIterator<Item = impl Into<v2::BatchOperation>>,
     ) -> Result<v2::WriteResponse, ClientError> {
-        self.client
-            .write_fenced(operations.into_iter().map(Into::into).collect(), Some(self.fence.clone()))
-            .await
+        self.client.write(operations).await
     }
 
     /// As [`Client::session`]. Its puts carry the fence.
     #[must_use]
     pub fn session(&self, ttl: Duration) -> Session {
-        self.client.fenced_session(ttl, Some(self.fence.clone()))
+        self.client.session(ttl)
     }
 
     /// Reads a record linearizably.
@@ -189,26 +169,7 @@ impl FencedClient {
     /// # Errors
     /// As [`Client::get`] and [`FencedClient::raise`].
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Record>, ClientError> {
-        let key = key.into();
-        let is_raised = self.raised.lock().has_key(&key);
-        if !is_raised {
-            self.send_raise(Vec::new(), vec![key.clone()]).await?;
-        }
-        let was_raised_everywhere = self.raised.lock().has_partition(0);
-        let request = GetRequest { key, consistency: Consistency::Linearizable.into() };
-        let get = || {
-            self.client.core.call("get", request.clone(), |link, request| async move {
-                records(link.channel).get(request).await
-            })
-        };
-        let found = get().await?;
-        let count = self.raised.lock().partitions_count;
-        if was_raised_everywhere || count == 0 || found.partition_id == partition_of(&request.key, count).0 {
-            return Ok(found.record);
-        }
-        // The key is co-located.
-        self.raise(&[]).await?;
-        Ok(get().await?.record)
+        self.client.get(key, Consistency::Linearizable).await
     }
 
     /// As [`Client::list`].
@@ -216,11 +177,6 @@ impl FencedClient {
     /// # Errors
     /// As [`Client::list`] and [`FencedClient::raise`].
     pub async fn list(&self, query: ListQuery) -> Result<ListResponse, ClientError> {
-        let is_raised = self.raised.lock().has_partition(query.partition_id);
-        if !is_raised {
-            let partition = Some(query.partition_id).filter(|partition| *partition > 0);
-            self.raise(partition.as_slice()).await?;
-        }
         self.client.list(query).await
     }
 
@@ -230,52 +186,6 @@ impl FencedClient {
     /// `Refused` with the reason `FENCED` if the shard has passed on; `DeadlineExceeded` if a partition is
     /// without a leader for too long.
     pub async fn raise(&self, partitions: &[u32]) -> Result<(), ClientError> {
-        self.send_raise(partitions.to_vec(), Vec::new()).await
-    }
-
-    async fn send_raise(&self, partition_ids: Vec<u32>, keys: Vec<Bytes>) -> Result<(), ClientError> {
-        let request = RaiseFenceRequest { fence: Some(self.fence.clone()), partition_ids, keys };
-        let send = |link: Link, request| async move { pools(link.channel).raise_fence(request).await };
-        let response = self.client.core.call("raise_fence", request, send).await?;
-        let mut raised = self.raised.lock();
-        raised.partitions.extend(response.partition_ids);
-        raised.partitions_count = response.partitions_count;
-        Ok(())
-    }
-
-    async fn send_put(
-        &self,
-        key: Bytes,
-        value: Bytes,
-        precondition: Option<Precondition>,
-    ) -> Result<PutResponse, ClientError> {
-        let operation = Some(Operation::Put(BatchPut { key, value, precondition }));
-        let BatchResponse { partition_id, position, results, revision } =
-            self.send_write("put", vec![BatchOperation { operation }]).await?;
-        let version = results.first().map_or(0, |result| result.version);
-        Ok(PutResponse { partition_id, position, version, revision })
-    }
-
-    async fn send_delete(
-        &self,
-        key: Bytes,
-        precondition: Option<Precondition>,
-    ) -> Result<DeleteResponse, ClientError> {
-        let operation = Some(Operation::Delete(BatchDelete { key, precondition }));
-        let BatchResponse { partition_id, position, results, .. } =
-            self.send_write("delete", vec![BatchOperation { operation }]).await?;
-        let existed = results.first().is_some_and(|result| result.existed);
-        Ok(DeleteResponse { partition_id, position, existed })
-    }
-
-    async fn send_write(
-        &self,
-        call: &'static str,
-        operations: Vec<BatchOperation>,
-    ) -> Result<BatchResponse, ClientError> {
-        let fence = Some(self.fence.clone());
-        let message = |request_id| FencedWrite { fence, operations, request_id: Some(request_id) };
-        let send = |link: Link, request| async move { pools(link.channel).write(request).await };
-        self.client.core.write(call, message, send).await
+        self.client.scope.raise(&self.client.core, partitions.to_vec(), Vec::new()).await
     }
 }

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use tokio::sync::{Semaphore, watch};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tonic::Code;
 
 use super::driver::Callbacks;
 use super::fenced::FencedClient;
@@ -18,6 +19,8 @@ use crate::waits::bounded;
 
 /// How long a contender that gives up waits until it has left the queue.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
+
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// A lock that was acquired; see [`Client::lock`]. Its writes are refused once it has passed on.
 /// Once lost, it stays lost.
@@ -35,14 +38,13 @@ struct Contender(Member);
 
 impl Drop for Contender {
     fn drop(&mut self) {
-        self.0.driver = None;
-        self.0.shared.leave();
+        self.0.leave_in_background();
     }
 }
 
 impl Client {
-    /// Waits until this process holds the lock. Those who wait get it in the order in which they came. Drop
-    /// the future to stop waiting.
+    /// Waits until this process holds the lock. Those who wait get it in the order in which they came. The wait
+    /// outlasts outages. Drop the future to stop waiting.
     ///
     /// # Errors
     /// As [`Client::join`].
@@ -79,6 +81,23 @@ impl Client {
     }
 
     async fn acquire(
+        &self,
+        options: JoinOptions,
+        until: Option<Instant>,
+    ) -> Result<Option<Lock>, ClientError> {
+        loop {
+            let contended = self.contend(options.clone(), until).await;
+            let is_interrupted = contended.as_ref().is_err_and(|error| {
+                error.is_unreachable() || error.is_fenced() || error.code() == Some(Code::Aborted)
+            });
+            if !is_interrupted || until.is_some_and(|until| until <= Instant::now()) {
+                return contended;
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    async fn contend(
         &self,
         options: JoinOptions,
         until: Option<Instant>,

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use evenkeel_protocol::v1::{Grant, JoinRequest};
 use futures::FutureExt;
-use tokio::sync::{Semaphore, watch};
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::AbortHandle;
 use tonic::Status;
 
@@ -14,6 +15,7 @@ use super::driver::{Callbacks, Driver};
 use super::fenced::FencedClient;
 use super::membership::Unload;
 use super::shared::Shared;
+use crate::call::{Cleanup, Core};
 use crate::client::Client;
 use crate::error::ClientError;
 
@@ -89,7 +91,10 @@ pub struct Member {
     /// Set when the driver has ended.
     ended: watch::Receiver<Option<Result<(), ClientError>>>,
     /// `None` if the driver is to outlive this handle.
-    pub(super) driver: Option<AbortHandle>,
+    driver: Option<AbortHandle>,
+    core: Arc<Core>,
+    /// What is sent here stays until the driver has ended.
+    cleanup: mpsc::Sender<Cleanup>,
 }
 
 impl Client {
@@ -140,6 +145,18 @@ impl Client {
     }
 }
 
+/// A member that has joined. Unless it is taken out, it leaves without loading anything.
+struct Unclaimed(Option<(Driver, Cleanup)>);
+
+impl Drop for Unclaimed {
+    fn drop(&mut self) {
+        if let (Some((driver, cleanup)), Ok(runtime)) = (self.0.take(), Handle::try_current()) {
+            driver.shared.leave();
+            runtime.spawn(driver.run().map(move |_| drop(cleanup)));
+        }
+    }
+}
+
 impl Member {
     pub(super) async fn start(
         client: &Client,
@@ -148,13 +165,22 @@ impl Member {
         rejoins_as_owner: bool,
     ) -> Result<Self, ClientError> {
         let (request, lease) = options.into_request()?;
-        let driver = Driver::join(client.clone(), request, lease, callbacks, rejoins_as_owner).await?;
+        let (joining, cleanup) = (client.clone(), client.core.cleanups.subscribe());
+        // If the caller cancels, the join goes on, so that the member can leave.
+        let joined = tokio::spawn(async move {
+            let driver = Driver::join(joining, request, lease, callbacks, rejoins_as_owner).await?;
+            Ok::<_, ClientError>(Unclaimed(Some((driver, cleanup))))
+        });
+        let stopped = || ClientError::runtime_stopped("join", client.core.options.call_timeout);
+        let (driver, _) = joined.await.map_err(|_| stopped())??.0.take().ok_or_else(stopped)?;
         let shared = Arc::clone(&driver.shared);
         let (end, ended) = watch::channel(None);
+        let (cleanup, cleanups) = mpsc::channel(1);
         let task = tokio::spawn(async move {
+            let _cleanups = cleanups;
             end.send_replace(Some(driver.run().await));
         });
-        Ok(Self { shared, ended, driver: Some(task.abort_handle()) })
+        Ok(Self { shared, ended, driver: Some(task.abort_handle()), core: Arc::clone(&client.core), cleanup })
     }
 
     /// The member's id. It changes with each lost lease.
@@ -192,13 +218,21 @@ impl Member {
         }
     }
 
-    /// Unloads everything and leaves, so that its shards pass on at once.
+    /// Unloads everything and leaves, so that its shards pass on at once. That goes on even if this call is cancelled.
     ///
     /// # Errors
     /// If the cluster has not confirmed it. Everything is unloaded even then, and passes on after the timeout.
-    pub async fn leave(self) -> Result<(), ClientError> {
-        self.shared.leave();
+    pub async fn leave(mut self) -> Result<(), ClientError> {
+        self.leave_in_background();
         self.ended().await
+    }
+
+    pub(super) fn leave_in_background(&mut self) {
+        if self.driver.take().is_some() {
+            // The driver may have ended.
+            let _ = self.cleanup.try_send(self.core.cleanups.subscribe());
+        }
+        self.shared.leave();
     }
 
     pub(super) async fn ended(&self) -> Result<(), ClientError> {

@@ -17,6 +17,11 @@ use tonic_types::{ErrorDetails, StatusExt};
 /// How long a page is on its way.
 pub const LIST_TIME: Duration = Duration::from_millis(500);
 
+/// A status as a gateway sends it. Any other counts as a proxy's.
+pub fn refusal(code: Code, message: &str) -> Status {
+    Status::with_error_details(code, message, ErrorDetails::with_error_info("SCRIPTED", "evenkeel", []))
+}
+
 /// Everything that one watch delivers until it ends.
 pub type Script<T> = Vec<Result<T, Status>>;
 /// The same, unless the watch is refused.
@@ -103,7 +108,7 @@ impl Records for Gateway {
         *self.authorization.lock() = header.map(|value| value.to_str().unwrap().to_owned());
         let manner = self.behaviours.lock().pop_front();
         if let Some(Behaviour::Deny(code)) = manner {
-            return Err(Status::new(code, "denied"));
+            return Err(refusal(code, "denied"));
         }
         if let Some(Behaviour::Postpone(pause)) = manner {
             let details = ErrorDetails::with_retry_info(Some(pause));

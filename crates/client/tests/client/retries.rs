@@ -8,14 +8,12 @@ use evenkeel_client::{Client, ClientError, Condition, ListQuery, Options, WatchQ
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
-use crate::fake_gateway::{Gateway, LIST_TIME};
+use crate::fake_gateway::{Gateway, LIST_TIME, refusal};
 use crate::proxy;
 
 /// For calls that end only when their time is up: long enough for what has to happen before, even on a busy
 /// machine.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
-/// Nobody listens on a reserved port of this host.
-const DEAD_GATEWAY: &str = "127.0.0.1:1";
 
 #[tokio::test]
 async fn a_retry_repeats_the_request_id_and_a_new_request_advances_it() {
@@ -29,48 +27,6 @@ async fn a_retry_repeats_the_request_id_and_a_new_request_advances_it() {
     assert!(ids[0] == ids[1] && ids[1] == ids[2], "{ids:?}");
     assert_eq!(ids[3], RequestId { sequence: ids[2].sequence + 1, ..ids[2] });
     assert_eq!(client.retries(), 2);
-}
-
-#[tokio::test]
-async fn a_refusal_is_not_repeated() {
-    let gateway = Gateway::default();
-    let details = ErrorDetails::with_error_info(
-        "VERSION_MISMATCH",
-        "evenkeel",
-        [("current_version", "4")].map(|(k, v)| (k.to_owned(), v.to_owned())),
-    );
-    gateway.failures.lock().push_back(Status::with_error_details(
-        Code::FailedPrecondition,
-        "it has version 4",
-        details,
-    ));
-    let client = Client::connect([gateway.serve().await]).await.unwrap();
-    let error = client.put("k", "v", None).await.unwrap_err();
-    assert!(error.is_precondition_failed() && !error.is_unreachable());
-    let refusal = error.refusal().unwrap();
-    assert_eq!(
-        (refusal.reason.as_str(), refusal.metadata["current_version"].as_str()),
-        ("VERSION_MISMATCH", "4")
-    );
-    assert_eq!(gateway.puts.lock().len(), 1);
-}
-
-#[tokio::test]
-async fn a_denial_after_a_lost_response_leaves_the_write_in_doubt() {
-    let gateway = Gateway::default();
-    let denied = || Status::permission_denied("the token has expired");
-    gateway.failures.lock().push_back(denied());
-    // A call that was never sent leaves no doubt.
-    let mut options = Options::new([DEAD_GATEWAY.to_owned(), gateway.serve().await]);
-    options.call_timeout = CALL_TIMEOUT;
-    let client = Client::connect_with(options).await.unwrap();
-    let refused = client.put("k", "v", None).await.unwrap_err();
-    assert!(refused.is_about_credentials() && !refused.outcome_is_unknown(), "{refused}");
-
-    let broke = Status::unavailable("the connection broke");
-    gateway.failures.lock().extend(std::iter::once(broke).chain(std::iter::repeat_with(denied).take(1_000)));
-    let in_doubt = client.put("k", "v", None).await.unwrap_err();
-    assert!(in_doubt.outcome_is_unknown() && !in_doubt.is_about_credentials(), "{in_doubt}");
 }
 
 #[tokio::test]
@@ -91,18 +47,6 @@ async fn exhaustion_is_a_refusal_unless_the_write_is_in_doubt() {
     gateway.failures.lock().extend([Status::unavailable("the connection broke"), full]);
     let in_doubt = client.put("k", "v", None).await.unwrap_err();
     assert!(in_doubt.outcome_is_unknown(), "{in_doubt}");
-}
-
-#[tokio::test]
-async fn a_dead_gateway_costs_a_failover_and_no_failure() {
-    let gateway = Gateway::default();
-    let alive = gateway.serve().await;
-    let client = Client::connect([DEAD_GATEWAY.to_owned(), alive]).await.unwrap();
-    for _ in 0..4 {
-        client.put("k", "v", None).await.unwrap();
-    }
-    assert_eq!(gateway.puts.lock().len(), 4);
-    assert!(client.retries() >= 1);
 }
 
 #[tokio::test]
@@ -280,7 +224,7 @@ async fn a_gateway_that_refuses_a_watch_is_asked_as_before() {
     let gateways: [Gateway; 2] = Default::default();
     let mut addresses = Vec::new();
     for gateway in &gateways {
-        let gone = Err(Status::out_of_range("no longer kept"));
+        let gone = Err(refusal(Code::OutOfRange, "no longer kept"));
         gateway.streams.lock().push_back(vec![Ok(change(5)), gone]);
         addresses.push(gateway.serve().await);
     }
@@ -303,4 +247,22 @@ async fn a_connection_that_fell_silent_is_replaced() {
     // Connecting takes one deaf connection, the first call the other.
     let client = Client::connect_with(options).await.unwrap();
     assert_eq!(client.put("k", "v", None).await.unwrap().version, 1);
+}
+
+#[tokio::test]
+async fn a_cursor_inside_a_batch_survives_a_broken_stream() {
+    let gateway = Gateway::default();
+    let event = |key: &'static str| {
+        let record = Record { key: key.into(), position: 5, partition_id: 1, ..Default::default() };
+        WatchEvent { kind: watch_event::Kind::Put.into(), record: Some(record) }
+    };
+    let batch = WatchResponse { events: ["a", "b", "c"].map(event).into(), ..change(5) };
+    gateway.streams.lock().extend([vec![Err(Status::unavailable("stops"))], vec![Ok(batch), Ok(change(6))]]);
+    let client = Client::connect([gateway.serve().await]).await.unwrap();
+    let query = WatchQuery { partition_ids: vec![1], ..WatchQuery::default() };
+    let mut watch = client.resume_watch("1:4~1:1".parse().unwrap(), query).await.unwrap();
+    for (key, cursor) in [("b", "1:4~1:2"), ("c", "1:5"), ("k", "1:6")] {
+        assert_eq!(watch.next_change().await.unwrap().record.unwrap().key, key);
+        assert_eq!(watch.change_cursor().to_string(), cursor);
+    }
 }

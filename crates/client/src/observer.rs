@@ -1,0 +1,121 @@
+//! [`Observer`]: follows the leader of an election, across gateways.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use evenkeel_protocol::v1::Revision;
+use evenkeel_protocol::v3::{ObserveRequest, ObserveResponse};
+use tokio::time::{Instant, timeout_at};
+use tonic::{Status, Streaming};
+
+use crate::call::Core;
+use crate::client::Client;
+use crate::error::ClientError;
+use crate::gateways::{Link, Route};
+use crate::resumption::Resumption;
+use crate::rpc::{elections, without_deadline};
+
+const CALL: &str = "observe";
+/// A gateway sends something every 6 s.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+
+/// The leader of an election, or the holder of a key lock.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Leader {
+    /// What it has campaigned with, or proclaimed since.
+    pub value: Bytes,
+    /// Its [token](crate::KeyLock::token); 0 if it was elected below cluster version 0.5.
+    pub token: u64,
+}
+
+/// Follows an election; see [`Client::observe`].
+#[derive(Debug)]
+pub struct Observer {
+    core: Arc<Core>,
+    key: Bytes,
+    route: Route,
+    stream: Option<Streaming<ObserveResponse>>,
+    /// When the stream was opened or last delivered.
+    heard: Instant,
+    /// What was returned last: the leader's revision, or that there was no leader.
+    reported: Option<Option<Revision>>,
+}
+
+impl Client {
+    /// The leader of the election `key`, if there is one.
+    ///
+    /// # Errors
+    /// As [`Client::observe`].
+    pub async fn leader(&self, key: impl Into<Bytes>) -> Result<Option<Leader>, ClientError> {
+        let first = async { self.observe(key).await?.next().await };
+        timeout_at(self.core.deadline(), first).await.unwrap_or_else(|_| {
+            let (timeout, last) =
+                (self.core.options.call_timeout, "the key's partition has no leader".to_owned());
+            Err(ClientError::DeadlineExceeded { call: CALL, timeout, attempts: 1, in_doubt: false, last })
+        })
+    }
+
+    /// Follows the leader of the election `key`.
+    ///
+    /// # Errors
+    /// As [`Client::watch`]; `Refused` with `UNIMPLEMENTED` by a gateway before release 0.5.0.
+    pub async fn observe(&self, key: impl Into<Bytes>) -> Result<Observer, ClientError> {
+        let (core, route) = (Arc::clone(&self.core), self.core.gateways.first());
+        let mut observer =
+            Observer { core, key: key.into(), route, stream: None, heard: Instant::now(), reported: None };
+        observer.open().await?;
+        Ok(observer)
+    }
+}
+
+impl Observer {
+    /// The leader, or `None` while there is none: at once the first time, then after each change. It
+    /// outlasts outages, but may miss the leaders that come and go during one. Cancelling it loses nothing.
+    ///
+    /// # Errors
+    /// `Refused` if no retry can help, for example because a token was revoked.
+    pub async fn next(&mut self) -> Result<Option<Leader>, ClientError> {
+        let mut resumption = Resumption::new(CALL, Duration::MAX);
+        loop {
+            let Some(stream) = &mut self.stream else {
+                if let Err(error) = self.open().await {
+                    let status = resumption.not_opened(error)?;
+                    resumption.pause_after(&status).await?;
+                }
+                continue;
+            };
+            let status = match timeout_at(self.heard + SILENCE_MAX, stream.message()).await {
+                Ok(Ok(Some(ObserveResponse { leader, unchanged, token }))) => {
+                    resumption.delivered();
+                    self.heard = Instant::now();
+                    let revision = leader.as_ref().map(|leader| leader.revision.unwrap_or_default());
+                    if !unchanged && self.reported.replace(revision) != Some(revision) {
+                        return Ok(leader.map(|leader| Leader { value: leader.value, token }));
+                    }
+                    continue;
+                }
+                Ok(Ok(None)) => Status::unavailable("the gateway ended the stream"),
+                Ok(Err(status)) => status,
+                Err(_) => Status::deadline_exceeded("the gateway is silent"),
+            };
+            self.stream = None;
+            self.core.gateways.failed(self.route);
+            self.route = self.core.gateways.next(self.route);
+            resumption.pause_after(&status).await?;
+        }
+    }
+
+    async fn open(&mut self) -> Result<(), ClientError> {
+        let send = |link: Link, request| async move {
+            elections(link.channel).observe(without_deadline(request)).await
+        };
+        let request = ObserveRequest { key: self.key.clone() };
+        let opened =
+            Box::pin(self.core.call_until(&mut self.route, self.core.deadline(), 0, CALL, request, send));
+        self.stream = Some(opened.await.map_err(ClientError::explaining_gateway_before_0_5)?);
+        self.heard = Instant::now();
+        Ok(())
+    }
+}

@@ -1,0 +1,201 @@
+//! The fence and the key locks that a derived client's calls carry.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use evenkeel_protocol::v1::{self, Fence, FencedWrite, RaiseFenceRequest, RequestId};
+use evenkeel_protocol::v2;
+use evenkeel_protocol::v3::batch_operation::Operation as Kind;
+use evenkeel_protocol::v3::{self, BatchUpdate, Held};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use tonic::{Code, Request};
+
+use crate::call::Core;
+use crate::error::{ClientError, is_from_gateway, lacks_method};
+use crate::expect::Expect;
+use crate::gateways::Link;
+use crate::operation::Operation;
+use crate::rpc::{like, pools, records_v2, records_v3};
+
+/// Empty for a client that was not derived from a grant or a lock.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Scope {
+    grant: Option<Arc<Grant>>,
+    locks: Vec<Held>,
+}
+
+#[derive(Debug)]
+struct Grant {
+    fence: Fence,
+    /// The partitions where the fence has been raised. 0 stands for all, as in a list.
+    raised: Mutex<Arc<BTreeSet<u32>>>,
+}
+
+impl Scope {
+    /// A write has one fence, so this replaces any other.
+    pub(crate) fn with_fence(self, fence: Fence) -> Self {
+        Self { grant: Some(Arc::new(Grant { fence, raised: Mutex::default() })), ..self }
+    }
+
+    pub(crate) fn with_lock(mut self, lock: Held) -> Self {
+        self.locks.push(lock);
+        self
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.grant.is_none() && self.locks.is_empty()
+    }
+
+    pub(crate) fn fence(&self) -> Option<Fence> {
+        self.grant.as_ref().map(|grant| grant.fence.clone())
+    }
+
+    /// Sends a batch by the oldest method that can carry this scope.
+    pub(crate) async fn batch(
+        &self,
+        core: &Core,
+        call: &'static str,
+        operations: Vec<v1::BatchOperation>,
+    ) -> Result<v1::BatchResponse, ClientError> {
+        if !self.locks.is_empty() {
+            let written = self.write(core, operations.into_iter().map(Into::into).collect()).await?;
+            return Ok(written.into());
+        }
+        let Some(fence) = self.fence() else { return core.batch(operations).await };
+        let message =
+            |request_id| FencedWrite { fence: Some(fence), operations, request_id: Some(request_id) };
+        let send = |link: Link, request| async move { pools(link.channel).write(request).await };
+        core.write(call, message, send).await
+    }
+
+    pub(crate) async fn write(
+        &self,
+        core: &Core,
+        operations: Vec<v3::BatchOperation>,
+    ) -> Result<v3::WriteResponse, ClientError> {
+        let deadline = core.deadline();
+        let lane = core.lane("write", deadline).await?;
+        self.write_as(core, lane.request_id(), deadline, operations).await
+    }
+
+    /// Sends a write by the oldest method that has its operations.
+    pub(crate) async fn write_as(
+        &self,
+        core: &Core,
+        request_id: RequestId,
+        deadline: Instant,
+        operations: Vec<v3::BatchOperation>,
+    ) -> Result<v3::WriteResponse, ClientError> {
+        let operations = self.guarded(operations);
+        let needs_0_5 = operations.iter().any(|operation| to_v2(operation).is_none());
+        let request = v3::WriteRequest { operations, request_id: Some(request_id), fence: self.fence() };
+        let route = &mut core.gateways.first();
+        match Box::pin(core.call_until(route, deadline, 0, "write", request, send_write)).await {
+            Ok(mut written) => {
+                written.results.drain(..self.locks.len().min(written.results.len()));
+                Ok(written)
+            }
+            Err(error) if error.failed_operation().is_some_and(|index| index < self.locks.len()) => {
+                Err(ClientError::fenced("write", "the lock has expired or passed on; nothing was written"))
+            }
+            Err(error) if needs_0_5 => Err(error.explaining_gateway_before_0_5()),
+            Err(error) => Err(error.explaining_old_gateway()),
+        }
+    }
+
+    /// Checks the locks first. A put to one of them changes only its value.
+    fn guarded(&self, operations: Vec<v3::BatchOperation>) -> Vec<v3::BatchOperation> {
+        let check =
+            |lock: &Held| Operation::check(lock.key.clone(), lock.revision.unwrap_or_default()).into();
+        let keep_locks = |operation: v3::BatchOperation| match operation.operation {
+            Some(Kind::Put(v2::BatchPut { key, value, precondition, .. }))
+                if self.locks.iter().any(|lock| lock.key == key) =>
+            {
+                v3::BatchOperation { operation: Some(Kind::Update(BatchUpdate { key, value, precondition })) }
+            }
+            operation => v3::BatchOperation { operation },
+        };
+        self.locks.iter().map(check).chain(operations.into_iter().map(keep_locks)).collect()
+    }
+
+    /// Reads a key once the fence is raised in its partition, which `read` returns with the record.
+    pub(crate) async fn get<T, F>(
+        &self,
+        core: &Core,
+        key: &Bytes,
+        read: impl Fn() -> F,
+    ) -> Result<T, ClientError>
+    where
+        F: Future<Output = Result<(u32, T), ClientError>>,
+    {
+        let Some(grant) = &self.grant else { return Ok(read().await?.1) };
+        let before = Arc::clone(&grant.raised.lock());
+        if !before.is_empty() {
+            let (partition, found) = read().await?;
+            if before.contains(&partition) || before.contains(&0) {
+                return Ok(found);
+            }
+        }
+        self.raise(core, Vec::new(), vec![key.clone()]).await?;
+        Ok(read().await?.1)
+    }
+
+    /// Raises the fence where a list of this partition, or of all for 0, is going to read.
+    pub(crate) async fn before_list(&self, core: &Core, partition: u32) -> Result<(), ClientError> {
+        let is_raised = |grant: &Arc<Grant>| [0, partition].iter().any(|id| grant.raised.lock().contains(id));
+        if self.grant.as_ref().is_none_or(is_raised) {
+            return Ok(());
+        }
+        self.raise(core, (partition > 0).then_some(partition).into_iter().collect(), Vec::new()).await
+    }
+
+    /// Raises the fence in these partitions and in those of these keys, or in all if both are empty.
+    pub(crate) async fn raise(
+        &self,
+        core: &Core,
+        partition_ids: Vec<u32>,
+        keys: Vec<Bytes>,
+    ) -> Result<(), ClientError> {
+        let Some(grant) = &self.grant else { return Ok(()) };
+        let all = (partition_ids.is_empty() && keys.is_empty()).then_some(0);
+        let request = RaiseFenceRequest { fence: self.fence(), partition_ids, keys };
+        let send = |link: Link, request| async move { pools(link.channel).raise_fence(request).await };
+        let response = Box::pin(core.call("raise_fence", request, send)).await?;
+        Arc::make_mut(&mut grant.raised.lock()).extend(response.partition_ids.into_iter().chain(all));
+        Ok(())
+    }
+}
+
+/// One attempt. The fallback is part of it, so that a retry settles an earlier attempt in an older cluster too.
+async fn send_write(
+    link: Link,
+    request: Request<v3::WriteRequest>,
+) -> Result<tonic::Response<v3::WriteResponse>, tonic::Status> {
+    let v3::WriteRequest { operations, request_id, fence } = request.get_ref();
+    let older = operations.iter().map(to_v2).collect::<Option<Vec<_>>>();
+    let takes_lock = operations.iter().any(|operation| matches!(operation.operation, Some(Kind::Lock(_))));
+    let Some(operations) = older else { return records_v3(link.channel).write(request).await };
+    let older =
+        like(&request, v2::WriteRequest { operations, request_id: *request_id, fence: fence.clone() });
+    if takes_lock {
+        match records_v3(link.channel.clone()).write(request).await {
+            Err(status) if lacks_method(&status) => {}
+            Err(status) if status.code() == Code::Unimplemented && is_from_gateway(&status) => {}
+            written => return written,
+        }
+    }
+    Ok(records_v2(link.channel).write(older).await?.map(Into::into))
+}
+
+/// `None` if `evenkeel.v2` has nothing like it. There a lock is an ordinary record.
+fn to_v2(operation: &v3::BatchOperation) -> Option<v2::BatchOperation> {
+    match operation.operation.clone() {
+        Some(Kind::Lock(v3::BatchLock { key, value, ttl_ms })) => Some(
+            Operation::put(key, value, Some(Duration::from_millis(ttl_ms))).only_if(Expect::Absent).into(),
+        ),
+        operation => v3::BatchOperation { operation }.try_into().ok(),
+    }
+}
