@@ -169,9 +169,11 @@ fn precondition_message(error: &ClientError) -> Option<String> {
 /// The client's message, followed by what the user can do about it.
 fn with_hints(error: &ClientError) -> String {
     let mut message = error.to_string();
-    // Only the last attempt is reported, and an earlier one may have been applied. Imports check for
-    // themselves.
-    if matches!(error, ClientError::DeadlineExceeded { call: "put" | "delete", in_doubt: true, .. }) {
+    // Only the last attempt is reported, and an earlier one may have been applied.
+    if matches!(
+        error,
+        ClientError::DeadlineExceeded { call: "put" | "delete" | "write" | "batch", in_doubt: true, .. }
+    ) {
         message.push_str(
             "; the write may have been applied: check with `evenkeel get KEY --output json` before you retry",
         );

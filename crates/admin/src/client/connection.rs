@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args};
 use evenkeel_client::{Client, ClientTls, Options, Token};
-use evenkeel_transport::read_secret;
 use tokio::runtime::Handle;
 
 use crate::GATEWAY_DEFAULT;
@@ -64,7 +63,7 @@ pub struct Connection {
     /// Named cluster that supplies the options that are not given; see `evenkeel context`
     #[arg(long, global = true, env = "EVENKEEL_CONTEXT", value_name = "NAME")]
     pub context: Option<String>,
-    /// File with a bearer token; must not be world-readable
+    /// File with a bearer token, which may be replaced at any time; must not be world-readable
     #[arg(long, global = true, env = "EVENKEEL_TOKEN_FILE", value_name = "FILE")]
     pub token_file: Option<PathBuf>,
 }
@@ -228,12 +227,8 @@ impl Connection {
 }
 
 fn read_token(path: &Path) -> Result<Token, Failure> {
-    let unusable = |problem: &dyn std::fmt::Display| {
-        Failure::usage(format!("--token-file {}: {problem}", path.display()))
-    };
-    let bytes = read_secret(path).map_err(|error| unusable(&error.problem))?;
-    let text = std::str::from_utf8(&bytes).map_err(|_| unusable(&evenkeel_client::NotAToken))?;
-    Token::new(text).map_err(|error| unusable(&error))
+    Token::from_file(path)
+        .map_err(|error| Failure::usage(format!("--token-file {}: {}", path.display(), error.problem)))
 }
 
 /// Fewer concurrent calls need no second connection.

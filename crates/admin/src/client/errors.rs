@@ -3,6 +3,7 @@
 use evenkeel_api::ownership::EscError;
 use evenkeel_api::problem::{Cause, Problem, Reason};
 use evenkeel_input::escape;
+use http::Method;
 
 use crate::client::http::HttpResponse;
 use crate::failure::{EXIT_ALREADY_ACTIVE, EXIT_AUTH, Failure};
@@ -44,6 +45,21 @@ pub fn accepted(url: &str, response: HttpResponse) -> Result<HttpResponse, Failu
         504 => Failure::timed_out(message),
         _ => Failure::unreachable(message),
     })
+}
+
+/// Fails if a change got an error page from a proxy, which may have passed the request on.
+pub fn from_gateway(method: &Method, url: &str, response: HttpResponse) -> Result<HttpResponse, Failure> {
+    let is_gateways = || {
+        serde_json::from_slice::<Problem>(&response.body).is_ok()
+            || serde_json::from_slice::<EscError>(&response.body).is_ok()
+    };
+    if method.is_safe() || !response.status.is_server_error() || is_gateways() {
+        return Ok(response);
+    }
+    let status = response.status;
+    Err(Failure::timed_out(format!(
+        "{method} {url}: {status} from a proxy or another program, so the request may have been carried out"
+    )))
 }
 
 /// Whether the server does not know the route, as opposed to the object that the request names.
@@ -101,6 +117,18 @@ mod tests {
             status: StatusCode::from_u16(status).unwrap(),
             headers: Default::default(),
             body: body.to_owned().into(),
+        }
+    }
+
+    #[test]
+    fn only_a_gateway_can_refuse_a_change() {
+        for (method, body, code) in [
+            (Method::PUT, "<html>", Some(5)),
+            (Method::GET, "<html>", None),
+            (Method::PUT, r#"{"detail":"x"}"#, None),
+        ] {
+            let judged = from_gateway(&method, "http://a:1", response(503, body));
+            assert_eq!(judged.err().map(|failure| failure.code), code, "{method} {body}");
         }
     }
 

@@ -47,7 +47,7 @@ impl HttpResponse {
 pub struct Http {
     client: Client<Dialer, Full<Bytes>>,
     dialer: Dialer,
-    authorization: Option<HeaderValue>,
+    token: Option<Token>,
     idempotency_key: Option<u128>,
     timeout: Duration,
     content_type: &'static str,
@@ -64,16 +64,10 @@ impl Default for Http {
 impl Http {
     pub fn with(tls: Option<&ClientTls>, token: Option<Token>) -> Self {
         let dialer = tls.map(ClientTls::http).unwrap_or_default();
-        // Marked as sensitive, so that it is never logged.
-        let authorization = token.and_then(|token| {
-            let mut value = HeaderValue::from_bytes(token.header().as_bytes()).ok()?;
-            value.set_sensitive(true);
-            Some(value)
-        });
         Self {
             client: Client::builder(TokioExecutor::new()).build(dialer.clone()),
             dialer,
-            authorization,
+            token,
             idempotency_key: None,
             timeout: TIMEOUT,
             content_type: "application/json",
@@ -150,7 +144,12 @@ impl Http {
         if let Some(traceparent) = traceparent() {
             request = request.header(TRACEPARENT, traceparent.to_string());
         }
-        if let Some(authorization) = &self.authorization {
+        let token = self.token.as_ref().map(Token::current_header);
+        if let Some(mut authorization) =
+            token.and_then(|token| HeaderValue::from_bytes(token.as_bytes()).ok())
+        {
+            // So that it is never logged.
+            authorization.set_sensitive(true);
             request = request.header(header::AUTHORIZATION, authorization);
         }
         if let Some(key) = self.idempotency_key {
@@ -181,7 +180,7 @@ impl Http {
                 "{url}: https needs a trusted CA: give its certificate with --ca"
             )));
         }
-        if self.authorization.is_some() && !is_encrypted && !uri.host().is_some_and(is_loopback) {
+        if self.token.is_some() && !is_encrypted && !uri.host().is_some_and(is_loopback) {
             return Err(Failure::usage(format!(
                 "{url}: the token would be sent unencrypted to another machine: write https:// and give --ca"
             )));
