@@ -58,6 +58,8 @@ pub struct Tally {
     pub updated: AtomicU64,
     pub replaced_by_later_line: AtomicU64,
     pub skipped: AtomicU64,
+    /// Those of `updated` that have lost their TTL.
+    pub made_permanent: AtomicU64,
     /// Skipped records whose values are too large for this cluster, by the hash of their key. Each has its place,
     /// and the longest value that another record with that key may have.
     pub too_large: Mutex<HashMap<u128, (Place, usize)>>,
@@ -67,9 +69,11 @@ impl Tally {
     pub fn summary(&self) -> String {
         let [written, there, updated, replaced, skipped] = self.counts();
         let mut text = format!("{written} written, {there} already there, {updated} updated");
-        for (count, what) in
-            [(replaced, "replaced by a later line with the same key"), (skipped, "bad lines skipped")]
-        {
+        for (count, what) in [
+            (self.made_permanent.load(Relaxed), "of them no longer expire"),
+            (replaced, "replaced by a later line with the same key"),
+            (skipped, "bad lines skipped"),
+        ] {
             if count > 0 {
                 text.push_str(&format!(", {count} {what}"));
             }
@@ -246,6 +250,8 @@ impl Writer {
             match self.put(&line, condition).await {
                 Ok(()) => {
                     count.fetch_add(1, Relaxed);
+                    let had_ttl = current.is_some_and(|record| record.ttl_ms > 0);
+                    tally.made_permanent.fetch_add(u64::from(had_ttl && line.ttl_ms == 0), Relaxed);
                     return Ok(());
                 }
                 Err(error) if error.is_precondition_failed() => read = true,

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use evenkeel_protocol::TTL_MS;
 use serde_json::value::RawValue;
 
 use super::selection::{Format, NAMES_SHOWN_MAX, name_list};
@@ -104,6 +105,26 @@ impl<'a> Object<'a> {
             if self.has(encoded) { self.decoded(encoded) } else { self.string(name).map(Bytes::from) }
         };
         Ok((bytes("key", "keyBase64")?, bytes("value", "valueBase64")?))
+    }
+
+    /// The TTL that `evenkeel list` shows, or 0.
+    pub fn ttl_ms(&self) -> Result<u64, String> {
+        let Some(given) = self.find("ttlMs").filter(|given| !["null", "0"].contains(given)) else {
+            return Ok(0);
+        };
+        given.parse().ok().filter(|ttl_ms| TTL_MS.contains(ttl_ms)).ok_or_else(|| {
+            format!("field \"ttlMs\" is not a whole number from {} to {}", TTL_MS.start(), TTL_MS.end())
+        })
+    }
+
+    /// Whether this is a record of an export that would expire in its own store.
+    pub fn expires(&self, format: Option<Format>) -> bool {
+        let is_set = |name| self.find(name).is_some_and(|given| !["null", "0", "\"\""].contains(&given));
+        match format {
+            Some(Format::Etcd) => is_set("lease"),
+            Some(Format::Evenkeel) => is_set("ttlMs"),
+            _ => is_set("ttlMs") && self.origin() == Some(Format::Evenkeel),
+        }
     }
 
     fn string(&self, name: &str) -> Result<String, String> {

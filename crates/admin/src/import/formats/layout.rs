@@ -10,6 +10,8 @@ use crate::import::item::{ReadError, Scope};
 
 /// Tried in this order.
 const SEPARATORS: &[u8] = b",;\t|";
+/// Most lines of text between a title with the key's name and the header.
+const SUBTITLES_MAX: usize = 5;
 /// How a response of etcd begins, without white space.
 const ETCD_START: &[u8] = b"{\"header\":{\"cluster_id\"";
 
@@ -47,7 +49,9 @@ pub fn detect(head: &[u8], is_all: bool, selection: &Selection) -> Result<Option
     let whole_lines = head.iter().rposition(|byte| is_line_end(*byte)).map_or(0, |last| last + 1);
     let head = if is_all { head } else { &head[..whole_lines] };
     let rows = candidates(head, selection);
-    if let Some(header) = selection.key.as_ref().and_then(|key| find_header(&rows, key)) {
+    if let Some(header) =
+        selection.key.as_ref().and_then(|key| find_header(&rows, key, selection.value.as_deref()))
+    {
         let same = || rows.iter().filter(|row| row.separator == header.separator);
         // The next row may show that this one is a title.
         let is_settled = is_all || same().any(|row| row.line > header.line);
@@ -63,25 +67,47 @@ pub fn detect(head: &[u8], is_all: bool, selection: &Selection) -> Result<Option
     if is_all { Err(no_header(head, &rows, selection)) } else { Ok(None) }
 }
 
-/// The first row with the key's column. A title may have that word too, but then a wider row with it follows.
-fn find_header<'a>(rows: &'a [Header], key: &str) -> Option<&'a Header> {
+/// The first row with the key's column, unless that is a title and a better header follows.
+fn find_header<'a>(rows: &'a [Header], key: &str, value: Option<&str>) -> Option<&'a Header> {
     let first_after = |line| {
         rows.iter()
             .filter(|row| row.line > line && row.column(key).is_some())
             .min_by_key(|row| (row.line, Reverse(row.width())))
     };
     let mut header = first_after(0)?;
-    while let Some(next) = first_after(header.line) {
-        let mut between = rows.iter().filter(|row| {
-            row.separator == header.separator && (header.line + 1..next.line).contains(&row.line)
-        });
-        let is_set_apart = header.width() == 1 || next.line > header.line + 1;
-        if next.width() <= header.width() || !is_set_apart || between.next().is_some() {
-            break;
-        }
+    while let Some(next) = first_after(header.line).filter(|next| is_better(next, header, rows, key, value)) {
         header = next;
     }
     Some(header)
+}
+
+/// Whether `first` is rather a title than the header of `next`. Both have a cell with the key's name.
+fn is_better(next: &Header, first: &Header, rows: &[Header], key: &str, value: Option<&str>) -> bool {
+    let between = || rows.iter().filter(|row| (first.line + 1..next.line).contains(&row.line));
+    let subtitles = between().filter(|row| row.separator == first.separator).count();
+    let has_rows = between().any(|row| row.separator == first.separator && row.width() > 1);
+    if has_rows || subtitles > SUBTITLES_MAX || next.names == first.names {
+        return false;
+    }
+    let (is_wider, follows_gap) =
+        (next.width() > first.width(), subtitles == 0 && next.line > first.line + 1);
+    // A row that is too wide for the first, or is set apart from it, may have any names.
+    if is_wider && (next.width() > first.names.len() || first.width() == 1 || follows_gap) {
+        return true;
+    }
+    let is_number = |cell: &String| cell.starts_with(|c: char| c.is_ascii_digit());
+    if next.width() < 2 || next.names.iter().any(is_number) {
+        return false;
+    }
+    let below = rows.iter().find(|row| row.separator == next.separator && row.line > next.line);
+    let heads_numbers = below.is_some_and(|row| {
+        row.names.iter().zip(&next.names).any(|(cell, name)| is_number(cell) && !name.is_empty())
+    });
+    let label = first.column(key).and_then(|column| first.names.get(column.checked_sub(1)?));
+    let is_labelled =
+        label.is_some_and(|label| label.ends_with(':') || label.to_lowercase().ends_with(" by"));
+    let adds_value = value.is_some_and(|value| first.column(value).is_none() && next.column(value).is_some());
+    is_wider || follows_gap || heads_numbers || is_labelled || adds_value
 }
 
 fn without_space(text: &[u8]) -> impl Iterator<Item = u8> {

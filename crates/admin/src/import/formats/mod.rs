@@ -81,6 +81,7 @@ impl Reader {
                     values: JsonValues::new(input, is_etcd, selection.records.as_deref()),
                     selection,
                     is_first: true,
+                    has_seen_expiry: false,
                 }))
             }
         };
@@ -129,6 +130,7 @@ struct Json {
     values: JsonValues<Input>,
     selection: Selection,
     is_first: bool,
+    has_seen_expiry: bool,
 }
 
 impl Json {
@@ -159,6 +161,9 @@ impl Json {
                     return Err(ReadError::new(Scope::Flags, problem));
                 }
             };
+            let ttl_ms =
+                if self.selection.format == Some(Format::Evenkeel) { object.ttl_ms() } else { Ok(0) };
+            let is_first_expiry = !self.has_seen_expiry && object.expires(self.selection.format);
             if let Some(name) = wrapped
                 && self.values.is_alone()?
             {
@@ -171,7 +176,20 @@ impl Json {
             if key.is_empty() {
                 return Err(bad("its key is empty".to_owned()));
             }
-            return Ok(Some(Item { ttl_ms: 0, place, key, value }));
+            let ttl_ms = ttl_ms.map_err(bad)?;
+            if is_first_expiry {
+                self.has_seen_expiry = true;
+                remarks.push(match self.selection.format {
+                    Some(Format::Evenkeel) => format!("{place}: records keep their TTLs, which start anew"),
+                    Some(Format::Etcd) => {
+                        format!(
+                            "{place}: records with a lease become permanent, since the export has no TTLs"
+                        )
+                    }
+                    _ => format!("{place}: records with a TTL become permanent; without --key they keep it"),
+                });
+            }
+            return Ok(Some(Item { ttl_ms, place, key, value }));
         }
         Ok(None)
     }

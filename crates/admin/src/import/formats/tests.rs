@@ -346,6 +346,9 @@ fn the_evident_reading_is_taken() {
     for text in [
         "By,id,\n,,\nid,n,x\na,1,\nb,2,\n",
         "id\nid;n\na;1\nb;2\n",
+        "Report,id\nid,n,x\na,1,\nb,2,\n",
+        "Report,id\nas of today\nid,n\na,1\nb,2\n",
+        "id\nas of today\nid;n\na;1\nb;2\n",
         "ID,N,x\na,1,id\nb,2,\n",
         "sep=;\nid;n\na;1\nsep=;\nid;n\nb;2\n",
         "Stock,\nid,n\na,1\nStock,\nid,n\nb,2\n",
@@ -389,4 +392,36 @@ fn flags_name_what_cannot_be_detected() {
     );
     let encoding = evenkeel_input::Encoding::for_label(b"cp1252");
     assert_eq!(read_with(b"id,n\n\xeb,\x80\n", &Selection { encoding, ..field("id", "n") }), ["ë=€"]);
+}
+
+#[test]
+fn a_title_with_the_keys_name_yields_only_to_a_better_header() {
+    for (text, first_key) in [
+        ("Report,id,\nid,name,size\na,x,y\n", "a"),
+        ("Report,id\nid,count\na,1\n", "a"),
+        ("Report,id,2026-01-01\nid,count\na,1\n", "a"),
+        ("Sorted by,id\nid,name\na,x\n", "a"),
+        ("Report,id\n\nid,name\na,x\n", "a"),
+        ("id,kind,size\nb,id,large\na,x,small\n", "b"),
+        ("id,kind,size\nb,id,1\na,x,2\n", "b"),
+        ("id,n\nb,x\nid,n,size\na,x,1\n", "b"),
+    ] {
+        assert!(read(text)[0].starts_with(&format!("{first_key}=")), "{text}: {:?}", read(text));
+    }
+}
+
+#[test]
+fn a_ttl_is_kept_or_its_loss_is_reported() {
+    let own = r#"{"key":"a","partitionId":1,"ttlMs":5000,"value":"1","version":1}"#;
+    let etcd = r#"{"header":{"cluster_id":1},"kvs":[{"key":"YQ==","lease":7}]}"#;
+    for (text, selection, ttl_ms, said) in [
+        (own, Selection::default(), 5_000, "keep their TTLs"),
+        (own, field("key", "value"), 0, "become permanent"),
+        (etcd, Selection::default(), 0, "become permanent"),
+    ] {
+        let mut reader = Reader::new(text.as_bytes(), &selection).unwrap();
+        assert_eq!(reader.next().unwrap().unwrap().ttl_ms, ttl_ms);
+        assert!(reader.take_remark().unwrap().contains(said), "{text}");
+    }
+    assert!(read_with(own.replace("5000", "5"), &Selection::default())[0].contains("ttlMs"));
 }
