@@ -28,7 +28,7 @@ use evenkeel_admin::output::{note, suggestions};
 use evenkeel_devtools::{bench, demo, dev};
 
 use crate::commands::backup::{self, restore};
-use crate::commands::pools::{self, guard, lock};
+use crate::commands::pools::{self, elect, guard, lock};
 use crate::commands::records::{colocate, delete, get, import, list, operations, put, watch};
 use crate::commands::setup::{deploy, init, install, uninstall};
 use crate::commands::{
@@ -135,8 +135,8 @@ enum Command {
     /// Delete a record, or all under a prefix
     #[command(visible_aliases = ["del", "rm"])]
     Delete(delete::DeleteArgs),
-    /// Restart a record's TTL
-    Touch(operations::KeyArgs),
+    /// Restart or change a record's TTL
+    Touch(operations::TouchArgs),
     /// Add to a number, and print the sum
     Increment(operations::IncrementArgs),
     /// Apply operations to keys of one partition, all or none
@@ -151,6 +151,8 @@ enum Command {
     /// Run a command while holding a lock; exits with the command's code, or with 5 if the lock was lost or not
     /// acquired in time
     Lock(lock::LockArgs),
+    /// Campaign for leadership, or show the leader; exits with 5 if it was lost or not won in time
+    Elect(elect::ElectArgs),
     /// Share shards out between processes, and show who owns them
     Pools(pools::PoolsArgs),
     /// Import JSON, CSV or an export as records; a rerun writes only what is missing or differs
@@ -309,6 +311,7 @@ async fn run_command(command: Command, connection: &Connection) -> Result<(), Fa
         Command::List(args) => list::run(args, connection).await,
         Command::Watch(args) => watch::run(args, connection).await,
         Command::Lock(args) => Box::pin(lock::run(args, connection)).await,
+        Command::Elect(args) => Box::pin(elect::run(args, connection)).await,
         Command::Pools(args) => pools::run(args, connection).await,
         Command::Status(args) => status::run(args, connection).await,
         Command::Brokers(shown) => brokers::run(shown, connection).await,

@@ -9,7 +9,7 @@ const GROUPS: [(&str, &[&str]); 11] = [
         "Read and write records",
         &["put", "get", "delete", "list", "watch", "touch", "increment", "batch", "colocate"],
     ),
-    ("Share out work", &["lock", "pools"]),
+    ("Share out work", &["lock", "elect", "pools"]),
     ("Load and save records", &["import", "backup", "restore"]),
     (
         "Inspect a cluster",

@@ -43,11 +43,18 @@ pub struct MemberArgs {
     command: Vec<OsString>,
 }
 
+impl MemberArgs {
+    /// For a command under a key lock, which has no member and no fence.
+    pub fn without_pool(timeout: Duration, grace: Option<Duration>, command: Vec<OsString>) -> Self {
+        Self { member: None, timeout, grace, no_fence: true, command }
+    }
+}
+
 pub fn duration(text: &str) -> Result<Duration, String> {
     parse_duration(text).map_err(|error| error.to_string())
 }
 
-fn timeout(text: &str) -> Result<Duration, String> {
+pub fn timeout(text: &str) -> Result<Duration, String> {
     let timeout = duration(text)?;
     if (TIMEOUT_MIN..=TIMEOUT_MAX).contains(&timeout) { Ok(timeout) } else { Err("give 2s to 5m".to_owned()) }
 }

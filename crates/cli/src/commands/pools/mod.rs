@@ -1,12 +1,14 @@
-//! `evenkeel pools` and `evenkeel lock`: pools without any code, and the operator's view of them.
+//! `evenkeel pools`, `lock` and `elect`: pools and locks without any code, and the operator's view of them.
 
 mod descendants;
+pub mod elect;
 pub mod guard;
 mod interventions;
 mod job;
 pub mod lock;
 mod member;
 mod run;
+mod waiting;
 
 use std::collections::BTreeMap;
 

@@ -48,9 +48,12 @@ pub async fn run(args: DeleteArgs, connection: &Connection) -> Result<(), Failur
 
 async fn one(args: &DeleteArgs, word: &OsStr, connection: &Connection) -> Result<(), Failure> {
     let key = args.keys.decode(word)?;
-    let client = connection.client().await?;
+    let client = args.fence.on(connection.client().await?);
     let expect = args.if_version.map(Expect::Version).or(args.if_revision.map(Expect::Revision));
-    let deleted = args.fence.delete(&client, key, expect).await?;
+    let deleted = match expect {
+        Some(expect) => client.delete_if(key, expect).await?,
+        None => client.delete(key, None).await?,
+    };
     let (partition, position, existed) = (deleted.partition_id, deleted.position, deleted.existed);
     args.shown.output.show(
         || match existed {
@@ -67,8 +70,8 @@ async fn all(args: &DeleteArgs, word: &OsStr, connection: &Connection) -> Result
     if prefix.is_empty() {
         return Err(Failure::usage("--prefix is empty, which would delete every record; give a prefix"));
     }
-    let client = connection.client_for(IN_FLIGHT).await?;
-    let deleted = Box::pin(delete_prefix(connection, &client, &args.fence, &prefix, args.yes)).await?;
+    let client = args.fence.on(connection.client_for(IN_FLIGHT).await?);
+    let deleted = Box::pin(delete_prefix(connection, &client, &prefix, args.yes)).await?;
     args.shown.output.show(
         || match deleted {
             0 => format!(

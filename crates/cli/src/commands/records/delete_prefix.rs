@@ -6,10 +6,9 @@ use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
 use evenkeel_admin::output::records::readable;
 use evenkeel_admin::process::signals::stopped_early;
-use evenkeel_client::{Client, ListQuery};
+use evenkeel_client::{Client, ListQuery, RangeQuery};
 use futures::{StreamExt, stream};
 
-use super::fence::FenceArgs;
 use super::pages::Pages;
 use crate::commands::confirmation;
 
@@ -22,11 +21,12 @@ const NOT_ATOMIC: &str =
 pub async fn delete_prefix(
     connection: &Connection,
     client: &Client,
-    fence: &FenceArgs,
     prefix: &Bytes,
     is_confirmed: bool,
 ) -> Result<u64, Failure> {
-    let pages = || Pages::new(client, ListQuery { prefix: prefix.clone(), ..ListQuery::default() }, u64::MAX);
+    let list = ListQuery { prefix: prefix.clone(), ..ListQuery::default() };
+    let query = RangeQuery { list, keys_only: true, ..RangeQuery::default() };
+    let pages = || Pages::new(client, query.clone(), u64::MAX);
     if is_confirmed {
         note(NOT_ATOMIC);
     } else {
@@ -40,7 +40,7 @@ pub async fn delete_prefix(
     }
     let (stopped, mut deleted) = (stopped_early()?, 0);
     let (failure, may_resume) = tokio::select! {
-        ended = delete_pages(client, fence, pages(), &mut deleted) => match ended {
+        ended = delete_pages(client, pages(), &mut deleted) => match ended {
             Ok(()) => return Ok(deleted),
             Err(failure) => {
                 let may_resume = failure.is_transient();
@@ -74,14 +74,9 @@ async fn confirm(connection: &Connection, records: &str) -> Result<(), Failure> 
     }
 }
 
-async fn delete_pages(
-    client: &Client,
-    fence: &FenceArgs,
-    mut pages: Pages<'_>,
-    deleted: &mut u64,
-) -> Result<(), Failure> {
+async fn delete_pages(client: &Client, mut pages: Pages<'_>, deleted: &mut u64) -> Result<(), Failure> {
     while let Some(page) = pages.next().await? {
-        let deletes = stream::iter(page.records).map(|record| fence.delete(client, record.key, None));
+        let deletes = stream::iter(page.records).map(|record| client.delete(record.key, None));
         let mut deletes = deletes.buffer_unordered(IN_FLIGHT);
         while let Some(response) = deletes.next().await {
             *deleted += u64::from(response?.existed);

@@ -1,12 +1,10 @@
-//! `--fence`, and the writes that carry it.
+//! `--fence` and `--holding`, which make writes depend on a grant or a key lock.
 
-use std::time::Duration;
+use std::fmt;
+use std::str::FromStr;
 
-use bytes::Bytes;
 use clap::Args;
-use evenkeel_client::v1::{DeleteResponse, PutResponse};
-use evenkeel_client::{Client, ClientError, Expect, Fence, Session};
-use evenkeel_protocol::v2;
+use evenkeel_client::{Client, Fence, Revision};
 
 /// `lock` and `pools run` set it for their commands.
 pub const FENCE_VARIABLE: &str = "EVENKEEL_FENCE";
@@ -16,50 +14,47 @@ pub struct FenceArgs {
     /// Only if this grant of a pool or lock has not passed on; `lock` and `pools run` set the variable
     #[arg(long, env = FENCE_VARIABLE, value_name = "POOL/SHARD/TOKEN")]
     fence: Option<Fence>,
+    /// Only if this key lock or leadership has not passed on, and only in its partition; `lock --key` and `elect` put it
+    /// into EVENKEEL_LOCK
+    #[arg(long, value_name = "KEY@REVISION")]
+    holding: Option<HeldLock>,
 }
 
 impl FenceArgs {
-    pub fn session(&self, client: &Client, ttl: Duration) -> Session {
-        self.fence.clone().map_or_else(|| client.session(ttl), |fence| client.fenced(fence).session(ttl))
-    }
-
-    pub async fn write(
-        &self,
-        client: &Client,
-        operations: impl IntoIterator<Item = impl Into<v2::BatchOperation>>,
-    ) -> Result<v2::WriteResponse, ClientError> {
-        match self.fence.clone() {
-            Some(fence) => client.fenced(fence).write(operations).await,
-            None => client.write(operations).await,
+    /// A client whose writes carry these.
+    pub fn on(&self, mut client: Client) -> Client {
+        if let Some(fence) = &self.fence {
+            client = Client::clone(&client.fenced(fence.clone()));
+        }
+        match &self.holding {
+            Some(lock) => client.holding(lock.key.clone(), lock.revision),
+            None => client,
         }
     }
+}
 
-    pub async fn put(
-        &self,
-        client: &Client,
-        key: Bytes,
-        value: Bytes,
-        expect: Option<Expect>,
-    ) -> Result<PutResponse, ClientError> {
-        match (self.fence.clone().map(|fence| client.fenced(fence)), expect) {
-            (Some(fenced), Some(expect)) => fenced.put_if(key, value, expect).await,
-            (Some(fenced), None) => fenced.put(key, value, None).await,
-            (None, Some(expect)) => client.put_if(key, value, expect).await,
-            (None, None) => client.put(key, value, None).await,
-        }
+/// One holder's key lock.
+#[derive(Clone, Debug)]
+pub struct HeldLock {
+    pub key: String,
+    pub revision: Revision,
+}
+
+impl fmt::Display for HeldLock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}@{}", self.key, self.revision)
     }
+}
 
-    pub async fn delete(
-        &self,
-        client: &Client,
-        key: Bytes,
-        expect: Option<Expect>,
-    ) -> Result<DeleteResponse, ClientError> {
-        match (self.fence.clone().map(|fence| client.fenced(fence)), expect) {
-            (Some(fenced), Some(expect)) => fenced.delete_if(key, expect).await,
-            (Some(fenced), None) => fenced.delete(key, None).await,
-            (None, Some(expect)) => client.delete_if(key, expect).await,
-            (None, None) => client.delete(key, None).await,
-        }
+impl FromStr for HeldLock {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let parse = |(key, revision): (&str, &str)| {
+            Some(Self { key: key.to_owned(), revision: revision.parse().ok()? })
+        };
+        text.rsplit_once('@')
+            .and_then(parse)
+            .ok_or("give EVENKEEL_LOCK, or the lock that `evenkeel elect` has printed")
     }
 }

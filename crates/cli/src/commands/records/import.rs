@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use clap::Args;
 use evenkeel_admin::client::connection::Connection;
@@ -15,6 +16,8 @@ use evenkeel_admin::output::records::{insert_bytes, shortened};
 use evenkeel_admin::output::tables::table;
 use evenkeel_input::{Encoding, escape};
 use serde_json::{Map, json};
+
+use super::fence::FenceArgs;
 
 const PREVIEW_RECORDS: usize = 10;
 
@@ -52,6 +55,8 @@ pub struct ImportArgs {
     /// Most writes in flight; they never exceed 4 MiB together
     #[arg(long, default_value_t = IN_FLIGHT_MAX, value_parser = clap::value_parser!(u16).range(1..=i64::from(IN_FLIGHT_MAX)))]
     in_flight: u16,
+    #[command(flatten)]
+    fence: FenceArgs,
     /// Output format of the summary
     #[arg(long, value_enum, default_value_t)]
     output: Output,
@@ -78,7 +83,7 @@ pub async fn run(args: ImportArgs, connection: &Connection) -> Result<(), Failur
         bar.finish_and_clear();
         return preview(&job, &args.file, args.output);
     }
-    let client = connection.client_for(usize::from(args.in_flight)).await?;
+    let client = args.fence.on(connection.client_for(usize::from(args.in_flight)).await?);
     let result = if args.file.as_os_str() == "-" {
         job.stream(&client, "standard input", std::io::stdin()).await
     } else {
@@ -90,8 +95,12 @@ pub async fn run(args: ImportArgs, connection: &Connection) -> Result<(), Failur
         Output::Table | Output::Wide => print(job.tally.summary()),
         data => {
             let [written, there, updated, replaced, skipped] = job.tally.counts();
-            data.print(json!({"written": written, "alreadyThere": there, "updated": updated,
-                         "replacedByLaterLine": replaced, "skipped": skipped}))
+            let mut object = json!({"written": written, "alreadyThere": there, "updated": updated,
+                                    "replacedByLaterLine": replaced, "skipped": skipped});
+            if let made_permanent @ 1.. = job.tally.made_permanent.load(Relaxed) {
+                object["madePermanent"] = json!(made_permanent);
+            }
+            data.print(object)
         }
     }
 }
@@ -140,8 +149,6 @@ fn preview(job: &Job, file: &Path, output: Output) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::Ordering::Relaxed;
-
     use super::*;
 
     #[test]

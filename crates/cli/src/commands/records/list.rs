@@ -9,7 +9,7 @@ use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::records::{insert_bytes, readable, record_json, shortened};
 use evenkeel_admin::output::tables::LongTable;
 use evenkeel_admin::output::{is_read, note, print};
-use evenkeel_client::{Cursor, ListQuery};
+use evenkeel_client::{Cursor, ListQuery, RangeQuery};
 use evenkeel_protocol::v1::Consistency;
 use evenkeel_protocol::v2::Record;
 use serde_json::{Map, Value, json};
@@ -24,6 +24,12 @@ pub struct ListArgs {
     /// Only keys that begin with this
     #[arg(long, allow_negative_numbers = true)]
     prefix: Option<OsString>,
+    /// Only this key and those after it
+    #[arg(long, value_name = "KEY", allow_negative_numbers = true)]
+    start: Option<OsString>,
+    /// Only keys before this one
+    #[arg(long, value_name = "KEY", allow_negative_numbers = true)]
+    end: Option<OsString>,
     #[command(flatten)]
     keys: KeyEncodingArgs,
     /// At most this many records [default: 100; with --count, all]
@@ -35,7 +41,7 @@ pub struct ListArgs {
     /// Print only the keys, one on each line
     #[arg(long)]
     keys_only: bool,
-    /// Print only the number of records; this reads all of them
+    /// Print only the number of records; this reads all their keys
     #[arg(long, conflicts_with_all = ["keys_only", "positions"])]
     count: bool,
     /// Read from any replica, which may lag behind the leader
@@ -50,12 +56,15 @@ pub struct ListArgs {
 }
 
 pub async fn run(args: ListArgs, connection: &Connection) -> Result<(), Failure> {
-    let query = ListQuery {
+    let list = ListQuery {
         prefix: args.keys.decode(args.prefix.as_deref().unwrap_or_default())?,
         partition_id: args.partition.unwrap_or(0),
         consistency: if args.stale { Consistency::Stale } else { Consistency::Linearizable },
         ..ListQuery::default()
     };
+    let bound = |given: &Option<OsString>| args.keys.decode(given.as_deref().unwrap_or_default());
+    let keys_only = args.keys_only || args.count;
+    let query = RangeQuery { start: bound(&args.start)?, end: bound(&args.end)?, keys_only, list };
     let client = connection.client().await?;
     let limit = args.limit.unwrap_or(if args.count { u64::MAX } else { LIMIT_DEFAULT });
     let mut pages = Pages::new(&client, query, limit);
@@ -126,6 +135,7 @@ fn to_json(record: &Record, keys_only: bool) -> Value {
 fn nothing_found(args: &ListArgs) -> String {
     let partition = args.partition.map(|id| format!(" in partition {id}")).unwrap_or_default();
     match args.prefix.as_ref().filter(|prefix| !prefix.is_empty()) {
+        _ if args.start.is_some() || args.end.is_some() => format!("no records{partition} in this range"),
         Some(prefix) => {
             let hint = args.keys.hint(prefix).unwrap_or_default();
             format!("no records{partition} begin with {}{hint}", readable(prefix.as_encoded_bytes()))

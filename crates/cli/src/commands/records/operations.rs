@@ -9,8 +9,9 @@ use clap::Args;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::PrintArgs;
+use evenkeel_admin::output::records::shortened;
 use evenkeel_admin::output::tables::table;
-use evenkeel_client::Operation;
+use evenkeel_client::{Batch, Operation};
 use evenkeel_gateway::{WRITE_BYTES_MAX, batch_json};
 use evenkeel_input::{parse_duration, read_bytes};
 use evenkeel_protocol::TTL_MS;
@@ -29,7 +30,7 @@ pub fn ttl(text: &str) -> Result<Duration, String> {
 }
 
 #[derive(Args, Debug)]
-pub struct KeyArgs {
+struct KeyArgs {
     /// Key of the record
     #[arg(allow_negative_numbers = true)]
     key: OsString,
@@ -39,6 +40,18 @@ pub struct KeyArgs {
     fence: FenceArgs,
     #[command(flatten)]
     shown: PrintArgs,
+}
+
+#[derive(Args, Debug)]
+pub struct TouchArgs {
+    #[command(flatten)]
+    record: KeyArgs,
+    /// Give the record this TTL instead of its own, and keep its value
+    #[arg(long, value_name = "DURATION", value_parser = ttl)]
+    ttl: Option<Duration>,
+    /// Take its TTL away, and keep its value
+    #[arg(long, conflicts_with = "ttl")]
+    permanent: bool,
 }
 
 #[derive(Args, Debug)]
@@ -63,19 +76,22 @@ pub struct BatchArgs {
     shown: PrintArgs,
 }
 
-pub async fn touch(
-    KeyArgs { key, keys, fence, shown }: KeyArgs,
-    connection: &Connection,
-) -> Result<(), Failure> {
-    let touch = Operation::touch(keys.decode(&key)?);
-    let touched = batch_json::applied(fence.write(&connection.client().await?, [touch]).await?);
+pub async fn touch(args: TouchArgs, connection: &Connection) -> Result<(), Failure> {
+    let KeyArgs { key, keys, fence, shown } = args.record;
+    let key = keys.decode(&key)?;
+    let touch = if args.ttl.is_some() || args.permanent {
+        Batch::new().set_ttl(key, args.ttl, None)
+    } else {
+        Batch::new().then(Operation::touch(key))
+    };
+    let touched = batch_json::applied(fence.on(connection.client().await?).apply(touch).await?);
     shown.output.show(|| "touched", || json!(touched))
 }
 
 pub async fn increment(args: IncrementArgs, connection: &Connection) -> Result<(), Failure> {
     let KeyArgs { key, keys, fence, shown } = args.record;
     let increment = Operation::increment(keys.decode(&key)?, args.by, args.ttl);
-    let applied = batch_json::applied(fence.write(&connection.client().await?, [increment]).await?);
+    let applied = batch_json::applied(fence.on(connection.client().await?).write([increment]).await?);
     shown.output.show(
         || applied.results.iter().filter_map(|result| result.value.clone()).collect::<String>(),
         || json!(applied),
@@ -94,26 +110,24 @@ pub async fn batch(
     };
     let operations =
         batch_json::parse(&body.map_err(|error| unusable(error.to_string()))?).map_err(unusable)?;
-    let operations: Result<Vec<_>, _> =
-        operations.into_iter().map(evenkeel_protocol::v2::BatchOperation::try_from).collect();
-    let operations =
-        operations.map_err(|_| unusable("send update, setTtl and get to POST /v2/batch".to_owned()))?;
-    let applied = match fence.write(&connection.client().await?, operations).await {
+    let written = match fence.on(connection.client().await?).apply(operations.into()).await {
         // The gateway's message says which operation it was.
         Err(error) if error.is_precondition_failed() => {
             return Err(Failure::new(1, format!("{error}; nothing was written")));
         }
-        written => batch_json::applied(written?),
+        written => written?,
     };
     let mut rows = table(["operation", "existed", "version", "value"]);
-    for (index, result) in applied.results.iter().enumerate() {
+    for (index, result) in written.results.iter().enumerate() {
+        let found = result.record.as_ref().map(|record| shortened(&record.value));
         rows.add_row([
             index.to_string(),
             result.existed.to_string(),
             result.version.to_string(),
-            result.value.clone().unwrap_or_default(),
+            found.or(result.value.map(|sum| sum.to_string())).unwrap_or_default(),
         ]);
     }
+    let applied = batch_json::applied(written);
     shown.output.show(
         || format!("{rows}\npartition {}, position {}", applied.partition_id, applied.position),
         || json!(applied),

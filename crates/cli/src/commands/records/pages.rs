@@ -1,15 +1,16 @@
 //! Reads a list one page at a time.
 
 use evenkeel_admin::failure::Failure;
-use evenkeel_client::{Client, ListQuery};
+use evenkeel_client::{Client, RangeQuery};
 use evenkeel_protocol::v2::ListResponse;
+use tonic::Code;
 
 const PAGE_RECORDS_MAX: u32 = 1000;
 
 /// The pages of one list, up to a number of records.
 pub struct Pages<'a> {
     client: &'a Client,
-    query: ListQuery,
+    query: RangeQuery,
     limit: u64,
     /// Records so far.
     pub listed: u64,
@@ -18,7 +19,7 @@ pub struct Pages<'a> {
 }
 
 impl<'a> Pages<'a> {
-    pub fn new(client: &'a Client, query: ListQuery, limit: u64) -> Self {
+    pub fn new(client: &'a Client, query: RangeQuery, limit: u64) -> Self {
         Self { client, query, limit, listed: 0, has_more: true }
     }
 
@@ -28,12 +29,19 @@ impl<'a> Pages<'a> {
         if remaining == 0 || !self.has_more {
             return Ok(None);
         }
-        self.query.page_size = remaining.min(PAGE_RECORDS_MAX.into()) as u32;
-        let mut page = self.client.list_with_ttls(self.query.clone()).await?;
-        page.records.truncate(self.query.page_size as usize);
+        self.query.list.page_size = remaining.min(PAGE_RECORDS_MAX.into()) as u32;
+        let mut page = match self.client.list_range(self.query.clone()).await {
+            // An older cluster sends the values too.
+            Err(error) if self.query.keys_only && error.code() == Some(Code::Unimplemented) => {
+                self.query.keys_only = false;
+                self.client.list_range(self.query.clone()).await?
+            }
+            page => page?,
+        };
+        page.records.truncate(self.query.list.page_size as usize);
         self.listed += page.records.len() as u64;
         self.has_more = !page.next_page_token.is_empty();
-        self.query.page_token = page.next_page_token.clone();
+        self.query.list.page_token = page.next_page_token.clone();
         Ok(Some(page))
     }
 

@@ -8,13 +8,14 @@ use clap::Args;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::{Output, PrintArgs};
+use evenkeel_admin::output::note;
 use evenkeel_admin::output::records::revision_text;
 use evenkeel_admin::process::signals::stopped_early;
-use evenkeel_client::{ClientError, Expect, Operation, Revision};
+use evenkeel_client::{Batch, ClientError, Expect, Operation, Revision};
 use evenkeel_gateway::WRITE_BYTES_MAX;
 use evenkeel_input::read_bytes;
 use evenkeel_protocol::v1::PutResponse;
-use evenkeel_protocol::v2::{OperationResult, WriteResponse};
+use evenkeel_protocol::v3::{OperationResult, WriteResponse};
 use serde_json::json;
 use tonic::Code;
 
@@ -44,6 +45,9 @@ pub struct PutArgs {
     /// Delete the record after this time, unless it is touched; 1s to 365d
     #[arg(long, value_name = "DURATION", value_parser = ttl)]
     ttl: Option<Duration>,
+    /// Change only the value: the record must exist, and expires when it would have
+    #[arg(long, conflicts_with_all = ["ttl", "if_absent"])]
+    keep_ttl: bool,
     /// Keep the record alive until this command is stopped, and then delete it; exits 5 if it is lost
     #[arg(long, requires = "ttl")]
     ephemeral: bool,
@@ -59,19 +63,33 @@ pub async fn run(args: PutArgs, connection: &Connection) -> Result<(), Failure> 
         Bytes::from(if args.value == "-" { read_value()? } else { args.value.as_encoded_bytes().to_vec() });
     let absent = args.if_absent.then_some(Expect::Absent);
     let expect = absent.or(args.if_version.map(Expect::Version)).or(args.if_revision.map(Expect::Revision));
-    let client = connection.client().await?;
+    let client = args.fence.on(connection.client().await?);
+    if args.keep_ttl {
+        return show(&args, &client.apply(Batch::new().update(key, value, expect)).await.map_err(refused)?);
+    }
     let Some(ttl) = args.ttl else {
-        let PutResponse { partition_id, position, version, revision } =
-            args.fence.put(&client, key, value, expect).await.map_err(refused)?;
+        let put = match expect {
+            Some(expect) => client.put_if(key, value, expect).await,
+            None => client.put(key, value, None).await,
+        };
+        let PutResponse { partition_id, position, version, revision } = put.map_err(refused)?;
         let results = vec![OperationResult { version, ..OperationResult::default() }];
         return show(&args, &WriteResponse { partition_id, position, results, revision, token: 0 });
     };
     if !args.ephemeral {
         let put = expect.into_iter().fold(Operation::put(key, value, Some(ttl)), Operation::only_if);
-        return show(&args, &args.fence.write(&client, [put]).await.map_err(refused)?);
+        return show(&args, &client.apply(Batch::new().then(put)).await.map_err(refused)?);
     }
-    let (stop, session) = (stopped_early()?, args.fence.session(&client, ttl));
-    show(&args, &session.put(key, value, expect).await.map_err(refused)?)?;
+    let (stop, session) = (stopped_early()?, client.session(ttl));
+    let put = session.put(key, value, expect).await;
+    if put.as_ref().is_err_and(ClientError::outcome_is_unknown) {
+        note("the outcome is unknown; taking the attempt back");
+    }
+    if let Err(failure) = put.map_err(refused).and_then(|put| show(&args, &put.into())) {
+        // If this fails too, the record expires.
+        let _ = session.close().await;
+        return Err(failure);
+    }
     tokio::select! {
         _ = stop => Ok(session.close().await?),
         () = session.lost() => Err(Failure::timed_out(

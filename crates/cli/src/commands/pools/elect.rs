@@ -1,0 +1,135 @@
+//! `evenkeel elect`: campaigns, changes the leader's value, or shows the leader. An election is a key lock.
+
+use std::ffi::OsString;
+use std::pin::pin;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::Args;
+use evenkeel_admin::client::connection::Connection;
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::output::format::{Output, PrintArgs};
+use evenkeel_admin::output::records::{insert_bytes, readable};
+use evenkeel_admin::output::{is_read, note, print};
+use evenkeel_admin::process::signals::{stop_requested, stopped_early};
+use evenkeel_client::{Client, Leader};
+use serde_json::{Map, json};
+
+use super::lock::run_under_key;
+use super::member::{Launcher, MemberArgs, duration, timeout};
+use super::waiting::{WaitArgs, acquire};
+use crate::commands::records::fence::{FenceArgs, HeldLock};
+
+#[derive(Args, Debug)]
+pub struct ElectArgs {
+    /// Key of the election
+    key: String,
+    /// Campaign with this value, such as an address, and lead until stopped [default: print the leader's value]
+    #[arg(allow_negative_numbers = true)]
+    value: Option<OsString>,
+    /// Print the leader now and after each change, and an empty line while there is none
+    #[arg(long, conflicts_with = "value")]
+    observe: bool,
+    /// Change the value of the leader that has this lock, from its output or EVENKEEL_LOCK
+    #[arg(long, value_name = "LOCK", requires = "value", conflicts_with_all = ["wait", "only_if_free", "command"])]
+    proclaim: Option<HeldLock>,
+    #[command(flatten)]
+    waiting: WaitArgs,
+    /// How long after its last renewal this process counts as dead, and another is elected; 2s to 5m
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = timeout)]
+    timeout: Duration,
+    /// Time between SIGTERM and SIGKILL; at most 40 % of --timeout [default: 20 %]
+    #[arg(long, value_name = "DURATION", value_parser = duration, requires = "command")]
+    grace: Option<Duration>,
+    #[command(flatten)]
+    fence: FenceArgs,
+    #[command(flatten)]
+    shown: PrintArgs,
+    /// Run this while leading, as `evenkeel lock` does, and resign when it ends
+    #[arg(last = true, value_name = "COMMAND", requires = "value")]
+    command: Vec<OsString>,
+}
+
+pub async fn run(args: ElectArgs, connection: &Connection) -> Result<(), Failure> {
+    let value = args.value.as_ref().map(|value| Bytes::copy_from_slice(value.as_encoded_bytes()));
+    let (key, output) = (&args.key, args.shown.output);
+    match (value, &args.proclaim) {
+        (Some(_), Some(lock)) if lock.key != *key => {
+            Err(Failure::usage(format!("--proclaim names a leader of {:?}, not of {key:?}", lock.key)))
+        }
+        (Some(value), Some(lock)) => {
+            let leader = args.fence.on(connection.client().await?).holding(key.clone(), lock.revision);
+            leader.update(key.clone(), value).await?;
+            output.show(|| "proclaimed", || json!({"lock": lock.to_string()}))
+        }
+        (Some(value), None) => Box::pin(campaign(args, value, connection)).await,
+        (None, _) if args.observe => observe(&args.waiting.client(connection).await?, key, output).await,
+        (None, _) => match connection.client().await?.leader(key.clone()).await? {
+            None => Err(Failure::not_found(format!(
+                "the election {key:?} has no leader; give a value to campaign"
+            ))),
+            leader => show(output, leader),
+        },
+    }
+}
+
+async fn campaign(args: ElectArgs, value: Bytes, connection: &Connection) -> Result<(), Failure> {
+    let ElectArgs { key, waiting, timeout, grace, fence, shown, command, .. } = args;
+    let launcher = (!command.is_empty())
+        .then(|| Launcher::new(MemberArgs::without_pool(timeout, grace, command), connection))
+        .transpose()?;
+    let (client, wait) = (fence.on(waiting.client(connection).await?), waiting.limit());
+    let (mut stop, waiting) = (pin!(stopped_early()?), format!("campaigning in {key:?}"));
+    let lock =
+        acquire(&client, client.campaign(key.clone(), value, timeout, wait), &waiting, &mut stop).await?;
+    let lock = lock.ok_or_else(|| Failure::timed_out(format!("the election {key:?} has another leader")))?;
+    if let Some(launcher) = launcher {
+        return run_under_key(&launcher, key, lock, stop).await;
+    }
+    let (token, held) = (lock.token(), HeldLock { key, revision: lock.revision() }.to_string());
+    let announced = if shown.output.is_human_readable() {
+        print(format_args!("elected with token {token}, lock {}", readable(held.as_bytes())))
+    } else {
+        shown.output.print_one_of_many(json!({"token": token, "lock": held}))
+    };
+    if announced.is_ok() {
+        tokio::select! {
+            _ = stop => {}
+            () = lock.lost() => return Err(Failure::timed_out(
+                "no longer the leader: its record was deleted, or not renewed in time; if that recurs, raise --timeout",
+            )),
+        }
+    }
+    lock.resign().await?;
+    announced
+}
+
+async fn observe(client: &Client, key: &str, output: Output) -> Result<(), Failure> {
+    let mut observer = loop {
+        match client.observe(key.to_owned()).await {
+            Err(error) if error.is_unreachable() => note(format_args!("{error}; trying again")),
+            opened => break opened?,
+        }
+    };
+    let mut stop = pin!(stop_requested()?);
+    note("observing; Ctrl-C ends it");
+    while is_read() {
+        tokio::select! {
+            leader = observer.next() => show(output, leader?)?,
+            _ = &mut stop => break,
+        }
+    }
+    Ok(())
+}
+
+fn show(output: Output, leader: Option<Leader>) -> Result<(), Failure> {
+    if output.is_human_readable() {
+        return print(readable(&leader.map(|leader| leader.value).unwrap_or_default()));
+    }
+    let leader = leader.map(|leader| {
+        let mut object = Map::from_iter([("token".to_owned(), json!(leader.token))]);
+        insert_bytes(&mut object, "value", &leader.value);
+        object
+    });
+    output.print_one_of_many(json!({"leader": leader}))
+}
