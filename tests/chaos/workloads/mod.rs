@@ -1,6 +1,7 @@
 //! The table of workloads. Each has keys of its own, or records its calls in the shared history.
 
 mod counters;
+mod elections;
 mod expiry;
 mod holders;
 mod ledger;
@@ -35,6 +36,7 @@ pub static WORKLOADS: &[Workload] = &[
     Workload { name: "expiry", run: |caller| Box::pin(expiry::run(caller)) },
     Workload { name: "sessions", run: |caller| Box::pin(sessions::run(caller)) },
     Workload { name: "key lock", run: |caller| Box::pin(locks::key_lock(caller)) },
+    Workload { name: "election", run: |caller| Box::pin(elections::run(caller)) },
     Workload { name: "pool lock", run: |caller| Box::pin(locks::pool_lock(caller)) },
     Workload { name: "pool", run: |caller| Box::pin(pools::run(caller)) },
     Workload { name: "token with prefixes", run: |caller| Box::pin(rights::run(caller)) },
