@@ -1,6 +1,7 @@
 //! Runs `tests/conformance` with the adapter of each client.
 
 use std::ffi::OsStr;
+use std::path::Path;
 use std::process::Command;
 
 use evenkeel_harness::slot;
@@ -10,6 +11,9 @@ use super::python_client::{python_with_client, repository};
 
 /// The scenarios that cancel a call, which a blocking client cannot.
 const CANCELLING: usize = 9;
+
+/// The scenarios with a mirror, a session of several puts, or a client that is closed during a call.
+const BEYOND_THE_COMMAND_LINE: usize = 9;
 
 /// `adapter` is a command. It may report `may_skip` scenarios as unsupported.
 async fn conforms(adapter: &[&OsStr], may_skip: usize) {
@@ -37,4 +41,20 @@ async fn the_blocking_python_client_conforms() {
 #[ignore = "needs Python, PyPI, nginx and haproxy"]
 async fn the_asyncio_client_conforms() {
     python_conforms("asyncio", 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python, PyPI, nginx and haproxy"]
+async fn the_rust_client_conforms() {
+    let adapter = Path::new(env!("CARGO_BIN_EXE_evenkeel")).with_file_name("examples").join("rust_adapter");
+    assert!(adapter.exists(), "run `cargo build --example rust_adapter` first, or `cargo test --workspace`");
+    // A client cannot be closed while a call borrows it.
+    conforms(&[adapter.as_os_str()], 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python, PyPI, nginx and haproxy"]
+async fn the_command_line_conforms() {
+    let (python, adapter) = (python_with_client(), repository("tests/conformance/adapters/command_line.py"));
+    conforms(&[python.as_os_str(), adapter.as_os_str()], BEYOND_THE_COMMAND_LINE).await;
 }

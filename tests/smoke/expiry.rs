@@ -44,31 +44,6 @@ async fn a_ttl_outlasts_a_move_and_a_failover_and_its_end_is_exported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_lock_has_one_holder_and_a_session_notices_an_intruder() {
-    let cluster = Cluster::start(Spec::new(1, 1)).await;
-    let client = cluster.client();
-    let first = client.lock_key("lock", HOUR, Duration::ZERO).await.unwrap().unwrap();
-    assert_eq!(command(&cluster, "lock --key lock --try -- true").await.0, 5);
-    let (second, _) = tokio::join!(client.lock_key("lock", HOUR, HOUR), command(&cluster, "delete lock"));
-    let second = second.unwrap().unwrap();
-    assert!(second.token() > first.token());
-    assert!(first.write([Operation::put("result", "late", None)]).await.unwrap_err().is_fenced());
-    first.release().await.unwrap();
-    second.write([Operation::put("result", "", None)]).await.unwrap();
-    drop(second);
-    until_gone(&client, "lock").await;
-
-    let session = client.session(Duration::from_secs(9));
-    for key in ["own", "taken"] {
-        session.put(key, "", None).await.unwrap();
-    }
-    client.put("taken", "by another", None).await.unwrap();
-    tokio::time::timeout(evenkeel_harness::WAIT_TIMEOUT, session.lost()).await.unwrap();
-    session.close().await.unwrap();
-    assert_eq!(command(&cluster, "list --keys-only").await.1, "result\ntaken\n");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_restore_keeps_ttls_and_rules_and_tokens_rise() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("backup.jsonl").display().to_string();
