@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use evenkeel_harness::slot;
+use tokio::sync::Mutex;
 
 use super::python::run;
 use super::python_client::{python_with_client, repository};
@@ -17,6 +18,9 @@ const BEYOND_THE_COMMAND_LINE: usize = 9;
 
 /// `adapter` is a command. It may report `may_skip` scenarios as unsupported.
 async fn conforms(adapter: &[&OsStr], may_skip: usize) {
+    // A suite runs all its scenarios at once, and their leases need a share of the CPU.
+    static ONE_AT_A_TIME: Mutex<()> = Mutex::const_new(());
+    let _running = ONE_AT_A_TIME.lock().await;
     let mut suite = Command::new(python_with_client());
     suite.arg("-B").arg(repository("tests/conformance")).args(["--binary", env!("CARGO_BIN_EXE_evenkeel")]);
     suite.args(["--may-skip", &may_skip.to_string(), "--"]).args(adapter);
