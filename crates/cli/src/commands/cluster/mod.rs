@@ -4,26 +4,30 @@
 //! change is running.
 
 use std::io::IsTerminal;
+use std::time::Duration;
 
 mod accept_loss;
 mod requests;
 
 use clap::{Args, Subcommand};
-use evenkeel_admin::changes::follow::{follow, start};
+use evenkeel_admin::changes::follow::{follow, has_joined, start};
 use evenkeel_admin::changes::is_running;
 use evenkeel_admin::changes::progress::Progress;
 use evenkeel_admin::changes::report::{change_text, history_table, map_text, progress_sentence, warnings};
 use evenkeel_admin::client::cluster_api::ClusterApi;
 use evenkeel_admin::client::connection::Connection;
-use evenkeel_admin::failure::{EXIT_TRANSFERS_FAILED, Failure};
+use evenkeel_admin::failure::{EXIT_TRANSFERS_FAILED, EXIT_USAGE, Failure};
 use evenkeel_admin::output::format::{Output, PrintArgs};
 use evenkeel_admin::output::note;
 use evenkeel_admin::process::signals::stop_requested;
-use evenkeel_api::changes::{Change, ChangeRequest, ChangeStatus};
+use evenkeel_api::changes::{Change, ChangeRequest, ChangeStatus, Map};
 use serde_json::{Value, json};
 
 use crate::commands::cluster::requests::{ChangeArgs, Request, WaitArgs};
 use crate::commands::confirmation;
+use crate::commands::polling::poll_until;
+
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Args, Debug)]
 pub struct ClusterArgs {
@@ -155,7 +159,7 @@ async fn change(api: &ClusterApi, request: &ChangeRequest, how: ChangeArgs) -> R
     }
     let stop = stop_requested()?;
     let started = tokio::select! {
-        started = start(api, request) => started?,
+        started = Box::pin(start_once_joined(api, request)) => started?,
         signal = stop => return Err(Failure::new(1, format!(
             "{signal}: the cluster continues the change if it has accepted it; see `evenkeel cluster status`"
         ))),
@@ -168,6 +172,22 @@ async fn change(api: &ClusterApi, request: &ChangeRequest, how: ChangeArgs) -> R
             output.show(|| format!("{}\n{follow_it}", progress_sentence(&started)), || json!(started))
         }
         (true, false) => report_end(&wait_for(api, started.id, how.wait).await?, output),
+    }
+}
+
+/// A broker that was started just now needs a moment to join.
+async fn start_once_joined(api: &ClusterApi, request: &ChangeRequest) -> Result<Change, Failure> {
+    let refusal = match start(api, request).await {
+        Err(failure) if failure.code == EXIT_USAGE && failure.message.contains("has not joined") => failure,
+        started => return started,
+    };
+    let missing = |map: &Map| {
+        let node = request.add.iter().find(|node| !has_joined(map, **node))?;
+        Some(format!("broker {node} has not joined yet"))
+    };
+    match poll_until(Some(JOIN_TIMEOUT), async || api.map().await, missing).await {
+        Ok(map) if missing(&map).is_none() => start(api, request).await,
+        _ => Err(refusal),
     }
 }
 
