@@ -188,6 +188,7 @@ async fn bundles_follow_the_folder() {
         "sed -i 's/^prometheus /# &/' one/tokens && evenkeel install --root n one/broker-1.tar",
         "grep '^# prometheus ' n/etc/evenkeel/tokens",
         "cp one/operator.token before && evenkeel token revoke one operator && ! cmp before one/operator.token",
+        &format!("truncate -s 99 m/etc/evenkeel/ca.crt && {install} && cmp one/ca.crt m/etc/evenkeel/ca.crt"),
         "evenkeel tls issue one gateway --role gateway --host g && evenkeel tls renew one --new-ca",
         &format!("{install} && evenkeel tls renew one --continue && {install}"),
         "evenkeel tls renew one --continue 2>&1 | grep 'has issued the certificates of gateway'",

@@ -135,7 +135,8 @@ fn archive<'a>(files: impl IntoIterator<Item = (&'a str, &'a str)>) -> io::Resul
 
 /// Each certificate of a PEM file: its fingerprint, and its text.
 pub fn certificates(pem: &str) -> impl Iterator<Item = (String, String)> {
-    pem.split_inclusive("-----END CERTIFICATE-----").filter_map(|part| {
+    const END: &str = "-----END CERTIFICATE-----";
+    pem.split_inclusive(END).filter(|part| part.ends_with(END)).filter_map(|part| {
         let text = &part[part.find("-----BEGIN CERTIFICATE-----")?..];
         Some((digest(text.split_whitespace().collect::<String>()), format!("{text}\n")))
     })

@@ -74,15 +74,10 @@ pub fn differences<'a>(one: &'a Keys, other: &'a Keys) -> BTreeSet<&'a str> {
         .collect()
 }
 
-/// `new`, with what was changed in `local` since both were `base`.
+/// `new`, with what was added or changed in `local` since both were `base`.
 pub fn merge(base: &Keys, local: &Keys, new: &Keys) -> Keys {
     let mut merged = new.clone();
-    for key in differences(base, local) {
-        match local.get(key) {
-            Some(own) => merged.insert(key.to_owned(), own.clone()),
-            None => merged.remove(key),
-        };
-    }
+    merged.extend(local.clone().into_iter().filter(|(key, own)| base.get(key) != Some(own)));
     merged
 }
 
@@ -113,7 +108,7 @@ mod tests {
             ("a.x=1", "a.x=1", "a.x=2 b.y=1", "a.x=2 b.y=1"),
             ("a.x=1 a.y=1", "a.x=1 a.y=1", "a.x=1", "a.x=1"),
             ("a.x=1", "a.x=3 a.own=1", "a.x=2", "a.x=3 a.own=1"),
-            ("a.x=1 a.y=1", "a.x=1", "a.x=2 a.y=1", "a.x=2"),
+            ("a.x=1 a.y=1", "a.x=1", "a.x=2 a.y=1", "a.x=2 a.y=1"),
             ("", "a.x=3", "a.x=1 a.y=1", "a.x=3 a.y=1"),
         ] {
             assert_eq!(

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use evenkeel_admin::failure::Failure;
-use evenkeel_transport::Tokens;
+use evenkeel_transport::{Certificate, CertificateChain, Tokens};
 use serde::{Deserialize, Serialize};
 
 use super::program::Program;
@@ -211,10 +211,8 @@ fn identify(
         }
     }
     let known = known_cas(bundle);
-    if machine
-        .read(CA)?
-        .is_some_and(|own| !bundle::certificates(&own).any(|(found, _)| known.contains(&found)))
-    {
+    let trusted = trusted_cas(machine);
+    if !trusted.is_empty() && !trusted.iter().any(|(found, _)| known.contains(found)) {
         return refuse(&machine.file(CA), "a cluster with another CA");
     }
     let data = data.filter(|data| data.has_map);
@@ -237,6 +235,14 @@ fn identify(
         replaces,
         ..Report::default()
     })
+}
+
+/// Fingerprints and texts. A file that the broker cannot use has none, so that it is replaced.
+fn trusted_cas(machine: &Machine) -> Vec<(String, String)> {
+    let is_usable = CertificateChain::from_file(&machine.file(CA))
+        .is_ok_and(|chain| chain.certificates().all(|der| Certificate::parse(der).is_ok()));
+    let text = machine.read(CA).ok().flatten().filter(|_| is_usable);
+    bundle::certificates(&text.unwrap_or_default()).collect()
 }
 
 fn known_cas(bundle: &Bundle) -> BTreeSet<String> {
@@ -294,9 +300,8 @@ fn credentials(
     let mut texts = bundle.files.clone();
     texts.remove(SETTINGS);
     let known = known_cas(bundle);
-    let trusted = machine.read(CA)?.unwrap_or_default();
     let own_cas =
-        bundle::certificates(&trusted).filter(|(found, _)| !known.contains(found)).map(|(_, text)| text);
+        trusted_cas(machine).into_iter().filter(|(found, _)| !known.contains(found)).map(|(_, text)| text);
     texts.insert(CA, bundle::certificates(&bundle.files[CA]).map(|(_, text)| text).chain(own_cas).collect());
     // A bundle of release 0.4.0 may be older than a renewal.
     for name in [CERTIFICATE, KEY].into_iter().filter(|_| bundle.manifest.history.is_empty()) {
@@ -309,7 +314,8 @@ fn credentials(
             (machine.record.tokens.as_ref().unwrap_or(&bundle.manifest.first_tokens), &bundle.files[TOKENS]);
         let merged = token_file::merge(base, &local, new);
         let (text, deleted) = token_file::without_deleted(base, &local, &merged);
-        report.kept.extend(deleted.iter().map(|name| format!("tokens without {name}")));
+        let lacking = |name| format!("tokens without {name} (revoke that token, or put its line back there)");
+        report.kept.extend(deleted.iter().map(lacking));
         report.revokes = token_file::revokes(&local, &text);
         report.edited_tokens = (!token_file::are_equivalent(&merged, new)).then_some(merged);
         texts.insert(
