@@ -31,14 +31,13 @@ class Release(Namespace):
 
     def try_apply(self, chart, *flags):
         if self.helm:
-            return self.call(
-                self.helm, "upgrade", "evenkeel", chart, "--install", "--no-hooks", "--reuse-values", *flags
-            )
+            # Reading the server's schemas is slow, and earlier charts need no validation.
+            flags += ("--install", "--no-hooks", f"--disable-openapi-validation={chart != ROOT / CHART}")
+            return self.call(self.helm, "upgrade", "evenkeel", chart, "--reuse-values", *flags)
         rendered = output(self.call(HELM_4, "template", "evenkeel", chart, "--no-hooks", *flags))
         # As the manuals of 0.3.0 and 0.4.0 say, this prunes every kind.
-        self.kubectl(
-            "apply", "--prune", "--selector=app.kubernetes.io/instance=evenkeel", "--filename=-", input=rendered
-        )
+        prune = ["--prune", "--selector=app.kubernetes.io/instance=evenkeel"]
+        self.kubectl("apply", *prune, "--validate=false", "--openapi-patch=false", "--filename=-", input=rendered)
         return None
 
     def apply(self, chart, *flags):
@@ -126,7 +125,8 @@ def lose_the_secret(server, tool, gateway):
 
     release.apply(ROOT / CHART)
     release.add_claims()
-    status = {"observedGeneration": 1, "replicas": 3, "updatedReplicas": 3, "readyReplicas": 3}
+    generation = release.get("statefulset", "evenkeel-broker")["metadata"]["generation"]
+    status = {"observedGeneration": generation, "replicas": 3, "updatedReplicas": 3, "readyReplicas": 3}
     release.kubectl(
         "patch", "statefulset/evenkeel-broker", "--subresource=status", "--patch", json.dumps({"status": status})
     )
