@@ -191,7 +191,7 @@ async fn a_restore_checks_all_its_rights_first() {
     }
     let spec = || Spec::new(1, 2).secured(&secured);
     let (old, new) = tokio::join!(Cluster::start(spec()), Cluster::start(spec()));
-    tokio::join!(old.wait_for_version("0.4"), new.wait_for_version("0.4"));
+    tokio::join!(old.wait_for_version("0.5"), new.wait_for_version("0.5"));
     let on_old = |token| Terminal::new(folder.path(), &old, token);
     let on_new = |token| Terminal::new(folder.path(), &new, token);
     on_old(ADMIN).succeeds("for key in a m z; do evenkeel put $key 1; done; evenkeel backup plain").await;
