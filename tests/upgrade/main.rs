@@ -16,7 +16,8 @@ use std::time::Duration;
 
 use evenkeel_client::{Client, Options};
 use evenkeel_harness::{
-    Cluster, Load, PARTITIONS, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Spec, all_led, evenkeel, set, wait_until,
+    Cluster, Load, PARTITIONS, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Spec, all_led, evenkeel, set,
+    until_printed, wait_until,
 };
 use evenkeel_protocol::ClusterVersion;
 use evenkeel_protocol::v1::records_client::RecordsClient;
@@ -277,7 +278,8 @@ async fn no_request_fails_in_a_rolling_upgrade_with_a_rollback() {
         let gateway = format!("--gateway=127.0.0.1:{}", upgrade.cluster.ports.gateways[0][0]);
         let file = upgrade.cluster.config_file(0).with_extension("jsonl");
         let backup = Command::new(&OLD.binary).args(["backup", &gateway]).arg(&file).output().unwrap();
-        assert!(!file.exists() && String::from_utf8_lossy(&backup.stderr).contains("TTLs"), "{backup:?}");
+        assert!(backup.status.success() && file.exists(), "{backup:?}");
+        until_printed(&upgrade.cluster, "health", "loses TTLs").await;
     }
     if OLD.version < ClusterVersion::NEWEST {
         upgrade.assert_no_way_back(2).await;
