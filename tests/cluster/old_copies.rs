@@ -118,6 +118,33 @@ async fn an_old_copy_of_the_only_replica_serves_on_an_operators_word() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_old_copy_is_preferred_to_a_survivor_that_has_less() {
+    let mut cluster = start(3, 1, 3).await;
+    put(&cluster, "k", "oldest").await;
+    cluster.wait_until_caught_up(2).await;
+    cluster.stop(2).await;
+    for _ in 0..20 {
+        put(&cluster, "k", "copied").await;
+    }
+    let copy = tempfile::tempdir().unwrap();
+    cluster.stop(0).await;
+    copy_over(&cluster.data_directory(0), &copy.path().join("data"));
+    cluster.restart(0);
+    put(&cluster, "k", "lost").await;
+    cluster.kill(0);
+    copy_over(&copy.path().join("data"), &cluster.data_directory(0));
+    cluster.restart(0);
+    until_logged(&cluster, 0, "the data directory is an old copy").await;
+    cluster.lose_disk(1);
+    [2, 1].into_iter().for_each(|node| cluster.restart(node));
+
+    until_printed(&cluster, "health", "--keep-copy`").await;
+    follow_health(&mut cluster).await;
+    assert_ne!(get(&cluster, "k").await, "oldest");
+    assert_eq!(command(&cluster, "verify").await.0, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_replaced_machine_that_returns_takes_no_part() {
     let mut cluster = start(3, 1, 3).await;
     let old_machine = snapshot(&mut cluster, 1).await;

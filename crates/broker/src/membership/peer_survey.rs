@@ -95,6 +95,16 @@ impl PeerSurvey {
         self.statuses.iter().map(groups).collect()
     }
 
+    /// For each broker that responds, where its replica of a partition ends, if that is intact.
+    pub fn intact_logs(&self, partition: PartitionId) -> BTreeMap<NodeId, Option<u64>> {
+        let log = |(node, status): (&NodeId, &BrokerStatus)| {
+            let mut replicas = status.replicas.iter().filter(|_| self.is_meant(*node, status));
+            let intact = replicas.find(|of| of.partition_id == partition.0 && of.role() != Role::Inactive);
+            (*node, intact.map(|replica| replica.last_log_index))
+        };
+        self.statuses.iter().map(log).collect()
+    }
+
     /// The groups that have a replica on `node` now, and their voters.
     pub fn hosted(&self, node: NodeId) -> Hosted {
         let mut hosted = hosted(&self.map, node);

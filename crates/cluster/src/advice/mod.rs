@@ -41,7 +41,7 @@ pub struct Brokers {
     pub down: BTreeSet<NodeId>,
     /// Those that an operator has drained.
     pub drained: BTreeSet<NodeId>,
-    /// For each group, the one with the newest old copy. Such a replica is inactive, but not empty.
+    /// For each group, the one with the newest old copy, if that is ahead of all intact replicas. Such a replica is inactive, but not empty.
     pub old_copies: BTreeMap<PartitionId, NodeId>,
 }
 
@@ -245,12 +245,12 @@ impl Advice {
         if group.leader.is_some() || emptied.iter().any(recovers) {
             return emptied.into_iter().for_each(|node| self.bring_back(group, brokers, node));
         }
+        if let Some(broker) = brokers.old_copies.get(&group.id) {
+            return self.add_keep_copy(group.id, *broker);
+        }
         match (&intact[..], goal) {
             ([], _) if emptied.is_empty() => self.awaits_election = true,
-            ([], _) => match brokers.old_copies.get(&group.id) {
-                Some(broker) => self.add_keep_copy(group.id, *broker),
-                None => self.lost.extend([group.id]),
-            },
+            ([], _) => self.lost.extend([group.id]),
             (survivors, goal) => {
                 // Several survivors accept only the votes of the lowest node ids, so that they need each other's.
                 let is_preferred = |node| survivors.len() == 1 && goal == Goal::Rebuild(node);

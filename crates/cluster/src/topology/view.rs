@@ -361,7 +361,8 @@ impl Topology {
         groups.filter_map(|group| Some((group.id, group.joint.clone()?))).collect()
     }
 
-    /// For each group of which reachable brokers have an old copy, the one whose log is longest.
+    /// For each group of which reachable brokers have an old copy, the one whose log is longest. A group is left out
+    /// unless that copy has committed more than any intact replica holds.
     #[must_use]
     pub fn newest_old_copies(&self) -> BTreeMap<PartitionId, NodeId> {
         let reachable = self.brokers.iter().filter(|broker| broker.reachable);
@@ -369,7 +370,14 @@ impl Topology {
             .flat_map(|broker| broker.integrity.old_copies.iter().map(|(id, last)| (*last, *id, broker.node)))
             .collect();
         copies.sort_unstable();
-        copies.into_iter().map(|(_, id, node)| (id, node)).collect()
+        let mut newest: BTreeMap<_, _> = copies.into_iter().map(|(_, id, node)| (id, node)).collect();
+        newest.retain(|id, node| {
+            let replicas = self.group(*id).map(|group| group.replicas).unwrap_or_default();
+            let copy = replicas.iter().find(|(holder, _)| holder == node);
+            let committed = copy.map_or(0, |(_, copy)| copy.indices.commit);
+            replicas.iter().all(|(_, other)| other.role == Role::Inactive || other.indices.last_log < committed)
+        });
+        newest
     }
 
     /// Whether the system group has a leader.
