@@ -130,6 +130,30 @@ async fn a_bad_joiner_is_refused_at_once_and_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_clone_of_a_running_joiner_is_refused() {
+    let mut cluster = Cluster::start(spec(3, 1, 3)).await;
+    cluster.start_joiner(0, |_| {});
+    let cached = cluster.data_directory(3).join("map.json");
+    let address = format!(":{}", cluster.ports.brokers[3].0);
+    wait_until("its cached map to list it", async || {
+        let map = std::fs::read_to_string(&cached).unwrap_or_default();
+        if map.contains(&address) { Ok(()) } else { Err(map) }
+    })
+    .await;
+    let folder = tempfile::tempdir().unwrap();
+    let clone = folder.path().join("data");
+    cluster.stop(3).await;
+    copy_over(&cluster.data_directory(3), &clone);
+    cluster.restart(3);
+    wait_until("the original", async || cluster.status_of(3).await).await;
+
+    let mut ports = cluster.ports.clone();
+    ports.brokers[3] = reserve_ports().into();
+    let config = cluster.spec.joiner_config(3, 0, &ports, &clone);
+    assert_mentions(&refusal("broker", &config, &[]).await, &["cluster.node_id = 3 is in use", &address]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_below_version_0_3_names_who_holds_it_back() {
     let cluster = Cluster::start(spec(2, 1, 2).broker("cluster.version_max", "0.2")).await;
     cluster.wait_for_version("0.2").await;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use evenkeel_cluster::map::ClusterMap;
 use evenkeel_protocol::internal::v1::joining_client::JoiningClient;
 use evenkeel_protocol::internal::v1::{EncodedMap, JoinRequest};
-use evenkeel_protocol::{
+use evenkeel_protocol::{NodeId,
     AgentPrefix, ClusterUuid, ClusterVersion, Dialer, MESSAGE_BYTES_MAX, PrefixedChannel, is_refusal,
     wire_version,
 };
@@ -125,12 +125,29 @@ impl Seeds {
 
     /// Refuses a cached map that is not the seeds' cluster's, if they say so soon. They may all be down.
     pub async fn recheck(&self, data: &DataDirectory, cached: &ClusterMap) -> Result<(), BrokerError> {
-        if let Ok(Err(Failure::Refused(refused))) =
-            timeout(RECHECK_TIMEOUT, self.ask_as_member(data, cached)).await
-        {
+        let (of_seeds, of_original) = tokio::join!(
+            timeout(RECHECK_TIMEOUT, self.ask_as_member(data, cached)),
+            timeout(RECHECK_TIMEOUT, self.check_not_cloned(data, cached)),
+        );
+        if let Ok(Err(Failure::Refused(refused))) = of_seeds {
             return Err(refused);
         }
+        of_original.unwrap_or(Ok(()))?;
         self.check_settings(cached)
+    }
+
+    /// A clone has its original's UUID, so the seeds would take it for a broker that has moved. Only this broker,
+    /// before it serves, knows that whoever responds at its old address is another process.
+    async fn check_not_cloned(&self, data: &DataDirectory, cached: &ClusterMap) -> Result<(), BrokerError> {
+        let inquiry = JoinRequest { broker_uuid: String::new(), ..self.request(data) };
+        let listed = cached.brokers.get(&NodeId(inquiry.node_id)).filter(|entry| entry.address != inquiry.address);
+        let Some(address) = listed.and_then(|entry| BrokerAddress::parse(&entry.address)) else { return Ok(()) };
+        match call(dial(&self.dialer, &address)?.1, inquiry).await {
+            Err(refused) if refused.code() == Code::AlreadyExists => {
+                Err(BrokerError::JoinRefused { seed: address.to_string(), reason: cause(&refused) })
+            }
+            _ => Ok(()),
+        }
     }
 
     /// A seed that the cached map lists may have lost its disk, and bootstrapped another cluster. That says nothing
