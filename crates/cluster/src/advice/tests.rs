@@ -379,6 +379,7 @@ fn an_old_copy_is_kept_rather_than_given_up() {
         [(1, 2), (2, 2), (3, 0)].map(|(id, node)| (PartitionId(id), NodeId(node))).into();
     let advice = advise(&model.health(), &model.brokers, Goal::Health);
     assert_eq!(advice.lost, [SYSTEM_GROUP].into());
-    let command = "stop broker 2, run `evenkeel broker rebuild --config FILE --partition 1-2 --keep-copy`";
+    let command = "stop broker 2, put a newer copy in its place if you have one, or else run `evenkeel broker \
+                   rebuild --config FILE --partition 1-2 --keep-copy`";
     assert!(advice.to_string().contains(command), "{advice}");
 }

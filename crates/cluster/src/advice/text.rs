@@ -102,8 +102,8 @@ impl Display for KeepCopy {
         let (broker, partitions) = (self.broker, ranges(&self.partitions));
         write!(
             f,
-            "nothing newer than an old copy of partition {partitions} is left; unless you have a newer one to put in its place, stop \
-             broker {broker}, run `evenkeel broker rebuild --config FILE --partition {partitions} --keep-copy`, and \
+            "nothing newer than an old copy of partition {partitions} is left; stop broker {broker}, put a newer copy in its \
+             place if you have one, or else run `evenkeel broker rebuild --config FILE --partition {partitions} --keep-copy`, and \
              start it again; writes since the copy are gone, see docs/operations/disaster-recovery.md"
         )
     }
