@@ -136,7 +136,7 @@ async fn emptied_machines_wait_for_the_one_with_data() {
 async fn a_pinned_machine_serves_no_other_cluster() {
     let _slot = slot().await;
     let mut site = Site::new();
-    site.follow(&shell_commands("deploy/README.md")[..5]).await;
+    site.follow(&shell_commands(PAGE)[..5]).await;
     site.until("test -s machine-2/etc/evenkeel/cluster.pin && evenkeel put greeting hello").await;
     site.brokers[2].kill();
     let other = evenkeel_protocol::ClusterUuid::random();
