@@ -23,15 +23,17 @@ def parse_arguments():
     parser.add_argument("--binary", required=True, help="the evenkeel that runs the cluster")
     parser.add_argument("--only", action="append", default=[], help="run the scenarios whose names contain this")
     parser.add_argument("--may-skip", type=int, default=0, help="how many scenarios the adapter may not support")
+    parser.add_argument("--jobs", type=int, default=len(SCENARIOS), help="run fewer at once, on a busy machine")
     parser.add_argument("adapter", nargs="+", help="the command that starts the adapter")
     arguments = parser.parse_args()
+    if arguments.jobs < 1:
+        parser.error("--jobs must be at least 1")
     if unknown := [part for part in arguments.only if not any(part in name for name in SCENARIOS)]:
         parser.error(f"no scenario's name contains {unknown[0]!r}; they are: {', '.join(SCENARIOS)}")
     return arguments
 
 
-async def run_scenario(name, cluster, adapter, delay):
-    await asyncio.sleep(delay)
+async def run_scenario(name, cluster, adapter):
     began, outcome, detail = time.monotonic(), "ok", ""
 
     async def run():
@@ -58,12 +60,15 @@ async def main(arguments):
         Cluster(arguments.binary, partitions=12) as cluster,
         Adapter(arguments.adapter, cluster.binary) as adapter,
     ):
+        jobs = asyncio.Semaphore(arguments.jobs)
+
+        async def run_in_turn(place, name):
+            await asyncio.sleep(place * START_INTERVAL_SECONDS)
+            async with jobs:
+                return await run_scenario(name, cluster, adapter)
+
         # The last modules have the longest scenarios.
-        runs = [
-            run_scenario(name, cluster, adapter, place * START_INTERVAL_SECONDS)
-            for place, name in enumerate(reversed(names))
-        ]
-        outcomes = await asyncio.gather(*runs)
+        outcomes = await asyncio.gather(*(run_in_turn(*one) for one in enumerate(reversed(names))))
     passed, failed, skipped = map(outcomes.count, ("ok", "FAILED", "skipped"))
     print(f"{passed} passed, {failed} failed, {skipped} skipped of at most {arguments.may_skip}")
     return int(failed > 0 or skipped > arguments.may_skip)
