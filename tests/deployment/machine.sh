@@ -15,6 +15,7 @@ if [ "$$" -ne 1 ]; then
         echo "$BASHPID" > "$cgroup/cgroup.procs"
         exec unshare --mount --pid --cgroup --uts --ipc --fork --kill-child "$0" "$@"
     ) < /dev/null &
+    disown
     read -r _ || true
     kill -KILL "$!" || true
     for _ in {1..100}; do
