@@ -23,7 +23,7 @@ class Gateways:
 
     def close(self) -> None:
         """Releases what the client holds, and then disconnects."""
-        self.holdings.release()
+        self.holdings.release(self.calls.timeout)
         self._closed = True
         self.disconnect()
 

@@ -18,7 +18,6 @@ from evenkeel import errors
 Item = TypeVar("Item")
 
 _DRAIN_SECONDS = 2
-_RELEASE_SECONDS = 5
 _PARALLEL_MAX = 64
 
 
@@ -141,9 +140,9 @@ class Holdings:
         """Not in a member's callback, for which the member waits."""
         return all(holding._may_wait for holding in self._unreleased())
 
-    def release(self) -> None:
+    def release(self, timeout: float) -> None:
         """What takes too long expires instead."""
-        self._is_closed, deadline = True, time.monotonic() + _RELEASE_SECONDS
+        self._is_closed, deadline = True, time.monotonic() + timeout
         holdings = self._unreleased()
         for holding in holdings:
             holding._begin_close()

@@ -45,7 +45,7 @@ class Client(Scope):
         super().__init__(Gateways(calls), Operations(calls, parse_fence(fence)))
 
     def close(self) -> None:
-        """Leaves its pools and releases its locks and sessions, for up to 5 s. Then its calls end with an error."""
+        """Leaves its pools and releases its locks and sessions, within `timeout`. Then its calls raise."""
         if self._gateways.holdings.may_wait:
             self._gateways.close()
         else:
