@@ -13,12 +13,12 @@ from pathlib import Path
 
 # The CLI words refusals for people.
 REASONS = {
-    "FENCED": r"passed on|fence|lock .* was lost",
+    "FENCED": r"passed on|passed to another owner",
     "PRECONDITION_FAILED": r"the record exists|no such record",
     "NOT_A_NUMBER": r"not a .*number|not an? .*integer",
     "CLUSTER_VERSION_TOO_LOW": r"needs release|cluster version",
+    "POSITION_NOT_AVAILABLE": r"are from cluster",
     "UNKNOWN_TOKEN": r"token",
-    "POSITION_NOT_AVAILABLE": r"another cluster|this cluster|no longer",
     "SHARDS_DIFFER": r"shards",
 }
 HOLDER = ["sh", "-c", 'echo "$$ $EVENKEEL_FENCE_TOKEN $EVENKEEL_FENCE $EVENKEEL_LOCK"; exec sleep 3600']
