@@ -8,8 +8,8 @@ use std::time::Duration;
 use evenkeel_cluster::map::ClusterMap;
 use evenkeel_protocol::internal::v1::joining_client::JoiningClient;
 use evenkeel_protocol::internal::v1::{EncodedMap, JoinRequest};
-use evenkeel_protocol::{NodeId,
-    AgentPrefix, ClusterUuid, ClusterVersion, Dialer, MESSAGE_BYTES_MAX, PrefixedChannel, is_refusal,
+use evenkeel_protocol::{
+    AgentPrefix, ClusterUuid, ClusterVersion, Dialer, MESSAGE_BYTES_MAX, NodeId, PrefixedChannel, is_refusal,
     wire_version,
 };
 use evenkeel_raft_storage::DataDirectory;
@@ -140,8 +140,11 @@ impl Seeds {
     /// before it serves, knows that whoever responds at its old address is another process.
     async fn check_not_cloned(&self, data: &DataDirectory, cached: &ClusterMap) -> Result<(), BrokerError> {
         let inquiry = JoinRequest { broker_uuid: String::new(), ..self.request(data) };
-        let listed = cached.brokers.get(&NodeId(inquiry.node_id)).filter(|entry| entry.address != inquiry.address);
-        let Some(address) = listed.and_then(|entry| BrokerAddress::parse(&entry.address)) else { return Ok(()) };
+        let listed =
+            cached.brokers.get(&NodeId(inquiry.node_id)).filter(|entry| entry.address != inquiry.address);
+        let Some(address) = listed.and_then(|entry| BrokerAddress::parse(&entry.address)) else {
+            return Ok(());
+        };
         match call(dial(&self.dialer, &address)?.1, inquiry).await {
             Err(refused) if refused.code() == Code::AlreadyExists => {
                 Err(BrokerError::JoinRefused { seed: address.to_string(), reason: cause(&refused) })

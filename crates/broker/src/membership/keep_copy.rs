@@ -40,7 +40,8 @@ pub async fn keep_copy(options: Options, named: Affected) -> Result<BTreeSet<Gro
     wal.close().await.map_err(|error| BrokerError::LogFailed(error.to_string()))?;
     for (partition, last) in copies {
         let members = hosted.iter().find(|(id, _)| *id == partition).map(|(_, members)| members);
-        check_nothing_newer(partition, members, (validated.node, last), &survey.intact_logs(partition)).map_err(BrokerError::KeepCopy)?;
+        check_nothing_newer(partition, members, (validated.node, last), &survey.intact_logs(partition))
+            .map_err(BrokerError::KeepCopy)?;
     }
     marks.kept.extend(&groups);
     data.set_rebuilding(&marks).map_err(failed)?;

@@ -375,7 +375,9 @@ impl Topology {
             let replicas = self.group(*id).map(|group| group.replicas).unwrap_or_default();
             let copy = replicas.iter().find(|(holder, _)| holder == node);
             let committed = copy.map_or(0, |(_, copy)| copy.indices.commit);
-            replicas.iter().all(|(_, other)| other.role == Role::Inactive || other.indices.last_log < committed)
+            replicas
+                .iter()
+                .all(|(_, other)| other.role == Role::Inactive || other.indices.last_log < committed)
         });
         newest
     }
