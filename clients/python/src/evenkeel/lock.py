@@ -79,6 +79,8 @@ class Lock(Grant):
             self.lost = grant.lost
             if fence:
                 self._gateways.run(self._operations.raise_fence(timeout=wait.for_call()))
+            if not self.is_held:
+                raise errors.Unavailable("the lease ended before the lock was held; try again")
         except BaseException:
             self._member.leave(wait=False)
             self._member._over.wait(_LEAVE_SECONDS)
