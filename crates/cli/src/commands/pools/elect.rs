@@ -82,7 +82,8 @@ async fn campaign(args: ElectArgs, value: Bytes, connection: &Connection) -> Res
     let (mut stop, waiting) = (pin!(stopped_early()?), format!("campaigning in {key:?}"));
     let lock =
         acquire(&client, client.campaign(key.clone(), value, timeout, wait), &waiting, &mut stop).await?;
-    let lock = lock.ok_or_else(|| Failure::timed_out(format!("the election {key:?} has another leader")))?;
+    let late = format!("the election {key:?} has another leader; `evenkeel elect KEY` shows it");
+    let lock = lock.ok_or_else(|| Failure::timed_out(late))?;
     if let Some(launcher) = launcher {
         return run_under_key(&launcher, key, lock, stop).await;
     }
