@@ -23,6 +23,7 @@ pub mod pre_stop;
 pub mod probe;
 pub mod rebalance;
 pub mod records;
+mod restart_risk;
 pub mod setup;
 pub mod shell;
 pub mod status;

@@ -16,13 +16,14 @@ use evenkeel_admin::client::cluster_api::ClusterApi;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
-use evenkeel_api::restart_risk::{RestartRisk, RiskReason};
+use evenkeel_api::restart_risk::RestartRisk;
 use evenkeel_settings::environment;
 use tokio::time::Instant;
 
 use crate::broker_settings::BrokerSettings;
 use crate::commands::kubernetes::removal;
 use crate::commands::polling::{parse_timeout, poll_until};
+use crate::commands::restart_risk::is_permanently_unsafe;
 
 /// Gives up after this long without a response. A restarting gateway is back sooner.
 const SILENCE_MAX: Duration = Duration::from_secs(8);
@@ -150,14 +151,6 @@ async fn ask_for_risk(target: &Target, api: &ClusterApi) -> Result<RestartRisk, 
         Ok(risk) if risk.node_id == target.node => Ok(risk),
         _ => Err(failure),
     }
-}
-
-/// Whether the restart is unsafe only for reasons that waiting cannot change.
-pub fn is_permanently_unsafe(risk: &RestartRisk) -> bool {
-    let mut reasons = risk.partitions.iter().filter_map(|group| group.reason.as_ref()).peekable();
-    reasons.peek().is_some()
-        && reasons
-            .all(|reason| matches!(reason.known(), Some(RiskReason::OnlyReplica | RiskReason::TwoReplicas)))
 }
 
 #[cfg(test)]

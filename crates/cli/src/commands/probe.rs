@@ -17,7 +17,7 @@ use evenkeel_api::restart_risk::{GroupRisk, RestartRisk};
 use serde_json::Value;
 
 use crate::commands::polling::{TIMEOUT_DEFAULT, parse_timeout, poll_until};
-use crate::commands::pre_stop::is_permanently_unsafe;
+use crate::commands::restart_risk::is_permanently_unsafe;
 
 /// Readiness of a broker or gateway on this machine.
 const READINESS_URL: &str = "http://127.0.0.1:9600/actuator/health/readiness";

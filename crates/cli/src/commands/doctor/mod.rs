@@ -26,7 +26,7 @@ use evenkeel_protocol::v1::TopologyResponse;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
-use crate::commands::pre_stop::is_permanently_unsafe;
+use crate::commands::restart_risk::is_permanently_unsafe;
 use crate::commands::view::{ClusterView, fetch_settled_view, reached};
 
 #[derive(Args, Debug)]

@@ -18,7 +18,7 @@ use evenkeel_api::restart_risk::RestartRisk;
 use evenkeel_protocol::v1::TopologyResponse;
 
 use crate::commands::polling::{poll_until, with_timeout};
-use crate::commands::pre_stop::is_permanently_unsafe;
+use crate::commands::restart_risk::is_permanently_unsafe;
 
 /// A broker that has just restarted may refuse leadership for a moment.
 const REBALANCE_ATTEMPTS: usize = 5;

@@ -14,7 +14,7 @@ use super::options::DeployArgs;
 use super::plan::{self, Reports};
 use super::remote::Remote;
 use crate::commands::polling::{EXTRAS_TIMEOUT, with_timeout};
-use crate::commands::pre_stop::is_permanently_unsafe;
+use crate::commands::restart_risk::is_permanently_unsafe;
 use crate::commands::setup::folder::Folder;
 use crate::commands::setup::token_file;
 
