@@ -5,8 +5,10 @@ import contextlib
 import json
 import shutil
 import socket
+import ssl
 import subprocess
 import time
+from http.client import HTTPSConnection
 from pathlib import Path
 
 TIMEOUT_SECONDS = 180
@@ -71,9 +73,23 @@ class ApiServer:
         (folder / "config").touch(0o600)
         (folder / "config").write_text(json.dumps(config))
 
+        processes = {}
+
         def start(name, flags):
             log = stack.enter_context((folder / f"{name}.log").open("w"))
-            stack.enter_context(started(program(name), *flags.split(), cwd=folder, env={}, stdout=log, stderr=log))
+            process = started(program(name), *flags.split(), cwd=folder, env={}, stdout=log, stderr=log)
+            processes[name] = stack.enter_context(process)
+
+        def is_ready():
+            for name, process in processes.items():
+                assert process.poll() is None, f"{name} has ended: {(folder / f'{name}.log').read_text()[-2000:]}"
+            # Asking with kubectl would take the CPU that the server needs.
+            with contextlib.suppress(OSError):
+                context = ssl.create_default_context(cafile=folder / "pki/apiserver.crt")
+                with contextlib.closing(HTTPSConnection("127.0.0.1", self.port, timeout=10, context=context)) as server:
+                    server.request("GET", "/readyz", headers={"Authorization": "Bearer test"})
+                    return server.getresponse().status == 200
+            return False
 
         start(
             "etcd",
@@ -88,9 +104,7 @@ class ApiServer:
             "--disable-admission-plugins StorageObjectInUseProtection --service-cluster-ip-range 10.96.0.0/16 "
             f"--service-account-issuer {url} --service-account-key-file key --service-account-signing-key-file key",
         )
-        wait_for(
-            "the API server", lambda: run(program("kubectl"), "get", "--raw=/readyz", env=self.env).returncode == 0
-        )
+        wait_for("the API server", is_ready)
         start(
             "kube-controller-manager",
             "--kubeconfig config --controllers garbagecollector --leader-elect=false --secure-port 0",
