@@ -4,8 +4,7 @@ use std::ffi::OsStr;
 use std::path::Path;
 use std::process::Command;
 
-use evenkeel_harness::slot;
-use tokio::sync::Mutex;
+use evenkeel_harness::whole_machine;
 
 use super::python::run;
 use super::python_client::{python_with_client, repository};
@@ -18,13 +17,11 @@ const BEYOND_THE_COMMAND_LINE: usize = 9;
 
 /// `adapter` is a command. It may report `may_skip` scenarios as unsupported.
 async fn conforms(adapter: &[&OsStr], may_skip: usize) {
-    // A suite runs all its scenarios at once, and their leases need a share of the CPU.
-    static ONE_AT_A_TIME: Mutex<()> = Mutex::const_new(());
-    let _running = ONE_AT_A_TIME.lock().await;
     let mut suite = Command::new(python_with_client());
     suite.arg("-B").arg(repository("tests/conformance")).args(["--binary", env!("CARGO_BIN_EXE_evenkeel")]);
     suite.args(["--may-skip", &may_skip.to_string(), "--"]).args(adapter);
-    let _slot = slot().await;
+    // A suite runs many scenarios at once, and their leases need the CPU.
+    let _machine = whole_machine().await;
     if let Err(failure) = run(&mut suite) {
         panic!("{failure}");
     }
