@@ -116,11 +116,17 @@ async fn responses_have_exactly_the_documented_members() {
     let joined =
         send(Method::POST, &cluster.api("/v1/pools/p/members"), &[], member.to_owned()).await.unwrap();
     assert_eq!(joined.status, 200, "{}", joined.text());
+    // And a leader.
+    let candidate = r#"{"key": "k", "value": "v", "ttlMs": 300000}"#;
+    let elected =
+        send(Method::POST, &cluster.api("/v2/elections/campaign"), &[], candidate.to_owned()).await.unwrap();
+    assert_eq!(elected.status, 200, "{}", elected.text());
     let mut compared = 0;
     for (path, item) in document["paths"].as_object().unwrap() {
         let schema = &item["get"]["responses"]["200"]["content"]["application/json"]["schema"];
         let path = path.replace("{node}", "0").replace("{id}", "1");
         let path = path.replace("{pool}", "p").replace("{memberId}", "m");
+        let path = path.replace("/elections/leader", "/elections/leader?key=k");
         for server in item["servers"].as_array().unwrap().iter().filter(|_| schema.is_object()) {
             let url = format!("{}{path}", base(&cluster, server));
             let response = http(Method::GET, &url).await.unwrap();
