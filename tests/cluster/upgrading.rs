@@ -19,9 +19,9 @@ async fn data_of_a_newer_version_is_refused_untouched() {
     let segment = folder.join("log").join("00000000000000000001.log");
     type Raise = fn(&mut Vec<u8>);
     let cases: [(&Path, &str, Raise); 2] = [
-        (&folder.join("identity.json"), "newer than 4", |bytes| {
+        (&folder.join("identity.json"), "newer than 5", |bytes| {
             let text = String::from_utf8(std::mem::take(bytes)).unwrap();
-            *bytes = text.replace("\"format\": 4", "\"format\": 7").into_bytes();
+            *bytes = text.replace("\"format\": 5", "\"format\": 7").into_bytes();
         }),
         (&segment, "newer than 2", |bytes| bytes[8] = 7),
     ];
