@@ -34,9 +34,11 @@ fn rendered(versions: &[&str]) -> Objects {
     cases
 }
 
-#[test]
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, git, openssl, Helm 3 and 4, and conda-forge's etcd, kubernetes-server and kubernetes-client"]
-fn upgrades_and_rollbacks_keep_the_ca_and_the_cluster() {
+async fn upgrades_and_rollbacks_keep_the_ca_and_the_cluster() {
+    // Beside other clusters, the API server times out.
+    let _machine = evenkeel_harness::whole_machine().await;
     let helm_3 =
         std::env::var(HELM_3).unwrap_or_else(|_| panic!("this test needs Helm 3: name it in {HELM_3}"));
     let script = at_root("tests/deployment/chart_releases.py");
