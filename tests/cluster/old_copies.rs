@@ -40,10 +40,18 @@ async fn snapshot(cluster: &mut Cluster, node: usize) -> TempDir {
     let copy = tempfile::tempdir().unwrap();
     cluster.stop(node).await;
     copy_over(&cluster.data_directory(node), &copy.path().join("data"));
+    let peers: Vec<usize> = (0..cluster.brokers.len()).filter(|peer| *peer != node).collect();
+    restart_noticed(cluster, node, &peers).await;
+    assert_eq!(command(cluster, "health --wait-healthy").await.0, 0);
+    copy
+}
+
+/// Starts a stopped broker. Until its peers have stored that, they could not tell an old copy of it.
+async fn restart_noticed(cluster: &mut Cluster, node: usize, peers: &[usize]) {
     let copied = watermarks(&cluster.data_directory(node))["history"]["boots"].take();
     let copied = copied.as_array().unwrap().last().unwrap()["id"].as_u64();
     cluster.restart(node);
-    for peer in (0..cluster.brokers.len()).filter(|peer| *peer != node) {
+    for &peer in peers {
         wait_until(&format!("broker {peer} to store the start"), async || {
             let stored = watermarks(&cluster.data_directory(peer));
             let seen = stored["peers"][node.to_string()]["boot"]["id"].as_u64();
@@ -51,8 +59,6 @@ async fn snapshot(cluster: &mut Cluster, node: usize) -> TempDir {
         })
         .await;
     }
-    assert_eq!(command(cluster, "health --wait-healthy").await.0, 0);
-    copy
 }
 
 async fn until_logged(cluster: &Cluster, node: usize, line: &str) {
@@ -129,7 +135,7 @@ async fn an_old_copy_is_preferred_to_a_survivor_that_has_less() {
     let copy = tempfile::tempdir().unwrap();
     cluster.stop(0).await;
     copy_over(&cluster.data_directory(0), &copy.path().join("data"));
-    cluster.restart(0);
+    restart_noticed(&mut cluster, 0, &[1]).await;
     put(&cluster, "k", "lost").await;
     cluster.kill(0);
     copy_over(&copy.path().join("data"), &cluster.data_directory(0));
