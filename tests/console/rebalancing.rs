@@ -260,6 +260,8 @@ async fn plans_explain_skips_and_brokers_can_be_drained() {
     set_ownership(&cluster, "pause").await;
     page.go(&origin).await;
     page.until_contains("#verdict", "ownership is paused").await;
+    // The verdict may say so before the button is there.
+    page.until_contains("section[aria-labelledby=under-way]", "Rebalancing is paused").await;
     page.click_until("#resume", "document.querySelector('#resume') === null").await;
     page.until_contains("section[aria-labelledby=under-way]", "Nothing").await;
 
