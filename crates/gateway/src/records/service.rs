@@ -294,6 +294,11 @@ impl RecordsService {
             .collect();
         increments.into_iter().zip(values).for_each(|(at, value)| results[at].value = Some(value));
         gets.retain(|at| results[*at].existed);
+        if records.len() != gets.len() {
+            // A late retry: the partition has forgotten what the gets found. Another retry would not help.
+            let id = request_id.unwrap_or_default();
+            return Err(Refusal::OutcomeUnknown { partition, id, id_given: false });
+        }
         for (at, mut record) in gets.into_iter().zip(records) {
             set_revision(&mut record, cluster);
             results[at].record = Some(record);

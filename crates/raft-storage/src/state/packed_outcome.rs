@@ -51,6 +51,22 @@ impl PackedOutcome {
         }
     }
 
+    /// The size of the records that the batch's gets have found.
+    pub(crate) fn found_bytes(&self) -> usize {
+        let Self::Other(other) = self else { return 0 };
+        let Some(outcome::Outcome::Applied(applied)) = &other.outcome else { return 0 };
+        applied.records.iter().map(Message::encoded_len).sum()
+    }
+
+    /// Drops those records. The results still say that they existed, so a gateway notices.
+    pub(crate) fn forget_found(&mut self) {
+        if let Self::Other(other) = self
+            && let Some(outcome::Outcome::Applied(applied)) = &mut other.outcome
+        {
+            applied.records = Vec::new();
+        }
+    }
+
     /// Restores the outcome, given the position that it was created with.
     pub(crate) fn outcome(&self, position: u64) -> Outcome {
         let results = match self {

@@ -3,9 +3,10 @@
 //! There is one table per partition, in memory for the lookup and in the state database ([`ResponseRows`]),
 //! written in the same commit as the writes. Every replica must evict the same clients, hence the fixed
 //! [`CLIENTS_MAX`]. An entry costs about 90 bytes of memory, and a full table about 9 MiB. The entry of a
-//! batch also holds its results ([`PackedOutcome`]).
+//! batch also holds its results ([`PackedOutcome`]). The records that its gets have found are kept only for the
+//! newest entries. They are no part of the state, so replicas may differ in that.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::io;
 use std::ops::Range;
 
@@ -20,6 +21,9 @@ use crate::lsm::database::{RowIter, Rows, StateView, UserValue};
 
 /// Clients that a partition remembers. Beyond that, the one whose last write is oldest is evicted.
 pub const CLIENTS_MAX: usize = 100_000;
+
+/// Records that the remembered responses hold, in all.
+const FOUND_BYTES_MAX: usize = 16 << 20;
 
 /// Superseded responses that may stay stored, besides three for each client.
 const STALE_MAX: usize = 250;
@@ -57,6 +61,9 @@ pub(crate) struct RequestIds {
     /// Positions whose responses are still to be rewritten, unless they are superseded.
     rewriting: Range<u64>,
     clients_max: usize,
+    /// The client of each response that holds records, by its position.
+    with_found: BTreeMap<u64, u64>,
+    found_bytes: usize,
 }
 
 impl LastResponse {
@@ -74,7 +81,7 @@ impl LastResponse {
 impl RequestIds {
     pub(crate) fn new(clients_max: usize) -> Self {
         let (clients, by_age, rows, rewriting) = Default::default();
-        Self { clients, by_age, rows, rewriting, clients_max }
+        Self { clients, by_age, rows, rewriting, clients_max, with_found: BTreeMap::new(), found_bytes: 0 }
     }
 
     /// Loads the table from a view of the state database.
@@ -102,7 +109,7 @@ impl RequestIds {
             for item in response_rows::decode(&row) {
                 let (client, response) = item?;
                 // Later responses replace earlier ones.
-                loaded.clients.insert(client, LastResponse::new(&response));
+                loaded.insert(client, &response);
                 responses += 1;
             }
         }
@@ -137,7 +144,7 @@ impl RequestIds {
     /// Stores the response to a client's new request, and evicts the oldest clients if there are too many.
     pub(crate) fn remember(&mut self, client: u64, response: &Response) {
         self.rows.push(client, response);
-        self.clients.insert(client, LastResponse::new(response));
+        self.insert(client, response);
         self.by_age.push_back((response.position, client));
         self.evict_oldest();
         if !self.rewriting.is_empty() {
@@ -145,11 +152,38 @@ impl RequestIds {
         }
     }
 
+    fn insert(&mut self, client: u64, response: &Response) {
+        let newest = LastResponse::new(response);
+        let found_bytes = newest.outcome.found_bytes();
+        let replaced = self.clients.insert(client, newest);
+        self.release(replaced);
+        if found_bytes == 0 {
+            return;
+        }
+        self.with_found.insert(response.position, client);
+        self.found_bytes += found_bytes;
+        while self.found_bytes > FOUND_BYTES_MAX
+            && let Some((_, oldest)) = self.with_found.pop_first()
+            && let Some(oldest) = self.clients.get_mut(&oldest)
+        {
+            self.found_bytes -= oldest.outcome.found_bytes();
+            oldest.outcome.forget_found();
+        }
+    }
+
+    fn release(&mut self, removed: Option<LastResponse>) {
+        if let Some(removed) = removed.filter(|removed| removed.outcome.found_bytes() > 0) {
+            self.with_found.remove(&removed.position);
+            self.found_bytes -= removed.outcome.found_bytes();
+        }
+    }
+
     fn evict_oldest(&mut self) {
         while self.clients.len() > self.clients_max {
             let Some(oldest) = self.by_age.pop_front() else { break };
             if last(&self.clients, &oldest).is_some() {
-                self.clients.remove(&oldest.1);
+                let evicted = self.clients.remove(&oldest.1);
+                self.release(evicted);
             }
         }
     }
@@ -336,6 +370,31 @@ mod tests {
             times += u64::from(had_none_left && !table.rewriting.is_empty());
         }
         assert!((1..=3).contains(&times), "{times} times");
+    }
+
+    #[test]
+    fn only_the_newest_responses_keep_the_records_that_they_found() {
+        let record = evenkeel_protocol::v2::Record { value: vec![0; 60_000].into(), ..Default::default() };
+        let found = |position| {
+            let applied = outcome::Applied { position, records: vec![record.clone()], ..Default::default() };
+            Outcome { outcome: Some(outcome::Outcome::Applied(applied)) }
+        };
+        let records = |table: &RequestIds, id| match table.check(&id, WRITE) {
+            Seen::Duplicate(Outcome { outcome: Some(outcome::Outcome::Applied(applied)) }) => applied.records.len(),
+            other => panic!("{other:?}"),
+        };
+        let (mut table, mut written) = (RequestIds::new(CLIENTS_MAX), Written::default());
+        remember(&mut table, &id(1, 1), 1, &found(1));
+        // One busy client displaces nothing.
+        (2..400).for_each(|position| remember(&mut table, &id(2, position), position, &found(position)));
+        assert_eq!(records(&table, id(1, 1)), 1);
+
+        (400..800).for_each(|position| remember(&mut table, &id(position, 1), position, &found(position)));
+        written.take(&mut table);
+        for table in [&table, &written.load(CLIENTS_MAX)] {
+            assert!(table.found_bytes <= FOUND_BYTES_MAX);
+            assert_eq!([records(table, id(1, 1)), records(table, id(799, 1))], [0, 1]);
+        }
     }
 
     #[test]
