@@ -7,6 +7,7 @@ use evenkeel_protocol::v1::Consistency;
 use http::Method;
 use tonic::Code;
 
+use super::identity::copy_over;
 use super::shapes::{
     Shape, Shaped, bootstrap_anew, keys, restart_gateway, until_recovered, until_succeeds, write,
 };
@@ -87,6 +88,34 @@ async fn each_loss_of_a_partition_needs_an_operator_and_ends_its_cursors() {
         let next = client.list(ListQuery { page_token: page.next_page_token, ..ListQuery::default() }).await;
         assert_eq!(next.unwrap_err().code(), Some(Code::OutOfRange));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_disk_that_returns_after_its_loss_was_accepted_is_not_erased() {
+    let mut cluster = Cluster::start(spec()).await;
+    write(&cluster).await;
+    until_recovered(&cluster, &[0, 1, 2, 3, 4]).await;
+    let folder = tempfile::tempdir().unwrap();
+    let (lost, replacement) = (folder.path().join("lost"), folder.path().join("replacement"));
+    cluster.kill(3);
+    copy_over(&cluster.data_directory(3), &lost);
+    cluster.restart(3);
+    lose_partition_2(&mut cluster).await;
+    until_printed(&cluster, ACCEPT, "begins again").await;
+    until_succeeds(&cluster, "health").await;
+
+    cluster.kill(3);
+    copy_over(&cluster.data_directory(3), &replacement);
+    copy_over(&lost, &cluster.data_directory(3));
+    // The second start finds the data still there.
+    for _ in 0..2 {
+        cluster.restart(3);
+        assert_eq!(cluster.brokers[3].ended().await.code(), Some(2));
+        assert!(cluster.brokers[3].log_tail().contains("may be the only copy"), "{}", cluster.brokers[3].log());
+    }
+    copy_over(&replacement, &cluster.data_directory(3));
+    cluster.restart(3);
+    until_succeeds(&cluster, "health").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

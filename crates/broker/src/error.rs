@@ -44,6 +44,11 @@ pub enum BrokerError {
          machine was replaced, disable its service; otherwise correct the id, or their cluster.brokers"
     )]
     Duplicate { node: NodeId },
+    #[error(
+        "data.directory: this directory has data of partition {partition}, whose loss an operator has accepted. It may be \
+         the only copy, so the broker does not delete it. Move it aside, and put back the directory that replaced it"
+    )]
+    GivenUp { partition: u32 },
     #[error("--keep-copy: {0}")]
     KeepCopy(String),
     #[error(transparent)]
@@ -163,6 +168,7 @@ impl BrokerError {
             }
             E::Claimed { .. } | E::NotPinned { .. } | E::PinFile { .. } | E::KeepCopy(_) => true,
             E::OtherCluster { .. } | E::JoinRefused { .. } | E::JoinMismatch(_) | E::Duplicate { .. } => true,
+            E::GivenUp { .. } => true,
             // A restart would use an empty directory, perhaps on the wrong disk.
             E::Vanished { .. } => true,
             E::Log(error) => matches!(error, OpenWalError::NewerFormat { .. }),

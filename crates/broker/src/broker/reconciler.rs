@@ -215,6 +215,9 @@ impl Reconciler {
                 Step::None => {}
                 Step::Open { since } => to_open.extend([(partition, since)]),
                 Step::Confirm => self.confirm(partition),
+                Step::Delete if self.is_lost_disk(partition, entry) => {
+                    return Err(BrokerError::GivenUp { partition: partition.0 });
+                }
                 Step::Delete => to_delete.push(partition),
             }
         }
@@ -242,6 +245,18 @@ impl Reconciler {
             since < refounding.version && last_index < Some(refounding.first_index())
         });
         Local::Running { since, is_released: is_given_up || self.released.contains(&partition) }
+    }
+
+    /// Whether this directory has entries whose loss was accepted while another one stood in for it.
+    fn is_lost_disk(&self, partition: PartitionId, entry: &GroupEntry) -> bool {
+        let Parts { registry, validated, storage, .. } = &*self.parts;
+        let (Some(refounding), Some(replica)) = (&entry.refounding, registry.get(partition.0)) else {
+            return false;
+        };
+        let founder = refounding.founders.get(&validated.node);
+        let last_index = replica.log().state().last_log_id.map_or(0, |last| last.index);
+        founder.is_some_and(|founder| *founder != storage.data.broker_uuid().to_string())
+            && (1..refounding.first_index()).contains(&last_index)
     }
 
     async fn change_inventory(&mut self, change: impl FnOnce(&mut Inventory)) -> Result<(), BrokerError> {
