@@ -81,6 +81,10 @@ fn judge_instant(
     for finding in found.problems.iter_mut().filter(|finding| finding.kind == FindingKind::Unreachable) {
         finding.fix.push_str(&processes::connection_errors(topology));
     }
+    // Behind a load balancer, the reader does not know which gateway speaks.
+    if topology.is_isolated() && topology.is_reachable() {
+        found.verdict.push_str("; if they run, this gateway is cut off: ask another");
+    }
     found
 }
 

@@ -115,6 +115,16 @@ fn half_failures_are_found() {
 }
 
 #[test]
+fn an_isolated_gateway_says_that_it_may_be() {
+    let found = judged(|topology, _| {
+        topology.partitions[0].leader = None;
+        topology.brokers[1..].iter_mut().for_each(|broker| broker.reachable = false);
+    });
+    assert!(found.verdict.contains("broker 1, 2; if they run, this gateway is cut off"), "{found:?}");
+    assert!(!judged(|topology, _| topology.brokers[1].reachable = false).verdict.contains("cut off"));
+}
+
+#[test]
 fn only_distance_calls_for_a_longer_lease() {
     fn delay(topology: &mut Topology, round_trip_ms: u32, round_trip_floor_ms: Option<u32>) {
         let peers = vec![PeerLink { node_id: 0, round_trip_ms, round_trip_floor_ms }];
