@@ -207,6 +207,20 @@ impl ClusterApi {
         read(&url, &response)
     }
 
+    /// The verdict of each gateway that responds in time, by its URL. Empty if there is only one gateway.
+    pub async fn health_of_each(&self, timeout: Duration) -> Vec<(String, evenkeel_api::health::Assessment)> {
+        if self.bases.len() < 2 {
+            return Vec::new();
+        }
+        let http = &self.http.with_timeout(timeout);
+        let ask = |index: usize| async move {
+            let url = self.url(index, "/v1/health");
+            let health = read(&url, &accepted(&url, http.get(&url).await.ok()?).ok()?).ok()?;
+            Some((self.bases[index].clone(), health))
+        };
+        futures::future::join_all((0..self.bases.len()).map(ask)).await.into_iter().flatten().collect()
+    }
+
     /// Every broker.
     pub async fn brokers(&self) -> Result<Vec<Broker>, Failure> {
         let (url, response) = self.get(BROKERS_PATH).await?;

@@ -7,11 +7,14 @@ use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::{EXIT_UNBALANCED, EXIT_UNHEALTHY, Failure};
 use evenkeel_admin::output::format::Output;
 use evenkeel_cluster::health::summary::is_summarized;
-use evenkeel_cluster::health::{Assessment, State};
+use evenkeel_cluster::health::{Assessment, Finding, FindingKind, State};
 use serde_json::json;
 
 use crate::commands::polling::{TIMEOUT_DEFAULT, parse_timeout, poll_until};
 use crate::commands::view::{cluster_label, fetch_settled_view};
+
+/// For the verdicts of the other gateways. One that hangs must not hold up the command.
+const OTHERS_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Args, Debug)]
 pub struct HealthArgs {
@@ -30,7 +33,7 @@ pub struct HealthArgs {
 }
 
 pub async fn run(args: HealthArgs, connection: &Connection) -> Result<(), Failure> {
-    let ask = async || fetch_settled_view(connection).await.map(|view| view.health);
+    let ask = async || assess(connection).await;
     let awaited = |found: &Assessment| {
         objection(&args, found).map(|_| format!("{}: {}", found.state.name(), found.verdict))
     };
@@ -50,6 +53,26 @@ pub async fn run(args: HealthArgs, connection: &Connection) -> Result<(), Failur
         }
         Err(failure) if failure.is_transient() => Err(ended(&args, failure)),
         Err(failure) => Err(failure),
+    }
+}
+
+/// One gateway's verdict, and what only the others can know: how their own requests fare.
+async fn assess(connection: &Connection) -> Result<Assessment, Failure> {
+    let mut found = fetch_settled_view(connection).await?.health;
+    if found.healthy {
+        for (gateway, theirs) in connection.cluster_api()?.health_of_each(OTHERS_TIMEOUT).await {
+            add_failing_requests(&mut found, &gateway, theirs);
+        }
+    }
+    Ok(found)
+}
+
+/// The cluster is only degraded, since another gateway serves.
+fn add_failing_requests(found: &mut Assessment, gateway: &str, theirs: Assessment) {
+    for failing in theirs.problems.into_iter().filter(|problem| problem.kind == FindingKind::RequestsFailing) {
+        let what = format!("{gateway}: {}", failing.what);
+        found.problems.push(Finding { state: State::Degraded, what, ..failing });
+        (found.state, found.healthy) = (State::Degraded, false);
     }
 }
 
@@ -82,4 +105,32 @@ fn to_text(found: &Assessment) -> String {
         text.push_str(&format!("\n  warning: {}: {}", warning.what, warning.fix));
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::routing::get;
+    use axum::{Json, Router};
+    use evenkeel_admin::client::cluster_api::ClusterApi;
+    use evenkeel_admin::client::http::Http;
+    use evenkeel_admin::testing::serve_http;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn requests_that_fail_at_another_gateway_are_not_healthy() {
+        let mut gateways = Vec::new();
+        for kind in [FindingKind::Unreachable, FindingKind::RequestsFailing] {
+            let problems = vec![Finding::new(kind, State::Unhealthy, "it fails", "mend it")];
+            let verdict = Json(Assessment { problems, ..Assessment::default() });
+            gateways.push(serve_http(Router::new().route("/v1/health", get(move || std::future::ready(verdict)))).await);
+        }
+        let mut found = Assessment { state: State::Healthy, healthy: true, ..Assessment::default() };
+        let api = ClusterApi::new(Http::default(), gateways.clone());
+        for (gateway, theirs) in api.health_of_each(Duration::from_secs(60)).await {
+            add_failing_requests(&mut found, &gateway, theirs);
+        }
+        assert!(!found.healthy);
+        assert_eq!(to_text(&found), format!("degraded: \n  {}: it fails: mend it", gateways[1]));
+    }
 }
