@@ -1,6 +1,6 @@
 //! `evenkeel.v3` and its HTTP routes: elections, sessions, batches that read or keep a TTL, ranges, and watches of a key.
 
-use evenkeel_harness::{Cluster, Spec, WAIT_TIMEOUT, send};
+use evenkeel_harness::{Cluster, Spec, WAIT_TIMEOUT, command, send, until_printed};
 use evenkeel_protocol::v1::RequestId;
 use evenkeel_protocol::v3::elections_client::ElectionsClient;
 use evenkeel_protocol::v3::records_client::RecordsClient;
@@ -100,6 +100,14 @@ async fn a_leader_keeps_its_lock_through_writes_until_it_resigns() {
         get(&cluster, "/v2/elections/leader?key=leader").await,
         json!({"leader": null, "token": null})
     );
+
+    let plain = call(&cluster, Method::PUT, "/v2/records/plain", &[], "x").await;
+    let revision = plain["revision"].as_str().unwrap();
+    let proclamation = json!({"key": "plain", "revision": revision, "value": "y"});
+    assert_eq!(post(&cluster, "/v2/elections/proclaim", proclamation).await["reason"], "NOT_A_LOCK");
+    let (code, refusal) = command(&cluster, &format!("elect plain y --proclaim plain@{revision}")).await;
+    assert!(code != 0 && refusal.contains("not taken by a campaign"), "{refusal}");
+    until_printed(&cluster, "elect plain y --for 3s", "never expires").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

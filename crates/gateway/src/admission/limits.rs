@@ -70,7 +70,7 @@ impl Limits {
         self.check_key(key, format_args!("{at}key"))?;
         self.check_value(operation.value(), format_args!("{at}value"))?;
         if let Some(ttl_ms) = operation.ttl_ms().filter(|ttl_ms| !TTL_MS.contains(ttl_ms)) {
-            let problem = format!("a TTL of {ttl_ms} ms is out of range; give 1 second to 365 days, or none");
+            let problem = format!("a TTL of {ttl_ms} ms is out of range; give 1 second to 365 days");
             return Err(Refusal::invalid("BAD_TTL", format!("{at}ttl_ms"), problem));
         }
         if matches!(operation.operation, Some(batch_operation::Operation::Check(_)))

@@ -17,7 +17,7 @@ use serde_json::{Map, json};
 
 use super::lock::run_under_key;
 use super::member::{Launcher, MemberArgs, duration, timeout};
-use super::waiting::{WaitArgs, acquire};
+use super::waiting::{WaitArgs, acquire, on_key};
 use crate::commands::records::fence::{FenceArgs, HeldLock};
 
 #[derive(Args, Debug)]
@@ -58,8 +58,14 @@ pub async fn run(args: ElectArgs, connection: &Connection) -> Result<(), Failure
             Err(Failure::usage(format!("--proclaim names a leader of {:?}, not of {key:?}", lock.key)))
         }
         (Some(value), Some(lock)) => {
-            let leader = args.fence.on(connection.client().await?).holding(key.clone(), lock.revision);
-            leader.update(key.clone(), value).await?;
+            let client = args.fence.on(connection.client().await?);
+            // An ordinary record would get a new revision, and its holder would lose it.
+            if client.leader(key.clone()).await?.is_some_and(|leader| leader.token == 0) {
+                return Err(Failure::refused(format!(
+                    "the record {key:?} was not taken by a campaign, and nothing was written; delete it, and campaign"
+                )));
+            }
+            client.holding(key.clone(), lock.revision).update(key.clone(), value).await?;
             output.show(|| "proclaimed", || json!({"lock": lock.to_string()}))
         }
         (Some(value), None) => Box::pin(campaign(args, value, connection)).await,
@@ -80,8 +86,8 @@ async fn campaign(args: ElectArgs, value: Bytes, connection: &Connection) -> Res
         .transpose()?;
     let (client, wait) = (fence.on(waiting.client(connection).await?), waiting.limit());
     let (mut stop, waiting) = (pin!(stopped_early()?), format!("campaigning in {key:?}"));
-    let lock =
-        acquire(&client, client.campaign(key.clone(), value, timeout, wait), &waiting, &mut stop).await?;
+    let attempt = on_key(&client, &key, client.campaign(key.clone(), value, timeout, wait));
+    let lock = acquire(&client, attempt, &waiting, &mut stop).await?;
     let late = format!("the election {key:?} has another leader; `evenkeel elect KEY` shows it");
     let lock = lock.ok_or_else(|| Failure::timed_out(late))?;
     if let Some(launcher) = launcher {
@@ -128,7 +134,7 @@ fn show(output: Output, leader: Option<Leader>) -> Result<(), Failure> {
         return print(readable(&leader.map(|leader| leader.value).unwrap_or_default()));
     }
     let leader = leader.map(|leader| {
-        let mut object = Map::from_iter([("token".to_owned(), json!(leader.token))]);
+        let mut object = Map::from_iter([("token".to_owned(), json!((leader.token > 0).then_some(leader.token)))]);
         insert_bytes(&mut object, "value", &leader.value);
         object
     });

@@ -14,7 +14,7 @@ use evenkeel_client::{ClientError, KeyLock};
 
 use super::guard::Ending;
 use super::member::TOKEN_VARIABLE;
-use super::waiting::{WaitArgs, acquire};
+use super::waiting::{WaitArgs, acquire, on_key};
 use crate::commands::pools::member::{Launcher, MemberArgs};
 use crate::commands::pools::pool_name;
 use crate::commands::records::fence::{FenceArgs, HeldLock};
@@ -46,7 +46,8 @@ pub async fn run(args: LockArgs, connection: &Connection) -> Result<(), Failure>
     let Some(name) = name else {
         let (key, ttl) = (key.unwrap_or_default(), launcher.join_options("", 1).timeout);
         let waiting = format!("waiting for the lock {key:?}");
-        let lock = acquire(&client, client.lock_key(key.clone(), ttl, wait), &waiting, &mut stop).await?;
+        let attempt = on_key(&client, &key, client.lock_key(key.clone(), ttl, wait));
+        let lock = acquire(&client, attempt, &waiting, &mut stop).await?;
         let lock = lock.ok_or_else(|| Failure::timed_out(format!("the lock {key:?} is held")))?;
         return run_under_key(&launcher, key, lock, stop).await;
     };
@@ -108,8 +109,8 @@ async fn hold(
         Ending::Exited(status) if is_held => Ok(ExitStatus::from_raw(status)),
         Ending::NotStarted(error) if is_held => Err(launcher.not_started(&error)),
         _ => Err(Failure::timed_out(format!(
-            "the lock {name} was lost, so the command was stopped: this process was suspended or evicted, or its \
-             heartbeats were not confirmed in time; if that recurs, raise --timeout"
+            "the lock {name} was lost, so the command was stopped: somebody took it away, this process was suspended, or its \
+             heartbeats were not confirmed in time; if the last recurs, raise --timeout"
         ))),
     }
 }

@@ -7,6 +7,7 @@ use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
 use evenkeel_client::{Client, ClientError};
+use evenkeel_protocol::v1::Consistency;
 use futures::FutureExt;
 use tokio::time::{sleep, timeout};
 
@@ -41,6 +42,22 @@ impl WaitArgs {
         } else {
             connection.client().await
         }
+    }
+}
+
+/// Runs an attempt to lock `key`. If that takes long because of a permanent record, it says so.
+pub async fn on_key<T>(client: &Client, key: &str, attempt: impl Future<Output = T>) -> T {
+    let warned = async {
+        sleep(WAIT_EXPECTED).await;
+        let found = Box::pin(client.get_with_ttl(key.to_owned(), Consistency::Linearizable)).await;
+        if found.ok().flatten().is_some_and(|record| record.ttl_ms == 0) {
+            note(format_args!("warning: the record {key:?} is no lock and never expires; delete it, or use another key"));
+        }
+        std::future::pending().await
+    };
+    tokio::select! {
+        ended = attempt => ended,
+        never = warned => never,
     }
 }
 
