@@ -1,5 +1,5 @@
 //! Pages of records in key order over all partitions: asks every partition for its share and a little more,
-//! and merges.
+//! and merges. Within one co-located group, it asks only that group's partition.
 //!
 //! A page ends before the first key that some partition might still precede, so no key is ever skipped. Pages
 //! are not one snapshot: a write between two pages may show up in the later one.
@@ -53,7 +53,7 @@ pub(crate) async fn page(
     value_bytes_max: usize,
     deadline: Instant,
 ) -> Result<(ListResponse, bool), Refusal> {
-    let partitions = match request.partition_id {
+    let mut partitions = match request.partition_id {
         0 => (1..=partitions_count).map(PartitionId).collect::<Vec<_>>(),
         one if one <= partitions_count => vec![PartitionId(one)],
         partition => return Err(Refusal::UnknownPartition { partition, partitions_count }),
@@ -67,6 +67,13 @@ pub(crate) async fn page(
         }
     };
     let token = PageToken::decode(&request.page_token, &request.prefix)?;
+    // A list that began in all partitions goes on repeating their positions.
+    if request.partition_id == 0
+        && let Some(only) = router.partition_of_prefix(common_prefix(&request))
+        && token.positions.iter().all(|at| at.partition_id == only.0)
+    {
+        partitions = vec![only];
+    }
     let stale = request.consistency() == Consistency::Stale;
     // Slices of the request would keep the whole message in memory while a partition has no leader.
     let [prefix, first_key, before_key] =
@@ -116,6 +123,9 @@ pub(crate) async fn page(
 /// What every listed key begins with, as far as the request shows it. Pure.
 pub(super) fn common_prefix(ListRequest { prefix, start, end, .. }: &ListRequest) -> &[u8] {
     let shared = start.iter().zip(end.iter()).take_while(|(of_start, of_end)| of_start == of_end).count();
+    // From "a/" up to "a0" is the prefix "a/".
+    let is_successor = end.len() == shared + 1 && start.get(shared).is_some_and(|byte| byte.checked_add(1) == Some(end[shared]));
+    let shared = shared + usize::from(is_successor);
     if shared > prefix.len() { &start[..shared] } else { prefix }
 }
 
@@ -297,6 +307,8 @@ mod tests {
     use std::collections::BTreeSet;
     use std::time::Duration;
 
+    use evenkeel_protocol::internal::v1::Routing;
+    use evenkeel_protocol::v2::Colocation;
     use proptest::prelude::*;
     use tokio::sync::watch;
 
@@ -389,6 +401,24 @@ mod tests {
         assert_eq!(leaderless.await.err(), Some(timed_out));
     }
 
+    #[tokio::test]
+    async fn a_prefix_has_a_partition_only_within_a_group() {
+        let (_publish, topology) = watch::channel(led_by(0));
+        let router = Router::unreachable(&contacts(), topology);
+        let rule = |(prefix, segments): (&str, u32)| Colocation { prefix: prefix.into(), segments };
+        let rules = [("all/", 0), ("one/", 1), ("two/", 2)].map(rule).to_vec();
+        router.learn(Routing { version: 2, partitions_count: 1_000, rules, sealed: Some(rule(("new/", 0))) });
+        for prefix in ["", "all", "one/", "one/42", "two/a/", "two/a/b", "new/a/", "other/a/"] {
+            assert_eq!(router.partition_of_prefix(prefix.as_bytes()), None, "{prefix}");
+        }
+        for prefix in ["all/", "all/a", "one//", "one/42/", "one/42/li", "two/a/b/"] {
+            for rest in ["", "x", "/x/y"] {
+                let of_key = router.partitioner(1_000)(format!("{prefix}{rest}").as_bytes());
+                assert_eq!(router.partition_of_prefix(prefix.as_bytes()), Some(of_key), "{prefix} {rest}");
+            }
+        }
+    }
+
     #[test]
     fn positions_are_those_of_the_first_page_or_none() {
         let partitions = [PartitionId(1), PartitionId(2)];
@@ -446,6 +476,14 @@ mod tests {
                 after = visited.last().unwrap().clone();
             }
             prop_assert_eq!(visited, seen_keys.into_iter().collect::<Vec<_>>());
+        }
+    }
+
+    #[test]
+    fn a_range_up_to_the_successor_of_a_prefix_has_that_prefix() {
+        for (start, end, shared) in [("a/", "a0", "a/"), ("a/7", "a0", "a/"), ("a/", "a00", "a"), ("a", "a0", "a"), ("a/", "", "")] {
+            let request = ListRequest { start: start.into(), end: end.into(), ..ListRequest::default() };
+            assert_eq!(common_prefix(&request), shared.as_bytes(), "{start}..{end}");
         }
     }
 }
