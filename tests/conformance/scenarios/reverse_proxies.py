@@ -55,7 +55,6 @@ def shipped(stage, program, port, api_port):
         (r"(listen |bind :)26500", rf"\g<1>{port}"),
         (r"(listen |bind :)8080", rf"\g<1>{api_port}"),
         (r"(listen|bind) :?(?=\d)", r"\1 127.0.0.1:"),
-        (r"evenkeel\.example\.net", "localhost"),
     ):
         text, count = re.subn(pattern, replacement, text)
         assert count, pattern
