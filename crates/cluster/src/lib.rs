@@ -6,6 +6,7 @@
 //! [`advice`] derives what an operator should do next, and [`health`] judges the whole cluster.
 
 pub mod advice;
+pub mod chain;
 mod freeze;
 mod group_health;
 pub mod health;

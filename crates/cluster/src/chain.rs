@@ -1,0 +1,182 @@
+//! What a backup may write: which changes of a watch belong before a cut, and whether a chain can continue.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use evenkeel_protocol::v2::{WatchEvent, WatchResponse};
+use evenkeel_protocol::{ClusterUuid, has_bug};
+
+/// A position for each partition.
+pub type Positions = BTreeMap<u32, u64>;
+
+/// Why the changes that a cluster offers do not continue those that were written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Gap {
+    #[error(
+        "partition {partition} no longer has the changes since the last file: they exceeded \
+         data.changes_retained_max, or it has lost data"
+    )]
+    Lost { partition: u32 },
+    #[error("partition {partition} reports a last change before one that was saved")]
+    Behind { partition: u32 },
+    #[error("another cluster responds")]
+    OtherCluster,
+    #[error("the cluster has {is} partitions, and had {was}")]
+    OtherPartitions { was: u32, is: u32 },
+}
+
+/// What positions belong to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Origin {
+    /// `None` below cluster version 0.2.
+    pub cluster: Option<ClusterUuid>,
+    pub partitions: u32,
+}
+
+impl Origin {
+    /// Fails unless positions of this origin mean the same `now`.
+    pub fn continues_in(self, now: Self) -> Result<(), Gap> {
+        if self.cluster.is_some() && self.cluster != now.cluster {
+            Err(Gap::OtherCluster)
+        } else if self.partitions != now.partitions {
+            Err(Gap::OtherPartitions { was: self.partitions, is: now.partitions })
+        } else {
+            Ok(())
+        }
+    }
+}
+
+/// Follows one watch up to a cut.
+///
+/// Changes beyond the cut are dropped, since a stream cannot hold one partition back while it waits for another.
+/// Whoever goes on opens a new watch after [`Self::positions`].
+#[derive(Clone, Debug)]
+pub struct Cutter {
+    positions: Positions,
+    /// The position of the last change that was admitted.
+    last_changes: Positions,
+    cut: Option<Positions>,
+    /// Partitions of which a change was dropped. Their positions no longer move.
+    closed: BTreeSet<u32>,
+}
+
+impl Cutter {
+    /// For a watch that begins after these positions.
+    pub fn new(after: Positions) -> Self {
+        Self { positions: after, last_changes: Positions::new(), cut: None, closed: BTreeSet::new() }
+    }
+
+    /// Removes the events beyond the cut. The caller writes the others. It admits nothing while it asks for a cut,
+    /// which may turn out to lie before those changes.
+    pub fn admit(&mut self, changes: &mut WatchResponse) {
+        let partition = changes.partition_id;
+        if self.closed.contains(&partition) {
+            return changes.events.clear();
+        }
+        let position = |event: &WatchEvent| event.record.as_ref().map_or(0, |record| record.position);
+        let cut = self.cut.as_ref().and_then(|cut| cut.get(&partition).copied()).unwrap_or(u64::MAX);
+        let mut reached = changes.position;
+        if let Some(beyond) = changes.events.iter().position(|event| position(event) > cut)
+            && !has_bug!(BackupPassesCut)
+        {
+            reached = position(&changes.events[beyond]) - 1;
+            changes.events.truncate(beyond);
+            self.closed.insert(partition);
+        }
+        if let Some(last) = changes.events.last() {
+            reached = reached.max(position(last));
+            self.last_changes.insert(partition, position(last));
+        }
+        let known = self.positions.entry(partition).or_default();
+        *known = reached.max(*known);
+    }
+
+    /// From now on, admits changes only up to these positions.
+    ///
+    /// # Errors
+    /// If the changes so far do not lead to that cut.
+    pub fn end_at(&mut self, cut: Positions) -> Result<(), Gap> {
+        assert!(self.cut.is_none(), "a second cut needs the changes that the first has dropped");
+        if !cut.keys().eq(self.positions.keys()) {
+            return Err(Gap::OtherPartitions { was: self.positions.len() as u32, is: cut.len() as u32 });
+        }
+        if let Some((partition, _)) = self.last_changes.iter().find(|(id, last)| Some(*last) > cut.get(id)) {
+            return Err(Gap::Behind { partition: *partition });
+        }
+        self.cut = Some(cut);
+        Ok(())
+    }
+
+    /// A partition that has not reached the cut yet.
+    pub fn awaited(&self) -> Option<u32> {
+        self.cut.iter().flatten().find(|(id, goal)| self.positions.get(id) < Some(*goal)).map(|(id, _)| *id)
+    }
+
+    /// Exactly the changes up to these positions were admitted. They may exceed the cut by entries that change
+    /// nothing, and so stay available in an idle partition.
+    pub fn positions(&self) -> &Positions {
+        &self.positions
+    }
+
+    /// For a partition that refuses to resume the watch. Its position is forgotten.
+    ///
+    /// # Errors
+    /// Always: only a new list makes up for lost changes.
+    pub fn lose(&mut self, partition: u32) -> Result<(), Gap> {
+        self.positions.remove(&partition);
+        if has_bug!(ChainIgnoresGap) { Ok(()) } else { Err(Gap::Lost { partition }) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use evenkeel_protocol::v2::Record;
+
+    use super::*;
+
+    /// The positions of the events that remain of a message.
+    fn admit(cutter: &mut Cutter, partition_id: u32, events: &[u64], position: u64) -> Vec<u64> {
+        let event = |position: &u64| WatchEvent {
+            record: Some(Record { position: *position, ..Record::default() }),
+            ..WatchEvent::default()
+        };
+        let events = events.iter().map(event).collect();
+        let mut changes = WatchResponse { partition_id, events, position, ..WatchResponse::default() };
+        cutter.admit(&mut changes);
+        changes.events.into_iter().map(|event| event.record.unwrap().position).collect()
+    }
+
+    #[test]
+    fn a_message_that_spans_the_cut_is_split() {
+        let mut cutter = Cutter::new([(1, 3), (2, 3)].into());
+        assert_eq!(admit(&mut cutter, 1, &[4], 4), [4]);
+        cutter.end_at([(1, 6), (2, 5)].into()).unwrap();
+        assert_eq!(admit(&mut cutter, 1, &[6, 6, 9, 10], 10), [6, 6]);
+        assert!(admit(&mut cutter, 1, &[], 12).is_empty());
+        assert_eq!(cutter.awaited(), Some(2));
+        assert_eq!(admit(&mut cutter, 2, &[5], 7), [5]);
+        assert_eq!((cutter.awaited(), cutter.positions()), (None, &[(1, 8), (2, 7)].into()));
+    }
+
+    #[test]
+    fn an_idle_partition_keeps_its_later_position() {
+        let mut cutter = Cutter::new([(1, 40)].into());
+        cutter.end_at([(1, 0)].into()).unwrap();
+        assert_eq!((cutter.awaited(), cutter.positions()), (None, &[(1, 40)].into()));
+    }
+
+    #[test]
+    fn gaps_end_a_chain() {
+        let mut cutter = Cutter::new([(1, 3)].into());
+        admit(&mut cutter, 1, &[5], 5);
+        assert_eq!(cutter.end_at([(1, 4)].into()), Err(Gap::Behind { partition: 1 }));
+        assert_eq!(cutter.end_at([(1, 5), (2, 5)].into()), Err(Gap::OtherPartitions { was: 1, is: 2 }));
+        assert_eq!(cutter.lose(1), Err(Gap::Lost { partition: 1 }));
+
+        let origin = |partitions| Origin { cluster: Some(ClusterUuid::random()), partitions };
+        let ours = origin(3);
+        assert_eq!(ours.continues_in(ours), Ok(()));
+        assert_eq!(ours.continues_in(origin(3)), Err(Gap::OtherCluster));
+        let grown = Origin { partitions: 4, ..ours };
+        assert_eq!(ours.continues_in(grown), Err(Gap::OtherPartitions { was: 3, is: 4 }));
+    }
+}
