@@ -1,14 +1,15 @@
 //! Compiles `proto/` with protox, so that no system protoc is needed.
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use prost::Message;
 
-const FILES: [&str; 14] = [
+const FILES: [&str; 15] = [
     "evenkeel/v1/records.proto",
     "evenkeel/v1/cluster.proto",
     "evenkeel/v1/pools.proto",
     "evenkeel/v2/pools.proto",
     "evenkeel/v2/records.proto",
+    "evenkeel/v3/backups.proto",
     "evenkeel/v3/elections.proto",
     "evenkeel/v3/records.proto",
     "evenkeel/internal/v1/command.proto",
@@ -43,5 +44,16 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".evenkeel.internal.v1.Command.routing")
         .boxed(".evenkeel.internal.v1.Command.tick")
         .compile_fds(descriptors)?;
-    Ok(())
+    give_cut_a_default(&out.join("evenkeel.v2.rs"))
+}
+
+/// Release 0.4.0 exported the server trait of `evenkeel.v2.Records` without `Cut`, and programs that implement it must
+/// still compile. tonic's own defaults would remove the trait's stream type.
+fn give_cut_a_default(generated: &Path) -> Result<(), Box<dyn std::error::Error>> {
+    const RESULT: &str = "tonic::Response<super::CutResponse>, tonic::Status>";
+    let code = std::fs::read_to_string(generated)?;
+    let (before, after) =
+        code.split_once(&format!("{RESULT};")).ok_or("no trait declares Cut as expected")?;
+    let body = r#"{ Err(tonic::Status::unimplemented("Cut")) }"#;
+    Ok(std::fs::write(generated, format!("{before}{RESULT} {body}{after}"))?)
 }

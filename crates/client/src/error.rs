@@ -325,7 +325,7 @@ pub(crate) fn did_nothing(status: &Status) -> bool {
         // This reason ends a stream that has writes in flight.
         || is_exhausted(status) && reason(status).as_deref() != Some("ANSWERS_UNTAKEN")
         || is_rejected_unread(status)
-        || matches!(reason(status).as_deref(), Some("NO_LEADER" | "NO_TOPOLOGY" | "STOPPING"))
+        || matches!(reason(status).as_deref(), Some("NO_LEADER" | "NO_TOPOLOGY" | "RESTORING" | "STOPPING"))
 }
 
 /// The status that a separate call would have got for a write that was the only operation of its batch.

@@ -25,6 +25,7 @@
 //! ```
 
 mod attempts;
+mod backups;
 mod batch;
 mod call;
 mod change_cursor;

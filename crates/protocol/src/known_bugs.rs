@@ -1,11 +1,11 @@
-//! Planted bugs of pools and records. Each removes one safety rule, and is dormant until it is enabled by name.
+//! Planted bugs of pools, records and backups. Each removes one safety rule, and is dormant until it is enabled by name.
 //!
 //! Compiled only with the feature `known-bugs`, and only the simulation wakes them. They are here because
 //! their crates have no other in common.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
-/// The bugs; those of pools come first.
+/// The bugs; those of pools come first, and those of backups last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd)]
 #[repr(u8)]
 pub enum SharedBug {
@@ -33,11 +33,19 @@ pub enum SharedBug {
     TouchAnyRevision,
     /// A prefix is found empty, and its rule activated, without a seal.
     ActivateBeforeSealed,
+    /// The first round's positions count as a cut.
+    CutSkipsSecondRound,
+    /// A cut is read from any replica.
+    CutReadsStale,
+    /// A backup writes all of a watch message that spans its cut.
+    BackupPassesCut,
+    /// A chain goes on after changes were lost.
+    ChainIgnoresGap,
 }
 
 impl SharedBug {
     /// All of them, with the names that wake them.
-    pub const ALL: [(Self, &str); 12] = [
+    pub const ALL: [(Self, &str); 16] = [
         (Self::SilenceReleases, "silence-releases"),
         (Self::ReloadReleased, "reload-released"),
         (Self::FollowOldAssignment, "follow-old-assignment"),
@@ -50,6 +58,10 @@ impl SharedBug {
         (Self::ForgetIncrementResult, "forget-increment-result"),
         (Self::TouchAnyRevision, "touch-any-revision"),
         (Self::ActivateBeforeSealed, "activate-before-sealed"),
+        (Self::CutSkipsSecondRound, "cut-skips-second-round"),
+        (Self::CutReadsStale, "cut-reads-stale"),
+        (Self::BackupPassesCut, "backup-passes-cut"),
+        (Self::ChainIgnoresGap, "chain-ignores-gap"),
     ];
 
     /// Gives this process the bug from now on.

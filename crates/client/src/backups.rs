@@ -1,0 +1,138 @@
+//! The calls that backups and restores make besides reads and writes.
+//!
+//! Servers before release 0.5.0 refuse each of them with `UNIMPLEMENTED`.
+
+use std::time::Duration;
+
+use evenkeel_protocol::v2::{CutRequest, CutResponse};
+use evenkeel_protocol::v3::backups_client::BackupsClient;
+use evenkeel_protocol::v3::{
+    BeginRestoreRequest, EndRestoreRequest, EndRestoreResponse, FollowerReport, ForgetFollowerRequest,
+    GetRestoreRequest,
+};
+use tokio::time::{Instant, sleep};
+use tonic::Code;
+
+use crate::call::CARRIED_BYTES_PER_S_MIN;
+use crate::client::Client;
+use crate::error::ClientError;
+use crate::gateways::Link;
+use crate::rpc::records_v2;
+
+/// A cut takes many round trips and may wait for its turn, so an attempt gets as long as a response of this size.
+const CUT_LIKE_BYTES: usize = 8 * CARRIED_BYTES_PER_S_MIN;
+/// Longer than the longest timeout of a pool's member.
+const EVICTION_WAIT_MAX: Duration = Duration::from_secs(360);
+const EVICTION_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+impl Client {
+    /// One position of each partition, all current at one instant. Under load, writes pause as in a leader transfer.
+    ///
+    /// # Errors
+    /// `DeadlineExceeded` while a partition has no leader, or leaders may not pause again yet.
+    pub async fn cut(&self) -> Result<CutResponse, ClientError> {
+        let send = |link: Link, request| async move { records_v2(link.channel).cut(request).await };
+        let (route, deadline) = (&mut self.core.gateways.first(), self.core.deadline());
+        let cut = self.core.call_until(route, deadline, CUT_LIKE_BYTES, "cut", CutRequest {}, send).await;
+        cut.map_err(ClientError::explaining_gateway_before_0_5)
+    }
+
+    /// Marks the cluster as being restored from `source`, so that it grants no shard or lock. Returns the restore's id
+    /// once the owners of shards have released them or expired.
+    ///
+    /// # Errors
+    /// `Refused` without the role `write` for all keys. After `DeadlineExceeded` the cluster may be marked.
+    pub async fn begin_restore(&self, source: impl Into<String>) -> Result<u64, ClientError> {
+        const CALL: &str = "begin restore";
+        let begin =
+            BeginRestoreRequest { restore_id: rand::random_range(1..=u64::MAX), source: source.into() };
+        let send = |link: Link, request| async move {
+            BackupsClient::new(link.channel).begin_restore(request).await
+        };
+        let (began, mut attempts) = (Instant::now(), 0);
+        loop {
+            let begun = self.core.call(CALL, begin.clone(), send).await;
+            let owned = begun.map_err(ClientError::explaining_gateway_before_0_5)?.owned_shards;
+            if owned == 0 {
+                return Ok(begin.restore_id);
+            }
+            attempts += 1;
+            if began.elapsed() >= EVICTION_WAIT_MAX {
+                let last =
+                    format!("{owned} shards still have owners; stop the members in `evenkeel pools list`");
+                let timeout = EVICTION_WAIT_MAX;
+                return Err(ClientError::DeadlineExceeded {
+                    call: CALL,
+                    timeout,
+                    attempts,
+                    in_doubt: true,
+                    last,
+                });
+            }
+            sleep(EVICTION_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Removes the mark of this restore. Returns false if a later restore has taken its place.
+    ///
+    /// # Errors
+    /// As [`Client::begin_restore`].
+    pub async fn end_restore(&self, id: u64) -> Result<bool, ClientError> {
+        Ok(!self.unmark(id).await?.is_marked)
+    }
+
+    /// Removes the mark of any restore, and returns whether there was one.
+    ///
+    /// # Errors
+    /// As [`Client::begin_restore`].
+    pub async fn abandon_restore(&self) -> Result<bool, ClientError> {
+        Ok(self.unmark(0).await?.was_marked)
+    }
+
+    async fn unmark(&self, restore_id: u64) -> Result<EndRestoreResponse, ClientError> {
+        let send =
+            |link: Link, request| async move { BackupsClient::new(link.channel).end_restore(request).await };
+        let ended = self.core.call("end restore", EndRestoreRequest { restore_id }, send).await;
+        ended.map_err(ClientError::explaining_gateway_before_0_5)
+    }
+
+    /// The source of the restore that is running or was interrupted, if there is one.
+    ///
+    /// # Errors
+    /// `DeadlineExceeded` if the system group is without a leader for too long.
+    pub async fn unfinished_restore(&self) -> Result<Option<String>, ClientError> {
+        let send =
+            |link: Link, request| async move { BackupsClient::new(link.channel).get_restore(request).await };
+        let found = self.core.call("get restore", GetRestoreRequest {}, send).await;
+        Ok(found.map_err(ClientError::explaining_gateway_before_0_5)?.source)
+    }
+
+    /// Tells the cluster how far a following backup has come, so that it warns when that falls behind.
+    ///
+    /// # Errors
+    /// As [`Client::record_backup`]; `Refused` with the reason `TOO_MANY_FOLLOWERS`.
+    pub async fn report_follower(&self, report: FollowerReport) -> Result<(), ClientError> {
+        let send = |link: Link, request| async move {
+            BackupsClient::new(link.channel).report_follower(request).await
+        };
+        let reported = self.core.call("report follower", report, send).await;
+        reported.map(drop).map_err(ClientError::explaining_gateway_before_0_5)
+    }
+
+    /// Ends the warnings about a following backup that was removed. Needs the role `operate`.
+    ///
+    /// # Errors
+    /// `Refused` with the reason `UNKNOWN_FOLLOWER`.
+    pub async fn forget_follower(&self, name: impl Into<String>) -> Result<(), ClientError> {
+        let send = |link: Link, request| async move {
+            BackupsClient::new(link.channel).forget_follower(request).await
+        };
+        match self.core.call("forget follower", ForgetFollowerRequest { name: name.into() }, send).await {
+            // A demand for `operate` says nothing about the gateway's age here.
+            Err(error) if error.code() == Some(Code::Unimplemented) => {
+                Err(error.explaining_gateway_before_0_5())
+            }
+            forgotten => forgotten.map(drop),
+        }
+    }
+}
