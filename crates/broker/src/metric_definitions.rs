@@ -81,10 +81,11 @@ evenkeel_protocol::metric_table! {
     histogram TRANSFER_FROZEN_SECONDS = "evenkeel_transfer_frozen_seconds", "How long a transfer paused writes.";
     histogram TRANSFER_PHASE_SECONDS = "evenkeel_transfer_phase_seconds",
         "How long transfers were in each phase: probe, catch_up, freeze, election.";
+    histogram CUT_PAUSE_SECONDS = "evenkeel_cut_pause_seconds", "How long this broker's leaders paused writes for a backup's cut.";
     gauge EXPIRING_RECORDS = "evenkeel_expiring_records", "Records with a TTL in the partitions that this broker leads.";
     counter EXPIRED_RECORDS = "evenkeel_expired_records_total", "Records that have expired while this broker led.";
     histogram EXPIRY_LATENESS_SECONDS = "evenkeel_expiry_lateness_seconds",
-        "How long records outlived their TTL, by their partition's clock, which stands still without a leader.",
+        "How long records outlived their TTL, apart from time lost before their partition's last election.",
         LATENESS_SECONDS;
     counter LEADERSHIPS_LOADED = "evenkeel_leaderships_loaded_total",
         "Times this broker's replica started its leader-only services.";
@@ -146,6 +147,7 @@ fn describe() {
         counter!(TRANSFERS, "result" => result.as_str_name()).increment(0);
     }
     drop(histogram!(TRANSFER_FROZEN_SECONDS));
+    drop(histogram!(CUT_PAUSE_SECONDS));
     expiring_records(0);
     expired(std::iter::empty());
 }
@@ -420,6 +422,10 @@ pub fn disk_full(is_full: bool) {
 
 pub fn transfer_ended(result: &'static str) {
     counter!(TRANSFERS, "result" => result).increment(1);
+}
+
+pub fn cut_paused(paused: Duration) {
+    histogram!(CUT_PAUSE_SECONDS).record(paused.as_secs_f64());
 }
 
 pub fn transfer_took(paused: Duration, phases: [(&'static str, Duration); 4]) {

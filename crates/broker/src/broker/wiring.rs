@@ -155,6 +155,7 @@ impl Broker {
             free_space: parts.free_space.clone(),
             flow: parts.flow.clone(),
             identity: parts.identity.clone(),
+            cuts: Default::default(),
         };
         let raft = RaftService {
             stopwatch: crate::clock::Stopwatch::start(),

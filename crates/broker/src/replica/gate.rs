@@ -1,4 +1,4 @@
-//! What a leader transfer does to a replica.
+//! What a leader transfer, or a cut, does to a replica.
 //!
 //! Every proposal and every lease read holds the *gate* open until it completes. A transfer closes the gate,
 //! which waits for them, and only then sends TimeoutNow. So a planned leader change leaves no write of unknown
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use evenkeel_protocol::Epoch;
 use parking_lot::MutexGuard;
-use tokio::sync::{Mutex, OwnedRwLockWriteGuard, RwLock, RwLockReadGuard};
+use tokio::sync::{Mutex, Notify, OwnedRwLockWriteGuard, RwLock, RwLockReadGuard};
 
 use super::Replica;
 use super::batcher::Throttle;
@@ -25,6 +25,8 @@ pub(super) struct Gate {
     open: Arc<RwLock<()>>,
     /// Held during a transfer, or a change of members.
     transfer: Mutex<()>,
+    /// Ends a hold, which would use up the transfer's pause.
+    transfer_began: Notify,
     /// The term in which a transfer was abandoned after TimeoutNow. Its target may still win, because voters
     /// ignore the lease for it, so this leadership serves no lease reads.
     lease_void_in_term: AtomicU64,
@@ -77,7 +79,28 @@ impl Replica {
     pub fn try_begin_transfer(&self) -> Option<TransferGuard<'_>> {
         let _exclusive = self.gate.transfer.try_lock().ok()?;
         let throttle = self.batcher.throttle();
-        Some(TransferGuard { _unlimited: self.replication.transfers.one(), throttle, _exclusive })
+        let _unlimited = self.replication.transfers.one();
+        self.gate.transfer_began.notify_waiters();
+        Some(TransferGuard { _unlimited, throttle, _exclusive })
+    }
+
+    /// Keeps the gate closed until the future is dropped, and returns at once if a transfer needs the gate. Drops
+    /// `draining` when all earlier proposals have completed.
+    pub async fn hold_writes(&self, draining: impl Send) {
+        let transfer_began = self.gate.transfer_began.notified();
+        if self.replication.transfers.any() {
+            return;
+        }
+        let held = async move {
+            let _closed = self.gate.open.write().await;
+            drop(draining);
+            std::future::pending::<()>().await;
+        };
+        tokio::select! {
+            biased;
+            () = transfer_began => {}
+            () = held => {}
+        }
     }
 
     /// Closes the gate once all earlier proposals have completed. On a timeout it stays open.

@@ -14,6 +14,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::admission::{InFlightLimits, readable, routing_unknown, unknown_partition};
+use super::cuts::Cuts;
 use super::writes::Writer;
 use super::{gets, watches};
 use crate::change_feed::ChangeFeeds;
@@ -43,6 +44,7 @@ pub struct BrokerService {
     pub free_space: FreeSpace,
     pub flow: FlowControl,
     pub identity: LocalIdentity,
+    pub cuts: Cuts,
 }
 
 #[tonic::async_trait]
@@ -198,6 +200,13 @@ impl broker_server::Broker for BrokerService {
         let set = self.exporting.set(phase).await;
         set.map_err(|error| Status::internal(format!("the data directory cannot be written: {error}")))?;
         Ok(Response::new(pb::SetExportingResponse {}))
+    }
+
+    async fn last_changes(
+        &self,
+        request: Request<pb::LastChangesRequest>,
+    ) -> Result<Response<pb::LastChangesResponse>, Status> {
+        self.cuts.round(&self.registry, request.into_inner()).await.map(Response::new)
     }
 }
 

@@ -10,6 +10,7 @@ mod appends;
 pub mod broker;
 mod callers;
 pub mod credentials;
+pub mod cuts;
 mod exporting;
 mod get_responses;
 mod gets;

@@ -21,8 +21,9 @@ use super::change_tail::{ChangeTail, TailSlot};
 use super::changes_page::{Changes, ChangesPage};
 use super::checksum::Checksum;
 use super::incarnation::Incarnation;
-use super::layout::{Kind, PartitionRow, Scope, StoredRecord, number_of_key};
+use super::layout::{Kind, PartitionRow, Scope, StoredRecord, number_of_key, row_key};
 use super::markers::{MarkerWait, Markers};
+use super::renewals;
 use super::store_inner::StoreInner;
 use crate::lsm::database::StateView;
 use crate::type_config::GroupId;
@@ -124,7 +125,7 @@ impl PartitionReader {
     pub fn is_cached(&self, key: &[u8]) -> bool {
         let generation = self.shared.generation.load(Ordering::Acquire);
         let scope = Scope { partition: self.shared.partition, generation };
-        self.store.database.is_cached(&scope.key(Kind::Record, key))
+        renewals::is_cached(&*self.store.database, scope, key, self.expiring() > 0)
     }
 
     /// The record with this key, if it exists.
@@ -134,10 +135,14 @@ impl PartitionReader {
 
     /// The same, with its token if it is a key lock.
     pub fn find(&self, key: &[u8]) -> io::Result<Found> {
-        let stored =
-            self.on_live_generation(|scope| self.store.database.get(&scope.key(Kind::Record, key)))?;
+        let get = |row: &[u8]| self.store.database.get(row);
+        // A record that is replaced between the two reads may show less of its TTL than it had left.
+        let stored = self.on_live_generation(|scope| {
+            get(&scope.key(Kind::Record, key))?
+                .map(|stored| renewals::record(scope, key, stored, get))
+                .transpose()
+        })?;
         let Some(stored) = stored else { return Ok(Found::default()) };
-        let stored = StoredRecord::decode(stored.into())?;
         let lock_token = stored.lock.map_or(0, |lock| lock.token);
         Ok(Found { record: Some(self.record(Bytes::copy_from_slice(key), stored)), lock_token })
     }
@@ -154,7 +159,8 @@ impl PartitionReader {
             if bytes > bytes_max && !page.records.is_empty() {
                 return Ok(ListPage { more: true, ..ListPage::at(&row) });
             }
-            page.records.push(self.record(key, StoredRecord::decode(stored.into())?));
+            let stored = renewals::record(scope, &key, stored, |row| view.get(row))?;
+            page.records.push(self.record(key, stored));
         }
         Ok(page)
     }
@@ -180,10 +186,11 @@ impl PartitionReader {
         if !scan.after_key.is_empty() {
             from = from.max([&scope.key(Kind::Record, scan.after_key)[..], &[0]].concat());
         }
-        let end = match scan.before_key {
-            [] => scope.end(Kind::Record).to_vec(),
-            before_key => scope.key(Kind::Record, before_key),
-        };
+        // The range ends with the prefix: finding the first record beyond it may pass any number of tombstones.
+        let mut end = successor(scope.key(Kind::Record, scan.prefix));
+        if !scan.before_key.is_empty() {
+            end = end.min(scope.key(Kind::Record, scan.before_key));
+        }
         if from >= end {
             return Ok(page);
         }
@@ -191,14 +198,12 @@ impl PartitionReader {
         for item in view.range(&from, &end) {
             let (key, stored) = item?;
             let key = Bytes::from(key).slice(Scope::PREFIX_BYTES..);
-            if !key.starts_with(scan.prefix) {
-                break;
-            }
+            debug_assert!(key.starts_with(scan.prefix), "the range has no other keys");
             if page.records.len() >= limit || (bytes >= bytes_max && !page.records.is_empty()) {
                 page.more = true;
                 break;
             }
-            let mut stored = StoredRecord::decode(stored.into())?;
+            let mut stored = renewals::record(scope, &key, stored, |row| view.get(row))?;
             if scan.keys_only {
                 stored.value = Bytes::new();
             }
@@ -257,6 +262,16 @@ impl PartitionReader {
     /// Index of the last applied log entry, 0 if there is none; changes when there is something new to read.
     pub fn applied(&self) -> watch::Receiver<u64> {
         self.shared.applied.subscribe()
+    }
+
+    /// The position of the last change, unless a release that did not note it has applied that, and the index of the
+    /// last applied entry. No read has shown a later change. Takes as long as [`Self::get`].
+    pub fn last_change(&self) -> io::Result<(Option<u64>, u64)> {
+        let partition = self.shared.partition;
+        let row = self.store.database.get(&row_key(partition))?;
+        self.shared.incarnation.check(partition)?;
+        let row = row.map_or(Ok(PartitionRow::empty(0)), |row| PartitionRow::parse(partition, &row))?;
+        Ok((row.changes_last, row.position()))
     }
 
     /// The running checksum, with the entry that it belongs to.
@@ -377,6 +392,15 @@ impl PartitionReader {
             ..stored.into_record(self.shared.partition, key)
         }
     }
+}
+
+/// The first key after all that begin with this one, whose first byte is a [`Kind`].
+fn successor(mut key: Vec<u8>) -> Vec<u8> {
+    while key.pop_if(|last| *last == u8::MAX).is_some() {}
+    if let Some(last) = key.last_mut() {
+        *last += 1;
+    }
+    key
 }
 
 impl ListPage {
