@@ -11,7 +11,7 @@ use super::fitness::Observation;
 use super::interventions::Intervention;
 use super::placement::{place, place_released, take_offers};
 use super::refused::Refused;
-use super::state::{Member, MemberRef, Pool, State, member_mut, pool_mut};
+use super::state::{Member, MemberRef, Pool, Restore, State, member_mut, pool_mut};
 use super::{fitness, plan};
 
 pub(super) const POOLS_MAX: usize = 1_024;
@@ -43,6 +43,10 @@ pub(super) enum Change {
     Withdraw(Vec<(MemberRef, u64)>),
     Delete(String),
     RaiseTokens(u64),
+    /// Stops all grants, and evicts the owners: what they have loaded is about to be replaced.
+    BeginRestore(Restore),
+    /// Ends the restore with this id, or any.
+    EndRestore(Option<u64>),
 }
 
 impl Change {
@@ -72,6 +76,36 @@ impl Change {
                 Ok(())
             }
             Self::Delete(pool) => delete(draft, pool),
+            Self::BeginRestore(restore) => {
+                begin_restore(draft, restore);
+                Ok(())
+            }
+            Self::EndRestore(id) => {
+                end_restore(draft, *id);
+                Ok(())
+            }
+        }
+    }
+}
+
+fn begin_restore(draft: &mut State, restore: &Restore) {
+    if draft.restore.as_ref().is_none_or(|known| known.id != restore.id) {
+        draft.restore = Some(restore.clone());
+    }
+    for (name, pool) in draft.pools.clone() {
+        for (id, _) in pool.members.iter().filter(|(_, member)| member.shards_count() > 0 && !member.evicted)
+        {
+            let member = member_mut(pool_mut(draft, &name), id);
+            member.evicted = !member.owns.is_empty();
+            member.offered.clear();
+        }
+    }
+}
+
+fn end_restore(draft: &mut State, id: Option<u64>) {
+    if draft.restore.take_if(|restore| id.is_none_or(|id| id == restore.id)).is_some() {
+        for name in draft.pools.clone().into_keys() {
+            place(draft, &name);
         }
     }
 }

@@ -3,7 +3,7 @@
 //! Every gateway keeps a copy of all pools, and changes them by compare-and-set in the system group. The
 //! modules, from the top:
 //!
-//! - `service` and `rebalance` serve requests. `sweeper` acts when time has passed.
+//! - `service`, `rebalance` and `restores` serve requests. `sweeper` acts when time has passed.
 //! - `committer` keeps the copy and commits changes; `heartbeats` writes heartbeats. Each has one write in
 //!   flight, however many members there are.
 //! - `store` is the layout in the system group.
@@ -23,6 +23,7 @@ mod plan;
 mod rebalance;
 mod refused;
 mod requests;
+mod restores;
 mod service;
 mod state;
 mod store;
@@ -34,3 +35,4 @@ mod timers;
 pub use interventions::Intervention;
 pub use refused::Refused;
 pub use service::{PoolChanges, Pools};
+pub use state::Restore;

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::state::{Pool, State, member_mut, pool_mut};
 
-/// Hands out the vacant shards.
+/// Hands out the vacant shards, except during a restore.
 pub(super) fn place(draft: &mut State, name: &str) {
     place_released(draft, name, None, None);
 }
@@ -19,7 +19,7 @@ pub(super) fn place_released(
     released_by: Option<&str>,
     moved: Option<(String, u32)>,
 ) {
-    let Some(pool) = draft.pools.get(name) else { return };
+    let Some(pool) = draft.pools.get(name).filter(|_| draft.restore.is_none()) else { return };
     for (id, shards) in takers(pool, released_by, moved) {
         let member = member_mut(pool_mut(draft, name), &id);
         member.offered.extend(shards);
@@ -72,7 +72,7 @@ pub(super) fn takers(
 
 /// Turns a member's offers into grants. Nothing else grants a shard.
 pub(super) fn take_offers(draft: &mut State, name: &str, id: &str) {
-    if !draft.member(name, id).is_ok_and(|member| !member.offered.is_empty()) {
+    if draft.restore.is_some() || !draft.member(name, id).is_ok_and(|member| !member.offered.is_empty()) {
         return;
     }
     let first_token = draft.last_token + 1;

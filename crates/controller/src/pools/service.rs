@@ -30,6 +30,15 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a new cluster, or a gateway that has just started, may take to learn the cluster version.
 const VERSION_WAIT_MAX: Duration = Duration::from_millis(1_500);
 
+/// What a gateway has last read about restores.
+#[derive(Default)]
+pub(super) struct RestoreCache {
+    /// When the read began, and whether a restore was unfinished.
+    pub(super) seen: Mutex<Option<(Instant, bool)>>,
+    /// One read serves all key locks that wait.
+    pub(super) reading: tokio::sync::Mutex<()>,
+}
+
 /// The pools of the cluster. Cheap to clone.
 #[derive(Clone)]
 pub struct Pools {
@@ -39,6 +48,7 @@ pub struct Pools {
     pub(super) stopping: CancellationToken,
     /// A member that has missed heartbeats, by pool.
     pub(super) overdue: Arc<Mutex<BTreeMap<String, String>>>,
+    pub(super) restore: Arc<RestoreCache>,
     heartbeats: Heartbeats,
     waiters: Arc<Semaphore>,
 }
@@ -56,7 +66,19 @@ impl Pools {
         let work = async move {
             tokio::join!(Box::pin(commits), Box::pin(writes));
         };
-        (Self { committer, store, topology, stopping, overdue, heartbeats, waiters }, work)
+        (
+            Self {
+                committer,
+                store,
+                topology,
+                stopping,
+                overdue,
+                restore: Arc::default(),
+                heartbeats,
+                waiters,
+            },
+            work,
+        )
     }
 
     /// Adds a member, and creates its pool if that is new.

@@ -22,6 +22,19 @@ pub(super) struct State {
     /// Of all pools, including deleted ones.
     pub(super) last_token: u64,
     pub(super) pools: BTreeMap<String, Arc<Pool>>,
+    /// While there is one, no shard is granted.
+    pub(super) restore: Option<Restore>,
+}
+
+/// A restore of the whole cluster that has not finished. Stored, so the field names are fixed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Restore {
+    pub id: u64,
+    /// In RFC 3339.
+    pub since: String,
+    /// What its client has called the backup.
+    pub source: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -256,13 +269,18 @@ impl State {
                 PoolDelta { head: after.map(|pool| pool.head.clone()), members: members.collect() },
             )
         });
-        Delta { revision: next.revision, last_token: next.last_token, pools: pools.collect() }
+        let restore =
+            (self.restore != next.restore).then(|| RestoreDelta { unfinished: next.restore.clone() });
+        Delta { revision: next.revision, last_token: next.last_token, pools: pools.collect(), restore }
     }
 
     /// A delta holds whole records, so it may be applied to records that are newer already, as long as all
     /// later deltas follow.
     pub(super) fn apply(&mut self, delta: Delta) {
         (self.revision, self.last_token) = (delta.revision, delta.last_token);
+        if let Some(RestoreDelta { unfinished }) = delta.restore {
+            self.restore = unfinished;
+        }
         for (name, PoolDelta { head, members }) in delta.pools {
             let Some(head) = head else {
                 self.pools.remove(&name);
@@ -300,6 +318,14 @@ pub(super) struct Delta {
     pub(super) revision: u64,
     pub(super) last_token: u64,
     pub(super) pools: BTreeMap<String, PoolDelta>,
+    /// Absent unless it has changed, so that the commits of gateways before release 0.5.0 keep it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) restore: Option<RestoreDelta>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct RestoreDelta {
+    pub(super) unfinished: Option<Restore>,
 }
 
 /// `None` stands for a removal.

@@ -6,6 +6,7 @@
 //! pools/member/POOL/ID   a member, and what it owns
 //! pools/log/REVISION     what each of the last commits changed
 //! pools/beat/POOL/ID     nothing but its version, which each heartbeat raises
+//! pools/restore          the restore that has not finished, if there is one
 //! ```
 //!
 //! A gateway reads the pools and members once, and then follows the log. Heartbeats touch neither, so they
@@ -20,6 +21,7 @@ use super::timers::Beats;
 use crate::system_store::{Batch, CHANGE_ATTEMPTS_MAX, Expect, SystemStore, SystemStoreError, Versioned};
 
 pub(super) const HEAD_KEY: &str = "pools/head";
+pub(super) const RESTORE_KEY: &str = "pools/restore";
 const POOLS: &str = "pools/pool/";
 const MEMBERS: &str = "pools/member/";
 const LOG: &str = "pools/log/";
@@ -84,7 +86,8 @@ impl PoolStore {
 
     /// The lists are no snapshot: records may be newer than `head` until the log has been replayed.
     async fn read_all(&self, Head { revision, last_token, .. }: Head) -> Result<State, SystemStoreError> {
-        let mut state = State { revision, last_token, ..State::default() };
+        let restore = self.store.get(RESTORE_KEY).await?.map(|stored| stored.value);
+        let mut state = State { revision, last_token, restore, ..State::default() };
         for (key, Versioned { value: head, .. }) in self.store.list::<PoolHead>(POOLS).await? {
             state.pools.insert(key[POOLS.len()..].to_owned(), Arc::new(Pool { head, ..Pool::default() }));
         }
@@ -113,7 +116,7 @@ impl PoolStore {
     /// changes is not stored.
     pub(super) async fn commit(&mut self, draft: State, conditions: Batch) -> Result<(), SystemStoreError> {
         let delta = self.state.delta_to(&draft);
-        if delta.pools.is_empty() && draft.last_token == self.state.last_token {
+        if delta.pools.is_empty() && delta.restore.is_none() && draft.last_token == self.state.last_token {
             return Ok(());
         }
         // The head is written by every commit and by nothing else, so its version is the revision.
@@ -139,6 +142,11 @@ fn add_delta(batch: &mut Batch, delta: &Delta) -> Result<(), SystemStoreError> {
     batch.put(&log_key(delta.revision), delta, Expect::Anything)?;
     if let Some(oldest) = delta.revision.checked_sub(LOG_ENTRIES_KEPT) {
         batch.delete(&log_key(oldest), Expect::Anything);
+    }
+    match delta.restore.as_ref().map(|restore| &restore.unfinished) {
+        Some(Some(restore)) => batch.put(RESTORE_KEY, restore, Expect::Anything)?,
+        Some(None) => batch.delete(RESTORE_KEY, Expect::Anything),
+        None => {}
     }
     for (name, pool) in &delta.pools {
         match &pool.head {

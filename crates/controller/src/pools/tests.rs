@@ -11,7 +11,7 @@ use super::plan::Progress;
 use super::rebalance::rehearse;
 use super::refused::Refused;
 use super::requests::check_join;
-use super::state::{MemberRef, State};
+use super::state::{MemberRef, Restore, State};
 use super::timers::{Beats, Due, Timers};
 
 pub(super) const POOL: &str = "p";
@@ -27,7 +27,7 @@ pub(super) fn commit(state: &mut State, change: &Change) -> Result<(), Refused> 
     let mut draft = state.draft();
     let result = change.apply(&mut draft);
     let delta = state.delta_to(&draft);
-    if !delta.pools.is_empty() {
+    if !delta.pools.is_empty() || delta.restore.is_some() {
         assert_eq!(result, Ok(()), "a refused change has changed something");
         state.apply(serde_json::from_slice(&serde_json::to_vec(&delta).unwrap()).unwrap());
         assert_eq!(*state, draft);
@@ -413,4 +413,53 @@ fn the_oldest_idle_lock_makes_room() {
         Change::Join(JoinRequest { pool: number.to_string(), ..joining("a", 1) }).apply(&mut state).unwrap();
     }
     assert_eq!((reason(state.pool(POOL)), state.pools.len()), ("UNKNOWN_POOL", POOLS_MAX));
+}
+
+fn restore(id: u64) -> Change {
+    Change::BeginRestore(Restore { id, ..Restore::default() })
+}
+
+#[test]
+fn a_restore_evicts_owners_and_grants_nothing_until_its_end() {
+    let mut state = balanced(4, &["releases", "expires"]);
+    commit(&mut state, &Change::Join(joining("waits", 4))).unwrap();
+    let last_token = state.last_token;
+    commit(&mut state, &restore(1)).unwrap();
+    let evicted = ["releases", "expires", "waits"].map(|id| state.member(POOL, id).unwrap().evicted);
+    assert_eq!(evicted, [true, true, false]);
+    let revision = state.revision;
+    commit(&mut state, &restore(1)).unwrap();
+    assert_eq!(state.revision, revision, "a repetition changes nothing");
+
+    let released = owned(&state, "releases");
+    commit(&mut state, &report("releases", &released, &[], true)).unwrap();
+    expire(&mut state, "expires");
+    commit(&mut state, &Change::Join(joining("new", 4))).unwrap();
+    assert_eq!((counts(&state), state.last_token), (vec![0, 0], last_token));
+
+    commit(&mut state, &Change::EndRestore(Some(1))).unwrap();
+    assert_eq!(counts(&state), [2, 2]);
+}
+
+#[test]
+fn only_the_latest_restore_or_an_operator_removes_the_mark() {
+    for (ended, is_marked) in [(Some(1), true), (Some(2), false), (None, false)] {
+        let mut state = State::default();
+        for change in [restore(1), restore(2), Change::Join(joining("a", 4)), Change::EndRestore(ended)] {
+            commit(&mut state, &change).unwrap();
+        }
+        assert_eq!(
+            (state.restore.is_some(), owned(&state, "a").is_empty()),
+            (is_marked, is_marked),
+            "{ended:?}"
+        );
+    }
+}
+
+#[test]
+fn a_commit_by_an_older_gateway_keeps_the_mark() {
+    let mut state = State::default();
+    commit(&mut state, &restore(1)).unwrap();
+    state.apply(serde_json::from_str(r#"{"revision": 2, "lastToken": 9, "pools": {}}"#).unwrap());
+    assert!(state.restore.is_some());
 }

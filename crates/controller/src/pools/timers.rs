@@ -180,7 +180,7 @@ impl Timers {
                 if pool.head.regrouping && quiet >= REGROUPING && !due.overdue.contains_key(name) {
                     due.observations.push(Observation::Regrouped(name.clone()));
                 }
-                if !takers(pool, None, None).is_empty() {
+                if state.restore.is_none() && !takers(pool, None, None).is_empty() {
                     due.observations.push(Observation::Vacancy(name.clone()));
                 }
             }

@@ -1,0 +1,76 @@
+//! The mark of an unfinished restore, which stops all grants.
+//!
+//! It is part of the pools, so no shard is granted after it. Key locks are records in the partitions: a gateway checks
+//! them against a recent read of the mark, and whoever changes the mark waits until all older reads are out of use.
+
+use std::time::Duration;
+
+use evenkeel_protocol::ClusterVersion;
+use tokio::time::{Instant, sleep};
+
+use super::changes::Change;
+use super::refused::Refused;
+use super::service::Pools;
+use super::state::Restore;
+use super::store::RESTORE_KEY;
+use crate::system_store::SystemStoreError;
+
+/// For how long after it began a read of the mark serves key locks.
+const READ_SERVES: Duration = Duration::from_millis(400);
+/// The same, and a margin for clocks that run at different rates.
+const READS_OUTLIVED: Duration = Duration::from_millis(500);
+
+impl Pools {
+    /// Sets the mark, and evicts all owners. Returns how many shards they still have. Safe to repeat.
+    pub async fn begin_restore(&self, restore: Restore) -> Result<u32, Refused> {
+        self.committer.commit(Change::BeginRestore(restore), None).await?;
+        sleep(READS_OUTLIVED).await;
+        Ok(self.committer.cached().pools.values().map(|pool| pool.head.shards - pool.unowned()).sum())
+    }
+
+    /// Removes the mark of this restore, or of any. Returns whether another one's mark stays.
+    pub async fn end_restore(&self, id: Option<u64>) -> Result<bool, Refused> {
+        let is_marked = self.committer.commit(Change::EndRestore(id), None).await?.restore.is_some();
+        sleep(READS_OUTLIVED).await;
+        Ok(is_marked)
+    }
+
+    /// Reads the mark.
+    pub async fn unfinished_restore(&self) -> Result<Option<Restore>, SystemStoreError> {
+        let began = Instant::now();
+        let restore = self.store.get::<Restore>(RESTORE_KEY).await?.map(|stored| stored.value);
+        let mut seen = self.restore.seen.lock();
+        *seen = (*seen).max(Some((began, restore.is_some())));
+        Ok(restore)
+    }
+
+    /// Whether key locks must wait. While the system group has no leader, the last read decides, however old it is:
+    /// key locks need only their own partition.
+    pub async fn is_restoring(&self) -> Result<bool, SystemStoreError> {
+        if self.topology.borrow().cluster_version < ClusterVersion::V0_5 {
+            return Ok(false);
+        }
+        let arrived = Instant::now();
+        let seen = || *self.restore.seen.lock();
+        let recent = || seen().filter(|(at, _)| *at + READ_SERVES >= arrived).map(|(_, is_marked)| is_marked);
+        if let Some(is_marked) = recent() {
+            return Ok(is_marked);
+        }
+        let read = async {
+            let _reading = self.restore.reading.lock().await;
+            match recent() {
+                Some(is_marked) => Ok(is_marked),
+                None => self.unfinished_restore().await.map(|restore| restore.is_some()),
+            }
+        };
+        let without_leader = async {
+            let _ = self.topology.clone().wait_for(|view| !view.has_system_leader()).await;
+            seen()
+        };
+        tokio::select! {
+            biased;
+            Some((_, is_marked)) = without_leader => Ok(is_marked),
+            read = Box::pin(read) => read,
+        }
+    }
+}
