@@ -287,3 +287,24 @@ groups:
             If its disks are lost now, so is every write since the last backup. Take one, and find out why the scheduled
             ones fail.
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelBackupTooOld.md
+
+      - alert: EvenkeelBackupBehind
+        expr: max by (cluster, namespace) (evenkeel_health_findings{kind="BACKUP_BEHIND"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A backup that follows cluster {{ $labels.cluster }} has fallen behind.
+          description: If the cluster's disks are lost now, so is every write since its last cut.
+          runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelBackupBehind.md
+
+      # Raise the 30 minutes if a restore takes longer.
+      - alert: EvenkeelRestoreUnfinished
+        expr: max by (cluster, namespace) (evenkeel_health_findings{kind="RESTORING"}) > 0
+        for: 30m
+        labels:
+          severity: critical
+        annotations:
+          summary: A restore of cluster {{ $labels.cluster }} has not finished after 30 minutes.
+          description: The cluster grants no shard or lock. If the restore was interrupted, run it again.
+          runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelRestoreUnfinished.md

@@ -99,6 +99,25 @@ pub enum FindingKind {
     BackupOld,
     /// A backup by release 0.3.0 or earlier may have left out TTLs or rules of co-location.
     BackupLossy,
+    /// A following backup has stored no cut for too long.
+    BackupBehind,
+    /// A restore of the whole cluster is running, or was interrupted.
+    Restoring,
+}
+
+/// The body of `/cluster/v2/status`, as in Camunda 8.10.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ClusterStatus {
+    pub status: Availability,
+}
+
+/// `DOWN` if no partition has a leader. Otherwise `HEALTHY` if the verdict is, and `DEGRADED` if not.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "UPPERCASE")]
+pub enum Availability {
+    Healthy,
+    Degraded,
+    Down,
 }
 
 /// A problem or a warning, with its remedy.

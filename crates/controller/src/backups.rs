@@ -1,12 +1,15 @@
-//! The cluster's record of its last successful backup, and the metrics that show it.
+//! The cluster's record of its last successful backup, the metrics that show it, and the backups that follow it.
 //!
 //! Backups are taken and stored by a client, which reports them. Every gateway polls the record: an alert about
 //! its age must not depend on the gateway that wrote it.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use evenkeel_cluster::health::Follower;
 use evenkeel_cluster::topology::{SharedTopology, Topology};
 use evenkeel_protocol::v1::RecordBackupRequest;
+use evenkeel_protocol::v3::FollowerReport;
 use evenkeel_protocol::{ClusterUuid, ClusterVersion};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -20,6 +23,10 @@ use crate::system_store::{Expect, SystemStore, SystemStoreError};
 const LAST_KEY: &str = "backup/last";
 /// Holds the Unix time of the last backup that may have lost TTLs or rules. Earlier releases ignore it.
 const LOSSY_KEY: &str = "backup/lossy";
+/// Holds [`Followers`]. Releases before 0.5.0 ignore it.
+const FOLLOWERS_KEY: &str = "backup/followers";
+const FOLLOWERS_MAX: usize = 16;
+const FOLLOWER_NAME_BYTES_MAX: usize = 256;
 const POLL_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Stored, so the field names are fixed.
@@ -30,7 +37,18 @@ struct Backup {
     records: u64,
 }
 
-/// Why a backup was not recorded.
+/// By name.
+type Followers = BTreeMap<String, Progress>;
+
+/// Stored, so the field names are fixed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Progress {
+    every_ms: u64,
+    cut_at_unix_ms: u64,
+}
+
+/// Why a backup was not recorded, or a follower not forgotten.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotRecorded {
     #[error(
@@ -42,6 +60,17 @@ pub enum NotRecorded {
     OtherCluster { ours: String },
     #[error("another backup is waiting for the system group to record it; retry later")]
     Busy,
+    #[error(
+        "a follower needs an interval, and a name of 1 to {FOLLOWER_NAME_BYTES_MAX} bytes without control characters; \
+         choose another directory"
+    )]
+    BadFollower,
+    #[error(
+        "the cluster knows {FOLLOWERS_MAX} followers already; remove one with `evenkeel backup forget`: {known:?}"
+    )]
+    TooManyFollowers { known: Vec<String> },
+    #[error("no follower has this name; the cluster knows {known:?}")]
+    UnknownFollower { known: Vec<String> },
     #[error(transparent)]
     Store(#[from] SystemStoreError),
 }
@@ -52,6 +81,9 @@ impl NotRecorded {
         match self {
             Self::ClusterVersionTooLow { .. } => (Code::Unimplemented, "CLUSTER_VERSION_TOO_LOW"),
             Self::OtherCluster { .. } => (Code::InvalidArgument, "BACKUP_OF_OTHER_CLUSTER"),
+            Self::BadFollower => (Code::InvalidArgument, "BAD_FOLLOWER"),
+            Self::TooManyFollowers { .. } => (Code::FailedPrecondition, "TOO_MANY_FOLLOWERS"),
+            Self::UnknownFollower { .. } => (Code::NotFound, "UNKNOWN_FOLLOWER"),
             Self::Busy | Self::Store(_) => (Code::Unavailable, "SYSTEM_GROUP_UNAVAILABLE"),
         }
     }
@@ -64,16 +96,83 @@ pub async fn record(
     request: &RecordBackupRequest,
     now: SystemTime,
 ) -> Result<(), NotRecorded> {
-    if topology.cluster_version < ClusterVersion::V0_3 {
-        return Err(NotRecorded::ClusterVersionTooLow { version: topology.cluster_version });
-    }
-    if ClusterUuid::from_wire(&request.cluster_uuid) != topology.cluster_uuid {
-        return Err(NotRecorded::OtherCluster { ours: ClusterUuid::to_wire(topology.cluster_uuid) });
-    }
+    check_cluster(topology, &request.cluster_uuid)?;
     let now = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let reported = Backup { begun_at_unix_seconds: request.begun_at_unix_seconds, records: request.records };
     show(store.change(LAST_KEY, |stored| replacement(stored, reported, now)).await?);
     Ok(())
+}
+
+fn check_cluster(topology: &Topology, cluster_uuid: &str) -> Result<(), NotRecorded> {
+    if topology.cluster_version < ClusterVersion::V0_3 {
+        return Err(NotRecorded::ClusterVersionTooLow { version: topology.cluster_version });
+    }
+    if ClusterUuid::from_wire(cluster_uuid) != topology.cluster_uuid {
+        return Err(NotRecorded::OtherCluster { ours: ClusterUuid::to_wire(topology.cluster_uuid) });
+    }
+    Ok(())
+}
+
+/// Records how far a following backup has come.
+pub async fn record_follower(
+    store: &SystemStore,
+    topology: &Topology,
+    report: &FollowerReport,
+    now: SystemTime,
+) -> Result<(), NotRecorded> {
+    check_cluster(topology, &report.cluster_uuid)?;
+    let name = &report.name;
+    if !(1..=FOLLOWER_NAME_BYTES_MAX).contains(&name.len())
+        || name.contains(char::is_control)
+        || report.every_ms == 0
+    {
+        return Err(NotRecorded::BadFollower);
+    }
+    let now = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+    let with_report = |stored: Option<&Followers>| {
+        let mut followers = stored.cloned().unwrap_or_default();
+        let cut_at_unix_ms =
+            newest_cut(followers.get(name).map(|known| known.cut_at_unix_ms), report.cut_at_unix_ms, now);
+        followers.insert(name.clone(), Progress { every_ms: report.every_ms, cut_at_unix_ms });
+        (followers.len() <= FOLLOWERS_MAX).then_some(followers)
+    };
+    let followers = store.change(FOLLOWERS_KEY, with_report).await?.unwrap_or_default();
+    if followers.contains_key(name) {
+        Ok(())
+    } else {
+        Err(NotRecorded::TooManyFollowers { known: followers.into_keys().collect() })
+    }
+}
+
+/// A restart without a cut renews nothing, or a follower that keeps crashing would never be behind.
+fn newest_cut(stored: Option<u64>, reported: u64, now: u64) -> u64 {
+    match (stored, reported) {
+        (None, 0) => now,
+        _ => reported.max(stored.unwrap_or(0)).min(now),
+    }
+}
+
+/// Forgets a following backup, until it reports again.
+pub async fn forget_follower(store: &SystemStore, name: &str) -> Result<(), NotRecorded> {
+    let known = followers(store).await?;
+    if !known.contains_key(name) {
+        return Err(NotRecorded::UnknownFollower { known: known.into_keys().collect() });
+    }
+    let without = |stored: Option<&Followers>| {
+        let mut followers = stored?.clone();
+        followers.remove(name).map(|_| followers)
+    };
+    store.change(FOLLOWERS_KEY, without).await?;
+    Ok(())
+}
+
+pub(crate) async fn followers(store: &SystemStore) -> Result<BTreeMap<String, Follower>, SystemStoreError> {
+    let stored = store.get::<Followers>(FOLLOWERS_KEY).await?.map(|stored| stored.value).unwrap_or_default();
+    let followers = stored.into_iter().map(|(name, Progress { every_ms, cut_at_unix_ms })| {
+        let cut_at = UNIX_EPOCH + Duration::from_millis(cut_at_unix_ms);
+        (name, Follower { every: Duration::from_millis(every_ms), cut_at })
+    });
+    Ok(followers.collect())
 }
 
 /// What to store, if anything. A time in the future would silence the alert until then, so none is stored or kept.
@@ -127,6 +226,20 @@ fn show(last: Option<Backup>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_newer_cut_renews_a_follower() {
+        let table = [
+            ("it starts", None, 0, 100),
+            ("it restarts without a cut", Some(40), 0, 40),
+            ("a newer cut", Some(40), 50, 50),
+            ("a delayed report", Some(60), 50, 60),
+            ("a clock is ahead", Some(60), 500, 100),
+        ];
+        for (name, stored, reported, expected) in table {
+            assert_eq!(newest_cut(stored, reported, 100), expected, "{name}");
+        }
+    }
 
     #[test]
     fn the_latest_backup_is_kept_and_none_is_in_the_future() {

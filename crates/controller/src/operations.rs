@@ -73,6 +73,16 @@ impl OperationsReader {
             found.lossy_backup_at = backups::last_lossy_at(&self.store).await.ok()?;
             Some(())
         };
+        let followers = async {
+            has_changes.then_some(())?;
+            found.followers = backups::followers(&self.store).await.ok()?;
+            Some(())
+        };
+        let restore = async {
+            (topology.cluster_version >= ClusterVersion::V0_5).then_some(())?;
+            found.restoring_since = self.pools.unfinished_restore().await.ok()?.map(|restore| restore.since);
+            Some(())
+        };
         let change = async {
             has_changes.then_some(())?;
             found.stalled_change = match self.changes.active_id().await.ok()? {
@@ -92,7 +102,7 @@ impl OperationsReader {
             Some(())
         };
         found.unowned_pools = self.pools.with_unowned_shards();
-        tokio::join!(ownership, backup, change, runs);
+        tokio::join!(ownership, backup, followers, restore, change, runs);
     }
 
     /// The running rebalance and the last one. A run has an entry for each partition, so none is read without a reason.

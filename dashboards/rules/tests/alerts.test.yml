@@ -744,3 +744,40 @@ tests:
       - eval_time: 41m
         alertname: EvenkeelBackupTooOld
         exp_alerts: []
+
+  - name: a follower stops and returns, and a restore is interrupted and repeated
+    interval: 1m
+    input_series:
+      - series: evenkeel_health_findings{cluster="c", namespace="n", pod="g0", kind="BACKUP_BEHIND"}
+        values: 1x10 0x40
+      - series: evenkeel_health_findings{cluster="c", namespace="n", pod="g0", kind="RESTORING"}
+        values: 1x40 0x10
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: EvenkeelBackupBehind
+        exp_alerts: []
+      - eval_time: 6m
+        alertname: EvenkeelBackupBehind
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: c, namespace: "n" }
+            exp_annotations:
+              summary: A backup that follows cluster c has fallen behind.
+              description: If the cluster's disks are lost now, so is every write since its last cut.
+              runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelBackupBehind.md
+      - eval_time: 12m
+        alertname: EvenkeelBackupBehind
+        exp_alerts: []
+      - eval_time: 29m
+        alertname: EvenkeelRestoreUnfinished
+        exp_alerts: []
+      - eval_time: 31m
+        alertname: EvenkeelRestoreUnfinished
+        exp_alerts:
+          - exp_labels: { severity: critical, cluster: c, namespace: "n" }
+            exp_annotations:
+              summary: A restore of cluster c has not finished after 30 minutes.
+              description: The cluster grants no shard or lock. If the restore was interrupted, run it again.
+              runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelRestoreUnfinished.md
+      - eval_time: 42m
+        alertname: EvenkeelRestoreUnfinished
+        exp_alerts: []

@@ -24,7 +24,7 @@ use evenkeel_protocol::internal::v1::Vitals;
 use evenkeel_protocol::{NodeId, PartitionId};
 
 pub use self::history::{History, Trends};
-pub use self::operations::Operations;
+pub use self::operations::{Follower, Operations};
 pub use self::processes::why_unable_to_return;
 use self::summary::Intent;
 use crate::topology::Topology;

@@ -1,8 +1,9 @@
-//! Warnings about rebalances, changes, pools, backups and the layout.
+//! Findings about rebalances, changes, pools, backups, restores and the layout.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use evenkeel_api::health::{Finding, FindingKind};
+use evenkeel_api::health::{Finding, FindingKind, State};
 use evenkeel_protocol::PartitionId;
 
 use super::summary::Intent;
@@ -14,6 +15,18 @@ use crate::words::{self, PARTITIONS_NAMED_MAX, shortened};
 /// These limits are those of the alerts.
 const BACKUP_AGE_MAX: Duration = Duration::from_secs(26 * 3600);
 const RUN_IDLE_MAX: Duration = Duration::from_secs(600);
+/// A following backup is behind once its newest cut is so many intervals old, and older than any failover explains.
+const CUT_AGE_INTERVALS_MAX: u32 = 3;
+const CUT_AGE_ALLOWED: Duration = Duration::from_secs(60);
+
+/// A backup that follows the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Follower {
+    /// The time between its cuts.
+    pub every: Duration,
+    /// Of its newest stored cut or, without one, of its first report.
+    pub cut_at: SystemTime,
+}
 
 /// What the system group says about the work of operators and applications.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -31,6 +44,10 @@ pub struct Operations {
     pub no_backup_since: Option<SystemTime>,
     /// When a program last read TTLs or co-located keys as the backup of release 0.3.0 does.
     pub lossy_backup_at: Option<SystemTime>,
+    /// By name.
+    pub followers: BTreeMap<String, Follower>,
+    /// When a restore of the whole cluster began that has not finished, in RFC 3339.
+    pub restoring_since: Option<String>,
 }
 
 impl Operations {
@@ -58,7 +75,7 @@ impl Operations {
         if let Some((id, why)) = &self.stalled_change {
             warn(FindingKind::ChangeStalled, format!("change {id} of the cluster is stalled"), why);
         }
-        if !self.unowned_pools.is_empty() {
+        if !self.unowned_pools.is_empty() && self.restoring_since.is_none() {
             let pools = shortened(&self.unowned_pools, PARTITIONS_NAMED_MAX);
             warn(
                 FindingKind::ShardsUnowned,
@@ -86,6 +103,33 @@ impl Operations {
         for (what, fix) in topology.map.iter().flat_map(|map| zone_risks(map)) {
             warn(FindingKind::Layout, what, fix);
         }
+        found.extend(self.followers.iter().filter_map(|(name, follower)| follower.finding(name, now)));
+        found.extend(self.restoring_since.as_ref().map(|since| {
+            Finding::new(
+                FindingKind::Restoring,
+                State::Unhealthy,
+                format!("a restore began at {since} and has not finished; no shard or lock is granted"),
+                "wait for it; if it was interrupted, run `evenkeel restore` again with --overwrite, or accept the \
+                 records as they are with `evenkeel restore --abandon`",
+            )
+        }));
         found
+    }
+}
+
+impl Follower {
+    fn finding(&self, name: &str, now: SystemTime) -> Option<Finding> {
+        let age = now.duration_since(self.cut_at).ok()?;
+        (age > self.every.saturating_mul(CUT_AGE_INTERVALS_MAX).max(CUT_AGE_ALLOWED)).then(|| {
+            let word = name.replace('\'', r"'\''");
+            Finding::warning(
+                FindingKind::BackupBehind,
+                format!("the backup that follows into {name} is {} min behind", age.as_secs() / 60),
+                format!(
+                    "start `evenkeel backup --follow` again, or see its log; if it was removed on purpose, run \
+                     `evenkeel backup forget '{word}'`"
+                ),
+            )
+        })
     }
 }

@@ -94,6 +94,8 @@ fn the_condition_of_every_alert_is_a_finding() {
             }
             "MaintenanceForgotten" => (K::Maintenance, Healthy, |_, o| o.intent.paused = true),
             "BackupTooOld" => (K::BackupOld, Healthy, |_, o| o.no_backup_since = Some(UNIX_EPOCH)),
+            "BackupBehind" => (K::BackupBehind, Healthy, |_, o| o.followers = following(60, 181)),
+            "RestoreUnfinished" => (K::Restoring, Unhealthy, |_, o| o.restoring_since = Some("noon".into())),
             // It is about Prometheus, which a cluster need not have.
             "BrokerNotScraped" => continue,
             // It needs requests, and has its own test.
@@ -102,6 +104,22 @@ fn the_condition_of_every_alert_is_a_finding() {
         };
         assert_found(kind, state, fault);
     }
+}
+
+fn following(every_s: u64, age_s: u64) -> BTreeMap<String, Follower> {
+    let cut_at = UNIX_EPOCH + Duration::from_secs(NOW - age_s);
+    [("/srv/ann's backups".to_owned(), Follower { every: Duration::from_secs(every_s), cut_at })].into()
+}
+
+#[test]
+fn a_follower_may_miss_two_cuts_or_a_minute() {
+    assert_eq!(judged(|_, o| o.followers = following(60, 180)).findings().count(), 0);
+    assert_eq!(judged(|_, o| o.followers = following(10, 60)).findings().count(), 0);
+    let behind = judged(|_, o| o.followers = following(10, 61));
+    assert!(
+        behind.warnings[0].fix.ends_with(r"`evenkeel backup forget '/srv/ann'\''s backups'`"),
+        "{behind:?}"
+    );
 }
 
 #[test]
