@@ -20,7 +20,7 @@ enum Kind {
 }
 
 /// Every method of the public packages.
-const METHODS: [(&str, Need, Kind); 33] = [
+const METHODS: [(&str, Need, Kind); 39] = [
     ("v1.Records/Put", Need::Keyed(Role::Write), Kind::Bounded("Put")),
     ("v1.Records/Get", Need::Keyed(Role::Read), Kind::Bounded("Get")),
     ("v1.Records/Delete", Need::Keyed(Role::Write), Kind::Bounded("Delete")),
@@ -40,6 +40,13 @@ const METHODS: [(&str, Need, Kind); 33] = [
     // A backup needs no other role, and whoever has it can take one.
     ("v1.Cluster/RecordBackup", Need::Role(Role::Read), Kind::Plain),
     ("v2.Records/Describe", Need::Role(Role::Read), Kind::Plain),
+    ("v2.Records/Cut", Need::Role(Role::Read), Kind::Plain),
+    ("v3.Backups/GetRestore", Need::Role(Role::Read), Kind::Plain),
+    ("v3.Backups/ReportFollower", Need::Role(Role::Read), Kind::Plain),
+    ("v3.Backups/ForgetFollower", Need::Role(Role::Operate), Kind::Plain),
+    // Whoever may write every key can restore.
+    ("v3.Backups/BeginRestore", Need::Role(Role::Write), Kind::Plain),
+    ("v3.Backups/EndRestore", Need::Role(Role::Write), Kind::Plain),
     ("v2.Records/RaiseTokens", Need::Role(Role::Write), Kind::Plain),
     ("v2.Records/Colocate", Need::Role(Role::Operate), Kind::Plain),
     ("v2.Records/Write", Need::Keyed(Role::Write), Kind::Bounded("Batch")),
@@ -184,6 +191,8 @@ mod tests {
             (&get, "/cluster/v2/partitions/1", READ),
             (&get, "/cluster/v2/brokers/1", READ),
             (&get, "/v2/topology", READ),
+            (&get, "/v2/status", Need::Nothing),
+            (&get, "/cluster/v2/status", Need::Nothing),
             (&get, "/cluster/v2/rebalance/history", READ),
             (&get, "/ESCManager/internal/ownership", READ),
             (&get, "/cluster/v2/audit", OPERATE),

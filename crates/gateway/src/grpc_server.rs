@@ -115,6 +115,11 @@ pub(crate) fn routes(
             bodies.clone(),
             SMALL_REQUEST_BYTES_MAX,
         ))
+        .add_service(BodyLimiter::new(
+            v3::backups_server::BackupsServer::new(wired.backups()),
+            bodies.clone(),
+            SMALL_REQUEST_BYTES_MAX,
+        ))
         .add_service(BodyLimiter::new(GatewayServer::new(topology()), bodies, SMALL_REQUEST_BYTES_MAX)))
 }
 

@@ -27,13 +27,14 @@ const HEALTH_WATCHES_MAX: usize = 1_024;
 const NOT_SERVING_SHOWN: Duration = Duration::from_secs(1);
 
 /// Services whose health is reported; the empty name stands for the whole gateway.
-pub(crate) const HEALTH_NAMES: [&str; 9] = [
+pub(crate) const HEALTH_NAMES: [&str; 10] = [
     "",
     "evenkeel.v1.Records",
     "evenkeel.v1.Cluster",
     "evenkeel.v1.Pools",
     "evenkeel.v2.Pools",
     "evenkeel.v2.Records",
+    "evenkeel.v3.Backups",
     "evenkeel.v3.Elections",
     "evenkeel.v3.Records",
     "gateway_protocol.Gateway",

@@ -11,7 +11,7 @@
 //! | `http`, `controller_adapter`, `verify` | The HTTP API, and the controller's access to the cluster |
 //! | `credentials` | Exchanges revoked tokens with the brokers |
 //! | `activity` | The last hour, for the console |
-//! | `pools`, `records`, `topology` | The gRPC services, routing and replay |
+//! | `backups`, `pools`, `records`, `topology` | The gRPC services, routing and replay |
 //! | `links` | Connections and streams to brokers |
 //! | `admission` | Budgets and request limits |
 //! | `options`, `memory`, `refusals` | Settings, the sizes of the budgets, errors |
@@ -19,6 +19,7 @@
 mod access;
 mod activity;
 mod admission;
+mod backups;
 pub mod batch_json;
 mod clock;
 mod control_plane;

@@ -125,7 +125,13 @@ pub(crate) fn verdict(before: &Assessment, now: &Assessment) {
     gauge!(VERDICT).set(evenkeel_cluster::health::severity(now));
     gauge!(GATEWAY_RELAYED_BROKERS).set(count(&FindingKind::Relayed.into()));
     // Alerts read these kinds, so they always have a series.
-    let always = [FindingKind::LinkCut, FindingKind::RequestsFailing].map(Open::from);
+    let always = [
+        FindingKind::LinkCut,
+        FindingKind::RequestsFailing,
+        FindingKind::BackupBehind,
+        FindingKind::Restoring,
+    ]
+    .map(Open::from);
     for kind in before.findings().chain(now.findings()).map(|found| &found.kind).chain(&always) {
         gauge!(HEALTH_FINDINGS, "kind" => kind.to_string()).set(count(kind));
     }

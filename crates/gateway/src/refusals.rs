@@ -152,7 +152,7 @@ pub(crate) enum Refusal {
     )]
     NeedsV0_4 { version: ClusterVersion },
     #[error(
-        "keeping or setting only a TTL, changing a leader's value, gets in a batch, ranges and lists of keys need cluster \
+        "keeping or setting only a TTL, changing a leader's value, gets in a batch, ranges, lists of keys and marking a restore need cluster \
          version 0.5, and the cluster is at {version}; upgrade every broker and remove cluster.version_max from their settings"
     )]
     NeedsV0_5 { version: ClusterVersion },
@@ -178,6 +178,14 @@ pub(crate) enum Refusal {
     Misrouted,
     #[error("this gateway has yet to learn which keys are co-located, and nothing was done; retry")]
     RoutingUnknown,
+    #[error("found no instant at which all partitions could be read: {problem}; retry")]
+    NoCut { problem: String },
+    #[error("a cut needs brokers of release 0.5.0, and broker {broker} is older; upgrade it")]
+    BrokerKnowsNoCuts { broker: NodeId },
+    #[error(
+        "no lock is granted until a restore of the cluster has finished; retry, or see `evenkeel health`"
+    )]
+    Restoring,
     /// The cluster's state does not allow it.
     #[error("{problem}")]
     Conflict { reason: &'static str, problem: String },
@@ -274,6 +282,9 @@ impl Refusal {
             Self::NotANumber { .. } => (Code::FailedPrecondition, "NOT_A_NUMBER"),
             Self::Overflow { .. } => (Code::FailedPrecondition, "OVERFLOW"),
             Self::Misrouted | Self::RoutingUnknown => (Code::Unavailable, "NO_TOPOLOGY"),
+            Self::NoCut { .. } => (Code::Unavailable, "NO_CUT"),
+            Self::BrokerKnowsNoCuts { .. } => (Code::Unimplemented, "CLUSTER_VERSION_TOO_LOW"),
+            Self::Restoring => (Code::Unavailable, "RESTORING"),
             Self::Conflict { reason, .. } => (Code::FailedPrecondition, reason),
             Self::Denied(denied) => (
                 if denied.is_forbidden() { Code::PermissionDenied } else { Code::Unauthenticated },
@@ -349,7 +360,10 @@ impl Refusal {
                 ("first_available_position", first_available_position.to_string()),
             ],
             Self::Fenced { current_token } => vec![("current_token", current_token.to_string())],
+            Self::BrokerKnowsNoCuts { broker } => vec![("broker_id", broker.to_string())],
             Self::NoTopology
+            | Self::NoCut { .. }
+            | Self::Restoring
             | Self::Pool(_)
             | Self::Misrouted
             | Self::RoutingUnknown
@@ -382,6 +396,8 @@ impl Refusal {
             | Self::ParkedFull { .. } => Some(RETRY_WHEN_FULL),
             Self::DiskFull { .. } => Some(RETRY_WHEN_DISK_FULL),
             Self::NoTopology
+            | Self::NoCut { .. }
+            | Self::Restoring
             | Self::Unavailable { .. }
             | Self::ReadTimedOut { .. }
             | Self::OutcomeUnknown { id_given: true, .. }
@@ -392,6 +408,7 @@ impl Refusal {
             Self::Pool(Refused::Stopping | Refused::Store(_))
             | Self::Backup(NotRecorded::Busy | NotRecorded::Store(_)) => Some(RETRY_WHEN_LEADERLESS),
             Self::RequestLate { .. }
+            | Self::BrokerKnowsNoCuts { .. }
             | Self::Pool(_)
             | Self::NeedsV0_4 { .. }
             | Self::NeedsV0_5 { .. }

@@ -10,13 +10,14 @@ use evenkeel_server::supervision::Progress;
 use evenkeel_transport::Security;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::runtime::Handle;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::activity::ActivityLog;
 use crate::admission::watchers::Watchers;
+use crate::backups::BackupsService;
 use crate::controller_adapter::ControllerAdapter;
 use crate::http::{HttpState, Permits};
 use crate::links::broker_links::BrokerLinks;
@@ -102,6 +103,7 @@ impl Wired {
             operations,
             security,
             history: Arc::default(),
+            is_healthy: Arc::default(),
             outcomes: Arc::clone(&router.outcomes),
         };
         background.spawn(verdicts.clone().export());
@@ -130,6 +132,11 @@ impl Wired {
             progress,
         };
         Ok(Self { records, watchers, router, http, runs, background })
+    }
+
+    pub(crate) fn backups(&self) -> BackupsService {
+        let HttpState { router, pools, store, audit, .. } = self.http.clone();
+        BackupsService { router, pools: pools.pools.clone(), store, audit, reporting: Semaphore::new(1) }
     }
 
     pub(crate) fn records_v2(&self) -> RecordsV2 {

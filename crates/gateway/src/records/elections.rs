@@ -18,7 +18,7 @@ use evenkeel_server::http::MemoryPermit;
 use evenkeel_transport::{Connection, Role};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::{Request, Response, Status};
 
 use super::router::Router;
@@ -29,6 +29,8 @@ use crate::refusals::Refusal;
 use crate::rights::Rights;
 
 const WAIT_MAX: Duration = Duration::from_secs(60);
+/// How often a candidate looks whether a restore has finished.
+const RESTORE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl RecordsService {
     pub(crate) async fn campaign(
@@ -49,6 +51,14 @@ impl RecordsService {
         loop {
             let waited_ms = if request_id.is_some() { 0 } else { began.elapsed().as_millis() as u32 };
             let deadline = (began + allowed).min(Instant::now() + self.router.park_timeout);
+            // A caller with a request id measures its lease from its request, so it waits by itself.
+            if request_id.is_none()
+                && Instant::now() < wait_until
+                && self.fences.check_lock(deadline).await == Err(Refusal::Restoring)
+            {
+                sleep_until(wait_until.min(Instant::now() + RESTORE_POLL_INTERVAL)).await;
+                continue;
+            }
             let attempt =
                 self.run_unary(&self.batch, self.try_lock(rights, candidate.clone(), request_id, deadline));
             if let Some(WriteResponse { revision, token, .. }) = attempt.await?.into_inner() {

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use evenkeel_controller::pools::Pools;
 use evenkeel_protocol::v1::{Fence, RaiseFenceResponse};
-use evenkeel_protocol::{PartitionId, partition_of};
+use evenkeel_protocol::{PartitionId, SYSTEM_GROUP, partition_of};
 use futures::stream::{self, StreamExt, TryStreamExt};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::router::{KnownRules, Router};
 use super::writes::Write;
@@ -16,17 +16,28 @@ use crate::refusals::Refusal;
 /// Most partitions that one request writes to at once.
 const IN_FLIGHT_MAX: usize = 64;
 
-/// Knows which fences have been granted.
+/// Knows which fences have been granted, and whether any may be.
 #[tonic::async_trait]
 pub(crate) trait FenceChecker: Send + Sync {
     /// Refuses a fence that no pool has granted. A partition that stored it would refuse the shard's owner.
     async fn check(&self, fence: &Fence) -> Result<(), Refusal>;
+
+    /// Refuses a key lock during a restore.
+    async fn check_lock(&self, deadline: Instant) -> Result<(), Refusal>;
 }
 
 #[tonic::async_trait]
 impl FenceChecker for Pools {
     async fn check(&self, fence: &Fence) -> Result<(), Refusal> {
         Ok(self.check_fence(fence).await?)
+    }
+
+    async fn check_lock(&self, deadline: Instant) -> Result<(), Refusal> {
+        match timeout_at(deadline, self.is_restoring()).await {
+            Ok(Ok(false)) => Ok(()),
+            Ok(Ok(true)) => Err(Refusal::Restoring),
+            Ok(Err(_)) | Err(_) => Err(Refusal::Unavailable { partition: SYSTEM_GROUP, last: "no_leader" }),
+        }
     }
 }
 

@@ -9,8 +9,8 @@ use evenkeel_protocol::internal::v1::Command;
 use evenkeel_protocol::v1::{GetRequest, ListRequest, WatchRequest};
 use evenkeel_protocol::v2::records_server::Records;
 use evenkeel_protocol::v2::{
-    Colocation, DescribeRequest, GetResponse, Keyspace, ListResponse, RaiseTokensRequest,
-    RaiseTokensResponse, WriteRequest, WriteResponse,
+    Colocation, CutRequest, CutResponse, DescribeRequest, GetResponse, Keyspace, ListResponse,
+    RaiseTokensRequest, RaiseTokensResponse, WriteRequest, WriteResponse,
 };
 use evenkeel_protocol::{TOKEN_FLOOR_MAX, token_floor};
 use evenkeel_server::http::sender;
@@ -72,6 +72,10 @@ impl Records for RecordsV2 {
         let mut keyspace = self.colocations.describe().await?;
         keyspace.last_token = keyspace.last_token.max(self.pools.last_token());
         Ok(Response::new(keyspace))
+    }
+
+    async fn cut(&self, request: Request<CutRequest>) -> Result<Response<CutResponse>, Status> {
+        self.records.find_cut(self.records.deadline(request.metadata())).await
     }
 
     async fn raise_tokens(

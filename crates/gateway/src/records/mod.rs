@@ -7,6 +7,7 @@ pub(crate) mod batch_reads;
 pub(crate) mod cluster_identity;
 pub(crate) mod colocations;
 mod conditions;
+mod cuts;
 mod elections;
 mod exemptions;
 mod fences;

@@ -61,7 +61,7 @@ pub(crate) struct Router {
     waiting: Budget,
     pub(super) large_changes: LargeChanges,
     pub(super) watch_messages: Budget,
-    pub(super) park_timeout: Duration,
+    pub(crate) park_timeout: Duration,
     /// The newest rules of co-location that this gateway has seen, and their cluster. Partitions correct them.
     routing: RwLock<Option<(Option<ClusterUuid>, Arc<Routing>)>>,
 }
@@ -120,7 +120,7 @@ impl Router {
     }
 
     /// Refuses below cluster version 0.5. A new cluster gets a moment to leave the first version.
-    pub(super) async fn require_v0_5(&self, deadline: Instant) -> Result<(), Refusal> {
+    pub(crate) async fn require_v0_5(&self, deadline: Instant) -> Result<(), Refusal> {
         self.partitions_count(deadline).await?;
         Box::pin(wait_for_new_cluster(&self.topology, deadline, |view| {
             view.cluster_version > ClusterVersion::V0_1
@@ -164,6 +164,16 @@ impl Router {
             let rules = if let KnownRules::Declared(routing) = &rules { &routing.rules[..] } else { &[] };
             partition_under(rules, key, partitions_count)
         }
+    }
+
+    /// The partition of all keys with this prefix, if a known rule gives them the same. Rules are permanent.
+    pub(super) fn partition_of_prefix(&self, prefix: &[u8]) -> Option<PartitionId> {
+        let KnownRules::Declared(routing) = self.rules() else { return None };
+        let is_within_group = routing.rules.iter().any(|rule| {
+            let rest = prefix.strip_prefix(rule.prefix.as_bytes());
+            rest.is_some_and(|rest| rest.split(|byte| *byte == b'/').count() > rule.segments as usize)
+        });
+        is_within_group.then(|| partition_under(&routing.rules, prefix, routing.partitions_count.max(1)))
     }
 
     /// The number of partitions in the cluster. Waits for the first broker if necessary.

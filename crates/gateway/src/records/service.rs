@@ -59,7 +59,7 @@ pub(crate) struct RecordsService {
     pub(crate) old_backups: Arc<OldBackups>,
     pub(super) router: Arc<Router>,
     pub(crate) authentication: Authentication,
-    fences: Box<dyn FenceChecker>,
+    pub(super) fences: Box<dyn FenceChecker>,
     pub(super) limits: Limits,
     watchers: Watchers,
     pub(crate) responses: ResponseBudget,
@@ -75,6 +75,9 @@ pub(crate) struct RecordsService {
     pub(super) batch: MethodMetrics,
     write_stream: MethodMetrics,
     watch: MethodMetrics,
+    pub(super) cut: MethodMetrics,
+    /// Held during the search for a cut.
+    pub(super) cutting: tokio::sync::Mutex<()>,
 }
 
 impl RecordsService {
@@ -108,6 +111,8 @@ impl RecordsService {
             batch: MethodMetrics::new("Batch"),
             write_stream: MethodMetrics::new("WriteStream"),
             watch: MethodMetrics::new("Watch"),
+            cut: MethodMetrics::new("Cut"),
+            cutting: tokio::sync::Mutex::default(),
         }
     }
 
@@ -138,6 +143,11 @@ impl RecordsService {
     /// The key's partition, as far as this gateway knows.
     pub(crate) fn partition_of(&self, key: &[u8]) -> u32 {
         self.router.partition_of(key).0
+    }
+
+    /// The partition of all keys with this prefix, if this gateway knows that they have the same.
+    pub(crate) fn partition_of_prefix(&self, prefix: &[u8]) -> Option<u32> {
+        self.router.partition_of_prefix(prefix).map(|partition| partition.0)
     }
 
     /// Follows the cluster as this gateway sees it.
@@ -271,6 +281,9 @@ impl RecordsService {
         if batch_reads::is_read(&operations) {
             return Box::pin(batch_reads::read(&self.router, &self.pages, operations, fence, deadline)).await;
         }
+        if operations.iter().any(|operation| matches!(operation.operation, Some(Operation::Lock(_)))) {
+            self.fences.check_lock(deadline).await?;
+        }
         let count = operations.len();
         let indexes = |of: fn(&Operation) -> bool| -> Vec<usize> {
             (0..count).filter(|at| operations[*at].operation.as_ref().is_some_and(of)).collect()
@@ -395,7 +408,29 @@ impl RecordsService {
         .map(|page| with_permit(page, permit))
     }
 
+    /// A watch within one co-located group follows only its partition, if it resumes there alone. Other clients may
+    /// wait for every partition, and other positions may precede deletes that made way for the rule.
     pub(crate) async fn watch(
+        &self,
+        rights: Rights,
+        mut request: Request<WatchRequest>,
+    ) -> Result<Response<WatchStream>, Status> {
+        let asked = request.get_mut();
+        let only = self.partition_of_prefix(&asked.prefix);
+        if let [after] = &asked.after[..]
+            && only == Some(after.partition_id)
+            && asked.partition_ids.is_empty()
+        {
+            asked.partition_ids = vec![after.partition_id];
+        }
+        let mut response = self.watch_as_asked(rights, request).await?;
+        if let Some(only) = only {
+            response.metadata_mut().insert(evenkeel_protocol::PARTITION_OF_PREFIX, only.into());
+        }
+        Ok(response)
+    }
+
+    pub(crate) async fn watch_as_asked(
         &self,
         rights: Rights,
         request: Request<WatchRequest>,
@@ -503,6 +538,10 @@ mod tests {
     impl FenceChecker for NoPools {
         async fn check(&self, _: &Fence) -> Result<(), Refusal> {
             Err(Refusal::invalid("BAD_FENCE", "fence", "there is no pool"))
+        }
+
+        async fn check_lock(&self, _: Instant) -> Result<(), Refusal> {
+            Ok(())
         }
     }
 

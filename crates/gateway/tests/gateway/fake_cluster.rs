@@ -118,6 +118,22 @@ struct State {
     hashes: [Option<u64>; BROKERS as usize],
     /// Broker, partition and position.
     quarantined: Vec<(u64, u32, u64)>,
+    cuts: Cuts,
+}
+
+/// How brokers take part in cuts.
+#[derive(Clone, Default)]
+pub struct Cuts {
+    /// Partitions change before every read, unless their broker holds them.
+    pub are_busy: bool,
+    /// A broker that lacks the call.
+    pub old_broker: Option<u64>,
+    /// What broker 0 reports.
+    pub cooldown_ms: u32,
+    /// Of each broker; 0 for none.
+    pub holds: [u64; BROKERS as usize],
+    /// How many holds were asked for.
+    pub asked: usize,
 }
 
 /// Takes effect right before the next write to the system group that names the last of its keys.
@@ -182,6 +198,7 @@ impl FakeCluster {
             last_written: None,
             hashes: Default::default(),
             quarantined: Vec::new(),
+            cuts: Cuts::default(),
         };
         let mut cluster =
             Self { state: Arc::new(Mutex::new(state)), applied: watch::Sender::new(0), contacts: Vec::new() };
@@ -209,6 +226,15 @@ impl FakeCluster {
 
     pub fn set_manner(&self, node: u64, manner: Manner) {
         self.state.lock().nodes[node as usize].manner = manner;
+    }
+
+    pub fn with_cuts<T>(&self, access: impl FnOnce(&mut Cuts) -> T) -> T {
+        access(&mut self.state.lock().cuts)
+    }
+
+    pub fn set_cluster_version(&self, version: u32) {
+        self.state.lock().cluster_version = version;
+        self.set_release(Release::Current(None));
     }
 
     pub fn set_priority_election(&self, on: bool) {
@@ -934,6 +960,37 @@ impl Broker for FakeBroker {
         let paused = request.into_inner().paused;
         self.cluster.state.lock().nodes[self.node as usize].exporting_paused = paused;
         Ok(Response::new(pb::SetExportingResponse {}))
+    }
+
+    async fn last_changes(
+        &self,
+        request: Request<pb::LastChangesRequest>,
+    ) -> Result<Response<pb::LastChangesResponse>, Status> {
+        self.cluster.check_alive(self.node)?;
+        let pb::LastChangesRequest { partition_ids, hold, release, .. } = request.into_inner();
+        let mut state = self.cluster.state.lock();
+        let State { cuts, partitions, .. } = &mut *state;
+        if cuts.old_broker == Some(self.node) {
+            return Err(Status::unimplemented(""));
+        }
+        let held = &mut cuts.holds[self.node as usize];
+        let moves = u64::from(cuts.are_busy && *held == 0);
+        let changes = partition_ids.into_iter().map(|id| {
+            let partition = &mut partitions[id as usize];
+            partition.position += moves;
+            pb::LastChange {
+                position: Some(partition.position),
+                applied: partition.position,
+                term: partition.term,
+            }
+        });
+        let changes = changes.collect();
+        if hold != 0 || release == *held {
+            *held = hold;
+        }
+        cuts.asked += usize::from(hold != 0);
+        let cooldown_ms = if self.node == 0 { cuts.cooldown_ms } else { 0 };
+        Ok(Response::new(pb::LastChangesResponse { changes, cooldown_ms }))
     }
 
     async fn step_down(

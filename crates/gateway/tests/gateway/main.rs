@@ -5,6 +5,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should stop")]
 
+mod backing_up;
 mod changing_leaders;
 mod changing_the_cluster;
 mod cluster_over_http;

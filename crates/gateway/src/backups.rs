@@ -1,0 +1,129 @@
+//! The gRPC service `evenkeel.v3.Backups`: the mark of a restore, and the reports of following backups.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use evenkeel_controller::audit::{Audit, Entry};
+use evenkeel_controller::backups::{self, NotRecorded};
+use evenkeel_controller::clock::timestamp;
+use evenkeel_controller::pools::{Pools, Refused, Restore};
+use evenkeel_controller::system_store::SystemStore;
+use evenkeel_protocol::v3::backups_server::Backups;
+use evenkeel_protocol::v3::{
+    BeginRestoreRequest, BeginRestoreResponse, EndRestoreRequest, EndRestoreResponse, FollowerReport,
+    ForgetFollowerRequest, ForgetFollowerResponse, GetRestoreRequest, GetRestoreResponse,
+    ReportFollowerResponse,
+};
+use evenkeel_server::http::sender;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+use tonic::{Extensions, Request, Response, Status};
+
+use crate::records::router::Router;
+use crate::refusals::Refusal;
+
+const SOURCE_BYTES_MAX: usize = 256;
+
+pub(crate) struct BackupsService {
+    pub(crate) router: Arc<Router>,
+    pub(crate) pools: Pools,
+    pub(crate) store: SystemStore,
+    pub(crate) audit: Audit,
+    /// One report is stored at a time, so that callers who may only read cannot flood the system group.
+    pub(crate) reporting: Semaphore,
+}
+
+impl BackupsService {
+    async fn unfinished_restore(&self) -> Result<Option<Restore>, Refusal> {
+        self.router.require_v0_5(Instant::now() + self.router.park_timeout).await?;
+        Ok(self.pools.unfinished_restore().await.map_err(Refused::from)?)
+    }
+
+    async fn record(&self, caller: &Extensions, action: &str, target: Option<String>, outcome: &str) {
+        let (who, source) = sender(caller);
+        let (source, action, outcome) =
+            (source.map(|at| at.to_string()), action.to_owned(), outcome.to_owned());
+        self.audit
+            .record(Entry { who, source, action, target, outcome, ..Entry::default() }, Duration::ZERO)
+            .await;
+    }
+}
+
+#[tonic::async_trait]
+impl Backups for BackupsService {
+    async fn begin_restore(
+        &self,
+        request: Request<BeginRestoreRequest>,
+    ) -> Result<Response<BeginRestoreResponse>, Status> {
+        let _permit = self.router.admit()?;
+        let (_, caller, BeginRestoreRequest { restore_id: id, source }) = request.into_parts();
+        if id == 0 {
+            return Err(
+                Refusal::invalid("BAD_RESTORE", "restore_id", "the id is 0; choose one at random").into()
+            );
+        }
+        if source.len() > SOURCE_BYTES_MAX {
+            let problem = format!("the source has {} bytes; give at most {SOURCE_BYTES_MAX}", source.len());
+            return Err(Refusal::invalid("BAD_RESTORE", "source", problem).into());
+        }
+        let is_new = self.unfinished_restore().await?.is_none_or(|known| known.id != id);
+        let restore = Restore { id, since: timestamp(SystemTime::now()), source };
+        let owned_shards = self.pools.begin_restore(restore).await.map_err(Refusal::from)?;
+        if is_new {
+            self.record(&caller, "restore", None, "started").await;
+        }
+        Ok(Response::new(BeginRestoreResponse { owned_shards }))
+    }
+
+    async fn end_restore(
+        &self,
+        request: Request<EndRestoreRequest>,
+    ) -> Result<Response<EndRestoreResponse>, Status> {
+        let _permit = self.router.admit()?;
+        let (_, caller, EndRestoreRequest { restore_id }) = request.into_parts();
+        let id = (restore_id != 0).then_some(restore_id);
+        let was_marked = self.unfinished_restore().await?.is_some();
+        let is_marked = self.pools.end_restore(id).await.map_err(Refusal::from)?;
+        if was_marked && !is_marked {
+            self.record(&caller, if id.is_some() { "restore" } else { "restore-abandon" }, None, "done")
+                .await;
+        }
+        Ok(Response::new(EndRestoreResponse { was_marked, is_marked }))
+    }
+
+    async fn get_restore(
+        &self,
+        _: Request<GetRestoreRequest>,
+    ) -> Result<Response<GetRestoreResponse>, Status> {
+        let _permit = self.router.admit()?;
+        Ok(Response::new(GetRestoreResponse {
+            source: self.unfinished_restore().await?.map(|restore| restore.source),
+        }))
+    }
+
+    async fn report_follower(
+        &self,
+        request: Request<FollowerReport>,
+    ) -> Result<Response<ReportFollowerResponse>, Status> {
+        let topology = self.router.topology.borrow().clone();
+        if !topology.is_reachable() {
+            return Err(Refusal::NoTopology.into());
+        }
+        let _permit = self.reporting.try_acquire().map_err(|_| Refusal::from(NotRecorded::Busy))?;
+        let recorded =
+            backups::record_follower(&self.store, &topology, request.get_ref(), SystemTime::now()).await;
+        recorded.map_err(Refusal::from)?;
+        Ok(Response::new(ReportFollowerResponse {}))
+    }
+
+    async fn forget_follower(
+        &self,
+        request: Request<ForgetFollowerRequest>,
+    ) -> Result<Response<ForgetFollowerResponse>, Status> {
+        let _permit = self.router.admit()?;
+        let (_, caller, ForgetFollowerRequest { name }) = request.into_parts();
+        backups::forget_follower(&self.store, &name).await.map_err(Refusal::from)?;
+        self.record(&caller, "backup-forget", Some(name), "done").await;
+        Ok(Response::new(ForgetFollowerResponse {}))
+    }
+}

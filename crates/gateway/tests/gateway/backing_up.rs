@@ -1,0 +1,158 @@
+//! Cuts, the mark of a restore, and following backups.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use evenkeel_protocol::v2::CutRequest;
+use evenkeel_protocol::v2::records_client::RecordsClient;
+use evenkeel_protocol::v3::backups_client::BackupsClient;
+use evenkeel_protocol::v3::elections_client::ElectionsClient;
+use evenkeel_protocol::v3::{
+    BeginRestoreRequest, CampaignRequest, EndRestoreRequest, FollowerReport, ForgetFollowerRequest,
+    GetRestoreRequest,
+};
+use serde_json::Value;
+use tokio::time::Instant;
+use tonic::{Code, Status};
+
+use crate::fake_cluster::FakeCluster;
+use crate::harness::{Harness, error_info, http};
+
+async fn cut(harness: &Harness) -> Result<Vec<u64>, Status> {
+    let cut = RecordsClient::new(harness.channel.clone()).cut(CutRequest {}).await?.into_inner();
+    Ok(cut.positions.iter().map(|at| at.position).collect())
+}
+
+async fn start_current() -> Harness {
+    let cluster = FakeCluster::start(1).await;
+    cluster.set_cluster_version(5);
+    let harness = Harness::in_front_of(cluster, |_| ()).await;
+    harness.until_topology(|view| view.cluster_version == "0.5").await;
+    harness
+}
+
+/// The findings of this kind.
+async fn findings(harness: &Harness, kind: &str) -> Vec<Value> {
+    let health = http("GET", harness.addresses.api, "/v1/health").await.json();
+    let all = ["problems", "warnings"].into_iter().flat_map(|list| health[list].as_array().unwrap().clone());
+    all.filter(|finding| finding["kind"] == kind).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cut_holds_writes_only_if_they_move() {
+    let harness = Harness::start(4).await;
+    harness.cluster.put(2, "a", "1");
+    assert_eq!(cut(&harness).await.unwrap(), [0, 1, 0, 0]);
+    assert_eq!(harness.cluster.with_cuts(|cuts| cuts.asked), 0);
+
+    harness.cluster.with_cuts(|cuts| cuts.are_busy = true);
+    let positions = cut(&harness).await.unwrap();
+    assert_eq!(positions, [1, 2, 3, 4].map(|id| harness.cluster.position(id)));
+    assert_eq!(harness.cluster.with_cuts(|cuts| (cuts.asked, cuts.holds)), (3, [0; 3]));
+    harness.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn nobody_holds_unless_every_leader_can() {
+    let obstacles: [(fn(&FakeCluster), _, _); 3] = [
+        (
+            |cluster| cluster.with_cuts(|cuts| cuts.cooldown_ms = 500),
+            Code::Unavailable,
+            "a tenth of a minute",
+        ),
+        (
+            |cluster| cluster.with_cuts(|cuts| cuts.old_broker = Some(1)),
+            Code::Unimplemented,
+            "broker 1 is older",
+        ),
+        (|cluster| cluster.kill(2), Code::Unavailable, "partition 3 has no leader"),
+    ];
+    for (obstruct, code, problem) in obstacles {
+        let harness = Harness::start(3).await;
+        harness.cluster.with_cuts(|cuts| cuts.are_busy = true);
+        obstruct(&harness.cluster);
+        let refused = cut(&harness).await.unwrap_err();
+        assert!(refused.code() == code && refused.message().contains(problem), "{refused:?}");
+        assert_eq!(harness.cluster.with_cuts(|cuts| cuts.asked), 0, "{problem}");
+        harness.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unfinished_restore_stops_locks_at_every_gateway() {
+    let harness = start_current().await;
+    let begin = BeginRestoreRequest { restore_id: 7, source: "monday".into() };
+    BackupsClient::new(harness.channel.clone()).begin_restore(begin).await.unwrap();
+    let cluster = harness.cluster.clone();
+    harness.stop().await;
+
+    let harness = Harness::in_front_of(cluster, |_| ()).await;
+    let mut backups = BackupsClient::new(harness.channel.clone());
+    let unfinished = backups.get_restore(GetRestoreRequest {}).await.unwrap().into_inner();
+    assert_eq!(unfinished.source.as_deref(), Some("monday"));
+    assert_eq!(findings(&harness, "RESTORING").await[0]["state"], "unhealthy");
+    let status = http("GET", harness.addresses.api, "/cluster/v2/status").await;
+    assert_eq!((status.status, status.json()["status"].as_str()), (200, Some("DEGRADED")));
+
+    let campaign =
+        CampaignRequest { key: "leader".into(), ttl_ms: 5_000, wait_ms: 3_000, ..Default::default() };
+    let began = Instant::now();
+    let refused = ElectionsClient::new(harness.channel.clone()).campaign(campaign).await.unwrap_err();
+    assert_eq!((refused.code(), error_info(&refused).reason.as_str()), (Code::Unavailable, "RESTORING"));
+    assert!(began.elapsed().as_millis() >= 3_000, "the candidate has not waited");
+
+    for (restore_id, marks) in [(8, (true, true)), (0, (true, false)), (7, (false, false))] {
+        let ended = backups.end_restore(EndRestoreRequest { restore_id }).await.unwrap().into_inner();
+        assert_eq!((ended.was_marked, ended.is_marked), marks, "{restore_id}");
+        assert_eq!(findings(&harness, "RESTORING").await.len(), usize::from(marks.1));
+    }
+    harness.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restore_is_not_marked_where_brokers_are_older() {
+    let harness = Harness::start(1).await;
+    let begin = BeginRestoreRequest { restore_id: 7, source: String::new() };
+    let refused = BackupsClient::new(harness.channel.clone()).begin_restore(begin).await.unwrap_err();
+    assert_eq!(error_info(&refused).reason, "CLUSTER_VERSION_TOO_LOW");
+    harness.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_follower_is_behind_until_it_cuts_or_is_forgotten() {
+    const HOUR_MS: u64 = 3_600_000;
+    let harness = start_current().await;
+    let (cluster_uuid, backups) =
+        (harness.topology().await.cluster_uuid, BackupsClient::new(harness.channel.clone()));
+    let report = async |name: &str, cut_at_unix_ms: u64| {
+        let report = FollowerReport {
+            cluster_uuid: cluster_uuid.clone(),
+            name: name.into(),
+            every_ms: HOUR_MS,
+            cut_at_unix_ms,
+        };
+        backups.clone().report_follower(report).await.map(drop).map_err(|status| error_info(&status).reason)
+    };
+    let forget =
+        async |name: &str| backups.clone().forget_follower(ForgetFollowerRequest { name: name.into() }).await;
+    let behind = async || findings(&harness, "BACKUP_BEHIND").await;
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64;
+    for (name, cut_at) in
+        [("/near", now - 4 * HOUR_MS), ("/far", now - 4 * HOUR_MS), ("/new", 0), ("/far", 0)]
+    {
+        report(name, cut_at).await.unwrap();
+    }
+    assert_eq!(behind().await.iter().map(|finding| &finding["state"]).collect::<Vec<_>>(), ["healthy"; 2]);
+    report("/near", now).await.unwrap();
+    assert!(behind().await[0]["fix"].as_str().unwrap().contains("backup forget '/far'"));
+    forget("/far").await.unwrap();
+    assert!(behind().await.is_empty());
+
+    let unknown = forget("/far").await.unwrap_err();
+    assert!(unknown.code() == Code::NotFound && unknown.message().contains("/near"), "{unknown:?}");
+    assert_eq!(report("two\nlines", now).await.unwrap_err(), "BAD_FOLLOWER");
+    for number in 2..16 {
+        report(&number.to_string(), now).await.unwrap();
+    }
+    assert_eq!(report("16", now).await.unwrap_err(), "TOO_MANY_FOLLOWERS");
+    harness.stop().await;
+}
