@@ -1,8 +1,10 @@
 //! Gathers what the verdict on health depends on, and exports the verdict as metrics.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use evenkeel_api::health::Availability;
 use evenkeel_cluster::health::{Assessment, History, Observations, Operations, judge};
 use evenkeel_cluster::topology::{SharedTopology, Topology};
 use evenkeel_controller::operations::OperationsReader;
@@ -24,6 +26,8 @@ pub(crate) struct Verdicts {
     pub(crate) security: Security,
     pub(crate) history: Arc<Mutex<History>>,
     pub(crate) outcomes: Arc<Outcomes>,
+    /// By the last verdict.
+    pub(crate) is_healthy: Arc<AtomicBool>,
 }
 
 impl Verdicts {
@@ -32,7 +36,20 @@ impl Verdicts {
         let topology = self.topology.borrow().clone();
         let operations = self.operations.read(&topology).await;
         let topology = self.topology.borrow().clone();
-        self.judge(&topology, &operations)
+        let found = self.judge(&topology, &operations);
+        self.is_healthy.store(found.healthy, Ordering::Relaxed);
+        found
+    }
+
+    /// Judges nothing anew, since callers without credentials ask for it.
+    pub(crate) fn availability(&self) -> Availability {
+        if self.topology.borrow().partitions.iter().all(|partition| partition.leader.is_none()) {
+            Availability::Down
+        } else if self.is_healthy.load(Ordering::Relaxed) {
+            Availability::Healthy
+        } else {
+            Availability::Degraded
+        }
     }
 
     /// With what was last read from the system group.

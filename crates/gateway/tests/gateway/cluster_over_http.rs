@@ -98,3 +98,20 @@ async fn the_console_has_a_strict_security_policy() {
     assert_eq!((missing.status, missing.header("content-type")), (404, Some("application/problem+json")));
     harness.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn camundas_status_routes_follow_the_verdict() {
+    let harness = Harness::start(2).await;
+    let api = harness.addresses.api;
+    for (leaderless, word, codes) in
+        [(None, "HEALTHY", (204, 200)), (Some(1), "DEGRADED", (204, 200)), (Some(2), "DOWN", (503, 503))]
+    {
+        leaderless.into_iter().for_each(|partition| harness.cluster.set_leader(partition, None));
+        let says = async || http("GET", api, "/cluster/v2/status").await.json() == json!({"status": word});
+        crate::harness::until(word, says).await;
+        let (short, long) =
+            (http("GET", api, "/v2/status").await, http("GET", api, "/cluster/v2/status").await);
+        assert_eq!((short.status, long.status), codes, "{word}");
+    }
+    harness.stop().await;
+}
