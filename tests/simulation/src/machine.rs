@@ -159,7 +159,12 @@ impl Machine {
         let log = Wal::open(Arc::new(self.disk.clone()), log_options)?;
         tokio::spawn(count_waits_for_space(log.full(), shared.clone()));
         self.state.lock().delay_cleanup(CLEANUP_DELAY);
-        let store = StateStore::open_simulated(&self.state.lock(), StoreOptions::default())?;
+        let mut store_options = StoreOptions::default();
+        if self.shape.has_backups {
+            // So few that a follower which is down for some seconds loses changes.
+            store_options.changes_retained_max = 100;
+        }
+        let store = StateStore::open_simulated(&self.state.lock(), store_options)?;
         let storage = (log.clone(), store.clone());
         let surroundings = Surroundings {
             log,

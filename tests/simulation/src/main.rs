@@ -3,6 +3,7 @@
 //! docs/testing.md.
 
 mod accidents;
+mod backups;
 mod change_operator;
 mod change_requests;
 mod checker;
@@ -47,7 +48,7 @@ const USAGE: &str = "\
 usage: evenkeel-simulation seed N [--seconds S] [--focus F] [--bug NAME] [--trace]
        evenkeel-simulation seeds FROM..TO [--seconds S] [--focus F] [--bug NAME] [--jobs J]
        evenkeel-simulation fish [--seconds S] [--jobs J]      each known bug, until it is found; needs --features known-bugs
-F is fixed, changes, moves, sole-moves, pools, losses, half-failures or expiry";
+F is fixed, changes, moves, sole-moves, pools, losses, half-failures, expiry or backups";
 
 fn main() -> ExitCode {
     match command() {

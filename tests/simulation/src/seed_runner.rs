@@ -235,7 +235,12 @@ fn bugs() -> Vec<(&'static str, Focus)> {
     };
     use evenkeel_protocol::known_bugs::SharedBug;
     let shared = SharedBug::ALL.map(|(bug, name)| {
-        (name, if bug < SharedBug::TrustLeaderClock { Focus::Pools } else { Focus::Expiry })
+        let focus = match bug {
+            _ if bug < SharedBug::TrustLeaderClock => Focus::Pools,
+            _ if bug < SharedBug::CutSkipsSecondRound => Focus::Expiry,
+            _ => Focus::Backups,
+        };
+        (name, focus)
     });
     KnownBug::ALL.iter().map(|(bug, name)| (*name, focus(*bug))).chain(shared).collect()
 }

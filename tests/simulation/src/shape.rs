@@ -16,7 +16,7 @@ const REPLICATION_FACTORS: [u32; 12] = [1, 2, 2, 3, 3, 3, 3, 3, 4, 5, 5, 5];
 const REPLICAS_MAX: u32 = 8;
 /// How many seeds in a hundred change membership. They cost several times as much CPU time as the others.
 const CHANGES_PERCENT: u64 = 33;
-/// The last of so many seeds has a pool.
+/// The last of so many seeds has a pool, and the seventh a backup.
 const POOL_SEEDS: u64 = 16;
 /// The second of so many seeds has TTLs, the fourth losses, and the sixth half-failures.
 const LOSS_SEEDS: u64 = 8;
@@ -74,10 +74,12 @@ pub enum Focus {
     HalfFailures,
     /// TTLs, increments, key locks and co-location: see [`crate::expiry`].
     Expiry,
+    /// A backup follows the cluster: see [`crate::backups`].
+    Backups,
 }
 
 impl Focus {
-    pub const ALL: [(Self, &str); 8] = [
+    pub const ALL: [(Self, &str); 9] = [
         (Self::Fixed, "fixed"),
         (Self::Changes, "changes"),
         (Self::Moves, "moves"),
@@ -86,6 +88,7 @@ impl Focus {
         (Self::Losses, "losses"),
         (Self::HalfFailures, "half-failures"),
         (Self::Expiry, "expiry"),
+        (Self::Backups, "backups"),
     ];
 
     pub fn name(self) -> &'static str {
@@ -113,6 +116,8 @@ pub struct Shape {
     pub has_half_failures: bool,
     /// Whether the run is one of [`crate::expiry`].
     pub has_expiry: bool,
+    /// Whether the run is one of [`crate::backups`].
+    pub has_backups: bool,
 }
 
 impl Shape {
@@ -123,6 +128,7 @@ impl Shape {
         let drawn = if seed % LOSS_SEEDS == 3 { Focus::Losses } else { drawn };
         let drawn = if seed % LOSS_SEEDS == 5 { Focus::HalfFailures } else { drawn };
         let drawn = if seed % LOSS_SEEDS == 1 { Focus::Expiry } else { drawn };
+        let drawn = if seed % POOL_SEEDS == 6 { Focus::Backups } else { drawn };
         let (brokers, replication_factor, partitions) = match focus.unwrap_or(drawn) {
             Focus::Fixed => return fixed,
             Focus::Pools => {
@@ -165,6 +171,11 @@ impl Shape {
                     ..fixed
                 };
                 return Self { clocks: Clocks::Wild, disks: Disks::Kept, has_expiry: true, ..founded };
+            }
+            Focus::Backups => {
+                let lease = Duration::from_millis(500);
+                let three = Self { brokers: 3, replication_factor: 3, partitions: 3, lease, ..fixed };
+                return Self { clocks: Clocks::Right, disks: Disks::Kept, has_backups: true, ..three };
             }
             Focus::Changes => (fixed.brokers.min(5), fixed.replication_factor, fixed.partitions.min(3)),
             Focus::Moves => (3, 3, 1),
@@ -209,6 +220,7 @@ impl Shape {
             has_losses: false,
             has_half_failures: false,
             has_expiry: false,
+            has_backups: false,
         }
     }
 
