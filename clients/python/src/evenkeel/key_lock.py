@@ -85,6 +85,8 @@ class Contender:
                 except errors._PASSING as error:
                     if wait.left() == 0:
                         raise
+                    if self._is_abandoned:
+                        break
                     _log.warning("still waiting for the lock %r: %s", self._key, error)
                     # An attempt in doubt is settled first, so that they do not pile up in an outage.
                     self._session._begin_close()
