@@ -101,6 +101,17 @@ async fn a_leader_keeps_its_lock_through_writes_until_it_resigns() {
         json!({"leader": null, "token": null})
     );
 
+    let candidate = json!({"key": "leader", "ttlMs": HOUR_MS}).to_string();
+    let repeat = || call(&cluster, Method::POST, "/v2/elections/campaign", &[("idempotency-key", "k")], &candidate);
+    let won = repeat().await;
+    assert!(won["elected"] == true && repeat().await["token"] == won["token"], "{won}");
+    let waiter = json!({"key": "leader", "ttlMs": HOUR_MS, "waitMs": 25_000}).to_string();
+    let (next, _) = tokio::join!(
+        call(&cluster, Method::POST, "/v2/elections/campaign", &[("idempotency-key", "next")], &waiter),
+        post(&cluster, "/v2/elections/resign", json!({"key": "leader", "revision": won["revision"]})),
+    );
+    assert_eq!((&next["elected"], &repeat().await["elected"]), (&json!(true), &json!(false)));
+
     let plain = call(&cluster, Method::PUT, "/v2/records/plain", &[], "x").await;
     let revision = plain["revision"].as_str().unwrap();
     let proclamation = json!({"key": "plain", "revision": revision, "value": "y"});

@@ -51,7 +51,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .header(
                 "Idempotency-Key",
                 string(),
-                "Makes one attempt, before the wait, and a repeated request gets its result. If not elected, use a new key",
+                "Makes one attempt, after the wait. A repeated request gets and renews its lock, if that is still held. If not elected, use a new key",
             )
             .json_body::<Campaign>("The candidate")
             .json::<CampaignResult>(200, "Elected or not")
@@ -122,8 +122,10 @@ async fn campaign(
             required(&body, "key and ttlMs")?;
         let (key, value) = (bytes("key", key, key_base64)?, bytes("value", value, value_base64)?);
         let request = CampaignRequest { key, value, ttl_ms, wait_ms: wait_ms.unwrap_or(0), request_id };
-        let CampaignResponse { lock, token, waited_ms } =
-            state.records.campaign(&rights, Request::new(request)).await?.into_inner();
+        let CampaignResponse { lock, token, waited_ms } = match request_id {
+            Some(id) => state.records.campaign_once(&rights, request, id).await?,
+            None => state.records.campaign(&rights, Request::new(request)).await?.into_inner(),
+        };
         let elected = lock.is_some();
         let revision = revision_text(lock.and_then(|lock| lock.revision));
         Ok(CampaignResult { elected, revision, token: elected.then_some(token), waited_ms })

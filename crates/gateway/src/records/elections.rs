@@ -76,6 +76,37 @@ impl RecordsService {
         }
     }
 
+    /// A campaign with a request id, for callers without a client library. The wait precedes the only attempt. That may
+    /// be a repetition whose lock has gone since, so the lock is renewed.
+    pub(crate) async fn campaign_once(
+        &self,
+        rights: &Rights,
+        request: CampaignRequest,
+        id: RequestId,
+    ) -> Result<CampaignResponse, Status> {
+        let (began, key) = (Instant::now(), request.key.clone());
+        let candidate = BatchLock { key: key.clone(), value: request.value.clone(), ttl_ms: request.ttl_ms };
+        self.limits.check_operation(&Operation::Lock(candidate).into(), "")?;
+        rights.check(Role::Write, &key)?;
+        if request.wait_ms > 0 {
+            let _memory = self.responses.try_acquire(request.value.len(), None)?;
+            let wait_until = began + Duration::from_millis(request.wait_ms.into()).min(WAIT_MAX);
+            let vacancy = Box::pin(self.await_vacancy(rights.clone(), key.clone(), None));
+            timeout_at(wait_until, vacancy).await.ok().transpose()?;
+        }
+        let attempt = Request::new(CampaignRequest { wait_ms: 0, request_id: Some(id), ..request });
+        let response = Box::pin(self.campaign(rights, attempt)).await?.into_inner();
+        let Some(lock) = response.lock.clone() else { return Ok(response) };
+        let waited_ms = began.elapsed().as_millis() as u32;
+        let renewal = Request::new(SessionRequest { records: vec![lock], fence: None });
+        let Ok(renewed) = Box::pin(self.for_session(rights, Action::Renew, renewal)).await else {
+            let partition = self.router.partition_of(&key);
+            return Err(Refusal::OutcomeUnknown { partition, id, id_given: true }.into());
+        };
+        let is_held = renewed.into_inner().lost.is_empty();
+        Ok(if is_held { CampaignResponse { waited_ms, ..response } } else { CampaignResponse::default() })
+    }
+
     /// `None` if another holds it.
     async fn try_lock(
         &self,
@@ -202,7 +233,12 @@ impl RecordsService {
             let next = Box::pin(observer.next()).await?;
             Ok(next.map(|next| (next, observer)))
         });
-        Ok(leaders.boxed())
+        // An observer has no position to lose, so it can begin again in the key's new partition.
+        let reopened = |refusal| match refusal {
+            Refusal::KeyElsewhere { .. } => Refusal::Misrouted,
+            other => other,
+        };
+        Ok(leaders.map_err(reopened).boxed())
     }
 }
 
