@@ -2,8 +2,9 @@
 //!
 //! [`client`] reaches a cluster, and [`rebalance`],
 //! [`changes`] and [`import`] drive long operations. [`output`] prints the results, and a [`failure::Failure`]
-//! ends a command with its exit code.
+//! ends a command with its exit code. [`backup`] is the format of backups.
 
+pub mod backup;
 pub mod changes;
 pub mod client;
 pub mod failure;

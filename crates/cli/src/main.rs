@@ -157,9 +157,9 @@ enum Command {
     Pools(pools::PoolsArgs),
     /// Import JSON, CSV or an export as records; a rerun writes only what is missing or differs
     Import(import::ImportArgs),
-    /// Back up all records into one file, while the cluster is in use; `backup verify` checks such a file
+    /// Back up all records as of one instant, while the cluster is in use; --follow keeps adding changes
     Backup(backup::BackupArgs),
-    /// Write the records of a backup into a cluster; to resume after an interruption, add --overwrite
+    /// Write the records of a backup into a cluster; the same command continues after an interruption
     Restore(restore::RestoreArgs),
     /// Measure throughput, latency and write gaps; subcommands measure rebalances, failovers, catch-up,
     /// overload, scaling and pools

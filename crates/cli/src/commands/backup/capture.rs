@@ -1,9 +1,10 @@
-//! Reads all records of a running cluster, as a point-in-time snapshot of each partition.
+//! Reads all records of a running cluster, as they were at one instant.
 //!
 //! A watch of all partitions is opened before the first page is listed, and the changes that it delivers are
 //! written between the pages. A change of a key that is not listed yet is left out. Changes that arrive while
-//! a page is being fetched wait until that page is written. Once everything is listed, a new watch reports
-//! how far each partition has come by then, and changes are written until all partitions have come that far.
+//! a page is being fetched wait until that page is written. Once everything is listed, a gateway finds a *cut*:
+//! one position per partition, all current at one instant. Changes are written up to exactly those positions.
+//! Without a cut, a new watch reports how far each partition has come, each at its own moment.
 //!
 //! Why a key's last line then shows its state at the position that its partition has reached, whatever was
 //! written meanwhile: consider the key's last change up to that position. Either it was made before the page
@@ -12,7 +13,7 @@
 //! change, all pages show the same. The position is the same for all keys of a partition, and never within a
 //! batch, which a watch delivers as a whole.
 //!
-//! Changes are kept only for a while. A partition whose changes are lost is started over.
+//! Changes are kept only for a while. A partition whose changes are lost is started over, and needs a new cut.
 //!
 //! A misplaced record, whose key a rule of co-location routes to another partition, is saved only if that partition
 //! lacks the key. Its delete is left out, which would otherwise count for the record there.
@@ -23,19 +24,20 @@ use std::pin::pin;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use evenkeel_admin::backup::{BackupWriter, Ending, Header, Summary, Time};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
-use evenkeel_client::{Client, ClientError, ClusterUuid, Cursor, ListQuery, Watch, WatchQuery};
-use evenkeel_protocol::ClusterVersion;
+use evenkeel_client::{Client, ClientError, Cursor, ListQuery, Watch, WatchQuery};
+use evenkeel_cluster::chain::{Gap, Origin, Positions};
 use evenkeel_protocol::internal::v1::Routing;
 use evenkeel_protocol::v1::Consistency;
-use evenkeel_protocol::v2::{Keyspace, ListResponse, Record, WatchResponse};
-use futures::StreamExt;
-use futures::stream::{self, BoxStream};
+use evenkeel_protocol::v2::{ListResponse, Record};
+use futures::{StreamExt, stream};
 use indicatif::ProgressBar;
 use tokio::time::{Instant, timeout_at};
+use tonic::Code;
 
-use super::format::{BackupWriter, Counts, Header, Summary};
+use super::feed::{Changes, Cluster, Feed, apart, lost_partition};
 use crate::commands::polling::poll_until;
 
 /// The gateway's page limit.
@@ -44,55 +46,61 @@ const PAGE_RECORDS_MAX: u32 = 1000;
 const ATTEMPTS_MAX: u32 = 4;
 /// How long to wait for leaders once giving up would lose progress.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Most watch messages buffered during a page, of 1 MiB or one write each. The rest wait at the gateway.
-const HELD_MESSAGES_MAX: usize = 32;
+/// How long to ask for a cut, before a backup does without.
+const CUT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Changes are written for this long between two calls for a cut.
+const CUT_PAUSE: Duration = Duration::from_secs(1);
 /// Most attempts at a partition whose changes keep getting lost.
 const RESTARTS_MAX: u32 = 5;
-/// Partitions report their position every few seconds, so one that is silent for this long has no leader.
+/// A partition that does not deliver the changes before a cut for this long has no leader.
 const SILENCE_MAX: Duration = Duration::from_secs(90);
 /// Most gets in flight for the keys of misplaced records.
 const GETS_IN_FLIGHT_MAX: usize = 16;
 /// Bytes in one write to the file.
-const BUFFER_BYTES: usize = 1 << 20;
+pub const BUFFER_BYTES: usize = 1 << 20;
+
+/// What kind of backup to take.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Wanted {
+    /// Asks for no cut.
+    pub per_partition: bool,
+    /// The interval of the follower that takes it.
+    pub every: Option<Duration>,
+}
 
 /// Writes a backup to `out`, which errors refer to by `name`.
 pub async fn capture(
     client: &Client,
+    wanted: Wanted,
     out: impl Write,
     name: &str,
     bar: &ProgressBar,
 ) -> Result<Summary, Failure> {
     let unwritable = |error: io::Error| Failure::new(1, format!("{name}: {error}"));
-    let topology = client.found_topology().await?;
-    let count = topology.partitions_count;
-    let brokers = topology.brokers.iter().map(|broker| format!("{}:{}", broker.host, broker.port));
+    let cluster = &Cluster::find(client).await?;
+    let Origin { cluster: uuid, partitions: count } = cluster.origin;
     let begun_at = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
-    let cluster = ClusterUuid::from_wire(&topology.cluster_uuid);
-    let is_extended =
-        topology.cluster_version.parse().is_ok_and(|version: ClusterVersion| version >= ClusterVersion::V0_4);
-    let client = &if is_extended { client.requiring_ttls() } else { client.clone() };
-    let keyspace = async || if is_extended { client.keyspace().await } else { Ok(Keyspace::default()) };
-    let header = Header::new(begun_at, brokers.collect(), count, cluster)
-        .with_keyspace(keyspace().await.map_err(undescribed)?);
+    let header = Header::new(begun_at, cluster.brokers.clone(), count, uuid)
+        .with_keyspace(cluster.keyspace().await.map_err(undescribed)?);
     let out = BufWriter::with_capacity(BUFFER_BYTES, out);
     let mut backup = Backup {
-        client,
         cluster,
+        per_partition: wanted.per_partition,
         routing: Routing { partitions_count: count, rules: header.colocations.clone(), ..Routing::default() },
         misplaced: 0,
         partitions: (1..=count).map(|id| (id, Partition::default())).collect(),
-        changes: stream::pending().boxed(),
+        feed: Feed::new(open_watch(cluster, Positions::new(), None).await?),
         file: BackupWriter::begin(out, &header).map_err(unwritable)?,
         unwritable: &unwritable,
-        counts: Counts::default(),
         bar,
     };
-    backup.watch().await?;
-    backup.write().await?;
-    if keyspace().await.map_err(undescribed)?.colocations != header.colocations {
+    let ending = Box::pin(backup.write()).await?;
+    let ending = ending.with_keyspace(cluster.keyspace().await.map_err(undescribed)?);
+    if ending.colocations != header.colocations {
         return Err(Failure::new(1, "a prefix was co-located during the backup; take it again"));
     }
-    backup.file.end().map_err(unwritable)?;
+    let every_ms = wanted.every.map(|every| every.as_millis() as u64);
+    let summary = backup.file.end(Ending { every_ms, ..ending }).map_err(unwritable)?;
     if backup.misplaced > 0 {
         note(format_args!(
             "warning: misplaced records: {}. The backup lacks those whose keys exist in their own partitions too; run \
@@ -100,15 +108,13 @@ pub async fn capture(
             backup.misplaced
         ));
     }
-    Ok(Summary { header, counts: backup.counts })
+    Ok(summary)
 }
 
 /// How much of a partition the file has.
 #[derive(Debug, Default)]
 struct Partition {
     listed: Listed,
-    /// Changes up to this position have been received; `None` if some were lost.
-    position: Option<u64>,
     /// How often changes were lost.
     losses: u32,
 }
@@ -135,35 +141,72 @@ impl Listed {
     }
 }
 
-type Changes = Result<WatchResponse, ClientError>;
-
 struct Backup<'a, W: Write> {
-    client: &'a Client,
-    /// Its watches fail if another cluster responds, so that the file never mixes two.
-    cluster: Option<ClusterUuid>,
+    cluster: &'a Cluster,
+    per_partition: bool,
     routing: Routing,
     /// How many misplaced records were listed.
     misplaced: u64,
     partitions: BTreeMap<u32, Partition>,
-    /// Changes of all partitions, until it yields an error.
-    changes: BoxStream<'static, Changes>,
+    feed: Feed,
     file: BackupWriter<W>,
     unwritable: &'a dyn Fn(io::Error) -> Failure,
-    counts: Counts,
     bar: &'a ProgressBar,
 }
 
 impl<W: Write> Backup<'_, W> {
-    async fn write(&mut self) -> Result<(), Failure> {
-        while let Some(partition) = self.unlisted() {
-            self.list_page(partition).await?;
+    async fn write(&mut self) -> Result<Ending, Failure> {
+        loop {
+            while let Some(partition) = self.unlisted() {
+                self.list_page(partition).await?;
+            }
+            // Later than anything that the pages showed.
+            let Some(goal) = Box::pin(self.find_goal()).await? else { continue };
+            self.reach_goal().await?;
             if self.unlisted().is_none() {
-                // Later than anything that the pages showed.
-                let reached = self.open_watch(BTreeMap::new()).await?;
-                self.follow(reached.positions()).await?;
+                return Ok(Ending { positions: self.feed.cutter.positions().clone(), ..goal });
             }
         }
-        Ok(())
+    }
+
+    /// Decides where the changes end: at a cut, if there is one. `None` if a partition has to be listed again.
+    async fn find_goal(&mut self) -> Result<Option<Ending>, Failure> {
+        let (cluster, gives_up_at) = (self.cluster, Instant::now() + CUT_TIMEOUT);
+        let mut goal = None;
+        while goal.is_none() && !self.per_partition {
+            let obstacle = match self.feed.holding(Box::pin(cluster.cut())).await {
+                Ok((origin, cut)) => {
+                    cluster.origin.continues_in(origin).map_err(taken_again)?;
+                    goal = Some(cut);
+                    continue;
+                }
+                Err(error) if error.code() == Some(Code::Unimplemented) => {
+                    "a gateway or a broker is older than 0.5.0; upgrade them all".to_owned()
+                }
+                Err(error) if Instant::now() >= gives_up_at => {
+                    format!("there was no cut within {CUT_TIMEOUT:?}; see `evenkeel status` ({error})")
+                }
+                Err(_) => {
+                    self.take_until(Instant::now() + CUT_PAUSE).await?;
+                    if self.unlisted().is_some() {
+                        return Ok(None);
+                    }
+                    continue;
+                }
+            };
+            self.bar.suspend(|| note(format_args!("warning: the backup is not of one instant: {obstacle}")));
+            self.per_partition = true;
+        }
+        let goal = match goal {
+            Some(cut) => cut,
+            None => {
+                let asked_at = Time::now();
+                let opened = Box::pin(open_watch(cluster, Positions::new(), self.leader_timeout()));
+                apart(asked_at, self.feed.holding(opened).await?.positions().clone())
+            }
+        };
+        self.feed.cutter.end_at(goal.positions.clone()).map_err(taken_again)?;
+        Ok(Some(goal))
     }
 
     /// The first partition that is not completely listed.
@@ -184,27 +227,19 @@ impl<W: Write> Backup<'_, W> {
             page_token,
             ..ListQuery::default()
         };
-        let (client, routing) = (self.client, self.routing.clone());
-        let mut page = pin!(async {
+        let (client, routing) = (&self.cluster.client, self.routing.clone());
+        let page = Box::pin(async {
             let page = list(client, query).await?;
             let is_misplaced = |record: &&Record| routing.refuses(partition, &record.key).is_some();
             let misplaced: Vec<Bytes> =
                 page.records.iter().filter(is_misplaced).map(|record| record.key.clone()).collect();
             Ok::<_, ClientError>((page, misplaced.len(), existing(client, misplaced).await?))
         });
-        let mut held: Vec<Changes> = Vec::new();
-        let (page, misplaced, superseded) = loop {
-            let goes_on = held.len() < HELD_MESSAGES_MAX && held.last().is_none_or(Result::is_ok);
-            tokio::select! {
-                page = &mut page => break page?,
-                Some(changes) = self.changes.next(), if goes_on => held.push(changes),
-            }
-        };
+        let (page, misplaced, superseded) = self.feed.holding(page).await?;
         self.misplaced += misplaced as u64;
         for record in page.records.iter().filter(|record| !superseded.contains(&record.key)) {
             self.file.record(record).map_err(self.unwritable)?;
         }
-        self.counts.listed += (page.records.len() - superseded.len()) as u64;
         self.bar.inc(page.records.len() as u64);
         if let Some(known) = self.partitions.get_mut(&partition) {
             known.listed = match page.records.last() {
@@ -214,28 +249,29 @@ impl<W: Write> Backup<'_, W> {
                 _ => Listed::Everything,
             };
         }
-        for changes in held {
+        self.take_until(Instant::now()).await
+    }
+
+    /// Writes the changes that were held, and those that arrive before this time.
+    async fn take_until(&mut self, end: Instant) -> Result<(), Failure> {
+        while self.feed.has_held() || Instant::now() < end {
+            let Ok(changes) = timeout_at(end, self.feed.next()).await else { break };
             self.take(changes).await?;
         }
         Ok(())
     }
 
     /// Writes changes until every partition has reached its goal, or one has to be listed again.
-    async fn follow(&mut self, goals: &BTreeMap<u32, u64>) -> Result<(), Failure> {
-        for (partition, goal) in goals {
-            let mut silent_until = Instant::now() + SILENCE_MAX;
-            while self.partitions.get(partition).is_some_and(|known| known.position < Some(*goal)) {
-                let Ok(Some(changes)) = timeout_at(silent_until, self.changes.next()).await else {
-                    return Err(leaderless(*partition));
-                };
-                if changes.as_ref().is_ok_and(|changes| changes.partition_id == *partition) {
-                    silent_until = Instant::now() + SILENCE_MAX;
-                }
-                self.take(changes).await?;
-                if self.unlisted().is_some() {
-                    return Ok(());
-                }
+    async fn reach_goal(&mut self) -> Result<(), Failure> {
+        let mut silent_until = Instant::now() + SILENCE_MAX;
+        while let Some(partition) = self.feed.cutter.awaited() {
+            let changes =
+                timeout_at(silent_until, self.feed.next()).await.map_err(|_| leaderless(partition))?;
+            // A gateway repeats the position of a partition without a leader.
+            if changes.as_ref().is_ok_and(|it| it.partition_id == partition && !it.events.is_empty()) {
+                silent_until = Instant::now() + SILENCE_MAX;
             }
+            self.take(changes).await?;
         }
         Ok(())
     }
@@ -244,81 +280,73 @@ impl<W: Write> Backup<'_, W> {
     async fn take(&mut self, changes: Changes) -> Result<(), Failure> {
         let changes = match changes {
             Ok(changes) => changes,
-            Err(error) => {
-                self.lose(error)?;
-                return self.watch().await;
-            }
+            Err(error) => return Box::pin(self.start_over(error)).await,
         };
-        let Some(known) = self.partitions.get_mut(&changes.partition_id) else { return Ok(()) };
-        known.position = known.position.max(Some(changes.position));
+        let partition = changes.partition_id;
+        let Some(known) = self.partitions.get(&partition) else { return Ok(()) };
         for event in &changes.events {
             if let Some(record) = &event.record
                 && known.listed.has(&record.key)
-                && self.routing.refuses(changes.partition_id, &record.key).is_none()
+                && self.routing.refuses(partition, &record.key).is_none()
             {
-                self.file.change(event.kind(), record).map_err(self.unwritable)?;
-                self.counts.changes += 1;
+                self.file.change(partition, event.kind(), record).map_err(self.unwritable)?;
             }
         }
         Ok(())
     }
 
-    /// Finds out what was lost when a watch ended. The client has already done what it can to resume it.
-    fn lose(&mut self, error: ClientError) -> Result<(), Failure> {
-        let (reason, partition) = match error.refusal() {
-            Some(refusal) => (refusal.reason.as_str(), refusal.metadata.get("partition_id")),
-            None => ("", None),
-        };
-        let partition = partition.and_then(|id| id.parse().ok());
-        match (reason, partition.and_then(|id| Some((id, self.partitions.get_mut(&id)?)))) {
-            ("POSITION_NOT_AVAILABLE", Some((id, known))) => {
-                *known = Partition { losses: known.losses + 1, ..Partition::default() };
-                if known.losses == RESTARTS_MAX {
-                    return Err(Failure::new(
-                        1,
-                        format!(
-                            "partition {id}: {RESTARTS_MAX} times brokers dropped changes before the backup could save them: \
-                             raise data.changes_retained_max, write to a faster disk, or back up under a lower write load"
-                        ),
-                    ));
-                }
-                self.file.restart_partition(id).map_err(self.unwritable)
-            }
-            _ => Err(error.into()),
+    /// Starts the partition over whose changes were lost, with a new watch that has no goal. The client has already
+    /// done what it can to resume the old one.
+    async fn start_over(&mut self, error: ClientError) -> Result<(), Failure> {
+        let lost = lost_partition(&error).and_then(|id| Some((id, self.partitions.get_mut(&id)?)));
+        let Some((id, known)) = lost else { return Err(error.into()) };
+        *known = Partition { losses: known.losses + 1, ..Partition::default() };
+        if known.losses == RESTARTS_MAX {
+            return Err(Failure::new(
+                1,
+                format!(
+                    "partition {id}: {RESTARTS_MAX} times brokers dropped changes before the backup could save them: \
+                     raise data.changes_retained_max, write to a faster disk, or back up under a lower write load"
+                ),
+            ));
         }
-    }
-
-    /// Watches from each partition's known position, or otherwise from now on.
-    async fn watch(&mut self) -> Result<(), Failure> {
-        let positions = self.partitions.iter().filter_map(|(id, known)| Some((*id, known.position?)));
-        let watch = self.open_watch(positions.collect()).await?;
-        for (id, known) in &mut self.partitions {
-            known.position = watch.positions().get(id).copied();
-        }
-        // A read that has begun is kept while nobody waits for it, for example while a page is being written.
-        let changes = stream::unfold(watch, async |mut watch| Some((watch.next_with_ttls().await, watch)));
-        self.changes = changes.boxed();
+        self.file.restart_partition(id).map_err(self.unwritable)?;
+        let mut after = self.feed.cutter.positions().clone();
+        after.remove(&id);
+        self.feed = Feed::new(open_watch(self.cluster, after, self.leader_timeout()).await?);
         Ok(())
     }
 
-    /// Opens a watch that knows the position of every partition. Waits for missing leaders only if the backup
-    /// has made progress.
-    async fn open_watch(&self, after: BTreeMap<u32, u64>) -> Result<Watch, Failure> {
-        let cursor = Cursor { cluster: self.cluster, positions: after };
-        let timeout = (self.counts.listed > 0).then_some(LEADER_TIMEOUT);
-        let ask = async || {
-            self.client.watch_from(cursor.clone(), WatchQuery::default()).await.map_err(Failure::from)
-        };
-        let awaited = |watch: &Watch| {
-            let silent = self.partitions.keys().find(|id| !watch.positions().contains_key(id))?;
-            Some(leaderless(*silent).message)
-        };
-        let watch = poll_until(timeout, ask, awaited).await?;
-        match awaited(&watch) {
-            Some(message) => Err(Failure::unreachable(message)),
-            None => Ok(watch),
-        }
+    /// Missing leaders are waited for only if the backup has made progress.
+    fn leader_timeout(&self) -> Option<Duration> {
+        (self.file.counts().listed > 0).then_some(LEADER_TIMEOUT)
     }
+}
+
+/// Opens a watch that knows the position of every partition. Those that `after` lacks begin now. It fails if another
+/// cluster responds, so that the file never mixes two.
+pub async fn open_watch(
+    cluster: &Cluster,
+    after: Positions,
+    timeout: Option<Duration>,
+) -> Result<Watch, Failure> {
+    let cursor = Cursor { cluster: cluster.origin.cluster, positions: after };
+    let ask = async || {
+        cluster.client.watch_from(cursor.clone(), WatchQuery::default()).await.map_err(Failure::from)
+    };
+    let awaited = |watch: &Watch| {
+        let silent = (1..=cluster.origin.partitions).find(|id| !watch.positions().contains_key(id))?;
+        Some(leaderless(silent).message)
+    };
+    let watch = Box::pin(poll_until(timeout, ask, awaited)).await?;
+    match awaited(&watch) {
+        Some(message) => Err(Failure::unreachable(message)),
+        None => Ok(watch),
+    }
+}
+
+fn taken_again(gap: Gap) -> Failure {
+    Failure::new(1, format!("during the backup: {gap}; take it again"))
 }
 
 fn undescribed(error: ClientError) -> Failure {
@@ -329,7 +357,7 @@ fn undescribed(error: ClientError) -> Failure {
     }
 }
 
-fn leaderless(partition: u32) -> Failure {
+pub fn leaderless(partition: u32) -> Failure {
     Failure::unreachable(format!("partition {partition} has no leader; see `evenkeel status`"))
 }
 

@@ -27,12 +27,12 @@ impl Compression {
         }
     }
 
-    /// How the name of a backup with this compression ends.
+    /// What this compression adds to a file's name.
     pub fn suffix(self) -> &'static str {
         match self {
-            Self::None => ".jsonl",
-            Self::Gzip => ".jsonl.gz",
-            Self::Zstd => ".jsonl.zst",
+            Self::None => "",
+            Self::Gzip => ".gz",
+            Self::Zstd => ".zst",
         }
     }
 

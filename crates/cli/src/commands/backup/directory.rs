@@ -1,82 +1,152 @@
-//! The backups in a directory: their names, which is the newest, and which have expired.
+//! The chains in a directory: the names of their files, and which have expired.
 //!
-//! A name such as `evenkeel-20261226T020000Z-1a2b3c4d.jsonl.zst` has the time at which the backup began, and the
-//! start of its cluster's UUID. After a disaster the schedule backs up the new, empty cluster. Its backups must
-//! neither expire those of the lost cluster nor be restored in their place, so clusters are never mixed.
+//! A full backup such as `evenkeel-20261226T020000Z-1a2b3c4d.jsonl.zst` has the time of its cut, and the start of its
+//! cluster's UUID. Its segments add their number and their own time. Names only say where to look: checksums link the
+//! files.
+//!
+//! After a disaster the schedule backs up the new, empty cluster. Its backups must neither expire those of the lost
+//! cluster nor be restored in their place, so clusters are never mixed.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::num::NonZeroUsize;
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use clap::ValueEnum;
+use evenkeel_admin::backup::{Summary, Time};
+use evenkeel_protocol::ClusterUuid;
 
 use super::compression::Compression;
-use super::format::Header;
 
 /// How every name begins.
 pub const STEM: &str = "evenkeel";
-/// The form of a name's time, with a 0 for each digit.
-const TIME_FORM: &str = "00000000T000000Z";
-const UUID_DIGITS: usize = 8;
+pub const UUID_DIGITS: usize = 8;
 /// Clocks of different machines may differ by this much.
-const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
+pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 
-/// The name of a backup. Ordered by time.
+/// The name of a full backup or a segment. Ordered by chain, and within it by number.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Name {
-    time: String,
-    /// A dash and the digits of the UUID; empty for a cluster without one.
-    cluster: String,
+    /// The time of the chain's full backup.
+    chain: Time,
+    /// As [`digits`] returns them.
+    pub cluster: String,
+    /// 0 for the full backup.
+    pub number: u32,
+    /// In whole seconds.
+    pub time: Time,
     suffix: &'static str,
 }
 
 impl Name {
-    pub fn new(header: &Header, compression: Compression) -> Self {
-        let cluster = header.cluster().map(|uuid| format!("-{:.UUID_DIGITS$}", uuid.to_string()));
+    pub fn of_full(at: Time, cluster: Option<ClusterUuid>, compression: Compression) -> Self {
+        let time = at.whole_second();
+        Self { chain: time, cluster: digits(cluster), number: 0, time, suffix: compression.suffix() }
+    }
+
+    /// The name of the segment that follows this file.
+    pub fn next(&self, at: Time, compression: Compression) -> Self {
         Self {
-            time: compact(&header.begun_at),
-            cluster: cluster.unwrap_or_default(),
+            number: self.number + 1,
+            time: at.whole_second(),
             suffix: compression.suffix(),
+            ..self.clone()
         }
     }
 
-    /// `None` for anything that [`Name::new`] does not make.
-    fn parse(name: &str) -> Option<Self> {
-        let mut suffixes = Compression::value_variants().iter().map(|compression| compression.suffix());
-        let (rest, suffix) = suffixes.find_map(|suffix| Some((name.strip_suffix(suffix)?, suffix)))?;
-        let (time, cluster) =
-            rest.strip_prefix(STEM)?.strip_prefix('-')?.split_at_checked(TIME_FORM.len())?;
-        let is_time = time.replace(|c: char| c.is_ascii_digit(), "0") == TIME_FORM;
-        let is_uuid =
-            |digits: &str| digits.len() == UUID_DIGITS && digits.bytes().all(|b| b.is_ascii_hexdigit());
-        let is_cluster = cluster.is_empty() || cluster.strip_prefix('-').is_some_and(is_uuid);
-        (is_time && is_cluster).then(|| Self { time: time.to_owned(), cluster: cluster.to_owned(), suffix })
+    /// `None` for anything that [`Name::file_name`] does not return.
+    fn parse(text: &str) -> Option<Self> {
+        let parts: Vec<&str> = text.split_once('.')?.0.split('-').collect();
+        let (chain, cluster, number, time) = match parts[..] {
+            [STEM, time] => (time, "", 0, time),
+            [STEM, time, cluster] => (time, cluster, 0, time),
+            [STEM, chain, cluster, number, time] => (chain, cluster, number.parse().ok()?, time),
+            _ => return None,
+        };
+        let is_uuid = cluster.len() == UUID_DIGITS && cluster.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let (chain, time) = (from_compact(chain)?, from_compact(time)?);
+        let mut names = Compression::value_variants().iter().map(|compression| Self {
+            chain,
+            cluster: cluster.to_owned(),
+            number,
+            time,
+            suffix: compression.suffix(),
+        });
+        names.find(|name| (is_uuid || cluster.is_empty()) && name.file_name() == text)
     }
 
-    /// Whether the backup began in this second, given in RFC 3339.
-    pub fn began_at(&self, time: &str) -> bool {
-        self.time == compact(time)
+    pub fn is_of_chain(&self, other: &Self) -> bool {
+        (self.chain, &self.cluster) == (other.chain, &other.cluster)
     }
 
-    /// Then a clock was or is wrong, and the backup's age is unknown.
-    pub fn is_in_future(&self, now: SystemTime) -> bool {
-        self.time > compact(&humantime::format_rfc3339_seconds(now + CLOCK_SKEW_MAX).to_string())
+    /// Then a clock was or is wrong, and the file's age is unknown.
+    pub fn is_in_future(&self, now: Time) -> bool {
+        self.time > now.plus(CLOCK_SKEW_MAX)
+    }
+
+    /// How the names of all files of its chain begin.
+    pub fn stem(&self) -> String {
+        let dash = if self.cluster.is_empty() { "" } else { "-" };
+        format!("{STEM}-{}{dash}{}", compact(self.chain), self.cluster)
     }
 
     pub fn file_name(&self) -> String {
-        format!("{STEM}-{}{}{}", self.time, self.cluster, self.suffix)
+        match self.number {
+            0 => format!("{}.jsonl{}", self.stem(), self.suffix),
+            number => format!("{}-{number:06}-{}.segment{}", self.stem(), compact(self.time), self.suffix),
+        }
     }
 }
 
-/// Without the colons, which some file systems and `scp` do not take.
-fn compact(time: &str) -> String {
-    time.replace(['-', ':'], "")
+/// What names have of a cluster's UUID; empty for a cluster without one.
+pub fn digits(cluster: Option<ClusterUuid>) -> String {
+    ClusterUuid::to_wire(cluster).chars().take(UUID_DIGITS).collect()
 }
 
-/// The backups in a directory, oldest first. Links and other files are left out.
-pub fn list(directory: &Path) -> io::Result<Vec<Name>> {
+/// Without the colons, which some file systems and `scp` do not take.
+fn compact(time: Time) -> String {
+    time.to_string().replace(".000", "").replace(['-', ':'], "")
+}
+
+fn from_compact(text: &str) -> Option<Time> {
+    let part = |start: usize, end: usize| text.get(start..end);
+    let (date, clock) =
+        ([part(0, 4)?, part(4, 6)?, part(6, 8)?], [part(9, 11)?, part(11, 13)?, part(13, 15)?]);
+    format!("{}T{}Z", date.join("-"), clock.join(":")).parse().ok()
+}
+
+/// The files of a full backup and its segments, as far as they exist: at least one, in order.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Chain(Vec<Name>);
+
+impl Chain {
+    /// The name of its full backup, even if that is missing.
+    pub fn full(&self) -> Name {
+        let first = &self.0[0];
+        Name { number: 0, time: first.chain, ..first.clone() }
+    }
+
+    pub fn has_full(&self) -> bool {
+        self.0[0].number == 0
+    }
+
+    pub fn last(&self) -> &Name {
+        &self.0[self.0.len() - 1]
+    }
+
+    /// One file for each number. A copy may have two, if a follower has written a lost one again; the later counts.
+    pub fn links(&self) -> impl Iterator<Item = &Name> {
+        self.0.chunk_by(|one, other| one.number == other.number).filter_map(<[Name]>::last)
+    }
+
+    /// Whether no file before the last one is missing.
+    pub fn is_complete(&self) -> bool {
+        self.links().count() as u64 == u64::from(self.last().number) + 1
+    }
+}
+
+/// The chains in a directory, by the time of their last files, oldest first. Links and other files are left out.
+pub fn list(directory: &Path) -> io::Result<Vec<Chain>> {
     let mut names = Vec::new();
     for entry in directory.read_dir()? {
         let entry = entry?;
@@ -86,30 +156,48 @@ pub fn list(directory: &Path) -> io::Result<Vec<Name>> {
             names.push(name);
         }
     }
+    Ok(chains(names))
+}
+
+fn chains(mut names: Vec<Name>) -> Vec<Chain> {
     names.sort();
-    Ok(names)
+    let mut chains: Vec<Chain> =
+        names.chunk_by(Name::is_of_chain).map(|files| Chain(files.to_vec())).collect();
+    chains.sort_by_key(|chain| chain.last().time);
+    chains
 }
 
-/// The newest backup of each cluster among sorted `names`, oldest first.
-pub fn newest_of_each_cluster(names: &[Name]) -> Vec<&Name> {
-    let by_cluster: BTreeMap<&str, &Name> = names.iter().map(|name| (name.cluster.as_str(), name)).collect();
-    let mut newest: Vec<&Name> = by_cluster.into_values().collect();
-    newest.sort();
-    newest
+/// The name for a new full backup. It takes a later second than its own if another has ended in that one.
+pub fn free_name(directory: &Path, summary: &Summary, compression: Compression) -> io::Result<Name> {
+    let (chains, cluster) = (list(directory)?, summary.header.cluster());
+    let mut name = Name::of_full(summary.at(), cluster, compression);
+    while chains.iter().any(|chain| chain.last().is_of_chain(&name)) {
+        name = Name::of_full(name.time.plus(Duration::from_secs(1)), cluster, compression);
+    }
+    Ok(name)
 }
 
-/// What to delete among sorted `names`, so that `keep` backups of the cluster remain, including the one just
-/// `written`. Those dated in the future count as the oldest. One that began meanwhile stays, and does not count.
-pub fn expired<'a>(names: &'a [Name], written: &Name, keep: NonZeroUsize, now: SystemTime) -> Vec<&'a Name> {
-    let others = || names.iter().filter(|name| name.cluster == written.cluster && *name != written);
-    let misdated = others().filter(|name| name.time > written.time && name.is_in_future(now));
-    misdated.chain(others().filter(|name| name.time < written.time)).rev().skip(keep.get() - 1).collect()
+/// What to delete, so that `keep` chains of the cluster remain, including that of the file just `written`. Those
+/// dated in the future count as the oldest. One that went on meanwhile stays, and does not count; nor do segments
+/// without their full backup. A chain is deleted from its end, so that what a crash leaves can be restored.
+pub fn expired<'a>(chains: &'a [Chain], written: &Name, keep: NonZeroUsize, now: Time) -> Vec<&'a Name> {
+    let is_other =
+        |chain: &&Chain| chain.last().cluster == written.cluster && !chain.last().is_of_chain(written);
+    let others = || chains.iter().filter(is_other);
+    let misdated =
+        others().filter(|chain| chain.last().time > written.time && chain.last().is_in_future(now));
+    let older = others().filter(|chain| chain.last().time <= written.time);
+    let mut kept = 1;
+    let expired = misdated.chain(older).rev().skip_while(|chain| {
+        let stays = kept < keep.get();
+        kept += usize::from(chain.has_full());
+        stays
+    });
+    expired.flat_map(|chain| chain.0.iter().rev()).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_protocol::ClusterUuid;
-
     use super::*;
 
     fn name(day: u32, cluster: char) -> Name {
@@ -117,16 +205,25 @@ mod tests {
         Name::parse(&format!("evenkeel-202612{day:02}T020000Z-{digits}.jsonl.zst")).unwrap()
     }
 
+    fn expired_of(names: &[Name], written: &Name, keep: usize, now: &str) -> Vec<Name> {
+        let (chains, keep) = (chains(names.to_vec()), NonZeroUsize::new(keep).unwrap());
+        expired(&chains, written, keep, now.parse().unwrap()).into_iter().cloned().collect()
+    }
+
     #[test]
     fn only_our_own_names_are_backups() {
         let uuid = ClusterUuid::from_wire("1a2b3c4d-0000-4000-8000-000000000000");
+        let at: Time = "2026-12-26T02:00:00.999Z".parse().unwrap();
+        let full = Name::of_full(at, uuid, Compression::Zstd);
         let table = [
-            (uuid, Compression::Zstd, "evenkeel-20261226T020000Z-1a2b3c4d.jsonl.zst"),
-            (None, Compression::None, "evenkeel-20261226T020000Z.jsonl"),
+            (
+                full.next(at.plus(Duration::from_secs(60)), Compression::Gzip),
+                "evenkeel-20261226T020000Z-1a2b3c4d-000001-20261226T020100Z.segment.gz",
+            ),
+            (full, "evenkeel-20261226T020000Z-1a2b3c4d.jsonl.zst"),
+            (Name::of_full(at, None, Compression::None), "evenkeel-20261226T020000Z.jsonl"),
         ];
-        for (cluster, compression, text) in table {
-            let name =
-                Name::new(&Header::new("2026-12-26T02:00:00Z".into(), Vec::new(), 1, cluster), compression);
+        for (name, text) in table {
             assert_eq!((name.file_name().as_str(), Name::parse(text)), (text, Some(name)));
         }
         for other in [
@@ -137,6 +234,7 @@ mod tests {
             "evenkeel-20261226T020000Z-keep.jsonl",
             "evenkeel-20261226T020000Z-1a2b3c4d-keep.jsonl.zst",
             "evenkeel-20261226T020000Z-1a2b3c4d.jsonl.zst.sha256",
+            "evenkeel-20261226T020000Z-1a2b3c4d-000001-20261226T020100Z.segment.zst.5f3a.partial",
             "evenkeel.a1B2c3.partial",
         ] {
             assert_eq!(Name::parse(other), None, "{other}");
@@ -146,25 +244,22 @@ mod tests {
     #[test]
     fn only_older_backups_of_the_same_cluster_expire() {
         let names = [name(1, 'a'), name(2, 'b'), name(3, 'b'), name(4, 'b'), name(30, 'b')];
-        let expired = |keep, now| {
-            expired(
-                &names,
-                &names[3],
-                NonZeroUsize::new(keep).unwrap(),
-                humantime::parse_rfc3339(now).unwrap(),
-            )
-        };
+        let expired = |keep, now| expired_of(&names, &names[3], keep, now);
         let (before_last, after_last) = ("2026-12-04T03:00:00Z", "2026-12-31T00:00:00Z");
-        assert_eq!(expired(1, after_last), [&names[2], &names[1]]);
-        assert_eq!(expired(2, after_last), [&names[1]]);
+        assert_eq!(expired(1, after_last), [name(3, 'b'), name(2, 'b')]);
+        assert_eq!(expired(2, after_last), [name(2, 'b')]);
         assert!(expired(3, after_last).is_empty());
-        assert_eq!(expired(2, before_last), [&names[1], &names[4]]);
+        assert_eq!(expired(2, before_last), [name(2, 'b'), name(30, 'b')]);
         assert!(expired(4, before_last).is_empty());
     }
 
     #[test]
-    fn each_cluster_has_its_newest_backup() {
-        let names = [name(1, 'b'), name(2, 'b'), name(3, 'a')];
-        assert_eq!(newest_of_each_cluster(&names), [&names[1], &names[2]]);
+    fn a_chain_is_as_old_as_its_last_segment_and_expires_from_its_end() {
+        let segment = |full: u32, day: u32| name(full, 'a').next(name(day, 'a').time, Compression::Zstd);
+        let written = name(9, 'a');
+        let names = [name(1, 'a'), segment(1, 5), name(2, 'a'), segment(6, 7), written.clone()];
+        let expired = |keep| expired_of(&names, &written, keep, "2026-12-31T00:00:00Z");
+        assert_eq!(expired(2), [name(2, 'a')]);
+        assert_eq!(expired(1), [segment(6, 7), segment(1, 5), name(1, 'a'), name(2, 'a')]);
     }
 }

@@ -1,25 +1,33 @@
 //! `evenkeel backup`, `evenkeel backup verify` and `evenkeel restore`.
 //!
-//! A backup is read from the cluster by `capture`, and put in its place by `save`. A restore and a verification
-//! get theirs from `source`. Both sides share `format` and the names in a `directory`.
+//! A backup is read from the cluster by `capture`, and put in its place by `save`; `follow` adds a `segment` at each
+//! cut. A restore and a verification get their files from `source`. Both sides share the names in a `directory`, and
+//! the format in [`evenkeel_admin::backup`].
 
 mod capture;
 mod compression;
 mod directory;
-mod format;
+mod feed;
+mod follow;
+mod mark;
+mod part;
 mod partial_file;
 mod preflight;
+mod progress;
 mod record;
 pub mod restore;
 mod save;
+mod segment;
 mod source;
 #[cfg(test)]
 mod tests;
+mod until;
 mod verify;
 
 use std::io::{self, IsTerminal};
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use evenkeel_admin::client::connection::Connection;
@@ -28,9 +36,16 @@ use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::{bar, note};
 use serde_json::json;
 
+use self::capture::Wanted;
 use self::compression::Compression;
+use self::follow::Follow;
+use self::part::shown;
 use self::save::{Save, delete_expired};
-use self::source::shown;
+
+const EVERY_DEFAULT: Duration = Duration::from_secs(60);
+/// Each cut may pause writes.
+const EVERY_MIN: Duration = Duration::from_secs(10);
+const EVERY_MAX: Duration = Duration::from_secs(86_400);
 
 #[derive(Args, Debug)]
 #[command(
@@ -43,12 +58,23 @@ pub struct BackupArgs {
     command: Option<BackupCommand>,
     /// File to write atomically, compressed if it ends in .gz or .zst; - writes to standard output, which must
     /// not be a terminal
-    #[arg(required_unless_present_any = ["directory", "keep"])]
+    #[arg(required_unless_present_any = ["directory", "keep", "follow"])]
     file: Option<PathBuf>,
     /// Add a file to this directory instead, named after the time and the cluster
     #[arg(long, conflicts_with = "file")]
     directory: Option<PathBuf>,
-    /// After a success, delete all but this many of the cluster's backups in the directory [default: keep all]
+    /// Keep running, and add a segment of changes to the directory at each cut, for `evenkeel restore --until`
+    #[arg(long)]
+    follow: bool,
+    /// With --follow, the time between two cuts; at least 10s [default: 1m]
+    #[arg(long, value_name = "DURATION", value_parser = parse_every)]
+    every: Option<Duration>,
+    /// Capture each partition at its own moment, and never pause writes; the backup may then hold a write and lack an
+    /// earlier one
+    #[arg(long)]
+    per_partition: bool,
+    /// After a success, delete all but this many of the cluster's full backups in the directory, with their segments
+    /// [default: keep all]
     #[arg(long, value_name = "COUNT", requires = "directory", conflicts_with = "file", value_parser = parse_keep)]
     keep: Option<NonZeroUsize>,
     /// How to compress [default: by the file's extension; zstd in a directory]
@@ -63,6 +89,19 @@ pub struct BackupArgs {
 enum BackupCommand {
     /// Check that a backup is complete and undamaged, without a cluster; exits 1 if not
     Verify(verify::VerifyArgs),
+    /// Stop warning about a `backup --follow` that has been removed
+    Forget {
+        /// Its name in `evenkeel health`: the absolute path of its directory
+        name: String,
+        /// Output format
+        #[arg(long, value_enum, default_value_t)]
+        output: Output,
+    },
+}
+
+fn parse_every(text: &str) -> Result<Duration, String> {
+    let every = evenkeel_input::parse_duration(text).map_err(|error| error.to_string())?;
+    (EVERY_MIN..=EVERY_MAX).contains(&every).then_some(every).ok_or_else(|| "give 10s to 1day".to_owned())
 }
 
 fn parse_keep(text: &str) -> Result<NonZeroUsize, &'static str> {
@@ -70,9 +109,37 @@ fn parse_keep(text: &str) -> Result<NonZeroUsize, &'static str> {
 }
 
 pub async fn run(args: BackupArgs, connection: &Connection) -> Result<(), Failure> {
-    if let Some(BackupCommand::Verify(args)) = args.command {
-        return verify::run(args, connection).await;
+    match args.command {
+        Some(BackupCommand::Verify(args)) => verify::run(args, connection).await,
+        Some(BackupCommand::Forget { name, output }) => {
+            connection.client().await?.forget_follower(name.clone()).await?;
+            output.show(|| format!("forgot the follower {name}"), || json!({"forgotten": name}))
+        }
+        None if args.follow => Box::pin(follow(args, connection)).await,
+        None if args.every.is_some() => Err(Failure::usage(
+            "--every is the interval of --follow; add that, or leave --every out for one backup",
+        )),
+        None => Box::pin(take_one(args, connection)).await,
     }
+}
+
+async fn follow(args: BackupArgs, connection: &Connection) -> Result<(), Failure> {
+    let Some(directory) = args.directory else {
+        return Err(Failure::usage(
+            "--follow writes many files; name their directory, as in `evenkeel backup --directory /backup --follow`",
+        ));
+    };
+    if args.per_partition {
+        return Err(Failure::usage(
+            "--follow ends each segment at a cut, which --per-partition does without; give one",
+        ));
+    }
+    let (every, compression) =
+        (args.every.unwrap_or(EVERY_DEFAULT), args.compression.unwrap_or(Compression::Zstd));
+    Follow { directory, every, keep: args.keep, compression, output: args.output }.run(connection).await
+}
+
+async fn take_one(args: BackupArgs, connection: &Connection) -> Result<(), Failure> {
     let file = args.file.filter(|file| file.as_os_str() != "-");
     if file.is_none() && args.directory.is_none() && io::stdout().is_terminal() {
         return Err(Failure::usage(
@@ -81,7 +148,8 @@ pub async fn run(args: BackupArgs, connection: &Connection) -> Result<(), Failur
         ));
     }
     let bar = bar("{pos} records  {per_sec}  {elapsed}");
-    let save = Save { client: connection.client().await?, compression: args.compression, bar };
+    let wanted = Wanted { per_partition: args.per_partition, every: None };
+    let save = Save { client: connection.client().await?, compression: args.compression, wanted, bar };
     let (summary, file, deleted) = match (file, args.directory) {
         (Some(file), _) => (save.to_file(&file).await?, file, Vec::new()),
         (None, Some(directory)) => {
@@ -91,8 +159,10 @@ pub async fn run(args: BackupArgs, connection: &Connection) -> Result<(), Failur
         }
         (None, None) => {
             // The reader may still fail to store it, so it is no successful backup yet.
-            note(save.to_standard_output().await?.counts);
+            let summary = save.to_standard_output().await?;
+            note(summary.counts);
             note("once it is stored, have the cluster record it with `evenkeel backup verify FILE --record`");
+            note(summary.instant());
             return Ok(());
         }
     };
@@ -104,13 +174,14 @@ pub async fn run(args: BackupArgs, connection: &Connection) -> Result<(), Failur
     args.output.show(
         || {
             let lines = deleted.iter().map(|file| format!("\ndeleted {}", shown(file)));
-            format!("{}: {counts}{}", shown(&file), lines.collect::<String>())
+            format!("{}: {counts}{}\n{}", shown(&file), lines.collect::<String>(), summary.instant())
         },
         || {
             let deleted: Vec<_> = deleted.iter().map(|file| file.to_string_lossy()).collect();
             json!({
                 "file": file.to_string_lossy(), "records": counts.listed, "changes": counts.changes,
                 "recorded": recorded.is_ok(), "deleted": deleted,
+                "consistent": summary.is_consistent(), "at": summary.at(),
             })
         },
     )

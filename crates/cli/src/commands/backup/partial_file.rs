@@ -1,10 +1,13 @@
-//! A file that has a temporary name until it is complete and on disk.
+//! Files that get their names once they are complete and on disk.
 
-use std::fs::File;
-use std::io;
+use std::fs::{File, Permissions};
+use std::io::{self, Seek};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use rustix::fs::{AtFlags, CWD, linkat};
 use tempfile::NamedTempFile;
 
 const SUFFIX: &str = ".partial";
@@ -44,6 +47,44 @@ impl PartialFile {
         self.file.as_file().sync_all()?;
         self.file.persist(path).map_err(|error| error.error)?;
         File::open(&self.directory)?.sync_all()
+    }
+}
+
+/// Has no name at all until then, so a crash leaves nothing behind, and a sync tool never copies a growing file.
+pub struct UnnamedFile {
+    file: File,
+    directory: PathBuf,
+}
+
+impl UnnamedFile {
+    pub fn create(directory: &Path) -> io::Result<Self> {
+        let file = tempfile::tempfile_in(directory)?;
+        // Some network file systems have no modes.
+        let _ = file.set_permissions(Permissions::from_mode(0o600));
+        Ok(Self { file, directory: directory.to_owned() })
+    }
+
+    pub fn as_file(&self) -> &File {
+        &self.file
+    }
+
+    /// Durably creates `path`, which must be in the same directory, and returns its size. Where the file system
+    /// cannot link such a file, it is copied to a [`PartialFile`] with this stem.
+    pub fn persist(mut self, path: &Path, stem: &str) -> io::Result<u64> {
+        if path.try_exists()? {
+            return Err(io::ErrorKind::AlreadyExists.into());
+        }
+        self.file.sync_all()?;
+        let itself = format!("/proc/self/fd/{}", self.file.as_raw_fd());
+        if linkat(CWD, itself.as_str(), CWD, path, AtFlags::SYMLINK_FOLLOW).is_ok() {
+            File::open(&self.directory)?.sync_all()?;
+        } else {
+            let partial = PartialFile::create(&self.directory, stem)?;
+            self.file.rewind()?;
+            io::copy(&mut self.file, &mut partial.as_file())?;
+            partial.persist(path)?;
+        }
+        Ok(self.file.metadata()?.len())
     }
 }
 

@@ -12,7 +12,6 @@ use evenkeel_protocol::v2::Colocation;
 use futures::{TryStreamExt, stream};
 use tonic::Code;
 
-use super::format::Checked;
 use crate::commands::polling::poll_until;
 
 /// A condition that holds for no record.
@@ -28,18 +27,14 @@ pub struct Plan {
     pub missing: Vec<Colocation>,
     /// The backup's highest fencing token.
     pub token_floor: Option<u64>,
+    pub has_ttls: bool,
 }
 
 impl Plan {
-    pub fn for_empty_cluster(checked: &Checked) -> Self {
-        let header = &checked.summary.header;
-        Self { declared: Vec::new(), missing: header.colocations.clone(), token_floor: header.token_floor }
-    }
-
-    /// Fails if the cluster cannot take the backup's TTLs or rules.
-    pub async fn for_cluster(client: &Client, checked: &Checked, needs_rules: bool) -> Result<Self, Failure> {
-        let mut plan = Self::for_empty_cluster(checked);
-        let needs_0_4 = checked.has_ttls || !plan.missing.is_empty();
+    /// Turns a plan for an empty cluster into one for this cluster. Fails if that cannot take the TTLs or rules.
+    pub async fn for_cluster(self, client: &Client, needs_rules: bool) -> Result<Self, Failure> {
+        let mut plan = self;
+        let needs_0_4 = plan.has_ttls || !plan.missing.is_empty();
         if !needs_rules && !needs_0_4 && plan.token_floor.is_none() {
             return Ok(plan);
         }

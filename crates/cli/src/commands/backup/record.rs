@@ -2,14 +2,13 @@
 
 use std::time::UNIX_EPOCH;
 
+use evenkeel_admin::backup::Summary;
 use evenkeel_admin::failure::Failure;
 use evenkeel_client::Client;
 use evenkeel_protocol::v1::RecordBackupRequest;
 use tonic::Code;
 
-use super::format::Summary;
-
-pub async fn record(client: &Client, Summary { header, counts }: &Summary) -> Result<(), Failure> {
+pub async fn record(client: &Client, Summary { header, counts, .. }: &Summary) -> Result<(), Failure> {
     let begun_at = humantime::parse_rfc3339(&header.begun_at).ok();
     let begun_at = begun_at.and_then(|at| at.duration_since(UNIX_EPOCH).ok());
     let (Some(cluster), Some(begun_at)) = (header.cluster(), begun_at) else {

@@ -3,27 +3,27 @@
 use std::io::{self, Write};
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
+use evenkeel_admin::backup::{Summary, Time};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
 use evenkeel_admin::process::signals::stop_requested;
 use evenkeel_client::Client;
 use evenkeel_input::shell_word;
 use indicatif::ProgressBar;
-use tokio::sync::oneshot;
 
-use super::capture::capture;
+use super::capture::{Wanted, capture};
 use super::compression::Compression;
 use super::directory::{self, Name};
-use super::format::Summary;
+use super::part::{check, in_background, shown};
 use super::partial_file::PartialFile;
-use super::source::{check, shown};
 
 pub struct Save {
     pub client: Client,
     /// `None` leaves the choice to the destination.
     pub compression: Option<Compression>,
+    pub wanted: Wanted,
     pub bar: ProgressBar,
 }
 
@@ -61,24 +61,26 @@ impl Save {
         let (shown, compression) = (shown(path), self.compression.unwrap_or(Compression::Zstd));
         let partial =
             PartialFile::create(path, directory::STEM).map_err(not_created(path, "--directory ", path))?;
-        let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
-        if directory::list(path).map_err(unwritable(&shown))?.iter().any(|name| name.began_at(&now)) {
-            // Names differ by the second.
-            tokio::time::sleep(Duration::from_secs(1)).await;
-        }
+        wait_for_a_free_name(path).await.map_err(unwritable(&shown))?;
         let summary = unless_stopped(&shown, async {
             self.write(partial.as_file(), &shown, compression).await?;
             read_back(&partial, &shown).await
         });
         let summary = Box::pin(summary).await?;
-        let name = Name::new(&summary.header, compression);
+        let name = directory::free_name(path, &summary, compression).map_err(unwritable(&shown))?;
         partial.persist(&path.join(name.file_name())).map_err(unwritable(&shown))?;
         Ok((name, summary))
     }
 
-    async fn write(&self, out: impl Write, name: &str, compression: Compression) -> Result<Summary, Failure> {
+    pub async fn write(
+        &self,
+        out: impl Write,
+        name: &str,
+        compression: Compression,
+    ) -> Result<Summary, Failure> {
         let mut encoder = compression.encoder(out).map_err(unwritable(name))?;
-        let summary = Box::pin(capture(&self.client, encoder.as_writer(), name, &self.bar)).await;
+        let summary =
+            Box::pin(capture(&self.client, self.wanted, encoder.as_writer(), name, &self.bar)).await;
         self.bar.finish_and_clear();
         let summary = summary?;
         encoder.finish().map_err(unwritable(name))?;
@@ -86,14 +88,23 @@ impl Save {
     }
 }
 
-/// Deletes the backups that the one just `written` has made expire, and returns their paths. The backup has
+/// Names differ by the second.
+pub async fn wait_for_a_free_name(path: &Path) -> io::Result<()> {
+    let now = Time::after_now().whole_second();
+    if directory::list(path)?.iter().any(|chain| chain.full().time == now) {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
+    Ok(())
+}
+
+/// Deletes the chains that the one just `written` has made expire, and returns their paths. The backup has
 /// succeeded by now, so a problem is only a warning.
 pub fn delete_expired(path: &Path, written: &Name, keep: NonZeroUsize) -> Vec<PathBuf> {
     let warn = |path: &Path, error: &io::Error| {
         note(format_args!("warning: {}: {error}; delete old backups yourself", shown(path)));
     };
-    let names = directory::list(path).inspect_err(|error| warn(path, error)).unwrap_or_default();
-    let files = directory::expired(&names, written, keep, SystemTime::now())
+    let chains = directory::list(path).inspect_err(|error| warn(path, error)).unwrap_or_default();
+    let files = directory::expired(&chains, written, keep, Time::now())
         .into_iter()
         .map(|name| path.join(name.file_name()));
     files.filter(|file| std::fs::remove_file(file).inspect_err(|error| warn(file, error)).is_ok()).collect()
@@ -102,11 +113,7 @@ pub fn delete_expired(path: &Path, written: &Name, keep: NonZeroUsize) -> Vec<Pa
 async fn read_back(partial: &PartialFile, directory: &str) -> Result<Summary, Failure> {
     let file = partial.reopen().map_err(unwritable(directory))?;
     let name = format!("the new backup in {directory}");
-    let (send, checked) = oneshot::channel();
-    // Not a task of the runtime, which would wait for it after a signal.
-    std::thread::Builder::new().spawn(move || drop(send.send(check(&name, file))))?;
-    let checked = checked.await.map_err(|_| Failure::new(1, "the check of the new backup ended early"))?;
-    Ok(checked?.summary)
+    Ok(in_background(move || check(&name, file, &mut |_| {})).await??.summary)
 }
 
 /// Turns SIGINT and SIGTERM into a failure, so that the partial file is removed.
@@ -122,7 +129,7 @@ async fn unless_stopped(
 }
 
 /// `flag` and `destination` are as on the command line.
-fn not_created(directory: &Path, flag: &str, destination: &Path) -> impl Fn(io::Error) -> Failure {
+pub fn not_created(directory: &Path, flag: &str, destination: &Path) -> impl Fn(io::Error) -> Failure {
     move |error| match error.kind() {
         io::ErrorKind::NotFound => Failure::new(
             1,
@@ -136,6 +143,6 @@ fn not_created(directory: &Path, flag: &str, destination: &Path) -> impl Fn(io::
     }
 }
 
-fn unwritable(name: &str) -> impl Fn(io::Error) -> Failure {
+pub fn unwritable(name: &str) -> impl Fn(io::Error) -> Failure {
     move |error| Failure::new(1, format!("{name}: {error}"))
 }

@@ -1,92 +1,366 @@
-//! Opens and checks the backup that `restore` or `backup verify` is given.
+//! Finds the files that restore a time in a directory, and checks that they form a chain.
 
-use std::fs::File;
-use std::io::{self, IsTerminal, Read};
-use std::os::fd::AsFd;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::Duration;
 
+use evenkeel_admin::backup::{Summary, Time};
 use evenkeel_admin::failure::Failure;
-use evenkeel_admin::output::bar;
-use evenkeel_input::{Stream, escape};
 
-use super::directory;
-use super::format::{BackupError, Checked};
+use super::directory::{self, CLOCK_SKEW_MAX, Chain, Name, UUID_DIGITS, digits};
+use super::part::{OnLine, Part, shown};
 
-/// An open backup, which may be a pipe.
-pub struct Source {
-    /// What messages call it.
-    pub name: String,
-    pub file: File,
+/// After this many intervals without a cut, a follower was not following.
+const INTERVALS_COVERED: u32 = 3;
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Parses `--cluster` into the digits that names have.
+pub fn parse_cluster(text: &str) -> Result<String, &'static str> {
+    let digits = text.trim().get(..UUID_DIGITS).filter(|it| it.bytes().all(|byte| byte.is_ascii_hexdigit()));
+    digits
+        .map(str::to_ascii_lowercase)
+        .ok_or("give a cluster's UUID, or the 8 digits of it that file names have")
 }
 
-impl Source {
-    /// Opens a file, standard input for `-`, or the newest backup in a directory.
-    pub fn open(path: &Path) -> Result<Self, Failure> {
-        if path.as_os_str() == "-" {
-            return Self::standard_input();
-        }
-        let path = if path.is_dir() { newest_in(path)? } else { path.to_owned() };
-        let name = shown(&path);
-        let file = File::open(&path).map_err(|error| Failure::usage(format!("{name}: {error}")))?;
-        Ok(Self { name, file })
+/// The intact beginning of a chain.
+#[derive(Default)]
+pub struct Walk {
+    pub parts: Vec<Part>,
+    /// Why the next file does not follow, if it was wanted.
+    pub problem: Option<String>,
+}
+
+impl Walk {
+    /// Checks a chain's files and their links, up to the last cut at or before `until`.
+    pub fn of(directory: &Path, chain: &Chain, until: Option<Time>, on_line: OnLine<'_>) -> Self {
+        let mut walk = Self::default();
+        walk.problem = walk.extend(directory, chain, until, on_line).err();
+        walk
     }
 
-    fn standard_input() -> Result<Self, Failure> {
-        if io::stdin().is_terminal() {
-            return Err(Failure::usage(
-                "standard input is a terminal; name a file, or pipe a backup in. With docker, kubectl or ssh, leave \
-                 out -t",
-            ));
+    pub fn at(&self) -> Option<Time> {
+        self.parts.last().map(Part::at)
+    }
+
+    fn extend(
+        &mut self,
+        directory: &Path,
+        chain: &Chain,
+        until: Option<Time>,
+        on_line: OnLine<'_>,
+    ) -> Result<(), String> {
+        let is_too_late = |time: Time| until.is_some_and(|until| time > until);
+        for (number, name) in (0..).zip(chain.links()) {
+            if until.is_some() && self.at() >= until {
+                break;
+            }
+            let path = directory.join(name.file_name());
+            if name.number != number {
+                return Err(missing(directory, name, number));
+            }
+            if is_too_late(name.time) {
+                break;
+            }
+            let mut part = Part::check(path, on_line).map_err(|failure| failure.message)?;
+            let previous = self.parts.last().map(|part| &part.checked.summary);
+            if let Some(problem) = broken_link(chain, previous, &part.checked.summary) {
+                return Err(format!("{}: {problem}", part.name));
+            }
+            if is_too_late(part.at()) {
+                break;
+            }
+            // Only a follower needs them, and a chain has thousands of files.
+            part.checked.summary.ending.iter_mut().for_each(|ending| ending.positions.clear());
+            self.parts.push(part);
         }
-        Ok(Self { name: "standard input".to_owned(), file: io::stdin().as_fd().try_clone_to_owned()?.into() })
+        Ok(())
     }
 }
 
-fn newest_in(path: &Path) -> Result<PathBuf, Failure> {
-    let refuse = |problem: String| Failure::usage(format!("{}: {problem}", shown(path)));
-    let names = directory::list(path).map_err(|error| refuse(error.to_string()))?;
-    let now = SystemTime::now();
-    match &directory::newest_of_each_cluster(&names)[..] {
-        [] => Err(refuse(
-            "a directory without a file from `evenkeel backup --directory`; name the file".to_owned(),
-        )),
-        [newest] if newest.is_in_future(now) && names.len() > 1 => {
-            let last_past = names.iter().rfind(|name| !name.is_in_future(now));
-            let example = last_past.map(|name| format!(", such as {}", shown(&path.join(name.file_name()))));
-            Err(refuse(format!(
-                "{} is dated in the future, so the newest backup is unknown; check this machine's clock, or name one file{}",
-                newest.file_name(),
-                example.unwrap_or_default()
-            )))
-        }
-        [newest] => Ok(path.join(newest.file_name())),
-        several => {
-            let files: Vec<String> = several.iter().map(|name| shown(&path.join(name.file_name()))).collect();
-            Err(refuse(format!(
-                "it has backups of {} clusters; name one file. `evenkeel backup verify` shows what each holds. The \
-                 newest of each cluster:\n{}",
-                files.len(),
-                files.join("\n")
-            )))
-        }
+fn missing(directory: &Path, next: &Name, number: u32) -> String {
+    let stem = shown(&directory.join(next.stem()));
+    match number {
+        0 => format!("{stem}.jsonl*: the full backup is missing, and its segments need it"),
+        _ => format!("{stem}-{number:06}-*: segment {number} is missing"),
     }
 }
 
-/// A path as messages show it.
-pub fn shown(path: &Path) -> String {
-    escape(&path.to_string_lossy()).into_owned()
+/// Why a file is not the one that follows `previous` in this chain.
+fn broken_link(chain: &Chain, previous: Option<&Summary>, file: &Summary) -> Option<&'static str> {
+    let is_foreign = match previous {
+        Some(previous) => previous.header.cluster() != file.header.cluster(),
+        None => chain.last().number > 0 && digits(file.header.cluster()) != chain.last().cluster,
+    };
+    if is_foreign {
+        Some("it is of another cluster")
+    } else if file.header.previous.as_ref() == previous.map(|previous| &previous.checksum) {
+        None
+    } else if previous.is_some() {
+        Some("it does not continue the file before it, and belongs to another chain or place")
+    } else {
+        Some("it is a segment, under the name of a full backup")
+    }
 }
 
-/// Reads a backup to its end. Fails unless it is complete and undamaged.
-pub fn check(name: &str, input: impl Read + Send + 'static) -> Result<Checked, Failure> {
-    let checking = bar("checking  {pos} lines  {per_sec}  {elapsed}");
-    let input = Stream::new(input).map_err(BackupError::from);
-    let checked = input.and_then(|input| Checked::read(input, || checking.inc(1)));
-    checking.finish_and_clear();
-    checked.map_err(|error| unusable(name, &error))
+/// Fails for a segment that was named as a file.
+pub fn refuse_segment(name: &str, summary: &Summary, command: &str) -> Result<(), Failure> {
+    match summary.header.previous {
+        None => Ok(()),
+        Some(_) => Err(Failure::usage(format!(
+            "{name}: a segment has only changes; name its directory, as in `evenkeel {command} DIRECTORY`. Its cut is at {}",
+            summary.at()
+        ))),
+    }
 }
 
-pub fn unusable(name: &str, error: &BackupError) -> Failure {
-    Failure::new(1, format!("{name}: {}", escape(&error.to_string())))
+/// A directory with at least one chain.
+pub struct Directory {
+    pub path: PathBuf,
+    /// Oldest first.
+    pub chains: Vec<Chain>,
+}
+
+impl Directory {
+    /// With `cluster`, only that one's chains count.
+    pub fn open(path: &Path, cluster: Option<&str>) -> Result<Self, Failure> {
+        let chains =
+            directory::list(path).map_err(|error| Failure::usage(format!("{}: {error}", shown(path))))?;
+        let mut directory = Self { path: path.to_owned(), chains };
+        if directory.chains.is_empty() {
+            return Err(directory
+                .refusal("a directory without a file from `evenkeel backup --directory`; name the file"));
+        }
+        if let Some(cluster) = cluster {
+            if !directory.clusters().contains_key(cluster) {
+                let problem =
+                    format!("it has no backup of cluster {cluster}, only:\n{}", directory.newest_of_each());
+                return Err(directory.refusal(&problem));
+            }
+            directory.keep_only(cluster);
+        }
+        Ok(directory)
+    }
+
+    /// The newest chain of each cluster, by the digits of its UUID.
+    pub fn clusters(&self) -> BTreeMap<&str, &Chain> {
+        self.chains.iter().map(|chain| (chain.last().cluster.as_str(), chain)).collect()
+    }
+
+    pub fn keep_only(&mut self, cluster: &str) {
+        self.chains.retain(|chain| chain.last().cluster == cluster);
+        assert!(!self.chains.is_empty(), "only a cluster that has chains is chosen");
+    }
+
+    pub fn refuse_several_clusters(&self) -> Result<(), Failure> {
+        match self.clusters().len() {
+            1 => Ok(()),
+            count => Err(self.refusal(&format!(
+                "it has backups of {count} clusters; choose one with --cluster, or name one file. `evenkeel backup \
+                 verify` shows what each holds. The newest file of each cluster:\n{}",
+                self.newest_of_each()
+            ))),
+        }
+    }
+
+    /// Fails if a wrong clock hides which backup is the newest.
+    pub fn refuse_future(&self) -> Result<(), Failure> {
+        let (now, mut files) = (Time::now(), self.chains.iter().rev().map(Chain::last));
+        let Some(newest) = files.next().filter(|newest| newest.is_in_future(now) && self.chains.len() > 1)
+        else {
+            return Ok(());
+        };
+        let example = self.chains.iter().rev().map(Chain::full).find(|name| !name.is_in_future(now));
+        let example = example.map(|name| format!(", such as {}", self.shown(&name)));
+        Err(self.refusal(&format!(
+            "{} is dated in the future, so the newest backup is unknown; check this machine's clock, or name one file{}",
+            newest.file_name(),
+            example.unwrap_or_default()
+        )))
+    }
+
+    /// The files of the last cut at or before `until`, or else of the very last. It never takes an earlier cut in
+    /// place of one that is missing or damaged.
+    pub fn find(&self, until: Option<Time>, on_line: OnLine<'_>) -> Result<Vec<Part>, Failure> {
+        self.refuse_several_clusters()?;
+        if until.is_none() {
+            self.refuse_future()?;
+        }
+        let latest_name = |chain: &Chain| {
+            chain.links().map(|name| name.time).filter(|time| until.is_none_or(|until| *time <= until)).max()
+        };
+        let mut candidates: Vec<(Time, &Chain)> =
+            self.chains.iter().rev().filter_map(|chain| Some((latest_name(chain)?, chain))).collect();
+        candidates.sort_by_key(|(time, _)| Reverse(*time));
+        let (mut best, mut problem) = (Walk::default(), None);
+        for (second, chain) in candidates {
+            if best.at() >= Some(second.plus(SECOND)) {
+                break;
+            }
+            let mut walk = Walk::of(&self.path, chain, until, on_line);
+            problem = problem.or(walk.problem.take());
+            if walk.at() > best.at() {
+                best = walk;
+            }
+        }
+        let advice = match best.at() {
+            Some(at) => format!("nothing was written; the latest time that works is --until {at}"),
+            None => "nothing was written, and no earlier backup here is intact".to_owned(),
+        };
+        match (problem, until, best.parts.last()) {
+            (_, Some(until), Some(last)) if last.at() == until => Ok(best.parts),
+            (Some(problem), ..) => Err(Failure::new(1, format!("{problem}\n{advice}"))),
+            (None, Some(until), None) => Err(self.outside(&format!("--until {until} is before the first backup"))),
+            (None, Some(until), Some(last)) if !covers(&last.checked.summary, until) => Err(self.refusal(&format!(
+                "no chain reaches --until {until}: the follower did not run then, or its later files are not here\n{advice}"
+            ))),
+            (None, ..) => Ok(best.parts),
+        }
+    }
+
+    /// The refusal of a time, with the range that the directory has. It reads only the first file and the last.
+    pub fn outside(&self, problem: &str) -> Failure {
+        let at = |name: &Name| Some(Part::check(self.path.join(name.file_name()), &mut |_| {}).ok()?.at());
+        let mut fulls: Vec<Name> = self.chains.iter().map(Chain::full).collect();
+        fulls.sort();
+        let first = fulls.iter().find_map(at);
+        let last = self.chains.iter().rev().map(Chain::last).find_map(at);
+        Failure::usage(match first.zip(last) {
+            Some((first, last)) => {
+                format!("{problem}; {} has the times from {first} to {last}", shown(&self.path))
+            }
+            None => problem.to_owned(),
+        })
+    }
+
+    pub fn shown(&self, name: &Name) -> String {
+        shown(&self.path.join(name.file_name()))
+    }
+
+    fn newest_of_each(&self) -> String {
+        let line = |(cluster, chain): (&str, &Chain)| match cluster {
+            "" => self.shown(chain.last()),
+            _ => format!("--cluster {cluster}: {}", self.shown(chain.last())),
+        };
+        self.clusters().into_iter().map(line).collect::<Vec<_>>().join("\n")
+    }
+
+    fn refusal(&self, problem: &str) -> Failure {
+        Failure::usage(format!("{}: {problem}", shown(&self.path)))
+    }
+}
+
+/// Whether this file is what a user expects for a later time. A scheduled backup stands until the next.
+fn covers(summary: &Summary, until: Time) -> bool {
+    let every = summary.ending.as_ref().and_then(|ending| ending.every_ms).map(Duration::from_millis);
+    every.is_none_or(|every| until.since(summary.at()) <= (every * INTERVALS_COVERED).max(CLOCK_SKEW_MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+
+    use evenkeel_admin::backup::{BackupWriter, Ending, Header};
+    use evenkeel_protocol::ClusterUuid;
+
+    use super::*;
+    use crate::commands::backup::compression::Compression;
+
+    /// Half a second after this minute of some day.
+    fn minute(minute: u64) -> Time {
+        "2020-01-05T00:00:00.500Z".parse::<Time>().unwrap().plus(Duration::from_secs(minute * 60))
+    }
+
+    /// Writes a chain with cuts at these minutes. A single one is a scheduled backup.
+    fn chain(directory: &Path, cluster: ClusterUuid, minutes: &[u64]) -> Vec<PathBuf> {
+        let mut previous: Option<(Name, Summary)> = None;
+        let write = |at: Time| {
+            let (name, header) = match &previous {
+                Some((name, summary)) => (name.next(at, Compression::None), Header::after(summary)),
+                None => (
+                    Name::of_full(at, Some(cluster), Compression::None),
+                    Header::new(at.to_string(), Vec::new(), 1, Some(cluster)),
+                ),
+            };
+            let path = directory.join(name.file_name());
+            let every_ms = (minutes.len() > 1).then_some(60_000);
+            let writer = BackupWriter::begin(File::create(&path).unwrap(), &header).unwrap();
+            previous = Some((name, writer.end(Ending { at, every_ms, ..Ending::default() }).unwrap()));
+            path
+        };
+        minutes.iter().copied().map(minute).map(write).collect()
+    }
+
+    fn found(directory: &Path, until: Option<Time>) -> Result<Vec<Time>, String> {
+        let parts = Directory::open(directory, None).and_then(|directory| directory.find(until, &mut |_| {}));
+        parts.map(|parts| parts.iter().map(Part::at).collect()).map_err(|failure| failure.message)
+    }
+
+    #[test]
+    fn a_time_finds_the_last_cut_before_it_among_chains_and_scheduled_backups() {
+        let (folder, cluster) = (tempfile::tempdir().unwrap(), ClusterUuid::random());
+        for minutes in [&[1][..], &[100, 101, 103, 104], &[102], &[200, 201]] {
+            chain(folder.path(), cluster, minutes);
+        }
+        let just_before = |at| minute(at).minus(Duration::from_millis(1));
+        for (until, minutes) in [
+            (None, &[200, 201][..]),
+            (Some(minute(203)), &[200, 201]),
+            (Some(minute(103)), &[100, 101, 103]),
+            (Some(just_before(103)), &[102]),
+            (Some(just_before(102)), &[100, 101]),
+            (Some(just_before(100)), &[1]),
+        ] {
+            let expected = minutes.iter().copied().map(minute).collect();
+            assert_eq!(found(folder.path(), until), Ok(expected), "{until:?}");
+        }
+        for (until, problem) in [
+            (just_before(1), format!("from {} to {}", minute(1), minute(201))),
+            (minute(150), format!("works is --until {}", minute(104))),
+            (minute(300), format!("works is --until {}", minute(201))),
+        ] {
+            let refused = found(folder.path(), Some(until)).unwrap_err();
+            assert!(refused.contains(&problem), "{until}: {refused}");
+        }
+    }
+
+    #[test]
+    fn a_broken_chain_names_its_file_and_a_time_that_works() {
+        let (cluster, others) = (ClusterUuid::random(), tempfile::tempdir().unwrap());
+        let foreign = chain(others.path(), ClusterUuid::random(), &[10, 11, 12]);
+        let fork = chain(others.path(), cluster, &[9, 11, 12]);
+        let read = |path: &PathBuf| Some(std::fs::read(path).unwrap());
+        for (index, content, problem, works) in [
+            (2, None, "segment 2 is missing", 11),
+            (2, read(&fork[2]).map(|whole| whole[..whole.len() - 9].to_vec()), "cut short", 11),
+            (2, read(&foreign[2]), "of another cluster", 11),
+            (2, read(&fork[2]), "does not continue", 11),
+            (0, None, "the full backup is missing", 2),
+            (0, read(&foreign[0]), "of another cluster", 2),
+        ] {
+            let folder = tempfile::tempdir().unwrap();
+            chain(folder.path(), cluster, &[1, 2]);
+            let file = &chain(folder.path(), cluster, &[10, 11, 12, 13])[index];
+            content
+                .map_or_else(|| std::fs::remove_file(file), |content| std::fs::write(file, content))
+                .unwrap();
+            for until in [None, Some(minute(13))] {
+                let refused = found(folder.path(), until).unwrap_err();
+                let advice = format!("--until {}", minute(works));
+                assert!(refused.contains(problem) && refused.ends_with(&advice), "{problem}: {refused}");
+            }
+            assert_eq!(found(folder.path(), Some(minute(works))).unwrap().last(), Some(&minute(works)));
+        }
+    }
+
+    #[test]
+    fn clusters_are_never_mixed() {
+        let (folder, ours) = (tempfile::tempdir().unwrap(), ClusterUuid::random());
+        chain(folder.path(), ours, &[1, 2]);
+        chain(folder.path(), ClusterUuid::random(), &[3]);
+        assert!(found(folder.path(), None).unwrap_err().contains("backups of 2 clusters"));
+        let chosen =
+            Directory::open(folder.path(), Some(&parse_cluster(&ours.to_string()).unwrap())).unwrap();
+        assert_eq!(chosen.find(None, &mut |_| {}).unwrap().last().map(Part::at), Some(minute(2)));
+    }
 }

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use evenkeel_admin::backup::{ChangedKeys, Checked, Latest};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::testing::FakeGateway;
 use evenkeel_client::{Client, Options};
@@ -15,16 +16,15 @@ use evenkeel_input::Stream;
 use indicatif::ProgressBar;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::capture::capture;
+use super::capture::{Wanted, capture};
 use super::compression::Compression;
-use super::format::Checked;
 use super::save::Save;
 
 const KEYS: u64 = 60;
 
 async fn backup(gateway: &FakeGateway) -> Result<Vec<u8>, Failure> {
     let mut file = Vec::new();
-    capture(&gateway.client().await, &mut file, "file", &ProgressBar::hidden()).await?;
+    capture(&gateway.client().await, Wanted::default(), &mut file, "file", &ProgressBar::hidden()).await?;
     Ok(file)
 }
 
@@ -33,7 +33,11 @@ fn stream(file: &[u8]) -> Stream {
 }
 
 fn restored(file: &[u8]) -> BTreeMap<Bytes, Bytes> {
-    let records = Checked::read(stream(file), || {}).unwrap().records(stream(file), || {});
+    let mut changed = ChangedKeys::default();
+    let checked = Checked::read(stream(file), |key| changed.extend(key)).unwrap();
+    assert!(!checked.summary.is_consistent(), "this gateway knows no cuts");
+    let lines = || checked.lines(stream(file)).map(|line| Ok(line.unwrap()));
+    let records = Latest::find(lines(), &changed).unwrap().records(lines());
     records.map(|line| line.map(|line| (line.key, line.value)).unwrap()).collect()
 }
 
@@ -77,13 +81,13 @@ async fn waits_for_a_leader_only_after_progress() {
     let mut options = Options::new([gateway.serve().await]);
     options.call_timeout = Duration::from_secs(1);
     let client = Client::connect_with(options).await.unwrap();
-    capture(&client, io::sink(), "file", &ProgressBar::hidden()).await.unwrap_err();
+    capture(&client, Wanted::default(), io::sink(), "file", &ProgressBar::hidden()).await.unwrap_err();
     assert_eq!(gateway.leaderless_for.swap(0, Relaxed), 8, "it was asked once");
 
     let leave = |gateway: &FakeGateway| gateway.leaderless_for.store(1, Relaxed);
     *gateway.on_page.lock() = Some(Box::new(leave));
     let mut file = Vec::new();
-    capture(&client, &mut file, "file", &ProgressBar::hidden()).await.unwrap();
+    capture(&client, Wanted::default(), &mut file, "file", &ProgressBar::hidden()).await.unwrap();
     assert_eq!(restored(&file), there(&gateway));
 }
 
@@ -129,7 +133,12 @@ async fn repeated_losses_name_the_setting_to_raise() {
 }
 
 async fn save(gateway: &FakeGateway, compression: Option<Compression>) -> Save {
-    Save { client: gateway.client().await, compression, bar: ProgressBar::hidden() }
+    Save {
+        client: gateway.client().await,
+        compression,
+        wanted: Wanted::default(),
+        bar: ProgressBar::hidden(),
+    }
 }
 
 fn names(directory: &Path) -> BTreeSet<String> {
@@ -175,11 +184,11 @@ async fn compression_follows_the_extension_and_shows_every_truncation() {
         let file = std::fs::read(&path).unwrap();
         assert!(file.starts_with(signature), "{name}");
         assert_eq!(restored(&file), there(&gateway), "{name}");
-        assert_eq!(Checked::read(stream(&file), || {}).unwrap().summary, summary, "{name}");
+        assert_eq!(Checked::read(stream(&file), |_| {}).unwrap().summary, summary, "{name}");
         // The format's own tests truncate plain text.
         for length in (0..file.len()).filter(|_| signature != plain) {
             let input = Stream::new(io::Cursor::new(file[..length].to_vec()));
-            assert!(!input.is_ok_and(|input| Checked::read(input, || {}).is_ok()), "{name}: {length} bytes");
+            assert!(!input.is_ok_and(|input| Checked::read(input, |_| {}).is_ok()), "{name}: {length} bytes");
         }
     }
 }

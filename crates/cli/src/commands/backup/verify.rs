@@ -3,20 +3,26 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use evenkeel_admin::backup::Summary;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
 use evenkeel_input::escape;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::format::Summary;
+use super::part::{Part, Unchecked, check};
+use super::progress::Progress;
 use super::record::record;
-use super::source::{Source, check};
+use super::source::{Directory, Walk, parse_cluster, refuse_segment};
 
 #[derive(Args, Debug)]
 pub struct VerifyArgs {
-    /// File that `evenkeel backup` wrote; - reads standard input, and a directory stands for its newest backup
+    /// File or directory that `evenkeel backup` wrote; - reads standard input. For a directory it prints the times
+    /// that can be restored
     file: PathBuf,
+    /// In a directory, check only the backups of this cluster
+    #[arg(long, value_name = "UUID", value_parser = parse_cluster)]
+    cluster: Option<String>,
     /// If it is intact, connect to its cluster and record it as a successful backup; for one that went through
     /// a pipe
     #[arg(long)]
@@ -27,31 +33,127 @@ pub struct VerifyArgs {
 }
 
 pub async fn run(args: VerifyArgs, connection: &Connection) -> Result<(), Failure> {
-    let Source { name, file } = Source::open(&args.file)?;
-    let summary = check(&name, file)?.summary;
-    if args.record {
-        let recorded = async { record(&connection.client().await?, &summary).await };
-        recorded.await.map_err(|Failure { code, message }| {
-            Failure::new(code, format!("{name} is intact, but was not recorded: {message}"))
-        })?;
+    if args.file.as_os_str() != "-" && args.file.is_dir() {
+        return verify_directory(&args, connection).await;
     }
-    let Summary { header, counts } = summary;
-    let cluster = header.cluster().map(|uuid| uuid.to_string());
-    let origin = cluster.as_ref().map_or_else(|| header.brokers.join(", "), |uuid| format!("cluster {uuid}"));
+    let Unchecked { name, file } = Unchecked::open(&args.file)?;
+    let summary = {
+        let progress = Progress::of_lines("checked");
+        check(&name, file, &mut |_| progress.bar.inc(1))?.summary
+    };
+    refuse_segment(&name, &summary, "backup verify")?;
+    if args.record {
+        record_intact(connection, &name, &summary).await?;
+    }
     args.output.show(
-        || {
-            format!(
-                "{name} is intact: {counts}\nbegun at {} on {}",
-                escape(&header.begun_at),
-                escape(&origin)
-            )
-        },
-        || {
-            json!({
-                "file": name, "records": counts.listed, "changes": counts.changes, "begunAt": header.begun_at,
-                "clusterUuid": cluster, "brokers": header.brokers, "partitions": header.partitions,
-                "recorded": args.record,
-            })
-        },
+        || format!("{name} is intact: {}\n{}\n{}", summary.counts, origin(&summary), summary.instant()),
+        || data(&name, &summary, args.record),
     )
+}
+
+/// A damaged backup without segments fails the check only if it is the newest, since nothing depends on it.
+async fn verify_directory(args: &VerifyArgs, connection: &Connection) -> Result<(), Failure> {
+    let directory = Directory::open(&args.file, args.cluster.as_deref())?;
+    directory.refuse_future()?;
+    if args.record {
+        directory.refuse_several_clusters()?;
+    }
+    let (mut texts, mut chains, mut failure) = (Vec::new(), Vec::new(), None);
+    let (mut newest, mut times) = (None, Vec::new());
+    let progress = Progress::of_lines("checked");
+    for (index, chain) in directory.chains.iter().enumerate() {
+        let walk = Walk::of(&directory.path, chain, None, &mut |_| progress.bar.inc(1));
+        let name = directory.shown(&chain.full());
+        texts.push(chain_text(&name, &walk));
+        if !args.output.is_human_readable() {
+            chains.push(chain_data(&name, &walk));
+        }
+        times.extend(walk.parts.first().map(Part::at).into_iter().chain(walk.at()));
+        if let Some(problem) = &walk.problem
+            && (chain.last().number > 0 || index + 1 == directory.chains.len())
+        {
+            let works =
+                walk.at().or_else(|| times.iter().copied().filter(|at| *at < chain.last().time).max());
+            let advice = works.map(|at| format!("\nthe latest time before it that works is --until {at}"));
+            failure = Some(Failure::new(1, format!("{problem}{}", advice.unwrap_or_default())));
+        }
+        newest = walk.parts.into_iter().next().or(newest);
+    }
+    drop(progress);
+    let recorded = args.record && failure.is_none();
+    if let Some(full) = newest.as_ref().filter(|_| recorded) {
+        record_intact(connection, &full.name, &full.checked.summary).await?;
+    }
+    args.output.show(
+        || texts.join("\n"),
+        || {
+            let mut all =
+                newest.map_or_else(|| json!({}), |full| data(&full.name, &full.checked.summary, recorded));
+            all["earliest"] = json!(times.iter().min());
+            all["latest"] = json!(times.iter().max());
+            all["chains"] = chains.into();
+            all
+        },
+    )?;
+    failure.map_or(Ok(()), Err)
+}
+
+async fn record_intact(connection: &Connection, name: &str, summary: &Summary) -> Result<(), Failure> {
+    let recorded = async { record(&connection.client().await?, summary).await };
+    recorded.await.map_err(|Failure { code, message }| {
+        Failure::new(code, format!("{name} is intact, but was not recorded: {message}"))
+    })
+}
+
+fn origin(Summary { header, .. }: &Summary) -> String {
+    let origin = header.cluster().map_or_else(|| header.brokers.join(", "), |uuid| format!("cluster {uuid}"));
+    format!("begun at {} on {}", escape(&header.begun_at), escape(&origin))
+}
+
+fn data(name: &str, summary: &Summary, recorded: bool) -> Value {
+    let Summary { header, counts, .. } = summary;
+    json!({
+        "file": name, "records": counts.listed, "changes": counts.changes, "begunAt": header.begun_at,
+        "clusterUuid": header.cluster(), "brokers": header.brokers, "partitions": header.partitions,
+        "recorded": recorded, "consistent": summary.is_consistent(), "at": summary.at(),
+    })
+}
+
+fn chain_text(name: &str, Walk { parts, problem }: &Walk) -> String {
+    let (Some(full), Some(last)) = (parts.first(), parts.last()) else {
+        return format!("{name} cannot be restored\n  {}", problem.as_deref().unwrap_or_default());
+    };
+    let summary = &full.checked.summary;
+    let mut text = format!("{name} is intact: {}", summary.counts);
+    let times = match parts.len() - 1 {
+        0 => format!("restores {}", full.at()),
+        segments => {
+            text += &format!("; {segments} segment{}", if segments == 1 { "" } else { "s" });
+            format!("restores from {} to {}", full.at(), last.at())
+        }
+    };
+    let consistent = match parts.iter().filter(|part| !part.checked.summary.is_consistent()).count() {
+        0 => "true".to_owned(),
+        apart if apart == parts.len() => "false".to_owned(),
+        apart => format!("false for {apart} of these {} times", parts.len()),
+    };
+    let problem = problem.as_ref().map(|problem| format!("\n  it breaks off there: {problem}"));
+    format!(
+        "{text}\n  {}\n  {times}; consistent: {consistent}{}",
+        origin(summary),
+        problem.unwrap_or_default()
+    )
+}
+
+fn chain_data(name: &str, Walk { parts, problem }: &Walk) -> Value {
+    let cut = |part: &Part| {
+        let summary = &part.checked.summary;
+        json!({
+            "file": part.name, "at": part.at(), "atUnixMs": part.at().unix_ms(),
+            "askedAtUnixMs": summary.ending.as_ref().map(|ending| ending.asked_at.unix_ms()),
+            "consistent": summary.is_consistent(), "changes": summary.counts.changes,
+        })
+    };
+    let cluster = parts.first().and_then(|full| full.checked.summary.header.cluster());
+    json!({"file": name, "clusterUuid": cluster, "problem": problem, "cuts": parts.iter().map(cut).collect::<Vec<_>>()})
 }

@@ -6,7 +6,7 @@ mod delete_prefix;
 pub mod fence;
 pub mod get;
 pub mod import;
-mod keys;
+pub mod keys;
 pub mod list;
 pub mod operations;
 mod pages;

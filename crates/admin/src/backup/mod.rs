@@ -13,30 +13,38 @@
 //!
 //! The checksum covers each line with one LF, so it survives other line ends and added blank lines.
 //!
-//! Only the last line of a key counts. Only keys that changed after they were listed have several lines,
-//! unless a partition was started over. A reader remembers those keys and no others, so its memory does not
-//! grow with the number of records.
+//! The last line also has an [`Ending`]. A *segment* has the same form, with only changes, each with its
+//! `partitionId`. Its first line names the checksum of the file that it continues.
+//!
+//! Only the last line of a key in a partition counts, and [`Latest`] finds those.
 
 mod checked;
 mod entries;
+mod latest;
 #[cfg(test)]
 mod tests;
+mod time;
 mod writer;
 
 use std::fmt;
 
+use evenkeel_cluster::chain::{Origin, Positions};
 use evenkeel_input::Error as InputError;
 use evenkeel_protocol::ClusterUuid;
 use evenkeel_protocol::v2::{Colocation, Keyspace};
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_128;
 
-pub use self::checked::Checked;
+pub use self::checked::{Checked, Line};
+pub use self::latest::{ChangedKeys, Latest};
+pub use self::time::Time;
 pub use self::writer::BackupWriter;
 
 /// Format of this version's backups. Another number means that older versions would misread them.
 const FORMAT: u32 = 1;
 /// The same with `colocations` in the header.
 const FORMAT_WITH_RULES: u32 = 2;
+const FORMAT_OF_SEGMENTS: u32 = 3;
 
 /// The first line: where the records are from.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
@@ -56,6 +64,9 @@ pub struct Header {
     /// The highest token when the backup began.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token_floor: Option<u64>,
+    /// In a segment, the checksum of the file that it continues.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub previous: Option<String>,
 }
 
 impl Header {
@@ -74,6 +85,7 @@ impl Header {
             cluster_uuid,
             colocations: Vec::new(),
             token_floor: None,
+            previous: None,
         }
     }
 
@@ -82,8 +94,55 @@ impl Header {
         Self { evenkeel_backup, colocations, token_floor: (last_token > 0).then_some(last_token), ..self }
     }
 
+    /// For the segment that continues this file.
+    pub fn after(previous: &Summary) -> Self {
+        let Origin { cluster, partitions } = previous.header.origin();
+        Self {
+            evenkeel_backup: FORMAT_OF_SEGMENTS,
+            previous: Some(previous.checksum.clone()),
+            ..Self::new(previous.at().to_string(), Vec::new(), partitions, cluster)
+        }
+    }
+
+    pub fn origin(&self) -> Origin {
+        Origin { cluster: self.cluster(), partitions: self.partitions }
+    }
+
     pub fn cluster(&self) -> Option<ClusterUuid> {
         self.cluster_uuid.as_deref().and_then(ClusterUuid::from_wire)
+    }
+}
+
+/// What is known only at the end of a file: the state that it leads to.
+///
+/// Releases up to 0.4.0 refuse a new field in the last line, and ignore its `key` and `value`. So this is the JSON
+/// text in `value`, and `key` is the file's checksum, which covers it.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Ending {
+    /// Whether the positions are a cut: all were current at one instant.
+    pub consistent: bool,
+    /// Every write that was acknowledged before this time is included.
+    pub asked_at: Time,
+    /// No write that began after this time is included.
+    pub at: Time,
+    /// The time of a cut on the gateway's clock, by which the cluster judges a follower.
+    #[serde(default)]
+    pub gateway_unix_ms: u64,
+    /// Where the next segment begins.
+    pub positions: Positions,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub colocations: Vec<Colocation>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token_floor: Option<u64>,
+    /// The interval of the follower that wrote the file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub every_ms: Option<u64>,
+}
+
+impl Ending {
+    pub fn with_keyspace(self, Keyspace { colocations, last_token }: Keyspace) -> Self {
+        Self { colocations, token_floor: (last_token > 0).then_some(last_token), ..self }
     }
 }
 
@@ -105,6 +164,41 @@ impl fmt::Display for Counts {
 pub struct Summary {
     pub header: Header,
     pub counts: Counts,
+    /// Absent in the backups of releases before 0.5.0.
+    pub ending: Option<Ending>,
+    /// Of the whole file, whatever its compression and line ends.
+    pub checksum: String,
+}
+
+impl Summary {
+    pub fn is_consistent(&self) -> bool {
+        self.ending.as_ref().is_some_and(|ending| ending.consistent)
+    }
+
+    /// The time that it restores. Without an ending, only its beginning is known.
+    pub fn at(&self) -> Time {
+        self.ending
+            .as_ref()
+            .map_or_else(|| self.header.begun_at.parse().unwrap_or_default(), |ending| ending.at)
+    }
+
+    pub fn colocations(&self) -> &[Colocation] {
+        self.ending.as_ref().map_or(&self.header.colocations[..], |ending| &ending.colocations[..])
+    }
+
+    pub fn token_floor(&self) -> Option<u64> {
+        self.header.token_floor.max(self.ending.as_ref().and_then(|ending| ending.token_floor))
+    }
+
+    /// Whether it is of one instant, and of which, for people.
+    pub fn instant(&self) -> String {
+        let (at, apart) = (self.at(), "consistent: false, each partition as of its own moment");
+        match &self.ending {
+            Some(Ending { consistent: true, .. }) => format!("consistent: true, as of {at}"),
+            Some(_) => format!("{apart} before {at}"),
+            None => format!("{apart} after {at}"),
+        }
+    }
 }
 
 /// Why a file cannot be restored.
@@ -117,7 +211,7 @@ pub enum BackupError {
     )]
     NoBackup,
     #[error(
-        "line 1: a backup of format {found}, and this version reads up to format {FORMAT_WITH_RULES}; use the `evenkeel restore` that belongs to it"
+        "line 1: a backup of format {found}, and this version reads up to format {FORMAT_OF_SEGMENTS}; use the `evenkeel restore` that belongs to it"
     )]
     OtherFormat { found: u32 },
     #[error(
@@ -126,12 +220,19 @@ pub enum BackupError {
     CutShort { number: u64 },
     #[error("line {number}: {problem}: the file is damaged; take another one to `evenkeel restore`")]
     Damaged { number: u64, problem: String },
+    #[error("it was replaced after it had been checked")]
+    Replaced,
     #[error(transparent)]
     Unreadable(#[from] InputError),
 }
 
 fn hex(checksum: u128) -> String {
     format!("{checksum:032x}")
+}
+
+/// The checksum of a file, from that of its lines and the text of its ending.
+fn seal(lines: &str, ending: &str) -> String {
+    hex(xxh3_128([lines, ending].concat().as_bytes()))
 }
 
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]

@@ -2,18 +2,20 @@
 
 use std::io::{self, Write};
 
-use evenkeel_admin::output::records::insert_bytes;
 use evenkeel_protocol::v1::watch_event::Kind;
 use evenkeel_protocol::v2::Record;
 use serde::Serialize;
 use serde_json::{Map, json};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{Event, Header, hex};
+use super::{Counts, Ending, Event, Header, Summary, hex, seal};
+use crate::output::records::insert_bytes;
 
 /// Writes a backup, line by line.
 pub struct BackupWriter<W> {
     out: W,
+    header: Header,
+    counts: Counts,
     line: Vec<u8>,
     lines: u64,
     checksum: Xxh3,
@@ -21,9 +23,14 @@ pub struct BackupWriter<W> {
 
 impl<W: Write> BackupWriter<W> {
     pub fn begin(out: W, header: &Header) -> io::Result<Self> {
-        let mut writer = Self { out, line: Vec::new(), lines: 0, checksum: Xxh3::new() };
+        let (counts, checksum) = (Counts::default(), Xxh3::new());
+        let mut writer = Self { out, header: header.clone(), counts, line: Vec::new(), lines: 0, checksum };
         writer.write(header)?;
         Ok(writer)
+    }
+
+    pub fn counts(&self) -> Counts {
+        self.counts
     }
 
     /// Writes a record as it was listed.
@@ -31,11 +38,12 @@ impl<W: Write> BackupWriter<W> {
         let mut fields = Map::new();
         insert_bytes(&mut fields, "key", &record.key);
         insert_value(&mut fields, record);
+        self.counts.listed += 1;
         self.write(&fields)
     }
 
     /// Writes a change of a record after it was listed, or of one that did not exist then.
-    pub fn change(&mut self, kind: Kind, record: &Record) -> io::Result<()> {
+    pub fn change(&mut self, partition: u32, kind: Kind, record: &Record) -> io::Result<()> {
         let mut fields = Map::new();
         insert_bytes(&mut fields, "key", &record.key);
         if kind == Kind::Delete {
@@ -44,6 +52,10 @@ impl<W: Write> BackupWriter<W> {
             fields.insert("event".into(), json!(Event::Put));
             insert_value(&mut fields, record);
         }
+        if self.header.previous.is_some() {
+            fields.insert("partitionId".into(), json!(partition));
+        }
+        self.counts.changes += 1;
         self.write(&fields)
     }
 
@@ -53,10 +65,14 @@ impl<W: Write> BackupWriter<W> {
     }
 
     /// Writes the last line, and everything that is still buffered.
-    pub fn end(mut self) -> io::Result<()> {
-        let checksum = hex(self.checksum.digest128());
-        self.write(&json!({"event": Event::End, "lines": self.lines, "checksum": checksum}))?;
-        self.out.flush()
+    pub fn end(mut self, ending: Ending) -> io::Result<Summary> {
+        let (of_lines, text) = (hex(self.checksum.digest128()), serde_json::to_string(&ending)?);
+        let (lines, checksum) = (self.lines, seal(&of_lines, &text));
+        self.write(
+            &json!({"event": Event::End, "lines": lines, "checksum": of_lines, "key": checksum, "value": text}),
+        )?;
+        self.out.flush()?;
+        Ok(Summary { header: self.header, counts: self.counts, ending: Some(ending), checksum })
     }
 
     fn write(&mut self, line: &impl Serialize) -> io::Result<()> {

@@ -1,0 +1,126 @@
+//! The changes of all partitions, as far as they belong into a file.
+
+use std::collections::VecDeque;
+use std::pin::pin;
+
+use evenkeel_admin::backup::{Ending, Time};
+use evenkeel_client::{Client, ClientError, ClusterUuid, Watch};
+use evenkeel_cluster::chain::{Cutter, Origin, Positions};
+use evenkeel_protocol::ClusterVersion;
+use evenkeel_protocol::v1::TopologyResponse;
+use evenkeel_protocol::v2::{Keyspace, WatchEvent, WatchResponse};
+use futures::StreamExt;
+use futures::stream::{self, BoxStream, Fuse};
+
+/// Most bytes of changes that are held during a call. The rest wait at the brokers, which retain them for a while.
+const HELD_BYTES_MAX: usize = 32 << 20;
+
+pub type Changes = Result<WatchResponse, ClientError>;
+
+/// An open watch. It is of no use after its first error.
+pub struct Feed {
+    pub cutter: Cutter,
+    watch: Fuse<BoxStream<'static, Changes>>,
+    held: VecDeque<Changes>,
+    held_bytes: usize,
+}
+
+impl Feed {
+    pub fn new(watch: Watch) -> Self {
+        let cutter = Cutter::new(watch.positions().clone());
+        // A read that has begun is kept while nobody waits for it.
+        let watch = stream::unfold(watch, async |mut watch| Some((watch.next_with_ttls().await, watch)));
+        Self { cutter, watch: watch.boxed().fuse(), held: VecDeque::new(), held_bytes: 0 }
+    }
+
+    /// The next changes to write. Cancelling it loses none.
+    pub async fn next(&mut self) -> Changes {
+        let mut changes = match self.held.pop_front() {
+            Some(held) => {
+                self.held_bytes -= size(&held);
+                held?
+            }
+            None => self.watch.select_next_some().await?,
+        };
+        self.cutter.admit(&mut changes);
+        Ok(changes)
+    }
+
+    /// Whether [`Self::next`] has changes that arrived during [`Self::holding`].
+    pub fn has_held(&self) -> bool {
+        !self.held.is_empty()
+    }
+
+    /// Does this work, and keeps the changes that arrive meanwhile for later.
+    pub async fn holding<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(work);
+        loop {
+            let goes_on = self.held_bytes < HELD_BYTES_MAX && self.held.back().is_none_or(Result::is_ok);
+            tokio::select! {
+                done = &mut work => return done,
+                Some(changes) = self.watch.next(), if goes_on => {
+                    self.held_bytes += size(&changes);
+                    self.held.push_back(changes);
+                }
+            }
+        }
+    }
+}
+
+fn size(changes: &Changes) -> usize {
+    let records = changes.iter().flat_map(|changes| &changes.events).flat_map(|event| &event.record);
+    let events = records.map(|record| size_of::<WatchEvent>() + record.key.len() + record.value.len());
+    size_of::<Changes>() + events.sum::<usize>()
+}
+
+/// Whether a watch ended because its changes are no longer kept, and in which partition.
+pub fn lost_partition(error: &ClientError) -> Option<u32> {
+    let refusal = error.refusal().filter(|refusal| refusal.reason == "POSITION_NOT_AVAILABLE")?;
+    refusal.metadata.get("partition_id")?.parse().ok()
+}
+
+/// The cluster that responds now.
+pub struct Cluster {
+    /// Fails rather than lose TTLs, if the cluster may have any.
+    pub client: Client,
+    pub origin: Origin,
+    /// `host:port` of each.
+    pub brokers: Vec<String>,
+    has_keyspace: bool,
+}
+
+impl Cluster {
+    pub async fn find(client: &Client) -> Result<Self, ClientError> {
+        let TopologyResponse { cluster_uuid, cluster_version, partitions_count, brokers, .. } =
+            client.found_topology().await?;
+        let has_keyspace = cluster_version.parse().is_ok_and(|it: ClusterVersion| it >= ClusterVersion::V0_4);
+        Ok(Self {
+            client: if has_keyspace { client.requiring_ttls() } else { client.clone() },
+            origin: Origin { cluster: ClusterUuid::from_wire(&cluster_uuid), partitions: partitions_count },
+            brokers: brokers.iter().map(|broker| format!("{}:{}", broker.host, broker.port)).collect(),
+            has_keyspace,
+        })
+    }
+
+    pub async fn keyspace(&self) -> Result<Keyspace, ClientError> {
+        if self.has_keyspace { self.client.keyspace().await } else { Ok(Keyspace::default()) }
+    }
+
+    /// Asks for a cut once. Returns it with its origin, which is another if the gateway's cluster has changed.
+    pub async fn cut(&self) -> Result<(Origin, Ending), ClientError> {
+        let asked_at = Time::now();
+        let cut = self.client.cut().await?;
+        let positions: Positions = cut.positions.iter().map(|at| (at.partition_id, at.position)).collect();
+        let origin =
+            Origin { cluster: ClusterUuid::from_wire(&cut.cluster_uuid), partitions: positions.len() as u32 };
+        Ok((
+            origin,
+            Ending { consistent: true, gateway_unix_ms: cut.at_unix_ms, ..apart(asked_at, positions) },
+        ))
+    }
+}
+
+/// The ending at positions that were read one by one since `asked_at`.
+pub fn apart(asked_at: Time, positions: Positions) -> Ending {
+    Ending { asked_at, at: Time::after_now(), positions, ..Ending::default() }
+}

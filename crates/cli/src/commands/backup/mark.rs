@@ -1,0 +1,127 @@
+//! The mark of a cluster that is being restored. It names its restore, so that the same command continues that one,
+//! and another is not mixed into it.
+
+use std::time::Duration;
+
+use evenkeel_admin::backup::{Summary, Time};
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::output::format::Output;
+use evenkeel_admin::output::note;
+use evenkeel_client::{Client, ClientError};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tokio::time::{Instant, sleep};
+use tonic::Code;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::commands::polling::poll_until;
+
+/// A new cluster takes a moment to leave the first version.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(3);
+const VERSION_POLL_INTERVAL: Duration = Duration::from_millis(200);
+const END_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Stored in the cluster, so the field names are fixed.
+#[derive(Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Mark {
+    /// Of the last file, which names all before it.
+    checksum: String,
+    pub at: Time,
+    /// A hash of `--until` as it was typed. "10m ago" means the same when the command is repeated.
+    until: u64,
+}
+
+impl Mark {
+    pub fn new(last: &Summary, until: Option<&str>) -> Self {
+        Self { checksum: last.checksum.clone(), at: last.at(), until: hash(until) }
+    }
+
+    pub fn is_of(&self, last: &Summary) -> bool {
+        self.checksum == last.checksum
+    }
+
+    pub fn has_until(&self, until: Option<&str>) -> bool {
+        self.until == hash(until)
+    }
+
+    /// `None` also if the cluster has no marks, or does not show them to this caller.
+    pub async fn read(client: &Client) -> Result<Option<Self>, Failure> {
+        match client.unfinished_restore().await {
+            Ok(text) => Ok(text.map(|text| serde_json::from_str(&text).unwrap_or_default())),
+            Err(error) if is_unsupported(&error) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Returns the id for [`clear`], or `None` with a warning if the cluster cannot be marked.
+    pub async fn set(&self, client: &Client) -> Result<Option<u64>, Failure> {
+        let (text, gives_up_at) = (json!(self).to_string(), Instant::now() + VERSION_TIMEOUT);
+        loop {
+            let error = match client.begin_restore(text.clone()).await {
+                Ok(id) => return Ok(Some(id)),
+                Err(error) => error,
+            };
+            if !is_unsupported(&error) {
+                let Failure { code, message } = error.into();
+                let remedy =
+                    "run it again, or let the cluster grant shards with `evenkeel restore --abandon`";
+                return Err(Failure::new(code, format!("{message}; no record was written: {remedy}")));
+            }
+            let may_rise = error.refusal().is_some_and(|refusal| refusal.reason == "CLUSTER_VERSION_TOO_LOW");
+            if !may_rise || Instant::now() >= gives_up_at {
+                note(
+                    "warning: the cluster goes on granting shards and locks, because holding them back needs cluster \
+                     version 0.5 and the role write without prefixes; stop the members of pools until the restore ends",
+                );
+                return Ok(None);
+            }
+            sleep(VERSION_POLL_INTERVAL).await;
+        }
+    }
+}
+
+fn hash(until: Option<&str>) -> u64 {
+    xxh3_64(until.unwrap_or_default().as_bytes())
+}
+
+fn is_unsupported(error: &ClientError) -> bool {
+    matches!(error.code(), Some(Code::Unimplemented | Code::PermissionDenied))
+}
+
+/// Ends the restore with this id, once all its records are written.
+pub async fn clear(client: &Client, id: u64) -> Result<(), Failure> {
+    let end = async || client.end_restore(id).await.map_err(Failure::from);
+    match poll_until(Some(END_TIMEOUT), end, |_| None).await {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(Failure::new(
+            1,
+            "all records are written, but another restore has begun meanwhile; the cluster waits for that one",
+        )),
+        Err(Failure { code, message }) => Err(Failure::new(
+            code,
+            format!(
+                "all records are written, but the cluster may still count as being restored: {message}; end that with \
+                 `evenkeel restore --abandon`"
+            ),
+        )),
+    }
+}
+
+/// `evenkeel restore --abandon`.
+pub async fn abandon(client: &Client, output: Output) -> Result<(), Failure> {
+    let abandoned = client.abandon_restore().await?;
+    let text = match abandoned {
+        true => "the restore is abandoned: its records stay, and the cluster grants shards and locks again",
+        false => "no restore is unfinished",
+    };
+    output.show(|| text, || json!({"abandoned": abandoned}))
+}
+
+/// Half a restore is no state to go back to.
+pub async fn refuse_unfinished(client: &Client) -> Result<(), Failure> {
+    match Mark::read(client).await? {
+        Some(_) => Err(Failure::refused("a restore of the cluster is unfinished; see `evenkeel health`")),
+        None => Ok(()),
+    }
+}

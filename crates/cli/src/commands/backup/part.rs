@@ -1,0 +1,160 @@
+//! One file of a backup, which is checked first and can then be read again. A pipe is copied to a temporary file
+//! during the check.
+
+use std::fs::File;
+use std::io::{self, IsTerminal, Read, Write};
+use std::os::fd::AsFd;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use evenkeel_admin::backup::{BackupError, Checked, Line, Time};
+use evenkeel_admin::failure::Failure;
+use evenkeel_input::{Stream, escape};
+use tokio::sync::oneshot;
+
+/// Called for each line that is checked, with its key if it is a change.
+pub type OnLine<'a> = &'a mut dyn FnMut(Option<&[u8]>);
+
+/// An open file, which may be a pipe.
+pub struct Unchecked {
+    /// What messages call it.
+    pub name: String,
+    pub file: File,
+}
+
+impl Unchecked {
+    /// Opens a file, or standard input for `-`.
+    pub fn open(path: &Path) -> Result<Self, Failure> {
+        if path.as_os_str() != "-" {
+            let name = shown(path);
+            let file = File::open(path).map_err(|error| Failure::usage(format!("{name}: {error}")))?;
+            return Ok(Self { name, file });
+        }
+        if io::stdin().is_terminal() {
+            return Err(Failure::usage(
+                "standard input is a terminal; name a file, or pipe a backup in. With docker, kubectl or ssh, leave \
+                 out -t",
+            ));
+        }
+        Ok(Self { name: "standard input".to_owned(), file: io::stdin().as_fd().try_clone_to_owned()?.into() })
+    }
+
+    pub fn check(self, on_line: OnLine<'_>) -> Result<Part, Failure> {
+        let Self { name, file } = self;
+        let (first_pass, file) =
+            for_more_passes(file).map_err(|error| Failure::usage(format!("{name}: {error}")))?;
+        Ok(Part { checked: check(&name, first_pass, on_line)?, name, content: Content::Open(file) })
+    }
+}
+
+/// An intact file.
+pub struct Part {
+    pub name: String,
+    pub checked: Checked,
+    content: Content,
+}
+
+enum Content {
+    Open(Arc<File>),
+    /// A chain has more files than a process may keep open.
+    Closed(PathBuf),
+}
+
+impl Part {
+    pub fn check(path: PathBuf, on_line: OnLine<'_>) -> Result<Self, Failure> {
+        let name = shown(&path);
+        let file = File::open(&path).map_err(|error| Failure::new(1, format!("{name}: {error}")))?;
+        Ok(Self { checked: check(&name, file, on_line)?, name, content: Content::Closed(path) })
+    }
+
+    pub fn at(&self) -> Time {
+        self.checked.summary.at()
+    }
+
+    /// Begins another pass.
+    pub fn lines(&self) -> Box<dyn Iterator<Item = Result<Line, Failure>> + Send> {
+        let name = self.name.clone();
+        let file = match &self.content {
+            Content::Open(file) => Ok(Arc::clone(file)),
+            Content::Closed(path) => File::open(path).map(Arc::new),
+        };
+        match file.map_err(evenkeel_input::Error::from).and_then(|file| Stream::new(Pass { file, offset: 0 }))
+        {
+            Ok(input) => Box::new(
+                self.checked.lines(input).map(move |line| line.map_err(|error| unusable(&name, &error))),
+            ),
+            Err(error) => Box::new(std::iter::once(Err(unusable(&name, &error.into())))),
+        }
+    }
+}
+
+/// A path as messages show it.
+pub fn shown(path: &Path) -> String {
+    escape(&path.to_string_lossy()).into_owned()
+}
+
+/// Reads a file to its end. Fails unless it is complete and undamaged.
+pub fn check(name: &str, input: impl Read + Send + 'static, on_line: OnLine<'_>) -> Result<Checked, Failure> {
+    let input = Stream::new(input).map_err(BackupError::from);
+    input.and_then(|input| Checked::read(input, on_line)).map_err(|error| unusable(name, &error))
+}
+
+fn unusable(name: &str, error: &BackupError) -> Failure {
+    Failure::new(1, format!("{name}: {}", escape(&error.to_string())))
+}
+
+/// Reads files on a thread. It is no task of the runtime, which would wait for it after a signal.
+pub async fn in_background<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, Failure> {
+    let (send, done) = oneshot::channel();
+    std::thread::Builder::new().spawn(move || drop(send.send(work())))?;
+    done.await.map_err(|_| Failure::new(1, "the check of a backup ended early"))
+}
+
+/// Reads a file from its start. Clones of a `File` share their offset, and so would disturb each other.
+struct Pass {
+    file: Arc<File>,
+    offset: u64,
+}
+
+impl Read for Pass {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = self.file.read_at(buffer, self.offset)?;
+        self.offset += length as u64;
+        Ok(length)
+    }
+}
+
+/// The input of the first pass, and a file that has the same content once that is read.
+fn for_more_passes(file: File) -> io::Result<(Box<dyn Read + Send>, Arc<File>)> {
+    if file.metadata()?.is_file() {
+        let file = Arc::new(file);
+        return Ok((Box::new(Pass { file: Arc::clone(&file), offset: 0 }), file));
+    }
+    let copy = tempfile::tempfile().map_err(uncopyable)?;
+    Ok((Box::new(Copying { pipe: file, copy: copy.try_clone()? }), Arc::new(copy)))
+}
+
+/// Copies what is read from a pipe. The check reads through it, so a pipe that holds no backup is refused at its
+/// first line, and not when the disk is full.
+struct Copying {
+    pipe: File,
+    copy: File,
+}
+
+impl Read for Copying {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let length = self.pipe.read(buffer)?;
+        self.copy.write_all(&buffer[..length]).map_err(uncopyable)?;
+        Ok(length)
+    }
+}
+
+fn uncopyable(error: io::Error) -> io::Error {
+    io::Error::other(format!(
+        "a pipe is copied to {} before it is restored: {error}; set TMPDIR to another folder, or name a file",
+        std::env::temp_dir().display()
+    ))
+}

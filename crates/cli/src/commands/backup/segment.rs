@@ -1,0 +1,247 @@
+//! Writes one segment: the changes from the end of the previous file to a new cut.
+
+use std::io::{self, BufWriter, Write};
+use std::time::Duration;
+
+use evenkeel_admin::backup::{BackupWriter, Ending, Header, Summary, Time};
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::output::note;
+use evenkeel_client::{Client, ClientError, Cursor, WatchQuery};
+use evenkeel_cluster::chain::{Gap, Origin, Positions};
+use evenkeel_protocol::internal::v1::Routing;
+use evenkeel_protocol::v1::watch_event::Kind;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tonic::Code;
+
+use super::capture::{BUFFER_BYTES, leaderless, open_watch};
+use super::directory::CLOCK_SKEW_MAX;
+use super::feed::{Changes, Cluster, Feed, apart, lost_partition};
+use super::mark;
+
+/// How long changes are written after a failed attempt at a cut.
+const CUT_PAUSE: Duration = Duration::from_secs(3);
+/// A cut is given up if a partition delivers none of its changes for this long. The others' wait meanwhile.
+const SILENCE_MAX: Duration = Duration::from_secs(15);
+/// A lasting obstacle is reported this often.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Why there is no segment.
+pub enum Trouble {
+    /// The chain cannot go on.
+    Gap(String),
+    /// The file is unusable.
+    Unwritable(io::Error),
+    /// Another attempt may succeed.
+    Failed(Failure),
+}
+
+impl From<Gap> for Trouble {
+    fn from(gap: Gap) -> Self {
+        Self::Gap(gap.to_string())
+    }
+}
+
+impl From<io::Error> for Trouble {
+    fn from(error: io::Error) -> Self {
+        Self::Unwritable(error)
+    }
+}
+
+impl From<Failure> for Trouble {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure)
+    }
+}
+
+impl From<ClientError> for Trouble {
+    fn from(error: ClientError) -> Self {
+        Self::Failed(error.into())
+    }
+}
+
+/// Warns of an obstacle at once, and then now and again while it lasts.
+#[derive(Default)]
+pub struct Retries {
+    quiet_until: Option<Instant>,
+}
+
+impl Retries {
+    pub fn warn(&mut self, failure: &Failure) {
+        if self.quiet_until.is_none_or(|end| Instant::now() >= end) {
+            note(format_args!("warning: {failure}; retrying"));
+            self.quiet_until = Some(Instant::now() + WARNING_INTERVAL);
+        }
+    }
+
+    pub async fn pause(&mut self, failure: &Failure) {
+        self.warn(failure);
+        sleep(Duration::from_millis(rand::random_range(500..1500))).await;
+    }
+}
+
+pub struct Segment<'a, W: Write> {
+    client: &'a Client,
+    file: BackupWriter<BufWriter<W>>,
+    origin: Origin,
+    /// The rules at the previous cut.
+    routing: Routing,
+    previous_at: Time,
+    /// The file has exactly the changes up to these.
+    positions: Positions,
+    every: Duration,
+    /// When to ask for a cut.
+    due: Instant,
+    /// Once it has the time of a signal, the cut is due.
+    stopping: watch::Receiver<Option<Time>>,
+    retries: Retries,
+}
+
+impl<'a, W: Write> Segment<'a, W> {
+    pub fn begin(
+        client: &'a Client,
+        previous: &Summary,
+        out: W,
+        every: Duration,
+        stopping: watch::Receiver<Option<Time>>,
+    ) -> Result<Self, Trouble> {
+        let Some(ending) = &previous.ending else {
+            return Err(Trouble::Gap("the last backup is from a release before 0.5.0".to_owned()));
+        };
+        let (origin, rules) = (previous.header.origin(), ending.colocations.clone());
+        Ok(Self {
+            client,
+            file: BackupWriter::begin(BufWriter::with_capacity(BUFFER_BYTES, out), &Header::after(previous))?,
+            origin,
+            routing: Routing { partitions_count: origin.partitions, rules, ..Routing::default() },
+            previous_at: ending.at,
+            positions: ending.positions.clone(),
+            every,
+            due: Instant::now() + every.saturating_sub(Time::now().since(ending.asked_at)),
+            stopping,
+            retries: Retries::default(),
+        })
+    }
+
+    /// Writes changes up to a cut. It outlasts every failure of the cluster, unless it is `stopping`.
+    pub async fn write(mut self) -> Result<Summary, Trouble> {
+        let ending = loop {
+            match Box::pin(self.attempt()).await {
+                Err(Trouble::Failed(failure)) if self.stopping.borrow().is_none() => {
+                    self.retries.pause(&failure).await;
+                    self.due = self.due.max(Instant::now() + CUT_PAUSE);
+                }
+                ended => break ended?,
+            }
+        };
+        if self.previous_at.since(ending.at) > CLOCK_SKEW_MAX {
+            return Err(Trouble::Gap(format!(
+                "this machine's clock has gone back from {}",
+                self.previous_at
+            )));
+        }
+        // Each time stands for one cut.
+        let at = ending.at.max(self.previous_at.plus(Duration::from_millis(1)));
+        let every_ms = Some(self.every.as_millis() as u64);
+        Ok(self.file.end(Ending { at, every_ms, positions: self.positions, ..ending })?)
+    }
+
+    /// Follows one watch up to one cut.
+    async fn attempt(&mut self) -> Result<Ending, Trouble> {
+        let cluster = Cluster::find(self.client).await?;
+        if cluster.origin.cluster.is_none() {
+            return Err(Failure::refused("the gateway does not know the cluster's UUID").into());
+        }
+        self.origin.continues_in(cluster.origin)?;
+        let cursor = Cursor { cluster: self.origin.cluster, positions: self.positions.clone() };
+        let watch = cluster.client.watch_from(cursor, WatchQuery::default()).await;
+        let mut feed = Feed::new(watch.map_err(|error| match lost_partition(&error) {
+            Some(partition) => Trouble::from(Gap::Lost { partition }),
+            None => error.into(),
+        })?);
+        let ending = Box::pin(self.follow(&cluster, &mut feed)).await;
+        self.positions.clone_from(feed.cutter.positions());
+        let ending = ending?;
+        // After the cut, so that no rule and no token before it is missed.
+        Ok(ending.with_keyspace(cluster.keyspace().await?))
+    }
+
+    async fn follow(&mut self, cluster: &Cluster, feed: &mut Feed) -> Result<Ending, Trouble> {
+        let ending = loop {
+            self.take_until_due(feed).await?;
+            match feed.holding(Box::pin(cut(cluster))).await {
+                Ok((origin, ending)) => {
+                    self.origin.continues_in(origin)?;
+                    break ending;
+                }
+                Err(failure) if self.stopping.borrow().is_some() => return Err(failure.into()),
+                Err(failure) => self.retries.warn(&failure),
+            }
+            self.due = Instant::now() + CUT_PAUSE;
+        };
+        feed.cutter.end_at(ending.positions.clone())?;
+        let mut silent_until = Instant::now() + SILENCE_MAX;
+        while let Some(partition) = feed.cutter.awaited() {
+            let changes = timeout_at(silent_until, feed.next()).await.map_err(|_| leaderless(partition))?;
+            // Changes beyond the cut were removed, so a dead partition ends this once the others are complete.
+            if changes.as_ref().is_ok_and(|changes| !changes.events.is_empty()) {
+                silent_until = Instant::now() + SILENCE_MAX;
+            }
+            self.take(feed, changes)?;
+        }
+        Ok(ending)
+    }
+
+    async fn take_until_due(&mut self, feed: &mut Feed) -> Result<(), Trouble> {
+        while feed.has_held() {
+            let changes = feed.next().await;
+            self.take(feed, changes)?;
+        }
+        let (mut stopping, mut due) = (self.stopping.clone(), Box::pin(sleep_until(self.due)));
+        loop {
+            let changes = tokio::select! {
+                biased;
+                () = &mut due => return Ok(()),
+                _ = stopping.wait_for(Option::is_some) => return Ok(()),
+                changes = feed.next() => changes,
+            };
+            self.take(feed, changes)?;
+        }
+    }
+
+    fn take(&mut self, feed: &mut Feed, changes: Changes) -> Result<(), Trouble> {
+        let changes = match changes {
+            Ok(changes) => changes,
+            Err(error) => {
+                lost_partition(&error).map_or(Ok(()), |partition| feed.cutter.lose(partition))?;
+                return Err(error.into());
+            }
+        };
+        let partition = changes.partition_id;
+        for event in &changes.events {
+            // A misplaced record would be a second one for its key. Deletes stay: those that made way for a rule
+            // may follow the cut whose file names it.
+            if let Some(record) = &event.record
+                && (event.kind() == Kind::Delete || self.routing.refuses(partition, &record.key).is_none())
+            {
+                self.file.change(partition, event.kind(), record)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// One attempt at a cut. Of servers that know none, it takes each partition's position.
+async fn cut(cluster: &Cluster) -> Result<(Origin, Ending), Failure> {
+    mark::refuse_unfinished(&cluster.client).await?;
+    let cut = match cluster.cut().await {
+        Err(error) if error.code() == Some(Code::Unimplemented) => {
+            let asked_at = Time::now();
+            let watch = open_watch(cluster, Positions::new(), None).await?;
+            (cluster.origin, apart(asked_at, watch.positions().clone()))
+        }
+        cut => cut?,
+    };
+    mark::refuse_unfinished(&cluster.client).await?;
+    Ok(cut)
+}
