@@ -134,7 +134,8 @@ impl Estimate {
 
     /// Whether the tree has blob files that no table refers to.
     pub(super) fn has_dead_files(tree: &AnyTree) -> lsm_tree::Result<bool> {
-        Ok(tree.stale_blob_bytes() > 0 && tree.blob_file_count() > Self::of(tree, |_| true)?.files.len())
+        // In this order, a file that is flushed meanwhile cannot hide a dead one.
+        Ok(tree.stale_blob_bytes() > 0 && Self::of(tree, |_| true)?.files.len() < tree.blob_file_count())
     }
 }
 

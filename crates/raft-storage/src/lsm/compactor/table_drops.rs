@@ -10,6 +10,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 
 use lsm_tree::{AbstractTree, UserKey};
 
+use super::cost::Estimate;
 use super::{Compactor, INTERVAL, Worker};
 use crate::lsm::tree::{StateTree, io_error};
 
@@ -51,6 +52,12 @@ impl Worker {
             return Ok(());
         };
         self.memtables.check()?;
+        // lsm-tree (3.1.10) would drop dead blob files too, but keep their statistics. After a restart it reuses their
+        // ids, and would delete a new file as dead while some of its values are live.
+        self.drop_dead_blob_files()?;
+        if Estimate::has_dead_files(&self.tree).map_err(io_error)? {
+            return Ok(());
+        }
         let files_before = self.tree.files();
         let dropped = {
             let _writing = self.files.writing();

@@ -47,3 +47,28 @@ fn space_returns_although_the_live_rows_do_not_fit_twice() {
     wait_until("space to return", || database.backlog().disk_bytes < before * 3 / 4);
     assert!((0..ROWS).all(|number| has(&database, number) == (number % 2 == 1)));
 }
+
+/// A crash can leave a dead blob file: it is dropped only by the compaction after the one that emptied it.
+#[test]
+fn dropping_tables_leaves_no_statistics_for_a_reused_blob_file_id() {
+    let dir = tempfile::tempdir().unwrap();
+    let open = || TreeDatabase::open(dir.path(), &StoreOptions::default()).unwrap();
+    let compact_all = |tree: &StateTree| tree.major_compact(u64::MAX, SeqNo::MAX).unwrap();
+    let database = open();
+    commit(&database, 0, 5_000);
+    database.persist().unwrap();
+    commit(&database, 0, 10);
+    database.persist().unwrap();
+    compact_all(&database.tree);
+    assert_eq!((database.tree.blob_file_count(), database.tree.stale_blob_bytes()), (1, 5_000));
+    database.drop_tables([0].into()..[1].into(), &AtomicBool::new(false));
+    assert!(!has(&database, 0));
+    drop(database);
+
+    let database = open();
+    commit(&database, 1, 5_000);
+    database.persist().unwrap();
+    compact_all(&database.tree);
+    assert_eq!((database.tree.blob_file_count(), database.tree.stale_blob_bytes()), (1, 0));
+    assert!(has(&database, 1));
+}
