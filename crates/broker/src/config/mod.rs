@@ -158,6 +158,8 @@ pub struct DataOptions {
     pub segment_bytes_max: u64,
     /// Memory for log entries that followers may still need.
     pub log_cache_bytes_max: u64,
+    /// Memory for blocks of the state database; 0 to derive it from the memory limit.
+    pub state_cache_bytes_max: u64,
     /// Changes kept per partition for watchers that resume.
     pub changes_retained_max: u64,
     /// Bytes of changes that all partitions of this broker keep together.
@@ -175,6 +177,7 @@ impl Default for DataOptions {
             directory: "data".into(),
             segment_bytes_max: 64 << 20,
             log_cache_bytes_max: 64 << 20,
+            state_cache_bytes_max: 0,
             changes_retained_max: 100_000,
             changes_retained_bytes_max: 1 << 30,
             changes_retained_for: Duration::from_secs(7 * 24 * 3600),
@@ -406,6 +409,10 @@ impl Settings for Options {
             "Size at which a WAL segment is closed and the next one started, in bytes",
         ),
         ("data.log_cache_bytes_max", "Maximum memory for recent log entries of all partitions, in bytes"),
+        (
+            "data.state_cache_bytes_max",
+            "Maximum memory for blocks of the state database, in bytes; 0: 1/32 of the memory, from 64 MiB to 1 GiB",
+        ),
         ("data.changes_retained_max", "Changes kept per partition for watchers that resume"),
         (
             "data.changes_retained_bytes_max",

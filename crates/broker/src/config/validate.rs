@@ -167,6 +167,7 @@ impl Options {
             ("cluster.partitions", u64::from(cluster.partitions), 1, u64::from(PARTITIONS_MAX)),
             ("data.segment_bytes_max", data.segment_bytes_max, SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX),
             ("data.log_cache_bytes_max", data.log_cache_bytes_max, 1, SIZE_MAX),
+            ("data.state_cache_bytes_max", data.state_cache_bytes_max, 0, SIZE_MAX),
             ("data.changes_retained_max", data.changes_retained_max, 1, SIZE_MAX),
             ("data.changes_retained_bytes_max", data.changes_retained_bytes_max, 1 << 20, SIZE_MAX),
             ("data.free_bytes_min", data.free_bytes_min, 0, SIZE_MAX),

@@ -66,6 +66,8 @@ pub async fn open_storage(
             OpenStoreError::Io { source, .. } if is_unreadable(source) => unreadable(&error, &hosted),
             _ => error.into(),
         })?;
+        // Before the WAL is replayed, which would otherwise write the older formats.
+        store.set_cluster_version(data.cluster_identity().version);
         Ok((log, store))
     };
     tokio::task::spawn_blocking(open).await.map_err(|e| BrokerError::Serve(e.to_string()))?
@@ -79,12 +81,21 @@ pub fn storage_options(options: &Options, data: &DataDirectory) -> (WalOptions, 
     log_options.read_bytes_max = APPEND_BYTES_MAX;
     let defaults = StoreOptions::default();
     let store_options = StoreOptions {
+        cache_bytes: match options.data.state_cache_bytes_max {
+            0 => cache_bytes_within(evenkeel_server::process_metrics::memory_limit()),
+            given => given,
+        },
         changes_retained_max: options.data.changes_retained_max,
         free_bytes_min: options.data.free_bytes_min,
         memtable_bytes: staggered_memtable_bytes(defaults.memtable_bytes, options.cluster.node_id),
         ..defaults
     };
     (log_options, store_options)
+}
+
+/// A small share: the page cache holds the same blocks, and a gateway or other brokers may share the memory.
+fn cache_bytes_within(memory_limit: Option<u64>) -> u64 {
+    (memory_limit.unwrap_or(0) / 32).clamp(64 << 20, 1 << 30)
 }
 
 /// Replicas apply the same writes. With equal memtables a majority would flush at the same moment, and every
@@ -195,5 +206,12 @@ mod tests {
         {
             assert!(message.contains(part), "{part:?} is missing in: {message}");
         }
+    }
+
+    #[test]
+    fn the_cache_follows_the_memory_within_bounds() {
+        let mib =
+            [None, Some(1 << 30), Some(8 << 30), Some(1 << 40)].map(|limit| cache_bytes_within(limit) >> 20);
+        assert_eq!(mib, [64, 64, 256, 1024]);
     }
 }

@@ -4,9 +4,13 @@ use std::io;
 
 /// Bytes that this thread has written, to any file.
 pub(super) fn written_by_this_thread() -> io::Result<u64> {
+    counter_of_this_thread("wchar: ")
+}
+
+pub(super) fn counter_of_this_thread(label: &str) -> io::Result<u64> {
     let reported = std::fs::read_to_string("/proc/thread-self/io")?;
-    let written = reported.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse().ok());
-    written.ok_or_else(|| io::Error::other("the system does not report what a thread writes"))
+    let bytes = reported.lines().find_map(|line| line.strip_prefix(label)?.parse().ok());
+    bytes.ok_or_else(|| io::Error::other("the system does not report a thread's input and output"))
 }
 
 /// Adds to a counter what this thread writes until the value is dropped.

@@ -12,7 +12,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use lsm_tree::config::{BloomConstructionPolicy, FilterPolicy, FilterPolicyEntry, RestartIntervalPolicy};
+use lsm_tree::config::{
+    BloomConstructionPolicy, FilterPolicy, FilterPolicyEntry, PinningPolicy, RestartIntervalPolicy,
+};
 use lsm_tree::file::TABLES_FOLDER;
 use lsm_tree::{
     AbstractTree, AnyTree, Cache, Config, DescriptorTable, KvSeparationOptions, SeqNo, SequenceNumberCounter,
@@ -86,6 +88,12 @@ impl StateTree {
                 filter(BloomConstructionPolicy::FalsePositiveRate(L0_FALSE_POSITIVE_RATE)),
                 filter(BloomConstructionPolicy::BitsPerKey(FILTER_BITS_PER_KEY)),
             ]))
+            // The cache has more shards the more processors there are, and refuses a block that nearly fills one. So
+            // indexes and filters are partitioned into small blocks. Whole ones, of L0 and of earlier releases, bypass it.
+            .index_block_partitioning_policy(PinningPolicy::new([false, true]))
+            .filter_block_partitioning_policy(PinningPolicy::new([false, true]))
+            .index_block_pinning_policy(PinningPolicy::all(true))
+            .filter_block_pinning_policy(PinningPolicy::all(true))
             .with_kv_separation(Some(large_values))
             .with_compaction_filter_factory(Some(Arc::new(ThrottleFilters { throttle, tree: path.clone() })));
         manifest::make_durable(&path)?;
