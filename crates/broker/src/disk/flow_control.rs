@@ -4,19 +4,27 @@
 //! The admitted rate is a multiple of the recent one: the same at a pressure of one half, more below and less
 //! above. So it settles wherever the backlog stays level, on any machine.
 //!
-//! Other writes wait only for each other, and bulk writes get what they leave. No write is refused here, and none
-//! waits longer than a fixed time: clients have a limited number in flight, so that still slows them.
+//! Other writes wait only for each other, and bulk writes get what they leave. Waits are short, so enough writes in
+//! flight outrun the rate. Close to a stall it is therefore *enforced* on bulk writes. They wait for seconds, which fills
+//! their streams and stops their clients. Those that would wait longer still are refused.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use evenkeel_protocol::internal::v1 as pb;
+use evenkeel_raft_storage::Backlog;
 use parking_lot::Mutex;
 
 use crate::clock;
 
 /// Below the silence after which a client sends its writes again.
 const BULK_DELAY_MAX: Duration = Duration::from_millis(750);
+/// Well below a gateway's timeout.
+const ENFORCED_DELAY_MAX: Duration = Duration::from_secs(4);
+/// Reached seven L0 tables before a stall.
+const ENFORCED_PRESSURE: f32 = 0.75;
+/// The most pressure that lagging flushes cause, which halves the rate. A flush ends within seconds.
+const FLUSH_PRESSURE_MAX: f32 = 0.75;
 const DELAY_MAX: Duration = Duration::from_millis(250);
 /// Writes may run ahead of the rate by this much.
 const BURST: Duration = Duration::from_millis(20);
@@ -32,10 +40,21 @@ const PRESSURE_FALL: f32 = 0.01;
 /// What a write takes in a memtable besides its record and its change.
 const WRITE_OVERHEAD_BYTES: usize = 128;
 
+/// What happens to writes, and after how long.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Admission {
+    Propose(Duration),
+    /// Not at once: their retries would take the CPU time that compaction needs.
+    Refuse(Duration),
+}
+
 /// The writes that one broker's leaders admit. Pure.
 #[derive(Debug)]
 struct Pacer {
+    /// Falls slowly.
     pressure: f32,
+    /// The last sample.
+    backlog: Backlog,
     /// Bytes of memtables per second.
     recent_rate: f64,
     /// Since `sampled_at`.
@@ -52,6 +71,7 @@ impl Pacer {
     fn new(now: Instant) -> Self {
         Self {
             pressure: 0.0,
+            backlog: Backlog::default(),
             recent_rate: 0.0,
             admitted: 0.0,
             throttled: Duration::ZERO,
@@ -62,10 +82,15 @@ impl Pacer {
         }
     }
 
-    fn delay(&mut self, cost: f64, pressure: f32, is_bulk: bool, now: Instant) -> Duration {
+    fn admit(&mut self, cost: f64, of_majority: f32, is_bulk: bool, now: Instant) -> Admission {
+        let pressure = self.pressure.max(of_majority).max(FLUSH_PRESSURE_MAX * self.backlog.flush_pressure);
+        if is_bulk && self.paid_at[1] > now + BURST + ENFORCED_DELAY_MAX {
+            self.note_throttled(now, BULK_DELAY_MAX);
+            return Admission::Refuse(BULK_DELAY_MAX);
+        }
         self.admitted += cost;
-        if pressure <= 0.0 || pressure.is_nan() {
-            return Duration::ZERO;
+        if pressure <= 0.0 {
+            return Admission::Propose(Duration::ZERO);
         }
         let factor =
             if pressure < 0.5 { 0.25 / (pressure * pressure) } else { (2.0 * (1.0 - pressure)).max(0.02) };
@@ -76,20 +101,36 @@ impl Pacer {
             let into_interval = (now + delay - self.started_at).as_nanos() % BULK_INTERVAL.as_nanos();
             delay = delay.saturating_sub(Duration::from_nanos(into_interval as u64));
         }
-        for (paid_at, delay_max) in self.paid_at.iter_mut().zip([DELAY_MAX, BULK_DELAY_MAX]).skip(lane) {
-            *paid_at = (now.max(*paid_at) + takes).min(now + BURST + delay_max);
+        for paid_at in &mut self.paid_at[lane..] {
+            *paid_at = now.max(*paid_at) + takes;
         }
-        self.throttled += (now + delay).saturating_duration_since(self.throttled_until.max(now));
-        self.throttled_until = self.throttled_until.max(now + delay);
-        delay
+        self.forgive_debt(now);
+        self.note_throttled(now, delay);
+        Admission::Propose(delay)
     }
 
-    fn sample(&mut self, pressure: f32, now: Instant) -> Duration {
+    fn note_throttled(&mut self, now: Instant, delay: Duration) {
+        self.throttled += (now + delay).saturating_duration_since(self.throttled_until.max(now));
+        self.throttled_until = self.throttled_until.max(now + delay);
+    }
+
+    fn forgive_debt(&mut self, now: Instant) {
+        let [others, all] = &mut self.paid_at;
+        *others = (*others).min(now + BURST + DELAY_MAX);
+        // By the last sample, so that enforcement ends as soon as a compaction does.
+        if self.backlog.pressure < ENFORCED_PRESSURE {
+            *all = (*all).min(now + BURST + BULK_DELAY_MAX);
+        }
+    }
+
+    fn sample(&mut self, backlog: Backlog, now: Instant) -> Duration {
+        self.backlog = backlog;
+        self.forgive_debt(now);
         let elapsed = now - std::mem::replace(&mut self.sampled_at, now);
         let kept = 1.0 - elapsed.div_duration_f64(RATE_WINDOW).min(1.0);
         self.recent_rate = kept * self.recent_rate
             + std::mem::take(&mut self.admitted) / elapsed.max(RATE_WINDOW).as_secs_f64();
-        self.pressure = pressure.max(self.pressure - PRESSURE_FALL * elapsed.as_secs_f32());
+        self.pressure = backlog.pressure.max(self.pressure - PRESSURE_FALL * elapsed.as_secs_f32());
         std::mem::take(&mut self.throttled)
     }
 }
@@ -108,18 +149,17 @@ impl Default for FlowControl {
 }
 
 impl FlowControl {
-    /// How long `count` writes of `bytes` in all must wait. Their leader has to apply them, and so does a majority,
+    /// Decides on `count` writes of `bytes` in all. Their leader has to apply them, and so does a majority,
     /// whose pressure is `of_majority`.
-    pub fn delay(&self, count: usize, bytes: usize, of_majority: f32, is_bulk: bool) -> Duration {
-        let mut pacer = self.pacer.lock();
-        let pressure = pacer.pressure.max(of_majority);
-        pacer.delay((2 * bytes + count * WRITE_OVERHEAD_BYTES) as f64, pressure, is_bulk, clock::now())
+    pub fn admit(&self, count: usize, bytes: usize, of_majority: f32, is_bulk: bool) -> Admission {
+        let cost = (2 * bytes + count * WRITE_OVERHEAD_BYTES) as f64;
+        self.pacer.lock().admit(cost, of_majority, is_bulk, clock::now())
     }
 
     /// Records the state of this broker's storage. Returns for how long writes were delayed since the last call.
-    pub fn sample(&self, pressure: f32, sync_time: Option<Duration>) -> Duration {
+    pub fn sample(&self, backlog: Backlog, sync_time: Option<Duration>) -> Duration {
         *self.sync_time.lock() = sync_time;
-        self.pacer.lock().sample(pressure, clock::now())
+        self.pacer.lock().sample(backlog, clock::now())
     }
 
     /// What this broker reports to the others.
@@ -131,9 +171,24 @@ impl FlowControl {
 
 #[cfg(test)]
 mod tests {
+    use std::cmp::Reverse;
+    use std::collections::BinaryHeap;
+
     use super::*;
 
     const MB: f64 = (1 << 20) as f64;
+
+    impl Pacer {
+        fn delay(&mut self, cost: f64, of_majority: f32, is_bulk: bool, now: Instant) -> Duration {
+            let admission = self.admit(cost, of_majority, is_bulk, now);
+            let Admission::Propose(delay) = admission else { panic!("{admission:?}") };
+            delay
+        }
+    }
+
+    fn pressure(pressure: f64) -> Backlog {
+        Backlog { pressure: pressure as f32, ..Backlog::default() }
+    }
 
     /// A bulk client that could write 100 MB/s, in front of a compactor that ends its work every 20 s. Returns the
     /// MB admitted in each second.
@@ -152,7 +207,7 @@ mod tests {
                 backlog = f64::max(0.0, backlog - 20.0 * compacts_per_s(second));
             }
             assert!(backlog < 900.0, "a stall in second {second}");
-            pacer.sample((backlog / 900.0) as f32, now);
+            pacer.sample(pressure(backlog / 900.0), now);
             admitted
         };
         (1..=600).map(rate).collect()
@@ -163,6 +218,46 @@ mod tests {
         let rates = rates(|second| if second <= 400 { 8.0 } else { 200.0 });
         assert!(rates[200..400].iter().all(|rate| (4.0..16.0).contains(rate)), "{rates:.1?}");
         assert!(rates[580..].iter().all(|rate| *rate > 16.0), "{rates:.1?}");
+    }
+
+    /// Streams could write 20 MB/s, and one compaction lasts for two minutes. Commits would stall at 900 MB.
+    #[test]
+    fn no_number_of_writes_in_flight_outruns_a_long_compaction() {
+        for in_flight_mb in [2, 16, 128] {
+            let start = Instant::now();
+            let (mut pacer, mut backlog) = (Pacer::new(start), 0.0);
+            // When each tenth of an MB is sent next.
+            let mut frames: BinaryHeap<_> = (0..10 * in_flight_mb).map(|_| Reverse(start)).collect();
+            for step in 1..=120 * 200 {
+                let now = start + Duration::from_millis(5 * step);
+                if let Some(mut frame) = frames.peek_mut().filter(|frame| frame.0 <= now) {
+                    let admission = pacer.admit(MB / 10.0, 0.0, true, now);
+                    let (Admission::Propose(wait) | Admission::Refuse(wait)) = admission;
+                    assert!(wait <= ENFORCED_DELAY_MAX);
+                    backlog += if admission == Admission::Propose(wait) { 0.1 } else { 0.0 };
+                    frame.0 = now + wait;
+                }
+                if step % 200 == 0 {
+                    assert_eq!(pacer.delay(500.0, 0.0, false, now), Duration::ZERO, "other clients go on");
+                    pacer.sample(pressure(backlog / 900.0), now);
+                }
+            }
+            assert!(backlog < 900.0, "{backlog} MB with {in_flight_mb} MB in flight");
+            let now = start + Duration::from_secs(120);
+            pacer.sample(pressure(0.0), now);
+            assert!(pacer.delay(MB, 0.0, true, now) <= BULK_DELAY_MAX, "the compaction has ended");
+        }
+    }
+
+    #[test]
+    fn lagging_flushes_slow_writes_only_while_they_lag() {
+        let now = Instant::now();
+        let mut pacer = Pacer::new(now);
+        for (flush_pressure, longest) in [(1.0, BULK_DELAY_MAX), (0.0, Duration::ZERO)] {
+            pacer.sample(Backlog { flush_pressure, ..Backlog::default() }, now);
+            assert_eq!((0..100).map(|_| pacer.delay(MB, 0.0, true, now)).max(), Some(longest));
+            assert_eq!(pacer.pressure, 0.0, "no leader moves because of it");
+        }
     }
 
     #[test]
@@ -177,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn no_write_waits_long_at_any_pressure() {
+    fn no_write_waits_long_for_other_brokers() {
         let now = Instant::now();
         for (is_bulk, longest) in [(false, DELAY_MAX), (true, BULK_DELAY_MAX)] {
             let mut pacer = Pacer::new(now);

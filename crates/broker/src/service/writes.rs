@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 
 use super::admission::{InFlightLimits, routing_unknown, unknown_partition};
-use crate::disk::flow_control::FlowControl;
+use crate::disk::flow_control::{Admission, FlowControl};
 use crate::disk::free_space::{FreeSpace, Headroom};
 use crate::registry::Registry;
 use crate::replica::proposal_permits::ProposalPermits;
@@ -98,20 +98,28 @@ impl Writer {
         if writes.is_empty() {
             return;
         }
-        let delay = match replica.partition() {
+        let admission = match replica.partition() {
             // Pools and locks depend on it, and it is small.
-            SYSTEM_GROUP => Duration::ZERO,
-            _ => self.flow.delay(writes.len(), bytes_of(&writes), replica.pressure_of_majority(), is_bulk),
+            SYSTEM_GROUP => Admission::Propose(Duration::ZERO),
+            _ => self.flow.admit(writes.len(), bytes_of(&writes), replica.pressure_of_majority(), is_bulk),
         };
-        let writes = Writes { unanswered: writes.into(), results: results.clone(), permits };
-        if delay.is_zero() {
+        let mut writes = Writes { unanswered: writes.into(), results: results.clone(), permits };
+        if admission == Admission::Propose(Duration::ZERO) {
             return proposals::propose(replica, &self.permits, writes);
         }
         // The writes' permits bound these tasks.
         let permits = self.permits.clone();
         tokio::spawn(async move {
+            let (Admission::Propose(delay) | Admission::Refuse(delay)) = admission;
             tokio::time::sleep(delay).await;
-            proposals::propose(replica, &permits, writes);
+            match admission {
+                Admission::Propose(_) => proposals::propose(replica, &permits, writes),
+                Admission::Refuse(_) => {
+                    let detail = "compaction lags far behind; retry later, with fewer writes in flight";
+                    let why = refused(Reason::Overloaded, detail);
+                    refuse(&writes.results, writes.unanswered.make_contiguous(), &why).await;
+                }
+            }
         });
     }
 }

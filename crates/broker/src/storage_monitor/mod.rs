@@ -76,7 +76,7 @@ impl StorageMonitor {
     fn sample(&self, history: &mut History, backlog: Backlog) -> pb::Vitals {
         let History { syncs, applies, throttles, lags, throttled_total } = history;
         syncs.record(self.wal.take_syncs());
-        let throttled = self.flow.sample(backlog.pressure, syncs.reported());
+        let throttled = self.flow.sample(backlog, syncs.reported());
         match throttles.record(throttled > INTERVAL / 4, THROTTLING_SECONDS) {
             Some(true) => {
                 tracing::warn!(backlog.l0_tables, "writes are slowed to the rate that compaction sustains")

@@ -60,6 +60,8 @@ pub struct Backlog {
     pub disk_bytes: u64,
     /// From 0, while compaction keeps up, to 1, at which commits stall.
     pub pressure: f32,
+    /// The same for flushes: 0 up to one memtable beside the active one.
+    pub flush_pressure: f32,
 }
 
 /// Every method may block, and may be called from several threads at once.

@@ -304,6 +304,9 @@ impl StateDatabase for TreeDatabase {
         let l0_tables = version.l0().run_count();
         let overdue = l0_tables.saturating_sub(L0_THRESHOLD + self.compactor.deferred_tables());
         let pressure = (overdue as f32 / (L0_TABLES_MAX - L0_THRESHOLD) as f32).min(1.0);
+        let memtables = self.memtables.bytes_of_all() as f32 / self.memtable_bytes_max as f32;
+        let flush_pressure = ((memtables - 2.0) / (SEALED_MEMTABLES_MAX - 1) as f32).clamp(0.0, 1.0);
+        let is_stuck = self.compactor.is_stuck();
         Backlog {
             l0_tables,
             uncompacted_bytes: version
@@ -313,7 +316,12 @@ impl StateDatabase for TreeDatabase {
                 .sum(),
             disk_bytes: self.tree.disk_space(),
             // Slower writes would not help, and deletes must get through.
-            pressure: if self.compactor.is_stuck() { 0.0 } else { pressure },
+            pressure: if is_stuck { 0.0 } else { pressure },
+            flush_pressure: if flush_pressure > 0.0 && !is_stuck && self.writer.has_space_beside(0) {
+                flush_pressure
+            } else {
+                0.0
+            },
         }
     }
 

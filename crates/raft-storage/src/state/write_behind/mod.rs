@@ -3,7 +3,7 @@
 //! Nothing needs a commit to be in the database at once: after a crash, the WAL replays whatever is missing
 //! there, and it is not purged before [`StateDatabase::persist`] has returned. So a commit is a few
 //! insertions into a hash table. Every [`FLUSH_BYTES`] or [`FLUSH_AGE_MS_MAX`] all of it goes to the database
-//! as one commit, in key order, on a thread that yields to others. Applies do not wait for that, nor for what
+//! as one commit, in key order, on a thread of its own. Applies do not wait for that, nor for what
 //! the database does meanwhile (adding a table), unless it falls behind by as much again.
 //!
 //! ```text
@@ -181,7 +181,8 @@ impl Shared {
     }
 
     fn run_flusher(&self) {
-        background_priority::lower_this_thread();
+        // It keeps its priority, because applies and lists wait for it.
+        background_priority::take_breaks();
         loop {
             let mut pending = self.pending.lock();
             if pending.failure.is_some() || (pending.closing && pending.is_flushed()) {

@@ -1,7 +1,7 @@
 //! The state database while new keys arrive: what it writes, and what reads find.
 
 use super::*;
-use crate::lsm::thread_writes::written_by_this_thread;
+use crate::lsm::thread_writes::{counter_of_this_thread, written_by_this_thread};
 use crate::lsm::tree::BLOB_BYTES_MIN;
 
 const ROWS_PER_TABLE: u32 = 50;
@@ -109,4 +109,53 @@ fn pressure_rises_gradually_while_compaction_is_held_back_and_then_falls() {
     is_held.store(false, Relaxed);
     assert!(pressures.windows(2).all(|two| (0.0..0.05).contains(&(two[1] - two[0]))), "{pressures:?}");
     wait_until("the backlog to clear", || database.backlog().pressure == 0.0);
+}
+
+#[test]
+fn flush_pressure_rises_with_sealed_memtables() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = with_memtables_of_64_kib(dir.path());
+    let writes_no_table = database.tree.get_flush_lock();
+    let percents = [0, 1, 2, 3].map(|number| {
+        commit(&database, number, 64 << 10);
+        (100.0 * database.backlog().flush_pressure) as u32
+    });
+    assert!(database.would_stall());
+    drop(writes_no_table);
+    assert_eq!(percents, [0, 0, 50, 100]);
+    wait_until("the flushes", || database.backlog().flush_pressure == 0.0);
+}
+
+/// With many processors, the cache refuses large blocks. This one refuses all.
+#[test]
+fn a_get_reads_small_blocks_without_a_cache() {
+    const ROWS: u32 = 8_000;
+    let dir = tempfile::tempdir().unwrap();
+    let options = StoreOptions { cache_bytes: 1, ..StoreOptions::default() };
+    let sizes = Sizes { one_level_bytes_max: 0, ..Sizes::new(options.memtable_bytes) };
+    let open = || TreeDatabase::open_with(dir.path(), &options, Arc::new(|| None), sizes).unwrap();
+    let key = |number: u32| scattered(number).to_be_bytes().repeat(50);
+    let database = open();
+    // The first compaction is a full one, and the second is leveled.
+    for round in 0..2 {
+        for table in 0..4 {
+            let mut rows = Rows::default();
+            (4 * round + table..ROWS).step_by(8).for_each(|number| rows.insert(key(number), [0; 200]));
+            database.commit(rows, false).unwrap();
+            database.memtables.seal_active();
+            database.persist().unwrap();
+        }
+        wait_until("a compaction", || {
+            database.memtables.reset_small_tables();
+            database.compactor.wake();
+            database.tree.l0_run_count() == 0
+        });
+    }
+    drop(database);
+    let database = open();
+    let read = || counter_of_this_thread("rchar: ").unwrap();
+    let before = read();
+    assert!((0..100).all(|number| database.get(&key(number)).unwrap().is_some()));
+    let (per_get, pinned) = ((read() - before) / 100, database.tree.pinned_block_index_size());
+    assert!(per_get < 16 << 10 && pinned < 32 << 10, "{per_get} {pinned}");
 }

@@ -89,6 +89,25 @@ fn memtables_are_flushed_at_normal_priority() {
 }
 
 #[test]
+fn applied_rows_reach_the_memtable_at_normal_priority() {
+    let niceness = || rustix::process::getpriority_process(None).unwrap();
+    let (dir, of_flusher) = (tempfile::tempdir().unwrap(), Arc::new(std::sync::OnceLock::new()));
+    let reported = of_flusher.clone();
+    let database = Arc::new(on_disk(dir.path(), &small_memtables(), move || {
+        if std::thread::current().name() == Some("state-flusher") {
+            reported.get_or_init(niceness);
+        }
+        1 << 40
+    }));
+    // The next commit finds the memtable full, and checks the free space.
+    commit(&database, 0, 64 << 10);
+    let above = WriteBehind::start(database.clone(), Offload::Threads, database.failure.clone()).unwrap();
+    above.commit(Rows(vec![([1].into(), None)]), false).unwrap();
+    drop(above);
+    assert_eq!(of_flusher.get(), Some(&niceness()));
+}
+
+#[test]
 fn no_table_is_started_without_space() {
     let dir = tempfile::tempdir().unwrap();
     let free = Arc::new(AtomicU64::new(60 << 20));
