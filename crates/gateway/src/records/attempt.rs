@@ -52,6 +52,9 @@ pub(crate) fn applied(
             );
             Err(Refusal::invalid("GETS_TOO_LARGE", "operations", problem))
         }
+        outcome::Outcome::Malformed(malformed) if malformed.rewrites_too_large => {
+            Err(Refusal::invalid("BATCH_TOO_LARGE", "operations", malformed.reason))
+        }
         outcome::Outcome::Malformed(malformed) => Err(Refusal::BrokerMisbehaved { detail: malformed.reason }),
     }
 }

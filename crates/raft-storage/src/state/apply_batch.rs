@@ -19,15 +19,21 @@ const INLINE_BYTES_MAX: u64 = 128 * 1024;
 /// Upper bound for the bytes of a change besides those in the command.
 const CHANGE_BYTES: u64 = 64;
 
+/// A batch ends early at this many [bytes](Batch::bytes), which small commands reach by renewing large records.
+const STAGED_BYTES_MAX: usize = 4 << 20;
+
+pub(super) type Entries<A> = Vec<(raft::Entry, Option<A>)>;
+
 /// One batch of one partition, on its way through the applier.
 pub(super) struct ApplyBatch<A, F> {
     pub(super) state: Box<PartitionState>,
-    pub(super) entries: Vec<(raft::Entry, Option<A>)>,
+    pub(super) entries: Entries<A>,
     /// The commands of the first entries, as far as they were examined.
     pub(super) decoded: VecDeque<Option<internal::Command>>,
     pub(super) responses: Vec<(A, Outcome)>,
     pub(super) respond: F,
-    pub(super) done: oneshot::Sender<(Box<PartitionState>, io::Result<()>)>,
+    /// Gets the entries that are left for another batch.
+    pub(super) done: oneshot::Sender<(Box<PartitionState>, io::Result<Entries<A>>)>,
 }
 
 impl<A: Send, F: Fn(A, Outcome) + Send> Apply for ApplyBatch<A, F> {
@@ -60,11 +66,15 @@ impl<A: Send, F: Fn(A, Outcome) + Send> Apply for ApplyBatch<A, F> {
         let mut batch = Batch::default();
         let commands = self.decoded.iter().flatten();
         self.state.requests.prefetch(commands.filter_map(|command| command.request_id.as_ref()));
-        for (entry, responder) in self.entries.drain(..) {
+        let mut entries = std::mem::take(&mut self.entries).into_iter();
+        while batch.bytes < STAGED_BYTES_MAX
+            && let Some((entry, responder)) = entries.next()
+        {
             let decoded = self.decoded.pop_front().flatten();
             let outcome = self.state.stage(&mut batch, entry, decoded)?;
             self.responses.extend(responder.map(|responder| (responder, outcome)));
         }
+        self.entries.extend(entries);
         // The record and the change each contain the value.
         let bytes = 2 * batch.bytes;
         self.state.write_rows(batch, rows)?;
@@ -79,7 +89,8 @@ impl<A: Send, F: Fn(A, Outcome) + Send> Apply for ApplyBatch<A, F> {
                 (self.respond)(responder, outcome);
             }
         }
+        let Self { state, entries, done, .. } = *self;
         // Nobody waits any more if openraft was shut down meanwhile.
-        let _ = self.done.send((self.state, result));
+        let _ = done.send((state, result.map(|()| entries)));
     }
 }

@@ -119,7 +119,15 @@ fn drop_generation(
         database.persist()?;
         database.drop_tables(records, stop);
     }
-    for kind in [Kind::Record, Kind::Responses, Kind::Change, Kind::Fence, Kind::Deadline, Kind::Routing] {
+    for kind in [
+        Kind::Record,
+        Kind::Responses,
+        Kind::Change,
+        Kind::Fence,
+        Kind::Deadline,
+        Kind::Renewal,
+        Kind::Routing,
+    ] {
         let mut from = scope.prefix(kind).to_vec();
         let mut keys: KeyIter = Box::new(std::iter::empty());
         for batch in 0.. {

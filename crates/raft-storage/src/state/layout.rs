@@ -8,6 +8,7 @@
 //! | `g` scope | empty; this generation is not (or no longer) live and is to be dropped |
 //! | `r` scope, key | version u64, position u64, value. If the version's top bit is set, TTL u64 and deadline u64 precede the value. If the next bit is set too, a [`Lock`] follows them; only from cluster version 0.5 on |
 //! | `d` scope, deadline u64, key | empty; one for each record with a TTL. Only from cluster version 0.4 on |
+//! | `t` scope, key | position u64, deadline u64: the [renewal](super::renewals) of a large record. Only from cluster version 0.5 on |
 //! | `o` scope | the rules of co-location, an encoded `Routing`. Only from cluster version 0.4 on |
 //! | `a` scope, number u64 | responses to requests, each: client id u64, length u32, then sequence u64, position u64, encoded `Outcome` with the write's fingerprint as an extra field |
 //! | `c` scope, position u64 of the last event | event count u32, then each `WatchEvent` length-delimited |
@@ -54,6 +55,7 @@ pub(crate) enum Kind {
     Fence = b'e',
     Deadline = b'd',
     Routing = b'o',
+    Renewal = b't',
 }
 
 /// Which of a partition's states a key belongs to: installing a snapshot begins a new generation.
@@ -190,6 +192,7 @@ impl StoredRecord {
             version: self.version,
             position: self.position,
             bytes: bytes as u32,
+            ttl_ms: self.ttl_ms,
             deadline: self.deadline,
             is_lock: self.lock.is_some(),
         }
@@ -213,6 +216,7 @@ pub(crate) struct RecordHead {
     pub position: u64,
     /// Of the stored value, with version and position.
     pub bytes: u32,
+    pub ttl_ms: u64,
     /// By the partition's clock; 0 if it is permanent.
     pub deadline: u64,
     pub is_lock: bool,

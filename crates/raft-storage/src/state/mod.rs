@@ -25,6 +25,7 @@ mod partition_state;
 mod received_changes;
 mod records;
 mod records_hasher;
+mod renewals;
 mod request_ids;
 mod response_rows;
 mod size_estimate;

@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
+use evenkeel_protocol::ClusterVersion;
 use evenkeel_protocol::internal::v1 as internal;
 use evenkeel_protocol::internal::v1::{Misrouted, Outcome, Routing, outcome};
 use evenkeel_protocol::v1::RequestId;
@@ -22,18 +23,18 @@ use super::checksum::Checksum;
 use super::fences::{self, Fences};
 use super::fingerprint::Fingerprint;
 use super::layout::{
-    Kind, PartitionRow, RecordHead, Scope, StoredRecord, encode_membership, membership_key, row_key,
+    Kind, PartitionRow, RecordHead, Scope, StoredRecord, damaged, encode_membership, membership_key, row_key,
 };
 use super::markers::Markers;
 use super::partition_reader::{PartitionReader, PartitionShared};
-use super::records::{Moment, Staged, StagedRecords, Stored, Written};
+use super::records::{Change, Moment, Staged, StagedRecords, Stored, Written};
 use super::request_ids::{RequestIds, Seen};
 use super::response_rows::Response;
 use super::snapshot::{Snapshot, SnapshotView};
 use super::snapshot_receiver::ReceivedGeneration;
 use super::store_inner::StoreInner;
 use super::version_cache::VersionCache;
-use super::{exporter_positions, size_estimate};
+use super::{exporter_positions, renewals, size_estimate};
 use crate::disk::wait_for_fd;
 use crate::lsm::database::{Rows, UserValue};
 use crate::quiet_watch;
@@ -44,6 +45,7 @@ pub(super) type RaftSnapshot = openraft::type_config::alias::SnapshotOf<TypeConf
 /// What was staged since the last commit, besides the state that it has already changed.
 #[derive(Default)]
 pub(super) struct Batch {
+    /// Of its commands, and of the stored records that they may write again.
     pub(super) bytes: usize,
     records: StagedRecords,
     changes: ChangeRows,
@@ -166,7 +168,7 @@ impl PartitionState {
         }
         let is_cached = |key: &[u8], needs_value: bool| {
             !needs_value && self.versions.knows(key)
-                || self.store.database.is_cached(&self.scope().key(Kind::Record, key))
+                || renewals::is_cached(&*self.store.database, self.scope(), key, self.row.expiring > 0)
         };
         command.tick.as_ref().is_none_or(|tick| tick.keys.is_empty())
             && command.operations.iter().all(|operation| {
@@ -332,6 +334,7 @@ impl PartitionState {
     }
 
     fn account(&mut self, batch: &mut Batch, position: u64, written: Written) -> outcome::Outcome {
+        batch.bytes += written.rewritten_bytes + written.renewed_bytes;
         let Written { results, values, records, events, records_added, bytes_added, .. } = written;
         let bytes = self.row.records_bytes.get_or_insert_default();
         *bytes = bytes.saturating_add_signed(bytes_added);
@@ -354,25 +357,8 @@ impl PartitionState {
         self.changes.take(&mut batch.changes, &mut self.row, scope, &*self.store.database, write)?;
         // Before the commit, so that no trimmed change is reported as available.
         self.shared.changes_first.store(self.row.changes_first, Ordering::Release);
-        for (key, Staged { record, stored_deadline }) in batch.records.drain() {
-            let head = record.as_ref().map(StoredRecord::head).unwrap_or_default();
-            self.versions.set(&key, head);
-            if ![0, head.deadline].contains(&stored_deadline) {
-                debug_assert!(self.row.expiring > 0, "every stored deadline is counted");
-                write.remove(scope.deadline_key(stored_deadline, &key));
-                self.row.expiring = self.row.expiring.saturating_sub(1);
-            }
-            if ![0, stored_deadline].contains(&head.deadline) {
-                write.insert(scope.deadline_key(head.deadline, &key), []);
-                self.row.expiring += 1;
-            }
-            let key = scope.key(Kind::Record, &key);
-            match record {
-                Some(record) => {
-                    write.insert(key, record.encode());
-                }
-                None => write.remove(key),
-            }
+        for (key, staged) in batch.records.drain() {
+            self.write_record(&key, staged, write)?;
         }
         // If some are trimmed before anybody has seen them, the rest must not be taken for all of them.
         let are_wanted =
@@ -397,6 +383,46 @@ impl PartitionState {
         debug_assert!(self.row.changes_first <= self.row.position() + 1, "trimmed beyond the applied index");
         (self.row.checksum_since, self.row.checksum) = (self.checksum.since, self.checksum.value);
         write.insert(row_key(self.partition), self.row.encode_to_vec());
+        Ok(())
+    }
+
+    fn write_record(
+        &mut self,
+        key: &[u8],
+        Staged { change, stored }: Staged,
+        write: &mut Rows,
+    ) -> io::Result<()> {
+        let (scope, head) = (self.scope(), change.head());
+        self.versions.set(key, head);
+        if ![0, head.deadline].contains(&stored.deadline) {
+            debug_assert!(self.row.expiring > 0, "every stored deadline is counted");
+            write.remove(scope.deadline_key(stored.deadline, key));
+            self.row.expiring = self.row.expiring.saturating_sub(1);
+        }
+        if ![0, stored.deadline].contains(&head.deadline) {
+            write.insert(scope.deadline_key(head.deadline, key), []);
+            self.row.expiring += 1;
+        }
+        match change {
+            Change::Renewed(_)
+                if renewals::may_exist(head) && self.store.cluster_version() >= ClusterVersion::V0_5 =>
+            {
+                write.insert(scope.key(Kind::Renewal, key), renewals::encode(head));
+                return Ok(());
+            }
+            Change::Renewed(_) => {
+                let record = self.record(key)?.ok_or_else(|| damaged("a renewed record is missing"))?;
+                write.insert(
+                    scope.key(Kind::Record, key),
+                    StoredRecord { deadline: head.deadline, ..record }.encode(),
+                );
+            }
+            Change::Put(record) => write.insert(scope.key(Kind::Record, key), record.encode()),
+            Change::Deleted => write.remove(scope.key(Kind::Record, key)),
+        }
+        if renewals::may_exist(stored) {
+            write.remove(scope.key(Kind::Renewal, key));
+        }
         Ok(())
     }
 
@@ -504,10 +530,10 @@ impl Stored for PartitionState {
     }
 
     fn record(&self, key: &[u8]) -> io::Result<Option<StoredRecord>> {
-        let key = self.scope().key(Kind::Record, key);
         // The batch cannot be retried: request ids and counts have changed by now.
-        wait_for_fd(|| self.store.database.get(&key))?
-            .map(|stored| StoredRecord::decode(stored.into()))
+        let (scope, get) = (self.scope(), |row: &[u8]| wait_for_fd(|| self.store.database.get(row)));
+        get(&scope.key(Kind::Record, key))?
+            .map(|stored| renewals::record(scope, key, stored, get))
             .transpose()
     }
 }

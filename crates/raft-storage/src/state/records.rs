@@ -22,6 +22,9 @@ use prost::Message;
 use super::layout::{DEADLINE_MARGIN_MS, KEY_BYTES_MAX, Lock, RecordHead, StoredRecord};
 use crate::GroupId;
 
+/// Bytes of values that one command may write again by setting their TTLs, unless it is a single value.
+const REWRITTEN_BYTES_MAX: usize = 4 << 20;
+
 /// The records before the current apply batch.
 pub(crate) trait Stored {
     fn head(&self, key: &[u8]) -> io::Result<RecordHead>;
@@ -46,17 +49,33 @@ impl Moment {
 
 /// A key as the apply batch leaves it.
 pub(crate) struct Staged {
-    /// `None` if it is deleted.
-    pub record: Option<StoredRecord>,
-    /// The deadline that it had before the batch.
-    pub stored_deadline: u64,
+    pub change: Change,
+    /// What it was before the batch.
+    pub stored: RecordHead,
+}
+
+pub(crate) enum Change {
+    Put(StoredRecord),
+    /// The stored record has a new deadline. Its value was not read.
+    Renewed(RecordHead),
+    Deleted,
+}
+
+impl Change {
+    pub(crate) fn head(&self) -> RecordHead {
+        match self {
+            Self::Put(record) => record.head(),
+            Self::Renewed(head) => *head,
+            Self::Deleted => RecordHead::default(),
+        }
+    }
 }
 
 /// What one operation does to its key.
 enum Effect {
     Nothing,
     Put(StoredRecord),
-    Renew(StoredRecord),
+    Renew { deadline: u64 },
     Delete { expired: bool },
 }
 
@@ -64,10 +83,14 @@ enum Effect {
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Written {
     pub results: Vec<BatchResult>,
+    /// The sums of its increments. For a tick, the TTL of each key.
     pub values: Vec<i64>,
     /// What its gets have found, and the size of that.
     pub records: Vec<Record>,
     records_bytes: usize,
+    /// Bytes of the records whose TTL it has set, and of those that it has touched. The command carries neither.
+    pub rewritten_bytes: usize,
+    pub renewed_bytes: usize,
     pub events: Vec<WatchEvent>,
     /// How many more records there are than before.
     pub records_added: i64,
@@ -158,6 +181,7 @@ impl StagedRecords {
         let mut written = Written::default();
         for key in keys.into_iter().filter(|key| key.len() <= KEY_BYTES_MAX) {
             let current = self.head(&key, stored)?;
+            written.values.push(current.ttl_ms.cast_signed());
             let is_due =
                 current.deadline > 0 && (current.deadline <= at.clock_ms || has_bug!(ExpireWithoutRecheck));
             self.stage(
@@ -176,13 +200,20 @@ impl StagedRecords {
 
     fn head(&self, key: &[u8], stored: &impl Stored) -> io::Result<RecordHead> {
         match self.records.get(key) {
-            Some(staged) => Ok(staged.record.as_ref().map(StoredRecord::head).unwrap_or_default()),
+            Some(staged) => Ok(staged.change.head()),
             None => stored.head(key),
         }
     }
 
     fn record(&self, key: &[u8], stored: &impl Stored) -> io::Result<Option<StoredRecord>> {
-        self.records.get(key).map_or_else(|| stored.record(key), |staged| Ok(staged.record.clone()))
+        Ok(match self.records.get(key).map(|staged| &staged.change) {
+            None => stored.record(key)?,
+            Some(Change::Put(record)) => Some(record.clone()),
+            Some(Change::Renewed(head)) => {
+                stored.record(key)?.map(|record| StoredRecord { deadline: head.deadline, ..record })
+            }
+            Some(Change::Deleted) => None,
+        })
     }
 
     /// Returns what it has replaced.
@@ -205,15 +236,18 @@ impl StagedRecords {
                 expired,
             })
         };
-        let record = match effect {
+        let change = match effect {
             Effect::Nothing => {
                 written.results.push(BatchResult { version: current.version, existed });
                 return None;
             }
-            Effect::Renew(record) => Some(record),
+            Effect::Renew { deadline } => match self.records.get(&key).map(|staged| &staged.change) {
+                Some(Change::Put(record)) => Change::Put(StoredRecord { deadline, ..record.clone() }),
+                _ => Change::Renewed(RecordHead { deadline, ..current }),
+            },
             Effect::Put(record) => {
                 emit(Kind::Put, record.clone(), false);
-                Some(record)
+                Change::Put(record)
             }
             Effect::Delete { expired } => {
                 emit(
@@ -225,19 +259,19 @@ impl StagedRecords {
                     },
                     expired,
                 );
-                None
+                Change::Deleted
             }
         };
-        let head = record.as_ref().map(StoredRecord::head).unwrap_or_default();
+        let head = change.head();
         written.results.push(BatchResult { version: head.version, existed });
-        written.records_added += i64::from(record.is_some()) - i64::from(existed);
+        written.records_added += i64::from(head.version > 0) - i64::from(existed);
         written.bytes_added += head.size(&key) as i64 - current.size(&key) as i64;
         match self.records.entry(key) {
             Entry::Occupied(mut earlier) => {
-                Some(earlier.insert(Staged { record, stored_deadline: earlier.get().stored_deadline }))
+                Some(earlier.insert(Staged { change, stored: earlier.get().stored }))
             }
             Entry::Vacant(first) => {
-                first.insert(Staged { record, stored_deadline: current.deadline });
+                first.insert(Staged { change, stored: current });
                 None
             }
         }
@@ -293,12 +327,26 @@ fn effect(
         }),
         Operation::Update(update) => Effect::Put(updated(update.value, read()?.unwrap_or_default())),
         Operation::SetTtl(set) => {
+            let earlier = written.rewritten_bytes;
+            written.rewritten_bytes += current.bytes as usize;
+            if earlier > 0 && written.rewritten_bytes > REWRITTEN_BYTES_MAX {
+                let reason = format!(
+                    "setting a TTL writes the value again, and these exceed {REWRITTEN_BYTES_MAX} bytes together; nothing \
+                     was written, so split the batch"
+                );
+                return Ok(Err(Outcome::Malformed(Malformed {
+                    reason,
+                    rewrites_too_large: true,
+                    ..Malformed::default()
+                })));
+            }
             Effect::Put(next(read()?.unwrap_or_default().value, set.ttl_ms.unwrap_or(0)))
         }
         Operation::Delete(_) if current.version > 0 => Effect::Delete { expired: false },
-        Operation::Touch(_) if current.deadline > 0 => read()?.map_or(Effect::Nothing, |record| {
-            Effect::Renew(StoredRecord { deadline: at.deadline(record.ttl_ms), ..record })
-        }),
+        Operation::Touch(_) if current.deadline > 0 => {
+            written.renewed_bytes += current.bytes as usize;
+            Effect::Renew { deadline: at.deadline(current.ttl_ms) }
+        }
         Operation::Delete(_) | Operation::Touch(_) | Operation::Check(_) => Effect::Nothing,
         Operation::Get(get) => {
             return Ok(read()?

@@ -9,7 +9,8 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::Xxh3;
 
-use super::layout::{Kind, PartitionRow, Scope};
+use super::layout::{PartitionRow, Scope};
+use super::renewals;
 use super::store_inner::StoreInner;
 use crate::lsm::database::{RowIter, StateView};
 use crate::type_config::GroupId;
@@ -40,7 +41,7 @@ impl RecordsHasher {
     pub(super) fn new(store: Arc<StoreInner>, view: &dyn StateView, partition: GroupId) -> io::Result<Self> {
         let row = PartitionRow::of_view(view, partition)?;
         let scope = Scope { partition, generation: row.generation };
-        let records = view.range(&scope.prefix(Kind::Record), &scope.end(Kind::Record)).fuse();
+        let records = renewals::whole_records(view, scope).fuse();
         let scan = Some(Box::new(Scan { records, hash: Xxh3::new(), records_hashed: 0 }));
         Ok(Self {
             scan,

@@ -33,6 +33,7 @@ use tokio::sync::mpsc;
 
 use super::fences;
 use super::layout::{Kind, PartitionRow, Scope, damaged};
+use super::renewals;
 use super::request_ids::RequestIds;
 use super::response_rows::Response;
 use super::snapshot_frames::{
@@ -244,7 +245,7 @@ impl SnapshotChunks {
         Self {
             section: Section::Header(header),
             routing: all(Kind::Routing),
-            records: all(Kind::Record),
+            records: renewals::whole_records(&*view, scope),
             records_count: row.records_count,
             fences,
             responses: Some(all(Kind::Responses)),

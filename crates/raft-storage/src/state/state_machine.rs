@@ -12,7 +12,7 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, Raf
 use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::oneshot;
 
-use super::apply_batch::ApplyBatch;
+use super::apply_batch::{ApplyBatch, Entries};
 use super::markers::Markers;
 use super::partition_reader::PartitionReader;
 use super::partition_state::{PartitionState, RaftSnapshot};
@@ -132,18 +132,28 @@ impl PartitionStateMachine {
     }
 
     /// Lends the state to the applier, which stages and commits the entries and sends their responses.
-    async fn apply_batch<A, F>(
-        &mut self,
-        entries: Vec<(raft::Entry, Option<A>)>,
-        respond: F,
-    ) -> io::Result<()>
+    async fn apply_batch<A, F>(&mut self, mut entries: Entries<A>, respond: F) -> io::Result<()>
     where
         A: Send + 'static,
-        F: Fn(A, Outcome) + Send + 'static,
+        F: Fn(A, Outcome) + Clone + Send + 'static,
     {
         if self.usable()?.changes.trim.is_none() && entries.is_empty() {
             return Ok(());
         }
+        loop {
+            entries = self.commit_first(entries, respond.clone()).await?;
+            if entries.is_empty() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// One commit. Returns the entries that did not fit into it.
+    async fn commit_first<A, F>(&mut self, entries: Entries<A>, respond: F) -> io::Result<Entries<A>>
+    where
+        A: Send + 'static,
+        F: Fn(A, Outcome) + Send + 'static,
+    {
         let state = self.state.take().ok_or_else(stopped)?;
         let (done, committed) = oneshot::channel();
         let responses = Vec::with_capacity(entries.len());

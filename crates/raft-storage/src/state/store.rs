@@ -177,7 +177,7 @@ impl StateStore {
         self.inner.expedited.store(expedited, Relaxed);
     }
 
-    /// Allows snapshots taken from now on to use the formats of this cluster version. The store starts at 0.1
+    /// Allows the formats of this cluster version from now on. The store starts at 0.1
     /// each time it is opened, and never goes back to a lower version.
     pub fn set_cluster_version(&self, version: ClusterVersion) {
         self.inner.cluster_version.fetch_max(version.to_wire(), Relaxed);
@@ -205,9 +205,9 @@ impl StateStore {
 
 #[cfg(test)]
 impl StateStore {
-    /// Keys of all records, request ids, changes and fences, live or not.
+    /// Keys of all records, renewals, request ids, changes and fences, live or not.
     pub(crate) fn keys_count(&self) -> io::Result<usize> {
-        let kinds: [(&[u8], &[u8]); 4] = [(b"r", b"s"), (b"a", b"b"), (b"c", b"d"), (b"e", b"f")];
+        let kinds: [(&[u8], &[u8]); 4] = [(b"r", b"u"), (b"a", b"b"), (b"c", b"d"), (b"e", b"f")];
         let counts = kinds.map(|(from, to)| {
             self.inner.database.view()?.range(from, to).try_fold(0, |count, row| row.map(|_| count + 1))
         });

@@ -12,13 +12,13 @@ fn marker(index: u64, verify_marker: u64) -> raft::Entry {
     entry(index, internal::Command { verify_marker, ..Default::default() }.encode_to_vec().into())
 }
 
-async fn hasher_now(partition: &mut Partition) -> RecordsHasher {
+pub(super) async fn hasher_now(partition: &mut Partition) -> RecordsHasher {
     let wait = partition.reader.view_at_marker(1).unwrap();
     partition.apply_entries(vec![marker(partition.next, 1)]).await;
     wait.await.unwrap()
 }
 
-async fn finish(mut hasher: RecordsHasher) -> u64 {
+pub(super) async fn finish(mut hasher: RecordsHasher) -> u64 {
     loop {
         if let Some(hash) = hasher.step().await.unwrap() {
             assert_eq!(hasher.records_hashed(), hasher.records_total());

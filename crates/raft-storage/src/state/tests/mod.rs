@@ -12,6 +12,7 @@ mod model;
 mod sizes;
 mod snapshot_history;
 mod snapshots;
+mod work;
 
 use std::sync::Arc;
 use std::time::Duration;
