@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::clock_credit::{ClockCredit, Readings};
+use super::clock_lag::ClockLag;
 use crate::disk::free_space::{FreeSpace, Headroom};
 use crate::replica::{Replica, WriteResponse};
 use crate::{clock, metric_definitions as metric};
@@ -43,11 +44,15 @@ pub struct Ticks {
     clock_ms: u64,
     /// Nothing up to here is left. Scans begin behind it, so that they pass each tombstone once.
     swept: Deadline,
+    /// The leader's clock and the partition's, when ticks began.
+    began: (Instant, u64),
+    lag: ClockLag,
 }
 
 impl Ticks {
     pub fn new(replica: Arc<Replica>, free_space: FreeSpace) -> Self {
-        Self { replica, free_space, clock_ms: 0, swept: Deadline::default() }
+        let (swept, lag) = Default::default();
+        Self { replica, free_space, clock_ms: 0, swept, began: (clock::now(), 0), lag }
     }
 
     /// Returns when the leadership ends, no record has a TTL, or a tick has failed.
@@ -71,6 +76,7 @@ impl Ticks {
             return Ok(());
         }
         self.clock_ms = self.replica.reader().clock_ms();
+        self.began = (clock::now(), self.clock_ms);
         // The time of an earlier leader's ticks ends before this leader's first round.
         let (mut credits, mut advanced_at) = (ClockCredit::default(), None);
         if has_bug!(RestartTtlOnElection) {
@@ -123,11 +129,14 @@ impl Ticks {
             return Err(TickError::NotApplied(response.map(Box::new)));
         };
         self.clock_ms = to;
-        let expired =
-            deadlines.iter().zip(applied.results).filter(|(_, result)| result.existed && result.version == 0);
-        metric::expired(
-            expired.map(|(deadline, _)| Duration::from_millis(to - deadline + DEADLINE_MARGIN_MS)),
-        );
+        let elapsed_ms = (clock::now() - self.began.0).as_millis() as u64;
+        self.lag.record(to, elapsed_ms.saturating_sub(to - self.began.1));
+        let due = deadlines.into_iter().zip(applied.values).zip(applied.results);
+        let expired = due.filter(|(_, result)| result.existed && result.version == 0);
+        metric::expired(expired.map(|((deadline, ttl_ms), _)| {
+            let written_ms = deadline.saturating_sub(DEADLINE_MARGIN_MS + ttl_ms.unsigned_abs());
+            Duration::from_millis(to - deadline + DEADLINE_MARGIN_MS + self.lag.lost_since(written_ms))
+        }));
         Ok(())
     }
 
