@@ -1,5 +1,6 @@
 //! Batches over HTTP, and co-location.
 
+use evenkeel_client::{ListQuery, WatchQuery};
 use evenkeel_harness::{Cluster, Spec, command, send};
 use http::Method;
 use serde_json::{Value, json};
@@ -49,6 +50,29 @@ async fn a_batch_spans_colocated_keys_and_applies_whole_and_once() {
     {
         assert_eq!(cluster.client().colocate(prefix, 1).await.unwrap_err().refusal().unwrap().reason, reason);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_colocated_group_is_listed_and_watched_while_another_partition_is_down() {
+    let mut spec = Spec::new(2, 4);
+    spec.replication_factor = 1;
+    let mut cluster = Cluster::start(spec).await;
+    cluster.wait_for_version("0.5").await;
+    let client = cluster.client();
+    client.colocate("orders/", 1).await.unwrap();
+    client.put("orders/42/a", "", None).await.unwrap();
+    let list = async || {
+        client.list(ListQuery { prefix: "orders/42/".into(), ..ListQuery::default() }).await.unwrap()
+    };
+    let [at] = list().await.positions[..] else { panic!("several partitions were read") };
+    let leaders = evenkeel_harness::leaders(&cluster.topology().await);
+    cluster.kill(1 - leaders[&at.partition_id] as usize);
+    assert_eq!(list().await.records.len(), 1);
+    let mut watch =
+        client.watch(WatchQuery { prefix: "orders/42/".into(), ..WatchQuery::default() }).await.unwrap();
+    client.put("orders/42/b", "", None).await.unwrap();
+    assert_eq!(watch.next_change().await.unwrap().record.unwrap().key, "orders/42/b");
+    assert!(watch.cursor().positions.keys().eq([&at.partition_id]), "{}", watch.cursor());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use evenkeel_protocol::v1::WatchRequest;
 use evenkeel_protocol::v2::{WatchEvent, WatchResponse};
-use evenkeel_protocol::{ClusterUuid, Cursor, v1, v3};
+use evenkeel_protocol::{ClusterUuid, Cursor, PARTITION_OF_PREFIX, v1, v3};
 use tonic::{Request, Status, Streaming};
 
 use crate::call::Core;
@@ -46,6 +46,8 @@ pub struct Watch {
     route: Route,
     stream: Option<Changes>,
     requires_ttls: bool,
+    /// The partition of all keys with the prefix, if the gateway has said that they are co-located.
+    only_partition: Option<u32>,
     /// The partitions that had no leader when the watch was opened, and have sent nothing since.
     not_begun: BTreeSet<u32>,
     /// The rest of the response that [`Watch::next_change`] has begun.
@@ -72,8 +74,20 @@ impl Changes {
 
 impl Watch {
     fn new(core: Arc<Core>, query: WatchQuery, key: Bytes, route: Route, requires_ttls: bool) -> Self {
-        let (cluster, stream, not_begun, unread, inside) = Default::default();
-        Self { core, query, key, cluster, route, stream, requires_ttls, not_begun, unread, inside }
+        let (cluster, stream, only_partition, not_begun, unread, inside) = Default::default();
+        Self {
+            core,
+            query,
+            key,
+            cluster,
+            route,
+            stream,
+            requires_ttls,
+            only_partition,
+            not_begun,
+            unread,
+            inside,
+        }
     }
 
     pub(crate) async fn open(
@@ -131,6 +145,9 @@ impl Watch {
                 Self::new(Arc::clone(&self.core), query, self.key.clone(), self.route, self.requires_ttls);
             newest.cluster = self.cluster;
             newest.stream = Some(newest.open_stream().await?);
+            if let Some(only) = newest.only_partition.filter(|_| self.query.partition_ids.is_empty()) {
+                missing.retain(|partition| *partition == only);
+            }
             // Under load answers are late, so each gateway gets as long as all those before it together.
             let timeout = self.core.options.attempt_timeout.max(silence);
             let outcome = tokio::time::timeout(timeout, async {
@@ -166,6 +183,7 @@ impl Watch {
         };
         let core = &self.core;
         let (key, falls_back) = (&self.key, !self.requires_ttls);
+        let only_partition = &parking_lot::Mutex::new(None);
         let open = |link: Link, request: Request<WatchRequest>| async move {
             let request = without_deadline(request);
             let message = request.get_ref().clone();
@@ -179,11 +197,17 @@ impl Watch {
                 Err(status) if falls_back && lacks_method(&status) => {
                     Ok(records(link.channel).watch(request).await?.map(Changes::V1))
                 }
-                opened => Ok(opened?.map(Changes::V2)),
+                opened => {
+                    let opened = opened?;
+                    let header = opened.metadata().get(PARTITION_OF_PREFIX);
+                    *only_partition.lock() = header.and_then(|id| id.to_str().ok()?.parse::<u32>().ok());
+                    Ok(opened.map(Changes::V2))
+                }
             }
         };
         let opened =
             Box::pin(core.call_until(&mut self.route, core.deadline(), 0, CALL, request, open)).await;
+        self.only_partition = *only_partition.lock();
         opened.map_err(if key.is_empty() {
             ClientError::explaining_old_gateway
         } else {

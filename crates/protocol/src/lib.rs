@@ -110,3 +110,6 @@ macro_rules! has_bug {
 
 /// The header of a write stream whose client can do without it.
 pub const OPTIONAL_STREAM: &str = "evenkeel-optional-stream";
+
+/// The response header of a watch whose prefix lies within one co-located group: the id of the group's partition.
+pub const PARTITION_OF_PREFIX: &str = "evenkeel-partition-of-prefix";

@@ -9,7 +9,7 @@
 //! data: {"reason":"SLOW_WATCHER","detail":"…"}
 //! ```
 //!
-//! Every event has an id, which is a cursor over all partitions. Inside a batch it ends in `~PARTITION:COUNT`: so
+//! Every event has an id, which is a cursor over the watched partitions. Inside a batch it ends in `~PARTITION:COUNT`: so
 //! many events of that partition's next position have been sent. If ids would be too long for a request header,
 //! the watch is refused.
 
@@ -115,16 +115,21 @@ async fn start(
         )
         .into());
     }
+    let prefix = parameters.bytes("prefix");
+    let only =
+        records.partition_of_prefix(&prefix).filter(|only| cursor.positions.keys().all(|id| id == only));
     let mut request = Request::new(WatchRequest {
-        prefix: parameters.bytes("prefix"),
+        prefix,
         key: key.clone(),
-        partition_ids: Vec::new(),
+        partition_ids: only.into_iter().collect(),
         after: cursor.after(),
         cluster_uuid: ClusterUuid::to_wire(cursor.cluster),
     });
     request.extensions_mut().insert(unsent);
-    let changes = records.watch(rights, request).await?.into_inner();
-    let partitions: Vec<u32> = if key.is_empty() {
+    let changes = records.watch_as_asked(rights, request).await?.into_inner();
+    let partitions: Vec<u32> = if let Some(only) = only {
+        vec![only]
+    } else if key.is_empty() {
         (1..=records.partitions_known() as u32).collect()
     } else {
         vec![records.partition_of(&key)]

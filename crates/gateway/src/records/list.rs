@@ -124,7 +124,8 @@ pub(crate) async fn page(
 pub(super) fn common_prefix(ListRequest { prefix, start, end, .. }: &ListRequest) -> &[u8] {
     let shared = start.iter().zip(end.iter()).take_while(|(of_start, of_end)| of_start == of_end).count();
     // From "a/" up to "a0" is the prefix "a/".
-    let is_successor = end.len() == shared + 1 && start.get(shared).is_some_and(|byte| byte.checked_add(1) == Some(end[shared]));
+    let is_successor = end.len() == shared + 1
+        && start.get(shared).is_some_and(|byte| byte.checked_add(1) == Some(end[shared]));
     let shared = shared + usize::from(is_successor);
     if shared > prefix.len() { &start[..shared] } else { prefix }
 }
@@ -481,7 +482,9 @@ mod tests {
 
     #[test]
     fn a_range_up_to_the_successor_of_a_prefix_has_that_prefix() {
-        for (start, end, shared) in [("a/", "a0", "a/"), ("a/7", "a0", "a/"), ("a/", "a00", "a"), ("a", "a0", "a"), ("a/", "", "")] {
+        for (start, end, shared) in
+            [("a/", "a0", "a/"), ("a/7", "a0", "a/"), ("a/", "a00", "a"), ("a", "a0", "a"), ("a/", "", "")]
+        {
             let request = ListRequest { start: start.into(), end: end.into(), ..ListRequest::default() };
             assert_eq!(common_prefix(&request), shared.as_bytes(), "{start}..{end}");
         }
