@@ -176,6 +176,7 @@ async fn bench_scale_reports_every_figure() {
     }
     for figure in [
         "/acknowledged",
+        "/grown_writes_per_s",
         "/grow/p99_ms",
         "/shrink/p99_before_ms",
         "/move_rate/move_seconds",

@@ -314,7 +314,9 @@ async fn bench_growth_reports_each_size_in_order() {
     let steps = report["steps"].as_array().unwrap();
     assert_eq!(steps.iter().map(|step| &step["records"]).collect::<Vec<_>>(), [100, 300], "{report}");
     for step in steps {
-        assert!(step["reads"]["p99_ms"].is_f64() && step["overwrites"]["p99_ms"].is_f64(), "{step}");
+        for phase in ["reads", "overwrites", "settled_reads", "settled_overwrites"] {
+            assert!(step[phase]["p99_ms"].is_f64(), "{phase}: {step}");
+        }
         for size in ["resident_bytes", "wal_bytes", "state_bytes"] {
             assert!(step[size].as_u64() > Some(0), "{size}: {step}");
         }
@@ -358,4 +360,18 @@ async fn bench_expiry_reports_every_figure() {
     let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
     assert_eq!(output.status.success(), report["false_expiries"] == 0, "{output:?}");
     assert!(report["expiry_seconds"].as_f64() > Some(0.0) && report["ttl_writes"]["failed"] == 0, "{report}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bench_backup_reports_every_figure() {
+    let _slot = slot().await;
+    let line =
+        "bench backup --records 300 --cuts 1 --rounds 1 --seconds 1 --clients 2 --partitions 3 -o json";
+    let output = evenkeel(line.split(' ')).await;
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+    assert_eq!(output.status.success(), report["failed"] == 0, "{output:?}");
+    let size = &report["sizes"][0];
+    for figure in [&report["cut_gaps_ms"][0], &size["follower_peak_bytes"], &size["restore_peak_bytes"]] {
+        assert!(figure.as_f64() > Some(0.0), "{report}");
+    }
 }

@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use bytesize::ByteSize;
 use clap::Args;
 use evenkeel_admin::failure::Failure;
@@ -16,6 +15,7 @@ use tokio::time::sleep;
 
 use super::own_cluster::{LoadedCluster, balance_leaders, on_own_cluster, resident_bytes, restart_in_turn};
 use super::sampler::{Sampled, sample};
+use crate::load::random_value;
 use crate::local_cluster::LocalCluster;
 
 const HOT_KEYS: u64 = 1_000;
@@ -94,11 +94,14 @@ async fn measure(args: &ExpiryBenchArgs, cluster: &mut LocalCluster) -> Result<M
     let client = &cluster.client(1)?;
     balance_leaders(cluster, client).await?;
     cluster.until_mapped().await?;
-    let value = Bytes::from(vec![b'x'; args.on.value_bytes]);
+    let value_bytes = args.on.value_bytes;
     let writes = |ttl| {
-        let value = value.clone();
         sample(client, args.on.clients as usize, Duration::from_secs(args.seconds), move |client| {
-            let put = Operation::put(format!("hot/{}", rand::random_range(0..HOT_KEYS)), value.clone(), ttl);
+            let put = Operation::put(
+                format!("hot/{}", rand::random_range(0..HOT_KEYS)),
+                random_value(value_bytes),
+                ttl,
+            );
             async move { client.write([put]).await.map(drop).map_err(|error| error.to_string()) }
         })
     };
@@ -108,7 +111,7 @@ async fn measure(args: &ExpiryBenchArgs, cluster: &mut LocalCluster) -> Result<M
     note(format_args!("writing {} records that fall due in {} s", args.records, args.due_after));
     client.colocate("due/", 1).await?;
     let due = Instant::now() + Duration::from_secs(args.due_after);
-    fill(client, args.records, &value, due).await?;
+    fill(client, args.records, value_bytes, due).await?;
     let left = due.checked_duration_since(Instant::now());
     sleep(left.ok_or_else(|| Failure::new(1, "the records were not written in time; raise --due-after"))?)
         .await;
@@ -137,10 +140,11 @@ async fn measure(args: &ExpiryBenchArgs, cluster: &mut LocalCluster) -> Result<M
     })
 }
 
-async fn fill(client: &Client, records: u64, value: &Bytes, due: Instant) -> Result<(), ClientError> {
+async fn fill(client: &Client, records: u64, value_bytes: usize, due: Instant) -> Result<(), ClientError> {
     let write = async |first: u64| {
         let ttl = due.saturating_duration_since(Instant::now()).max(Duration::from_secs(1));
-        let put = |number| Operation::put(format!("due/{first}/{number}"), value.clone(), Some(ttl));
+        let put =
+            |number| Operation::put(format!("due/{first}/{number}"), random_value(value_bytes), Some(ttl));
         client.write((first..records.min(first + BATCH_RECORDS)).map(put)).await.map(drop)
     };
     stream::iter((0..records).step_by(BATCH_RECORDS as usize))

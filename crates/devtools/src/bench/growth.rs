@@ -1,18 +1,18 @@
 //! `evenkeel bench growth`: how reads and writes hold up once the data no longer fits the caches.
 //!
 //! It fills a temporary cluster in steps. After each it reads and overwrites records at random, so that the
-//! measurement leaves their number unchanged.
+//! measurement leaves their number unchanged. It does so twice: during the compactions that the fill has left, and after.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use bytesize::ByteSize;
 use clap::Args;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::note;
 use evenkeel_admin::output::tables::{right_align, table};
+use evenkeel_client::Client;
 use evenkeel_protocol::v1::Consistency;
 use serde::Serialize;
 use serde_json::json;
@@ -21,7 +21,15 @@ use crate::bench::own_cluster::{
     LoadedCluster, balance_leaders, fill, filled_key, on_own_cluster, resident_bytes,
 };
 use crate::bench::sampler::{Sampled, sample};
+use crate::load::random_value;
 use crate::local_cluster::LocalCluster;
+
+/// Compactions have ended if no file has grown for this long. Those that wait for a light load begin after 10 s.
+const QUIET: Duration = Duration::from_secs(15);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(3_600);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Smaller state databases have nothing to compact.
+const COMPACTED_BYTES_MIN: u64 = 16 << 20;
 
 #[derive(Args, Debug)]
 pub struct GrowthBenchArgs {
@@ -49,6 +57,10 @@ struct Step {
     fill_worst_share: Option<f64>,
     reads: Sampled,
     overwrites: Sampled,
+    /// How much longer compactions went on. Then the next two were measured.
+    settled_after_s: f64,
+    settled_reads: Sampled,
+    settled_overwrites: Sampled,
     /// Of broker 0, as are the next.
     resident_bytes: u64,
     wal_bytes: u64,
@@ -61,7 +73,9 @@ pub async fn run(mut args: GrowthBenchArgs) -> Result<(), Failure> {
     let measure = async |cluster: &mut LocalCluster| measure(&args, cluster).await;
     let steps = on_own_cluster(args.on.brokers, args.on.partitions, LocalCluster::start, measure).await?;
     args.output.show(|| to_text(&steps), || json!({ "steps": steps }))?;
-    let mut all = steps.iter().flat_map(|step| [&step.reads, &step.overwrites]);
+    let mut all = steps
+        .iter()
+        .flat_map(|step| [&step.reads, &step.overwrites, &step.settled_reads, &step.settled_overwrites]);
     match all.find_map(|sampled| sampled.last_failure.as_ref()) {
         None => Ok(()),
         Some(failure) => Err(Failure::new(1, format!("client requests failed, such as: {failure}"))),
@@ -71,32 +85,17 @@ pub async fn run(mut args: GrowthBenchArgs) -> Result<(), Failure> {
 async fn measure(args: &GrowthBenchArgs, cluster: &LocalCluster) -> Result<Vec<Step>, Failure> {
     let client = cluster.client(1)?;
     balance_leaders(cluster, &client).await?;
-    let value = Bytes::from(vec![b'x'; args.on.value_bytes]);
-    let (callers, duration) = (args.on.clients as usize, Duration::from_secs(args.seconds));
     let (mut steps, mut filled) = (Vec::new(), 0);
     for &records in &args.records {
         note(format_args!("filling the cluster to {records} records"));
         let began = Instant::now();
-        let steadiness = fill(&client, filled..records, value.len()).await?;
+        let steadiness = fill(&client, filled..records, args.on.value_bytes).await?;
         let streamed_writes_per_s = (records - filled) as f64 / began.elapsed().as_secs_f64();
         filled = records;
 
-        let any_key = move || filled_key(rand::random_range(0..records));
-        let reads = sample(&client, callers, duration, move |client| async move {
-            let found =
-                client.get(any_key(), Consistency::Linearizable).await.map_err(|error| error.to_string())?;
-            found.map(drop).ok_or_else(|| "a record that was written is missing".to_owned())
-        })
-        .await?;
-        let value = value.clone();
-        let overwrites =
-            sample(&client, callers, duration, move |client| {
-                let value = value.clone();
-                async move {
-                    client.put(any_key(), value, None).await.map(drop).map_err(|error| error.to_string())
-                }
-            })
-            .await?;
+        let (reads, overwrites) = read_and_overwrite(args, &client, records).await?;
+        let settled_after_s = settle(cluster).await?.as_secs_f64();
+        let (settled_reads, settled_overwrites) = read_and_overwrite(args, &client, records).await?;
 
         let directory = cluster.plan.broker_directory(0);
         steps.push(Step {
@@ -106,12 +105,61 @@ async fn measure(args: &GrowthBenchArgs, cluster: &LocalCluster) -> Result<Vec<S
             fill_worst_share: steadiness.worst_share(),
             reads,
             overwrites,
+            settled_after_s,
+            settled_reads,
+            settled_overwrites,
             resident_bytes: resident_bytes(cluster).await?,
             wal_bytes: bytes_in(&directory.join("log")),
             state_bytes: bytes_in(&directory.join("state")),
         });
     }
     Ok(steps)
+}
+
+async fn read_and_overwrite(
+    args: &GrowthBenchArgs,
+    client: &Client,
+    records: u64,
+) -> Result<(Sampled, Sampled), Failure> {
+    let (callers, duration) = (args.on.clients as usize, Duration::from_secs(args.seconds));
+    let (any_key, value_bytes) = (move || filled_key(rand::random_range(0..records)), args.on.value_bytes);
+    let reads = sample(client, callers, duration, move |client| async move {
+        let found =
+            client.get(any_key(), Consistency::Linearizable).await.map_err(|error| error.to_string())?;
+        found.map(drop).ok_or_else(|| "a record that was written is missing".to_owned())
+    })
+    .await?;
+    let overwrites = sample(client, callers, duration, move |client| async move {
+        let put = client.put(any_key(), random_value(value_bytes), None).await;
+        put.map(drop).map_err(|error| error.to_string())
+    })
+    .await?;
+    Ok((reads, overwrites))
+}
+
+/// Waits until no broker compacts any more. Returns how long the compactions took.
+async fn settle(cluster: &LocalCluster) -> Result<Duration, Failure> {
+    let sizes = || -> Vec<u64> {
+        (0..cluster.brokers.len())
+            .map(|node| bytes_in(&cluster.plan.broker_directory(node).join("state")))
+            .collect()
+    };
+    let began = Instant::now();
+    let (mut last, mut changed_at) = (sizes(), began);
+    while changed_at.elapsed() < QUIET && last.iter().any(|bytes| *bytes >= COMPACTED_BYTES_MIN) {
+        if began.elapsed() > SETTLE_TIMEOUT {
+            return Err(Failure::new(
+                1,
+                "compactions still run an hour after the fill; measure fewer --records",
+            ));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let now = sizes();
+        if now != last {
+            (last, changed_at) = (now, Instant::now());
+        }
+    }
+    Ok(changed_at - began)
 }
 
 /// The broker is running, so files may vanish while they are counted.
@@ -133,6 +181,9 @@ fn to_text(steps: &[Step]) -> String {
         "P99 MS",
         "OVERWRITES/S",
         "P99 MS",
+        "SETTLED AFTER",
+        "READS/S",
+        "OVERWRITES/S",
         "MEMORY",
         "WAL",
         "STATE",
@@ -147,14 +198,17 @@ fn to_text(steps: &[Step]) -> String {
             format!("{:.1}", step.reads.p99_ms),
             step.overwrites.per_s.to_string(),
             format!("{:.1}", step.overwrites.p99_ms),
+            format!("{:.0} s", step.settled_after_s),
+            step.settled_reads.per_s.to_string(),
+            step.settled_overwrites.per_s.to_string(),
             ByteSize(step.resident_bytes).to_string(),
             ByteSize(step.wal_bytes).to_string(),
             ByteSize(step.state_bytes).to_string(),
         ]);
     }
-    right_align(&mut table, &[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10]);
+    right_align(&mut table, &[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13]);
     format!(
-        "{}\nThe worst 5 s are compared with the minute around them. Memory, WAL and state are those of one broker.",
+        "{}\nThe worst 5 s are compared with the minute around them. Reads and overwrites are measured right after the fill,\nand again once compactions have settled. Memory, WAL and state are those of one broker.",
         table.unwrapped()
     )
 }

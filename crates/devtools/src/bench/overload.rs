@@ -38,6 +38,7 @@ use tonic_types::StatusExt;
 use crate::bench::own_cluster::on_own_cluster;
 use crate::bench::processors::Processors;
 use crate::load::pacing::Pace;
+use crate::load::random_value;
 use crate::local_cluster::LocalCluster;
 
 const WARM_UP: Duration = Duration::from_secs(2);
@@ -227,7 +228,7 @@ async fn measure(
         .tcp_nodelay(true);
     let shared = Arc::new(Shared {
         channels: (0..CONNECTIONS).map(|_| RecordsClient::new(endpoint.connect_lazy())).collect(),
-        value: Bytes::from(vec![b'x'; args.value_bytes]),
+        value_bytes: args.value_bytes,
         counts: Mutex::new(Counts::new()?),
         sent: AtomicU64::new(0),
         is_over: AtomicBool::new(false),
@@ -248,7 +249,7 @@ async fn measure(
 
 struct Shared {
     channels: Vec<RecordsClient<Channel>>,
-    value: Bytes,
+    value_bytes: usize,
     counts: Mutex<Counts>,
     sent: AtomicU64,
     /// Ends the clients of a phase, once they have their responses.
@@ -402,7 +403,7 @@ async fn open_loop(shared: Arc<Shared>, pace: Pace) {
 async fn put(shared: &Shared, number: u64) {
     let request = PutRequest {
         key: Bytes::from(format!("overload-{}", number % KEYS)),
-        value: shared.value.clone(),
+        value: random_value(shared.value_bytes),
         ..Default::default()
     };
     let mut client = shared.channels[number as usize % CONNECTIONS].clone();
@@ -444,7 +445,7 @@ mod tests {
         let endpoint = Endpoint::from_shared(format!("http://{}", gateway.serve().await)).unwrap();
         let shared = Arc::new(Shared {
             channels: vec![RecordsClient::new(endpoint.connect_lazy()); CONNECTIONS],
-            value: Bytes::from_static(b"x"),
+            value_bytes: 1,
             counts: Mutex::new(Counts::new().unwrap()),
             sent: AtomicU64::new(0),
             is_over: AtomicBool::new(false),

@@ -24,6 +24,7 @@ use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use tokio::time::Instant;
 
 use crate::bench::steadiness::Steadiness;
+use crate::load::random_value;
 use crate::local_cluster::{LocalCluster, Member, Plan, automatic_ports, log_tail};
 
 /// How long to keep rebalancing: on a busy machine, new elections may undo a rebalance.
@@ -135,13 +136,13 @@ pub async fn fill(
     records: Range<u64>,
     value_bytes: usize,
 ) -> Result<Steadiness, ClientError> {
-    let (pipeline, value) = (client.pipeline(FILLING_IN_FLIGHT), Bytes::from(vec![b'x'; value_bytes]));
+    let pipeline = client.pipeline(FILLING_IN_FLIGHT);
     let bar = bar("{bar:30} {pos}/{len} records  {elapsed}");
     bar.set_length(records.end - records.start);
     let (began, mut steadiness) = (Instant::now(), Steadiness::default());
     let put = async |number| {
         let sent = Instant::now();
-        pipeline.put(filled_key(number), value.clone(), None).await.map(|_| sent)
+        pipeline.put(filled_key(number), random_value(value_bytes), None).await.map(|_| sent)
     };
     let filled = stream::iter(records)
         .map(put)

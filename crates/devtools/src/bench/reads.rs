@@ -16,8 +16,8 @@ use serde_json::json;
 
 use crate::bench::own_records::{delete_own, new_prefix};
 use crate::bench::sampler::{Sampled, sample};
-use crate::load::keys_by_partition;
 use crate::load::skew::Skew;
+use crate::load::{keys_by_partition, random_value};
 
 /// How many records are read. They are written first.
 const RECORDS: usize = 1_024;
@@ -103,9 +103,11 @@ async fn measure(
         Some((_, partitions)) => keys_by_partition(prefix, partitions).into(),
     };
     let skew = skew.map(|(exponent, partitions)| Skew::new(exponent, partitions));
-    let value = Bytes::from(vec![b'x'; plan.value_bytes]);
     let pipeline = client.pipeline(RECORDS);
-    try_join_all(groups.concat().into_iter().map(|key| pipeline.put(key, value.clone(), None))).await?;
+    try_join_all(
+        groups.concat().into_iter().map(|key| pipeline.put(key, random_value(plan.value_bytes), None)),
+    )
+    .await?;
     sample(client, plan.clients, Duration::from_secs(plan.seconds), move |client| {
         let keys = &groups[skew.as_ref().map_or(0, Skew::choose)];
         let key = keys[rand::random_range(0..keys.len())].clone();

@@ -2,14 +2,15 @@
 //! due. Or it has many writes in flight on a stream ([`streamed`]).
 //!
 //! Every client writes keys of its own, so that afterwards it knows exactly what each must hold (`ledger`).
-//! The loader shares a machine with what it measures, so it keeps a few connections, shares the value's
-//! bytes, and does no work per write beyond a random number, some short locks and a histogram entry.
+//! The loader shares a machine with what it measures, so it keeps a few connections,
+//! and does no work per write beyond a random value, some short locks and a histogram entry.
 
 mod ack_gap;
 mod keys;
 pub mod pacing;
 pub mod skew;
 mod streamed;
+mod values;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -30,6 +31,7 @@ use crate::load::keys::KeySource;
 pub use crate::load::keys::{Keys, keys_by_partition};
 use crate::load::pacing::Pace;
 use crate::load::skew::Skew;
+pub use crate::load::values::random_value;
 
 /// Longest latency that the histogram distinguishes, in microseconds.
 const LATENCY_US_MAX: u64 = 120_000_000;
@@ -227,7 +229,6 @@ impl Load {
             partitions: (0..plan.partitions).map(|_| Mutex::new(AckGap::default())).collect(),
             skew: plan.skew.map(|exponent| Skew::new(exponent, plan.partitions)),
         });
-        let value = Bytes::from(vec![b'x'; plan.value_bytes]);
         let pace = match plan.per_second {
             None => None,
             Some(per_second) => Some(Pace::new(per_second, plan.clients).ok_or_else(|| {
@@ -240,15 +241,15 @@ impl Load {
         let mut tasks = Vec::with_capacity(plan.clients);
         for number in 0..plan.clients {
             let keys = KeySource::new(plan.keys, &plan.key_prefix, number, plan.partitions);
-            let (client, shared, value) = (client.clone(), Arc::clone(&shared), value.clone());
+            let (client, shared) = (client.clone(), Arc::clone(&shared));
             if let Some(in_flight) = plan.in_flight {
                 let pipeline = client.pipeline(in_flight);
-                let writing = streamed::write_streamed(pipeline, shared, keys, value, in_flight);
+                let writing = streamed::write_streamed(pipeline, shared, keys, plan.value_bytes, in_flight);
                 tasks.push(tokio::spawn(writing));
                 continue;
             }
             let schedule = pace.map(|pace| Schedule { pace, client: number, next: 0 });
-            tasks.push(tokio::spawn(write_in_a_loop(client, shared, keys, value, schedule)));
+            tasks.push(tokio::spawn(write_in_a_loop(client, shared, keys, plan.value_bytes, schedule)));
         }
         Ok(Self { shared, tasks })
     }
@@ -348,7 +349,7 @@ async fn write_in_a_loop(
     client: Client,
     shared: Arc<Shared>,
     keys: KeySource,
-    value: Bytes,
+    value_bytes: usize,
     mut schedule: Option<Schedule>,
 ) -> anyhow::Result<ClientReport> {
     let mut report = ClientReport::new()?;
@@ -363,7 +364,7 @@ async fn write_in_a_loop(
         let (key, partition) = keys.choose(shared.skew.as_ref());
         let mut sent = shared.sent(partition);
         sent.at_us = due_us.unwrap_or(sent.at_us);
-        let result = client.put(key.clone(), value.clone(), None).await;
+        let result = client.put(key.clone(), random_value(value_bytes), None).await;
         let is_acknowledged = shared.completed(&sent, result, shared.now_us(), &mut report);
         // A ledger of new keys would grow without bound.
         if matches!(keys, KeySource::Hot(_)) {

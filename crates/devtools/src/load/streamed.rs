@@ -2,20 +2,19 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use evenkeel_client::Pipeline;
 use evenkeel_protocol::v1::{BatchOperation, BatchPut, batch_operation};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 
-use super::{ClientReport, KeySource, PAUSE_AFTER_FAILURE, Shared};
+use super::{ClientReport, KeySource, PAUSE_AFTER_FAILURE, Shared, random_value};
 
 /// Keeps `in_flight` writes in flight. Keeps no ledger, since writes of one key may overtake each other.
 pub(super) async fn write_streamed(
     pipeline: Pipeline,
     shared: Arc<Shared>,
     keys: KeySource,
-    value: Bytes,
+    value_bytes: usize,
     in_flight: usize,
 ) -> anyhow::Result<ClientReport> {
     let mut report = ClientReport::new()?;
@@ -23,7 +22,7 @@ pub(super) async fn write_streamed(
     loop {
         while pending.len() < in_flight && !shared.is_stopped() {
             let (key, partition) = keys.choose(shared.skew.as_ref());
-            let put = BatchPut { key, value: value.clone(), precondition: None };
+            let put = BatchPut { key, value: random_value(value_bytes), precondition: None };
             let operation = BatchOperation { operation: Some(batch_operation::Operation::Put(put)) };
             let sent = shared.sent(partition);
             let submitted = pipeline.submit(vec![operation]).await;

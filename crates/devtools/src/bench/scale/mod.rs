@@ -1,10 +1,11 @@
 //! `evenkeel bench scale`: what clients see while a cluster grows and shrinks, and how fast data moves.
 //!
-//! A first temporary cluster, with default settings and an exporter, is filled and measured at full load. At a
-//! share of that load it then doubles its brokers, and gives them up again. Each change is compared with the
+//! A first temporary cluster, with default settings and an exporter, is filled and measured at full load. More
+//! brokers on the same machine are slower, so a cluster of the grown size is measured too. At a share of the lower rate,
+//! the first then doubles its brokers, and gives them up again. Each change is compared with the
 //! seconds just before it. A watch follows every write.
 //!
-//! A second cluster has no rate limit and no load. One broker rebuilds its replicas from an empty disk, and is
+//! A last cluster has no rate limit and no load. One broker rebuilds its replicas from an empty disk, and is
 //! then replaced by a new one, so both copy the same data to one empty disk.
 
 mod deliveries;
@@ -51,7 +52,7 @@ pub struct ScaleBenchArgs {
     /// Brokers to add, and then to decommission [default: as many as --brokers]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=20))]
     add: Option<u32>,
-    /// Load during the changes, as a percentage of full load
+    /// Load during the changes, as a percentage of full load on the slower of the two sizes
     #[arg(long, default_value_t = 50, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(1..=100))]
     load_percent: u32,
     /// Seconds to measure full load, and the latency before each change
@@ -65,7 +66,7 @@ pub struct ScaleBenchArgs {
     /// The brokers' raft.catch_up_bytes_per_s_max under load; 0: no limit [default: their own]
     #[arg(long, value_name = "BYTES", value_parser = parse_size)]
     catch_up_bytes_per_s_max: Option<u64>,
-    /// Skip the second cluster, which compares moves with a rebuild
+    /// Skip the last cluster, which compares moves with a rebuild
     #[arg(long)]
     no_rebuild: bool,
     /// Partitions of the cluster that is only planned
@@ -88,13 +89,20 @@ pub async fn run(args: ScaleBenchArgs) -> Result<(), Failure> {
         let broker_settings = rates + &exporter_settings(&plan.data_dir.join(EXPORTS));
         LocalCluster::start(Plan { broker_settings, ..plan })
     };
-    let measure = async |cluster: &mut LocalCluster| under_load(&args, cluster).await;
+    let measure = async |cluster: &mut LocalCluster| {
+        balance_leaders(cluster, &cluster.client(1)?).await?;
+        let _watcher = deliveries::Watcher::start(&cluster.client(1)?, LOAD_PREFIX).await?;
+        Loads::new(&args, cluster.client(1)?).full_writes_per_s().await
+    };
+    let grown = brokers + args.add.unwrap_or(brokers);
+    let grown_writes_per_s = on_own_cluster(grown, partitions, exporting, measure).await?;
+    let measure = async |cluster: &mut LocalCluster| under_load(&args, cluster, grown_writes_per_s).await;
     let under_load = on_own_cluster(brokers, partitions, exporting, measure).await?;
 
     let move_rate = if args.no_rebuild {
         None
     } else {
-        note("a second cluster, without a rate limit, compares moves with a rebuild");
+        note("another cluster, without a rate limit, compares moves with a rebuild");
         let unlimited =
             |plan| LocalCluster::start(Plan { broker_settings: rate_settings(None, Some(0)), ..plan });
         let measure = async |cluster: &mut LocalCluster| move_rate(&args, cluster).await;
@@ -133,6 +141,32 @@ struct Loads {
 }
 
 impl Loads {
+    fn new(args: &ScaleBenchArgs, client: Client) -> Self {
+        let plan = LoadPlan {
+            clients: args.on.clients as usize,
+            value_bytes: args.on.value_bytes,
+            partitions: args.on.partitions,
+            key_prefix: LOAD_PREFIX.into(),
+            keys: Keys::Hot,
+            skew: None,
+            per_second: None,
+            in_flight: None,
+        };
+        Self {
+            client,
+            plan,
+            quiet: Duration::from_secs(args.seconds),
+            acknowledged: Acknowledged::new(),
+            failed: 0,
+        }
+    }
+
+    async fn full_writes_per_s(&mut self) -> Result<f64, Failure> {
+        let (load, per_second) = self.start().await?;
+        self.stop(load).await?;
+        Ok(per_second)
+    }
+
     /// Starts a load, and measures it undisturbed. Returns it with its writes per second.
     async fn start(&self) -> Result<(Load, f64), Failure> {
         let load = Load::start(&self.client, &self.plan)?;
@@ -187,27 +221,19 @@ impl Loads {
     }
 }
 
-async fn under_load(args: &ScaleBenchArgs, cluster: &mut LocalCluster) -> Result<UnderLoad, Failure> {
+async fn under_load(
+    args: &ScaleBenchArgs,
+    cluster: &mut LocalCluster,
+    grown_writes_per_s: f64,
+) -> Result<UnderLoad, Failure> {
     let client = filled(args, cluster).await?;
     let founders: Vec<u64> = (0..u64::from(args.on.brokers)).collect();
     let all = [founders.clone(), cluster.join_brokers(args.add.unwrap_or(args.on.brokers)).await?].concat();
     let watcher = deliveries::Watcher::start(&cluster.client(1)?, LOAD_PREFIX).await?;
-    let plan = LoadPlan {
-        clients: args.on.clients as usize,
-        value_bytes: args.on.value_bytes,
-        partitions: args.on.partitions,
-        key_prefix: LOAD_PREFIX.into(),
-        keys: Keys::Hot,
-        skew: None,
-        per_second: None,
-        in_flight: None,
-    };
-    let quiet = Duration::from_secs(args.seconds);
-    let mut loads = Loads { client, plan, quiet, acknowledged: Acknowledged::new(), failed: 0 };
-
-    let (load, full_writes_per_s) = loads.start().await?;
-    loads.stop(load).await?;
-    let offered_writes_per_s = (full_writes_per_s * f64::from(args.load_percent) / 100.0).max(1.0);
+    let mut loads = Loads::new(args, client);
+    let full_writes_per_s = loads.full_writes_per_s().await?;
+    let offered_writes_per_s =
+        (full_writes_per_s.min(grown_writes_per_s) * f64::from(args.load_percent) / 100.0).max(1.0);
     loads.plan.per_second = Some(offered_writes_per_s);
     let grow = loads.resize(cluster, &founders, &all).await?;
     let shrink = loads.resize(cluster, &all, &founders).await?;
@@ -216,6 +242,7 @@ async fn under_load(args: &ScaleBenchArgs, cluster: &mut LocalCluster) -> Result
     let exports = cluster.plan.data_dir.join(EXPORTS);
     Ok(UnderLoad {
         full_writes_per_s,
+        grown_writes_per_s,
         offered_writes_per_s,
         grow,
         shrink,

@@ -19,6 +19,8 @@ pub struct Report {
 #[derive(Debug, Default, Serialize)]
 pub struct UnderLoad {
     pub full_writes_per_s: f64,
+    /// The same with the added brokers.
+    pub grown_writes_per_s: f64,
     pub offered_writes_per_s: f64,
     pub grow: Resize,
     pub shrink: Resize,
@@ -94,8 +96,8 @@ impl Report {
         let Self { records, under_load: load, move_rate: rate, plan } = self;
         let mut lines = vec![
             format!(
-                "{records} records; {:.0} writes/s, of {:.0} at full load",
-                load.offered_writes_per_s, load.full_writes_per_s
+                "{records} records; {:.0} writes/s, of {:.0} at full load, or {:.0} with the added brokers",
+                load.offered_writes_per_s, load.full_writes_per_s, load.grown_writes_per_s
             ),
             load.grow.to_text(),
             load.shrink.to_text(),
