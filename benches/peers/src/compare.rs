@@ -67,13 +67,20 @@ fn of_peers(peers: &BTreeMap<Peer, Vec<Measured>>) -> String {
     let theirs: Vec<Peer> = columns
         .iter()
         .copied()
-        .filter(|peer| matches!(peer, Peer::Etcd | Peer::Nats | Peer::NatsSynced | Peer::Nothing))
+        .filter(|peer| {
+            matches!(peer, Peer::Etcd | Peer::EtcdTls | Peer::Nats | Peer::NatsSynced | Peer::Nothing)
+        })
         .collect();
-    let ours = if peers.contains_key(&Peer::Evenkeel) { Peer::Evenkeel } else { Peer::EvenkeelStreamed };
+    // What is installed by default comes first.
+    let plain = [Peer::EvenkeelEmbedded, Peer::Evenkeel].into_iter().find(|peer| peers.contains_key(peer));
+    let ours = |theirs: Peer| match theirs {
+        Peer::EtcdTls => Peer::EvenkeelTls,
+        _ => plain.unwrap_or(Peer::EvenkeelStreamed),
+    };
     let mut table = Table::new();
     table.load_style(ASCII_MARKDOWN);
     let names = columns.iter().map(|peer| name(*peer).to_owned());
-    let ratios = theirs.iter().map(|peer| format!("{}/{}", name(ours), name(*peer)));
+    let ratios = theirs.iter().map(|peer| format!("{}/{}", name(ours(*peer)), name(*peer)));
     table.set_header(std::iter::once(String::new()).chain(names).chain(ratios));
     for (title, value, digits) in ROWS {
         let summary: fn(Vec<f64>) -> Option<f64> = if title.starts_with("rounds") { sum } else { median };
@@ -83,7 +90,7 @@ fn of_peers(peers: &BTreeMap<Peer, Vec<Measured>>) -> String {
         }
         let shown = |value: Option<f64>| value.map_or_else(|| "–".to_owned(), |v| format!("{v:.digits$}"));
         let values = columns.iter().map(|peer| shown(of(*peer)));
-        let ratios = theirs.iter().map(|peer| match (of(ours), of(*peer)) {
+        let ratios = theirs.iter().map(|peer| match (of(ours(*peer)), of(*peer)) {
             (Some(ours), Some(theirs)) if theirs > 0.0 => format!("{:.2} ×", ours / theirs),
             _ => "–".to_owned(),
         });
@@ -97,7 +104,9 @@ fn name(peer: Peer) -> &'static str {
         Peer::Evenkeel => "evenkeel",
         Peer::EvenkeelStreamed => "evenkeel, streamed",
         Peer::EvenkeelEmbedded => "evenkeel, embedded",
+        Peer::EvenkeelTls => "evenkeel, TLS",
         Peer::Etcd => "etcd",
+        Peer::EtcdTls => "etcd, TLS",
         Peer::Nats => "NATS R3, not synced",
         Peer::NatsSynced => "NATS R3, synced",
         Peer::Nothing => "nothing stored",
@@ -158,6 +167,20 @@ mod tests {
             table.contains("64 clients, a connection for each, 256-byte values, 3 rounds, new keys")
                 && table.contains("does not sync each write")
         );
+    }
+
+    #[test]
+    fn installed_defaults_are_compared_and_tls_with_tls() {
+        let rates = [
+            (Peer::Evenkeel, 900.0),
+            (Peer::EvenkeelEmbedded, 600.0),
+            (Peer::EvenkeelTls, 400.0),
+            (Peer::Etcd, 300.0),
+            (Peer::EtcdTls, 100.0),
+        ];
+        let table = table(&rates.map(|(peer, writes)| measured(peer, writes)).join("\n")).unwrap();
+        let row = table.lines().find(|line| line.contains("writes/s")).unwrap();
+        assert_eq!(row.split('|').map(str::trim).collect::<Vec<_>>()[7..9], ["2.00 ×", "4.00 ×"]);
     }
 
     #[test]

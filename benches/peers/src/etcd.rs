@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use evenkeel_transport::Dialer;
+use evenkeel_transport::{ClientTls, Dialer};
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Channel, Endpoint};
@@ -30,20 +30,21 @@ pub struct PutResponse {}
 
 /// A connection to one of the servers, opened on first use. Each request is sent in one piece, like those of
 /// Evenkeel's client.
-pub fn connect(endpoint: &str) -> anyhow::Result<Channel> {
-    let endpoint = Endpoint::from_shared(format!("http://{endpoint}"))?;
-    Ok(Dialer::plain().channel(&endpoint.timeout(CALL_TIMEOUT)))
+pub fn connect(endpoint: &str, tls: Option<&ClientTls>) -> anyhow::Result<Channel> {
+    let dialer = tls.map_or_else(Dialer::plain, ClientTls::grpc);
+    let endpoint = Endpoint::from_shared(format!("{}://{endpoint}", dialer.scheme()))?;
+    Ok(dialer.channel(&endpoint.timeout(CALL_TIMEOUT)))
 }
 
 pub async fn write(
     channel: Channel,
     mut keys: ClientKeys,
-    value: Bytes,
     mut recorder: Recorder,
 ) -> anyhow::Result<Recorder> {
     while !recorder.is_stopped() {
         let began = Instant::now();
-        recorder.record(began, put(&channel, keys.take().into(), value.clone(), 0).await).await;
+        let result = put(&channel, keys.take().into(), recorder.value(), 0).await;
+        recorder.record(began, result).await;
     }
     Ok(recorder)
 }

@@ -40,8 +40,8 @@ enum Store {
 
 pub async fn run(LeasesArgs { peer, endpoint, kill }: LeasesArgs) -> Result<String> {
     let store = &match peer.as_str() {
-        "etcd" => Store::Etcd(etcd::connect(&endpoint)?),
-        _ => Store::Evenkeel(evenkeel::connect(&[endpoint]).await?),
+        "etcd" => Store::Etcd(etcd::connect(&endpoint, None)?),
+        _ => Store::Evenkeel(evenkeel::connect(&[endpoint], None).await?),
     };
     let keys = |prefix: &'static str| (0..KEYS).map(move |number| Bytes::from(format!("{prefix}-{number}")));
     store.put("ready".into(), Some(TTL)).await?;

@@ -1,6 +1,7 @@
 //! A closed loop of writers, each with one write in flight (or many, if they are streamed). Half-way through,
 //! the leaders are moved.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
@@ -9,6 +10,7 @@ use anyhow::{Context, bail};
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
 use evenkeel_server::process_metrics::MachineTimes;
+use evenkeel_transport::ClientTls;
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
@@ -31,7 +33,10 @@ pub enum Peer {
     EvenkeelStreamed,
     /// With a gateway inside each broker.
     EvenkeelEmbedded,
+    /// The same with TLS.
+    EvenkeelTls,
     Etcd,
+    EtcdTls,
     Nats,
     /// With `sync_interval: always`.
     NatsSynced,
@@ -56,6 +61,9 @@ pub struct LoadArgs {
     /// host:port of each server
     #[arg(long, value_delimiter = ',', required = true)]
     pub endpoints: Vec<String>,
+    /// Use TLS, and trust this CA
+    #[arg(long)]
+    pub ca: Option<PathBuf>,
     #[arg(long, default_value_t = 64)]
     pub clients: usize,
     /// Writes of each client in flight at once, where they are streamed
@@ -158,9 +166,17 @@ impl Shared {
 pub struct Recorder {
     shared: Arc<Shared>,
     steady: Histogram<u64>,
+    value_bytes: usize,
 }
 
 impl Recorder {
+    /// The value of the next write. It does not compress.
+    pub fn value(&self) -> Bytes {
+        let mut value = vec![0u8; self.value_bytes];
+        rand::fill(&mut value[..]);
+        value.into()
+    }
+
     pub fn is_stopped(&self) -> bool {
         self.shared.stopped()
     }
@@ -197,7 +213,7 @@ pub async fn run(args: LoadArgs) -> anyhow::Result<Measured> {
         last_acknowledged_us: AtomicU64::new(0),
         longest_gap_us: AtomicU64::new(0),
     });
-    let value = Bytes::from(vec![b'x'; args.value_bytes]);
+    let tls = args.ca.as_deref().map(|ca| ClientTls::load(ca, None)).transpose()?;
     let mut writers: JoinSet<anyhow::Result<Recorder>> = JoinSet::new();
     if matches!(args.peer, Peer::Nats | Peer::NatsSynced) && args.connections == Connections::Shared {
         bail!("NATS's clients have connections of their own here: leave --connections out");
@@ -210,31 +226,34 @@ pub async fn run(args: LoadArgs) -> anyhow::Result<Measured> {
     let (mut clusters, mut channels) = (Vec::new(), Vec::new());
     for endpoint in endpoints {
         match args.peer {
-            Peer::Evenkeel | Peer::EvenkeelEmbedded | Peer::EvenkeelStreamed => {
-                clusters.push(evenkeel::connect(std::slice::from_ref(endpoint)).await?)
+            Peer::Evenkeel | Peer::EvenkeelEmbedded | Peer::EvenkeelTls | Peer::EvenkeelStreamed => {
+                clusters.push(evenkeel::connect(std::slice::from_ref(endpoint), tls.clone()).await?)
             }
-            Peer::Etcd | Peer::Nothing => channels.push(etcd::connect(endpoint)?),
+            Peer::Etcd | Peer::EtcdTls | Peer::Nothing => {
+                channels.push(etcd::connect(endpoint, tls.as_ref())?)
+            }
             Peer::Nats | Peer::NatsSynced => {}
         }
     }
     for client in 0..args.clients {
-        let recorder = Recorder { shared: Arc::clone(&shared), steady: new_histogram()? };
-        let (keys, value) = (ClientKeys::new(args.keys, client), value.clone());
+        let recorder =
+            Recorder { shared: Arc::clone(&shared), steady: new_histogram()?, value_bytes: args.value_bytes };
+        let keys = ClientKeys::new(args.keys, client);
         let turn = client % connected;
         match args.peer {
-            Peer::Evenkeel | Peer::EvenkeelEmbedded => {
-                writers.spawn(evenkeel::write(clusters[turn].clone(), keys, value, recorder))
+            Peer::Evenkeel | Peer::EvenkeelEmbedded | Peer::EvenkeelTls => {
+                writers.spawn(evenkeel::write(clusters[turn].clone(), keys, recorder))
             }
             Peer::EvenkeelStreamed => {
                 let pipeline = clusters[turn].pipeline(args.in_flight);
-                writers.spawn(evenkeel::stream(pipeline, keys, args.in_flight, value, recorder))
+                writers.spawn(evenkeel::stream(pipeline, keys, args.in_flight, recorder))
             }
-            Peer::Etcd | Peer::Nothing => {
-                writers.spawn(etcd::write(channels[turn].clone(), keys, value, recorder))
+            Peer::Etcd | Peer::EtcdTls | Peer::Nothing => {
+                writers.spawn(etcd::write(channels[turn].clone(), keys, recorder))
             }
             Peer::Nats | Peer::NatsSynced => {
                 let endpoints = args.endpoints.clone();
-                writers.spawn(nats::write(endpoints, client, keys, args.streams, value, recorder))
+                writers.spawn(nats::write(endpoints, client, keys, args.streams, recorder))
             }
         };
     }

@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use bytes::Bytes;
 use clap::Args;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, BufWriter};
@@ -137,7 +136,6 @@ pub async fn write(
     client: usize,
     mut keys: ClientKeys,
     streams: usize,
-    value: Bytes,
     mut recorder: Recorder,
 ) -> anyhow::Result<Recorder> {
     let mut connection = None;
@@ -153,7 +151,7 @@ pub async fn write(
                 Some(open) => connection.insert(open),
                 None => connection.insert(Connection::open(&endpoints[turn % endpoints.len()]).await?),
             };
-            open.request(&subject, &value).await
+            open.request(&subject, &recorder.value()).await
         };
         let result = written.await;
         if result.is_err() {
