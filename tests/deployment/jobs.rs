@@ -1,9 +1,11 @@
 //! Every job of `docs/operations/install.md`, by the page's own commands, through sshd and systemd and under load.
 
 use std::process::Stdio;
+use std::time::{Duration, SystemTime};
 
 use evenkeel_admin::client::contexts::{Context, Contexts};
 use evenkeel_harness::{Load, RELAXED_LEASE, page_text, parts, require, reserve_ports, slot, wait_until};
+use serde_json::Value;
 
 use super::machines::Site;
 
@@ -70,6 +72,8 @@ async fn every_job_works_under_load() {
     let client = app.connection().client().await.unwrap();
     let load = Load::with_retries(&client, 1);
     Box::pin(bad_input_changes_nothing(&site)).await;
+    site.must("sed -i 's/^every = .*/every = \"10s\"/' prod/cluster.toml").await;
+    assert!(follow(&site, "Back up every minute").await.contains("evenkeel-backup-follow.service"));
     Box::pin(credentials_change_without_a_restart(&site)).await;
     Box::pin(brokers_restart_in_turn(&site)).await;
     Box::pin(machines_come_and_go(&mut site)).await;
@@ -186,7 +190,8 @@ async fn machines_come_and_go(site: &mut Site) {
     assert!(!accepts(site, 'b', "shop").await);
     assert!(follow_with_interruptions(site, "Replace a machine").await.contains("decommission broker 0"));
     assert!(!accepts(site, 'e', "shop").await && accepts(site, 'e', "app").await);
-    follow(site, "Remove a machine").await;
+    let removal = follow(site, "Remove a machine").await;
+    assert!(removal.contains("completed") && !removal.contains("changeId"), "{removal}");
     assert_eq!(pids(site, "d").await, ["0\n"]);
     assert_eq!(context(site).gateway, ['b', 'c', 'e'].map(|machine| format!("{}:26500", site.host(machine))));
 
@@ -214,10 +219,16 @@ async fn prometheus_scrapes_the_members(site: &Site) {
 }
 
 async fn a_backup_is_restored(site: &Site) {
-    site.on('b', "sudo systemctl is-active evenkeel-backup.timer && sudo systemctl start evenkeel-backup")
+    site.on('c', "sudo systemctl is-active evenkeel-backup.timer && sudo systemctl start evenkeel-backup")
         .await
         .unwrap();
-    site.must(&format!("cp -r {}/var/backups/evenkeel backup", site.disk('b').display())).await;
+    site.must(&format!("evenkeel backup verify {}/var/backups/evenkeel", site.disk('c').display())).await;
+    // The first machine was replaced, so this one follows.
+    let chain = format!("{}/var/backups/evenkeel", site.disk('b').display());
+    let until = humantime::format_rfc3339_millis(next_cut(site, &chain).await);
+    site.must("evenkeel put greeting mistake --context prod").await;
+    next_cut(site, &chain).await;
+    site.must(&format!("cp -r {chain} backup")).await;
     for machine in "abce".chars() {
         site.on(
             machine,
@@ -233,9 +244,25 @@ async fn a_backup_is_restored(site: &Site) {
     site.must(&restore[0]).await;
     site.on('e', "sudo mv /var/lib/evenkeel/lost /var/lib/evenkeel/broker && sudo systemctl start --no-block evenkeel-broker").await.unwrap();
     site.refuses(&restore[1], "--move-data-aside").await;
-    site.must(&format!("{} --move-data-aside && {}", restore[1], restore[2])).await;
+    site.must(&format!("{} --move-data-aside && {} --until {until}", restore[1], restore[2])).await;
     assert!(site.disk('e').join("var/lib/evenkeel/broker/replaced-1/map.json").exists());
     assert!(site.must("evenkeel get greeting --context prod").await.contains("hello"));
+}
+
+/// Waits for a cut that was asked for after this call, and returns its time.
+async fn next_cut(site: &Site, chain: &str) -> SystemTime {
+    let began = SystemTime::now();
+    wait_until("the follower's next cut", async || {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let report = site.run(&format!("evenkeel backup verify {chain} -o json 2> /dev/null")).await?;
+        let report: Value = report.parse().unwrap();
+        let chains = report["chains"].as_array().unwrap().iter();
+        let mut cuts = chains.flat_map(|chain| chain["cuts"].as_array().unwrap());
+        let time = |ms: &Value| SystemTime::UNIX_EPOCH + Duration::from_millis(ms.as_u64().unwrap_or(0));
+        let cut = cuts.find(|cut| time(&cut["askedAtUnixMs"]) > began).ok_or_else(|| report.to_string())?;
+        Ok(time(&cut["atUnixMs"]))
+    })
+    .await
 }
 
 async fn uninstalling_keeps_the_data(site: &Site) {
@@ -246,7 +273,7 @@ async fn uninstalling_keeps_the_data(site: &Site) {
     assert!(exists("var/lib/evenkeel/broker/map.json") && !exists("etc/evenkeel/broker.key"));
     assert!(
         !exists("etc/systemd/system/evenkeel-broker.service")
-            && !exists("etc/systemd/system/evenkeel-backup.timer")
+            && !exists("etc/systemd/system/evenkeel-backup-follow.service")
     );
     site.on('b', &format!("{uninstall} --delete-data")).await.unwrap();
     assert!(!exists("var/lib/evenkeel/broker") && !exists("etc/evenkeel") && exists("var/backups/evenkeel"));

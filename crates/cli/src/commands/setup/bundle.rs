@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
+use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +23,8 @@ pub const CONFIG_DIRECTORY: &str = "/etc/evenkeel";
 pub const DATA_DIRECTORY: &str = "/var/lib/evenkeel/broker";
 /// Beside the settings. The broker writes it too.
 pub const PIN: &str = "cluster.pin";
+/// What `backup --every` takes.
+const EVERY: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(86_400);
 
 #[derive(Clone, Debug)]
 pub struct Bundle {
@@ -46,9 +50,12 @@ pub struct Manifest {
     /// The token file with which release 0.4.0 installed the machines.
     pub first_tokens: String,
     pub backup: Option<Backup>,
+    /// All members' hosts, if this machine follows the cluster.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub followed: Vec<String>,
 }
 
-/// Scheduled backups.
+/// The section `[backup]`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Backup {
@@ -56,11 +63,20 @@ pub struct Backup {
     pub schedule: String,
     pub keep: u32,
     pub directory: String,
+    /// Whether the first member follows the cluster instead, with a cut `every` so often.
+    pub follow: bool,
+    pub every: String,
 }
 
 impl Default for Backup {
     fn default() -> Self {
-        Self { schedule: "daily".into(), keep: 7, directory: "/var/backups/evenkeel".into() }
+        Self {
+            schedule: "daily".into(),
+            keep: 7,
+            directory: "/var/backups/evenkeel".into(),
+            follow: false,
+            every: "1m".into(),
+        }
     }
 }
 
@@ -69,7 +85,7 @@ impl Backup {
     pub fn check(&self) -> Result<(), String> {
         let has_only =
             |text: &str, others: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || others.contains(c));
-        let Self { schedule, keep, directory } = self;
+        let Self { schedule, keep, directory, every, .. } = self;
         if schedule.trim().is_empty() || !has_only(schedule, " *-:,./~_+") {
             return Err(format!(
                 "backup.schedule = {schedule:?}: write a calendar event of systemd, such as \"daily\""
@@ -79,6 +95,10 @@ impl Backup {
             return Err(format!(
                 "backup.directory = {directory:?}: write an absolute path of letters, digits, '-', '_' and '.'"
             ));
+        }
+        if !has_only(every, " ") || !humantime::parse_duration(every).is_ok_and(|time| EVERY.contains(&time))
+        {
+            return Err(format!("backup.every = {every:?}: write a duration from \"10s\" to \"24h\""));
         }
         if *keep == 0 { Err("backup.keep = 0: keep at least 1".into()) } else { Ok(()) }
     }
@@ -145,6 +165,19 @@ pub fn certificates(pem: &str) -> impl Iterator<Item = (String, String)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_follower_gets_only_an_interval_that_it_takes() {
+        for (every, is_valid) in
+            [("10s", true), ("1m 30s", true), ("9s", false), ("25h", false), ("60", false), ("1m\n", false)]
+        {
+            assert_eq!(
+                Backup { every: every.into(), ..Backup::default() }.check().is_ok(),
+                is_valid,
+                "{every}"
+            );
+        }
+    }
 
     #[test]
     fn only_a_whole_bundle_is_accepted() {

@@ -155,7 +155,7 @@ impl Folder {
         }
     }
 
-    /// Replaces the tokens of `deploy` and the backup timer if they are missing or revoked. Returns their holders.
+    /// Replaces the tokens of `deploy` and of backups if they are missing or revoked. Returns their holders.
     pub fn issue_own_tokens(&mut self) -> Result<Vec<&'static str>, Failure> {
         let backup = self.inventory.backup.is_some().then_some(("backup", "read"));
         let mut holders = Vec::new();
@@ -218,7 +218,11 @@ impl Folder {
             if shared.backup.is_some() {
                 files.extend(self.token("backup")?.map(|token| (bundle::BACKUP_TOKEN, token)));
             }
-            let bundle = Bundle { files, manifest: Manifest { host: host.to_owned(), ..shared.clone() } };
+            let mut manifest = Manifest { host: host.to_owned(), ..shared.clone() };
+            if self.inventory.follower() == Some((node, host)) {
+                manifest.followed.extend(self.inventory.members().map(|(_, host)| host.to_owned()));
+            }
+            let bundle = Bundle { files, manifest };
             packed.extend(bundle.pack()?);
             bundles.insert(node, bundle);
         }
@@ -297,7 +301,7 @@ impl Folder {
         let before = Contexts::read(&file)?;
         let (context, is_free) = self.context(&before, gone);
         if !is_free {
-            note(format_args!("note: the context {name} has another directory's CA, and is left as it is"));
+            note(format_args!("note: the context {name} belongs to another directory, and is left as it is"));
             return Ok(());
         }
         let mut contexts = before.clone();

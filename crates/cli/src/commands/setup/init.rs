@@ -4,10 +4,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::{ArgGroup, Args};
+use clap::{ArgGroup, Args, ValueEnum};
 use evenkeel_admin::client::contexts::{self, Contexts};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::PrintArgs;
+use evenkeel_admin::output::note;
 use evenkeel_api::changes::MapBrokerState;
 use evenkeel_input::shell_word;
 use serde_json::json;
@@ -31,7 +32,7 @@ pub struct InitArgs {
     #[arg(value_name = "DIR")]
     directory: PathBuf,
     /// Name or address of a machine; once for each, or comma-separated
-    #[arg(long, required_unless_present_any = ["change", "start_over"], value_delimiter = ',', value_parser = host)]
+    #[arg(long, required_unless_present_any = ["change", "start_over", "backup"], value_delimiter = ',', value_parser = host)]
     host: Vec<String>,
     /// Add a machine to the cluster of this directory
     #[arg(long, value_name = "HOST", value_parser = host)]
@@ -55,11 +56,24 @@ pub struct InitArgs {
     /// Number of partitions, which cannot change later
     #[arg(long, value_name = "N", default_value_t = BrokerSettings::default().cluster.partitions)]
     partitions: u32,
+    /// How the machines take backups, also for a directory that exists [default: scheduled, or as before]
+    #[arg(long, value_enum, value_name = "MODE")]
+    backup: Option<BackupMode>,
     /// Validity of the certificates, such as 90d
     #[arg(long, default_value = "397d", value_name = "DURATION", value_parser = ca::validity)]
     valid_for: Duration,
     #[command(flatten)]
     shown: PrintArgs,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum BackupMode {
+    /// The first machine backs up every minute, and the others daily
+    Follow,
+    /// Each machine backs up daily
+    Scheduled,
+    /// No backups
+    Off,
 }
 
 pub async fn run(args: &InitArgs) -> Result<(), Failure> {
@@ -96,13 +110,28 @@ pub async fn run(args: &InitArgs) -> Result<(), Failure> {
             if let Some(host) = old {
                 folder.inventory.remove(host)?;
                 changes.push(format!("{host} is to leave"));
+                folder
+                    .inventory
+                    .lack_of_machines()
+                    .into_iter()
+                    .for_each(|lack| note(format_args!("warning: {lack}")));
             }
             folder.check_settings()?;
             added.map_or(Ok(()), |node| certificates::issue(&folder, node, args.valid_for))?;
             changes.join(", and ")
         }
     };
+    if let Some(mode) = args.backup {
+        let backup = Backup {
+            follow: mode == BackupMode::Follow,
+            ..folder.inventory.backup.take().unwrap_or_default()
+        };
+        folder.inventory.backup = (mode != BackupMode::Off).then_some(backup);
+    }
     folder.save()?;
+    if let Some((_, host)) = folder.inventory.follower().filter(|_| !args.refresh) {
+        text += &format!("; {host} takes the following backup");
+    }
     folder.save_context(&hosts_before)?;
     text += &format!(". Next:\n  evenkeel deploy {}", folder.word());
     let Inventory { name, .. } = &folder.inventory;

@@ -100,6 +100,11 @@ impl Inventory {
         self.present().filter(|(node, _)| !self.leaving.contains(node))
     }
 
+    /// The one member that follows the cluster. Each follower costs the cluster a watch of all its changes.
+    pub fn follower(&self) -> Option<(u64, &str)> {
+        self.members().next().filter(|_| self.backup.as_ref().is_some_and(|backup| backup.follow))
+    }
+
     pub fn node_at(&self, host: &str) -> Result<u64, Failure> {
         self.present().find(|(_, known)| *known == host).map(|(node, _)| node).ok_or_else(|| {
             let known: Vec<&str> = self.present().map(|(_, host)| host).collect();
@@ -143,6 +148,17 @@ impl Inventory {
                 "{host} is the last machine; run `evenkeel uninstall` there instead"
             ))),
         }
+    }
+
+    /// Only the cluster knows whether its replication factor has changed since it was founded.
+    pub fn lack_of_machines(&self) -> Option<String> {
+        let (count, factor) = (self.members().count(), self.replication_factor);
+        (count < factor as usize).then(|| {
+            format!(
+                "the {count} remaining machines cannot hold {factor} replicas of each partition; the cluster refuses \
+                 this unless you add a machine or have lowered its replication factor"
+            )
+        })
     }
 
     pub fn mark_left(&mut self, node: u64) {
@@ -197,7 +213,9 @@ mod tests {
     fn a_host_is_free_once_its_broker_has_left() {
         let mut inventory = Inventory::default();
         inventory.found(&["a".into(), "b".into()]).unwrap();
+        assert_eq!(inventory.lack_of_machines(), None);
         inventory.remove("a").unwrap();
+        assert!(inventory.lack_of_machines().unwrap().contains("cannot hold 2 replicas"));
         assert_eq!(inventory.add("a").unwrap(), 0, "the removal is taken back");
         assert!(inventory.add("a").is_err());
         inventory.mark_left(0);
@@ -205,6 +223,17 @@ mod tests {
         assert_eq!(inventory.settings(2)["cluster.join"], Value::from(vec!["b:26501"]));
         inventory.remove("a").unwrap();
         assert!(inventory.remove("b").unwrap_err().message.contains("last machine"));
+    }
+
+    #[test]
+    fn the_next_member_follows_once_the_first_leaves() {
+        let mut inventory = Inventory { backup: Some(Backup::default()), ..Inventory::default() };
+        inventory.found(&["a".into(), "b".into()]).unwrap();
+        assert_eq!(inventory.follower(), None);
+        inventory.backup = Some(Backup { follow: true, ..Backup::default() });
+        assert_eq!(inventory.follower(), Some((0, "a")));
+        inventory.remove("a").unwrap();
+        assert_eq!(inventory.follower(), Some((1, "b")));
     }
 
     #[test]

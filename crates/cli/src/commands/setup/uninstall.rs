@@ -10,6 +10,7 @@ use serde_json::json;
 
 use super::bundle::{BACKUP_TOKEN, CA, CERTIFICATE, CONFIG_DIRECTORY, KEY, PIN, SETTINGS, TOKENS};
 use super::files;
+use super::machine::backups::Units;
 use super::machine::state::{BINARY_CACHE, Data, Machine, RECORD};
 use super::machine::systemd::{self, UNIT};
 
@@ -49,7 +50,7 @@ pub fn run(args: &UninstallArgs) -> Result<(), Failure> {
         )));
     }
     if let Some(service) = &machine.service {
-        systemd::remove_backup_timer()?;
+        Units::default().remove_obsolete()?;
         if service.program.is_some() {
             systemd::systemctl(&["disable", "--now", UNIT])?;
         }

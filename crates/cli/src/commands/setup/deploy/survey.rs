@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use evenkeel_admin::failure::Failure;
+use evenkeel_admin::output::note;
 use evenkeel_api::changes::{ChangeRequest, Map};
 use evenkeel_protocol::ClusterVersion;
 use futures::future::join_all;
@@ -90,6 +91,13 @@ impl<'a> Survey<'a> {
             if self.map.is_some() {
                 self.check_plan(&cluster, args, folder).await;
             }
+        }
+        if self.map.is_none() && !folder.inventory.leaving.is_empty() {
+            folder
+                .inventory
+                .lack_of_machines()
+                .into_iter()
+                .for_each(|lack| note(format_args!("warning: {lack}")));
         }
         let objections =
             plan::objections(&folder.inventory, &self.reports, self.map.as_ref(), &folder.word());

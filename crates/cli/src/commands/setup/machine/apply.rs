@@ -155,11 +155,7 @@ fn write_service(machine: &mut Machine, update: &Update, owner: (u32, u32)) -> R
         machine.save_record()?;
     }
     systemd::systemctl(&["daemon-reload"])?;
-    match (&update.backup_units, &update.manifest.backup) {
-        (Some(units), Some(backup)) => systemd::schedule_backups(backup, units, owner),
-        (Some(_), None) => systemd::remove_backup_timer(),
-        (None, _) => Ok(()),
-    }
+    update.backup_units.as_ref().map_or(Ok(()), |units| units.install(owner))
 }
 
 fn start(update: &Update, timeout: Duration) -> Result<(), Failure> {

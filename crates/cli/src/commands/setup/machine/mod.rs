@@ -2,6 +2,7 @@
 //! and changes nothing; `apply` carries it out.
 
 pub mod apply;
+pub mod backups;
 mod program;
 pub mod state;
 pub mod systemd;

@@ -50,9 +50,9 @@ impl Program {
         Ok(Self { path: path.into(), version: version(&source)?, source, is_managed: true })
     }
 
-    /// Release 0.4.0 refuses `cluster.pin_file`.
-    pub fn can_pin(&self) -> bool {
-        !self.version.starts_with("0.4.")
+    /// That release has neither `cluster.pin_file` nor `backup --follow`.
+    pub fn is_of_0_4(&self) -> bool {
+        self.version.starts_with("0.4.")
     }
 
     /// Lets another release judge the settings too.

@@ -1,7 +1,6 @@
-//! The broker's service, its user and the backup timer.
+//! The broker's service and its user.
 
 use std::net::TcpStream;
-use std::os::unix::fs::chown;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -9,14 +8,11 @@ use std::time::{Duration, Instant};
 use evenkeel_admin::failure::Failure;
 
 use crate::commands::installed::BROKER_UNIT;
-use crate::commands::setup::bundle::Backup;
-use crate::commands::setup::files::{self, Access};
+use crate::commands::setup::files;
 
 pub const UNIT: &str = "evenkeel-broker.service";
 pub const PACKAGED_PROGRAM: &str = "/usr/bin/evenkeel";
 pub const LOCAL_PROGRAM: &str = "/usr/local/bin/evenkeel";
-pub const BACKUP_TIMER: &str = "evenkeel-backup.timer";
-const BACKUP_SERVICE: &str = "evenkeel-backup.service";
 const USER: &str = "evenkeel";
 const UNITS: &str = "/etc/systemd/system";
 const PACKAGED_UNITS: &str = "/usr/lib/systemd/system";
@@ -122,69 +118,6 @@ pub fn unit(program: &Path, written: &str) -> Result<Option<String>, Failure> {
     })
 }
 
-/// Names and texts; no text if there are no scheduled backups.
-pub type BackupUnits = [(&'static str, Option<String>); 2];
-
-pub fn backup_units(backup: Option<&Backup>, program: &Path, host: &str) -> BackupUnits {
-    let fill = |template: &str| {
-        backup.map(|Backup { schedule, keep, directory }| {
-            let text = template.replace(PACKAGED_PROGRAM, &program.to_string_lossy()).replace("@HOST@", host);
-            text.replace("@SCHEDULE@", schedule)
-                .replace("@KEEP@", &keep.to_string())
-                .replace("@DIRECTORY@", directory)
-        })
-    };
-    [
-        (BACKUP_SERVICE, fill(include_str!("../../../../../../deploy/evenkeel-backup.service"))),
-        (BACKUP_TIMER, fill(include_str!("../../../../../../deploy/evenkeel-backup.timer"))),
-    ]
-}
-
-/// Whether `install` has written this unit. Operators may have their own under the same name.
-pub fn is_generated(name: &str) -> bool {
-    files::read_if_present(&unit_path(name))
-        .is_ok_and(|text| text.is_some_and(|text| text.starts_with("# Written by `evenkeel install`")))
-}
-
-pub fn check_schedule(backup: &Backup) -> Result<(), Failure> {
-    execute("systemd-analyze", &["calendar", "--", &backup.schedule])
-        .map(drop)
-        .map_err(|failure| Failure::usage(format!("backup.schedule in cluster.toml: {}", failure.message)))
-}
-
-pub fn schedule_backups(
-    backup: &Backup,
-    units: &[(&str, Option<String>)],
-    (user, group): (u32, u32),
-) -> Result<(), Failure> {
-    let directory = Path::new(&backup.directory);
-    // One that is in use for something else keeps its owner.
-    let prepare = || {
-        std::fs::create_dir_all(directory)?;
-        let is_empty = directory.read_dir()?.flatten().all(|entry| entry.file_name() == "lost+found");
-        if is_empty { chown(directory, Some(user), Some(group)) } else { Ok(()) }
-    };
-    prepare().map_err(|error| files::failed(directory, error))?;
-    for (name, text) in units {
-        files::write(&unit_path(name), text.as_deref().unwrap_or_default(), Access::PUBLIC)?;
-    }
-    systemctl(&["enable", BACKUP_TIMER])?;
-    systemctl(&["restart", BACKUP_TIMER])
-}
-
-pub fn is_timer_active() -> bool {
-    systemctl(&["is-active", BACKUP_TIMER]).is_ok()
-}
-
-pub fn remove_backup_timer() -> Result<(), Failure> {
-    if is_generated(BACKUP_TIMER) {
-        systemctl(&["disable", "--now", BACKUP_TIMER])?;
-        [BACKUP_SERVICE, BACKUP_TIMER].iter().try_for_each(|name| files::remove(&unit_path(name)))?;
-        systemctl(&["daemon-reload"])?;
-    }
-    Ok(())
-}
-
 /// Starts the broker, and waits until it serves. One that `waits_at` an address need only listen there: without data
 /// it waits for peers, which may be installed later.
 pub fn start(waits_at: Option<(&str, u16)>, timeout: Duration) -> Result<Service, Failure> {
@@ -226,7 +159,7 @@ pub fn systemctl(arguments: &[&str]) -> Result<(), Failure> {
     execute("systemctl", arguments).map(drop)
 }
 
-fn execute(program: &str, arguments: &[&str]) -> Result<String, Failure> {
+pub fn execute(program: &str, arguments: &[&str]) -> Result<String, Failure> {
     // sudo may pass on a user's PATH.
     let path = format!(
         "{}:/usr/sbin:/usr/bin:/sbin:/bin",

@@ -8,12 +8,14 @@ use evenkeel_admin::failure::Failure;
 use evenkeel_transport::{Certificate, CertificateChain, Tokens};
 use serde::{Deserialize, Serialize};
 
+use super::backups::{self, Role, Units};
 use super::program::Program;
 use super::state::{Data, Machine, RECORD, Started};
-use super::systemd::{self, BackupUnits, Service};
+use super::systemd::Service;
 use crate::broker_settings::BrokerSettings;
 use crate::commands::setup::bundle::{
-    self, Bundle, CA, CERTIFICATE, CONFIG_DIRECTORY, DATA_DIRECTORY, KEY, Manifest, PIN, SETTINGS, TOKENS,
+    self, BACKUP_TOKEN, Bundle, CA, CERTIFICATE, CONFIG_DIRECTORY, DATA_DIRECTORY, KEY, Manifest, PIN,
+    SETTINGS, TOKENS,
 };
 use crate::commands::setup::settings_file::{self, Keys, MEMBERSHIP};
 use crate::commands::setup::{files, token_file};
@@ -63,7 +65,7 @@ pub struct Update {
     pub pin: Option<String>,
     pub program: Program,
     pub data_directory: PathBuf,
-    pub backup_units: Option<BackupUnits>,
+    pub backup_units: Option<Units>,
     /// What the broker runs with, and what it should.
     pub started: Started,
     pub wanted: Started,
@@ -121,7 +123,7 @@ impl Update {
             || Started { settings: fingerprint(local.as_ref().unwrap_or(&merged), machine), restarts: 0 };
         let mut update = Self {
             pin: pin(machine, &manifest, &report)?,
-            backup_units: backup_units(machine, &manifest, &program, &mut report)?,
+            backup_units: backup_units(machine, &manifest, &credentials, &program, &mut report)?,
             bundle_tokens: files.remove(TOKENS).unwrap_or_default(),
             bundle_settings: settings_file::render(&new),
             started: machine.record.started.clone().unwrap_or_else(adopted),
@@ -173,7 +175,7 @@ fn bundle_settings(machine: &Machine, bundle: &Bundle, program: &Program) -> Res
             *value = machine.below_root(path).to_string_lossy().into_owned().into();
         }
     }
-    keys.retain(|key, _| key != "cluster.pin_file" || program.can_pin());
+    keys.retain(|key, _| key != "cluster.pin_file" || !program.is_of_0_4());
     Ok(keys)
 }
 
@@ -414,27 +416,31 @@ fn pin(machine: &Machine, manifest: &Manifest, report: &Report) -> Result<Option
 fn backup_units(
     machine: &Machine,
     manifest: &Manifest,
+    credentials: &BTreeMap<&str, String>,
     program: &Program,
     report: &mut Report,
-) -> Result<Option<BackupUnits>, Failure> {
+) -> Result<Option<Units>, Failure> {
     if machine.service.is_none() {
         return Ok(None);
     }
-    let units = systemd::backup_units(manifest.backup.as_ref(), &program.path, &manifest.host);
-    let is_current = |(name, text): &(&str, Option<String>)| match text {
-        Some(text) => files::has_content(&systemd::unit_path(name), text.as_bytes()),
-        None => !systemd::is_generated(name),
+    let inputs = [Some(&program.version), credentials.get(CA), credentials.get(BACKUP_TOKEN)];
+    let inputs = files::digest(inputs.into_iter().flatten().map(String::as_str).collect::<String>());
+    let role = match &manifest.followed[..] {
+        [] => Role::Scheduled { host: &manifest.host },
+        _ if program.is_of_0_4() => {
+            report.kept.push(format!("scheduled backups, since release {} cannot follow", program.version));
+            Role::Scheduled { host: &manifest.host }
+        }
+        gateways => Role::Follower { gateways, inputs: &inputs },
     };
-    if units.iter().all(is_current) && (manifest.backup.is_none() || systemd::is_timer_active()) {
+    let units =
+        manifest.backup.as_ref().map(|backup| Units::new(backup, &role, &program.path)).unwrap_or_default();
+    let Some(changed) = units.change() else { return Ok(None) };
+    if let Some(name) = units.foreign() {
+        report.kept.push(name.to_owned());
         return Ok(None);
     }
-    if let Some((name, _)) =
-        units.iter().find(|(name, _)| systemd::unit_path(name).exists() && !systemd::is_generated(name))
-    {
-        report.kept.push((*name).to_owned());
-        return Ok(None);
-    }
-    manifest.backup.as_ref().map_or(Ok(()), systemd::check_schedule)?;
-    report.files.push(systemd::BACKUP_TIMER.into());
+    manifest.backup.as_ref().map_or(Ok(()), backups::check_schedule)?;
+    report.files.push(changed.to_owned());
     Ok(Some(units))
 }
