@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use evenkeel_admin::changes::follow::{follow, has_joined, start};
+use evenkeel_admin::changes::follow::{Watcher, follow, has_joined, start};
 use evenkeel_admin::changes::is_running;
-use evenkeel_admin::changes::progress::Progress;
 use evenkeel_admin::changes::report::progress_sentence;
 use evenkeel_admin::client::cluster_api::ClusterApi;
 use evenkeel_admin::client::connection::Connection;
@@ -12,7 +11,7 @@ use evenkeel_admin::failure::{EXIT_ALREADY_ACTIVE, EXIT_AUTH, EXIT_TRANSFERS_FAI
 use evenkeel_admin::output::note;
 use evenkeel_admin::rebalance::report::outcome_sentence;
 use evenkeel_admin::rebalance::{self, RunExt};
-use evenkeel_api::changes::{ChangeRequest, ChangeStatus, Map};
+use evenkeel_api::changes::{Change, ChangeRequest, ChangeStatus, Map};
 use evenkeel_api::rebalance::RebalanceRequest;
 use evenkeel_api::restart_risk::RestartRisk;
 use evenkeel_protocol::v1::TopologyResponse;
@@ -25,6 +24,31 @@ const REBALANCE_ATTEMPTS: usize = 5;
 const REBALANCE_PAUSE: Duration = Duration::from_secs(2);
 /// Copying may take hours, and continues without this command.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(86_400);
+
+/// Notes each new state of a change as a line of text, like the other steps.
+#[derive(Default)]
+struct Progress {
+    last: String,
+}
+
+impl Progress {
+    fn show(&mut self, line: String) {
+        if line != self.last {
+            note(format_args!("  {line}"));
+            self.last = line;
+        }
+    }
+}
+
+impl Watcher for Progress {
+    fn polled(&mut self, change: &Change) {
+        self.show(progress_sentence(change));
+    }
+
+    fn interrupted(&mut self, failure: &Failure) {
+        self.show(format!("{failure}; retrying"));
+    }
+}
 
 pub struct Cluster {
     connection: Connection,
