@@ -203,7 +203,10 @@ fn revoke(directory: &Path, which: &str, shown: PrintArgs) -> Result<(), Failure
     folder.save()?;
     let news: String = replaced
         .iter()
-        .map(|holder| format!("; {} has a new one", folder.token_path(holder).display()))
+        .map(|holder| {
+            let path = folder.token_path(holder);
+            format!("; {} has a new one, so whatever uses that file is refused until then", path.display())
+        })
         .collect();
     shown.output.show(
         || format!("the token of {which} works until you run `evenkeel deploy {word}`{news}"),
