@@ -143,8 +143,9 @@ fn have_disk_space(quorum: &Quorum, replicas: &[(NodeId, ReplicaHealth)]) -> boo
         })
 }
 
+const FIXED: &str = "with three brokers, `evenkeel cluster set-replication-factor 3` avoids that";
+
 fn detail(reason: RiskReason, node: NodeId, group: &GroupHealth, brokers: &Brokers) -> String {
-    const FIXED: &str = "`evenkeel cluster set-replication-factor 3` avoids that";
     let what = match reason {
         RiskReason::OnlyReplica => return format!("broker {node} has the only replica; {FIXED}"),
         RiskReason::TwoReplicas => return format!("a majority takes both of its two replicas; {FIXED}"),
@@ -195,12 +196,15 @@ fn verdict(node: NodeId, partitions: &[GroupRisk]) -> String {
         }
         (unavailable, at_risk) => format!("availability ({unavailable}) or durability ({at_risk})"),
     };
+    let details = details.into_iter().take(DETAILS_NAMED_MAX).collect::<Vec<_>>().join("; ");
+    // Two brokers have partitions of two replicas and a system group of one, with the same remedy.
+    let details =
+        details.replacen(&format!("{FIXED}; "), "", details.matches(FIXED).count().saturating_sub(1));
     format!(
-        "broker {node} is not safe to restart: {} of {} groups ({}) would lose {lost}; {}",
+        "broker {node} is not safe to restart: {} of {} groups ({}) would lose {lost}; {details}",
         at_risk.len(),
         partitions.len(),
         named(&at_risk),
-        details.into_iter().take(DETAILS_NAMED_MAX).collect::<Vec<_>>().join("; ")
     )
 }
 

@@ -119,6 +119,8 @@ fn the_verdict_names_partitions_and_remedies() {
     assert!(
         restart_risk(NodeId(0), &groups[..2]).verdict.contains("would lose availability and durability; no")
     );
+    let of_two = restart_risk(NodeId(0), &[group(0, Some(0), &[ok]), group(1, Some(0), &[ok, ok])]).verdict;
+    assert_eq!(of_two.matches("set-replication-factor").count(), 1, "{of_two}");
     let many: Vec<_> = (1..=20).map(|id| group(id, Some(0), &[ok])).collect();
     assert!(restart_risk(NodeId(0), &many).verdict.contains("(1, 2, 3, 4, 5, 6, 7, 8 and 12 more)"));
 }
