@@ -109,6 +109,9 @@ async fn five_commands_give_a_cluster_that_survives_each_process() {
     assert_eq!(site.until("evenkeel get greeting --gateway d.example.net").await.trim(), "hello");
     site.brokers[0].signal(Signal::TERM);
     assert!(site.brokers[0].ended().await.success());
+    // The context does not learn of this.
+    site.until("evenkeel cluster decommission 0").await;
+    assert!(site.until("evenkeel doctor -o json").await.contains("evenkeel init DIR --remove"));
     let ledger = load.stop().await;
     ledger.assert_no_failures();
     ledger.check(&client).await;

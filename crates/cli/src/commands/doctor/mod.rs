@@ -17,15 +17,17 @@ use evenkeel_admin::failure::{EXIT_UNHEALTHY, Failure};
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::tables::table;
 use evenkeel_admin::output::{note, suggestions};
+use evenkeel_api::changes::{Map, MapBrokerState};
 use evenkeel_cluster::health::findings as found_in;
 use evenkeel_cluster::health::queries::drained;
 use evenkeel_cluster::health::summary::is_summarized;
 use evenkeel_cluster::words::listed;
-use evenkeel_input::escape;
+use evenkeel_input::{escape, shell_word};
 use evenkeel_protocol::v1::TopologyResponse;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
+use crate::commands::polling::{EXTRAS_TIMEOUT, with_timeout};
 use crate::commands::restart_risk::is_permanently_unsafe;
 use crate::commands::view::{ClusterView, fetch_settled_view, reached};
 
@@ -92,7 +94,18 @@ impl Finding {
 }
 
 pub async fn run(args: DoctorArgs, connection: &Connection) -> Result<(), Failure> {
-    let (findings, view) = examine(connection).await?;
+    let former = former_machines(connection).await;
+    let mut connection = connection.clone();
+    connection.gateway.retain(|address| !former.contains(address));
+    let connection = &connection;
+    let (mut findings, view) = examine(connection).await?;
+    findings.extend(former.iter().map(|address| {
+        let fix = format!(
+            "leave it out of the gateways; `evenkeel init DIR --remove {}` does that for a directory's context",
+            shell_word(host_of(address))
+        );
+        Finding::new(format!("gateway {address}"), Level::Warning, "is down, and its broker has left the cluster", fix)
+    }));
     let all = || findings.iter().map(Finding::to_json).collect::<Value>();
     args.output.show(|| to_text(&findings), all)?;
     if let Some(path) = &args.bundle {
@@ -110,6 +123,32 @@ pub async fn run(args: DoctorArgs, connection: &Connection) -> Result<(), Failur
             ),
         )),
     }
+}
+
+fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host)
+}
+
+/// Whether the cluster had a broker on this gateway's host, and has none now.
+fn has_left(map: &Map, gateway: &str) -> bool {
+    let mut there =
+        map.brokers.iter().filter(|broker| host_of(&broker.address) == host_of(gateway)).peekable();
+    there.peek().is_some() && there.all(|broker| broker.state == MapBrokerState::Left)
+}
+
+/// The gateways that have gone with their brokers. No context learns of `evenkeel cluster replace` or of self-healing.
+async fn former_machines(connection: &Connection) -> Vec<String> {
+    if connection.gateway.len() < 2 {
+        return Vec::new();
+    }
+    let Ok(map) = with_timeout(EXTRAS_TIMEOUT, async { connection.cluster_api()?.map().await }).await else {
+        return Vec::new();
+    };
+    let left = connection.gateway.iter().filter(|address| has_left(&map, address));
+    let if_down =
+        async |address: &String| topology_of(connection, address).await.is_err().then(|| address.clone());
+    let former: Vec<String> = join_all(left.map(if_down)).await.into_iter().flatten().collect();
+    if former.len() < connection.gateway.len() { former } else { Vec::new() }
 }
 
 async fn examine(connection: &Connection) -> Result<(Vec<Finding>, Option<ClusterView>), Failure> {
