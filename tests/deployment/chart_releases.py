@@ -139,7 +139,17 @@ def lose_the_secret(server, tool, gateway):
     output(release.run_pod(renew, "--valid-for=1500d"))
     assert release.identity() == identity and release.secret(SECRET)["gateway.crt"] != certificate
 
+    if not release.helm:
+        files = release.secret(SECRET)
+        manifest = output(release.call(HELM_4, "template", "evenkeel", ROOT / CHART, "--show-only=templates/security.yaml"))
+        [rendered] = [each for each in manifest.split("---") if "\nkind: Secret" in each]
+        release.kubectl("replace", "--validate=false", "--filename=-", input=rendered)
+        assert not release.secret(SECRET)
+        assert "was emptied" in release.run_pod(renew, "--valid-for=1500d").stderr
+        assert release.secret(SECRET) == files, "a tool that replaces objects has cost a key"
+
     release.kubectl("delete", "secret", SECRET)
+    wait_for("the copy to go with the Secret", lambda: not release.secret(f"{SECRET}-copy"))
     assert "has no ca.crt" in release.run_pod(renew).stderr
     uninstall()
     wait_for("the release to give up the state", lambda: "ConfigMap" not in owners())

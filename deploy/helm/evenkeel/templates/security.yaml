@@ -11,7 +11,9 @@
 {{- $held := dig "settings" "cluster" "version_max" "" .Values.broker | toString | regexMatch "^0\\.[123]([^0-9]|$)" }}
 {{- $mayRollBack := and $existing.helmOwnsSecret (or $held (not ($existing.config | default dict).revision)) }}
 {{- $forRollback := and $mayRollBack (hasPrefix "v3." .Capabilities.HelmVersion.Version) }}
-{{- if or $forOldJob (and .Values.security.renderSecret (or $forRollback (not $existing.hasAccess))) }}
+{{- /* A tool that replaces objects would empty it, so the Job keeps a copy that no manifest has. */}}
+{{- $hasCopy := and .Values.security.renderSecret (not $existing.hasAccess) }}
+{{- if or $forOldJob $hasCopy (and .Values.security.renderSecret $forRollback) }}
 apiVersion: v1
 kind: Secret
 metadata:
@@ -32,7 +34,7 @@ stringData:
 {{- $account := include "evenkeel.jobAccount" (list . "secret") }}
 {{- if .Values.rbac.create }}
 ---
-{{- $rules := list (dict "resource" "secrets" "name" $secret "verbs" (list "get" "create" "patch" "update")) }}
+{{- $rules := list (dict "resource" "secrets" "names" (list $secret (print $secret "-copy")) "verbs" (list "get" "create" "patch" "update")) }}
 {{- $rules = append $rules (dict "resource" "configmaps" "names" (list $set (print $set "-state")) "verbs" (list "get")) }}
 {{- $rules = append $rules (dict "resource" "statefulsets" "name" $set "verbs" (list "get")) }}
 {{ include "evenkeel.role" (dict "root" . "name" $account "createsAccount" true "rules" $rules) }}
@@ -49,20 +51,21 @@ stringData:
 {{- $args := list "kubernetes" "secret" $secret (join "," $brokers | print "--broker-hosts=") (join "," $gateways | print "--gateway-hosts=") }}
 {{- /* As variables, which earlier images ignore. Apple's systems refuse certificates of more than 825 days. */}}
 {{- $env := dict "EVENKEEL_CLI_KUBERNETES_SECRET_VALID_FOR" "730d" "EVENKEEL_CLI_KUBERNETES_SECRET_STATEFUL_SET" $set }}
+{{- if $hasCopy }}{{ $_ := set $env "EVENKEEL_CLI_KUBERNETES_SECRET_COPY" (print $secret "-copy") }}{{ end }}
 {{- $first := ternary (dict "EVENKEEL_CLI_KUBERNETES_SECRET_NEW_CA" "true") dict (not (empty (include "evenkeel.permitsNewCa" .))) }}
 {{- /* A rendered manifest is always of revision 1. */}}
 {{- $runsFor := ternary (toString .Release.Revision) (toJson .Values) (not (empty $existing.hasAccess)) }}
 {{ include "evenkeel.job" (dict "root" . "component" "secret" "args" $args "env" (merge $first $env) "account" $account "runsFor" $runsFor) }}
 {{- if not (include "evenkeel.hasOldImage" .) }}
 ---
-# Renews the certificates after half of their time, also while the cluster is stopped.
+# Renews the certificates after half of their time, also while the cluster is stopped. It also keeps the copy current.
 apiVersion: batch/v1
 kind: CronJob
 metadata:
   name: {{ include "evenkeel.name" . }}-renew
   labels: {{- include "evenkeel.labels" . | nindent 4 }}
 spec:
-  schedule: "17 3 * * *"
+  schedule: {{ ternary "*/10 * * * *" "17 3 * * *" (not (empty $hasCopy)) | quote }}
   concurrencyPolicy: Replace
   successfulJobsHistoryLimit: 1
   jobTemplate:

@@ -11,10 +11,10 @@ use std::time::{Duration, SystemTime};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use clap::Args;
-use evenkeel_admin::failure::Failure;
+use evenkeel_admin::failure::{EXIT_AUTH, Failure};
 use evenkeel_admin::output::note;
 use evenkeel_transport::{Certificate, CertificateChain};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::api::{Kubernetes, Object, RETRY_FOR};
 use super::state;
@@ -53,6 +53,9 @@ pub struct SecretArgs {
     /// Create no Secret, CA or token
     #[arg(long)]
     renew_only: bool,
+    /// Keep a copy in this Secret, which refills the first if that is emptied, and is deleted with it
+    #[arg(long, value_name = "NAME")]
+    copy: Option<String>,
 }
 
 /// A Secret's contents by key.
@@ -73,14 +76,25 @@ pub async fn run(args: &SecretArgs, kubernetes: &Kubernetes) -> Result<(), Failu
 async fn update(args: &SecretArgs, kubernetes: &Kubernetes) -> Result<String, Failure> {
     let object = Object::Secret(&args.name);
     let mut found = kubernetes.find(object).await?.unwrap_or_default();
-    if found["data"]["ca.crt"].is_null() {
+    let copied = match &args.copy {
+        Some(copy) if !found.is_null() && found["data"].is_null() => {
+            unless_forbidden(kubernetes.find(Object::Secret(copy)).await)?
+                .filter(|copy| is_copy_of(copy, &found))
+        }
+        _ => None,
+    };
+    if copied.as_ref().unwrap_or(&found)["data"]["ca.crt"].is_null() {
         permit_new_ca(args, kubernetes).await?;
     }
     if found.is_null() {
         found = kubernetes.get_or_create(object, Value::Array(Vec::new())).await?;
     }
-    let added = missing(&decoded(&found["data"])?, args, SystemTime::now())?;
     let mut secret = found.clone();
+    if let Some(copy) = copied {
+        note(format_args!("warning: Secret {} was emptied, and gets the content of its copy", args.name));
+        secret["data"] = copy["data"].clone();
+    }
+    let added = missing(&decoded(&secret["data"])?, args, SystemTime::now())?;
     for (key, content) in &added {
         secret["data"][key] = BASE64_STANDARD.encode(content).into();
     }
@@ -91,7 +105,35 @@ async fn update(args: &SecretArgs, kubernetes: &Kubernetes) -> Result<String, Fa
     if secret != found {
         kubernetes.replace(object, &secret).await?;
     }
+    if let Some(copy) = &args.copy {
+        unless_forbidden(write_copy(kubernetes, Object::Secret(copy), &secret).await)?;
+    }
     Ok(added.into_keys().collect::<Vec<_>>().join(", "))
+}
+
+/// A tool that replaces objects empties a rendered Secret, and keeps its UID. Whoever deletes it means to.
+fn is_copy_of(copy: &Value, secret: &Value) -> bool {
+    copy["metadata"]["ownerReferences"][0]["uid"] == secret["metadata"]["uid"] && !copy["data"].is_null()
+}
+
+async fn write_copy(kubernetes: &Kubernetes, object: Object<'_>, secret: &Value) -> Result<(), Failure> {
+    let (name, uid) = (&secret["metadata"]["name"], &secret["metadata"]["uid"]);
+    let owners = json!([{"apiVersion": "v1", "kind": "Secret", "name": name, "uid": uid}]);
+    let found = kubernetes.get_or_create(object, owners.clone()).await?;
+    let mut copy = found.clone();
+    (copy["metadata"]["ownerReferences"], copy["data"]) = (owners, secret["data"].clone());
+    if copy == found { Ok(()) } else { kubernetes.replace(object, &copy).await }
+}
+
+/// Roles that were granted by hand for an earlier chart do not cover the copy.
+fn unless_forbidden<T: Default>(result: Result<T, Failure>) -> Result<T, Failure> {
+    match result {
+        Err(failure) if failure.code == EXIT_AUTH => {
+            note(format_args!("warning: the Secret has no copy: {failure}"));
+            Ok(T::default())
+        }
+        other => other,
+    }
 }
 
 /// A new CA would lock out every client of an existing cluster.
@@ -219,7 +261,6 @@ mod tests {
     use clap::Parser;
     use evenkeel_admin::testing::serve_http;
     use evenkeel_transport::Tokens;
-    use serde_json::json;
 
     use super::*;
 
