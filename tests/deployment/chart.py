@@ -128,6 +128,10 @@ VALUES = pathlib.Path(sys.argv[1], "values.yaml").read_text()
 CASES = {
     "defaults": {},
     "backups": {"backup": {"enabled": True}},
+    "following": {
+        "backup": {"enabled": True, "follow": True, "every": "30s"},
+        "restore": {"until": "2027-01-05T14:03:00Z"},
+    },
     "insecure": {
         "security": {"insecure": True},
         "backup": {"enabled": True, "existingClaim": "mine"},
@@ -153,6 +157,9 @@ REFUSED = {
     "a setting that contradicts its value": {
         "broker": {"settings": {"cluster": {"partitions": 7}}}
     },
+    "a follower without backups": {"backup": {"follow": True}},
+    "cuts too often": {"backup": {"enabled": True, "follow": True, "every": "5s"}},
+    "a follower of an old release": {"backup": {"enabled": True, "follow": True}, "image": {"tag": "0.4.0"}},
     "both": {"security": {"existingSecret": "a", "insecure": True}},
     "misspelt": {**SECURED, "brokers": {"replicas": 3}},
     "misspelt below": {**SECURED, "broker": {"replica": 3}},

@@ -62,7 +62,7 @@ fn settings(objects: &[Value]) -> &Value {
 #[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
 fn the_chart_is_valid_for_supported_kubernetes_versions() {
     let cases = rendered(&KUBERNETES_VERSIONS);
-    assert_eq!(cases.len(), 6);
+    assert_eq!(cases.len(), 7);
     assert!(cases["everything"].len() > 10, "{}", cases["everything"].len());
 }
 
@@ -266,6 +266,25 @@ fn the_dry_run_has_the_file_and_token_of_the_restore() {
         assert!(restore["env"].to_string().contains(&format!("/security/{token}")), "{restore}");
         assert_eq!((&dry_run["env"], &dry_run["args"][1]), (&restore["env"], &restore["args"][1]));
         assert_eq!(dry_run["args"][2], "--dry-run");
+    }
+}
+
+#[test]
+#[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
+fn a_follower_replaces_the_schedule_and_shares_its_node_with_restores() {
+    let objects = &rendered(&[])["following"];
+    let follower = find(objects, "Deployment", "test-evenkeel-backup");
+    assert_eq!(container(follower)["args"].as_array().unwrap()[3..], ["--follow", "--every=30s"]);
+    assert_eq!(follower["spec"]["strategy"]["type"], "Recreate");
+    assert!(follower["spec"]["template"]["spec"]["volumes"].to_string().contains("restore_job.token"));
+    let mut components = pods(objects).map(|pod| &pod["metadata"]["labels"]["app.kubernetes.io/component"]);
+    assert!(!components.any(|component| component == "backup" || component == "bind"));
+    for name in ["test-evenkeel-restore", "test-evenkeel-dry-run"] {
+        let job = &find(objects, "CronJob", name)["spec"]["jobTemplate"];
+        assert_eq!(container(job)["args"][2], "--until=2027-01-05T14:03:00Z");
+        let affinity = &job["spec"]["template"]["spec"]["affinity"]["podAffinity"];
+        let term = &affinity["requiredDuringSchedulingIgnoredDuringExecution"][0];
+        assert_eq!(term["labelSelector"], follower["spec"]["selector"]);
     }
 }
 

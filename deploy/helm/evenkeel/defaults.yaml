@@ -26,8 +26,8 @@ security:
   # If the cluster has data and that Secret has lost its CA, none is created. To allow it, set this to the revision
   # that the refusal names, or to 1 for `helm template`.
   newCaInRevision: 0
-  # Renders that Secret, empty, where pruning would delete it or Helm 3 needs it to roll back to 0.3.0. Turn this off
-  # if your tool replaces objects instead of patching them, or if you have written to it with `kubectl apply`.
+  # Renders that Secret, empty, where pruning would delete it or Helm 3 needs it to roll back to 0.3.0. If a tool that
+  # replaces objects empties it, the Job or the CronJob refills it from a copy. Turn this off for such a tool.
   renderSecret: true
   # Your own Secret instead, with ca.crt, broker.crt, broker.key, gateway.crt, gateway.key, tokens and
   # operator.token. serviceMonitor also needs prometheus.token, and a restore restore.tokenKey. Processes pick up
@@ -144,11 +144,14 @@ jobs:
     requests: { cpu: 50m, memory: 64Mi }
     limits: { memory: 1Gi }
 
-# The CronJob NAME-backup. NAME-restore and NAME-dry-run are suspended, and only templates for Jobs.
+# The CronJob or Deployment NAME-backup. NAME-restore and NAME-dry-run are suspended, and only templates for Jobs.
 backup:
   enabled: false
   schedule: "0 2 * * *"
-  # How many of this cluster's backups are kept.
+  # Instead of the schedule, a Deployment follows the cluster, and stores its changes `every` so often.
+  follow: false
+  every: 1m
+  # How many of this cluster's backups, or chains of them, are kept.
   keep: 7
   # A backup that takes longer fails, so that it does not block the next.
   deadlineSeconds: 43200
@@ -160,7 +163,11 @@ backup:
 restore:
   # A file on the backup volume. Defaults to the newest backup.
   file: ""
-  # Restores into a cluster that has records, or resumes an interrupted restore.
+  # The last backup at or before this time, such as 2027-01-05T14:03:00Z.
+  until: ""
+  # The start of a UUID, if the volume has backups of several lost clusters.
+  cluster: ""
+  # Restores into a cluster that has records.
   overwrite: false
   # The Secret's key with the token. Co-located prefixes need the roles write and operate. Defaults to
   # restore_job.token, or to app.token in your own Secret.

@@ -14,6 +14,12 @@
 {{- if regexMatch "^v?0\\.[12]\\.[0-9]+$" (toString .Values.image.tag) }}
 {{- fail (printf "image.tag = %s: this chart runs commands of 0.3.0; add --set image.tag=%s" .Values.image.tag .Chart.AppVersion) }}
 {{- end }}
+{{- if and .Values.backup.follow (not .Values.backup.enabled) }}
+{{- fail "backup.follow needs backups; add --set backup.enabled=true" }}
+{{- end }}
+{{- if and (or .Values.backup.follow .Values.restore.until .Values.restore.cluster) (include "evenkeel.hasOldImage" .) }}
+{{- fail (printf "image.tag = %s: backup.follow, restore.until and restore.cluster need 0.5.0; unset them" .Values.image.tag) }}
+{{- end }}
 {{- /* The checks below and the Jobs go by the values. */}}
 {{- range list (list "id" "clusterId" .Values.clusterId) (list "partitions" "broker.partitions" $broker.partitions) (list "replication_factor" "broker.replicationFactor" $broker.replicationFactor) }}
 {{- if and (hasKey $cluster (first .)) (ne (get $cluster (first .) | toString) (last . | toString)) }}

@@ -91,15 +91,23 @@ httpGet:
 {{- end }}
 
 {{/* A pod that runs one command. Takes a dict with root, component and args, and optionally:
-     account, to use the Kubernetes API; token, to use the cluster; tokenIsOptional; claim, for /backup; env. */}}
+     account, to use the Kubernetes API; token, to use the cluster; tokenIsOptional; moreKeys, optional files of the
+     Secret; claim, for /backup; env; restartPolicy; beside, a component on whose node it must run. */}}
 {{- define "evenkeel.task" -}}
 {{- $pod := include "evenkeel.podValues" (list .root "jobs") | fromYaml }}
+{{- with .beside }}
+{{- $labels := set (include "evenkeel.selector" $.root | fromYaml) "app.kubernetes.io/component" . }}
+{{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" $labels) }}
+{{- $required := "requiredDuringSchedulingIgnoredDuringExecution" }}
+{{- $terms := append (dig "podAffinity" $required list $pod.affinity) $term }}
+{{- $_ := set $pod "affinity" (mergeOverwrite $pod.affinity (dict "podAffinity" (dict $required $terms))) }}
+{{- end }}
 {{- $secured := and .token (not .root.Values.security.insecure) -}}
 metadata:
   labels: {{- include "evenkeel.podLabels" (list .root $pod .component) | nindent 4 }}
   annotations: {{- toYaml $pod.podAnnotations | nindent 4 }}
 spec:
-  restartPolicy: Never
+  restartPolicy: {{ .restartPolicy | default "Never" }}
   serviceAccountName: {{ .account | default (include "evenkeel.account" .root) }}
   automountServiceAccountToken: {{ not (empty .account) }}
   {{- include "evenkeel.podSpec" (list .root $pod) | nindent 2 }}
@@ -130,7 +138,7 @@ spec:
     - { name: tmp, emptyDir: { medium: Memory } }
     {{- if $secured }}
     {{- $keys := list "ca.crt" .token }}
-    {{- include "evenkeel.secretVolume" (ternary (list .root list $keys) (list .root $keys) (not (empty .tokenIsOptional))) | nindent 4 }}
+    {{- include "evenkeel.secretVolume" (ternary (list .root list $keys) (list .root $keys .moreKeys) (not (empty .tokenIsOptional))) | nindent 4 }}
     {{- end }}
     {{- with .claim }}
     - { name: backup, persistentVolumeClaim: { claimName: {{ . }} } }

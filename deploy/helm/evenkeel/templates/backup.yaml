@@ -4,6 +4,31 @@
 {{- /* A CronJob's name has at most 52 characters. */}}
 {{- $name := include "evenkeel.name" . | trunc 44 | trimSuffix "-" }}
 {{- $claim := $backup.existingClaim | default (print $name "-backup") }}
+{{- $isFollowing := and $backup.follow (not .Values.stopped) }}
+{{- /* The volume may be mounted on only one node. */}}
+{{- $task := dict "root" . "component" "restore" "token" "restore_job.token" "claim" $claim "beside" (ternary "follower" "" $isFollowing) }}
+{{- if or .Values.restore.tokenKey .Values.security.existingSecret (include "evenkeel.hasOldImage" .) }}
+{{- $_ := set $task "token" (.Values.restore.tokenKey | default "app.token") }}
+{{- end }}
+{{- $args := list "backup" "--directory=/backup" (printf "--keep=%d" (int $backup.keep)) }}
+{{- if $backup.follow }}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: {{ $name }}-backup
+  labels: {{- include "evenkeel.labels" . | nindent 4 }}
+spec:
+  replicas: {{ ternary 1 0 $isFollowing }}
+  # A directory has one follower.
+  strategy: { type: Recreate }
+  selector:
+    matchLabels: {{- include "evenkeel.selector" . | nindent 6 }}
+      app.kubernetes.io/component: follower
+  {{- $args = concat $args (list "--follow" (print "--every=" $backup.every)) }}
+  {{- /* With the second token, `kubectl exec` restores a prefix. */}}
+  {{- $follower := dict "root" . "token" "operator.token" "claim" $claim "component" "follower" "args" $args "restartPolicy" "Always" "moreKeys" (without (list $task.token) "operator.token") }}
+  template: {{- include "evenkeel.task" $follower | nindent 4 }}
+{{- else }}
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -17,14 +42,13 @@ spec:
     spec:
       backoffLimit: 3
       activeDeadlineSeconds: {{ int $backup.deadlineSeconds }}
-      {{- $args := list "backup" "--directory=/backup" (printf "--keep=%d" (int $backup.keep)) }}
       template: {{- include "evenkeel.task" (dict "root" . "component" "backup" "args" $args "token" "operator.token" "claim" $claim) | nindent 8 }}
----
-{{- $task := dict "root" . "component" "restore" "token" "restore_job.token" "claim" $claim }}
-{{- if or .Values.restore.tokenKey .Values.security.existingSecret (include "evenkeel.hasOldImage" .) }}
-{{- $_ := set $task "token" (.Values.restore.tokenKey | default "app.token") }}
 {{- end }}
+---
 {{- $restore := list "restore" (print "/backup/" .Values.restore.file) }}
+{{- range $flag, $value := pick .Values.restore "until" "cluster" }}
+{{- with $value }}{{ $restore = append $restore (printf "--%s=%s" $flag .) }}{{ end }}
+{{- end }}
 # A Job in the release would run again with later upgrades.
 {{ include "evenkeel.manualJob" (list (print $name "-restore") (set $task "args" (ternary (append $restore "--overwrite") $restore .Values.restore.overwrite))) }}
 ---
@@ -45,9 +69,11 @@ spec:
   storageClassName: {{ . }}
   {{- end }}
   resources: { requests: { storage: {{ $backup.size }} } }
+{{- if not $isFollowing }}
 ---
 # Most storage classes bind a claim only when a pod uses it. Without this one, `helm --wait` would wait for the
 # first backup.
 {{ include "evenkeel.job" (dict "root" . "component" "bind" "args" (list "version") "claim" $claim) }}
+{{- end }}
 {{- end }}
 {{- end }}
