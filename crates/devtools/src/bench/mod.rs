@@ -1,5 +1,6 @@
 //! `evenkeel bench`: measures throughput, latency and write gaps.
 
+mod backup;
 mod catch_up;
 mod expiry;
 mod failover;
@@ -69,6 +70,9 @@ enum Action {
     /// Measure TTLs on a temporary cluster: their cost, a mass expiry, and sessions in a rolling restart; exits 0 only
     /// if no request failed and no session was lost
     Expiry(expiry::ExpiryBenchArgs),
+    /// Measure backups on a temporary cluster: the pause of a cut, the cost of following, and memory; exits 0 only if no
+    /// request failed
+    Backup(backup::BackupBenchArgs),
 }
 
 /// Prepares this process to generate load beside the four processes of `evenkeel dev` without taking their
@@ -92,6 +96,7 @@ async fn run_bench(args: BenchArgs, connection: &Connection) -> Result<(), Failu
         Some(Action::Growth(args)) => Box::pin(growth::run(args)).await,
         Some(Action::Overload(args)) => Box::pin(overload::run(args)).await,
         Some(Action::Expiry(args)) => Box::pin(expiry::run(args)).await,
+        Some(Action::Backup(args)) => Box::pin(backup::run(args)).await,
         Some(Action::Pool(args)) => Box::pin(pool::run(args)).await,
         Some(Action::Scale(args)) => Box::pin(scale::run(args)).await,
         Some(Action::Rebalance(args)) => Box::pin(rebalance::run(args, connection)).await,
