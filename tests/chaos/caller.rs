@@ -16,6 +16,7 @@ use tokio::time::sleep;
 
 use super::shape::PARTITIONS;
 use super::site::{API_PORT, Site, url};
+use super::steps::{PROGRAMS, Step};
 
 /// A debug build must leave the servers some CPU too, or their leases end without any fault.
 const PAUSE_FACTOR: u64 = if cfg!(debug_assertions) { 3 } else { 1 };
@@ -27,6 +28,7 @@ const HTTP_RETRY_PAUSE: Duration = Duration::from_millis(100);
 pub struct Recorded {
     pub history: History,
     pub watches: WatchLog,
+    pub steps: [Vec<Step>; PROGRAMS],
     pub answered: u64,
     /// Number of failed calls, by kind of failure.
     pub failures: BTreeMap<String, u64>,

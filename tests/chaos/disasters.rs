@@ -92,6 +92,8 @@ async fn lose_majority(cluster: &mut Cluster) {
 async fn lose_partition(cluster: &mut Cluster) {
     lose_replicas(cluster, cluster.shape.replication_factor).await;
     cluster.site.cli(&format!("restore {BACKUP} --keep-existing")).await.output().unwrap();
+    // The restore has taken its mark back.
+    cluster.wait_until_healthy().await;
 }
 
 /// The founders become a new cluster.

@@ -15,6 +15,7 @@ pub const TENANT_READS: &str = "public/";
 /// Goes with frequent snapshots, so that segments are sealed and deleted.
 const SMALL_SEGMENT_BYTES: u32 = 1 << 20;
 pub const GATEWAY_CONFIG: &str = "gateway.toml";
+const GATEWAY_FILES: &str = "gateway";
 
 /// Relative to the cluster's folder.
 pub fn config_file(broker: usize) -> String {
@@ -54,10 +55,22 @@ pub async fn install(shape: &Shape, folder: &Path) {
         let installed = folder.join(config_file(founder)).with_file_name("tokens");
         std::fs::copy(folder.join(CLUSTER).join("tokens"), installed).unwrap();
     }
+    if shape.separate_gateway {
+        let (from, to) = (folder.join(CLUSTER), folder.join(GATEWAY_FILES));
+        std::fs::create_dir(&to).unwrap();
+        for name in ["ca.crt", "tokens"] {
+            std::fs::copy(from.join(name), to.join(name)).unwrap();
+        }
+        for name in ["gateway.crt", "gateway.key"] {
+            std::fs::rename(from.join(name), to.join(name)).unwrap();
+        }
+    }
+    // Clients get the next CA first, as the command says. The operator brings it to the machines during the round.
+    run_in(folder, &format!("tls renew {CLUSTER} --new-ca")).await.output().unwrap();
 }
 
 fn gateway_config(shape: &Shape, folder: &Path) -> toml::Table {
-    let file = |name| folder.join(CLUSTER).join(name).display().to_string();
+    let file = |name| folder.join(GATEWAY_FILES).join(name).display().to_string();
     let founders = (0..shape.founders).map(|broker| format!("{broker}={}", address(broker, BROKER_PORT)));
     let mut config = toml::Table::new();
     set(&mut config, "cluster.brokers", founders.collect::<Vec<_>>());

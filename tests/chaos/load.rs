@@ -11,6 +11,7 @@ use super::caller::{Caller, Shared};
 use super::findings::Findings;
 use super::shape::PARTITIONS;
 use super::site::Site;
+use super::steps::Step;
 use super::threads::Threads;
 use super::workloads::{WORKLOADS, registers};
 
@@ -87,8 +88,9 @@ impl Load {
     }
 
     /// For a healthy cluster. Lets the workloads make their last checks. Then checks that nothing acknowledged is
-    /// lost, nothing is applied twice, no linearizable read is stale, and no watcher has missed a change.
-    pub async fn finish(mut self, findings: &mut Findings) {
+    /// lost, nothing is applied twice, no linearizable read is stale, and no watcher has missed a change. Returns
+    /// the steps of each program.
+    pub async fn finish(mut self, findings: &mut Findings) -> Vec<Vec<Step>> {
         self.wait_for_progress().await;
         self.shared.stop.store(true, Relaxed);
         self.threads.join().await;
@@ -103,5 +105,6 @@ impl Load {
         findings.acknowledged = recorded.answered;
         findings.operations = recorded.answered + recorded.failures.values().sum::<u64>();
         findings.failures.clone_from(&recorded.failures);
+        recorded.steps.to_vec()
     }
 }

@@ -31,6 +31,7 @@ mod remedies;
 mod round;
 mod shape;
 mod site;
+mod steps;
 mod threads;
 mod workloads;
 

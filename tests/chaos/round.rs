@@ -3,25 +3,30 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use evenkeel_harness::wait_until;
+use evenkeel_harness::{Process, wait_until};
 use tokio::time::sleep;
 
-use super::checks::{balance, planned_work, replicas};
+use super::checks::{balance, cuts, planned_work, replicas};
 use super::cluster::Cluster;
 use super::disasters;
 use super::findings::Findings;
 use super::load::Load;
 use super::nemesis::{Event, Schedule};
 use super::operator::Operator;
+use super::steps::now_unix_ms;
 use super::threads::Threads;
 
 /// A recovery that takes longer than this is worth a line of output.
 const SETTLED_SOON: Duration = Duration::from_secs(4);
 
+/// Number of faults.
+const FOLLOWER_KILLED_EVERY: u32 = 3;
+
 /// The fields drop in this order, so that nobody calls a cluster that has gone.
 pub struct Round {
     actions: Threads,
     load: Load,
+    follower: Process,
     operator: Arc<Operator>,
     pub cluster: Cluster,
     pub findings: Findings,
@@ -53,9 +58,10 @@ impl Round {
     /// Starts the workloads.
     pub async fn begin(cluster: Cluster, seed: u64) -> Self {
         let operator = Operator::new(&cluster.site).await;
+        let follower = cuts::start_follower(&cluster.site);
         let load = Load::start(&cluster.site).await;
         let (actions, findings, began) = (Threads::new(), Findings::default(), Instant::now());
-        Self { actions, load, operator, cluster, findings, seed, began }
+        Self { actions, load, follower, operator, cluster, findings, seed, began }
     }
 
     pub fn start_operator(&mut self) {
@@ -78,6 +84,11 @@ impl Round {
         (fault.inject)(&mut self.cluster, *draw).await;
         self.settle().await;
         self.findings.faults += 1;
+        if self.findings.faults.is_multiple_of(FOLLOWER_KILLED_EVERY) {
+            self.log("kill -9 the backup's follower");
+            self.follower.kill();
+            self.follower.restart();
+        }
 
         let Some(category) = fault.category else { return };
         let waits = self.load.waits(began, began + draw.lasts);
@@ -103,6 +114,7 @@ impl Round {
         let written = began.elapsed();
         self.cluster.wait_until_caught_up().await;
         self.actions.check();
+        assert!(self.follower.is_running(), "the follower has ended:\n{}", self.follower.log_tail());
         if began.elapsed() > SETTLED_SOON {
             let [healthy, written, caught_up] =
                 [healthy, written, began.elapsed()].map(|time| time.as_millis());
@@ -116,14 +128,17 @@ impl Round {
     pub async fn conclude(mut self) -> (Cluster, Findings) {
         self.log("the faults end");
         self.settle().await;
-        let Self { actions, load, operator, mut cluster, mut findings, seed, began } = self;
+        let Self { actions, load, follower, operator, mut cluster, mut findings, seed, began } = self;
         findings.changes = operator.finish(actions).await;
         log(began, "the operator has finished");
-        load.finish(&mut findings).await;
+        let (programs, ended_unix_ms) = (load.finish(&mut findings).await, now_unix_ms());
         log(began, "the workloads have finished");
         balance::check(&mut cluster, seed).await;
         replicas::check(&cluster).await;
         log(began, "leaders are home, and replicas equal");
+        cuts::check(&cluster.site, &programs, ended_unix_ms, seed).await;
+        drop(follower);
+        log(began, "cuts are states that the cluster had");
         (cluster, findings)
     }
 }

@@ -124,20 +124,8 @@ impl Site {
     }
 
     /// The records of all pages.
-    pub async fn list_all(&self, mut query: ListQuery) -> Result<Vec<Record>, String> {
-        let (client, mut records) = (self.client(), Vec::new());
-        loop {
-            let page = client.list(query.clone()).await.map_err(|error| error.to_string())?;
-            records.extend(page.records);
-            if page.next_page_token.is_empty() {
-                assert!(
-                    records.is_sorted_by(|a, b| a.key < b.key),
-                    "a list has a key twice, or out of order"
-                );
-                return Ok(records);
-            }
-            query.page_token = page.next_page_token;
-        }
+    pub async fn list_all(&self, query: ListQuery) -> Result<Vec<Record>, String> {
+        list_all(&self.client(), query).await
     }
 
     /// Reads from one gateway's API.
@@ -170,6 +158,19 @@ impl Site {
 
     pub async fn topology(&self, machine: usize) -> Result<TopologyResponse, String> {
         self.client_of(machine).topology().await.map_err(|error| error.to_string())
+    }
+}
+
+pub async fn list_all(client: &Client, mut query: ListQuery) -> Result<Vec<Record>, String> {
+    let mut records = Vec::new();
+    loop {
+        let page = client.list(query.clone()).await.map_err(|error| error.to_string())?;
+        records.extend(page.records);
+        if page.next_page_token.is_empty() {
+            assert!(records.is_sorted_by(|a, b| a.key < b.key), "a list has a key twice, or out of order");
+            return Ok(records);
+        }
+        query.page_token = page.next_page_token;
     }
 }
 

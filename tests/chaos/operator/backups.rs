@@ -35,7 +35,7 @@ pub async fn back_up(site: &Site) -> Outcome {
 pub async fn restore(site: &Site, random: &mut StdRng) -> Outcome {
     let key = archived(random.random_range(0..ARCHIVED_RECORDS));
     site.cli(&format!("delete {key}")).await.output()?;
-    site.cli(&format!("restore {ARCHIVE} --keep-existing")).await.output()?;
+    site.cli(&format!("restore {ARCHIVE} --prefix archive/ --keep-existing")).await.output()?;
     let record = site.client().get(key.clone(), Consistency::Linearizable).await;
     let record = record.map_err(|error| error.to_string())?;
     assert_eq!(record.map(|record| record.value), Some(key.into()), "after a restore");

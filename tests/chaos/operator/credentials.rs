@@ -1,8 +1,9 @@
-//! Rotations of tokens and certificates, by changing the files on the machines.
+//! Rotations of tokens, certificates and the CA, by changing the files on the machines.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use evenkeel_api::health::FindingKind;
 use evenkeel_client::{Client, Options};
 use evenkeel_protocol::v1::Consistency;
 use evenkeel_transport::{Certificate, CertificateChain};
@@ -23,6 +24,11 @@ const REVOKED: &str = "revoked";
 const EFFECT_TIMEOUT: Duration = Duration::from_secs(15);
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// Processes reload their files within three seconds.
+const RELOAD_TIME: Duration = Duration::from_secs(4);
+
+/// How many rounds of the CA's replacement have begun. Its holder may issue certificates.
+pub type CaRounds = tokio::sync::Mutex<u32>;
 
 /// Adds a token on all machines, and revokes it on one. From then on it works nowhere, whoever restarts.
 pub async fn rotate_token(site: &Site, random: &mut StdRng) -> Outcome {
@@ -47,26 +53,93 @@ pub async fn rotate_token(site: &Site, random: &mut StdRng) -> Outcome {
 }
 
 /// Gives one machine a new key and certificate, which it must then present.
-pub async fn renew_certificate(site: &Site, random: &mut StdRng) -> Outcome {
+pub async fn renew_certificate(site: &Site, ca: &CaRounds, random: &mut StdRng) -> Outcome {
+    let _issuing = ca.lock().await;
     let machine = random.random_range(0..site.shape.machines());
-    let own = |chain: CertificateChain| chain.certificates().next().unwrap().to_vec();
+    issue(site, machine).await;
+    await_certificate(site, machine).await
+}
+
+/// Makes the rounds of `tls renew --new-ca`, each once the one before has taken effect, or continues with them.
+pub async fn replace_ca(site: &Site, ca: &CaRounds) -> Outcome {
+    let (mut rounds, machines) = (ca.lock().await, 0..site.shape.machines());
+    let next_round = async || site.cli(&format!("tls renew {CLUSTER} --continue")).await.output().unwrap();
+    if *rounds == 0 {
+        hand_out_cas(site, 2);
+        *rounds = 1;
+    }
+    if *rounds == 1 {
+        await_trust(site).await?;
+        next_round().await;
+        for machine in machines.clone() {
+            issue(site, machine).await;
+        }
+        *rounds = 2;
+    }
+    if *rounds == 2 {
+        for machine in machines {
+            await_certificate(site, machine).await?;
+        }
+        next_round().await;
+        hand_out_cas(site, 1);
+        *rounds = 3;
+    }
+    if *rounds == 3 {
+        await_trust(site).await?;
+        println!("          the CA is replaced");
+        *rounds = 4;
+    }
+    Ok(())
+}
+
+fn hand_out_cas(site: &Site, count: usize) {
+    let cas = std::fs::read_to_string(site.folder.join(CLUSTER).join("ca.crt")).unwrap();
+    assert_eq!(cas.matches("BEGIN CERTIFICATE").count(), count);
+    (0..site.shape.machines())
+        .for_each(|machine| edit(&file(site, machine, "tls", "ca_file"), |_| cas.clone()));
+}
+
+/// Until all processes run, and agree on whom they trust.
+async fn await_trust(site: &Site) -> Outcome {
+    sleep(RELOAD_TIME).await;
+    within_time("trusting the same CAs", async || {
+        let verdicts = join_all((0..site.shape.machines()).map(|machine| site.healthy_at(machine))).await;
+        verdicts.iter().all(|verdict| {
+            verdict
+                .as_ref()
+                .is_ok_and(|health| health.warnings.iter().all(|found| found.kind != FindingKind::Trust))
+        })
+    })
+    .await
+}
+
+fn own(chain: &CertificateChain) -> Vec<u8> {
+    chain.certificates().next().unwrap().to_vec()
+}
+
+async fn issue(site: &Site, machine: usize) {
     let (certificate, key) =
         (file(site, machine, "tls", "certificate_file"), file(site, machine, "tls", "key_file"));
-    let hosts = Certificate::parse(&own(CertificateChain::from_file(&certificate).unwrap())).unwrap().hosts();
+    let hosts =
+        Certificate::parse(&own(&CertificateChain::from_file(&certificate).unwrap())).unwrap().hosts();
     let role = if machine < site.shape.brokers() { "broker" } else { "gateway" };
     let name = format!("renewed-{machine}");
     site.cli(&format!("tls issue {CLUSTER} {name} --role {role} --host {}", hosts.join(",")))
         .await
-        .output()?;
+        .output()
+        .unwrap();
     for (end, installed) in [("key", &key), ("crt", &certificate)] {
         std::fs::rename(site.folder.join(format!("{CLUSTER}/{name}.{end}")), installed).unwrap();
     }
+}
+
+async fn await_certificate(site: &Site, machine: usize) -> Outcome {
     let (issued, host) = (
-        own(CertificateChain::from_file(&certificate).unwrap()),
+        own(&CertificateChain::from_file(&file(site, machine, "tls", "certificate_file")).unwrap()),
         End::Machine(machine).address().to_string(),
     );
     within_time("presenting a certificate", async || {
-        CertificateChain::from_server(&host, GATEWAY_PORT).await.is_ok_and(|shown| own(shown) == issued)
+        CertificateChain::from_server(&host, GATEWAY_PORT).await.is_ok_and(|shown| own(&shown) == issued)
     })
     .await
 }

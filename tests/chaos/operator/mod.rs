@@ -91,13 +91,23 @@ pub static ACTIONS: &[Action] = &[
         suits: |_| true,
         pause_ms: 2_000..8_000,
         unnoticed: false,
-        run: |operator, random| Box::pin(credentials::renew_certificate(&operator.site, random)),
+        run: |operator, random| {
+            Box::pin(credentials::renew_certificate(&operator.site, &operator.ca, random))
+        },
+    },
+    Action {
+        name: "replace the CA",
+        suits: |_| true,
+        pause_ms: 2_000..15_000,
+        unnoticed: false,
+        run: |operator, _| Box::pin(credentials::replace_ca(&operator.site, &operator.ca)),
     },
 ];
 
 pub struct Operator {
     pub site: Site,
     scaling: Mutex<scaling::Progress>,
+    ca: credentials::CaRounds,
     stop: AtomicBool,
 }
 
@@ -106,7 +116,12 @@ impl Operator {
     pub async fn new(site: &Site) -> Arc<Self> {
         backups::make_archive(site).await;
         let scaling = Mutex::new(scaling::Progress::new(&site.shape));
-        Arc::new(Self { site: site.clone(), scaling, stop: AtomicBool::new(false) })
+        Arc::new(Self {
+            site: site.clone(),
+            scaling,
+            ca: credentials::CaRounds::default(),
+            stop: AtomicBool::new(false),
+        })
     }
 
     pub fn actions(&self) -> impl Iterator<Item = &'static Action> {

@@ -4,7 +4,7 @@ use evenkeel_client::{ClientError, Expect, Operation};
 
 use crate::chaos::caller::Caller;
 
-const PREFIX: &str = "ledger/";
+pub const PREFIX: &str = "ledger/";
 const BOOKS: u32 = 8;
 const PAUSE_MS: u64 = 60;
 

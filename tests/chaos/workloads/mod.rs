@@ -4,13 +4,14 @@ mod counters;
 mod elections;
 mod expiry;
 mod holders;
-mod ledger;
+pub mod ledger;
 mod locks;
 mod mirrors;
 mod pools;
 pub mod registers;
 mod rights;
 mod sessions;
+mod steps;
 mod verdicts;
 mod watchers;
 
@@ -33,6 +34,7 @@ pub static WORKLOADS: &[Workload] = &[
     Workload { name: "counter over gRPC", run: |caller| Box::pin(counters::over_grpc(caller)) },
     Workload { name: "counter over HTTP", run: |caller| Box::pin(counters::over_http(caller)) },
     Workload { name: "co-located ledger", run: |caller| Box::pin(ledger::run(caller)) },
+    Workload { name: "steps", run: |caller| Box::pin(steps::run(caller)) },
     Workload { name: "expiry", run: |caller| Box::pin(expiry::run(caller)) },
     Workload { name: "sessions", run: |caller| Box::pin(sessions::run(caller)) },
     Workload { name: "key lock", run: |caller| Box::pin(locks::key_lock(caller)) },
