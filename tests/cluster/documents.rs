@@ -416,7 +416,7 @@ async fn http_api_output_matches() {
 }
 
 /// Commands in runbooks that are meant for the operator's machines, by their beginning.
-const HOST_COMMANDS: [&str; 13] = [
+const HOST_COMMANDS: [&str; 15] = [
     "systemctl ",
     "journalctl ",
     "iostat ",
@@ -434,6 +434,9 @@ const HOST_COMMANDS: [&str; 13] = [
     // These need the folder of an installed cluster.
     "evenkeel tls renew prod",
     "evenkeel deploy prod",
+    // These need a machine's backups.
+    "evenkeel backup forget /var/",
+    "evenkeel restore /var/",
 ];
 
 #[tokio::test(flavor = "multi_thread")]
