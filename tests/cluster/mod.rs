@@ -5,6 +5,7 @@
 
 mod advice;
 mod backup;
+mod backup_chains;
 mod backup_pages;
 mod bad_configuration;
 mod bad_targets;
