@@ -13,7 +13,8 @@ from proxy import Proxy
 SHORT_TIMEOUT_MS = 3_000
 OUTAGE_SECONDS = 10
 # A TTL that a scenario outlasts, and one that it does not: what disappears within that was deleted.
-TTL_MS = 9_000
+# A holder renews after a third of its TTL, so the first survives a stall of 10 s.
+TTL_MS = 18_000
 LONG_TTL_MS = 280_000
 
 SCENARIOS = {}

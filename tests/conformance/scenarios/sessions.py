@@ -11,14 +11,13 @@ from stage import LONG_TTL_MS, SHORT_TIMEOUT_MS, TTL_MS, outlast_ttl, persist, s
 async def a_session_keeps_its_records_until_it_is_closed(stage, is_old):
     client, proxy = await stage.proxied_client()
     proxy.is_old = is_old
-    session, keys = await client.session(ttl_ms=TTL_MS), [f"{stage.name}/{number:02}" for number in range(40)]
+    session, keys = await client.session(ttl_ms=TTL_MS // 2), [f"{stage.name}/{number:02}" for number in range(40)]
     for some in (keys[at : at + 5] for at in range(0, len(keys), 5)):
         await asyncio.gather(*(session.put(key=key, value="v") for key in some))
     await session.put(key=keys[0], value="again")
     await session.delete(key=keys.pop())
     # One round trip for each partition would take longer than the TTL.
     proxy.latency = 0.45
-    await outlast_ttl()
     await outlast_ttl()
     assert not await session.lost() and await stage.cluster.keys(stage.name) == keys
     proxy.latency = 0
@@ -62,7 +61,7 @@ async def a_session_is_lost_to_another_writer_and_spares_its_record(stage):
 @scenario_for(cancelled=True, unknown=False)
 async def a_put_in_doubt_loses_no_session(stage, is_cancelled):
     client, proxy = await stage.proxied_client(timeout_ms=60_000 if is_cancelled else SHORT_TIMEOUT_MS)
-    session, keys = await client.session(ttl_ms=TTL_MS * 2), [f"{stage.name}/{key}" for key in "abc"]
+    session, keys = await client.session(ttl_ms=TTL_MS), [f"{stage.name}/{key}" for key in "abc"]
     for key in keys[:2]:
         await persist(lambda key=key: session.put(key=key, value="first"))
     fault = proxy.inject("second", HOLD)
@@ -71,7 +70,6 @@ async def a_put_in_doubt_loses_no_session(stage, is_cancelled):
         await until(lambda key=key: stage.cluster.get(key), lambda value: value == "second")
         await (put.cancel() if is_cancelled else put.fails("unknown"))
     fault.end()
-    await outlast_ttl()
     await outlast_ttl()
     assert not await session.lost() and await stage.cluster.keys(stage.name) == keys
 
