@@ -338,8 +338,13 @@ impl Driver {
         let core = Arc::clone(&self.client.core);
         let (pool, member_id) = (self.request.pool.clone(), self.request.member_id.clone());
         let request = HeartbeatRequest { pool, member_id, released, declined, leaving };
+        let interval = self.shared.state.lock().membership.interval();
         // A silent gateway must leave time to try another before the lease ends.
-        let allowed = self.shared.state.lock().membership.interval().min(core.options.attempt_timeout);
+        let least = interval.min(core.options.attempt_timeout);
+        // Attempts get longer only within a call, and a long lease must outlast slow responses.
+        let spare = (self.lease.saturating_sub(interval) / 2).min(core.options.call_timeout);
+        // Leaving is given up between heartbeats.
+        let allowed = if leaving { least } else { least.max(spare) };
         Box::pin(async move {
             let send = |link: Link, request| async move {
                 let sent = Instant::now();
