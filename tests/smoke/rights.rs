@@ -1,24 +1,27 @@
 //! Tokens that are limited to prefixes.
 
 use evenkeel_client::v1::Consistency;
-use evenkeel_client::{Client, Expect, ListQuery, Operation, Options, WatchQuery};
-use evenkeel_harness::{Cluster, Secured, Spec, WAIT_TIMEOUT, shell};
+use evenkeel_client::{Client, Expect, JoinOptions, ListQuery, Operation, Options, WatchQuery};
+use evenkeel_harness::{Cluster, Secured, WAIT_TIMEOUT, relaxed, shell};
 use http::Method;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_token_reaches_only_its_prefixes_on_every_path() {
     let secured = Secured::new().await;
     secured.add_token("shop", "write --prefix shop. --prefix orders/ --read-prefix config.").await;
-    let cluster = Cluster::start(Spec::new(1, 1).secured(&secured)).await;
+    let cluster = Cluster::start(relaxed(1, 1).secured(&secured)).await;
     let mut options = Options::new([format!("127.0.0.1:{}", cluster.ports.gateways[0][0])]);
     (options.tls, options.token) = (Some(secured.tls(None)), Some(secured.token("shop")));
+    options.call_timeout = WAIT_TIMEOUT;
     let client = Client::new(options).unwrap();
     let watch =
         |prefix: &'static str| client.watch(WatchQuery { prefix: prefix.into(), ..WatchQuery::default() });
     for (key, may_read, may_write) in
         [("shop.a", true, true), ("config.a", true, false), ("shop", false, false)]
     {
-        cluster.client().lock(key).await.unwrap().release().await.unwrap();
+        let mut holder = JoinOptions::new(key, 1, "admin");
+        holder.timeout = WAIT_TIMEOUT;
+        cluster.client().lock_with(holder).await.unwrap().release().await.unwrap();
         let reads = [
             client.get(key, Consistency::Stale).await.err(),
             client.get_with_ttl(key, Consistency::Linearizable).await.err(),
@@ -82,7 +85,7 @@ async fn a_token_reaches_only_its_prefixes_on_every_path() {
     };
     cluster.client().put("config.a", "1", None).await.unwrap();
     for (line, code, said, unsaid) in [
-        ("lock orders:nightly -- evenkeel put orders/1 fenced", 0, "", "error"),
+        ("lock orders:nightly --timeout 2m -- evenkeel put orders/1 fenced", 0, "", "error"),
         ("pools describe orders:nightly", 0, "orders:nightly", "error"),
         ("lock orders/nightly -- true", 2, ": in place of /", "limited"),
         ("lock nightly -- true", 4, ": stands for /", "again"),
