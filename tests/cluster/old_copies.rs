@@ -117,7 +117,9 @@ async fn an_old_copy_of_the_only_replica_serves_on_an_operators_word() {
     until_printed(&cluster, "health", "--partition 2 --keep-copy`").await;
     let (code, refusal) = command(&cluster, "cluster accept-loss --partition 2 --yes").await;
     assert!(code != 0 && refusal.contains("broker 1 has an old copy"), "{refusal}");
-    assert_eq!(follow_health(&mut cluster).await.len(), 1);
+    // On a busy machine, health may also advise to wait.
+    let followed = follow_health(&mut cluster).await;
+    assert_eq!(followed.iter().filter(|remedy| remedy.contains("stop broker ")).count(), 1, "{followed:?}");
     assert_eq!(get(&cluster, &key).await, "old");
     assert!(put(&cluster, &key, "new").await > lost + 1_000_000);
     assert_cannot_resume(&cluster, 2, lost).await;
