@@ -105,17 +105,20 @@ pub fn another_broker_1(cluster: &Cluster, folder: &std::path::Path) -> Process 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_duplicate_node_id_is_reported_without_a_map() {
     let cluster = Cluster::start(Spec::new(3, 1).broker("cluster.version_max", "0.2")).await;
-    let folder = tempfile::tempdir().unwrap();
-    let mut second = another_broker_1(&cluster, folder.path());
-    assert_eq!(second.ended().await.code(), Some(2));
-    assert!(second.log().contains("cluster.node_id = 1 is in use"), "{}", second.log());
-    for other in [0, 2] {
-        wait_until(&format!("broker {other} to notice"), async || {
-            let log = &cluster.brokers[other];
-            if log.log().contains("two processes run as broker 1") { Ok(()) } else { Err(log.log_tail()) }
-        })
-        .await;
-    }
+    // One peer's refusal makes the duplicate exit, so a peer that stalls may miss it.
+    wait_until("both others to notice", async || {
+        let folder = tempfile::tempdir().unwrap();
+        let mut second = another_broker_1(&cluster, folder.path());
+        assert_eq!(second.ended().await.code(), Some(2));
+        assert!(second.log().contains("cluster.node_id = 1 is in use"), "{}", second.log());
+        for other in [&cluster.brokers[0], &cluster.brokers[2]] {
+            if !other.log().contains("two processes run as broker 1") {
+                return Err(other.log_tail());
+            }
+        }
+        Ok(())
+    })
+    .await;
 }
 
 /// (broker, partition) → role and health.
