@@ -1,0 +1,61 @@
+package evenkeel.client;
+
+import java.util.function.BiConsumer;
+
+/** One request to one gateway. It ends once. */
+final class Attempt<T> {
+  final Address address;
+  final Credentials.Identity identity;
+  final long began = Time.now();
+  final long deadline;
+
+  /** Whether the request may have left this process. */
+  volatile boolean isSent;
+
+  /** Set by whoever sends it. */
+  Runnable abort = () -> {};
+
+  private final BiConsumer<Attempt<T>, T> succeeded;
+  private final BiConsumer<Attempt<T>, Failure> failed;
+  private boolean isOver;
+
+  Attempt(
+      Address address,
+      Credentials.Identity identity,
+      long timeout,
+      BiConsumer<Attempt<T>, T> succeeded,
+      BiConsumer<Attempt<T>, Failure> failed) {
+    this.address = address;
+    this.identity = identity;
+    this.deadline = began + timeout;
+    this.succeeded = succeeded;
+    this.failed = failed;
+  }
+
+  long left() {
+    return Math.max(deadline - Time.now(), 1);
+  }
+
+  boolean isOver() {
+    return isOver;
+  }
+
+  void succeed(T response) {
+    if (!isOver) {
+      isOver = true;
+      succeeded.accept(this, response);
+    }
+  }
+
+  void fail(Failure failure) {
+    if (!isOver) {
+      isOver = true;
+      failed.accept(this, failure);
+    }
+  }
+
+  void cancel() {
+    isOver = true;
+    abort.run();
+  }
+}

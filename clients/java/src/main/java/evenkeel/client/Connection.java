@@ -1,0 +1,166 @@
+package evenkeel.client;
+
+import static java.util.concurrent.TimeUnit.MILLISECONDS;
+import static java.util.concurrent.TimeUnit.SECONDS;
+
+import com.google.protobuf.MessageLite;
+import io.grpc.Attributes;
+import io.grpc.CallOptions;
+import io.grpc.ClientCall;
+import io.grpc.ClientStreamTracer;
+import io.grpc.ConnectivityState;
+import io.grpc.InsecureChannelCredentials;
+import io.grpc.ManagedChannel;
+import io.grpc.Metadata;
+import io.grpc.MethodDescriptor;
+import io.grpc.Status;
+import io.netty.channel.ChannelOption;
+import io.netty.channel.socket.nio.NioSocketChannel;
+import java.util.Objects;
+import org.jspecify.annotations.Nullable;
+
+/**
+ * A channel to one gateway. It is replaced rather than reconnected, since gRPC would back off for
+ * minutes.
+ */
+final class Connection {
+  private static final Metadata.Key<String> AUTHORIZATION =
+      Metadata.Key.of("authorization", Metadata.ASCII_STRING_MARSHALLER);
+  private static final Metadata.Key<String> CONFIRMS_OFFERS =
+      Metadata.Key.of("evenkeel-confirms-offers", Metadata.ASCII_STRING_MARSHALLER);
+  private static final int MESSAGE_BYTES_MAX = 64 << 20;
+  private static final int CONNECT_MILLIS = 2_000;
+
+  /** The shortest interval that grpc-java allows. Watches notice silence sooner by themselves. */
+  private static final int PING_SECONDS = 10;
+
+  /**
+   * How old a channel must be before another is tried in its place, if it has failed or if it is
+   * silent.
+   */
+  private static final long FAILED_AGE_MIN = 250;
+
+  private static final long SILENT_AGE_MIN = 5_000;
+
+  final ManagedChannel channel;
+  private final @Nullable Tls tls;
+  private final long created = Time.now();
+  private long lastHeard = -1;
+  private boolean isSilent;
+
+  Connection(Loop loop, Address address, @Nullable Tls tls) {
+    this.tls = tls;
+    channel =
+        Resolver.channelTo(
+                address, tls == null ? InsecureChannelCredentials.create() : tls.forGrpc, loop)
+            .overrideAuthority((tls == null ? address : tls.expected(address)).toString())
+            .eventLoopGroup(loop.events)
+            .channelFactory(NioSocketChannel::new)
+            .executor(loop::execute)
+            .offloadExecutor(loop::execute)
+            .withOption(ChannelOption.CONNECT_TIMEOUT_MILLIS, CONNECT_MILLIS)
+            .maxInboundMessageSize(MESSAGE_BYTES_MAX)
+            .keepAliveTime(PING_SECONDS, SECONDS)
+            .keepAliveTimeout(PING_SECONDS / 2, SECONDS)
+            .disableRetry()
+            .build();
+  }
+
+  boolean serves(Credentials.Identity identity) {
+    long age = Time.now() - created;
+    boolean hasFailed = channel.getState(false) == ConnectivityState.TRANSIENT_FAILURE;
+    return Objects.equals(tls, identity.tls())
+        && !(hasFailed && age > FAILED_AGE_MIN)
+        && !(isSilent && age > SILENT_AGE_MIN);
+  }
+
+  void heard() {
+    lastHeard = Time.now();
+    isSilent = false;
+  }
+
+  /**
+   * Something that was awaited since this instant has not come. Behind a load balancer, a new
+   * connection may help.
+   */
+  void missedSince(long instant) {
+    isSilent = lastHeard < instant;
+  }
+
+  <T> ClientCall<MessageLite, T> start(
+      MethodDescriptor<MessageLite, T> method,
+      CallOptions options,
+      Credentials.Identity identity,
+      ClientCall.Listener<T> listener) {
+    var headers = new Metadata();
+    if (identity.authorization() != null) {
+      headers.put(AUTHORIZATION, identity.authorization());
+    }
+    if (method.equals(Methods.JOIN)) {
+      headers.put(CONFIRMS_OFFERS, "true");
+    }
+    ClientCall<MessageLite, T> call = channel.newCall(method, options);
+    call.start(listener, headers);
+    return call;
+  }
+
+  <T> void send(MethodDescriptor<MessageLite, T> method, MessageLite request, Attempt<T> attempt) {
+    CallOptions options =
+        CallOptions.DEFAULT
+            .withDeadlineAfter(attempt.left(), MILLISECONDS)
+            .withStreamTracerFactory(new SentTracer(attempt));
+    ClientCall<MessageLite, T> call =
+        start(
+            method,
+            options,
+            attempt.identity,
+            new ClientCall.Listener<T>() {
+              private @Nullable T response;
+
+              @Override
+              public void onMessage(T message) {
+                response = message;
+              }
+
+              @Override
+              public void onClose(Status status, Metadata trailers) {
+                if (status.isOk() && response != null) {
+                  heard();
+                  attempt.succeed(response);
+                  return;
+                }
+                Failure failure = Failure.of(status, trailers, method);
+                if (!failure.reason().isEmpty()) {
+                  heard();
+                } else if (failure.code() == Status.Code.DEADLINE_EXCEEDED) {
+                  missedSince(attempt.began);
+                }
+                attempt.fail(failure);
+              }
+            });
+    attempt.abort = () -> call.cancel("abandoned", null);
+    call.request(2);
+    call.sendMessage(request);
+    call.halfClose();
+  }
+
+  /** gRPC creates a stream only on a connection that is established. A status cannot tell that. */
+  private static final class SentTracer extends ClientStreamTracer.Factory {
+    private final Attempt<?> attempt;
+
+    SentTracer(Attempt<?> attempt) {
+      this.attempt = attempt;
+    }
+
+    @Override
+    public ClientStreamTracer newClientStreamTracer(
+        ClientStreamTracer.StreamInfo info, Metadata headers) {
+      return new ClientStreamTracer() {
+        @Override
+        public void streamCreated(Attributes transport, Metadata sent) {
+          attempt.isSent = true;
+        }
+      };
+    }
+  }
+}

@@ -1,0 +1,18 @@
+package evenkeel.client;
+
+/** What the attempts of one write may have done. It outlives a call that is abandoned. */
+final class Doubt {
+  /** When the first attempt was sent that may have been applied. */
+  long since = Time.NEVER;
+
+  /** The write has an older form, which can be sent under the same request id. */
+  boolean hasFallback;
+
+  boolean exists() {
+    return since != Time.NEVER;
+  }
+
+  void add(Attempt<?> attempt) {
+    since = Math.min(since, attempt.began);
+  }
+}

@@ -1,0 +1,52 @@
+package evenkeel.client;
+
+import java.util.concurrent.CompletableFuture;
+
+/**
+ * When a lease ends. Any thread may ask, and reads the clock: after a pause of the JVM, timers are
+ * late.
+ */
+final class Expiry {
+  /** Completes on the loop. */
+  final CompletableFuture<Void> ended = new CompletableFuture<>();
+
+  private final Loop loop;
+  private long deadline = Time.NEVER;
+  private Loop.Timer timer = Loop.Timer.NONE;
+
+  Expiry(Loop loop) {
+    this.loop = loop;
+  }
+
+  synchronized long left() {
+    return Math.max(deadline - Time.now(), 0);
+  }
+
+  boolean isOver() {
+    return left() == 0;
+  }
+
+  /** Does nothing to a lease that is over. */
+  void moveTo(long instant) {
+    synchronized (this) {
+      deadline = isOver() ? 0 : instant;
+    }
+    timer.cancel();
+    if (isOver()) {
+      ended.complete(null);
+    } else {
+      timer = loop.schedule(left(), this::end);
+    }
+  }
+
+  void end() {
+    moveTo(0);
+  }
+
+  /** Implements {@link Lease#whenLost}. */
+  CompletableFuture<Void> whenOver() {
+    var over = new CompletableFuture<Void>();
+    Futures.after(ended, () -> loop.callBack(() -> over.complete(null)));
+    return over;
+  }
+}

@@ -1,0 +1,146 @@
+package evenkeel.client;
+
+import com.google.protobuf.InvalidProtocolBufferException;
+import evenkeel.rpc.ErrorDetails;
+import evenkeel.v1.RecordsOuterClass.WriteError;
+import io.grpc.Metadata;
+import io.grpc.MethodDescriptor;
+import io.grpc.Status;
+import java.time.Duration;
+import java.util.Map;
+import java.util.Objects;
+import java.util.Set;
+import org.jspecify.annotations.Nullable;
+
+/**
+ * Why an attempt has failed, and what follows from that.
+ *
+ * @param reason empty unless Evenkeel sent it
+ * @param retryAfter 0 unless Evenkeel asked for a retry
+ */
+record Failure(
+    Status.Code code,
+    String message,
+    String reason,
+    Map<String, String> metadata,
+    long retryAfter) {
+  private static final Metadata.Key<byte[]> DETAILS =
+      Metadata.Key.of("grpc-status-details-bin", Metadata.BINARY_BYTE_MARSHALLER);
+  private static final Set<Status.Code> TRANSIENT =
+      Set.of(
+          Status.Code.UNAVAILABLE,
+          Status.Code.DEADLINE_EXCEEDED,
+          Status.Code.ABORTED,
+          Status.Code.CANCELLED);
+
+  static final Failure SILENCE =
+      new Failure(Status.Code.DEADLINE_EXCEEDED, "no response", "", Map.of(), 0);
+
+  static Failure broken(String message) {
+    return new Failure(Status.Code.UNAVAILABLE, message, "", Map.of(), 0);
+  }
+
+  static Failure of(WriteError error) {
+    long retryAfter = error.hasRetryAfterMs() ? Math.max(error.getRetryAfterMs(), 1) : 0;
+    Status.Code code = Status.fromCodeValue(error.getCode()).getCode();
+    return new Failure(
+        code, error.getMessage(), error.getReason(), error.getMetadataMap(), retryAfter);
+  }
+
+  static Failure of(Status status, Metadata trailers, MethodDescriptor<?, ?> method) {
+    if (status.isOk()) {
+      return broken("the gateway ended the call without a response");
+    }
+    String message = Objects.requireNonNullElse(status.getDescription(), "");
+    Failure failure = withDetails(status.getCode(), message, trailers.get(DETAILS));
+    // Older gateways send no details for a method that they do not know, or demand their highest
+    // role for it.
+    if (failure.reason.equals("UNKNOWN_METHOD")
+        || (failure.reason.isEmpty()
+            && failure.code == Status.Code.UNIMPLEMENTED
+            && message.isEmpty())
+        || ("operate".equals(failure.metadata.get("needs")) && !method.equals(Methods.COLOCATE))) {
+      String tooOld = "the gateway is too old for " + method.getFullMethodName() + "; upgrade it";
+      return new Failure(Status.Code.UNIMPLEMENTED, tooOld, "CLUSTER_VERSION_TOO_LOW", Map.of(), 0);
+    }
+    if (!failure.reason.isEmpty()) {
+      return failure;
+    }
+    boolean isTooLarge =
+        failure.code == Status.Code.OUT_OF_RANGE && message.contains("length too large");
+    String described =
+        failure.code + " " + message + (status.getCause() == null ? "" : ": " + status.getCause());
+    return new Failure(failure.code, described, isTooLarge ? "MESSAGE_TOO_LARGE" : "", Map.of(), 0);
+  }
+
+  private static Failure withDetails(Status.Code code, String message, byte @Nullable [] details) {
+    var info = ErrorDetails.ErrorInfo.getDefaultInstance();
+    long retryAfter = 0;
+    try {
+      for (var detail :
+          ErrorDetails.Status.parseFrom(details == null ? new byte[0] : details).getDetailsList()) {
+        if (detail.getTypeUrl().endsWith("/google.rpc.ErrorInfo")) {
+          var found = ErrorDetails.ErrorInfo.parseFrom(detail.getValue());
+          info = found.getDomain().equals("evenkeel") ? found : info;
+        } else if (detail.getTypeUrl().endsWith("/google.rpc.RetryInfo")) {
+          var delay = ErrorDetails.RetryInfo.parseFrom(detail.getValue()).getRetryDelay();
+          retryAfter =
+              Math.max(
+                  Time.millis(Duration.ofSeconds(delay.getSeconds()))
+                      + delay.getNanos() / 1_000_000,
+                  1);
+        }
+      }
+    } catch (InvalidProtocolBufferException notEvenkeels) {
+      return new Failure(code, message, "", Map.of(), 0);
+    }
+    return new Failure(code, message, info.getReason(), info.getMetadataMap(), retryAfter);
+  }
+
+  boolean isTransient() {
+    return reason.isEmpty()
+        || retryAfter > 0
+        || TRANSIENT.contains(code)
+        || reason.equals("SLOW_WATCHER");
+  }
+
+  boolean isOverload() {
+    return code == Status.Code.RESOURCE_EXHAUSTED && !reason.isEmpty();
+  }
+
+  boolean isTooOld() {
+    return reason.equals("CLUSTER_VERSION_TOO_LOW");
+  }
+
+  /** Whether the request itself was judged, so that every attempt had the same result. */
+  boolean isVerdict() {
+    return !reason.isEmpty()
+        && (code == Status.Code.FAILED_PRECONDITION || code == Status.Code.INVALID_ARGUMENT);
+  }
+
+  /** Whether the attempt certainly wrote nothing, although it was sent. */
+  boolean didNothing() {
+    return !reason.isEmpty()
+        && !reason.equals("OUTCOME_UNKNOWN")
+        && !reason.equals("BROKER_MISBEHAVED");
+  }
+
+  RefusedException refusal() {
+    return switch (reason) {
+      case "PRECONDITION_FAILED" -> new PreconditionFailedException(message, reason, metadata);
+      case "FENCED" -> new FencedException(message, reason, metadata);
+      case "POSITION_NOT_AVAILABLE" -> new PositionNotAvailableException(message, reason, metadata);
+      case "CLUSTER_VERSION_TOO_LOW" -> new TooOldException(message, reason, metadata);
+      default ->
+          switch (code) {
+            case INVALID_ARGUMENT, OUT_OF_RANGE ->
+                new InvalidArgumentException(message, reason, metadata);
+            case UNAUTHENTICATED -> new UnauthenticatedException(message, reason, metadata);
+            case PERMISSION_DENIED -> new PermissionDeniedException(message, reason, metadata);
+            case NOT_FOUND -> new NotFoundException(message, reason, metadata);
+            case RESOURCE_EXHAUSTED -> new OverloadedException(message, reason, metadata);
+            default -> new RefusedException(message, reason, metadata);
+          };
+    };
+  }
+}

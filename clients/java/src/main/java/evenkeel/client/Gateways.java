@@ -1,0 +1,120 @@
+package evenkeel.client;
+
+import com.google.protobuf.MessageLite;
+import evenkeel.v1.RecordsOuterClass.RequestId;
+import evenkeel.v3.RecordsOuterClass.WriteRequest;
+import evenkeel.v3.RecordsOuterClass.WriteResponse;
+import io.grpc.ManagedChannel;
+import io.grpc.MethodDescriptor;
+import java.security.SecureRandom;
+import java.util.ArrayDeque;
+import java.util.ArrayList;
+import java.util.Deque;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.function.Consumer;
+
+/** A client's way to the cluster: its connections, and the calls on them. */
+final class Gateways {
+  /** Occasional writers keep no stream open. It takes this many writes in flight. */
+  private static final int WRITES_FOR_A_STREAM = 8;
+
+  private static final SecureRandom RANDOM = new SecureRandom();
+
+  final Loop loop;
+  final Credentials credentials;
+  final Rotation rotation;
+  final Admission admission;
+  final long attemptTimeout;
+  private final Map<Address, Connection> connections = new HashMap<>();
+  private final Map<Address, WriteStream> streams = new HashMap<>();
+
+  /** Channels that were replaced, and still finish their calls. */
+  private final List<ManagedChannel> retired = new ArrayList<>();
+
+  /**
+   * A client id has one write in flight, so there are as many as there have been concurrent writes.
+   */
+  private final Deque<RequestId> idleIds = new ArrayDeque<>();
+
+  private int writes;
+
+  Gateways(Loop loop, Credentials credentials, List<Address> addresses, long attemptTimeout) {
+    this.loop = loop;
+    this.credentials = credentials;
+    this.rotation = new Rotation(addresses);
+    this.admission = new Admission(loop.timeout);
+    this.attemptTimeout = attemptTimeout;
+  }
+
+  <T> Call<T> call(MethodDescriptor<MessageLite, T> method, MessageLite request) {
+    return call(
+        method, request, attempt -> connection(attempt.address).send(method, request, attempt));
+  }
+
+  private <T> Call<T> call(
+      MethodDescriptor<MessageLite, T> method, MessageLite request, Consumer<Attempt<T>> sender) {
+    return new Call<>(loop, credentials, rotation, method.getFullMethodName(), sender)
+        .attemptsOf(attemptTimeout)
+        .carrying(request.getSerializedSize());
+  }
+
+  /** As a call of {@code WRITE_V2}, but on a shared stream if many callers are writing. */
+  Call<WriteResponse> write(WriteRequest request) {
+    return call(
+        Methods.WRITE_V2,
+        request,
+        attempt -> {
+          Connection connection = connection(attempt.address);
+          if (writes < WRITES_FOR_A_STREAM
+              || !WriteStream.canCarry(request)
+              || !stream(connection, attempt).offer(request, attempt)) {
+            connection.send(Methods.WRITE_V2, request, attempt);
+          }
+        });
+  }
+
+  Connection connection(Address address) {
+    Connection connection = connections.get(address);
+    if (connection == null || !connection.serves(credentials.current)) {
+      if (connection != null) {
+        retired.removeIf(ManagedChannel::isTerminated);
+        retired.add(connection.channel.shutdown());
+      }
+      connection = new Connection(loop, address, credentials.current.tls());
+      connections.put(address, connection);
+    }
+    return connection;
+  }
+
+  /** The id for one write and all its attempts. */
+  RequestId borrowId() {
+    writes++;
+    RequestId last =
+        idleIds.isEmpty()
+            ? RequestId.newBuilder().setClientId(RANDOM.nextLong() | 1).build()
+            : idleIds.pop();
+    return last.toBuilder().setSequence(last.getSequence() + 1).build();
+  }
+
+  /** Its write will not be sent again. */
+  void returnId(RequestId id) {
+    writes--;
+    idleIds.push(id);
+  }
+
+  void disconnect() {
+    connections.values().forEach(connection -> connection.channel.shutdownNow());
+    retired.forEach(ManagedChannel::shutdownNow);
+  }
+
+  private WriteStream stream(Connection connection, Attempt<?> attempt) {
+    WriteStream stream = streams.get(attempt.address);
+    if (stream == null || stream.needsSuccessor(connection, attempt.identity)) {
+      stream = new WriteStream(loop, connection, attempt.identity);
+      streams.put(attempt.address, stream);
+    }
+    return stream;
+  }
+}

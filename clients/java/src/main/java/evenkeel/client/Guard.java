@@ -1,0 +1,60 @@
+package evenkeel.client;
+
+import io.grpc.Status;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.stream.Stream;
+
+/**
+ * A key lock, which each batch through it first checks.
+ *
+ * @param mayUpdate the cluster knows it as a lock, so its revision outlasts an update
+ */
+record Guard(Bytes key, Revision revision, boolean mayUpdate) {
+  List<Operation> protect(List<Operation> operations) {
+    Operation check = Operation.check(key).ifRevision(revision);
+    return Stream.concat(Stream.of(check), operations.stream().map(this::keepTtl)).toList();
+  }
+
+  /** The error of a protected batch, in terms of the caller's operations. */
+  static EvenkeelException explain(EvenkeelException error) {
+    if (!(error instanceof RefusedException refused)
+        || !refused.metadata().containsKey("operation")) {
+      return error;
+    }
+    Map<String, String> metadata = new HashMap<>(refused.metadata());
+    int index = Integer.parseInt(metadata.get("operation"));
+    if (index == 0 && refused instanceof PreconditionFailedException) {
+      return new FencedException(
+          "the lock has expired or passed on; nothing was written", "FENCED", Map.of());
+    }
+    metadata.put("operation", String.valueOf(Math.max(index - 1, 0)));
+    Status.Code code =
+        refused instanceof InvalidArgumentException
+            ? Status.Code.INVALID_ARGUMENT
+            : Status.Code.UNKNOWN;
+    return new Failure(code, String.valueOf(refused.getMessage()), refused.reason(), metadata, 0)
+        .refusal();
+  }
+
+  private Operation keepTtl(Operation operation) {
+    if (!operation.key.equals(key) || !operation.makesRevision()) {
+      return operation;
+    }
+    if (operation.ttl != null
+        || (operation.kind != Operation.Kind.PUT && operation.kind != Operation.Kind.UPDATE)) {
+      throw new RefusedException(
+          "'" + key + "' is the lock itself; put only a value, without a TTL",
+          "KEY_LOCKED",
+          Map.of());
+    }
+    if (!mayUpdate) {
+      String message =
+          "a lock's value can change only if it was taken at cluster version 0.5; take it again"
+              + " there";
+      throw new TooOldException(message, "CLUSTER_VERSION_TOO_LOW", Map.of());
+    }
+    return operation.as(Operation.Kind.UPDATE);
+  }
+}

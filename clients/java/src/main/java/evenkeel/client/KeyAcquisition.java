@@ -1,0 +1,89 @@
+package evenkeel.client;
+
+import static java.util.concurrent.CompletableFuture.completedFuture;
+import static java.util.concurrent.CompletableFuture.failedFuture;
+
+import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
+import org.jspecify.annotations.Nullable;
+
+/**
+ * Waits for a key lock. A keeper that it gives up deletes the record, if it turns out to have one.
+ */
+final class KeyAcquisition extends Acquisition<Keeper.Taken> {
+  /** A waiter tries again after this long, even if it has observed nothing. */
+  private static final long OBSERVE_MILLIS = 60_000;
+
+  private final RecordCalls records;
+  private final Bytes key;
+  private final Bytes value;
+  private @Nullable Keeper keeper;
+
+  KeyAcquisition(RecordCalls records, Bytes key, Bytes value, LockOptions options) {
+    super(records.gateways.loop, key.toString(), options);
+    this.records = records;
+    this.key = key;
+    this.value = value;
+  }
+
+  @Override
+  CompletableFuture<Keeper.Taken> contend() {
+    keeper = new Keeper(records, options.ttl);
+    var taken = new CompletableFuture<Keeper.Taken>();
+    take(keeper, taken);
+    return taken;
+  }
+
+  /** An attempt in doubt is settled before the next, so that they do not pile up in an outage. */
+  @Override
+  CompletableFuture<Void> withdraw() {
+    return keeper == null ? completedFuture(null) : keeper.release();
+  }
+
+  private void take(Keeper current, CompletableFuture<Keeper.Taken> taken) {
+    Futures.on(
+        Futures.start(() -> current.take(key, value, callTimeout(), self)),
+        lock -> {
+          if (current.expiry.left() < options.ttl / 3) {
+            taken.completeExceptionally(
+                new UnavailableException("the lock ran out as it was acquired; raise its TTL"));
+          } else {
+            taken.complete(lock);
+          }
+        },
+        error -> {
+          if (!(error instanceof PreconditionFailedException)) {
+            taken.completeExceptionally(error);
+          } else if (left() == 0) {
+            taken.completeExceptionally(timedOut());
+          } else {
+            Futures.on(vacancy(), free -> take(current, taken), taken::completeExceptionally);
+          }
+        });
+  }
+
+  /** Completes when another attempt is worthwhile. */
+  private CompletableFuture<Void> vacancy() {
+    var leaders = new Subscription<>(records.gateways, Source.leaders(key));
+    leaders.open();
+    return untilVacant(leaders, Time.now() + Math.min(left(), OBSERVE_MILLIS))
+        .whenComplete((free, error) -> Loop.release(leaders))
+        // A gateway of release 0.4.0 has no observers.
+        .exceptionallyCompose(
+            error ->
+                Futures.cause(error) instanceof TooOldException
+                    ? loop.sleep(Math.min(Time.backoff(6), left()), self)
+                    : failedFuture(error));
+  }
+
+  private CompletableFuture<Void> untilVacant(
+      Subscription<?, Optional<Leader>> leaders, long until) {
+    return leaders
+        .poll(until - Time.now(), self)
+        .thenCompose(
+            observed ->
+                observed.flatMap(leader -> leader).isPresent()
+                    ? untilVacant(leaders, until)
+                    : completedFuture(null));
+  }
+}

@@ -1,0 +1,362 @@
+package evenkeel.client;
+
+import static java.util.Objects.requireNonNull;
+import static java.util.concurrent.CompletableFuture.failedFuture;
+import static java.util.concurrent.TimeUnit.MILLISECONDS;
+
+import io.netty.channel.EventLoop;
+import io.netty.channel.nio.NioEventLoopGroup;
+import io.netty.util.concurrent.FastThreadLocalThread;
+import java.util.HashSet;
+import java.util.LinkedHashSet;
+import java.util.List;
+import java.util.Set;
+import java.util.concurrent.Callable;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CompletionException;
+import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.ExecutionException;
+import java.util.concurrent.ExecutorService;
+import java.util.concurrent.Executors;
+import java.util.concurrent.Future;
+import java.util.concurrent.RejectedExecutionException;
+import java.util.concurrent.ThreadFactory;
+import org.jspecify.annotations.Nullable;
+
+/**
+ * A client's threads. One event loop owns the connections and all state, so that needs no locks. It
+ * never blocks and never runs the application's code: callbacks, files and name lookups have pools
+ * that grow as needed.
+ */
+final class Loop {
+  /**
+   * What a public method does on the loop. Its future must complete once the caller is cancelled.
+   */
+  interface Action<T> {
+    CompletableFuture<T> start(Caller caller);
+  }
+
+  /** What closing the client releases. */
+  interface Resource {
+    /** Completes when there is nothing left to release. It may be called again. */
+    CompletableFuture<Void> release();
+
+    /** The client ends before the release has. */
+    default void abort() {}
+
+    /** Whether the application can no longer reach it. */
+    default boolean isAbandoned() {
+      return false;
+    }
+  }
+
+  private enum State {
+    OPEN,
+    RELEASING,
+    CLOSED
+  }
+
+  private static final long SHUTDOWN_MILLIS = 2_000;
+
+  final long timeout;
+  final EventLoop events;
+  private final ExecutorService callbacks =
+      Executors.newCachedThreadPool(daemons("evenkeel-callback"));
+  private final ExecutorService blocking = Executors.newCachedThreadPool(daemons("evenkeel-io"));
+  private final CountDownLatch ended = new CountDownLatch(1);
+  private final Set<Caller> callers = new HashSet<>();
+  private final Set<Resource> resources = new LinkedHashSet<>();
+  private State state = State.OPEN;
+
+  Loop(long timeout) {
+    this.timeout = timeout;
+    ThreadFactory factory = loop -> daemons("evenkeel-loop").newThread(() -> runToEnd(loop));
+    events = new NioEventLoopGroup(1, factory).next();
+    everySecond(
+        () -> resources.stream().filter(Resource::isAbandoned).toList().forEach(Loop::release));
+  }
+
+  /**
+   * Blocks for an action. After an interrupt it still waits for the outcome, which then comes at
+   * once.
+   */
+  <T> T call(Action<T> action) {
+    var caller = new Caller();
+    if (Thread.currentThread().isInterrupted()) {
+      caller.cancel(interrupted());
+    }
+    CompletableFuture<T> outcome = start(action, caller);
+    try {
+      try {
+        return outcome.get();
+      } catch (InterruptedException e) {
+        execute(() -> caller.cancel(interrupted()));
+        Thread.currentThread().interrupt();
+        return outcome.join();
+      }
+    } catch (ExecutionException | CompletionException e) {
+      // The loop's stack tells the application nothing.
+      throw (EvenkeelException) requireNonNull(e.getCause()).fillInStackTrace();
+    }
+  }
+
+  <T> CompletableFuture<T> submit(Action<T> action) {
+    var caller = new Caller();
+    CompletableFuture<T> outcome = start(action, caller);
+    var promise = new Promise<>(caller, outcome);
+    Futures.after(outcome, () -> callBack(promise::settle));
+    return promise;
+  }
+
+  /** Implements {@link Handle#close}. */
+  void close(Resource resource) {
+    try {
+      call(caller -> awaitRelease(resource, caller));
+    } catch (ClosedException releasedWithTheClient) {
+      // Nothing is left to do.
+    }
+  }
+
+  /** Implements {@link Handle#closeAsync}. */
+  CompletableFuture<Void> closeAsync(Resource resource) {
+    return submit(caller -> awaitRelease(resource, caller))
+        .exceptionally(releasedWithTheClient -> null);
+  }
+
+  /**
+   * Begins to release everything. After that, or the timeout, it ends all calls, disconnects and
+   * stops.
+   */
+  void shutDown(Runnable disconnect) {
+    execute(
+        () -> {
+          if (state == State.OPEN) {
+            state = State.RELEASING;
+            CompletableFuture<Void> released =
+                Futures.all(List.copyOf(resources).stream().map(Resource::release));
+            schedule(timeout, () -> released.complete(null));
+            Futures.after(released, () -> execute(() -> stop(disconnect)));
+          }
+        });
+  }
+
+  /** Waits for {@link #shutDown}. An interrupt only ends the wait. */
+  void awaitEnd() {
+    // The release of locks must not depend on whether the thread was interrupted before.
+    boolean wasInterrupted = Thread.interrupted();
+    try {
+      if (!ended.await(timeout + 2 * SHUTDOWN_MILLIS, MILLISECONDS)) {
+        warn("the client is still closing", null);
+      }
+    } catch (InterruptedException e) {
+      wasInterrupted = true;
+    }
+    if (wasInterrupted) {
+      Thread.currentThread().interrupt();
+    }
+  }
+
+  /** Runs a task on the loop. Returns false if that has ended. */
+  boolean execute(Runnable task) {
+    try {
+      events.execute(task);
+      return true;
+    } catch (RejectedExecutionException e) {
+      return false;
+    }
+  }
+
+  Timer schedule(long delay, Runnable task) {
+    Future<?> scheduled = events.schedule(task, delay, MILLISECONDS);
+    return () -> scheduled.cancel(false);
+  }
+
+  /** A task that has been scheduled. */
+  interface Timer {
+    Timer NONE = () -> {};
+
+    void cancel();
+  }
+
+  void everySecond(Runnable task) {
+    execute(
+        () ->
+            schedule(
+                1000,
+                () -> {
+                  everySecond(task);
+                  task.run();
+                }));
+  }
+
+  CompletableFuture<Void> sleep(long delay, Caller caller) {
+    var slept = new CompletableFuture<Void>();
+    Timer timer = schedule(delay, () -> slept.complete(null));
+    caller.onCancel(
+        cause -> {
+          timer.cancel();
+          slept.completeExceptionally(cause);
+        });
+    return slept;
+  }
+
+  /** Runs the application's code. */
+  void callBack(Runnable callback) {
+    try {
+      callbacks.execute(callback);
+    } catch (RejectedExecutionException loopHasEnded) {
+      callback.run();
+    }
+  }
+
+  /** Runs work that blocks. The future completes on the loop. */
+  <T> CompletableFuture<T> offload(Callable<T> work) {
+    var done = new CompletableFuture<T>();
+    blocking.execute(
+        () -> {
+          try {
+            T value = work.call();
+            execute(() -> done.complete(value));
+          } catch (Exception e) {
+            execute(() -> done.completeExceptionally(e));
+          }
+        });
+    return done;
+  }
+
+  /** A log handler is the application's code, and may block. */
+  void warn(String message, @Nullable Throwable cause) {
+    callBack(() -> Futures.LOG.log(System.Logger.Level.WARNING, message, cause));
+  }
+
+  /** Throws if the client is being closed. */
+  void hold(Resource resource) {
+    if (state != State.OPEN) {
+      throw closed();
+    }
+    resources.add(resource);
+  }
+
+  void drop(Resource resource) {
+    resources.remove(resource);
+  }
+
+  boolean isClosed() {
+    return state == State.CLOSED;
+  }
+
+  static ClosedException closed() {
+    return new ClosedException("the client is closed");
+  }
+
+  static void release(Resource resource) {
+    var unused = resource.release();
+  }
+
+  private <T> CompletableFuture<T> start(Action<T> action, Caller caller) {
+    var outcome = new CompletableFuture<T>();
+    boolean isRunning =
+        execute(
+            () -> {
+              callers.add(caller);
+              CompletableFuture<T> result =
+                  isClosed() ? failedFuture(closed()) : Futures.start(() -> action.start(caller));
+              Futures.after(
+                  result,
+                  () -> {
+                    callers.remove(caller);
+                    if (caller.claim()) {
+                      Futures.forward(result, outcome);
+                    } else if (!result.isCompletedExceptionally()
+                        && result.join() instanceof Handle unwanted) {
+                      var unused = unwanted.closeAsync();
+                    }
+                  });
+            });
+    return isRunning ? outcome : failedFuture(closed());
+  }
+
+  private CompletableFuture<Void> awaitRelease(Resource resource, Caller caller) {
+    var over = new CompletableFuture<Void>();
+    Futures.after(resource.release(), () -> over.complete(null));
+    Futures.after(over, schedule(timeout, () -> over.complete(null))::cancel);
+    caller.onCancel(cause -> over.complete(null));
+    return over;
+  }
+
+  private void stop(Runnable disconnect) {
+    state = State.CLOSED;
+    List.copyOf(callers).forEach(caller -> caller.cancel(closed()));
+    List.copyOf(resources).forEach(Resource::abort);
+    disconnect.run();
+    var unused = events.parent().shutdownGracefully(0, SHUTDOWN_MILLIS, MILLISECONDS);
+  }
+
+  private void runToEnd(Runnable loop) {
+    try {
+      loop.run();
+    } finally {
+      callbacks.shutdown();
+      blocking.shutdownNow();
+      ended.countDown();
+    }
+  }
+
+  private static CancelledException interrupted() {
+    return new CancelledException("the thread was interrupted");
+  }
+
+  private static ThreadFactory daemons(String name) {
+    return task -> {
+      Thread thread = new FastThreadLocalThread(task, name);
+      thread.setDaemon(true);
+      return thread;
+    };
+  }
+
+  /**
+   * Either the application completes it, which cancels the action, or it gets the action's result;
+   * never both.
+   */
+  private final class Promise<T> extends CompletableFuture<T> {
+    private final Caller caller;
+    private final CompletableFuture<T> outcome;
+
+    Promise(Caller caller, CompletableFuture<T> outcome) {
+      this.caller = caller;
+      this.outcome = outcome;
+    }
+
+    @Override
+    public boolean cancel(boolean mayInterrupt) {
+      return giveUp() && super.cancel(mayInterrupt);
+    }
+
+    @Override
+    public boolean complete(T value) {
+      return giveUp() && super.complete(value);
+    }
+
+    @Override
+    public boolean completeExceptionally(Throwable error) {
+      return giveUp() && super.completeExceptionally(error);
+    }
+
+    private boolean giveUp() {
+      if (!caller.abandon()) {
+        settle();
+        return false;
+      }
+      execute(() -> caller.cancel(new CancelledException("the call was cancelled")));
+      return true;
+    }
+
+    private void settle() {
+      try {
+        super.complete(outcome.join());
+      } catch (CompletionException e) {
+        super.completeExceptionally(Futures.cause(e));
+      }
+    }
+  }
+}

@@ -1,0 +1,95 @@
+package evenkeel.client;
+
+import static java.util.concurrent.CompletableFuture.completedFuture;
+
+import java.util.List;
+import java.util.concurrent.CompletableFuture;
+import org.jspecify.annotations.Nullable;
+
+/** Waits for the only shard of a pool. */
+final class PoolAcquisition extends Acquisition<PoolLock> {
+  private static final ShardHandler HOLDER =
+      new ShardHandler() {
+        @Override
+        public void load(Grant grant) {}
+
+        @Override
+        public void unload(Grant grant) {}
+
+        @Override
+        public boolean mayUnload(Grant grant) {
+          return false;
+        }
+      };
+
+  private final Gateways gateways;
+  private final MemberOptions join;
+  private @Nullable Worker worker;
+
+  PoolAcquisition(Gateways gateways, MemberOptions join, LockOptions options) {
+    super(gateways.loop, join.poolName(), options);
+    this.gateways = gateways;
+    this.join = join;
+  }
+
+  @Override
+  CompletableFuture<PoolLock> contend() {
+    // If it joined again, it would hold a lock that nobody uses.
+    var current = new Worker(gateways, join, HOLDER, /* rejoins= */ false);
+    worker = current;
+    return current
+        .start(callTimeout(), self)
+        .thenCompose(joined -> granted(current))
+        .thenCompose(
+            grant -> {
+              CompletableFuture<Void> raised =
+                  options.raisesFence
+                      ? grant.records.raiseFence(List.of(), callTimeout(), self)
+                      : completedFuture(null);
+              return raised.thenApply(
+                  done -> {
+                    if (grant.isLost()) {
+                      throw leaseEnded();
+                    }
+                    return new PoolLock(current, grant);
+                  });
+            });
+  }
+
+  /** The next member has another id, and need not wait for an outage to let this one leave. */
+  @Override
+  CompletableFuture<Void> withdraw() {
+    if (worker == null) {
+      return completedFuture(null);
+    }
+    CompletableFuture<Void> left = worker.release().copy();
+    loop.schedule(loop.timeout, () -> left.complete(null));
+    return left;
+  }
+
+  private CompletableFuture<Grant> granted(Worker current) {
+    var granted = new CompletableFuture<Grant>();
+    Runnable check =
+        () -> {
+          if (!current.owned().isEmpty()) {
+            granted.complete(current.owned().get(0));
+          } else if (left() == 0 && !current.hasGrants()) {
+            granted.completeExceptionally(timedOut());
+          }
+        };
+    current.onProgress(check);
+    Futures.after(granted, () -> current.onProgress(() -> {}));
+    Futures.after(granted, loop.schedule(left() + 1, check)::cancel);
+    Futures.on(
+        current.stopped,
+        done -> granted.completeExceptionally(leaseEnded()),
+        granted::completeExceptionally);
+    self.onCancel(granted::completeExceptionally);
+    check.run();
+    return granted;
+  }
+
+  private static UnavailableException leaseEnded() {
+    return new UnavailableException("the lease ended before the lock was held; try again");
+  }
+}

@@ -1,0 +1,171 @@
+package evenkeel.client;
+
+import static java.util.Objects.requireNonNull;
+import static java.util.concurrent.CompletableFuture.completedFuture;
+import static java.util.concurrent.CompletableFuture.failedFuture;
+
+import evenkeel.v1.PoolsOuterClass.Fence;
+import evenkeel.v1.PoolsOuterClass.RaiseFenceRequest;
+import evenkeel.v1.RecordsOuterClass.GetRequest;
+import evenkeel.v1.RecordsOuterClass.PartitionPosition;
+import evenkeel.v2.RecordsOuterClass.GetResponse;
+import evenkeel.v2.RecordsOuterClass.ListResponse;
+import evenkeel.v3.RecordsOuterClass.ListRequest;
+import java.util.HashSet;
+import java.util.List;
+import java.util.Map;
+import java.util.Optional;
+import java.util.Set;
+import java.util.concurrent.CompletableFuture;
+import java.util.function.Function;
+import java.util.function.LongFunction;
+import java.util.stream.Collectors;
+import org.jspecify.annotations.Nullable;
+
+/** The calls on records, with the fence and the key lock of whoever makes them. */
+final class RecordCalls {
+  /**
+   * Where a shard's owner has raised its fence. Its reads count only there, lest a late write
+   * outdate them.
+   */
+  private static final class Raised {
+    final Set<Integer> partitions = new HashSet<>();
+    boolean everywhere;
+  }
+
+  final Gateways gateways;
+  final @Nullable Fence fence;
+  private final @Nullable Raised raised;
+  private final @Nullable Guard guard;
+
+  RecordCalls(Gateways gateways, @Nullable Fence fence) {
+    this(gateways, fence, null, null);
+  }
+
+  private RecordCalls(
+      Gateways gateways, @Nullable Fence fence, @Nullable Raised raised, @Nullable Guard guard) {
+    this.gateways = gateways;
+    this.fence = fence;
+    this.raised = raised;
+    this.guard = guard;
+  }
+
+  static RecordCalls ofOwner(Gateways gateways, Fence fence) {
+    return new RecordCalls(gateways, fence, new Raised(), null);
+  }
+
+  RecordCalls guardedBy(Guard lock) {
+    return new RecordCalls(gateways, fence, raised, lock);
+  }
+
+  CompletableFuture<List<Result>> batch(List<Operation> operations, Caller caller) {
+    if (guard == null) {
+      return send(operations, caller);
+    }
+    return send(guard.protect(operations), caller)
+        .thenApply(results -> results.subList(1, results.size()))
+        .exceptionallyCompose(error -> failedFuture(Guard.explain(Futures.cause(error))));
+  }
+
+  CompletableFuture<Optional<Entry>> get(Bytes key, Consistency consistency, Caller caller) {
+    var request =
+        GetRequest.newBuilder().setKey(key.data).setConsistencyValue(consistency.number()).build();
+    return read(
+            timeout -> gateways.call(Methods.GET, request).within(timeout).start(caller),
+            GetResponse::getPartitionId,
+            caller)
+        .thenApply(
+            found ->
+                found.hasRecord() ? Optional.of(new Entry(found.getRecord())) : Optional.empty());
+  }
+
+  CompletableFuture<Page> page(Query query, Caller caller) {
+    // A page need not name the partitions in which it found nothing.
+    if (raised != null && !raised.everywhere) {
+      return raiseFence(List.of(), gateways.loop.timeout, caller)
+          .thenCompose(done -> page(query, caller));
+    }
+    ListRequest request = query.message;
+    boolean needsV3 =
+        request.getKeysOnly() || !request.getStart().isEmpty() || !request.getEnd().isEmpty();
+    Call<ListResponse> call = gateways.call(needsV3 ? Methods.LIST_V3 : Methods.LIST_V2, request);
+    return gateways
+        .admission
+        .run(
+            caller,
+            timeout -> call.within(timeout).attemptsOf(2 * gateways.attemptTimeout).start(caller))
+        .thenApply(RecordCalls::page);
+  }
+
+  private static Page page(ListResponse found) {
+    Map<Integer, Long> positions =
+        found.getPositionsList().stream()
+            .collect(
+                Collectors.toMap(
+                    PartitionPosition::getPartitionId, PartitionPosition::getPosition));
+    return new Page(
+        found.getRecordsList().stream().map(Entry::new).toList(),
+        Optional.of(new Bytes(found.getNextPageToken())).filter(token -> token.size() > 0),
+        positions.isEmpty()
+            ? Optional.empty()
+            : Optional.of(new Cursor(found.getClusterUuid(), positions, Map.of())));
+  }
+
+  static Cursor cursorOf(Page page) {
+    return page.cursor()
+        .orElseThrow(
+            () ->
+                new TooOldException(
+                    "the list has no positions to watch from; upgrade every broker and gateway",
+                    "CLUSTER_VERSION_TOO_LOW",
+                    Map.of()));
+  }
+
+  /** In these partitions, or in all if there are none. */
+  CompletableFuture<Void> raiseFence(List<Integer> partitions, long timeout, Caller caller) {
+    Raised known = requireNonNull(raised);
+    var request =
+        RaiseFenceRequest.newBuilder()
+            .setFence(requireNonNull(fence))
+            .addAllPartitionIds(partitions)
+            .build();
+    return gateways
+        .call(Methods.RAISE_FENCE, request)
+        .within(timeout)
+        .start(caller)
+        .thenAccept(
+            response -> {
+              known.partitions.addAll(response.getPartitionIdsList());
+              known.everywhere |= partitions.isEmpty();
+            });
+  }
+
+  private CompletableFuture<List<Result>> send(List<Operation> operations, Caller caller) {
+    LongFunction<CompletableFuture<List<Result>>> call =
+        timeout -> Batch.sendOnce(gateways, fence, operations, timeout, caller);
+    return Batch.onlyReads(operations)
+        ? read(call, results -> results.get(0).partition(), caller)
+        : gateways.admission.run(caller, call);
+  }
+
+  /**
+   * Only the response tells which partition was read. If the fence was not raised there, it is read
+   * again.
+   */
+  private <T> CompletableFuture<T> read(
+      LongFunction<CompletableFuture<T>> call, Function<T, Integer> partitionOf, Caller caller) {
+    if (raised == null || raised.everywhere) {
+      return gateways.admission.run(caller, call);
+    }
+    Set<Integer> before = Set.copyOf(raised.partitions);
+    return gateways
+        .admission
+        .run(caller, call)
+        .thenCompose(
+            found ->
+                before.contains(partitionOf.apply(found))
+                    ? completedFuture(found)
+                    : raiseFence(List.of(partitionOf.apply(found)), gateways.loop.timeout, caller)
+                        .thenCompose(done -> gateways.admission.run(caller, call)));
+  }
+}

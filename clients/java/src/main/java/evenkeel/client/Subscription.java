@@ -1,0 +1,236 @@
+package evenkeel.client;
+
+import static java.util.concurrent.CompletableFuture.completedFuture;
+
+import com.google.protobuf.MessageLite;
+import io.grpc.CallOptions;
+import io.grpc.ClientCall;
+import io.grpc.Metadata;
+import io.grpc.Status;
+import java.lang.ref.WeakReference;
+import java.util.ArrayDeque;
+import java.util.Deque;
+import java.util.List;
+import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
+import org.jspecify.annotations.Nullable;
+
+/** Reads a source across gateways, one response at a time. A cancelled wait loses nothing. */
+final class Subscription<M, T> implements Loop.Resource {
+  private record Waiter<T>(Caller caller, CompletableFuture<Optional<T>> item) {}
+
+  private static final long HEARTBEAT_TIMEOUT = 8_000;
+
+  private final Gateways gateways;
+  private final Loop loop;
+  private final Source<M, T> source;
+  private final Deque<Waiter<T>> waiters = new ArrayDeque<>();
+  private @Nullable WeakReference<Object> owner;
+  private @Nullable Reader reader;
+
+  /** Opens the next stream, or gives up a silent one. */
+  private Loop.Timer timer = Loop.Timer.NONE;
+
+  private @Nullable EvenkeelException end;
+  private String lastFailure = Failure.SILENCE.message();
+  private long brokenSince = Time.NEVER;
+  private int failures;
+  private int silences;
+  private int tooOld;
+
+  Subscription(Gateways gateways, Source<M, T> source) {
+    this.gateways = gateways;
+    this.loop = gateways.loop;
+    this.source = source;
+  }
+
+  /** Opens a stream only for its first item. */
+  static <T> CompletableFuture<T> first(Gateways gateways, Source<?, T> source, Caller caller) {
+    var subscription = new Subscription<>(gateways, source);
+    subscription.open();
+    return subscription
+        .poll(gateways.loop.timeout, caller)
+        .thenApply(item -> item.orElseThrow(() -> subscription.unavailable(gateways.loop.timeout)))
+        .whenComplete((item, error) -> Loop.release(subscription));
+  }
+
+  /**
+   * Opens the stream for a handle, and ends it if the application drops that without closing it.
+   */
+  <H> H openFor(H handle) {
+    loop.hold(this);
+    owner = new WeakReference<>(handle);
+    open();
+    return handle;
+  }
+
+  void open() {
+    reader = new Reader();
+    reader.start();
+  }
+
+  CompletableFuture<T> next(Caller caller) {
+    return poll(Time.NEVER, caller).thenApply(Optional::orElseThrow);
+  }
+
+  CompletableFuture<Optional<T>> poll(long timeout, Caller caller) {
+    var waiter = new Waiter<T>(caller, new CompletableFuture<>());
+    waiters.add(waiter);
+    Futures.after(waiter.item, () -> waiters.remove(waiter));
+    caller.onCancel(waiter.item::completeExceptionally);
+    deliver();
+    if (!waiter.item.isDone() && timeout < Time.NEVER) {
+      Futures.after(
+          waiter.item,
+          loop.schedule(timeout, () -> waiter.item.complete(Optional.empty()))::cancel);
+    }
+    return waiter.item;
+  }
+
+  @Override
+  public CompletableFuture<Void> release() {
+    source.pending.clear();
+    endWith(new ClosedException("the stream or its client is closed"));
+    return completedFuture(null);
+  }
+
+  @Override
+  public boolean isAbandoned() {
+    return owner != null && owner.get() == null && waiters.isEmpty();
+  }
+
+  private void deliver() {
+    while (!waiters.isEmpty() && !source.pending.isEmpty()) {
+      Waiter<T> waiter = waiters.remove();
+      waiter.item.complete(waiter.caller.claim() ? Optional.of(source.take()) : Optional.empty());
+    }
+    if (end != null) {
+      failWaiters(end);
+    } else if (!waiters.isEmpty() && Time.now() - brokenSince >= source.resumeTimeout()) {
+      brokenSince = Time.now();
+      failWaiters(unavailable(source.resumeTimeout()));
+    }
+    if (reader != null && source.pending.isEmpty()) {
+      reader.demand();
+    }
+  }
+
+  private void broke(Reader broken, Failure failure) {
+    reader = null;
+    timer.cancel();
+    Futures.on(
+        gateways.credentials.mayRetry(failure, broken.identity, loop),
+        mayRetry -> {
+          if (!mayRetry
+              && (!failure.isTooOld() || ++tooOld >= gateways.rotation.addresses.size())) {
+            endWith(failure.refusal());
+          } else if (end == null) {
+            gateways.rotation.failed(broken.target);
+            lastFailure = failure.message();
+            brokenSince = Math.min(brokenSince, Time.now());
+            timer =
+                loop.schedule(
+                    Math.max(Time.backoff(failures++), failure.retryAfter()), this::resume);
+            deliver();
+          }
+        },
+        this::endWith);
+  }
+
+  /** The request names the last item that was taken, so what is pending would arrive twice. */
+  private void resume() {
+    if (source.pending.isEmpty()) {
+      open();
+    } else {
+      brokenSince = Time.NEVER;
+      timer = loop.schedule(Time.backoff(failures++), this::resume);
+    }
+  }
+
+  private void endWith(EvenkeelException cause) {
+    end = end == null ? cause : end;
+    timer.cancel();
+    if (reader != null) {
+      reader.cancel();
+      reader = null;
+    }
+    loop.drop(this);
+    deliver();
+  }
+
+  private void failWaiters(EvenkeelException cause) {
+    List.copyOf(waiters).forEach(waiter -> waiter.item.completeExceptionally(cause));
+  }
+
+  private UnavailableException unavailable(long millis) {
+    return new UnavailableException(
+        source.method.getFullMethodName() + " failed for " + millis + " ms: " + lastFailure);
+  }
+
+  /** One stream. */
+  private final class Reader extends ClientCall.Listener<M> {
+    final int target = gateways.rotation.preferred;
+    final Credentials.Identity identity = gateways.credentials.current;
+    private final Connection connection =
+        gateways.connection(gateways.rotation.addresses.get(target));
+    private final ClientCall<MessageLite, M> call =
+        connection.start(source.method, CallOptions.DEFAULT, identity, this);
+    private boolean isDemanding;
+    private boolean hasResponded;
+
+    void start() {
+      call.sendMessage(source.request());
+      call.halfClose();
+      demand();
+    }
+
+    void demand() {
+      if (isDemanding) {
+        return;
+      }
+      isDemanding = true;
+      call.request(1);
+      if (!hasResponded || source.hasHeartbeats()) {
+        long since = Time.now();
+        // A large response may need longer on a slow link.
+        timer =
+            loop.schedule(
+                (hasResponded ? HEARTBEAT_TIMEOUT : gateways.attemptTimeout)
+                    << Math.min(silences, 4),
+                () -> {
+                  silences++;
+                  connection.missedSince(since);
+                  cancel();
+                  broke(this, Failure.SILENCE);
+                });
+      }
+    }
+
+    void cancel() {
+      call.cancel("abandoned", null);
+    }
+
+    @Override
+    public void onMessage(M response) {
+      if (equals(reader)) {
+        timer.cancel();
+        connection.heard();
+        silences = hasResponded ? 0 : silences;
+        isDemanding = false;
+        hasResponded = true;
+        failures = 0;
+        tooOld = 0;
+        brokenSince = Time.NEVER;
+        source.decode(response);
+        deliver();
+      }
+    }
+
+    @Override
+    public void onClose(Status status, Metadata trailers) {
+      if (equals(reader)) {
+        broke(this, Failure.of(status, trailers, source.method));
+      }
+    }
+  }
+}

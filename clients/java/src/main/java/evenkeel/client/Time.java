@@ -1,0 +1,39 @@
+package evenkeel.client;
+
+import static java.util.concurrent.TimeUnit.MILLISECONDS;
+
+import java.time.Duration;
+import java.util.concurrent.ThreadLocalRandom;
+
+/** Inside the client, all instants and durations are monotonic milliseconds. */
+final class Time {
+  /** Later than any instant, and small enough to add to one. */
+  static final long NEVER = Long.MAX_VALUE >> 22;
+
+  private static final long ORIGIN = System.nanoTime();
+
+  private Time() {}
+
+  static long now() {
+    return (System.nanoTime() - ORIGIN) / 1_000_000;
+  }
+
+  /** Clamps to the range from 0 to {@link #NEVER}. */
+  static long millis(Duration duration) {
+    return Math.max(0, Math.min(MILLISECONDS.convert(duration), NEVER));
+  }
+
+  static long positive(String name, Duration duration) {
+    if (millis(duration) == 0) {
+      throw new IllegalArgumentException(
+          name + " is " + duration + "; give at least a millisecond");
+    }
+    return millis(duration);
+  }
+
+  /** How long to wait after so many failures in a row. */
+  static long backoff(int failures) {
+    long limit = Math.min(20L << Math.min(failures, 6), 1000);
+    return ThreadLocalRandom.current().nextLong(limit / 2, limit + 1);
+  }
+}

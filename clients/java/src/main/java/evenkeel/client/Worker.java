@@ -1,0 +1,312 @@
+package evenkeel.client;
+
+import static java.util.Objects.requireNonNull;
+import static java.util.concurrent.CompletableFuture.completedFuture;
+import static java.util.concurrent.CompletableFuture.failedFuture;
+
+import evenkeel.client.Shards.Task;
+import evenkeel.client.Shards.Token;
+import java.util.HashMap;
+import java.util.HashSet;
+import java.util.List;
+import java.util.Map;
+import java.util.Optional;
+import java.util.Set;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentSkipListMap;
+import org.jspecify.annotations.Nullable;
+
+/**
+ * A member of a pool over all its leases. It runs the callbacks, and joins again after a lease has
+ * ended.
+ */
+final class Worker implements Loop.Resource {
+  private enum Phase {
+    JOINING,
+    ACTIVE,
+    UNLOADING,
+    /** It has withdrawn, or is doing so. */
+    STOPPED
+  }
+
+  /** Once the lease has ended, no unload waits for another, up to this many. */
+  private static final int URGENT_UNLOADS_MAX = 1024;
+
+  /**
+   * A cluster that was not told of a failure grants the shard again at once, so the member waits
+   * instead.
+   */
+  private static final long UNREPORTED_FAILURE_MILLIS = 5_000;
+
+  private static final ThreadLocal<Worker> CALLING = new ThreadLocal<>();
+
+  final Loop loop;
+
+  /** Fails with what has stopped the member, if anything. */
+  final CompletableFuture<Void> stopped = new CompletableFuture<>();
+
+  private final Gateways gateways;
+  private final MemberOptions options;
+  private final ShardHandler handler;
+  private final boolean rejoins;
+  private final Shards shards = new Shards();
+  private final Map<Token, Grant> grants = new HashMap<>();
+  private final Set<Task> running = new HashSet<>();
+
+  /** What the application's threads read. */
+  private final Map<Integer, Grant> owned = new ConcurrentSkipListMap<>();
+
+  private volatile Membership membership;
+  private Caller joining = new Caller();
+  private Phase phase = Phase.JOINING;
+  private Runnable progress = () -> {};
+  private @Nullable EvenkeelException failure;
+  private boolean isLeaving;
+  private boolean isStepDue;
+  private int loading;
+  private long rejoinAt;
+
+  Worker(Gateways gateways, MemberOptions options, ShardHandler handler, boolean rejoins) {
+    this.gateways = gateways;
+    this.options = options;
+    this.handler = handler;
+    this.rejoins = rejoins;
+    loop = gateways.loop;
+    membership = new Membership(gateways, options, shards, this::changed);
+    loop.hold(this);
+  }
+
+  /** The member whose callback runs on this thread. Nothing there may wait for it. */
+  static Optional<Worker> calling() {
+    return Optional.ofNullable(CALLING.get());
+  }
+
+  CompletableFuture<Void> start(long timeout, Caller caller) {
+    joining = caller;
+    return membership
+        .join(timeout, caller)
+        .whenComplete(
+            (done, error) -> {
+              joining = new Caller();
+              if (error == null) {
+                activate();
+              } else {
+                stop();
+              }
+            });
+  }
+
+  String id() {
+    return membership.id;
+  }
+
+  List<Grant> owned() {
+    return owned.values().stream().filter(grant -> !grant.isLost()).toList();
+  }
+
+  boolean hasGrants() {
+    return shards.hasGrants();
+  }
+
+  void onProgress(Runnable listener) {
+    progress = listener;
+  }
+
+  @Override
+  public CompletableFuture<Void> release() {
+    isLeaving = true;
+    joining.cancel(new ClosedException("the member or its client is closed"));
+    changed();
+    return stopped.exceptionally(reportedByAwait -> null);
+  }
+
+  @Override
+  public void abort() {
+    membership.expiry.end();
+    List.copyOf(grants.values()).forEach(Grant::end);
+    stopped.completeExceptionally(Loop.closed());
+  }
+
+  private void activate() {
+    phase = Phase.ACTIVE;
+    changed();
+  }
+
+  /**
+   * Takes the next step in a task of its own, so that steps never nest, and a burst of changes
+   * takes one.
+   */
+  private void changed() {
+    if (!isStepDue) {
+      isStepDue = loop.execute(this::step);
+    }
+  }
+
+  private void step() {
+    isStepDue = false;
+    if (phase == Phase.ACTIVE && membership.expiry.isOver()) {
+      endLease();
+    }
+    if (isLeaving || phase != Phase.ACTIVE) {
+      shards.unloadAll();
+      running.forEach(task -> grant(task).end());
+    }
+    dispatch();
+    if (phase == Phase.ACTIVE) {
+      membership.report(isLeaving);
+    } else if (phase == Phase.UNLOADING && isLeaving && shards.isUnloaded()) {
+      stop();
+    } else if (phase == Phase.UNLOADING
+        && !isLeaving
+        && (shards.isUnloaded() || Time.now() >= rejoinAt)) {
+      loop.warn("the lease in pool " + options.poolName() + " has ended; joining again", null);
+      rejoin(0);
+    }
+    progress.run();
+  }
+
+  private void endLease() {
+    phase = Phase.UNLOADING;
+    membership.expiry.end();
+    grants.values().forEach(Grant::end);
+    isLeaving |= !rejoins;
+    if (membership.refusal != null) {
+      fail(membership.refusal);
+    }
+    // It joins again even if a callback hangs.
+    rejoinAt = Time.now() + options.leaseLength();
+    if (!isLeaving) {
+      loop.schedule(options.leaseLength() + 1, this::changed);
+    }
+  }
+
+  private void rejoin(int failures) {
+    if (shards.isUnloaded()) {
+      var unused = membership.withdraw();
+    }
+    phase = Phase.JOINING;
+    membership = new Membership(gateways, options, shards, this::changed);
+    CompletableFuture<Void> joined =
+        loop.sleep(Time.backoff(failures), joining)
+            .thenCompose(slept -> membership.join(loop.timeout, joining));
+    Futures.on(
+        joined,
+        done -> activate(),
+        error -> {
+          if (!isLeaving && (error.isTransient() || Membership.isGone(error))) {
+            loop.warn("cannot join pool " + options.poolName() + ": " + error.getMessage(), null);
+            rejoin(failures + 1);
+            return;
+          }
+          if (!isLeaving) {
+            fail(error);
+          }
+          phase = Phase.UNLOADING;
+          changed();
+        });
+  }
+
+  /**
+   * Stops without releasing anything, since a shard may still be loaded. The shards move on expiry.
+   */
+  private void fail(EvenkeelException cause) {
+    loop.warn("the member of pool " + options.poolName() + " stops", cause);
+    failure = failure == null ? cause : failure;
+    membership.expiry.end();
+    Loop.release(this);
+  }
+
+  private void stop() {
+    phase = Phase.STOPPED;
+    Futures.after(
+        failure == null ? membership.withdraw() : completedFuture(null),
+        () -> {
+          loop.drop(this);
+          Futures.forward(failure == null ? completedFuture(null) : failedFuture(failure), stopped);
+        });
+  }
+
+  private void dispatch() {
+    int unloadsMax = phase == Phase.ACTIVE ? options.workers : URGENT_UNLOADS_MAX;
+    while (true) {
+      Task task = shards.next(loading < options.workers, running.size() - loading < unloadsMax);
+      if (task == null) {
+        return;
+      }
+      if (task.loads()) {
+        loading++;
+        grants.put(
+            task.grant(), new Grant(gateways, options.poolName(), task.grant(), membership.expiry));
+      }
+      running.add(task);
+      Grant grant = grant(task);
+      if (!task.loads() && !task.mayDecline()) {
+        grant.end();
+      }
+      loop.callBack(() -> run(task, grant));
+    }
+  }
+
+  /** The only method that does not run on the loop. */
+  private void run(Task task, Grant grant) {
+    CALLING.set(this);
+    try {
+      boolean isDeclined = task.mayDecline() && !handler.mayUnload(grant);
+      if (task.loads()) {
+        handler.load(grant);
+      } else if (!isDeclined) {
+        handler.unload(grant);
+      }
+      loop.execute(() -> finish(task, isDeclined));
+    } catch (Throwable thrown) {
+      loop.execute(() -> threw(task, thrown));
+    } finally {
+      CALLING.remove();
+    }
+  }
+
+  private void threw(Task task, Throwable thrown) {
+    Grant grant = grant(task);
+    String what = grant + " could not be " + (task.loads() ? "loaded" : "unloaded");
+    if (task.loads()) {
+      shards.failed.add(task.grant());
+    }
+    if (task.loads() && !grant.isLost()) {
+      loop.warn(what + ", and is handed on", thrown);
+      var reported = new CompletableFuture<Void>();
+      Futures.on(
+          membership.reportFailure(task.grant(), thrown),
+          done -> reported.complete(null),
+          unreported -> loop.schedule(UNREPORTED_FAILURE_MILLIS, () -> reported.complete(null)));
+      Futures.after(grant.expiry.ended, () -> reported.complete(null));
+      Futures.after(reported, () -> loop.execute(() -> finish(task, false)));
+      return;
+    }
+    if (task.mayDecline() || shards.failed.contains(task.grant())) {
+      loop.warn(what, thrown);
+    } else {
+      // Its work may go on beside the next owner's, which only the end of the process can stop.
+      fail(new EvenkeelException(what + "; end this process", thrown));
+    }
+    finish(task, task.mayDecline());
+  }
+
+  private void finish(Task task, boolean isDeclined) {
+    Grant grant = grant(task);
+    running.remove(task);
+    loading -= task.loads() ? 1 : 0;
+    shards.finish(task, isDeclined);
+    if (!shards.loaded.contains(task.grant())) {
+      grants.remove(task.grant());
+      owned.remove(grant.shard());
+      grant.end();
+    } else if (!shards.failed.contains(task.grant())) {
+      owned.put(grant.shard(), grant);
+    }
+    changed();
+  }
+
+  private Grant grant(Task task) {
+    return requireNonNull(grants.get(task.grant()));
+  }
+}
