@@ -1,0 +1,127 @@
+package evenkeel.tests;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertInstanceOf;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+
+import evenkeel.client.Bytes;
+import evenkeel.client.Client;
+import evenkeel.client.EvenkeelException;
+import evenkeel.client.FencedException;
+import evenkeel.client.Grant;
+import evenkeel.client.LockOptions;
+import evenkeel.client.Member;
+import evenkeel.client.MemberOptions;
+import evenkeel.client.PoolLock;
+import evenkeel.client.Rebalance;
+import evenkeel.client.RefusedException;
+import java.io.IOException;
+import java.time.Duration;
+import java.util.List;
+import java.util.Optional;
+import java.util.concurrent.CountDownLatch;
+import org.junit.jupiter.api.Test;
+
+/** A member's callbacks, and rebalances. */
+class PoolsTest {
+  @Test
+  void aFailedLoadHandsTheShardOn() throws Exception {
+    var unloaded = new CountDownLatch(1);
+    var failing =
+        new Loaded() {
+          @Override
+          public void load(Grant grant) throws IOException {
+            throw new IOException("no disk");
+          }
+
+          @Override
+          public void unload(Grant grant) {
+            unloaded.countDown();
+          }
+        };
+    try (Client client = Cluster.shared().client().build()) {
+      Member first = client.join(options("failing", 1), failing);
+      unloaded.await();
+      Member second = client.join(options("failing", 1), new Loaded());
+      Cluster.until(() -> second.owned().size() == 1);
+      assertEquals(List.of(), first.owned());
+    }
+  }
+
+  @Test
+  void aFailedUnloadStopsTheMemberAndReleasesNothing() throws Exception {
+    var stuck =
+        new Loaded() {
+          @Override
+          public void unload(Grant grant) throws IOException {
+            throw new IOException("still running");
+          }
+        };
+    try (Client client = Cluster.shared().client().build()) {
+      Member member = client.join(options("stuck", 1), stuck);
+      Cluster.until(() -> member.owned().size() == 1);
+      member.close();
+      assertInstanceOf(
+          IOException.class, assertThrows(EvenkeelException.class, member::await).getCause());
+      assertEquals(member.id(), client.pool("stuck").owner(0).orElseThrow().id());
+    }
+  }
+
+  @Test
+  void aMemberMayDeclineARebalance() throws Exception {
+    var asked = new CountDownLatch(1);
+    var keeping =
+        new Loaded() {
+          @Override
+          public boolean mayUnload(Grant grant) {
+            asked.countDown();
+            return false;
+          }
+        };
+    Cluster cluster = Cluster.shared();
+    try (Client client = cluster.client().build()) {
+      Member first = client.join(options("declining", 2), keeping);
+      Cluster.until(() -> first.owned().size() == 2);
+      client.join(options("declining", 2).withAutomaticRebalancing(), new Loaded());
+      asked.await();
+      assertEquals(2, first.owned().size());
+      assertEquals(2, keeping.tokens.size());
+    }
+  }
+
+  @Test
+  void aGrantsReadShutsEarlierOwnersOut() throws Exception {
+    try (Client client = Cluster.shared().client().build()) {
+      LockOptions options = ThreadsTest.LONG.withoutRaisingFence();
+      PoolLock first = client.lock("reading", options);
+      assertEquals(Optional.empty(), client.tryLock("reading"));
+      first.close();
+      PoolLock second = client.lock("reading", options);
+      first.put("reading/state", "late");
+      assertEquals(Bytes.of("late"), second.get("reading/state").orElseThrow().value());
+      assertThrows(FencedException.class, () -> first.put("reading/state", "too late"));
+    }
+  }
+
+  @Test
+  void aRebalanceReportsItsTransfers() throws Exception {
+    try (Cluster cluster = Cluster.start(3, 1, false);
+        Client client = cluster.client().build()) {
+      // A busy machine may move the leader as well, or fail a transfer.
+      Cluster.until(
+          () -> {
+            cluster.evenkeel("drain 0");
+            cluster.evenkeel("undrain 0");
+            Rebalance report = client.rebalance();
+            return report.isCompleted()
+                && report.partitions().get(0).result().equals("TRANSFERRED");
+          });
+      cluster.evenkeel("pause");
+      assertEquals("PAUSED", assertThrows(RefusedException.class, client::rebalance).reason());
+    }
+  }
+
+  private static MemberOptions options(String pool, int shards) {
+    return MemberOptions.pool(pool, shards).withTimeout(Duration.ofMinutes(5));
+  }
+}
