@@ -1,6 +1,6 @@
 //! The waits and requests of a deployment that go to the cluster's API.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use evenkeel_admin::changes::follow::{Watcher, follow, has_joined, start};
 use evenkeel_admin::changes::is_running;
@@ -155,8 +155,8 @@ impl Cluster {
             Err(failure) if failure.code == EXIT_ALREADY_ACTIVE => Err(Failure::unreachable(failure.message)),
             started => started,
         };
-        let mut outcome = String::new();
-        for _ in 0..REBALANCE_ATTEMPTS {
+        let (mut outcome, began) = (String::new(), Instant::now());
+        for attempt in 1..=REBALANCE_ATTEMPTS {
             let Some(id) = poll_until(Some(self.timeout), &start, |_| None).await? else { return Ok(()) };
             let (run, _) =
                 with_timeout(self.timeout, rebalance::follow::follow(&self.api, id, &mut ())).await?;
@@ -164,6 +164,10 @@ impl Cluster {
                 return Ok(());
             }
             outcome = outcome_sentence(&run);
+            if attempt == REBALANCE_ATTEMPTS || began.elapsed() >= self.timeout {
+                break;
+            }
+            note(format_args!("  {outcome}; trying again"));
             tokio::time::sleep(REBALANCE_PAUSE).await;
         }
         Err(Failure::new(EXIT_TRANSFERS_FAILED, outcome))
