@@ -118,6 +118,20 @@ async fn five_commands_give_a_cluster_that_survives_each_process() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn only_the_first_machine_gets_a_following_backup() {
+    let site = Site::new();
+    let follows = async |node| site.run(&format!("grep -a -q followed prod/broker-{node}.tar")).await.is_ok();
+    site.run("evenkeel init prod --host a.example.net,b.example.net --backup follow").await.unwrap();
+    assert!(follows(0).await && !follows(1).await);
+    let printed = site.run("evenkeel init prod --backup scheduled 2>&1").await.unwrap();
+    assert!(
+        printed.contains("evenkeel backup forget /var/backups/evenkeel") && !follows(0).await,
+        "{printed}"
+    );
+    site.run("evenkeel init prod --backup off && ! grep -x '.backup.' prod/cluster.toml").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn emptied_machines_wait_for_the_one_with_data() {
     let _slot = slot().await;
     let mut site = Site::new();

@@ -122,6 +122,14 @@ pub async fn run(args: &InitArgs) -> Result<(), Failure> {
         }
     };
     if let Some(mode) = args.backup {
+        if let Some(old) =
+            folder.inventory.backup.as_ref().filter(|old| old.follow && mode != BackupMode::Follow)
+        {
+            note(format_args!(
+                "note: after the deployment, run `evenkeel backup forget {}`, or the cluster warns that its follower is behind",
+                old.directory
+            ));
+        }
         let backup = Backup {
             follow: mode == BackupMode::Follow,
             ..folder.inventory.backup.take().unwrap_or_default()
