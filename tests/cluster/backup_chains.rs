@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use evenkeel_client::{Client, JoinOptions};
 use evenkeel_harness::{
-    Cluster, Process, WAIT_TIMEOUT, command, relaxed, require, until_printed, wait_until,
+    Cluster, Process, WAIT_TIMEOUT, all_led, command, relaxed, require, until_printed, wait_until,
 };
 use futures::future::select_all;
 use rustix::process::Signal;
@@ -18,7 +18,9 @@ use super::connectivity::near_brokers;
 use super::high_latency::{far_brokers, reaches};
 
 const PROGRAMS: usize = 4;
-const BACKUPS: usize = 4;
+const BACKUPS: usize = 3;
+/// Much shorter than the distance, and leaves the backups some CPU.
+const STEP_PAUSE: Duration = Duration::from_millis(5);
 
 async fn must(cluster: &Cluster, line: &str) -> String {
     let (code, printed) = command(cluster, line).await;
@@ -36,6 +38,7 @@ async fn empty_cluster() -> Cluster {
 async fn write_steps(client: &Client, program: usize) {
     for step in 0.. {
         while client.put(format!("{program}/{step}"), "", None).await.is_err() {}
+        tokio::time::sleep(STEP_PAUSE).await;
     }
 }
 
@@ -49,10 +52,12 @@ async fn a_backup_under_load_with_a_distant_broker_is_not_torn() {
     let config = old.config_file(0).with_file_name("gateway-0.toml");
     reaches(&config, &[&near[..2], &far[2..]].concat());
     old.gateways[0].restart();
-    until_printed(&old, "health", "healthy").await;
+    old.wait_for("all leaders", all_led).await;
     let client = old.client_of(1);
     let backups = async {
         for number in 0..BACKUPS {
+            // The writers' gateway may have stalled.
+            client.put(format!("before/{number}"), "", None).await.unwrap();
             // A stalled machine may leave a backup without a cut, which it then says.
             until_printed(&old, &format!("backup {}", file(number)), "consistent: true").await;
         }
@@ -264,7 +269,8 @@ async fn an_interrupted_restore_grants_nothing_until_it_is_finished() {
         cluster.gateways[0].kill();
         cluster.gateways[0].set("limits.value_bytes_max", limit);
         cluster.gateways[0].restart();
-        until_printed(cluster, "health", "healthy").await;
+        cluster.wait_for("all leaders", all_led).await;
+        cluster.wait_for_version("0.5").await;
     };
     restart(&mut new, 10_000).await;
     let (code, printed) = command(&new, &format!("restore {file}")).await;

@@ -367,7 +367,9 @@ async fn bench_backup_reports_every_figure() {
     let _slot = slot().await;
     let line =
         "bench backup --records 300 --cuts 1 --rounds 1 --seconds 1 --clients 2 --partitions 3 -o json";
-    let output = evenkeel(line.split(' ')).await;
+    // With the default lease, a busy machine never has balanced leaders.
+    let lease = [("EVENKEEL_RAFT_LEASE", RELAXED_LEASE.to_owned())];
+    let output = evenkeel_with(&lease, line.split(' ')).await;
     let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
     assert_eq!(output.status.success(), report["failed"] == 0, "{output:?}");
     let size = &report["sizes"][0];
