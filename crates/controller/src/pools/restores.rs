@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use evenkeel_protocol::ClusterVersion;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::changes::Change;
 use super::refused::Refused;
@@ -19,6 +19,8 @@ use crate::system_store::SystemStoreError;
 const READ_SERVES: Duration = Duration::from_millis(400);
 /// The same, and a margin for clocks that run at different rates.
 const READS_OUTLIVED: Duration = Duration::from_millis(500);
+/// The verdict reads the mark every 2 s, so a read gets this old only if the system group lacks more than an election.
+const OUTAGE_AFTER: Duration = Duration::from_millis(4_500);
 
 impl Pools {
     /// Sets the mark, and evicts all owners. Returns how many shards they still have. Safe to repeat.
@@ -44,8 +46,8 @@ impl Pools {
         Ok(restore)
     }
 
-    /// Whether key locks must wait. While the system group has no leader, the last read decides, however old it is:
-    /// key locks need only their own partition.
+    /// Whether key locks must wait. They outlast an outage of the system group: then the last read decides, however old
+    /// it is. A gateway that has never read the mark fails instead.
     pub async fn is_restoring(&self) -> Result<bool, SystemStoreError> {
         if self.topology.borrow().cluster_version < ClusterVersion::V0_5 {
             return Ok(false);
@@ -65,11 +67,12 @@ impl Pools {
         };
         let without_leader = async {
             let _ = self.topology.clone().wait_for(|view| !view.has_system_leader()).await;
-            seen()
+            sleep_until(seen()?.0 + OUTAGE_AFTER).await;
+            seen().map(|(_, is_marked)| is_marked || self.committer.cached().restore.is_some())
         };
         tokio::select! {
             biased;
-            Some((_, is_marked)) = without_leader => Ok(is_marked),
+            Some(is_marked) = without_leader => Ok(is_marked),
             read = Box::pin(read) => read,
         }
     }

@@ -1,6 +1,6 @@
 //! Cuts, the mark of a restore, and following backups.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use evenkeel_protocol::v2::CutRequest;
 use evenkeel_protocol::v2::records_client::RecordsClient;
@@ -11,7 +11,7 @@ use evenkeel_protocol::v3::{
     GetRestoreRequest,
 };
 use serde_json::Value;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
 use crate::fake_cluster::FakeCluster;
@@ -105,6 +105,24 @@ async fn an_unfinished_restore_stops_locks_at_every_gateway() {
         assert_eq!((ended.was_marked, ended.is_marked), marks, "{restore_id}");
         assert_eq!(findings(&harness, "RESTORING").await.len(), usize::from(marks.1));
     }
+    harness.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_lock_slips_through_an_election_of_the_system_group() {
+    let harness = start_current().await;
+    assert!(findings(&harness, "RESTORING").await.is_empty());
+    harness.cluster.set_leader(0, None);
+    // As if through another gateway, just before.
+    harness.cluster.put(0, "pools/restore", r#"{"id": 7}"#);
+    sleep(Duration::from_millis(500)).await;
+    let campaign = CampaignRequest { key: "leader".into(), ttl_ms: 5_000, ..Default::default() };
+    let mut elections = ElectionsClient::new(harness.channel.clone());
+    let (refused, ()) = tokio::join!(elections.campaign(campaign), async {
+        sleep(Duration::from_secs(1)).await;
+        harness.cluster.set_leader(0, Some(1));
+    });
+    assert_eq!(error_info(&refused.unwrap_err()).reason, "RESTORING");
     harness.stop().await;
 }
 
