@@ -1,0 +1,296 @@
+package evenkeel
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"math/rand/v2"
+	"path"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/protobuf/proto"
+)
+
+// A large request gets the time that it takes at this rate.
+const bytesPerSecondMin = 512 << 10
+
+// A ring is the addresses that a call tries in turn. All calls start at the same one until that fails.
+type ring struct {
+	addresses []string
+	preferred atomic.Int32
+}
+
+func newRing(addresses []string) *ring {
+	r := &ring{addresses: addresses}
+	r.preferred.Store(rand.Int32N(int32(len(addresses))))
+	return r
+}
+
+// failed stops preferring an address, and returns the next.
+func (r *ring) failed(index int32) int32 {
+	next := (index + 1) % int32(len(r.addresses))
+	r.preferred.CompareAndSwap(index, next)
+	return next
+}
+
+// A cluster is what a client shares with everything that it opens.
+type cluster struct {
+	// ctx ends when the client has closed.
+	ctx                     context.Context
+	cancel                  context.CancelFunc
+	gateways, apis          *ring
+	timeout, attemptTimeout time.Duration
+	credentials             *credentials
+	log                     *slog.Logger
+	links                   links
+	requestIDs              requestIDs
+	holdings                holdings
+	// streamable counts the writes in flight that could share a stream.
+	streamable atomic.Int32
+
+	mu         sync.Mutex
+	background sync.WaitGroup
+}
+
+// spawn runs f in a goroutine for which Close waits. So f must end with c.ctx, and run no callback.
+func (c *cluster) spawn(f func()) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.ctx.Err() != nil {
+		go f()
+	} else {
+		c.background.Go(f)
+	}
+}
+
+func (c *cluster) disconnect() {
+	c.mu.Lock()
+	c.cancel()
+	c.mu.Unlock()
+	c.links.close()
+	c.background.Wait()
+}
+
+// sleep returns false if ctx or the client has ended first.
+func (c *cluster) sleep(ctx context.Context, d time.Duration) bool {
+	select {
+	case <-time.After(d):
+		return c.ended(ctx) == nil
+	case <-ctx.Done():
+	case <-c.ctx.Done():
+	}
+	return false
+}
+
+// ended returns why a call must stop, if it must.
+func (c *cluster) ended(ctx context.Context) error {
+	if c.ctx.Err() != nil {
+		return ErrClosed
+	}
+	err := ctx.Err()
+	// Any other cause may be the refusal of another call, as in an errgroup, and must not pass for this one's.
+	if err != nil && context.Cause(ctx) == ErrLost {
+		return fmt.Errorf("%w: %w", err, ErrLost)
+	}
+	return err
+}
+
+// withTimeout gives ctx the client's timeout, unless it has a deadline.
+func (c *cluster) withTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
+	if _, ok := ctx.Deadline(); ok {
+		return ctx, func() {}
+	}
+	return context.WithTimeout(ctx, c.timeout)
+}
+
+func backoff(failures int) time.Duration {
+	limit := min(20*time.Millisecond<<min(failures, 6), time.Second)
+	return limit/2 + rand.N(limit/2)
+}
+
+// A doubt is what the attempts of one write may have done. It outlives a call that is abandoned.
+type doubt struct {
+	// since is when the first attempt was sent that may have been applied, or 0.
+	since instant
+	// hasFallback means that the write has an older form, which can be sent under the same request id.
+	hasFallback bool
+}
+
+// A call is one request with all its attempts.
+type call struct {
+	method string
+	// timeout replaces the client's, for a context without a deadline.
+	timeout time.Duration
+	// attemptTimeout replaces the client's.
+	attemptTimeout time.Duration
+	// doubt is nil unless the call writes.
+	doubt        *doubt
+	needsOperate bool
+	header       []string
+	size         int
+
+	// sent is set to when the last attempt was sent, if any was.
+	sent instant
+}
+
+// An attempt is one request to one address.
+type attempt struct {
+	address  string
+	identity *identity
+	timeout  time.Duration
+}
+
+// invoke makes a unary call.
+func (c *cluster) invoke(ctx context.Context, call *call, request, response proto.Message) error {
+	call.size = proto.Size(request)
+	return c.retry(ctx, call, c.gateways, func(a attempt) *failure {
+		return c.onLink(a, func(l *link) *failure { return l.invoke(ctx, a, call, request, response) })
+	})
+}
+
+func (c *cluster) onLink(a attempt, send func(*link) *failure) (f *failure) {
+	l, err := c.links.acquire(a.address, a.identity.tls)
+	if err != nil {
+		return &failure{code: codes.Unavailable, message: err.Error()}
+	}
+	before := l.responses.Load()
+	defer func() {
+		if f == nil || f.fromEvenkeel {
+			l.responses.Add(1)
+		}
+		c.links.release(l, f != nil && f.isSilence() && a.timeout >= time.Second && l.responses.Load() == before)
+	}()
+	return send(l)
+}
+
+func (l *link) invoke(ctx context.Context, a attempt, call *call, request, response proto.Message) *failure {
+	ctx, cancel := context.WithTimeout(outgoing(ctx, a.identity, call.header...), a.timeout)
+	defer cancel()
+	// gRPC names the peer only if the call got a stream on a connection.
+	var p peer.Peer
+	if err := l.conn.Invoke(ctx, call.method, request, response, grpc.Peer(&p)); err != nil {
+		return failureOf(err, p.Addr != nil)
+	}
+	return nil
+}
+
+// retry makes attempts at the ring's addresses until one succeeds, Evenkeel refuses, or the time is up.
+func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(attempt) *failure) error {
+	deadline, ok := ctx.Deadline()
+	if !ok {
+		deadline = time.Now().Add(cmp.Or(call.timeout, c.timeout))
+	}
+	transfer := min(time.Duration(call.size)*time.Second/bytesPerSecondMin, time.Until(deadline)/2)
+	patience := max(cmp.Or(call.attemptTimeout, c.attemptTimeout), transfer)
+	d := cmp.Or(call.doubt, new(doubt))
+	judge := judge{cluster: c, ring: r, method: call.method, needsOperate: call.needsOperate}
+	var (
+		silence time.Duration
+		last    *failure
+		lastAt  string
+	)
+	for index, failures := r.preferred.Load(), 1; ; index, failures = r.failed(index), failures+1 {
+		if err := c.ended(ctx); err != nil {
+			return gaveUp(call.method, d, last, lastAt, err)
+		}
+		// Under load responses are late, and a retry adds to the load. So attempts get longer.
+		a := attempt{r.addresses[index], c.credentials.current(), min(max(patience, silence), time.Until(deadline))}
+		sent := now()
+		f := send(a)
+		if f == nil || f.sent {
+			call.sent = sent
+		}
+		if call.doubt != nil {
+			d.note(f, sent)
+		}
+		if f == nil {
+			return nil
+		}
+		if f.isSilence() {
+			silence += a.timeout
+		}
+		// An attempt that the deadline has cut short says less than the one before.
+		if last == nil || !f.isSilence() || a.timeout >= patience {
+			last, lastAt = f, a.address
+		}
+		if err := judge.refusal(a, f); err != nil && (d.since == 0 || d.hasFallback && errors.Is(err, ErrTooOld)) {
+			return err
+		}
+		// A caller's cancellation is not the gateway's fault.
+		if err := c.ended(ctx); err != nil && !errors.Is(err, context.DeadlineExceeded) {
+			return gaveUp(call.method, d, nil, "", err)
+		}
+		var pause time.Duration
+		if failures >= len(r.addresses) || f.isOverload() {
+			pause = max(backoff(failures), f.retryAfter)
+		}
+		if pause >= time.Until(deadline) {
+			r.failed(index)
+			return gaveUp(call.method, d, last, lastAt, context.DeadlineExceeded)
+		}
+		c.sleep(ctx, pause)
+	}
+}
+
+// note records an attempt's result; f is nil for a success.
+func (d *doubt) note(f *failure, sent instant) {
+	switch {
+	case f != nil && f.isVerdict():
+		// A leader that has the request id gives the outcome of an earlier attempt. Other refusals leave it open.
+		d.since = 0
+	case d.since == 0 && (f == nil || !f.didNothing()):
+		d.since = sent
+	}
+}
+
+// A judge tells the failures that end a call or a stream from those that it retries.
+type judge struct {
+	cluster      *cluster
+	ring         *ring
+	method       string
+	needsOperate bool
+	tooOld       int
+}
+
+// refusal returns nil if another attempt may succeed.
+func (j *judge) refusal(a attempt, f *failure) error {
+	switch {
+	case f.isTransient(), f.code == codes.Unauthenticated && j.cluster.credentials.isRotating(a.identity):
+		return nil
+	case f.isUnknownMethod(j.needsOperate), f.reason == "CLUSTER_VERSION_TOO_LOW":
+		// In a rolling upgrade, another gateway may be newer.
+		if j.tooOld++; j.tooOld < len(j.ring.addresses) {
+			return nil
+		}
+		if f.reason != "CLUSTER_VERSION_TOO_LOW" {
+			return refusef("CLUSTER_VERSION_TOO_LOW", "the gateway is too old for %s: upgrade it", j.method[1:])
+		}
+	}
+	return f.refusal()
+}
+
+// gaveUp returns the error of a call that has stopped without a result, for the reason why.
+func gaveUp(method string, d *doubt, last *failure, address string, why error) error {
+	var detail string
+	if last != nil {
+		detail = fmt.Sprintf("; last at %s: %s", address, last)
+	}
+	switch method = path.Base(method); {
+	case d.since != 0 && errors.Is(why, ErrClosed):
+		return fmt.Errorf("%w: %s may have been applied before the client was closed", ErrOutcomeUnknown, method)
+	case d.since != 0:
+		return fmt.Errorf("%w: %s may have been applied: %w%s", ErrOutcomeUnknown, method, why, detail)
+	case !errors.Is(why, context.DeadlineExceeded):
+		return why
+	case last != nil && last.isOverload():
+		return fmt.Errorf("%w: %w", last.refusal(), why)
+	}
+	return fmt.Errorf("%w: %s: %w%s", ErrUnavailable, method, why, detail)
+}

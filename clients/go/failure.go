@@ -1,0 +1,93 @@
+package evenkeel
+
+import (
+	"strings"
+	"time"
+
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+// A failure is the result of one attempt that did not succeed.
+type failure struct {
+	code    codes.Code
+	message string
+	// sent is false if the request certainly did not leave this process.
+	sent bool
+
+	// The remaining fields are set only if Evenkeel responded, rather than a proxy or the connection.
+	fromEvenkeel bool
+	reason       string
+	metadata     map[string]string
+	retryable    bool
+	retryAfter   time.Duration
+}
+
+func failureOf(err error, sent bool) *failure {
+	s := status.Convert(err)
+	f := &failure{code: s.Code(), message: s.Message(), sent: sent}
+	for _, detail := range s.Details() {
+		switch detail := detail.(type) {
+		case *errdetails.ErrorInfo:
+			if detail.Domain == "evenkeel" {
+				f.reason, f.metadata = detail.Reason, detail.Metadata
+			}
+		case *errdetails.RetryInfo:
+			f.retryable, f.retryAfter = true, detail.RetryDelay.AsDuration()
+		}
+	}
+	// Gateways before release 0.5.0 sent these two without details.
+	if f.reason == "" && f.code == codes.Unimplemented && f.message == "" {
+		f.reason = "UNKNOWN_METHOD"
+	}
+	if f.reason == "" && f.code == codes.OutOfRange && strings.Contains(f.message, "length too large") {
+		f.reason = "MESSAGE_TOO_LARGE"
+	}
+	f.fromEvenkeel = f.reason != ""
+	return f
+}
+
+func (f *failure) String() string {
+	if f.message == "" {
+		return f.code.String()
+	}
+	return f.message
+}
+
+// isTransient reports whether the same request may succeed later.
+func (f *failure) isTransient() bool {
+	switch f.code {
+	case codes.Unavailable, codes.DeadlineExceeded, codes.Aborted, codes.Canceled:
+		return true
+	}
+	return !f.fromEvenkeel || f.retryable || f.reason == "SLOW_WATCHER"
+}
+
+// isVerdict reports whether the request itself was judged, so that every attempt had the same result.
+func (f *failure) isVerdict() bool {
+	return f.fromEvenkeel && (f.code == codes.FailedPrecondition || f.code == codes.InvalidArgument)
+}
+
+func (f *failure) isOverload() bool { return f.fromEvenkeel && f.code == codes.ResourceExhausted }
+
+// isSilence reports whether the attempt ran out of time without a response.
+func (f *failure) isSilence() bool { return !f.fromEvenkeel && f.code == codes.DeadlineExceeded }
+
+// didNothing reports whether the attempt certainly wrote nothing.
+func (f *failure) didNothing() bool {
+	if f.fromEvenkeel {
+		return f.reason != "OUTCOME_UNKNOWN" && f.reason != "BROKER_MISBEHAVED"
+	}
+	return !f.sent
+}
+
+// isUnknownMethod reports whether the gateway is too old for the call. With authentication, a gateway demands its
+// highest role for a method that it does not know.
+func (f *failure) isUnknownMethod(needsOperate bool) bool {
+	return f.reason == "UNKNOWN_METHOD" || !needsOperate && f.metadata["needs"] == "operate"
+}
+
+func (f *failure) refusal() error {
+	return &RefusedError{Reason: f.reason, Message: f.String(), Metadata: f.metadata, code: f.code}
+}

@@ -1,0 +1,127 @@
+package evenkeel
+
+import (
+	"context"
+	"crypto/tls"
+	"net/url"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+	grpcbackoff "google.golang.org/grpc/backoff"
+	grpccredentials "google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/keepalive"
+	"google.golang.org/grpc/metadata"
+)
+
+const (
+	responseBytesMax = 64 << 20
+	// A silent connection is replaced once it is this old.
+	linkAgeMin = 5 * time.Second
+)
+
+// A link is a connection to one gateway. It reconnects by itself when it breaks.
+type link struct {
+	conn    *grpc.ClientConn
+	address string
+	tls     *tls.Config
+	opened  time.Time
+	// responses shows whether the gateway is silent, or only one call is slow.
+	responses atomic.Uint64
+	writes    sharedWrites
+	// users is guarded by links.mu.
+	users int
+}
+
+// links keeps one current link for each gateway. A link that was replaced stays open until its last call ends.
+type links struct {
+	mu      sync.Mutex
+	current map[string]*link
+	// open is nil once the client is closed.
+	open map[*link]struct{}
+}
+
+// acquire returns a link that must be released.
+func (ls *links) acquire(address string, config *tls.Config) (*link, error) {
+	ls.mu.Lock()
+	defer ls.mu.Unlock()
+	if ls.open == nil {
+		return nil, ErrClosed
+	}
+	l := ls.current[address]
+	if l == nil || l.tls != config {
+		conn, err := dial(address, config)
+		if err != nil {
+			return nil, err
+		}
+		old := l
+		l = &link{conn: conn, address: address, tls: config, opened: time.Now()}
+		ls.current[address], ls.open[l] = l, struct{}{}
+		ls.closeIfUnused(old)
+	}
+	l.users++
+	return l, nil
+}
+
+// release gives a link back. A silent one is replaced: after an outage TCP may wait long before it sends again, and
+// the name or the load balancer may lead elsewhere by now. gRPC's pings would take 15 s to notice.
+func (ls *links) release(l *link, silent bool) {
+	ls.mu.Lock()
+	defer ls.mu.Unlock()
+	if silent && ls.current[l.address] == l && time.Since(l.opened) >= linkAgeMin {
+		delete(ls.current, l.address)
+	}
+	l.users--
+	ls.closeIfUnused(l)
+}
+
+func (ls *links) closeIfUnused(l *link) {
+	if _, open := ls.open[l]; open && l.users == 0 && ls.current[l.address] != l {
+		delete(ls.open, l)
+		// Closing a TLS connection may block, and other calls need the mutex.
+		go l.conn.Close()
+	}
+}
+
+// close ends all calls.
+func (ls *links) close() {
+	ls.mu.Lock()
+	open := ls.open
+	ls.open = nil
+	ls.mu.Unlock()
+	var closing sync.WaitGroup
+	for l := range open {
+		closing.Go(func() { l.conn.Close() })
+	}
+	closing.Wait()
+}
+
+func dial(address string, config *tls.Config) (*grpc.ClientConn, error) {
+	security := insecure.NewCredentials()
+	if config != nil {
+		security = grpccredentials.NewTLS(config)
+	}
+	// With passthrough, each attempt to connect resolves the name. gRPC's resolver would keep an answer for 30 s.
+	target := url.URL{Scheme: "passthrough", Path: "/" + address}
+	return grpc.NewClient(target.String(),
+		grpc.WithTransportCredentials(security),
+		grpc.WithDisableRetry(),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(responseBytesMax)),
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
+		grpc.WithConnectParams(grpc.ConnectParams{
+			Backoff:           grpcbackoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 2, Jitter: 0.2, MaxDelay: time.Second},
+			MinConnectTimeout: 5 * time.Second,
+		}),
+	)
+}
+
+// outgoing replaces any metadata of the caller's, which is meant for other servers.
+func outgoing(ctx context.Context, id *identity, pairs ...string) context.Context {
+	md := metadata.Pairs(pairs...)
+	if id.token != "" {
+		md.Set("authorization", "Bearer "+id.token)
+	}
+	return metadata.NewOutgoingContext(ctx, md)
+}

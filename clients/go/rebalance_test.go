@@ -1,0 +1,83 @@
+package evenkeel_test
+
+import (
+	"encoding/json"
+	"errors"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"slices"
+	"sync/atomic"
+	"testing"
+
+	"evenkeel"
+)
+
+// withoutCredentials leaves the tests' cluster.
+func withoutCredentials(t *testing.T) {
+	for _, name := range []string{"EVENKEEL_CA", "EVENKEEL_TOKEN_FILE"} {
+		// The CLI refuses an empty variable. Setenv restores it after the test.
+		t.Setenv(name, "")
+		os.Unsetenv(name)
+	}
+}
+
+func TestRebalanceReportsTheMoves(t *testing.T) {
+	withoutCredentials(t)
+	dev := cli("dev", "--ports=auto", "--output=json", "--partitions=3", "--data-dir", t.TempDir())
+	dev.Env = []string{"EVENKEEL_RAFT_LEASE=4s"}
+	output, err := dev.StdoutPipe()
+	ok(t, err)
+	ok(t, dev.Start())
+	defer dev.Wait()
+	defer dev.Process.Signal(os.Interrupt)
+	var announced struct{ Gateway struct{ GRPC, API string } }
+	ok(t, json.NewDecoder(output).Decode(&announced))
+	t.Setenv("EVENKEEL_GATEWAY", announced.Gateway.GRPC)
+	t.Setenv("EVENKEEL_API", announced.Gateway.API)
+	client, ctx := connect(t)
+	until(t, "a rebalance that moves a leader", func() bool {
+		for _, args := range [][]string{{"drain", "1", "--wait"}, {"undrain", "1"}} {
+			if output, err := cli(args...).CombinedOutput(); err != nil {
+				t.Logf("%s", output)
+				return false
+			}
+		}
+		report, err := client.Rebalance(ctx, evenkeel.WithPolicy(evenkeel.PolicyPrimary))
+		t.Log(report, err)
+		return err == nil && report.FinishedAt.After(report.StartedAt) &&
+			slices.ContainsFunc(report.Partitions, func(p evenkeel.PartitionReport) bool { return p.Result == "TRANSFERRED" && p.To == "1" })
+	})
+}
+
+func TestRebalanceIsRefused(t *testing.T) {
+	t.Parallel()
+	operator, ctx := connect(t)
+	is(t, errOf(operator.Rebalance(ctx, evenkeel.WithPolicy("best"))), evenkeel.ErrInvalidArgument)
+	writer, _ := connect(t, evenkeel.WithTokenFile(clusterFile("app.token")))
+	is(t, errOf(writer.Rebalance(ctx)), evenkeel.ErrPermissionDenied)
+	is(t, writer.Colocate(ctx, t.Name(), 0), evenkeel.ErrPermissionDenied)
+}
+
+func TestRebalanceRepeatsItsKeyAndReportsAFailure(t *testing.T) {
+	withoutCredentials(t)
+	var firstKey atomic.Value
+	api := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		switch key := r.Header.Get("Idempotency-Key"); {
+		case r.URL.Path == "/cluster/v2/rebalance/7":
+			io.WriteString(w, `{"rebalanceId": 7, "result": "FAILED", "partitions": [{"result": "LAG_TOO_HIGH", "to": null}]}`)
+		case firstKey.CompareAndSwap(nil, key):
+			http.Error(w, "a proxy's page", http.StatusForbidden)
+		case key == "" || key != firstKey.Load():
+			t.Errorf("the key %q follows %q", key, firstKey.Load())
+		default:
+			io.WriteString(w, `{"runningRebalance": {"rebalanceId": 7}}`)
+		}
+	}))
+	defer api.Close()
+	client, ctx := connect(t, evenkeel.WithAPI(api.URL))
+	if report, err := client.Rebalance(ctx); !errors.Is(err, evenkeel.ErrIncomplete) || report.Partitions[0].Result != "LAG_TOO_HIGH" {
+		t.Fatal(report, err)
+	}
+}

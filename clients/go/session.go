@@ -1,0 +1,291 @@
+package evenkeel
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+)
+
+const sessionRecordsMax = 10_000
+
+// A Scope is a [Store] that also opens sessions and key locks, which keep its fence. Clients and grants embed one.
+type Scope struct{ Store }
+
+// A Session keeps its records alive, and deletes them when it is closed. They expire if this process dies.
+//
+// A put or delete that is cancelled, or whose outcome is unknown, is completed in the background.
+type Session struct {
+	store   *Store
+	ttl     time.Duration
+	lease   *lease
+	holding holding
+	closed  chan struct{}
+	wake    chan struct{}
+
+	mu      sync.Mutex
+	records map[string]*sessionRecord
+	// puts have no outcome yet, so their records may have another revision.
+	puts map[string]*sessionPut
+}
+
+type sessionRecord struct {
+	key       string
+	revision  Revision
+	partition int
+	// renewed is when the last successful write or renewal was sent. Session.mu guards it.
+	renewed instant
+}
+
+type sessionPut struct {
+	*batch
+	done chan struct{}
+	// inDoubtSince is set once its caller has abandoned it. Session.mu guards it.
+	inDoubtSince instant
+}
+
+// NewSession returns a session without records. It makes no call.
+func (s *Scope) NewSession(opts ...TTLOption) (*Session, error) {
+	ttl := gather(opts).leaseTTL()
+	if ttl < time.Second || ttl > 365*24*time.Hour {
+		return nil, invalidf("BAD_TTL", "the TTL is %v: give 1 s to 365 days", ttl)
+	}
+	session := &Session{
+		store:   &s.Store,
+		ttl:     ttl.Truncate(time.Millisecond),
+		lease:   newLease(s.cluster.ctx),
+		closed:  make(chan struct{}),
+		wake:    make(chan struct{}, 1),
+		records: map[string]*sessionRecord{},
+		puts:    map[string]*sessionPut{},
+	}
+	session.holding = holding{done: make(chan struct{}), release: sync.OnceFunc(func() {
+		close(session.closed)
+		session.lease.cancel(nil)
+	})}
+	if err := s.cluster.holdings.add(&session.holding); err != nil {
+		return nil, err
+	}
+	s.cluster.spawn(session.run)
+	return session, nil
+}
+
+// Context ends when the session is closed. It ends with the cause [ErrLost] once one of the records may have expired,
+// or somebody else has changed it.
+func (s *Session) Context() context.Context { return s.lease }
+
+// Close deletes the session's records. If ctx ends first, that goes on in the background.
+func (s *Session) Close(ctx context.Context) error { return s.store.cluster.release(ctx, &s.holding) }
+
+// Put writes a record that lives as long as the session. It fails with [ErrFenced] once the session has ended.
+func (s *Session) Put(ctx context.Context, key string, value []byte, cond ...Condition) (Result, error) {
+	op := newOp(opPut, key, value, cond)
+	op.ttl = &s.ttl
+	result, _, err := s.put(ctx, op)
+	return result, err
+}
+
+// Delete deletes a record, if it is the session's.
+func (s *Session) Delete(ctx context.Context, key string) error {
+	ctx, cancel := s.store.cluster.withTimeout(ctx)
+	defer cancel()
+	if err := s.lockSettled(ctx, key); err != nil {
+		return err
+	}
+	record := s.records[key]
+	delete(s.records, key)
+	s.mu.Unlock()
+	if record == nil {
+		return nil
+	}
+	_, err := s.inBatch(ctx, releasing, []*sessionRecord{record})
+	if err != nil && (isTransient(err) || ctx.Err() != nil) {
+		s.store.cluster.spawn(func() { s.release([]*sessionRecord{record}) })
+		return fmt.Errorf("%w: the delete of %q goes on in the background: %w", ErrOutcomeUnknown, key, contextErr(ctx, err))
+	}
+	return err
+}
+
+// lockSettled locks s.mu once no put of the key is in flight, which could otherwise overtake the next write.
+func (s *Session) lockSettled(ctx context.Context, key string) error {
+	for {
+		s.mu.Lock()
+		earlier := s.puts[key]
+		if earlier == nil {
+			return nil
+		}
+		s.mu.Unlock()
+		select {
+		case <-earlier.done:
+		case <-ctx.Done():
+			return fmt.Errorf("%w: an earlier put of %q has no outcome yet: %w", ErrUnavailable, key, ctx.Err())
+		}
+	}
+}
+
+// put also returns the operation that was applied, which may be the older form of op.
+func (s *Session) put(ctx context.Context, op Op) (Result, Op, error) {
+	ctx, cancel := s.store.cluster.withTimeout(ctx)
+	defer cancel()
+	if err := s.lockSettled(ctx, op.key); err != nil {
+		return Result{}, op, err
+	}
+	if err := s.admit(op.key); err != nil {
+		s.mu.Unlock()
+		return Result{}, op, err
+	}
+	put := &sessionPut{batch: s.store.newBatch([]Op{op}), done: make(chan struct{})}
+	s.puts[op.key] = put
+	s.mu.Unlock()
+
+	results, err := put.send(ctx)
+	if err != nil && put.doubt.since != 0 {
+		s.mu.Lock()
+		put.inDoubtSince = put.doubt.since
+		s.lease.endBy(put.inDoubtSince.add(s.ttl))
+		s.mu.Unlock()
+		s.store.cluster.spawn(func() { s.settle(put) })
+		return Result{}, op, err
+	}
+	s.endPut(put, results)
+	if err != nil {
+		return Result{}, op, err
+	}
+	return results[0], put.ops[0], nil
+}
+
+func (s *Session) admit(key string) error {
+	switch {
+	case s.store.cluster.ctx.Err() != nil:
+		return ErrClosed
+	case s.lease.Err() != nil:
+		return refusef("FENCED", "the session is lost or closed: open another")
+	case s.records[key] == nil && len(s.records)+len(s.puts) >= sessionRecordsMax:
+		return invalidf("TOO_MANY_OPERATIONS", "a session has at most %d records: open another", sessionRecordsMax)
+	}
+	return nil
+}
+
+// settle repeats a put until it has an outcome, or its record would have expired.
+func (s *Session) settle(put *sessionPut) {
+	ctx, cancel := context.WithTimeout(s.store.cluster.ctx, s.ttl)
+	defer cancel()
+	results, err := put.send(ctx)
+	if err != nil && put.doubt.since != 0 {
+		s.lease.cancel(ErrLost)
+	}
+	s.endPut(put, results)
+}
+
+// endPut takes no results for a put that has failed.
+func (s *Session) endPut(put *sessionPut, results []Result) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	key, sent := put.ops[0].key, put.doubt.since
+	if len(results) > 0 {
+		if earlier := s.records[key]; earlier != nil {
+			// The earlier revision was still there when it was last renewed.
+			sent = max(sent, earlier.renewed)
+		}
+		s.records[key] = &sessionRecord{key, results[0].Revision, results[0].Partition, sent}
+		s.lease.endBy(sent.add(s.ttl))
+	}
+	if sent != 0 && sent.add(s.ttl/10).left() < 0 || put.inDoubtSince != 0 {
+		notify(s.wake)
+	}
+	delete(s.puts, key)
+	close(put.done)
+	put.finish()
+}
+
+func (s *Session) run() {
+	s.keepAlive()
+	// The holder of a lost lock may still be stopping, so only Close deletes the records.
+	select {
+	case <-s.closed:
+	case <-s.store.cluster.ctx.Done():
+	case <-time.After(s.ttl):
+	}
+	s.store.cluster.holdings.finish(&s.holding, s.cleanUp())
+}
+
+func (s *Session) keepAlive() {
+	c := s.store.cluster
+	for attempts := 0; s.lease.Err() == nil; {
+		records, oldest := s.review()
+		if wait := oldest.add(s.ttl / 3).left(); wait > 0 {
+			select {
+			case <-time.After(wait):
+			case <-s.wake:
+			case <-s.lease.Done():
+			}
+			attempts = 0
+			continue
+		}
+		err := s.apply(s.lease, renewing, records, s.renewed)
+		if errors.Is(err, ErrFenced) {
+			s.lease.cancel(ErrLost)
+		} else if err != nil && s.lease.Err() == nil {
+			c.log.Warn("evenkeel: cannot renew a session", "error", err)
+		}
+		// Records stay due after a failure, and while they are being rewritten.
+		s.review()
+		attempts++
+		c.sleep(s.lease, min(backoff(attempts), s.lease.left()/4))
+	}
+}
+
+// review moves the lease's end to when the first record may expire. It returns the records, and the oldest renewal.
+func (s *Session) review() (records []*sessionRecord, oldest instant) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	oldest, end := now(), never
+	for _, record := range s.records {
+		records = append(records, record)
+		oldest, end = min(oldest, record.renewed), min(end, record.renewed.add(s.ttl))
+	}
+	for _, put := range s.puts {
+		if put.inDoubtSince != 0 {
+			end = min(end, put.inDoubtSince.add(s.ttl))
+		}
+	}
+	s.lease.endAt(end)
+	return records, oldest
+}
+
+func (s *Session) renewed(records []*sessionRecord, changed map[*sessionRecord]bool, sent instant) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, record := range records {
+		if !changed[record] {
+			record.renewed = sent
+		} else if s.puts[record.key] == nil && s.records[record.key] == record {
+			s.lease.cancel(ErrLost)
+		}
+	}
+}
+
+// cleanUp deletes the records, and then those that puts in flight turn out to have written.
+func (s *Session) cleanUp() (err error) {
+	for {
+		s.mu.Lock()
+		records, puts := slices.Collect(maps.Values(s.records)), slices.Collect(maps.Values(s.puts))
+		clear(s.records)
+		s.mu.Unlock()
+		err = errors.Join(err, s.release(records))
+		if len(puts) == 0 {
+			return err
+		}
+		<-puts[0].done
+	}
+}
+
+// release tries for as long as the records would live.
+func (s *Session) release(records []*sessionRecord) error {
+	ctx, cancel := context.WithTimeout(s.store.cluster.ctx, s.ttl)
+	defer cancel()
+	return s.apply(ctx, releasing, records, func([]*sessionRecord, map[*sessionRecord]bool, instant) {})
+}

@@ -1,0 +1,253 @@
+package evenkeel
+
+import (
+	"context"
+	"runtime"
+	"sync"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/proto"
+
+	v1 "evenkeel/v1"
+)
+
+const (
+	// With this many writes in flight, a client opens a stream. Occasional writers keep none open.
+	streamThreshold = 8
+	// A larger write is a call of its own, since others on the stream would wait for it.
+	streamedBytesMax = 64 << 10
+	// Writes beyond these bounds are calls too.
+	streamWritesMax = 2048
+	streamBytesMax  = 4 << 20
+	messageBytesMax = 512 << 10
+	streamIdleMax   = time.Second
+	// After a stream has failed, writes are calls for this long. A proxy may not pass streams at all.
+	streamPause = 5 * time.Second
+)
+
+// sharedWrites sends the writes of many callers on one stream, which costs client and gateway far less than a call for
+// each. A write on it is just one attempt, so whatever happens to the stream, each caller recovers on its own.
+type sharedWrites struct {
+	mu sync.Mutex
+	// stream is nil until the gateway has accepted one. Meanwhile writes are calls.
+	stream    *writeStream
+	running   bool
+	notBefore time.Time
+}
+
+type writeStream struct {
+	identity *identity
+	cancel   context.CancelFunc
+	wake     chan struct{}
+
+	// These are guarded by sharedWrites.mu.
+	queue     []*streamedWrite
+	inFlight  map[uint64]*streamedWrite
+	bytes     int
+	tags      uint64
+	responses uint64
+	wasIdle   bool
+}
+
+type streamedWrite struct {
+	request *v1.StreamedWrite
+	size    int
+	sent    bool
+	// done receives nil if the stream has ended.
+	done chan *v1.StreamedResult
+}
+
+// write makes one attempt on the stream. If both results are nil, nothing was done, and the write needs a call.
+func (w *sharedWrites) write(ctx context.Context, c *cluster, l *link, a attempt, request *v1.StreamedWrite) (*v1.BatchResponse, *failure) {
+	// The gateway should give up first, since only it can tell that nothing was written.
+	request.TimeoutMs = uint32(min(max(a.timeout*9/10, time.Millisecond), time.Hour).Milliseconds())
+	write := &streamedWrite{request: request, size: proto.Size(request), done: make(chan *v1.StreamedResult, 1)}
+
+	w.mu.Lock()
+	s := w.stream
+	if !w.running && c.streamable.Load() >= streamThreshold && time.Now().After(w.notBefore) {
+		w.running = true
+		c.spawn(func() { w.run(c, l, a.identity) })
+	}
+	if s == nil || s.identity != a.identity || !s.add(write) {
+		w.mu.Unlock()
+		return nil, nil
+	}
+	responses := s.responses
+	w.mu.Unlock()
+
+	timer := time.NewTimer(a.timeout)
+	defer timer.Stop()
+	f := &failure{code: codes.DeadlineExceeded, message: errSilent.Error()}
+	select {
+	case result := <-write.done:
+		if result != nil {
+			return result.GetWritten(), failureOfResult(result)
+		}
+		if !write.sent {
+			return nil, nil
+		}
+		return nil, &failure{code: codes.Unavailable, message: "the stream of writes has ended", sent: true}
+	case <-ctx.Done():
+		if ctx.Err() == context.Canceled {
+			f = &failure{code: codes.Canceled}
+		}
+	case <-timer.C:
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	s.remove(request.Tag)
+	if f.isSilence() && a.timeout >= time.Second && s.responses == responses {
+		s.cancel()
+	}
+	f.sent = write.sent
+	return nil, f
+}
+
+func failureOfResult(result *v1.StreamedResult) *failure {
+	if result.GetWritten() != nil {
+		return nil
+	}
+	e := result.GetError()
+	return &failure{
+		code:         codes.Code(e.GetCode()),
+		message:      e.GetMessage(),
+		sent:         true,
+		fromEvenkeel: e.GetReason() != "",
+		reason:       e.GetReason(),
+		metadata:     e.GetMetadata(),
+		retryable:    e != nil && e.RetryAfterMs != nil,
+		retryAfter:   time.Duration(e.GetRetryAfterMs()) * time.Millisecond,
+	}
+}
+
+// add returns false if the stream is full.
+func (s *writeStream) add(write *streamedWrite) bool {
+	if max(len(s.inFlight), len(s.queue)) >= streamWritesMax || s.bytes+write.size > streamBytesMax {
+		return false
+	}
+	s.tags++
+	write.request.Tag = s.tags
+	s.inFlight[s.tags] = write
+	s.queue = append(s.queue, write)
+	s.bytes += write.size
+	notify(s.wake)
+	return true
+}
+
+func (s *writeStream) remove(tag uint64) *streamedWrite {
+	write := s.inFlight[tag]
+	if write != nil {
+		delete(s.inFlight, tag)
+		s.bytes -= write.size
+	}
+	return write
+}
+
+// take returns the next message's writes. It skips those that nobody waits for any more.
+func (s *writeStream) take() []*v1.StreamedWrite {
+	writes := make([]*v1.StreamedWrite, 0, len(s.queue))
+	for size := 0; len(s.queue) > 0 && size < messageBytesMax; {
+		write := s.queue[0]
+		s.queue[0], s.queue = nil, s.queue[1:]
+		if s.inFlight[write.request.Tag] != nil {
+			write.sent = true
+			writes = append(writes, write.request)
+			size += write.size
+		}
+	}
+	return writes
+}
+
+// run opens a stream, and reads its results until it ends.
+func (w *sharedWrites) run(c *cluster, l *link, id *identity) {
+	ctx, cancel := context.WithCancel(outgoing(c.ctx, id))
+	defer cancel()
+	s := &writeStream{identity: id, cancel: cancel, wake: make(chan struct{}, 1), inFlight: map[uint64]*streamedWrite{}}
+	defer w.end(s)
+
+	watchdog := time.AfterFunc(silenceMax, cancel)
+	defer watchdog.Stop()
+	stream, err := v1.NewRecordsClient(l.conn).WriteStream(ctx)
+	if err != nil {
+		return
+	}
+	if header, _ := stream.Header(); header == nil || !watchdog.Stop() {
+		return
+	}
+	w.mu.Lock()
+	w.stream = s
+	w.mu.Unlock()
+	c.spawn(func() { w.send(ctx, s, stream) })
+	for {
+		results, err := stream.Recv()
+		if err != nil {
+			return
+		}
+		w.mu.Lock()
+		s.responses++
+		for _, result := range results.Results {
+			if write := s.remove(result.Tag); write != nil {
+				write.done <- result
+			}
+		}
+		w.mu.Unlock()
+	}
+}
+
+func (w *sharedWrites) send(ctx context.Context, s *writeStream, stream v1.Records_WriteStreamClient) {
+	defer s.cancel()
+	idle := time.NewTicker(streamIdleMax)
+	defer idle.Stop()
+	var tags uint64
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-idle.C:
+			w.mu.Lock()
+			isIdle := s.tags == tags && len(s.inFlight) == 0
+			if tags = s.tags; isIdle && w.stream == s {
+				w.stream, s.wasIdle = nil, true
+			}
+			w.mu.Unlock()
+			if isIdle {
+				return
+			}
+		case <-s.wake:
+			// Callers that got their results together can then share a message.
+			runtime.Gosched()
+			w.mu.Lock()
+			writes := s.take()
+			if len(s.queue) > 0 {
+				notify(s.wake)
+			}
+			w.mu.Unlock()
+			if len(writes) > 0 && stream.Send(&v1.StreamedWrites{Writes: writes}) != nil {
+				return
+			}
+		}
+	}
+}
+
+// end leaves each write that was sent in doubt, whatever has ended the stream.
+func (w *sharedWrites) end(s *writeStream) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if !s.wasIdle {
+		w.notBefore = time.Now().Add(streamPause)
+	}
+	w.stream, w.running = nil, false
+	for tag := range s.inFlight {
+		s.remove(tag).done <- nil
+	}
+}
+
+// notify wakes the reader of a channel with room for one, without waiting for it.
+func notify(wake chan<- struct{}) {
+	select {
+	case wake <- struct{}{}:
+	default:
+	}
+}

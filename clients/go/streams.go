@@ -1,0 +1,133 @@
+package evenkeel
+
+import (
+	"context"
+	"errors"
+	"io"
+	"iter"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/protobuf/proto"
+)
+
+const (
+	resumeTimeout = time.Minute
+	// A gateway sends something on a watch at least every 6 s.
+	silenceMax = 9 * time.Second
+)
+
+// A subscription is a stream of responses that is opened again when it breaks.
+type subscription struct {
+	method string
+	// request is called for each attempt.
+	request func() proto.Message
+	// resumeTimeout is how long the stream may stay broken, or 0 for no limit.
+	resumeTimeout time.Duration
+	// quiet means that the gateway sends nothing while nothing changes.
+	quiet bool
+}
+
+// message is a pointer to the generated type M.
+type message[M any] interface {
+	*M
+	proto.Message
+}
+
+// subscribe yields responses until an error. It holds a stream only while the loop runs, and starts no goroutine.
+func subscribe[M any, P message[M]](ctx context.Context, c *cluster, s subscription) iter.Seq2[P, error] {
+	return func(yield func(P, error) bool) {
+		var (
+			judge    = judge{cluster: c, ring: c.gateways, method: s.method}
+			failures int
+			brokenAt time.Time
+			last     *failure
+			a        attempt
+		)
+		err := c.ended(ctx)
+		for err == nil {
+			index := c.gateways.preferred.Load()
+			a = attempt{c.gateways.addresses[index], c.credentials.current(), c.attemptTimeout << min(failures, 3)}
+			f := c.onLink(a, func(l *link) *failure {
+				return receive(ctx, l, a, s, func(response P) bool {
+					failures, judge.tooOld, last = 0, 0, nil
+					return yield(response, nil)
+				})
+			})
+			if f == nil {
+				return
+			}
+			if err = c.ended(ctx); err != nil {
+				break
+			}
+			if err = judge.refusal(a, f); err != nil {
+				yield(nil, err)
+				return
+			}
+			if last = f; failures == 0 {
+				brokenAt = time.Now()
+			}
+			if s.resumeTimeout != 0 && time.Since(brokenAt) >= s.resumeTimeout {
+				err = context.DeadlineExceeded
+				break
+			}
+			c.gateways.failed(index)
+			c.sleep(ctx, max(backoff(failures), f.retryAfter))
+			failures++
+			err = c.ended(ctx)
+		}
+		if last != nil {
+			err = gaveUp(s.method, new(doubt), last, a.address, err)
+		}
+		yield(nil, err)
+	}
+}
+
+var errSilent = errors.New("the gateway is silent")
+
+// receive makes one attempt. It returns nil if handle has returned false.
+func receive[M any, P message[M]](ctx context.Context, l *link, a attempt, s subscription, handle func(P) bool) *failure {
+	ctx, cancel := context.WithCancelCause(outgoing(ctx, a.identity))
+	defer cancel(nil)
+	watchdog := time.AfterFunc(a.timeout, func() { cancel(errSilent) })
+	defer watchdog.Stop()
+
+	stream, err := l.conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, s.method)
+	if err == nil {
+		err = stream.SendMsg(s.request())
+	}
+	for err == nil {
+		response := P(new(M))
+		if err = stream.RecvMsg(response); err != nil {
+			break
+		}
+		watchdog.Stop()
+		l.responses.Add(1)
+		if !handle(response) {
+			return nil
+		}
+		if !s.quiet {
+			watchdog.Reset(silenceMax)
+		}
+	}
+	switch {
+	case context.Cause(ctx) == errSilent:
+		return &failure{code: codes.DeadlineExceeded, message: errSilent.Error()}
+	case err == io.EOF:
+		return &failure{code: codes.Unavailable, message: "the gateway ended the stream"}
+	}
+	return failureOf(err, true)
+}
+
+// first returns a subscription's first response, as a call would.
+func first[M any, P message[M]](ctx context.Context, c *cluster, method string, request proto.Message) (P, error) {
+	var response P
+	s := subscription{method: method, request: func() proto.Message { return request }}
+	err := c.retry(ctx, &call{method: method}, c.gateways, func(a attempt) *failure {
+		return c.onLink(a, func(l *link) *failure {
+			return receive(ctx, l, a, s, func(r P) bool { response = r; return false })
+		})
+	})
+	return response, err
+}

@@ -1,0 +1,97 @@
+// Generate writes the stubs of the public protocol, without protoc:
+//
+//	generate PROTO_FOLDER MODULE_FOLDER
+package main
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log"
+	"os"
+	"os/exec"
+	"path/filepath"
+
+	"github.com/bufbuild/protocompile"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protodesc"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/types/pluginpb"
+)
+
+func main() {
+	if len(os.Args) != 3 {
+		log.Fatal("usage: generate PROTO_FOLDER MODULE_FOLDER")
+	}
+	request, err := compile(os.Args[1])
+	if err != nil {
+		log.Fatal(err)
+	}
+	for _, plugin := range []string{"protoc-gen-go", "protoc-gen-go-grpc"} {
+		if err := generate(plugin, request, os.Args[2]); err != nil {
+			log.Fatalf("%s: %v", plugin, err)
+		}
+	}
+}
+
+// compile returns the request that protoc would give its plugins.
+func compile(folder string) ([]byte, error) {
+	names, err := fs.Glob(os.DirFS(folder), "evenkeel/v*/*.proto")
+	if err != nil {
+		return nil, err
+	}
+	names = append(names, "gateway_protocol/gateway.proto")
+	compiler := protocompile.Compiler{
+		Resolver:       protocompile.WithStandardImports(&protocompile.SourceResolver{ImportPaths: []string{folder}}),
+		SourceInfoMode: protocompile.SourceInfoStandard,
+	}
+	files, err := compiler.Compile(context.Background(), names...)
+	if err != nil {
+		return nil, err
+	}
+	request := &pluginpb.CodeGeneratorRequest{FileToGenerate: names, Parameter: proto.String("module=evenkeel")}
+	seen := map[string]bool{}
+	var add func(protoreflect.FileDescriptor)
+	add = func(file protoreflect.FileDescriptor) {
+		if seen[file.Path()] {
+			return
+		}
+		seen[file.Path()] = true
+		for i := range file.Imports().Len() {
+			add(file.Imports().Get(i))
+		}
+		request.ProtoFile = append(request.ProtoFile, protodesc.ToFileDescriptorProto(file))
+	}
+	for _, file := range files {
+		add(file)
+	}
+	return proto.Marshal(request)
+}
+
+func generate(plugin string, request []byte, folder string) error {
+	command := exec.Command("go", "tool", plugin)
+	command.Stdin, command.Stderr = bytes.NewReader(request), os.Stderr
+	output, err := command.Output()
+	if err != nil {
+		return err
+	}
+	var response pluginpb.CodeGeneratorResponse
+	if err := proto.Unmarshal(output, &response); err != nil {
+		return fmt.Errorf("decode its response: %w", err)
+	}
+	if response.Error != nil {
+		return errors.New(response.GetError())
+	}
+	for _, file := range response.File {
+		path := filepath.Join(folder, file.GetName())
+		if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
+			return err
+		}
+		if err := os.WriteFile(path, []byte(file.GetContent()), 0o644); err != nil {
+			return err
+		}
+	}
+	return nil
+}
