@@ -1,5 +1,6 @@
 """One of a fleet of monitors that share 3,000 deployments, one shard each: monitors.py NAME."""
 
+import os
 import random
 import sys
 import threading
@@ -7,7 +8,8 @@ import time
 
 import evenkeel
 
-DEPLOYMENTS = 3000
+DEPLOYMENTS = int(os.environ.get("DEPLOYMENTS", "3000"))
+TIMEOUT = int(os.environ.get("TIMEOUT_SECONDS", "10"))
 PROBES = 4
 
 
@@ -47,7 +49,7 @@ def probe(member: evenkeel.Member, name: str) -> None:
 
 def main(name: str) -> None:
     client = evenkeel.Client()
-    with client.join("deployments", shards=DEPLOYMENTS, name=name, load=load, unload=unload) as member:
+    with client.join("deployments", shards=DEPLOYMENTS, name=name, load=load, unload=unload, timeout=TIMEOUT) as member:
         for _ in range(PROBES):
             threading.Thread(target=probe, args=(member, name), daemon=True).start()
         member.wait()

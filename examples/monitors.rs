@@ -1,6 +1,7 @@
 //! One of a fleet of monitors that share 3,000 deployments, one shard each: `monitors NAME [PINNED]`.
 //!
-//! It declines to give up a deployment whose number is a multiple of `PINNED`.
+//! It declines to give up a deployment whose number is a multiple of `PINNED`. The variables `DEPLOYMENTS`
+//! and `TIMEOUT_SECONDS` change their number, and how long the fleet waits for a silent monitor.
 
 use std::error::Error;
 use std::time::{Duration, SystemTime};
@@ -9,7 +10,10 @@ use evenkeel_client::{Client, Fence, FencedClient, JoinOptions, Options, Unload}
 use rand::seq::IndexedRandom;
 
 const POOL: &str = "deployments";
-const DEPLOYMENTS: u32 = 3_000;
+
+fn variable(name: &str, default: u32) -> Result<u32, String> {
+    std::env::var(name).map_or(Ok(default), |text| text.parse().map_err(|error| format!("{name}: {error}")))
+}
 
 fn log(event: &str, grant: &FencedClient) {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
@@ -40,7 +44,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
         log(if keeps { "decline" } else { "unload" }, &grant);
         !keeps
     };
-    let member = client.join(JoinOptions::new(POOL, DEPLOYMENTS, name.clone()), load, unload).await?;
+    let mut options = JoinOptions::new(POOL, variable("DEPLOYMENTS", 3_000)?, name.clone());
+    options.timeout = Duration::from_secs(variable("TIMEOUT_SECONDS", 10)?.into());
+    let member = client.join(options, load, unload).await?;
 
     let probe = async {
         loop {
