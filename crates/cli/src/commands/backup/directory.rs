@@ -7,6 +7,7 @@
 //! After a disaster the schedule backs up the new, empty cluster. Its backups must neither expire those of the lost
 //! cluster nor be restored in their place, so clusters are never mixed.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::num::NonZeroUsize;
 use std::path::Path;
@@ -23,6 +24,7 @@ pub const STEM: &str = "evenkeel";
 pub const UUID_DIGITS: usize = 8;
 /// Clocks of different machines may differ by this much.
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
+const DAY: Duration = Duration::from_secs(86_400);
 
 /// The name of a full backup or a segment. Ordered by chain, and within it by number.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -177,8 +179,12 @@ pub fn free_name(directory: &Path, summary: &Summary, compression: Compression) 
     Ok(name)
 }
 
-/// What to delete, so that `keep` chains of the cluster remain, including that of the file just `written`. Those
-/// dated in the future count as the oldest. One that went on meanwhile stays, and does not count; nor do segments
+/// What to delete, so that `keep` backups of the cluster remain, including that of the file just `written`.
+///
+/// Chains with segments that began on the same day count as one, and none expires within a day of its end. Otherwise
+/// a bulk load or a few gaps would cost all history, and an accepted loss the only copy of its partition.
+///
+/// Those dated in the future count as the oldest. One that went on meanwhile stays, and does not count; nor do segments
 /// without their full backup. A chain is deleted from its end, so that what a crash leaves can be restored.
 pub fn expired<'a>(chains: &'a [Chain], written: &Name, keep: NonZeroUsize, now: Time) -> Vec<&'a Name> {
     let is_other =
@@ -187,11 +193,19 @@ pub fn expired<'a>(chains: &'a [Chain], written: &Name, keep: NonZeroUsize, now:
     let misdated =
         others().filter(|chain| chain.last().time > written.time && chain.last().is_in_future(now));
     let older = others().filter(|chain| chain.last().time <= written.time);
-    let mut kept = 1;
-    let expired = misdated.chain(older).rev().skip_while(|chain| {
-        let stays = kept < keep.get();
-        kept += usize::from(chain.has_full());
-        stays
+    let day = |name: &Name| name.chain.unix_ms() / DAY.as_millis() as u64;
+    let (mut days, mut without_segments) = (BTreeSet::from([day(written)]), 1);
+    let expired = misdated.chain(older).rev().filter(|chain| {
+        let last = chain.last();
+        let is_of_kept_day = days.len() < keep.get() || days.contains(&day(last));
+        if is_of_kept_day && chain.has_full() {
+            days.insert(day(last));
+        }
+        if last.number > 0 {
+            return !is_of_kept_day && (now.since(last.time) > DAY || last.is_in_future(now));
+        }
+        without_segments += 1;
+        !is_of_kept_day || without_segments > keep.get()
     });
     expired.flat_map(|chain| chain.0.iter().rev()).collect()
 }
@@ -251,6 +265,22 @@ mod tests {
         assert!(expired(3, after_last).is_empty());
         assert_eq!(expired(2, before_last), [name(2, 'b'), name(30, 'b')]);
         assert!(expired(4, before_last).is_empty());
+    }
+
+    #[test]
+    fn a_burst_of_chains_keeps_the_earlier_days() {
+        let full = |day: u32, minutes: u64| {
+            let time = name(day, 'a').time.plus(Duration::from_secs(minutes * 60));
+            Name { chain: time, time, ..name(day, 'a') }
+        };
+        let chain = |full: Name| [full.next(full.time.plus(CLOCK_SKEW_MAX), Compression::Zstd), full];
+        let chains = [full(1, 0), full(2, 0), full(3, 0), full(3, 2), full(3, 4)].map(chain).concat();
+        let (written, now) = (full(3, 8), "2026-12-03T02:08:00Z");
+        let names = [&chains[..], &[full(3, 6), full(3, 7), written.clone()]].concat();
+        assert_eq!(expired_of(&names, &written, 2, now), [&[full(3, 6)][..], &chain(full(1, 0))].concat());
+        // Nor does any number end a chain that a follower may still be adding to.
+        let names = [&chain(full(2, 1200))[..], &[full(3, 8)]].concat();
+        assert!(expired_of(&names, &written, 1, now).is_empty());
     }
 
     #[test]

@@ -10,15 +10,11 @@ use evenkeel_admin::output::note;
 use evenkeel_client::{Client, ClientError};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tokio::time::{Instant, sleep};
 use tonic::Code;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::commands::polling::poll_until;
 
-/// A new cluster takes a moment to leave the first version.
-const VERSION_TIMEOUT: Duration = Duration::from_secs(3);
-const VERSION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const END_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Stored in the cluster, so the field names are fixed.
@@ -56,27 +52,21 @@ impl Mark {
 
     /// Returns the id for [`clear`], or `None` with a warning if the cluster cannot be marked.
     pub async fn set(&self, client: &Client) -> Result<Option<u64>, Failure> {
-        let (text, gives_up_at) = (json!(self).to_string(), Instant::now() + VERSION_TIMEOUT);
-        loop {
-            let error = match client.begin_restore(text.clone()).await {
-                Ok(id) => return Ok(Some(id)),
-                Err(error) => error,
-            };
-            if !is_unsupported(&error) {
-                let Failure { code, message } = error.into();
-                let remedy =
-                    "run it again, or let the cluster grant shards with `evenkeel restore --abandon`";
-                return Err(Failure::new(code, format!("{message}; no record was written: {remedy}")));
-            }
-            let may_rise = error.refusal().is_some_and(|refusal| refusal.reason == "CLUSTER_VERSION_TOO_LOW");
-            if !may_rise || Instant::now() >= gives_up_at {
+        match client.begin_restore(json!(self).to_string()).await {
+            Ok(id) => Ok(Some(id)),
+            Err(error) if is_unsupported(&error) => {
                 note(
                     "warning: the cluster goes on granting shards and locks, because holding them back needs cluster \
                      version 0.5 and the role write without prefixes; stop the members of pools until the restore ends",
                 );
-                return Ok(None);
+                Ok(None)
             }
-            sleep(VERSION_POLL_INTERVAL).await;
+            Err(error) => {
+                let Failure { code, message } = error.into();
+                let remedy =
+                    "run it again, or let the cluster grant shards with `evenkeel restore --abandon`";
+                Err(Failure::new(code, format!("{message}; no record was written: {remedy}")))
+            }
         }
     }
 }

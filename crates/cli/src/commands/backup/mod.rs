@@ -39,6 +39,7 @@ use serde_json::json;
 use self::capture::Wanted;
 use self::compression::Compression;
 use self::follow::Follow;
+use self::mark::Mark;
 use self::part::shown;
 use self::save::{Save, delete_expired};
 
@@ -46,6 +47,8 @@ const EVERY_DEFAULT: Duration = Duration::from_secs(60);
 /// Each cut may pause writes.
 const EVERY_MIN: Duration = Duration::from_secs(10);
 const EVERY_MAX: Duration = Duration::from_secs(86_400);
+/// A backup matters most when the system group does not respond.
+const MARK_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Args, Debug)]
 #[command(
@@ -73,7 +76,8 @@ pub struct BackupArgs {
     /// earlier one
     #[arg(long)]
     per_partition: bool,
-    /// After a success, delete all but this many of the cluster's full backups in the directory, with their segments
+    /// After a success, delete all but this many of the cluster's full backups in the directory, with their segments; those
+    /// with segments count by the day on which they began
     /// [default: keep all]
     #[arg(long, value_name = "COUNT", requires = "directory", conflicts_with = "file", value_parser = parse_keep)]
     keep: Option<NonZeroUsize>,
@@ -150,6 +154,17 @@ async fn take_one(args: BackupArgs, connection: &Connection) -> Result<(), Failu
     let bar = bar("{pos} records  {per_sec}  {elapsed}");
     let wanted = Wanted { per_partition: args.per_partition, every: None };
     let save = Save { client: connection.client().await?, compression: args.compression, wanted, bar };
+    if let Ok(Ok(Some(_))) = tokio::time::timeout(MARK_TIMEOUT, Mark::read(&save.client)).await {
+        if args.directory.is_some() {
+            return Err(Failure::refused(
+                "a restore of the cluster is unfinished, and half of one must not become the newest backup; finish it, \
+                 or run `evenkeel restore --abandon`",
+            ));
+        }
+        note(
+            "warning: a restore of the cluster is unfinished, so this backup has only a part of its records",
+        );
+    }
     let (summary, file, deleted) = match (file, args.directory) {
         (Some(file), _) => (save.to_file(&file).await?, file, Vec::new()),
         (None, Some(directory)) => {

@@ -8,6 +8,7 @@ use evenkeel_admin::output::note;
 use evenkeel_admin::output::records::readable;
 use evenkeel_client::{Client, ClientError, Condition, ListQuery};
 use evenkeel_protocol::ClusterVersion;
+use evenkeel_protocol::v1::{Broker, TopologyResponse};
 use evenkeel_protocol::v2::Colocation;
 use futures::{TryStreamExt, stream};
 use tonic::Code;
@@ -17,6 +18,7 @@ use crate::commands::polling::poll_until;
 /// A condition that holds for no record.
 const NEVER: Condition = Condition::VersionEquals(i64::MAX.unsigned_abs());
 const PROBES_IN_FLIGHT_MAX: usize = 64;
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What precedes the records.
 #[derive(Default)]
@@ -38,11 +40,18 @@ impl Plan {
         if !needs_rules && !needs_0_4 && plan.token_floor.is_none() {
             return Ok(plan);
         }
-        if cluster_version(client).await? < ClusterVersion::V0_4 {
+        let topology = client.found_topology().await?;
+        if version(&topology) < ClusterVersion::V0_4 {
             if needs_0_4 {
-                return Err(Failure::refused(
-                    "the backup has TTLs or co-located prefixes, which need cluster version 0.4; upgrade every broker",
-                ));
+                let remedy = match may_be_starting(&topology) {
+                    true => {
+                        "if the cluster is still starting, wait with `evenkeel health --wait-healthy` and run this again"
+                    }
+                    false => "upgrade every broker, and remove cluster.version_max from their settings",
+                };
+                return Err(Failure::refused(format_args!(
+                    "the backup has TTLs or co-located prefixes, which need cluster version 0.4; {remedy}"
+                )));
             }
             if plan.token_floor.is_some() {
                 note("warning: below cluster version 0.4, tokens may repeat those from before the backup");
@@ -96,14 +105,25 @@ impl Plan {
     }
 }
 
-async fn cluster_version(client: &Client) -> Result<ClusterVersion, Failure> {
-    let version =
-        async || Ok::<_, Failure>(client.found_topology().await?.cluster_version.parse().unwrap_or_default());
-    // A new cluster takes a moment to leave the first version.
-    let is_new = |version: &ClusterVersion| {
-        (*version == ClusterVersion::V0_1).then(|| "the cluster has no version yet".to_owned())
+/// A new cluster leaves the first version only once all its brokers run. Until then it takes no TTL, rule or mark.
+pub async fn started_topology(client: &Client) -> Result<TopologyResponse, Failure> {
+    let topology = async || client.found_topology().await.map_err(Failure::from);
+    let awaited = |topology: &TopologyResponse| {
+        may_be_starting(topology).then(|| "the cluster has no version yet, and may be starting".to_owned())
     };
-    poll_until(Some(Duration::from_secs(3)), version, is_new).await
+    poll_until(Some(START_TIMEOUT), topology, awaited).await
+}
+
+fn may_be_starting(topology: &TopologyResponse) -> bool {
+    let can_rise =
+        |broker: &Broker| !broker.version.starts_with("0.1.") && broker.cluster_version_max != "0.1";
+    version(topology) == ClusterVersion::V0_1
+        && !topology.brokers.is_empty()
+        && topology.brokers.iter().all(can_rise)
+}
+
+fn version(topology: &TopologyResponse) -> ClusterVersion {
+    topology.cluster_version.parse().unwrap_or_default()
 }
 
 /// A declared rule stays for good, so none is declared if a later one would be refused.

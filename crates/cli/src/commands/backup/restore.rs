@@ -29,7 +29,7 @@ use serde_json::json;
 use super::directory::{CLOCK_SKEW_MAX, digits};
 use super::mark::{self, Mark};
 use super::part::{Part, Unchecked};
-use super::preflight::Plan;
+use super::preflight::{Plan, started_topology};
 use super::progress::Progress;
 use super::source::{Directory, parse_cluster, refuse_segment};
 use super::until;
@@ -173,11 +173,16 @@ impl Restore<'_> {
 
     /// Makes every check, and changes nothing.
     async fn prepare(&self, client: &Client, mut input: Input) -> Result<Prepared, Failure> {
-        let target = ClusterUuid::from_wire(&client.found_topology().await?.cluster_uuid);
+        let target = ClusterUuid::from_wire(&started_topology(client).await?.cluster_uuid);
         let mark = if self.is_whole() { Mark::read(client).await? } else { None };
         let record = if self.existing == Existing::Fail { self.some_record(client).await? } else { None };
-        let is_replacement = mark.is_some() || self.existing == Existing::Fail && record.is_none();
-        input.choose_cluster(&digits(target), self.is_whole(), is_replacement)?;
+        let state = match (&mark, &record) {
+            _ if !self.is_whole() => Target::Repaired,
+            (Some(_), _) => Target::HalfRestored,
+            (None, None) if self.existing == Existing::Fail => Target::Empty,
+            (None, _) => Target::MayHaveRecords,
+        };
+        input.choose_cluster(&digits(target), state)?;
         if let (Some(key), None) = (&record, &mark) {
             return Err(Failure::new(
                 1,
@@ -231,7 +236,7 @@ impl Restore<'_> {
         for partition_id in self.only.as_ref().map_or_else(|| [0].into(), |only| only.partitions.clone()) {
             let query =
                 ListQuery { prefix: self.prefix.clone(), partition_id, page_size: 1, ..ListQuery::default() };
-            if let Some(record) = client.list(query).await?.records.pop() {
+            if let Some(record) = client.list(query).await?.records.into_iter().next() {
                 return Ok(Some(record.key));
             }
         }
@@ -286,6 +291,13 @@ impl Restore<'_> {
                 ),
             ));
         }
+        let [written, there, updated, ..] = self.tally.counts();
+        if !self.is_whole() && written + updated == 0 && there > 0 {
+            note(format_args!(
+                "the cluster already has these records as of {}; for deleted or lost ones, give --until an earlier time",
+                prepared.backup.last().at()
+            ));
+        }
         match id {
             Some(id) => mark::clear(client, id).await,
             None => Ok(()),
@@ -305,6 +317,16 @@ impl Restore<'_> {
             Writers { count, existing, too_large: TooLarge::Fail, bar: progress.bar.clone(), tally };
         writers.write(client, prepared.records()).await
     }
+}
+
+/// What a restore knows of the cluster that it writes to.
+#[derive(Clone, Copy)]
+enum Target {
+    /// Only a part of it is restored.
+    Repaired,
+    HalfRestored,
+    Empty,
+    MayHaveRecords,
 }
 
 /// What the command line names, before the first pass.
@@ -342,14 +364,18 @@ impl Input {
 
     /// Among the backups of several clusters, a part is repaired from the target's own. A cluster that replaces a lost
     /// one wants the other's, although its own follower may have written there since.
-    fn choose_cluster(&mut self, target: &str, is_whole: bool, is_replacement: bool) -> Result<(), Failure> {
+    fn choose_cluster(&mut self, target: &str, state: Target) -> Result<(), Failure> {
         let Files::Directory(directory) = &mut self.files else { return Ok(()) };
         let clusters: Vec<String> = directory.clusters().into_keys().map(str::to_owned).collect();
-        let fits = |cluster: &&String| {
-            if is_whole { is_replacement && *cluster != target } else { *cluster == target }
+        let (own, others): (Vec<_>, Vec<_>) = clusters.iter().partition(|cluster| *cluster == target);
+        let chosen = match (state, &own[..], &others[..]) {
+            (Target::Repaired, [own], [_, ..]) => Some(own),
+            (Target::HalfRestored, [_], [other]) => Some(other),
+            // One that has had records is no replacement.
+            (Target::Empty, [_], [other]) if directory.is_blank(target) => Some(other),
+            _ => None,
         };
-        if let ([_, _, ..], [chosen]) = (&clusters[..], &clusters.iter().filter(fits).collect::<Vec<_>>()[..])
-        {
+        if let Some(chosen) = chosen {
             note(format_args!("taking the backups of cluster {chosen}; --cluster chooses another"));
             directory.keep_only(chosen);
         }

@@ -14,6 +14,8 @@ use super::part::{OnLine, Part, shown};
 /// After this many intervals without a cut, a follower was not following.
 const INTERVALS_COVERED: u32 = 3;
 const SECOND: Duration = Duration::from_secs(1);
+/// Full backups that end in the same second take the names of the next ones.
+const NAME_LATE_MAX: Duration = Duration::from_secs(5);
 
 /// Parses `--cluster` into the digits that names have.
 pub fn parse_cluster(text: &str) -> Result<String, &'static str> {
@@ -59,7 +61,7 @@ impl Walk {
             if name.number != number {
                 return Err(missing(directory, name, number));
             }
-            if is_too_late(name.time) {
+            if is_too_late(earliest_cut(name)) {
                 break;
             }
             let mut part = Part::check(path, on_line).map_err(|failure| failure.message)?;
@@ -76,6 +78,11 @@ impl Walk {
         }
         Ok(())
     }
+}
+
+/// The cut of the file with this name is not before this time.
+fn earliest_cut(name: &Name) -> Time {
+    if name.number == 0 { name.time.minus(NAME_LATE_MAX) } else { name.time }
 }
 
 fn missing(directory: &Path, next: &Name, number: u32) -> String {
@@ -152,6 +159,15 @@ impl Directory {
         assert!(!self.chains.is_empty(), "only a cluster that has chains is chosen");
     }
 
+    /// Whether no file of this cluster has a record or a change.
+    pub fn is_blank(&self, cluster: &str) -> bool {
+        let mut names = self.chains.iter().flat_map(Chain::links).filter(|name| name.cluster == cluster);
+        names.all(|name| {
+            Part::check(self.path.join(name.file_name()), &mut |_| {})
+                .is_ok_and(|part| part.checked.lines == 0)
+        })
+    }
+
     pub fn refuse_several_clusters(&self) -> Result<(), Failure> {
         match self.clusters().len() {
             1 => Ok(()),
@@ -187,7 +203,8 @@ impl Directory {
             self.refuse_future()?;
         }
         let latest_name = |chain: &Chain| {
-            chain.links().map(|name| name.time).filter(|time| until.is_none_or(|until| *time <= until)).max()
+            let may_fit = |name: &&Name| until.is_none_or(|until| earliest_cut(name) <= until);
+            chain.links().filter(may_fit).map(|name| name.time).max()
         };
         let mut candidates: Vec<(Time, &Chain)> =
             self.chains.iter().rev().filter_map(|chain| Some((latest_name(chain)?, chain))).collect();
@@ -351,6 +368,15 @@ mod tests {
             }
             assert_eq!(found(folder.path(), Some(minute(works))).unwrap().last(), Some(&minute(works)));
         }
+    }
+
+    #[test]
+    fn a_backup_with_the_name_of_a_later_second_is_found_by_its_own_time() {
+        let (folder, cluster) = (tempfile::tempdir().unwrap(), ClusterUuid::random());
+        let late = Name::of_full(minute(1).plus(SECOND), Some(cluster), Compression::None);
+        std::fs::rename(&chain(folder.path(), cluster, &[1])[0], folder.path().join(late.file_name()))
+            .unwrap();
+        assert_eq!(found(folder.path(), Some(minute(1))), Ok(vec![minute(1)]));
     }
 
     #[test]
