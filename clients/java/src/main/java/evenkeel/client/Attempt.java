@@ -9,8 +9,8 @@ final class Attempt<T> {
   final long began = Time.now();
   final long deadline;
 
-  /** Whether the request may have left this process. */
-  volatile boolean isSent;
+  /** When the request may have left this process, which can be long after it began. */
+  volatile long sentAt = Time.NEVER;
 
   /** Set by whoever sends it. */
   Runnable abort = () -> {};
@@ -34,6 +34,14 @@ final class Attempt<T> {
 
   long left() {
     return Math.max(deadline - Time.now(), 1);
+  }
+
+  void markSent() {
+    sentAt = Time.now();
+  }
+
+  boolean isSent() {
+    return sentAt != Time.NEVER;
   }
 
   boolean isOver() {

@@ -88,9 +88,9 @@ final class Call<T> {
     return result;
   }
 
-  /** When the last attempt was sent. */
+  /** When the attempt that has succeeded was sent. */
   long sentAt() {
-    return requireNonNull(attempt).began;
+    return requireNonNull(attempt).sentAt;
   }
 
   /** Whether any attempt may have reached a gateway. */
@@ -122,6 +122,7 @@ final class Call<T> {
   }
 
   private void succeeded(Attempt<T> ended, T response) {
+    assert ended.isSent() : "a lease counts from when its request was sent";
     note(ended, true);
     rotation.preferred = target;
     result.complete(response);
@@ -180,8 +181,8 @@ final class Call<T> {
   }
 
   private void note(Attempt<T> ended, boolean mayHaveApplied) {
-    wasSent |= ended.isSent;
-    if (isWrite && ended.isSent && mayHaveApplied) {
+    wasSent |= ended.isSent();
+    if (isWrite && ended.isSent() && mayHaveApplied) {
       doubt.add(ended);
     }
   }

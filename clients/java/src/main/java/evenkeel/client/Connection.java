@@ -158,7 +158,7 @@ final class Connection {
       return new ClientStreamTracer() {
         @Override
         public void streamCreated(Attributes transport, Metadata sent) {
-          attempt.isSent = true;
+          attempt.markSent();
         }
       };
     }

@@ -13,6 +13,6 @@ final class Doubt {
   }
 
   void add(Attempt<?> attempt) {
-    since = Math.min(since, attempt.began);
+    since = Math.min(since, attempt.sentAt);
   }
 }

@@ -113,7 +113,7 @@ final class HttpExchange extends SimpleChannelInboundHandler<FullHttpResponse> {
     if (attempt.identity.authorization() != null) {
       message.headers().set("authorization", attempt.identity.authorization());
     }
-    attempt.isSent = true;
+    attempt.markSent();
     var unused = connected.writeAndFlush(message);
   }
 

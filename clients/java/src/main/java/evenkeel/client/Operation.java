@@ -125,7 +125,7 @@ public final class Operation {
     return persist(Bytes.of(key));
   }
 
-  /** Only tests its condition, so that a batch depends on a record that it does not write. */
+  /** Only tests the condition that it must be given. A batch can so depend on another record. */
   public static Operation check(Bytes key) {
     return of(Kind.CHECK, key);
   }

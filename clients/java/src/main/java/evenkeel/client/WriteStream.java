@@ -106,7 +106,7 @@ final class WriteStream extends ClientCall.Listener<StreamedResults> {
         if (write.attempt.isOver()) {
           remove(write.tag);
         } else {
-          write.attempt.isSent = true;
+          write.attempt.markSent();
           message.addWrites(encode(write));
           size += write.request.getSerializedSize();
         }
@@ -139,7 +139,7 @@ final class WriteStream extends ClientCall.Listener<StreamedResults> {
   public void onClose(Status status, Metadata trailers) {
     Failure failure = Failure.of(status, trailers, Methods.WRITE_STREAM);
     if (!isAccepted && failure.didNothing()) {
-      inFlight.values().forEach(write -> write.attempt.isSent = false);
+      inFlight.values().forEach(write -> write.attempt.sentAt = Time.NEVER);
     }
     // Whatever ended the stream says nothing about a write on it.
     fail(Failure.broken(failure.message()));
@@ -179,7 +179,7 @@ final class WriteStream extends ClientCall.Listener<StreamedResults> {
     inFlight.clear();
     unsent.clear();
     for (Write write : left) {
-      if (write.attempt.isSent || write.attempt.isOver()) {
+      if (write.attempt.isSent() || write.attempt.isOver()) {
         write.attempt.fail(failure);
       } else {
         connection.send(Methods.WRITE_V2, write.request, write.attempt);
