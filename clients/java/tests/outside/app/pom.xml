@@ -6,6 +6,10 @@
   <artifactId>app</artifactId>
   <version>0</version>
 
+  <properties>
+    <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
+  </properties>
+
   <dependencies>
     <dependency>
       <groupId>evenkeel</groupId>

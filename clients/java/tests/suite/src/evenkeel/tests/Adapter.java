@@ -41,6 +41,8 @@ import java.io.BufferedReader;
 import java.io.IOException;
 import java.io.InputStreamReader;
 import java.io.PrintStream;
+import java.net.InetAddress;
+import java.net.ServerSocket;
 import java.nio.file.Path;
 import java.time.Duration;
 import java.util.HashMap;
@@ -72,11 +74,24 @@ public final class Adapter {
 
   public static void main(String[] args) throws IOException {
     Logger.getLogger("").setLevel(Level.SEVERE);
+    loadClasses();
     var in = new BufferedReader(new InputStreamReader(System.in, UTF_8));
     for (String line = in.readLine(); line != null; line = in.readLine()) {
       new Adapter(JsonParser.parseString(line).getAsJsonObject()).serve();
     }
     System.exit(0);
+  }
+
+  /** Otherwise the first scenarios would spend their short timeouts on that. */
+  private static void loadClasses() throws IOException {
+    try (var silent = new ServerSocket(0, 1, InetAddress.getLoopbackAddress());
+        Client client =
+            Client.builder()
+                .gateways("127.0.0.1:" + silent.getLocalPort())
+                .timeout(Duration.ofSeconds(1))
+                .build()) {
+      client.putAsync("key", "value").exceptionally(unavailable -> null).join();
+    }
   }
 
   private void serve() {

@@ -60,7 +60,6 @@ public final class Cluster implements AutoCloseable {
     var cluster = new Cluster(hasTls);
     if (hasTls) {
       cluster.evenkeel("tls init ca --broker 127.0.0.1 --gateway-host localhost");
-      cluster.evenkeel("tls issue ca operator --role operate");
     }
     List<Integer> ports = new ArrayList<>();
     while (ports.size() < brokers) {

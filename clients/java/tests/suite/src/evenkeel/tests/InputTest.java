@@ -80,7 +80,7 @@ class InputTest {
       var refused =
           assertThrows(
               PreconditionFailedException.class,
-              () -> client.batch(Operation.check(Bytes.of(key)), check));
+              () -> client.batch(Operation.delete(Bytes.of(key)), check));
       assertEquals("1", refused.metadata().get("operation"));
     }
   }

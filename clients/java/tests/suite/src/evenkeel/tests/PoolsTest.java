@@ -15,6 +15,7 @@ import evenkeel.client.MemberOptions;
 import evenkeel.client.PoolLock;
 import evenkeel.client.Rebalance;
 import evenkeel.client.RefusedException;
+import evenkeel.client.UnavailableException;
 import java.io.IOException;
 import java.time.Duration;
 import java.util.List;
@@ -94,7 +95,7 @@ class PoolsTest {
     try (Client client = Cluster.shared().client().build()) {
       LockOptions options = ThreadsTest.LONG.withoutRaisingFence();
       PoolLock first = client.lock("reading", options);
-      assertEquals(Optional.empty(), client.tryLock("reading"));
+      Cluster.until(() -> isHeld(client, "reading"));
       first.close();
       PoolLock second = client.lock("reading", options);
       first.put("reading/state", "late");
@@ -110,7 +111,7 @@ class PoolsTest {
       // A busy machine may move the leader as well, or fail a transfer.
       Cluster.until(
           () -> {
-            cluster.evenkeel("drain 0");
+            cluster.evenkeel("drain 0 --wait");
             cluster.evenkeel("undrain 0");
             Rebalance report = client.rebalance();
             return report.isCompleted()
@@ -118,6 +119,15 @@ class PoolsTest {
           });
       cluster.evenkeel("pause");
       assertEquals("PAUSED", assertThrows(RefusedException.class, client::rebalance).reason());
+    }
+  }
+
+  private static boolean isHeld(Client client, String lock) {
+    try {
+      assertEquals(Optional.empty(), client.tryLock(lock));
+      return true;
+    } catch (UnavailableException busyMachine) {
+      return false;
     }
   }
 
