@@ -58,6 +58,22 @@ install_from_conda_forge() {
     export PATH="$PATH:$prefix/bin"
 }
 
+# Go, for clients/go.
+install_go() {
+    install_from_conda_forge go 'go=1.26'
+    go version
+}
+
+# A JDK and Maven, for clients/java.
+install_java() {
+    local packages=()
+    command -v javac || packages+=(default-jdk-headless)
+    command -v mvn || packages+=(maven)
+    command -v openssl || packages+=(openssl)
+    [ "${#packages[@]}" -eq 0 ] || install_packages "${packages[@]}"
+    javac -version
+}
+
 # Helm, with which the chart is tested and packaged.
 install_helm() {
     install_from_conda_forge helm 'kubernetes-helm=4.2'

@@ -1,5 +1,5 @@
 name: Set up
-description: Installs Rust and micromamba. The scripts in .ci install everything else.
+description: Installs Rust, Go, Java and micromamba. The scripts in .ci install everything else.
 runs:
   using: composite
   steps:
@@ -8,6 +8,15 @@ runs:
         rustup toolchain install 1.95.0 --profile minimal --component clippy,rustfmt
         rustup default 1.95.0
       shell: bash
+    - uses: actions/setup-go@v5
+      with:
+        go-version: "1.26"
+        cache: false
+    # The oldest Java that the client supports. The runners have Maven.
+    - uses: actions/setup-java@v4
+      with:
+        distribution: temurin
+        java-version: "17"
     - uses: mamba-org/setup-micromamba@v2
       with:
         init-shell: none
