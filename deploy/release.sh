@@ -4,7 +4,7 @@
 #   deploy/release.sh [FOLDER]
 #
 # FOLDER defaults to target/dist, and must be new or empty. It stays empty unless every file was built.
-# Needs Cargo, Helm, dpkg-deb, binutils, and Python 3.10 or newer with venv and PyPI.
+# Needs Cargo, Helm, dpkg-deb, binutils, Java 17 with Maven, and Python 3.10 or newer with venv and PyPI.
 #
 #   EVENKEEL_STATIC_BINARY  a ready binary, such as profiled-binary.sh builds (default: static-binary.sh builds one)
 #   EVENKEEL_RELEASE_TAG    the git tag that is being released; it must be vVERSION
@@ -28,10 +28,11 @@ expect_version() {
 }
 
 check_sources() {
-    local chart=deploy/helm/evenkeel/Chart.yaml python=clients/python/pyproject.toml
+    local chart=deploy/helm/evenkeel/Chart.yaml python=clients/python/pyproject.toml java=clients/java/pom.xml
     expect_version "version in $chart" "$(version_in "$chart" version)"
     expect_version "appVersion in $chart" "$(version_in "$chart" appVersion)"
     expect_version "version in $python" "$(version_in "$python" version)"
+    expect_version "version in $java" "$(sed -n '0,/<version>/s:.*<version>\(.*\)</version>:\1:p' "$root/$java")"
     if [ "${EVENKEEL_RELEASE_TAG:-v$version}" != "v$version" ]; then
         fail "the tag is \"$EVENKEEL_RELEASE_TAG\", but Cargo.toml has version $version: use the tag v$version"
     fi
@@ -39,7 +40,7 @@ check_sources() {
 
 check_programs() {
     local program
-    for program in helm dpkg-deb readelf strip python3; do
+    for program in helm dpkg-deb readelf strip python3 mvn javac; do
         command -v "$program" > /dev/null || fail "a release needs $program: install it"
     done
 }
@@ -77,6 +78,14 @@ build_wheels() {
     "${pip[@]}" wheel --no-deps --wheel-dir "$built" "$work/sources/clients/python" >&2
 }
 
+# A copy without earlier builds, whose classes would end up in the jar.
+build_jar() {
+    mkdir "$work/java"
+    tar --create --directory="$root" --exclude=target LICENSE proto clients/java | tar --extract --directory="$work/java"
+    MAVEN_OPTS="-XX:TieredStopAtLevel=1 ${MAVEN_OPTS:-}" mvn --batch-mode --quiet --file "$work/java/clients/java/pom.xml" package >&2
+    install -m 0644 "$work/java/clients/java/target/evenkeel-client-$version.jar" "$built"
+}
+
 if [ "$#" -gt 1 ] || [[ "${1:-}" == -* ]]; then
     printf 'usage: deploy/release.sh [FOLDER]\n' >&2
     exit 2
@@ -110,6 +119,8 @@ build_archive
 "$root/deploy/image/archive.py" "$binary" "$built/evenkeel-$version-linux-$architecture.oci.tar" > /dev/null
 helm package "$root/deploy/helm/evenkeel" --destination "$built" > /dev/null
 build_wheels
+build_jar
+"$root/deploy/go-archive.sh" "$built/evenkeel-client-$version-go.tar.gz"
 (cd "$built" && sha256sum evenkeel* > SHA256SUMS)
 mv -- "$built"/* "$folder"
 printf '%s\n' "$folder"/*

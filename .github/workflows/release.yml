@@ -28,6 +28,7 @@ jobs:
         run: |
           source .ci/steps.sh
           install_helm
+          install_java
           deploy/release.sh
       - uses: actions/upload-artifact@v4
         with:
@@ -46,7 +47,7 @@ jobs:
       - uses: actions/download-artifact@v4
         with:
           path: built
-      # The chart and the wheel are the same for both.
+      # The chart and the clients are the same for both.
       - run: |
           mkdir dist
           cp built/ubuntu-24.04/evenkeel* built/ubuntu-24.04-arm/*arm64* dist

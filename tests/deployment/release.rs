@@ -152,13 +152,13 @@ fn install_wheel(wheel: &Path, environment: &Path) -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root, dpkg, systemd, Helm, Python, PyPI and the static binary"]
+#[ignore = "needs root, dpkg, systemd, Helm, Python, PyPI, Java 17, Maven and the static binary"]
 async fn archive_package_and_wheel_of_a_release_work() {
     require("systemd-sysusers", "systemd");
     let temporary = tempfile::tempdir().unwrap();
     let at = |name: &str| temporary.path().join(name);
     let architecture = run(&mut command("dpkg", ["--print-architecture"])).trim().to_owned();
-    let [archive, package, image, chart, wheel, _] = build_release(
+    let [archive, package, image, chart, wheel, _, jar, module] = build_release(
         &at("dist"),
         [
             format!("evenkeel-{VERSION}-linux-{architecture}.tar.gz"),
@@ -167,13 +167,17 @@ async fn archive_package_and_wheel_of_a_release_work() {
             format!("evenkeel-{VERSION}.tgz"),
             format!("evenkeel_client-{VERSION}-py3-none-any.whl"),
             format!("evenkeel-{VERSION}-py3-none-any.whl"),
+            format!("evenkeel-client-{VERSION}.jar"),
+            format!("evenkeel-client-{VERSION}-go.tar.gz"),
         ],
     );
-    // Other tests run the image and the chart.
+    // Other tests run the image, the chart, and the clients for Java and Go.
     let index = run(command("tar", ["-xOf"]).arg(image).arg("index.json"));
     assert!(index.contains(&format!("/evenkeel:{VERSION}\"")), "{index}");
     let described = run(command("helm", ["show", "chart"]).arg(chart));
     assert!(described.contains(&format!("appVersion: {VERSION}")), "{described}");
+    assert!(run(command("jar", ["--list", "--file"]).arg(jar)).contains("evenkeel/client/Client.class"));
+    assert!(run(command("tar", ["-tf"]).arg(module)).contains("evenkeel/go.mod"));
 
     let from_archive = install_archive(&archive, &at("local"));
     let (from_package, _namespace) = install_package(&package, &at("dpkg.log")).await;
@@ -196,7 +200,7 @@ fn a_release_needs_the_tag_of_its_version() {
     let folder = tempfile::tempdir().unwrap();
     let mut script = command(at_root("deploy/release.sh"), [folder.path()]);
     let refused = output(script.env("EVENKEEL_RELEASE_TAG", "v0.0.1"));
-    // The script gets this far only if the chart and the Python client have the version too.
+    // The script gets this far only if the chart and the clients have the version too.
     let reason = String::from_utf8(refused.stderr).unwrap();
     assert!(!refused.status.success() && reason.contains(&format!("use the tag v{VERSION}")), "{reason}");
 }
