@@ -6,7 +6,7 @@
 use std::io;
 use std::sync::Arc;
 
-use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::Line;
 use crate::failure::Failure;
@@ -81,7 +81,8 @@ impl Latest {
                 obsolete.set(total);
             }
             if changed.may_have(&line.key) {
-                let hash = xxh3_128_with_seed(&line.key, u64::from(line.partition));
+                // Not as a seed: short keys that differ as their seeds do would collide.
+                let hash = xxh3_128(&[&line.partition.to_le_bytes()[..], &line.key].concat());
                 keys.push((hash & !INDEX_MASK) | u128::from(total)).map_err(no_space)?;
             }
             total += 1;

@@ -245,3 +245,19 @@ fn resaved(lines: &[&str], random: &mut StdRng) -> Vec<u8> {
         .unwrap();
     if random.random() { compressed } else { bytes }
 }
+
+#[test]
+fn similar_short_keys_of_other_partitions_replace_nothing() {
+    let line = |(number, partition): (u64, u32)| Line {
+        number,
+        partition,
+        key: format!("{}/{:06}", number % 10, number / 10).into(),
+        value: Some("done".into()),
+        ttl_ms: 0,
+    };
+    let lines: Vec<Line> =
+        (0..2_000).flat_map(|number| (1..=6).map(move |id| (number, id))).map(line).collect();
+    let mut changed = ChangedKeys::default();
+    changed.extend(lines.iter().map(|line| &line.key[..]));
+    assert_eq!(Latest::find(lines.into_iter().map(Ok), &changed).unwrap().count(), 12_000);
+}
