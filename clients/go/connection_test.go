@@ -206,17 +206,25 @@ func TestAnUntrustedGatewayIsNamedAsTheCause(t *testing.T) {
 	})
 }
 
+// dial returns a connection for the stubs, and a context with the operator's token.
+func dial(t *testing.T, ctx context.Context) (*grpc.ClientConn, context.Context) {
+	security, err := credentials.NewClientTLSFromFile(clusterFile("ca.crt"), "")
+	ok(t, err)
+	conn, err := grpc.NewClient(os.Getenv("EVENKEEL_GATEWAY"),
+		grpc.WithTransportCredentials(security), grpc.WithDefaultCallOptions(grpc.WaitForReady(true)))
+	ok(t, err)
+	t.Cleanup(func() { conn.Close() })
+	token, err := os.ReadFile(clusterFile("operator.token"))
+	ok(t, err)
+	return conn, metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+strings.TrimSpace(string(token)))
+}
+
 func TestTheStubsWorkBesideTheClient(t *testing.T) {
 	t.Parallel()
 	client, ctx := connect(t)
-	security, err := credentials.NewClientTLSFromFile(clusterFile("ca.crt"), "")
-	ok(t, err)
-	conn, err := grpc.NewClient(os.Getenv("EVENKEEL_GATEWAY"), grpc.WithTransportCredentials(security))
-	ok(t, err)
-	defer conn.Close()
-	token, err := os.ReadFile(clusterFile("app.token"))
-	ok(t, err)
-	ctx = metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+strings.TrimSpace(string(token)))
-	ok(t, errOf(evenkeelv1.NewRecordsClient(conn).Put(ctx, &evenkeelv1.PutRequest{Key: []byte(t.Name())}, grpc.WaitForReady(true))))
+	conn, ctx := dial(t, ctx)
+	until(t, "a put", func() bool {
+		return errOf(evenkeelv1.NewRecordsClient(conn).Put(ctx, &evenkeelv1.PutRequest{Key: []byte(t.Name())})) == nil
+	})
 	ok(t, errOf(client.Get(ctx, t.Name())))
 }

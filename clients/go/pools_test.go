@@ -3,10 +3,12 @@ package evenkeel_test
 import (
 	"context"
 	"errors"
+	"log/slog"
 	"testing"
 	"time"
 
 	"evenkeel"
+	evenkeelv3 "evenkeel/v3"
 )
 
 func TestAMemberDeclinesOrHandsOver(t *testing.T) {
@@ -83,4 +85,34 @@ func TestAHeldLockIsReported(t *testing.T) {
 		is(t, err, context.DeadlineExceeded)
 		return errors.Is(err, evenkeel.ErrLocked)
 	})
+}
+
+// A restore affects the whole cluster, so this test is not parallel.
+func TestWaitersOutlastARestore(t *testing.T) {
+	client, ctx := connect(t)
+	holder, err := client.Lock(ctx, t.Name(), longTTL)
+	ok(t, err)
+	conn, authorized := dial(t, ctx)
+	backups := evenkeelv3.NewBackupsClient(conn)
+	until(t, "the holder's eviction", func() bool {
+		begun, err := backups.BeginRestore(authorized, &evenkeelv3.BeginRestoreRequest{RestoreId: 1})
+		return err == nil && begun.OwnedShards == 0
+	})
+	is(t, context.Cause(holder.Context()), evenkeel.ErrLost)
+
+	retried, acquired := make(chan struct{}, 1000), make(chan error, 2)
+	log := slog.NewTextHandler(writerFunc(func(line []byte) (int, error) { retried <- struct{}{}; return len(line), nil }), nil)
+	waiter, _ := connect(t, evenkeel.WithTimeout(time.Second), evenkeel.WithLogger(slog.New(log)))
+	go func() { acquired <- errOf(waiter.Lock(t.Context(), t.Name(), longTTL)) }()
+	go func() { acquired <- errOf(waiter.LockKey(t.Context(), t.Name(), longTTL)) }()
+	receive(t, retried)
+	receive(t, retried)
+	if len(acquired) > 0 {
+		t.Errorf("a wait has ended during the restore: %v", <-acquired)
+	}
+	until(t, "the end of the restore", func() bool {
+		return errOf(backups.EndRestore(authorized, &evenkeelv3.EndRestoreRequest{RestoreId: 1})) == nil
+	})
+	ok(t, receive(t, acquired))
+	ok(t, receive(t, acquired))
 }
