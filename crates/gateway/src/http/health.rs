@@ -2,7 +2,8 @@
 
 use axum::Json;
 use axum::extract::State;
-use axum::http::StatusCode;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
 use evenkeel_api::health::{Assessment, Availability, ClusterStatus};
 
 use super::operation::{Operation, get};
@@ -31,10 +32,13 @@ async fn show(State(state): State<SharedState>) -> Json<Assessment> {
     Json(state.verdicts.current().await)
 }
 
-async fn status(State(state): State<SharedState>) -> StatusCode {
+async fn status(State(state): State<SharedState>) -> Response {
     match state.verdicts.availability() {
-        Availability::Down => StatusCode::SERVICE_UNAVAILABLE,
-        Availability::Healthy | Availability::Degraded => StatusCode::NO_CONTENT,
+        // Camunda's client throws if this has a body. Without a JSON type, it would be given a problem.
+        Availability::Down => {
+            (StatusCode::SERVICE_UNAVAILABLE, [(header::CONTENT_TYPE, "application/json")]).into_response()
+        }
+        Availability::Healthy | Availability::Degraded => StatusCode::NO_CONTENT.into_response(),
     }
 }
 
