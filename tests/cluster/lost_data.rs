@@ -111,7 +111,11 @@ async fn a_disk_that_returns_after_its_loss_was_accepted_is_not_erased() {
     for _ in 0..2 {
         cluster.restart(3);
         assert_eq!(cluster.brokers[3].ended().await.code(), Some(2));
-        assert!(cluster.brokers[3].log_tail().contains("may be the only copy"), "{}", cluster.brokers[3].log());
+        assert!(
+            cluster.brokers[3].log_tail().contains("may be the only copy"),
+            "{}",
+            cluster.brokers[3].log()
+        );
     }
     copy_over(&replacement, &cluster.data_directory(3));
     cluster.restart(3);

@@ -102,7 +102,8 @@ async fn a_leader_keeps_its_lock_through_writes_until_it_resigns() {
     );
 
     let candidate = json!({"key": "leader", "ttlMs": HOUR_MS}).to_string();
-    let repeat = || call(&cluster, Method::POST, "/v2/elections/campaign", &[("idempotency-key", "k")], &candidate);
+    let repeat =
+        || call(&cluster, Method::POST, "/v2/elections/campaign", &[("idempotency-key", "k")], &candidate);
     let won = repeat().await;
     assert!(won["elected"] == true && repeat().await["token"] == won["token"], "{won}");
     let waiter = json!({"key": "leader", "ttlMs": HOUR_MS, "waitMs": 25_000}).to_string();

@@ -69,7 +69,8 @@ async fn assess(connection: &Connection) -> Result<Assessment, Failure> {
 
 /// The cluster is only degraded, since another gateway serves.
 fn add_failing_requests(found: &mut Assessment, gateway: &str, theirs: Assessment) {
-    for failing in theirs.problems.into_iter().filter(|problem| problem.kind == FindingKind::RequestsFailing) {
+    for failing in theirs.problems.into_iter().filter(|problem| problem.kind == FindingKind::RequestsFailing)
+    {
         let what = format!("{gateway}: {}", failing.what);
         found.problems.push(Finding { state: State::Degraded, what, ..failing });
         (found.state, found.healthy) = (State::Degraded, false);
@@ -123,7 +124,9 @@ mod tests {
         for kind in [FindingKind::Unreachable, FindingKind::RequestsFailing] {
             let problems = vec![Finding::new(kind, State::Unhealthy, "it fails", "mend it")];
             let verdict = Json(Assessment { problems, ..Assessment::default() });
-            gateways.push(serve_http(Router::new().route("/v1/health", get(move || std::future::ready(verdict)))).await);
+            gateways.push(
+                serve_http(Router::new().route("/v1/health", get(move || std::future::ready(verdict)))).await,
+            );
         }
         let mut found = Assessment { state: State::Healthy, healthy: true, ..Assessment::default() };
         let api = ClusterApi::new(Http::default(), gateways.clone());

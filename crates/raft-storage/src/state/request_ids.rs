@@ -380,7 +380,9 @@ mod tests {
             Outcome { outcome: Some(outcome::Outcome::Applied(applied)) }
         };
         let records = |table: &RequestIds, id| match table.check(&id, WRITE) {
-            Seen::Duplicate(Outcome { outcome: Some(outcome::Outcome::Applied(applied)) }) => applied.records.len(),
+            Seen::Duplicate(Outcome { outcome: Some(outcome::Outcome::Applied(applied)) }) => {
+                applied.records.len()
+            }
             other => panic!("{other:?}"),
         };
         let (mut table, mut written) = (RequestIds::new(CLIENTS_MAX), Written::default());

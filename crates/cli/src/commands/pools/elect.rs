@@ -134,7 +134,8 @@ fn show(output: Output, leader: Option<Leader>) -> Result<(), Failure> {
         return print(readable(&leader.map(|leader| leader.value).unwrap_or_default()));
     }
     let leader = leader.map(|leader| {
-        let mut object = Map::from_iter([("token".to_owned(), json!((leader.token > 0).then_some(leader.token)))]);
+        let mut object =
+            Map::from_iter([("token".to_owned(), json!((leader.token > 0).then_some(leader.token)))]);
         insert_bytes(&mut object, "value", &leader.value);
         object
     });

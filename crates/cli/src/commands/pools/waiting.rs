@@ -51,7 +51,9 @@ pub async fn on_key<T>(client: &Client, key: &str, attempt: impl Future<Output =
         sleep(WAIT_EXPECTED).await;
         let found = Box::pin(client.get_with_ttl(key.to_owned(), Consistency::Linearizable)).await;
         if found.ok().flatten().is_some_and(|record| record.ttl_ms == 0) {
-            note(format_args!("warning: the record {key:?} is no lock and never expires; delete it, or use another key"));
+            note(format_args!(
+                "warning: the record {key:?} is no lock and never expires; delete it, or use another key"
+            ));
         }
         std::future::pending().await
     };
