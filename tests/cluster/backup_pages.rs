@@ -226,7 +226,8 @@ async fn a_restore_checks_all_its_rights_first() {
     let refused = on_new(ADMIN).fails("evenkeel restore rules --dry-run --overwrite").await;
     assert!(refused.contains(r#"has the record "orders/2" without that rule"#), "{refused}");
     client.delete("orders/2", None).await.unwrap();
-    on_new("all").succeeds("evenkeel restore plain --overwrite").await;
+    let said = on_new("all").succeeds("evenkeel restore plain --overwrite 2>&1").await;
+    assert!(said.contains("warning: the cluster goes on granting shards and locks"), "{said}");
     on_new(ADMIN).succeeds("evenkeel restore rules --overwrite").await;
     assert!(records(&client).await == records(&old.client()).await);
 }
