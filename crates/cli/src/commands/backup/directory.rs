@@ -161,6 +161,14 @@ pub fn list(directory: &Path) -> io::Result<Vec<Chain>> {
     Ok(chains(names))
 }
 
+/// How many segments beside this file continue it, if it is a full backup with one of our names.
+pub fn segments_after(file: &Path) -> usize {
+    let name = file.file_name().and_then(|name| Name::parse(name.to_str()?)).filter(|name| name.number == 0);
+    let Some(name) = name else { return 0 };
+    let chains = list(&file.with_file_name(".")).unwrap_or_default();
+    chains.iter().flat_map(Chain::links).filter(|other| other.number > 0 && other.is_of_chain(&name)).count()
+}
+
 fn chains(mut names: Vec<Name>) -> Vec<Chain> {
     names.sort();
     let mut chains: Vec<Chain> =
@@ -222,6 +230,15 @@ mod tests {
     fn expired_of(names: &[Name], written: &Name, keep: usize, now: &str) -> Vec<Name> {
         let (chains, keep) = (chains(names.to_vec()), NonZeroUsize::new(keep).unwrap());
         expired(&chains, written, keep, now.parse().unwrap()).into_iter().cloned().collect()
+    }
+
+    #[test]
+    fn a_full_backup_finds_the_segments_beside_it() {
+        let (folder, full, other) = (tempfile::tempdir().unwrap(), name(1, 'a'), name(2, 'a'));
+        let path = |name: &Name| folder.path().join(name.file_name());
+        let segment = full.next(other.time, Compression::Zstd);
+        [&full, &segment, &other].into_iter().for_each(|name| std::fs::write(path(name), "").unwrap());
+        assert_eq!([&full, &segment, &other].map(|name| segments_after(&path(name))), [1, 0, 0]);
     }
 
     #[test]

@@ -26,7 +26,7 @@ use evenkeel_protocol::partition_under;
 use evenkeel_protocol::v2::Colocation;
 use serde_json::json;
 
-use super::directory::{CLOCK_SKEW_MAX, digits};
+use super::directory::{CLOCK_SKEW_MAX, digits, segments_after};
 use super::mark::{self, Mark};
 use super::part::{Part, Unchecked};
 use super::preflight::{Plan, started_topology};
@@ -193,6 +193,9 @@ impl Restore<'_> {
                 ),
             ));
         }
+        if let (Files::Directory(directory), Some(only), None) = (&input.files, &self.only, &input.until) {
+            directory.refuse_after_loss(&only.partitions)?;
+        }
         let backup = input.check(mark.as_ref())?;
         match mark {
             Some(mark) if mark.is_of(backup.last()) => note("continuing the interrupted restore"),
@@ -345,7 +348,14 @@ impl Input {
     fn open(path: &Path, cluster: Option<&str>, until: Option<&str>) -> Result<Self, Failure> {
         let files = match (path.as_os_str() != "-" && path.is_dir(), cluster) {
             (true, _) => Files::Directory(Directory::open(path, cluster)?),
-            (false, None) => Files::One(Unchecked::open(path)?),
+            (false, None) => {
+                if let segments @ 1.. = segments_after(path) {
+                    note(format_args!(
+                        "warning: this leaves out the {segments} segment(s) that follow the file; for later times, name its directory"
+                    ));
+                }
+                Files::One(Unchecked::open(path)?)
+            }
             (false, Some(_)) => return Err(Failure::usage("--cluster chooses within a directory; name one")),
         };
         let Some(text) = until else { return Ok(Self { files, until: None }) };

@@ -1,12 +1,13 @@
 //! Finds the files that restore a time in a directory, and checks that they form a chain.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use evenkeel_admin::backup::{Summary, Time};
+use evenkeel_admin::backup::{Ending, Summary, Time};
 use evenkeel_admin::failure::Failure;
+use evenkeel_cluster::map::Refounding;
 
 use super::directory::{self, CLOCK_SKEW_MAX, Chain, Name, UUID_DIGITS, digits};
 use super::part::{OnLine, Part, shown};
@@ -195,6 +196,27 @@ impl Directory {
         )))
     }
 
+    /// Fails if one of these partitions was lost after an earlier chain: the newest one cannot refill it.
+    pub fn refuse_after_loss(&self, partitions: &BTreeSet<u32>) -> Result<(), Failure> {
+        let ending = |chain: &Chain| {
+            Part::check(self.path.join(chain.last().file_name()), &mut |_| {}).ok()?.checked.summary.ending
+        };
+        let losses = |ending: &Ending, id: &u32| ending.positions.get(id).map(|at| at / Refounding::INDEX_STEP);
+        let mut endings = self.chains.iter().rev().filter_map(ending);
+        let was_lost = |newest: &Ending| partitions.iter().any(|id| losses(newest, id) > Some(0));
+        let Some(newest) = endings.next().filter(was_lost) else { return Ok(()) };
+        let before_loss = endings.find_map(|earlier| {
+            Some((partitions.iter().find(|id| losses(&earlier, id) < losses(&newest, id))?, earlier.at))
+        });
+        before_loss.map_or(Ok(()), |(id, at)| {
+            Err(self.refusal(&format!(
+                "partition {id} has begun again empty, and the newest backups lack what it had; nothing was written. \
+                 For the last time before that, add --until {at}. For the newest, add --until {}",
+                newest.at
+            )))
+        })
+    }
+
     /// The files of the last cut at or before `until`, or else of the very last. It never takes an earlier cut in
     /// place of one that is missing or damaged.
     pub fn find(&self, until: Option<Time>, on_line: OnLine<'_>) -> Result<Vec<Part>, Failure> {
@@ -277,11 +299,14 @@ fn covers(summary: &Summary, until: Time) -> bool {
 mod tests {
     use std::fs::File;
 
-    use evenkeel_admin::backup::{BackupWriter, Ending, Header};
+    use evenkeel_admin::backup::{BackupWriter, Header};
     use evenkeel_protocol::ClusterUuid;
 
     use super::*;
     use crate::commands::backup::compression::Compression;
+
+    /// The minute after which the partition has begun again.
+    const LOST_AT: u64 = 1_000;
 
     /// Half a second after this minute of some day.
     fn minute(minute: u64) -> Time {
@@ -302,7 +327,8 @@ mod tests {
             let path = directory.join(name.file_name());
             let every_ms = (minutes.len() > 1).then_some(60_000);
             let writer = BackupWriter::begin(File::create(&path).unwrap(), &header).unwrap();
-            previous = Some((name, writer.end(Ending { at, every_ms, ..Ending::default() }).unwrap()));
+            let positions = [(1, if at > minute(LOST_AT) { Refounding::INDEX_STEP } else { 7 })].into();
+            previous = Some((name, writer.end(Ending { at, every_ms, positions, ..Ending::default() }).unwrap()));
             path
         };
         minutes.iter().copied().map(minute).map(write).collect()
@@ -339,6 +365,17 @@ mod tests {
             let refused = found(folder.path(), Some(until)).unwrap_err();
             assert!(refused.contains(&problem), "{until}: {refused}");
         }
+    }
+
+    #[test]
+    fn a_lost_partition_is_not_refilled_from_after_its_loss() {
+        let (folder, cluster) = (tempfile::tempdir().unwrap(), ClusterUuid::random());
+        let refill = || Directory::open(folder.path(), None).unwrap().refuse_after_loss(&[1].into());
+        chain(folder.path(), cluster, &[998, 999]);
+        refill().unwrap();
+        chain(folder.path(), cluster, &[1_001, 1_002]);
+        let refusal = refill().unwrap_err().message;
+        assert!(refusal.contains(&format!("before that, add --until {}", minute(999))), "{refusal}");
     }
 
     #[test]
