@@ -43,6 +43,8 @@ const CHAIN_AGE_MAX: Duration = Duration::from_secs(86_400);
 const OUTGROWN_BYTES_MIN: u64 = 16 << 20;
 /// The longest time from one full backup to the next that a gap makes necessary.
 const GAP_PAUSE_MAX: Duration = Duration::from_secs(60);
+/// A chain is read back after this many segments, since a damaged file makes all later ones useless.
+const SEGMENTS_BETWEEN_CHECKS: u32 = 60;
 /// How long a last segment may take after a signal.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The cluster hears of a later file if it does not respond within this time.
@@ -100,7 +102,7 @@ impl Follow {
 /// Keeps other followers out of the directory while the file is open.
 fn lock(directory: &Path) -> Result<File, Failure> {
     let file = File::options().write(true).create(true).truncate(false).open(directory.join(LOCK_FILE));
-    let file = file.map_err(not_created(directory, "--follow --directory ", directory))?;
+    let file = file.map_err(not_created(directory, directory))?;
     let problem = match file.try_lock() {
         Ok(()) => return Ok(file),
         Err(TryLockError::WouldBlock) => {
@@ -284,6 +286,7 @@ impl Follower<'_> {
     async fn follow(&self, tip: Tip) -> Result<End, Failure> {
         let outgrown = watch::Sender::new(false);
         let mut tidied = Box::pin(self.tidy(tip.name.clone()));
+        let damaged = Box::pin(self.until_damaged(tip.name.clone()));
         let mut segments = Box::pin(self.segments(tip, &outgrown));
         let damage = tokio::select! {
             damage = &mut tidied => damage,
@@ -305,17 +308,30 @@ impl Follower<'_> {
         tokio::select! {
             end = segments => end,
             tip = successor => Ok(End::Replaced(Box::new(tip?))),
+            failure = damaged => Ok(End::Gap(failure.message)),
         }
+    }
+
+    async fn until_damaged(&self, member: Name) -> Failure {
+        loop {
+            sleep(self.options.every * SEGMENTS_BETWEEN_CHECKS).await;
+            if let Err(failure) = self.read_back(&member).await {
+                return failure;
+            }
+        }
+    }
+
+    /// The files of this one's chain, if all are intact.
+    async fn read_back(&self, member: &Name) -> Result<Vec<Part>, Failure> {
+        let (directory, chain) = (self.options.directory.clone(), self.chain_of(member)?);
+        let Walk { parts, problem } =
+            in_background(move || Walk::of(&directory, &chain, None, &mut |_| {})).await?;
+        problem.map_or(Ok(parts), |problem| Err(Failure::new(1, problem)))
     }
 
     /// Checks the chain of this file. If it is intact, has the cluster record it, and deletes the expired ones.
     async fn tidy(&self, last: Name) -> Result<(), Failure> {
-        let (directory, chain) = (self.options.directory.clone(), self.chain_of(&last)?);
-        let Walk { parts, problem } =
-            in_background(move || Walk::of(&directory, &chain, None, &mut |_| {})).await?;
-        if let Some(problem) = problem {
-            return Err(Failure::new(1, problem));
-        }
+        let parts = self.read_back(&last).await?;
         for file in
             self.options.keep.iter().flat_map(|keep| delete_expired(&self.options.directory, &last, *keep))
         {

@@ -10,7 +10,6 @@ use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
 use evenkeel_admin::process::signals::stop_requested;
 use evenkeel_client::Client;
-use evenkeel_input::shell_word;
 use indicatif::ProgressBar;
 
 use super::capture::{Wanted, capture};
@@ -50,7 +49,7 @@ impl Save {
         let directory =
             path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let partial = PartialFile::create(directory, &stem.to_string_lossy())
-            .map_err(not_created(directory, "", file))?;
+            .map_err(not_created(directory, file))?;
         let summary = unless_stopped(&name, self.write(partial.as_file(), &name, compression)).await?;
         partial.persist(&path).map_err(unwritable(&name))?;
         Ok(summary)
@@ -60,7 +59,7 @@ impl Save {
     pub async fn to_directory(&self, path: &Path) -> Result<(Name, Summary), Failure> {
         let (shown, compression) = (shown(path), self.compression.unwrap_or(Compression::Zstd));
         let partial =
-            PartialFile::create(path, directory::STEM).map_err(not_created(path, "--directory ", path))?;
+            PartialFile::create(path, directory::STEM).map_err(not_created(path, path))?;
         wait_for_a_free_name(path).await.map_err(unwritable(&shown))?;
         let summary = unless_stopped(&shown, async {
             self.write(partial.as_file(), &shown, compression).await?;
@@ -128,17 +127,10 @@ async fn unless_stopped(
     }
 }
 
-/// `flag` and `destination` are as on the command line.
-pub fn not_created(directory: &Path, flag: &str, destination: &Path) -> impl Fn(io::Error) -> Failure {
+/// `destination` is as on the command line.
+pub fn not_created(directory: &Path, destination: &Path) -> impl Fn(io::Error) -> Failure {
     move |error| match error.kind() {
-        io::ErrorKind::NotFound => Failure::new(
-            1,
-            format!(
-                "there is no directory {}; create it, then run `evenkeel backup {flag}{}` again",
-                shown(directory),
-                shell_word(destination.as_os_str().as_encoded_bytes())
-            ),
-        ),
+        io::ErrorKind::NotFound => Failure::new(1, format!("there is no directory {}; create it, and try again", shown(directory))),
         _ => unwritable(&shown(destination))(error),
     }
 }
