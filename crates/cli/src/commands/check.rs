@@ -4,7 +4,7 @@ use clap::{ArgMatches, Args, ValueEnum};
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::{EXIT_TIMED_OUT, EXIT_UNBALANCED, EXIT_UNHEALTHY, EXIT_UNREACHABLE, Failure};
 use evenkeel_admin::output::print;
-use evenkeel_cluster::health::{Assessment, State};
+use evenkeel_cluster::health::{Assessment, FindingKind, State};
 use serde_json::json;
 
 use crate::commands::view::fetch_settled_view;
@@ -96,12 +96,13 @@ fn nagios(assessment: Result<&Assessment, &Failure>) -> (String, u8) {
             return (format!("EVENKEEL {word} - {}", one_line(&failure.message)), code);
         }
     };
+    let behind = found.warnings.iter().filter(|warning| warning.kind == FindingKind::BackupBehind);
+    let problems: Vec<&str> = found.problems.iter().chain(behind).map(|problem| problem.what.as_str()).collect();
     let (word, code) = match found.state {
-        State::Healthy if found.balanced => ("OK", 0),
+        State::Healthy if found.balanced && problems.is_empty() => ("OK", 0),
         State::Healthy | State::Degraded => ("WARNING", NAGIOS_WARNING),
         State::Unhealthy => ("CRITICAL", NAGIOS_CRITICAL),
     };
-    let problems: Vec<&str> = found.problems.iter().map(|problem| problem.what.as_str()).collect();
     let summary = if problems.is_empty() { found.verdict.clone() } else { problems.join("; ") };
     // Plugins report an unknown value as `U`.
     let lag = found.lag_bytes_max.map_or_else(|| "U".to_owned(), |bytes| format!("{bytes}B"));
@@ -179,6 +180,9 @@ mod tests {
             )
         );
         assert_eq!(nagios(Ok(&found(&[Some(0), Some(0), Some(2)]))).1, NAGIOS_WARNING);
+        let behind = evenkeel_cluster::health::Finding::warning(FindingKind::BackupBehind, "it is behind", "start it");
+        let (line, _) = nagios(Ok(&Assessment { warnings: vec![behind], ..even }));
+        assert!(line.starts_with("EVENKEEL WARNING - it is behind | "), "{line}");
         let (line, code) = nagios(Ok(&found(&[Some(0), None, Some(2)])));
         assert!(line.starts_with("EVENKEEL CRITICAL - 1 partition(s) (2) without leader | "), "{line}");
         assert_eq!(code, NAGIOS_CRITICAL);
