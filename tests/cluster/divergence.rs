@@ -124,14 +124,17 @@ async fn with_value(brokers: u64, value: &str, restart_checksum: bool) -> (Clust
 /// The last broker's replica gets another value under the same log id.
 async fn with_twin_history(brokers: u64, restart_checksum: bool) -> Cluster {
     let last = brokers as usize - 1;
-
-    let (mut twin, forged) = with_value(brokers, "wrong", restart_checksum).await;
-    twin.stop(last).await;
     let volume = tempfile::tempdir().unwrap();
-    copy_over(&twin.data_directory(last), volume.path());
-    drop(twin);
-    let (mut cluster, real) = with_value(brokers, "right", restart_checksum).await;
-    assert_eq!(real, forged, "the two clusters have other log ids");
+    // On a busy machine, one of them may need a second election.
+    let mut cluster = wait_until("two clusters with the same log ids", async || {
+        let (mut twin, forged) = with_value(brokers, "wrong", restart_checksum).await;
+        twin.stop(last).await;
+        copy_over(&twin.data_directory(last), volume.path());
+        drop(twin);
+        let (cluster, real) = with_value(brokers, "right", restart_checksum).await;
+        if real == forged { Ok(cluster) } else { Err(format!("{real:?} and {forged:?}")) }
+    })
+    .await;
     cluster.stop(last).await;
     for folder in ["log", "state"] {
         copy_over(&volume.path().join(folder), &cluster.data_directory(last).join(folder));
