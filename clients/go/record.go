@@ -36,7 +36,7 @@ func recordOf(r *v2.Record) Record {
 }
 
 // A Revision names one write of a record. Unlike a version, it never repeats for a key, even in a restored cluster.
-// No record matches the zero Revision.
+// The zero Revision is an invalid condition: use [IfAbsent] for a missing record.
 type Revision struct {
 	Cluster  [16]byte
 	Position uint64
