@@ -97,7 +97,8 @@ fn nagios(assessment: Result<&Assessment, &Failure>) -> (String, u8) {
         }
     };
     let behind = found.warnings.iter().filter(|warning| warning.kind == FindingKind::BackupBehind);
-    let problems: Vec<&str> = found.problems.iter().chain(behind).map(|problem| problem.what.as_str()).collect();
+    let problems: Vec<&str> =
+        found.problems.iter().chain(behind).map(|problem| problem.what.as_str()).collect();
     let (word, code) = match found.state {
         State::Healthy if found.balanced && problems.is_empty() => ("OK", 0),
         State::Healthy | State::Degraded => ("WARNING", NAGIOS_WARNING),
@@ -180,7 +181,8 @@ mod tests {
             )
         );
         assert_eq!(nagios(Ok(&found(&[Some(0), Some(0), Some(2)]))).1, NAGIOS_WARNING);
-        let behind = evenkeel_cluster::health::Finding::warning(FindingKind::BackupBehind, "it is behind", "start it");
+        let behind =
+            evenkeel_cluster::health::Finding::warning(FindingKind::BackupBehind, "it is behind", "start it");
         let (line, _) = nagios(Ok(&Assessment { warnings: vec![behind], ..even }));
         assert!(line.starts_with("EVENKEEL WARNING - it is behind | "), "{line}");
         let (line, code) = nagios(Ok(&found(&[Some(0), None, Some(2)])));

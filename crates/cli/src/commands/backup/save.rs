@@ -48,8 +48,8 @@ impl Save {
         });
         let directory =
             path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        let partial = PartialFile::create(directory, &stem.to_string_lossy())
-            .map_err(not_created(directory, file))?;
+        let partial =
+            PartialFile::create(directory, &stem.to_string_lossy()).map_err(not_created(directory, file))?;
         let summary = unless_stopped(&name, self.write(partial.as_file(), &name, compression)).await?;
         partial.persist(&path).map_err(unwritable(&name))?;
         Ok(summary)
@@ -58,8 +58,7 @@ impl Save {
     /// Adds a file to the directory. It is read back first, because older backups are deleted for it.
     pub async fn to_directory(&self, path: &Path) -> Result<(Name, Summary), Failure> {
         let (shown, compression) = (shown(path), self.compression.unwrap_or(Compression::Zstd));
-        let partial =
-            PartialFile::create(path, directory::STEM).map_err(not_created(path, path))?;
+        let partial = PartialFile::create(path, directory::STEM).map_err(not_created(path, path))?;
         wait_for_a_free_name(path).await.map_err(unwritable(&shown))?;
         let summary = unless_stopped(&shown, async {
             self.write(partial.as_file(), &shown, compression).await?;
@@ -130,7 +129,9 @@ async fn unless_stopped(
 /// `destination` is as on the command line.
 pub fn not_created(directory: &Path, destination: &Path) -> impl Fn(io::Error) -> Failure {
     move |error| match error.kind() {
-        io::ErrorKind::NotFound => Failure::new(1, format!("there is no directory {}; create it, and try again", shown(directory))),
+        io::ErrorKind::NotFound => {
+            Failure::new(1, format!("there is no directory {}; create it, and try again", shown(directory)))
+        }
         _ => unwritable(&shown(destination))(error),
     }
 }

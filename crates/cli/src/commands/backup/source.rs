@@ -201,7 +201,8 @@ impl Directory {
         let ending = |chain: &Chain| {
             Part::check(self.path.join(chain.last().file_name()), &mut |_| {}).ok()?.checked.summary.ending
         };
-        let losses = |ending: &Ending, id: &u32| ending.positions.get(id).map(|at| at / Refounding::INDEX_STEP);
+        let losses =
+            |ending: &Ending, id: &u32| ending.positions.get(id).map(|at| at / Refounding::INDEX_STEP);
         let mut endings = self.chains.iter().rev().filter_map(ending);
         let was_lost = |newest: &Ending| partitions.iter().any(|id| losses(newest, id) > Some(0));
         let Some(newest) = endings.next().filter(was_lost) else { return Ok(()) };
@@ -328,7 +329,8 @@ mod tests {
             let every_ms = (minutes.len() > 1).then_some(60_000);
             let writer = BackupWriter::begin(File::create(&path).unwrap(), &header).unwrap();
             let positions = [(1, if at > minute(LOST_AT) { Refounding::INDEX_STEP } else { 7 })].into();
-            previous = Some((name, writer.end(Ending { at, every_ms, positions, ..Ending::default() }).unwrap()));
+            previous =
+                Some((name, writer.end(Ending { at, every_ms, positions, ..Ending::default() }).unwrap()));
             path
         };
         minutes.iter().copied().map(minute).map(write).collect()
