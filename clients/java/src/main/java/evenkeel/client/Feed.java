@@ -1,14 +1,14 @@
 package evenkeel.client;
 
-import static java.util.Objects.requireNonNull;
 import static java.util.concurrent.CompletableFuture.completedFuture;
 
 import java.time.Duration;
 import java.util.Iterator;
 import java.util.NoSuchElementException;
 import java.util.Optional;
+import java.util.Queue;
 import java.util.concurrent.CompletableFuture;
-import org.jspecify.annotations.Nullable;
+import java.util.concurrent.ConcurrentLinkedQueue;
 
 /**
  * Items from the cluster, in order and across gateways. It reads only as fast as they are taken,
@@ -19,6 +19,9 @@ public sealed class Feed<T> implements Handle, Iterable<T> permits Watch {
   private final Loop loop;
   private final Subscription<?, T> subscription;
   private volatile boolean isClosed;
+
+  /** What an iterator has found, and nobody has taken yet. */
+  private final Queue<T> peeked = new ConcurrentLinkedQueue<>();
 
   Feed(Loop loop, Subscription<?, T> subscription) {
     this.loop = loop;
@@ -38,35 +41,48 @@ public sealed class Feed<T> implements Handle, Iterable<T> permits Watch {
    * @throws ClosedException if the feed or its client is closed
    */
   public T next() {
-    return loop.call(caller -> subscription.next(caller));
+    T item = peeked.poll();
+    return item != null ? item : loop.call(caller -> subscription.next(caller));
   }
 
   public CompletableFuture<T> nextAsync() {
-    return loop.submit(caller -> subscription.next(caller));
+    T item = peeked.poll();
+    return item != null ? completedFuture(item) : loop.submit(caller -> subscription.next(caller));
   }
 
   /** As {@link #next}, but empty if nothing comes in time. */
   public Optional<T> poll(Duration timeout) {
     long millis = Time.millis(timeout);
-    return loop.call(caller -> subscription.poll(millis, caller));
+    T item = peeked.poll();
+    return item != null
+        ? Optional.of(item)
+        : loop.call(caller -> subscription.poll(millis, caller));
+  }
+
+  /** Called before an iterator looks ahead. */
+  void willPeek() {}
+
+  boolean hasPeeked() {
+    return !peeked.isEmpty();
   }
 
   /** Takes items as {@link #next} does, and ends when this feed is closed. */
   @Override
   public Iterator<T> iterator() {
     return new Iterator<>() {
-      private @Nullable T item;
-
       @Override
       public boolean hasNext() {
         try {
-          item = item == null ? Feed.this.next() : item;
+          if (!hasPeeked()) {
+            willPeek();
+            peeked.add(Feed.this.next());
+          }
         } catch (ClosedException e) {
           if (!isClosed) {
             throw e;
           }
         }
-        return item != null;
+        return hasPeeked();
       }
 
       @Override
@@ -74,9 +90,7 @@ public sealed class Feed<T> implements Handle, Iterable<T> permits Watch {
         if (!hasNext()) {
           throw new NoSuchElementException("the feed is closed");
         }
-        T taken = requireNonNull(item);
-        item = null;
-        return taken;
+        return Feed.this.next();
       }
     };
   }

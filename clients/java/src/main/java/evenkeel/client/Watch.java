@@ -7,10 +7,12 @@ import java.util.concurrent.CompletableFuture;
 /** Delivers each change once, in order within its partition. */
 public final class Watch extends Feed<Change> {
   private final Changes changes;
+  private volatile Cursor beforePeek;
 
   private Watch(Loop loop, Subscription<?, Change> subscription, Changes changes) {
     super(loop, subscription);
     this.changes = changes;
+    beforePeek = changes.cursor();
   }
 
   static CompletableFuture<Watch> open(RecordCalls records, Selector selector, Caller caller) {
@@ -25,7 +27,12 @@ public final class Watch extends Feed<Change> {
 
   /** Where to continue after the last change that was taken. See {@link Selector#after}. */
   public Cursor cursor() {
-    return changes.cursor();
+    return hasPeeked() ? beforePeek : changes.cursor();
+  }
+
+  @Override
+  void willPeek() {
+    beforePeek = changes.cursor();
   }
 
   private static CompletableFuture<Cursor> start(

@@ -16,6 +16,7 @@ import evenkeel.client.Pool;
 import evenkeel.client.PreconditionFailedException;
 import evenkeel.client.Query;
 import evenkeel.client.Result;
+import evenkeel.client.Selector;
 import evenkeel.client.Watch;
 import java.io.IOException;
 import java.net.InetAddress;
@@ -68,6 +69,19 @@ class ConnectionsTest {
       direct.join(options, new Loaded());
       assertEquals(Bytes.of("v"), watch.next().entry().value());
       Cluster.until(() -> pools.next().members().size() == 2);
+    }
+  }
+
+  @Test
+  void lookingAheadDoesNotMoveTheCursor() throws Exception {
+    try (Client client = Cluster.shared().client().build();
+        Watch watch = client.watch("peeked")) {
+      client.put("peeked", "v");
+      assertTrue(watch.iterator().hasNext());
+      try (Watch resumed = client.watch(Selector.prefix("peeked").after(watch.cursor()))) {
+        assertEquals(Bytes.of("v"), resumed.next().entry().value());
+      }
+      assertEquals(Bytes.of("v"), watch.next().entry().value());
     }
   }
 
