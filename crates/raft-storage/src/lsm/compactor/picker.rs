@@ -25,6 +25,10 @@ const BYTES_PER_DELETE: u64 = 512;
 const QUIET: Duration = Duration::from_secs(10);
 /// …and this long without a move. Replicas move one after the other, and each would cause a full compaction.
 const QUIET_AFTER_MOVE: Duration = Duration::from_secs(30);
+/// Tables grow once there are this many, because lsm-tree examines every range of them before it chooses some…
+const TABLES: u64 = 1000;
+/// …but only by this factor.
+const TABLE_GROWTH_MAX: u64 = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Compaction {
@@ -47,6 +51,12 @@ pub(super) fn is_load_light(since_full_memtable: Duration, since_move: Option<Du
 pub(super) fn l0_tables_under_load(levels: &[u64], sizes: Sizes) -> usize {
     let tables = levels[1..].iter().sum::<u64>() / sizes.bytes_per_l0_table;
     tables.clamp(L0_THRESHOLD as u64, L0_THRESHOLD_MAX as u64) as usize
+}
+
+/// The size of the tables that a leveled compaction writes. It bounds that compaction's work, for which L0 waits: the
+/// first level's size is a number of tables, and lsm-tree merges into at most 50 tables of a lower one. Pure.
+pub(super) fn table_bytes(levels: &[u64], sizes: Sizes) -> u64 {
+    (levels.iter().sum::<u64>() / TABLES).clamp(sizes.file_bytes, TABLE_GROWTH_MAX * sizes.file_bytes)
 }
 
 /// What could be compacted next, best first, given the bytes in each level. Pure.
@@ -188,6 +198,13 @@ mod tests {
         for (last_level, tables) in [(0, 4), (19 * MB, 4), (32 * MB, 8), (48 * MB, 12), (9_000 * MB, 12)] {
             let levels = [128 * MB, 0, 0, 0, 0, 0, last_level];
             assert_eq!(l0_tables_under_load(&levels, SIZES), tables, "{levels:?}");
+        }
+    }
+
+    #[test]
+    fn tables_stop_growing_with_the_data() {
+        for (last_level, table) in [(0, 16), (16_000, 16), (32_000, 32), (64_000, 64), (4_000_000, 64)] {
+            assert_eq!(table_bytes(&[0, 0, 0, 0, 0, 0, last_level * MB], SIZES), table * MB);
         }
     }
 

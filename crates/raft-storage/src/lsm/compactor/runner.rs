@@ -12,7 +12,7 @@ use lsm_tree::file::BLOBS_FOLDER;
 use lsm_tree::{AbstractTree, TableId};
 
 use super::cost::{CompactionCost, Estimate};
-use super::picker::{Compaction, LAST_LEVEL, l0_compactions};
+use super::picker::{Compaction, LAST_LEVEL, l0_compactions, table_bytes};
 use super::{Attempt, FILES_OF_MEMTABLE, INTERVAL, LARGE_COMPACTION_THREAD, Worker};
 use crate::disk::files::sync_dir;
 use crate::disk::gradual_release::release;
@@ -24,9 +24,6 @@ use crate::lsm::thread_writes::CountedWrites;
 use crate::lsm::tree::io_error;
 use crate::metric_definitions::COMPACTED_BYTES;
 
-/// Number of tables in a large database. lsm-tree examines every range of them in a level before it chooses
-/// some.
-const TABLES: u64 = 1000;
 /// [`Compaction::Split`] makes tables this much smaller than others.
 const SPLIT_SHARE: u64 = 32;
 
@@ -34,7 +31,7 @@ impl Worker {
     pub(super) fn try_compaction(&self, compaction: Compaction) -> io::Result<Attempt> {
         let tree = &self.tree;
         let before = tree.current_version();
-        let file_bytes = (self.bytes_of_levels().iter().sum::<u64>() / TABLES).max(self.sizes.file_bytes);
+        let file_bytes = table_bytes(&self.bytes_of_levels(), self.sizes);
         // Each level may hold as many tables as L0.
         let flat = |tables| Leveled::default().with_l0_threshold(tables).with_level_ratio_policy(vec![1.0]);
         // Only lsm-tree can implement a strategy like this: the types of its arguments have no public name
