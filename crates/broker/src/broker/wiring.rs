@@ -24,7 +24,7 @@ use crate::integrity::checker::Checker;
 use crate::membership::sponsor::Sponsor;
 use crate::membership::{claims, duplicate};
 use crate::observer::Observer;
-use crate::replica::proposal_permits::ProposalPermits;
+use crate::replica::rounds::Rounds;
 use crate::retention::Retention;
 use crate::service::admission::InFlightLimits;
 use crate::service::broker::BrokerService;
@@ -151,7 +151,7 @@ impl Broker {
             exporting: parts.exporting.clone(),
             limits: InFlightLimits::new(parts.options.limits.in_flight_writes_max),
             feeds: parts.feeds.clone(),
-            proposal_permits: Arc::new(ProposalPermits::new(threads)),
+            rounds: Rounds::start(threads),
             free_space: parts.free_space.clone(),
             flow: parts.flow.clone(),
             identity: parts.identity.clone(),

@@ -1,6 +1,6 @@
 //! Batches a partition's writes, and limits how many are in flight.
 //!
-//! While few writes are in flight, new ones are proposed at once. Beyond that they wait until some complete,
+//! While few writes are in flight, new ones go into the next round. Beyond that they wait until some complete,
 //! and are then proposed together. So under load, openraft, the WAL and the network handle one message for
 //! hundreds of writes. A full batch gains nothing by waiting, so several may be in flight.
 //!
@@ -100,12 +100,19 @@ impl<T> Batcher<T> {
     }
 
     /// Claims the next batch if one may be proposed and it is unclaimed. The caller must then call
-    /// [`Batcher::next`] once it has a permit.
+    /// [`Batcher::next`].
     pub fn claim(&self) -> bool {
         let mut state = self.state.lock();
         let open = !state.claimed && state.accepts_more() && !state.waiting.is_empty();
         state.claimed |= open;
         open
+    }
+
+    /// Whether the claimed batch gains by waiting for more writes: it is not full, and no transfer keeps it small.
+    pub fn may_wait(&self) -> bool {
+        let state = self.state.lock();
+        let bytes = || state.waiting.iter().map(|waiting| waiting.amount.bytes).sum::<usize>();
+        !state.throttled && state.waiting_count < BATCH_WRITES_MAX && bytes() < BATCH_BYTES_MAX
     }
 
     /// Takes the claimed batch, with as many queued writes as fit. Pass its amount to [`Batcher::complete`].
@@ -228,6 +235,17 @@ mod tests {
         assert!(!batcher.claim(), "already claimed");
         assert_eq!(batcher.next().0, [0, 1, 2, 3]);
         assert!(!batcher.claim(), "nothing waits");
+    }
+
+    #[test]
+    fn only_a_batch_that_can_grow_waits() {
+        for (count, bytes, may_wait) in [(1, 1, true), (BATCH_WRITES_MAX, 1, false), (1, BATCH_BYTES_MAX, false)] {
+            let batcher = Batcher::default();
+            batcher.add((), count, bytes);
+            assert_eq!(batcher.may_wait(), may_wait, "{count} {bytes}");
+            let _throttle = batcher.throttle();
+            assert!(!batcher.may_wait());
+        }
     }
 
     #[test]

@@ -10,7 +10,7 @@ use evenkeel_raft_storage::Command;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
-use super::proposal_permits::ProposalPermits;
+use super::rounds::Rounds;
 use super::spans::LeaderSpans;
 use super::writes::unknown_outcome;
 use super::{Replica, WriteResponse, refused};
@@ -41,35 +41,31 @@ pub struct Writes {
 }
 
 /// Queues the writes for the partition's next batch.
-pub fn propose(replica: Arc<Replica>, permits: &Arc<ProposalPermits>, arrived: Writes) {
+pub fn propose(replica: Arc<Replica>, rounds: &Rounds, arrived: Writes) {
     let (count, bytes) = (arrived.unanswered.len(), bytes_of(&arrived.unanswered));
     replica.batcher.add(arrived, count, bytes);
-    propose_next(replica, permits.clone());
+    propose_next(&replica, rounds);
 }
 
 /// Proposes the partition's next batch if it can be claimed, and repeats when that batch completes.
-fn propose_next(replica: Arc<Replica>, permits: Arc<ProposalPermits>) {
+fn propose_next(replica: &Arc<Replica>, rounds: &Rounds) {
     if !replica.batcher.claim() {
         return;
     }
-    let made = clock::now();
-    tokio::spawn(async move {
-        permits.began_after(clock::now() - made);
-        // The system group's writes are small, and need no permit.
-        if replica.partition() == SYSTEM_GROUP {
-            propose_batch(&replica, &permits).await;
-        } else {
-            permits.next().await.take(propose_batch(&replica, &permits)).await;
-        }
-        propose_next(replica, permits);
-    });
+    let batch = Box::pin(propose_batch(replica.clone(), rounds.clone()));
+    // Pools and locks depend on the system group, and its writes are few.
+    if replica.partition() == SYSTEM_GROUP || !replica.batcher.may_wait() {
+        tokio::spawn(batch);
+    } else {
+        rounds.add(batch);
+    }
 }
 
 /// Proposes the batch that was claimed.
-async fn propose_batch(replica: &Arc<Replica>, permits: &Arc<ProposalPermits>) {
+async fn propose_batch(replica: Arc<Replica>, rounds: Rounds) {
     let (mut arrived, batch) = replica.batcher.next();
     // Writes that did not fit need not wait for this batch.
-    propose_next(replica.clone(), permits.clone());
+    propose_next(&replica, &rounds);
     let mut commands = Vec::with_capacity(batch.count);
     let writes = arrived.iter_mut().flat_map(|arrived| &mut arrived.unanswered);
     commands.extend(writes.map(|write| Command(std::mem::take(&mut write.command.0))));
@@ -78,7 +74,7 @@ async fn propose_batch(replica: &Arc<Replica>, permits: &Arc<ProposalPermits>) {
     let mut proposed = Proposed::new(arrived, spans);
     if replica.is_stalled() && !replica.must_step_down() {
         // Add nothing to a log that this leader cannot commit.
-        proposed.respond_to_rest(|| stuck(replica));
+        proposed.respond_to_rest(|| stuck(&replica));
     } else {
         // Boxed: these are kilobytes, which would be copied into each future around them.
         let write = Box::pin(replica.write(commands, |response| proposed.respond(response)));
@@ -94,6 +90,7 @@ async fn propose_batch(replica: &Arc<Replica>, permits: &Arc<ProposalPermits>) {
         replica.served.add_writes(proposed.applied, bytes);
     }
     replica.batcher.complete(batch);
+    propose_next(&replica, &rounds);
 }
 
 /// The response of a stalled leader. It blames a full disk only if too few followers have space. Otherwise

@@ -24,7 +24,7 @@ use crate::election::drained::Drained;
 use crate::export::exporter::Exporting;
 use crate::identity::LocalIdentity;
 use crate::registry::Registry;
-use crate::replica::proposal_permits::ProposalPermits;
+use crate::replica::rounds::Rounds;
 use crate::replica::{ReadRefusal, Replica, refused};
 use crate::status::{Published, StatusHub};
 use crate::transfer::step_down::{Purpose, Transfers};
@@ -40,7 +40,7 @@ pub struct BrokerService {
     pub exporting: Exporting,
     pub limits: InFlightLimits,
     pub feeds: Arc<ChangeFeeds>,
-    pub proposal_permits: Arc<ProposalPermits>,
+    pub rounds: Rounds,
     pub free_space: FreeSpace,
     pub flow: FlowControl,
     pub identity: LocalIdentity,
@@ -62,7 +62,7 @@ impl broker_server::Broker for BrokerService {
         let writer = Writer {
             registry,
             limits,
-            permits: self.proposal_permits.clone(),
+            rounds: self.rounds.clone(),
             free_space: self.free_space.clone(),
             flow: self.flow.clone(),
         };

@@ -1,7 +1,6 @@
 //! Serves one gateway's stream of writes.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use evenkeel_protocol::internal::v1::refused::Reason;
@@ -18,8 +17,8 @@ use super::admission::{InFlightLimits, routing_unknown, unknown_partition};
 use crate::disk::flow_control::{Admission, FlowControl};
 use crate::disk::free_space::{FreeSpace, Headroom};
 use crate::registry::Registry;
-use crate::replica::proposal_permits::ProposalPermits;
 use crate::replica::proposals::{self, Writes};
+use crate::replica::rounds::Rounds;
 use crate::replica::{WriteResponse, refused};
 use crate::replication::coalesce::coalesce;
 use crate::service::writes::proposals::{TaggedWrite, bytes_of};
@@ -35,7 +34,7 @@ type Results = mpsc::Sender<pb::WriteResult>;
 pub struct Writer {
     pub registry: Registry,
     pub limits: InFlightLimits,
-    pub permits: Arc<ProposalPermits>,
+    pub rounds: Rounds,
     pub free_space: FreeSpace,
     pub flow: FlowControl,
 }
@@ -105,15 +104,15 @@ impl Writer {
         };
         let mut writes = Writes { unanswered: writes.into(), results: results.clone(), permits };
         if admission == Admission::Propose(Duration::ZERO) {
-            return proposals::propose(replica, &self.permits, writes);
+            return proposals::propose(replica, &self.rounds, writes);
         }
         // The writes' permits bound these tasks.
-        let permits = self.permits.clone();
+        let rounds = self.rounds.clone();
         tokio::spawn(async move {
             let (Admission::Propose(delay) | Admission::Refuse(delay)) = admission;
             tokio::time::sleep(delay).await;
             match admission {
-                Admission::Propose(_) => proposals::propose(replica, &permits, writes),
+                Admission::Propose(_) => proposals::propose(replica, &rounds, writes),
                 Admission::Refuse(_) => {
                     let detail = "compaction lags far behind; retry later, with fewer writes in flight";
                     let why = refused(Reason::Overloaded, detail);
