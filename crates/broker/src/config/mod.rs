@@ -465,7 +465,7 @@ impl Settings for Options {
         ("limits.in_flight_writes_max", "Maximum writes in flight; more are refused as overload"),
         (
             "limits.threads",
-            "Threads that serve requests, in addition to those for storage; 0: one for each processor",
+            "Threads that serve requests, in addition to those for storage; 0: one for each processor, or half as many with an embedded gateway",
         ),
         (
             "partitioning.scheme",

@@ -62,7 +62,8 @@ async fn run_gateway(
 ) -> Result<(), Failure> {
     let (report, ended) = oneshot::channel();
     let serve = move || {
-        let runtime = runtime::start(usize::try_from(options.limits.threads).unwrap_or(1))?;
+        let configured = usize::try_from(options.limits.threads).unwrap_or(1);
+        let runtime = runtime::start(runtime::embedded_threads(configured, runtime::processors()))?;
         let served = runtime.block_on(evenkeel_gateway::run_embedded(options, embedded, progress, shutdown));
         runtime.shutdown_background();
         served.map_err(|error| failure(error.is_configuration(), with_embedded_keys(&error)))

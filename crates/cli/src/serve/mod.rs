@@ -22,6 +22,7 @@ use futures::{FutureExt, TryFutureExt};
 use tokio::sync::oneshot;
 
 use crate::broker_settings::BrokerSettings;
+use crate::runtime::{embedded_threads, processors};
 use crate::serve::logging::{end_log, start_logging};
 use crate::serve::rebuild::RebuildArgs;
 use crate::server_settings;
@@ -72,7 +73,12 @@ impl BrokerArgs {
     /// The configured number of threads.
     pub fn threads(&mut self) -> usize {
         // A subcommand that runs instead reads the settings itself.
-        if self.action.is_some() { 0 } else { self.serve.threads(|options| options.limits.threads) }
+        if self.action.is_some() {
+            return 0;
+        }
+        self.serve.threads(|BrokerSettings { gateway, limits, .. }| {
+            if gateway.enable { embedded_threads(limits.threads, processors()) } else { limits.threads }
+        })
     }
 }
 

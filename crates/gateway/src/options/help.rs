@@ -67,7 +67,7 @@ impl Settings for Options {
         ),
         (
             "limits.threads",
-            "Threads that serve records, and as many for the control plane; 0: one for each processor",
+            "Threads that serve records, and as many for the control plane; 0: one for each processor, or half as many with an embedded gateway",
         ),
         ("rebalance.automatic", "When to rebalance without being asked: off, scheduled or when-idle"),
         ("rebalance.schedule", "Cron expression for scheduled, in UTC: minute, hour, day, month, weekday"),
