@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use evenkeel_harness::{
-    Cluster, Process, RELAXED_LEASE, Spec, all_led, http, leaders, reserve_ports, set, wait_until,
+    Cluster, Process, RELAXED_LEASE, Spec, all_led, http, leaders, reserve_ports, set, until_printed,
+    wait_until,
 };
 use evenkeel_protocol::gateway_protocol as zeebe;
 use evenkeel_protocol::gateway_protocol::gateway_client::GatewayClient;
@@ -46,6 +47,33 @@ async fn a_cluster_bootstraps_with_a_broker_down() {
     cluster.wait_for("every partition to be led", all_led).await;
     cluster.lose_and_return(0).await;
     assert!(client.get("early", Consistency::Linearizable).await.unwrap().is_some());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_that_has_yet_to_bootstrap_is_not_taken_for_lost() {
+    let mut cluster = Cluster::start(Spec::new(3, 1)).await;
+    cluster.gateways[0].kill();
+    (0..3).for_each(|node| cluster.lose_disk(node));
+    // The gateway reaches every broker, and no broker reaches another.
+    let closed: [u16; 3] = reserve_ports();
+    for node in 0..3 {
+        redirect(&mut cluster, node, |peer| (peer != node).then_some(closed[peer]));
+        cluster.restart(node);
+    }
+    cluster.gateways[0].restart();
+    for line in ["health", "status --output json", "probe restart 0 --recovered"] {
+        let (_, text) = until_printed(&cluster, line, "wait until broker 0, 1, 2 has heard").await;
+        assert!(!text.contains("accept-loss") && !text.contains("rebuild"), "{text}");
+    }
+}
+
+/// From its next start, a broker looks for some peers at other ports.
+pub fn redirect(cluster: &mut Cluster, node: usize, port_of: impl Fn(usize) -> Option<u16>) {
+    let mut ports = cluster.ports.clone();
+    for (peer, (port, _)) in ports.brokers.iter_mut().enumerate() {
+        *port = port_of(peer).unwrap_or(*port);
+    }
+    cluster.brokers[node].set("cluster.brokers", ports.contact_points().join(","));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -93,9 +121,16 @@ async fn a_duplicate_node_id_exits_once_there_is_a_map() {
 
 /// On other ports, with its data in `folder/data`.
 pub fn another_broker_1(cluster: &Cluster, folder: &std::path::Path) -> Process {
+    another_broker_1_at(cluster, folder, reserve_ports())
+}
+
+pub fn another_broker_1_at(
+    cluster: &Cluster,
+    folder: &std::path::Path,
+    [port, monitoring]: [u16; 2],
+) -> Process {
     let [config, data, log] = ["toml", "data", "log"].map(|name| folder.join(name));
     let mut settings = cluster.spec.broker_config(1, &cluster.ports, &data);
-    let [port, monitoring] = reserve_ports();
     set(&mut settings, "network.port", i64::from(port));
     set(&mut settings, "network.monitoring_port", i64::from(monitoring));
     std::fs::write(&config, settings.to_string()).unwrap();

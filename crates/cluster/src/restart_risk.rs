@@ -34,9 +34,12 @@ const DETAILS_NAMED_MAX: usize = 4;
 /// Judges a restart of `node`. Groups without a replica on it are ignored.
 #[must_use]
 pub fn restart_risk(node: NodeId, groups: &[GroupHealth]) -> RestartRisk {
-    let brokers = Brokers::of(groups);
+    judge(node, groups, &Brokers::of(groups))
+}
+
+fn judge(node: NodeId, groups: &[GroupHealth], brokers: &Brokers) -> RestartRisk {
     let partitions: Vec<GroupRisk> =
-        groups.iter().filter_map(|group| group_risk(node, group, &brokers)).collect();
+        groups.iter().filter_map(|group| group_risk(node, group, brokers)).collect();
     let safe = partitions.iter().all(|group| group.reason.is_none());
     let behind = partitions.iter().filter(|group| !group.recovered).count();
     let silent = format!("broker {node} does not answer: if it is down, just start it");
@@ -50,7 +53,7 @@ pub fn restart_risk(node: NodeId, groups: &[GroupHealth]) -> RestartRisk {
         format!(
             "broker {node} has not recovered: {behind} of its {} replicas have not caught up; {}",
             partitions.len(),
-            advise(groups, &brokers, Goal::Recovery(&[node]))
+            advise(groups, brokers, Goal::Recovery(&[node]))
         )
     });
     RestartRisk { node_id: node.0, safe, recovered: behind == 0, verdict, recovery, partitions }
@@ -65,7 +68,11 @@ pub fn restart_risk_among(
     lag_bytes_max: u64,
     now: SystemTime,
 ) -> RestartRisk {
-    let mut risk = restart_risk(node, &health_of_groups(statuses, lag_bytes_max));
+    let groups = health_of_groups(statuses, lag_bytes_max);
+    let undetermined =
+        statuses.iter().filter(|status| status.replicas.iter().any(|replica| replica.undetermined));
+    let undetermined = undetermined.map(|status| NodeId(status.node_id)).collect();
+    let mut risk = judge(node, &groups, &Brokers { undetermined, ..Brokers::of(&groups) });
     let mut heard = statuses.iter().flat_map(|status| &status.vitals).flat_map(|vitals| &vitals.peers);
     let objection = match statuses.iter().find(|status| status.node_id == node.0) {
         Some(own) => own.vitals.as_ref().and_then(|vitals| why_unable_to_return(vitals, now)),

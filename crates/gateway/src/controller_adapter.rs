@@ -56,7 +56,8 @@ impl ControllerAdapter {
     /// Says that the system group has no quorum, and the remedy, if so. No retry would help then.
     fn lost_quorum(&self) -> Option<String> {
         let topology = self.router.topology.borrow().clone();
-        let situation = Situation::of(&to_v1(&topology), &topology.joint_quorums());
+        let mut situation = Situation::of(&to_v1(&topology), &topology.joint_quorums());
+        situation.brokers.undetermined.extend(topology.undetermined());
         situation.lacks_system_quorum().then(|| {
             let advice = situation.advice_for(|group| group.id == SYSTEM_GROUP, Goal::Leader);
             format!("it has no majority of its replicas; {advice}")

@@ -197,7 +197,7 @@ pub struct ClusterPorts {
 }
 
 impl ClusterPorts {
-    fn contact_points(&self) -> Vec<String> {
+    pub fn contact_points(&self) -> Vec<String> {
         let brokers = self.brokers.iter().enumerate();
         brokers.map(|(node, (grpc, _))| format!("{node}=127.0.0.1:{grpc}")).collect()
     }

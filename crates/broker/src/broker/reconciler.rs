@@ -415,6 +415,7 @@ impl Reconciler {
         new.iter().for_each(|replica| promoter.promote(replica));
         for replica in lost {
             replica.participation().begin_recovery(Fence::new(parts.validated.node, BTreeSet::new()));
+            parts.status.changed(replica.partition());
             self.drivers.recover(replica);
         }
         Ok(())

@@ -90,6 +90,7 @@ impl StatusHub {
             learner: role == Role::Inactive && replica.is_learner(),
             recovering: !replica.is_voter() && !replica.is_quarantined(),
             old_copy: replica.participation().has_old_copy(),
+            undetermined: replica.participation().is_undetermined(),
             size_bytes: replica.reader().size_bytes(),
             received_bytes: replica.reader().received_bytes(),
             since: replica.since(),

@@ -65,7 +65,11 @@ fn frame(
         .collect();
     let mut data = status_json(topology, intent);
     data["health"] = json!(health);
-    Frame { text: format!("{table}\n{identity}{}{others}", wrap_summary(&summarize(topology, intent))), data }
+    // Only the gateway can tell lost replicas from new ones, and from old copies.
+    let verdict =
+        if intent.advises_loss(topology) { health.verdict.clone() } else { summarize(topology, intent) };
+    data["verdict"] = json!(verdict);
+    Frame { text: format!("{table}\n{identity}{}{others}", wrap_summary(&verdict)), data }
 }
 
 fn unless_empty(text: &str) -> Option<&str> {

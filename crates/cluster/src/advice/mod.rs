@@ -43,6 +43,8 @@ pub struct Brokers {
     pub drained: BTreeSet<NodeId>,
     /// For each group, the one with the newest old copy, if that is ahead of all intact replicas. Such a replica is inactive, but not empty.
     pub old_copies: BTreeMap<PartitionId, NodeId>,
+    /// Those with empty replicas that may be new. They have yet to hear from the others.
+    pub undetermined: BTreeSet<NodeId>,
 }
 
 impl Brokers {
@@ -73,6 +75,8 @@ pub enum Action {
     FreeSpace,
     /// Let it lead again.
     Undrain,
+    /// Wait until it knows whether the cluster is new.
+    AwaitBootstrap,
     /// Wait until its replicas have caught up.
     AwaitCatchUp,
 }
@@ -155,8 +159,12 @@ impl Advice {
 
     /// Whether the state may improve without an operator, as when a supervisor starts a broker.
     pub fn may_pass(&self) -> bool {
-        let passes =
-            |action: &Action| matches!(action, Action::Start | Action::StartAgain | Action::AwaitCatchUp);
+        let passes = |action: &Action| {
+            matches!(
+                action,
+                Action::Start | Action::StartAgain | Action::AwaitBootstrap | Action::AwaitCatchUp
+            )
+        };
         self.is_empty() || self.awaits_election || self.actions.keys().any(passes)
     }
 
@@ -244,6 +252,10 @@ impl Advice {
         let recovers = |node: &NodeId| quorum.can_recover(*node, |other| intact.contains(&other));
         if group.leader.is_some() || emptied.iter().any(recovers) {
             return emptied.into_iter().for_each(|node| self.bring_back(group, brokers, node));
+        }
+        let mut undetermined = emptied.iter().filter(|node| brokers.undetermined.contains(node)).peekable();
+        if undetermined.peek().is_some() {
+            return undetermined.for_each(|node| self.add(Action::AwaitBootstrap, *node));
         }
         if let Some(broker) = brokers.old_copies.get(&group.id) {
             return self.add_keep_copy(group.id, *broker);

@@ -383,3 +383,15 @@ fn an_old_copy_is_kept_rather_than_given_up() {
                    rebuild --config FILE --partition 1-2 --keep-copy`";
     assert!(advice.to_string().contains(command), "{advice}");
 }
+
+#[test]
+fn no_data_is_given_up_while_a_replica_may_be_new() {
+    use ReplicaHealth::Inactive;
+    let groups =
+        [group(1, None, &[Inactive, Inactive, Inactive]), group(2, None, &[READY, Inactive, Inactive])];
+    let brokers = Brokers { undetermined: [NodeId(2)].into(), ..Brokers::default() };
+    let advice = advise(&groups, &brokers, Goal::Health);
+    let actions = [(Action::AwaitBootstrap, brokers.undetermined)].into();
+    assert_eq!(advice, Advice { actions, ..Advice::default() });
+    assert!(advice.may_pass());
+}

@@ -63,6 +63,9 @@ fn step(action: Action, nodes: &BTreeSet<NodeId>) -> String {
                 nodes.iter().map(|node| format!("`evenkeel undrain {node}`")).collect();
             format!("run {}", commands.join(" and "))
         }
+        Action::AwaitBootstrap => {
+            format!("wait until broker {all} has heard from the others, and check the network if that lasts")
+        }
         Action::AwaitCatchUp => format!("wait until broker {all} has caught up"),
     }
 }

@@ -67,6 +67,7 @@ fn judge_instant(
     let intent = Intent {
         joint: topology.joint_quorums(),
         old_copies: topology.newest_old_copies(),
+        undetermined: topology.undetermined().collect(),
         ..operations.intent.clone()
     };
     let mut others = processes::findings(topology, &gateway.vitals, now);

@@ -37,13 +37,22 @@ pub struct Intent {
     pub joint: JointQuorums,
     /// For each group, the broker with the newest old copy. Only a gateway knows them.
     pub old_copies: BTreeMap<PartitionId, NodeId>,
+    /// The brokers whose empty replicas may be new. Only a gateway knows them.
+    pub undetermined: BTreeSet<NodeId>,
 }
 
 impl Intent {
     pub(super) fn situation(&self, topology: &TopologyResponse) -> Situation {
         let mut situation = Situation::of(topology, &self.joint);
         situation.brokers.old_copies.clone_from(&self.old_copies);
+        situation.brokers.undetermined.clone_from(&self.undetermined);
         situation
+    }
+
+    /// Whether the remedy for a group without a leader would discard data, or give it up.
+    pub fn advises_loss(&self, topology: &TopologyResponse) -> bool {
+        let advice = self.situation(topology).advice(Goal::Leader);
+        advice.rebuild.is_some() || !advice.lost.is_empty()
     }
 }
 

@@ -171,6 +171,8 @@ impl BrokerState {
                     .filter(|replica| replica.old_copy)
                     .map(|replica| (PartitionId(replica.partition_id), replica.last_log_index))
                     .collect(),
+                undetermined: (self.status.iter().flat_map(|status| &status.replicas))
+                    .any(|replica| replica.undetermined),
                 disputed: if reachable {
                     partitions(|replica| !replica.differs_from.is_empty())
                 } else {

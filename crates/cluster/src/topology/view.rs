@@ -107,6 +107,8 @@ pub struct Integrity {
     pub disputed: Vec<u32>,
     /// Groups that it recovers because it has an old copy of them, and where the log of that ends.
     pub old_copies: BTreeMap<PartitionId, u64>,
+    /// It has empty replicas, and has yet to learn whether their groups are new.
+    pub undetermined: bool,
 }
 
 /// The way from a gateway to a broker.
@@ -359,6 +361,11 @@ impl Topology {
     pub fn joint_quorums(&self) -> BTreeMap<PartitionId, Quorum> {
         let groups = self.system.iter().chain(&self.partitions);
         groups.filter_map(|group| Some((group.id, group.joint.clone()?))).collect()
+    }
+
+    /// The brokers that have yet to learn whether their empty replicas are new.
+    pub fn undetermined(&self) -> impl Iterator<Item = NodeId> {
+        self.brokers.iter().filter(|broker| broker.integrity.undetermined).map(|broker| broker.node)
     }
 
     /// For each group of which reachable brokers have an old copy, the one whose log is longest. A group is left out
