@@ -3,13 +3,15 @@
 use std::path::Path;
 
 use evenkeel_client::WatchQuery;
-use evenkeel_harness::{Cluster, RELAXED_LEASE, Spec, command, until_printed, wait_until};
+use evenkeel_harness::{
+    Cluster, Process, RELAXED_LEASE, Spec, command, reserve_ports, until_printed, wait_until,
+};
 use evenkeel_protocol::v1::Consistency;
 use serde_json::Value;
 use tempfile::TempDir;
 
 use super::advice::follow_health;
-use super::bootstrap::another_broker_1;
+use super::bootstrap::{another_broker_1, another_broker_1_at, redirect};
 use super::identity::{copy_over, identified};
 
 async fn start(brokers: u64, partitions: u32, replication_factor: u32) -> Cluster {
@@ -167,6 +169,53 @@ async fn a_replaced_machine_that_returns_takes_no_part() {
     cluster.kill(0);
     put(&cluster, "k", "v").await;
     assert!(!cluster.brokers[1].log().contains("old copy"), "{}", cluster.brokers[1].log());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_clone_that_only_one_peer_reaches_exits() {
+    let mut cluster = start(3, 1, 3).await;
+    // Broker 2 never sees the original again, so to it the clone looks like a restart.
+    cluster.kill(2);
+    cluster.stop(1).await;
+    let (copy, ports) = (tempfile::tempdir().unwrap(), reserve_ports());
+    copy_over(&cluster.data_directory(1), &copy.path().join("data"));
+    let [closed] = reserve_ports();
+    redirect(&mut cluster, 1, |peer| (peer == 2).then_some(closed));
+    restart_noticed(&mut cluster, 1, &[0]).await;
+    put(&cluster, "k", "newest").await;
+    redirect(&mut cluster, 2, |peer| (peer == 1).then_some(ports[0]));
+    cluster.restart(2);
+    cluster.wait_until_caught_up(2).await;
+
+    let mut clone = another_broker_1_at(&cluster, copy.path(), ports);
+    assert_eq!(clone.ended().await.code(), Some(2));
+    let log = clone.log();
+    assert!(log.contains("is an old copy") && log.contains("cluster.node_id = 1 is in use"), "{log}");
+    until_logged(&cluster, 1, "a second process with this broker's id").await;
+    for node in [1, 2] {
+        cluster.kill(node);
+        redirect(&mut cluster, node, |_| None);
+        cluster.restart(node);
+    }
+    assert_eq!(command(&cluster, "health --wait-healthy").await.0, 0);
+    assert_eq!(get(&cluster, "k").await, "newest");
+    assert_eq!(command(&cluster, "verify").await.0, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restarts_that_a_peer_has_missed_are_not_refused() {
+    let mut cluster = start(3, 1, 3).await;
+    cluster.kill(2);
+    for _ in 0..2 {
+        cluster.kill(1);
+        restart_noticed(&mut cluster, 1, &[0]).await;
+    }
+    restart_noticed(&mut cluster, 2, &[0, 1]).await;
+    cluster.kill(0);
+    put(&cluster, "k", "v").await;
+    for log in cluster.brokers.iter().map(Process::log) {
+        assert!(!log.contains("old copy") && !log.contains("second process"), "{log}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -40,8 +40,8 @@ pub enum BrokerError {
     #[error("--rely-on: {0}")]
     RelyOn(String),
     #[error(
-        "cluster.node_id = {node} is in use: the other brokers reach another process at this broker's address. If this \
-         machine was replaced, disable its service; otherwise correct the id, or their cluster.brokers"
+        "cluster.node_id = {node} is in use: other brokers reach another process at this broker's address. If this \
+         machine is a clone or was replaced, disable its service; otherwise correct the id, or their cluster.brokers"
     )]
     Duplicate { node: NodeId },
     #[error(

@@ -24,16 +24,25 @@ impl Restarts<'_> {
     pub async fn recover_old_copies(&mut self, lost: Watermark) -> Result<(), BrokerError> {
         let Parts { registry, marks, watermark_file, peers, .. } = self.parts;
         let is_own = watermark_file.watermarks.is_own(lost);
+        let is_concurrent = watermark_file.watermarks.is_concurrent(lost);
         let is_affected = |replica: &Arc<Replica>| match replica.replica_set().size() {
             _ if !replica.is_voter() => false,
             // A directory that stood in for this one cannot have had a group's only replica.
             ..=1 => is_own,
+            // The other process may have acknowledged entries of any leader.
+            _ if is_concurrent => true,
             // A recovery would bring nothing back. If the election lost writes, the checksums show it.
             _ => !replica.follows_own_choice(),
         };
         let affected: Vec<Arc<Replica>> = registry.iter().filter(is_affected).collect();
         marks.add_old_copies(affected.iter().map(|replica| replica.partition().0)).await?;
-        if !affected.is_empty() {
+        if is_concurrent {
+            tracing::error!(
+                replicas = affected.len(),
+                "a peer has met a second process with this broker's id, such as a clone: stop that one, and check which \
+                 address each broker has for this one. The replicas here do not vote until they have recovered"
+            );
+        } else if !affected.is_empty() {
             tracing::error!(
                 replicas = affected.len(),
                 "the data directory is an old copy: a peer has seen this broker with more. Its replicas do not vote \

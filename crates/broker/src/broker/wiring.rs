@@ -227,7 +227,7 @@ impl Broker {
             }
             Some(failure) = self.failures.recv() => Err(failure),
             other_cluster = parts.handshake.run() => Err(other_cluster),
-            displaced = duplicate::until_displaced(validated.node, &parts.peers) => Err(displaced),
+            displaced = duplicate::until_displaced(validated.node, &parts.peers, &parts.watermark_file.watermarks) => Err(displaced),
             failure = self.reconciler.run() => Err(failure),
             refused = parts.bootstrap.run(&parts.peers) => Err(refused),
             refused = parts.seeds.stay_listed(&storage.data, &parts.gossip, status) => Err(refused),

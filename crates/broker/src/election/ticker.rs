@@ -212,7 +212,7 @@ impl Ticker {
                     stuck,
                     process: self.watermarks.process(),
                     watermark: self.watermarks.own(),
-                    sent_at_us: None,
+                    ..Default::default()
                 });
             }
         }

@@ -8,13 +8,24 @@ use tokio::time::sleep;
 
 use crate::error::BrokerError;
 use crate::replication::peers::Peers;
+use crate::watermarks::Watermarks;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// By then a peer has noticed that the connection to this broker's previous process is dead.
 const POLLS_BEFORE_EXIT: u32 = 5;
 
+/// Returns once this process must leave its id to the other.
+pub async fn until_displaced(node: NodeId, peers: &Peers, watermarks: &Watermarks) -> BrokerError {
+    tokio::select! {
+        biased;
+        () = watermarks.displaced() => {}
+        () = until_refused(peers) => {}
+    }
+    BrokerError::Duplicate { node }
+}
+
 /// Returns once no peer has accepted this process for a while, and one has named the other.
-pub async fn until_displaced(node: NodeId, peers: &Peers) -> BrokerError {
+async fn until_refused(peers: &Peers) {
     let mut polls = 0;
     while polls < POLLS_BEFORE_EXIT {
         sleep(POLL_INTERVAL).await;
@@ -22,5 +33,4 @@ pub async fn until_displaced(node: NodeId, peers: &Peers) -> BrokerError {
             peers.iter().any(|peer| peer.knows_duplicate()) && !peers.iter().any(|peer| peer.is_connected());
         polls = if is_displaced { polls + 1 } else { 0 };
     }
-    BrokerError::Duplicate { node }
 }

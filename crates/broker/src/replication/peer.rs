@@ -28,7 +28,7 @@ use super::peer_stream::{AppendStream, Frames, PeerStream};
 use crate::clock;
 use crate::replication::round_trips::RoundTrips;
 use crate::stop::Stop;
-use crate::watermarks::{Calling, Watermarks};
+use crate::watermarks::{Calling, LastReport, Watermarks};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A paused process or a cut link is detected within two of these.
@@ -61,6 +61,7 @@ pub struct Peer {
     disconnect: Notify,
     retired: CancellationToken,
     watermarks: Watermarks,
+    last_report: Mutex<LastReport>,
     next_stream_id: AtomicU64,
     /// Bytes of entries, over all partitions, that are queued or sent and have no response yet.
     pub(super) in_flight_bytes: InFlightCounter,
@@ -123,6 +124,7 @@ impl Peer {
             disconnect: Notify::new(),
             retired: CancellationToken::new(),
             watermarks,
+            last_report: Mutex::default(),
             next_stream_id: AtomicU64::new(1),
             in_flight_bytes: InFlightCounter::default(),
             created_at: clock::now(),
@@ -291,7 +293,8 @@ impl Peer {
     pub fn send_node_heartbeat(&self, heartbeat: pb::Pulse) {
         if let Some(stream) = self.stream.lock().as_ref() {
             let sent_at_us = u64::try_from((clock::now() - self.created_at).as_micros()).ok();
-            stream.send_node_heartbeat(pb::Pulse { sent_at_us, ..heartbeat });
+            let seen = self.watermarks.report(self.node, &mut self.last_report.lock());
+            stream.send_node_heartbeat(pb::Pulse { sent_at_us, seen, ..heartbeat });
         }
     }
 
@@ -428,6 +431,7 @@ impl Peer {
         self.lease_ms.store(0, Ordering::Relaxed);
         // The peer may have restarted, and will report soon.
         *self.process.lock() = None;
+        *self.last_report.lock() = LastReport::default();
         self.ineligible.store(false, Ordering::Relaxed);
         self.full.store(false, Ordering::Relaxed);
         self.disk_hangs.store(false, Ordering::Relaxed);

@@ -33,7 +33,7 @@ use crate::replication::coalesce::coalesce;
 use crate::replication::network::IN_FLIGHT_REQUESTS_MAX;
 use crate::replication::peers::Peers;
 use crate::replication::wire;
-use crate::watermarks::Watermarks;
+use crate::watermarks::{Caller, Watermarks};
 
 /// Results waiting for the connection. A full queue slows the reading of requests.
 const RESULTS_MAX: usize = 16_384;
@@ -44,6 +44,7 @@ const NODE_HEARTBEATS_MAX: usize = 4;
 /// Serves a stream that another broker has opened, and yields the responses.
 pub fn receive(
     service: &RaftService,
+    caller: Option<Caller>,
     inbound: Streaming<pb::AppendFrame>,
 ) -> BoxStream<'static, Result<pb::AppendResultFrame, Status>> {
     let (results, results_rx) = mpsc::channel(RESULTS_MAX);
@@ -60,6 +61,7 @@ pub fn receive(
         number: service.inbound.newest.begin(),
         append_budget: service.inbound.budget.clone(),
         watermarks: service.watermarks.clone(),
+        caller,
         heard: None,
         sent_entries: None,
         streams: HashMap::new(),
@@ -124,6 +126,7 @@ struct Receiver {
     number: StreamNumber,
     append_budget: AppendBudget,
     watermarks: Watermarks,
+    caller: Option<Caller>,
     /// The broker at the other end, once it has sent a node heartbeat.
     heard: Option<(NodeId, Replaced)>,
     /// Set once it has sent entries.
@@ -164,6 +167,9 @@ impl Receiver {
                     let Ok(Some(frame)) = frame else { return };
                     let arrived = clock::now();
                     if let Some(pulse) = frame.pulse {
+                        if !self.compare_watermarks(&pulse) {
+                            return;
+                        }
                         self.on_node_heartbeat(pulse);
                     }
                     for request in frame.requests {
@@ -178,6 +184,18 @@ impl Receiver {
                 }
             }
         }
+    }
+
+    /// Returns whether the stream may go on. If not, the sender connects again, and that call is checked.
+    fn compare_watermarks(&self, heartbeat: &pb::Pulse) -> bool {
+        let broker = NodeId(heartbeat.node_id);
+        let is_peer = |node| self.peers.get(node).is_some();
+        if !is_peer(broker) {
+            return true;
+        }
+        self.watermarks.record(broker, heartbeat.watermark);
+        self.watermarks.record_report(broker, &heartbeat.seen, is_peer)
+            && self.caller.as_ref().is_none_or(|caller| self.watermarks.matches_reports(caller))
     }
 
     fn on_node_heartbeat(&mut self, heartbeat: pb::Pulse) {
@@ -195,9 +213,6 @@ impl Receiver {
             if let Some(peer) = self.peers.get(broker) {
                 peer.retry_now();
             }
-        }
-        if self.peers.get(broker).is_some() {
-            self.watermarks.record(broker, heartbeat.watermark);
         }
         let full = self.free_space.headroom() == Headroom::Exhausted;
         let takers = self.peers.writable();

@@ -47,12 +47,15 @@ impl CallerCheck {
                  its cluster.node_id",
                 peer.address
             )),
-            None if !self.watermarks.is_complete(&caller) => {
+            process
+                if !self.watermarks.matches_reports(&caller)
+                    || process.is_none() && !self.watermarks.is_complete(&caller) =>
+            {
                 // Our call tells it.
                 peer.retry_now();
                 Status::unavailable(format!(
-                    "broker {node} runs on an old copy of its data directory: if it has been replaced, stop it; \
-                     otherwise make it reachable at {}, and it recovers",
+                    "broker {node} runs on an old copy of its data directory: if it is a clone or has been replaced, \
+                     stop it; otherwise make it reachable at {}, and it recovers",
                     peer.address
                 ))
             }

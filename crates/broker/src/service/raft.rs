@@ -18,6 +18,7 @@ use crate::membership::hard_state;
 use crate::replica::Replica;
 use crate::replica::lost_positions::SkipRequest;
 use crate::replication::wire;
+use crate::watermarks::Caller;
 
 /// The refusal of a transfer to a stopping broker.
 const IS_STOPPING: &str = "this broker is stopping and accepts no leadership";
@@ -62,7 +63,8 @@ impl RaftService {
     /// Whether the partition is quiesced under a live leader, although its lease has expired. If that is this
     /// replica, it unquiesces so that the candidate hears from it.
     fn leader_is_trusted(&self, replica: &Replica, candidate: NodeId) -> bool {
-        let trusted = replica.quiescence().is_quiesced()
+        let trusted = replica.leads().is_some()
+            && replica.quiescence().excuses_lease(replica.lease(), clock::now())
             || self.elector.trusts_another_than(candidate, replica.partition());
         replica.quiescence().unquiesce();
         trusted
@@ -127,7 +129,8 @@ impl raft_server::Raft for RaftService {
         &self,
         request: Request<Streaming<pb::AppendFrame>>,
     ) -> Result<Response<Self::ExchangeStream>, Status> {
-        Ok(Response::new(appends::receive(self, request.into_inner())))
+        let caller = Caller::of(&request)?;
+        Ok(Response::new(appends::receive(self, caller, request.into_inner())))
     }
 
     async fn vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteResponse>, Status> {

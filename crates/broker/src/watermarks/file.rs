@@ -85,7 +85,8 @@ impl WatermarkFile {
             }
         };
         let directory = data.broker_uuid().as_u64_pair().1;
-        let watermarks = Watermarks::new(data.node_id(), directory, wal.clone(), stored.peers.clone());
+        let watermarks =
+            Watermarks::new(data.node_id(), directory, wal.clone(), stored.peers.clone(), unix_ms());
         watermarks.set_history(stored.history.clone());
         (Self { watermarks, data, offload, wal, stored: Arc::new(Mutex::new(stored)) }, found)
     }
@@ -107,6 +108,7 @@ impl WatermarkFile {
 
     /// Makes peers accept this directory again. Call it once the replicas that must recover are marked.
     pub async fn begin_anew(&self, lost: Watermark) -> io::Result<()> {
+        self.watermarks.displace(lost);
         let next = self.watermarks.history().begun_anew(lost.boot.id, self.wal.durable_batch(), entropy());
         self.write(Some(next), false).await
     }
@@ -132,7 +134,7 @@ impl WatermarkFile {
         let mut stored = self.stored.clone().lock_owned().await;
         let (data, watermarks) = (self.data.clone(), self.watermarks.clone());
         let history = next.clone().unwrap_or_else(|| watermarks.history());
-        let peers = watermarks.0.peers.lock().clone();
+        let peers = watermarks.0.peers.lock().direct.clone();
         let content = Content { wal: self.wal.id(), history, peers, stopped_recovering };
         if content == *stored {
             return Ok(());
@@ -150,8 +152,11 @@ impl WatermarkFile {
 }
 
 fn entropy() -> Entropy {
-    let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    Entropy { unix_ms: since_epoch.as_millis() as u64, random: rand::random() }
+    Entropy { unix_ms: unix_ms(), random: rand::random() }
+}
+
+fn unix_ms() -> u64 {
+    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
 #[cfg(test)]

@@ -23,6 +23,21 @@ pub struct Watermark {
     /// Part of the directory's UUID.
     pub directory: u64,
     pub boot: Boot,
+    /// Identifies the process. It is drawn like a boot's id, and outlasts a recovery.
+    #[serde(default)]
+    pub started: u64,
+    /// The `started` of a process that this one has heard of and outranks, or 0. A process that reads its own here
+    /// has proof that both ran at once, whatever the clocks say.
+    #[serde(default)]
+    pub displaces: u64,
+}
+
+impl Watermark {
+    /// Whether its process must exit if it meets this one. An original outranks its clone, and a replacement on
+    /// another directory outranks the machine that it replaces. Either choice is safe, because the other recovers.
+    pub fn is_outranked_by(&self, directory: u64, started: u64) -> bool {
+        if self.directory == directory { started <= self.started } else { started > self.started }
+    }
 }
 
 /// What makes a boot's id unique. Safety does not depend on the time: a wrong one may cause a needless recovery.
@@ -30,6 +45,12 @@ pub struct Watermark {
 pub struct Entropy {
     pub unix_ms: u64,
     pub random: u16,
+}
+
+impl Entropy {
+    pub fn id(self) -> u64 {
+        self.unix_ms << RANDOM_BITS | u64::from(self.random)
+    }
 }
 
 /// The field names are stored.
@@ -123,6 +144,21 @@ mod tests {
         let recovered = History::default().begun_anew(last(&lost).id, 3, at_ms(1));
         assert!(recovered.covers(last(&lost)) && last(&recovered) > last(&lost));
         assert!(!recovered.covers(Boot { batch: 4, ..last(&recovered) }));
+    }
+
+    #[test]
+    fn an_original_outranks_its_clone_but_not_its_replacement() {
+        let of = |directory, started| Watermark {
+            directory,
+            boot: Boot { id: 1, batch: 0 },
+            started,
+            displaces: 0,
+        };
+        let (original, clone, replacement) = (of(1, 10), of(1, 20), of(2, 20));
+        for (stays, exits) in [(original, clone), (replacement, original)] {
+            assert!(exits.is_outranked_by(stays.directory, stays.started));
+            assert!(!stays.is_outranked_by(exits.directory, exits.started));
+        }
     }
 
     #[test]

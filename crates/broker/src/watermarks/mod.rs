@@ -6,12 +6,17 @@
 //!
 //! Only a broker that is *called* learns that it has returned with less, and recovers. Peers call the address of the
 //! member, so a second process with its id stays refused.
+//!
+//! Peers may reach different processes at that address. So they pass on what they have [`seen`], and each process
+//! learns that it lacks the other's boot. One recovers, and names the other in its watermark, which makes that exit.
 
 pub mod file;
 pub mod history;
+pub mod seen;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1 as pb;
@@ -23,9 +28,12 @@ use tonic::metadata::MetadataValue;
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
-use self::history::{BOOTS_MAX, Boot, History, Watermark};
+use self::history::{BOOTS_MAX, Boot, Entropy, History, Watermark};
+use self::seen::Seen;
 
 const CALLER_KEY: &str = "evenkeel-caller-bin";
+/// Unless a boot is new, only one of this many node heartbeats carries the watermarks of all brokers.
+const HEARTBEATS_PER_REPORT: u32 = 16;
 
 /// This broker's history, and its peers' watermarks. Cheap handle. The default has no WAL, and says nothing in calls.
 #[derive(Clone, Default)]
@@ -36,13 +44,23 @@ struct Inner {
     node: u64,
     directory: u64,
     process: u32,
+    started: u64,
+    displaces: AtomicU64,
+    displaced: Notify,
     wal: Option<Wal>,
     /// As it is on disk, apart from the last batch.
     history: Mutex<History>,
-    peers: Mutex<BTreeMap<NodeId, Watermark>>,
+    peers: Mutex<Seen>,
     peer_booted: Notify,
     /// What a peer has seen and this directory lacks, until its replicas are marked as recovering.
     lost: watch::Sender<Option<Watermark>>,
+}
+
+/// When one peer stream last carried a report.
+#[derive(Default)]
+pub struct LastReport {
+    generation: u64,
+    heartbeats_left: u32,
 }
 
 /// What a Raft call says about the broker that makes it.
@@ -50,26 +68,36 @@ pub struct Caller {
     pub node: NodeId,
     pub process: u32,
     history: History,
-    callee: Option<Watermark>,
+    callee: Vec<Watermark>,
 }
 
 impl Caller {
     /// `None` for a release before 0.5.0.
-    pub fn of(request: &Request<()>) -> Result<Option<Self>, Status> {
+    pub fn of<T>(request: &Request<T>) -> Result<Option<Self>, Status> {
         let Some(value) = request.metadata().get_bin(CALLER_KEY) else { return Ok(None) };
         let wire = value.to_bytes().ok().and_then(|bytes| pb::Caller::decode(bytes).ok());
         let wire = wire.filter(|wire| wire.boots.len() <= BOOTS_MAX);
         let wire = wire.ok_or_else(|| Status::invalid_argument(format!("{CALLER_KEY} is malformed")))?;
         let history = History { floor: wire.floor, boots: wire.boots.into_iter().map(Boot::from).collect() };
-        let callee = wire.callee.and_then(watermark_from_wire);
+        let callee = wire.callee.into_iter().filter_map(watermark_from_wire).collect();
         Ok(Some(Self { node: NodeId(wire.node_id), process: wire.process, history, callee }))
     }
 }
 
 impl Watermarks {
-    fn new(node: NodeId, directory: u64, wal: Wal, peers: BTreeMap<NodeId, Watermark>) -> Self {
-        let (process, peers) = (rand::random(), Mutex::new(peers));
-        Self(Arc::new(Inner { node: node.0, directory, process, wal: Some(wal), peers, ..Inner::default() }))
+    fn new(node: NodeId, directory: u64, wal: Wal, peers: BTreeMap<NodeId, Watermark>, unix_ms: u64) -> Self {
+        let process: u32 = rand::random();
+        let started = Entropy { unix_ms, random: process as u16 }.id();
+        let peers = Mutex::new(Seen::new(peers));
+        Self(Arc::new(Inner {
+            node: node.0,
+            directory,
+            process,
+            started,
+            wal: Some(wal),
+            peers,
+            ..Inner::default()
+        }))
     }
 
     /// Tells this process from another with the same node id.
@@ -82,25 +110,64 @@ impl Watermarks {
     pub fn own(&self) -> Option<pb::Watermark> {
         let wal = self.0.wal.as_ref().filter(|wal| wal.has_votes())?;
         let id = self.0.history.lock().boots.last()?.id;
-        Some(Watermark { directory: self.0.directory, boot: Boot { id, batch: wal.durable_batch() } }.into())
+        let Inner { directory, started, .. } = *self.0;
+        let boot = Boot { id, batch: wal.durable_batch() };
+        Some(Watermark { directory, boot, started, displaces: self.0.displaces.load(Relaxed) }.into())
     }
 
     /// Records the watermark in a peer's node heartbeat, unless a later one is known.
     pub fn record(&self, node: NodeId, reported: Option<pb::Watermark>) {
         let Some(reported) = reported.and_then(watermark_from_wire) else { return };
-        let mut peers = self.0.peers.lock();
-        let known = peers.get(&node).map(|known| known.boot);
-        if known.is_none_or(|known| known.id < reported.boot.id) {
+        if self.0.peers.lock().record(node, reported) {
             self.0.peer_booted.notify_one();
-        }
-        if known < Some(reported.boot) {
-            peers.insert(node, reported);
         }
     }
 
-    /// Whether this directory has all that the caller has seen of it. If not, [`Self::lost`] says so.
+    /// For the next node heartbeat to `receiver`; mostly empty.
+    pub fn report(&self, receiver: NodeId, last: &mut LastReport) -> Vec<pb::PeerWatermark> {
+        let peers = self.0.peers.lock();
+        last.heartbeats_left = last.heartbeats_left.saturating_sub(1);
+        if last.heartbeats_left > 0 && last.generation == peers.generation {
+            return Vec::new();
+        }
+        *last = LastReport { generation: peers.generation, heartbeats_left: HEARTBEATS_PER_REPORT };
+        let of_others =
+            peers.direct.iter().map(|(node, seen)| (*node, *seen)).filter(|(node, _)| *node != receiver);
+        let all = of_others.chain(peers.all_of(receiver).into_iter().map(|seen| (receiver, seen)));
+        all.map(|(node, seen)| pb::PeerWatermark { node_id: node.0, watermark: Some(seen.into()) }).collect()
+    }
+
+    /// Records a peer's [report](Self::report). Returns as [`Self::check_own`] does.
+    pub fn record_report(
+        &self,
+        witness: NodeId,
+        report: &[pb::PeerWatermark],
+        is_peer: impl Fn(NodeId) -> bool,
+    ) -> bool {
+        let mut of_this = Vec::new();
+        for pb::PeerWatermark { node_id, watermark } in report {
+            let Some(seen) = watermark.and_then(watermark_from_wire) else { continue };
+            if *node_id == self.0.node {
+                of_this.push(seen);
+            } else if is_peer(NodeId(*node_id)) {
+                self.0.peers.lock().record_report(witness, NodeId(*node_id), seen);
+            }
+        }
+        self.check(&of_this)
+    }
+
+    /// Whether this directory has all that the caller knows of it. If not, [`Self::lost`] or [`Self::displaced`] says so.
     pub fn check_own(&self, caller: &Caller) -> bool {
-        let Some(lost) = caller.callee.filter(|seen| !self.history().covers(seen.boot)) else { return true };
+        self.check(&caller.callee)
+    }
+
+    fn check(&self, seen: &[Watermark]) -> bool {
+        let lacking = || seen.iter().copied().filter(|seen| !self.history().covers(seen.boot));
+        let Some(lost) = lacking().max_by_key(|seen| seen.boot) else { return true };
+        if lacking().any(|seen| seen.displaces == self.0.started) {
+            self.0.displaced.notify_one();
+            return false;
+        }
         self.0.lost.send_if_modified(|known| {
             known.is_none_or(|known| known.boot < lost.boot) && known.replace(lost) != Some(lost)
         });
@@ -109,7 +176,24 @@ impl Watermarks {
 
     /// Whether the caller's directory has all that this broker has seen of it.
     pub fn is_complete(&self, caller: &Caller) -> bool {
-        self.0.peers.lock().get(&caller.node).is_none_or(|seen| caller.history.covers(seen.boot))
+        self.0.peers.lock().direct.get(&caller.node).is_none_or(|seen| caller.history.covers(seen.boot))
+    }
+
+    /// Whether it has all that other brokers have seen. A report of its present boot may be newer than its call.
+    pub fn matches_reports(&self, caller: &Caller) -> bool {
+        let present = caller.history.boots.last().map(|boot| boot.id);
+        let is_covered = |seen: Watermark| Some(seen.boot.id) == present || caller.history.covers(seen.boot);
+        self.0.peers.lock().reported(caller.node).all(is_covered)
+    }
+
+    /// Completes once another process with this id has told this one to exit. For one caller.
+    pub async fn displaced(&self) {
+        self.0.displaced.notified().await;
+    }
+
+    /// Whether the watermark's process started after this one, and so ran beside it.
+    pub fn is_concurrent(&self, watermark: Watermark) -> bool {
+        watermark.started >= self.0.started
     }
 
     /// Holds a watermark while a peer has seen more than this directory has.
@@ -125,6 +209,13 @@ impl Watermarks {
     /// Adds the [`Caller`] to calls to this peer.
     pub fn calling(&self, callee: NodeId) -> Calling {
         Calling { watermarks: self.clone(), callee }
+    }
+
+    /// Tells the watermark's process to exit, if this one outranks it. Mostly it has ended long ago.
+    fn displace(&self, other: Watermark) {
+        if other.is_outranked_by(self.0.directory, self.0.started) {
+            self.0.displaces.store(other.started, Relaxed);
+        }
     }
 
     fn history(&self) -> History {
@@ -155,7 +246,7 @@ impl Interceptor for Calling {
                 process: inner.process,
                 floor,
                 boots: boots.into_iter().map(Into::into).collect(),
-                callee: inner.peers.lock().get(&self.callee).copied().map(Into::into),
+                callee: inner.peers.lock().all_of(self.callee).into_iter().map(Into::into).collect(),
             };
             request.metadata_mut().insert_bin(CALLER_KEY, MetadataValue::from_bytes(&caller.encode_to_vec()));
         }
@@ -176,11 +267,12 @@ impl From<Boot> for pb::Boot {
 }
 
 impl From<Watermark> for pb::Watermark {
-    fn from(Watermark { directory, boot }: Watermark) -> Self {
-        Self { directory, boot: Some(boot.into()) }
+    fn from(Watermark { directory, boot, started, displaces }: Watermark) -> Self {
+        Self { directory, boot: Some(boot.into()), started, displaces }
     }
 }
 
 fn watermark_from_wire(wire: pb::Watermark) -> Option<Watermark> {
-    Some(Watermark { directory: wire.directory, boot: wire.boot?.into() })
+    let pb::Watermark { directory, boot, started, displaces } = wire;
+    Some(Watermark { directory, boot: boot?.into(), started, displaces })
 }
