@@ -55,15 +55,13 @@ async fn a_quiesced_partition_serves_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dead_broker_unquiesces_its_partitions() {
+async fn partitions_quiesce_while_a_broker_is_dead() {
     let mut cluster = quiesced_cluster(spec()).await;
     cluster.kill(1);
     let topology = cluster.wait_until_failed_over(1).await;
     assert_eq!(leads_per_broker(&topology)[1], 0);
     assert_eq!(leaders(&topology).len(), 12);
-    // No partition quiesces while one of its replicas is down: that replica would hear nothing when it
-    // returns.
-    assert_eq!(quiesced(&cluster, &[0, 2]).await, Ok(0.0));
+    wait_until_quiesced(&cluster, &[0, 2]).await;
     cluster.client().put("k", "v", None).await.unwrap();
     cluster.restart(1);
     cluster.wait_until_caught_up(1).await;

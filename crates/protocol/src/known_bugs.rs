@@ -27,6 +27,8 @@ pub enum SharedBug {
     SnapshotDropsDeadlines,
     /// An expiry is no event.
     SilentExpiry,
+    /// Banked time enters the log after a write, so it counts against that write's TTL.
+    TickAfterWrite,
     /// A retried increment returns 0.
     ForgetIncrementResult,
     /// A touch ignores the revision in its condition.
@@ -45,7 +47,7 @@ pub enum SharedBug {
 
 impl SharedBug {
     /// All of them, with the names that wake them.
-    pub const ALL: [(Self, &str); 16] = [
+    pub const ALL: [(Self, &str); 17] = [
         (Self::SilenceReleases, "silence-releases"),
         (Self::ReloadReleased, "reload-released"),
         (Self::FollowOldAssignment, "follow-old-assignment"),
@@ -55,6 +57,7 @@ impl SharedBug {
         (Self::RestartTtlOnElection, "restart-ttl-on-election"),
         (Self::SnapshotDropsDeadlines, "snapshot-drops-deadlines"),
         (Self::SilentExpiry, "silent-expiry"),
+        (Self::TickAfterWrite, "tick-after-write"),
         (Self::ForgetIncrementResult, "forget-increment-result"),
         (Self::TouchAnyRevision, "touch-any-revision"),
         (Self::ActivateBeforeSealed, "activate-before-sealed"),

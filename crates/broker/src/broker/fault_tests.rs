@@ -4,6 +4,7 @@
 
 mod check_quorum;
 mod elections;
+mod idle;
 mod moves;
 mod requests;
 mod stopping;

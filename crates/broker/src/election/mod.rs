@@ -8,6 +8,7 @@ pub(crate) mod closed;
 pub(crate) mod deposed;
 pub(crate) mod drained;
 pub(crate) mod elector;
+mod liveness;
 mod reachability;
 pub(crate) mod roles;
 pub mod schedule;

@@ -3,10 +3,10 @@
 //!
 //! openraft's own ticks are off. Each heartbeat interval is divided into [`SLOTS`], because a thousand heartbeats
 //! at one instant would delay every write. A slot visits its dirty partitions, or all of them when a peer has
-//! connected or does not respond.
+//! returned or has stopped responding.
 //!
 //! Cost per interval: one node heartbeat to each peer; for each active leader, one read of openraft's metrics and
-//! usually a heartbeat; for every other partition, one read of a flag.
+//! usually a heartbeat; for every other partition, a read of two flags.
 
 use std::sync::Arc;
 
@@ -17,18 +17,22 @@ use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 
 use super::elector::{Elector, INELIGIBLE, Impediment};
+use super::liveness::Liveness;
 use super::reachability::{Inbound, Reachability};
 use crate::clock;
 use crate::config::RaftOptions;
 use crate::registry::{Registry, ReplicaList};
 use crate::replica::Replica;
-use crate::replica::quiescence::{Action, Facts};
+use crate::replica::quiescence::{Action, Facts, Timeouts};
 use crate::replication::peers::Peers;
 use crate::replication::read_lease::short_lease;
 use crate::watermarks::Watermarks;
 
 /// Parts of a heartbeat interval.
 const SLOTS: u32 = 8;
+/// A quiesced leader sends one heartbeat in this many intervals while a follower is unreachable. If that follower
+/// has been elected, only the others can tell.
+const RECHECK_INTERVALS: u32 = 300;
 
 /// The state of the tick loop.
 pub struct Ticker {
@@ -38,8 +42,9 @@ pub struct Ticker {
     node: NodeId,
     watermarks: Watermarks,
     options: RaftOptions,
-    /// The sum of all peers' connection counts at the last tick.
-    connections: u64,
+    liveness: Liveness,
+    /// Counts intervals down, modulo [`RECHECK_INTERVALS`].
+    recheck: u32,
     /// How many more slots visit all their partitions.
     full_slots: u32,
     reachability: Reachability,
@@ -63,7 +68,8 @@ impl Ticker {
             node,
             watermarks,
             options,
-            connections: 0,
+            liveness: Liveness::default(),
+            recheck: 0,
             full_slots: 0,
             reachability: Reachability::default(),
             ineligible: None,
@@ -84,6 +90,9 @@ impl Ticker {
                 (slots, replicas) = (by_slot(&current), current);
                 replicas.iter().for_each(|replica| replica.set_ineligible(self.ineligible.is_some()));
             }
+            if slot == 0 {
+                self.recheck = self.recheck.checked_sub(1).unwrap_or(RECHECK_INTERVALS - 1);
+            }
             self.check_eligibility();
             let requests = self.tick(&slots[slot]).await;
             self.send_node_heartbeats(&requests, slot == 0);
@@ -94,17 +103,23 @@ impl Ticker {
     async fn tick<'a>(&mut self, replicas: &'a [Arc<Replica>]) -> Vec<(&'a Replica, u64)> {
         let visits_all = self.have_peers_changed();
         let mut requests = Vec::new();
+        let timeouts = Timeouts { idle: self.options.rest_after, request: self.options.lease };
+        let responds = |node: NodeId| self.liveness.responds(node);
         for replica in replicas {
-            // The flag is always taken, so that only later changes raise it again.
-            if !(replica.quiescence().take_dirty() | visits_all) {
+            if replica.partition().0 % RECHECK_INTERVALS == self.recheck && !replica.others().all(responds) {
+                replica.quiescence().unquiesce();
+            }
+            // The flags are always taken, so that only later changes raise them again.
+            let has_sent = replica.take_has_sent();
+            if !(replica.quiescence().take_dirty() | has_sent | visits_all) {
                 continue;
             }
-            let followers: Vec<NodeId> = replica.others().collect();
-            let facts = self.leader_facts(replica);
+            let followers: Vec<NodeId> = replica.others().filter(|node| responds(*node)).collect();
+            let facts = self.leader_facts(replica, &followers, has_sent);
             if facts.is_some() {
                 replica.declare_read_lease(short_lease(&self.options));
             }
-            match replica.quiescence().tick(facts, &followers, self.options.rest_after, clock::now()) {
+            match replica.quiescence().tick(facts, &followers, timeouts, clock::now()) {
                 Action::Heartbeat if must_be_silent(replica) => {}
                 Action::Heartbeat => send_heartbeat(replica).await,
                 Action::RequestQuiesce(number) => requests.push((&**replica, number)),
@@ -114,43 +129,44 @@ impl Ticker {
         requests
     }
 
-    /// `None` for a replica that does not lead.
-    fn leader_facts(&self, replica: &Replica) -> Option<Facts> {
+    /// `None` for a replica that does not lead. `followers` are those that respond.
+    fn leader_facts(&self, replica: &Replica, followers: &[NodeId], has_sent: bool) -> Option<Facts> {
         // Most replicas of a large cluster follow, and this check is cheaper.
         let epoch = replica.led_when_observed().then(|| replica.leads())??;
         let set = replica.replica_set();
-        let others = || set.nodes().filter(|node| *node != replica.node());
-        let (now, metrics) = (clock::now(), replica.raft().metrics());
+        let has_quorum = set.quorum().is_met(|node| node == replica.node() || followers.contains(&node));
+        let may_quiesce = has_quorum
+            && replica.is_voter()
+            // A learner cannot agree to quiesce, and must not be promoted while it expects heartbeats.
+            && set.learners().is_empty()
+            && !set.is_joint()
+            && !replica.is_cut_off();
+        let returns = set.nodes().map(|node| self.liveness.returns(node)).sum();
+        let (writes, in_flight) = (replica.writes_received(), replica.awaits_followers());
+        let metrics = replica.raft().metrics();
         let metrics = metrics.borrow_watched();
-        let peers = || others().map(|node| self.peers.get(node));
-        let all_respond =
-            peers().all(|peer| peer.is_some_and(|peer| peer.responded_within(now, self.options.lease)));
         let last_log_index = metrics.last_log_index.unwrap_or(0);
         let matched = |node: NodeId| {
             let matched = metrics.replication.as_ref().and_then(|all| all.get(&node.0));
             matched.and_then(|matched| matched.as_ref()).map_or(0, |id| id.index())
         };
-        let replicated = if all_respond { others().map(matched).min().unwrap_or(last_log_index) } else { 0 };
-        let settled = replicated == last_log_index
-            && metrics.local_committed.as_ref().map(|id| id.index()) == Some(last_log_index)
-            && replica.is_voter()
-            // A learner cannot agree to quiesce, and must not be promoted while it expects heartbeats.
-            && set.learners().is_empty()
-            && !set.is_joint()
-            && !replica.awaits_followers();
-        let connections = peers().flatten().map(|peer| peer.connections()).sum();
-        Some(Facts { epoch, last_log_index, connections, replicated, settled })
+        let voters = set.nodes().filter(|node| followers.contains(node));
+        let replicated = if has_quorum { voters.map(matched).min().unwrap_or(last_log_index) } else { 0 };
+        let settled = may_quiesce
+            && replicated == last_log_index
+            && metrics.local_committed.as_ref().map(|id| id.index()) == Some(last_log_index);
+        Some(Facts { epoch, last_log_index, writes, returns, replicated, settled, has_sent, in_flight })
     }
 
     /// Whether the next slot's partitions may have lost a follower's broker, or regained one.
     fn have_peers_changed(&mut self) -> bool {
-        let now = clock::now();
-        let peers = self.peers.list();
-        let connections = peers.iter().map(|peer| peer.connections()).sum();
-        if connections != self.connections
-            || !peers.iter().all(|peer| peer.responded_within(now, self.options.lease))
-        {
-            (self.connections, self.full_slots) = (connections, SLOTS);
+        let (now, lease) = (clock::now(), self.options.lease);
+        let peers = self
+            .peers
+            .iter()
+            .map(|peer| (peer.node, peer.responded_within(now, lease).then(|| peer.connections())));
+        if self.liveness.observe(peers) {
+            self.full_slots = SLOTS;
         }
         let has_changed = self.full_slots > 0;
         self.full_slots = self.full_slots.saturating_sub(1);
@@ -233,7 +249,7 @@ impl Ticker {
         if wants_elections || has_recovered {
             // Followers now expect heartbeats from each leader. One that must step down stays silent.
             let leaders = self.registry.iter().filter(|replica| replica.led_when_observed());
-            leaders.for_each(|replica| replica.quiescence().unquiesce());
+            leaders.for_each(|replica| replica.quiescence().keep_active());
         }
         is_stuck
     }
@@ -273,7 +289,11 @@ pub fn respond(registry: &Registry, elector: &Elector, heartbeat: pb::Pulse) -> 
     }
     let quiesce = |request: &pb::RestRequest| {
         let (replica, vote) = (registry.get(request.group)?, request.vote.as_ref()?);
-        let agrees = is_up_to_date(&replica, vote, request.last_log_index);
+        let agrees = is_up_to_date(&replica, vote, request.last_log_index)?;
+        if !agrees {
+            // The request came in place of a heartbeat.
+            elector.heard(replica.partition());
+        }
         agrees.then(|| elector.quiesce(replica.partition(), NodeId(vote.node_id)))
     };
     pb::PulseAnswer {
@@ -291,16 +311,18 @@ pub fn respond(registry: &Registry, elector: &Elector, heartbeat: pb::Pulse) -> 
     }
 }
 
-/// Whether the replica follows this leader, has all its entries, and knows that they are committed.
-fn is_up_to_date(replica: &Replica, leader: &pb::RaftVote, last_log_index: u64) -> bool {
+/// Whether the replica has all entries of this leader, and knows that they are committed. `None` unless it follows it.
+fn is_up_to_date(replica: &Replica, leader: &pb::RaftVote, last_log_index: u64) -> Option<bool> {
     let metrics = replica.raft().metrics();
     let metrics = metrics.borrow_watched();
-    metrics.state == ServerState::Follower
+    let follows = metrics.state == ServerState::Follower
         && metrics.current_term == leader.term
-        && metrics.current_leader == Some(leader.node_id)
-        && metrics.last_log_index == Some(last_log_index)
-        && metrics.local_committed.as_ref().map(|id| id.index()) == Some(last_log_index)
-        && replica.is_voter()
+        && metrics.current_leader == Some(leader.node_id);
+    follows.then(|| {
+        metrics.last_log_index == Some(last_log_index)
+            && metrics.local_committed.as_ref().map(|id| id.index()) == Some(last_log_index)
+            && replica.is_voter()
+    })
 }
 
 /// Handles a peer's response to this broker's node heartbeat.

@@ -7,18 +7,18 @@ use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1::ClockReading;
 use evenkeel_raft_storage::DEADLINE_MARGIN_MS;
 
-/// After a write, the tick in flight and the next round's credits may hold time from before it.
+/// After a write, the credits of the round in flight and of the next may hold time from before it.
 const CREDIT_MS_MAX: i64 = DEADLINE_MARGIN_MS as i64 / 2;
 
 /// The brokers that have responded in one round.
 pub type Readings = BTreeMap<NodeId, ClockReading>;
 
-/// Each broker's last reading, and the time that it has measured and no tick has spent.
+/// Each broker's last reading, and the time that it has measured and that is not spent.
 #[derive(Default)]
 pub struct ClockCredit(BTreeMap<NodeId, (ClockReading, i64)>);
 
 impl ClockCredit {
-    /// The milliseconds of the next tick. The round must have begun after the last tick was applied.
+    /// The milliseconds to bank. The round must have begun after the last deposit.
     pub fn spend(&mut self, readings: &Readings, quorum: &Quorum) -> u64 {
         let credits = readings.iter().map(|(node, now)| {
             // A broker that has missed a round or restarted begins at 0, and so does one with a slow clock.
@@ -36,7 +36,7 @@ impl ClockCredit {
             .highest_reached(|node| self.0.get(&node).map_or(0, |(_, credit)| *credit))
             .unwrap_or(0)
             .max(0);
-        assert!(spent <= CREDIT_MS_MAX, "a longer tick could expire a record early");
+        assert!(spent <= CREDIT_MS_MAX, "a larger deposit could expire a record early");
         self.0.values_mut().for_each(|(_, credit)| *credit -= spent);
         spent.unsigned_abs()
     }

@@ -1,10 +1,12 @@
 //! Expires records. No wall clock has a part in it.
 //!
 //! A partition's clock is in its state, and only ticks in its log advance it. While this broker leads partitions
-//! with TTLs, it reads the monotonic clocks of the brokers within `reach`, in rounds. After each, `ticks` proposes what `clock_credit` allows.
+//! with TTLs, it reads the monotonic clocks of the brokers within `reach`, in rounds. After each, `ticks` banks what
+//! `clock_credit` allows. It proposes a tick when a record is due, or the bank holds as much as `next_deadline` allows.
 
 mod clock_credit;
 mod clock_lag;
+mod next_deadline;
 mod reach;
 mod ticks;
 
@@ -21,15 +23,13 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use self::clock_credit::Readings;
 use self::reach::reach;
-use self::ticks::{Round, Ticks};
+use self::ticks::{ROUND_INTERVAL, Round, Ticks};
 use crate::clock::{self, Stopwatch};
 use crate::disk::free_space::FreeSpace;
 use crate::metric_definitions as metric;
 use crate::registry::Registry;
 use crate::replication::peers::Peers;
 
-/// A credit holds two, so a partition that skips a round loses no time.
-const ROUND_INTERVAL: Duration = Duration::from_millis(240);
 /// How long a round waits for a broker, beyond the round trip.
 const READ_TIMEOUT: Duration = Duration::from_millis(200);
 

@@ -1,4 +1,4 @@
-//! Proposes one partition's ticks, during one leadership.
+//! Banks one partition's time and proposes its ticks, during one leadership.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -7,17 +7,20 @@ use bytes::Bytes;
 use evenkeel_cluster::Quorum;
 use evenkeel_protocol::internal::v1::{self as pb, outcome::Outcome};
 use evenkeel_protocol::{PartitionId, TTL_MS, has_bug};
-use evenkeel_raft_storage::{Command, DEADLINE_MARGIN_MS, Deadline};
-use prost::Message;
+use evenkeel_raft_storage::{DEADLINE_MARGIN_MS, Deadline};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::clock_credit::{ClockCredit, Readings};
 use super::clock_lag::ClockLag;
+use super::next_deadline::NextDeadline;
 use crate::disk::free_space::{FreeSpace, Headroom};
+use crate::replica::time_bank::{ProposedTicks, tick_command};
 use crate::replica::{Replica, WriteResponse};
 use crate::{clock, metric_definitions as metric};
 
+/// A credit holds two, so a partition that skips a round loses no time.
+pub const ROUND_INTERVAL: Duration = Duration::from_millis(240);
 /// Most keys in one tick. All partitions' writes wait while it is applied.
 const KEYS_MAX: usize = 128;
 /// No later write gets a deadline within this time.
@@ -41,9 +44,9 @@ enum TickError {
 pub struct Ticks {
     replica: Arc<Replica>,
     free_space: FreeSpace,
+    /// The partition's clock, with the banked time.
     clock_ms: u64,
-    /// Nothing up to here is left. Scans begin behind it, so that they pass each tombstone once.
-    swept: Deadline,
+    next: NextDeadline,
     /// The leader's clock and the partition's, when ticks began.
     began: (Instant, u64),
     lag: ClockLag,
@@ -51,8 +54,8 @@ pub struct Ticks {
 
 impl Ticks {
     pub fn new(replica: Arc<Replica>, free_space: FreeSpace) -> Self {
-        let (swept, lag) = Default::default();
-        Self { replica, free_space, clock_ms: 0, swept, began: (clock::now(), 0), lag }
+        let (next, lag) = Default::default();
+        Self { replica, free_space, clock_ms: 0, next, began: (clock::now(), 0), lag }
     }
 
     /// Returns when the leadership ends, no record has a TTL, or a tick has failed.
@@ -72,90 +75,121 @@ impl Ticks {
     }
 
     async fn follow(&mut self, mut rounds: watch::Receiver<Arc<Round>>) -> Result<(), TickError> {
-        if !self.replica.has_caught_up().await {
+        let replica = self.replica.clone();
+        let Some(epoch) = replica.leads() else { return Ok(()) };
+        if !replica.has_caught_up().await {
             return Ok(());
         }
-        self.clock_ms = self.replica.reader().clock_ms();
-        self.began = (clock::now(), self.clock_ms);
-        // The time of an earlier leader's ticks ends before this leader's first round.
-        let (mut credits, mut advanced_at) = (ClockCredit::default(), None);
         if has_bug!(RestartTtlOnElection) {
-            self.tick(0).await?;
+            let restart = pb::Tick { from: replica.reader().clock_ms(), ..pb::Tick::default() };
+            replica.write(vec![tick_command(restart)], drop).await;
         }
+        let account = replica.open_time_account(epoch);
+        self.clock_ms = account.deposit(0);
+        self.began = (clock::now(), self.clock_ms);
+        // The first scan finds those that were set until now.
+        replica.reader().take_earliest_new_deadline();
+        self.next = NextDeadline::unknown(self.clock_ms);
+        // The time of an earlier leader's ticks ends before this leader's first round.
+        let (mut credits, mut deposited_at) = (ClockCredit::default(), None);
         let mut pause = Duration::MAX;
-        while self.replica.reader().expiring() > 0 && self.free_space.headroom() != Headroom::Exhausted {
-            let mut spent = 0;
+        while replica.reader().expiring() > 0 && self.free_space.headroom() != Headroom::Exhausted {
             if let Ok(changed) = timeout(pause, rounds.changed()).await {
                 if changed.is_err() {
                     break;
                 }
                 let round = Arc::clone(&rounds.borrow_and_update());
-                if Some(round.began) >= advanced_at {
-                    let quorum = if has_bug!(TrustLeaderClock) {
-                        Quorum::of([self.replica.node()])
-                    } else {
-                        self.replica.replica_set().quorum().clone()
-                    };
-                    spent = credits.spend(&round.readings, &quorum);
+                match account.proposed_ticks() {
+                    ProposedTicks::Failed => return Err(TickError::NotApplied(None)),
+                    ProposedTicks::Applied if Some(round.began) >= deposited_at => {
+                        self.clock_ms = account.deposit(self.spend(&mut credits, &round));
+                        deposited_at = Some(clock::now());
+                        self.record_lag();
+                    }
+                    // Time stands still while nothing commits, because no TTL can be renewed.
+                    ProposedTicks::Applied | ProposedTicks::InFlight => {}
                 }
             }
-            if spent > 0 || self.has_backlog() {
-                let began = clock::now();
-                self.tick(self.clock_ms + spent).await?;
-                advanced_at = if spent > 0 { Some(clock::now()) } else { advanced_at };
-                // A backlog leaves half of the time to clients.
-                pause = if self.has_backlog() { clock::now() - began } else { Duration::MAX };
+            let began = clock::now();
+            let due = self.take_due().await?;
+            if !due.is_empty() || self.is_bank_full() {
+                Box::pin(self.tick(due)).await?;
             }
+            // A backlog leaves half of the time to clients.
+            pause = if self.next.may_be_due(self.clock_ms) { clock::now() - began } else { Duration::MAX };
         }
         Ok(())
     }
 
-    fn has_backlog(&self) -> bool {
-        self.swept.0 <= self.clock_ms
+    fn spend(&self, credits: &mut ClockCredit, round: &Round) -> u64 {
+        if has_bug!(TrustLeaderClock) {
+            return credits.spend(&round.readings, &Quorum::of([self.replica.node()]));
+        }
+        credits.spend(&round.readings, self.replica.replica_set().quorum())
     }
 
-    async fn tick(&mut self, to: u64) -> Result<(), TickError> {
-        let (deadlines, keys): (Vec<u64>, _) = self.take_due(to).await?.into_iter().unzip();
-        let command = pb::Command {
-            tick: Some(Box::new(pb::Tick { from: self.clock_ms, to, keys })),
-            ..pb::Command::default()
+    /// Whether another round would exceed the limit. A transfer may end the leadership before that round.
+    fn is_bank_full(&self) -> bool {
+        let limit = if self.replica.is_transferring() {
+            0
+        } else {
+            self.next.banked_ms_max(self.replica.partition())
         };
-        let mut response = None;
-        self.replica
-            .write(vec![Command(command.encode_to_vec().into())], |given| response = Some(given))
-            .await;
+        self.replica.banked_ms() > limit.saturating_sub(ROUND_INTERVAL.as_millis() as u64)
+    }
+
+    fn record_lag(&mut self) {
+        let elapsed_ms = (clock::now() - self.began.0).as_millis() as u64;
+        self.lag.record(self.clock_ms, elapsed_ms.saturating_sub(self.clock_ms - self.began.1));
+    }
+
+    async fn tick(&mut self, due: Vec<Deadline>) -> Result<(), TickError> {
+        let (deadlines, keys): (Vec<u64>, _) = due.into_iter().unzip();
+        let response = self.replica.tick(keys).await;
         let Some(WriteResponse::Outcome(pb::Outcome { outcome: Some(Outcome::Applied(applied)) })) = response
         else {
             return Err(TickError::NotApplied(response.map(Box::new)));
         };
-        self.clock_ms = to;
-        let elapsed_ms = (clock::now() - self.began.0).as_millis() as u64;
-        self.lag.record(to, elapsed_ms.saturating_sub(to - self.began.1));
+        self.record_lag();
         let due = deadlines.into_iter().zip(applied.values).zip(applied.results);
         let expired = due.filter(|(_, result)| result.existed && result.version == 0);
         metric::expired(expired.map(|((deadline, ttl_ms), _)| {
             let written_ms = deadline.saturating_sub(DEADLINE_MARGIN_MS + ttl_ms.unsigned_abs());
-            Duration::from_millis(to - deadline + DEADLINE_MARGIN_MS + self.lag.lost_since(written_ms))
+            Duration::from_millis(
+                self.clock_ms - deadline + DEADLINE_MARGIN_MS + self.lag.lost_since(written_ms),
+            )
         }));
         Ok(())
     }
 
-    async fn take_due(&mut self, to: u64) -> std::io::Result<Vec<Deadline>> {
-        if self.swept.0 > to {
+    async fn take_due(&mut self) -> std::io::Result<Vec<Deadline>> {
+        let now = self.clock_ms;
+        if let Some(deadline) = self.replica.reader().take_earliest_new_deadline() {
+            self.next.note_set(deadline, now);
+        }
+        if !self.next.may_be_due(now) {
             return Ok(Vec::new());
         }
-        let (after, horizon) = (self.swept.clone(), self.clock_ms + HORIZON_MS);
-        let read = self
-            .replica
+        let mut horizon = now + HORIZON_MS;
+        let mut due = self.scan(self.next.swept.clone(), horizon, KEYS_MAX).await?;
+        let mut later = due.split_off(due.partition_point(|(deadline, _)| *deadline <= now));
+        if let Some(last) = due.get(KEYS_MAX - 1) {
+            self.next.swept = last.clone();
+            return Ok(due);
+        }
+        if let Some(far) = self.next.far_horizon(now).filter(|_| later.is_empty()) {
+            later = self.scan((horizon, Bytes::new()), far, 1).await?;
+            horizon = far;
+        }
+        self.next.swept = (later.first().map_or(horizon, |(deadline, _)| *deadline), Bytes::new());
+        Ok(due)
+    }
+
+    async fn scan(&self, after: Deadline, before: u64, limit: usize) -> std::io::Result<Vec<Deadline>> {
+        self.replica
             .reader()
-            .off_runtime(move |reader| reader.deadlines(&after, horizon, KEYS_MAX))
-            .await;
-        let mut found = read.flatten()?;
-        let later = found.split_off(found.partition_point(|(deadline, _)| *deadline <= to));
-        self.swept = match found.get(KEYS_MAX - 1) {
-            Some(last) => last.clone(),
-            None => (later.first().map_or(horizon, |(deadline, _)| *deadline), Bytes::new()),
-        };
-        Ok(found)
+            .off_runtime(move |reader| reader.deadlines(&after, before, limit))
+            .await
+            .flatten()
     }
 }

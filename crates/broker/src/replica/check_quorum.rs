@@ -128,7 +128,7 @@ impl Replica {
     /// Whether no majority has acknowledged this leader for several leases.
     fn has_lost_quorum(&self) -> bool {
         let age = |since: Instant| clock::now().saturating_duration_since(since);
-        // A quiesced leader asks nobody. It unquiesces when a follower's broker does not respond.
+        // A quiesced leader asks nobody. It unquiesces when the brokers that respond are no majority.
         let asking_for = self.leadership.since().map(age).min(self.quiescence.active_since().map(age));
         let ack_age = quorum_ack_age(&self.raft.metrics().borrow_watched());
         is_quorum_overdue(asking_for, ack_age, self.cut_off_after()) && self.needs_others()

@@ -84,6 +84,10 @@ impl Replica {
         Some(TransferGuard { _unlimited, throttle, _exclusive })
     }
 
+    pub fn is_transferring(&self) -> bool {
+        self.replication.transfers.any()
+    }
+
     /// Keeps the gate closed until the future is dropped, and returns at once if a transfer needs the gate. Drops
     /// `draining` when all earlier proposals have completed.
     pub async fn hold_writes(&self, draining: impl Send) {

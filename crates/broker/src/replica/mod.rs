@@ -6,6 +6,7 @@
 //! - [`proposals`] and [`batcher`] group writes, `writes` proposes them, and `reads` confirms leadership.
 //! - `members` says who belongs to the group.
 //! - `gate` pauses both during a leader transfer.
+//! - [`time_bank`] puts measured time into the log before each write.
 //! - `check_quorum` says when a leader must stop leading.
 //! - [`participation`] says whether the replica may vote, [`quiescence`] whether it sends heartbeats, and
 //!   [`leader_scope`] ends leader-only services with the leadership.
@@ -29,6 +30,7 @@ pub mod rounds;
 mod served;
 pub mod spans;
 pub mod start;
+pub mod time_bank;
 mod votes;
 mod write_latency;
 mod writes;
@@ -62,6 +64,7 @@ use self::proposals::Writes;
 use self::quiescence::Quiescence;
 pub use self::reads::ReadRefusal;
 use self::served::Served;
+use self::time_bank::TimeBank;
 pub use self::writes::WriteResponse;
 use crate::metric_definitions::ReplicaMetrics;
 use crate::replication::in_flight::InFlightCounter;
@@ -105,6 +108,7 @@ pub struct Replica {
     quiescence: Quiescence,
     batcher: Batcher<Writes>,
     gate: Gate,
+    time_bank: TimeBank,
     /// Is told of clients' requests. The system group has none.
     move_pace: Option<Arc<MovePace>>,
     penalties: Mutex<Penalties>,
@@ -258,6 +262,12 @@ impl Replica {
     /// Whether a request to a follower is unsent or in flight.
     pub fn awaits_followers(&self) -> bool {
         self.replication.in_flight.any()
+    }
+
+    /// Whether a follower was sent a request since the last call.
+    pub fn take_has_sent(&self) -> bool {
+        let has_sent = &self.replication.has_sent;
+        has_sent.load(Ordering::Acquire) && has_sent.swap(false, Ordering::AcqRel)
     }
 
     /// Purges the log up to `index`, even if a slow follower then needs a snapshot. openraft alone keeps entries

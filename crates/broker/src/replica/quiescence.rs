@@ -2,23 +2,24 @@
 //! regions. Pure.
 //!
 //! ```text
-//!          idle for quiesce_after, settled                every follower agreed
-//! Active ─────────────────────────────────► Requesting ────────────────────────► Quiesced
-//!   ▲                                           │                                   │
-//!   └───────────────────────────────────────────┴───────────────────────────────────┘
-//!       used, a new entry, another epoch, a broken connection, an unreachable follower
+//!               idle and settled                  all reachable followers agreed
+//! Active ─────────────────────────► Requesting ─────────────────────────────────► Quiesced
+//!   ▲                                  │   ▲         a tick, or a lone read         │  │
+//!   │                                  │   └────────────────────────────────────────┘  │
+//!   └──────────────────────────────────┴───────────────────────────────────────────────┘
+//!              in use, another epoch, a follower that returns, no majority
 //! ```
 //!
 //! An active leader sends a heartbeat each tick, unless it has sent new entries since the last one. A
 //! quiesced leader sends nothing and has no timer. Its followers trust it as long as its broker's node
-//! heartbeats arrive ([`crate::election::schedule`]), and it stays quiesced as long as their brokers respond.
-//! *Settled* means that every follower has all entries and knows that they are committed, so any of them can
-//! win if the leader's broker dies. A quiesced leader's lease has expired, so a linearizable read first asks
-//! a majority, which unquiesces the partition.
+//! heartbeats arrive ([`crate::election::schedule`]), and it stays quiesced as long as the brokers of a majority
+//! respond. Its lease expires, so a request first asks a majority.
 //!
-//! A partition that is quiesced, or led elsewhere, costs one read of a dirty flag per tick. Anything that
-//! could unquiesce it sets that flag. When a peer connects, disconnects or stops responding, all partitions
-//! are ticked ([`crate::election::ticker`]).
+//! Heartbeats save that round trip, and are worth their cost only if more requests are likely. So a partition is
+//! *in use* for a while after a client's write or repeated reads, but not after an election, a tick or a lone read.
+//!
+//! A partition that is quiesced, or led elsewhere, is ticked only when it is dirty, has sent a message, or a peer has
+//! returned or stopped responding ([`crate::election::ticker`]).
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -31,13 +32,26 @@ use parking_lot::Mutex;
 pub struct Facts {
     pub epoch: Epoch,
     pub last_log_index: u64,
-    /// Changes whenever a connection to a follower's broker has been lost and made again.
-    pub connections: u64,
-    /// Every follower has acknowledged the entries up to this index; zero if one of them is unreachable.
+    /// How many writes of clients have arrived.
+    pub writes: u64,
+    /// Changes whenever a follower's broker responds again, or on a new connection.
+    pub returns: u64,
+    /// Every reachable follower has acknowledged the entries up to this index; zero without a majority.
     pub replicated: u64,
-    /// Every follower is reachable, has all entries and knows that they are committed. No request is in
-    /// flight, so no earlier message can arrive after the request to quiesce.
+    /// A majority is reachable. All reachable followers have all entries, and those are committed.
     pub settled: bool,
+    /// A follower was sent a message since the last tick, after which it expects heartbeats.
+    pub has_sent: bool,
+    /// A message is in flight, and may arrive after a request to quiesce.
+    pub in_flight: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Timeouts {
+    /// How long a partition stays in use. Zero disables quiescence.
+    pub idle: Duration,
+    /// How long a leader repeats its request to quiesce.
+    pub request: Duration,
 }
 
 impl Facts {
@@ -46,7 +60,7 @@ impl Facts {
         self.last_log_index == seen.last_log_index && self.same_followers(seen)
     }
 
-    /// Whether all followers were sent new entries since `seen`, on connections on which they acknowledged
+    /// Whether reachable followers were sent new entries since `seen`, on connections on which they acknowledged
     /// the earlier ones. Those entries replace a heartbeat, acknowledged or not.
     fn wrote_since(&self, seen: &Self) -> bool {
         self.last_log_index > seen.last_log_index
@@ -55,7 +69,7 @@ impl Facts {
     }
 
     fn same_followers(&self, seen: &Self) -> bool {
-        (self.epoch, self.connections) == (seen.epoch, seen.connections)
+        (self.epoch, self.returns) == (seen.epoch, seen.returns)
     }
 }
 
@@ -69,12 +83,15 @@ pub enum Action {
     None,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 enum Phase {
-    /// Idle since this time.
-    Active(Instant),
-    /// The followers that have agreed to the latest request.
-    Requesting(Vec<NodeId>),
+    #[default]
+    Active,
+    /// With the followers that have agreed to the latest request.
+    Requesting {
+        since: Instant,
+        agreed: Vec<NodeId>,
+    },
     Quiesced,
 }
 
@@ -84,8 +101,40 @@ struct State {
     seen: Option<Facts>,
     /// When the partition was last unquiesced.
     active_since: Instant,
+    /// When heartbeats last resumed after a request to quiesce.
+    resumed_at: Option<Instant>,
+    used_at: Option<Instant>,
+    read_at: Option<Instant>,
     /// The number of requests so far.
     requests: u64,
+}
+
+impl State {
+    fn new(requests: u64, now: Instant) -> Self {
+        let (phase, seen, resumed_at, used_at, read_at) = Default::default();
+        Self { phase, seen, active_since: now, resumed_at, used_at, read_at, requests }
+    }
+
+    fn enter(&mut self, phase: Phase, now: Instant) {
+        let before = std::mem::replace(&mut self.phase, phase);
+        if matches!(before, Phase::Quiesced) {
+            self.active_since = now;
+        }
+        if !matches!(before, Phase::Active) {
+            self.resumed_at = Some(now);
+        }
+    }
+
+    /// Voids all earlier agreements.
+    fn request(&mut self, since: Instant, now: Instant) -> Action {
+        self.enter(Phase::Requesting { since, agreed: Vec::new() }, now);
+        self.requests += 1;
+        Action::RequestQuiesce(self.requests)
+    }
+}
+
+fn is_within(at: Option<Instant>, period: Duration, now: Instant) -> bool {
+    at.is_some_and(|at| now - at < period)
 }
 
 /// Whether one replica is quiesced. Only leaders quiesce.
@@ -93,8 +142,10 @@ struct State {
 pub struct Quiescence {
     /// Whether something may have changed.
     dirty: AtomicBool,
-    /// Whether anything has used the leader since the last tick.
+    // What has happened since the last tick.
+    heartbeat_wanted: AtomicBool,
     used: AtomicBool,
+    read: AtomicBool,
     /// Writes that may be about to add entries.
     writes: AtomicUsize,
     state: Mutex<State>,
@@ -114,9 +165,9 @@ impl Drop for WriteGuard<'_> {
 
 impl Quiescence {
     pub fn new(now: Instant) -> Self {
-        let state = State { phase: Phase::Active(now), seen: None, active_since: now, requests: 0 };
-        let (dirty, used, writes) = (AtomicBool::new(true), AtomicBool::new(false), AtomicUsize::new(0));
-        Self { dirty, used, writes, state: Mutex::new(state) }
+        let (heartbeat_wanted, used, read, writes) = Default::default();
+        let state = Mutex::new(State::new(0, now));
+        Self { dirty: AtomicBool::new(true), heartbeat_wanted, used, read, writes, state }
     }
 
     /// The replica began or ceased to lead, or may have.
@@ -139,13 +190,32 @@ impl Quiescence {
         self.dirty.load(Ordering::Acquire) && self.dirty.swap(false, Ordering::AcqRel)
     }
 
-    /// Followers are about to get a message other than new entries, after which they expect heartbeats. Cheap
-    /// enough for the read path.
+    /// Makes followers hear from this leader at the next tick.
     pub fn unquiesce(&self) {
-        if !self.used.load(Ordering::Relaxed) {
-            self.used.store(true, Ordering::Release);
+        self.raise(&self.heartbeat_wanted);
+    }
+
+    /// Marks the partition as in use.
+    pub fn keep_active(&self) {
+        self.raise(&self.used);
+    }
+
+    pub fn note_read(&self) {
+        self.raise(&self.read);
+    }
+
+    /// Cheap enough for the read path.
+    fn raise(&self, flag: &AtomicBool) {
+        if !flag.load(Ordering::Relaxed) {
+            flag.store(true, Ordering::Release);
         }
         self.mark_dirty();
+    }
+
+    /// Whether an expired lease says nothing against this leader: it sends no heartbeats, or has only just resumed them.
+    pub fn excuses_lease(&self, lease: Duration, now: Instant) -> bool {
+        let state = self.state.lock();
+        !matches!(state.phase, Phase::Active) || is_within(state.resumed_at, lease, now)
     }
 
     pub fn is_quiesced(&self) -> bool {
@@ -162,7 +232,7 @@ impl Quiescence {
     pub fn agreed(&self, follower: NodeId, request: u64) {
         let mut state = self.state.lock();
         let newest = state.requests == request;
-        if let Phase::Requesting(agreed) = &mut state.phase
+        if let Phase::Requesting { agreed, .. } = &mut state.phase
             && newest
             && !agreed.contains(&follower)
         {
@@ -170,66 +240,64 @@ impl Quiescence {
         }
     }
 
-    /// Called each heartbeat interval while dirty. `facts` is `None` for a replica that does not lead. A
-    /// `quiesce_after` of zero disables quiescence.
+    /// Called each heartbeat interval while dirty. `facts` is `None` for a replica that does not lead. `followers`
+    /// are the reachable ones.
     pub fn tick(
         &self,
         facts: Option<Facts>,
         followers: &[NodeId],
-        quiesce_after: Duration,
+        timeouts: Timeouts,
         now: Instant,
     ) -> Action {
-        let next = self.decide(facts, followers, quiesce_after, now);
+        let next = self.decide(facts, followers, timeouts, now);
         if self.writes.load(Ordering::Acquire) > 0 || (facts.is_some() && !self.is_quiesced()) {
             self.mark_dirty();
         }
         next
     }
 
-    fn decide(
-        &self,
-        facts: Option<Facts>,
-        followers: &[NodeId],
-        quiesce_after: Duration,
-        now: Instant,
-    ) -> Action {
-        let used = self.used.swap(false, Ordering::AcqRel);
-        let mut state = self.state.lock();
-        let Some(facts) = facts else {
-            state.phase = Phase::Active(now);
-            state.active_since = now;
-            state.seen = None;
-            return Action::None;
-        };
-        let before = state.seen.replace(facts);
-        let undisturbed = !used && facts.settled && before.is_some_and(|seen| facts.continues(&seen));
-        let wrote = match &before {
-            Some(seen) => facts.wrote_since(seen),
-            // A new leader has always written: once it is settled, its followers have acknowledged its first
-            // entry.
-            None => facts.settled,
-        };
-        let (phase, next) = match &state.phase {
-            _ if wrote => (Phase::Active(now), Action::None),
-            _ if !undisturbed => (Phase::Active(now), Action::Heartbeat),
-            Phase::Active(since) if quiesce_after.is_zero() || now - *since < quiesce_after => {
-                return Action::Heartbeat;
-            }
-            Phase::Active(_) => {
-                state.requests += 1;
-                (Phase::Requesting(Vec::new()), Action::RequestQuiesce(state.requests))
-            }
-            Phase::Requesting(agreed) if followers.iter().all(|follower| agreed.contains(follower)) => {
-                (Phase::Quiesced, Action::None)
-            }
-            Phase::Requesting(_) => (Phase::Active(now), Action::Heartbeat),
-            Phase::Quiesced => return Action::None,
-        };
-        if before.is_none() || matches!((&state.phase, &phase), (Phase::Quiesced, Phase::Active(_))) {
-            state.active_since = now;
+    fn decide(&self, facts: Option<Facts>, followers: &[NodeId], timeouts: Timeouts, now: Instant) -> Action {
+        let [heartbeat_wanted, used, read] =
+            [&self.heartbeat_wanted, &self.used, &self.read].map(|flag| flag.swap(false, Ordering::AcqRel));
+        let state = &mut *self.state.lock();
+        if facts.is_none() || state.seen.is_none() {
+            *state = State::new(state.requests, now);
         }
-        state.phase = phase;
-        next
+        let Some(facts) = facts else { return Action::None };
+        let before = state.seen.replace(facts);
+        let is_read_again = read && is_within(state.read_at.replace(now), timeouts.idle / 2, now);
+        if used || is_read_again || before.is_some_and(|seen| seen.writes != facts.writes) {
+            state.used_at = Some(now);
+        }
+        let is_idle = !timeouts.idle.is_zero() && !is_within(state.used_at, timeouts.idle, now);
+        // A new leader has always written: once it is settled, its followers have acknowledged its first entry.
+        let wrote = before.map_or(facts.settled, |seen| facts.wrote_since(&seen));
+        let continues = !heartbeat_wanted && before.is_some_and(|seen| facts.continues(&seen));
+        if !(is_idle && facts.settled && (wrote || continues)) {
+            state.enter(Phase::Active, now);
+            return if wrote { Action::None } else { Action::Heartbeat };
+        }
+        // Any other message may have reached a follower after it agreed.
+        let is_silent = !(facts.has_sent || facts.in_flight || before.is_some_and(|seen| seen.in_flight));
+        match state.phase {
+            _ if wrote => state.request(now, now),
+            Phase::Quiesced if is_silent => Action::None,
+            Phase::Active | Phase::Quiesced => state.request(now, now),
+            Phase::Requesting { ref agreed, .. }
+                if is_silent && followers.iter().all(|node| agreed.contains(node)) =>
+            {
+                state.phase = Phase::Quiesced;
+                Action::None
+            }
+            Phase::Requesting { since, .. } if now - since >= timeouts.request => {
+                state.enter(Phase::Active, now);
+                state.used_at = Some(now);
+                Action::Heartbeat
+            }
+            // A busy broker responds late, and heartbeats would keep it busy.
+            Phase::Requesting { .. } if is_silent => Action::RequestQuiesce(state.requests),
+            Phase::Requesting { since, .. } => state.request(since, now),
+        }
     }
 }
 
@@ -237,11 +305,19 @@ impl Quiescence {
 mod tests {
     use super::*;
 
-    const AFTER: Duration = Duration::from_secs(2);
+    const AFTER: Timeouts = Timeouts { idle: Duration::from_secs(2), request: Duration::from_millis(500) };
     const FOLLOWERS: [NodeId; 2] = [NodeId(1), NodeId(2)];
     const EPOCH: Epoch = Epoch { term: 3, node: NodeId(0) };
-    const FACTS: Facts =
-        Facts { epoch: EPOCH, last_log_index: 7, connections: 2, replicated: 7, settled: true };
+    const FACTS: Facts = Facts {
+        epoch: EPOCH,
+        last_log_index: 7,
+        writes: 0,
+        returns: 2,
+        replicated: 7,
+        settled: true,
+        has_sent: false,
+        in_flight: false,
+    };
 
     struct Leader {
         quiescence: Quiescence,
@@ -249,10 +325,11 @@ mod tests {
     }
 
     impl Leader {
-        /// A leader after its first tick.
+        /// A leader in use, after its first tick.
         fn new() -> Self {
             let now = Instant::now();
             let mut leader = Self { quiescence: Quiescence::new(now), now };
+            leader.quiescence.keep_active();
             assert_eq!(leader.tick(FACTS), Action::None, "its first entry was acknowledged");
             leader
         }
@@ -302,14 +379,14 @@ mod tests {
         leader.until_it_requests();
         leader.quiescence.agreed(NodeId(1), 1);
         leader.quiescence.agreed(NodeId(1), 1);
+        assert_eq!([(); 4].map(|()| leader.tick(FACTS)), [Action::RequestQuiesce(1); 4]);
         assert_eq!(leader.tick(FACTS), Action::Heartbeat);
         assert_eq!(leader.until_it_requests(), (19, 2));
         // Too late: it has been sent a heartbeat since, and expects more of them.
         leader.quiescence.agreed(NodeId(2), 1);
         leader.quiescence.agreed(NodeId(1), 2);
-        assert_eq!(leader.tick(FACTS), Action::Heartbeat);
-        assert_eq!(leader.until_it_requests(), (19, 3));
-        FOLLOWERS.iter().for_each(|follower| leader.quiescence.agreed(*follower, 3));
+        assert_eq!(leader.tick(FACTS), Action::RequestQuiesce(2));
+        leader.quiescence.agreed(NodeId(2), 2);
         assert_eq!(leader.tick(FACTS), Action::None);
         assert!(leader.quiescence.is_quiesced());
     }
@@ -321,7 +398,8 @@ mod tests {
             (Facts { last_log_index: 8, settled: false, ..FACTS }, Action::None),
             (Facts { last_log_index: 8, replicated: 6, settled: false, ..FACTS }, Action::Heartbeat),
             (Facts { settled: false, ..FACTS }, Action::Heartbeat),
-            (Facts { connections: 3, ..FACTS }, Action::Heartbeat),
+            (Facts { returns: 3, ..FACTS }, Action::Heartbeat),
+            (Facts { writes: 1, ..FACTS }, Action::Heartbeat),
             (Facts { epoch: elsewhere, ..FACTS }, Action::Heartbeat),
             (Facts { epoch: elsewhere, last_log_index: 8, ..FACTS }, Action::Heartbeat),
         ];
@@ -332,7 +410,7 @@ mod tests {
         }
         let mut leader = Leader::quiesced();
         leader.quiescence.unquiesce();
-        assert_eq!([leader.tick(FACTS), leader.tick(FACTS)], [Action::Heartbeat; 2]);
+        assert_eq!([leader.tick(FACTS), leader.tick(FACTS)], [Action::Heartbeat, Action::RequestQuiesce(2)]);
     }
 
     #[test]
@@ -359,26 +437,35 @@ mod tests {
         assert_eq!(leader.tick(in_flight(15, 10)), Action::None, "sent lately");
         assert_eq!(leader.tick(in_flight(20, 14)), Action::Heartbeat, "one has not responded since");
         assert_eq!(
-            leader.tick(Facts { connections: 4, ..wrote(25) }),
+            leader.tick(Facts { returns: 4, ..wrote(25) }),
             Action::Heartbeat,
             "sent on another connection"
         );
     }
 
     #[test]
-    fn a_single_write_needs_no_heartbeat_before_quiescing() {
+    fn a_tick_needs_no_heartbeat_and_other_messages_void_agreements() {
         let mut leader = Leader::quiesced();
-        let quiesce_after = Duration::from_millis(50);
-        let mut tick = |settled| {
-            leader.now += Duration::from_millis(100);
-            let facts =
-                Facts { last_log_index: 8, replicated: if settled { 8 } else { 7 }, settled, ..FACTS };
-            leader.quiescence.tick(Some(facts), &FOLLOWERS, quiesce_after, leader.now)
-        };
-        assert_eq!([tick(false), tick(true)], [Action::None, Action::RequestQuiesce(2)]);
-        FOLLOWERS.iter().for_each(|follower| leader.quiescence.agreed(*follower, 2));
-        assert_eq!(tick(true), Action::None);
+        let ticked = Facts { last_log_index: 8, replicated: 8, ..FACTS };
+        let steps = [Facts { in_flight: true, ..ticked }, ticked, Facts { has_sent: true, ..ticked }];
+        for (facts, request) in steps.into_iter().zip(2..) {
+            assert_eq!(leader.tick(facts), Action::RequestQuiesce(request));
+            FOLLOWERS.iter().for_each(|follower| leader.quiescence.agreed(*follower, request));
+        }
+        assert_eq!(leader.tick(ticked), Action::None);
         assert!(leader.quiescence.is_quiesced());
+    }
+
+    #[test]
+    fn only_repeated_reads_resume_heartbeats() {
+        let mut leader = Leader::quiesced();
+        for next in [Action::RequestQuiesce(2), Action::Heartbeat] {
+            leader.quiescence.note_read();
+            assert_eq!(leader.tick(Facts { has_sent: true, ..FACTS }), next);
+            assert!(leader.quiescence.excuses_lease(AFTER.request, leader.now));
+        }
+        assert!(!leader.quiescence.excuses_lease(AFTER.request, leader.now + AFTER.request));
+        assert_eq!(leader.until_it_requests(), (19, 3));
     }
 
     #[test]
@@ -386,11 +473,7 @@ mod tests {
         let mut leader = Leader::quiesced();
         assert_eq!(leader.quiescence.tick(None, &FOLLOWERS, AFTER, leader.now), Action::None);
         assert!(!leader.quiescence.is_quiesced());
-        assert_eq!(
-            [leader.tick(FACTS), leader.tick(FACTS)],
-            [Action::None, Action::Heartbeat],
-            "it begins anew"
-        );
+        assert_eq!(leader.tick(FACTS), Action::RequestQuiesce(2), "elected again, and idle");
     }
 
     #[test]
@@ -425,7 +508,12 @@ mod tests {
         let mut leader = Leader::new();
         for _ in 0..100 {
             leader.now += Duration::from_secs(1);
-            let next = leader.quiescence.tick(Some(FACTS), &FOLLOWERS, Duration::ZERO, leader.now);
+            let next = leader.quiescence.tick(
+                Some(FACTS),
+                &FOLLOWERS,
+                Timeouts { idle: Duration::ZERO, ..AFTER },
+                leader.now,
+            );
             assert_eq!(next, Action::Heartbeat);
         }
     }

@@ -41,6 +41,7 @@ impl Replica {
     /// Returns once this replica may serve a linearizable read from its state machine.
     pub async fn confirm_leadership(&self) -> Result<(), ReadRefusal> {
         self.note_client();
+        self.quiescence.note_read();
         let began = clock::now();
         let mut confirmed = std::pin::pin!(self.confirm());
         loop {
@@ -69,11 +70,8 @@ impl Replica {
         {
             return Ok(());
         }
-        if may_use_lease {
-            self.quiescence.unquiesce();
-            if self.metrics_show_lease() {
-                return Ok(());
-            }
+        if may_use_lease && self.metrics_show_lease() {
+            return Ok(());
         }
         if self.must_step_down() {
             // Followers that were asked would keep following this leader.
@@ -112,7 +110,6 @@ impl Replica {
     }
 
     async fn confirm_by_quorum(&self) -> Result<(), ReadRefusal> {
-        self.quiescence.unquiesce();
         let _awaited = self.replication.heartbeat_waiters.one();
         // A follower does not respond while its WAL blocks it, which may take longer than a lease.
         let by_quorum =

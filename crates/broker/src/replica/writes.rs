@@ -1,5 +1,7 @@
 //! Proposes commands to openraft.
 
+use bytes::Bytes;
+use evenkeel_protocol::has_bug;
 use evenkeel_protocol::internal::v1::refused::Reason;
 /// The outcome of a write, or why there is none.
 pub use evenkeel_protocol::internal::v1::write_result::Result as WriteResponse;
@@ -7,6 +9,7 @@ use evenkeel_raft_storage::Command;
 use futures::StreamExt;
 use openraft::ReadPolicy;
 use openraft::errors::ClientWriteError;
+use openraft::raft::WriteOption;
 
 use super::{Replica, refused};
 use crate::clock;
@@ -14,8 +17,31 @@ use crate::clock;
 impl Replica {
     /// Proposes commands in order, and responds to each in the same order once it is applied. Waits at the gate
     /// during a transfer.
-    pub async fn write(&self, commands: Vec<Command>, mut respond: impl FnMut(WriteResponse)) {
-        let total = commands.len();
+    pub fn write(
+        &self,
+        commands: Vec<Command>,
+        respond: impl FnMut(WriteResponse),
+    ) -> impl Future<Output = ()> {
+        self.propose(None, commands, respond)
+    }
+
+    /// Puts the banked time into the log, with a tick that deletes those of `keys` that are due then. `None` if no
+    /// account is open.
+    pub async fn tick(&self, keys: Vec<Bytes>) -> Option<WriteResponse> {
+        let mut response = None;
+        self.propose(Some(keys), Vec::new(), |given| response = Some(given)).await;
+        response
+    }
+
+    /// Proposes a tick, if time is banked or `due` asks for one, and then the commands. Only a tick that was asked
+    /// for gets a response.
+    async fn propose(
+        &self,
+        due: Option<Vec<Bytes>>,
+        mut commands: Vec<Command>,
+        mut respond: impl FnMut(WriteResponse),
+    ) {
+        let total = commands.len() + usize::from(due.is_some());
         if self.must_step_down() || self.waits_for_disks() {
             // Followers that received entries would keep following this leader.
             (0..total).for_each(|_| respond(WriteResponse::NotLeader(self.unknown_leader())));
@@ -29,9 +55,20 @@ impl Replica {
         }
         let _open = self.gate.pass().await;
         let (proposed_at, mut is_applied) = (clock::now(), false);
-        let mut results = match self.raft.client_write_many(commands, Default::default()).await {
+        let order = self.time_bank.order.lock().await;
+        let withdrawal = self.time_bank.withdraw(due);
+        let mut option = WriteOption::default();
+        if let Some(withdrawal) = &withdrawal {
+            commands
+                .insert(if has_bug!(TickAfterWrite) { commands.len() } else { 0 }, withdrawal.tick.clone());
+            option = WriteOption::expect_leader(withdrawal.leader);
+        }
+        let Some(unasked) = commands.len().checked_sub(total) else { return };
+        let proposed = self.raft.client_write_many(commands, option).await;
+        drop(order);
+        let mut results = match proposed {
             // A replica that stops ends the stream early, and openraft's stream must not be polled after its end.
-            Ok(results) => results.fuse(),
+            Ok(results) => results.skip(if has_bug!(TickAfterWrite) { 0 } else { unasked }).fuse(),
             Err(fatal) => {
                 // openraft received nothing, so nothing was written.
                 let stopped = refused(Reason::Stopped, fatal.to_string());
@@ -69,7 +106,6 @@ impl Replica {
     /// metrics lag: a replica that does not lead learns that at once. The proposal reports any failure.
     pub(super) async fn renew_lease(&self) {
         self.await_election().await;
-        self.quiescence.unquiesce();
         let _awaited = self.replication.heartbeat_waiters.one();
         // Unlike a read, a proposal need not wait until earlier entries are applied.
         let confirmed = self.raft.get_read_linearizer(ReadPolicy::ReadIndex);

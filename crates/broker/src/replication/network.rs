@@ -10,6 +10,7 @@ mod snapshot;
 mod vote;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use evenkeel_protocol::NodeId;
@@ -49,6 +50,9 @@ pub const APPEND_BYTES_MAX: u64 = 256 << 10;
 /// peer that has just restarted.
 const RETRY_MIN: Duration = Duration::from_millis(20);
 const RETRY_MAX: Duration = Duration::from_millis(200);
+/// The bound while the peer is disconnected and the log does not grow. A new connection ends the pause, but a purge
+/// of the log waits for it.
+const IDLE_RETRY_MAX: Duration = Duration::from_secs(5);
 
 /// Creates openraft's clients for one partition.
 pub struct Network {
@@ -150,6 +154,7 @@ impl Client {
 
     fn enqueue(&self, stream: &AppendStream, request: pb::AppendRequest) -> Enqueued {
         self.metrics.append_sent();
+        self.state.has_sent.store(true, Ordering::Release);
         stream.send(request, self.state.heartbeat_waiters.any())
     }
 
@@ -175,7 +180,17 @@ impl Client {
 impl NetBackoff<C> for Box<Client> {
     fn backoff(&self) -> Option<openraft::network::Backoff> {
         let mut backoff = evenkeel_protocol::Backoff::new(RETRY_MIN, RETRY_MAX);
-        let pauses = std::iter::repeat_with(move || backoff.next_delay(rand::random(), None));
+        let fresh = evenkeel_protocol::Backoff::new(RETRY_MAX, IDLE_RETRY_MAX);
+        let (peers, target, log) = (self.peers.clone(), self.target, self.log.clone());
+        let (mut idle_backoff, mut seen) = (fresh, None);
+        let pauses = std::iter::repeat_with(move || {
+            let last = log.state().last_log_id;
+            if std::mem::replace(&mut seen, last) == last && !peers.is_connected(target) {
+                return idle_backoff.next_delay(rand::random(), None);
+            }
+            idle_backoff = fresh;
+            backoff.next_delay(rand::random(), None)
+        });
         Some(openraft::network::Backoff::new(pauses))
     }
 }

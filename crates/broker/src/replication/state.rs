@@ -25,6 +25,8 @@ pub struct ReplicationState {
     pub heartbeat_waiters: InFlightCounter,
     /// Requests without a response, including deferred commit indexes.
     pub in_flight: InFlightCounter,
+    /// Set by every request, after which its follower expects heartbeats.
+    pub has_sent: Arc<AtomicBool>,
     /// Running leader transfers. They exempt the partition from the catch-up rate limit.
     pub transfers: InFlightCounter,
     /// Set while the broker is stopping: the replica must not become a candidate.

@@ -18,6 +18,8 @@ use crate::replica::{RaftMetrics, Replica};
 use crate::replication::peers::Peers;
 use crate::{clock, metric_definitions as metric};
 
+/// How long a step-down waits until banked time is in the log.
+const TICK_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a step-down waits until few writes are in flight.
 const FEW_WRITES_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often an evacuating leader tries the other brokers before it turns to deprioritized ones.
@@ -151,7 +153,7 @@ impl Transfers {
         attempts: &mut Attempts,
     ) -> Result<pb::StepDownResponse, Refusal> {
         let (partition, me) = (replica.partition(), replica.node());
-        replica.quiescence().unquiesce();
+        replica.quiescence().keep_active();
         let Some(transfer) = replica.try_begin_transfer() else {
             return Err((
                 Code::TransferInProgress,
@@ -160,6 +162,10 @@ impl Transfers {
                 ),
             ));
         };
+        if replica.banked_ms() > 0 && replica.reaches_quorum_with_space() {
+            // The next leader continues the clock from the log. After a failure, records only expire later.
+            let _ = tokio::time::timeout(TICK_TIMEOUT, Box::pin(replica.tick(Vec::new()))).await;
+        }
         // Writes in flight would count as the followers' lag.
         transfer.await_few_writes(FEW_WRITES_TIMEOUT).await;
         attempts.scale_for(replica.write_latency());

@@ -44,6 +44,10 @@ pub(crate) struct PartitionShared {
     pub size_bytes: AtomicU64,
     pub changes_bytes: AtomicU64,
     pub clock_ms: AtomicU64,
+    /// See [`PartitionReader::set_leader_clock_ms`].
+    pub leader_clock_ms: AtomicU64,
+    /// See [`PartitionReader::take_earliest_new_deadline`]; [`u64::MAX`] for none.
+    pub earliest_new_deadline: AtomicU64,
     pub expiring: AtomicU64,
     pub routing: Mutex<Option<Arc<Routing>>>,
     pub incarnation: Arc<Incarnation>,
@@ -294,6 +298,17 @@ impl PartitionReader {
         self.shared.clock_ms.load(Ordering::Acquire)
     }
 
+    /// Makes reads count remaining TTLs from this time, while it is ahead of the partition's clock. A leader
+    /// measures time before it proposes a tick for it.
+    pub fn set_leader_clock_ms(&self, clock_ms: u64) {
+        self.shared.leader_clock_ms.store(clock_ms, Ordering::Relaxed);
+    }
+
+    /// The earliest deadline that commands have set since the last call. [`Self::deadlines`] shows it already.
+    pub fn take_earliest_new_deadline(&self) -> Option<u64> {
+        Some(self.shared.earliest_new_deadline.swap(u64::MAX, Ordering::AcqRel)).filter(|at| *at != u64::MAX)
+    }
+
     /// Number of records with a TTL.
     pub fn expiring(&self) -> u64 {
         self.shared.expiring.load(Ordering::Acquire)
@@ -387,8 +402,9 @@ impl PartitionReader {
     }
 
     fn record(&self, key: Bytes, stored: StoredRecord) -> Record {
+        let clock_ms = self.clock_ms().max(self.shared.leader_clock_ms.load(Ordering::Relaxed));
         Record {
-            expires_in_ms: stored.expires_in_ms(self.clock_ms()),
+            expires_in_ms: stored.expires_in_ms(clock_ms),
             ..stored.into_record(self.shared.partition, key)
         }
     }

@@ -69,6 +69,8 @@ pub(super) struct PartitionState {
     routing: Option<Arc<Routing>>,
     /// Rows of changes since `applied` was last published, if the partition has a tail.
     tail: Option<Vec<UserValue>>,
+    /// The earliest deadline that was set since then; [`u64::MAX`] for none.
+    earliest_new_deadline: u64,
     /// Shared by the snapshots in flight to other replicas.
     pub(super) in_flight: Arc<()>,
     /// False while memory is ahead of the database; stays false if a commit failed or was interrupted.
@@ -101,6 +103,8 @@ impl PartitionState {
             size_bytes: AtomicU64::new(row.size_bytes()),
             changes_bytes: AtomicU64::new(row.changes_bytes),
             clock_ms: AtomicU64::new(row.clock_ms),
+            leader_clock_ms: AtomicU64::new(0),
+            earliest_new_deadline: AtomicU64::new(u64::MAX),
             expiring: AtomicU64::new(row.expiring),
             routing: Mutex::new(routing.clone()),
             incarnation: store.incarnation(partition),
@@ -128,6 +132,7 @@ impl PartitionState {
             fences: Fences::default(),
             routing,
             tail: None,
+            earliest_new_deadline: u64::MAX,
             in_flight: Arc::default(),
             usable: true,
             in_use,
@@ -402,6 +407,7 @@ impl PartitionState {
         if ![0, stored.deadline].contains(&head.deadline) {
             write.insert(scope.deadline_key(head.deadline, key), []);
             self.row.expiring += 1;
+            self.earliest_new_deadline = self.earliest_new_deadline.min(head.deadline);
         }
         match change {
             Change::Renewed(_)
@@ -432,6 +438,8 @@ impl PartitionState {
         self.shared.size_bytes.store(self.row.size_bytes(), Ordering::Relaxed);
         self.shared.changes_bytes.store(self.row.changes_bytes, Ordering::Relaxed);
         self.shared.clock_ms.store(self.row.clock_ms, Ordering::Release);
+        let earliest = std::mem::replace(&mut self.earliest_new_deadline, u64::MAX);
+        self.shared.earliest_new_deadline.fetch_min(earliest, Ordering::AcqRel);
         self.shared.expiring.store(self.row.expiring, Ordering::Release);
         self.shared.routing.lock().clone_from(&self.routing);
         self.shared.exported.lock().clone_from(&self.row.exported);

@@ -67,12 +67,8 @@ pub async fn run(seed: u64, shape: Shape, shared: Shared, only_elections: bool) 
             held.is_sorted_by(|a, b| a.until < b.from && a.token < b.token),
             "a lock has had two holders: {held:?}"
         );
-        until("all expiries", async || {
-            let present = &world.history.lock().present;
-            ensure!(present.is_empty(), "{present:?}");
-            Ok(())
-        })
-        .await?;
+        all_expired(world).await?;
+        write_after_idling(world, rng("idle", 0)).await?;
         world.check_expiries(only_elections)?;
         until("equal deadlines", async || world.check_deadlines()).await
     };
@@ -80,6 +76,27 @@ pub async fn run(seed: u64, shape: Shape, shared: Shared, only_elections: bool) 
         failed = world.watch() => failed,
         done = Box::pin(used) => done,
     }
+}
+
+async fn all_expired(world: &World) -> Result<()> {
+    until("all expiries", async || {
+        let present = &world.history.lock().present;
+        ensure!(present.is_empty(), "{present:?}");
+        Ok(())
+    })
+    .await
+}
+
+/// Only long TTLs are left, so leaders bank time. None of it may count against new records.
+async fn write_after_idling(world: &World, mut rng: SeededRng) -> Result<()> {
+    sleep(rng.millis(9_000, 12_000)).await;
+    let ttl = Duration::from_secs(2);
+    for number in 0..4 {
+        let key = Bytes::from(format!("{SHORT_LIVED}{number}"));
+        world.renew(&mut rng, &key, ttl, Operation::put(key.clone(), "", Some(ttl))).await?;
+    }
+    sleep(ttl).await;
+    all_expired(world).await
 }
 
 /// Touches its record at about the moment at which it falls due.
