@@ -39,10 +39,19 @@ async fn a_gateway_reaches_a_cut_off_broker_through_another() {
     let before = terms(&cluster.wait_for("all leaders", all_led).await);
     let load = Load::with_retries(&cluster.client(), 2);
     load.progress(50).await;
+    let client = cluster.client();
+    let query = evenkeel_client::WatchQuery { prefix: "watched/".into(), ..Default::default() };
+    let mut watch = client.watch(query).await.unwrap();
 
     link.abort();
     until_found(&cluster, FindingKind::Relayed, 1).await;
     load.progress(100).await;
+    // Enough keys for every partition.
+    for key in (0..20).map(|number| format!("watched/{number}")) {
+        client.put(key.clone(), "", None).await.unwrap();
+        let change = tokio::time::timeout(std::time::Duration::from_secs(60), watch.next_change()).await;
+        assert_eq!(change.unwrap().unwrap().record.unwrap().key, key);
+    }
     assert_eq!(terms(&cluster.topology().await), before);
     assert_eq!(command(&cluster, "drain 1").await.0, 0);
     let ledger = load.stop().await;

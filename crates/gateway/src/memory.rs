@@ -11,7 +11,7 @@ const ALLOCATOR_SHARE: u64 = 8;
 /// What a page of a list takes: half of it is for what partitions are sending, the rest for what is being
 /// merged. A page with values of more than 2 MiB may take more.
 pub(crate) const PAGE_BYTES: usize = 16 * MIB;
-/// What a watch takes for each of its partitions while nothing changes: a stream to the leader, and a buffer.
+/// What a watch takes for each of its partitions with a full inbox, or with a call of its own to the leader.
 const WATCHED_PARTITION_BYTES: usize = 12 << 10;
 /// What a client may have sent on a stream that is not read for a while, and on any other stream within a
 /// round trip. With less, distant clients would give up on long messages.

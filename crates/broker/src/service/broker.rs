@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::admission::{InFlightLimits, readable, routing_unknown, unknown_partition};
 use super::cuts::Cuts;
 use super::writes::Writer;
-use super::{gets, watches};
+use super::{gets, watch_stream, watches};
 use crate::change_feed::ChangeFeeds;
 use crate::disk::flow_control::FlowControl;
 use crate::disk::free_space::FreeSpace;
@@ -52,6 +52,7 @@ impl broker_server::Broker for BrokerService {
     type WriteStream = BoxStream<'static, Result<pb::WriteResultFrame, Status>>;
     type GetsStream = BoxStream<'static, Result<pb::GetResponseFrame, Status>>;
     type WatchStream = BoxStream<'static, Result<pb::BrokerWatchResponse, Status>>;
+    type WatchesStream = BoxStream<'static, Result<pb::TaggedWatchResponse, Status>>;
     type WatchStatusStream = BoxStream<'static, Result<pb::BrokerStatus, Status>>;
 
     async fn write(
@@ -128,13 +129,16 @@ impl broker_server::Broker for BrokerService {
         request: Request<pb::BrokerWatchRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let request = request.into_inner();
-        // Opening a watch takes no read permit, because thousands may wait for the same new leader.
-        let watched = readable(&self.registry, request.partition_id, false).await.and_then(|replica| {
-            let scope =
-                replica.leader_scope().ok_or_else(|| ReadRefusal::NotLeader(replica.other_leader()))?;
-            Ok((replica, scope))
-        });
-        Ok(watches::serve(&self.feeds, watched, request))
+        let admitted = watches::admit(&self.registry, request.partition_id).await;
+        Ok(watches::serve(Arc::clone(&self.feeds), admitted, request))
+    }
+
+    async fn watches(
+        &self,
+        request: Request<Streaming<pb::TaggedWatch>>,
+    ) -> Result<Response<Self::WatchesStream>, Status> {
+        let (registry, feeds) = (self.registry.clone(), Arc::clone(&self.feeds));
+        Ok(Response::new(watch_stream::serve(registry, feeds, request.into_inner())))
     }
 
     async fn watch_status(

@@ -24,5 +24,6 @@ pub mod raft_service;
 pub mod relay;
 pub mod running;
 mod snapshots;
+mod watch_stream;
 mod watches;
 mod writes;

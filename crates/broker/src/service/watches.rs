@@ -2,6 +2,8 @@
 //!
 //! A write is read once for all its watchers ([`crate::change_feed`]). Each watch buffers a few messages. A
 //! gateway that does not read them blocks its watch, not the partition.
+//!
+//! Most watches are idle, and cost the size of their futures. So large futures that end soon are boxed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +21,9 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Response, Status};
 
+use super::admission::readable;
 use crate::change_feed::{ChangeFeeds, EVENT_BYTES, Subscription, detach, size};
+use crate::registry::Registry;
 use crate::replica::leader_scope::LeaderScope;
 use crate::replica::{ReadRefusal, Replica, refused};
 
@@ -34,28 +38,57 @@ const BYTES_MIN: usize = 4 << 10;
 /// An idle watcher gets the position at least this often, so that it can resume from there.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Serves a watch.
+/// Where a watch's messages go. Its owner drops the watch once the gateway no longer listens.
+pub trait Outlet: Sync {
+    /// Waits until the watcher may be sent another message.
+    fn ready(&self) -> impl Future<Output = ()> + Send;
+    /// Waits for the same, and queues the message. If cancelled, it has queued nothing.
+    fn send(&self, message: pb::BrokerWatchResponse) -> impl Future<Output = ()> + Send;
+}
+
+impl Outlet for mpsc::Sender<pb::BrokerWatchResponse> {
+    async fn ready(&self) {
+        let _ = self.reserve().await;
+    }
+
+    async fn send(&self, message: pb::BrokerWatchResponse) {
+        if let Ok(slot) = self.reserve().await {
+            slot.send(message);
+        }
+    }
+}
+
+/// The leader that serves a watch, or the watch's only message.
+type Admitted = Result<(Arc<Replica>, LeaderScope), Box<R>>;
+
+/// Confirms that this broker leads. It takes no read permit, because thousands may wait for the same new leader.
+pub async fn admit(registry: &Registry, partition: u32) -> Admitted {
+    let replica = readable(registry, partition, false).await.map_err(|refusal| match refusal {
+        ReadRefusal::NotLeader(not_leader) => R::NotLeader(not_leader),
+        ReadRefusal::Refused(refused) => R::Refused(refused),
+    })?;
+    let scope = replica.leader_scope().ok_or_else(|| R::NotLeader(replica.other_leader()))?;
+    Ok((replica, scope))
+}
+
+/// Serves a watch that has a call of its own.
 pub fn serve(
-    feeds: &Arc<ChangeFeeds>,
-    watched: Result<(Arc<Replica>, LeaderScope), ReadRefusal>,
-    request: pb::BrokerWatchRequest,
+    feeds: Arc<ChangeFeeds>,
+    admitted: Admitted,
+    mut request: pb::BrokerWatchRequest,
 ) -> Response<BoxStream<'static, Result<pb::BrokerWatchResponse, Status>>> {
     // A large change is sent in chunks. It counts against the gateway's budget, not this broker's.
     let share = (request.room_bytes > 0).then(|| Arc::new(()) as MemoryPermit);
     let (tx, rx) = mpsc::channel(1);
-    match watched {
-        Ok((replica, scope)) => {
-            drop(tokio::spawn(watch_partition(replica, scope, request, Arc::clone(feeds), tx)));
+    // A slice would keep the buffer in which the request came for as long as the watch is open.
+    request.prefix = Bytes::copy_from_slice(&request.prefix);
+    tokio::spawn(async move {
+        tokio::select! {
+            biased;
+            () = tx.closed() => {}
+            () = watch_partition(&admitted, &request, &feeds, &tx) => {}
         }
-        Err(refusal) => {
-            let result = match refusal {
-                ReadRefusal::NotLeader(not_leader) => R::NotLeader(not_leader),
-                ReadRefusal::Refused(refused) => R::Refused(refused),
-            };
-            // The queue is empty and its receiver is held below.
-            let _ = tx.try_send(message(result));
-        }
-    }
+    });
     let messages = tokio_stream::wrappers::ReceiverStream::new(rx);
     let messages = messages.map(move |message| Ok((message, share.clone())));
     with_permits(Response::new(messages), LargeMessage::default()).map(StreamExt::boxed)
@@ -68,14 +101,17 @@ struct Progress {
     after: u64,
 }
 
-/// Sends a partition's changes for as long as this broker leads it and the gateway listens.
-async fn watch_partition(
-    replica: Arc<Replica>,
-    scope: LeaderScope,
-    request: pb::BrokerWatchRequest,
-    watches: Arc<ChangeFeeds>,
-    out: mpsc::Sender<pb::BrokerWatchResponse>,
+/// Sends a partition's changes for as long as this broker leads it.
+pub async fn watch_partition(
+    admitted: &Admitted,
+    request: &pb::BrokerWatchRequest,
+    watches: &Arc<ChangeFeeds>,
+    out: &impl Outlet,
 ) {
+    let (replica, scope) = match admitted {
+        Ok(leader) => leader,
+        Err(refusal) => return out.send(message(R::clone(refusal))).await,
+    };
     #[cfg(feature = "known-bugs")]
     if request.after_position > Some(0) && evenkeel_raft_storage::known_bugs::KnownBug::DeafWatch.is_awake() {
         return scope.ended().await;
@@ -84,17 +120,17 @@ async fn watch_partition(
     let last = tokio::select! {
         biased;
         () = scope.ended() => Some(R::NotLeader(replica.other_leader())),
-        last = send_changes(&replica, request, &watches, &out, &mut progress) => last,
+        last = send_changes(replica, request, watches, out, &mut progress) => last,
     };
     if matches!(last, Some(R::NotLeader(_)))
         && let Some(Progress { subscription, after }) = progress
     {
         // The next leader may keep no changes from before, if it got a snapshot lately.
         let position = subscription.complete_up_to(after);
-        let _ = out.send(changes(&replica, Vec::new(), position)).await;
+        out.send(changes(replica, Vec::new(), position)).await;
     }
     if let Some(result) = last {
-        let _ = out.send(message(result)).await;
+        out.send(message(result)).await;
     }
 }
 
@@ -162,27 +198,25 @@ fn changes_error(error: ChangesError) -> R {
 /// Sends changes, and returns the watch's last message if there is one.
 async fn send_changes(
     replica: &Replica,
-    request: pb::BrokerWatchRequest,
+    request: &pb::BrokerWatchRequest,
     watches: &Arc<ChangeFeeds>,
-    out: &mpsc::Sender<pb::BrokerWatchResponse>,
+    out: &impl Outlet,
     progress: &mut Option<Progress>,
 ) -> Option<R> {
-    let after = match begins_after(replica, &request).await {
+    let after = match Box::pin(begins_after(replica, request)).await {
         Ok(after) => after,
         Err(refusal) => return Some(refusal),
     };
-    // A slice would keep the buffer in which the request came for as long as the watch is open.
-    let prefix = Bytes::copy_from_slice(&request.prefix);
-    let subscription = watches.subscribe(replica.partition().0, replica.reader(), prefix);
+    let subscription = watches.subscribe(replica.partition().0, replica.reader(), request.prefix.clone());
     let Progress { subscription, after } = progress.insert(Progress { subscription, after });
     // The first message says where the watch begins, even if nothing has changed yet.
     let (mut reported, mut report_at) = (*after, Instant::now());
     // Changes of one write stay together, and may take more than a usual message.
     let budget = request.room_bytes;
     loop {
-        // Reserve before reading, so that a lagging watcher holds only what is in flight.
-        let slot = out.reserve().await.ok()?;
-        // Each open watch holds a reference; so do the service and the exporters, which count as two more.
+        // Wait before reading, so that a lagging watcher holds only what is in flight.
+        out.ready().await;
+        // Each open watch holds a reference; the service, the exporters and shared streams count as a few more.
         let (events_max, bytes_max) = message_limits(Arc::strong_count(watches), request.message_bytes_max);
         // What events take besides their keys and values may be as much again.
         let fitting = move |changes: Changes| match size(&changes.events) as u64 {
@@ -201,14 +235,14 @@ async fn send_changes(
                         changes
                     }))
                 };
-                watches.permits.read(replica.reader(), read).await?
+                Box::pin(watches.permits.read(replica.reader(), read)).await?
             }
         };
         let next = match next {
             Ok(Ok(changes)) => changes,
             Ok(Err(next_bytes)) => {
                 let position = changes(replica, Vec::new(), *after);
-                slot.send(pb::BrokerWatchResponse { next_bytes, ..position });
+                Box::pin(out.send(pb::BrokerWatchResponse { next_bytes, ..position })).await;
                 return None;
             }
             Err(error) => return Some(changes_error(error)),
@@ -229,7 +263,7 @@ async fn send_changes(
             // The gateway has no budget for more, and a stream's buffers stay as large as its largest
             // message.
             let is_last = budget > 0 && !next.events.is_empty();
-            slot.send(changes(replica, next.events, up_to));
+            out.send(changes(replica, next.events, up_to)).await;
             if is_last {
                 return None;
             }
@@ -241,7 +275,6 @@ async fn send_changes(
         tokio::select! {
             () = subscription.woken() => {}
             () = sleep_until(report_at) => {}
-            () = out.closed() => return None,
         }
     }
 }

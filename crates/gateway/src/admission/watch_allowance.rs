@@ -5,7 +5,8 @@
 //! whatever others do. Its allowance grows when it needs more, and shrinks when it no longer does. Without
 //! memory it still gets everything: in more messages, and [large changes](super::large_changes) one by one.
 //!
-//! A new allowance takes a new stream to the leader, which also frees the old one's buffer.
+//! A new allowance reopens the watch at the leader, which also frees its buffer. Watches with the smallest allowance
+//! share a stream.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! Bounds on watches, of records and of the topology together, and on the partitions that they follow: for
-//! each watch, each partition is a stream to a broker.
+//! each watch, each partition takes memory here and at its leader.
 
 use super::budget::{Budget, Permit};
 use crate::refusals::Refusal;

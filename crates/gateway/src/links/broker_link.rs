@@ -33,6 +33,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::get_stream::{GetStream, Gets};
 use super::tagged_stream::{self, Completion, Rpc, TaggedStream, Wait};
+use super::watch_stream::WatchStream;
 use super::write_stream::{Outstanding, Reply, WriteStream, Writes};
 use crate::options::OptionsError;
 
@@ -97,6 +98,10 @@ pub(crate) struct BrokerLink {
     last_status_at: Mutex<Instant>,
     /// As many as have ever been needed at once.
     watch_connections: Mutex<Vec<WatchConnection>>,
+    /// Opened for the first watch, on a connection of its own.
+    watch_stream: Mutex<Option<Arc<WatchStream>>>,
+    /// The data plane's.
+    runtime: Handle,
     pub(super) endpoint: Endpoint,
     /// Connects with these flow-control windows, of a stream and of the connection.
     dial: Box<dyn Fn(Endpoint, u32, u32) -> Channel + Send + Sync>,
@@ -147,6 +152,8 @@ impl BrokerLink {
             is_standby: AtomicBool::new(false),
             last_status_at: Mutex::new(Instant::now()),
             watch_connections: Mutex::default(),
+            watch_stream: Mutex::default(),
+            runtime: Handle::current(),
             endpoint,
             dial: Box::new(dial),
             relay: watch::Sender::new(None),
@@ -188,6 +195,7 @@ impl BrokerLink {
     fn reconnect(&self) {
         *self.channel.write() = self.connect(STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES);
         self.watch_connections.lock().clear();
+        self.watch_stream.lock().take();
     }
 
     fn connect(&self, stream_window: u32, connection_window: u32) -> Channel {
@@ -225,7 +233,17 @@ impl BrokerLink {
         asked.map_err(|late| Status::from_error(Box::new(late)))?.map(drop)
     }
 
-    /// A connection with capacity for one more watch.
+    /// The stream that watches share.
+    pub(super) fn watch_stream(&self) -> Arc<WatchStream> {
+        let mut stream = self.watch_stream.lock();
+        stream.take_if(|stream| stream.needs_replacing());
+        Arc::clone(stream.get_or_insert_with(|| {
+            let channel = self.connect(STREAM_WINDOW_BYTES, WATCH_CONNECTION_WINDOW_BYTES);
+            WatchStream::start(broker_client(channel, &self.prefix), &self.runtime)
+        }))
+    }
+
+    /// A connection with capacity for one more watch that has a call of its own.
     pub(crate) fn watch_connection(&self) -> WatchConnection {
         let mut connections = self.watch_connections.lock();
         // The list itself holds one reference.

@@ -7,6 +7,8 @@
 //! stream is opened once the gateway has memory for it, and the change holds that permit until it is sent.
 //! Other messages are as large as the [`WatchAllowance`]. So leaders hold no more than gateways have memory
 //! for.
+//!
+//! Most watches are idle, and cost the size of their futures. So large futures that end soon are boxed.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,19 +18,18 @@ use evenkeel_cluster::topology::{SeenLeader, SharedTopology};
 use evenkeel_protocol::internal::v1::{BrokerWatchRequest, BrokerWatchResponse, broker_watch_response};
 use evenkeel_protocol::v1::watch_event;
 use evenkeel_protocol::v2::WatchResponse;
-use evenkeel_protocol::{ClusterUuid, NodeId, PartitionId, is_refusal};
+use evenkeel_protocol::{ClusterUuid, NodeId, PartitionId};
 use evenkeel_server::http::MemoryPermit;
 use evenkeel_transport::Connection;
 use tokio::sync::watch as published;
 use tokio::time::{Instant, timeout};
-use tonic::Streaming;
 
 use super::cluster_identity::{check_cluster, set_revision};
 use super::reads::retry_reason_of_status;
 use super::replay::{Next, Replay, RetryReason};
 use super::router::{Router, leader_replaced};
 use crate::admission::watch_allowance::WatchAllowance;
-use crate::links::broker_link::WatchConnection;
+use crate::links::broker_watch::BrokerWatch;
 use crate::refusals::Refusal;
 
 /// A watch ends if its partition could not be watched anywhere for this long. The client may resume it.
@@ -48,10 +49,9 @@ struct OpenWatch {
     node: NodeId,
     /// The leader in the published view when it was opened. A hint may have been newer.
     seen: SeenLeader,
-    changes: Streaming<BrokerWatchResponse>,
+    changes: BrokerWatch,
     /// Whether it has sent anything. A broker that does not lead accepts a watch too, and then ends it.
     served: bool,
-    _connection: WatchConnection,
 }
 
 pub(super) struct PartitionWatch {
@@ -112,14 +112,17 @@ impl PartitionWatch {
         let mut unwatched_since = Instant::now();
         loop {
             if self.next_bytes > 0 && self.permit.is_none() {
-                self.permit = self.router.large_changes.acquire(self.next_bytes, &self.connection).await;
+                self.permit =
+                    Box::pin(self.router.large_changes.acquire(self.next_bytes, &self.connection)).await;
                 unwatched_since = Instant::now();
             }
             self.stay_with_cluster().await?;
             let Some(open) = &mut self.open else {
-                match self.open().await {
+                match Box::pin(self.open()).await {
                     Ok(open) => self.open = Some(open),
-                    Err((asked, reason)) => self.pause_after(reason?, asked, unwatched_since).await?,
+                    Err((asked, reason)) => {
+                        Box::pin(self.pause_after(reason?, asked, unwatched_since)).await?
+                    }
                 }
                 continue;
             };
@@ -145,7 +148,7 @@ impl PartitionWatch {
             if self.open.take().is_some_and(|open| open.served) {
                 unwatched_since = Instant::now();
             }
-            self.pause_after(reason, Some(node), unwatched_since).await?;
+            Box::pin(self.pause_after(reason, Some(node), unwatched_since)).await?;
         }
     }
 
@@ -187,19 +190,9 @@ impl PartitionWatch {
             message_bytes_max: self.allowance.bytes(),
             awaited_leader: self.is_new && !self.has_reported,
         };
-        let connection = link.watch_connection();
-        let mut client = (*connection).clone();
-        match timeout(OPEN_TIMEOUT, client.watch(request)).await {
-            Ok(Ok(response)) => {
-                let changes = response.into_inner();
-                Ok(OpenWatch { node, seen, changes, served: false, _connection: connection })
-            }
-            Ok(Err(status)) => {
-                if is_refusal(&status) {
-                    link.leave(&connection);
-                }
-                Err((target, retry_reason_of_status(&status)))
-            }
+        match timeout(OPEN_TIMEOUT, BrokerWatch::open(&link, request)).await {
+            Ok(Ok(changes)) => Ok(OpenWatch { node, seen, changes, served: false }),
+            Ok(Err(status)) => Err((target, retry_reason_of_status(&status))),
             Err(_) => Err((target, Ok(RetryReason::NoResponse))),
         }
     }

@@ -1,7 +1,7 @@
 //! Checks a watch request, and merges one [`PartitionWatch`] per partition into a stream of changes.
 //!
 //! Nothing is buffered here: the client's connection polls this stream, which polls the brokers' streams, so
-//! a slow client holds the brokers back through HTTP/2 flow control.
+//! a slow client holds the brokers back through flow control.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -39,7 +39,8 @@ pub(crate) fn changes(
     let prefix = Bytes::copy_from_slice(prefix);
     let watches = starts.into_iter().map(|(partition, after)| {
         let watch = PartitionWatch::new(router, connection, partition, prefix.clone(), cluster, after);
-        let changes = stream::unfold(Some(watch), |watch| async {
+        // Boxed, or the future would have space for it twice.
+        let changes = stream::unfold(Some(Box::new(watch)), |watch| async {
             let mut watch = watch?;
             let item = watch.next().await;
             let goes_on = item.is_ok();

@@ -741,6 +741,7 @@ impl Broker for FakeBroker {
     type WriteStream = ServerStream<pb::WriteResultFrame>;
     type GetsStream = ServerStream<pb::GetResponseFrame>;
     type WatchStream = ServerStream<pb::BrokerWatchResponse>;
+    type WatchesStream = ServerStream<pb::TaggedWatchResponse>;
     type WatchStatusStream = ServerStream<pb::BrokerStatus>;
 
     async fn write(
@@ -905,6 +906,14 @@ impl Broker for FakeBroker {
         });
         let stream = tokio_stream::wrappers::ReceiverStream::new(receiver);
         Ok(Response::new(breakable(stream, self.cluster.streams(self.node))))
+    }
+
+    /// As before release 0.5.0, so each watch falls back to a call of its own.
+    async fn watches(
+        &self,
+        _: Request<Streaming<pb::TaggedWatch>>,
+    ) -> Result<Response<Self::WatchesStream>, Status> {
+        Err(Status::unimplemented("Watches"))
     }
 
     async fn watch_status(

@@ -155,6 +155,51 @@ async fn cached_records_are_read_without_a_permit() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_watch_without_credit_blocks_no_other_and_misses_nothing() {
+    use pb::tagged_watch::{Action, Close};
+    let cluster = Cluster::start(3).await;
+    cluster.write(0).await;
+    let (requests, sent) = futures::channel::mpsc::unbounded();
+    let send = |tag, credit_bytes, action| {
+        requests.unbounded_send(pb::TaggedWatch { tag, credit_bytes, action }).unwrap();
+    };
+    let mut responses = BrokerClient::new(cluster.channel(0)).watches(sent).await.unwrap().into_inner();
+    // The positions of each watch's events, until the stream is quiet.
+    let mut reported = [0; 3];
+    let mut received = async || {
+        let mut positions: [Vec<u64>; 3] = Default::default();
+        while let Ok(tagged) = timeout(Duration::from_secs(1), responses.message()).await {
+            let pb::TaggedWatchResponse { tag, response } = tagged.unwrap().unwrap();
+            let Some(Watch::Changes(changes)) = pb::BrokerWatchResponse::decode(response).unwrap().result
+            else {
+                continue;
+            };
+            let before = std::mem::replace(&mut reported[tag as usize], changes.position);
+            for record in changes.events.into_iter().filter_map(|event| event.record) {
+                assert!(record.position > before, "progress overtook an event");
+                positions[tag as usize].push(record.position);
+            }
+        }
+        positions
+    };
+    let watch = pb::BrokerWatchRequest { partition_id: PARTITION, ..Default::default() };
+    for (tag, credit) in [(0, 1), (1, 1 << 20), (2, 1 << 20)] {
+        send(tag, credit, Some(Action::Open(watch.clone())));
+    }
+    received().await;
+    send(2, 0, Some(Action::Close(Close {})));
+    for _ in 0..3 {
+        // Progress is due meanwhile.
+        sleep(Duration::from_secs(3)).await;
+        cluster.write(0).await;
+    }
+    let [slow, fast, closed] = received().await;
+    assert_eq!((slow.len(), fast.len(), closed.len()), (0, 3, 0));
+    send(0, 1 << 20, None);
+    assert_eq!(received().await, [fast, vec![], vec![]]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_leader_without_a_quorum_ends_its_watches() {
     let cluster = Cluster::start(3).await;
     // With few retained changes, all watchers get a position after each.
