@@ -363,6 +363,18 @@ async fn bench_expiry_reports_every_figure() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn bench_watchers_reports_every_figure() {
+    let _slot = slot().await;
+    let lease = [("EVENKEEL_RAFT_LEASE", RELAXED_LEASE.to_owned())];
+    let line = "bench watchers --watchers 50 --seconds 1 --partitions 3 -o json";
+    let output = evenkeel_with(&lease, line.split(' ')).await;
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
+    assert!(output.status.success() && report["added_bytes"].is_u64(), "{output:?}");
+    let sizes = [&report["before"]["gateway_bytes"], &report["watched"]["brokers_bytes"]];
+    assert!(sizes.iter().all(|bytes| bytes.as_u64() > Some(0)), "{report}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn bench_backup_reports_every_figure() {
     let _slot = slot().await;
     let line =

@@ -17,6 +17,7 @@ mod sampler;
 mod scale;
 mod spread;
 mod steadiness;
+mod watchers;
 mod writes;
 
 use clap::{Args, Subcommand};
@@ -73,6 +74,8 @@ enum Action {
     /// Measure backups on a temporary cluster: the pause of a cut, the cost of following, and memory; exits 0 only if no
     /// request failed
     Backup(backup::BackupBenchArgs),
+    /// Measure the memory that idle watchers take on a temporary cluster; exits 0 only if each then gets a change
+    Watchers(watchers::WatchersBenchArgs),
 }
 
 /// Prepares this process to generate load beside the four processes of `evenkeel dev` without taking their
@@ -97,6 +100,7 @@ async fn run_bench(args: BenchArgs, connection: &Connection) -> Result<(), Failu
         Some(Action::Overload(args)) => Box::pin(overload::run(args)).await,
         Some(Action::Expiry(args)) => Box::pin(expiry::run(args)).await,
         Some(Action::Backup(args)) => Box::pin(backup::run(args)).await,
+        Some(Action::Watchers(args)) => Box::pin(watchers::run(args)).await,
         Some(Action::Pool(args)) => Box::pin(pool::run(args)).await,
         Some(Action::Scale(args)) => Box::pin(scale::run(args)).await,
         Some(Action::Rebalance(args)) => Box::pin(rebalance::run(args, connection)).await,

@@ -207,9 +207,13 @@ pub async fn restart_in_turn(cluster: &mut LocalCluster, client: &Client) -> Res
 
 /// Of broker 0.
 pub async fn resident_bytes(cluster: &LocalCluster) -> Result<u64, Failure> {
+    resident_bytes_at(cluster.plan.ports.brokers[0].1).await
+}
+
+/// Of the process with this monitoring port.
+pub async fn resident_bytes_at(monitoring: u16) -> Result<u64, Failure> {
     const METRIC: &str = "process_resident_memory_bytes";
-    let (_, monitoring) = cluster.plan.ports.brokers[0];
     let response = Http::default().get(&format!("http://127.0.0.1:{monitoring}/metrics")).await?;
     let resident = samples(&response.text(), METRIC).first().map(|sample| sample.value as u64);
-    resident.ok_or_else(|| Failure::new(1, format!("broker 0 does not report {METRIC}")))
+    resident.ok_or_else(|| Failure::new(1, format!("port {monitoring} does not report {METRIC}")))
 }
