@@ -104,6 +104,9 @@ pub async fn record(
 }
 
 fn check_cluster(topology: &Topology, cluster_uuid: &str) -> Result<(), NotRecorded> {
+    if topology.is_version_pending(ClusterVersion::V0_3) {
+        return Err(SystemStoreError::starting().into());
+    }
     if topology.cluster_version < ClusterVersion::V0_3 {
         return Err(NotRecorded::ClusterVersionTooLow { version: topology.cluster_version });
     }

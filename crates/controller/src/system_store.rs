@@ -58,6 +58,13 @@ pub enum SystemStoreError {
 }
 
 impl SystemStoreError {
+    /// For a request that needs a cluster version which is still pending.
+    pub(crate) fn starting() -> Self {
+        let problem =
+            "this gateway knows of no leader or cluster version yet; retry, or see `evenkeel health`";
+        Unavailable::NoLeader(problem.to_owned()).into()
+    }
+
     /// Whether another gateway was faster.
     pub fn is_conflict(&self) -> bool {
         matches!(self, Self::Conflict { .. })

@@ -152,10 +152,15 @@ pub(crate) enum Refusal {
     )]
     NeedsV0_4 { version: ClusterVersion },
     #[error(
-        "keeping or setting only a TTL, changing a leader's value, gets in a batch, ranges, lists of keys and marking a restore need cluster \
+        "keeping or setting only a TTL, observing a leader or changing its value, gets in a batch, ranges, lists of keys and marking a restore need cluster \
          version 0.5, and the cluster is at {version}; upgrade every broker and remove cluster.version_max from their settings"
     )]
     NeedsV0_5 { version: ClusterVersion },
+    #[error(
+        "the brokers have yet to agree on a cluster version, and nothing was done; retry, and if that lasts, start \
+         all of them"
+    )]
+    VersionPending,
     #[error(
         "operation {operation}: the record is a key lock, and nothing was written; change its value with a write that \
          keeps the TTL, or delete it to break the lock"
@@ -254,7 +259,7 @@ impl Refusal {
             Self::TooManyWriteStreams { .. } => (Code::ResourceExhausted, "TOO_MANY_WRITE_STREAMS"),
             Self::ParkedFull { .. } => (Code::ResourceExhausted, "PARKED_FULL"),
             Self::DiskFull { .. } => (Code::ResourceExhausted, "DISK_FULL"),
-            Self::NoTopology => (Code::Unavailable, "NO_TOPOLOGY"),
+            Self::NoTopology | Self::VersionPending => (Code::Unavailable, "NO_TOPOLOGY"),
             Self::Unavailable { .. } => (Code::Unavailable, "NO_LEADER"),
             Self::ReadTimedOut { .. } => (Code::Unavailable, "NO_ANSWER"),
             // With the client's own id a retry is safe. With ours, a client that retries blindly writes
@@ -362,6 +367,7 @@ impl Refusal {
             Self::Fenced { current_token } => vec![("current_token", current_token.to_string())],
             Self::BrokerKnowsNoCuts { broker } => vec![("broker_id", broker.to_string())],
             Self::NoTopology
+            | Self::VersionPending
             | Self::NoCut { .. }
             | Self::Restoring
             | Self::Pool(_)
@@ -396,6 +402,7 @@ impl Refusal {
             | Self::ParkedFull { .. } => Some(RETRY_WHEN_FULL),
             Self::DiskFull { .. } => Some(RETRY_WHEN_DISK_FULL),
             Self::NoTopology
+            | Self::VersionPending
             | Self::NoCut { .. }
             | Self::Restoring
             | Self::Unavailable { .. }

@@ -332,6 +332,18 @@ impl Topology {
         self.partitions.get((id.0 as usize).checked_sub(1)?)
     }
 
+    /// Whether the cluster is below `needed` only because it is starting, or is about to raise its version. A request
+    /// that needs this version should then be retried rather than refused.
+    #[must_use]
+    pub fn is_version_pending(&self, needed: ClusterVersion) -> bool {
+        let is_old = |broker: &BrokerView| broker.integrity.version_max.is_some_and(|max| max < needed);
+        // An unknown version reads as the first. Any later one rises only while all brokers run.
+        let can_rise = || {
+            self.cluster_version == ClusterVersion::V0_1 || self.brokers.iter().all(|broker| broker.reachable)
+        };
+        self.cluster_version < needed && !self.brokers.iter().any(is_old) && can_rise()
+    }
+
     /// Where a partition's leader is, by this gateway's policy.
     #[must_use]
     pub fn lead(&self, partition: &PartitionView) -> Lead {

@@ -20,7 +20,6 @@ use super::heartbeats::Heartbeats;
 use super::refused::Refused;
 use super::requests::{check_heartbeat, check_join, check_member, check_pool};
 use super::state::State;
-use crate::cluster::Unavailable;
 use crate::system_store::{SystemStore, SystemStoreError};
 
 /// The longest wait for a new assignment.
@@ -244,20 +243,13 @@ impl Pools {
 
     pub(super) async fn check_version(&self) -> Result<(), Refused> {
         let mut topology = self.topology.clone();
-        let is_known = |view: &SharedTopology| view.cluster_uuid.is_some();
-        let is_supported = |view: &SharedTopology| view.cluster_version >= ClusterVersion::V0_3;
-        let _ = timeout(VERSION_WAIT_MAX, topology.wait_for(is_supported)).await;
+        let is_settled = |view: &SharedTopology| !view.is_version_pending(ClusterVersion::V0_3);
+        let _ = timeout(VERSION_WAIT_MAX, topology.wait_for(is_settled)).await;
         let view = topology.borrow();
         match view.cluster_version {
             version if version >= ClusterVersion::V0_3 => Ok(()),
-            version if is_known(&view) || view.has_system_leader() => {
-                Err(Refused::ClusterVersionTooLow { version })
-            }
-            _ => {
-                let problem =
-                    "this gateway knows of no leader yet; retry, or see `evenkeel health`".to_owned();
-                Err(SystemStoreError::from(Unavailable::NoLeader(problem)).into())
-            }
+            version if is_settled(&view) => Err(Refused::ClusterVersionTooLow { version }),
+            _ => Err(SystemStoreError::starting().into()),
         }
     }
 }

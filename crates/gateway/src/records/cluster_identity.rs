@@ -43,6 +43,20 @@ pub(crate) async fn wait_for_new_cluster(
     wait_briefly(topology, deadline, |view| is_ready(view) || has_old_broker(view)).await;
 }
 
+/// The cluster version, once it is `needed` or is known to stay below.
+pub(crate) async fn settled_version(
+    topology: &watch::Receiver<SharedTopology>,
+    needed: ClusterVersion,
+    deadline: Instant,
+) -> Result<ClusterVersion, Refusal> {
+    if topology.borrow().is_version_pending(needed) {
+        // Boxed because it is large and rarely needed.
+        Box::pin(wait_briefly(topology, deadline, |view| !view.is_version_pending(needed))).await;
+    }
+    let view = topology.borrow();
+    if view.is_version_pending(needed) { Err(Refusal::VersionPending) } else { Ok(view.cluster_version) }
+}
+
 /// Checks that positions or a page token of the cluster `theirs` are valid here.
 pub(crate) async fn check_cluster(
     topology: &watch::Receiver<SharedTopology>,
@@ -105,6 +119,37 @@ mod tests {
         assert_eq!(waiting.await, Ok(()));
         let refusal = Refusal::ForeignCursor { theirs, ours: Some(ours) };
         assert_eq!(check_cluster(&topology, theirs, far()).await, Err(refusal));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_version_that_stays_low_is_too_low() {
+        // The cluster's version, the highest of each broker unless it is down, and whether 0.5 is pending.
+        let table: [(u32, &[Option<u32>], bool); 7] = [
+            (1, &[None, None], true),
+            (1, &[Some(5), None], true),
+            (1, &[Some(5), Some(1)], false),
+            (4, &[Some(5), Some(5)], true),
+            (4, &[Some(5), Some(4)], false),
+            (4, &[Some(5), None], false),
+            (5, &[Some(5), None], false),
+        ];
+        for (version, highest, is_pending) in table {
+            let broker = |max: &Option<u32>| {
+                let mut broker = BrokerView { reachable: max.is_some(), ..BrokerView::reachable(0) };
+                broker.integrity.version_max = max.map(ClusterVersion::from_wire);
+                broker
+            };
+            let (cluster_version, brokers) =
+                (ClusterVersion::from_wire(version), highest.iter().map(broker).collect());
+            let (_publish, topology) =
+                watch::channel(Arc::new(Topology { cluster_version, brokers, ..Topology::default() }));
+            let expected = if is_pending { Err(Refusal::VersionPending) } else { Ok(cluster_version) };
+            assert_eq!(
+                settled_version(&topology, ClusterVersion::V0_5, far()).await,
+                expected,
+                "{version} {highest:?}"
+            );
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -21,7 +21,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use super::cluster_identity::wait_for_new_cluster;
+use super::cluster_identity::settled_version;
 use super::list::read_part;
 use super::router::{KnownRules, Router};
 use super::{exemptions, routing_source};
@@ -208,11 +208,7 @@ impl Colocations {
     pub(crate) async fn check_version(&self) -> Result<u32, Refusal> {
         let deadline = Instant::now() + TIMEOUT;
         let count = self.router.partitions_count(deadline).await?;
-        wait_for_new_cluster(&self.router.topology, deadline, |view| {
-            view.cluster_version > ClusterVersion::V0_1
-        })
-        .await;
-        let version = self.router.topology.borrow().cluster_version;
+        let version = settled_version(&self.router.topology, ClusterVersion::V0_4, deadline).await?;
         if version < ClusterVersion::V0_4 { Err(Refusal::NeedsV0_4 { version }) } else { Ok(count) }
     }
 

@@ -48,6 +48,13 @@ impl Requirements {
         Self { is_fenced, ..self }
     }
 
+    /// The lowest cluster version that takes the write.
+    pub(crate) fn version(&self) -> ClusterVersion {
+        let others =
+            [self.needs_v0_2.then_some(ClusterVersion::V0_2), self.is_fenced.then_some(ClusterVersion::V0_3)];
+        others.into_iter().flatten().fold(self.operations_need, Ord::max)
+    }
+
     /// Whether the write may be sent to this cluster.
     pub(crate) fn check(&self, topology: &Topology) -> Result<(), Refusal> {
         let version = topology.cluster_version;

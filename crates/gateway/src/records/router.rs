@@ -14,7 +14,7 @@ use prost::Message;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use super::cluster_identity::wait_for_new_cluster;
+use super::cluster_identity::settled_version;
 use super::exemptions;
 use super::replay::{Replay, RetryReason};
 use super::request_ids::Lanes;
@@ -41,6 +41,7 @@ pub(crate) struct Router {
     /// The sizes of all budgets, including those that others manage.
     pub(crate) memory: Memory,
     pub(crate) topology: watch::Receiver<SharedTopology>,
+    pub(super) leader_changes: watch::Receiver<()>,
     pub(crate) links: BrokerLinks,
     pub(crate) outcomes: Arc<Outcomes>,
     pub(super) lanes: Lanes,
@@ -90,6 +91,7 @@ impl Router {
         Self {
             memory,
             outcomes: Arc::new(Outcomes::new(topology.clone())),
+            leader_changes: super::leader_changes::signal(topology.clone()),
             topology,
             links,
             lanes: Lanes::default(),
@@ -119,14 +121,10 @@ impl Router {
         self.topology.borrow().cluster_uuid
     }
 
-    /// Refuses below cluster version 0.5. A new cluster gets a moment to leave the first version.
+    /// Refuses below cluster version 0.5.
     pub(crate) async fn require_v0_5(&self, deadline: Instant) -> Result<(), Refusal> {
         self.partitions_count(deadline).await?;
-        Box::pin(wait_for_new_cluster(&self.topology, deadline, |view| {
-            view.cluster_version > ClusterVersion::V0_1
-        }))
-        .await;
-        let version = self.topology.borrow().cluster_version;
+        let version = settled_version(&self.topology, ClusterVersion::V0_5, deadline).await?;
         if version < ClusterVersion::V0_5 { Err(Refusal::NeedsV0_5 { version }) } else { Ok(()) }
     }
 

@@ -5,17 +5,17 @@
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use evenkeel_cluster::topology::{SeenLeader, Topology};
+use evenkeel_cluster::topology::SeenLeader;
 use evenkeel_protocol::internal::v1::{self as internal, Command, Misrouted, outcome};
 use evenkeel_protocol::v1::{Fence, RequestId};
 use evenkeel_protocol::v3::BatchOperation;
-use evenkeel_protocol::{ClusterVersion, NodeId, PartitionId, token_floor};
+use evenkeel_protocol::{NodeId, PartitionId, token_floor};
 use metrics::Gauge;
 use prost::Message;
 use tokio::time::Instant;
 
 use super::attempt::{Attempt, Attempted, applied};
-use super::cluster_identity::wait_for_new_cluster;
+use super::cluster_identity::settled_version;
 use super::conditions::Requirements;
 use super::replay::{Next, Replay, RetryReason};
 use super::router::{KnownRules, Router, is_bounded, sheds};
@@ -316,22 +316,10 @@ impl Router {
         requirements: &Requirements,
         deadline: Instant,
     ) -> Result<(), Refusal> {
-        let checked = requirements.check(&self.topology.borrow());
-        // A new cluster goes from the first version to the newest in a moment.
-        let is_early = |checked: &Result<(), Refusal>| {
-            matches!(
-                checked,
-                Err(Refusal::ClusterVersionTooLow { .. }
-                    | Refusal::NeedsV0_4 { version: ClusterVersion::V0_1 }
-                    | Refusal::NeedsV0_5 { version: ClusterVersion::V0_1 })
-            )
-        };
-        if !is_early(&checked) {
-            return checked;
+        if requirements.check(&self.topology.borrow()).is_ok() {
+            return Ok(());
         }
-        let is_decided = |view: &Topology| !is_early(&requirements.check(view));
-        // Boxed because it is large and rarely needed.
-        Box::pin(wait_for_new_cluster(&self.topology, deadline, is_decided)).await;
+        settled_version(&self.topology, requirements.version(), deadline).await?;
         requirements.check(&self.topology.borrow())
     }
 
@@ -361,7 +349,7 @@ impl Router {
 mod tests {
     use std::sync::Arc;
 
-    use evenkeel_cluster::topology::SharedTopology;
+    use evenkeel_cluster::topology::{SharedTopology, Topology};
     use evenkeel_protocol::{ClusterUuid, Position, Revision, SYSTEM_GROUP};
     use futures::FutureExt;
     use tokio::sync::watch;

@@ -1,7 +1,15 @@
-//! A gateway that is given only some brokers.
+//! A gateway that is given only some brokers, or whose cluster is still starting.
 
 use evenkeel_cluster::map::{ClusterMap, MemberState};
 use evenkeel_protocol::NodeId;
+use evenkeel_protocol::v1::cluster_client::ClusterClient;
+use evenkeel_protocol::v1::pools_client::PoolsClient;
+use evenkeel_protocol::v1::{JoinRequest, RecordBackupRequest};
+use evenkeel_protocol::v3::batch_operation::Operation;
+use evenkeel_protocol::v3::elections_client::ElectionsClient;
+use evenkeel_protocol::v3::records_client::RecordsClient;
+use evenkeel_protocol::v3::{BatchLock, CampaignRequest, WriteRequest};
+use tonic::Code;
 
 use crate::fake_cluster::{FakeCluster, Release};
 use crate::harness::{Harness, http, put, until};
@@ -56,4 +64,33 @@ async fn links_follow_the_map_after_the_contact_has_left() {
         .await;
     }
     harness.records().put(put(&harness.key(3, 3), "v")).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_starting_cluster_is_not_taken_for_an_old_one() {
+    for (release, code) in [(Release::Starting, Code::Unavailable), (Release::HeldBack, Code::Unimplemented)]
+    {
+        let harness = with_one_contact(release).await;
+        let channel = || harness.channel.clone();
+        let join = JoinRequest {
+            pool: "p".into(),
+            member_id: "a".repeat(32),
+            name: "m".into(),
+            shards: 1,
+            timeout_ms: 5_000,
+            ..Default::default()
+        };
+        let lock = Operation::Lock(BatchLock { key: "k".into(), ttl_ms: 5_000, ..Default::default() });
+        let write = WriteRequest { operations: vec![lock.into()], ..Default::default() };
+        let campaign = CampaignRequest { key: "k".into(), ttl_ms: 5_000, ..Default::default() };
+        for refused in [
+            PoolsClient::new(channel()).join(join).await.unwrap_err(),
+            RecordsClient::new(channel()).write(write).await.unwrap_err(),
+            ElectionsClient::new(channel()).campaign(campaign).await.unwrap_err(),
+            ClusterClient::new(channel()).record_backup(RecordBackupRequest::default()).await.unwrap_err(),
+        ] {
+            assert!(refused.code() == code && refused.message().contains("cluster version"), "{refused}");
+        }
+        harness.stop().await;
+    }
 }

@@ -21,6 +21,8 @@ pub enum Release {
     First,
     /// They tell their seed, but the cluster version is held back.
     HeldBack,
+    /// They have leaders, but no UUID or cluster version yet.
+    Starting,
     /// With the map that they have cached.
     Current(Option<ClusterMap>),
 }
@@ -70,6 +72,9 @@ impl State {
 
     /// Adds what release 0.3.0 reports.
     pub(super) fn with_map(&self, mut status: pb::BrokerStatus) -> pb::BrokerStatus {
+        if matches!(self.release, Release::Starting) {
+            status.cluster_version_max = 5;
+        }
         if matches!(self.release, Release::Current(_)) {
             (status.cluster_version, status.cluster_version_max) =
                 (self.cluster_version, self.cluster_version);
@@ -96,7 +101,9 @@ impl Membership for FakeBroker {
         let map = match release {
             Release::First => return Err(Status::unimplemented("")),
             Release::Current(Some(map)) => Some(map).filter(|map| map.head.version > known_version),
-            Release::HeldBack | Release::Current(None) => or_seed.then(|| self.cluster.seed()),
+            Release::HeldBack | Release::Starting | Release::Current(None) => {
+                or_seed.then(|| self.cluster.seed())
+            }
         };
         Ok(Response::new(map.map(|map| map.encode()).unwrap_or_default()))
     }
