@@ -59,7 +59,11 @@ async fn a_leader_keeps_its_lock_through_writes_until_it_resigns() {
     assert_eq!(elections.campaign(candidate.clone()).await.unwrap().into_inner(), first);
     let rival = CampaignRequest { request_id: None, wait_ms: 50, ..candidate };
     assert_eq!(elections.campaign(rival).await.unwrap().into_inner().lock, None);
-    let mut observer = elections.observe(ObserveRequest { key: "leader".into() }).await.unwrap().into_inner();
+    let mut observer = elections
+        .observe(ObserveRequest { key: "leader".into(), any_record: false })
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!(next_leader(&mut observer).await, ("a".to_owned(), first.token));
 
     assert_eq!(call(&cluster, Method::PUT, "/v1/records/leader", &[], "x").await["reason"], "KEY_LOCKED");
@@ -76,7 +80,11 @@ async fn a_leader_keeps_its_lock_through_writes_until_it_resigns() {
         RecordsClient::new(cluster.channel(0)).renew(session).await.unwrap().into_inner().lost.is_empty()
     );
 
-    let mut observer = elections.observe(ObserveRequest { key: "leader".into() }).await.unwrap().into_inner();
+    let mut observer = elections
+        .observe(ObserveRequest { key: "leader".into(), any_record: false })
+        .await
+        .unwrap()
+        .into_inner();
     assert_eq!(next_leader(&mut observer).await, ("b".to_owned(), first.token));
     let waiter = json!({"key": "leader", "value": "c", "ttlMs": HOUR_MS, "waitMs": 25_000});
     let (second, resigned) = tokio::join!(
@@ -114,6 +122,7 @@ async fn a_leader_keeps_its_lock_through_writes_until_it_resigns() {
     assert_eq!((&next["elected"], &repeat().await["elected"]), (&json!(true), &json!(false)));
 
     let plain = call(&cluster, Method::PUT, "/v2/records/plain", &[], "x").await;
+    assert_eq!(get(&cluster, "/v2/elections/leader?key=plain").await, json!({"leader": null, "token": null}));
     let revision = plain["revision"].as_str().unwrap();
     let proclamation = json!({"key": "plain", "revision": revision, "value": "y"});
     assert_eq!(post(&cluster, "/v2/elections/proclaim", proclamation).await["reason"], "NOT_A_LOCK");
@@ -196,6 +205,7 @@ async fn an_older_cluster_has_locks_and_refuses_the_rest() {
         batch(&cluster, json!([{"setTtl": {"key": "a", "permanent": true}}])).await,
         call(&cluster, Method::PUT, "/v2/records/a?keepTtl=true", &[], "y").await,
         get(&cluster, "/v2/records?start=a").await,
+        get(&cluster, "/v2/elections/leader?key=a").await,
     ] {
         assert_eq!(refused["reason"], "CLUSTER_VERSION_TOO_LOW", "{refused}");
     }

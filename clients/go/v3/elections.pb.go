@@ -312,8 +312,10 @@ func (x *ResignResponse) GetWasHeld() bool {
 }
 
 type ObserveRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Key           []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Key   []byte                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// For a candidate, who waits until the key is free: any record counts as a leader, at any cluster version.
+	AnyRecord     bool `protobuf:"varint,2,opt,name=any_record,json=anyRecord,proto3" json:"any_record,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -355,13 +357,20 @@ func (x *ObserveRequest) GetKey() []byte {
 	return nil
 }
 
+func (x *ObserveRequest) GetAnyRecord() bool {
+	if x != nil {
+		return x.AnyRecord
+	}
+	return false
+}
+
 type ObserveResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Absent while there is no leader. Its version is 1 until its first Proclaim.
 	Leader *v2.Record `protobuf:"bytes,1,opt,name=leader,proto3" json:"leader,omitempty"`
 	// Nothing has changed. Sent at least every 6 s, so that a silent gateway can be noticed.
 	Unchanged bool `protobuf:"varint,2,opt,name=unchanged,proto3" json:"unchanged,omitempty"`
-	// As in CampaignResponse. 0 without a leader, and for a lock that was taken below cluster version 0.5.
+	// As in CampaignResponse. 0 without a leader, and for an ordinary record.
 	Token         uint64 `protobuf:"varint,3,opt,name=token,proto3" json:"token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -441,9 +450,11 @@ const file_evenkeel_v3_elections_proto_rawDesc = "" +
 	"request_id\x18\x03 \x01(\v2\x16.evenkeel.v1.RequestIdR\trequestId\"\x12\n" +
 	"\x10ProclaimResponse\"+\n" +
 	"\x0eResignResponse\x12\x19\n" +
-	"\bwas_held\x18\x01 \x01(\bR\awasHeld\"\"\n" +
+	"\bwas_held\x18\x01 \x01(\bR\awasHeld\"A\n" +
 	"\x0eObserveRequest\x12\x10\n" +
-	"\x03key\x18\x01 \x01(\fR\x03key\"r\n" +
+	"\x03key\x18\x01 \x01(\fR\x03key\x12\x1d\n" +
+	"\n" +
+	"any_record\x18\x02 \x01(\bR\tanyRecord\"r\n" +
 	"\x0fObserveResponse\x12+\n" +
 	"\x06leader\x18\x01 \x01(\v2\x13.evenkeel.v2.RecordR\x06leader\x12\x1c\n" +
 	"\tunchanged\x18\x02 \x01(\bR\tunchanged\x12\x14\n" +

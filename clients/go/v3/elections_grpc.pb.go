@@ -45,7 +45,8 @@ type ElectionsClient interface {
 	Proclaim(ctx context.Context, in *ProclaimRequest, opts ...grpc.CallOption) (*ProclaimResponse, error)
 	// Frees the lock, unless it has gone. Safe to repeat.
 	Resign(ctx context.Context, in *Held, opts ...grpc.CallOption) (*ResignResponse, error)
-	// Sends the leader at once, and again whenever it changes. A state that is already over may be skipped.
+	// Sends the leader at once, and again whenever it changes. A state that is already over may be skipped. Needs
+	// cluster version 0.5. An ordinary record, such as a restored lock, keeps candidates waiting but is no leader.
 	Observe(ctx context.Context, in *ObserveRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ObserveResponse], error)
 }
 
@@ -120,7 +121,8 @@ type ElectionsServer interface {
 	Proclaim(context.Context, *ProclaimRequest) (*ProclaimResponse, error)
 	// Frees the lock, unless it has gone. Safe to repeat.
 	Resign(context.Context, *Held) (*ResignResponse, error)
-	// Sends the leader at once, and again whenever it changes. A state that is already over may be skipped.
+	// Sends the leader at once, and again whenever it changes. A state that is already over may be skipped. Needs
+	// cluster version 0.5. An ordinary record, such as a restored lock, keeps candidates waiting but is no leader.
 	Observe(*ObserveRequest, grpc.ServerStreamingServer[ObserveResponse]) error
 	mustEmbedUnimplementedElectionsServer()
 }

@@ -73,7 +73,7 @@ pub struct Resigned {
 pub struct Election {
     /// Null while there is none.
     pub leader: Option<Record>,
-    /// Null without a leader, and for a lock that was taken below cluster version 0.5.
+    /// Null without a leader.
     pub token: Option<u64>,
 }
 

@@ -80,6 +80,7 @@ pub(super) fn operations() -> Vec<Operation> {
     let leader = get("/v2/elections/leader", leader)
         .named("electionLeader", "Who holds a key lock")
         .query("key", string(), "The lock")
+        .problem(501, "The cluster version is below 0.5 (CLUSTER_VERSION_TOO_LOW)")
         .json::<Election>(200, "The leader. With Accept: text/event-stream, a leader event now and after changes. An error event ends the stream.")
         .content("text/event-stream", Content::new(Some(string())));
     let all = changes.into_iter().map(|operation| operation.errors(&[TOO_LARGE, DISK_FULL])).chain([leader]);
@@ -230,7 +231,8 @@ async fn leader(State(state): State<SharedState>, rights: Rights, uri: Uri, head
 }
 
 async fn observe(state: &HttpState, rights: Rights, key: Bytes) -> Result<Response, Status> {
-    let (sent, mut request) = (LargeMessage::default(), Request::new(ObserveRequest { key }));
+    let (sent, mut request) =
+        (LargeMessage::default(), Request::new(ObserveRequest { key, any_record: false }));
     request.extensions_mut().insert(sent.unsent());
     let leaders = state.records.observe_leader(rights, request).await?.into_inner();
     let events = leaders.map(|next| match next {

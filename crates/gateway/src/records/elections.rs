@@ -142,7 +142,7 @@ impl RecordsService {
         key: Bytes,
         connection: Option<Arc<Connection>>,
     ) -> Result<(), Refusal> {
-        let mut leaders = self.leaders(rights, key, connection).await?;
+        let mut leaders = self.leaders(rights, ObserveRequest { key, any_record: true }, connection).await?;
         while let Some((seen, _)) = leaders.try_next().await? {
             if !seen.unchanged && seen.leader.is_none() {
                 break;
@@ -202,7 +202,8 @@ impl RecordsService {
         self.run_unary(&self.get, async {
             self.limits.check_key(&key, "key")?;
             rights.check(Role::Read, &key)?;
-            read_leader(&self.router, &key).await
+            self.router.require_v0_5(Instant::now() + self.router.park_timeout).await?;
+            read_leader(&self.router, &ObserveRequest { key: key.clone(), any_record: false }).await
         })
         .await
     }
@@ -212,14 +213,14 @@ impl RecordsService {
         rights: Rights,
         request: Request<ObserveRequest>,
     ) -> Result<Response<BoxStream<'static, Result<ObserveResponse, Status>>>, Status> {
-        let (_, extensions, ObserveRequest { key }) = request.into_parts();
-        self.deliver(&extensions, self.leaders(rights, key, extensions.get().cloned())).await
+        let (_, extensions, request) = request.into_parts();
+        self.deliver(&extensions, self.leaders(rights, request, extensions.get().cloned())).await
     }
 
     async fn leaders(
         &self,
         rights: Rights,
-        key: Bytes,
+        ObserveRequest { key, any_record }: ObserveRequest,
         connection: Option<Arc<Connection>>,
     ) -> Result<Messages<ObserveResponse>, Refusal> {
         self.limits.check_key(&key, "key")?;
@@ -227,8 +228,12 @@ impl RecordsService {
         let key = Bytes::copy_from_slice(&key);
         let watch = WatchRequest { key: key.clone(), ..WatchRequest::default() };
         let changes = self.changes(rights, watch, connection.clone()).await?;
+        if !any_record {
+            self.router.require_v0_5(Instant::now() + self.router.park_timeout).await?;
+        }
+        let request = ObserveRequest { key, any_record };
         let (router, responses) = (Arc::clone(&self.router), self.responses.clone());
-        let observer = Observer { router, responses, connection, key, changes, seen: Seen::Nothing };
+        let observer = Observer { router, responses, connection, request, changes, seen: Seen::Nothing };
         let leaders = stream::try_unfold(observer, |mut observer| async move {
             let next = Box::pin(observer.next()).await?;
             Ok(next.map(|next| (next, observer)))
@@ -242,9 +247,11 @@ impl RecordsService {
     }
 }
 
-async fn read_leader(router: &Router, key: &Bytes) -> Result<ObserveResponse, Refusal> {
-    let (_, found) = router.get(key, false, Instant::now() + router.park_timeout).await?;
-    Ok(ObserveResponse { leader: found.record, token: found.lock_token, unchanged: false })
+/// A restore brings a lock back as an ordinary record, which nobody holds.
+async fn read_leader(router: &Router, request: &ObserveRequest) -> Result<ObserveResponse, Refusal> {
+    let (_, found) = router.get(&request.key, false, Instant::now() + router.park_timeout).await?;
+    let leader = found.record.filter(|_| found.lock_token != 0 || request.any_record);
+    Ok(ObserveResponse { leader, token: found.lock_token, unchanged: false })
 }
 
 /// What an observer was last sent.
@@ -282,7 +289,7 @@ struct Observer {
     router: Arc<Router>,
     responses: ResponseBudget,
     connection: Option<Arc<Connection>>,
-    key: Bytes,
+    request: ObserveRequest,
     changes: Messages<WatchResponse>,
     seen: Seen,
 }
@@ -298,7 +305,7 @@ impl Observer {
         let now = match self.seen.step(last) {
             Step::Unchanged => return Ok(unchanged),
             Step::Vacant => ObserveResponse::default(),
-            Step::Read => read_leader(&self.router, &self.key).await?,
+            Step::Read => read_leader(&self.router, &self.request).await?,
         };
         let seen = now.leader.as_ref().map_or(Seen::Vacancy, |leader| Seen::Leader(leader.position));
         if std::mem::replace(&mut self.seen, seen) == seen {

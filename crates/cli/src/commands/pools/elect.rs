@@ -13,6 +13,7 @@ use evenkeel_admin::output::records::{insert_bytes, readable};
 use evenkeel_admin::output::{is_read, note, print};
 use evenkeel_admin::process::signals::{stop_requested, stopped_early};
 use evenkeel_client::{Client, Leader};
+use evenkeel_protocol::v1::{Consistency, Record};
 use serde_json::{Map, json};
 
 use super::lock::run_under_key;
@@ -60,7 +61,10 @@ pub async fn run(args: ElectArgs, connection: &Connection) -> Result<(), Failure
         (Some(value), Some(lock)) => {
             let client = args.fence.on(connection.client().await?);
             // An ordinary record would get a new revision, and its holder would lose it.
-            if client.leader(key.clone()).await?.is_some_and(|leader| leader.token == 0) {
+            let is_named = |record: Record| record.revision == Some(lock.revision.into());
+            if client.leader(key.clone()).await?.is_none()
+                && client.get(key.clone(), Consistency::Linearizable).await?.is_some_and(is_named)
+            {
                 return Err(Failure::refused(format!(
                     "the record {key:?} was not taken by a campaign, and nothing was written; delete it, and campaign"
                 )));
@@ -134,8 +138,7 @@ fn show(output: Output, leader: Option<Leader>) -> Result<(), Failure> {
         return print(readable(&leader.map(|leader| leader.value).unwrap_or_default()));
     }
     let leader = leader.map(|leader| {
-        let mut object =
-            Map::from_iter([("token".to_owned(), json!((leader.token > 0).then_some(leader.token)))]);
+        let mut object = Map::from_iter([("token".to_owned(), json!(leader.token))]);
         insert_bytes(&mut object, "value", &leader.value);
         object
     });
