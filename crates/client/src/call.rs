@@ -61,7 +61,9 @@ impl Core {
 
     pub(crate) async fn topology(&self) -> Result<TopologyResponse, ClientError> {
         let send = |link: Link, request| async move { cluster(link.channel).topology(request).await };
-        self.call("topology", TopologyRequest {}, send).await
+        // A gateway that is cut off still responds, so those who poll must get to hear the others.
+        let route = &mut self.gateways.round_robin();
+        self.call_until(route, self.deadline(), 0, "topology", TopologyRequest {}, send).await
     }
 
     /// Polls the gateways until one knows the cluster's partitions.
@@ -166,7 +168,9 @@ impl Core {
             );
             let request = self.request(message.clone(), timeout);
             let token = request.metadata().get("authorization").cloned();
+            let pending = self.gateways.pending(*route);
             let result = tokio::time::timeout(timeout, send(self.gateways.link(*route), request)).await;
+            pending.ended();
             let status = match result {
                 Ok(Ok(response)) => {
                     self.gateways.responded(*route);
@@ -189,7 +193,7 @@ impl Core {
             if sent.elapsed() >= timeout.max(attempt_timeout) {
                 self.gateways.silent(*route, attempt_timeout);
             }
-            *route = self.gateways.next(*route);
+            *route = self.gateways.leave(*route);
             let wait = attempts.failed(&status, sent.elapsed(), rand::random());
             if trusts_none && !in_doubt || Instant::now() + wait + ATTEMPT_MIN >= deadline {
                 let (tls_failure, last) = (attempts.tls_failure(), Some(&status));

@@ -167,6 +167,27 @@ impl ClientError {
         self.refusal().filter(|_| self.is_precondition_failed())?.metadata.get("operation")?.parse().ok()
     }
 
+    /// Numbers operations as the caller does, who knows nothing of the first `count`.
+    pub(crate) fn without_first_operations(mut self, count: usize) -> Self {
+        if let Self::Refused { refusal, .. } = &mut self
+            && let Some(message) = renumbered(&refusal.message, count)
+        {
+            refusal.message = message;
+        }
+        self.map_operation(|index| index.saturating_sub(count))
+    }
+
+    /// Changes the index in the metadata.
+    pub(crate) fn map_operation(mut self, change: impl FnOnce(usize) -> usize) -> Self {
+        if let Self::Refused { refusal, .. } = &mut self
+            && let Some(text) = refusal.metadata.get_mut("operation")
+            && let Ok(index) = text.parse()
+        {
+            *text = change(index).to_string();
+        }
+        self
+    }
+
     /// A lease has ended, and nothing was written.
     pub(crate) fn fenced(call: &'static str, message: &str) -> Self {
         Self::own_refusal(call, Code::FailedPrecondition, "FENCED", message)
@@ -227,6 +248,14 @@ impl ClientError {
     pub fn outcome_is_unknown(&self) -> bool {
         matches!(self, Self::DeadlineExceeded { in_doubt: true, .. })
     }
+}
+
+/// A gateway names an operation only at the start of a message. What follows may quote keys.
+fn renumbered(message: &str, less: usize) -> Option<String> {
+    let starts = ["precondition of operation ", "operation ", "operations["];
+    let (start, rest) = starts.iter().find_map(|start| Some((start, message.strip_prefix(start)?)))?;
+    let (index, rest) = rest.split_at(rest.find(|letter: char| !letter.is_ascii_digit())?);
+    Some(format!("{start}{}{rest}", index.parse::<usize>().ok()?.checked_sub(less)?))
 }
 
 /// Whether repeating the request can help, and how long the gateway asks to wait first.
@@ -405,6 +434,22 @@ mod tests {
         ];
         for (status, expected) in cases {
             assert_eq!(retry_advice(&status), expected, "{status}");
+        }
+    }
+
+    #[test]
+    fn the_checks_of_locks_are_not_counted_as_operations() {
+        for (sent, shown) in [
+            ("precondition of operation 11 does not hold", "precondition of operation 9 does not hold"),
+            ("operation 11: the sum", "operation 9: the sum"),
+            ("operations[11].value is 11 bytes", "operations[9].value is 11 bytes"),
+            ("the key \"operation 11\"", "the key \"operation 11\""),
+        ] {
+            let metadata = [("operation".to_owned(), "11".to_owned())].into();
+            let error = WriteError { message: sent.to_owned(), metadata, ..WriteError::default() };
+            let error = ClientError::refused_write("write", error).without_first_operations(2);
+            let refusal = error.refusal().unwrap();
+            assert_eq!((refusal.message.as_str(), refusal.metadata["operation"].as_str()), (shown, "9"));
         }
     }
 

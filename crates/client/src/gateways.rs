@@ -1,4 +1,7 @@
-//! The connections to all known gateways, and round-robin selection among them.
+//! The connections to all known gateways, and the choice among them.
+//!
+//! A client keeps one gateway, since writes that arrive together share a round of Raft. Each client has its own random
+//! order, so clients spread evenly, also after a gateway has failed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
@@ -8,6 +11,7 @@ use evenkeel_transport::{ClientTls, Dialer, is_loopback, tls_problem};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::RwLock;
+use rand::seq::SliceRandom;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
@@ -36,6 +40,11 @@ pub(crate) struct Gateways {
     endpoints: Vec<Endpoint>,
     /// `connections[gateway][i]`.
     connections: Vec<Vec<Connection>>,
+    /// The gateway at which calls begin.
+    current: AtomicUsize,
+    /// The gateway that is tried after each. They form one cycle.
+    successors: Vec<usize>,
+    next_connection: AtomicUsize,
     round_robin: AtomicUsize,
     /// Until when each gateway is avoided, in milliseconds since `began`.
     avoided_until_ms: Vec<AtomicU64>,
@@ -69,6 +78,28 @@ pub(crate) struct Route {
     connection: usize,
 }
 
+/// An attempt without a result. A caller whose own timeout is shorter than the attempt's drops it, and must not be
+/// sent to a silent gateway for ever.
+pub(crate) struct Pending<'a> {
+    gateways: &'a Gateways,
+    route: Route,
+    sent_ms: u64,
+}
+
+impl Pending<'_> {
+    pub(crate) fn ended(self) {
+        std::mem::forget(self);
+    }
+}
+
+impl Drop for Pending<'_> {
+    fn drop(&mut self) {
+        if self.gateways.connection(self.route).last_response_ms.load(Relaxed) < self.sent_ms {
+            self.gateways.leave(self.route);
+        }
+    }
+}
+
 impl Gateways {
     /// Opens nothing yet: connections open when first used. Must be called inside a tokio runtime.
     pub(crate) fn new(
@@ -100,10 +131,17 @@ impl Gateways {
         };
         let connections = endpoints.iter().map(connect).collect();
         let avoided_until_ms = addresses.iter().map(|_| AtomicU64::new(0)).collect();
+        let mut order: Vec<usize> = (0..addresses.len()).collect();
+        order.shuffle(&mut rand::rng());
+        let mut successors = vec![order[0]; order.len()];
+        order.windows(2).for_each(|pair| successors[pair[0]] = pair[1]);
         Ok(Self {
             addresses: addresses.to_vec(),
             endpoints,
             connections,
+            current: AtomicUsize::new(order[0]),
+            successors,
+            next_connection: AtomicUsize::new(0),
             round_robin: AtomicUsize::new(0),
             avoided_until_ms,
             began: Instant::now(),
@@ -160,23 +198,44 @@ impl Gateways {
         problem.map(|problem| problem.sentence)
     }
 
+    /// Where a call begins.
     pub(crate) fn first(&self) -> Route {
-        let round_robin = self.round_robin.fetch_add(1, Relaxed);
-        let gateway = self.preferred_from(round_robin % self.connections.len());
-        Route { gateway, connection: round_robin / self.connections.len() }
+        let current = self.current.load(Relaxed);
+        let gateway = self.preferred_from(current);
+        self.switch(current, gateway);
+        Route { gateway, connection: self.next_connection.fetch_add(1, Relaxed) }
     }
 
-    pub(crate) fn next(&self, route: Route) -> Route {
-        let gateway = self.preferred_from((route.gateway + 1) % self.connections.len());
+    /// Another gateway each time, for a question that each answers from its own view.
+    pub(crate) fn round_robin(&self) -> Route {
+        let gateway = self.preferred_from(self.round_robin.fetch_add(1, Relaxed) % self.count());
+        Route { gateway, connection: 0 }
+    }
+
+    /// Makes calls begin elsewhere. Returns the route of the next attempt.
+    pub(crate) fn leave(&self, route: Route) -> Route {
+        let gateway = self.preferred_from(self.successors[route.gateway]);
+        self.switch(route.gateway, gateway);
         Route { gateway, connection: route.connection }
     }
 
-    /// The first gateway from `round_robin` on that is not avoided.
-    fn preferred_from(&self, round_robin: usize) -> usize {
+    /// Of many calls that leave a gateway together, only the first moves the client.
+    fn switch(&self, from: usize, to: usize) {
+        if from != to {
+            let _ = self.current.compare_exchange(from, to, Relaxed, Relaxed);
+        }
+    }
+
+    /// The first gateway from `start` on that is not avoided.
+    fn preferred_from(&self, start: usize) -> usize {
         let now_ms = self.now_ms();
-        let rotation = (0..self.connections.len()).map(|step| (round_robin + step) % self.connections.len());
+        let cycle = std::iter::successors(Some(start), |gateway| Some(self.successors[*gateway]));
         let is_preferred = |gateway: &usize| self.avoided_until_ms[*gateway].load(Relaxed) <= now_ms;
-        rotation.clone().find(is_preferred).unwrap_or(round_robin)
+        cycle.take(self.count()).find(is_preferred).unwrap_or(start)
+    }
+
+    pub(crate) fn pending(&self, route: Route) -> Pending<'_> {
+        Pending { gateways: self, route, sent_ms: self.now_ms() }
     }
 
     fn now_ms(&self) -> u64 {
@@ -295,42 +354,49 @@ fn connection_detail(error: &(impl std::fmt::Debug + ?Sized)) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
 
+    fn three() -> Gateways {
+        Gateways::new(&["a:1", "b:2", "c:3"].map(str::to_owned), 2, None, false).unwrap()
+    }
+
     #[tokio::test]
-    async fn calls_rotate_and_fail_over() {
-        let addresses = ["a:1", "b:2", "c:3"].map(str::to_owned);
-        let gateways = Gateways::new(&addresses, 2, None, false).unwrap();
-        let turns: Vec<usize> = (0..4).map(|_| gateways.first().gateway).collect();
-        assert_eq!(turns, [0, 1, 2, 0]);
-        let mut route = gateways.first();
-        let mut seen = vec![route.gateway];
-        for _ in 1..gateways.count() {
-            route = gateways.next(route);
-            seen.push(route.gateway);
-        }
-        seen.sort_unstable();
-        assert_eq!(seen, [0, 1, 2]);
+    async fn calls_keep_a_gateway_and_leave_it_together() {
+        let gateways = three();
+        let (one, other) = (gateways.first(), gateways.first());
+        assert!(one.gateway == other.gateway && one.connection != other.connection);
+        let second = gateways.leave(one);
+        assert_eq!([gateways.leave(other).gateway, gateways.first().gateway], [second.gateway; 2]);
+        let third = gateways.leave(second);
+        gateways.leave(other);
+        gateways.responded(other);
+        assert_eq!(gateways.first().gateway, third.gateway, "late results move nothing");
+        assert_eq!(BTreeSet::from([one, second, third].map(|route| route.gateway)).len(), 3);
+        assert_eq!([(); 4].map(|()| gateways.round_robin().gateway), [0, 1, 2, 0]);
+    }
+
+    #[tokio::test]
+    async fn clients_differ_in_their_gateway_and_its_successor() {
+        let choice =
+            |gateways: Gateways| (gateways.first().gateway, gateways.leave(gateways.first()).gateway);
+        assert_eq!((0..200).map(|_| choice(three())).collect::<BTreeSet<_>>().len(), 6);
     }
 
     #[tokio::test]
     async fn a_failed_gateway_is_avoided_until_it_responds() {
-        let addresses = ["a:1", "b:2", "c:3"].map(str::to_owned);
-        let gateways = Gateways::new(&addresses, 1, None, false).unwrap();
+        let gateways = three();
+        let tried = || BTreeSet::from([(); 3].map(|()| gateways.leave(gateways.first()).gateway));
         let first = gateways.first();
         gateways.failed(first);
-        let asked = |count| (0..count).map(|_| gateways.first().gateway).collect::<Vec<_>>();
-        assert!(!asked(6).contains(&first.gateway));
-        assert_ne!(gateways.next(gateways.next(first)).gateway, first.gateway);
+        assert!(!tried().contains(&first.gateway));
         gateways.responded(first);
-        assert!(asked(3).contains(&first.gateway));
-        // If all have failed, all are used again.
+        assert!(tried().contains(&first.gateway));
         for _ in 0..3 {
             gateways.failed(gateways.first());
         }
-        let mut all = asked(3);
-        all.sort_unstable();
-        assert_eq!(all, [0, 1, 2]);
+        assert_eq!(tried().len(), 3, "if all have failed, all are used again");
     }
 
     #[test]

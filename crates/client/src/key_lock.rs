@@ -8,7 +8,7 @@ use evenkeel_protocol::Revision;
 use evenkeel_protocol::v1::Consistency;
 use evenkeel_protocol::v2::WriteResponse;
 use evenkeel_protocol::v3::batch_operation::Operation as Kind;
-use evenkeel_protocol::v3::{BatchLock, BatchOperation, Held};
+use evenkeel_protocol::v3::{BatchLock, BatchOperation, Held, ObserveRequest};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 
@@ -124,7 +124,7 @@ impl Client {
     }
 
     async fn until_free(&self, key: &Bytes) -> Result<(), ClientError> {
-        match self.observe(key.clone()).await {
+        match self.observer(ObserveRequest { key: key.clone(), any_record: true }).await {
             Ok(mut observer) => while observer.next().await?.is_some() {},
             Err(error) if error.code() == Some(Code::Unimplemented) => {
                 while self.get(key.clone(), Consistency::Linearizable).await?.is_some() {
@@ -164,12 +164,16 @@ impl KeyLock {
     /// As [`Client::write`], while the lock is held. The keys must share its partition.
     ///
     /// # Errors
-    /// As [`Client::write`], where operation 0 is the lock's; `Refused` with the reason `FENCED` if it has gone.
+    /// As [`Client::write`]; `Refused` with the reason `FENCED` if the lock has gone. For compatibility, the metadata's
+    /// `operation` counts the lock's check as 0 here. That of [`Client::apply`] and all other calls does not.
     pub async fn write(
         &self,
         operations: impl IntoIterator<Item = Operation>,
     ) -> Result<WriteResponse, ClientError> {
-        self.client.write(operations).await
+        self.client
+            .write(operations)
+            .await
+            .map_err(|error| error.map_operation(|index| index.saturating_add(1)))
     }
 
     /// Changes the leader's value. The token and the TTL stay.

@@ -26,7 +26,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(10);
 pub struct Leader {
     /// What it has campaigned with, or proclaimed since.
     pub value: Bytes,
-    /// Its [token](crate::KeyLock::token); 0 if it was elected below cluster version 0.5.
+    /// Its [token](crate::KeyLock::token).
     pub token: u64,
 }
 
@@ -34,7 +34,7 @@ pub struct Leader {
 #[derive(Debug)]
 pub struct Observer {
     core: Arc<Core>,
-    key: Bytes,
+    request: ObserveRequest,
     route: Route,
     stream: Option<Streaming<ObserveResponse>>,
     /// When the stream was opened or last delivered.
@@ -60,11 +60,15 @@ impl Client {
     /// Follows the leader of the election `key`.
     ///
     /// # Errors
-    /// As [`Client::watch`]; `Refused` with `UNIMPLEMENTED` by a gateway before release 0.5.0.
+    /// As [`Client::watch`]; `Refused` with `UNIMPLEMENTED` below cluster version 0.5.
     pub async fn observe(&self, key: impl Into<Bytes>) -> Result<Observer, ClientError> {
+        self.observer(ObserveRequest { key: key.into(), any_record: false }).await
+    }
+
+    pub(crate) async fn observer(&self, request: ObserveRequest) -> Result<Observer, ClientError> {
         let (core, route) = (Arc::clone(&self.core), self.core.gateways.first());
         let mut observer =
-            Observer { core, key: key.into(), route, stream: None, heard: Instant::now(), reported: None };
+            Observer { core, request, route, stream: None, heard: Instant::now(), reported: None };
         observer.open().await?;
         Ok(observer)
     }
@@ -102,7 +106,7 @@ impl Observer {
             };
             self.stream = None;
             self.core.gateways.failed(self.route);
-            self.route = self.core.gateways.next(self.route);
+            self.route = self.core.gateways.leave(self.route);
             resumption.pause_after(&status).await?;
         }
     }
@@ -111,7 +115,7 @@ impl Observer {
         let send = |link: Link, request| async move {
             elections(link.channel).observe(without_deadline(request)).await
         };
-        let request = ObserveRequest { key: self.key.clone() };
+        let request = self.request.clone();
         let opened =
             Box::pin(self.core.call_until(&mut self.route, self.core.deadline(), 0, CALL, request, send));
         self.stream = Some(opened.await.map_err(ClientError::explaining_gateway_before_0_5)?);

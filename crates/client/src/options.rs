@@ -11,7 +11,7 @@ use crate::lanes::LANES_MAX;
 /// How a client behaves. Only the gateways have no default.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// `host:port` of each gateway.
+    /// `host:port` of each gateway. The client picks one at random, and keeps it until it fails or is overloaded.
     pub gateways: Vec<String>,
     /// The CAs to trust, and this client's certificate. Without this, connections are not encrypted.
     /// The files may be replaced at any time.

@@ -20,11 +20,20 @@ use crate::gateways::Link;
 use crate::operation::Operation;
 use crate::rpc::{like, pools, records_v2, records_v3};
 
+const LOCK_ENDED: &str = "the lock has expired or passed on; nothing was written";
+
 /// Empty for a client that was not derived from a grant or a lock.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Scope {
     grant: Option<Arc<Grant>>,
+    /// Set if the grant is a pool's lock.
+    lease: Option<Arc<dyn Lease>>,
     locks: Vec<Held>,
+}
+
+/// The lease of a pool's lock. Partitions learn of its end only from the next holder.
+pub(crate) trait Lease: std::fmt::Debug + Send + Sync {
+    fn has_ended(&self, grant: v1::Grant) -> bool;
 }
 
 #[derive(Debug)]
@@ -37,7 +46,23 @@ struct Grant {
 impl Scope {
     /// A write has one fence, so this replaces any other.
     pub(crate) fn with_fence(self, fence: Fence) -> Self {
-        Self { grant: Some(Arc::new(Grant { fence, raised: Mutex::default() })), ..self }
+        Self { grant: Some(Arc::new(Grant { fence, raised: Mutex::default() })), lease: None, ..self }
+    }
+
+    pub(crate) fn with_lease(self, lease: Arc<dyn Lease>) -> Self {
+        assert!(self.grant.is_some(), "a lease belongs to a grant");
+        Self { lease: Some(lease), ..self }
+    }
+
+    /// Refuses a new write through a pool's lock that has ended. A write in doubt must still be repeated.
+    pub(crate) fn check_lease(&self, call: &'static str) -> Result<(), ClientError> {
+        let (Some(grant), Some(lease)) = (&self.grant, &self.lease) else { return Ok(()) };
+        let Fence { shard, token, .. } = grant.fence;
+        if lease.has_ended(v1::Grant { shard, token }) {
+            Err(ClientError::fenced(call, LOCK_ENDED))
+        } else {
+            Ok(())
+        }
     }
 
     pub(crate) fn with_lock(mut self, lock: Held) -> Self {
@@ -65,6 +90,7 @@ impl Scope {
             return Ok(written.into());
         }
         let Some(fence) = self.fence() else { return core.batch(operations).await };
+        self.check_lease(call)?;
         let message =
             |request_id| FencedWrite { fence: Some(fence), operations, request_id: Some(request_id) };
         let send = |link: Link, request| async move { pools(link.channel).write(request).await };
@@ -78,6 +104,7 @@ impl Scope {
     ) -> Result<v3::WriteResponse, ClientError> {
         let deadline = core.deadline();
         let lane = core.lane("write", deadline).await?;
+        self.check_lease("write")?;
         self.write_as(core, lane.request_id(), deadline, operations).await
     }
 
@@ -99,10 +126,16 @@ impl Scope {
                 Ok(written)
             }
             Err(error) if error.failed_operation().is_some_and(|index| index < self.locks.len()) => {
-                Err(ClientError::fenced("write", "the lock has expired or passed on; nothing was written"))
+                Err(ClientError::fenced("write", LOCK_ENDED))
             }
-            Err(error) if needs_0_5 => Err(error.explaining_gateway_before_0_5()),
-            Err(error) => Err(error.explaining_old_gateway()),
+            Err(error) => {
+                let error = error.without_first_operations(self.locks.len());
+                Err(if needs_0_5 {
+                    error.explaining_gateway_before_0_5()
+                } else {
+                    error.explaining_old_gateway()
+                })
+            }
         }
     }
 

@@ -149,6 +149,7 @@ impl Session {
         if self.lease_left().is_zero() && !ttl.is_zero() {
             return Err(ClientError::fenced("put", "the session is lost; open another"));
         }
+        self.shared.client.scope.check_lease("put")?;
         let is_new = !records.lock().contains_key(&turn.key);
         if is_new && records.lock().len() >= RECORDS_MAX {
             let problem = format!("a session has at most {RECORDS_MAX} records; open another");
@@ -283,9 +284,11 @@ impl Shared {
         if *self.lost.borrow() { Duration::ZERO } else { left }
     }
 
-    /// Returns once the session is lost. A slow renewal gets company, which may go to another gateway.
+    /// Returns once the session is lost. A slow renewal gets company, which goes to another gateway.
     async fn keep_alive(&self) {
         let (due_at, mut in_flight) = (self.ttl / 3 * 2, FuturesUnordered::new());
+        let gateways = &self.client.core.gateways;
+        let mut route = gateways.first();
         while let left = self.lease_left()
             && !left.is_zero()
         {
@@ -293,6 +296,10 @@ impl Shared {
             tokio::select! {
                 () = sleep(left.saturating_sub(due_at).max(pause).min(left)) => {
                     if self.lease_left() <= due_at {
+                        if !in_flight.is_empty() {
+                            gateways.leave(route);
+                        }
+                        route = gateways.first();
                         in_flight.push(self.renew());
                     }
                 }

@@ -168,7 +168,7 @@ impl Watch {
             // A gateway reports nothing about partitions whose leaders it does not reach, so try the next.
             let gateways = &self.core.gateways;
             gateways.failed(self.route);
-            self.route = gateways.next(self.route);
+            self.route = gateways.leave(self.route);
             silence += timeout;
         }
         Ok(())
@@ -297,11 +297,10 @@ impl Watch {
             // any other would give too.
             let has_failed = !is_exhausted(&status) && retry_advice(&status) != Retry::Never;
             if self.stream.take().is_some() && has_failed {
-                // Another gateway may reach a leader that this one does not. The watches that were open here
-                // are spread over all others.
+                // Another gateway may reach a leader that this one does not.
                 let gateways = &self.core.gateways;
                 gateways.failed(self.route);
-                self.route = gateways.first();
+                self.route = gateways.leave(self.route);
             }
             resumption.pause_after(&status).await?;
         }

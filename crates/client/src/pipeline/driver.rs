@@ -89,7 +89,7 @@ impl Driver {
             }
             let in_flight = self.shared.state.lock().in_flight as u64;
             core.retries.fetch_add(in_flight, Relaxed);
-            route = core.gateways.next(route);
+            route = core.gateways.leave(route);
             if !wait.is_zero() {
                 tracing::debug!(%status, "write stream ended; opening another");
 

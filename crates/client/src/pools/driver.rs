@@ -377,7 +377,10 @@ impl Driver {
                     Ok(Err(status)) if ClientError::refused("await", &status).has_reason("MEMBER_GONE") => {
                         return None;
                     }
-                    _ => sleep(backoff.next_delay(rand::random(), None)).await,
+                    _ => {
+                        core.gateways.leave(route);
+                        sleep(backoff.next_delay(rand::random(), None)).await;
+                    }
                 }
             }
         };

@@ -51,6 +51,12 @@ impl FencedClient {
         Self { member: Some(Arc::clone(member)), ..self }
     }
 
+    /// For a lock. A shard's owner may still write while it unloads.
+    pub(super) fn ending_with(mut self, member: Arc<Shared>) -> Self {
+        self.client.scope = self.client.scope.with_lease(member);
+        self
+    }
+
     /// For how long work on the shard may go on unless the lease is renewed. `None` after [`Client::fenced`].
     #[must_use]
     pub fn lease_left(&self) -> Option<Duration> {

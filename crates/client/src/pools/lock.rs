@@ -2,6 +2,7 @@
 
 use std::future::ready;
 use std::ops::Deref;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -22,7 +23,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_millis(500);
 
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
-/// A lock that was acquired; see [`Client::lock`]. Its writes are refused once it has passed on.
+/// A lock that was acquired; see [`Client::lock`]. Its writes are refused once it is lost or released.
 /// Once lost, it stays lost.
 ///
 /// Dropping it releases the lock in the background.
@@ -103,7 +104,7 @@ impl Client {
         until: Option<Instant>,
     ) -> Result<Option<Lock>, ClientError> {
         let fences = options.fence_earlier_holders;
-        let (acquire, mut acquired) = watch::channel(None);
+        let (acquire, mut acquired) = watch::channel(None::<FencedClient>);
         let callbacks = Callbacks {
             load: Box::new(move |shard| {
                 acquire.send_replace(Some(shard));
@@ -127,6 +128,7 @@ impl Client {
         let Some(client) = client else {
             return Err(contender.0.ended().await.err().unwrap_or_else(lost_at_once));
         };
+        let client = client.ending_with(Arc::clone(&contender.0.shared));
         let lock = Lock { contender, client };
         if fences {
             lock.raise(&[]).await?;

@@ -8,6 +8,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::membership::Membership;
+use crate::scope::Lease;
 
 #[derive(Debug)]
 pub(super) struct Shared {
@@ -48,5 +49,11 @@ impl Shared {
         state.is_leaving = true;
         state.membership.leave();
         self.changed.notify_one();
+    }
+}
+
+impl Lease for Shared {
+    fn has_ended(&self, grant: Grant) -> bool {
+        self.lease_left(grant).is_zero() || self.state.lock().is_leaving
     }
 }

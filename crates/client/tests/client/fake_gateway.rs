@@ -8,6 +8,7 @@ use std::time::Duration;
 use evenkeel_client::v1::cluster_server::{Cluster, ClusterServer};
 use evenkeel_client::v1::records_server::{Records, RecordsServer};
 use evenkeel_client::v1::*;
+use evenkeel_client::{Client, Options};
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use tokio_stream::wrappers::TcpListenerStream;
@@ -90,6 +91,24 @@ impl Gateway {
         let results = vec![BatchResult { version: 1, existed: false }; write.operations.len()];
         let written = BatchResponse { partition_id: 1, position: 1, results, ..Default::default() };
         StreamedResult { tag: write.tag, result: Some(streamed_result::Result::Written(written)) }
+    }
+}
+
+/// Two gateways and their client. The first is the one that the client has picked.
+pub async fn pair(options: impl FnOnce(Options) -> Options) -> (Client, [Gateway; 2]) {
+    let mut gateways: [Gateway; 2] = Default::default();
+    let addresses = [gateways[0].serve().await, gateways[1].serve().await];
+    let client = Client::new(options(Options::new(addresses))).unwrap();
+    // On a busy machine, an attempt may time out and reach both.
+    loop {
+        let retries = client.retries();
+        let key = format!("probe {retries}");
+        client.put(key.clone(), "", None).await.unwrap();
+        if client.retries() == retries {
+            gateways.sort_by_key(|gateway| gateway.puts.lock().iter().all(|put| put.key != key));
+            gateways.iter().for_each(|gateway| gateway.puts.lock().clear());
+            return (client, gateways);
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use evenkeel_client::{Client, ClientError, Options, Token};
 use futures::future::join_all;
 use tonic::Code;
 
-use crate::fake_gateway::{Behaviour, Gateway};
+use crate::fake_gateway::{Behaviour, Gateway, pair};
 use crate::proxy;
 
 /// Long enough for anything that should happen.
@@ -280,14 +280,10 @@ fn cut_off() -> Gateway {
 
 #[tokio::test]
 async fn a_gateway_that_misses_one_leader_is_left() {
-    let gateways = [cut_off(), Gateway::default()];
-    let addresses = [gateways[0].serve().await, gateways[1].serve().await];
-    let options = Options { attempt_timeout: Duration::from_millis(50), ..Options::new(addresses) };
-    let client = Client::connect_with(options).await.unwrap();
-    // One of these begins at the first gateway.
-    for _ in 0..2 {
-        tokio::time::timeout(TEST_TIMEOUT, client.pipeline(1).put("k", "v", None)).await.unwrap().unwrap();
-    }
+    let (client, gateways) =
+        pair(|options| Options { attempt_timeout: Duration::from_millis(50), ..options }).await;
+    gateways[0].behaviours.lock().push_back(Behaviour::Refuse(usize::MAX, no_leader()));
+    tokio::time::timeout(TEST_TIMEOUT, client.pipeline(1).put("k", "v", None)).await.unwrap().unwrap();
     assert!(gateways[0].behaviours.lock().is_empty());
 }
 

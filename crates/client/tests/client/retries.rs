@@ -1,6 +1,7 @@
 //! The client against a gateway that misbehaves on demand.
 
 use std::collections::HashMap;
+use std::convert::identity;
 use std::time::Duration;
 
 use evenkeel_client::v1::*;
@@ -8,7 +9,7 @@ use evenkeel_client::{Client, ClientError, Condition, ListQuery, Options, WatchQ
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
-use crate::fake_gateway::{Gateway, LIST_TIME, refusal};
+use crate::fake_gateway::{Gateway, LIST_TIME, pair, refusal};
 use crate::proxy;
 
 /// For calls that end only when their time is up: long enough for what has to happen before, even on a busy
@@ -163,10 +164,9 @@ async fn a_watch_from_now_on_is_open_once_it_knows_where_it_begins() {
 #[tokio::test]
 async fn a_watch_from_now_on_begins_at_a_gateway_that_reaches_the_leader() {
     // A gateway that does not reach it says nothing.
-    let (silent, gateway) = (Gateway::default(), Gateway::default());
+    let (client, [_silent, gateway]) = pair(identity).await;
     let position = WatchResponse { events: Vec::new(), ..change(5) };
     gateway.streams.lock().extend([vec![Ok(position)], vec![Ok(change(6))]]);
-    let client = Client::connect([silent.serve().await, gateway.serve().await]).await.unwrap();
     let query = WatchQuery { partition_ids: vec![1], ..WatchQuery::default() };
     let mut watch = client.watch(query).await.unwrap();
     assert_eq!(watch.positions(), &[(1, 5)].into());
@@ -175,60 +175,34 @@ async fn a_watch_from_now_on_begins_at_a_gateway_that_reaches_the_leader() {
 
 #[tokio::test]
 async fn a_watch_that_its_gateway_gave_up_goes_on_with_another() {
-    let (first, second) = (Gateway::default(), Gateway::default());
+    let (client, [first, second]) = pair(identity).await;
     let gave_up = Err(Status::unavailable("no leader"));
     first.streams.lock().extend([vec![Ok(change(5)), gave_up], vec![Ok(change(7))]]);
     second.streams.lock().push_back(vec![Ok(change(6))]);
-    let client = Client::connect([first.serve().await, second.serve().await]).await.unwrap();
     let query = WatchQuery { partition_ids: vec![1], after: [(1, 4)].into(), ..WatchQuery::default() };
     let mut watch = client.watch(query).await.unwrap();
-    // After this it is the first one's turn again.
-    client.put("k", "v", None).await.unwrap();
     for position in [5, 6] {
         assert_eq!(watch.next().await.unwrap().position, position);
     }
 }
 
 #[tokio::test]
-async fn watches_of_a_gateway_that_stops_are_shared_among_the_others() {
-    const WATCHES_OF_EACH: usize = 4;
-    let gateways: [Gateway; 3] = Default::default();
-    let [stops, others @ ..] = &gateways;
-    let stopped = |_| vec![Ok(change(5)), Err(Status::unavailable("gateway stops"))];
-    stops.streams.lock().extend((0..WATCHES_OF_EACH).map(stopped));
-    for gateway in others {
-        let changes = |_| vec![Ok(change(5)), Ok(change(6))];
-        gateway.streams.lock().extend((0..2 * WATCHES_OF_EACH).map(changes));
+async fn an_overloaded_gateway_is_left_for_good() {
+    let (client, gateways) = pair(identity).await;
+    let mut details = ErrorDetails::with_error_info("TOO_MANY_IN_FLIGHT", "evenkeel", HashMap::new());
+    details.set_retry_info(Some(Duration::ZERO));
+    gateways[0].failures.lock().push_back(Status::with_error_details(Code::ResourceExhausted, "", details));
+    for _ in 0..4 {
+        client.put("k", "v", None).await.unwrap();
     }
-    let mut addresses = Vec::new();
-    for gateway in &gateways {
-        addresses.push(gateway.serve().await);
-    }
-    let client = Client::connect(addresses).await.unwrap();
-    let query = WatchQuery { partition_ids: vec![1], after: [(1, 4)].into(), ..WatchQuery::default() };
-    let mut watches = Vec::new();
-    for _ in 0..gateways.len() * WATCHES_OF_EACH {
-        watches.push(client.watch(query.clone()).await.unwrap());
-    }
-    for watch in &mut watches {
-        for position in [5, 6] {
-            assert_eq!(watch.next().await.unwrap().position, position);
-        }
-    }
-    let watched = others.each_ref().map(|gateway| gateway.watches.lock().len());
-    assert!(watched.iter().all(|count| *count > WATCHES_OF_EACH), "{watched:?}");
+    assert_eq!(gateways.map(|gateway| gateway.puts.lock().len()), [1, 4]);
 }
 
 #[tokio::test]
 async fn a_gateway_that_refuses_a_watch_is_asked_as_before() {
-    let gateways: [Gateway; 2] = Default::default();
-    let mut addresses = Vec::new();
-    for gateway in &gateways {
-        let gone = Err(refusal(Code::OutOfRange, "no longer kept"));
-        gateway.streams.lock().push_back(vec![Ok(change(5)), gone]);
-        addresses.push(gateway.serve().await);
-    }
-    let client = Client::connect(addresses).await.unwrap();
+    let (client, gateways) = pair(identity).await;
+    let gone = Err(refusal(Code::OutOfRange, "no longer kept"));
+    gateways[0].streams.lock().push_back(vec![Ok(change(5)), gone]);
     let query = WatchQuery { partition_ids: vec![1], after: [(1, 4)].into(), ..WatchQuery::default() };
     let mut watch = client.watch(query).await.unwrap();
     assert_eq!(watch.next().await.unwrap().position, 5);
@@ -236,7 +210,7 @@ async fn a_gateway_that_refuses_a_watch_is_asked_as_before() {
     for _ in &gateways {
         client.put("k", "v", None).await.unwrap();
     }
-    assert_eq!(gateways.each_ref().map(|gateway| gateway.puts.lock().len()), [1, 1]);
+    assert_eq!(gateways.each_ref().map(|gateway| gateway.puts.lock().len()), [2, 0]);
 }
 
 #[tokio::test]
