@@ -5,9 +5,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"math/rand/v2"
 	"path"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -27,10 +27,11 @@ type ring struct {
 	preferred atomic.Int32
 }
 
+// newRing gives each client its own order, so that those of a failed gateway spread over the others.
 func newRing(addresses []string) *ring {
-	r := &ring{addresses: addresses}
-	r.preferred.Store(rand.Int32N(int32(len(addresses))))
-	return r
+	order := slices.Clone(addresses)
+	rand.Shuffle(len(order), func(i, j int) { order[i], order[j] = order[j], order[i] })
+	return &ring{addresses: order}
 }
 
 // failed stops preferring an address, and returns the next.
@@ -48,7 +49,7 @@ type cluster struct {
 	gateways, apis          *ring
 	timeout, attemptTimeout time.Duration
 	credentials             *credentials
-	log                     *slog.Logger
+	log                     logger
 	links                   links
 	requestIDs              requestIDs
 	holdings                holdings
@@ -133,6 +134,7 @@ type call struct {
 	// doubt is nil unless the call writes.
 	doubt        *doubt
 	needsOperate bool
+	isLongPoll   bool
 	header       []string
 	size         int
 
@@ -165,7 +167,10 @@ func (c *cluster) onLink(a attempt, send func(*link) *failure) (f *failure) {
 		if f == nil || f.fromEvenkeel {
 			l.responses.Add(1)
 		}
-		c.links.release(l, f != nil && f.isSilence() && a.timeout >= time.Second && l.responses.Load() == before)
+		if f != nil {
+			f.linkWasSilent = l.responses.Load() == before
+		}
+		c.links.release(l, f != nil && f.isSilence() && a.timeout >= time.Second && f.linkWasSilent)
 	}()
 	return send(l)
 }
@@ -223,8 +228,11 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 		if err := judge.refusal(a, f); err != nil && (d.since == 0 || d.hasFallback && errors.Is(err, ErrTooOld)) {
 			return err
 		}
-		// A caller's cancellation is not the gateway's fault.
 		if err := c.ended(ctx); err != nil && !errors.Is(err, context.DeadlineExceeded) {
+			// Callers that cancel before the attempt's timeout would stay with a silent gateway for ever.
+			if f.linkWasSilent && !call.isLongPoll {
+				r.failed(index)
+			}
 			return gaveUp(call.method, d, nil, "", err)
 		}
 		var pause time.Duration

@@ -48,7 +48,7 @@ func New(opts ...Option) (*Client, error) {
 		timeout:        cfg.timeout,
 		attemptTimeout: cfg.attemptTimeout,
 		credentials:    credentials,
-		log:            cfg.log,
+		log:            newLogger(cfg.log),
 		links:          links{current: map[string]*link{}, open: map[*link]struct{}{}},
 		holdings:       holdings{all: map[*holding]struct{}{}},
 	}

@@ -6,7 +6,6 @@ import (
 	"crypto/x509"
 	"fmt"
 	"io"
-	"log/slog"
 	"os"
 	"path/filepath"
 	"strings"
@@ -34,7 +33,7 @@ type credentials struct {
 	token     *string
 	tokenFile string
 	tls       *TLS
-	log       *slog.Logger
+	log       logger
 
 	mu                sync.Mutex
 	identity          *identity
@@ -42,7 +41,7 @@ type credentials struct {
 }
 
 func newCredentials(cfg *config) (*credentials, error) {
-	c := &credentials{token: cfg.token, tokenFile: absolute(cfg.tokenFile), log: cfg.log, readAt: time.Now()}
+	c := &credentials{token: cfg.token, tokenFile: absolute(cfg.tokenFile), log: newLogger(cfg.log), readAt: time.Now()}
 	if t := cfg.tls; t != nil {
 		c.tls = &TLS{absolute(t.CAFile), absolute(t.CertFile), absolute(t.KeyFile), t.ServerName}
 	}

@@ -15,7 +15,7 @@ type Leadership struct{ *KeyLock }
 // A Leader is the record of an election's key lock.
 type Leader struct {
 	Record
-	// Token is that of the leader's lock, or 0 if it was taken below cluster version 0.5.
+	// Token is that of the leader's lock.
 	Token uint64
 }
 
@@ -48,7 +48,11 @@ func (l *Leadership) Resign(ctx context.Context) error { return l.Unlock(ctx) }
 // Observe yields an election's leader now and after each change, or nil while there is none. It outlasts any outage,
 // and may skip a state that is already over. An error is the last item.
 func (s *Store) Observe(ctx context.Context, key string) iter.Seq2[*Leader, error] {
-	request := func() proto.Message { return &v3.ObserveRequest{Key: []byte(key)} }
+	return s.observe(ctx, &v3.ObserveRequest{Key: []byte(key)})
+}
+
+func (s *Store) observe(ctx context.Context, observed *v3.ObserveRequest) iter.Seq2[*Leader, error] {
+	request := func() proto.Message { return observed }
 	responses := subscribe[v3.ObserveResponse](ctx, s.cluster, subscription{method: v3.Elections_Observe_FullMethodName, request: request})
 	return func(yield func(*Leader, error) bool) {
 		type state struct {

@@ -15,6 +15,8 @@ type failure struct {
 	message string
 	// sent is false if the request certainly did not leave this process.
 	sent bool
+	// linkWasSilent means that no other call on its connection got a response meanwhile.
+	linkWasSilent bool
 
 	// The remaining fields are set only if Evenkeel responded, rather than a proxy or the connection.
 	fromEvenkeel bool

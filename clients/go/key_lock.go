@@ -4,8 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"regexp"
 	"strconv"
 	"time"
+
+	v3 "evenkeel/v3"
 )
 
 // A KeyLock is a lock that is a record. Its writes, to keys of that record's partition, fail with [ErrFenced] once it
@@ -125,7 +128,7 @@ func (s *Session) contend(ctx context.Context, take Op, wait bool, seenHeld *boo
 func (s *Store) awaitVacancy(ctx context.Context, key string) error {
 	observing, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
-	for leader, err := range s.Observe(observing, key) {
+	for leader, err := range s.observe(observing, &v3.ObserveRequest{Key: []byte(key), AnyRecord: true}) {
 		switch {
 		case errors.Is(err, ErrTooOld):
 			// A gateway of release 0.4.0 has no observers.
@@ -148,6 +151,10 @@ type guard struct {
 	isLock bool
 }
 
+// A gateway names an operation only at the start of a message. What follows may quote keys.
+var namedOperation = regexp.MustCompile(`^((?:precondition of )?operation |operations\[)([1-9]\d{0,8})`)
+
+// batch numbers results and errors as the caller does, who knows nothing of the check.
 func (g *guard) batch(ctx context.Context, s *Store, ops []Op) ([]Result, error) {
 	guarded := append([]Op{OpCheck(g.key, IfRevision(g.revision))}, ops...)
 	for i, op := range guarded {
@@ -167,7 +174,14 @@ func (g *guard) batch(ctx context.Context, s *Store, ops []Op) ([]Result, error)
 		return results[1:], nil
 	}
 	var refused *RefusedError
-	if index, ok := failedOperation(err); ok && errors.As(err, &refused) {
+	if !errors.As(err, &refused) {
+		return nil, err
+	}
+	if found := namedOperation.FindStringSubmatch(refused.Message); found != nil {
+		index, _ := strconv.Atoi(found[2])
+		refused.Message = found[1] + strconv.Itoa(index-1) + refused.Message[len(found[0]):]
+	}
+	if index, ok := failedOperation(err); ok {
 		if index == 0 {
 			return nil, refusef("FENCED", "the lock %q has expired or passed on", g.key)
 		}

@@ -6,7 +6,7 @@ import (
 	"fmt"
 )
 
-// A Lock is the grant of a pool with one shard. Write through it, so that a write is refused once the lock has passed on.
+// A Lock is the grant of a pool with one shard. Write through it, so that a write is refused once the lock has ended.
 // Its context ends before anybody else can hold it.
 type Lock struct {
 	*Grant
@@ -54,6 +54,7 @@ func (c *Client) lock(ctx context.Context, name string, wait bool, o *options) (
 		if lock.Grant, err = m.awaitGrant(ctx, granted, wait, seenHeld); err != nil {
 			return nil, &m.holding, err
 		}
+		lock.held = lock.ctx
 		if !o.noFence {
 			err = lock.RaiseFence(ctx)
 		}

@@ -157,7 +157,7 @@ func (ms *membership) poll() {
 		request.AfterRevision = ms.revision
 		m.mu.Unlock()
 		timeout, assignment := assignmentWait+m.cluster.attemptTimeout, new(v1.Assignment)
-		call := &call{method: v1.Pools_AwaitAssignment_FullMethodName, timeout: 2 * timeout, attemptTimeout: timeout}
+		call := &call{method: v1.Pools_AwaitAssignment_FullMethodName, timeout: 2 * timeout, attemptTimeout: timeout, isLongPoll: true}
 		err := m.cluster.invoke(ms.lease, call, request, assignment)
 		if err == nil {
 			failures = 0

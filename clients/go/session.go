@@ -166,7 +166,7 @@ func (s *Session) admit(key string) error {
 	case s.records[key] == nil && len(s.records)+len(s.puts) >= sessionRecordsMax:
 		return invalidf("TOO_MANY_OPERATIONS", "a session has at most %d records: open another", sessionRecordsMax)
 	}
-	return nil
+	return s.store.checkHeld()
 }
 
 // settle repeats a put until it has an outcome, or its record would have expired.

@@ -20,6 +20,15 @@ type Store struct {
 	// raised is set for a grant, and guard for a key lock.
 	raised *raisedFences
 	guard  *guard
+	// held is the context of a pool's lock. Partitions learn of its end only from the next holder.
+	held context.Context
+}
+
+func (s *Store) checkHeld() error {
+	if s.held != nil && s.held.Err() != nil {
+		return refusef("FENCED", "the lock %q has expired or passed on", s.fence.Pool)
+	}
+	return nil
 }
 
 // Put replaces a record and its TTL.
@@ -69,6 +78,9 @@ func (s *Store) do(ctx context.Context, op Op) (Result, error) {
 // Batch applies operations to keys of one partition, all or none, and returns a result for each. An operation sees the
 // effects of those before it. [Client.Colocate] keeps keys in one partition.
 func (s *Store) Batch(ctx context.Context, ops ...Op) ([]Result, error) {
+	if err := s.checkHeld(); err != nil {
+		return nil, err
+	}
 	if s.guard != nil {
 		return s.guard.batch(ctx, s, ops)
 	}

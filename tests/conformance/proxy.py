@@ -5,6 +5,7 @@ encoded again, without compression. Streams then share no state, and one can be 
 """
 
 import asyncio
+import base64
 import math
 import re
 import time
@@ -35,6 +36,21 @@ def grpc_status(code):
     return ((":status", "200"), ("content-type", "application/grpc"), ("grpc-status", str(code)))
 
 
+def overloaded():
+    """A gateway's refusal for lack of capacity."""
+
+    def encode(number, content):
+        return bytes([number << 3 | 2, len(content)]) + content
+
+    def detail(name, content):
+        return encode(3, encode(1, b"type.googleapis.com/google.rpc." + name) + encode(2, content))
+
+    # google.rpc.Status with the code 8, and a delay of one second.
+    status = b"\x08\x08" + detail(b"ErrorInfo", encode(1, b"TOO_MANY_IN_FLIGHT") + encode(2, b"evenkeel"))
+    status += detail(b"RetryInfo", encode(1, b"\x08\x01"))
+    return (*grpc_status(8), ("grpc-status-details-bin", base64.b64encode(status).decode().rstrip("=")))
+
+
 def frame(kind, flags, stream, payload):
     return len(payload).to_bytes(3, "big") + bytes([kind, flags]) + stream.to_bytes(4, "big") + payload
 
@@ -46,7 +62,7 @@ def headers_frame(flags, stream, headers):
 
 @dataclass
 class Fault:
-    """Befalls the responses to requests that contain `marker`, so the gateway has served those."""
+    """Befalls the responses to requests whose path or body contains `marker`, so the gateway has served those."""
 
     marker: bytes
     effect: object
@@ -180,7 +196,7 @@ class Connection:
             return discard(kind, content, self._to_gateway)
         # A fault counts only once it meets a response, because the client may give up an attempt before.
         for fault in self._proxy.faults if exchange and kind == HEADERS and not exchange.has_response else ():
-            if not exchange.fault and fault.times > 0 and fault.marker in exchange.request:
+            if not exchange.fault and fault.times > 0 and fault.marker in exchange.path.encode() + exchange.request:
                 exchange.fault, fault.times = fault, fault.times - 1
         if exchange and kind == HEADERS:
             exchange.has_response = True

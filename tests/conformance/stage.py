@@ -70,7 +70,7 @@ class Stage:
         self.cleanup.callback(proxy.down)
         return proxy
 
-    async def client(self, *gateways, timeout_ms=60_000, token_file=None, fence=None):
+    async def client(self, *gateways, timeout_ms=60_000, token_file=None, fence=None, stateful=None):
         """A client of these addresses, or else of the gateway itself."""
         self.cleanup.push_async_callback(self._close_handles)
         return await self._root.connect(
@@ -79,6 +79,7 @@ class Stage:
             ca_file=self.cluster.ca_file,
             timeout_ms=timeout_ms,
             fence=fence,
+            stateful=stateful,
         )
 
     async def proxied_client(self, **options):

@@ -10,10 +10,10 @@ use super::python::run;
 use super::python_client::{python_with_client, repository};
 
 /// The scenarios that cancel a call, which a blocking client cannot.
-const CANCELLING: usize = 9;
+const CANCELLING: usize = 10;
 
-/// The scenarios with a mirror, a session of several puts, or a client that is closed during a call.
-const BEYOND_THE_COMMAND_LINE: usize = 9;
+/// The scenarios with a mirror, a session of several puts, or a client that is stateful or closed during a call.
+const BEYOND_THE_COMMAND_LINE: usize = 12;
 
 /// `adapter` is a command. It may report `may_skip` scenarios as unsupported.
 async fn conforms(adapter: &[&OsStr], may_skip: usize) {

@@ -258,6 +258,8 @@ async def perform(request, handles, calls):
             call.cancel()
         return None
     if op == "connect":
+        if request.get("stateful"):
+            raise Failure("unsupported", "each call is a process of its own")
         connection = [
             f"--gateway={','.join(request['gateways'])}",
             *flags(request, token_file="--token-file", ca_file="--ca"),

@@ -53,7 +53,7 @@ def given(**options):
 class Operations:
     """Those that open a handle return it."""
 
-    async def connect(_, gateways, token_file, timeout_ms, ca_file=None, fence=None):
+    async def connect(_, gateways, token_file, timeout_ms, ca_file=None, fence=None, **_hints):
         client = evenkeel.aio.Client if IS_ASYNC else evenkeel.Client
         tls = ca_file and evenkeel.Tls(ca_file)
         return client(gateways, tls=tls, token_file=token_file, fence=fence, timeout=seconds(timeout_ms))

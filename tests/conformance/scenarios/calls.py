@@ -1,9 +1,10 @@
 """Gateways, retries and outcomes."""
 
 import asyncio
+import time
 
 from processes import until
-from proxy import DISCONNECT, HOLD, grpc_status, http_status
+from proxy import DISCONNECT, HOLD, grpc_status, http_status, overloaded
 from stage import SHORT_TIMEOUT_MS, persist, scenario, scenario_for
 
 # A bare 12, UNIMPLEMENTED, is how older gateways refuse a method.
@@ -23,6 +24,58 @@ async def dead_and_silent_gateways_are_passed_over(stage):
     for count, order in enumerate([(dead, silent, sound), (silent, sound, dead)], 1):
         client = await stage.client(*(proxy.address for proxy in order))
         assert await client.increment(key=stage.name) == count
+
+
+async def kept_gateway(stage, client, proxies):
+    """The one proxy that several calls in a row go through. On a busy machine, one may time out and move on."""
+    for _ in range(6):
+        key = f"{stage.name}/{time.monotonic_ns()}"
+        for _ in range(2):
+            await client.put(key=key, value="v")
+            await client.get(key=key)
+        used = [proxy for proxy in proxies for exchange in proxy.exchanges if key.encode() in exchange.request]
+        if len(set(used)) == 1:
+            return used[0]
+    raise AssertionError("the calls go to several gateways")
+
+
+@scenario
+async def a_client_keeps_its_gateway_until_that_fails_or_is_overloaded(stage):
+    proxies = [await stage.proxy() for _ in range(3)]
+    client = await stage.client(*(proxy.address for proxy in proxies), stateful=True)
+    for effect in (overloaded(), DISCONNECT):
+        kept = await kept_gateway(stage, client, proxies)
+        fault = kept.inject(stage.name, effect, times=1)
+        await client.get(key=stage.name)
+        fault.end()
+        assert await kept_gateway(stage, client, proxies) is not kept
+
+
+@scenario
+async def clients_pick_their_gateways_at_random(stage):
+    proxies = [await stage.proxy() for _ in range(2)]
+    for _ in range(30):
+        await (await stage.client(*(proxy.address for proxy in proxies))).get(key=stage.name)
+        if all(proxy.exchanges for proxy in proxies):
+            return
+    raise AssertionError("all clients use the same gateway")
+
+
+@scenario
+async def a_caller_with_a_short_timeout_of_its_own_leaves_a_silent_gateway(stage):
+    proxies = [await stage.proxy() for _ in range(2)]
+    client = await stage.client(*(proxy.address for proxy in proxies), stateful=True)
+    kept = await kept_gateway(stage, client, proxies)
+    [other] = set(proxies) - {kept}
+    for proxy in proxies:
+        proxy.inject("impatient", HOLD)
+    for _ in range(20):
+        call = client.get(key="impatient")
+        assert await call.is_pending_after(0.5)
+        await call.cancel()
+        if any(b"impatient" in exchange.request for exchange in other.exchanges):
+            return
+    raise AssertionError("all calls go to the silent gateway")
 
 
 @scenario_for(**LOSSES)

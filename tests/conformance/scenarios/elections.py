@@ -32,6 +32,20 @@ async def observers_follow_leaders_and_their_values(stage):
 
 
 @scenario
+async def a_restored_lock_is_no_leader_and_keeps_candidates_waiting(stage):
+    # A restore writes a lock as an ordinary record.
+    await stage.cluster.put(stage.name, "restored", LONG_TTL_MS)
+    observer = await (await stage.client()).observe(key=stage.name)
+    assert await observer.next() is None
+    client, proxy = await stage.proxied_client()
+    candidate = campaign(client, stage, "a")
+    assert await candidate.is_pending_after(4)
+    assert len(proxy.exchanges) < 10, "the candidate takes the key for free"
+    await stage.cluster.delete(stage.name)
+    assert await observer.next() == {"value": "a", "token": (await candidate).token}
+
+
+@scenario
 async def a_deposed_leader_cannot_proclaim(stage):
     client = await stage.client()
     first = await campaign(client, stage, "a")

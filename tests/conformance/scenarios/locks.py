@@ -56,6 +56,48 @@ async def a_holder_that_is_cut_off_knows_it_and_is_fenced(stage, take):
     assert (await second.get(key=stage.name))["value"] == "first"
 
 
+@scenario
+async def a_pool_lock_that_has_ended_is_fenced_without_a_next_holder(stage):
+    client, proxy = await stage.proxied_client(stateful=True)
+    released, lost = await pool_lock(client, stage.name), await pool_lock(client, f"{stage.name}.lost", TTL_MS)
+    session = await released.session(ttl_ms=LONG_TTL_MS)
+    await session.put(key=stage.name, value="in time")
+    await released.close()
+    await session.put(key=stage.name, value="late").fails("refused", reason="FENCED")
+    await session.close()
+    proxy.down()
+    await until(lost.lost)
+    await proxy.up()
+    for lock in (released, lost):
+        await lock.put(key=stage.name, value="late").fails("refused", reason="FENCED")
+        await lock.increment(key=stage.name).fails("refused", reason="FENCED")
+    assert await stage.cluster.get(stage.name) is None
+
+
+@scenario
+async def a_waiter_that_is_fenced_as_it_acquires_waits_on(stage):
+    client, proxy = await stage.proxied_client()
+    fault = proxy.inject("RaiseFence", HOLD)
+    waiter = pool_lock(client, stage.name, TTL_MS)
+    await fault.struck.wait()
+    proxy.down()
+    holder = await pool_lock(await stage.client(), stage.name)
+    fault.end()
+    await proxy.up()
+    await holder.close()
+    assert (await waiter).token > holder.token
+
+
+@scenario
+async def errors_through_a_key_lock_number_the_callers_operations(stage):
+    await stage.cluster.colocate(stage.name)
+    lock = await key_lock(await stage.client(), f"{stage.name}.lock")
+    await lock.put(key=stage.name, value="text")
+    assert "operation 0:" in (await lock.increment(key=stage.name).fails("refused")).message
+    puts = [{"put": {"key": key, "value": "v"}} for key in (stage.name, stage.name * 1000)]
+    assert "operations[1].key" in (await lock.batch(operations=puts).fails("refused", "other")).message
+
+
 @scenario_for(**LOCKS)
 async def a_lock_has_the_calls_of_its_client(stage, take):
     key = f"{stage.name}.count"

@@ -19,7 +19,9 @@ async def a_session_keeps_its_records_until_it_is_closed(stage, is_old):
     # One round trip for each partition would take longer than the TTL.
     proxy.latency = 0.45
     await outlast_ttl()
-    assert not await session.lost() and await stage.cluster.keys(stage.name) == keys
+    found = await stage.cluster.keys(stage.name)
+    assert not await session.lost(), "no renewal has succeeded in time"
+    assert found == keys, "records have expired early"
     proxy.latency = 0
     await session.close()
     assert await stage.cluster.keys(stage.name) == []
@@ -71,7 +73,9 @@ async def a_put_in_doubt_loses_no_session(stage, is_cancelled):
         await (put.cancel() if is_cancelled else put.fails("unknown"))
     fault.end()
     await outlast_ttl()
-    assert not await session.lost() and await stage.cluster.keys(stage.name) == keys
+    found = await stage.cluster.keys(stage.name)
+    assert not await session.lost(), "no renewal has succeeded in time"
+    assert found == keys, "records have expired early"
 
 
 @scenario

@@ -31,6 +31,9 @@ func perform(ctx context.Context, r request, on any) (any, error) {
 	case *evenkeel.Client:
 		return onClient(ctx, r, on)
 	case *evenkeel.Lock:
+		if r.Op == "session" {
+			return on.NewSession(evenkeel.WithTTL(r.TTL.duration()))
+		}
 		return onStore(ctx, r, &on.Store)
 	case *evenkeel.KeyLock:
 		return onStore(ctx, r, &on.Store)

@@ -87,8 +87,10 @@ class Calls:
         if timeout <= 0 or attempt_timeout <= 0:
             raise ValueError("timeout and attempt_timeout must be above 0 seconds")
         self.settings, self.timeout, self._attempt_timeout = settings, timeout, attempt_timeout
-        # The gateway that responded last.
-        self.preferred = random.randrange(len(settings.addresses))
+        # Each client has its own order, so that those of a failed gateway spread over the others.
+        self._order = random.sample(range(len(settings.addresses)), len(settings.addresses))
+        # The gateway that responded last, and when.
+        self.preferred, self._responded_at = self._order[0], 0.0
         self._old_until: dict[int, float] = {}
 
     def call(
@@ -126,9 +128,9 @@ class Calls:
             attempt = self.attempt(gateway, method, encoded, max(min(max(first_wait, silence), deadline - sent), 0.001))
             if writes and earlier is None:
                 doubt.since = sent
-            result = yield attempt
+            result = yield from self._await(attempt, sent)
             if not isinstance(result, Status):
-                self.preferred = gateway
+                self.preferred, self._responded_at = gateway, now()
                 return response.FromString(result), sent
             status, address = result, self.settings.addresses[gateway]
             if status is CLOSED or status.did_nothing:
@@ -154,6 +156,16 @@ class Calls:
             if now() + pause >= deadline:
                 raise _given_up(status, doubt, f"{method} failed for {timeout:g} s, last at {address}")
             yield pause
+
+    def _await(self, attempt: Attempt, sent: float) -> Steps[bytes | Status]:
+        try:
+            result: bytes | Status = yield attempt
+        except GeneratorExit:
+            # A caller whose own timeout is shorter than the attempt's would stay with a silent gateway for ever.
+            if self._responded_at < sent:
+                self.failed(attempt.gateway)
+            raise
+        return result
 
     def attempt(self, gateway: int, method: str, request: bytes, timeout: float | None) -> Attempt:
         self.settings.reload()
@@ -182,7 +194,7 @@ class Calls:
 
     def failed(self, gateway: int) -> int:
         """Stops preferring a gateway. Returns the next one."""
-        following = (gateway + 1) % len(self.settings.addresses)
+        following = self._order[(self._order.index(gateway) + 1) % len(self._order)]
         if self.preferred == gateway:
             self.preferred = following
         return following

@@ -2,6 +2,7 @@
 
 import copy
 import os
+import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
@@ -33,6 +34,10 @@ from evenkeel.v1 import pools_pb2
 from evenkeel.v1 import records_pb2 as v1
 from evenkeel.v2 import records_pb2 as v2
 from evenkeel.v3 import records_pb2 as v3
+
+_LOCK_ENDED = "the lock has expired or passed on; nothing was written"
+# A gateway names an operation only at the start of a message. What follows may quote keys.
+_OPERATION = re.compile(r"^((?:precondition of )?operation |operations\[)([1-9][0-9]*)")
 
 
 def _consistency(stale: bool) -> v1.Consistency:
@@ -143,6 +148,12 @@ class Operations:
     def __init__(self, calls: Calls, fence: pools_pb2.Fence | None = None) -> None:
         self.calls, self.fence = calls, fence
         self._guard: Guard | None = None
+        # Set for a pool's lock. Partitions learn of its end only from the next holder.
+        self.is_held: Callable[[], bool] | None = None
+
+    def check_held(self) -> None:
+        if self.is_held and not self.is_held():
+            raise errors.Fenced(_LOCK_ENDED, "FENCED")
 
     def guarded(self, guard: Guard) -> "Operations":
         guarded = copy.copy(self)
@@ -150,17 +161,19 @@ class Operations:
         return guarded
 
     def batch(self, operations: Iterable[Operation], timeout: float | None = None) -> Steps[list[Written]]:
+        self.check_held()
         if not (guard := self._guard):
-            return (yield from self._batch(list(operations), timeout))
+            return (yield from self.send(list(operations), timeout))
         try:
             return (
-                yield from self._batch([Check(guard.key, guard.revision), *map(guard.protect, operations)], timeout)
+                yield from self.send([Check(guard.key, guard.revision), *map(guard.protect, operations)], timeout)
             )[1:]
         except errors.Refused as refused:
             if refused.metadata.get("operation") == "0":
-                raise errors.Fenced("the lock has expired or passed on; nothing was written", "FENCED") from None
+                raise errors.Fenced(_LOCK_ENDED, "FENCED") from None
             if "operation" in refused.metadata:
                 refused.metadata["operation"] = str(int(refused.metadata["operation"]) - 1)
+            refused.args = (_OPERATION.sub(lambda found: f"{found[1]}{int(found[2]) - 1}", str(refused)),)
             raise
 
     def increment(self, increment: Increment) -> Steps[int]:
@@ -214,7 +227,8 @@ class Operations:
         found = yield from self.calls.call("v2.Records/Describe", v2.DescribeRequest(), v2.Keyspace)
         return [Colocation(rule.prefix, rule.segments) for rule in found.colocations]
 
-    def _batch(self, operations: list[Operation], timeout: float | None) -> Steps[list[Written]]:
+    def send(self, operations: list[Operation], timeout: float | None) -> Steps[list[Written]]:
+        """A batch with the fence, whatever has become of the locks."""
         batch = Batch(self.calls, self.fence, operations)
         try:
             if _only_reads(operations):

@@ -54,7 +54,7 @@ def in_a_batch(operations: Operations, action: Action, records: list[Held], time
     deadline, rest, changed = now() + timeout, list(records), []
     while rest:
         try:
-            yield from operations.batch([action(held.key, held.revision) for held in rest], deadline - now())
+            yield from operations.send([action(held.key, held.revision) for held in rest], deadline - now())
             break
         except errors.PreconditionFailed as failed:
             changed.append(rest.pop(int(failed.metadata["operation"])))

@@ -91,19 +91,19 @@ class LeaderFeed(Feed[Leader | None]):
 
     _resume_timeout = math.inf
 
-    def __init__(self, calls: Calls, key: bytes) -> None:
+    def __init__(self, calls: Calls, key: bytes, *, any_record: bool = False) -> None:
         super().__init__(calls, "v3.Elections/Observe")
-        self._key = key
+        self._key, self._any_record = key, any_record
         # Empty until the first response.
         self._last: list[Leader | None] = []
 
     def _request(self) -> Message:
-        return elections_pb2.ObserveRequest(key=self._key)
+        return elections_pb2.ObserveRequest(key=self._key, any_record=self._any_record)
 
     def _decode(self, encoded: bytes) -> None:
         response = elections_pb2.ObserveResponse.FromString(encoded)
         record = Record._of(response.leader) if response.HasField("leader") else None
-        leader = Leader(record.value, response.token or None, record) if record else None
+        leader = Leader(record.value, response.token, record) if record else None
         if not response.unchanged and [leader] != self._last:
             self._last = [leader]
             self.pending.append(leader)

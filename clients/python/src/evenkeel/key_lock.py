@@ -128,8 +128,8 @@ class Contender:
 
     def _await_vacancy(self, wait: Wait) -> None:
         """Returns early if the wait is over, or the session closed."""
-        lost, leaders = self._session.lost, Stream(self._gateways, LeaderFeed(self._gateways.calls, self._key))
-        self._leaders = leaders
+        lost = self._session.lost
+        leaders = self._leaders = Stream(self._gateways, LeaderFeed(self._gateways.calls, self._key, any_record=True))
         timer = threading.Timer(wait.at_most(_OBSERVE_SECONDS), leaders.close)
         timer.daemon = True
         timer.start()

@@ -19,7 +19,7 @@ _LEAVE_SECONDS = 0.5
 
 
 class Lock(Grant):
-    """A lock that is held. Write through it, so that a write is refused once the lock has passed on.
+    """A lock that is held. Write through it, so that a write is refused once the lock has ended.
 
     `lost` is set when it is released, or its lease has ended.
     """
@@ -77,8 +77,13 @@ class Lock(Grant):
             grant = self._await_grant(wait)
             super().__init__(self._gateways, grant.pool, grant.shard, grant.token)
             self.lost = grant.lost
+            # A forked child knows nothing of the lease, and relies on the fence.
+            self._operations.is_held = lambda: self.is_held or not self._member._home.is_here
             if fence:
-                self._gateways.run(self._operations.raise_fence(timeout=wait.for_call()))
+                try:
+                    self._gateways.run(self._operations.raise_fence(timeout=wait.for_call()))
+                except errors.Fenced:
+                    self.lost.set()
             if not self.is_held:
                 raise errors.Unavailable("the lease ended before the lock was held; try again")
         except BaseException:

@@ -295,10 +295,10 @@ class Page:
 
 @dataclass(frozen=True)
 class Leader:
-    """Who leads an election. `token` is that of its lock, unless it was taken below cluster version 0.5."""
+    """Who leads an election. `token` is that of its lock."""
 
     value: bytes
-    token: int | None
+    token: int
     record: Record
 
 

@@ -99,6 +99,7 @@ class Session(Reader):
     def _put(self, operation: Put | _TakeLock, timeout: float | None = None) -> Steps[tuple[Written, Batch]]:
         key = to_bytes(operation.key)
         yield from self._await_settled(key)
+        self._operations.check_held()
         with self._changed:
             if self._left() <= 0:
                 raise errors.Fenced("the session is lost or closed; open another", "FENCED")

@@ -30,6 +30,7 @@ final class Call<T> {
   private long attemptTimeout;
   private int bytes;
   private boolean isWrite;
+  private boolean isLongPoll;
   private Doubt doubt = new Doubt();
 
   private long deadline;
@@ -70,6 +71,11 @@ final class Call<T> {
 
   Call<T> carrying(int requestBytes) {
     bytes = requestBytes;
+    return this;
+  }
+
+  Call<T> longPolling() {
+    isLongPoll = true;
     return this;
   }
 
@@ -125,6 +131,7 @@ final class Call<T> {
     assert ended.isSent() : "a lease counts from when its request was sent";
     note(ended, true);
     rotation.preferred = target;
+    rotation.respondedAt = Time.now();
     result.complete(response);
   }
 
@@ -175,6 +182,10 @@ final class Call<T> {
     if (attempt != null && !attempt.isOver()) {
       attempt.cancel();
       note(attempt, true);
+      // Callers that give up before the attempt does would stay with a silent gateway for ever.
+      if (!isLongPoll && rotation.respondedAt < attempt.began) {
+        rotation.failed(target);
+      }
     }
     pause.cancel();
     giveUp(cause);

@@ -13,6 +13,7 @@ final class Expiry {
   private final Loop loop;
   private long deadline = Time.NEVER;
   private Loop.Timer timer = Loop.Timer.NONE;
+  private volatile boolean isReleased;
 
   Expiry(Loop loop) {
     this.loop = loop;
@@ -43,10 +44,20 @@ final class Expiry {
     moveTo(0);
   }
 
+  /** Ends it on its holder's request. That does not undo a loss. */
+  void release() {
+    if (!isOver()) {
+      isReleased = true;
+    }
+    end();
+  }
+
   /** Implements {@link Lease#whenLost}. */
   CompletableFuture<Void> whenOver() {
     var over = new CompletableFuture<Void>();
-    Futures.after(ended, () -> loop.callBack(() -> over.complete(null)));
+    Futures.after(
+        ended,
+        () -> loop.callBack(isReleased ? () -> over.cancel(false) : () -> over.complete(null)));
     return over;
   }
 }

@@ -64,6 +64,7 @@ public final class Grant extends Scope implements Lease {
     return expiry.isOver() || ofMember.isOver();
   }
 
+  /** Completes once the shard has to go, also if its member is closed. */
   @Override
   public CompletableFuture<Void> whenLost() {
     return expiry.whenOver();

@@ -118,7 +118,7 @@ final class Keeper implements Loop.Resource {
   @Override
   public CompletableFuture<Void> release() {
     isClosed = true;
-    expiry.end();
+    expiry.release();
     review();
     return released;
   }
@@ -149,6 +149,7 @@ final class Keeper implements Loop.Resource {
     if (expiry.isOver()) {
       throw new FencedException("the session is lost or closed; open another", "FENCED", Map.of());
     }
+    records.checkHeld();
     if (!held.containsKey(operation.key) && held.size() + writing.size() >= RECORDS_MAX) {
       String message = "a session has at most " + RECORDS_MAX + " records; open another";
       throw new InvalidArgumentException(message, "TOO_MANY_OPERATIONS", Map.of());

@@ -64,7 +64,7 @@ final class KeyAcquisition extends Acquisition<Keeper.Taken> {
 
   /** Completes when another attempt is worthwhile. */
   private CompletableFuture<Void> vacancy() {
-    var leaders = new Subscription<>(records.gateways, Source.leaders(key));
+    var leaders = new Subscription<>(records.gateways, Source.leaders(key, /* anyRecord= */ true));
     leaders.open();
     return untilVacant(leaders, Time.now() + Math.min(left(), OBSERVE_MILLIS))
         .whenComplete((free, error) -> Loop.release(leaders))

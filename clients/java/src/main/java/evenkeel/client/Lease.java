@@ -2,17 +2,14 @@ package evenkeel.client;
 
 import java.util.concurrent.CompletableFuture;
 
-/**
- * Something that the client renews, and that can be lost for good. Releasing it counts as losing
- * it.
- */
+/** Something that the client renews, and that can be lost for good. */
 public interface Lease {
   /**
-   * True before anybody else can hold it. It may turn true at any moment, which is why writes are
-   * fenced.
+   * True before anybody else can hold it, and so also once it is closed. It may turn true at any
+   * moment, which is why writes are fenced.
    */
   boolean isLost();
 
-  /** Completes once {@link #isLost} is true. */
+  /** Completes when it is lost. If it or its client is closed first, the future is cancelled. */
   CompletableFuture<Void> whenLost();
 }

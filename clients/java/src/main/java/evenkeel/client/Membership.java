@@ -164,6 +164,7 @@ final class Membership {
     Call<Assignment> call =
         gateways
             .call(Methods.AWAIT_ASSIGNMENT, request.build())
+            .longPolling()
             .within(2 * timeout)
             .attemptsOf(timeout);
     Futures.on(

@@ -46,10 +46,13 @@ final class PoolAcquisition extends Acquisition<PoolLock> {
                   options.raisesFence
                       ? grant.records.raiseFence(List.of(), callTimeout(), self)
                       : completedFuture(null);
-              return raised.thenApply(
-                  done -> {
+              return raised.handle(
+                  (done, error) -> {
+                    // The next holder may have fenced it by now, which must not end the wait.
                     if (grant.isLost()) {
                       throw leaseEnded();
+                    } else if (error != null) {
+                      throw Futures.cause(error);
                     }
                     return new PoolLock(current, grant);
                   });

@@ -4,14 +4,14 @@ import java.util.concurrent.CompletableFuture;
 
 /**
  * A held lock that is a pool with one shard. Write through it, so that a write is refused once it
- * has passed on.
+ * has ended.
  */
 public final class PoolLock extends Scope implements Lease, Handle {
   private final Worker worker;
   private final Grant grant;
 
   PoolLock(Worker worker, Grant grant) {
-    super(grant.records);
+    super(grant.records.endingWith(grant));
     this.worker = worker;
     this.grant = grant;
   }

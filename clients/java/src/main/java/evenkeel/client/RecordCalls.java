@@ -38,24 +38,42 @@ final class RecordCalls {
   private final @Nullable Raised raised;
   private final @Nullable Guard guard;
 
+  /** A pool's lock. Partitions learn of its end only from the next holder. */
+  private final @Nullable Lease lease;
+
   RecordCalls(Gateways gateways, @Nullable Fence fence) {
-    this(gateways, fence, null, null);
+    this(gateways, fence, null, null, null);
   }
 
   private RecordCalls(
-      Gateways gateways, @Nullable Fence fence, @Nullable Raised raised, @Nullable Guard guard) {
+      Gateways gateways,
+      @Nullable Fence fence,
+      @Nullable Raised raised,
+      @Nullable Guard guard,
+      @Nullable Lease lease) {
     this.gateways = gateways;
     this.fence = fence;
     this.raised = raised;
     this.guard = guard;
+    this.lease = lease;
   }
 
   static RecordCalls ofOwner(Gateways gateways, Fence fence) {
-    return new RecordCalls(gateways, fence, new Raised(), null);
+    return new RecordCalls(gateways, fence, new Raised(), null, null);
   }
 
   RecordCalls guardedBy(Guard lock) {
-    return new RecordCalls(gateways, fence, raised, lock);
+    return new RecordCalls(gateways, fence, raised, lock, lease);
+  }
+
+  RecordCalls endingWith(Lease lock) {
+    return new RecordCalls(gateways, fence, raised, guard, lock);
+  }
+
+  void checkHeld() {
+    if (lease != null && lease.isLost()) {
+      throw Guard.ended();
+    }
   }
 
   CompletableFuture<List<Result>> batch(List<Operation> operations, Caller caller) {
@@ -142,7 +160,10 @@ final class RecordCalls {
 
   private CompletableFuture<List<Result>> send(List<Operation> operations, Caller caller) {
     LongFunction<CompletableFuture<List<Result>>> call =
-        timeout -> Batch.sendOnce(gateways, fence, operations, timeout, caller);
+        timeout -> {
+          checkHeld();
+          return Batch.sendOnce(gateways, fence, operations, timeout, caller);
+        };
     return Batch.onlyReads(operations)
         ? read(call, results -> results.get(0).partition(), caller)
         : gateways.admission.run(caller, call);

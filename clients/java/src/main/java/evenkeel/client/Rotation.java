@@ -1,16 +1,21 @@
 package evenkeel.client;
 
+import java.util.ArrayList;
+import java.util.Collections;
 import java.util.List;
-import java.util.concurrent.ThreadLocalRandom;
 
 /** Addresses that are tried in turn. One stays preferred until it fails. */
 final class Rotation {
   final List<Address> addresses;
   int preferred;
 
+  /** When a call last succeeded. */
+  long respondedAt = -1;
+
+  /** Each client has its own order, so that those of a failed gateway spread over the others. */
   Rotation(List<Address> addresses) {
-    this.addresses = addresses;
-    preferred = ThreadLocalRandom.current().nextInt(addresses.size());
+    this.addresses = new ArrayList<>(addresses);
+    Collections.shuffle(this.addresses);
   }
 
   /** Stops preferring an address, and returns the next one. */

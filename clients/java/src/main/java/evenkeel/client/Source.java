@@ -63,14 +63,14 @@ abstract class Source<M, T> {
     };
   }
 
-  static Source<?, Optional<Leader>> leaders(Bytes key) {
+  static Source<?, Optional<Leader>> leaders(Bytes key, boolean anyRecord) {
     return new Source<ObserveResponse, Optional<Leader>>(Methods.OBSERVE) {
       /** Empty until the first response. */
       private List<Optional<Leader>> last = List.of();
 
       @Override
       MessageLite request() {
-        return ObserveRequest.newBuilder().setKey(key.data).build();
+        return ObserveRequest.newBuilder().setKey(key.data).setAnyRecord(anyRecord).build();
       }
 
       @Override

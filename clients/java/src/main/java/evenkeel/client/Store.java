@@ -165,7 +165,8 @@ public abstract sealed class Store permits Scope, KeyLock {
    * skip a state that is already over. This call does not wait for the cluster.
    */
   public final Feed<Optional<Leader>> observe(String key) {
-    return loop.call(Feed.opening(records.gateways, Source.leaders(Bytes.of(key))));
+    return loop.call(
+        Feed.opening(records.gateways, Source.leaders(Bytes.of(key), /* anyRecord= */ false)));
   }
 
   private Loop.Action<Optional<Entry>> getting(Bytes key, Consistency consistency) {

@@ -115,6 +115,10 @@ final class Worker implements Loop.Resource {
   @Override
   public CompletableFuture<Void> release() {
     isLeaving = true;
+    if (!rejoins) {
+      // The grant of a lock. The work on a shard has to hear of every end.
+      owned().forEach(grant -> grant.expiry.release());
+    }
     joining.cancel(new ClosedException("the member or its client is closed"));
     changed();
     return stopped.exceptionally(reportedByAwait -> null);

@@ -10,6 +10,7 @@ import io.etcd.jetcd.KV;
 import java.lang.management.ManagementFactory;
 import java.time.Duration;
 import java.util.List;
+import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.atomic.LongAdder;
 import java.util.stream.IntStream;
 import java.util.stream.Stream;
@@ -24,8 +25,6 @@ public final class Benchmark {
     void put(String key) throws Exception;
   }
 
-  private static final byte[] VALUE = new byte[256];
-
   private final LongAdder written = new LongAdder();
   private final LongAdder failed = new LongAdder();
   private volatile boolean isOver;
@@ -39,8 +38,7 @@ public final class Benchmark {
     int callers = Integer.parseInt(args[3]);
     if (args[0].equals("evenkeel")) {
       try (var client = Client.builder().gateways(args[1]).build()) {
-        Bytes value = Bytes.of(VALUE);
-        new Benchmark().run(key -> client.put(Bytes.of(key), value), time, callers);
+        new Benchmark().run(key -> client.put(Bytes.of(key), Bytes.of(value())), time, callers);
       }
     } else {
       String[] urls =
@@ -49,15 +47,23 @@ public final class Benchmark {
               .toArray(String[]::new);
       try (var client = io.etcd.jetcd.Client.builder().endpoints(urls).build()) {
         KV records = client.getKVClient();
-        ByteSequence value = ByteSequence.from(VALUE);
         new Benchmark()
             .run(
-                key -> records.put(ByteSequence.from(key, UTF_8), value).get(15, SECONDS),
+                key ->
+                    records
+                        .put(ByteSequence.from(key, UTF_8), ByteSequence.from(value()))
+                        .get(15, SECONDS),
                 time,
                 callers);
       }
     }
     System.exit(0);
+  }
+
+  private static byte[] value() {
+    byte[] value = new byte[256];
+    ThreadLocalRandom.current().nextBytes(value);
+    return value;
   }
 
   private void run(Writer writer, Duration time, int callers) throws InterruptedException {

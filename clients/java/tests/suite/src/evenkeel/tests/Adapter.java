@@ -32,6 +32,7 @@ import evenkeel.client.PoolLock;
 import evenkeel.client.Query;
 import evenkeel.client.RefusedException;
 import evenkeel.client.Result;
+import evenkeel.client.Scope;
 import evenkeel.client.Selector;
 import evenkeel.client.Session;
 import evenkeel.client.Store;
@@ -160,7 +161,7 @@ public final class Adapter {
                       .collect(
                           Collectors.toMap(
                               entry -> entry.key().toString(), entry -> entry.value().toString())));
-      case "session" -> completedFuture(client().session(millis("ttl_ms")));
+      case "session" -> completedFuture(((Scope) on).session(millis("ttl_ms")));
       case "lock" -> client().lockAsync(text("name"), lockOptions());
       case "lock_key" -> client().lockKeyAsync(bytes("key"), lockOptions());
       case "campaign" -> client().campaignAsync(text("key"), bytes("value"), lockOptions());

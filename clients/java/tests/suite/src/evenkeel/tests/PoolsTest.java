@@ -1,5 +1,6 @@
 package evenkeel.tests;
 
+import static org.junit.jupiter.api.Assertions.assertDoesNotThrow;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertInstanceOf;
 import static org.junit.jupiter.api.Assertions.assertThrows;
@@ -9,6 +10,8 @@ import evenkeel.client.Client;
 import evenkeel.client.EvenkeelException;
 import evenkeel.client.FencedException;
 import evenkeel.client.Grant;
+import evenkeel.client.Handle;
+import evenkeel.client.Lease;
 import evenkeel.client.LockOptions;
 import evenkeel.client.Member;
 import evenkeel.client.MemberOptions;
@@ -20,6 +23,7 @@ import java.io.IOException;
 import java.time.Duration;
 import java.util.List;
 import java.util.Optional;
+import java.util.concurrent.CancellationException;
 import java.util.concurrent.CountDownLatch;
 import org.junit.jupiter.api.Test;
 
@@ -98,9 +102,26 @@ class PoolsTest {
       Cluster.until(() -> isHeld(client, "reading"));
       first.close();
       PoolLock second = client.lock("reading", options);
-      first.put("reading/state", "late");
-      assertEquals(Bytes.of("late"), second.get("reading/state").orElseThrow().value());
-      assertThrows(FencedException.class, () -> first.put("reading/state", "too late"));
+      try (Client job = Cluster.shared().client().fence(first.fence()).build()) {
+        job.put("reading/state", "late");
+        assertEquals(Bytes.of("late"), second.get("reading/state").orElseThrow().value());
+        assertThrows(FencedException.class, () -> job.put("reading/state", "too late"));
+      }
+    }
+  }
+
+  @Test
+  void onlyALossCompletesWhenLost() throws Exception {
+    try (Client client = Cluster.shared().client().build()) {
+      assertClosingIsNoLoss(client.session(Duration.ofMinutes(5)));
+      assertClosingIsNoLoss(client.lockKey("orderly", ThreadsTest.LONG));
+      assertClosingIsNoLoss(client.lock("orderly", ThreadsTest.LONG));
+      PoolLock evicted = client.lock("evicted", ThreadsTest.LONG);
+      String holder = client.pool("evicted").owner(0).orElseThrow().id();
+      Cluster.shared().evenkeel("pools evict evicted " + holder);
+      evicted.whenLost().join();
+      evicted.close();
+      assertDoesNotThrow(evicted.whenLost()::join);
     }
   }
 
@@ -120,6 +141,12 @@ class PoolsTest {
       cluster.evenkeel("pause");
       assertEquals("PAUSED", assertThrows(RefusedException.class, client::rebalance).reason());
     }
+  }
+
+  private static <L extends Lease & Handle> void assertClosingIsNoLoss(L lease) {
+    var lost = lease.whenLost();
+    lease.close();
+    assertThrows(CancellationException.class, lost::join);
   }
 
   private static boolean isHeld(Client client, String lock) {

@@ -225,7 +225,7 @@ class ThreadsTest {
       proxy.dropResponses(true);
       // Releasing would go on for the five minutes of the TTL.
       client.close();
-      held.forEach(lease -> lease.whenLost().join());
+      held.forEach(lease -> assertTrue(lease.isLost()));
       assertInstanceOf(
           ClosedException.class, assertThrows(ExecutionException.class, waiter::get).getCause());
       assertThrows(ClosedException.class, () -> client.get("outage"));
