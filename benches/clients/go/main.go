@@ -10,6 +10,7 @@ import (
 	"context"
 	"fmt"
 	"log"
+	"math/rand/v2"
 	"os"
 	"runtime"
 	"strconv"
@@ -23,6 +24,8 @@ import (
 )
 
 const usage = "usage: benchmark evenkeel|etcd ADDRESSES SECONDS CALLERS"
+
+const valueBytes = 256
 
 func main() {
 	if len(os.Args) != 5 {
@@ -55,15 +58,22 @@ func main() {
 }
 
 func connect(system string, addresses []string) (put func(ctx context.Context, key string) error, err error) {
-	text := strings.Repeat("x", 256)
+	// Values are random parts of this, so they do not compress.
+	noise := make([]byte, 1<<20)
+	for i := range noise {
+		noise[i] = byte(rand.Uint32())
+	}
+	value := func() []byte { return noise[rand.N(len(noise)-valueBytes):][:valueBytes] }
 	switch system {
 	case "evenkeel":
-		value := []byte(text)
 		client, err := evenkeel.New(evenkeel.WithGateways(addresses...))
-		return func(ctx context.Context, key string) error { _, err := client.Put(ctx, key, value); return err }, err
+		return func(ctx context.Context, key string) error { _, err := client.Put(ctx, key, value()); return err }, err
 	case "etcd":
 		client, err := etcd.New(etcd.Config{Endpoints: addresses})
-		return func(ctx context.Context, key string) error { _, err := client.Put(ctx, key, text); return err }, err
+		return func(ctx context.Context, key string) error {
+			_, err := client.Put(ctx, key, string(value()))
+			return err
+		}, err
 	}
 	return nil, fmt.Errorf("%q: %s", system, usage)
 }
