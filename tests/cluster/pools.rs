@@ -265,12 +265,14 @@ async fn many_members_keep_their_shards_through_a_rolling_restart() {
     for gateway in [1, 0] {
         cluster.gateways[gateway].signal(Signal::TERM);
         assert!(cluster.gateways[gateway].ended().await.success());
-        cluster.gateways[gateway].restart();
-        wait_until("heartbeats to return", async || {
-            let written = cluster.scrape_gateway(gateway).await?.sum("evenkeel_pool_heartbeats_total", &[]);
+        wait_until("heartbeats at the other gateway", async || {
+            let written =
+                cluster.scrape_gateway(1 - gateway).await?.sum("evenkeel_pool_heartbeats_total", &[]);
             if written > 0.0 { Ok(()) } else { Err("none yet".to_owned()) }
         })
         .await;
+        cluster.gateways[gateway].restart();
+        cluster.wait_for_gateway(gateway, "the cluster version", |view| view.cluster_version == "0.5").await;
     }
     let after = http(Method::GET, &pool).await.unwrap().json();
     assert_eq!(members.iter().map(Member::rejoins).sum::<u64>(), 0);
