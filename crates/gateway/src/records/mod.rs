@@ -14,6 +14,7 @@ mod fences;
 mod grpc_v1;
 pub(crate) mod grpc_v2;
 mod grpc_v3;
+mod leader_changes;
 mod list;
 pub(crate) mod misplaced;
 mod old_backups;

@@ -14,20 +14,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_cluster::topology::{SeenLeader, SharedTopology};
+use evenkeel_cluster::topology::SeenLeader;
 use evenkeel_protocol::internal::v1::{BrokerWatchRequest, BrokerWatchResponse, broker_watch_response};
 use evenkeel_protocol::v1::watch_event;
 use evenkeel_protocol::v2::WatchResponse;
 use evenkeel_protocol::{ClusterUuid, NodeId, PartitionId};
 use evenkeel_server::http::MemoryPermit;
 use evenkeel_transport::Connection;
-use tokio::sync::watch as published;
 use tokio::time::{Instant, timeout};
 
 use super::cluster_identity::{check_cluster, set_revision};
 use super::reads::retry_reason_of_status;
 use super::replay::{Next, Replay, RetryReason};
-use super::router::{Router, leader_replaced};
+use super::router::Router;
 use crate::admission::watch_allowance::WatchAllowance;
 use crate::links::broker_watch::BrokerWatch;
 use crate::refusals::Refusal;
@@ -56,7 +55,6 @@ struct OpenWatch {
 
 pub(super) struct PartitionWatch {
     router: Arc<Router>,
-    topology: published::Receiver<SharedTopology>,
     /// The client's connection.
     connection: Arc<Connection>,
     partition: PartitionId,
@@ -89,7 +87,6 @@ impl PartitionWatch {
     ) -> Self {
         Self {
             router: Arc::clone(router),
-            topology: router.topology.clone(),
             connection: Arc::clone(connection),
             partition,
             prefix,
@@ -127,7 +124,7 @@ impl PartitionWatch {
                 continue;
             };
             let node = open.node;
-            let message = open.receive(&mut self.topology, self.partition).await?;
+            let message = open.receive(&self.router, self.partition).await?;
             let reason = match message.result {
                 Some(R::Changes(changes)) => {
                     let goes_on = std::mem::replace(&mut open.served, true);
@@ -159,7 +156,7 @@ impl PartitionWatch {
             self.cluster = self.router.cluster_uuid();
             return Ok(());
         };
-        check_cluster(&self.topology, theirs, Instant::now() + UNWATCHABLE_MAX).await
+        check_cluster(&self.router.topology, theirs, Instant::now() + UNWATCHABLE_MAX).await
     }
 
     /// Prepares for what follows these changes, which may take a new stream. `next_bytes` is the size of a
@@ -204,7 +201,7 @@ impl PartitionWatch {
         unwatched_since: Instant,
     ) -> Result<(), Refusal> {
         if self.after.is_none() && unwatched_since.elapsed() >= LEADERLESS_START {
-            let topology = self.topology.borrow();
+            let topology = self.router.topology.borrow();
             let replicas = topology.brokers.iter().filter_map(|broker| broker.replica(self.partition));
             self.after = replicas.map(|replica| replica.indices.applied).max().filter(|applied| *applied > 0);
         }
@@ -226,7 +223,7 @@ impl PartitionWatch {
     /// were written, while a leader that it does not reach may be taking writes. A client that has not been
     /// sent any position here waits: if there is no leader at all, watches must not move on all the time.
     fn may_be_cut_off(&self) -> bool {
-        let topology = self.topology.borrow();
+        let topology = self.router.topology.borrow();
         self.has_reported
             && topology.group(self.partition).is_some_and(|group| group.may_have_unseen_leader())
     }
@@ -275,13 +272,21 @@ impl OpenWatch {
     /// leader would never report.
     async fn receive(
         &mut self,
-        topology: &mut published::Receiver<SharedTopology>,
+        router: &Router,
         partition: PartitionId,
     ) -> Result<BrokerWatchResponse, Refusal> {
+        let replaced = async {
+            let mut changes = router.leader_changes.clone();
+            let is_replaced = |(): &()| {
+                let view = router.topology.borrow();
+                view.partition(partition).is_some_and(|view| view.is_led_by_other(self.node, self.seen))
+            };
+            changes.wait_for(is_replaced).await.is_ok()
+        };
         let received = tokio::select! {
             biased;
             received = self.changes.message() => received,
-            () = leader_replaced(topology, partition, self.node, self.seen) => Ok(None),
+            true = replaced => Ok(None),
         };
         match received {
             Ok(message) => Ok(message.unwrap_or_default()),
@@ -294,6 +299,7 @@ impl OpenWatch {
 mod tests {
     use evenkeel_cluster::topology::{ReplicaView, Topology};
     use evenkeel_protocol::v1::{Health, Role};
+    use tokio::sync::watch as published;
 
     use super::*;
     use crate::records::reads::tests::{contacts, led_by};
