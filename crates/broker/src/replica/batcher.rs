@@ -239,7 +239,9 @@ mod tests {
 
     #[test]
     fn only_a_batch_that_can_grow_waits() {
-        for (count, bytes, may_wait) in [(1, 1, true), (BATCH_WRITES_MAX, 1, false), (1, BATCH_BYTES_MAX, false)] {
+        for (count, bytes, may_wait) in
+            [(1, 1, true), (BATCH_WRITES_MAX, 1, false), (1, BATCH_BYTES_MAX, false)]
+        {
             let batcher = Batcher::default();
             batcher.add((), count, bytes);
             assert_eq!(batcher.may_wait(), may_wait, "{count} {bytes}");

@@ -14,7 +14,6 @@ use super::rounds::Rounds;
 use super::spans::LeaderSpans;
 use super::writes::unknown_outcome;
 use super::{Replica, WriteResponse, refused};
-use crate::clock;
 
 /// The error for writes that a stalled leader abandons.
 const ABANDONED: &str = "no majority of the partition's replicas accepts entries from its leader; the write may still take effect";
