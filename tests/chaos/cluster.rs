@@ -89,6 +89,18 @@ impl Cluster {
         }
     }
 
+    pub fn check_that_none_logged_an_error(&self) {
+        for process in &self.processes {
+            let log = process.log();
+            assert_eq!(
+                log.lines().find(|line| line.contains("ERROR")),
+                None,
+                "in the log of {}",
+                process.name
+            );
+        }
+    }
+
     /// Waits until every gateway finds the cluster healthy. All processes must keep running.
     pub async fn wait_until_healthy(&mut self) {
         wait_until("a healthy cluster", async || {

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use evenkeel_harness::{Process, set};
 
 use super::network::End;
+use super::selection;
 use super::shape::{PARTITIONS, Shape};
 use super::site::{BROKER_PORT, CLUSTER, address, run_in};
 
@@ -66,7 +67,9 @@ pub async fn install(shape: &Shape, folder: &Path) {
         }
     }
     // Clients get the next CA first, as the command says. The operator brings it to the machines during the round.
-    run_in(folder, &format!("tls renew {CLUSTER} --new-ca")).await.output().unwrap();
+    if selection::includes("replace the CA") {
+        run_in(folder, &format!("tls renew {CLUSTER} --new-ca")).await.output().unwrap();
+    }
 }
 
 fn gateway_config(shape: &Shape, folder: &Path) -> toml::Table {

@@ -13,7 +13,7 @@ use super::shape::PARTITIONS;
 use super::site::Site;
 use super::steps::Step;
 use super::threads::Threads;
-use super::workloads::{WORKLOADS, registers};
+use super::workloads::{self, registers};
 
 pub struct Load {
     site: Site,
@@ -25,7 +25,7 @@ impl Load {
     /// Returns once every workload is under way.
     pub async fn start(site: &Site) -> Self {
         let mut load = Self { site: site.clone(), shared: Arc::default(), threads: Threads::new() };
-        for workload in WORKLOADS {
+        for workload in workloads::selected() {
             let caller = Caller::new(site, workload.name, &load.shared);
             load.threads.spawn(workload.name, move || (workload.run)(caller));
         }
@@ -43,7 +43,7 @@ impl Load {
         wait_until("every workload to make progress", async || {
             self.check();
             let recorded = self.shared.recorded.lock();
-            match WORKLOADS.iter().find(|workload| !recorded.progressed.contains(workload.name)) {
+            match workloads::selected().find(|workload| !recorded.progressed.contains(workload.name)) {
                 Some(workload) => Err(format!("{:?} makes none", workload.name)),
                 None => Ok(()),
             }

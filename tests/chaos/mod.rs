@@ -1,8 +1,8 @@
 //! Fault injection on an installed cluster of real processes, with virtual networks and disks.
 //!
 //! A seed picks the cluster's [`shape`]. All [`workloads`] run at once, and the [`operator`] acts, while the
-//! [`nemesis`] injects [`faults`]. A [`round`] ends with [`checks`] and one of the [`disasters`]. Other rounds cut
-//! the [`power`] of all brokers. A workload, an action, a fault or a disaster is one entry in its module's table.
+//! [`nemesis`] injects [`faults`]. A [`round`] ends with one of the [`drills`], [`checks`] and one of the
+//! [`disasters`]. Other rounds cut the [`power`] of all brokers. Each of these is one entry in its module's table.
 //!
 //! ```sh
 //! cargo full --test e2e chaos:: -- --include-ignored --nocapture                    # a short round of each kind
@@ -19,6 +19,7 @@ mod cluster;
 mod delay_line;
 mod disasters;
 mod disk;
+mod drills;
 mod faults;
 mod findings;
 mod installation;
@@ -29,6 +30,7 @@ mod operator;
 mod power;
 mod remedies;
 mod round;
+mod selection;
 mod shape;
 mod site;
 mod steps;

@@ -80,8 +80,13 @@ impl Iterator for Schedule {
 
 #[test]
 fn a_schedule_is_deterministic_and_covers_every_fault() {
-    let shape =
-        Shape { replication_factor: 3, separate_gateway: true, snapshot_after: Some(1), ..Shape::of(0) };
+    let shape = Shape {
+        spares: 2,
+        replication_factor: 3,
+        separate_gateway: true,
+        snapshot_after: Some(1),
+        ..Shape::of(0)
+    };
     let of = |seed| Schedule::new(seed, shape, "").take(3 * FAULTS.len());
     let printed = |seed| of(seed).map(|event| event.to_string()).collect::<Vec<_>>();
     assert_eq!(printed(7), printed(7));

@@ -12,12 +12,15 @@ use super::installation::config_file;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Advice to give up data holds "unless the brokers are just starting", so it must last this long.
 const STARTING: Duration = Duration::from_secs(2);
+const BETWEEN_STEPS: Duration = Duration::from_secs(5);
 
 /// Whether the operator follows advice that discards data.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Losses {
     Refused,
     Accepted,
+    /// For some partitions at a time, with a pause in between.
+    AcceptedInSteps,
 }
 
 /// Fails if the remedies do not cure the cluster. Afterwards it starts the machines that health does not miss.
@@ -34,8 +37,8 @@ pub async fn follow(cluster: &mut Cluster, losses: Losses) {
         }
         // The first may only ask for patience.
         health.problems.iter().for_each(|problem| apply_harmless(cluster, problem));
-        if losses == Losses::Accepted && advised.1.elapsed() >= STARTING {
-            discard(cluster, &problem.fix).await?;
+        if losses != Losses::Refused && advised.1.elapsed() >= STARTING {
+            discard(cluster, &problem.fix, losses).await?;
             advised.0.clear();
         }
         sleep(POLL_INTERVAL).await;
@@ -57,7 +60,7 @@ fn apply_harmless(cluster: &mut Cluster, Finding { kind, what, fix, .. }: &Findi
     full.into_iter().for_each(|broker| cluster.disks[broker].free());
 }
 
-async fn discard(cluster: &mut Cluster, fix: &str) -> Result<(), String> {
+async fn discard(cluster: &mut Cluster, fix: &str, losses: Losses) -> Result<(), String> {
     let Some(command) = command_in(fix) else { return Ok(()) };
     if command.starts_with("broker rebuild") {
         for broker in numbers_after("stop broker ", fix) {
@@ -68,8 +71,13 @@ async fn discard(cluster: &mut Cluster, fix: &str) -> Result<(), String> {
             rebuilt.output()?;
         }
     } else if command.starts_with("cluster accept-loss") {
+        let first_step = command.split_once(',').filter(|_| losses == Losses::AcceptedInSteps);
+        let command = first_step.map_or(command, |(first, _)| first);
         println!("          {command}");
         cluster.site.cli(&format!("{command} --yes")).await.output()?;
+        if first_step.is_some() {
+            sleep(BETWEEN_STEPS).await;
+        }
     }
     Ok(())
 }
@@ -80,7 +88,7 @@ pub fn command_in(text: &str) -> Option<&str> {
 }
 
 /// The list of numbers, such as `1, 2`, that follows a phrase.
-fn numbers_after(phrase: &str, text: &str) -> Vec<usize> {
+pub fn numbers_after(phrase: &str, text: &str) -> Vec<usize> {
     let rest = text.split_once(phrase).map_or("", |(_, rest)| rest);
     let list = rest.split(|c: char| !c.is_ascii_digit() && !", ".contains(c)).next().unwrap_or_default();
     list.split(',').filter_map(|number| number.trim().parse().ok()).collect()

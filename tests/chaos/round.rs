@@ -8,13 +8,13 @@ use tokio::time::sleep;
 
 use super::checks::{balance, cuts, planned_work, replicas};
 use super::cluster::Cluster;
-use super::disasters;
 use super::findings::Findings;
 use super::load::Load;
 use super::nemesis::{Event, Schedule};
 use super::operator::Operator;
 use super::steps::now_unix_ms;
 use super::threads::Threads;
+use super::{disasters, drills, selection};
 
 /// A recovery that takes longer than this is worth a line of output.
 const SETTLED_SOON: Duration = Duration::from_secs(4);
@@ -26,7 +26,7 @@ const FOLLOWER_KILLED_EVERY: u32 = 3;
 pub struct Round {
     actions: Threads,
     load: Load,
-    follower: Process,
+    follower: Option<Process>,
     operator: Arc<Operator>,
     pub cluster: Cluster,
     pub findings: Findings,
@@ -36,9 +36,14 @@ pub struct Round {
 
 /// Runs for about this long, whatever the seed brings. Panics if a guarantee is broken.
 pub async fn run(cluster: Cluster, seed: u64, length: Duration) -> Findings {
+    if !cluster.shape.is_small() && selection::includes("first start") {
+        cluster.check_that_none_logged_an_error();
+    }
     let mut round = Round::begin(cluster, seed).await;
-    round.log("planned work");
-    planned_work::check(&mut round.cluster, &mut round.load, &round.operator, seed).await;
+    if selection::includes("planned work") {
+        round.log("planned work");
+        planned_work::check(&mut round.cluster, &mut round.load, &round.operator, seed).await;
+    }
     round.start_operator();
     let wanted = std::env::var("CHAOS_FAULTS").unwrap_or_default();
     for event in Schedule::new(seed, round.cluster.shape, &wanted) {
@@ -58,7 +63,7 @@ impl Round {
     /// Starts the workloads.
     pub async fn begin(cluster: Cluster, seed: u64) -> Self {
         let operator = Operator::new(&cluster.site).await;
-        let follower = cuts::start_follower(&cluster.site);
+        let follower = selection::includes("cuts").then(|| cuts::start_follower(&cluster.site));
         let load = Load::start(&cluster.site).await;
         let (actions, findings, began) = (Threads::new(), Findings::default(), Instant::now());
         Self { actions, load, follower, operator, cluster, findings, seed, began }
@@ -82,12 +87,15 @@ impl Round {
         self.log(event);
         let began = Instant::now();
         (fault.inject)(&mut self.cluster, *draw).await;
+        self.load.check();
         self.settle().await;
         self.findings.faults += 1;
-        if self.findings.faults.is_multiple_of(FOLLOWER_KILLED_EVERY) {
-            self.log("kill -9 the backup's follower");
-            self.follower.kill();
-            self.follower.restart();
+        if self.findings.faults.is_multiple_of(FOLLOWER_KILLED_EVERY)
+            && let Some(follower) = &mut self.follower
+        {
+            log(self.began, "kill -9 the backup's follower");
+            follower.kill();
+            follower.restart();
         }
 
         let Some(category) = fault.category else { return };
@@ -114,7 +122,9 @@ impl Round {
         let written = began.elapsed();
         self.cluster.wait_until_caught_up().await;
         self.actions.check();
-        assert!(self.follower.is_running(), "the follower has ended:\n{}", self.follower.log_tail());
+        if let Some(follower) = &mut self.follower {
+            assert!(follower.is_running(), "the follower has ended:\n{}", follower.log_tail());
+        }
         if began.elapsed() > SETTLED_SOON {
             let [healthy, written, caught_up] =
                 [healthy, written, began.elapsed()].map(|time| time.as_millis());
@@ -131,14 +141,17 @@ impl Round {
         let Self { actions, load, follower, operator, mut cluster, mut findings, seed, began } = self;
         findings.changes = operator.finish(actions).await;
         log(began, "the operator has finished");
+        drills::hold(&mut cluster, seed).await;
         let (programs, ended_unix_ms) = (load.finish(&mut findings).await, now_unix_ms());
         log(began, "the workloads have finished");
         balance::check(&mut cluster, seed).await;
         replicas::check(&cluster).await;
         log(began, "leaders are home, and replicas equal");
-        cuts::check(&cluster.site, &programs, ended_unix_ms, seed).await;
-        drop(follower);
-        log(began, "cuts are states that the cluster had");
+        if let Some(follower) = follower {
+            cuts::check(&cluster.site, &programs, ended_unix_ms, seed).await;
+            drop(follower);
+            log(began, "cuts are states that the cluster had");
+        }
         (cluster, findings)
     }
 }

@@ -62,7 +62,7 @@ impl Shape {
         self.zoned.then_some(broker % ZONES)
     }
 
-    /// Whether it is the usual cluster, on which a round ends soonest.
+    /// Whether it is the usual cluster, on which a round ends soonest. It is spared the longest faults.
     pub fn is_small(&self) -> bool {
         (self.brokers(), self.replication_factor, self.distant) == (4, 3, None)
     }

@@ -9,7 +9,7 @@ use evenkeel_api::health::Assessment;
 use evenkeel_client::{Client, ClientTls, ListQuery, Options, Token};
 use evenkeel_harness::{shell, wait_until};
 use evenkeel_protocol::v1::{Record, TopologyResponse};
-use futures::future::try_join_all;
+use futures::future::join_all;
 use serde::de::DeserializeOwned;
 
 use super::network::End;
@@ -153,7 +153,9 @@ impl Site {
     }
 
     pub async fn healthy_everywhere(&self) -> Result<(), String> {
-        try_join_all((0..self.shape.machines()).map(|machine| self.healthy_at(machine))).await.map(drop)
+        // A cancelled request would cost its gateway a TLS handshake at every poll.
+        let verdicts = join_all((0..self.shape.machines()).map(|machine| self.healthy_at(machine))).await;
+        verdicts.into_iter().try_for_each(|verdict| verdict.map(drop))
     }
 
     pub async fn topology(&self, machine: usize) -> Result<TopologyResponse, String> {

@@ -1,10 +1,11 @@
 //! Faults of disks.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use evenkeel_harness::wait_until;
+use evenkeel_harness::{Process, holders, wait_until};
 use rand::rngs::StdRng;
-use rand::seq::IndexedRandom;
+use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
 use tokio::time::sleep;
 
@@ -16,6 +17,15 @@ use crate::chaos::remedies::{self, Losses, command_in};
 
 /// Bytes at the start of a segment that are left alone: they say which file it is, not what it holds.
 const SEGMENT_HEADER_BYTES: usize = 64;
+/// Long enough for a failover and some writes.
+const WRITING: Duration = Duration::from_secs(3);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Reverted {
+    Directory,
+    /// As if a copy had missed the end of the WAL.
+    Wal,
+}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Segment {
@@ -58,6 +68,39 @@ pub async fn revert(cluster: &mut Cluster, Draw { broker, lasts, .. }: Draw) {
     cluster.disks[broker].empty();
     run(&["mv", &copy, &data]).unwrap();
     cluster.start_machine(broker);
+}
+
+/// For a while, the only majority of partition 1 is the copy and the replicas that have missed the last writes.
+pub async fn revert_among_laggards(cluster: &mut Cluster, draw: Draw, reverted: Reverted) {
+    let mut brokers: Vec<usize> = holders(&cluster.map().await, 1).iter().map(|id| *id as usize).collect();
+    brokers.shuffle(&mut StdRng::seed_from_u64(draw.seed));
+    let victim = brokers.pop().unwrap();
+    let (laggards, newest) = brokers.split_at(brokers.len() / 2);
+    let mut data = cluster.disks[victim].data_directory();
+    data.extend((reverted == Reverted::Wal).then_some("log"));
+    let [data, copy] = [data, cluster.site.folder.join("old-copy")].map(|path| path.display().to_string());
+    cluster.stop_machine(victim).await;
+    run(&["cp", "--archive", &data, &copy]).unwrap();
+    cluster.start_machine(victim);
+    cluster.wait_until_healthy().await;
+    sleep(WRITING).await;
+    laggards.iter().for_each(|broker| cluster.processes[*broker].kill());
+    sleep(WRITING).await;
+    cluster.processes.iter_mut().for_each(Process::kill);
+    std::fs::remove_dir_all(&data).unwrap();
+    run(&["mv", &copy, &data]).unwrap();
+    for machine in (0..cluster.shape.machines()).filter(|machine| !newest.contains(machine)) {
+        cluster.start_machine(machine);
+    }
+    if reverted == Reverted::Wal {
+        cluster.processes[victim].expect_exit();
+    }
+    sleep(draw.lasts).await;
+    // A broker may also refuse an incomplete copy.
+    if reverted == Reverted::Wal && !cluster.processes[victim].is_running() {
+        cluster.disks[victim].empty();
+    }
+    cluster.start_all();
 }
 
 /// The WAL's segments, the active one last.

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
 
+pub use self::packets::OVER_RATE;
 use super::cluster::Cluster;
 use super::findings::Category;
 use super::shape::Shape;
@@ -215,5 +216,21 @@ pub static FAULTS: &[Fault] = &[
         lasts_ms: BRIEF,
         category: None,
         inject: |cluster, draw| Box::pin(disks::revert(cluster, draw)),
+    },
+    Fault {
+        name: "a reverted machine returns before those with the newest writes",
+        suits: |shape| shape.is_redundant() && !shape.is_small(),
+        lasts_ms: LASTING,
+        category: None,
+        inject: |cluster, draw| {
+            Box::pin(disks::revert_among_laggards(cluster, draw, disks::Reverted::Directory))
+        },
+    },
+    Fault {
+        name: "an incomplete copy returns before those with the newest writes",
+        suits: |shape| shape.is_redundant() && !shape.is_small(),
+        lasts_ms: LASTING,
+        category: None,
+        inject: |cluster, draw| Box::pin(disks::revert_among_laggards(cluster, draw, disks::Reverted::Wal)),
     },
 ];

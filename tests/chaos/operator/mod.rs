@@ -19,6 +19,7 @@ use rand::{Rng, SeedableRng};
 use tokio::time::{Instant, sleep};
 
 pub use self::leaders::undrain_all;
+use super::selection;
 use super::shape::Shape;
 use super::site::Site;
 use super::threads::Threads;
@@ -125,7 +126,7 @@ impl Operator {
     }
 
     pub fn actions(&self) -> impl Iterator<Item = &'static Action> {
-        ACTIONS.iter().filter(|action| (action.suits)(&self.site.shape))
+        ACTIONS.iter().filter(|action| (action.suits)(&self.site.shape) && selection::includes(action.name))
     }
 
     pub fn start(self: &Arc<Self>, seed: u64) -> Threads {

@@ -18,6 +18,7 @@ mod watchers;
 use futures::future::LocalBoxFuture;
 
 use super::caller::Caller;
+use super::selection;
 
 pub struct Workload {
     pub name: &'static str,
@@ -25,7 +26,11 @@ pub struct Workload {
     pub run: fn(Caller) -> LocalBoxFuture<'static, ()>,
 }
 
-pub static WORKLOADS: &[Workload] = &[
+pub fn selected() -> impl Iterator<Item = &'static Workload> {
+    WORKLOADS.iter().filter(|workload| selection::includes(workload.name))
+}
+
+static WORKLOADS: &[Workload] = &[
     Workload { name: "registers over gRPC", run: |caller| Box::pin(registers::over_grpc(caller)) },
     Workload { name: "registers over HTTP", run: |caller| Box::pin(registers::over_http(caller)) },
     Workload { name: "probes", run: |caller| Box::pin(registers::probes(caller)) },
