@@ -37,13 +37,22 @@ impl Outcomes {
             Ok(_) if self.has_timeouts.load(Ordering::Relaxed) => self.timeouts.lock().answered(request),
             Err(
                 Refusal::Unavailable { .. } | Refusal::OutcomeUnknown { .. } | Refusal::ReadTimedOut { .. },
-            ) if partition != SYSTEM_GROUP => {
-                let topology = self.topology.borrow().clone();
-                let mut timeouts = self.timeouts.lock();
-                timeouts.timed_out(request, &topology, clock::now());
-                self.has_timeouts.store(!timeouts.is_empty(), Ordering::Relaxed);
-            }
+            ) => self.timed_out(request),
             _ => {}
+        }
+    }
+
+    /// For a request that its caller can cancel. `bytes` is as for [`Self::record`].
+    pub(crate) fn begin(&self, partition: PartitionId, bytes: usize) -> PendingOutcome<'_> {
+        PendingOutcome { outcomes: self, request: Request { partition, bytes, began: clock::now() } }
+    }
+
+    fn timed_out(&self, request: Request) {
+        if request.partition != SYSTEM_GROUP {
+            let topology = self.topology.borrow().clone();
+            let mut timeouts = self.timeouts.lock();
+            timeouts.timed_out(request, &topology, clock::now());
+            self.has_timeouts.store(!timeouts.is_empty(), Ordering::Relaxed);
         }
     }
 
@@ -54,5 +63,58 @@ impl Outcomes {
         timeouts.expire(&topology, clock::now());
         self.has_timeouts.store(!timeouts.is_empty(), Ordering::Relaxed);
         timeouts
+    }
+}
+
+/// Counts as a timeout if it is dropped. HTTP clients and proxies give up without naming a deadline, and a busy or
+/// distant gateway notices a gRPC deadline later than its client.
+pub(crate) struct PendingOutcome<'a> {
+    outcomes: &'a Outcomes,
+    request: Request,
+}
+
+impl PendingOutcome<'_> {
+    pub(crate) fn end<T>(self, result: &Result<T, Refusal>) {
+        let Request { partition, bytes, began } = self.request;
+        self.outcomes.record(partition, bytes, began.into(), result);
+        std::mem::forget(self);
+    }
+}
+
+impl Drop for PendingOutcome<'_> {
+    fn drop(&mut self) {
+        self.outcomes.timed_out(self.request);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use evenkeel_cluster::topology::{PartitionView, Topology};
+    use evenkeel_protocol::{Epoch, NodeId};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn callers_that_give_up_after_a_long_wait_count_as_timeouts() {
+        let (id, node) = (PartitionId(1), NodeId(0));
+        let led = PartitionView {
+            leader: Some(node),
+            epoch: Some(Epoch { term: 1, node }),
+            ..PartitionView::unknown(1)
+        };
+        let topology = Arc::new(Topology { partitions: vec![led], ..Topology::default() });
+        let outcomes = Outcomes::new(watch::channel(topology).1);
+        for (waited_ms, is_failing) in [(900, false), (2_000, true)] {
+            for _ in 0..10 {
+                let _cancelled = outcomes.begin(id, 100);
+                tokio::time::sleep(Duration::from_millis(waited_ms)).await;
+            }
+            assert_eq!(outcomes.timeouts().lasting().contains_key(&id), is_failing, "{waited_ms}");
+        }
+        outcomes.begin(id, 100).end(&Ok(()));
+        assert!(outcomes.timeouts().is_empty());
     }
 }

@@ -64,7 +64,8 @@ impl Router {
     where
         F: Future<Output = Result<ReadResponse<T>, Status>>,
     {
-        let began = Instant::now();
+        // A stale read says nothing about the leader.
+        let pending = (!stale).then(|| self.outcomes.begin(partition, 0));
         let mut replay = Replay::default();
         let mut permit = None;
         let mut candidates =
@@ -93,18 +94,21 @@ impl Router {
                             Ok(ReadResponse::Refused(Refused { misrouted: Some(misrouted), .. })) => match misrouted.routing {
                                 Some(routing) => {
                                     self.learn(*routing);
-                                    return Err(Refusal::Misrouted);
+                                    break Err(Refusal::Misrouted);
                                 }
                                 None => RetryReason::Stopped,
                             },
-                            response => retry_reason(response)?,
+                            response => match retry_reason(response) {
+                                Ok(reason) => reason,
+                                Err(refusal) => break Err(refusal),
+                            },
                         },
                         () = futile => RetryReason::NoResponse,
                     }
                 }
             };
             if sheds(reason, partition) && candidates.is_empty() {
-                return Err(Refusal::BrokerOverloaded { partition });
+                break Err(Refusal::BrokerOverloaded { partition });
             }
             if Instant::now() >= deadline {
                 break Err(gave_up(partition, reason));
@@ -116,7 +120,10 @@ impl Router {
             }
             if let Next::Wait(pause) = replay.after(reason, target, rand::random()) {
                 if permit.is_none() && alone && !reason.leaves_outcome_unknown() {
-                    permit = Some(self.admit_waiter(partition).map_err(|_| gave_up(partition, reason))?);
+                    let Ok(admitted) = self.admit_waiter(partition) else {
+                        break Err(gave_up(partition, reason));
+                    };
+                    permit = Some(admitted);
                 }
                 self.wait_for_leader_change(partition, seen, pause, deadline).await;
                 if Instant::now() >= deadline {
@@ -128,9 +135,8 @@ impl Router {
                 }
             }
         };
-        // A stale read says nothing about the leader.
-        if !stale {
-            self.outcomes.record(partition, 0, began, &result);
+        if let Some(pending) = pending {
+            pending.end(&result);
         }
         result
     }

@@ -151,7 +151,7 @@ impl Router {
         in_doubt: Refusal,
         deadline: Instant,
     ) -> Result<outcome::Applied, Refusal> {
-        let began = Instant::now();
+        let pending = self.outcomes.begin(partition, command.bytes.len());
         let first = self.attempt_at_leader(&Replay::default(), partition, command, deadline).await;
         let outcome = match first.attempt {
             Attempt::Known(outcome) => Ok(outcome),
@@ -168,7 +168,7 @@ impl Router {
                 .await
             }
         };
-        self.outcomes.record(partition, command.bytes.len(), began, &outcome);
+        pending.end(&outcome);
         self.applied(outcome?)
     }
 
