@@ -74,6 +74,7 @@ pub async fn run(seed: u64, shape: Shape, shared: Shared, only_elections: bool) 
     };
     tokio::select! {
         failed = world.watch() => failed,
+        failed = world.watch_clocks() => failed,
         done = Box::pin(used) => done,
     }
 }

@@ -133,6 +133,27 @@ impl World {
         }
     }
 
+    /// Returns only if a partition's clock goes back along its log.
+    pub async fn watch_clocks(&self) -> Result<()> {
+        let mut latest = BTreeMap::<u32, (u64, u64)>::new();
+        loop {
+            sleep(POLL_INTERVAL).await;
+            for id in 1..=self.partitions {
+                let before = latest.entry(id).or_default();
+                for (_, seen) in self.shared.lock().replicas_of(id) {
+                    let (applied, clock_ms) = (*seen.reader.applied().borrow(), seen.reader.clock_ms());
+                    if applied > before.0 {
+                        ensure!(
+                            clock_ms >= before.1,
+                            "the clock of partition {id} went back to {clock_ms} ms"
+                        );
+                        *before = (applied, clock_ms);
+                    }
+                }
+            }
+        }
+    }
+
     pub fn check_expiries(&self, only_elections: bool) -> Result<()> {
         let history = self.history.lock();
         for (expiry, (seen, terms)) in &history.expiries {
