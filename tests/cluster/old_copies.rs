@@ -7,7 +7,7 @@ use evenkeel_harness::{
     Cluster, Process, RELAXED_LEASE, Spec, command, reserve_ports, until_printed, wait_until,
 };
 use evenkeel_protocol::v1::Consistency;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::advice::follow_health;
@@ -97,6 +97,34 @@ async fn an_old_copy_does_not_vote_until_it_has_recovered() {
     cluster.restart(0);
     assert_eq!(get(&cluster, "k").await, "newest");
     assert_eq!(command(&cluster, "health --wait-healthy").await.0, 0);
+    assert_eq!(command(&cluster, "verify").await.0, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_returns_to_a_wal_that_lacks_its_deletion() {
+    let spec = Spec::new(4, 1).broker("raft.snapshot_after_entries", 50).broker("raft.log_entries_kept", 5);
+    let mut cluster = Cluster::start(spec.broker("raft.lease", RELAXED_LEASE)).await;
+    let client = cluster.client();
+    // A snapshot replaces the beginning of its log.
+    cluster.wait_for_map("the cluster map", |_| true).await;
+    cluster.stop(2).await;
+    for _ in 0..12 {
+        futures::future::try_join_all((0..50).map(|_| client.put("k", "v", None))).await.unwrap();
+    }
+    cluster.wait_until_snapshot_needed(2).await;
+    cluster.restart(2);
+    cluster.wait_until_caught_up(2).await;
+    let copy = snapshot(&mut cluster, 2).await;
+    let moving = |from: u64, to: u64| json!({"moves": [{"partitionId": 1, "from": from, "to": to}]});
+    cluster.changes_api(0).apply(&moving(2, 3)).await;
+    until_logged(&cluster, 2, "deleted the replica").await;
+    cluster.stop(2).await;
+    copy_over(&copy.path().join("data/log"), &cluster.data_directory(2).join("log"));
+    cluster.restart(2);
+    until_logged(&cluster, 2, "the replica is rebuilt").await;
+    assert_eq!(command(&cluster, "health --wait-healthy").await.0, 0);
+
+    cluster.changes_api(0).apply(&moving(3, 2)).await;
     assert_eq!(command(&cluster, "verify").await.0, 0);
 }
 

@@ -213,6 +213,9 @@ impl Reconciler {
             }
             match step {
                 Step::None => {}
+                Step::Open { since } if self.has_orphaned_log(map, partition, since)? => {
+                    to_delete.push(partition)
+                }
                 Step::Open { since } => to_open.extend([(partition, since)]),
                 Step::Confirm => self.confirm(partition),
                 Step::Delete if self.is_lost_disk(partition, entry) => {
@@ -245,6 +248,21 @@ impl Reconciler {
             since < refounding.version && last_index < Some(refounding.first_index())
         });
         Local::Running { since, is_released: is_given_up || self.released.contains(&partition) }
+    }
+
+    /// Whether the WAL has the end of a deleted replica's log, on which no replica can start. An incomplete copy of the
+    /// WAL may lack the deletion.
+    fn has_orphaned_log(
+        &self,
+        map: &ClusterMap,
+        partition: PartitionId,
+        since: u64,
+    ) -> Result<bool, BrokerError> {
+        let Some(purged) = self.parts.storage.log.group(partition.0).state().last_purged_log_id else {
+            return Ok(false);
+        };
+        let applied = *self.parts.starter.open(map, partition, since)?.reader.applied().borrow();
+        Ok(applied < purged.index)
     }
 
     /// Whether this directory has entries whose loss was accepted while another one stood in for it.
