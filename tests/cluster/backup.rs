@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use evenkeel_client::{Client, ListQuery};
-use evenkeel_harness::{Cluster, Load, Process, Spec, evenkeel, wait_until};
+use evenkeel_harness::{Cluster, Load, Process, Spec, WAIT_TIMEOUT, evenkeel, wait_until};
 use rustix::process::{Signal, kill_process};
 
 /// Together these are more than the backup writes at once, so that it can be stopped half-way.
@@ -98,4 +98,11 @@ async fn a_backup_during_failover_has_every_acknowledged_write() {
     let reported = String::from_utf8(refused.stderr).unwrap();
     assert!(refused.status.code() == Some(1) && reported.contains("--overwrite"), "{reported}");
     assert_eq!(counts(&["--overwrite"]).await, [0, expected.len(), 0]);
+
+    // A key that has become a lock since the backup stays held.
+    let (client, key) = (cluster.client(), expected.keys().next().unwrap());
+    client.delete(key.clone(), None).await.unwrap();
+    let lock = client.lock_key(key.clone(), WAIT_TIMEOUT, WAIT_TIMEOUT).await.unwrap().unwrap();
+    assert_eq!(counts(&["--overwrite"]).await, [0, expected.len(), 0]);
+    lock.proclaim("still held").await.unwrap();
 }

@@ -90,7 +90,10 @@ impl Tally {
 /// What happens if the cluster has a record with the same key and another value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Existing {
+    /// A key lock that is held ends the work.
     Replace,
+    /// A key lock that is held stays, and counts as already there.
+    ReplaceUnlessLocked,
     /// It stays, and counts as already there.
     Keep,
     /// It ends the work.
@@ -281,7 +284,17 @@ impl Writer {
 
     /// Decides whether a refusal ends the work.
     fn refused(&self, line: &Item, error: ClientError) -> Result<(), Failure> {
-        let Writers { too_large, bar, tally, .. } = &self.shared;
+        let Writers { existing, too_large, bar, tally, .. } = &self.shared;
+        if error.refusal().is_some_and(|refusal| refusal.reason == "KEY_LOCKED") {
+            let key = readable(&line.key);
+            if *existing != Existing::ReplaceUnlessLocked {
+                let Failure { code, message } = error.into();
+                return Err(Failure::new(code, format!("{key:?}: {message}")));
+            }
+            tally.already_there.fetch_add(1, Relaxed);
+            bar.suspend(|| note(format_args!("{key:?} is a key lock that is held, and stays as it is")));
+            return Ok(());
+        }
         let bytes_max = error.refusal().and_then(|refusal| value_bytes_max(refusal, line.value.len()));
         let bytes_max = match (bytes_max, too_large) {
             (None, _) | (_, TooLarge::Fail) => return Err(error.into()),

@@ -96,7 +96,7 @@ pub async fn run(args: RestoreArgs, connection: &Connection) -> Result<(), Failu
     let tally = Arc::<Tally>::default();
     let mut restore = Restore {
         existing: match (args.overwrite, args.keep_existing) {
-            (true, _) => Existing::Replace,
+            (true, _) => Existing::ReplaceUnlessLocked,
             (_, true) => Existing::Keep,
             _ => Existing::Fail,
         },
@@ -270,7 +270,9 @@ impl Restore<'_> {
     /// `until` is as it was typed.
     async fn write(&self, client: &Client, prepared: &Prepared, until: Option<&str>) -> Result<(), Failure> {
         let replaced = match self.existing {
-            Existing::Replace => "; records with the same keys are replaced, others stay",
+            Existing::Replace | Existing::ReplaceUnlessLocked => {
+                "; records with the same keys are replaced, others stay"
+            }
             Existing::Keep | Existing::Fail => "",
         };
         note(format_args!("restoring {}{replaced}", prepared.description()));
@@ -559,7 +561,13 @@ mod tests {
     }
 
     async fn restore(gateway: &FakeGateway, file: &NamedTempFile, overwrite: bool) -> (String, [u64; 3]) {
-        restore_prefix(gateway, file, if overwrite { Existing::Replace } else { Existing::Fail }, "").await
+        restore_prefix(
+            gateway,
+            file,
+            if overwrite { Existing::ReplaceUnlessLocked } else { Existing::Fail },
+            "",
+        )
+        .await
     }
 
     async fn restore_prefix(
