@@ -74,7 +74,8 @@ impl Display for Rebuild {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { brokers, partitions, rely_on } = self;
         if !rely_on.is_empty() {
-            write!(f, "only broker {} has the data; unless the others are just starting, ", listed(rely_on))?;
+            write!(f, "only broker {} has the data of partition {}; ", listed(rely_on), ranges(partitions))?;
+            f.write_str("unless the others are just starting, ")?;
         }
         write!(f, "stop broker {}, run `evenkeel broker rebuild --config FILE", listed(brokers))?;
         // Never --all, which would discard intact replicas too.

@@ -51,7 +51,8 @@ pub async fn run(args: LockArgs, connection: &Connection) -> Result<(), Failure>
         let lock = lock.ok_or_else(|| Failure::timed_out(format!("the lock {key:?} is held")))?;
         return run_under_key(&launcher, key, lock, stop).await;
     };
-    let holder = format!("`evenkeel pools describe {name}` shows who holds it");
+    let holder =
+        format!("`evenkeel pools describe {name}` shows its holder; without one, see `evenkeel health`");
     let waiting = format!("waiting for the lock {name}; {holder}");
     let lock =
         acquire(&client, client.lock_within(launcher.join_options(&name, 1), wait), &waiting, &mut stop);
