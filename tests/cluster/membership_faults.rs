@@ -215,7 +215,13 @@ async fn a_move_to_a_dead_broker_is_cancelled_and_planned_again() {
 #[ignore = "needs root, to mount a tmpfs"]
 async fn a_move_to_a_full_disk_is_cancelled_and_planned_again() {
     let spec = relaxed(3, 1).disks_of(192 << 20).broker("data.free_bytes_min", 48 << 20);
-    cancel_and_plan_again(spec, |cluster| cluster.disks[3].fill(1 << 20), "disk").await;
+    // On a busy machine, filling the disk takes longer than the copy.
+    let fill = |cluster: &mut Cluster| {
+        cluster.pause(3);
+        cluster.disks[3].fill(1 << 20);
+        cluster.resume(3);
+    };
+    cancel_and_plan_again(spec, fill, "disk").await;
 }
 
 /// As in redpanda-data/redpanda 9452.
