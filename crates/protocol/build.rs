@@ -3,7 +3,7 @@ use std::path::{Path, PathBuf};
 
 use prost::Message;
 
-const FILES: [&str; 15] = [
+const FILES: [&str; 16] = [
     "evenkeel/v1/records.proto",
     "evenkeel/v1/cluster.proto",
     "evenkeel/v1/pools.proto",
@@ -18,6 +18,7 @@ const FILES: [&str; 15] = [
     "evenkeel/internal/v1/broker.proto",
     "evenkeel/internal/v1/integrity.proto",
     "evenkeel/internal/v1/membership.proto",
+    "evenkeel/internal/v1/split.proto",
     "gateway_protocol/gateway.proto",
 ];
 
@@ -43,6 +44,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .boxed(".evenkeel.internal.v1.Misrouted.routing")
         .boxed(".evenkeel.internal.v1.Command.routing")
         .boxed(".evenkeel.internal.v1.Command.tick")
+        .boxed(".evenkeel.internal.v1.Command.split")
+        .boxed(".evenkeel.internal.v1.ReplicaStatus.split")
+        .boxed(".evenkeel.internal.v1.ReplicaStatus.split_progress")
+        .boxed(".evenkeel.internal.v1.ReplicaStatus.torn_batch")
+        // prost derives this only for messages without repeated ones.
+        .message_attribute(".evenkeel.internal.v1.SplitState", "#[derive(Eq)]")
         .compile_fds(descriptors)?;
     give_cut_a_default(&out.join("evenkeel.v2.rs"))
 }

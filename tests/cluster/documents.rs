@@ -358,21 +358,12 @@ async fn configuration_troubleshooting_and_recovery_output_matches() {
         ]
         .map(shown_in);
         for shown in pages.iter().flatten() {
-            match shown.command.as_str() {
-                command if command.contains("broker-1.toml") => cluster.lose_broker_1().await?,
-                command if command.starts_with("evenkeel broker rebuild") => {
-                    cluster
-                        .prepare("evenkeel broker --config broker-1.toml --pid-file broker-1.pid &")
-                        .await?;
-                    cluster.prepare("evenkeel probe restart 0 --wait").await?;
-                    // Until the process has ended and has been waited for, the folder belongs to it.
-                    cluster
-                        .prepare(
-                            "p=$(cat broker-0.pid); kill -9 $p; while kill -0 $p 2>&-; do sleep 0.01; done",
-                        )
-                        .await?;
-                }
-                _ => {}
+            if shown.command.starts_with("evenkeel broker rebuild") {
+                cluster.prepare("evenkeel probe restart 0 --wait").await?;
+                // Until the process has ended and has been waited for, the folder belongs to it.
+                cluster
+                    .prepare("p=$(cat broker-0.pid); kill -9 $p; while kill -0 $p 2>&-; do sleep 0.01; done")
+                    .await?;
             }
             cluster.check(shown).await?;
         }

@@ -12,9 +12,10 @@ use evenkeel_protocol::internal::v1::raft_client::RaftClient;
 use evenkeel_protocol::internal::v1::raft_server::{Raft, RaftServer};
 use evenkeel_protocol::internal::v1::step_down_response::Result as StepDown;
 use evenkeel_protocol::internal::v1::{
-    AppendFrame, AppendResultFrame, ClockReading, Introduction, LogId, ProbeRequest, ProbeResponse, RaftVote,
-    ReadClockRequest, SnapshotChunk, SnapshotResult, StandingRequest, StandingResponse, StepDownRequest,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse, WatchStatusRequest,
+    AppendFrame, AppendResultFrame, ClockReading, Introduction, LogId, ProbeRequest, ProbeResponse,
+    ProposeRequest, ProposeResponse, RaftVote, ReadClockRequest, SnapshotChunk, SnapshotResult,
+    StandingRequest, StandingResponse, StepDownRequest, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse, WatchStatusRequest,
 };
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -276,6 +277,10 @@ impl Raft for VotesOnly {
     async fn vote(&self, request: Request<VoteRequest>) -> Result<Response<VoteResponse>, Status> {
         let VoteRequest { vote, .. } = request.into_inner();
         Ok(Response::new(VoteResponse { vote, granted: true, ..Default::default() }))
+    }
+
+    async fn propose(&self, _: Request<ProposeRequest>) -> Result<Response<ProposeResponse>, Status> {
+        Err(Status::unavailable("only votes"))
     }
 
     async fn read_clock(&self, _: Request<ReadClockRequest>) -> Result<Response<ClockReading>, Status> {

@@ -2,6 +2,7 @@
 
 use evenkeel_harness::{Cluster, Spec, http, wait_until};
 use http::Method;
+use serde_json::json;
 
 use super::accessibility::assert_accessible;
 use super::chromium::Page;
@@ -99,5 +100,10 @@ async fn brokers_are_added_and_replaced_after_a_dry_run() {
     // The other pages follow the members.
     page.click("#pages a[href='#/partitions']").await;
     page.until("#matrix thead", "the new members", |text| text.contains('4') && !text.contains('1')).await;
+
+    let id = cluster.changes_api(0).start(&json!({"partitions": 12})).await;
+    page.value(&format!("location.hash = '#/changes/{id}'")).await;
+    page.until_contains("#change", "6 of 6 splits done").await;
+    page.until_contains("main table tbody tr", "1\t7\t").await;
     assert_clean(&page, &origin, |url| is_retried(url) || url.contains("/cluster/v2/changes"));
 }

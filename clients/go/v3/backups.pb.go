@@ -301,6 +301,104 @@ func (x *GetRestoreResponse) GetSource() string {
 	return ""
 }
 
+type GetOwnersRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetOwnersRequest) Reset() {
+	*x = GetOwnersRequest{}
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetOwnersRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetOwnersRequest) ProtoMessage() {}
+
+func (x *GetOwnersRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetOwnersRequest.ProtoReflect.Descriptor instead.
+func (*GetOwnersRequest) Descriptor() ([]byte, []int) {
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{6}
+}
+
+type GetOwnersResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// How many partitions the cluster began with, and how many it has.
+	FirstPartitionsCount uint32 `protobuf:"varint,1,opt,name=first_partitions_count,json=firstPartitionsCount,proto3" json:"first_partitions_count,omitempty"`
+	PartitionsCount      uint32 `protobuf:"varint,2,opt,name=partitions_count,json=partitionsCount,proto3" json:"partitions_count,omitempty"`
+	// During a doubling, the new partitions whose keys are still in partition `id - partitions_count / 2`.
+	WaitingPartitionIds []uint32 `protobuf:"varint,3,rep,packed,name=waiting_partition_ids,json=waitingPartitionIds,proto3" json:"waiting_partition_ids,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
+}
+
+func (x *GetOwnersResponse) Reset() {
+	*x = GetOwnersResponse{}
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetOwnersResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetOwnersResponse) ProtoMessage() {}
+
+func (x *GetOwnersResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetOwnersResponse.ProtoReflect.Descriptor instead.
+func (*GetOwnersResponse) Descriptor() ([]byte, []int) {
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *GetOwnersResponse) GetFirstPartitionsCount() uint32 {
+	if x != nil {
+		return x.FirstPartitionsCount
+	}
+	return 0
+}
+
+func (x *GetOwnersResponse) GetPartitionsCount() uint32 {
+	if x != nil {
+		return x.PartitionsCount
+	}
+	return 0
+}
+
+func (x *GetOwnersResponse) GetWaitingPartitionIds() []uint32 {
+	if x != nil {
+		return x.WaitingPartitionIds
+	}
+	return nil
+}
+
 type FollowerReport struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	ClusterUuid string                 `protobuf:"bytes,1,opt,name=cluster_uuid,json=clusterUuid,proto3" json:"cluster_uuid,omitempty"`
@@ -316,7 +414,7 @@ type FollowerReport struct {
 
 func (x *FollowerReport) Reset() {
 	*x = FollowerReport{}
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[6]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -328,7 +426,7 @@ func (x *FollowerReport) String() string {
 func (*FollowerReport) ProtoMessage() {}
 
 func (x *FollowerReport) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[6]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -341,7 +439,7 @@ func (x *FollowerReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FollowerReport.ProtoReflect.Descriptor instead.
 func (*FollowerReport) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{6}
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *FollowerReport) GetClusterUuid() string {
@@ -380,7 +478,7 @@ type ReportFollowerResponse struct {
 
 func (x *ReportFollowerResponse) Reset() {
 	*x = ReportFollowerResponse{}
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[7]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -392,7 +490,7 @@ func (x *ReportFollowerResponse) String() string {
 func (*ReportFollowerResponse) ProtoMessage() {}
 
 func (x *ReportFollowerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[7]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -405,7 +503,7 @@ func (x *ReportFollowerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportFollowerResponse.ProtoReflect.Descriptor instead.
 func (*ReportFollowerResponse) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{7}
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{9}
 }
 
 type ForgetFollowerRequest struct {
@@ -417,7 +515,7 @@ type ForgetFollowerRequest struct {
 
 func (x *ForgetFollowerRequest) Reset() {
 	*x = ForgetFollowerRequest{}
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[8]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -429,7 +527,7 @@ func (x *ForgetFollowerRequest) String() string {
 func (*ForgetFollowerRequest) ProtoMessage() {}
 
 func (x *ForgetFollowerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[8]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -442,7 +540,7 @@ func (x *ForgetFollowerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForgetFollowerRequest.ProtoReflect.Descriptor instead.
 func (*ForgetFollowerRequest) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{8}
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ForgetFollowerRequest) GetName() string {
@@ -460,7 +558,7 @@ type ForgetFollowerResponse struct {
 
 func (x *ForgetFollowerResponse) Reset() {
 	*x = ForgetFollowerResponse{}
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[9]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -472,7 +570,7 @@ func (x *ForgetFollowerResponse) String() string {
 func (*ForgetFollowerResponse) ProtoMessage() {}
 
 func (x *ForgetFollowerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[9]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -485,7 +583,7 @@ func (x *ForgetFollowerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForgetFollowerResponse.ProtoReflect.Descriptor instead.
 func (*ForgetFollowerResponse) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{9}
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{11}
 }
 
 var File_evenkeel_v3_backups_proto protoreflect.FileDescriptor
@@ -509,7 +607,12 @@ const file_evenkeel_v3_backups_proto_rawDesc = "" +
 	"\x11GetRestoreRequest\"<\n" +
 	"\x12GetRestoreResponse\x12\x1b\n" +
 	"\x06source\x18\x01 \x01(\tH\x00R\x06source\x88\x01\x01B\t\n" +
-	"\a_source\"\x87\x01\n" +
+	"\a_source\"\x12\n" +
+	"\x10GetOwnersRequest\"\xa8\x01\n" +
+	"\x11GetOwnersResponse\x124\n" +
+	"\x16first_partitions_count\x18\x01 \x01(\rR\x14firstPartitionsCount\x12)\n" +
+	"\x10partitions_count\x18\x02 \x01(\rR\x0fpartitionsCount\x122\n" +
+	"\x15waiting_partition_ids\x18\x03 \x03(\rR\x13waitingPartitionIds\"\x87\x01\n" +
 	"\x0eFollowerReport\x12!\n" +
 	"\fcluster_uuid\x18\x01 \x01(\tR\vclusterUuid\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x19\n" +
@@ -518,13 +621,14 @@ const file_evenkeel_v3_backups_proto_rawDesc = "" +
 	"\x16ReportFollowerResponse\"+\n" +
 	"\x15ForgetFollowerRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"\x18\n" +
-	"\x16ForgetFollowerResponse2\xab\x03\n" +
+	"\x16ForgetFollowerResponse2\xf7\x03\n" +
 	"\aBackups\x12S\n" +
 	"\fBeginRestore\x12 .evenkeel.v3.BeginRestoreRequest\x1a!.evenkeel.v3.BeginRestoreResponse\x12M\n" +
 	"\n" +
 	"EndRestore\x12\x1e.evenkeel.v3.EndRestoreRequest\x1a\x1f.evenkeel.v3.EndRestoreResponse\x12M\n" +
 	"\n" +
-	"GetRestore\x12\x1e.evenkeel.v3.GetRestoreRequest\x1a\x1f.evenkeel.v3.GetRestoreResponse\x12R\n" +
+	"GetRestore\x12\x1e.evenkeel.v3.GetRestoreRequest\x1a\x1f.evenkeel.v3.GetRestoreResponse\x12J\n" +
+	"\tGetOwners\x12\x1d.evenkeel.v3.GetOwnersRequest\x1a\x1e.evenkeel.v3.GetOwnersResponse\x12R\n" +
 	"\x0eReportFollower\x12\x1b.evenkeel.v3.FollowerReport\x1a#.evenkeel.v3.ReportFollowerResponse\x12Y\n" +
 	"\x0eForgetFollower\x12\".evenkeel.v3.ForgetFollowerRequest\x1a#.evenkeel.v3.ForgetFollowerResponseB%\n" +
 	"\vevenkeel.v3Z\x16evenkeel/v3;evenkeelv3b\x06proto3"
@@ -541,7 +645,7 @@ func file_evenkeel_v3_backups_proto_rawDescGZIP() []byte {
 	return file_evenkeel_v3_backups_proto_rawDescData
 }
 
-var file_evenkeel_v3_backups_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_evenkeel_v3_backups_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
 var file_evenkeel_v3_backups_proto_goTypes = []any{
 	(*BeginRestoreRequest)(nil),    // 0: evenkeel.v3.BeginRestoreRequest
 	(*BeginRestoreResponse)(nil),   // 1: evenkeel.v3.BeginRestoreResponse
@@ -549,27 +653,31 @@ var file_evenkeel_v3_backups_proto_goTypes = []any{
 	(*EndRestoreResponse)(nil),     // 3: evenkeel.v3.EndRestoreResponse
 	(*GetRestoreRequest)(nil),      // 4: evenkeel.v3.GetRestoreRequest
 	(*GetRestoreResponse)(nil),     // 5: evenkeel.v3.GetRestoreResponse
-	(*FollowerReport)(nil),         // 6: evenkeel.v3.FollowerReport
-	(*ReportFollowerResponse)(nil), // 7: evenkeel.v3.ReportFollowerResponse
-	(*ForgetFollowerRequest)(nil),  // 8: evenkeel.v3.ForgetFollowerRequest
-	(*ForgetFollowerResponse)(nil), // 9: evenkeel.v3.ForgetFollowerResponse
+	(*GetOwnersRequest)(nil),       // 6: evenkeel.v3.GetOwnersRequest
+	(*GetOwnersResponse)(nil),      // 7: evenkeel.v3.GetOwnersResponse
+	(*FollowerReport)(nil),         // 8: evenkeel.v3.FollowerReport
+	(*ReportFollowerResponse)(nil), // 9: evenkeel.v3.ReportFollowerResponse
+	(*ForgetFollowerRequest)(nil),  // 10: evenkeel.v3.ForgetFollowerRequest
+	(*ForgetFollowerResponse)(nil), // 11: evenkeel.v3.ForgetFollowerResponse
 }
 var file_evenkeel_v3_backups_proto_depIdxs = []int32{
-	0, // 0: evenkeel.v3.Backups.BeginRestore:input_type -> evenkeel.v3.BeginRestoreRequest
-	2, // 1: evenkeel.v3.Backups.EndRestore:input_type -> evenkeel.v3.EndRestoreRequest
-	4, // 2: evenkeel.v3.Backups.GetRestore:input_type -> evenkeel.v3.GetRestoreRequest
-	6, // 3: evenkeel.v3.Backups.ReportFollower:input_type -> evenkeel.v3.FollowerReport
-	8, // 4: evenkeel.v3.Backups.ForgetFollower:input_type -> evenkeel.v3.ForgetFollowerRequest
-	1, // 5: evenkeel.v3.Backups.BeginRestore:output_type -> evenkeel.v3.BeginRestoreResponse
-	3, // 6: evenkeel.v3.Backups.EndRestore:output_type -> evenkeel.v3.EndRestoreResponse
-	5, // 7: evenkeel.v3.Backups.GetRestore:output_type -> evenkeel.v3.GetRestoreResponse
-	7, // 8: evenkeel.v3.Backups.ReportFollower:output_type -> evenkeel.v3.ReportFollowerResponse
-	9, // 9: evenkeel.v3.Backups.ForgetFollower:output_type -> evenkeel.v3.ForgetFollowerResponse
-	5, // [5:10] is the sub-list for method output_type
-	0, // [0:5] is the sub-list for method input_type
-	0, // [0:0] is the sub-list for extension type_name
-	0, // [0:0] is the sub-list for extension extendee
-	0, // [0:0] is the sub-list for field type_name
+	0,  // 0: evenkeel.v3.Backups.BeginRestore:input_type -> evenkeel.v3.BeginRestoreRequest
+	2,  // 1: evenkeel.v3.Backups.EndRestore:input_type -> evenkeel.v3.EndRestoreRequest
+	4,  // 2: evenkeel.v3.Backups.GetRestore:input_type -> evenkeel.v3.GetRestoreRequest
+	6,  // 3: evenkeel.v3.Backups.GetOwners:input_type -> evenkeel.v3.GetOwnersRequest
+	8,  // 4: evenkeel.v3.Backups.ReportFollower:input_type -> evenkeel.v3.FollowerReport
+	10, // 5: evenkeel.v3.Backups.ForgetFollower:input_type -> evenkeel.v3.ForgetFollowerRequest
+	1,  // 6: evenkeel.v3.Backups.BeginRestore:output_type -> evenkeel.v3.BeginRestoreResponse
+	3,  // 7: evenkeel.v3.Backups.EndRestore:output_type -> evenkeel.v3.EndRestoreResponse
+	5,  // 8: evenkeel.v3.Backups.GetRestore:output_type -> evenkeel.v3.GetRestoreResponse
+	7,  // 9: evenkeel.v3.Backups.GetOwners:output_type -> evenkeel.v3.GetOwnersResponse
+	9,  // 10: evenkeel.v3.Backups.ReportFollower:output_type -> evenkeel.v3.ReportFollowerResponse
+	11, // 11: evenkeel.v3.Backups.ForgetFollower:output_type -> evenkeel.v3.ForgetFollowerResponse
+	6,  // [6:12] is the sub-list for method output_type
+	0,  // [0:6] is the sub-list for method input_type
+	0,  // [0:0] is the sub-list for extension type_name
+	0,  // [0:0] is the sub-list for extension extendee
+	0,  // [0:0] is the sub-list for field type_name
 }
 
 func init() { file_evenkeel_v3_backups_proto_init() }
@@ -584,7 +692,7 @@ func file_evenkeel_v3_backups_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_evenkeel_v3_backups_proto_rawDesc), len(file_evenkeel_v3_backups_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   10,
+			NumMessages:   12,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

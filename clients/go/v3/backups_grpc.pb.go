@@ -24,6 +24,7 @@ const (
 	Backups_BeginRestore_FullMethodName   = "/evenkeel.v3.Backups/BeginRestore"
 	Backups_EndRestore_FullMethodName     = "/evenkeel.v3.Backups/EndRestore"
 	Backups_GetRestore_FullMethodName     = "/evenkeel.v3.Backups/GetRestore"
+	Backups_GetOwners_FullMethodName      = "/evenkeel.v3.Backups/GetOwners"
 	Backups_ReportFollower_FullMethodName = "/evenkeel.v3.Backups/ReportFollower"
 	Backups_ForgetFollower_FullMethodName = "/evenkeel.v3.Backups/ForgetFollower"
 )
@@ -38,6 +39,8 @@ type BackupsClient interface {
 	// Removes the mark. Safe to repeat.
 	EndRestore(ctx context.Context, in *EndRestoreRequest, opts ...grpc.CallOption) (*EndRestoreResponse, error)
 	GetRestore(ctx context.Context, in *GetRestoreRequest, opts ...grpc.CallOption) (*GetRestoreResponse, error)
+	// Which partitions serve keys, as far as this gateway knows.
+	GetOwners(ctx context.Context, in *GetOwnersRequest, opts ...grpc.CallOption) (*GetOwnersResponse, error)
 	// From its first report on, the verdict warns when a following backup falls behind.
 	ReportFollower(ctx context.Context, in *FollowerReport, opts ...grpc.CallOption) (*ReportFollowerResponse, error)
 	// Ends that, until its next report. Fails with the reason UNKNOWN_FOLLOWER.
@@ -82,6 +85,16 @@ func (c *backupsClient) GetRestore(ctx context.Context, in *GetRestoreRequest, o
 	return out, nil
 }
 
+func (c *backupsClient) GetOwners(ctx context.Context, in *GetOwnersRequest, opts ...grpc.CallOption) (*GetOwnersResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(GetOwnersResponse)
+	err := c.cc.Invoke(ctx, Backups_GetOwners_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *backupsClient) ReportFollower(ctx context.Context, in *FollowerReport, opts ...grpc.CallOption) (*ReportFollowerResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ReportFollowerResponse)
@@ -112,6 +125,8 @@ type BackupsServer interface {
 	// Removes the mark. Safe to repeat.
 	EndRestore(context.Context, *EndRestoreRequest) (*EndRestoreResponse, error)
 	GetRestore(context.Context, *GetRestoreRequest) (*GetRestoreResponse, error)
+	// Which partitions serve keys, as far as this gateway knows.
+	GetOwners(context.Context, *GetOwnersRequest) (*GetOwnersResponse, error)
 	// From its first report on, the verdict warns when a following backup falls behind.
 	ReportFollower(context.Context, *FollowerReport) (*ReportFollowerResponse, error)
 	// Ends that, until its next report. Fails with the reason UNKNOWN_FOLLOWER.
@@ -134,6 +149,9 @@ func (UnimplementedBackupsServer) EndRestore(context.Context, *EndRestoreRequest
 }
 func (UnimplementedBackupsServer) GetRestore(context.Context, *GetRestoreRequest) (*GetRestoreResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetRestore not implemented")
+}
+func (UnimplementedBackupsServer) GetOwners(context.Context, *GetOwnersRequest) (*GetOwnersResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetOwners not implemented")
 }
 func (UnimplementedBackupsServer) ReportFollower(context.Context, *FollowerReport) (*ReportFollowerResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReportFollower not implemented")
@@ -216,6 +234,24 @@ func _Backups_GetRestore_Handler(srv interface{}, ctx context.Context, dec func(
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Backups_GetOwners_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(GetOwnersRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(BackupsServer).GetOwners(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Backups_GetOwners_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(BackupsServer).GetOwners(ctx, req.(*GetOwnersRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Backups_ReportFollower_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(FollowerReport)
 	if err := dec(in); err != nil {
@@ -270,6 +306,10 @@ var Backups_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetRestore",
 			Handler:    _Backups_GetRestore_Handler,
+		},
+		{
+			MethodName: "GetOwners",
+			Handler:    _Backups_GetOwners_Handler,
 		},
 		{
 			MethodName: "ReportFollower",

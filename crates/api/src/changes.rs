@@ -17,6 +17,9 @@ pub struct Map {
     pub brokers: Vec<MapBroker>,
     /// Partition 0 is the system group.
     pub partitions: Vec<MapPartition>,
+    /// New partitions whose splits are not done. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unfinished_splits: Vec<u32>,
     /// Risks in the layout, such as a zone that holds a majority.
     pub warnings: Vec<String>,
 }
@@ -80,6 +83,10 @@ pub struct AcceptedLoss {
     pub partitions: Vec<u32>,
     /// Those of them that have no leader yet.
     pub leaderless: Vec<u32>,
+    /// Other partitions to restore too, because an unfinished split shares their keys with a lost one.
+    /// Absent if there are none.
+    #[serde(default, rename = "alsoRestore", skip_serializing_if = "Vec::is_empty")]
+    pub also_restore: Vec<u32>,
 }
 
 /// A replica in the map.
@@ -110,8 +117,13 @@ pub struct ChangeRequest {
     pub force: bool,
     pub moves: Vec<ReplicaMove>,
     pub priorities: Vec<PriorityChange>,
-    /// The number of partitions cannot change, so only the present one is accepted.
+    /// Twice the present number splits every partition in two, before the other fields take effect. This cannot be
+    /// undone. The present number continues a doubling that was cancelled.
     pub partitions: Option<u32>,
+    /// Doubles even though that parts keys which a recent batch wrote together. Responses leave it out.
+    // Releases before 0.5.0 refuse unknown fields, also in `Change::request`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub break_batches: bool,
 }
 
 /// Moves a replica. Without `from` it adds one, and without `to` it removes one.
@@ -153,15 +165,18 @@ pub struct Change {
     /// How many replicas are copied.
     pub copies: usize,
     pub copies_done: usize,
-    /// The estimated size of those copies.
+    /// The estimated size of those copies, and of the records that splits hand over.
     pub bytes: u64,
     pub bytes_done: u64,
     /// Why it makes no progress, and what would help. Null while it does.
     pub stalled: Option<String>,
-    /// Risks in the layout that it leads to.
+    /// Risks in the layout that it leads to, and what programs will notice of a doubling.
     pub warnings: Vec<String>,
     /// Empty in the list of changes.
     pub moves: Vec<PlannedMove>,
+    /// The splits of a doubling. Moves are planned when all are done. Absent from other changes, and in the list.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub splits: Vec<PlannedSplit>,
     /// New priorities of replicas that stay where they are. Empty in the list of changes.
     pub priorities: Vec<PriorityChange>,
     /// The id of the leader rebalance with which it ended.
@@ -209,6 +224,37 @@ pub enum MoveState {
     Pending,
     Copying,
     Switching,
+    Done,
+    Cancelled,
+}
+
+/// One partition handing half of its keys to a new one.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct PlannedSplit {
+    pub partition_id: u32,
+    /// The new partition.
+    pub child_id: u32,
+    #[schema(value_type = SplitStage)]
+    pub state: Open<SplitStage>,
+    /// The estimated size of the records that move.
+    pub bytes: u64,
+    pub bytes_done: u64,
+    /// How long requests for the moving keys waited. Null before that, or if the leader that measured it is gone.
+    pub pause_ms: Option<f64>,
+    /// Why it makes no progress. Null while it does.
+    pub stalled: Option<String>,
+}
+
+/// How far a split is. The moving keys wait while it is `SWITCHING`. While it is `SWEEPING`, the new partition serves
+/// them, and the old one deletes its copies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum SplitStage {
+    Pending,
+    Copying,
+    Switching,
+    Sweeping,
     Done,
     Cancelled,
 }

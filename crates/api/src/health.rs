@@ -103,6 +103,10 @@ pub enum FindingKind {
     BackupBehind,
     /// A restore of the whole cluster is running, or was interrupted.
     Restoring,
+    /// A doubling of the partitions has ended before all of them were split.
+    SplitUnfinished,
+    /// A split has left keys with no partition that serves them, or with two.
+    SplitStuck,
 }
 
 /// The body of `/cluster/v2/status`, as in Camunda 8.10.

@@ -135,15 +135,40 @@ pub enum ZeebeOperationName {
     PartitionJoin,
     PartitionLeave,
     PartitionReconfigurePriority,
+    StartPartitionScaleUp,
+    PartitionBootstrap,
+    AwaitRelocation,
 }
 
-/// How requests find their partition. It never changes.
+/// How requests find their partition.
 #[derive(Clone, Debug, PartialEq, Serialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ZeebeRouting {
     pub version: u64,
-    pub request_handling: ZeebeStrategy,
+    pub request_handling: ZeebeRequestHandling,
     pub message_correlation: ZeebeStrategy,
+}
+
+/// Which partitions take requests.
+#[derive(Clone, Debug, PartialEq, Serialize, ToSchema)]
+#[serde(untagged)]
+pub enum ZeebeRequestHandling {
+    All(ZeebeStrategy),
+    Active(ZeebeActivePartitions),
+}
+
+/// The strategy while a doubling is unfinished.
+#[derive(Clone, Debug, PartialEq, Serialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct ZeebeActivePartitions {
+    /// `ActivePartitions`.
+    pub strategy: String,
+    /// The number of partitions before the doubling.
+    pub base_partition_count: u32,
+    /// New partitions whose splits are done.
+    pub additional_active_partitions: Vec<u32>,
+    /// The other new ones.
+    pub inactive_partitions: Vec<u32>,
 }
 
 /// A routing strategy.
@@ -174,11 +199,11 @@ pub struct ZeebeBrokersPatch {
     pub zone: Option<String>,
 }
 
-/// How the partitions should be replicated.
+/// How many partitions there should be, and how they should be replicated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ZeebePartitionsPatch {
-    /// Only the present number is accepted.
+    /// The present number, or twice that.
     pub count: Option<u32>,
     /// By default the smallest that any partition has.
     pub replication_factor: Option<u32>,

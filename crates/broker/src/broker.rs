@@ -38,6 +38,7 @@ use crate::metric_definitions;
 use crate::observer::Observer;
 use crate::service::grpc;
 use crate::service::monitoring::{MonitoringPort, Port};
+use crate::split::SplitHook;
 
 /// Connections of other brokers, gateways and operators: a few each.
 const CONNECTIONS_MAX: usize = 4_096;
@@ -53,6 +54,8 @@ pub struct Surroundings<I> {
     pub dialer: Dialer,
     /// Connections of peers and gateways.
     pub incoming: I,
+    /// Only a simulation has one.
+    pub split_hook: Option<Arc<dyn SplitHook>>,
 }
 
 /// Runs a broker until `shutdown` resolves, then transfers its leaderships and stops. Meanwhile `progress`
@@ -141,7 +144,8 @@ async fn bind_and_serve(
     // A broker contributes to the traces that gateways begin, and begins none itself.
     evenkeel_server::traces::start(&options.traces, 0.0, service)?;
     let (log, store) = open_storage(&options, &map, &data).await?;
-    let surroundings = Surroundings { log, store, data, offload: Offload::Threads, dialer, incoming };
+    let surroundings =
+        Surroundings { log, store, data, offload: Offload::Threads, dialer, incoming, split_hook: None };
     let foundation = Foundation { options, validated, security, seeds, map, claim };
     let served = serve(foundation, surroundings, Some(monitoring), progress, |_| {}, shutdown).await;
     // This waits for another thread of this process, and fails only if that one panics.
@@ -165,7 +169,7 @@ where
     let validated = options.validate()?;
     let seeds = Seeds::new(&options, &validated, &surroundings.dialer, None)?;
     let mut shutdown = std::pin::pin!(shutdown);
-    let Surroundings { log, store, data, offload, dialer, incoming } = surroundings;
+    let Surroundings { log, store, data, offload, dialer, incoming, split_hook } = surroundings;
     let mut incoming = Box::pin(incoming);
     let arriving = Box::pin(Local::read(&options, &validated, data)?.arrive(&options, &seeds));
     let Arrival { data, map, claim } = tokio::select! {
@@ -173,7 +177,7 @@ where
         arrived = grpc::while_bootstrapping(&mut incoming, None, &seeds.listener, arriving) => arrived?,
         () = &mut shutdown => return Ok(()),
     };
-    let surroundings = Surroundings { log, store, data, offload, dialer, incoming };
+    let surroundings = Surroundings { log, store, data, offload, dialer, incoming, split_hook };
     let foundation = Foundation { options, validated, security: Security::off(), seeds, map, claim };
     serve(foundation, surroundings, None, Progress::new(), started, shutdown).await
 }
@@ -191,11 +195,11 @@ where
     C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
     E: Into<Box<dyn std::error::Error + Send + Sync>> + Send + 'static,
 {
-    let Surroundings { log, store, data, offload, dialer, incoming } = surroundings;
+    let Surroundings { log, store, data, offload, dialer, incoming, split_hook } = surroundings;
     let storage = Storage { log, store, data, offload };
     let guard = foundation.security.peer_guard();
     let mut broker = Box::pin(Broker::start(foundation, storage, dialer, started)).await?;
-    broker.spawn_drivers(progress.clone());
+    broker.spawn_drivers(progress.clone(), split_hook);
     if let Some(monitoring) = &monitoring {
         broker.report_to(monitoring);
     }

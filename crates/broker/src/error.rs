@@ -96,6 +96,11 @@ pub enum BrokerError {
     #[error("{0}")]
     JoinMismatch(String),
     #[error(
+        "cluster.partitions = {count}: the cluster began with {first_count}, and was down when this empty broker started; \
+         start the broker again while the others run, and it joins"
+    )]
+    StartedBeforeCluster { count: u32, first_count: u32 },
+    #[error(
         "cluster.join: no broker accepted this one within {waited:?} ({reason}); check the addresses and the [tls] settings, \
          and that the cluster and a gateway run"
     )]

@@ -6,9 +6,9 @@
 //! | --- | --- |
 //! | wiring | `broker` |
 //! | gRPC and HTTP | `service` |
-//! | drivers, which decide and then act on replicas | [`transfer`], `membership`, `integrity`, `export`, `log_trimming`, [`election`] |
+//! | drivers, which decide and then act on replicas | [`transfer`], `membership`, `integrity`, `export`, `split`, `log_trimming`, [`election`] |
 //! | reports | `restart_risk`, `status` |
-//! | replicas | `registry`, `replica`, `change_feed` |
+//! | replicas | `forward`, `registry`, `replica`, `change_feed` |
 //! | peers and disk | `replication`, `disk`, `identity` |
 //! | what peers remember | `watermarks` |
 //! | basics | `error`, [`config`], `metric_definitions`, `clock`, `stop` |
@@ -22,6 +22,7 @@ pub mod election;
 mod error;
 mod expiry;
 mod export;
+mod forward;
 pub mod fuzz;
 mod identity;
 mod integrity;
@@ -35,6 +36,7 @@ mod replication;
 mod restart_risk;
 mod retention;
 mod service;
+mod split;
 mod status;
 mod stop;
 mod storage_monitor;
@@ -49,3 +51,4 @@ pub use evenkeel_raft_storage::{Affected, Wiped};
 pub use membership::keep_copy::keep_copy;
 pub use membership::rebuild::{Others, rebuild};
 pub use observer::{Observed, Observer};
+pub use split::SplitHook;

@@ -3,11 +3,14 @@
 
 use std::sync::Arc;
 
+use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::{Epoch, NodeId, PartitionId};
-use evenkeel_raft_storage::PartitionReader;
 use evenkeel_raft_storage::type_config::raft::{LogId, StoredMembership};
+use evenkeel_raft_storage::{Command, PartitionReader};
 use openraft::async_runtime::WatchReceiver;
+use prost::Message;
 
+use crate::forward;
 use crate::registry::Registry;
 use crate::replica::Replica;
 
@@ -60,6 +63,12 @@ impl Observer {
     /// All replicas, by partition.
     pub fn replicas(&self) -> impl Iterator<Item = Observed> {
         self.0.iter().map(|replica| observe(&replica))
+    }
+
+    /// Proposes a command as if a peer had sent it. Returns whether this broker leads, and has applied it.
+    pub async fn propose(&self, to: PartitionId, command: &pb::Command) -> bool {
+        let Some(replica) = self.0.get(to.0) else { return false };
+        forward::commit(&replica, Command(command.encode_to_vec().into())).await.is_ok()
     }
 }
 

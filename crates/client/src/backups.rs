@@ -8,7 +8,7 @@ use evenkeel_protocol::v2::{CutRequest, CutResponse};
 use evenkeel_protocol::v3::backups_client::BackupsClient;
 use evenkeel_protocol::v3::{
     BeginRestoreRequest, EndRestoreRequest, EndRestoreResponse, FollowerReport, ForgetFollowerRequest,
-    GetRestoreRequest,
+    GetOwnersRequest, GetOwnersResponse, GetRestoreRequest,
 };
 use tokio::time::{Instant, sleep};
 use tonic::Code;
@@ -105,6 +105,17 @@ impl Client {
             |link: Link, request| async move { BackupsClient::new(link.channel).get_restore(request).await };
         let found = self.core.call("get restore", GetRestoreRequest {}, send).await;
         Ok(found.map_err(ClientError::explaining_gateway_before_0_5)?.source)
+    }
+
+    /// Which partitions serve keys. During a doubling, some of the new ones do not yet.
+    ///
+    /// # Errors
+    /// `DeadlineExceeded` if no gateway knows the cluster.
+    pub async fn partition_owners(&self) -> Result<GetOwnersResponse, ClientError> {
+        let send =
+            |link: Link, request| async move { BackupsClient::new(link.channel).get_owners(request).await };
+        let found = self.core.call("get owners", GetOwnersRequest {}, send).await;
+        found.map_err(ClientError::explaining_gateway_before_0_5)
     }
 
     /// Tells the cluster how far a following backup has come, so that it warns when that falls behind.

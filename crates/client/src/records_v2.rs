@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_protocol::v1::{Consistency, GetRequest};
+use evenkeel_protocol::v1::{Consistency, GetRequest, ListRequest};
 use evenkeel_protocol::v2::{
     BatchOperation, Colocation, DescribeRequest, Keyspace, ListResponse, RaiseTokensRequest, Record,
     WriteResponse,
@@ -106,7 +106,10 @@ impl Client {
     pub async fn list_with_ttls(&self, query: ListQuery) -> Result<ListResponse, ClientError> {
         self.scope.before_list(&self.core, query.partition_id).await?;
         let (route, deadline) = (&mut self.core.gateways.first(), self.core.deadline());
-        let send = |link: Link, request| async move { records_v2(link.channel).list(request).await };
+        let send = |link: Link, mut request: tonic::Request<ListRequest>| async move {
+            request.metadata_mut().insert(evenkeel_protocol::KNOWS_TTLS, 1.into());
+            records_v2(link.channel).list(request).await
+        };
         match self
             .core
             .call_until(route, deadline, PAGE_BYTES_MAX, "list", query.clone().into_request(), send)

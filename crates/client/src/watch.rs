@@ -8,8 +8,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use evenkeel_protocol::v1::WatchRequest;
 use evenkeel_protocol::v2::{WatchEvent, WatchResponse};
-use evenkeel_protocol::{ClusterUuid, Cursor, PARTITION_OF_PREFIX, v1, v3};
-use tonic::{Request, Status, Streaming};
+use evenkeel_protocol::{
+    ClusterUuid, Cursor, FIRST_PARTITIONS_COUNT, PARTITION_OF_PREFIX, PartitionId, parent_of, v1, v3,
+};
+use tonic::{Code, Request, Status, Streaming};
 
 use crate::call::Core;
 use crate::change_cursor::ChangeCursor;
@@ -27,9 +29,10 @@ const KEY_PARTITION: u32 = 0;
 pub struct WatchQuery {
     /// Only keys that begin with this; empty for all.
     pub prefix: Bytes,
-    /// Empty for every partition.
+    /// Empty for every partition. A named one ends the watch when it splits, unless its child is named too.
     pub partition_ids: Vec<u32>,
     /// Deliver changes after these positions, by partition; other partitions start at their newest change.
+    /// Those that were split from one of these start at their first.
     pub after: BTreeMap<u32, u64>,
 }
 
@@ -48,6 +51,8 @@ pub struct Watch {
     requires_ttls: bool,
     /// The partition of all keys with the prefix, if the gateway has said that they are co-located.
     only_partition: Option<u32>,
+    /// How many partitions the cluster began with, if the gateway has said that it has more.
+    first_count: Option<u32>,
     /// The partitions that had no leader when the watch was opened, and have sent nothing since.
     not_begun: BTreeSet<u32>,
     /// The rest of the response that [`Watch::next_change`] has begun.
@@ -84,6 +89,7 @@ impl Watch {
             stream,
             requires_ttls,
             only_partition,
+            first_count: None,
             not_begun,
             unread,
             inside,
@@ -114,7 +120,12 @@ impl Watch {
                 return Err(ClientError::DeadlineExceeded { call: CALL, timeout, attempts, in_doubt, last });
             }
         }
+        // Left out, a child would begin at its first change.
+        let first_count = watch.first_count.unwrap_or(u32::MAX);
+        let children = missing.iter().filter(|id| **id > first_count);
+        watch.query.after.extend(children.map(|id| (*id, Cursor::NEWEST)));
         watch.stream = Some(watch.open_stream().await?);
+        watch.query.after.retain(|_, position| *position != Cursor::NEWEST);
         watch.not_begun = missing;
         Ok(watch)
     }
@@ -122,6 +133,8 @@ impl Watch {
     /// Learns the current positions of the partitions for which the query gives none. Without a position, a
     /// watch would miss what is written before its stream has reached the leader, or while the stream is
     /// being resumed.
+    ///
+    /// A partition that was split from a given one is left to the gateway, which begins it at its first change.
     async fn learn_positions(&mut self, missing: &mut BTreeSet<u32>) -> Result<(), ClientError> {
         missing.extend(&self.query.partition_ids);
         if !self.key.is_empty() {
@@ -130,6 +143,7 @@ impl Watch {
             missing.extend(1..=self.core.found_topology().await?.partitions_count);
         }
         missing.retain(|partition| !self.query.after.contains_key(partition));
+        let given = self.query.after.clone();
         let mut silence = Duration::ZERO;
         while !missing.is_empty() {
             let query = WatchQuery {
@@ -147,14 +161,24 @@ impl Watch {
             newest.stream = Some(newest.open_stream().await?);
             if let Some(only) = newest.only_partition.filter(|_| self.query.partition_ids.is_empty()) {
                 missing.retain(|partition| *partition == only);
+                // A doubling has added it since the topology was read.
+                if self.query.after.is_empty() && missing.insert(only) {
+                    continue;
+                }
             }
+            missing.retain(|partition| !descends_from(&given, *partition, newest.first_count));
+            self.first_count = newest.first_count;
+            let missing_before = missing.len();
             // Under load answers are late, so each gateway gets as long as all those before it together.
             let timeout = self.core.options.attempt_timeout.max(silence);
-            let outcome = tokio::time::timeout(timeout, async {
+            let outcome: Result<Result<(), ClientError>, _> = tokio::time::timeout(timeout, async {
                 while !missing.is_empty() {
                     let WatchResponse { partition_id, position, .. } = newest.next_with_ttls().await?;
                     self.cluster = newest.cluster;
-                    if missing.remove(&partition_id) || missing.remove(&KEY_PARTITION) {
+                    // If it resumed after a parent's position, the child would begin at its first.
+                    newest.query.after.clear();
+                    let was_missing = missing.remove(&partition_id) || missing.remove(&KEY_PARTITION);
+                    if was_missing && !descends_from(&given, partition_id, newest.first_count) {
                         self.query.after.entry(partition_id).or_insert(position);
                     }
                 }
@@ -162,8 +186,15 @@ impl Watch {
             })
             .await;
             self.route = newest.route;
-            if let Ok(outcome) = outcome {
-                return outcome;
+            match outcome {
+                // A partition that has responded has split since.
+                Ok(Err(error))
+                    if error.code() == Some(Code::OutOfRange) && missing.len() < missing_before =>
+                {
+                    continue;
+                }
+                Ok(outcome) => return outcome,
+                Err(_) => {}
             }
             // A gateway reports nothing about partitions whose leaders it does not reach, so try the next.
             let gateways = &self.core.gateways;
@@ -183,7 +214,12 @@ impl Watch {
         };
         let core = &self.core;
         let (key, falls_back) = (&self.key, !self.requires_ttls);
-        let only_partition = &parking_lot::Mutex::new(None);
+        let headers = &parking_lot::Mutex::new([None; 2]);
+        let read_headers = move |opened: tonic::Response<Streaming<WatchResponse>>| {
+            let number = |name: &str| opened.metadata().get(name)?.to_str().ok()?.parse::<u32>().ok();
+            *headers.lock() = [PARTITION_OF_PREFIX, FIRST_PARTITIONS_COUNT].map(number);
+            opened.map(Changes::V2)
+        };
         let open = |link: Link, request: Request<WatchRequest>| async move {
             let request = without_deadline(request);
             let message = request.get_ref().clone();
@@ -191,23 +227,18 @@ impl Watch {
                 let WatchRequest { prefix, partition_ids, after, cluster_uuid } = message;
                 let message =
                     v3::WatchRequest { prefix, partition_ids, after, cluster_uuid, key: key.clone() };
-                return Ok(records_v3(link.channel).watch(like(&request, message)).await?.map(Changes::V2));
+                return records_v3(link.channel).watch(like(&request, message)).await.map(read_headers);
             }
             match records_v2(link.channel.clone()).watch(like(&request, message)).await {
                 Err(status) if falls_back && lacks_method(&status) => {
                     Ok(records(link.channel).watch(request).await?.map(Changes::V1))
                 }
-                opened => {
-                    let opened = opened?;
-                    let header = opened.metadata().get(PARTITION_OF_PREFIX);
-                    *only_partition.lock() = header.and_then(|id| id.to_str().ok()?.parse::<u32>().ok());
-                    Ok(opened.map(Changes::V2))
-                }
+                opened => opened.map(read_headers),
             }
         };
         let opened =
             Box::pin(core.call_until(&mut self.route, core.deadline(), 0, CALL, request, open)).await;
-        self.only_partition = *only_partition.lock();
+        [self.only_partition, self.first_count] = *headers.lock();
         opened.map_err(if key.is_empty() {
             ClientError::explaining_old_gateway
         } else {
@@ -362,5 +393,26 @@ impl Watch {
         let reached = response.position.max(last_event.unwrap_or(0)).max(delivered.unwrap_or(0));
         self.query.after.insert(response.partition_id, reached);
         true
+    }
+}
+
+/// Whether a partition has got its keys from one with a given position, directly or not.
+fn descends_from(given: &BTreeMap<u32, u64>, partition: u32, first_count: Option<u32>) -> bool {
+    let lineage =
+        std::iter::successors(Some(PartitionId(partition)), |child| parent_of(*child, first_count?));
+    lineage.skip(1).any(|ancestor| given.contains_key(&ancestor.0))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_descendants_of_a_cursor_are_left_to_the_gateway() {
+        let given = BTreeMap::from([(1, 5)]);
+        let left =
+            |first_count| (0..=12).filter(|id| descends_from(&given, *id, first_count)).collect::<Vec<u32>>();
+        assert_eq!(left(Some(3)), [4, 7, 10]);
+        assert!(left(None).is_empty());
     }
 }

@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use evenkeel_protocol::v2::{WatchEvent, WatchResponse};
 use evenkeel_protocol::{ClusterUuid, has_bug};
 
+use crate::map::Refounding;
+
 /// A position for each partition.
 pub type Positions = BTreeMap<u32, u64>;
 
@@ -22,6 +24,8 @@ pub enum Gap {
     OtherCluster,
     #[error("the cluster has {is} partitions, and had {was}")]
     OtherPartitions { was: u32, is: u32 },
+    #[error("a prefix was co-located after the partitions were doubled")]
+    Colocated,
 }
 
 /// What positions belong to.
@@ -29,20 +33,37 @@ pub enum Gap {
 pub struct Origin {
     /// `None` below cluster version 0.2.
     pub cluster: Option<ClusterUuid>,
+    /// A chain keeps the number that it began with.
     pub partitions: u32,
 }
 
 impl Origin {
-    /// Fails unless positions of this origin mean the same `now`.
+    /// Fails unless positions of this origin mean the same `now`. They do after doublings.
     pub fn continues_in(self, now: Self) -> Result<(), Gap> {
         if self.cluster.is_some() && self.cluster != now.cluster {
             Err(Gap::OtherCluster)
-        } else if self.partitions != now.partitions {
+        } else if !(0..u32::BITS)
+            .any(|doublings| u64::from(self.partitions) << doublings == u64::from(now.partitions))
+        {
             Err(Gap::OtherPartitions { was: self.partitions, is: now.partitions })
         } else {
             Ok(())
         }
     }
+
+    /// The partition of this origin that had the keys of a present one. Files name that, so a key keeps one history.
+    pub fn ancestor(self, partition: u32) -> u32 {
+        partition.saturating_sub(1) % self.partitions.max(1) + 1
+    }
+}
+
+/// Whether records of this partition were lost between two cuts, in it or in one that it was split from.
+pub fn was_lost(partition: u32, earlier: &Positions, later: &Positions) -> bool {
+    let era = |positions: &Positions, id: u32| positions.get(&id).map(|at| at / Refounding::INDEX_STEP);
+    let then = Origin { cluster: None, partitions: earlier.len().max(1) as u32 };
+    // A child begins one era above its parent.
+    let generations = u64::from((partition.saturating_sub(1) / then.partitions).count_ones());
+    era(earlier, then.ancestor(partition)).map(|era| era + generations) < era(later, partition)
 }
 
 /// Follows one watch up to a cut.
@@ -69,7 +90,8 @@ impl Cutter {
     /// which may turn out to lie before those changes.
     pub fn admit(&mut self, changes: &mut WatchResponse) {
         let partition = changes.partition_id;
-        if self.closed.contains(&partition) {
+        let is_newer_than_cut = self.cut.as_ref().is_some_and(|cut| !cut.contains_key(&partition));
+        if is_newer_than_cut || self.closed.contains(&partition) {
             return changes.events.clear();
         }
         let position = |event: &WatchEvent| event.record.as_ref().map_or(0, |record| record.position);
@@ -81,6 +103,10 @@ impl Cutter {
             reached = position(&changes.events[beyond]) - 1;
             changes.events.truncate(beyond);
             self.closed.insert(partition);
+        }
+        // This may be a child that was waiting. No watch resumes beyond its first position, with its parent before the seal.
+        if cut > 0 && cut.is_multiple_of(Refounding::INDEX_STEP) {
+            reached = reached.min(cut);
         }
         if let Some(last) = changes.events.last() {
             reached = reached.max(position(last));
@@ -96,14 +122,19 @@ impl Cutter {
     /// If the changes so far do not lead to that cut.
     pub fn end_at(&mut self, cut: Positions) -> Result<(), Gap> {
         assert!(self.cut.is_none(), "a second cut needs the changes that the first has dropped");
-        if !cut.keys().eq(self.positions.keys()) {
-            return Err(Gap::OtherPartitions { was: self.positions.len() as u32, is: cut.len() as u32 });
-        }
         if let Some((partition, _)) = self.last_changes.iter().find(|(id, last)| Some(*last) > cut.get(id)) {
             return Err(Gap::Behind { partition: *partition });
         }
+        // Children that the cut's gateway did not know were still waiting.
+        self.positions.retain(|partition, _| cut.contains_key(partition));
         self.cut = Some(cut);
         Ok(())
+    }
+
+    /// Whether the watch has named every partition of this cut. Otherwise open it again: only a new watch announces
+    /// children that are waiting.
+    pub fn knows(&self, cut: &Positions) -> bool {
+        cut.keys().all(|partition| self.positions.contains_key(partition))
     }
 
     /// A partition that has not reached the cut yet.
@@ -164,12 +195,44 @@ mod tests {
         assert_eq!((cutter.awaited(), cutter.positions()), (None, &[(1, 40)].into()));
     }
 
+    const ERA: u64 = Refounding::INDEX_STEP;
+
+    #[test]
+    fn a_child_that_waited_at_the_cut_keeps_its_first_position() {
+        for cut in [Positions::from([(1, 5), (2, ERA)]), Positions::from([(1, 5)])] {
+            let mut cutter = Cutter::new([(1, 3)].into());
+            assert_eq!(cutter.knows(&cut), cut.len() == 1);
+            cutter.end_at(cut.clone()).unwrap();
+            admit(&mut cutter, 2, &[], ERA);
+            assert_eq!(admit(&mut cutter, 1, &[5, 6], 9), [5]);
+            admit(&mut cutter, 2, &[], ERA + 4);
+            assert!(admit(&mut cutter, 2, &[ERA + 7], ERA + 7).is_empty());
+            assert_eq!((cutter.awaited(), cutter.positions()), (None, &cut));
+        }
+    }
+
+    #[test]
+    fn a_chain_continues_through_doublings() {
+        let origin = |partitions| Origin { cluster: None, partitions };
+        assert_eq!(
+            [3, 6, 9, 12, 24].map(|now| origin(6).continues_in(origin(now)).is_ok()),
+            [false, true, false, true, true]
+        );
+        assert_eq!([2, 5, 8, 12].map(|id| origin(3).ancestor(id)), [2, 2, 2, 3]);
+    }
+
+    #[test]
+    fn the_era_of_a_child_is_no_loss() {
+        let earlier = Positions::from([(1, 7)]);
+        let later = Positions::from([(1, 9), (2, ERA + 1), (3, 2 * ERA), (4, 2 * ERA)]);
+        assert_eq!([1, 2, 3, 4].map(|id| was_lost(id, &earlier, &later)), [false, false, true, false]);
+    }
+
     #[test]
     fn gaps_end_a_chain() {
         let mut cutter = Cutter::new([(1, 3)].into());
         admit(&mut cutter, 1, &[5], 5);
         assert_eq!(cutter.end_at([(1, 4)].into()), Err(Gap::Behind { partition: 1 }));
-        assert_eq!(cutter.end_at([(1, 5), (2, 5)].into()), Err(Gap::OtherPartitions { was: 1, is: 2 }));
         assert_eq!(cutter.lose(1), Err(Gap::Lost { partition: 1 }));
 
         let origin = |partitions| Origin { cluster: Some(ClusterUuid::random()), partitions };

@@ -4,10 +4,10 @@
 //! is wanted. Each group's own log says who votes, so no quorum is ever computed from the map.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use evenkeel_protocol::internal::v1::EncodedMap;
-use evenkeel_protocol::{ClusterUuid, NodeId, PartitionId, Priority, SYSTEM_GROUP};
+use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId, PartitionId, Priority, SYSTEM_GROUP};
 use serde::{Deserialize, Serialize};
 
 use crate::Member;
@@ -40,6 +40,20 @@ pub struct Head {
     pub leader_zones: Vec<String>,
     /// Whether exporters run. `None` until an operator has paused or resumed them.
     pub exporting: Option<Exporting>,
+    /// Set by the first doubling of the partitions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub growth: Option<Growth>,
+}
+
+/// How the partitions were doubled. Like all of the map it says what is wanted: a pair's logs say who owns a key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Growth {
+    /// How many partitions the cluster began with.
+    pub first_count: u32,
+    /// Children of the last doubling that are waiting, or whose parents have not swept their records yet.
+    pub unfinished: BTreeSet<PartitionId>,
+    /// Those of them whose parents may copy and seal now.
+    pub admitted: BTreeSet<PartitionId>,
 }
 
 /// Whether exporters run.
@@ -97,15 +111,15 @@ pub struct GroupEntry {
     /// During a move, what `replicas` will be. It adds at most one broker, and removes at most one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<Vec<Placed>>,
-    /// Set once an operator has accepted the loss of all its replicas.
+    /// Set for the child of a split, and once an operator has accepted the loss of all replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refounding: Option<Refounding>,
 }
 
-/// How a group last began again, empty.
+/// How a group last began, empty, after the cluster did.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refounding {
-    /// How many losses of the group have been accepted.
+    /// Its era: each accepted loss adds one, and a child begins one above its parent.
     pub losses: u16,
     /// The map version that placed the new replicas.
     pub version: u64,
@@ -116,11 +130,33 @@ pub struct Refounding {
     /// does not set this, because it sends nothing if there are no rules.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub needs_routing: bool,
+    /// The keys that a partition of a grown cluster begins with.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keys: Option<FirstKeys>,
+}
+
+/// The keys of a partition that begins empty.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FirstKeys {
+    /// As in [`Growth`].
+    pub first_count: u32,
+    /// How often the partitions had been doubled by then.
+    pub doublings: u32,
+    /// It owns nothing until its parent has handed the keys over.
+    pub waiting: bool,
+    /// A doubling has added it, so it has lost nothing.
+    pub is_new: bool,
 }
 
 impl Refounding {
     /// Only a group that has begun again reaches this index.
     pub const INDEX_STEP: u64 = 1 << 46;
+
+    /// Whether an earlier history of the group was lost.
+    #[must_use]
+    pub fn is_loss(&self) -> bool {
+        !self.keys.is_some_and(|keys| keys.is_new)
+    }
 
     /// The index of its first entry. It is beyond the lost log, so no position or revision repeats: 2^46 entries
     /// take 22 years at 100,000 a second.
@@ -215,6 +251,40 @@ impl ClusterMap {
         self.groups.len().saturating_sub(1) as u32
     }
 
+    /// How many partitions the cluster began with.
+    #[must_use]
+    pub fn first_count(&self) -> u32 {
+        self.head.growth.as_ref().map_or(self.partitions_count(), |growth| growth.first_count)
+    }
+
+    /// How often the partitions were doubled, with a doubling that is unfinished.
+    #[must_use]
+    pub fn doublings(&self) -> u32 {
+        self.partitions_count().checked_div(self.first_count()).and_then(u32::checked_ilog2).unwrap_or(0)
+    }
+
+    /// Whether the cluster began with so many partitions, or gets them by doubling.
+    #[must_use]
+    pub fn can_have(&self, count: u32) -> bool {
+        let first = self.first_count();
+        first > 0 && count.is_multiple_of(first) && (count / first).is_power_of_two()
+    }
+
+    /// The cluster version that a stored map proves.
+    #[must_use]
+    pub fn cluster_version_min(&self) -> ClusterVersion {
+        if self.head.growth.is_some() { ClusterVersion::V0_5 } else { ClusterVersion::V0_3 }
+    }
+
+    /// Takes back the children that only `grown` has. This map was built on one from before their doubling.
+    pub fn restore_children(&mut self, grown: &Self) {
+        self.groups.extend(grown.groups.iter().skip(self.groups.len()).cloned());
+        self.head.growth.clone_from(&grown.head.growth);
+        for (node, entry) in &grown.brokers {
+            self.brokers.entry(*node).or_insert_with(|| entry.clone());
+        }
+    }
+
     /// A partition, or the system group.
     #[must_use]
     pub fn group(&self, id: PartitionId) -> Option<&GroupEntry> {
@@ -239,7 +309,7 @@ impl ClusterMap {
     /// Checks what all users of a map rely on.
     ///
     /// # Errors
-    /// If a group has no replica, or names a broker twice, or names an unknown one.
+    /// If a group has no replica, or names a broker twice, or names an unknown one. If the growth does not fit the groups.
     pub fn check(&self) -> Result<(), InvalidMap> {
         if self.partitions_count() == 0 {
             return Err(InvalidMap("it has no partition".into()));
@@ -255,7 +325,21 @@ impl ClusterMap {
                 }
             }
         }
-        Ok(())
+        self.head.growth.as_ref().map_or(Ok(()), |growth| self.check_growth(growth))
+    }
+
+    fn check_growth(&self, Growth { first_count, unfinished, admitted }: &Growth) -> Result<(), InvalidMap> {
+        let count = self.partitions_count();
+        if count == *first_count || !self.can_have(count) {
+            return Err(InvalidMap(format!("no doubling leads from {first_count} partitions to {count}")));
+        }
+        if let Some(id) = unfinished.iter().find(|id| !(count / 2 + 1..=count).contains(&id.0)) {
+            return Err(InvalidMap(format!("partition {id} is no child of the last doubling")));
+        }
+        match admitted.difference(unfinished).next() {
+            Some(id) => Err(InvalidMap(format!("partition {id} is admitted to a split that has finished"))),
+            None => Ok(()),
+        }
     }
 
     /// The form in which it is sent.

@@ -67,3 +67,38 @@ fn an_accepted_loss_keeps_its_stored_form_and_outlasts_moves() {
     assert_eq!(serde_json::to_string(&entry).unwrap(), json);
     assert_eq!(entry.settled_on(Vec::new()).first_index(), 140_737_488_355_328);
 }
+
+fn grown(first_count: u32, count: usize, unfinished: &[u32], admitted: &[u32]) -> ClusterMap {
+    let mut map = stored();
+    let [unfinished, admitted] =
+        [unfinished, admitted].map(|ids| ids.iter().copied().map(PartitionId).collect());
+    map.head.growth = Some(Growth { first_count, unfinished, admitted });
+    map.groups.resize(count + 1, map.groups[0].clone());
+    map
+}
+
+#[test]
+fn growth_must_fit_the_groups() {
+    let sound = grown(3, 12, &[7, 12], &[7]);
+    assert_eq!((0..30).filter(|count| sound.can_have(*count)).collect::<Vec<_>>(), [3, 6, 12, 24]);
+    assert_eq!(ClusterMap::decode(&sound.encode()), Ok(Some(sound)));
+    for unsound in [
+        grown(0, 2, &[], &[]),
+        grown(3, 3, &[], &[]),
+        grown(3, 9, &[], &[]),
+        grown(3, 12, &[6], &[]),
+        grown(3, 12, &[13], &[]),
+        grown(3, 12, &[7], &[8]),
+    ] {
+        assert!(unsound.check().is_err(), "{:?}", unsound.head.growth);
+    }
+}
+
+#[test]
+fn restored_children_undo_no_later_change() {
+    let (mut rolled_back, mut expected) = (stored(), grown(1, 2, &[2], &[]));
+    rolled_back.groups[1].target = None;
+    rolled_back.restore_children(&expected);
+    expected.groups[1].target = None;
+    assert_eq!(rolled_back, expected);
+}

@@ -55,6 +55,7 @@ fn map_of(active: u64, zones: &[&str]) -> ClusterMap {
         replication_factor: 3,
         leader_zones: Vec::new(),
         exporting: None,
+        growth: None,
     };
     let brokers = (0..100).zip(zones.iter().cycle()).map(broker).collect();
     ClusterMap { head, brokers, groups: std::iter::once(system).chain(partitions).collect() }

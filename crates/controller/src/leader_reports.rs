@@ -177,8 +177,13 @@ fn partition_state(
             penalty: reported.penalty,
         })
     };
+    let splitting = topology.map.as_ref().is_some_and(|map| {
+        let child = PartitionId(partition.id.0 + map.partitions_count() / 2);
+        map.head.growth.as_ref().is_some_and(|growth| growth.admitted.contains(&child))
+    });
     PartitionState {
         id: partition.id,
+        splitting,
         leader: partition.leader,
         term: partition.epoch.map_or(0, |epoch| epoch.term),
         records: report.map_or(partition.records, |report| report.records),

@@ -85,7 +85,10 @@ impl OperationsReader {
         };
         let change = async {
             has_changes.then_some(())?;
-            found.stalled_change = match self.changes.active_id().await.ok()? {
+            let active = self.changes.active_id().await.ok()?;
+            found.no_change_after =
+                topology.map.as_ref().filter(|_| active.is_none()).map(|map| map.head.version);
+            found.stalled_change = match active {
                 Some(id) => self.changes.get(id).await.ok()?.stalled.map(|why| (id, why)),
                 None => None,
             };

@@ -22,6 +22,8 @@ use crate::cluster::{Cluster, Unavailable, Written};
 
 /// Whether ownership is paused, and since when: [`Ownership`].
 const OWNERSHIP_KEY: &str = "ownership";
+/// The rules of co-location, which gateways write.
+pub const COLOCATIONS_KEY: &str = "colocations";
 
 /// How long one access may take: long enough for an election of the system group.
 const ACCESS_TIMEOUT: Duration = Duration::from_secs(5);

@@ -11,7 +11,7 @@ use evenkeel_cluster::topology::{SharedTopology, Topology};
 use evenkeel_protocol::ClusterVersion;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::changes::{ChangeError, Changes, stop_leaving};
+use crate::changes::{ChangeError, Changes, idle_growth, stop_leaving};
 use crate::cluster::Cluster;
 use crate::maps::{MapStore, NoMap, Seeds, updated_brokers};
 use crate::metric_definitions;
@@ -104,7 +104,9 @@ impl Upkeep {
         let active = self.changes.active_id().await?;
         self.report_change(active).await;
         let has_leaving = map.brokers.values().any(|broker| broker.state == MemberState::Leaving);
-        if active.is_some() || !has_leaving && are_all_settled(map, topology) {
+        let growth = idle_growth(map, topology);
+        let is_outdated = has_leaving || growth != map.head.growth;
+        if active.is_some() || !is_outdated && are_all_settled(map, topology) {
             self.mover = Mover::new(Arc::clone(&self.cluster));
             return Ok(());
         }
@@ -117,10 +119,11 @@ impl Upkeep {
             None => Direction::Forward,
         };
         let edits = self.mover.advance(map, topology, direction);
-        if has_leaving || !edits.is_empty() {
+        if is_outdated || !edits.is_empty() {
             let mut next = stored.successor();
             edits.apply(&mut next);
             stop_leaving(&mut next);
+            next.head.growth = growth;
             self.maps.write(Some(&stored), next, self.changes.while_idle()).await?;
             edits.count();
         }

@@ -1,4 +1,4 @@
-// One change of the cluster: its progress, why it is stalled, and its moves.
+// One change of the cluster: its progress, why it is stalled, and its splits and moves.
 
 import { ask } from "./api.js";
 import { operating } from "./caller.js";
@@ -10,8 +10,15 @@ export const CHANGES = "/cluster/v2/changes";
 const POLL_MS = 1_000;
 const MOVES_SHOWN_MAX = 200;
 const STATUS_TONES = { RUNNING: "note", CANCELLING: "warn", COMPLETED: "good", CANCELLED: "warn" };
-// In the order in which moves are listed.
-const MOVE_TONES = { SWITCHING: "note", COPYING: "note", PENDING: "same", CANCELLED: "warn", DONE: "good" };
+// In the order in which moves and splits are listed.
+const MOVE_TONES = {
+  SWITCHING: "note",
+  COPYING: "note",
+  SWEEPING: "note",
+  PENDING: "same",
+  CANCELLED: "warn",
+  DONE: "good",
+};
 
 export const isPending = (change) => change.status === "RUNNING" || change.status === "CANCELLING";
 export const changeLink = (change, text) => h("a", { href: `#/changes/${change.id}` }, text);
@@ -51,6 +58,13 @@ export function progressOf(polled, draw) {
   return (change, ...links) => {
     const [value, max] = change.bytes > 0 ? [change.bytesDone, change.bytes] : [change.copiesDone, change.copies];
     const copied = `${count(change.copiesDone)} of ${plural(change.copies, "copy", "copies")} done`;
+    const splits = change.splits ?? [];
+    const splitsDone = splits.filter((split) => split.state === "DONE").length;
+    const figures = [
+      splits.length > 0 && `${count(splitsDone)} of ${plural(splits.length, "split")} done`,
+      (change.copies > 0 || !change.request?.partitions) && copied,
+      `${bytes(change.bytesDone)} of about ${bytes(change.bytes)}.`,
+    ];
     const access = operating(busy || change.status !== "RUNNING");
     const button = {
       type: "button",
@@ -63,7 +77,7 @@ export function progressOf(polled, draw) {
       "div",
       { class: `verdict ${tone(change)}`, id: "change", "data-key": "change" },
       h("p", { class: "headline" }, `Change ${change.id} is ${statusWord(change)}: ${change.summary}`),
-      h("p", { class: "remedy" }, `${copied}; ${bytes(change.bytesDone)} of about ${bytes(change.bytes)}.`),
+      h("p", { class: "remedy" }, figures.filter(Boolean).join("; ")),
       h("p", { id: "stalled", hidden: !change.stalled }, change.stalled),
       h("progress", { value, max: max || 1, "aria-label": "Data copied", hidden: !isPending(change) }),
       h("div", { class: "actions", hidden: !isPending(change) }, h("button", button, "Cancel change"), links),
@@ -72,10 +86,34 @@ export function progressOf(polled, draw) {
   };
 }
 
+const rank = (step) => (step.stalled ? -1 : Object.keys(MOVE_TONES).indexOf(step.state));
+const mostUrgent = (steps) => [...steps].sort((a, b) => rank(a) - rank(b)).slice(0, MOVES_SHOWN_MAX);
+const stateOf = (step) =>
+  h("span", { class: `state ${step.stalled ? "warn" : MOVE_TONES[step.state]}` }, step.state.toLowerCase());
+
+function splitsTable(splits) {
+  const shown = mostUrgent(splits);
+  const numbers = ["Size", "Copied", "Pause"].map((title) => ({ title, n: true }));
+  const row = (split) => [
+    partitionLink(split.partitionId),
+    partitionLink(split.childId),
+    bytes(split.bytes),
+    bytes(split.bytesDone),
+    split.pauseMs === null ? "–" : duration(split.pauseMs),
+    stateOf(split),
+    split.stalled ?? "",
+  ];
+  return [
+    h("h2", null, "Splits"),
+    table("Splits", ["Partition", "New partition", ...numbers, "State", "Waits for"], shown.map(row)),
+    shown.length < splits.length &&
+      h("p", { class: "hint" }, `${count(shown.length)} of ${plural(splits.length, "split")}.`),
+  ];
+}
+
 // The moves of a change, or without `withState` those of a plan.
 export function movesTable(moves, withState) {
-  const rank = (move) => (move.stalled ? -1 : Object.keys(MOVE_TONES).indexOf(move.state));
-  const shown = [...moves].sort((a, b) => rank(a) - rank(b)).slice(0, MOVES_SHOWN_MAX);
+  const shown = mostUrgent(moves);
   const broker = (node) => (node === null ? "–" : `broker ${node}`);
   const planned = (move) => [
     move.partitionId === 0 ? "system group" : withState ? partitionLink(move.partitionId) : `${move.partitionId}`,
@@ -86,7 +124,7 @@ export function movesTable(moves, withState) {
   const observed = (move) => [
     ...planned(move),
     bytes(move.bytesDone),
-    h("span", { class: `state ${move.stalled ? "warn" : MOVE_TONES[move.state]}` }, move.state.toLowerCase()),
+    stateOf(move),
     move.stalled ?? "",
   ];
   const columns = ["Partition", "From", "To", { title: "Size", n: true }];
@@ -108,6 +146,7 @@ function details(change) {
       ["New priorities", count(change.priorities.length)],
       rebalanceId !== null && ["Leaders", h("a", { href: `#/runs/${rebalanceId}` }, `rebalance ${rebalanceId}`)],
     ),
+    change.splits?.length > 0 && splitsTable(change.splits),
     h("h2", null, "Moves"),
     movesTable(change.moves, true),
   ];

@@ -99,6 +99,7 @@ function mapFacts(map) {
     ["Zones", zones.size > 0 ? count(zones.size) : "–"],
     ["Replication factor", count(map.replicationFactor)],
     map.leaderZones.length > 0 && ["Leader zones", map.leaderZones.join(", ")],
+    map.unfinishedSplits?.length > 0 && ["Unfinished splits", count(map.unfinishedSplits.length)],
     ["Map version", count(map.version)],
   );
 }

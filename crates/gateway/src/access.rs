@@ -20,7 +20,7 @@ enum Kind {
 }
 
 /// Every method of the public packages.
-const METHODS: [(&str, Need, Kind); 39] = [
+const METHODS: [(&str, Need, Kind); 40] = [
     ("v1.Records/Put", Need::Keyed(Role::Write), Kind::Bounded("Put")),
     ("v1.Records/Get", Need::Keyed(Role::Read), Kind::Bounded("Get")),
     ("v1.Records/Delete", Need::Keyed(Role::Write), Kind::Bounded("Delete")),
@@ -42,6 +42,7 @@ const METHODS: [(&str, Need, Kind); 39] = [
     ("v2.Records/Describe", Need::Role(Role::Read), Kind::Plain),
     ("v2.Records/Cut", Need::Role(Role::Read), Kind::Plain),
     ("v3.Backups/GetRestore", Need::Role(Role::Read), Kind::Plain),
+    ("v3.Backups/GetOwners", Need::Keyed(Role::Read), Kind::Plain),
     ("v3.Backups/ReportFollower", Need::Role(Role::Read), Kind::Plain),
     ("v3.Backups/ForgetFollower", Need::Role(Role::Operate), Kind::Plain),
     // Whoever may write every key can restore.

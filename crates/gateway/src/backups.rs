@@ -1,4 +1,4 @@
-//! The gRPC service `evenkeel.v3.Backups`: the mark of a restore, and the reports of following backups.
+//! The gRPC service `evenkeel.v3.Backups`: the mark of a restore, the owners of keys, and the reports of following backups.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -11,8 +11,8 @@ use evenkeel_controller::system_store::SystemStore;
 use evenkeel_protocol::v3::backups_server::Backups;
 use evenkeel_protocol::v3::{
     BeginRestoreRequest, BeginRestoreResponse, EndRestoreRequest, EndRestoreResponse, FollowerReport,
-    ForgetFollowerRequest, ForgetFollowerResponse, GetRestoreRequest, GetRestoreResponse,
-    ReportFollowerResponse,
+    ForgetFollowerRequest, ForgetFollowerResponse, GetOwnersRequest, GetOwnersResponse, GetRestoreRequest,
+    GetRestoreResponse, ReportFollowerResponse,
 };
 use evenkeel_server::http::sender;
 use tokio::sync::Semaphore;
@@ -98,6 +98,18 @@ impl Backups for BackupsService {
         let _permit = self.router.admit()?;
         Ok(Response::new(GetRestoreResponse {
             source: self.unfinished_restore().await?.map(|restore| restore.source),
+        }))
+    }
+
+    async fn get_owners(&self, _: Request<GetOwnersRequest>) -> Result<Response<GetOwnersResponse>, Status> {
+        let owners = self.router.owners();
+        if owners.count() == 0 {
+            return Err(Refusal::NoTopology.into());
+        }
+        Ok(Response::new(GetOwnersResponse {
+            first_partitions_count: owners.first_count(),
+            partitions_count: owners.count(),
+            waiting_partition_ids: owners.waiting().map(|id| id.0).collect(),
         }))
     }
 

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::clock;
-use crate::refusals::Refusal;
+use crate::refusals::{MISROUTED, Refusal};
 
 pub(crate) struct Outcomes {
     topology: watch::Receiver<SharedTopology>,
@@ -35,6 +35,8 @@ impl Outcomes {
         let request = Request { partition, bytes, began: began.into_std() };
         match result {
             Ok(_) if self.has_timeouts.load(Ordering::Relaxed) => self.timeouts.lock().answered(request),
+            // The leader has responded, so another one would not help.
+            Err(Refusal::Unavailable { last: MISROUTED, .. }) => {}
             Err(
                 Refusal::Unavailable { .. } | Refusal::OutcomeUnknown { .. } | Refusal::ReadTimedOut { .. },
             ) => self.timed_out(request),

@@ -18,6 +18,8 @@ const RETRY_WHEN_FULL: Duration = Duration::from_millis(200);
 const RETRY_WHEN_DISK_FULL: Duration = Duration::from_secs(5);
 /// When a client whose partition had no leader should try again.
 const RETRY_WHEN_LEADERLESS: Duration = Duration::from_millis(500);
+/// The `last` of [`Refusal::Unavailable`] if the partition responded, but did not serve the key.
+pub(crate) const MISROUTED: &str = "misrouted";
 
 /// Why a request could not be carried out.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -172,6 +174,11 @@ pub(crate) enum Refusal {
     )]
     KeyElsewhere { partition: PartitionId },
     #[error(
+        "partition {partition} has handed keys to partition {child}, and this watch would miss their changes; list the \
+         records again and watch from there"
+    )]
+    KeysMoved { partition: PartitionId, child: PartitionId },
+    #[error(
         "operation {operation}: the record is not a decimal int64, and nothing was written; put a number, or delete it"
     )]
     NotANumber { operation: u32 },
@@ -179,7 +186,14 @@ pub(crate) enum Refusal {
         "operation {operation}: the sum does not fit an int64, and nothing was written; add less, or put a new number"
     )]
     Overflow { operation: u32 },
-    #[error("the key's prefix has just been co-located, and nothing was done; retry")]
+    #[error(
+        "partition {partition} has been split since the first page; list it and its child from the start, or list all partitions"
+    )]
+    ListedPartitionSplit { partition: PartitionId },
+    #[error(
+        "the keys are changing their partition, because of a split or a new co-location; retry, and if that lasts, \
+         `evenkeel health` names the remedy"
+    )]
     Misrouted,
     #[error("this gateway has yet to learn which keys are co-located, and nothing was done; retry")]
     RoutingUnknown,
@@ -279,8 +293,10 @@ impl Refusal {
             Self::TooLarge { reason, .. } | Self::Invalid { reason, .. } => (Code::InvalidArgument, reason),
             Self::NotBegun { .. }
             | Self::KeyElsewhere { .. }
+            | Self::KeysMoved { .. }
             | Self::OutOfRange { .. }
             | Self::BeyondEnd { .. }
+            | Self::ListedPartitionSplit { .. }
             | Self::ForeignCursor { .. } => (Code::OutOfRange, "POSITION_NOT_AVAILABLE"),
             Self::Fenced { .. } => (Code::FailedPrecondition, "FENCED"),
             Self::KeyLocked { .. } => (Code::FailedPrecondition, "KEY_LOCKED"),
@@ -322,7 +338,9 @@ impl Refusal {
             }
             Self::ReadTimedOut { partition }
             | Self::NotBegun { partition }
+            | Self::ListedPartitionSplit { partition }
             | Self::KeyElsewhere { partition }
+            | Self::KeysMoved { partition, .. }
             | Self::BrokerOverloaded { partition } => {
                 vec![("partition_id", partition.to_string())]
             }
@@ -421,12 +439,14 @@ impl Refusal {
             | Self::NeedsV0_5 { .. }
             | Self::KeyLocked { .. }
             | Self::KeyElsewhere { .. }
+            | Self::KeysMoved { .. }
             | Self::NotANumber { .. }
             | Self::Overflow { .. }
             | Self::Conflict { .. }
             | Self::Denied(_)
             | Self::Backup(_)
             | Self::Fenced { .. }
+            | Self::ListedPartitionSplit { .. }
             | Self::SlowWatcher { .. }
             | Self::OutcomeUnknown { id_given: false, .. }
             | Self::Superseded { .. }

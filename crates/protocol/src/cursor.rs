@@ -28,6 +28,9 @@ impl Cursor {
     /// The position of a partition in which a watch has not begun, because it had no leader; `?` in the text. What
     /// was written there meanwhile is unknown, so a cursor with it is refused.
     pub const NOT_BEGUN: u64 = u64::MAX;
+    /// In a request, begins a partition that a doubling has added at its newest change, although its parent has a
+    /// position. It is never part of a cursor.
+    pub const NEWEST: u64 = u64::MAX - 1;
 
     /// Where a list was read; pass its first page. `None` if the page has no positions: a broker or gateway
     /// runs release 0.1, or the list is stale and has several pages.

@@ -1,11 +1,12 @@
-//! Planted bugs of pools, records and backups. Each removes one safety rule, and is dormant until it is enabled by name.
+//! Planted bugs of pools, records, backups and splits. Each removes one safety rule, and is dormant until it is enabled by
+//! name.
 //!
 //! Compiled only with the feature `known-bugs`, and only the simulation wakes them. They are here because
 //! their crates have no other in common.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
-/// The bugs; those of pools come first, and those of backups last.
+/// The bugs of pools, records, backups and splits, in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd)]
 #[repr(u8)]
 pub enum SharedBug {
@@ -43,11 +44,43 @@ pub enum SharedBug {
     BackupPassesCut,
     /// A chain goes on after changes were lost.
     ChainIgnoresGap,
+    /// A new leader lifts a seal without asking the child.
+    UnsealWithoutAsking,
+    /// A child is activated before its parent is sealed.
+    ActivateBeforeSeal,
+    /// A child takes the imports of an attempt that has ended.
+    AcceptOldAttempt,
+    /// A parent takes an unseal of an attempt that has sealed since.
+    LateUnseal,
+    /// A child applies an import again.
+    RepeatImport,
+    /// A child keeps the records of an earlier attempt.
+    KeepOldCopy,
+    /// A record that is deleted during the copy stays in the child.
+    DeltaSkipsDeletes,
+    /// A received snapshot forgets the state of a split.
+    SnapshotDropsPhase,
+    /// A record that is touched during the copy keeps its old deadline in the child.
+    DeltaSkipsTouches,
+    /// A parent expires a record that it has released.
+    ParentExpiresMovedKey,
+    /// A child gets no request ids.
+    ChildForgetsRequestIds,
+    /// A parent takes a raise from a gateway that does not know its child.
+    RaiseSkipsChild,
+    /// A child's positions begin in its parent's era.
+    ChildStartsAtZero,
+    /// A watch begins a child at its newest change.
+    WatchChildFromNewest,
+    /// A watch delivers a child's changes before the parent has reached the seal.
+    ChildEventsFirst,
+    /// A parent answers a list from a gateway that does not know its child.
+    ListIgnoresModuli,
 }
 
 impl SharedBug {
     /// All of them, with the names that wake them.
-    pub const ALL: [(Self, &str); 17] = [
+    pub const ALL: [(Self, &str); 33] = [
         (Self::SilenceReleases, "silence-releases"),
         (Self::ReloadReleased, "reload-released"),
         (Self::FollowOldAssignment, "follow-old-assignment"),
@@ -65,6 +98,22 @@ impl SharedBug {
         (Self::CutReadsStale, "cut-reads-stale"),
         (Self::BackupPassesCut, "backup-passes-cut"),
         (Self::ChainIgnoresGap, "chain-ignores-gap"),
+        (Self::UnsealWithoutAsking, "unseal-without-asking"),
+        (Self::ActivateBeforeSeal, "activate-before-seal"),
+        (Self::AcceptOldAttempt, "accept-old-attempt"),
+        (Self::LateUnseal, "late-unseal"),
+        (Self::RepeatImport, "repeat-import"),
+        (Self::KeepOldCopy, "keep-old-copy"),
+        (Self::DeltaSkipsDeletes, "delta-skips-deletes"),
+        (Self::SnapshotDropsPhase, "snapshot-drops-phase"),
+        (Self::DeltaSkipsTouches, "delta-skips-touches"),
+        (Self::ParentExpiresMovedKey, "parent-expires-moved-key"),
+        (Self::ChildForgetsRequestIds, "child-forgets-request-ids"),
+        (Self::RaiseSkipsChild, "raise-skips-child"),
+        (Self::ChildStartsAtZero, "child-starts-at-zero"),
+        (Self::WatchChildFromNewest, "watch-child-from-newest"),
+        (Self::ChildEventsFirst, "child-events-first"),
+        (Self::ListIgnoresModuli, "list-ignores-moduli"),
     ];
 
     /// Gives this process the bug from now on.

@@ -17,6 +17,7 @@ mod metric_table;
 mod operations;
 mod revision;
 mod routing;
+mod split;
 pub mod unclaimed;
 mod v1_conversions;
 mod v3_conversions;
@@ -35,7 +36,8 @@ pub use fence::{
 pub use ids::{Epoch, NodeId, PartitionId, Position, Priority, SYSTEM_GROUP, parse_broker};
 pub use operations::{OUTCOME_RECORDS_BYTES_MAX, TTL_MS};
 pub use revision::{NotARevision, Revision};
-pub use routing::{partition_of, partition_under};
+pub use routing::{hash_under, partition_of, partition_under};
+pub use split::parent_of;
 pub use v1_conversions::KNOWS_TTLS;
 
 /// The public data and cluster interface, `evenkeel.v1`.
@@ -113,3 +115,6 @@ pub const OPTIONAL_STREAM: &str = "evenkeel-optional-stream";
 
 /// The response header of a watch whose prefix lies within one co-located group: the id of the group's partition.
 pub const PARTITION_OF_PREFIX: &str = "evenkeel-partition-of-prefix";
+
+/// The response header of a watch in a cluster whose partitions were doubled: how many it began with.
+pub const FIRST_PARTITIONS_COUNT: &str = "evenkeel-first-partitions-count";

@@ -6,25 +6,30 @@ use crate::v2::Colocation;
 
 /// The partition that owns `key`: `xxh3_64(key) % partitions + 1`.
 ///
-/// Fixed for the life of a cluster: changing it would strand every record.
+/// The formula is fixed: changing it would strand every record.
 ///
 /// # Panics
 /// If `partitions` is 0. The configuration check rules that out before anything is routed.
 #[must_use]
 pub fn partition_of(key: &[u8], partitions: u32) -> PartitionId {
-    let hash = xxhash_rust::xxh3::xxh3_64(key);
-    PartitionId((hash % u64::from(partitions)) as u32 + 1)
+    partition_under(&[], key, partitions)
 }
 
 /// As [`partition_of`], where some prefixes are co-located.
 #[must_use]
 pub fn partition_under(rules: &[Colocation], key: &[u8], partitions: u32) -> PartitionId {
-    partition_of(rules.iter().find_map(|rule| rule.hashed_part(key)).unwrap_or(key), partitions)
+    PartitionId((hash_under(rules, key) % u64::from(partitions)) as u32 + 1)
+}
+
+/// The hash that decides a key's partition.
+#[must_use]
+pub fn hash_under(rules: &[Colocation], key: &[u8]) -> u64 {
+    xxhash_rust::xxh3::xxh3_64(rules.iter().find_map(|rule| rule.hashed_part(key)).unwrap_or(key))
 }
 
 impl Colocation {
     /// `None` if the rule is not about this key.
-    fn hashed_part<'a>(&self, key: &'a [u8]) -> Option<&'a [u8]> {
+    pub fn hashed_part<'a>(&self, key: &'a [u8]) -> Option<&'a [u8]> {
         let rest = key.strip_prefix(self.prefix.as_bytes())?;
         let segments = rest.split(|byte| *byte == b'/').take(self.segments as usize);
         let with_slashes: usize = segments.map(|segment| segment.len() + 1).sum();
@@ -33,9 +38,30 @@ impl Colocation {
 }
 
 impl Routing {
-    /// Why a partition with these rules does not serve a key, if it does not.
+    /// The `segments` of an exemption: a rule that lets one partition delete a misplaced record. No declared rule has
+    /// so many.
+    pub const WHOLE_KEY: u32 = u32::MAX;
+
+    /// Whether a declaration or a repair is running, so that another version will follow.
+    pub fn is_transient(&self) -> bool {
+        self.sealed.is_some() || self.rules.iter().any(|rule| rule.segments == Self::WHOLE_KEY)
+    }
+
+    pub(crate) fn seals(&self, key: &[u8]) -> bool {
+        self.sealed.as_ref().is_some_and(|rule| rule.hashed_part(key).is_some())
+    }
+
+    pub(crate) fn colocates(&self, key: &[u8]) -> bool {
+        self.rules.iter().any(|rule| rule.hashed_part(key).is_some())
+    }
+
+    pub(crate) fn exempts(&self, key: &[u8]) -> bool {
+        self.rules.iter().any(|rule| rule.segments == Self::WHOLE_KEY && rule.hashed_part(key).is_some())
+    }
+
+    /// Why a partition that was never split, and has these rules, does not serve a key, if it does not.
     pub fn refuses(&self, partition: u32, key: &[u8]) -> Option<Misrouted> {
-        if self.sealed.as_ref().is_some_and(|rule| rule.hashed_part(key).is_some()) {
+        if self.seals(key) {
             return Some(Misrouted { routing: None });
         }
         let hashed = self.rules.iter().find_map(|rule| rule.hashed_part(key))?;

@@ -41,10 +41,10 @@ pub use offload::Offload;
 pub use rebuild::{Rebuild, RebuildError, Wiped};
 pub use state::{
     CHUNK_BYTES_MAX, CLIENTS_MAX, ChangeTail, Changes, ChangesError, ChangesPage, Checksum,
-    DEADLINE_MARGIN_MS, Deadline, EXPORTER_NAME_BYTES_MAX, EXPORTERS_MAX, ListPage, MarkerWait,
+    DEADLINE_MARGIN_MS, Deadline, EXPORTER_NAME_BYTES_MAX, EXPORTERS_MAX, ListPage, MarkerWait, MovingKeys,
     OpenPartitionError, OpenStoreError, PartitionReader, PartitionStateMachine, RecordsHasher, Scan,
-    Snapshot, SnapshotBuilder, SnapshotChunks, SnapshotReceiver, StateStore, Trim, entry_checksum,
-    forget_replica,
+    Snapshot, SnapshotBuilder, SnapshotChunks, SnapshotReceiver, SplitSource, StateStore, Trim,
+    entry_checksum, forget_replica,
 };
 pub use store_options::StoreOptions;
 pub use type_config::{Command, GroupId, TypeConfig};

@@ -55,7 +55,7 @@ pub async fn transfer_to_learners(shared: Shared, mut rng: SeededRng) {
     }
 }
 
-async fn transfer_to(shared: &Shared, rng: &mut SeededRng, partition: u32, target: usize) {
+pub async fn transfer_to(shared: &Shared, rng: &mut SeededRng, partition: u32, target: usize) {
     let leaders = leaders(shared, partition);
     let Some(&leader) = leaders.get(rng.index(leaders.len())).filter(|leader| **leader != target) else {
         return;

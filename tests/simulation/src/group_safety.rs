@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use evenkeel_broker::Observed;
+use evenkeel_cluster::map::Refounding;
 use evenkeel_protocol::{Epoch, NodeId};
 use evenkeel_raft_storage::type_config::raft::LogId;
 
@@ -99,7 +100,10 @@ impl GroupSafety {
                  {committed}"
             ));
         }
-        self.committed = self.committed.max(seen.committed_of.map(|epoch| (epoch, committed)));
+        // Each founder writes the first entry by itself, and that of a child counts as committed at once.
+        if !committed.is_multiple_of(Refounding::INDEX_STEP) {
+            self.committed = self.committed.max(seen.committed_of.map(|epoch| (epoch, committed)));
+        }
         self.memberships.committed_through(self.committed);
         let Some(epoch) = seen.applied_of.filter(|_| applied > applied_before) else { return Ok(()) };
         let (first, known) = *self.applied.entry(applied).or_insert((node, epoch));

@@ -2,11 +2,11 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use evenkeel_broker::{BrokerError, Options, Surroundings, run_on};
+use evenkeel_broker::{BrokerError, Observer, Options, SplitHook, Surroundings, run_on};
 use evenkeel_raft_storage::testing::SimulatedState;
 use evenkeel_raft_storage::testing::faulty_disk::FaultyDisk;
 use evenkeel_raft_storage::{
@@ -19,6 +19,7 @@ use tokio::sync::{Notify, watch};
 use crate::checker::{Ended, Shared};
 use crate::network;
 use crate::shape::Shape;
+use crate::split_tap::SplitTap;
 
 pub const PORT: u16 = 26501;
 pub const CLUSTER: &str = "simulated";
@@ -47,6 +48,8 @@ pub struct Machine {
     pub drift_ppm: AtomicU64,
     /// By how many milliseconds the clock is to jump forward.
     pub jump_ms: AtomicU64,
+    /// Set before the first start, in runs with doublings.
+    pub split_tap: OnceLock<Arc<SplitTap>>,
     shape: Shape,
 }
 
@@ -70,6 +73,7 @@ impl Machine {
             stop: Notify::new(),
             drift_ppm: AtomicU64::new(0),
             jump_ms: AtomicU64::new(0),
+            split_tap: OnceLock::new(),
             shape,
         })
     }
@@ -173,8 +177,14 @@ impl Machine {
             offload: Offload::InPlace,
             dialer: network::dialer(),
             incoming: Box::pin(incoming),
+            split_hook: self.split_tap.get().map(|tap| tap.clone() as Arc<dyn SplitHook>),
         };
-        let started = |observer| shared.lock().broker_started(self.node, observer, storage);
+        let started = |observer: Observer| {
+            if let Some(tap) = self.split_tap.get() {
+                tokio::spawn(tap.clone().propose_duplicates(observer.clone()));
+            }
+            shared.lock().broker_started(self.node, observer, storage);
+        };
         Ok(run_on(options, surroundings, started, self.stop.notified()).await?)
     }
 

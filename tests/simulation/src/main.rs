@@ -10,6 +10,7 @@ mod checker;
 mod clients;
 mod direct_calls;
 mod disk_image;
+mod doublings;
 mod expiry;
 mod final_checks;
 mod flipped_bit;
@@ -32,6 +33,7 @@ mod run;
 mod scripted;
 mod seed_runner;
 mod shape;
+mod split_tap;
 mod trace;
 mod watermarks;
 
@@ -48,7 +50,7 @@ const USAGE: &str = "\
 usage: evenkeel-simulation seed N [--seconds S] [--focus F] [--bug NAME] [--trace]
        evenkeel-simulation seeds FROM..TO [--seconds S] [--focus F] [--bug NAME] [--jobs J]
        evenkeel-simulation fish [--seconds S] [--jobs J]      each known bug, until it is found; needs --features known-bugs
-F is fixed, changes, moves, sole-moves, pools, losses, half-failures, expiry or backups";
+F is fixed, changes, moves, sole-moves, pools, losses, half-failures, expiry, backups or doublings";
 
 fn main() -> ExitCode {
     match command() {

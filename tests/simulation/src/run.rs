@@ -82,7 +82,12 @@ pub fn run(plan: Plan) -> anyhow::Result<Report> {
     let needs_other = shape.disks == Disks::Foreign;
     let mut folders = prepare(shape.machines() * if needs_other { 2 } else { 1 })?;
     process::simulate(plan.seed);
-    if shape.has_losses || shape.has_half_failures || shape.has_expiry || shape.has_backups {
+    if shape.has_losses
+        || shape.has_half_failures
+        || shape.has_expiry
+        || shape.has_backups
+        || shape.has_doublings
+    {
         return run_scripted(plan, shape, folders);
     }
     let (mut foreign, mut began_at) = (Vec::new(), Duration::ZERO);
@@ -255,6 +260,8 @@ fn run_scripted(plan: Plan, shape: Shape, folders: Vec<TempDir>) -> anyhow::Resu
         losses::drive(&mut sim, &machines, &shared, shape, plan.seed, plan.simulated)?;
     } else if shape.has_backups {
         crate::backups::drive(&mut sim, &machines, &shared, shape, plan.seed, plan.simulated);
+    } else if shape.has_doublings {
+        crate::doublings::drive(&mut sim, &machines, &shared, shape, plan.seed, plan.simulated);
     } else if shape.has_expiry {
         crate::expiry::drive(&mut sim, &machines, &shared, shape, plan.seed, plan.simulated);
     } else {

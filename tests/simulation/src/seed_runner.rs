@@ -18,7 +18,7 @@ const FISH_SEEDS_MAX: u64 = 200;
 /// A run that only moves replicas has done so many times after this long.
 const FISH_MOVES_SECONDS: u64 = 20;
 /// Faults that may end without an effect, each with the counter that shows an effect.
-const EFFECT_COUNTERS: [(&str, &str); 8] = [
+const EFFECT_COUNTERS: [(&str, &str); 10] = [
     ("full disks", "logs that waited for room"),
     ("flipped bits", "damaged logs refused"),
     ("emptied disks", "disks rebuilt"),
@@ -27,6 +27,8 @@ const EFFECT_COUNTERS: [(&str, &str); 8] = [
     ("members paused", "writes fenced"),
     ("changes", "moves"),
     ("changes refused", "changes"),
+    ("doublings", "entries redelivered"),
+    ("doublings", "stale owners refused"),
 ];
 /// Out of this many faults, at least one must have had an effect.
 const EFFECT_WITHIN: u64 = 20;
@@ -148,7 +150,9 @@ impl SeedRunner {
             let began = Instant::now();
             let seconds =
                 if focus == Focus::Fixed { self.seconds } else { self.seconds.min(FISH_MOVES_SECONDS) };
-            let hunt = Self { bug: Some(name.to_owned()), focus: Some(focus), seconds, ..*self };
+            // The first seed's script is aimed at all bugs of splits, so a second one would run in vain.
+            let jobs = if focus == Focus::Doublings { 1 } else { self.jobs };
+            let hunt = Self { bug: Some(name.to_owned()), focus: Some(focus), seconds, jobs };
             let ran = hunt.each(0..FISH_SEEDS_MAX, true)?;
             match ran.iter().find(|(_, ran)| !ran.is_ok) {
                 Some((seed, SeedResult { output, .. })) => {
@@ -238,7 +242,8 @@ fn bugs() -> Vec<(&'static str, Focus)> {
         let focus = match bug {
             _ if bug < SharedBug::TrustLeaderClock => Focus::Pools,
             _ if bug < SharedBug::CutSkipsSecondRound => Focus::Expiry,
-            _ => Focus::Backups,
+            _ if bug < SharedBug::UnsealWithoutAsking => Focus::Backups,
+            _ => Focus::Doublings,
         };
         (name, focus)
     });

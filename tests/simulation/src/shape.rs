@@ -20,6 +20,8 @@ const CHANGES_PERCENT: u64 = 33;
 const POOL_SEEDS: u64 = 16;
 /// The second of so many seeds has TTLs, the fourth losses, and the sixth half-failures.
 const LOSS_SEEDS: u64 = 8;
+/// How many partitions a run with doublings begins with, by its seed. Each makes three splits.
+const FIRST_PARTITIONS: [u32; 8] = [1, 1, 2, 1, 1, 1, 2, 3];
 
 /// How accurate the clocks are in a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,10 +78,12 @@ pub enum Focus {
     Expiry,
     /// A backup follows the cluster: see [`crate::backups`].
     Backups,
+    /// The partitions are doubled twice: see [`crate::doublings`]. No seed draws this by itself.
+    Doublings,
 }
 
 impl Focus {
-    pub const ALL: [(Self, &str); 9] = [
+    pub const ALL: [(Self, &str); 10] = [
         (Self::Fixed, "fixed"),
         (Self::Changes, "changes"),
         (Self::Moves, "moves"),
@@ -89,6 +93,7 @@ impl Focus {
         (Self::HalfFailures, "half-failures"),
         (Self::Expiry, "expiry"),
         (Self::Backups, "backups"),
+        (Self::Doublings, "doublings"),
     ];
 
     pub fn name(self) -> &'static str {
@@ -118,6 +123,8 @@ pub struct Shape {
     pub has_expiry: bool,
     /// Whether the run is one of [`crate::backups`].
     pub has_backups: bool,
+    /// Whether the partitions are doubled twice: in runs of [`crate::doublings`], and in some with backups.
+    pub has_doublings: bool,
 }
 
 impl Shape {
@@ -175,7 +182,22 @@ impl Shape {
             Focus::Backups => {
                 let lease = Duration::from_millis(500);
                 let three = Self { brokers: 3, replication_factor: 3, partitions: 3, lease, ..fixed };
+                let three = Self { has_doublings: seed % 5 == 4, ..three };
                 return Self { clocks: Clocks::Right, disks: Disks::Kept, has_backups: true, ..three };
+            }
+            Focus::Doublings => {
+                return Self {
+                    brokers: 3,
+                    replication_factor: 3,
+                    partitions: FIRST_PARTITIONS[seed as usize % FIRST_PARTITIONS.len()],
+                    snapshot_after_entries: rng.between(8, 16),
+                    log_entries_kept: 2,
+                    lease: Duration::from_millis(500),
+                    clocks: Clocks::Right,
+                    disks: Disks::Kept,
+                    has_doublings: true,
+                    ..fixed
+                };
             }
             Focus::Changes => (fixed.brokers.min(5), fixed.replication_factor, fixed.partitions.min(3)),
             Focus::Moves => (3, 3, 1),
@@ -221,7 +243,13 @@ impl Shape {
             has_half_failures: false,
             has_expiry: false,
             has_backups: false,
+            has_doublings: false,
         }
+    }
+
+    /// How many partitions there are at the end.
+    pub fn final_partitions(&self) -> u32 {
+        if self.has_doublings { 4 * self.partitions } else { self.partitions }
     }
 
     /// Founders and spares.
@@ -237,8 +265,9 @@ impl Shape {
     /// The founders of each Raft group, by group id. Group 0 is the system group.
     pub fn groups(&self) -> Vec<Vec<usize>> {
         let nodes: Vec<NodeId> = (0..self.brokers as u64).map(NodeId).collect();
-        let distribution = Distribution::round_robin(&nodes, self.partitions, self.replication_factor)
-            .expect("a shape has partitions, and enough brokers for their replicas");
+        let distribution =
+            Distribution::round_robin(&nodes, self.final_partitions(), self.replication_factor)
+                .expect("a shape has partitions, and enough brokers for their replicas");
         let members = |replicas: &[Member]| replicas.iter().map(|replica| replica.node.0 as usize).collect();
         let partitions = distribution.partitions().map(|partition| members(distribution.replicas(partition)));
         std::iter::once(members(&Distribution::system_group(&nodes))).chain(partitions).collect()

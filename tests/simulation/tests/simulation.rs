@@ -28,6 +28,13 @@ fn invariants_hold_for_every_seed() {
     println!("{}", text(&ran));
 }
 
+/// The search for known bugs runs seed 0.
+#[test]
+fn partitions_double_under_faults() {
+    let ran = simulate(&["seed", "1", "--seconds", "30", "--focus", "doublings"]);
+    assert!(ran.status.success() && text(&ran).contains("doublings 2"), "{}", text(&ran));
+}
+
 #[test]
 fn a_seed_replays_identically() {
     let run = |mut command: Command| {

@@ -9,7 +9,7 @@ use indicatif::ProgressBar;
 use serde_json::{Value, json};
 
 use crate::changes::follow::Watcher;
-use crate::changes::report::progress_sentence;
+use crate::changes::report::{progress_sentence, splits_done};
 use crate::failure::Failure;
 use crate::output::{bar, for_people, note_data};
 
@@ -58,6 +58,8 @@ impl Watcher for Progress {
                 "status": change.status,
                 "copiesDone": change.copies_done,
                 "copies": change.copies,
+                "splitsDone": splits_done(change),
+                "splits": change.splits.len(),
                 "bytesDone": change.bytes_done,
                 "bytes": change.bytes,
                 "stalled": change.stalled,
@@ -67,7 +69,11 @@ impl Watcher for Progress {
         // Sizes are estimates.
         bar.set_length(change.bytes.max(change.bytes_done));
         bar.set_position(change.bytes_done);
-        bar.set_message(format!("{}/{} copies", change.copies_done, change.copies));
+        bar.set_message(if change.copies == 0 && !change.splits.is_empty() {
+            format!("{}/{} splits", splits_done(change), change.splits.len())
+        } else {
+            format!("{}/{} copies", change.copies_done, change.copies)
+        });
         self.report(json!({"text": change.stalled.as_ref().map(|why| format!("stalled: {why}"))}));
     }
 

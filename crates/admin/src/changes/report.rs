@@ -1,7 +1,9 @@
 //! The cluster map and its changes, for people.
 
 use bytesize::ByteSize;
-use evenkeel_api::changes::{Change, ChangeStatus, Map, MapBrokerState, MapReplica, MoveState, PlannedMove};
+use evenkeel_api::changes::{
+    Change, ChangeStatus, Map, MapBrokerState, MapReplica, MoveState, PlannedMove, PlannedSplit, SplitStage,
+};
 use evenkeel_input::escape;
 
 use crate::changes::is_running;
@@ -34,6 +36,12 @@ pub fn map_text(map: &Map, output: Output) -> String {
     if !waiting.is_empty() {
         let nodes = waiting.join(" ");
         lines.push(format!("a waiting broker holds nothing until you run `evenkeel cluster add {nodes}`"));
+    }
+    if !map.unfinished_splits.is_empty() {
+        lines.push(format!(
+            "the doubling has {} left; unless it is running, continue it with `evenkeel cluster set-partitions {partitions}`",
+            count(map.unfinished_splits.len(), "split", "splits")
+        ));
     }
     lines.extend(warnings(&map.warnings));
     lines.join("\n")
@@ -73,15 +81,18 @@ fn replicas_table(map: &Map) -> Table {
     rows
 }
 
-/// A change or a plan: its moves, its new priorities, its warnings, and where it stands.
+/// A change or a plan: its splits and moves, its new priorities, its warnings, and where it stands.
 pub fn change_text(change: &Change, output: Output) -> String {
     let rows_max = if output == Output::Wide { usize::MAX } else { ROWS_MAX };
     let mut lines = Vec::new();
+    if !change.splits.is_empty() {
+        lines.push(splits_table(change, rows_max).to_string());
+    }
     if !change.moves.is_empty() {
         lines.push(moves_table(change, rows_max).to_string());
     }
-    // With moves, priorities change as a side effect.
-    let shows_priorities = change.moves.is_empty() || output == Output::Wide;
+    // With moves or splits, priorities change as a side effect.
+    let shows_priorities = change.moves.is_empty() && change.splits.is_empty() || output == Output::Wide;
     if shows_priorities && !change.priorities.is_empty() {
         let mut rows = table(["partition", "broker", "new priority"]);
         for new in change.priorities.iter().take(rows_max) {
@@ -90,13 +101,46 @@ pub fn change_text(change: &Change, output: Output) -> String {
         right_align(&mut rows, &[0, 1, 2]);
         lines.push(rows.to_string());
     }
-    let rows = if shows_priorities { change.priorities.len() } else { 0 }.max(change.moves.len());
+    let rows = if shows_priorities { change.priorities.len() } else { 0 }
+        .max(change.moves.len())
+        .max(change.splits.len());
     if rows > rows_max {
         lines.push(format!("{} more; --output wide shows all", rows - rows_max));
     }
     lines.extend(warnings(&change.warnings));
     lines.push(progress_sentence(change));
     lines.join("\n")
+}
+
+fn splits_table(change: &Change, rows_max: usize) -> Table {
+    const HEADER: [&str; 6] = ["partition", "new partition", "size", "state", "pause", "stalled"];
+    let has_stalls = change.splits.iter().any(|split| split.stalled.is_some());
+    let columns = if change.status == ChangeStatus::Planned { 3 } else { 5 + usize::from(has_stalls) };
+    let mut splits: Vec<&PlannedSplit> = change.splits.iter().collect();
+    if splits.len() > rows_max {
+        splits.sort_by_key(|split| {
+            (split.stalled.is_none(), split.state == SplitStage::Done, split.state == SplitStage::Pending)
+        });
+    }
+    let mut rows = table(HEADER.into_iter().take(columns));
+    for split in splits.into_iter().take(rows_max) {
+        let (done, size) = (ByteSize(split.bytes_done), ByteSize(split.bytes));
+        let row = [
+            split.partition_id.to_string(),
+            split.child_id.to_string(),
+            if split.state == SplitStage::Copying { format!("{done} of {size}") } else { size.to_string() },
+            split.state.to_string().to_lowercase(),
+            split.pause_ms.map_or_else(|| "-".to_owned(), |pause| format!("{pause:.1} ms")),
+            split.stalled.clone().unwrap_or_default(),
+        ];
+        rows.add_row(&row[..columns]);
+    }
+    right_align(&mut rows, &[0, 1, 2]);
+    rows
+}
+
+pub(super) fn splits_done(change: &Change) -> usize {
+    change.splits.iter().filter(|split| split.state == SplitStage::Done).count()
 }
 
 fn moves_table(change: &Change, rows_max: usize) -> Table {
@@ -137,15 +181,23 @@ fn moves_table(change: &Change, rows_max: usize) -> Table {
 /// Where a change stands, in one line.
 pub fn progress_sentence(change: &Change) -> String {
     let (id, summary) = (change.id, escape(&change.summary));
-    let (copies, bytes) = (count(change.copies, "copy", "copies"), ByteSize(change.bytes));
-    let done = format!("{} of {copies}, {} of {bytes}", change.copies_done, ByteSize(change.bytes_done));
+    let (splits, bytes) = (count(change.splits.len(), "split", "splits"), ByteSize(change.bytes));
+    let copies = count(change.copies, "copy", "copies");
+    let (split, copied) =
+        (format!("{} of {splits}", splits_done(change)), format!("{} of {copies}", change.copies_done));
+    let (work, done) = match (change.splits.len(), change.copies) {
+        (0, _) => (copies, copied),
+        (_, 0) => (splits, split),
+        _ => (format!("{splits} and {copies}"), format!("{split}, {copied}")),
+    };
+    let done = format!("{done}, {} of {bytes}", ByteSize(change.bytes_done));
     let status = change.status.to_string().to_lowercase();
     match (change.status.known(), &change.stalled) {
         (Some(ChangeStatus::Planned), _) => {
-            format!("dry run: {summary} would make {copies} of about {bytes}; nothing was changed")
+            format!("dry run: {summary} would make {work} of about {bytes}; nothing was changed")
         }
         (Some(ChangeStatus::Unchanged), _) => "nothing to change: the cluster is as requested".to_owned(),
-        (Some(ChangeStatus::Completed), _) => format!("change {id} completed: {summary}; {copies}, {bytes}"),
+        (Some(ChangeStatus::Completed), _) => format!("change {id} completed: {summary}; {work}, {bytes}"),
         (_, Some(why)) if is_running(change) => {
             format!("change {id} is {status}: {summary}; {done}; stalled: {}", escape(why))
         }
@@ -218,6 +270,25 @@ dry run: add broker 3 would make 2 copies of about 2.0 MiB; nothing was changed"
         assert!(text.contains("its disk is full") && text.contains("\n10 more; --output wide"), "{text}");
         assert!(text.ends_with("0 of 60 copies, 0 B of 60.0 MiB; stalled: broker 3 is down"), "{text}");
         assert!(!change_text(&running, Output::Wide).contains("more;"));
+    }
+
+    #[test]
+    fn a_doubling_counts_its_splits() {
+        let split = |partition_id, state: SplitStage, pause_ms| PlannedSplit {
+            partition_id,
+            child_id: partition_id + 2,
+            state: state.into(),
+            bytes: 9,
+            bytes_done: 4,
+            pause_ms,
+            stalled: None,
+        };
+        let splits = vec![split(1, SplitStage::Done, Some(2.54)), split(2, SplitStage::Copying, None)];
+        let text = change_text(&Change { splits, ..change(ChangeStatus::Running, 0) }, Output::Table);
+        assert!(
+            ["2.5 ms", "4 B of 9 B", "; 1 of 2 splits, 0 B"].iter().all(|part| text.contains(part)),
+            "{text}"
+        );
     }
 
     #[test]

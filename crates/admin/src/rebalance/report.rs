@@ -300,6 +300,7 @@ pub fn remedy(partition: &RunPartition) -> &'static str {
         Some("BUDGET_SPENT") => "give a larger --pause-budget, or run it again for the rest",
         Some("TOO_FAR") => "that broker is too far away for --max-pause; raise it, or leave it out",
         Some("PAUSED") => "ownership is paused; `evenkeel resume` and run it again",
+        Some("SPLITTING") => "wait for the doubling of the partitions, which ends with a rebalance",
         Some("CAPPED") => "raise --max-leaders-per-broker, or leave it out",
         Some("DRAINED") if result_of(partition) == Some(PartitionResult::Cancelled) => {
             "that broker should lead nothing now; the detail says why"

@@ -50,6 +50,8 @@ pub struct FakeGateway {
     pub leaderless_for: Arc<AtomicU64>,
     /// Watches that have reached this position are refused.
     pub refused_from: Arc<AtomicU64>,
+    /// Unless 0, resumed watches announce partition 2 at this position, as during a doubling.
+    pub child_at: Arc<AtomicU64>,
     /// Called twice for each page that is requested: before it is read, and before it is returned.
     pub on_page: Arc<Mutex<Option<PageHook>>>,
 }
@@ -265,6 +267,9 @@ impl Records for FakeGateway {
         if after.is_none() && is_leaderless().is_ok() {
             return Ok(Response::new(Box::pin(stream::pending())));
         }
+        let child_at = Some(self.child_at.load(Relaxed)).filter(|at| *at > 0 && after.is_some());
+        let child =
+            child_at.map(|position| WatchResponse { partition_id: 2, position, ..Default::default() });
         let after = after.unwrap_or(now);
         let first =
             WatchResponse { partition_id: 1, events: Vec::new(), position: after, ..Default::default() };
@@ -274,7 +279,7 @@ impl Records for FakeGateway {
             let after = response.as_ref().map_or(after, |response| response.position);
             Some((response, (gateway, changes, after)))
         });
-        Ok(Response::new(Box::pin(stream::iter([Ok(first)]).chain(rest))))
+        Ok(Response::new(Box::pin(stream::iter(child.into_iter().chain([first]).map(Ok)).chain(rest))))
     }
 }
 

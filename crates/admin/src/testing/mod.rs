@@ -40,6 +40,7 @@ pub fn change(status: ChangeStatus, copies: u32) -> Change {
         stalled: None,
         warnings: Vec::new(),
         moves: (0..copies).map(planned).collect(),
+        splits: Vec::new(),
         priorities: Vec::new(),
         rebalance_id: None,
     }

@@ -4,9 +4,11 @@ use std::sync::Arc;
 
 use evenkeel_cluster::map::ClusterMap;
 use evenkeel_raft_storage::DataDirectory;
-use evenkeel_raft_storage::data_dir::ClusterIdentity;
+use evenkeel_raft_storage::data_dir::{ClusterIdentity, INVENTORY_FILE};
 
 use crate::config::{Options, Validated};
+use crate::disk::inventory::Inventory;
+use crate::disk::layout::has_later_count;
 use crate::disk::map_cache::known_map;
 use crate::error::BrokerError;
 use crate::membership::join::Seeds;
@@ -74,19 +76,31 @@ impl Local {
             None => {
                 let map = seeds.inquire(None).await?;
                 let (name, node) = (&map.head.cluster_id, options.cluster.node_id);
-                Arc::new(DataDirectory::open(&options.data.directory, name, node, map.partitions_count())?)
+                Arc::new(DataDirectory::open(&options.data.directory, name, node, map.first_count())?)
             }
         };
         let Some(map) = self.map else {
             return Ok(Arrival { map: seeds.enter(&data).await?, data, claim: None });
         };
-        let delay = options.cluster.bootstrap_delay;
-        if !data.cluster_identity().bootstrapping || delay.is_zero() {
+        if !data.cluster_identity().bootstrapping {
             return Ok(Arrival { data, map, claim: None });
         }
-        tracing::info!(
-            "the data directory is new: waiting up to {delay:?} for an existing cluster to claim this broker"
-        );
-        Ok(Arrival { claim: seeds.listener.claim_within(delay, &map).await, data, map })
+        let delay = options.cluster.bootstrap_delay;
+        let claim = if delay.is_zero() {
+            seeds.grown_to(&map).await.map(Arc::new)
+        } else {
+            tracing::info!(
+                "the data directory is new: waiting up to {delay:?} for an existing cluster to claim this broker"
+            );
+            seeds.listener.claim_within(delay, &map).await
+        };
+        if let Some(grown) = claim.as_ref().filter(|claim| has_later_count(&map, claim)) {
+            // The members would refuse the seed's layout, so the founder enters as a joiner does. With an
+            // inventory it goes on with that after a crash.
+            data.write_file(INVENTORY_FILE, &Inventory::read(&data, grown)?)
+                .map_err(BrokerError::WriteMap)?;
+            return Ok(Arrival { map: seeds.enter(&data).await?, data, claim: None });
+        }
+        Ok(Arrival { data, map, claim })
     }
 }

@@ -10,6 +10,8 @@ use super::tasks::Tasks;
 use crate::election::closed;
 use crate::election::{roles, ticker};
 use crate::error::BrokerError;
+use crate::export::exporter::Children;
+use crate::forward::Forwarder;
 use crate::membership::joint;
 use crate::registry::Registry;
 use crate::replica::Replica;
@@ -46,7 +48,9 @@ impl Drivers {
             elector.add(replica.partition(), replica.rank(), replica.is_new());
         }
         if exporting.is_configured() {
-            tasks.spawn_to_end(exporting.clone().follow(replica.clone()));
+            let forwarder = Forwarder::new(self.parts.registry.clone(), peers.clone());
+            let children = Children { maps: self.parts.maps.clone(), forwarder };
+            tasks.spawn_to_end(exporting.clone().follow(replica.clone(), children));
         }
         tasks.spawn(joint::finish(replica.clone(), transfers.clone()));
         let follow = roles::follow(replica.clone(), elector.clone(), status.clone(), peers.clone());

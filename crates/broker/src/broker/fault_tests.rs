@@ -381,6 +381,7 @@ fn start(node: usize, size: usize, set: impl Fn(&mut Options), network: &Network
         offload: Offload::InPlace,
         dialer: network.dialer(node),
         incoming: UnboundedReceiverStream::new(incoming),
+        split_hook: None,
     };
     let (observer, stop) = (Arc::new(Mutex::new(None)), Arc::new(Notify::new()));
     let (seen, stopped) = (observer.clone(), stop.clone());

@@ -6,7 +6,7 @@
 //! | To | in this order, each durably |
 //! | --- | --- |
 //! | open a replica | mark it as no voter, list it in the inventory, start it |
-//! | found a lost group again | list it as deleting, write its first state, list it as held, start it |
+//! | found a child, or a lost group again | list it as deleting, write its first state, list it as held, start it |
 //! | delete one | list it as deleting, stop it, forget its log and state, remove its marks, unlist it |
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +26,7 @@ use super::parts::Parts;
 use super::restarts::Restarts;
 use crate::config::drift;
 use crate::disk::inventory::Inventory;
+use crate::disk::layout::has_later_count;
 use crate::error::BrokerError;
 use crate::membership::reconcile::{self, Local, Step};
 use crate::membership::removal;
@@ -33,7 +34,7 @@ use crate::replica::lost_positions::SkipRequest;
 use crate::replica::participation::Fence;
 use crate::watermarks::history::Watermark;
 
-/// After a pass that could not write the data directory.
+/// After a pass that could not write the data directory, or whose map may be an old copy's.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The first and the longest pause between two questions about a replica that the map omits.
 const CONFIRM_INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -88,15 +89,21 @@ impl Reconciler {
         let mut skip = None;
         loop {
             let maps = changes.borrow_and_update().clone();
+            if let Some(grown) =
+                maps.offered.as_ref().filter(|offered| has_later_count(&maps.current, offered))
+            {
+                let (count, first_count) = (maps.current.partitions_count(), grown.first_count());
+                return BrokerError::StartedBeforeCluster { count, first_count };
+            }
             self.connect(maps.newest());
             let seen = *lost.borrow_and_update();
             let passed = self.restart_replicas(seen, skip.take()).await.and(self.pass(&maps.current).await);
             if !Arc::ptr_eq(&parts.status.map(), &maps.current) {
-                parts.status.set_map(maps.current);
+                parts.status.set_map(maps.current.clone());
                 parts.bootstrap.ask_again();
             }
             let must_retry = match passed {
-                Ok(()) => false,
+                Ok(()) => !self.confirm_groups(&maps.current).await,
                 // A full disk must not stop the broker.
                 Err(error @ (BrokerError::WriteMap(_) | BrokerError::Rebuilding { .. })) => {
                     tracing::error!("{error}");
@@ -166,6 +173,15 @@ impl Reconciler {
         Ok(())
     }
 
+    /// After a pass by `map`: whether the directory lists every group that this broker may have voted in.
+    async fn confirm_groups(&self, map: &ClusterMap) -> bool {
+        let Parts { watermark_file, gossip, .. } = &*self.parts;
+        if watermark_file.may_lack_groups() && self.inventory.deleting.is_empty() && gossip.confirms(map) {
+            watermark_file.set_groups_listed().await;
+        }
+        !watermark_file.may_lack_groups()
+    }
+
     fn record(&mut self, done: Done) {
         match done {
             Done::Released(partition) => {
@@ -213,9 +229,7 @@ impl Reconciler {
             }
             match step {
                 Step::None => {}
-                Step::Open { since } if self.has_orphaned_log(map, partition, since)? => {
-                    to_delete.push(partition)
-                }
+                Step::Open { since } if self.is_orphaned(map, partition, since)? => to_delete.push(partition),
                 Step::Open { since } => to_open.extend([(partition, since)]),
                 Step::Confirm => self.confirm(partition),
                 Step::Delete if self.is_lost_disk(partition, entry) => {
@@ -250,19 +264,16 @@ impl Reconciler {
         Local::Running { since, is_released: is_given_up || self.released.contains(&partition) }
     }
 
-    /// Whether the WAL has the end of a deleted replica's log, on which no replica can start. An incomplete copy of the
-    /// WAL may lack the deletion.
-    fn has_orphaned_log(
-        &self,
-        map: &ClusterMap,
-        partition: PartitionId,
-        since: u64,
-    ) -> Result<bool, BrokerError> {
-        let Some(purged) = self.parts.storage.log.group(partition.0).state().last_purged_log_id else {
+    /// Whether only half of an unlisted replica is stored, on which no replica can start. An incomplete copy of the WAL
+    /// may lack a deletion, or the founding of a child.
+    fn is_orphaned(&self, map: &ClusterMap, partition: PartitionId, since: u64) -> Result<bool, BrokerError> {
+        let purged = self.parts.storage.log.group(partition.0).state().last_purged_log_id;
+        if purged.is_none() && map.group(partition).is_none_or(|entry| entry.refounding.is_none()) {
             return Ok(false);
-        };
-        let applied = *self.parts.starter.open(map, partition, since)?.reader.applied().borrow();
-        Ok(applied < purged.index)
+        }
+        let stored = self.parts.starter.open(map, partition, since)?;
+        let applied = *stored.reader.applied().borrow();
+        Ok(purged.map_or(applied > 0 && stored.is_empty(), |purged| applied < purged.index))
     }
 
     /// Whether this directory has entries whose loss was accepted while another one stood in for it.
@@ -378,6 +389,12 @@ impl Reconciler {
         let empty: Vec<PartitionId> =
             placed.keys().copied().filter(|id| !refounded.contains_key(id)).collect();
         parts.starter.mark_empty(map, &empty).await?;
+        if parts.watermark_file.may_lack_groups() {
+            // It may have founded them before. Their first state is then an old copy like the rest of the directory.
+            let children: Vec<u32> =
+                refounded.iter().filter(|(_, it)| !it.is_loss()).map(|(id, _)| id.0).collect();
+            parts.marks.add_old_copies(children).await?;
+        }
         self.refound(map, refounded).await?;
         let list = |inventory: &mut Inventory| {
             inventory.deleting.retain(|partition| !placed.contains_key(partition));
@@ -394,7 +411,7 @@ impl Reconciler {
         Ok(())
     }
 
-    /// Writes the first state of groups whose loss an operator has accepted, and leaves them listed as deleting.
+    /// Writes the first state of children, and of groups whose loss was accepted, and leaves them listed as deleting.
     async fn refound(
         &mut self,
         map: &ClusterMap,
@@ -405,7 +422,9 @@ impl Reconciler {
             let stored = self.parts.starter.open(map, partition, refounding.version)?;
             // Otherwise it has begun already, and the inventory was lost.
             if stored.is_empty() {
-                tracing::warn!(%partition, "an operator has accepted the loss of this group: it begins again, empty");
+                if refounding.is_loss() {
+                    tracing::warn!(%partition, "an operator has accepted the loss of this group: it begins again, empty");
+                }
                 empty.push((stored, refounding));
             }
         }

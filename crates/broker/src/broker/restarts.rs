@@ -22,7 +22,7 @@ impl Restarts<'_> {
     /// Makes the voters recover, because a peer has seen this broker at `lost`. Each step is durable before the next,
     /// and the last makes peers accept the broker again. So it may be repeated after an error or a crash.
     pub async fn recover_old_copies(&mut self, lost: Watermark) -> Result<(), BrokerError> {
-        let Parts { registry, marks, watermark_file, peers, .. } = self.parts;
+        let Parts { registry, marks, watermark_file, peers, gossip, .. } = self.parts;
         let is_own = watermark_file.watermarks.is_own(lost);
         let is_concurrent = watermark_file.watermarks.is_concurrent(lost);
         let is_affected = |replica: &Arc<Replica>| match replica.replica_set().size() {
@@ -56,6 +56,7 @@ impl Restarts<'_> {
             let stored = self.reopen(replica).await?;
             self.start(stored).await?;
         }
+        gossip.doubt_map();
         watermark_file.begin_anew(lost).await.map_err(BrokerError::WriteMap)?;
         peers.iter().for_each(|peer| peer.retry_now());
         Ok(())

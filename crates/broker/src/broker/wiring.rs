@@ -36,6 +36,7 @@ use crate::service::monitoring::{self, MonitoringPort};
 use crate::service::raft_service::RaftService;
 use crate::service::relay::Relay;
 use crate::service::running::Running;
+use crate::split::SplitHook;
 use crate::stop::Stop;
 use crate::storage_monitor::StorageMonitor;
 use crate::transfer::{evacuate, shutdown};
@@ -72,7 +73,7 @@ impl Broker {
     }
 
     /// Connects to the peers, and starts everything that drives the replicas.
-    pub fn spawn_drivers(&mut self, progress: Progress) {
+    pub fn spawn_drivers(&mut self, progress: Progress, split_hook: Option<Arc<dyn SplitHook>>) {
         let (parts, tasks, drivers) = (&*self.parts, &mut self.tasks, &mut self.reconciler.drivers);
         let Parts { options, registry, peers, elector, status, .. } = parts;
         registry.iter().for_each(|replica| drivers.drive(&replica));
@@ -109,6 +110,13 @@ impl Broker {
         let (free_space, store) = (parts.free_space.clone(), parts.storage.store.clone());
         tasks.spawn(Retention::new(options, registry.clone(), store.clone(), free_space.clone()).run());
         tasks.spawn(crate::expiry::run(registry.clone(), peers.clone(), free_space.clone()));
+        tasks.spawn(crate::split::run(crate::split::Context {
+            hook: split_hook,
+            maps: parts.maps.clone(),
+            status: status.clone(),
+            free_space: free_space.clone(),
+            flow: parts.flow.clone(),
+        }));
         tasks.spawn(log_trimming::run(
             free_space,
             options.raft.log_entries_kept,
@@ -162,6 +170,7 @@ impl Broker {
             registry: parts.registry.clone(),
             elector: parts.elector.clone(),
             peers: parts.peers.clone(),
+            status: parts.status.clone(),
             store: parts.storage.store.clone(),
             free_space: parts.free_space.clone(),
             flow: parts.flow.clone(),

@@ -1,6 +1,7 @@
 //! The newest changes of each partition, read once and shared by its watches and exporters.
 
 mod partition;
+mod split_stage;
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -13,6 +14,7 @@ use tokio::sync::Semaphore;
 
 use self::partition::ChangeFeed;
 pub use self::partition::Subscription;
+pub use self::split_stage::SplitStage;
 
 /// The approximate size of a change without its key and value.
 pub const EVENT_BYTES: usize = 128;
@@ -28,7 +30,8 @@ pub struct ChangeFeeds {
     pub permits: ReadPermits,
     /// By partition, while it has subscribers.
     feeds: Mutex<HashMap<u32, Weak<ChangeFeed>>>,
-    newest_bytes_max: usize,
+    /// How many the broker had at its start.
+    partitions: usize,
 }
 
 /// Limits concurrent reads of changes.
@@ -59,12 +62,7 @@ impl ReadPermits {
 impl ChangeFeeds {
     /// For a broker with this many partitions.
     pub fn new(partitions: usize) -> Self {
-        let share = NEWEST_BYTES_MAX / partitions.max(1);
-        Self {
-            permits: ReadPermits::new(),
-            feeds: Mutex::default(),
-            newest_bytes_max: share.clamp(NEWEST_OF_ONE_BYTES_MIN, NEWEST_OF_ONE_BYTES_MAX),
-        }
+        Self { permits: ReadPermits::new(), feeds: Mutex::default(), partitions }
     }
 
     /// Subscribes to a partition's changes to keys with this prefix.
@@ -72,7 +70,14 @@ impl ChangeFeeds {
         let mut feeds = self.feeds.lock();
         let open = feeds.get(&partition).and_then(Weak::upgrade);
         let feed = open.unwrap_or_else(|| {
-            let feed = ChangeFeed::start(reader, self.permits.clone(), self.newest_bytes_max);
+            feeds.remove(&partition);
+            let share = NEWEST_BYTES_MAX / self.partitions.max(feeds.len() + 1);
+            let share = share.clamp(NEWEST_OF_ONE_BYTES_MIN, NEWEST_OF_ONE_BYTES_MAX);
+            // Splits and moves add partitions, and the budget stays.
+            if feeds.len() >= self.partitions {
+                feeds.values().filter_map(Weak::upgrade).for_each(|feed| feed.set_bytes_max(share));
+            }
+            let feed = ChangeFeed::start(reader, self.permits.clone(), share);
             feeds.insert(partition, Arc::downgrade(&feed));
             feed
         });

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{EVENT_BYTES, ReadPermits, detach, size};
+use super::{EVENT_BYTES, ReadPermits, SplitStage, detach, size};
 
 /// The changes of one partition, for as long as it has subscribers.
 pub struct ChangeFeed {
@@ -161,6 +161,11 @@ impl ChangeFeed {
         Arc::new(Self { newest, _following: AbortOnDropHandle::new(following) })
     }
 
+    /// Takes effect with the next applied entry.
+    pub fn set_bytes_max(&self, bytes_max: usize) {
+        self.newest.lock().bytes_max = bytes_max;
+    }
+
     /// Watches keys with this prefix.
     pub fn subscribe(self: Arc<Self>, prefix: Bytes) -> Subscription {
         let mut newest = self.newest.lock();
@@ -177,6 +182,7 @@ impl ChangeFeed {
 async fn follow(reader: PartitionReader, permits: ReadPermits, newest: Arc<Mutex<Newest>>) {
     let tail = reader.tail_changes();
     let mut applied = reader.applied();
+    let mut last_stage = SplitStage::default();
     loop {
         let up_to = *applied.borrow_and_update();
         let (after, bytes_max) = {
@@ -202,7 +208,13 @@ async fn follow(reader: PartitionReader, permits: ReadPermits, newest: Arc<Mutex
         match changes {
             Some(changes) => {
                 let kept = changes.up_to.0.saturating_sub(reader.first_available_position().0);
-                newest.lock().take(changes, kept);
+                let stage = SplitStage::at(changes.up_to.0, &reader.split());
+                let mut newest = newest.lock();
+                newest.take(changes, kept);
+                // A child's changes wait until its parent's watchers know of the release.
+                if std::mem::replace(&mut last_stage, stage) != stage {
+                    newest.wake_all(|_| ());
+                }
             }
             // Each watcher learns why when it reads.
             None => newest.lock().skip_to(up_to),

@@ -34,14 +34,28 @@ pub fn warnings(options: &Options, validated: &Validated, map: &ClusterMap) -> V
              `evenkeel cluster set-replication-factor`"
         ));
     }
+    let (given, stored) = (options.cluster.partitions, map.partitions_count());
+    let is_set = validated.join.is_empty()
+        || given != ClusterOptions::default().partitions
+        || options.cluster.given.contains("cluster.partitions");
+    if is_set && given != stored {
+        warnings.push(format!(
+            "cluster.partitions = {given} has no effect: the cluster map has {stored}; double that with \
+             `evenkeel cluster set-partitions`"
+        ));
+    }
     let Some(distribution) = &validated.distribution else { return warnings };
-    let groups = map.groups().skip(1).map(|(id, group)| (id, group, distribution.replicas(id)));
+    // A doubling places its children itself, and evens out all priorities.
+    let is_fixed = options.partitioning.scheme == Scheme::Fixed;
+    if !is_fixed && (given != stored || map.head.growth.is_some()) {
+        return warnings;
+    }
+    let groups =
+        map.groups().skip(1).take(given as usize).map(|(id, group)| (id, group, distribution.replicas(id)));
     let moved = |(_, group, given): &(PartitionId, &GroupEntry, &[Member])| {
         group.replicas.iter().map(|placed| placed.node).collect::<BTreeSet<_>>()
             != given.iter().map(|member| member.node).collect()
     };
-    // A computed layout says nothing once replicas have moved.
-    let is_fixed = options.partitioning.scheme == Scheme::Fixed;
     let (mut first_moved, mut first_reranked) = (None, None);
     for each in groups {
         let (id, group, given) = each;
@@ -51,6 +65,7 @@ pub fn warnings(options: &Options, validated: &Validated, map: &ClusterMap) -> V
             first_reranked.get_or_insert(id);
         }
     }
+    // A computed layout says nothing once replicas have moved.
     if let Some(id) = first_moved.filter(|_| is_fixed) {
         warnings.push(format!(
             "[partitioning] has no effect: the cluster map puts partition {id} on other brokers; move replicas with \

@@ -361,7 +361,7 @@ impl Settings for Options {
             "cluster.replace_after",
             "How long a broker may be down, or its disk hung, before its replicas are rebuilt on the others; 0s: never",
         ),
-        ("cluster.partitions", "Number of partitions; fixed once there is data"),
+        ("cluster.partitions", "Number of partitions in a new cluster"),
         (
             "cluster.replication_factor",
             "Replicas of each partition in a new cluster; at most the number of brokers",

@@ -25,7 +25,7 @@ const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 /// partitions together.
 const LOG_ENTRIES_MAX: u64 = 4_000_000;
 /// Most partitions of one cluster.
-pub const PARTITIONS_MAX: u32 = 100_000;
+pub const PARTITIONS_MAX: u32 = evenkeel_cluster::placement::PARTITIONS_MAX;
 const REPLACE_AFTER_MIN: Duration = Duration::from_secs(1);
 const REPLACE_AFTER_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 

@@ -97,12 +97,22 @@ pub fn seed(options: &Options, validated: &Validated) -> Option<ClusterMap> {
             replication_factor: options.cluster.replication_factor,
             leader_zones: Vec::new(),
             exporting: None,
+            growth: None,
         },
         brokers: validated.brokers.iter().map(broker).collect(),
         groups: std::iter::once(GroupEntry::seeded(system)).chain(partitions).collect(),
     };
     seed.head.layout = Layout::of(&seed).fingerprint(&options.cluster.id);
     Some(seed)
+}
+
+/// Whether `seed` has the name of the cluster of `map`, and a count that it got by doubling. Its layout then never existed.
+pub fn has_later_count(seed: &ClusterMap, map: &ClusterMap) -> bool {
+    seed.head.cluster_id == map.head.cluster_id && is_later_count(seed.partitions_count(), map)
+}
+
+fn is_later_count(count: u32, map: &ClusterMap) -> bool {
+    map.head.growth.is_some() && count > map.first_count() && map.can_have(count)
 }
 
 /// The groups of which the directory was bootstrapped with a replica; none for a broker that joined.
@@ -245,6 +255,16 @@ pub struct LayoutFingerprint(Arc<str>);
 impl LayoutFingerprint {
     pub fn of(map: &ClusterMap) -> Self {
         Self(map.head.layout.as_str().into())
+    }
+
+    /// Makes a founder that was given a later count wait for `map`. After a final refusal it might bootstrap.
+    pub fn check_count(map: &ClusterMap, request: Request<()>) -> Result<Request<()>, Status> {
+        let count =
+            wire_version::product(&request, LAYOUT).and_then(|theirs| theirs.split('-').nth(1)?.parse().ok());
+        if count.is_some_and(|count| is_later_count(count, map)) {
+            return Err(Status::unavailable("the partitions were doubled, and the caller has no map yet"));
+        }
+        Ok(request)
     }
 
     /// Refuses a broker with another layout. A caller that sends none is not a broker.

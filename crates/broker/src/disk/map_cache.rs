@@ -150,13 +150,13 @@ impl MapCache {
         self.maps.send_modify(|maps| maps.offered = offered);
     }
 
-    /// Makes a newer map durable, and then current. Ignores any other.
+    /// Makes a newer map durable, and then current. Ignores any other, and one with fewer partitions.
     pub async fn store(&self, map: Arc<ClusterMap>) -> io::Result<()> {
         let (this, writing) = (self.clone(), self.writing.clone().lock_owned().await);
         // All in one piece of work, which a cancelled caller cannot interrupt.
         let store = move || {
             let _writing = writing;
-            if map.head.version > this.version() {
+            if map.head.version > this.version() && map.groups.len() >= this.current().groups.len() {
                 write(&this.data, &map)?;
                 this.maps.send_replace(Maps { current: map, offered: None });
             }

@@ -53,6 +53,10 @@ pub async fn run(registry: Registry, peers: Peers, free_space: FreeSpace) {
         for replica in
             registry.iter().filter(|replica| replica.reader().expiring() > 0 && replica.led_when_observed())
         {
+            // A waiting child takes its parent's clock.
+            if replica.reader().split().is_waiting() {
+                continue;
+            }
             (me, expiring) = (Some(replica.node()), expiring + replica.reader().expiring());
             sets.push(replica.replica_set());
             if ticking.insert(replica.partition()) {

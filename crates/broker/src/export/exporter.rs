@@ -10,6 +10,7 @@
 //!
 //! [`LeaderScope`]: crate::replica::leader_scope::LeaderScope
 
+mod handover;
 mod partition;
 mod sink;
 
@@ -26,6 +27,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep};
 
+pub use self::handover::Children;
 use self::sink::SharedFiles;
 use super::http::HttpExport;
 use crate::change_feed::ChangeFeeds;
@@ -137,9 +139,10 @@ impl Exporting {
         let reached = self.0.reached.lock();
         let exporters = self.0.exporters.iter().map(|exporter| {
             let live = reached.get(&(replica.partition(), exporter.name.clone())).copied();
-            let position =
-                live.or_else(|| replica.reader().exported(&exporter.name)).map(|position| position.0);
-            let lag = leads.then(|| applied.saturating_sub(position.unwrap_or(0)));
+            let position = live.or_else(|| committed(replica, &exporter.name)).map(|position| position.0);
+            let lag = leads.then(|| {
+                applied.saturating_sub(position.unwrap_or_else(|| replica.placement().first_index()))
+            });
             (exporter.name.clone(), (position, lag))
         });
         let exporters = exporters.collect();
@@ -172,7 +175,7 @@ impl Exporting {
     }
 
     /// Exports one partition whenever this broker leads it, until the replica stops.
-    pub async fn follow(self, replica: Arc<Replica>) {
+    pub async fn follow(self, replica: Arc<Replica>, children: Children) {
         if !is_exported(&replica) {
             return;
         }
@@ -184,7 +187,7 @@ impl Exporting {
                     // to a slow disk, it may not even know that it has a successor.
                     if replica.confirm_leadership().await.is_ok() {
                         let exporters = self.0.exporters.iter();
-                        join_all(exporters.map(|exporter| self.export(&replica, exporter))).await;
+                        join_all(exporters.map(|exporter| self.lead(&replica, exporter, &children))).await;
                     }
                 };
                 tokio::select! {
@@ -206,6 +209,21 @@ impl Exporting {
             }
         }
     }
+
+    /// All that a leader does for one exporter.
+    async fn lead(&self, replica: &Arc<Replica>, exporter: &ExporterOptions, children: &Children) {
+        tokio::select! {
+            biased;
+            () = self.export(replica, exporter) => {}
+            () = self.start_children(replica, &exporter.name, children) => {}
+        }
+    }
+}
+
+/// An exporter's position in the partition's log. The 0 that a parent writes is none.
+fn committed(replica: &Replica, exporter: &str) -> Option<Position> {
+    let reader = replica.reader();
+    reader.exported(exporter).filter(|position| position.0 > 0 || !reader.is_parent_done(exporter))
 }
 
 /// The system group holds no user's records.

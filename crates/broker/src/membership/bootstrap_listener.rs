@@ -15,6 +15,8 @@ use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Response, Status};
 
+use crate::disk::layout::has_later_count;
+
 /// Members that run have claimed a broker well within this time.
 const OVERDUE_AFTER: Duration = Duration::from_secs(5);
 
@@ -40,10 +42,12 @@ impl BootstrapListener {
         self.claim.borrow().clone()
     }
 
-    /// Waits this long for the claim of a cluster that began as `seed`.
+    /// Waits this long for the claim of a cluster that began as `seed`, or has grown to its count.
     pub async fn claim_within(&self, delay: Duration, seed: &ClusterMap) -> Option<Arc<ClusterMap>> {
         let is_ours = |claim: &Option<Arc<ClusterMap>>| {
-            claim.as_ref().is_some_and(|map| map.head.layout == seed.head.layout)
+            claim
+                .as_ref()
+                .is_some_and(|map| map.head.layout == seed.head.layout || has_later_count(seed, map))
         };
         timeout(delay, self.claim.subscribe().wait_for(is_ours)).await.ok()?.ok()?.clone()
     }

@@ -48,7 +48,10 @@ pub async fn run(handshake: Arc<Handshake>, peering: Peering) {
 async fn claim(handshake: &Handshake, peer: &Peer) {
     let needs_map = match timeout(HELLO_TIMEOUT, peer.handshake_client().hello(handshake.own())).await {
         Ok(Ok(theirs)) => {
-            theirs.get_ref().cluster_uuid.is_empty() && theirs.get_ref().layout == handshake.layout
+            // After a doubling, a founder may have been given the new count.
+            let has_grown = handshake.gossip.maps.current().head.growth.is_some();
+            theirs.get_ref().cluster_uuid.is_empty()
+                && (has_grown || theirs.get_ref().layout == handshake.layout)
         }
         Ok(Err(refused)) => unclaimed::is_refusal(&refused),
         Err(_) => false,

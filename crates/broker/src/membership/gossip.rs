@@ -9,13 +9,14 @@ use std::time::Duration;
 use evenkeel_cluster::map::ClusterMap;
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::internal::v1::membership_client::MembershipClient;
-use evenkeel_protocol::{ClusterVersion, MESSAGE_BYTES_MAX, NodeId, PrefixedChannel};
+use evenkeel_protocol::{MESSAGE_BYTES_MAX, NodeId, PrefixedChannel};
 use evenkeel_raft_storage::StateStore;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
+use crate::disk::layout::has_later_count;
 use crate::disk::map_cache::MapCache;
 use crate::identity::{LocalIdentity, rules};
 use crate::metric_definitions as metric;
@@ -44,6 +45,8 @@ pub struct Gossip {
 pub struct GossipState {
     /// The map versions that peers have reported since the last round.
     versions: Mutex<BTreeMap<NodeId, u64>>,
+    /// The first that each has reported since this broker last began to [doubt](Gossip::doubt_map) its own.
+    first_versions: Mutex<BTreeMap<NodeId, u64>>,
     offered_at: Mutex<Option<Instant>>,
     /// A member of an existing cluster has been heard, so no offer expires.
     is_claimed: AtomicBool,
@@ -54,7 +57,20 @@ impl Gossip {
     /// Records the map version of a peer that is of this cluster, or may be.
     pub fn note(&self, node: NodeId, version: u64) {
         self.state.versions.lock().insert(node, version);
+        self.state.first_versions.lock().entry(node).or_insert(version);
         self.wake();
+    }
+
+    /// This broker may once have had a newer map than it has now.
+    pub fn doubt_map(&self) {
+        self.state.first_versions.lock().clear();
+    }
+
+    /// Whether every other member has reported since then, or since the start, and had no newer map than this.
+    pub fn confirms(&self, map: &ClusterMap) -> bool {
+        let (me, versions) = (self.identity.get().node, self.state.first_versions.lock());
+        let confirms = |node| versions.get(&node).is_some_and(|version| *version <= map.head.version);
+        map.members().all(|(node, _)| node == me || confirms(node))
     }
 
     /// Records that a member of an existing cluster lists this broker.
@@ -86,9 +102,10 @@ impl Gossip {
                 "only a map that the system group has stored can be cached",
             ));
         };
-        if (&ours.cluster_id, &ours.layout, known.current.groups.len())
-            != (&theirs.cluster_id, &theirs.layout, map.groups.len())
-        {
+        let began_alike = (&ours.cluster_id, &ours.layout, known.current.first_count())
+            == (&theirs.cluster_id, &theirs.layout, map.first_count());
+        let must_join = me.cluster.uuid.is_none() && has_later_count(&known.current, &map);
+        if !began_alike && !must_join {
             return Err(Status::failed_precondition(format!(
                 "broker {} was configured for another cluster name or layout; start it with cluster.join",
                 me.node
@@ -99,6 +116,9 @@ impl Gossip {
                 Err(Status::failed_precondition(rules::other_cluster(me.node, own, uuid)))
             }
             Some(_) if theirs.version <= ours.version => Ok(()),
+            Some(_) if map.groups.len() < known.current.groups.len() => Err(Status::failed_precondition(
+                format!("the map lacks partitions that broker {} knows of; a gateway restores them", me.node),
+            )),
             Some(_) => self.cache(map).await.map_err(|error| {
                 tracing::warn!(%error, "the cluster map cannot be cached; check the disk and its free space");
                 Status::unavailable(format!("the data directory cannot be written: {error}"))
@@ -117,8 +137,8 @@ impl Gossip {
 
     async fn cache(&self, map: Arc<ClusterMap>) -> std::io::Result<()> {
         // A map proves this cluster version. It comes first, so that older releases refuse the directory.
-        if self.identity.update(|cluster| cluster.version = cluster.version.max(ClusterVersion::V0_3)).await?
-        {
+        let proven = map.cluster_version_min();
+        if self.identity.update(move |cluster| cluster.version = cluster.version.max(proven)).await? {
             self.store.set_cluster_version(self.identity.version());
             metric::cluster_version(self.identity.version());
         }

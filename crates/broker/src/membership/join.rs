@@ -23,7 +23,7 @@ use tonic::{Code, Status};
 use super::bootstrap_listener::BootstrapListener;
 use super::gossip::Gossip;
 use crate::config::{BrokerAddress, ClusterOptions, Options, Validated};
-use crate::disk::layout::bootstrapped_groups;
+use crate::disk::layout::{bootstrapped_groups, has_later_count};
 use crate::disk::map_cache;
 use crate::error::BrokerError;
 use crate::status::{StatusHub, is_listed};
@@ -105,12 +105,21 @@ impl Seeds {
         Ok(map)
     }
 
+    /// The other founders' map, if they say soon that their cluster has been doubled to the count of `seed`.
+    pub async fn grown_to(&self, seed: &ClusterMap) -> Option<ClusterMap> {
+        if !seed.partitions_count().is_multiple_of(2) {
+            return None;
+        }
+        let map = timeout(RECHECK_TIMEOUT, self.ask_anybody(&self.inquiry)).await.ok()?.ok()?;
+        has_later_count(seed, &map).then_some(map)
+    }
+
     /// Makes a directory that has no map a part of the cluster, and returns the map.
     pub async fn enter(&self, data: &DataDirectory) -> Result<ClusterMap, BrokerError> {
         let own = data.cluster_identity();
         let map = self.inquire(own.uuid).await?;
         check_directory(data, &map)?;
-        let version = own.version.max(ClusterVersion::V0_3);
+        let version = own.version.max(map.cluster_version_min());
         let adopted = ClusterIdentity { uuid: map.head.cluster_uuid, version, ..ClusterIdentity::default() };
         data.set_cluster_identity(adopted)
             .and_then(|()| map_cache::write(data, &map))
@@ -133,7 +142,7 @@ impl Seeds {
             return Err(refused);
         }
         of_original.unwrap_or(Ok(()))?;
-        self.check_settings(cached)
+        self.check_name(cached)
     }
 
     /// A clone has its original's UUID, so the seeds would take it for a broker that has moved. Only this broker,
@@ -193,20 +202,27 @@ impl Seeds {
         }
     }
 
-    /// Refuses a name or a partition count that was set and is not the cluster's.
-    fn check_settings(&self, map: &ClusterMap) -> Result<(), BrokerError> {
+    /// Refuses a name that was set and is not the cluster's.
+    fn check_name(&self, map: &ClusterMap) -> Result<(), BrokerError> {
         let (ours, defaults) = (&self.cluster, ClusterOptions::default());
-        let (name, count) = (&map.head.cluster_id, map.partitions_count());
+        let name = &map.head.cluster_id;
         if ours.id != *name && (ours.id != defaults.id || ours.given.contains("cluster.id")) {
             return Err(BrokerError::JoinMismatch(format!(
                 "cluster.id = {:?}: the cluster at cluster.join is named {name:?}; remove the setting, or correct cluster.join",
                 ours.id
             )));
         }
+        Ok(())
+    }
+
+    /// Also refuses a partition count that was set, and that the cluster never had or can get.
+    fn check_settings(&self, map: &ClusterMap) -> Result<(), BrokerError> {
+        self.check_name(map)?;
+        let (ours, defaults, count) = (&self.cluster, ClusterOptions::default(), map.partitions_count());
         let is_set = ours.partitions != defaults.partitions || ours.given.contains("cluster.partitions");
-        if ours.partitions != count && is_set {
+        if is_set && !map.can_have(ours.partitions) {
             return Err(BrokerError::JoinMismatch(format!(
-                "cluster.partitions = {}: the cluster has {count} partitions, and that number never changes; remove the \
+                "cluster.partitions = {}: the cluster has {count} partitions, and that number can only double; remove the \
                  setting. For another count, restore a backup into a new cluster",
                 ours.partitions
             )));
@@ -366,7 +382,7 @@ fn check_directory(data: &DataDirectory, map: &ClusterMap) -> Result<(), BrokerE
             || bootstrapped_groups(data)?.iter().any(|group| !marks.may_be_new.contains(&group.0)));
     let problem = match DataDirectory::stored_cluster(data.path())? {
         _ if has_taken_part => "has data of a cluster without a UUID".to_owned(),
-        Some((name, count)) if name != map.head.cluster_id || count != map.partitions_count() => {
+        Some((name, count)) if name != map.head.cluster_id || !map.can_have(count) => {
             format!("was created for cluster {name:?} with {count} partitions")
         }
         _ => return Ok(()),

@@ -4,6 +4,7 @@
 //! ones were used again, a resumed watch would miss changes, and a receiver would take new ones for duplicates. So the
 //! replica that is left continues far beyond them, as if it had installed a snapshot there.
 
+use evenkeel_cluster::map::Refounding;
 use evenkeel_protocol::{NodeId, PartitionId};
 use evenkeel_raft_storage::type_config::raft::{CommittedLeaderId, LogId, Vote};
 
@@ -25,9 +26,9 @@ pub fn skip_from(last: u64, term: u64, node: NodeId) -> LogId {
     LogId::new(leader, (last / INDEX_STEP + 2) * INDEX_STEP)
 }
 
-/// Whether a log that ends here has just skipped.
+/// Whether a log that ends here has just skipped. The first entry of an era is no skip: lost ones may follow it.
 pub fn has_skipped(last: LogId) -> bool {
-    last.index > 0 && last.index.is_multiple_of(INDEX_STEP)
+    last.index.is_multiple_of(INDEX_STEP) && !last.index.is_multiple_of(Refounding::INDEX_STEP)
 }
 
 #[cfg(test)]
@@ -40,6 +41,7 @@ mod tests {
             let next = skip_from(last, 9, NodeId(1));
             assert!(next.index - last > INDEX_STEP && next.leader_id.term > 9 && has_skipped(next), "{last}");
             assert!(!has_skipped(LogId { index: next.index + 1, ..next }));
+            assert!(!has_skipped(LogId { index: Refounding::INDEX_STEP, ..next }));
         }
     }
 }

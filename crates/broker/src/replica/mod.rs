@@ -29,6 +29,7 @@ mod role_changes;
 pub mod rounds;
 mod served;
 pub mod spans;
+mod splitting;
 pub mod start;
 pub mod time_bank;
 mod votes;
@@ -64,6 +65,7 @@ use self::proposals::Writes;
 use self::quiescence::Quiescence;
 pub use self::reads::ReadRefusal;
 use self::served::Served;
+use self::splitting::Splitting;
 use self::time_bank::TimeBank;
 pub use self::writes::WriteResponse;
 use crate::metric_definitions::ReplicaMetrics;
@@ -109,6 +111,7 @@ pub struct Replica {
     batcher: Batcher<Writes>,
     gate: Gate,
     time_bank: TimeBank,
+    splitting: Splitting,
     /// Is told of clients' requests. The system group has none.
     move_pace: Option<Arc<MovePace>>,
     penalties: Mutex<Penalties>,
@@ -147,6 +150,10 @@ impl Replica {
 
     pub fn served(&self) -> &Served {
         &self.served
+    }
+
+    pub fn splitting(&self) -> &Splitting {
+        &self.splitting
     }
 
     pub fn lease(&self) -> Duration {

@@ -52,8 +52,11 @@ fn propose_next(replica: &Arc<Replica>, rounds: &Rounds) {
         return;
     }
     let batch = Box::pin(propose_batch(replica.clone(), rounds.clone()));
-    // Pools and locks depend on the system group, and its writes are few.
-    if replica.partition() == SYSTEM_GROUP || !replica.batcher.may_wait() {
+    // Pools and locks depend on the system group, and its writes are few. A delayed batch must not hold up a round.
+    if replica.partition() == SYSTEM_GROUP
+        || !replica.splitting.delay().is_zero()
+        || !replica.batcher.may_wait()
+    {
         tokio::spawn(batch);
     } else {
         rounds.add(batch);
@@ -62,6 +65,10 @@ fn propose_next(replica: &Arc<Replica>, rounds: &Rounds) {
 
 /// Proposes the batch that was claimed.
 async fn propose_batch(replica: Arc<Replica>, rounds: Rounds) {
+    let delay = replica.splitting.delay();
+    if !delay.is_zero() {
+        tokio::time::sleep(delay).await;
+    }
     let (mut arrived, batch) = replica.batcher.next();
     // Writes that did not fit need not wait for this batch.
     propose_next(&replica, &rounds);

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
-use evenkeel_cluster::map::{GroupEntry, Refounding};
+use evenkeel_cluster::map::{FirstKeys, GroupEntry, Refounding};
+use evenkeel_protocol::internal::v1::{SplitState, split_state::Phase};
 use evenkeel_protocol::{NodeId, PartitionId, SYSTEM_GROUP};
 use evenkeel_raft_storage::type_config::raft::{CommittedLeaderId, Entry, LogId, Vote};
 use evenkeel_raft_storage::{GroupLog, PartitionReader, PartitionStateMachine, StateStore, Wal};
@@ -84,6 +85,15 @@ impl Stored {
     /// Durably begins an empty replica after its group's lost history, as if it had installed a snapshot that holds
     /// only the founders. What a crash leaves of this must be deleted.
     pub async fn refound(mut self, refounding: &Refounding) -> std::io::Result<()> {
+        if let Some(FirstKeys { first_count, doublings, waiting, .. }) = refounding.keys {
+            let phase = if waiting { Phase::Waiting } else { Phase::Serving }.into();
+            self.state_machine.set_first_keys(SplitState {
+                phase,
+                first_count,
+                doublings,
+                ..Default::default()
+            })?;
+        }
         let founders = refounding.founders.keys().copied();
         self.begin_with(founding_entry(refounding.first_term(), refounding.first_index(), founders)).await
     }
@@ -204,6 +214,7 @@ impl Host {
             batcher: Default::default(),
             gate: Default::default(),
             time_bank: Default::default(),
+            splitting: Default::default(),
             move_pace: (partition != SYSTEM_GROUP).then(|| self.peers.move_pace()),
             penalties: Mutex::default(),
             is_ineligible: AtomicBool::new(false),

@@ -68,7 +68,7 @@ impl CatchUpLimiter {
     }
 
     /// Charges for `bytes`. Returns when the sender may go on, if not at once.
-    fn take(&self, bytes: u64, is_move: bool, now: Instant) -> Option<Instant> {
+    pub(super) fn take(&self, bytes: u64, is_move: bool, now: Instant) -> Option<Instant> {
         let paced = is_move.then(|| self.move_bucket.take(bytes, self.move_pace.rate_to_send(), now));
         self.bucket.take(bytes, self.bytes_per_s, now).max(paced.flatten())
     }

@@ -37,6 +37,11 @@ impl Peers {
         self.catch_up_limiter.move_pace.clone()
     }
 
+    /// Charges `bytes` as for a planned move. Returns when the sender may go on, if not at once.
+    pub fn charge_move(&self, bytes: u64, now: std::time::Instant) -> Option<std::time::Instant> {
+        self.catch_up_limiter.take(bytes, true, now)
+    }
+
     /// Adds a peer that does not run yet. An earlier one with its node id is retired.
     pub fn insert(&self, peer: Arc<Peer>) {
         self.replace(peer.node, Some(peer));

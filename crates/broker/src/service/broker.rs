@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::internal::v1::broker_server;
 use evenkeel_protocol::internal::v1::refused::Reason;
+use evenkeel_protocol::{NodeId, has_bug};
 use evenkeel_raft_storage::{ExportingPhase, ListPage, PartitionReader, Scan};
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -26,7 +26,7 @@ use crate::identity::LocalIdentity;
 use crate::registry::Registry;
 use crate::replica::rounds::Rounds;
 use crate::replica::{ReadRefusal, Replica, refused};
-use crate::status::{Published, StatusHub};
+use crate::status::{OldGateways, Published, StatusHub};
 use crate::transfer::step_down::{Purpose, Transfers};
 
 const LIST_RECORDS_MAX: u32 = 1_000;
@@ -110,7 +110,7 @@ impl broker_server::Broker for BrokerService {
                 R::Refused(routing_unknown())
             }
             Ok((replica, _permit)) => match list(&replica, request).await {
-                Ok(ListPage { records, more, position, last_token }) => {
+                Ok(ListPage { records, more, position, last_token, .. }) => {
                     let routing = replica.reader().routing().as_deref().cloned();
                     R::Page(counted(
                         &replica,
@@ -145,6 +145,7 @@ impl broker_server::Broker for BrokerService {
         &self,
         request: Request<pb::WatchStatusRequest>,
     ) -> Result<Response<Self::WatchStatusStream>, Status> {
+        let old_gateway = self.status.old_gateways().register(&request);
         let pb::WatchStatusRequest { probe_ms, partial } = request.into_inner();
         // Gateways route by this status, so publish none before the handshake has confirmed the cluster.
         self.identity.checked().await;
@@ -158,6 +159,10 @@ impl broker_server::Broker for BrokerService {
         }
         let statuses = tokio_stream::wrappers::WatchStream::new(self.status.subscribe());
         let updates = statuses.scan(None::<Arc<Published>>, move |before, status| {
+            // Without statuses it knows no leader, and so uses none of its other streams.
+            if old_gateway.is_some() && status.head.first_partitions_count > 0 {
+                return futures::future::ready(Some(Err(OldGateways::refusal())));
+            }
             let update = match before {
                 Some(before) if partial => status.since(before),
                 _ => status.whole(),
@@ -247,11 +252,11 @@ async fn list(replica: &Arc<Replica>, request: pb::BrokerListRequest) -> Result<
     let unreadable = |error: std::io::Error| refused(Reason::Storage, error.to_string());
     let read = move |reader: &PartitionReader| {
         let pb::BrokerListRequest { prefix, first_key, after_key, before_key, keys_only, keys, .. } = request;
-        if let Some(refusal) = keys.iter().find_map(|key| gets::misrouted(reader, key)) {
-            return Err(refusal);
-        }
         if !keys.is_empty() {
-            return reader.get_many(keys, bytes_max).map_err(unreadable);
+            let check = || keys.iter().find_map(|key| gets::misrouted(reader, key)).map_or(Ok(()), Err);
+            check()?;
+            let page = reader.get_many(keys.clone(), bytes_max).map_err(unreadable)?;
+            return check().map(|()| page);
         }
         let scan = Scan {
             prefix: &prefix,
@@ -260,7 +265,14 @@ async fn list(replica: &Arc<Replica>, request: pb::BrokerListRequest) -> Result<
             before_key: &before_key,
             keys_only,
         };
-        reader.scan(scan, limit, bytes_max).map_err(unreadable)
+        // Also before, since a refused scan may pass many hidden rows.
+        let check = |split: &pb::SplitState| {
+            let serves = split.serves(request.doublings) || has_bug!(ListIgnoresModuli);
+            if serves { Ok(()) } else { Err(gets::not_served(pb::Misrouted::default())) }
+        };
+        check(&reader.split())?;
+        let page = reader.scan(scan, limit, bytes_max).map_err(unreadable)?;
+        check(&page.split).map(|()| page)
     };
     replica.reader().off_runtime(read).await.map_err(unreadable)?
 }

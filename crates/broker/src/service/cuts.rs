@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use evenkeel_cluster::{FREEZE_MS_MAX, FREEZE_SCALE_MAX, freeze_scale};
 use evenkeel_protocol::has_bug;
-use evenkeel_protocol::internal::v1::{LastChange, LastChangesRequest, LastChangesResponse};
+use evenkeel_protocol::internal::v1::{LastChange, LastChangesRequest, LastChangesResponse, SplitState};
 use futures::future::{join_all, try_join_all};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -27,6 +27,12 @@ const COOLDOWN_FACTOR: u32 = 13;
 /// When a hold ends unasked: after a transfer's pause, and two round trips for the slowest broker.
 fn hold_limit(write_latency: Duration, round_trip: Duration) -> Duration {
     (Duration::from_millis(FREEZE_MS_MAX) * freeze_scale(write_latency) + round_trip * 2).min(HOLD_MAX)
+}
+
+/// Where a partition last gave keys to a child, or 0. `None` unless it serves the keys that the gateway expects.
+fn last_seal(split: &SplitState, doublings: u32) -> Option<u64> {
+    let released = split.handovers.iter().map(|handover| handover.sealed_at).max().unwrap_or(0);
+    split.serves(doublings).then_some(if split.is_sealed() { split.sealed_at } else { released })
 }
 
 /// A broker has one hold at a time, for all gateways.
@@ -64,7 +70,7 @@ impl Cuts {
         registry: &Registry,
         request: LastChangesRequest,
     ) -> Result<LastChangesResponse, Status> {
-        let LastChangesRequest { partition_ids, hold, round_trip_ms, release } = request;
+        let LastChangesRequest { partition_ids, hold, round_trip_ms, release, doublings } = request;
         let _release = self.release_on_drop(release);
         // Before the gates close, while leases still serve. A first round that reads later than this may be behind, but
         // then the second differs.
@@ -72,7 +78,17 @@ impl Cuts {
         if hold != 0 {
             self.hold(hold, replicas.clone(), Duration::from_millis(round_trip_ms.into())).await;
         }
-        let changes = last_changes(replicas).await.map_err(|error| Status::unavailable(error.to_string()))?;
+        let mut changes =
+            last_changes(replicas.clone()).await.map_err(|error| Status::unavailable(error.to_string()))?;
+        // After the read: a parent that is not sealed even now had no child that served.
+        for (index, (replica, change)) in replicas.iter().zip(&mut changes).enumerate() {
+            let doublings = doublings.get(index).copied().unwrap_or(0);
+            let seal = last_seal(&replica.reader().split(), doublings).ok_or_else(|| {
+                Status::unavailable(format!("partition {} is being split", replica.partition()))
+            })?;
+            // A watch resumes in a child only with its parent past the seal.
+            change.position = change.position.map(|position| position.max(seal));
+        }
         let cooldown = self.0.lock().cooldown(clock::now());
         Ok(LastChangesResponse { changes, cooldown_ms: cooldown.as_micros().div_ceil(1_000) as u32 })
     }
@@ -121,9 +137,25 @@ async fn last_changes(replicas: Vec<Arc<Replica>>) -> std::io::Result<Vec<LastCh
 
 #[cfg(test)]
 mod tests {
+    use evenkeel_protocol::internal::v1::Handover;
+    use evenkeel_protocol::internal::v1::split_state::Phase;
+
     use super::*;
 
     const MS: fn(u64) -> Duration = Duration::from_millis;
+
+    #[test]
+    fn from_the_seal_on_a_cut_needs_the_child() {
+        let handovers = vec![Handover { sealed_at: 9, ..Default::default() }];
+        for (split, expected) in [
+            (SplitState::default(), [Some(0), None]),
+            (SplitState { phase: Phase::Sealed.into(), sealed_at: 9, ..Default::default() }, [None, Some(9)]),
+            (SplitState { doublings: 1, handovers, ..Default::default() }, [None, Some(9)]),
+            (SplitState { phase: Phase::Waiting.into(), doublings: 1, ..Default::default() }, [None, None]),
+        ] {
+            assert_eq!([0, 1].map(|doublings| last_seal(&split, doublings)), expected, "{split:?}");
+        }
+    }
 
     #[test]
     fn a_hold_lasts_a_transfers_pause_and_two_round_trips() {

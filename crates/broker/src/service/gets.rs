@@ -145,17 +145,19 @@ pub fn read_one(reader: &PartitionReader, key: &[u8]) -> GetResult {
         return GetResult::Refused(refusal);
     }
     match reader.find(key) {
-        Ok(found) => GetResult::Found(found),
+        // A split may have taken the key, and swept its record, meanwhile.
+        Ok(found) => misrouted(reader, key).map_or(GetResult::Found(found), GetResult::Refused),
         Err(error) => GetResult::Refused(refused(Reason::Storage, error.to_string())),
     }
 }
 
 /// The refusal of a key that the partition does not serve.
 pub fn misrouted(reader: &PartitionReader, key: &[u8]) -> Option<pb::Refused> {
-    Some(pb::Refused {
-        misrouted: Some(reader.refuses(key)?),
-        ..refused(Reason::Malformed, pb::Misrouted::REASON)
-    })
+    reader.refuses(key).map(not_served)
+}
+
+pub fn not_served(why: pb::Misrouted) -> pb::Refused {
+    pb::Refused { misrouted: Some(why), ..refused(Reason::Malformed, pb::Misrouted::REASON) }
 }
 
 /// The responses to as many of the first gets as fit, at least one, and their size in bytes.

@@ -33,6 +33,7 @@ use crate::membership::sponsor::Sponsor;
 use crate::replication::snapshot_sender::CONCURRENT_SNAPSHOTS_MAX;
 use crate::service::raft_service::RaftService;
 use crate::service::relay::Relay;
+use crate::status::OldGateways;
 use crate::stop::Stop;
 
 /// Requests and watches on one connection: a client's watch takes one stream for each partition that is led
@@ -133,7 +134,14 @@ where
 {
     let (identity, me) = (handshake.identity.clone(), handshake.identity.get().node);
     let of_brokers = identity.clone();
-    let of_cluster = move |request| identity.check_gateway(wire_version::check(request, me)?);
+    let (status, raft_status) = (handshake.status.clone(), handshake.status.clone());
+    let of_cluster = move |request| {
+        let request = identity.check_gateway(wire_version::check(request, me)?)?;
+        if status.map().head.growth.is_some() && OldGateways::is_caller(&request) {
+            return Err(OldGateways::refusal());
+        }
+        Ok::<_, tonic::Status>(request)
+    };
     let handshake = HandshakeServer::from_arc(handshake);
     let callers = CallerCheck::new(raft.watermarks.clone(), raft.peers.clone(), raft.registry.lease());
     let raft = RaftServer::new(raft)
@@ -153,7 +161,9 @@ where
         .layer(GrpcGuard::new(guard, need))
         .layer(MapResponseLayer::new(in_chunks))
         .add_service(InterceptedService::new(raft, move |request| {
-            callers.check(of_brokers.check_broker(layout.check(wire_version::check(request, me)?)?)?)
+            let request =
+                LayoutFingerprint::check_count(&raft_status.map(), wire_version::check(request, me)?)?;
+            callers.check(of_brokers.check_broker(layout.check(request)?)?)
         }))
         .add_service(relay.before(InterceptedService::new(broker, of_cluster.clone())))
         .add_service(relay.before(InterceptedService::new(membership, of_cluster.clone())))

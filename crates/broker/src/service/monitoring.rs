@@ -278,8 +278,11 @@ impl Monitoring {
         // A leader that takes no writes still serves reads.
         let others =
             || status.replicas().filter(|r| r.role() != ReplicaRole::Leader && stays(r.partition_id));
-        let count = |wanted| others().filter(|r| r.health() == wanted).count();
-        (status.replicas().count(), count(ReplicaHealth::Dead), count(ReplicaHealth::Unhealthy))
+        let with = |wanted: ReplicaHealth| others().filter(move |r| r.health() == wanted);
+        // No request needs a waiting child. All brokers would otherwise be unready during its first election.
+        let leaderless = with(ReplicaHealth::Unhealthy)
+            .filter(|r| r.split.as_ref().is_none_or(|split| !split.is_waiting()));
+        (status.replicas().count(), with(ReplicaHealth::Dead).count(), leaderless.count())
     }
 
     fn with_replicas(&self, health: Health) -> Health {

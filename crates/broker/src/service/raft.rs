@@ -125,6 +125,20 @@ impl raft_server::Raft for RaftService {
         Ok(Response::new(self.stopwatch.read()))
     }
 
+    async fn propose(
+        &self,
+        request: Request<pb::ProposeRequest>,
+    ) -> Result<Response<pb::ProposeResponse>, Status> {
+        let request = request.into_inner();
+        let replica = self.replica(request.group)?;
+        let phase = replica.reader().split().phase;
+        let response = crate::forward::serve(&replica, request).await;
+        if replica.reader().split().phase != phase {
+            self.status.changed(replica.partition());
+        }
+        Ok(Response::new(response))
+    }
+
     async fn exchange(
         &self,
         request: Request<Streaming<pb::AppendFrame>>,

@@ -16,6 +16,7 @@ pub struct RaftService {
     pub registry: Registry,
     pub elector: Elector,
     pub peers: Peers,
+    pub status: crate::status::StatusHub,
     pub store: evenkeel_raft_storage::StateStore,
     pub free_space: FreeSpace,
     pub flow: FlowControl,

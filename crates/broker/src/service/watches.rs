@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep_until};
 use tonic::{Response, Status};
 
 use super::admission::readable;
-use crate::change_feed::{ChangeFeeds, EVENT_BYTES, Subscription, detach, size};
+use crate::change_feed::{ChangeFeeds, EVENT_BYTES, SplitStage, Subscription, detach, size};
 use crate::registry::Registry;
 use crate::replica::leader_scope::LeaderScope;
 use crate::replica::{ReadRefusal, Replica, refused};
@@ -99,6 +99,8 @@ struct Progress {
     subscription: Subscription,
     /// Up to here, the watcher has everything that it watches.
     after: u64,
+    /// What the watcher knows about splits.
+    stage: SplitStage,
 }
 
 /// Sends a partition's changes for as long as this broker leads it.
@@ -123,15 +125,28 @@ pub async fn watch_partition(
         last = send_changes(replica, request, watches, out, &mut progress) => last,
     };
     if matches!(last, Some(R::NotLeader(_)))
-        && let Some(Progress { subscription, after }) = progress
+        && let Some(Progress { subscription, after, mut stage }) = progress
     {
         // The next leader may keep no changes from before, if it got a snapshot lately.
         let position = subscription.complete_up_to(after);
+        report_split(replica, position, &mut stage, out).await;
         out.send(changes(replica, Vec::new(), position)).await;
     }
     if let Some(result) = last {
         out.send(message(result)).await;
     }
+}
+
+/// Sends the state of splits, if it is news to a watcher that is about to reach `position`. Returns whether it was.
+async fn report_split(replica: &Replica, position: u64, known: &mut SplitStage, out: &impl Outlet) -> bool {
+    let state = replica.reader().split();
+    let stage = SplitStage::at(position, &state);
+    if stage == *known {
+        return false;
+    }
+    Box::pin(out.send(message(R::Split(Arc::unwrap_or_clone(state))))).await;
+    *known = stage;
+    true
 }
 
 fn changes(replica: &Replica, events: Vec<v2::WatchEvent>, position: u64) -> pb::BrokerWatchResponse {
@@ -167,6 +182,10 @@ async fn begins_after(replica: &Replica, request: &pb::BrokerWatchRequest) -> Re
     if requested.is_some_and(is_beyond_end) {
         let first_available = replica.reader().first_available_position();
         return Err(changes_error(ChangesError::OutOfRange { first_available }));
+    }
+    if replica.reader().split().is_waiting() {
+        let problem = format!("partition {} waits for its parent's keys; retry", replica.partition());
+        return Err(R::Refused(refused(Reason::UnknownPartition, problem)));
     }
     let applied = *applied.borrow();
     Ok(match requested {
@@ -208,7 +227,8 @@ async fn send_changes(
         Err(refusal) => return Some(refusal),
     };
     let subscription = watches.subscribe(replica.partition().0, replica.reader(), request.prefix.clone());
-    let Progress { subscription, after } = progress.insert(Progress { subscription, after });
+    let Progress { subscription, after, stage } =
+        progress.insert(Progress { subscription, after, stage: SplitStage::default() });
     // The first message says where the watch begins, even if nothing has changed yet.
     let (mut reported, mut report_at) = (*after, Instant::now());
     // Changes of one write stay together, and may take more than a usual message.
@@ -241,6 +261,7 @@ async fn send_changes(
         let next = match next {
             Ok(Ok(changes)) => changes,
             Ok(Err(next_bytes)) => {
+                report_split(replica, *after, stage, out).await;
                 let position = changes(replica, Vec::new(), *after);
                 Box::pin(out.send(pb::BrokerWatchResponse { next_bytes, ..position })).await;
                 return None;
@@ -258,7 +279,8 @@ async fn send_changes(
             *after = up_to;
             return Some(R::NotLeader(replica.unknown_leader()));
         }
-        if !next.events.is_empty() || is_old {
+        let has_split = report_split(replica, up_to, stage, out).await;
+        if has_split || !next.events.is_empty() || is_old {
             (reported, report_at) = (up_to, Instant::now() + PROGRESS_INTERVAL);
             // The gateway has no budget for more, and a stream's buffers stay as large as its largest
             // message.

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use evenkeel_cluster::map::MemberState;
+use evenkeel_cluster::map::{MemberState, Refounding};
 use evenkeel_protocol::NodeId;
 use evenkeel_protocol::v1::{Health, Role};
 
@@ -25,8 +25,9 @@ impl StatusHub {
             let metrics = replica.raft_metrics();
             let append_index = metrics.last_log_index.unwrap_or(0);
             // A follower that has not responded to this leader yet counts as lagging by the whole log.
+            let whole_log = append_index % Refounding::INDEX_STEP;
             let lag = |node: NodeId| {
-                let (entries, bytes) = replica.lag_of(&metrics, node).unwrap_or((append_index, None));
+                let (entries, bytes) = replica.lag_of(&metrics, node).unwrap_or((whole_log, None));
                 (node.0, entries, bytes.map_or(f64::INFINITY, |bytes| bytes as f64))
             };
             let leads = replica.leads().is_some();

@@ -9,6 +9,7 @@
 mod gateways;
 mod gauges;
 mod joiners;
+mod old_gateways;
 mod published;
 mod replicas;
 
@@ -28,6 +29,7 @@ use tokio::sync::{Notify, watch};
 
 use self::gateways::Gateways;
 pub use self::joiners::{Joiners, is_listed};
+pub use self::old_gateways::OldGateways;
 use self::published::Chunk;
 pub use self::published::Published;
 use crate::config::{self, Options, Validated};
@@ -106,6 +108,7 @@ struct Inner {
     map: Mutex<Arc<ClusterMap>>,
     joiners: Joiners,
     gateways: Gateways,
+    old_gateways: OldGateways,
     changed: Notify,
     /// For changes that can wait for others.
     follower_changed: Notify,
@@ -129,6 +132,7 @@ impl StatusHub {
             map: Mutex::new(map),
             joiners: Joiners::default(),
             gateways: Gateways::default(),
+            old_gateways: OldGateways::default(),
             vitals: Mutex::default(),
             changed,
             follower_changed,
@@ -160,6 +164,10 @@ impl StatusHub {
 
     pub fn gateways(&self) -> &Gateways {
         &self.0.gateways
+    }
+
+    pub fn old_gateways(&self) -> &OldGateways {
+        &self.0.old_gateways
     }
 
     /// Reports a broker to the gateways until the map shows it.
@@ -339,6 +347,7 @@ impl StatusHub {
         let vitals = pb::Vitals {
             differing_gateways: self.0.gateways.differing_from(&credentials, clock::now()),
             credentials: Some(credentials),
+            old_gateways: self.0.old_gateways.addresses(),
             peers: peers
                 .map(|peer| pb::PeerLink {
                     node_id: peer.node.0,
@@ -358,6 +367,7 @@ impl StatusHub {
             settings: self.settings(),
             cluster_id: map.head.cluster_id.clone(),
             partitions_count: map.partitions_count(),
+            first_partitions_count: map.head.growth.as_ref().map_or(0, |growth| growth.first_count),
             replication_factor: map.head.replication_factor,
             cluster_size: u32::try_from(map.members().count()).unwrap_or(u32::MAX),
             map_version: map.head.version,

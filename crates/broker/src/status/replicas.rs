@@ -66,7 +66,7 @@ impl StatusHub {
                 }
             })
             .collect();
-        let members = set.members().iter();
+        let (members, split) = (set.members().iter(), replica.reader().split());
         pb::ReplicaStatus {
             partition_id: replica.partition().0,
             role: role as i32,
@@ -94,6 +94,9 @@ impl StatusHub {
             size_bytes: replica.reader().size_bytes(),
             received_bytes: replica.reader().received_bytes(),
             since: replica.since(),
+            split: (split.first_count > 0).then(|| Box::new((*split).clone())),
+            split_progress: replica.splitting().progress.lock().clone().filter(|_| leads).map(Box::new),
+            torn_batch: replica.reader().torn_batch().filter(|_| leads).map(Box::new),
             // Gateways poll the system group, whose status would then change all the time.
             served: replica
                 .served()

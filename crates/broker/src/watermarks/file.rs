@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, SystemTime};
 
 use evenkeel_protocol::NodeId;
@@ -29,6 +30,9 @@ struct Content {
     /// The broker stopped while some replicas were not voters.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     stopped_recovering: bool,
+    /// See [`WatermarkFile::may_lack_groups`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    may_lack_groups: bool,
 }
 
 /// What the directory itself shows at a start.
@@ -65,6 +69,7 @@ pub struct WatermarkFile {
     data: Arc<DataDirectory>,
     offload: Offload,
     wal: Wal,
+    may_lack_groups: AtomicBool,
     /// Held while the file is written.
     stored: Arc<Mutex<Content>>,
 }
@@ -88,7 +93,23 @@ impl WatermarkFile {
         let watermarks =
             Watermarks::new(data.node_id(), directory, wal.clone(), stored.peers.clone(), unix_ms());
         watermarks.set_history(stored.history.clone());
-        (Self { watermarks, data, offload, wal, stored: Arc::new(Mutex::new(stored)) }, found)
+        let may_lack_groups = AtomicBool::new(stored.may_lack_groups || found == Found::Incomplete);
+        (
+            Self { watermarks, data, offload, wal, may_lack_groups, stored: Arc::new(Mutex::new(stored)) },
+            found,
+        )
+    }
+
+    /// Whether the directory is an old or incomplete copy that has yet to catch up with the map. The broker may
+    /// have voted in groups of which the copy has no trace.
+    pub fn may_lack_groups(&self) -> bool {
+        self.may_lack_groups.load(Relaxed)
+    }
+
+    /// Records that the directory lists every group that the broker may have voted in.
+    pub async fn set_groups_listed(&self) {
+        self.may_lack_groups.store(false, Relaxed);
+        self.save(false).await;
     }
 
     /// Records this start. After [`Found::Incomplete`], mark the replicas as recovering first.
@@ -109,6 +130,7 @@ impl WatermarkFile {
     /// Makes peers accept this directory again. Call it once the replicas that must recover are marked.
     pub async fn begin_anew(&self, lost: Watermark) -> io::Result<()> {
         self.watermarks.displace(lost);
+        self.may_lack_groups.store(true, Relaxed);
         let next = self.watermarks.history().begun_anew(lost.boot.id, self.wal.durable_batch(), entropy());
         self.write(Some(next), false).await
     }
@@ -135,7 +157,13 @@ impl WatermarkFile {
         let (data, watermarks) = (self.data.clone(), self.watermarks.clone());
         let history = next.clone().unwrap_or_else(|| watermarks.history());
         let peers = watermarks.0.peers.lock().direct.clone();
-        let content = Content { wal: self.wal.id(), history, peers, stopped_recovering };
+        let content = Content {
+            wal: self.wal.id(),
+            history,
+            peers,
+            stopped_recovering,
+            may_lack_groups: self.may_lack_groups(),
+        };
         if content == *stored {
             return Ok(());
         }
@@ -161,6 +189,9 @@ fn unix_ms() -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use evenkeel_raft_storage::WalOptions;
+    use evenkeel_raft_storage::testing::faulty_disk::FaultyDisk;
+
     use super::super::history::Boot;
     use super::*;
 
@@ -186,5 +217,19 @@ mod tests {
         for (case, found, expected) in table {
             assert_eq!(found, expected, "{case}");
         }
+    }
+
+    #[tokio::test]
+    async fn an_old_copy_may_lack_groups_also_after_a_restart() {
+        let folder = tempfile::tempdir().unwrap();
+        let data = Arc::new(DataDirectory::open(folder.path(), "c", 0, 1).unwrap());
+        let wal = Wal::open(Arc::new(FaultyDisk::new()), WalOptions::new("/log")).unwrap();
+        let open = || WatermarkFile::open(data.clone(), Offload::InPlace, wal.clone(), false).0;
+        assert!(!open().may_lack_groups());
+        let lost = Watermark { directory: 1, boot: Boot { id: 1, batch: 9 }, started: 1, displaces: 0 };
+        open().begin_anew(lost).await.unwrap();
+        assert!(open().may_lack_groups());
+        open().set_groups_listed().await;
+        assert!(!open().may_lack_groups());
     }
 }

@@ -45,6 +45,8 @@ pub struct Brokers {
     pub old_copies: BTreeMap<PartitionId, NodeId>,
     /// Those with empty replicas that may be new. They have yet to hear from the others.
     pub undetermined: BTreeSet<NodeId>,
+    /// The waiting children among their groups, whose keys the parents still serve.
+    pub keyless: BTreeSet<PartitionId>,
 }
 
 impl Brokers {
@@ -114,6 +116,8 @@ pub struct Advice {
     pub keep_copy: Option<KeepCopy>,
     /// Groups of which no replica has the data.
     pub lost: BTreeSet<PartitionId>,
+    /// Of the groups without a quorum, the waiting children. No remedy for them loses a record.
+    pub keyless: BTreeSet<PartitionId>,
     /// The broker that cannot be drained completely, because it has a partition's only replica.
     pub only_replica: Option<NodeId>,
 }
@@ -257,6 +261,7 @@ impl Advice {
         if undetermined.peek().is_some() {
             return undetermined.for_each(|node| self.add(Action::AwaitBootstrap, *node));
         }
+        self.keyless.extend(brokers.keyless.get(&group.id));
         if let Some(broker) = brokers.old_copies.get(&group.id) {
             return self.add_keep_copy(group.id, *broker);
         }

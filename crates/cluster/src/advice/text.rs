@@ -34,6 +34,12 @@ impl Display for Advice {
                 ranges(&self.lost)
             ));
         }
+        if !self.keyless.is_empty() {
+            clauses.push(format!(
+                "partition {} owns no key yet, so it loses no write and needs no backup",
+                ranges(&self.keyless)
+            ));
+        }
         clauses.extend(self.only_replica.map(|node| {
             format!(
                 "a partition with one replica cannot move, and is unavailable while broker {node} is stopped; \

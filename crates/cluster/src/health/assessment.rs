@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use evenkeel_api::health::{Assessment, Finding, FindingKind, State};
+use evenkeel_protocol::PartitionId;
 use evenkeel_protocol::v1::{Broker, Partition, Replica, Role, TopologyResponse};
 
 use super::queries::{
@@ -131,6 +132,11 @@ fn availability_problems(
             format!("{} without writes", counted(&unwritable, topology)),
             "fix the disks and brokers named below; writes then resume automatically",
         );
+    }
+    // No request needs a waiting child.
+    let is_keyless = |id: &u32| situation.brokers.keyless.contains(&PartitionId(*id));
+    if topology.partitions_count > 0 && lost.iter().chain(&leaderless).chain(&unwritable).all(is_keyless) {
+        problems.iter_mut().for_each(|problem| problem.state = State::Degraded);
     }
     if situation.lacks_system_quorum() {
         problems.push(Finding::new(

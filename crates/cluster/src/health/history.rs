@@ -6,12 +6,17 @@ use std::time::{Duration, Instant};
 use evenkeel_protocol::{Epoch, PartitionId};
 
 use super::links::{self, Link};
+use super::splits::{self, Ownership};
 use crate::topology::Topology;
 
 /// How long a partition may take from one leader to the next, and that one to report its followers' lag.
 const SETTLING_MAX: Duration = Duration::from_secs(2);
 /// A broker that has just started is connected to, and reported, within this time.
 const LINK_MISSING_MAX: Duration = Duration::from_secs(3);
+/// Brokers open hundreds of children, and elect their leaders, within this time.
+const FOUNDING_MAX: Duration = Duration::from_secs(30);
+/// A seal lasts for three commits, or for a failover.
+const SEAL_MAX: Duration = Duration::from_secs(5);
 
 /// The conclusions from a [`History`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -20,6 +25,10 @@ pub struct Trends {
     pub settling: BTreeSet<PartitionId>,
     /// Links that have been missing for too long.
     pub cut_links: BTreeSet<Link>,
+    /// Children that a doubling has just added, and that do not run on all their brokers yet.
+    pub founding: BTreeSet<PartitionId>,
+    /// Children whose keys have had no partition, or two, for too long.
+    pub stuck_splits: BTreeSet<(PartitionId, Ownership)>,
 }
 
 #[derive(Debug)]
@@ -34,12 +43,14 @@ struct Leadership {
 pub struct History {
     leaderships: BTreeMap<PartitionId, Leadership>,
     missing_since: BTreeMap<Link, Instant>,
+    founding_since: BTreeMap<PartitionId, Instant>,
+    unsettled_since: BTreeMap<(PartitionId, Ownership), Instant>,
 }
 
 impl History {
     /// Records the topology at `now`.
     pub fn observe(&mut self, topology: &Topology, now: Instant) -> Trends {
-        let mut trends = Trends::default();
+        let mut trends = self.observe_splits(topology, now);
         for partition in &topology.partitions {
             let seen = (partition.epoch, partition.leader.is_some());
             let known = self.leaderships.entry(partition.id).or_insert(Leadership { seen, changed_at: None });
@@ -56,6 +67,26 @@ impl History {
         let lasting = self.missing_since.iter().filter(|(_, since)| now - **since >= LINK_MISSING_MAX);
         trends.cut_links.extend(lasting.map(|(link, _)| *link));
         trends
+    }
+
+    /// Must come before the leaderships are recorded, which tell it the partitions that are known already.
+    fn observe_splits(&mut self, topology: &Topology, now: Instant) -> Trends {
+        let (owners, known) = (topology.owners(), self.leaderships.len());
+        let added = topology.partitions.iter().skip(known).map(|partition| partition.id);
+        let added = added.filter(|id| owners.is_waiting(*id) || owners.has_grown() && known > 0);
+        self.founding_since.extend(added.map(|id| (id, now)));
+        self.founding_since.retain(|id, since| {
+            now - *since < FOUNDING_MAX
+                && topology.partition(*id).is_some_and(|child| splits::is_founding(topology, child))
+        });
+        let since = |found| (found, self.unsettled_since.get(&found).copied().unwrap_or(now));
+        self.unsettled_since = splits::unsettled(topology).map(since).collect();
+        let lasting = self.unsettled_since.iter().filter(|(_, since)| now - **since >= SEAL_MAX);
+        Trends {
+            founding: self.founding_since.keys().copied().collect(),
+            stuck_splits: lasting.map(|(found, _)| *found).collect(),
+            ..Trends::default()
+        }
     }
 }
 

@@ -12,6 +12,7 @@ mod operations;
 pub mod outcomes;
 mod processes;
 pub mod queries;
+mod splits;
 pub mod summary;
 #[cfg(test)]
 mod tests;
@@ -26,6 +27,7 @@ use evenkeel_protocol::{NodeId, PartitionId};
 pub use self::history::{History, Trends};
 pub use self::operations::{Follower, Operations};
 pub use self::processes::why_unable_to_return;
+pub use self::splits::Ownership;
 use self::summary::Intent;
 use crate::topology::Topology;
 use crate::topology::published::to_v1;
@@ -68,6 +70,7 @@ fn judge_instant(
         joint: topology.joint_quorums(),
         old_copies: topology.newest_old_copies(),
         undetermined: topology.undetermined().collect(),
+        keyless: splits::keyless(topology),
         ..operations.intent.clone()
     };
     let mut others = processes::findings(topology, &gateway.vitals, now);
@@ -75,9 +78,13 @@ fn judge_instant(
     others.extend(credentials::findings(topology));
     others.extend(outcomes::finding(&gateway.failing));
     others.extend(operations.findings(topology, now));
-    let mut found = assessment::assess_with(&to_v1(topology), &intent, others);
+    others.extend(splits::stuck(topology, &gateway.trends.stuck_splits));
+    let founding = &gateway.trends.founding;
+    let mut found = assessment::assess_with(&splits::without(to_v1(topology), founding), &intent, others);
+    found.partitions = topology.partitions_count as usize;
     found.cluster_name.clone_from(&topology.cluster_name);
-    let groups = topology.partitions.iter().filter_map(|partition| topology.group(partition.id));
+    let founded = topology.partitions.iter().filter(|partition| !founding.contains(&partition.id));
+    let groups = founded.filter_map(|partition| topology.group(partition.id));
     found.quorum_margin_min = groups.map(|group| group.quorum_margin()).min().unwrap_or(0);
     for finding in found.problems.iter_mut().filter(|finding| finding.kind == FindingKind::Unreachable) {
         finding.fix.push_str(&processes::connection_errors(topology));

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use evenkeel_api::health::{Finding, FindingKind, State};
 use evenkeel_protocol::PartitionId;
 
+use super::splits;
 use super::summary::Intent;
 use crate::Lead;
 use crate::placement::zone_risks;
@@ -36,6 +37,8 @@ pub struct Operations {
     pub run_idle_for: Duration,
     /// Partitions that the last rebalance left because their targets lagged.
     pub skipped_for_lag: Vec<PartitionId>,
+    /// No change of the cluster ran after the gateway had seen this version of the map.
+    pub no_change_after: Option<u64>,
     /// Its id, and the reason.
     pub stalled_change: Option<(u64, String)>,
     /// Pools that have shards without an owner.
@@ -102,6 +105,9 @@ impl Operations {
         }
         for (what, fix) in topology.map.iter().flat_map(|map| zone_risks(map)) {
             warn(FindingKind::Layout, what, fix);
+        }
+        if topology.map.as_ref().map(|map| map.head.version) == self.no_change_after {
+            found.extend(splits::unfinished(topology));
         }
         found.extend(self.followers.iter().filter_map(|(name, follower)| follower.finding(name, now)));
         found.extend(self.restoring_since.as_ref().map(|since| {

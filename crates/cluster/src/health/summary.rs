@@ -39,6 +39,8 @@ pub struct Intent {
     pub old_copies: BTreeMap<PartitionId, NodeId>,
     /// The brokers whose empty replicas may be new. Only a gateway knows them.
     pub undetermined: BTreeSet<NodeId>,
+    /// Waiting children, whose keys their parents still serve. Only a gateway knows them.
+    pub keyless: BTreeSet<PartitionId>,
 }
 
 impl Intent {
@@ -46,6 +48,7 @@ impl Intent {
         let mut situation = Situation::of(topology, &self.joint);
         situation.brokers.old_copies.clone_from(&self.old_copies);
         situation.brokers.undetermined.clone_from(&self.undetermined);
+        situation.brokers.keyless.clone_from(&self.keyless);
         situation
     }
 

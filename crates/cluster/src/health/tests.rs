@@ -1,6 +1,8 @@
+use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use evenkeel_protocol::internal::v1::PeerLink;
+use evenkeel_protocol::internal::v1::split_state::Phase;
+use evenkeel_protocol::internal::v1::{PeerLink, SplitState};
 use evenkeel_protocol::v1::Role;
 use evenkeel_protocol::{Epoch, NodeId, PartitionId};
 
@@ -246,5 +248,66 @@ fn lasting_timeouts_are_unhealthy_until_a_similar_request_succeeds() {
             state,
             "at {ended} ms"
         );
+    }
+}
+
+/// [`sound`] with a child. Without a phase, no replica of that runs.
+fn doubled((phase, doublings): (Phase, u32), child: Option<Phase>) -> Topology {
+    let split = |phase: Phase, doublings| {
+        Arc::new(SplitState { phase: phase.into(), first_count: 1, doublings, ..SplitState::default() })
+    };
+    let mut topology = Topology { partitions_count: 2, ..sound() };
+    topology.partitions[0].split = Some(split(phase, doublings));
+    let (id, leader, split) = (PartitionId(2), child.map(|_| NodeId(0)), child.map(|phase| split(phase, 1)));
+    topology.partitions.push(PartitionView { id, leader, split, ..topology.partitions[0].clone() });
+    for broker in &mut topology.brokers {
+        let role = if child.is_some() { broker.replicas[0].role } else { Role::Inactive };
+        broker.replicas.push(ReplicaView { partition: id, role, ..broker.replicas[0].clone() });
+    }
+    topology.derive_owners(1);
+    topology
+}
+
+#[test]
+fn a_step_of_a_split_is_a_problem_only_if_it_lasts() {
+    use Phase::{Sealed, Serving, Waiting};
+    for (parent, child, state, text) in [
+        ((Serving, 0), None, Degraded, "partition 2 owns no key yet"),
+        ((Serving, 0), Some(Waiting), Healthy, "problems: []"),
+        ((Sealed, 0), Some(Waiting), Unhealthy, "wait for a split"),
+        ((Sealed, 0), None, Unhealthy, "wait for a split"),
+        ((Serving, 1), Some(Waiting), Unhealthy, "wait for a split"),
+        ((Serving, 0), Some(Serving), Unhealthy, "has lost its split"),
+        ((Serving, 1), Some(Serving), Healthy, "problems: []"),
+    ] {
+        let (topology, mut history, began) = (doubled(parent, child), History::default(), Instant::now());
+        history.observe(&sound(), began);
+        let [first, later] = [0, 60].map(|seconds| {
+            let trends = history.observe(&topology, began + Duration::from_secs(seconds));
+            judge(
+                &topology,
+                &Operations::default(),
+                &Observations { trends, ..Default::default() },
+                UNIX_EPOCH,
+            )
+        });
+        assert!(first.healthy && (first.partitions, first.quorum_margin_min) == (2, 1), "{first:?}");
+        assert!(later.state == state && format!("{later:?}").contains(text), "{text}: {later:?}");
+    }
+}
+
+#[test]
+fn an_unfinished_doubling_is_a_warning_unless_a_change_may_run() {
+    let json = r#"{"brokers": {}, "groups": [{"replicas": []}, {"replicas": []}, {"replicas": []}],
+        "head": {"version": 7, "cluster_id": "c", "layout": "", "replication_factor": 3, "leader_zones": [],
+                 "growth": {"first_count": 1, "unfinished": [2], "admitted": []}}}"#;
+    let map = Some(Arc::new(serde_json::from_str(json).unwrap()));
+    let topology = Topology { map, ..doubled((Phase::Serving, 0), Some(Phase::Waiting)) };
+    let again = "run `evenkeel cluster set-partitions 2` again";
+    for (no_change_after, fix) in [(None, None), (Some(6), None), (Some(7), Some(again))] {
+        let operations = Operations { no_change_after, ..Operations::default() };
+        let found = judge(&topology, &operations, &Observations::default(), UNIX_EPOCH);
+        let warning = found.warnings.iter().find(|warning| warning.kind == K::SplitUnfinished);
+        assert_eq!((found.healthy, warning.map(|warning| warning.fix.as_str())), (true, fix));
     }
 }

@@ -30,6 +30,7 @@ pub(super) fn seeded(scheme: Scheme, brokers: u64, waiting: u64, partitions: u32
         replication_factor: factor,
         leader_zones: Vec::new(),
         exporting: None,
+        growth: None,
     };
     let brokers = (0..brokers + waiting).map(|node| (NodeId(node), entry(node))).collect();
     ClusterMap { head, brokers, groups }

@@ -15,6 +15,7 @@
 mod arrange;
 mod dice;
 mod distribution;
+mod doubling;
 mod draft;
 mod facts;
 #[cfg(test)]
@@ -34,6 +35,7 @@ mod swaps;
 mod tests;
 
 pub use self::distribution::{Distribution, DistributionError, FixedPartition, SYSTEM_REPLICAS_MAX};
+pub use self::doubling::{Doubling, PARTITIONS_MAX, plan_after_splits, plan_doubling};
 pub use self::facts::{BrokerFacts, Facts};
 pub use self::outcome::{GroupPlan, Plan, Refusal, RefusalKind, Swap};
 pub use self::planner::plan;

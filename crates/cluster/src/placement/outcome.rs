@@ -115,13 +115,18 @@ pub enum RefusalKind {
     Unreachable,
     /// A group cannot commit a change of its members.
     LostMajority,
+    /// The last doubling of the partitions has to be finished first.
+    UnfinishedDoubling,
 }
 
 impl RefusalKind {
     /// Whether the same request can succeed once the brokers are in a better state.
     #[must_use]
     pub fn is_transient(self) -> bool {
-        matches!(self, Self::TooLittleDisk | Self::Unreachable | Self::LostMajority)
+        matches!(
+            self,
+            Self::TooLittleDisk | Self::Unreachable | Self::LostMajority | Self::UnfinishedDoubling
+        )
     }
 
     pub(super) fn because<T>(self, message: impl Into<String>) -> Result<T, Refusal> {

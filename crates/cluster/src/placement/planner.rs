@@ -18,6 +18,7 @@ use crate::words;
 ///
 /// It starts from each group's `replicas`, and ignores a running move's `target`. So the request of a change
 /// that was cancelled halfway can simply be planned again. `map` must have passed [`ClusterMap::check`].
+/// The number of partitions is left to [`plan_doubling`](super::plan_doubling).
 ///
 /// # Errors
 /// If the request is invalid, or the brokers, their zones, their disks or a majority do not allow it.

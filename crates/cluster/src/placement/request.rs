@@ -33,7 +33,7 @@ pub(super) fn places_replicas(request: &ChangeRequest) -> bool {
 
 impl Goal {
     pub(super) fn of(map: &ClusterMap, request: &ChangeRequest, facts: &Facts) -> Result<Self, Refusal> {
-        check_combination(map, request)?;
+        check_combination(request)?;
         let added: BTreeSet<NodeId> = request.add.iter().copied().map(NodeId).collect();
         let removed: BTreeSet<NodeId> = request.remove.iter().copied().map(NodeId).collect();
         if let Some(node) = added.intersection(&removed).next() {
@@ -86,14 +86,7 @@ impl Goal {
     }
 }
 
-fn check_combination(map: &ClusterMap, request: &ChangeRequest) -> Result<(), Refusal> {
-    let count = map.partitions_count();
-    if let Some(asked) = request.partitions.filter(|asked| *asked != count) {
-        return RefusalKind::Invalid.because(format!(
-            "the cluster has {count} partitions, and that cannot change to {asked}; restore a backup into a new \
-             cluster instead, see docs/operations/backup.md"
-        ));
-    }
+fn check_combination(request: &ChangeRequest) -> Result<(), Refusal> {
     let is_manual = !request.moves.is_empty() || !request.priorities.is_empty();
     let reshapes = request.replication_factor.is_some() || request.even_out || request.leader_zones.is_some();
     let problem = if request.replication_factor == Some(0) {

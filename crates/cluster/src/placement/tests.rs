@@ -261,7 +261,6 @@ fn invalid_requests_are_refused_with_cause_and_remedy() {
         (scale([], [7]), "broker 7 has not joined"),
         (scale([3], [3]), "both added and removed"),
         (factor(0), "replicationFactor is 0"),
-        (ChangeRequest { partitions: Some(4), ..even_out() }, "3 partitions, and that cannot change to 4"),
         (ChangeRequest { even_out: true, ..priorities(&[(0, 9)]) }, "cannot be combined"),
         (forced(&[]), "name them in remove"),
         (forced(&[0, 1]), "force needs a majority of each group without brokers 0, 1"),

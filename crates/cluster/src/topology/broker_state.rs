@@ -49,9 +49,9 @@ pub enum StatusRefused {
     PartitionsCount {
         /// The broker.
         node: NodeId,
-        /// Its count.
+        /// The count that it began with.
         theirs: u32,
-        /// The count that the others have.
+        /// The count that the others began with.
         ours: u32,
     },
     /// The broker has another list of brokers, so it may not be a member.

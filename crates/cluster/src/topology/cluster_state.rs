@@ -57,6 +57,9 @@ pub struct ClusterState {
     highest_epochs: HashMap<u32, Epoch>,
     cluster_id: Option<String>,
     identity: Identity,
+    /// How many partitions the cluster began with. All its brokers agree on that.
+    first_count: u32,
+    /// The most that a broker or a map has named. They learn of a doubling one by one.
     partitions_count: u32,
     /// Groups with reports since the last delta.
     dirty: BTreeSet<u32>,
@@ -76,6 +79,7 @@ impl ClusterState {
             highest_epochs: HashMap::new(),
             cluster_id: None,
             identity: Identity::default(),
+            first_count: 0,
             partitions_count: 0,
             dirty: BTreeSet::new(),
         }
@@ -170,11 +174,12 @@ impl ClusterState {
             }
             return;
         }
-        let is_ours =
-            map.head.cluster_uuid == self.identity.uuid() && map.partitions_count() == self.partitions_count;
-        if !is_ours || known_version >= Some(map.head.version) {
+        let is_ours = map.head.cluster_uuid == self.identity.uuid() && map.first_count() == self.first_count;
+        let lacks_children = self.map.as_ref().is_some_and(|known| known.groups.len() > map.groups.len());
+        if !is_ours || lacks_children || known_version >= Some(map.head.version) {
             return;
         }
+        self.partitions_count = self.partitions_count.max(map.partitions_count());
         let changed = map.groups().filter(|(id, entry)| self.entry(id.0) != Some(entry));
         let changed: Vec<u32> = changed.map(|(id, _)| id.0).collect();
         self.dirty.extend(changed);
@@ -284,15 +289,20 @@ impl ClusterState {
         if is_renamed || has_other_uuid || is_replaced && !others_reachable {
             self.forget_cluster();
         }
-        if self.partitions_count != 0 && self.partitions_count != status.head.partitions_count {
-            let (theirs, ours) = (status.head.partitions_count, self.partitions_count);
-            return Err(StatusRefused::PartitionsCount { node, theirs, ours });
+        let first_count = match status.head.first_partitions_count {
+            0 => status.head.partitions_count,
+            first_count => first_count,
+        };
+        if self.first_count != 0 && self.first_count != first_count {
+            return Err(StatusRefused::PartitionsCount { node, theirs: first_count, ours: self.first_count });
         }
         if let Some(ours) = self.other_size(&status.head, now) {
             return Err(StatusRefused::ClusterSize { node, theirs: status.head.cluster_size, ours });
         }
         self.cluster_id = Some(status.head.cluster_id.clone());
-        self.partitions_count = status.head.partitions_count;
+        self.first_count = first_count;
+        let mapped = self.map.as_ref().map_or(0, |map| map.partitions_count());
+        self.partitions_count = self.partitions_count.max(status.head.partitions_count).max(mapped);
         Ok(())
     }
 
@@ -347,7 +357,7 @@ impl ClusterState {
     fn forget_cluster(&mut self) {
         self.highest_epochs.clear();
         self.dirty.extend(SYSTEM_GROUP.0..=self.partitions_count);
-        self.partitions_count = 0;
+        (self.first_count, self.partitions_count) = (0, 0);
         for broker in self.brokers.values_mut() {
             broker.status = None;
             broker.last_status_at = None;
@@ -412,7 +422,9 @@ impl ClusterState {
         let dirty = std::mem::take(&mut self.dirty);
         let cluster = self.cluster(now);
         let all = SYSTEM_GROUP.0..=self.partitions_count;
-        let group = |id| Some(self.group(id, now)).filter(|group| !view.shows(group));
+        // With another count the view drops all its partitions.
+        let is_resized = self.partitions_count != view.partitions_count;
+        let group = |id| Some(self.group(id, now)).filter(|group| is_resized || !view.shows(group));
         let groups: Vec<Group> = if cluster.affects_groups(view) {
             all.filter_map(group).collect()
         } else {
@@ -447,6 +459,7 @@ impl ClusterState {
             disagreements: disagreements::among(heads.clone()),
             size,
             partitions_count: self.partitions_count,
+            first_count: self.first_count,
             replication_factor,
             priority_election: heads.clone().any(|head| head.priority_election),
             map: self.map.clone(),

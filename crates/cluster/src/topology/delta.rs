@@ -27,6 +27,7 @@ pub(super) struct Cluster {
     pub(super) disagreements: Vec<Disagreement>,
     pub(super) size: u32,
     pub(super) partitions_count: u32,
+    pub(super) first_count: u32,
     pub(super) replication_factor: u32,
     pub(super) priority_election: bool,
     pub(super) map: Option<Arc<ClusterMap>>,
@@ -134,6 +135,7 @@ impl Cluster {
         let shown =
             (view.cluster_size, view.partitions_count, view.replication_factor, view.priority_election);
         rules == shown
+            && self.first_count == view.owners().first_count()
             && self.name == view.cluster_name
             && (self.uuid, self.version) == (view.cluster_uuid, view.cluster_version)
             && self.disagreements == view.disagreements
@@ -153,6 +155,7 @@ impl Topology {
             disagreements,
             size,
             partitions_count,
+            first_count,
             replication_factor,
             priority_election,
             map,
@@ -181,6 +184,7 @@ impl Topology {
         for group in delta.groups {
             self.put(group);
         }
+        self.derive_owners(first_count);
     }
 
     fn put(&mut self, Group { view, replicas }: Group) {

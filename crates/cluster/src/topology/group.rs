@@ -5,6 +5,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Instant;
 
 use evenkeel_protocol::internal::v1::{GroupMembers, ReplicaPriority, ReplicaStatus};
@@ -52,6 +53,9 @@ pub(super) fn assemble(
     };
     let is_deprioritized = |node| brokers.get(&NodeId(node)).is_some_and(BrokerState::is_deprioritized);
     let reachable = brokers.values().filter(|broker| broker.is_reachable(now));
+    // The leader comes last, and so wins a tie.
+    let all = reports.iter().copied().chain(leader.map(|(_, status)| status));
+    let furthest = all.max_by_key(|status| status.applied_index);
     let view = PartitionView {
         id: PartitionId(id),
         leader: leader.map(|(node, _)| node),
@@ -64,6 +68,9 @@ pub(super) fn assemble(
         size_bytes: of_leader_or_most(|status| status.size_bytes),
         load: Load::of(reachable.filter_map(|broker| broker.replica(id)?.served.as_ref())),
         leader_caught_up: leader.is_some_and(|(_, status)| !status.catching_up),
+        split: furthest.and_then(|status| status.split.clone()).map(Arc::from),
+        split_progress: leader.and_then(|(_, status)| status.split_progress.clone()).map(Arc::from),
+        torn_batch: leader.and_then(|(_, status)| status.torn_batch.clone()).map(Arc::from),
     };
     let replica = |(&node, broker): (&NodeId, &BrokerState)| {
         let voter = voters.iter().find(|voter| voter.node_id == node.0);

@@ -1,10 +1,14 @@
 //! Tests of the topology while brokers and replicas come and go.
 
-use evenkeel_protocol::internal::v1::{GroupMembers, MembershipId, ReplicaPriority, ReplicaStatus};
+use evenkeel_protocol::internal::v1::split_state::Phase;
+use evenkeel_protocol::internal::v1::{
+    GroupMembers, MembershipId, ReplicaPriority, ReplicaStatus, SplitState,
+};
 use evenkeel_protocol::{ClusterUuid, Priority};
 
 use super::*;
-use crate::map::{BrokerEntry, Head, MemberState, Placed};
+use crate::Owners;
+use crate::map::{BrokerEntry, Growth, Head, MemberState, Placed};
 use crate::topology::ReplicaView;
 
 const UUID: &str = "00000000000000000000000000000001";
@@ -37,6 +41,7 @@ fn map(version: u64, states: &str, replicas: &[u64], target: Option<&[u64]>) -> 
         replication_factor: replicas.len() as u32,
         leader_zones: Vec::new(),
         exporting: None,
+        growth: None,
     };
     let groups =
         vec![GroupEntry { replicas: placed(replicas), target: target.map(placed), refounding: None }; 2];
@@ -240,4 +245,52 @@ fn the_survivor_of_a_replaced_cluster_is_refused_at_once() {
             view.map.is_none() && view.brokers[2].reachable && view.brokers[2].integrity.refused.is_none()
         );
     }
+}
+
+/// The map of three brokers after their one partition has become `count`.
+fn grown_map(version: u64, count: usize, unfinished: &[u32]) -> Event {
+    let Event::Map(map) = map(version, "aaa", &[0, 1, 2], None) else { panic!("no map") };
+    let mut map = Arc::unwrap_or_clone(map);
+    map.groups.resize(count + 1, map.groups[1].clone());
+    let unfinished = unfinished.iter().copied().map(PartitionId).collect();
+    map.head.growth = Some(Growth { first_count: 1, unfinished, admitted: BTreeSet::new() });
+    Event::Map(Arc::new(map))
+}
+
+/// A broker that knows of two partitions, with a replica of one.
+fn splitting(node: u64, partition_id: u32, applied_index: u64, phase: Phase, doublings: u32) -> BrokerStatus {
+    let split = SplitState { phase: phase.into(), first_count: 1, doublings, ..Default::default() };
+    let replica =
+        ReplicaStatus { partition_id, applied_index, split: Some(Box::new(split)), ..Default::default() };
+    BrokerStatus { partitions_count: 2, first_partitions_count: 1, replicas: vec![replica], ..empty(node) }
+}
+
+#[test]
+fn a_child_waits_until_either_of_the_pair_reports_the_handover() {
+    for known in [map(0, "aaa", &[0, 1, 2], None), map(1, "aaa", &[0, 1, 2], None), grown_map(2, 2, &[2])] {
+        for serving in [1, 2] {
+            let mut gateway = Gateway::with(known.clone());
+            let before = [splitting(0, 1, 5, Phase::Sealed, 0), splitting(2, 2, 5, Phase::Waiting, 1)];
+            assert_eq!(gateway.hears(before.clone()).view.owners(), Owners::new(1, 2, [PartitionId(2)]));
+            gateway.hears([splitting(1, serving, 6, Phase::Serving, 1)]).hears(before);
+            assert_eq!(gateway.view.owners(), Owners::new(1, 2, []));
+        }
+    }
+}
+
+#[test]
+fn a_map_finishes_only_the_children_that_it_has() {
+    let mut gateway = Gateway::with(grown_map(2, 2, &[]));
+    assert_eq!(gateway.view.owners(), Owners::new(1, 2, []));
+    gateway.hears([BrokerStatus { partitions_count: 4, ..splitting(1, 1, 9, Phase::Serving, 1) }]);
+    assert_eq!(gateway.view.owners(), Owners::new(1, 4, [3, 4].map(PartitionId)));
+    assert_eq!(gateway.takes(grown_map(3, 4, &[4])).view.owners(), Owners::new(1, 4, [PartitionId(4)]));
+}
+
+#[test]
+fn neither_a_late_broker_nor_a_rolled_back_map_removes_children() {
+    let mut gateway = Gateway::with(grown_map(2, 2, &[]));
+    gateway.hears([holds(1, (1, 5), &[0, 1, 2], &[])]).takes(map(9, "aaa", &[0, 1, 2], None));
+    assert_eq!(gateway.group().view.leader, Some(NodeId(1)));
+    assert_eq!((gateway.view.owners(), gateway.view.partitions.len()), (Owners::new(1, 2, []), 2));
 }

@@ -4,14 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use evenkeel_protocol::internal::v1::{GroupMembers, JoinRequest, Vitals};
+use evenkeel_protocol::internal::v1::{
+    GroupMembers, JoinRequest, SplitProgress, SplitState, TornBatch, Vitals,
+};
 use evenkeel_protocol::v1::{Disagreement, Health, Role};
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, Epoch, NodeId, PartitionId, SYSTEM_GROUP};
 
-use crate::Lead;
 use crate::load::Load;
 use crate::map::ClusterMap;
 use crate::quorum::Quorum;
+use crate::{Lead, Owners};
 
 /// One replica as the gateway sees it.
 #[derive(Clone, Debug, PartialEq)]
@@ -223,6 +225,12 @@ pub struct PartitionView {
     pub records: u64,
     /// Whether there is a leader that had applied everything acknowledged by earlier ones when it counted.
     pub leader_caught_up: bool,
+    /// Of the replica that has applied most. `None` if that has never taken part in a split.
+    pub split: Option<Arc<SplitState>>,
+    /// What its leader reports about splitting it.
+    pub split_progress: Option<Arc<SplitProgress>>,
+    /// By its leader, the last batch whose keys a doubling would part.
+    pub torn_batch: Option<Arc<TornBatch>>,
 }
 
 /// The leader and epoch when a request was sent. A request is retried when they change.
@@ -243,6 +251,9 @@ impl PartitionView {
             load: None,
             records: 0,
             leader_caught_up: false,
+            split: None,
+            split_progress: None,
+            torn_batch: None,
         }
     }
 
@@ -293,8 +304,10 @@ pub struct Topology {
     pub disagreements: Vec<Disagreement>,
     /// How many brokers the cluster should have.
     pub cluster_size: u32,
-    /// How many partitions there are; 0 until the first status.
+    /// How many partitions there are, with waiting children; 0 until the first status.
     pub partitions_count: u32,
+    /// `None` unless the partitions were doubled. Ask [`Self::owners`].
+    pub grown: Option<Owners>,
     /// How many replicas each partition has.
     pub replication_factor: u32,
     /// Whether any reachable broker elects by priority.
@@ -323,6 +336,32 @@ pub struct Topology {
 pub type SharedTopology = Arc<Topology>;
 
 impl Topology {
+    /// Which partition serves which keys. Cheap.
+    #[must_use]
+    pub fn owners(&self) -> Owners {
+        self.grown.clone().unwrap_or_else(|| Owners::fixed(self.partitions_count))
+    }
+
+    /// Derives [`Self::owners`] from the map and the partitions, for a cluster that began with `first_count`.
+    pub fn derive_owners(&mut self, first_count: u32) {
+        let count = self.partitions_count;
+        // An older map knows nothing of the last children.
+        let map = self.map.as_ref().filter(|map| map.partitions_count() == count);
+        let split = |id| self.partition(PartitionId(id))?.split.as_deref();
+        let is_waiting = |child: &PartitionId| {
+            split(child.0).is_none_or(SplitState::is_waiting)
+                && split(child.0 - count / 2).is_none_or(|parent| parent.modulus() < count)
+        };
+        self.grown = (count > first_count).then(|| match map.and_then(|map| map.head.growth.as_ref()) {
+            Some(growth) => {
+                Owners::new(first_count, count, growth.unfinished.iter().copied().filter(is_waiting))
+            }
+            None => {
+                Owners::new(first_count, count, (count / 2 + 1..=count).map(PartitionId).filter(is_waiting))
+            }
+        });
+    }
+
     /// The partition, if the cluster has it, or the system group.
     #[must_use]
     pub fn partition(&self, id: PartitionId) -> Option<&PartitionView> {

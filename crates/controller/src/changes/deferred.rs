@@ -1,4 +1,5 @@
-//! Changes that wait for their new brokers to join. They are planned only then, when zones and disks are known.
+//! Changes that wait for their new brokers to join, or for their splits. They are planned only then, when zones, disks
+//! and sizes are known.
 
 use evenkeel_api::changes::ChangeRequest;
 use evenkeel_cluster::map::{BrokerEntry, ClusterMap, MemberState};
@@ -7,6 +8,7 @@ use evenkeel_cluster::topology::Topology;
 use evenkeel_cluster::words;
 use evenkeel_protocol::NodeId;
 
+use super::model::ChangeHead;
 use super::refusals::{facts, refused_by_partitions};
 
 /// A request that would wait for more brokers is taken for a typo, and refused.
@@ -36,7 +38,8 @@ pub(super) fn as_if_joined(
 }
 
 /// The plan, or what the change still waits for.
-pub(super) fn plan(map: &ClusterMap, request: &ChangeRequest, topology: &Topology) -> Result<Plan, String> {
+pub(super) fn plan(map: &ClusterMap, head: &ChangeHead, topology: &Topology) -> Result<Plan, String> {
+    let request = &ChangeRequest::from(&head.request);
     let facts = facts(topology);
     let awaited = awaited(map, request, &facts);
     if !awaited.is_empty() {
@@ -46,5 +49,6 @@ pub(super) fn plan(map: &ClusterMap, request: &ChangeRequest, topology: &Topolog
         ));
     }
     refused_by_partitions(topology).map_or(Ok(()), Err)?;
-    placement::plan(map, request, &facts).map_err(|refusal| refusal.message)
+    let planner = if head.splits.is_some() { placement::plan_after_splits } else { placement::plan };
+    planner(map, request, &facts).map_err(|refusal| refusal.message)
 }

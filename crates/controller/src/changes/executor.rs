@@ -1,4 +1,4 @@
-//! The owner's work: begins moves, records their ends, and ends the change.
+//! The owner's work: begins splits and moves, records their ends, and ends the change.
 //!
 //! Each round reads the map, decides, and writes at most once. Rounds share nothing but timers, so a new owner
 //! just begins with another round.
@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use evenkeel_api::changes::SplitStage;
 use evenkeel_cluster::map::ClusterMap;
 use evenkeel_cluster::topology::{SharedTopology, Topology};
 use evenkeel_protocol::PartitionId;
@@ -14,6 +15,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::model::{ChangeHead, End, GroupSteps, Stalls, from_plan};
 use super::schedule::{self, MOVES_MAX, Schedule, has_moves};
+use super::splits::{self, Admission, Pair};
 use super::{Changes, deferred};
 use crate::clock::timestamp;
 use crate::jobs::Journal;
@@ -21,7 +23,7 @@ use crate::maps::{NoMap, Seeds, StoredMap};
 use crate::moves::{Direction, Mover, OBSTACLE_STALLS_AFTER};
 use crate::planner::Policy;
 use crate::runs::{NotStarted, RunSettings, check_policy};
-use crate::system_store::{Expect, SystemStoreError};
+use crate::system_store::{Batch, Expect, SystemStoreError};
 
 /// The longest time between two rounds. Usually the topology starts the next.
 const ROUND_INTERVAL_MAX: Duration = Duration::from_millis(250);
@@ -100,6 +102,13 @@ impl<'a> Executor<'a> {
             && let Some(head) = self.changes.changes.head(self.head.id).await?
         {
             (self.plan, self.head) = (self.changes.changes.plan(&head).await?, head);
+            if self.head.is_splitting() {
+                if !is_cancelled || stored.map.head.growth != splits::idle_growth(&stored.map, topology) {
+                    return Ok(Box::pin(self.split(&stored, topology, is_cancelled)).await.map(|()| None)?);
+                }
+                // Parents sweep without a change, and upkeep records that.
+                self.record_splits(&stored.map, topology, &[SplitStage::Done, SplitStage::Sweeping]);
+            }
             if !is_cancelled || !self.head.is_deferred {
                 return Ok(self.plan_deferred(&stored, topology).await.map(|()| None)?);
             }
@@ -123,11 +132,59 @@ impl<'a> Executor<'a> {
         }
         let stalls = self.find_stalls(&next, topology, schedule.blocked, is_paused);
         if begins || !edits.is_empty() {
-            self.write(&stored, next, begins).await?;
+            self.write(&stored, next, begins, Batch::default()).await?;
             edits.count();
         }
         self.store_stalls(stalls).await?;
         Ok(None)
+    }
+
+    /// A round of a doubling: records the splits that are done, and admits the next.
+    async fn split(
+        &mut self,
+        stored: &StoredMap,
+        topology: &Topology,
+        is_cancelled: bool,
+    ) -> Result<(), SystemStoreError> {
+        let (map, mut next) = (&*stored.map, stored.successor());
+        // Upkeep does not run during a change, and a recovery may alter a group's voters.
+        let edits = self.mover.advance(map, topology, |_| Direction::Forward);
+        edits.apply(&mut next);
+        let (growth, Admission { children, blocked, advances }) = if is_cancelled {
+            (splits::idle_growth(map, topology), Admission::default())
+        } else {
+            (splits::without_finished(map, topology), splits::admit(map, topology))
+        };
+        next.head.growth = growth;
+        let is_paused = !children.is_empty() && self.changes.store().ownership().await?.paused;
+        let begins = !children.is_empty() && !is_paused;
+        if let Some(growth) = next.head.growth.as_mut().filter(|_| begins) {
+            growth.admitted.extend(children);
+        }
+        let has_finished = self.record_splits(map, topology, &[SplitStage::Done]);
+        if has_finished || next.head.growth != map.head.growth || !edits.is_empty() {
+            let mut head = Batch::default();
+            self.changes.changes.put(&mut head, &self.head, &[], Expect::Anything)?;
+            self.write(stored, next, begins, head).await?;
+            edits.count();
+            self.blocked_since = None;
+        }
+        let Stalls { change, moves } = self.find_stalls(map, topology, blocked, is_paused);
+        self.store_stalls(Stalls { change: change.filter(|_| !advances), moves }).await
+    }
+
+    /// Marks the splits at these stages as done, and returns whether there were any.
+    fn record_splits(&mut self, map: &ClusterMap, topology: &Topology, stages: &[SplitStage]) -> bool {
+        let mut has_finished = false;
+        for split in self.head.splits.iter_mut().flat_map(|splits| &mut splits.pairs) {
+            let pair = Pair::of(split.child, map, topology);
+            if !split.done && stages.contains(&pair.stage()) {
+                split.done = true;
+                split.pause_us = pair.progress().and_then(|progress| progress.pause_us);
+                has_finished = true;
+            }
+        }
+        has_finished
     }
 
     async fn plan_deferred(
@@ -138,7 +195,7 @@ impl<'a> Executor<'a> {
         if !self.head.is_deferred {
             return Ok(());
         }
-        let (planned, plan) = match deferred::plan(&stored.map, &(&self.head.request).into(), topology) {
+        let (planned, plan) = match deferred::plan(&stored.map, &self.head, topology) {
             Ok(plan) => from_plan(plan, &stored.map),
             Err(why) => return self.store_stalls(Stalls { change: Some(why), ..Stalls::default() }).await,
         };
@@ -160,9 +217,11 @@ impl<'a> Executor<'a> {
         stored: &StoredMap,
         next: ClusterMap,
         goes_on: bool,
+        also: Batch,
     ) -> Result<(), SystemStoreError> {
         let cancel_key = self.changes.changes.ledger.cancel_key(self.head.id);
         let mut batch = self.changes.changes.while_active(self.head.id);
+        batch.append(also);
         if goes_on {
             batch.require_absent(&cancel_key);
         }
@@ -185,7 +244,7 @@ impl<'a> Executor<'a> {
         }
         if next != *map {
             next.head.version += 1;
-            self.write(stored, next, completed).await?;
+            self.write(stored, next, completed, Batch::default()).await?;
         }
         let swaps_done: Vec<usize> = self.plan.iter().map(|group| group.swaps_done(map)).collect();
         let (mut copies_done, mut bytes_done) = (0, 0);

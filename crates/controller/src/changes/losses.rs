@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use evenkeel_api::changes::AcceptedLoss;
-use evenkeel_cluster::map::{ClusterMap, GroupEntry, Placed, Refounding};
+use evenkeel_api::changes::{AcceptedLoss, SplitStage};
+use evenkeel_cluster::map::{ClusterMap, FirstKeys, GroupEntry, Placed, Refounding};
 use evenkeel_cluster::topology::Topology;
 use evenkeel_cluster::words;
 use evenkeel_protocol::v1::Role;
@@ -15,6 +15,7 @@ use evenkeel_protocol::{ClusterVersion, PartitionId, SYSTEM_GROUP};
 use tokio::time::timeout;
 
 use super::refusals::too_old;
+use super::splits::{Pair, unfinished};
 use super::{ChangeError, Changes};
 use crate::maps::Seeds;
 use crate::moves::replica_on;
@@ -62,7 +63,11 @@ impl Changes {
             );
         }
         let partitions = groups.iter().map(|id| id.0).collect();
-        Ok(AcceptedLoss { partitions, leaderless: leaderless(&self.topology(), groups) })
+        Ok(AcceptedLoss {
+            partitions,
+            leaderless: leaderless(&self.topology(), groups),
+            also_restore: partners(&topology, groups),
+        })
     }
 
     async fn store_refounding(&self, groups: &BTreeSet<PartitionId>) -> Result<(), ChangeError> {
@@ -82,6 +87,23 @@ fn leaderless(topology: &Topology, groups: &BTreeSet<PartitionId>) -> Vec<u32> {
     let is_leaderless =
         |id: &&PartitionId| topology.partition(**id).is_none_or(|group| group.leader.is_none());
     groups.iter().filter(is_leaderless).map(|id| id.0).collect()
+}
+
+/// The other partitions of unfinished pairs. One that is known to serve all its keys is left out, since a restore
+/// would bring back what it has deleted. Pure.
+fn partners(topology: &Topology, lost: &BTreeSet<PartitionId>) -> Vec<u32> {
+    let Some(map) = &topology.map else { return Vec::new() };
+    let partner =
+        |pair: Pair<'_>| match (lost.contains(&pair.parent), lost.contains(&pair.child), pair.stage()) {
+            (true, false, SplitStage::Pending | SplitStage::Copying | SplitStage::Switching) => {
+                Some(pair.child.0)
+            }
+            (false, true, SplitStage::Switching | SplitStage::Sweeping | SplitStage::Done) => {
+                Some(pair.parent.0)
+            }
+            _ => None,
+        };
+    unfinished(map).filter_map(|child| partner(Pair::of(child, map, topology))).collect()
 }
 
 /// Refuses unless every voter itself reports that it cannot serve the group. Pure.
@@ -121,7 +143,7 @@ fn refounded(
     topology: &Topology,
     groups: &BTreeSet<PartitionId>,
 ) -> Result<ClusterMap, ChangeError> {
-    let version = next.head.version;
+    let (version, doublings) = (next.head.version, next.doublings());
     for (id, entry) in (0..).map(PartitionId).zip(&mut next.groups).filter(|(id, _)| groups.contains(id)) {
         check_lost(topology, id)?;
         let (losses, last_version) =
@@ -139,6 +161,13 @@ fn refounded(
             };
             founders.insert(node, broker.uuid.clone());
         }
+        // So a parent begins released, and an unfinished child waits for its parent's word.
+        let keys = next.head.growth.as_ref().filter(|_| id != SYSTEM_GROUP).map(|growth| FirstKeys {
+            first_count: growth.first_count,
+            doublings,
+            waiting: growth.unfinished.contains(&id),
+            is_new: false,
+        });
         *entry = GroupEntry {
             replicas: entry.replicas.iter().map(|placed| Placed { since: version, ..*placed }).collect(),
             target: None,
@@ -147,6 +176,7 @@ fn refounded(
                 version,
                 founders,
                 needs_routing: id != SYSTEM_GROUP,
+                keys,
             }),
         };
     }

@@ -1,10 +1,11 @@
-//! Changes of the cluster's membership: brokers, replicas and priorities. A change is stored in the system
-//! group, so any gateway can show it, cancel it, or take it over. At most one is active in the cluster.
+//! Changes of the cluster's membership: brokers, replicas, priorities and partitions. A change is stored in the
+//! system group, so any gateway can show it, cancel it, or take it over. At most one is active in the cluster.
 //!
 //! In the order of a change's life:
 //!
 //! 1. `start` applies the `refusals`, plans, and creates the change in the `store`, in the form of `model`.
-//!    One that is `deferred` is planned once its new brokers have joined.
+//!    One that is `deferred` is planned once its new brokers have joined. A `doubling` is deferred too, until
+//!    its `splits` are done.
 //! 2. Its owner's `executor` writes targets to the map as the `schedule` allows, and has them reached.
 //! 3. If the owner dies, `takeover` continues the change on another gateway.
 //!
@@ -12,12 +13,14 @@
 //! groups that have lost all replicas begin again.
 
 mod deferred;
+mod doubling;
 mod executor;
 mod losses;
 mod model;
 mod progress;
 mod refusals;
 mod schedule;
+mod splits;
 mod start;
 mod store;
 mod stored_request;
@@ -41,6 +44,7 @@ use tokio_util::task::TaskTracker;
 pub use self::deferred::AWAITED_MAX;
 use self::model::ChangeHead;
 pub(crate) use self::schedule::stop_leaving;
+pub(crate) use self::splits::idle_growth;
 use self::store::ChangeStore;
 use crate::audit::Audit;
 use crate::cluster::Cluster;
@@ -156,14 +160,20 @@ impl Changes {
         for head in self.changes.ledger.heads::<ChangeHead>().await?.iter().take(JOBS_KEPT_MAX) {
             changes.push(match progress::final_status(head) {
                 Some(status) => progress::overview(head, status),
-                None => Change { moves: Vec::new(), priorities: Vec::new(), ..self.present(head).await? },
+                None => Change {
+                    moves: Vec::new(),
+                    splits: Vec::new(),
+                    priorities: Vec::new(),
+                    ..self.present(head).await?
+                },
             });
         }
         Ok(ChangeList { changes })
     }
 
     /// Cancels a change, unless it has ended. No move begins once this has returned. Learners are removed,
-    /// moves in joint consensus finish, and finished ones stay.
+    /// moves in joint consensus finish, and finished ones stay. So do splits: a sealed one is resolved, and other
+    /// children go on waiting.
     ///
     /// # Errors
     /// If there is none with this id, or the system group is unavailable.
@@ -183,6 +193,11 @@ impl Changes {
     pub(crate) async fn active_of(&self, caller: &str) -> Result<Option<u64>, SystemStoreError> {
         let Some(id) = self.active_id().await? else { return Ok(None) };
         Ok(self.changes.head(id).await?.filter(|head| head.requested_by == caller).map(|_| id))
+    }
+
+    /// Whether the change has splits left. Removing a failed broker cancels such a change.
+    pub(crate) async fn is_splitting(&self, id: u64) -> Result<bool, SystemStoreError> {
+        Ok(self.changes.head(id).await?.is_some_and(|head| head.is_splitting()))
     }
 
     /// Waits for the end of a change. Returns `false` after `wait_max`, or if the gateway stops.

@@ -32,9 +32,31 @@ pub(super) struct ChangeHead {
     pub(super) bytes: u64,
     pub(super) warnings: Vec<String>,
     pub(super) end: Option<End>,
-    /// It has no plan yet, because brokers that it adds have not joined.
+    /// It has no plan yet, because brokers that it adds have not joined, or its splits come first.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) is_deferred: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) splits: Option<Splits>,
+}
+
+/// What a change does to double the partitions.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct Splits {
+    /// The number of partitions afterwards.
+    pub(super) count: u32,
+    pub(super) break_batches: bool,
+    pub(super) warnings: Vec<String>,
+    pub(super) pairs: Vec<Split>,
+}
+
+/// One split. Its end is stored in the same write as the map that shows it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct Split {
+    pub(super) child: PartitionId,
+    /// Estimated.
+    pub(super) bytes: u64,
+    pub(super) done: bool,
+    pub(super) pause_us: Option<u64>,
 }
 
 /// How a change ended.
@@ -53,8 +75,17 @@ pub(super) struct End {
 impl ChangeHead {
     /// The same request, with what [`from_plan`] has returned.
     pub(super) fn with_plan(self, planned: Self) -> Self {
-        let Self { id, request, requested_by, started_at, .. } = self;
-        Self { id, request, requested_by, started_at, ..planned }
+        let Self { id, request, requested_by, started_at, splits, .. } = self;
+        Self { id, request, requested_by, started_at, splits, ..planned }
+    }
+
+    pub(super) fn pairs(&self) -> impl Iterator<Item = &Split> {
+        self.splits.iter().flat_map(|splits| &splits.pairs)
+    }
+
+    /// Whether it has splits left.
+    pub(super) fn is_splitting(&self) -> bool {
+        self.pairs().any(|split| !split.done)
     }
 }
 
@@ -93,6 +124,7 @@ pub(super) struct SwapStep {
 pub(super) struct Stalls {
     /// Set if no move makes any.
     pub(super) change: Option<String>,
+    /// Also of splits, by parent.
     pub(super) moves: BTreeMap<PartitionId, String>,
 }
 
@@ -170,6 +202,9 @@ mod tests {
         let later =
             head.replace(r#""add""#, r#""new":1,"add""#).replace(r#""priority""#, r#""new":1,"priority""#);
         assert_eq!(serde_json::from_str::<ChangeHead>(&later).unwrap(), serde_json::from_str(head).unwrap());
+        round_trip::<Splits>(
+            r#"{"count":2,"break_batches":false,"warnings":[],"pairs":[{"child":2,"bytes":9,"done":true,"pause_us":7}]}"#,
+        );
         round_trip::<Stalls>(r#"{"change":"why","moves":{"1":"why"}}"#);
         round_trip::<End>(
             r#"{"at":"t","completed":false,"swaps_done":[1],"copies_done":1,"bytes_done":9,"rebalance_id":null}"#,

@@ -1,31 +1,42 @@
 //! Presents a change and its progress to the HTTP API. Pure.
 
-use evenkeel_api::changes::{Change, ChangeStatus, MoveState, PlannedMove, PriorityChange};
+use evenkeel_api::changes::{
+    Change, ChangeStatus, MoveState, PlannedMove, PlannedSplit, PriorityChange, SplitStage,
+};
 use evenkeel_cluster::map::ClusterMap;
 use evenkeel_cluster::topology::Topology;
 
-use super::model::{ChangeHead, GroupSteps, Stalls, SwapStep};
+use super::model::{ChangeHead, GroupSteps, Split, Stalls, SwapStep};
 use super::schedule::is_copying;
+use super::splits::Pair;
 use super::summary::summary;
 use crate::moves::{Newcomer, replica_on};
 
 /// A change without its moves. The totals are those of its end, if it has one.
 pub(super) fn overview(head: &ChangeHead, status: ChangeStatus) -> Change {
     let end = head.end.as_ref();
+    let handed_over: u64 = head.pairs().filter(|split| split.done).map(|split| split.bytes).sum();
     Change {
         id: head.id,
         status: status.into(),
-        summary: summary(&(&head.request).into()),
+        summary: summary(head),
         request: (&head.request).into(),
         requested_by: head.requested_by.clone(),
         started_at: head.started_at.clone(),
         ended_at: end.map(|end| end.at.clone()),
         copies: head.copies,
         copies_done: end.map_or(0, |end| end.copies_done),
-        bytes: head.bytes,
-        bytes_done: end.map_or(0, |end| end.bytes_done),
+        bytes: head.bytes + head.pairs().map(|split| split.bytes).sum::<u64>(),
+        bytes_done: handed_over + end.map_or(0, |end| end.bytes_done),
         stalled: None,
-        warnings: head.warnings.clone(),
+        warnings: head
+            .splits
+            .iter()
+            .flat_map(|splits| &splits.warnings)
+            .chain(&head.warnings)
+            .cloned()
+            .collect(),
+        splits: Vec::new(),
         moves: Vec::new(),
         priorities: Vec::new(),
         rebalance_id: end.and_then(|end| end.rebalance_id),
@@ -64,6 +75,19 @@ pub(super) fn running(
 ) -> Change {
     let mut change = with_plan(head, plan, status);
     change.stalled.clone_from(&stalls.change);
+    for (shown, split) in change.splits.iter_mut().zip(head.pairs()).filter(|(_, split)| !split.done) {
+        let pair = Pair::of(split.child, map, topology);
+        let (stage, progress) = (pair.stage(), pair.progress());
+        shown.state = stage.into();
+        shown.bytes_done = match stage {
+            SplitStage::Pending => 0,
+            SplitStage::Copying => progress.map_or(0, |progress| progress.bytes_done.min(split.bytes)),
+            _ => split.bytes,
+        };
+        shown.pause_ms = progress.and_then(|progress| progress.pause_us).map(as_ms);
+        shown.stalled = stalls.moves.get(&pair.parent).cloned();
+        change.bytes_done += shown.bytes_done;
+    }
     let mut moves = change.moves.iter_mut();
     for group in plan {
         let done = group.swaps_done(map);
@@ -107,7 +131,31 @@ fn with_plan(head: &ChangeHead, plan: &[GroupSteps], status: ChangeStatus) -> Ch
             priority: priority.0,
         })
     });
-    Change { moves: moves.collect(), priorities: priorities.collect(), ..overview(head, status) }
+    Change {
+        moves: moves.collect(),
+        priorities: priorities.collect(),
+        splits: stored_splits(head),
+        ..overview(head, status)
+    }
+}
+
+fn stored_splits(head: &ChangeHead) -> Vec<PlannedSplit> {
+    let Some(splits) = &head.splits else { return Vec::new() };
+    let undone = if head.end.is_some() { SplitStage::Cancelled } else { SplitStage::Pending };
+    let shown = |split: &Split| PlannedSplit {
+        partition_id: split.child.0.saturating_sub(splits.count / 2),
+        child_id: split.child.0,
+        state: if split.done { SplitStage::Done } else { undone }.into(),
+        bytes: split.bytes,
+        bytes_done: if split.done { split.bytes } else { 0 },
+        pause_ms: split.pause_us.map(as_ms),
+        stalled: None,
+    };
+    splits.pairs.iter().map(shown).collect()
+}
+
+fn as_ms(microseconds: u64) -> f64 {
+    microseconds as f64 / 1_000.0
 }
 
 fn pending(group: &GroupSteps, swap: &SwapStep) -> PlannedMove {

@@ -1,5 +1,6 @@
 //! What the topology says about a request: reasons to refuse it, and the facts for its plan. Pure.
 
+use evenkeel_api::changes::ChangeRequest;
 use evenkeel_cluster::placement::{BrokerFacts, Facts};
 use evenkeel_cluster::topology::{BrokerView, PartitionView, Topology};
 use evenkeel_cluster::words;
@@ -16,6 +17,16 @@ pub(super) fn refused_by_topology(topology: &Topology) -> Option<String> {
 /// The first partition that has lost its majority. No plan is sound until its survivors are known.
 pub(super) fn refused_by_partitions(topology: &Topology) -> Option<String> {
     topology.partitions.iter().find_map(|partition| lost_majority(topology, partition))
+}
+
+/// Whether the request removes brokers that have failed, which must not wait for a doubling.
+pub(super) fn removes_failed(request: &ChangeRequest, topology: &Topology) -> bool {
+    let has_failed = |node: &u64| {
+        topology
+            .broker(NodeId(*node))
+            .is_some_and(|broker| request.force || !broker.reachable || broker.facts.disk_hangs)
+    };
+    request.partitions.is_none() && !request.remove.is_empty() && request.remove.iter().all(has_failed)
 }
 
 pub(super) fn too_old(topology: &Topology, needed: ClusterVersion) -> Option<String> {

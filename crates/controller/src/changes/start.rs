@@ -4,21 +4,24 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use evenkeel_api::changes::{Change, ChangeRequest, ChangeStatus};
-use evenkeel_cluster::topology::SharedTopology;
+use evenkeel_cluster::map::ClusterMap;
+use evenkeel_cluster::topology::{SharedTopology, Topology};
 use evenkeel_cluster::{placement, words};
 use evenkeel_protocol::{ClusterVersion, NodeId};
 use tokio::time::timeout;
 
-use super::model::{ChangeHead, from_plan};
-use super::refusals::{facts, refused_by_partitions, refused_by_topology};
-use super::{ChangeError, Changes, deferred, progress, schedule};
+use super::model::{ChangeHead, Splits, from_plan};
+use super::refusals::{facts, refused_by_partitions, refused_by_topology, removes_failed};
+use super::{ChangeError, Changes, deferred, progress, schedule, splits};
 use crate::clock::timestamp;
 use crate::jobs::{Journal, KeyUse};
 use crate::maps::Seeds;
-use crate::system_store::{CHANGE_ATTEMPTS_MAX, Expect, Versioned};
+use crate::system_store::{CHANGE_ATTEMPTS_MAX, Expect, SystemStoreError, Versioned};
 
 /// How long a broker that has just joined may take to appear in the topology.
 const JOINER_WAIT_MAX: Duration = Duration::from_secs(2);
+/// How long the removal of a failed broker waits for the doubling that it has cancelled.
+const CANCEL_WAIT_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy)]
 struct How<'a> {
@@ -26,6 +29,13 @@ struct How<'a> {
     caller: &'a str,
     key: Option<&'a str>,
     may_defer: bool,
+}
+
+struct Planned {
+    plan: placement::Plan,
+    splits: Option<Splits>,
+    /// `plan` is only a forecast.
+    is_deferred: bool,
 }
 
 impl Changes {
@@ -67,7 +77,7 @@ impl Changes {
         self.wait_for_joiners(request).await?;
         let mut attempt = 1;
         loop {
-            match self.try_start(request, how).await {
+            match Box::pin(self.try_start(request, how)).await {
                 Err(ChangeError::Store(error)) if error.is_conflict() && attempt < CHANGE_ATTEMPTS_MAX => {
                     attempt += 1
                 }
@@ -94,16 +104,13 @@ impl Changes {
         Ok(())
     }
 
-    async fn try_start(
-        &self,
-        request: &ChangeRequest,
-        How { dry_run, caller, key, may_defer }: How<'_>,
-    ) -> Result<Change, ChangeError> {
+    async fn try_start(&self, request: &ChangeRequest, how: How<'_>) -> Result<Change, ChangeError> {
+        let How { dry_run, caller, key, .. } = how;
         let (ledger, now) = (&self.changes.ledger, SystemTime::now());
         // The key is read last. If another gateway gets the same request, and the map or the active change
         // shows its effect, then so does the key.
         let stored = self.maps.current(Seeds::OfReachable).await?;
-        let active = ledger.active().await?;
+        let active = ledger.active().await?.map(|active| active.value.id);
         let key = match key {
             None => None,
             Some(key) => match ledger.key_use(key, now).await? {
@@ -112,21 +119,17 @@ impl Changes {
             },
         };
         let topology = self.topology();
-        let mut facts = facts(&topology);
-        let forecast = may_defer.then(|| deferred::as_if_joined(&stored.map, request, &mut facts)).flatten();
-        let planned = || placement::plan(forecast.as_ref().unwrap_or(&stored.map), request, &facts);
-        let plan = match active {
-            None => planned()?,
-            // Zeebe's clients read the cluster with an empty dry run, also during a change.
-            Some(active) => {
-                let empty = dry_run.then(planned).and_then(Result::ok).filter(placement::Plan::is_empty);
-                empty.ok_or(ChangeError::Active { id: active.value.id })?
-            }
-        };
-        let is_empty = plan.is_empty();
+        let Planned { plan, splits, is_deferred } =
+            self.plan(request, how, active, &stored.map, &topology).await?;
+        let is_empty = plan.is_empty() && splits.is_none();
+        let mut next = stored.successor();
+        if splits.as_ref().is_some_and(|splits| splits.count > next.partitions_count()) {
+            splits::add_children(&mut next, &topology);
+        }
         let (id, take_id) = ledger.next_id().await?;
-        let (head, plan) = from_plan(plan, &stored.map);
-        let mut head = ChangeHead { id, request: request.into(), requested_by: caller.to_owned(), ..head };
+        let (head, plan) = from_plan(plan, &next);
+        let mut head =
+            ChangeHead { id, request: request.into(), requested_by: caller.to_owned(), splits, ..head };
         if is_empty {
             head.id -= 1;
             return Ok(progress::at_rest(&head, &plan, ChangeStatus::Unchanged));
@@ -144,13 +147,15 @@ impl Changes {
         if dry_run {
             return Ok(progress::at_rest(&head, &plan, ChangeStatus::Planned));
         }
+        if let Some(id) = active {
+            return Err(self.preempt(id).await);
+        }
         head.started_at = Some(timestamp(now));
         let started = progress::at_rest(&head, &plan, ChangeStatus::Running);
-        let (head, plan) = match forecast {
-            Some(_) => {
-                (ChangeHead { is_deferred: true, ..head.with_plan(ChangeHead::default()) }, Vec::new())
-            }
-            None => (head, plan),
+        let (head, plan) = if is_deferred {
+            (ChangeHead { is_deferred: true, ..head.with_plan(ChangeHead::default()) }, Vec::new())
+        } else {
+            (head, plan)
         };
         let (active, mut batch) = ledger.begin(id, &self.name)?;
         batch.append(take_id);
@@ -158,7 +163,6 @@ impl Changes {
         if let Some(key) = key {
             ledger.claim_key(&mut batch, key, id)?;
         }
-        let mut next = stored.successor();
         schedule::begin(&head, &mut next);
         let version = self.maps.write(Some(&stored), next, batch).await?;
         tracing::info!(
@@ -176,9 +180,65 @@ impl Changes {
         Ok(started)
     }
 
+    /// While a change is `active`, only an empty dry run has a plan, or a request that preempts that change.
+    async fn plan(
+        &self,
+        request: &ChangeRequest,
+        How { dry_run, may_defer, .. }: How<'_>,
+        active: Option<u64>,
+        stored: &ClusterMap,
+        topology: &Topology,
+    ) -> Result<Planned, ChangeError> {
+        let mut facts = facts(topology);
+        let forecast = may_defer.then(|| deferred::as_if_joined(stored, request, &mut facts)).flatten();
+        let map = forecast.as_ref().unwrap_or(stored);
+        let doubling = placement::plan_doubling(map, request, &facts);
+        let planned = || match &doubling {
+            Ok(Some(doubling)) => Ok(doubling.forecast.clone()),
+            Ok(None) => placement::plan(map, request, &facts),
+            Err(refusal) => Err(refusal.clone()),
+        };
+        let preempts = match active {
+            Some(id) => removes_failed(request, topology) && self.is_splitting(id).await?,
+            None => false,
+        };
+        let mut plan = match active.filter(|_| !preempts) {
+            None => planned()?,
+            // Zeebe's clients read the cluster with an empty dry run, also during a change.
+            Some(id) => {
+                let may_be_empty = dry_run && matches!(doubling, Ok(None));
+                let empty = may_be_empty.then(planned).and_then(Result::ok).filter(placement::Plan::is_empty);
+                empty.ok_or(ChangeError::Active { id })?
+            }
+        };
+        let (doubling, present) = (doubling?, stored.partitions_count());
+        let splits = match &doubling {
+            Some(doubling) => Some(self.check_doubling(doubling, request, stored, topology).await?),
+            None => None,
+        };
+        if !plan.is_empty() && splits.is_none() && splits::unfinished(map).next().is_some() {
+            plan.warnings.push(format!(
+                "this leaves the doubling of the partitions unfinished; run `evenkeel cluster set-partitions {present}` afterwards"
+            ));
+        }
+        Ok(Planned { is_deferred: forecast.is_some() || splits.is_some(), plan, splits })
+    }
+
+    /// Cancels a doubling. Once it has ended, the result is a conflict, so the request is planned again.
+    async fn preempt(&self, id: u64) -> ChangeError {
+        tracing::warn!(change = id, "cancelling this doubling, so that a failed broker can be removed");
+        if let Err(error) = self.cancel(id).await {
+            return error;
+        }
+        if !self.ends_within(id, CANCEL_WAIT_MAX).await {
+            return ChangeError::Active { id };
+        }
+        SystemStoreError::Conflict { key: self.changes.ledger.active_key(), current_version: 0 }.into()
+    }
+
     async fn started_before(&self, id: u64, request: &ChangeRequest) -> Result<Change, ChangeError> {
         let change = self.get(id).await?;
-        if change.request == *request {
+        if change.request == (ChangeRequest { break_batches: false, ..request.clone() }) {
             return Ok(change);
         }
         Err(ChangeError::Invalid(format!(

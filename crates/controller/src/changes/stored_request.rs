@@ -50,6 +50,7 @@ impl From<&ChangeRequest> for StoredRequest {
             moves,
             priorities,
             partitions,
+            break_batches: _,
         } = request.clone();
         let of_move = |ReplicaMove { partition_id, from, to, priority }| StoredMove {
             partition_id,
@@ -117,6 +118,7 @@ impl From<&StoredRequest> for ChangeRequest {
             moves,
             priorities,
             partitions,
+            break_batches: false,
         }
     }
 }

@@ -5,10 +5,17 @@ use evenkeel_cluster::words;
 use evenkeel_input::escape;
 use evenkeel_protocol::{NodeId, PartitionId};
 
+use super::model::ChangeHead;
+
 /// Such as `add brokers 3, 4`.
-pub(super) fn summary(request: &ChangeRequest) -> String {
+pub(super) fn summary(head: &ChangeHead) -> String {
+    let request = ChangeRequest::from(&head.request);
     let brokers = |nodes: &[u64]| words::brokers(nodes.iter().map(|node| NodeId(*node)));
     let mut parts = Vec::new();
+    if let Some(splits) = &head.splits {
+        let consent = if splits.break_batches { ", even if that breaks batches" } else { "" };
+        parts.push(format!("double the partitions to {}{consent}", splits.count));
+    }
     match (&request.add[..], &request.remove[..]) {
         ([], []) => {}
         (add, []) => parts.push(format!("add {}", brokers(add))),
@@ -66,7 +73,8 @@ mod tests {
             ),
         ];
         for (json, words) in table {
-            assert_eq!(summary(&serde_json::from_str(json).unwrap()), words);
+            let head = ChangeHead { request: serde_json::from_str(json).unwrap(), ..ChangeHead::default() };
+            assert_eq!(summary(&head), words);
         }
     }
 }

@@ -50,7 +50,7 @@ impl Changes {
         let Some(end) = &head.end else { return };
         let status = if end.completed { "completed" } else { "cancelled" };
         metric_definitions::changes(status).increment(1);
-        tracing::info!(change = head.id, status, "change ended: {}", summary(&(&head.request).into()));
+        tracing::info!(change = head.id, status, "change ended: {}", summary(&head));
         let entry = Entry {
             who: head.requested_by,
             action: "end-change".to_owned(),

@@ -1,5 +1,8 @@
 //! Whole controllers against the model of a cluster, on a paused clock.
 
+#[path = "doubling_tests.rs"]
+mod doubling;
+
 use evenkeel_api::changes::{ChangeRequest, MoveState};
 use evenkeel_cluster::map::{GroupEntry, MemberState, Placed};
 use evenkeel_protocol::{NodeId, Priority};
@@ -16,6 +19,7 @@ async fn cluster(
     spares: u64,
 ) -> (FakeCluster, Gateway) {
     let cluster = FakeCluster::start(seed(brokers, partitions, replication_factor));
+    cluster.world().version = ClusterVersion::V0_5;
     (brokers..brokers + spares).for_each(|node| cluster.world().start_broker(node));
     let gateway = cluster.gateway();
     cluster.until("all brokers have the map", World::is_settled).await;

@@ -4,6 +4,7 @@
 //! and leave joint consensus. Gateways see the result only in the next tick. Every membership step arrives
 //! twice, the second time late. The model panics if the controller breaks an invariant.
 
+mod splits;
 mod world;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,6 +59,7 @@ pub(crate) fn seed(brokers: u64, partitions: u64, replication_factor: u32) -> Cl
         replication_factor,
         leader_zones: Vec::new(),
         exporting: None,
+        growth: None,
     };
     ClusterMap {
         head,
@@ -121,6 +123,10 @@ pub(crate) struct Gateway {
 }
 
 impl Gateway {
+    pub(crate) fn cluster(&self) -> Arc<dyn crate::cluster::Cluster> {
+        self.link.clone()
+    }
+
     /// A frozen gateway's calls are held back, and arrive when it thaws.
     pub(crate) fn set_frozen(&self, is_frozen: bool) {
         self.link.is_frozen.store(is_frozen, Ordering::Relaxed);

@@ -6,20 +6,22 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_cluster::Quorum;
-use evenkeel_cluster::map::ClusterMap;
+use evenkeel_cluster::map::{ClusterMap, GroupEntry, Refounding};
 use evenkeel_cluster::topology::{BrokerView, Integrity, PartitionView, ReplicaView, Topology};
 use evenkeel_protocol::internal::v1::change_members_request::Step;
 use evenkeel_protocol::internal::v1::change_members_response::Result as StepResult;
+use evenkeel_protocol::internal::v1::split_state::Phase;
 use evenkeel_protocol::internal::v1::step_down_response::Result as StepDown;
 use evenkeel_protocol::internal::v1::{
-    ChangeMembersRequest, ChangeMembersResponse, EncodedMap, GroupMembers, JoinRequest, StepDownRequest,
-    StepDownResponse,
+    ChangeMembersRequest, ChangeMembersResponse, EncodedMap, GroupMembers, JoinRequest, SplitProgress,
+    SplitState, StepDownRequest, StepDownResponse, TornBatch,
 };
+use evenkeel_protocol::v1::Role;
 use evenkeel_protocol::v2::Record;
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, Epoch, NodeId, PartitionId};
 
 /// Every group has this size, of which a learner receives a third in each tick.
-const GROUP_BYTES: u64 = 3_000;
+pub(super) const GROUP_BYTES: u64 = 3_000;
 /// How late the second copy of a step arrives.
 const DUPLICATE_TICKS: u64 = 7;
 
@@ -36,6 +38,9 @@ pub(crate) struct Broker {
 pub(crate) struct Group {
     pub(crate) epoch: Epoch,
     pub(crate) members: GroupMembers,
+    pub(crate) split: SplitState,
+    pub(crate) torn_batch: Option<TornBatch>,
+    pub(super) progress: SplitProgress,
 }
 
 pub(crate) struct World {
@@ -45,9 +50,15 @@ pub(crate) struct World {
     /// The newest map that a gateway has published.
     pub(crate) map: Option<Arc<ClusterMap>>,
     pub(crate) replace_after: Option<Duration>,
+    pub(crate) version: ClusterVersion,
+    pub(crate) old_gateways: Vec<String>,
+    /// Unless empty, why no parent copies.
+    pub(crate) split_stall: String,
+    /// The most pairs that were admitted at a time.
+    pub(crate) admitted_max: usize,
     /// Writes to the system group.
     pub(crate) writes: u64,
-    /// Membership entries, and versions of the map. Tests interfere after each.
+    /// Membership entries, steps of splits, and versions of the map. Tests interfere after each.
     pub(crate) events: u64,
     /// Learners that were added.
     pub(crate) copies: usize,
@@ -60,6 +71,30 @@ pub(crate) struct World {
 }
 
 impl Group {
+    fn founded(entry: &GroupEntry) -> Self {
+        let refounding = entry.refounding.as_ref();
+        let split = refounding.and_then(|refounding| refounding.keys).map(|keys| SplitState {
+            phase: if keys.waiting { Phase::Waiting } else { Phase::Serving }.into(),
+            first_count: keys.first_count,
+            doublings: keys.doublings,
+            ..SplitState::default()
+        });
+        Self {
+            epoch: Epoch {
+                term: refounding.map_or(0, Refounding::first_term) + 1,
+                node: entry.replicas[0].node,
+            },
+            members: GroupMembers {
+                voters: entry.replicas.iter().map(|placed| placed.node.0).collect(),
+                committed: true,
+                ..GroupMembers::default()
+            },
+            split: split.unwrap_or_default(),
+            torn_batch: None,
+            progress: SplitProgress::default(),
+        }
+    }
+
     fn quorum(&self) -> Quorum {
         Quorum::joint(nodes(&self.members.voters), nodes(&self.members.next_voters))
     }
@@ -85,20 +120,16 @@ fn nodes(ids: &[u64]) -> Vec<NodeId> {
 
 impl World {
     pub(super) fn new(seed: ClusterMap) -> Self {
-        let groups = seed.groups.iter().map(|entry| Group {
-            epoch: Epoch { term: 1, node: entry.replicas[0].node },
-            members: GroupMembers {
-                voters: entry.replicas.iter().map(|placed| placed.node.0).collect(),
-                committed: true,
-                ..GroupMembers::default()
-            },
-        });
         let mut world = Self {
             brokers: BTreeMap::new(),
-            groups: groups.collect(),
+            groups: seed.groups.iter().map(Group::founded).collect(),
             records: BTreeMap::new(),
             map: None,
             replace_after: None,
+            version: ClusterVersion::V0_3,
+            old_gateways: Vec::new(),
+            split_stall: String::new(),
+            admitted_max: 0,
             writes: 0,
             events: 0,
             copies: 0,
@@ -156,7 +187,7 @@ impl World {
         self.is_up(node) && self.brokers[&node.0].copies.get(&id).is_some_and(|copy| copy.1 == GROUP_BYTES)
     }
 
-    fn leader(&self, id: PartitionId) -> Option<NodeId> {
+    pub(super) fn leader(&self, id: PartitionId) -> Option<NodeId> {
         let group = &self.groups[id.0 as usize];
         Some(group.epoch.node)
             .filter(|node| self.is_up(*node) && group.quorum().is_met(|node| self.holds(id, node)))
@@ -166,6 +197,16 @@ impl World {
         if self.map.as_ref().is_none_or(|known| known.head.version < map.head.version) {
             let moving = map.groups.iter().filter(|entry| entry.target.is_some()).count();
             assert!(map.groups[0].target.is_none() || moving == 1, "the system group moves alone");
+            for (at, entry) in map.groups.iter().enumerate() {
+                let first_term = entry.refounding.as_ref().map_or(0, Refounding::first_term);
+                match self.groups.get_mut(at) {
+                    None => self.groups.push(Group::founded(entry)),
+                    Some(group) if group.epoch.term < first_term => *group = Group::founded(entry),
+                    Some(_) => {}
+                }
+            }
+            let admitted = map.head.growth.as_ref().map_or(0, |growth| growth.admitted.len());
+            self.admitted_max = self.admitted_max.max(admitted);
             self.map = Some(map);
             self.events += 1;
         }
@@ -196,6 +237,7 @@ impl World {
         for id in (0..self.groups.len() as u32).map(PartitionId) {
             self.tick_group(id);
             self.tick_copies(id);
+            self.tick_split(id);
         }
     }
 
@@ -224,14 +266,18 @@ impl World {
         let has_leader = self.leader(id).is_some();
         let group = &self.groups[id.0 as usize];
         for (node, broker) in self.brokers.iter_mut().filter(|(_, broker)| broker.is_up) {
-            let Some(map) = &broker.map else { continue };
+            let Some(entry) = broker.map.as_ref().and_then(|map| map.group(id)) else { continue };
+            let founded_at = entry.refounding.as_ref().map(|refounding| refounding.version);
             let (votes, learns) =
                 (group.voters().contains(&NodeId(*node)), group.members.learners.contains(node));
-            match (map.groups[id.0 as usize].on(NodeId(*node)), broker.copies.get_mut(&id)) {
+            match (entry.on(NodeId(*node)), broker.copies.get_mut(&id)) {
                 (Some(placed), Some((since, bytes))) if *since == placed.since => {
                     if has_leader && (votes || learns) && !broker.disk_full {
                         *bytes = GROUP_BYTES.min(*bytes + GROUP_BYTES / 3);
                     }
+                }
+                (Some(placed), _) if founded_at == Some(placed.since) => {
+                    broker.copies.insert(id, (placed.since, GROUP_BYTES));
                 }
                 (Some(placed), earlier) => {
                     assert!(
@@ -263,7 +309,7 @@ impl World {
     /// Unlike a broker, it does not compare the step with its map, so the controller gets no help.
     fn change_members(&mut self, node: NodeId, request: ChangeMembersRequest) -> StepResult {
         let id = PartitionId(request.partition_id);
-        let Group { epoch, members } = &self.groups[id.0 as usize];
+        let Group { epoch, members, .. } = &self.groups[id.0 as usize];
         if self.leader(id) != Some(node) || epoch.term != request.term {
             return StepResult::NotLeader;
         }
@@ -328,13 +374,13 @@ impl World {
             node_id: *node,
             broker_uuid: format!("u{node}"),
             address: format!("b{node}:1"),
-            cluster_version_max: ClusterVersion::V0_3.to_wire(),
+            cluster_version_max: self.version.to_wire(),
             ..JoinRequest::default()
         });
         let system_replica = |node: &NodeId| Some((*node, self.replica_view(map, PartitionId(0), *node)?));
-        Topology {
+        let mut topology = Topology {
             cluster_uuid: Some(self.uuid),
-            cluster_version: ClusterVersion::V0_3,
+            cluster_version: self.version,
             cluster_size: brokers.len() as u32,
             partitions_count: map.partitions_count(),
             priority_election: true,
@@ -346,7 +392,9 @@ impl World {
             partitions: groups.collect(),
             system_replicas: map.brokers.keys().filter_map(system_replica).collect(),
             ..Topology::default()
-        }
+        };
+        topology.derive_owners(map.first_count());
+        topology
     }
 
     fn group_view(&self, map: &ClusterMap, id: PartitionId) -> PartitionView {
@@ -361,6 +409,9 @@ impl World {
             size_bytes: GROUP_BYTES,
             load: None,
             records: 100,
+            split: (group.split.first_count > 0).then(|| Arc::new(group.split.clone())),
+            split_progress: (group.progress.child > 0).then(|| Arc::new(group.progress.clone())),
+            torn_batch: group.torn_batch.clone().map(Arc::new),
             leader_caught_up: leader.is_some(),
             ..PartitionView::unknown(id.0)
         }
@@ -373,11 +424,12 @@ impl World {
             reachable: broker.is_up,
             map_version: broker.map.as_ref().map_or(0, |map| map.head.version),
             replace_after: self.replace_after,
-            integrity: Integrity { version_max: Some(ClusterVersion::V0_3), ..Integrity::default() },
+            integrity: Integrity { version_max: Some(self.version), ..Integrity::default() },
             replicas: map.groups().skip(1).filter_map(|(id, _)| self.replica_view(map, id, node)).collect(),
             ..BrokerView::reachable(node.0)
         };
         view.facts.disk_full = broker.disk_full;
+        view.vitals.old_gateways.clone_from(&self.old_gateways);
         view
     }
 
@@ -389,6 +441,7 @@ impl World {
             priority: placed.map_or(0, |placed| placed.priority.0),
             lag_entries: Some(0),
             lag_bytes: Some(0),
+            role: if votes && bytes == 0 { Role::Inactive } else { Role::Follower },
             learner: !votes,
             recovering: bytes < GROUP_BYTES,
             received_bytes: bytes,

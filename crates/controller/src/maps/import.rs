@@ -1,7 +1,8 @@
 //! Makes sure that the system group has the newest map before anybody builds on it.
 //!
 //! A cluster without a map imports the layout that its brokers' configuration seeds. If a cache is newer than
-//! the stored map, the system group has lost writes, and the cache replaces it.
+//! the stored map, the system group has lost writes, and the cache replaces it. If it has lost a doubling and was
+//! written to since, it gets the children back from a cache.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use evenkeel_cluster::topology::Topology;
 use evenkeel_cluster::words;
 use evenkeel_protocol::internal::v1::GetMapRequest;
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId};
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
 use tokio::time::timeout;
 
 use super::store::{MapStore, StoredMap};
@@ -55,6 +56,11 @@ impl MapStore {
             let stored = self.read().await?;
             let cached = newest_cached(&topology, own.as_deref());
             let next = match &stored {
+                Some(stored)
+                    if stored.map.head.version >= cached && lacks_children(&stored.map, &topology) =>
+                {
+                    self.restored(&topology, Some(&*stored.map), stored.map.head.version).await?
+                }
                 Some(stored) if stored.map.head.version >= cached => {
                     if topology.map.as_ref().is_none_or(|shown| shown.head != stored.map.head) {
                         self.cluster.publish_map(Arc::clone(&stored.map)).await;
@@ -101,7 +107,23 @@ impl MapStore {
             (None, None) => return Err(NoMap::NotYet("no broker offers its copy; retry".to_owned())),
         };
         map.head.version = map.head.version.max(cached) + RESTORE_VERSION_GAP;
+        if lacks_children(&map, topology) {
+            map.restore_children(&self.with_all_children(topology).await?);
+        }
         Ok(map)
+    }
+
+    /// The newest cached map that has every partition.
+    async fn with_all_children(&self, topology: &Topology) -> Result<ClusterMap, NoMap> {
+        let reachable = topology.brokers.iter().filter(|broker| broker.reachable);
+        let fetches: Vec<_> = reachable.map(|broker| self.fetch(broker.node, false)).collect();
+        let maps = join_all(fetches).await.into_iter().flatten().chain(topology.map.as_deref().cloned());
+        maps.filter(|map| !lacks_children(map, topology)).max_by_key(|map| map.head.version).ok_or_else(|| {
+            NoMap::NotYet(format!(
+                "no reachable broker knows all {} partitions; start the others or, if their disks are lost, restart this gateway",
+                topology.partitions_count
+            ))
+        })
     }
 
     async fn imported(&self, topology: &Topology, seeds: Seeds) -> Result<ClusterMap, NoMap> {
@@ -141,6 +163,11 @@ impl MapStore {
     }
 }
 
+fn lacks_children(map: &ClusterMap, topology: &Topology) -> bool {
+    topology.owners().has_grown()
+        && (map.head.growth.is_none() || map.partitions_count() < topology.partitions_count)
+}
+
 /// The highest version that this gateway or a reachable broker has; 0 if none has a map.
 fn newest_cached(topology: &Topology, own: Option<&ClusterMap>) -> u64 {
     let reachable = topology.brokers.iter().chain(&topology.standby).filter(|broker| broker.reachable);
@@ -169,4 +196,28 @@ fn common_seed(seeds: &BTreeMap<NodeId, ClusterMap>, uuid: ClusterUuid) -> Resul
     map.brokers
         .extend(seeds.iter().filter_map(|(node, seed)| Some((*node, seed.brokers.get(node)?.clone()))));
     Ok(map)
+}
+
+#[cfg(test)]
+mod tests {
+    use evenkeel_cluster::map::Growth;
+
+    use super::*;
+    use crate::fake_cluster::{FakeCluster, World, seed};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stored_map_that_has_lost_a_doubling_gets_the_children_back() {
+        let cluster = FakeCluster::start(seed(3, 1, 3));
+        let gateway = cluster.gateway();
+        cluster.until("the first map", World::is_settled).await;
+        // One version names both maps, as after a write to a system group that was rolled back.
+        let mut grown = Arc::unwrap_or_clone(cluster.world().map.take().unwrap());
+        grown.groups.extend_from_within(1..);
+        grown.head.growth = Some(Growth { first_count: 1, unfinished: [].into(), admitted: [].into() });
+        let maps = MapStore::new(gateway.cluster());
+        maps.cluster.publish_map(Arc::new(grown.clone())).await;
+        cluster.until("the children are shown", |_| maps.topology().owners().has_grown()).await;
+        let stored = maps.current(Seeds::OfAll).await.unwrap().map;
+        assert_eq!((&stored.groups, &stored.head.growth), (&grown.groups, &grown.head.growth));
+    }
 }

@@ -75,6 +75,8 @@ pub struct PartitionState {
     pub replicas: Vec<ReplicaState>,
     /// Whether priorities decide who leads it.
     pub priority_election: bool,
+    /// Its leader is handing keys to a new partition. Another would begin that copy again.
+    pub splitting: bool,
 }
 
 /// One replica, as its partition's leader sees it. What the leader's own entry says about lag does not

@@ -180,6 +180,7 @@ impl<'a> Constraints<'a> {
             };
         }
         match request.policy {
+            _ if partition.splitting => Mobility::Fixed(Reason::Splitting),
             Policy::Primary if !partition.priority_election => {
                 Mobility::Fixed(Reason::PriorityElectionDisabled)
             }

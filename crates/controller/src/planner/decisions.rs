@@ -76,6 +76,9 @@ impl PartitionDecision {
     pub(crate) fn needs_no_move(&self) -> bool {
         match self.decision {
             Decision::Stay => true,
+            Decision::Skip if self.reason == Reason::Splitting => {
+                self.desired.is_none() || self.desired == self.current
+            }
             Decision::Skip => matches!(self.reason, Reason::NoPrimary | Reason::PriorityElectionDisabled),
             Decision::Move { .. } => false,
         }
@@ -164,6 +167,8 @@ pub enum Reason {
     Override,
     /// The run has used up its total write-freeze time. Set by runs, never by a plan.
     BudgetSpent,
+    /// It is being split, and only a drain or a named leader moves it.
+    Splitting,
 }
 
 impl Reason {

@@ -202,6 +202,9 @@ impl Explanation<'_, '_> {
             (Reason::Paused, _) => {
                 format!("ownership is paused, so broker {desired} does not get it; resume ownership to go on")
             }
+            (Reason::Splitting, _) => {
+                "it is being split, so its leader stays; the doubling ends with a rebalance".to_owned()
+            }
             (Reason::Filtered, _) => "not among the requested partitions".to_owned(),
             (Reason::NoLeader, Some(leader)) => {
                 format!(

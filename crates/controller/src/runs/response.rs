@@ -183,6 +183,7 @@ fn why_unchanged(partition: PartitionId, Unchanged { leader, reason, .. }: &Unch
     let why = match reason {
         Reason::NoPrimary | Reason::PriorityElectionDisabled => "may lead it, as others may",
         Reason::Drained => "is the next best, since its preferred leader is drained",
+        Reason::Splitting => "keeps it while it is being split",
         Reason::Capped => "keeps it, since no better broker may lead more",
         Reason::EvenAlready | Reason::NoCandidate => "keeps it: no move would make this more even",
         _ => "leads it, as wanted",

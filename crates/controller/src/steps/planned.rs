@@ -141,6 +141,7 @@ fn result_without_move(decided: &PartitionDecision) -> PartitionResult {
         | Reason::Drained
         | Reason::Capped
         | Reason::Filtered
+        | Reason::Splitting
         | Reason::BudgetSpent => PartitionResult::Cancelled,
         // The best eligible replica already leads.
         Reason::AlreadyLeader

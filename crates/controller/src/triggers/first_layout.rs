@@ -16,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const CALLER: &str = "spreading over zones";
 
 fn is_due(topology: &Topology) -> bool {
-    let Some(map) = &topology.map else { return false };
+    let Some(map) = topology.map.as_ref().filter(|map| map.head.growth.is_none()) else { return false };
     let has_zone = |node| map.brokers.get(node).is_some_and(|entry| !entry.zone.is_empty());
     topology.brokers.iter().all(|broker| broker.vitals.accepts_any_layout && has_zone(&broker.node))
         && !evenkeel_cluster::placement::zone_risks(map).is_empty()

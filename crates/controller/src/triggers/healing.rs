@@ -86,7 +86,9 @@ impl Healing {
 
     async fn heal_if_due(&mut self, outage: Outage, topology: &Topology) -> Result<(), ChangeError> {
         // An operator who cancels a change gets the whole wait before the next one.
-        if self.changes.active_id().await?.is_some() {
+        if let Some(id) = self.changes.active_id().await?
+            && !self.changes.is_splitting(id).await?
+        {
             self.outage = None;
             return Ok(());
         }

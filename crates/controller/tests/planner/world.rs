@@ -33,6 +33,7 @@ pub fn partition(id: u32, leader: u64, records: u64, replicas: Vec<ReplicaState>
         id: PartitionId(id),
         leader: Some(NodeId(leader)),
         term: 1,
+        splitting: false,
         records,
         load: Load::default(),
         replicas,
@@ -229,7 +230,16 @@ fn any_partition(brokers: u64) -> impl Strategy<Value = PartitionState> {
             }
             let leader = at.map(|at| replicas[at].node);
             let load = Load::per_second(heat * heat, 0, 0);
-            PartitionState { id: PartitionId(0), leader, term: 3, records, load, replicas, priority_election }
+            PartitionState {
+                id: PartitionId(0),
+                leader,
+                term: 3,
+                records,
+                load,
+                replicas,
+                priority_election,
+                splitting: false,
+            }
         },
     )
 }

@@ -108,17 +108,7 @@ impl Limits {
             match first {
                 None => first = Some((key, partition)),
                 Some((_, expected)) if expected == partition => {}
-                Some((expected_key, expected)) => {
-                    let problem = format!(
-                        "keys of a batch must belong to one partition: \"{}\" belongs to partition {expected}, \
-                         \"{}\" to partition {partition}; send them apart, or keep such keys together under a new \
-                         prefix with `evenkeel colocate add PREFIX`",
-                        expected_key.escape_ascii(),
-                        key.escape_ascii(),
-                    );
-                    let field = format!("operations[{index}].key");
-                    return Err(Refusal::invalid(SEVERAL_PARTITIONS, field, problem));
-                }
+                Some(first) => return Err(several_partitions(first, (key, partition), index)),
             }
         }
         // A single operation is what `Put` takes, and streams have no other way to write it.
@@ -136,6 +126,22 @@ impl Limits {
             Refusal::invalid("EMPTY_BATCH", "operations", "the batch has no operations; give at least one")
         })
     }
+}
+
+/// The refusal of a batch whose operation `index` has another partition than its first.
+pub(crate) fn several_partitions(
+    (first_key, first): (&Bytes, PartitionId),
+    (key, partition): (&Bytes, PartitionId),
+    index: usize,
+) -> Refusal {
+    let problem = format!(
+        "keys of a batch must belong to one partition: \"{}\" belongs to partition {first}, \
+         \"{}\" to partition {partition}; send them apart, or keep such keys together under a new \
+         prefix with `evenkeel colocate add PREFIX`",
+        first_key.escape_ascii(),
+        key.escape_ascii(),
+    );
+    Refusal::invalid(SEVERAL_PARTITIONS, format!("operations[{index}].key"), problem)
 }
 
 /// Checks a request id, if one was given. A field that was left out is 0. All writes of a client that forgets

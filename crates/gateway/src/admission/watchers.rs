@@ -23,15 +23,31 @@ impl Watchers {
 
     /// A permit for the partitions of one watch. A watch that exceeds the whole budget runs alone.
     pub(crate) fn admit_partitions(&self, count: usize) -> Result<Permit, Refusal> {
-        let partitions_max = self.partitions.capacity();
-        let permit = self.partitions.try_acquire(count.min(partitions_max));
-        permit.ok_or(Refusal::TooManyWatchedPartitions { partitions_max })
+        let mut permit = self.partitions.empty_permit();
+        Self::resize_partitions(&mut permit, count).map(|()| permit)
+    }
+
+    /// Adapts such a permit when a split changes the watch's partitions.
+    pub(crate) fn resize_partitions(permit: &mut Permit, count: usize) -> Result<(), Refusal> {
+        let partitions_max = permit.budget().capacity();
+        let needed = count.min(partitions_max);
+        permit.shrink_to(needed);
+        let more = needed - permit.amount();
+        permit.try_grow(more).then_some(()).ok_or(Refusal::TooManyWatchedPartitions { partitions_max })
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn children_count_against_the_budget() {
+        let watchers = Watchers::new(2, 10);
+        let [mut one, mut other] = [3, 3].map(|count| watchers.admit_partitions(count).unwrap());
+        assert!(Watchers::resize_partitions(&mut one, 6).is_ok());
+        assert!(Watchers::resize_partitions(&mut other, 6).is_err());
+    }
 
     #[test]
     fn an_oversized_watch_runs_alone() {

@@ -52,7 +52,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .named("declareColocation", "Declares for good that keys under a prefix share partitions")
             .json_body::<Colocation>("The rule")
             .json::<Colocations>(200, "It is active")
-            .problem(409, "PREFIX_NOT_EMPTY, PREFIX_OVERLAPS or TOO_MANY_COLOCATIONS")
+            .problem(409, "PREFIX_NOT_EMPTY, PREFIX_OVERLAPS, TOO_MANY_COLOCATIONS or SPLIT_UNFINISHED")
             .problem(501, too_low)
             .errors(&[TOO_LARGE, DISK_FULL]),
     ];

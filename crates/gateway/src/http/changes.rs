@@ -57,7 +57,10 @@ pub(super) fn operations() -> Vec<Operation> {
             .json::<ChangeList>(200, "The changes, newest first")
             .errors(STORE_ERRORS),
         post(CHANGES_PATH, start, Rules::audited("change").with_dry_run(is_dry_run))
-            .named("startChange", "Adds or removes brokers, or moves replicas; or shows the plan for that")
+            .named(
+                "startChange",
+                "Adds or removes brokers, moves replicas or doubles the partitions; or shows the plan",
+            )
             .query("dryRun", switch(), "Show the plan and start nothing")
             .header("Idempotency-Key", idempotency_key_schema(), "The same key gives the same change")
             .json_body::<ChangeRequest>("What to change")
@@ -103,7 +106,9 @@ async fn start(
     let parse = || {
         let is_dry = dry_run(&uri).map_err(|error| error.to_string())?;
         let key = idempotency_key(&headers).map_err(|error| error.to_string())?;
-        let request = json_body::object::<ChangeRequest>(&body)?;
+        let request = json_body::object::<ChangeRequest>(&body).map_err(|problem| {
+            with_valid_count(problem, "partitions:", state.topology.borrow().partitions_count)
+        })?;
         let request = request.ok_or(r#"body: send what to change, such as {"add":[3]}"#)?;
         Ok::<_, String>((request, is_dry, key))
     };
@@ -120,6 +125,14 @@ async fn start(
         Ok(change) => (subject(&change), Json(change)).into_response(),
         Err(error) => failed(&uri, &error),
     }
+}
+
+/// Adds the remedy to a problem of parsing, if it is about `field`, which takes the number of partitions.
+pub(super) fn with_valid_count(problem: String, field: &str, present: u32) -> String {
+    if present == 0 || !problem.starts_with(field) {
+        return problem;
+    }
+    format!("{problem}; the cluster has {present} partitions, which can only double: ask for {}", 2 * present)
 }
 
 async fn accept_loss(State(state): State<SharedState>, uri: Uri, body: Bytes) -> Response {

@@ -58,6 +58,13 @@ pub(super) fn map(map: &ClusterMap, topology: &Topology) -> Map {
         leader_zones: map.head.leader_zones.clone(),
         brokers: map.brokers.iter().map(broker).collect(),
         partitions: partitions.collect(),
+        unfinished_splits: map
+            .head
+            .growth
+            .iter()
+            .flat_map(|growth| &growth.unfinished)
+            .map(|child| child.0)
+            .collect(),
         warnings: placement::warnings(map),
     }
 }

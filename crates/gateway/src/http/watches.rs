@@ -115,25 +115,16 @@ async fn start(
         )
         .into());
     }
-    let prefix = parameters.bytes("prefix");
-    let only =
-        records.partition_of_prefix(&prefix).filter(|only| cursor.positions.keys().all(|id| id == only));
     let mut request = Request::new(WatchRequest {
-        prefix,
-        key: key.clone(),
-        partition_ids: only.into_iter().collect(),
+        prefix: parameters.bytes("prefix"),
+        key,
+        partition_ids: Vec::new(),
         after: cursor.after(),
         cluster_uuid: ClusterUuid::to_wire(cursor.cluster),
     });
     request.extensions_mut().insert(unsent);
-    let changes = records.watch_as_asked(rights, request).await?.into_inner();
-    let partitions: Vec<u32> = if let Some(only) = only {
-        vec![only]
-    } else if key.is_empty() {
-        (1..=records.partitions_known() as u32).collect()
-    } else {
-        vec![records.partition_of(&key)]
-    };
+    let (partitions, changes) = records.watch_partitions(rights, request, true).await?;
+    let changes = changes.into_inner();
     for partition in &partitions {
         cursor.positions.entry(*partition).or_insert(Cursor::NOT_BEGUN);
     }

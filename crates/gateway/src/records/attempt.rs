@@ -84,6 +84,7 @@ pub(crate) struct Attempted {
 pub(crate) enum Attempt {
     Known(outcome::Outcome),
     Refused(Refusal),
+    Misrouted(Misrouted),
     DiskFull(String),
     Retry(RetryReason),
 }
@@ -103,11 +104,9 @@ impl From<write_result::Result> for Attempt {
     fn from(result: write_result::Result) -> Self {
         match result {
             write_result::Result::Outcome(outcome) => match outcome.outcome {
-                // A seal lasts a moment.
                 Some(outcome::Outcome::Malformed(outcome::Malformed {
-                    misrouted: Some(Misrouted { routing: None }),
-                    ..
-                })) => Self::Retry(RetryReason::Stopped),
+                    misrouted: Some(misrouted), ..
+                })) => Self::Misrouted(misrouted),
                 Some(outcome) => Self::Known(outcome),
                 None => Self::Retry(RetryReason::UnknownOutcome),
             },

@@ -1,7 +1,9 @@
 //! A batch of only gets: one linearizable read of a partition, without a log entry.
 
 use bytes::Bytes;
-use evenkeel_protocol::internal::v1::BrokerListRequest;
+use evenkeel_cluster::Owners;
+use evenkeel_protocol::PartitionId;
+use evenkeel_protocol::internal::v1::{BrokerListRequest, Page};
 use evenkeel_protocol::v1::Fence;
 use evenkeel_protocol::v2::BatchKey;
 use evenkeel_protocol::v3::batch_operation::Operation;
@@ -11,7 +13,7 @@ use tokio::time::Instant;
 
 use super::cluster_identity::set_revision;
 use super::router::Router;
-use super::{fences, list};
+use super::{batch_routes, fences, list};
 use crate::refusals::Refusal;
 
 /// What clients accept by default. One larger record still passes alone.
@@ -37,21 +39,14 @@ pub(super) async fn read(
     let keys: Vec<Bytes> =
         operations.into_iter().filter_map(|get| Some(Bytes::copy_from_slice(get.key()?))).collect();
     router.require_v0_5(deadline).await?;
-    let mut is_rerouted = false;
     let (partition, page) = loop {
-        let partition = router.partition_of(&keys[0]);
-        if let Some(fence) = &fence {
-            fences::raise_in(router, fence, partition, deadline).await?;
-        }
-        let _permit = list::acquire_permit(router, pages, &[partition], false, deadline).await?;
-        let page = router.read(partition, false, false, deadline, |broker, _| {
-            let (partition_id, keys) = (partition.0, keys.clone());
-            let ask =
-                BrokerListRequest { partition_id, keys, bytes_max: FOUND_BYTES_MAX, ..Default::default() };
-            async move { broker.list(ask).await }
-        });
-        match page.await {
-            Err(Refusal::Misrouted) if !is_rerouted => is_rerouted = true,
+        let owners = router.owners();
+        let route = |owners: &Owners| batch_routes::owner(owners, router.rules().declared(), keys.iter());
+        let partition = route(&owners)?;
+        match read_in(router, pages, partition, &keys, fence.as_ref(), deadline).await {
+            // The refusal has taught a rule.
+            Err(Refusal::Misrouted) if route(&owners) != Ok(partition) => {}
+            Err(Refusal::Misrouted) => router.after_misrouted(&owners, deadline).await?,
             page => break (partition, page?),
         }
     };
@@ -69,4 +64,25 @@ pub(super) async fn read(
     });
     let (results, position) = (results.collect(), page.position.unwrap_or_default());
     Ok(WriteResponse { partition_id: partition.0, position, results, revision: None, token: 0 })
+}
+
+async fn read_in(
+    router: &Router,
+    pages: &Semaphore,
+    partition: PartitionId,
+    keys: &[Bytes],
+    fence: Option<&Fence>,
+    deadline: Instant,
+) -> Result<Page, Refusal> {
+    if let Some(fence) = fence {
+        // The read that follows shows that the partition still has the keys.
+        router.send_idempotent(partition, fences::command(fence.clone()), deadline).await?;
+    }
+    let _permit = list::acquire_permit(router, pages, &[partition], false, deadline).await?;
+    let page = router.read(partition, false, false, deadline, |broker, _| {
+        let (partition_id, keys) = (partition.0, keys.to_vec());
+        let ask = BrokerListRequest { partition_id, keys, bytes_max: FOUND_BYTES_MAX, ..Default::default() };
+        async move { broker.list(ask).await }
+    });
+    page.await
 }

@@ -7,13 +7,18 @@
 //! 3. The next version activates the rule or drops it. Partitions refuse keys that belong elsewhere.
 //!
 //! Every step may be repeated, so any gateway finishes what another has begun.
+//!
+//! No declaration begins during a doubling. One that overlaps it all the same is safe: each step names the keys that it
+//! expects of a partition, and a parent hands its rules over with its keys.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use evenkeel_cluster::Owners;
+use evenkeel_cluster::map::Refounding;
 use evenkeel_controller::pools::Refused;
-use evenkeel_controller::system_store::{SystemStore, SystemStoreError};
+use evenkeel_controller::system_store::{COLOCATIONS_KEY as KEY, SystemStore, SystemStoreError};
 use evenkeel_protocol::internal::v1::{BrokerListRequest, Command, Routing};
 use evenkeel_protocol::v2::{Colocation, Keyspace};
 use evenkeel_protocol::{ClusterVersion, PartitionId, SYSTEM_GROUP, has_bug};
@@ -27,7 +32,6 @@ use super::router::{KnownRules, Router};
 use super::{exemptions, routing_source};
 use crate::refusals::Refusal;
 
-const KEY: &str = "colocations";
 const RULES_MAX: usize = 64;
 const PREFIX_BYTES_MAX: usize = 256;
 const SEGMENTS_MAX: u32 = 16;
@@ -64,7 +68,7 @@ impl Colocations {
     /// Returns all rules once this one is active.
     pub(crate) async fn declare(&self, rule: Colocation) -> Result<Vec<Colocation>, Refusal> {
         check(&rule, &[])?;
-        let partitions_count = self.check_version().await?;
+        let partitions_count = self.check_version().await?.first_count();
         // Each round loses only to another declaration, or to a record that came and went.
         for _ in 0..RULES_MAX {
             // A prefix that is in use must not be sealed even for a moment.
@@ -77,6 +81,7 @@ impl Colocations {
                 return Ok(routing.rules);
             }
             check(&rule, &routing.rules)?;
+            self.check_no_doubling()?;
             if let Some(key) = survey.key {
                 let problem = format!(
                     "the record \"{}\" has the prefix, and no key changes its partition; declare a new prefix, or delete its records",
@@ -106,7 +111,11 @@ impl Colocations {
             }
             let (has_system_leader, are_all_led) = {
                 let view = topology.borrow();
-                (view.has_system_leader(), view.partitions.iter().all(|of| of.leader.is_some()))
+                let owners = view.owners();
+                (
+                    view.has_system_leader(),
+                    view.partitions.iter().all(|of| of.leader.is_some() || owners.is_waiting(of.id)),
+                )
             };
             if losses != repaired
                 && has_system_leader
@@ -126,7 +135,7 @@ impl Colocations {
     /// Learns the rules, and gives them to the partitions that have begun again. Other groups may still be lost.
     async fn restore(&self) -> Result<(), Refusal> {
         let routing = self.newest_rules().await?;
-        let partitions_count = self.check_version().await?;
+        let partitions_count = self.check_version().await?.count();
         let refounded = (1..=partitions_count).filter(|id| self.is_refounded(PartitionId(*id)) == Some(true));
         self.send_to(refounded.collect(), Command { routing: Some(Box::new(routing)), ..Command::default() })
             .await
@@ -135,7 +144,7 @@ impl Colocations {
     /// The rules of a group that has kept them, unless this gateway knows newer ones.
     pub(super) async fn newest_rules(&self) -> Result<Routing, Refusal> {
         self.router.learn(self.surviving_rules().await?);
-        let partitions_count = self.check_version().await?;
+        let partitions_count = self.check_version().await?.first_count();
         match self.router.rules() {
             KnownRules::Declared(routing) => Ok(Routing::clone(&routing)),
             KnownRules::NoneDeclared => Ok(Routing { partitions_count, ..Routing::default() }),
@@ -143,9 +152,10 @@ impl Colocations {
         }
     }
 
-    /// The rules, once every group has them.
+    /// The rules, once every group has them. Refused during a doubling.
     pub(super) async fn agreed_rules(&self) -> Result<Routing, Refusal> {
         self.check_version().await?;
+        self.check_no_doubling()?;
         self.repair(&self.survey("", false).await?).await?;
         self.settle().await
     }
@@ -157,13 +167,17 @@ impl Colocations {
     /// and a command that arrives later than that version grants none.
     pub(super) async fn send_exempt(&self, partition: PartitionId, command: Command) -> Result<(), Refusal> {
         let routing = self.settle().await?;
+        let owners = self.router.owners();
+        let command = Command { doublings: Some(owners.doublings(partition)), ..command };
         let keys = command.operations.iter().filter_map(|operation| Some(&operation.key()?[..]));
-        let Some(exempting) = exemptions::grant(&routing, partition, keys) else {
+        let Some(exempting) = exemptions::grant(&routing, &owners, partition, keys) else {
             return self.send_to(vec![partition.0], command).await;
         };
         let next = exemptions::revoke(exempting.clone());
         let reserved = self.store.change(KEY, |stored: Option<&Stored>| {
-            (stored?.routing == routing).then(|| Stored { routing: next.clone(), pending: true })
+            stored
+                .map_or(routing.version == 0, |stored| stored.routing == routing)
+                .then(|| Stored { routing: next.clone(), pending: true })
         });
         if reserved.await.map_err(unavailable)?.is_none_or(|stored| stored.routing != next) {
             return Err(Refusal::Misrouted);
@@ -192,29 +206,50 @@ impl Colocations {
         }
     }
 
-    /// `None` while this gateway has no map.
+    /// Whether a group has begun again after a loss. `None` while this gateway has no map.
     pub(super) fn is_refounded(&self, group: PartitionId) -> Option<bool> {
-        Some(self.router.topology.borrow().map.as_ref()?.group(group)?.refounding.is_some())
+        let view = self.router.topology.borrow();
+        Some(view.map.as_ref()?.group(group)?.refounding.as_ref().is_some_and(Refounding::is_loss))
     }
 
     /// Changes whenever a group begins again.
     fn losses(&self) -> u64 {
         let view = self.router.topology.borrow();
         let groups = (0..=view.partitions_count).filter_map(|id| view.map.as_ref()?.group(PartitionId(id)));
-        groups.fold(0, |sum, group| sum.wrapping_add(group.first_index()))
+        let losses = groups.filter_map(|group| group.refounding.as_ref()).filter(|last| last.is_loss());
+        losses.fold(0, |sum, last| sum.wrapping_add(last.first_index()))
     }
 
-    /// Returns the number of partitions.
-    pub(crate) async fn check_version(&self) -> Result<u32, Refusal> {
+    fn check_no_doubling(&self) -> Result<(), Refusal> {
+        let view = self.router.topology.borrow();
+        let growth = view.map.as_ref().and_then(|map| map.head.growth.as_ref());
+        if growth.is_none_or(|growth| growth.unfinished.is_empty()) {
+            return Ok(());
+        }
+        let problem = format!(
+            "the partitions are being doubled, and nothing was changed; repeat this once that has finished, and \
+             continue a cancelled doubling with `evenkeel cluster set-partitions {}`",
+            view.partitions_count
+        );
+        Err(Refusal::Conflict { reason: "SPLIT_UNFINISHED", problem })
+    }
+
+    /// Returns the owners. Rules carry their first count, which only partitions that have never split go by.
+    pub(crate) async fn check_version(&self) -> Result<Owners, Refusal> {
         let deadline = Instant::now() + TIMEOUT;
-        let count = self.router.partitions_count(deadline).await?;
+        self.router.partitions_count(deadline).await?;
         let version = settled_version(&self.router.topology, ClusterVersion::V0_4, deadline).await?;
-        if version < ClusterVersion::V0_4 { Err(Refusal::NeedsV0_4 { version }) } else { Ok(count) }
+        if version < ClusterVersion::V0_4 {
+            Err(Refusal::NeedsV0_4 { version })
+        } else {
+            Ok(self.router.owners())
+        }
     }
 
     /// Writes a command that is safe to repeat to every partition.
     pub(crate) async fn broadcast(&self, command: Command) -> Result<(), Refusal> {
-        self.send_to((1..=self.check_version().await?).collect(), command).await
+        self.check_version().await?;
+        self.router.send_to_all(&command, IN_FLIGHT_MAX, || Instant::now() + TIMEOUT).await.map(drop)
     }
 
     async fn send_to(&self, partitions: Vec<u32>, command: Command) -> Result<(), Refusal> {
@@ -289,22 +324,33 @@ impl Colocations {
     }
 
     async fn survey(&self, prefix: &str, stale: bool) -> Result<Survey, Refusal> {
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            self.router.partitions_count(deadline).await?;
+            let owners = self.router.owners();
+            match self.survey_by(&owners, prefix, stale).await {
+                Err(Refusal::Misrouted) => self.router.after_misrouted(&owners, deadline).await?,
+                survey => return survey,
+            }
+        }
+    }
+
+    async fn survey_by(&self, owners: &Owners, prefix: &str, stale: bool) -> Result<Survey, Refusal> {
         let ask = BrokerListRequest {
             prefix: prefix.to_owned().into(),
             limit: 1,
             stale,
             ..BrokerListRequest::default()
         };
-        let read = |partition_id| {
+        let read = |id: PartitionId| {
             Box::pin(read_part(
                 &self.router,
-                BrokerListRequest { partition_id, ..ask.clone() },
+                BrokerListRequest { partition_id: id.0, doublings: owners.doublings(id), ..ask.clone() },
                 Instant::now() + TIMEOUT,
             ))
         };
-        let mut pages = stream::iter(1..=self.router.partitions_count(Instant::now() + TIMEOUT).await?)
-            .map(read)
-            .buffer_unordered(IN_FLIGHT_MAX);
+        let serving: Vec<_> = owners.serving().collect();
+        let mut pages = stream::iter(serving).map(read).buffer_unordered(IN_FLIGHT_MAX);
         let mut survey = Survey::default();
         while let Some(page) = pages.try_next().await? {
             let routing = page.routing.unwrap_or_default();

@@ -3,16 +3,19 @@
 //! Two rounds read every partition's last change, the second after the first has ended. If none has moved, all held
 //! between the rounds. Under load they always move, so the next pair of rounds asks the leaders to hold their writes.
 //! That only helps the rounds to agree: nothing but their agreement makes a cut.
+//!
+//! A waiting child is not asked, and has its first position. Its parent refuses a round from the seal on, so no cut
+//! leaves out a child that serves.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use evenkeel_cluster::expected_pause;
 use evenkeel_cluster::topology::Topology;
+use evenkeel_cluster::{Owners, expected_pause};
 use evenkeel_protocol::internal::v1::{LastChange, LastChangesRequest, LastChangesResponse};
 use evenkeel_protocol::v1::PartitionPosition;
 use evenkeel_protocol::v2::CutResponse;
-use evenkeel_protocol::{ClusterUuid, NodeId, PartitionId, has_bug};
+use evenkeel_protocol::{ClusterUuid, NodeId, has_bug};
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::{Code, Response, Status};
@@ -28,11 +31,13 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// The last change of each partition.
 type Round = BTreeMap<u32, LastChange>;
+/// The request for the partitions that each broker leads.
+type Leaders = BTreeMap<NodeId, LastChangesRequest>;
 
 impl RecordsService {
     pub(super) async fn find_cut(&self, deadline: Instant) -> Result<Response<CutResponse>, Status> {
         self.run_unary(&self.cut, async {
-            let partitions = self.router.partitions_count(deadline).await?;
+            self.router.partitions_count(deadline).await?;
             let mut problem = "the time was too short".to_owned();
             let found = timeout_at(deadline, async {
                 // Callers at one gateway would otherwise take the holds from each other.
@@ -40,7 +45,7 @@ impl RecordsService {
                 let mut search =
                     Search { router: &self.router, slowest: Duration::ZERO, cooldown: Duration::ZERO };
                 loop {
-                    match search.attempt(partitions, deadline).await {
+                    match search.attempt(deadline).await {
                         Err(Refusal::NoCut { problem: last }) => problem = last,
                         found => return found,
                     }
@@ -63,9 +68,10 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    async fn attempt(&mut self, partitions: u32, deadline: Instant) -> Result<CutResponse, Refusal> {
+    async fn attempt(&mut self, deadline: Instant) -> Result<CutResponse, Refusal> {
         let topology = self.router.topology.borrow().clone();
-        let leaders = leaders(&topology, partitions)?;
+        let owners = topology.owners();
+        let (leaders, waiting) = (leaders(&topology, &owners)?, first_positions(&topology, &owners)?);
         let mut found = self.two_rounds(&leaders, 0).await?;
         // A hold pauses writes for nothing unless all leaders take part, and there is time to end it.
         if found.is_none()
@@ -74,9 +80,11 @@ impl Search<'_> {
         {
             found = self.two_rounds(&leaders, rand::random_range(1..=u64::MAX)).await?;
         }
-        let (positions, at) = found.ok_or_else(|| {
+        let (mut positions, at) = found.ok_or_else(|| {
             no_cut("writes went on, and leaders pause them for at most a tenth of a minute".to_owned())
         })?;
+        positions.extend(waiting);
+        positions.sort_unstable_by_key(|at| at.partition_id);
         let at_unix_ms = at.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
         Ok(CutResponse { positions, cluster_uuid: ClusterUuid::to_wire(topology.cluster_uuid), at_unix_ms })
     }
@@ -84,7 +92,7 @@ impl Search<'_> {
     /// The positions and their time, if the rounds agree. `hold` is 0 for none.
     async fn two_rounds(
         &mut self,
-        leaders: &BTreeMap<NodeId, Vec<u32>>,
+        leaders: &Leaders,
         hold: u64,
     ) -> Result<Option<(Vec<PartitionPosition>, SystemTime)>, Refusal> {
         let first = self.round(leaders, hold, 0).await;
@@ -98,24 +106,15 @@ impl Search<'_> {
         Ok(agreed(&first?, &second?).map(|positions| (positions, at)))
     }
 
-    async fn round(
-        &mut self,
-        leaders: &BTreeMap<NodeId, Vec<u32>>,
-        hold: u64,
-        release: u64,
-    ) -> Result<Round, Refusal> {
+    async fn round(&mut self, leaders: &Leaders, hold: u64, release: u64) -> Result<Round, Refusal> {
         let (router, began, round_trip_ms) = (self.router, Instant::now(), self.slowest.as_millis() as u32);
-        let asked = leaders.iter().map(|(node, ids)| {
-            ask(
-                router,
-                *node,
-                LastChangesRequest { partition_ids: ids.clone(), hold, round_trip_ms, release },
-            )
+        let asked = leaders.iter().map(|(node, led)| {
+            ask(router, *node, LastChangesRequest { hold, round_trip_ms, release, ..led.clone() })
         });
         let responses = join_all(asked).await;
         let mut round = Round::new();
         self.cooldown = Duration::ZERO;
-        for (ids, response) in leaders.values().zip(responses) {
+        for (LastChangesRequest { partition_ids: ids, .. }, response) in leaders.values().zip(responses) {
             let LastChangesResponse { changes, cooldown_ms } = response?;
             if changes.len() != ids.len() {
                 return Err(Refusal::BrokerMisbehaved {
@@ -149,21 +148,28 @@ fn no_cut(problem: String) -> Refusal {
     Refusal::NoCut { problem }
 }
 
-/// The partitions that each broker leads.
-fn leaders(topology: &Topology, partitions: u32) -> Result<BTreeMap<NodeId, Vec<u32>>, Refusal> {
-    let mut leaders = BTreeMap::<NodeId, Vec<u32>>::new();
-    for id in 1..=partitions {
-        let view = topology.partition(PartitionId(id));
-        let leader =
-            view.and_then(
-                |view| if has_bug!(CutReadsStale) { view.replicas.last().copied() } else { view.leader },
-            );
-        leaders
-            .entry(leader.ok_or_else(|| no_cut(format!("partition {id} has no leader")))?)
-            .or_default()
-            .push(id);
+fn leaders(topology: &Topology, owners: &Owners) -> Result<Leaders, Refusal> {
+    let mut leaders = Leaders::new();
+    for id in owners.serving() {
+        let leader = topology.partition(id).and_then(|view| {
+            if has_bug!(CutReadsStale) { view.replicas.last().copied() } else { view.leader }
+        });
+        let leader = leader.ok_or_else(|| no_cut(format!("partition {id} has no leader")))?;
+        let led = leaders.entry(leader).or_default();
+        led.partition_ids.push(id.0);
+        led.doublings.extend(owners.has_grown().then(|| owners.doublings(id)));
     }
-    Ok(leaders)
+    if leaders.is_empty() { Err(no_cut("no partition is known".to_owned())) } else { Ok(leaders) }
+}
+
+/// The positions of the waiting children.
+fn first_positions(topology: &Topology, owners: &Owners) -> Result<Vec<PartitionPosition>, Refusal> {
+    let positions = owners.waiting().map(|id| {
+        let entry = topology.map.as_ref().and_then(|map| map.group(id));
+        let entry = entry.ok_or_else(|| no_cut(format!("the gateway's cluster map lacks partition {id}")))?;
+        Ok(PartitionPosition { partition_id: id.0, position: entry.first_index() })
+    });
+    positions.collect()
 }
 
 /// The cut, if no partition has changed between the rounds. Ticks and exporters move the applied index, so that counts

@@ -5,26 +5,29 @@
 //!
 //! A version with exemptions is for one partition only. The next version has the same rules without them.
 
+use evenkeel_cluster::Owners;
 use evenkeel_protocol::PartitionId;
 use evenkeel_protocol::internal::v1::Routing;
 use evenkeel_protocol::v2::Colocation;
 
-/// No declared rule has so many segments.
-const WHOLE_KEY: u32 = u32::MAX;
-
 /// The next version, in which `partition` accepts those of the keys that hash to it. `None` if it refuses none.
 pub(super) fn grant<'a>(
     routing: &Routing,
+    owners: &Owners,
     partition: PartitionId,
     keys: impl Iterator<Item = &'a [u8]>,
 ) -> Option<Routing> {
     let exemption = |key: &[u8]| Colocation {
         // A prefix is text. It still covers the declared one.
         prefix: key.utf8_chunks().next().map_or("", |chunk| chunk.valid()).to_owned(),
-        segments: WHOLE_KEY,
+        segments: Routing::WHOLE_KEY,
     };
-    let mut rules: Vec<_> =
-        keys.filter(|key| routing.refuses(partition.0, key).is_some()).map(exemption).collect();
+    // A partition that has split refuses all keys of others, and not only co-located ones.
+    let is_refused = |key: &[u8]| match owners.doublings(partition) {
+        0 => routing.refuses(partition.0, key).is_some(),
+        _ => owners.of_key(&routing.rules, key) != partition,
+    };
+    let mut rules: Vec<_> = keys.filter(|key| is_refused(key)).map(exemption).collect();
     if rules.is_empty() {
         return None;
     }
@@ -35,7 +38,7 @@ pub(super) fn grant<'a>(
 /// The version that ends the exemptions of this one, or this one if it has none. Gateways route only by these.
 pub(super) fn revoke(mut routing: Routing) -> Routing {
     let before = routing.rules.len();
-    routing.rules.retain(|rule| rule.segments != WHOLE_KEY);
+    routing.rules.retain(|rule| rule.segments != Routing::WHOLE_KEY);
     routing.version += u64::from(routing.rules.len() < before);
     routing
 }
@@ -63,7 +66,9 @@ mod tests {
     fn an_exemption_admits_its_key_and_no_other() {
         for ending in [&b"total"[..], b"lines/1/", b"\xff/x"] {
             let key = misplaced(ending).next().unwrap();
-            let exempting = grant(&declared(), PartitionId(1), [&key[..]].into_iter()).unwrap();
+            let exempting =
+                grant(&declared(), &Owners::fixed(PARTITIONS), PartitionId(1), [&key[..]].into_iter())
+                    .unwrap();
             assert_eq!(exempting.refuses(1, &key), None);
             let others = (0..200).map(|order| [format!("orders/{order}/").as_bytes(), ending].concat());
             for other in others.filter(|other| *other != key) {
@@ -76,7 +81,8 @@ mod tests {
     #[test]
     fn the_next_version_has_the_declared_rules() {
         let key = misplaced(b"total").next().unwrap();
-        let exempting = grant(&declared(), PartitionId(1), [&key[..]].into_iter()).unwrap();
+        let exempting =
+            grant(&declared(), &Owners::fixed(PARTITIONS), PartitionId(1), [&key[..]].into_iter()).unwrap();
         assert_eq!(exempting.version, 3);
         assert_eq!(revoke(exempting), Routing { version: 4, ..declared() });
         assert_eq!(revoke(declared()), declared());
@@ -84,6 +90,9 @@ mod tests {
 
     #[test]
     fn keys_without_a_rule_need_no_exemption() {
-        assert_eq!(grant(&declared(), PartitionId(1), [&b"other"[..]].into_iter()), None);
+        assert_eq!(
+            grant(&declared(), &Owners::fixed(PARTITIONS), PartitionId(1), [&b"other"[..]].into_iter()),
+            None
+        );
     }
 }

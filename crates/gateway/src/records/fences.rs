@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use evenkeel_controller::pools::Pools;
+use evenkeel_protocol::internal::v1::{self as internal, Command};
 use evenkeel_protocol::v1::{Fence, RaiseFenceResponse};
 use evenkeel_protocol::{PartitionId, SYSTEM_GROUP, partition_of};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use tokio::time::{Instant, timeout_at};
 
 use super::router::{KnownRules, Router};
-use super::writes::Write;
 use crate::refusals::Refusal;
 
 /// Most partitions that one request writes to at once.
@@ -54,23 +54,28 @@ pub(super) async fn raise(
         return Err(Refusal::UnknownPartition { partition, partitions_count });
     }
     let of_keys = keys.into_iter().map(|key| partition_of(&key, partitions_count).0);
-    let mut partitions: BTreeSet<u32> = partition_ids.into_iter().chain(of_keys).collect();
-    // Clients of release 0.3.0 remember where a fence is raised by routing keys themselves, without rules.
-    if partitions.is_empty() || !matches!(router.rules(), KnownRules::NoneDeclared) {
-        partitions.extend(1..=partitions_count);
+    let partitions: BTreeSet<u32> = partition_ids.into_iter().chain(of_keys).collect();
+    let command = Command { doublings: Some(0), ..command(fence) };
+    // Clients of release 0.3.0 remember where a fence is raised by routing keys themselves, without rules. Others name
+    // the partition in which they have just read a key, and it may have split since.
+    if !partitions.is_empty()
+        && matches!(router.rules(), KnownRules::NoneDeclared)
+        && !router.owners().has_grown()
+    {
+        let partition_ids: Vec<u32> = partitions.into_iter().collect();
+        let raise = |id| Box::pin(router.send_idempotent(PartitionId(id), command.clone(), deadline));
+        match stream::iter(partition_ids.clone()).map(Ok).try_for_each_concurrent(IN_FLIGHT_MAX, raise).await
+        {
+            Err(Refusal::Misrouted) => {}
+            raised => return raised.map(|()| RaiseFenceResponse { partition_ids, partitions_count }),
+        }
     }
-    let partition_ids: Vec<u32> = partitions.into_iter().collect();
-    let raise = |id| raise_in(router, &fence, PartitionId(id), deadline);
-    stream::iter(partition_ids.clone()).map(Ok).try_for_each_concurrent(IN_FLIGHT_MAX, raise).await?;
-    Ok(RaiseFenceResponse { partition_ids, partitions_count })
+    let partitions_count = router.send_to_all(&command, IN_FLIGHT_MAX, || deadline).await?.count();
+    Ok(RaiseFenceResponse { partition_ids: (1..=partitions_count).collect(), partitions_count })
 }
 
-pub(super) async fn raise_in(
-    router: &Router,
-    fence: &Fence,
-    partition: PartitionId,
-    deadline: Instant,
-) -> Result<(), Refusal> {
-    let write = Write { operations: Vec::new(), request_id: None, fence: Some(fence.clone()), deadline };
-    Box::pin(router.write(partition, write)).await.map(drop).map_err(Refusal::repeatable)
+/// Raises a fence in one partition. Safe to repeat.
+pub(super) fn command(Fence { pool, shard, token }: Fence) -> Command {
+    let trace = evenkeel_server::traces::command::field(evenkeel_server::traces::current()).into();
+    Command { fence: Some(internal::Fence { pool, shard, token }), trace, ..Command::default() }
 }

@@ -61,9 +61,13 @@ impl Records for RecordsService {
 
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
         let may_be_old_backup = OldBackups::may_be_one(&request);
-        Ok(Self::list(self, &self.rights(&request)?, request.map(Into::into), may_be_old_backup)
-            .await?
-            .map(Into::into))
+        let is_old_backup = OldBackups::is_likely_one(&request);
+        let page =
+            Self::list(self, &self.rights(&request)?, request.map(Into::into), may_be_old_backup).await?;
+        if is_old_backup {
+            OldBackups::refuse_if_grown(&self.router)?;
+        }
+        Ok(page.map(Into::into))
     }
 
     type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;

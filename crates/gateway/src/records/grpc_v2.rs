@@ -17,6 +17,7 @@ use evenkeel_server::http::sender;
 use tonic::{Request, Response, Status};
 
 use super::colocations::Colocations;
+use super::old_backups::OldBackups;
 use super::service::{RecordsService, WatchStream, WriteMethod};
 use crate::refusals::Refusal;
 
@@ -44,7 +45,12 @@ impl Records for RecordsV2 {
     }
 
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
-        self.records.list(&self.records.rights(&request)?, request.map(Into::into), false).await
+        let is_old_backup = OldBackups::is_likely_one(&request);
+        let page = self.records.list(&self.records.rights(&request)?, request.map(Into::into), false).await?;
+        if is_old_backup {
+            OldBackups::refuse_if_grown(&self.records.router)?;
+        }
+        Ok(page)
     }
 
     type WatchStream = WatchStream;

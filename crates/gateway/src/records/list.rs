@@ -7,6 +7,9 @@
 //! Every page gives the positions at which the first one was read. Later pages are read later, so a watch
 //! after these positions misses no change.
 //!
+//! Each partition confirms which keys it has, so the parts of a page cover every key once. If one has split, the page
+//! is read again.
+//!
 //! Building a page takes several times its final size, here and in the brokers' connections, so only a few
 //! are built at once.
 
@@ -15,6 +18,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::pin::pin;
 
 use bytes::Bytes;
+use evenkeel_cluster::Owners;
 use evenkeel_cluster::topology::Topology;
 use evenkeel_protocol::internal::v1::{BrokerListRequest, Page};
 use evenkeel_protocol::v1::{Consistency, PartitionPosition};
@@ -28,6 +32,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout_at};
 
 use super::cluster_identity::{check_cluster, set_revision, uuid_to_issue};
+use super::list_scope::{ListScope, has_positions};
 use super::page_token::PageToken;
 use super::reads::is_readable;
 use super::replay::RetryReason;
@@ -44,20 +49,26 @@ const PARTITION_BYTES_MIN: usize = 64 << 10;
 /// How many pages are merged at once, and how many partitions are asked at once if values are small.
 const FAN_OUT_MAX: usize = 32;
 
+/// A checked request.
+struct Query {
+    /// What all partitions are asked.
+    ask: BrokerListRequest,
+    named: Option<PartitionId>,
+    common_prefix: Bytes,
+    token: PageToken,
+    page_size: usize,
+    fan_out: usize,
+    deadline: Instant,
+}
+
 /// Builds one page, under a permit of `pages`. Also says whether its partitions have had TTLs or rules.
 pub(crate) async fn page(
     router: &Router,
     pages: &Semaphore,
     request: ListRequest,
-    partitions_count: u32,
     value_bytes_max: usize,
     deadline: Instant,
 ) -> Result<(ListResponse, bool), Refusal> {
-    let mut partitions = match request.partition_id {
-        0 => (1..=partitions_count).map(PartitionId).collect::<Vec<_>>(),
-        one if one <= partitions_count => vec![PartitionId(one)],
-        partition => return Err(Refusal::UnknownPartition { partition, partitions_count }),
-    };
     let page_size = match usize::try_from(request.page_size) {
         Ok(0) => PAGE_SIZE_DEFAULT,
         Ok(given) => given.min(PAGE_SIZE_MAX),
@@ -67,17 +78,12 @@ pub(crate) async fn page(
         }
     };
     let token = PageToken::decode(&request.page_token, &request.prefix)?;
-    // A list that began in all partitions goes on repeating their positions.
-    if request.partition_id == 0
-        && let Some(only) = router.partition_of_prefix(common_prefix(&request))
-        && token.positions.iter().all(|at| at.partition_id == only.0)
-    {
-        partitions = vec![only];
-    }
+    let named = (request.partition_id != 0).then_some(PartitionId(request.partition_id));
     let stale = request.consistency() == Consistency::Stale;
     // Slices of the request would keep the whole message in memory while a partition has no leader.
     let [prefix, first_key, before_key] =
         [&request.prefix, &request.start, &request.end].map(|key| Bytes::copy_from_slice(key));
+    let common_prefix = Bytes::copy_from_slice(common_prefix(&request));
     let keys_only = request.keys_only;
     drop(request);
     if !before_key.is_empty() && first_key > before_key {
@@ -92,32 +98,72 @@ pub(crate) async fn page(
     if let Some(theirs) = token.cluster {
         check_cluster(&router.topology, theirs, deadline).await?;
     }
-    let _permit = acquire_permit(router, pages, &partitions, stale, deadline).await?;
-    let cluster = token.cluster.or_else(|| router.cluster_uuid());
-    let bytes_max = (PAGE_BYTES_MAX / partitions.len()).max(PARTITION_BYTES_MIN);
+    let after_key = token.after_key.clone();
     let ask = BrokerListRequest {
         prefix,
         first_key,
         before_key,
         keys_only,
-        after_key: token.after_key.clone(),
-        limit: u32::try_from(part_of_page(page_size, partitions.len())).unwrap_or(u32::MAX),
+        after_key,
         stale,
-        bytes_max: bytes_max as u64,
-        ..BrokerListRequest::default()
+        ..Default::default()
     };
     // Each sends at least one record, however large.
     let fan_out = (PAGE_BYTES / 2 / value_bytes_max).clamp(1, FAN_OUT_MAX);
+    let query = Query { ask, named, common_prefix, token, page_size, fan_out, deadline };
+    loop {
+        let owners = router.owners();
+        match page_by(router, pages, &query, owners.clone()).await {
+            Err(Refusal::Misrouted) => router.after_misrouted(&owners, deadline).await?,
+            page => return page,
+        }
+    }
+}
+
+/// Fails with [`Refusal::Misrouted`] unless these are the owners.
+async fn page_by(
+    router: &Router,
+    pages: &Semaphore,
+    query: &Query,
+    owners: Owners,
+) -> Result<(ListResponse, bool), Refusal> {
+    let Query { ref ask, ref token, page_size, fan_out, deadline, .. } = *query;
+    if owners.count() == 0 {
+        return Err(Refusal::NoTopology);
+    }
+    let only = router.owner_of_prefix(&owners, &query.common_prefix);
+    let scope = match query.named {
+        Some(partition) => ListScope::of_partition(owners, partition, token)?,
+        None => ListScope::of_keys(owners, only, token),
+    };
+    let stale = ask.stale;
+    let _permit = acquire_permit(router, pages, &scope.read, stale, deadline).await?;
+    let cluster = token.cluster.or_else(|| router.cluster_uuid());
+    let ask = BrokerListRequest {
+        limit: u32::try_from(part_of_page(page_size, scope.read.len())).unwrap_or(u32::MAX),
+        bytes_max: (PAGE_BYTES_MAX / scope.read.len()).max(PARTITION_BYTES_MIN) as u64,
+        stale,
+        ..if scope.is_empty { empty_range() } else { ask.clone() }
+    };
     let (merged, read_at, is_extended) =
-        read_parts(router, &partitions, &ask, page_size, fan_out, deadline).await?;
+        read_parts(router, &scope, &ask, page_size, fan_out, deadline).await?;
     if let Some(theirs) = cluster {
         // Another cluster may have taken over the brokers' addresses while a partition had no leader.
         check_cluster(&router.topology, theirs, deadline).await?;
     }
-    router.topology.borrow().map.iter().try_for_each(|map| token.check_history(map))?;
-    let cluster = cluster.or_else(|| router.cluster_uuid());
-    let positions = positions(&partitions, &token, read_at, stale, merged.more);
-    Ok((response(merged, positions, cluster, &router.topology.borrow()), is_extended))
+    let view = router.topology.borrow();
+    view.map.iter().try_for_each(|map| token.check_history(map))?;
+    let positions = if has_positions(token, stale, merged.more) {
+        scope.positions(token, read_at, view.map.as_deref())?
+    } else {
+        Vec::new()
+    };
+    Ok((response(merged, positions, scope.doublings, cluster.or(view.cluster_uuid), &view), is_extended))
+}
+
+/// Asks for a page without records: no key sorts before this one.
+pub(super) fn empty_range() -> BrokerListRequest {
+    BrokerListRequest { before_key: vec![0].into(), limit: 1, ..BrokerListRequest::default() }
 }
 
 /// What every listed key begins with, as far as the request shows it. Pure.
@@ -134,13 +180,13 @@ pub(super) fn common_prefix(ListRequest { prefix, start, end, .. }: &ListRequest
 /// whose broker gave one.
 async fn read_parts(
     router: &Router,
-    partitions: &[PartitionId],
+    scope: &ListScope,
     ask: &BrokerListRequest,
     page_size: usize,
     fan_out: usize,
     deadline: Instant,
 ) -> Result<(Page, BTreeMap<u32, u64>, bool), Refusal> {
-    let (mut partitions, mut asked) = (partitions.iter().copied(), FuturesUnordered::new());
+    let (mut partitions, mut asked) = (scope.read.iter().copied(), FuturesUnordered::new());
     let mut read_at = BTreeMap::new();
     let mut is_extended = false;
     let (mut merged, mut fresh, mut fresh_bytes) = (Page::default(), Vec::new(), 0);
@@ -149,8 +195,8 @@ async fn read_parts(
         let last = merged.records.last().filter(|_| merged.more);
         let before_key = last.map_or(&ask.before_key, |last| &last.key).clone();
         asked.extend(partitions.by_ref().take(fan_out - asked.len()).map(|partition| {
-            let before_key = before_key.clone();
-            let ask = BrokerListRequest { partition_id: partition.0, before_key, ..ask.clone() };
+            let (before_key, doublings) = (before_key.clone(), scope.owners.doublings(partition));
+            let ask = BrokerListRequest { partition_id: partition.0, before_key, doublings, ..ask.clone() };
             read_part(router, ask, deadline).map_ok(move |page| (partition, page))
         }));
         let Some((partition, page)) = asked.try_next().await? else { break };
@@ -168,28 +214,24 @@ async fn read_parts(
     Ok((merge(merged, fresh, page_size, PAGE_BYTES_MAX), read_at, is_extended))
 }
 
-/// The positions after which a watch misses no change to the list: one for each of its partitions, or none.
-/// A watch would begin a partition without a position at its newest change. Pure.
-fn positions(
-    partitions: &[PartitionId],
-    token: &PageToken,
-    read_at: BTreeMap<u32, u64>,
-    stale: bool,
-    more: bool,
-) -> Vec<PartitionPosition> {
-    let is_first = token.after_key.is_empty();
-    // The replica that serves a later page may be behind the one that served the first.
-    if stale && (more || !is_first) {
-        return Vec::new();
+/// A page of whichever keys a partition serves now, and the owners that it has confirmed. `None` for a waiting child.
+pub(super) async fn read_served(
+    router: &Router,
+    ask: BrokerListRequest,
+    deadline: Instant,
+) -> Result<Option<(Page, Owners)>, Refusal> {
+    let partition = PartitionId(ask.partition_id);
+    loop {
+        let owners = router.owners();
+        if owners.is_waiting(partition) {
+            return Ok(None);
+        }
+        let ask = BrokerListRequest { doublings: owners.doublings(partition), ..ask.clone() };
+        match read_part(router, ask, deadline).await {
+            Err(Refusal::Misrouted) => router.after_misrouted(&owners, deadline).await?,
+            page => return Ok(Some((page?, owners))),
+        }
     }
-    let known = if is_first {
-        read_at
-    } else {
-        token.positions.iter().map(|at| (at.partition_id, at.position)).collect()
-    };
-    let position =
-        |id: &PartitionId| Some(PartitionPosition { partition_id: id.0, position: *known.get(&id.0)? });
-    partitions.iter().map(position).collect::<Option<_>>().unwrap_or_default()
 }
 
 /// What one partition has for a page.
@@ -292,13 +334,14 @@ fn merge(merged: Page, fresh: Vec<Page>, page_size: usize, bytes_max: usize) -> 
 fn response(
     Page { mut records, more, .. }: Page,
     positions: Vec<PartitionPosition>,
+    doublings: u32,
     cluster: Option<ClusterUuid>,
     topology: &Topology,
 ) -> ListResponse {
     records.iter_mut().for_each(|record| set_revision(record, cluster));
     let next_page_token = records.last().filter(|_| more).map_or_else(Bytes::new, |last| {
         let cluster = uuid_to_issue(cluster, topology);
-        PageToken { after_key: last.key.clone(), cluster, positions: positions.clone() }.encode()
+        PageToken { after_key: last.key.clone(), cluster, positions: positions.clone(), doublings }.encode()
     });
     ListResponse { records, next_page_token, positions, cluster_uuid: ClusterUuid::to_wire(cluster) }
 }
@@ -335,6 +378,7 @@ mod tests {
             response(
                 pages.chunks(at_once).fold(Page::default(), merged),
                 Vec::new(),
+                0,
                 None,
                 &Topology::default(),
             )
@@ -412,35 +456,16 @@ mod tests {
         for prefix in ["", "all", "one/", "one/42", "two/a/", "two/a/b", "new/a/", "other/a/"] {
             assert_eq!(router.partition_of_prefix(prefix.as_bytes()), None, "{prefix}");
         }
+        let owners = Owners::new(500, 1_000, []);
         for prefix in ["all/", "all/a", "one//", "one/42/", "one/42/li", "two/a/b/"] {
             for rest in ["", "x", "/x/y"] {
-                let of_key = router.partitioner(1_000)(format!("{prefix}{rest}").as_bytes());
-                assert_eq!(router.partition_of_prefix(prefix.as_bytes()), Some(of_key), "{prefix} {rest}");
+                let of_key = router.partitioner(owners.clone())(format!("{prefix}{rest}").as_bytes());
+                assert_eq!(
+                    router.owner_of_prefix(&owners, prefix.as_bytes()),
+                    Some(of_key),
+                    "{prefix} {rest}"
+                );
             }
-        }
-    }
-
-    #[test]
-    fn positions_are_those_of_the_first_page_or_none() {
-        let partitions = [PartitionId(1), PartitionId(2)];
-        let at = |position| [1, 2].map(|partition_id| PartitionPosition { partition_id, position }).to_vec();
-        let first = PageToken::default();
-        let later = PageToken { after_key: "a".into(), cluster: None, positions: at(5) };
-        let of_0_1 = PageToken { positions: Vec::new(), ..later.clone() };
-        let (all, one_old_broker) = (BTreeMap::from([(1, 9), (2, 9)]), BTreeMap::from([(1, 9)]));
-        // The token, where this page was read, whether it is stale, and whether more pages follow.
-        let table = [
-            (&first, &all, false, true, at(9)),
-            (&first, &one_old_broker, false, false, Vec::new()),
-            (&later, &all, false, false, at(5)),
-            (&of_0_1, &all, false, false, Vec::new()),
-            (&first, &all, true, false, at(9)),
-            (&first, &all, true, true, Vec::new()),
-            (&later, &all, true, false, Vec::new()),
-        ];
-        for (token, read_at, stale, more, expected) in table {
-            let given = positions(&partitions, token, read_at.clone(), stale, more);
-            assert_eq!(given, expected, "{token:?} {read_at:?} {stale} {more}");
         }
     }
 

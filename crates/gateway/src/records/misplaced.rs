@@ -8,12 +8,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use evenkeel_protocol::internal::v1::{BrokerListRequest, Routing};
 use evenkeel_protocol::v2::Record;
-use evenkeel_protocol::{ClusterVersion, PartitionId, SYSTEM_GROUP, partition_under};
+use evenkeel_protocol::{ClusterVersion, PartitionId, SYSTEM_GROUP};
 use tokio::time::Instant;
 
 use super::colocations::Colocations;
 use super::exemptions;
-use super::list::read_part;
+use super::list::read_served;
 use crate::refusals::Refusal;
 
 /// How long one read or write of a partition may take.
@@ -72,7 +72,6 @@ pub(crate) async fn summarize(
 pub(super) struct Scan<'a> {
     colocations: &'a Colocations,
     partition: PartitionId,
-    partitions_count: u32,
     routing: Routing,
     /// Those that are not read to their end, in order.
     prefixes: VecDeque<Bytes>,
@@ -87,9 +86,9 @@ impl<'a> Scan<'a> {
         routing: Routing,
         after_key: Bytes,
     ) -> Result<Self, Refusal> {
-        let partitions_count = colocations.check_version().await?;
+        colocations.check_version().await?;
         let prefixes = suspect_prefixes(&routing, colocations.is_refounded(partition));
-        Ok(Self { colocations, partition, partitions_count, routing, prefixes, after_key, records_read: 0 })
+        Ok(Self { colocations, partition, routing, prefixes, after_key, records_read: 0 })
     }
 
     /// The key after which another scan would continue this one; `None` at the end.
@@ -108,7 +107,8 @@ impl<'a> Scan<'a> {
             bytes_max: PAGE_BYTES_MAX,
             ..BrokerListRequest::default()
         };
-        let page = read_part(&self.colocations.router, ask, Instant::now() + TIMEOUT).await?;
+        let served = read_served(&self.colocations.router, ask, Instant::now() + TIMEOUT).await?;
+        let (page, owners) = served.unwrap_or_default();
         // A prefix may have been declared and filled since the scan began.
         if let Some(newer) = page.routing.filter(|theirs| theirs.version > self.routing.version) {
             self.routing = exemptions::revoke(newer);
@@ -120,7 +120,7 @@ impl<'a> Scan<'a> {
             }
             self.after_key = record.key.clone();
             self.records_read += 1;
-            let home = partition_under(&self.routing.rules, &record.key, self.partitions_count);
+            let home = owners.of_key(&self.routing.rules, &record.key);
             if home != self.partition {
                 found.push(Misplaced { record, home });
             }

@@ -4,10 +4,12 @@
 
 mod attempt;
 pub(crate) mod batch_reads;
+mod batch_routes;
 pub(crate) mod cluster_identity;
 pub(crate) mod colocations;
 mod conditions;
 mod cuts;
+mod divided_touches;
 mod elections;
 mod exemptions;
 mod fences;
@@ -16,6 +18,7 @@ pub(crate) mod grpc_v2;
 mod grpc_v3;
 mod leader_changes;
 mod list;
+mod list_scope;
 pub(crate) mod misplaced;
 mod old_backups;
 mod page_token;
@@ -32,4 +35,6 @@ mod stream_load;
 mod streamed_writes;
 pub(crate) mod watch;
 pub(crate) mod watch_delivery;
+mod watch_order;
+mod watch_request;
 pub(crate) mod writes;

@@ -6,7 +6,7 @@
 //! | 2 | an encoded [`Format2`] | from cluster version 0.2 on |
 
 use bytes::Bytes;
-use evenkeel_cluster::map::{ClusterMap, GroupEntry};
+use evenkeel_cluster::map::{ClusterMap, GroupEntry, Refounding};
 use evenkeel_protocol::v1::PartitionPosition;
 use evenkeel_protocol::{ClusterUuid, PartitionId};
 use prost::Message;
@@ -16,10 +16,10 @@ use crate::refusals::Refusal;
 /// `limits.key_bytes_max` is never more.
 const KEY_BYTES_MAX: usize = 32 << 10;
 /// Holds the positions of 1,024 partitions with 2^35 entries each. In Base64 that still fits into the 8 KiB
-/// that proxies allow a URL. Longer positions are left out.
+/// that proxies allow a URL. Longer positions are left out. Their eras do not count.
 const POSITIONS_BYTES_MAX: usize = 5 << 10;
-/// Includes the UUID and the framing.
-const TOKEN_BYTES_MAX: usize = KEY_BYTES_MAX + POSITIONS_BYTES_MAX + 64;
+/// Includes the eras, the UUID and the framing.
+const TOKEN_BYTES_MAX: usize = KEY_BYTES_MAX + 4 * POSITIONS_BYTES_MAX + 64;
 
 /// Where a list continues.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,6 +30,8 @@ pub(crate) struct PageToken {
     pub(crate) cluster: Option<ClusterUuid>,
     /// Where the first page was read, for consecutive partitions. Empty if unknown.
     pub(crate) positions: Vec<PartitionPosition>,
+    /// Of a list of one named partition: its doublings at the first page.
+    pub(crate) doublings: u32,
 }
 
 #[derive(Message)]
@@ -43,21 +45,38 @@ struct Format2 {
     first_partition: u32,
     #[prost(uint64, repeated, tag = "4")]
     positions: Vec<u64>,
+    #[prost(uint32, tag = "5")]
+    doublings: u32,
+    /// With `offsets`, in place of `positions` if those are too long. A child's would take seven bytes each.
+    #[prost(uint64, repeated, tag = "6")]
+    eras: Vec<u64>,
+    #[prost(uint64, repeated, tag = "7")]
+    offsets: Vec<u64>,
 }
 
 impl PageToken {
     pub(crate) fn encode(&self) -> Bytes {
         let Some(cluster) = self.cluster else { return [&[1], &self.after_key[..]].concat().into() };
         let mut positions: Vec<u64> = self.positions.iter().map(|at| at.position).collect();
-        let bytes: usize = positions.iter().copied().map(prost::encoding::encoded_len_varint).sum();
-        if bytes > POSITIONS_BYTES_MAX {
-            positions.clear();
+        let fit = |numbers: &[u64]| {
+            numbers.iter().copied().map(prost::encoding::encoded_len_varint).sum::<usize>()
+                <= POSITIONS_BYTES_MAX
+        };
+        let too_long = if fit(&positions) { Vec::new() } else { std::mem::take(&mut positions) };
+        let (mut eras, mut offsets): (Vec<u64>, Vec<u64>) =
+            too_long.into_iter().map(|at| (at / Refounding::INDEX_STEP, at % Refounding::INDEX_STEP)).unzip();
+        if !fit(&offsets) {
+            eras.clear();
+            offsets.clear();
         }
         let token = Format2 {
             cluster_uuid: cluster.0.simple().to_string(),
             after_key: self.after_key.clone(),
             first_partition: self.positions.first().map_or(0, |at| at.partition_id),
             positions,
+            doublings: self.doublings,
+            eras,
+            offsets,
         };
         [&[2], &token.encode_to_vec()[..]].concat().into()
     }
@@ -92,14 +111,23 @@ impl PageToken {
     }
 
     fn decode_format_2(bytes: &[u8]) -> Option<Self> {
-        let Format2 { cluster_uuid, after_key, first_partition, positions } = Format2::decode(bytes).ok()?;
+        let Format2 { cluster_uuid, after_key, first_partition, mut positions, doublings, eras, offsets } =
+            Format2::decode(bytes).ok()?;
+        for (era, offset) in eras.into_iter().zip(offsets) {
+            positions.push(era.checked_mul(Refounding::INDEX_STEP)?.checked_add(offset)?);
+        }
         if positions.len() > POSITIONS_BYTES_MAX {
             return None;
         }
         let positions = (first_partition..=u32::MAX).zip(positions);
         let positions =
             positions.map(|(partition_id, position)| PartitionPosition { partition_id, position });
-        Some(Self { after_key, cluster: Some(cluster_uuid.parse().ok()?), positions: positions.collect() })
+        Some(Self {
+            after_key,
+            cluster: Some(cluster_uuid.parse().ok()?),
+            positions: positions.collect(),
+            doublings,
+        })
     }
 }
 
@@ -115,6 +143,7 @@ mod tests {
             after_key: "xa".into(),
             cluster: Some(ClusterUuid::random()),
             positions: positions.collect(),
+            doublings: 0,
         }
     }
 
@@ -135,6 +164,12 @@ mod tests {
             PageToken::decode(&large.encode(), b"x"),
             Ok(PageToken { positions: Vec::new(), ..large })
         );
+    }
+
+    #[test]
+    fn positions_of_children_fit_like_others() {
+        let children = PageToken { doublings: 3, ..token(1_024, 3 * Refounding::INDEX_STEP + (1 << 35) - 1) };
+        assert_eq!(PageToken::decode(&children.encode(), b"x"), Ok(children));
     }
 
     #[test]

@@ -15,7 +15,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_cluster::topology::SeenLeader;
-use evenkeel_protocol::internal::v1::{BrokerWatchRequest, BrokerWatchResponse, broker_watch_response};
+use evenkeel_protocol::internal::v1::{
+    BrokerWatchRequest, BrokerWatchResponse, SplitState, broker_watch_response,
+};
 use evenkeel_protocol::v1::watch_event;
 use evenkeel_protocol::v2::WatchResponse;
 use evenkeel_protocol::{ClusterUuid, NodeId, PartitionId};
@@ -44,6 +46,13 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Changes, and their permit if they are large.
 pub(super) type Changes = (WatchResponse, Option<MemoryPermit>);
 
+/// What a partition's leaders send.
+pub(super) enum Report {
+    Changes(Changes),
+    /// It has every seal up to the position of the changes that follow.
+    Split(PartitionId, Box<SplitState>),
+}
+
 struct OpenWatch {
     node: NodeId,
     /// The leader in the published view when it was opened. A hint may have been newer.
@@ -67,6 +76,8 @@ pub(super) struct PartitionWatch {
     has_reported: bool,
     /// Whether the client named no position.
     is_new: bool,
+    /// The partition is a waiting child, and is not asked before it serves. `after` is its first position.
+    pub(super) awaits_keys: bool,
     open: Option<OpenWatch>,
     allowance: WatchAllowance,
     /// The size of the next change if it is a large one that was announced, otherwise 0.
@@ -94,6 +105,7 @@ impl PartitionWatch {
             after,
             has_reported: false,
             is_new: after.is_none(),
+            awaits_keys: false,
             open: None,
             allowance: WatchAllowance::new(&router.watch_messages, Instant::now()),
             next_bytes: 0,
@@ -103,8 +115,14 @@ impl PartitionWatch {
     }
 
     /// The next changes, from as many leaders as it takes. After an error the watch is over.
-    pub(super) async fn next(&mut self) -> Result<Changes, Refusal> {
+    pub(super) async fn next(&mut self) -> Result<Report, Refusal> {
         use broker_watch_response::Result as R;
+        if self.awaits_keys {
+            if let Some(first) = self.undelivered(WatchResponse::default(), false) {
+                return Ok(Report::Changes((first, None)));
+            }
+            Box::pin(self.wait_for_keys()).await?;
+        }
         // Meaningless while the partition is being watched.
         let mut unwatched_since = Instant::now();
         loop {
@@ -131,9 +149,14 @@ impl PartitionWatch {
                     self.replay = Replay::default();
                     let permit = self.adjust_memory(&changes, message.next_bytes);
                     if let Some(fresh) = self.undelivered(changes, goes_on) {
-                        return Ok((fresh, permit));
+                        return Ok(Report::Changes((fresh, permit)));
                     }
                     continue;
+                }
+                Some(R::Split(state)) => {
+                    // The next message may start a child, so it counts even if it repeats a position.
+                    open.served = true;
+                    return Ok(Report::Split(self.partition, Box::new(state)));
                 }
                 Some(R::OutOfRange(range)) => return Err(self.not_available(range.first_available_position)),
                 Some(R::NotLeader(not)) => {
@@ -147,6 +170,14 @@ impl PartitionWatch {
             }
             Box::pin(self.pause_after(reason, Some(node), unwatched_since)).await?;
         }
+    }
+
+    /// Like the wait for a change, this lasts as long as the client stays.
+    async fn wait_for_keys(&mut self) -> Result<(), Refusal> {
+        let (mut topology, child) = (self.router.topology.clone(), self.partition);
+        topology.wait_for(|view| !view.owners().is_waiting(child)).await.map_err(|_| Refusal::Stopping)?;
+        self.awaits_keys = false;
+        Ok(())
     }
 
     /// Adopts the cluster's first UUID, and ends the watch if another cluster takes over the brokers'

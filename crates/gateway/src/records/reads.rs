@@ -24,23 +24,22 @@ use crate::refusals::Refusal;
 const STALE_ATTEMPT_MAX: Duration = Duration::from_secs(1);
 
 impl Router {
-    /// Reads one key, and follows a partition that says it belongs elsewhere.
+    /// Reads one key, and follows it to another partition.
     pub(super) async fn get(
         &self,
         key: &Bytes,
         stale: bool,
         deadline: Instant,
     ) -> Result<(PartitionId, Found), Refusal> {
-        let partitions = self.partitions_count(deadline).await?;
-        let mut is_rerouted = false;
+        self.partitions_count(deadline).await?;
         let (partition, mut found) = loop {
-            let partition = self.partitioner(partitions)(key);
+            let partition = self.partition_of(key);
             let found = self.read(partition, stale, true, deadline, |broker, until| {
                 let ask = BrokerGetRequest { partition_id: partition.0, key: key.clone(), stale };
                 async move { broker.get(ask, until).await }
             });
             match found.await {
-                Err(Refusal::Misrouted) if !is_rerouted => is_rerouted = true,
+                Err(Refusal::Misrouted) => self.after_misrouted_key(key, partition, deadline).await?,
                 found => break (partition, found?),
             }
         };
@@ -52,7 +51,7 @@ impl Router {
 
     /// Calls brokers until one returns a value, or until `deadline`. `call` gets the attempt's deadline.
     /// `alone` is false for one of many reads of a single request, which has one permit to wait for all of
-    /// them.
+    /// them. Fails with [`Refusal::Misrouted`] if the partition says so, or splits while the read waits.
     pub(crate) async fn read<T, F>(
         &self,
         partition: PartitionId,
@@ -68,6 +67,7 @@ impl Router {
         let pending = (!stale).then(|| self.outcomes.begin(partition, 0));
         let mut replay = Replay::default();
         let mut permit = None;
+        let doublings = self.owners().doublings(partition);
         let mut candidates =
             if stale { reachable_replicas(&self.topology.borrow(), partition) } else { Vec::new() };
         let result = loop {
@@ -91,13 +91,16 @@ impl Router {
                         biased;
                         response = call(Arc::clone(&link), until) => match response {
                             Ok(ReadResponse::Value(value)) => break Ok(value),
-                            Ok(ReadResponse::Refused(Refused { misrouted: Some(misrouted), .. })) => match misrouted.routing {
-                                Some(routing) => {
+                            Ok(ReadResponse::Refused(Refused { misrouted: Some(misrouted), .. })) => {
+                                if let Some(routing) = misrouted.routing {
                                     self.learn(*routing);
+                                }
+                                // Another replica may be further on in a split.
+                                if candidates.is_empty() {
                                     break Err(Refusal::Misrouted);
                                 }
-                                None => RetryReason::Stopped,
-                            },
+                                RetryReason::Misrouted
+                            }
                             response => match retry_reason(response) {
                                 Ok(reason) => reason,
                                 Err(refusal) => break Err(refusal),
@@ -128,6 +131,9 @@ impl Router {
                 self.wait_for_leader_change(partition, seen, pause, deadline).await;
                 if Instant::now() >= deadline {
                     break Err(gave_up(partition, reason));
+                }
+                if self.owners().doublings(partition) != doublings {
+                    break Err(Refusal::Misrouted);
                 }
                 // From now on the leader is asked, and replicas again only if there is none.
                 if stale && self.target(&replay, partition).0.is_none() {

@@ -6,18 +6,17 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_protocol::internal::v1::{BrokerListRequest, Command};
+use evenkeel_protocol::internal::v1::Command;
 use evenkeel_protocol::v1::precondition::Condition;
 use evenkeel_protocol::v1::{BatchDelete, Precondition};
 use evenkeel_protocol::v2::{BatchPut, Record};
 use evenkeel_protocol::v3::BatchOperation;
 use evenkeel_protocol::v3::batch_operation::Operation;
-use evenkeel_protocol::{PartitionId, TTL_MS, partition_under};
+use evenkeel_protocol::{PartitionId, TTL_MS};
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::time::{Instant, sleep};
 
 use super::colocations::Colocations;
-use super::list::read_part;
 use super::misplaced::{Misplaced, Scan, TIMEOUT};
 use super::router::Router;
 use super::writes::Write;
@@ -82,10 +81,8 @@ pub(crate) async fn drop_records(
     partition: PartitionId,
     records: Vec<KeyVersion>,
 ) -> Result<usize, Refusal> {
-    let (rules, count) = (colocations.agreed_rules().await?.rules, colocations.check_version().await?);
-    if let Some(at) =
-        records.iter().position(|record| partition_under(&rules, &record.key, count) == partition)
-    {
+    let (rules, owners) = (colocations.agreed_rules().await?.rules, colocations.router.owners());
+    if let Some(at) = records.iter().position(|record| owners.of_key(&rules, &record.key) == partition) {
         let field = format!("records[{at}].key");
         let problem = format!("{field} belongs to partition {partition}; name only misplaced records");
         return Err(Refusal::invalid("BAD_PARAMETER", field, problem));
@@ -107,11 +104,9 @@ async fn copy_home(router: &Router, Misplaced { record, home }: &Misplaced) -> R
         Err(Refusal::PreconditionFailed { .. }) => {}
         written => return written.map(|_| true),
     }
-    // An interrupted repair may have copied it. A key is the first of those that begin with it.
-    let prefix = record.key.clone();
-    let ask = BrokerListRequest { partition_id: home.0, prefix, limit: 1, ..BrokerListRequest::default() };
-    let page = read_part(router, ask, Instant::now() + TIMEOUT).await?;
-    Ok(page.records.first().is_some_and(|at_home| is_copy(at_home, record)))
+    // An interrupted repair may have copied it.
+    let (read_in, found) = router.get(&record.key, false, Instant::now() + TIMEOUT).await?;
+    Ok(read_in == *home && found.record.is_some_and(|at_home| is_copy(&at_home, record)))
 }
 
 /// `None` for a permanent record. Pure.

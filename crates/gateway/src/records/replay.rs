@@ -8,6 +8,8 @@ use std::time::Duration;
 use evenkeel_cluster::topology::PartitionView;
 use evenkeel_protocol::{Backoff, NodeId};
 
+use crate::refusals::MISROUTED;
+
 /// How many hints to follow without a wait in between.
 const REDIRECTS_MAX: u32 = 2;
 const WAIT_MIN_MS: u64 = 2;
@@ -26,6 +28,8 @@ pub(crate) enum RetryReason {
     DiskFull,
     /// The broker is stopping, or no longer has the partition. Nothing was written.
     Stopped,
+    /// The partition does not serve the key, for the moment or for good. Nothing was written.
+    Misrouted,
     /// There is no connection, or its queue is full. Nothing was sent.
     NotSent,
     /// The connection broke with the request on it.
@@ -50,6 +54,7 @@ impl RetryReason {
             Self::Overloaded => "overloaded",
             Self::DiskFull => "disk_full",
             Self::Stopped => "stopped",
+            Self::Misrouted => MISROUTED,
             Self::NotSent => "not_sent",
             Self::Disconnected => "disconnected",
             Self::UnknownOutcome => "unknown_outcome",
@@ -89,6 +94,11 @@ impl Replay {
     /// Whether an earlier attempt may have taken effect.
     pub(crate) fn outcome_unknown(&self) -> bool {
         self.outcome_unknown
+    }
+
+    /// The request goes to another partition. Only its doubt goes with it.
+    pub(crate) fn reroute(&mut self) {
+        *self = Self { outcome_unknown: self.outcome_unknown, ..Self::default() };
     }
 
     /// What to do after `reason` when asking `asked`. `random`, in 0..1, spreads the waits.
@@ -182,6 +192,7 @@ mod tests {
             (RetryReason::Overloaded, false),
             (RetryReason::DiskFull, false),
             (RetryReason::Stopped, false),
+            (RetryReason::Misrouted, false),
             (RetryReason::NotSent, false),
             (RetryReason::Disconnected, true),
             (RetryReason::UnknownOutcome, true),

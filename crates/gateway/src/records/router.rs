@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use evenkeel_cluster::Owners;
 use evenkeel_cluster::topology::{SeenLeader, SharedTopology};
 use evenkeel_protocol::internal::v1::Routing;
-use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId, PartitionId, SYSTEM_GROUP, partition_under};
+use evenkeel_protocol::v2::Colocation;
+use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId, PartitionId, SYSTEM_GROUP};
 use metrics::Gauge;
 use parking_lot::RwLock;
 use prost::Message;
@@ -33,6 +35,8 @@ use crate::refusals::Refusal;
 pub(super) const RESPONSE_USUAL_MAX: Duration = Duration::from_millis(50);
 /// For this long after another broker has taken over, the old leader's response may still arrive.
 pub(super) const RESPONSE_GRACE: Duration = Duration::from_millis(20);
+/// The longest wait for other owners. A seal that is lifted changes none.
+const OWNERS_PAUSE_MAX: Duration = Duration::from_millis(100);
 /// Reserved from a caller's deadline for the way back, so that it gets our response and not its own timeout.
 const DEADLINE_MARGIN_MAX: Duration = Duration::from_millis(50);
 
@@ -73,6 +77,13 @@ pub(super) enum KnownRules {
     Unknown,
     NoneDeclared,
     Declared(Arc<Routing>),
+}
+
+impl KnownRules {
+    /// The rules to route by.
+    pub(super) fn declared(&self) -> &[Colocation] {
+        if let Self::Declared(routing) = self { &routing.rules } else { &[] }
+    }
 }
 
 /// As many calls wait for a leader as are allowed to.
@@ -128,10 +139,47 @@ impl Router {
         if version < ClusterVersion::V0_5 { Err(Refusal::NeedsV0_5 { version }) } else { Ok(()) }
     }
 
+    /// Which partition serves which keys, as far as this gateway knows.
+    pub(crate) fn owners(&self) -> Owners {
+        self.topology.borrow().owners()
+    }
+
+    /// Returns once the owners differ from `seen`, after a short pause, or at `deadline`.
+    pub(crate) async fn wait_for_owners(&self, seen: &Owners, deadline: Instant) {
+        let pause = OWNERS_PAUSE_MAX.mul_f64(rand::random_range(0.5..1.0));
+        self.wait_for(|view| view.owners() != *seen, pause, deadline).await;
+    }
+
+    /// For a request that was routed by `seen`, and refused as [`Refusal::Misrouted`]: waits until it is worth routing
+    /// again. Fails at `deadline`, or if too many calls wait.
+    pub(crate) async fn after_misrouted(&self, seen: &Owners, deadline: Instant) -> Result<(), Refusal> {
+        if self.owners() == *seen {
+            let _waiting = self.waiting.try_acquire(1).ok_or(Refusal::Misrouted)?;
+            // Boxed because it is large and rarely needed.
+            Box::pin(self.wait_for_owners(seen, deadline)).await;
+        }
+        if Instant::now() < deadline { Ok(()) } else { Err(Refusal::Misrouted) }
+    }
+
+    /// The same for a read of a key that `partition` has refused. It goes on at once if the key's route has changed.
+    pub(super) async fn after_misrouted_key(
+        &self,
+        key: &[u8],
+        partition: PartitionId,
+        deadline: Instant,
+    ) -> Result<(), Refusal> {
+        let owners = self.owners();
+        if owners.of_key(self.rules().declared(), key) != partition && Instant::now() < deadline {
+            return Ok(());
+        }
+        self.after_misrouted(&owners, deadline)
+            .await
+            .map_err(|_| Refusal::Unavailable { partition, last: RetryReason::Misrouted.label() })
+    }
+
     /// The key's partition by the known rules. A broker must have reported the number of partitions.
     pub(crate) fn partition_of(&self, key: &[u8]) -> PartitionId {
-        let partitions_count = self.topology.borrow().partitions_count.max(1);
-        self.partitioner(partitions_count)(key)
+        self.partitioner(self.owners())(key)
     }
 
     pub(super) fn rules(&self) -> KnownRules {
@@ -156,22 +204,24 @@ impl Router {
     }
 
     /// Maps keys to partitions by the known rules. That is a guess, which the partition corrects.
-    pub(crate) fn partitioner(&self, partitions_count: u32) -> impl Fn(&[u8]) -> PartitionId + use<> {
+    pub(crate) fn partitioner(&self, owners: Owners) -> impl Fn(&[u8]) -> PartitionId + use<> {
         let rules = self.rules();
-        move |key| {
-            let rules = if let KnownRules::Declared(routing) = &rules { &routing.rules[..] } else { &[] };
-            partition_under(rules, key, partitions_count)
-        }
+        move |key| owners.of_key(rules.declared(), key)
     }
 
     /// The partition of all keys with this prefix, if a known rule gives them the same. Rules are permanent.
     pub(super) fn partition_of_prefix(&self, prefix: &[u8]) -> Option<PartitionId> {
+        self.owner_of_prefix(&self.owners(), prefix)
+    }
+
+    /// The same by given owners.
+    pub(super) fn owner_of_prefix(&self, owners: &Owners, prefix: &[u8]) -> Option<PartitionId> {
         let KnownRules::Declared(routing) = self.rules() else { return None };
         let is_within_group = routing.rules.iter().any(|rule| {
             let rest = prefix.strip_prefix(rule.prefix.as_bytes());
             rest.is_some_and(|rest| rest.split(|byte| *byte == b'/').count() > rule.segments as usize)
         });
-        is_within_group.then(|| partition_under(&routing.rules, prefix, routing.partitions_count.max(1)))
+        (is_within_group && owners.count() > 0).then(|| owners.of_key(&routing.rules, prefix))
     }
 
     /// The number of partitions in the cluster. Waits for the first broker if necessary.
@@ -253,7 +303,7 @@ impl Router {
         .await;
     }
 
-    /// Returns once the partition's leader differs from `seen`, or after `pause`.
+    /// Returns once the partition's leader differs from `seen`, once it has split, or after `pause`.
     pub(crate) async fn wait_for_leader_change(
         &self,
         partition: PartitionId,
@@ -261,10 +311,23 @@ impl Router {
         pause: Duration,
         deadline: Instant,
     ) {
+        let doublings = self.owners().doublings(partition);
+        let is_changed = |view: &SharedTopology| {
+            view.owners().doublings(partition) != doublings
+                || view.partition(partition).is_some_and(|p| p.leader.is_some() && p.seen() != seen)
+        };
+        self.wait_for(is_changed, pause, deadline).await;
+    }
+
+    /// Returns once the view `is_changed`, or after `pause`.
+    async fn wait_for(
+        &self,
+        is_changed: impl FnMut(&SharedTopology) -> bool,
+        pause: Duration,
+        deadline: Instant,
+    ) {
         let mut topology = self.topology.clone();
-        let changed = topology.wait_for(|view| {
-            view.partition(partition).is_some_and(|p| p.leader.is_some() && p.seen() != seen)
-        });
+        let changed = topology.wait_for(is_changed);
         let until = (Instant::now() + pause).min(deadline);
         // A closed topology means that the gateway stops; the pause still bounds the rate of attempts.
         let stopped = timeout_at(until, changed).await.is_ok_and(|changed| changed.is_err());

@@ -10,7 +10,7 @@ use evenkeel_protocol::internal::v1::{BrokerListRequest, Page, Routing};
 use evenkeel_protocol::{ClusterVersion, PartitionId};
 use tokio::time::Instant;
 
-use super::list::read_part;
+use super::list::{empty_range, read_served};
 use super::router::Router;
 use crate::refusals::Refusal;
 
@@ -20,15 +20,15 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The rules of the first partition that knows them. `None` if all have responded, and have lost them.
 pub(super) async fn read(router: &Router, deadline: Instant) -> Result<Option<Routing>, Refusal> {
     let view = router.topology.borrow().clone();
-    let led: Vec<PartitionId> =
-        view.partitions.iter().filter(|of| of.leader.is_some()).map(|of| of.id).collect();
-    let mut unheard = view.partitions.len().max(1);
+    let owners = view.owners();
+    let is_led = |id: &PartitionId| view.partition(*id).is_some_and(|of| of.leader.is_some());
+    let led: Vec<PartitionId> = owners.serving().filter(is_led).collect();
+    let mut unheard = owners.serving().count().max(1);
     drop(view);
     for PartitionId(partition_id) in led.into_iter().take_while(|_| Instant::now() < deadline) {
-        // No key sorts before this one, so the page is empty.
-        let before_key = vec![0].into();
-        let ask = BrokerListRequest { partition_id, before_key, limit: 1, ..BrokerListRequest::default() };
-        match read_part(router, ask, deadline.min(Instant::now() + ATTEMPT_TIMEOUT)).await.map(rules_in) {
+        let ask = BrokerListRequest { partition_id, ..empty_range() };
+        let served = read_served(router, ask, deadline.min(Instant::now() + ATTEMPT_TIMEOUT)).await;
+        match served.map(|served| rules_in(served?.0)) {
             Ok(Some(routing)) => return Ok(Some(routing)),
             Ok(None) => unheard -= 1,
             Err(error) => tracing::debug!(partition_id, "no rules of co-location: {error}"),
@@ -45,7 +45,7 @@ pub(super) async fn refresh(router: &Router, deadline: Instant) -> Result<(), Re
     Ok(())
 }
 
-/// A partition that has begun again cannot know that there are no rules.
+/// A partition that has begun again cannot know that there are no rules. A child is told so by its parent.
 fn rules_in(page: Page) -> Option<Routing> {
     page.routing.or_else(|| (page.position < Some(Refounding::INDEX_STEP)).then(Routing::default))
 }

@@ -23,13 +23,16 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Extensions, Request, Response, Status, Streaming};
 
 use super::attempt::batch_response;
-use super::cluster_identity::{self, check_cluster, set_revision};
+use super::cluster_identity::{self, set_revision};
 use super::fences::FenceChecker;
 use super::old_backups::OldBackups;
 use super::router::{Router, less_margin};
 use super::streamed_writes::StreamedWriteResults;
 use super::writes::Write;
-use super::{batch_reads, fences, list, routing_source, watch, watch_delivery};
+use super::{
+    batch_reads, batch_routes, divided_touches, fences, list, routing_source, watch, watch_delivery,
+    watch_request,
+};
 use crate::access;
 use crate::admission::budget::{Budget, Permit};
 use crate::admission::limits::{SEVERAL_PARTITIONS, check_request_id};
@@ -133,21 +136,6 @@ impl RecordsService {
     /// The rights of a gRPC call's caller.
     pub(crate) fn rights<T>(&self, request: &Request<T>) -> Result<Rights, Status> {
         Ok(self.authentication.rights(request.extensions())?)
-    }
-
-    /// How many partitions the cluster has; 0 until a broker has reported.
-    pub(crate) fn partitions_known(&self) -> usize {
-        self.router.topology.borrow().partitions_count as usize
-    }
-
-    /// The key's partition, as far as this gateway knows.
-    pub(crate) fn partition_of(&self, key: &[u8]) -> u32 {
-        self.router.partition_of(key).0
-    }
-
-    /// The partition of all keys with this prefix, if this gateway knows that they have the same.
-    pub(crate) fn partition_of_prefix(&self, prefix: &[u8]) -> Option<u32> {
-        self.router.partition_of_prefix(prefix).map(|partition| partition.0)
     }
 
     /// Follows the cluster as this gateway sees it.
@@ -262,10 +250,14 @@ impl RecordsService {
     ) -> Result<WriteResponse, Refusal> {
         rights.check_batch(&request.operations)?;
         check_request_id(request.request_id.as_ref())?;
-        let (WriteRequest { operations, request_id, fence }, partitions) =
+        let (WriteRequest { operations, request_id, fence }, _) =
             self.router.partitions_count_for(request, deadline).await?;
-        let check = || self.limits.check_batch(&operations, self.router.partitioner(partitions));
-        let partition = match check() {
+        let is_divisible = divided_touches::is_divisible(&operations);
+        let check = |admits_parted| {
+            let (owners, rules) = (self.router.owners(), self.router.rules());
+            batch_routes::check(&self.limits, &owners, rules.declared(), &operations, admits_parted)
+        };
+        let partition = match check(false) {
             Err(Refusal::Invalid { reason: SEVERAL_PARTITIONS, .. }) => {
                 let _parked = self
                     .router
@@ -274,7 +266,8 @@ impl RecordsService {
                     .ok_or(Refusal::RoutingUnknown)?;
                 // Boxed because it is large and rarely needed.
                 Box::pin(routing_source::refresh(&self.router, deadline)).await?;
-                check()?
+                // With a request id, it may be the retry of a batch that was applied before a split.
+                check(request_id.is_some() || is_divisible)?
             }
             checked => checked?,
         };
@@ -290,8 +283,12 @@ impl RecordsService {
         };
         let increments = indexes(|operation| matches!(operation, Operation::Increment(_)));
         let mut gets = indexes(|operation| matches!(operation, Operation::Get(_)));
-        let (partition, mut applied) =
-            self.router.write(partition, Write { operations, request_id, fence, deadline }).await?;
+        let write = Write { operations, request_id, fence, deadline };
+        let (partition, mut applied) = if is_divisible {
+            Box::pin(divided_touches::write(&self.router, partition, write)).await?
+        } else {
+            self.router.write(partition, write).await?
+        };
         let (values, records) = (std::mem::take(&mut applied.values), std::mem::take(&mut applied.records));
         let (token, cluster) = (applied.token, self.router.cluster_uuid());
         let BatchResponse { partition_id, position, results, revision } =
@@ -394,10 +391,10 @@ impl RecordsService {
             {
                 self.limits.check_prefix(key, field)?;
             }
-            let (request, partitions) = self.router.partitions_count_for(request, deadline).await?;
+            let (request, _) = self.router.partitions_count_for(request, deadline).await?;
             let value_bytes_max = self.limits.value_bytes_max;
             let (page, is_extended) =
-                list::page(&self.router, &self.pages, request, partitions, value_bytes_max, deadline).await?;
+                list::page(&self.router, &self.pages, request, value_bytes_max, deadline).await?;
             if may_be_old_backup {
                 self.old_backups.note_page(is_extended);
             }
@@ -408,35 +405,42 @@ impl RecordsService {
         .map(|page| with_permit(page, permit))
     }
 
-    /// A watch within one co-located group follows only its partition, if it resumes there alone. Other clients may
-    /// wait for every partition, and other positions may precede deletes that made way for the rule.
+    /// Its headers tell a client which partitions to wait for.
     pub(crate) async fn watch(
-        &self,
-        rights: Rights,
-        mut request: Request<WatchRequest>,
-    ) -> Result<Response<WatchStream>, Status> {
-        let asked = request.get_mut();
-        let only = self.partition_of_prefix(&asked.prefix);
-        if let [after] = &asked.after[..]
-            && only == Some(after.partition_id)
-            && asked.partition_ids.is_empty()
-        {
-            asked.partition_ids = vec![after.partition_id];
-        }
-        let mut response = self.watch_as_asked(rights, request).await?;
-        if let Some(only) = only {
-            response.metadata_mut().insert(evenkeel_protocol::PARTITION_OF_PREFIX, only.into());
-        }
-        Ok(response)
-    }
-
-    pub(crate) async fn watch_as_asked(
         &self,
         rights: Rights,
         request: Request<WatchRequest>,
     ) -> Result<Response<WatchStream>, Status> {
+        let only = self.router.partition_of_prefix(&request.get_ref().prefix);
+        let (_, mut response) = self.watch_partitions(rights, request, false).await?;
+        if let Some(only) = only {
+            response.metadata_mut().insert(evenkeel_protocol::PARTITION_OF_PREFIX, only.0.into());
+        }
+        let owners = self.router.owners();
+        if owners.has_grown() {
+            let first_count = owners.first_count().into();
+            response.metadata_mut().insert(evenkeel_protocol::FIRST_PARTITIONS_COUNT, first_count);
+        }
+        Ok(response)
+    }
+
+    /// A watch, and the partitions that it begins with. With `narrows_new`, a new watch within one co-located group
+    /// follows only that group's partition.
+    pub(crate) async fn watch_partitions(
+        &self,
+        rights: Rights,
+        request: Request<WatchRequest>,
+        narrows_new: bool,
+    ) -> Result<(Vec<u32>, Response<WatchStream>), Status> {
         let (_, extensions, request) = request.into_parts();
-        self.deliver(&extensions, self.changes(rights, request, extensions.get().cloned())).await
+        let mut partitions = Vec::new();
+        let open = async {
+            let opened = self.changes(rights, request, narrows_new, extensions.get().cloned()).await?;
+            partitions = opened.0;
+            Ok(opened.1)
+        };
+        let response = self.deliver(&extensions, open).await?;
+        Ok((partitions, response))
     }
 
     /// Opens a stream, counted as a watch, and cuts off a client that does not read it.
@@ -455,13 +459,14 @@ impl RecordsService {
         Ok(with_permits(delivered, message).map(StreamExt::boxed))
     }
 
-    /// Checks a watch, and opens it.
+    /// Checks a watch, and opens it. Also returns the partitions that it begins with.
     pub(super) async fn changes(
         &self,
         mut rights: Rights,
         request: WatchRequest,
+        narrows_new: bool,
         connection: Option<Arc<Connection>>,
-    ) -> Result<Messages<WatchResponse>, Refusal> {
+    ) -> Result<(Vec<u32>, Messages<WatchResponse>), Refusal> {
         let is_of_key = !request.key.is_empty();
         let (watched, field) = if is_of_key { (&request.key, "key") } else { (&request.prefix, "prefix") };
         rights.check(Role::Read, watched)?;
@@ -472,25 +477,15 @@ impl RecordsService {
         // An HTTP/1 connection has only one watch at a time, so it shares its count with no other.
         let connection = connection.unwrap_or_else(|| Arc::new(Connection::new(None, None)));
         let permit = self.watchers.admit()?;
-        let (mut request, partitions) = self.router.partitions_count_for(request, deadline).await?;
-        let cluster = watch::cluster_of(&request)?;
-        if let Some(theirs) = cluster {
-            check_cluster(&self.router.topology, theirs, deadline).await?;
-        }
-        if is_of_key {
-            Box::pin(watch::narrow_to_key(&self.router, &mut request, deadline)).await?;
-        }
-        let starts = watch::starts(&request, partitions)?;
-        let permits = (permit, self.watchers.admit_partitions(starts.len())?);
-        let (router, stopping) = (Arc::clone(&self.router), self.stopping.clone());
-        let changes = watch::changes(&router, &watched, cluster, starts, &connection, stopping);
+        let checked = Box::pin(watch_request::check(&self.router, request, narrows_new, deadline)).await?;
+        let watch = watch::Watch::open(&self.router, connection, &watched, checked, &self.watchers)?;
+        let partitions = watch.partitions();
         // Released with the changes, even if the watcher was cut off and does not read even that.
-        let held = changes.map(move |item| {
-            let _ = &permits;
-            let changes = rights.recheck(&watched).and(item)?;
-            if is_of_key { watch::of_key(&router, &watched, changes) } else { Ok(changes) }
+        let held = watch.changes(self.stopping.clone()).map(move |item| {
+            let _ = &permit;
+            rights.recheck(&watched).and(item)
         });
-        Ok(held.boxed())
+        Ok((partitions, held.boxed()))
     }
 }
 

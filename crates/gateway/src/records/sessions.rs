@@ -15,6 +15,7 @@ use tonic::{Request, Response, Status};
 use super::router::Router;
 use super::service::RecordsService;
 use super::writes::Write;
+use crate::admission::limits::SEVERAL_PARTITIONS;
 use crate::refusals::Refusal;
 use crate::rights::Rights;
 
@@ -69,8 +70,8 @@ impl RecordsService {
                 );
                 return Err(Refusal::invalid("TOO_MANY_OPERATIONS", "records", problem));
             }
-            let (request, partitions) = self.router.partitions_count_for(request, deadline).await?;
-            let partition_of = self.router.partitioner(partitions);
+            let (request, _) = self.router.partitions_count_for(request, deadline).await?;
+            let partition_of = self.router.partitioner(self.router.owners());
             let mut by_partition = BTreeMap::<PartitionId, Vec<Indexed>>::new();
             for (index, held) in (0..).zip(request.records) {
                 let (partition, operation) = (partition_of(&held.key), action.on(held));
@@ -105,7 +106,9 @@ impl Sender<'_> {
         if batch.len() > 1 {
             let operations = batch.iter().map(|(_, operation)| operation.clone()).collect();
             match self.write(partition, operations).await {
-                Err(refusal) if refusal.is_lost_revision() || refusal == Refusal::Misrouted => {}
+                Err(refusal) if refusal.is_lost_revision() => {}
+                // A split or a rule has just parted them. The next request groups them anew.
+                Err(Refusal::Invalid { reason: SEVERAL_PARTITIONS, .. }) => {}
                 written => return written.map(|()| Vec::new()),
             }
         }
@@ -120,6 +123,7 @@ impl Sender<'_> {
         partition: PartitionId,
         (index, operation): &Indexed,
     ) -> Result<Option<u32>, Refusal> {
+        let partition = operation.key().map_or(partition, |key| self.router.partition_of(key));
         match self.write(partition, vec![operation.clone()]).await {
             Err(refusal) if refusal.is_lost_revision() => Ok(Some(*index)),
             written => written.map(|()| None),

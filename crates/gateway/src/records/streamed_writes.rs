@@ -20,7 +20,7 @@ use evenkeel_protocol::internal::v1::outcome;
 use evenkeel_protocol::v1::{
     BatchResponse, RequestId, StreamedResult, StreamedResults, StreamedWrite, StreamedWrites, streamed_result,
 };
-use evenkeel_protocol::{NodeId, PartitionId, v3};
+use evenkeel_protocol::{NodeId, PartitionId, partition_under, v3};
 use evenkeel_server::traces::{Kind, Span, begin};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -31,11 +31,12 @@ use tokio::time::{Instant, Sleep};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::{Code, Status};
 
-use super::attempt::{Attempt, Attempted, batch_response};
+use super::attempt::{Attempt, Attempted, applied, batch_response};
+use super::batch_routes;
 use super::replay::{Replay, RetryReason};
 use super::router::{KnownRules, RESPONSE_GRACE, RESPONSE_USUAL_MAX, Router, less_margin};
 use super::stream_load::StreamLoad;
-use super::writes::{EncodedCommand, Source, Write};
+use super::writes::{Delivery, EncodedCommand, Source, Write};
 use crate::admission::budget::Permit;
 use crate::admission::limits::{SEVERAL_PARTITIONS, check_request_id};
 use crate::links::tagged_stream::Wait;
@@ -75,12 +76,6 @@ struct Sent {
     at: Instant,
     deadline: Instant,
     span: Span,
-}
-
-impl Sent {
-    fn in_doubt(&self) -> Refusal {
-        Refusal::OutcomeUnknown { partition: self.partition, id: self.id, id_given: self.id_given }
-    }
 }
 
 type Outcome = Result<outcome::Outcome, Refusal>;
@@ -183,9 +178,26 @@ where
             return false;
         }
         let first = next.operations.first().cloned().map(v3::BatchOperation::from);
-        let partition =
-            self.limits.check_batch(first.as_slice(), self.router.partitioner(topology.partitions_count));
-        partition.is_ok_and(|id| topology.partition(id).is_none_or(|view| view.leader.is_none()))
+        let partition = self.limits.check_batch(first.as_slice(), self.router.partitioner(topology.owners()));
+        partition.is_ok_and(|id| {
+            topology.partition(id).is_none_or(|view| view.leader.is_none())
+                || self.is_sealed(topology, id, first.as_slice())
+        })
+    }
+
+    /// Whether a batch would wait for its partition's child, as others wait for a leader.
+    fn is_sealed(
+        &self,
+        topology: &Topology,
+        partition: PartitionId,
+        operations: &[v3::BatchOperation],
+    ) -> bool {
+        let split = topology.partition(partition).and_then(|view| view.split.as_ref());
+        let moves = |key: &[u8]| {
+            partition_under(self.router.rules().declared(), key, topology.partitions_count) != partition
+        };
+        split.is_some_and(|split| split.is_sealed())
+            && operations.iter().filter_map(v3::BatchOperation::key).any(|key| moves(key))
     }
 
     /// The deadline of a write that starts `now`. The client's timeout counts from when the write was read.
@@ -255,16 +267,7 @@ where
         check_request_id(write.request_id.as_ref())?;
         let operations: Vec<_> = std::mem::take(&mut write.operations).into_iter().map(Into::into).collect();
         self.rights.check_batch(&operations)?;
-        let check =
-            || self.limits.check_batch(&operations, self.router.partitioner(topology.partitions_count));
-        let partition = match check() {
-            Err(Refusal::Invalid { reason: SEVERAL_PARTITIONS, .. }) => match self.router.rules() {
-                KnownRules::Unknown => return Err(Refusal::RoutingUnknown),
-                // They may have arrived since the first check.
-                KnownRules::NoneDeclared | KnownRules::Declared(_) => check()?,
-            },
-            checked => checked?,
-        };
+        let partition = self.check(&operations, topology, write.request_id.is_some())?;
         let (leader, seen) = topology
             .partition(partition)
             .map_or((None, (None, None)), |view| (Replay::default().target(view), view.seen()));
@@ -273,10 +276,36 @@ where
         if leader.is_none() && (is_late || self.load.is_full_of_waiting()) {
             return Err(Refusal::Unavailable { partition, last: RetryReason::NoLeader.label() });
         }
+        if topology.grown.is_some()
+            && self.is_sealed(topology, partition, &operations)
+            && self.load.is_full_of_waiting()
+        {
+            return Err(Refusal::Unavailable { partition, last: RetryReason::Misrouted.label() });
+        }
         if is_late {
             return Err(Refusal::BrokerOverloaded { partition });
         }
         Ok(Route { operations, partition, leader, seen, deadline })
+    }
+
+    /// Checks a batch, and returns its partition. One that a split has parted may be a retry, if it `has_id`.
+    fn check(
+        &self,
+        operations: &[v3::BatchOperation],
+        topology: &Topology,
+        has_id: bool,
+    ) -> Result<PartitionId, Refusal> {
+        let checked = self.limits.check_batch(operations, self.router.partitioner(topology.owners()));
+        if !matches!(checked, Err(Refusal::Invalid { reason: SEVERAL_PARTITIONS, .. })) {
+            return checked;
+        }
+        match self.router.rules() {
+            KnownRules::Unknown => Err(Refusal::RoutingUnknown),
+            // They may have arrived since the first check.
+            rules => {
+                batch_routes::check(&self.limits, &topology.owners(), rules.declared(), operations, has_id)
+            }
+        }
     }
 
     /// Queues a write for its leader. An error means that nothing was sent.
@@ -330,17 +359,17 @@ where
     }
 
     /// Lets a write go on as a unary one does.
-    fn replay(&mut self, sent: Sent, first: Option<Attempted>) {
+    fn replay(&mut self, mut sent: Sent, first: Option<Attempted>) {
         if self.replays.is_empty() {
             self.replays_since = Instant::now();
         }
         self.load.begin_waiting(sent.command.bytes.len());
         let router = Arc::clone(&self.router);
         self.replays.push(Box::pin(async move {
-            let (doubt, deadline) = (sent.in_doubt(), sent.deadline);
-            let outcome = router
-                .send_until_known(sent.partition, &sent.command, doubt, deadline, Source::Stream, first)
-                .await;
+            let mut delivery = Delivery::new(sent.partition, &sent.command, sent.deadline, Source::Stream);
+            let outcome = router.send_to_owner(&mut delivery, sent.id, sent.id_given, first).await;
+            sent.partition = delivery.partition;
+            drop(delivery);
             (sent, outcome)
         }));
     }
@@ -416,7 +445,7 @@ where
         }
         let cluster = self.router.cluster_uuid();
         let written = outcome
-            .and_then(|outcome| self.router.applied(outcome))
+            .and_then(|outcome| applied(outcome, cluster))
             .and_then(|applied| batch_response(sent.partition, sent.operations, applied, cluster));
         self.push_result(sent.tag, now.saturating_duration_since(sent.at), written);
     }

@@ -1,92 +1,184 @@
-//! Checks a watch request, and merges one [`PartitionWatch`] per partition into a stream of changes.
+//! Merges one [`PartitionWatch`] per partition into a stream of changes, as [`WatchOrder`] decides.
 //!
 //! Nothing is buffered here: the client's connection polls this stream, which polls the brokers' streams, so
 //! a slow client holds the brokers back through flow control.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_protocol::v2::WatchResponse;
-use evenkeel_protocol::v3::WatchRequest;
-use evenkeel_protocol::{ClusterUuid, Cursor, PartitionId, SYSTEM_GROUP};
+use evenkeel_protocol::{ClusterUuid, PartitionId, SYSTEM_GROUP};
 use evenkeel_transport::Connection;
-use futures::stream::{self, Stream, StreamExt};
-use tokio::time::{Instant, timeout};
+use futures::stream::{self, BoxStream, SelectAll, Stream, StreamExt};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::partition_watch::{Changes, PartitionWatch};
-use super::router::{KnownRules, Router};
-use super::routing_source;
+use super::partition_watch::{Changes, PartitionWatch, Report};
+use super::router::Router;
+use super::watch_order::{FirstPosition, Scope, WatchOrder, has_begun, partition_among};
+use super::watch_request::{CheckedWatch, hash_of, wait_for_map};
+use crate::admission::budget::Permit;
+use crate::admission::watchers::Watchers;
 use crate::refusals::Refusal;
 
 /// A client that has received nothing about a partition for this long is sent its position again. Usually the
 /// leader does that, a little earlier.
 const SILENCE_MAX: Duration = Duration::from_millis(5_500);
 
-/// Changes of keys with this prefix, for a watcher on this connection, in all partitions that have a start,
-/// until `stopping`. `cluster` is the one that the starts belong to, if the client has named it.
-pub(crate) fn changes(
-    router: &Arc<Router>,
-    prefix: &[u8],
+/// One client's watch.
+pub(super) struct Watch {
+    router: Arc<Router>,
+    connection: Arc<Connection>,
+    /// The prefix or the key.
+    watched: Bytes,
+    /// Set for the watch of a key.
+    key_hash: Option<u64>,
     cluster: Option<ClusterUuid>,
-    starts: Starts,
-    connection: &Arc<Connection>,
-    stopping: CancellationToken,
-) -> impl Stream<Item = Result<Changes, Refusal>> + Send + use<> {
-    // A slice would keep the whole request in memory for as long as the watch is open.
-    let prefix = Bytes::copy_from_slice(prefix);
-    let watches = starts.into_iter().map(|(partition, after)| {
-        let watch = PartitionWatch::new(router, connection, partition, prefix.clone(), cluster, after);
-        // Boxed, or the future would have space for it twice.
-        let changes = stream::unfold(Some(Box::new(watch)), |watch| async {
-            let mut watch = watch?;
-            let item = watch.next().await;
-            let goes_on = item.is_ok();
-            Some((item, goes_on.then_some(watch)))
+    order: WatchOrder,
+    /// Covers the partitions of `order`.
+    permit: Permit,
+    followed: SelectAll<BoxStream<'static, Result<Report, Refusal>>>,
+    /// At most one message, an announcement for each child, and the end.
+    unsent: VecDeque<Result<Changes, Refusal>>,
+}
+
+impl Watch {
+    pub(super) fn open(
+        router: &Arc<Router>,
+        connection: Arc<Connection>,
+        watched: &[u8],
+        CheckedWatch { scope, starts, owners, cluster }: CheckedWatch,
+        watchers: &Watchers,
+    ) -> Result<Box<Self>, Refusal> {
+        let (mut order, effects) =
+            WatchOrder::begin(scope, &starts, &owners, |child| first_position(router, child))?;
+        if matches!(scope, Scope::Key(_)) {
+            let index = router.rules().declared().iter().position(|rule| rule.hashed_part(watched).is_some());
+            order.key_rule = index.map(|index| index as u32);
+        }
+        let permit = watchers.admit_partitions(order.partitions().len())?;
+        let mut watch = Box::new(Self {
+            router: Arc::clone(router),
+            connection,
+            // A slice would keep the whole request in memory for as long as the watch is open.
+            watched: Bytes::copy_from_slice(watched),
+            key_hash: if let Scope::Key(hash) = scope { Some(hash) } else { None },
+            cluster,
+            order,
+            permit,
+            followed: SelectAll::new(),
+            unsent: VecDeque::new(),
         });
-        Box::pin(with_progress_notifications(Box::pin(changes)))
-    });
-    let stopped = stream::once(async { Err(Refusal::Stopping) });
-    stream::select_all(watches).take_until(stopping.cancelled_owned()).chain(stopped)
+        watch.announce(effects.announce);
+        for (partition, after) in effects.start {
+            watch.follow(partition, after, owners.is_waiting(partition) && !after.is_some_and(has_begun));
+        }
+        Ok(watch)
+    }
+
+    /// The partitions that will send a first message.
+    pub(super) fn partitions(&self) -> Vec<u32> {
+        self.order.partitions().map(|partition| partition.0).collect()
+    }
+
+    /// The changes until an error, or until `stopping`.
+    pub(super) fn changes(
+        self: Box<Self>,
+        stopping: CancellationToken,
+    ) -> impl Stream<Item = Result<Changes, Refusal>> + Send {
+        let changes = stream::try_unfold(self, |mut watch| async move {
+            let next = watch.next().await;
+            next.map(|changes| Some((changes, watch)))
+        });
+        let stopped = stream::once(async { Err(Refusal::Stopping) });
+        changes.take_until(stopping.cancelled_owned()).chain(stopped)
+    }
+
+    async fn next(&mut self) -> Result<Changes, Refusal> {
+        loop {
+            if let Some(next) = self.unsent.pop_front() {
+                return next;
+            }
+            // An idle watch keeps no buffer.
+            self.unsent.shrink_to_fit();
+            let count = match self.followed.next().await.unwrap_or(Err(Refusal::Stopping))? {
+                Report::Changes(changes) => match self.advance(changes)? {
+                    Some(changes) => return Ok(changes),
+                    None => continue,
+                },
+                Report::Split(partition, state) => {
+                    self.order.learn(partition, &state)?;
+                    state.modulus() << u32::from(state.is_sealed())
+                }
+            };
+            // It has the children's first positions.
+            Box::pin(wait_for_map(&self.router, count)).await;
+        }
+    }
+
+    /// Returns the message, unless it is queued behind announcements.
+    fn advance(&mut self, (mut changes, permit): Changes) -> Result<Option<Changes>, Refusal> {
+        self.cluster = self.cluster.or_else(|| ClusterUuid::from_wire(&changes.cluster_uuid));
+        self.filter_by_key(&mut changes)?;
+        let effects = self.order.advance(&mut changes, |child| first_position(&self.router, child))?;
+        let mut message = Some((changes, permit));
+        if !effects.announce.is_empty() || effects.leaves_parent {
+            Watchers::resize_partitions(&mut self.permit, self.order.partitions().len())?;
+            self.announce(effects.announce);
+            self.unsent.extend(message.take_if(|_| !effects.is_first_message).map(Ok));
+        }
+        if effects.leaves_parent {
+            self.followed.clear();
+        }
+        for (child, after) in effects.start {
+            self.follow(child, after, false);
+        }
+        self.unsent.extend(effects.end.map(Err));
+        Ok(message)
+    }
+
+    /// Leaves out the changes of longer keys. Fails once a new rule of co-location has moved the key.
+    fn filter_by_key(&self, changes: &mut WatchResponse) -> Result<(), Refusal> {
+        let Some(followed) = self.key_hash else { return Ok(()) };
+        let count = self.router.topology.borrow().partitions_count;
+        let partition = partition_among(hash_of(&self.router, &self.watched), count);
+        if partition != partition_among(followed, count) {
+            return Err(Refusal::KeyElsewhere { partition });
+        }
+        changes.events.retain(|event| event.record.as_ref().is_some_and(|record| record.key == self.watched));
+        Ok(())
+    }
+
+    fn announce(&mut self, children: Vec<(PartitionId, u64)>) {
+        for (PartitionId(partition_id), position) in children {
+            let cluster_uuid = ClusterUuid::to_wire(self.cluster.or_else(|| self.router.cluster_uuid()));
+            let announcement = WatchResponse { partition_id, events: Vec::new(), position, cluster_uuid };
+            self.unsent.push_back(Ok((announcement, None)));
+        }
+    }
+
+    fn follow(&mut self, partition: PartitionId, after: Option<u64>, is_waiting: bool) {
+        let prefix = self.watched.clone();
+        let mut watch =
+            PartitionWatch::new(&self.router, &self.connection, partition, prefix, self.cluster, after);
+        watch.awaits_keys = is_waiting;
+        // Boxed, or the future would have space for it twice.
+        let reports = stream::try_unfold(Box::new(watch), |mut watch| async move {
+            let next = watch.next().await;
+            next.map(|report| Some((report, watch)))
+        });
+        self.followed.push(with_progress_notifications(Box::pin(reports)).boxed());
+    }
 }
 
-/// Turns the watch of a key into one of its prefix in its partition. [`of_key`] filters the changes.
-pub(super) async fn narrow_to_key(
-    router: &Router,
-    request: &mut WatchRequest,
-    deadline: Instant,
-) -> Result<(), Refusal> {
-    if !request.prefix.is_empty() || !request.partition_ids.is_empty() {
-        let problem = "a watch of one key takes no prefix and no partitions; give one or the other";
-        return Err(Refusal::invalid("BAD_WATCH", "key", problem));
-    }
-    if matches!(router.rules(), KnownRules::Unknown) {
-        routing_source::refresh(router, deadline).await?;
-    }
-    let partition = router.partition_of(&request.key);
-    let resumes = !request.after.is_empty();
-    request.after.retain(|after| after.partition_id == partition.0);
-    if resumes && request.after.is_empty() {
-        return Err(Refusal::KeyElsewhere { partition });
-    }
-    (request.prefix, request.partition_ids) = (request.key.clone(), vec![partition.0]);
-    Ok(())
-}
-
-/// Leaves out the changes of longer keys. Fails once a new rule of co-location has moved the key.
-pub(super) fn of_key(
-    router: &Router,
-    key: &[u8],
-    (mut changes, permit): Changes,
-) -> Result<Changes, Refusal> {
-    let partition = router.partition_of(key);
-    if partition.0 != changes.partition_id {
-        return Err(Refusal::KeyElsewhere { partition });
-    }
-    changes.events.retain(|event| event.record.as_ref().is_some_and(|record| record.key == key));
-    Ok((changes, permit))
+/// Fails while this gateway's map lacks the child. The client then resumes, here or elsewhere.
+fn first_position(router: &Router, child: PartitionId) -> Result<FirstPosition, Refusal> {
+    let view = router.topology.borrow();
+    let began =
+        view.map.as_ref().and_then(|map| map.group(child)?.refounding.as_ref()).ok_or(Refusal::NoTopology)?;
+    Ok(FirstPosition { position: began.first_index(), is_loss: began.is_loss() })
 }
 
 /// Yields for each message of a watch of the system group, until that fails.
@@ -99,15 +191,15 @@ pub(crate) fn system_changes(router: &Arc<Router>, prefix: Bytes) -> impl Stream
 /// Repeats a partition's last position while its next change waits for memory or for a leader. Clients then
 /// know that the watch is alive, and those that do not read are detected.
 fn with_progress_notifications(
-    changes: impl Stream<Item = Result<Changes, Refusal>> + Send + Unpin,
-) -> impl Stream<Item = Result<Changes, Refusal>> + Send {
+    changes: impl Stream<Item = Result<Report, Refusal>> + Send + Unpin,
+) -> impl Stream<Item = Result<Report, Refusal>> + Send {
     stream::unfold((changes, None), |(mut changes, mut position)| async move {
         loop {
             // The pending change keeps its place in the queue for memory.
             match timeout(SILENCE_MAX, changes.next()).await {
                 Ok(next) => {
                     let next = next?;
-                    if let Ok((response, _)) = &next {
+                    if let Ok(Report::Changes((response, _))) = &next {
                         position = Some(WatchResponse {
                             events: Vec::new(),
                             cluster_uuid: response.cluster_uuid.clone(),
@@ -118,7 +210,7 @@ fn with_progress_notifications(
                 }
                 Err(_) => {
                     if let Some(again) = position.clone() {
-                        return Some((Ok((again, None)), (changes, position)));
+                        return Some((Ok(Report::Changes((again, None))), (changes, position)));
                     }
                 }
             }
@@ -126,76 +218,19 @@ fn with_progress_notifications(
     })
 }
 
-/// The partitions of a watch, and the position after which each begins.
-type Starts = BTreeMap<PartitionId, Option<u64>>;
-
-/// The cluster that a request's positions belong to, if it names one.
-pub(crate) fn cluster_of(request: &WatchRequest) -> Result<Option<ClusterUuid>, Refusal> {
-    match ClusterUuid::from_wire(&request.cluster_uuid) {
-        None if !request.cluster_uuid.is_empty() => {
-            let problem = "cluster_uuid is not a UUID; pass the one that a list or watch returned, or none";
-            Err(Refusal::invalid("BAD_AFTER", "cluster_uuid", problem))
-        }
-        cluster => Ok(cluster),
-    }
-}
-
-/// Which partitions to watch, and after which position.
-pub(crate) fn starts(request: &WatchRequest, partitions_count: u32) -> Result<Starts, Refusal> {
-    let asked: BTreeSet<u32> = if request.partition_ids.is_empty() {
-        (1..=partitions_count).collect()
-    } else {
-        request.partition_ids.iter().copied().collect()
-    };
-    let named = asked.iter().copied().chain(request.after.iter().map(|after| after.partition_id));
-    for partition in named {
-        if partition == 0 || partition > partitions_count {
-            return Err(Refusal::UnknownPartition { partition, partitions_count });
-        }
-    }
-    let mut starts: Starts = asked.into_iter().map(|partition| (PartitionId(partition), None)).collect();
-    for (index, after) in request.after.iter().enumerate() {
-        if after.position == Cursor::NOT_BEGUN {
-            return Err(Refusal::NotBegun { partition: PartitionId(after.partition_id) });
-        }
-        let problem = match starts.get_mut(&PartitionId(after.partition_id)) {
-            Some(start @ None) => {
-                *start = Some(after.position);
-                continue;
-            }
-            Some(Some(_)) => "is named twice in after; give one position",
-            None => "is named in after but not in partition_ids; add it there",
-        };
-        let problem = format!("partition {} {problem}", after.partition_id);
-        return Err(Refusal::invalid("BAD_AFTER", format!("after[{index}]"), problem));
-    }
-    Ok(starts)
-}
-
 #[cfg(test)]
 mod tests {
-    use evenkeel_protocol::v1::PartitionPosition;
     use evenkeel_protocol::v2::WatchEvent;
+    use evenkeel_protocol::v3::WatchRequest;
     use evenkeel_server::http::{LargeMessage, MemoryPermit, with_permits};
     use prost::Message;
     use tokio::sync::watch as published;
+    use tokio::time::Instant;
     use tonic::{Response, Status};
 
     use super::*;
     use crate::records::reads::tests::{contacts, led_by};
     use crate::records::watch_delivery::deliver;
-
-    fn request(partition_ids: &[u32], after: &[(u32, u64)]) -> WatchRequest {
-        WatchRequest {
-            prefix: Bytes::new(),
-            partition_ids: partition_ids.to_vec(),
-            after: after
-                .iter()
-                .map(|&(partition_id, position)| PartitionPosition { partition_id, position })
-                .collect(),
-            ..Default::default()
-        }
-    }
 
     fn connection() -> Arc<Connection> {
         Arc::new(Connection::new(None, None))
@@ -205,24 +240,31 @@ mod tests {
     async fn an_open_watch_does_not_keep_the_request_that_it_came_in() {
         let (_publish, topology) = published::channel(led_by(0));
         let router = Router::unreachable(&contacts(), topology);
-        let came = Bytes::from(WatchRequest { prefix: "a".into(), ..request(&[1], &[]) }.encode_to_vec());
+        let came =
+            Bytes::from(WatchRequest { prefix: "a".into(), ..WatchRequest::default() }.encode_to_vec());
         let request = WatchRequest::decode(came.clone()).unwrap();
-        let starts = starts(&request, 1).unwrap();
-        let _open = changes(&router, &request.prefix, None, starts, &connection(), CancellationToken::new());
+        let starts = [(PartitionId(1), None)].into();
+        let checked = CheckedWatch { scope: Scope::All, starts, owners: router.owners(), cluster: None };
+        let _open =
+            Watch::open(&router, connection(), &request.prefix, checked, &Watchers::new(1, 1)).unwrap();
         drop(request);
         assert!(came.is_unique());
     }
 
     /// A large change with this permit, followed by another that waits for memory forever.
-    fn one_large_change(permit: MemoryPermit) -> impl Stream<Item = Result<Changes, Refusal>> + Send + Unpin {
+    fn one_large_change(permit: MemoryPermit) -> impl Stream<Item = Result<Changes, Refusal>> + Send {
         let events = vec![WatchEvent::default()];
         let change = WatchResponse { partition_id: 1, events, position: 7, ..Default::default() };
-        stream::iter([Ok((change, Some(permit)))]).chain(stream::pending())
+        let reports = stream::iter([Ok(Report::Changes((change, Some(permit))))]).chain(stream::pending());
+        with_progress_notifications(reports).map(|report| match report? {
+            Report::Changes(changes) => Ok(changes),
+            Report::Split(..) => panic!("no state was sent"),
+        })
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_waiting_watch_repeats_its_position() {
-        let changes = with_progress_notifications(one_large_change(Arc::new(())));
+        let changes = one_large_change(Arc::new(()));
         let begun = Instant::now();
         let response: Vec<_> = changes.take(3).map(|response| response.unwrap().0).collect().await;
         assert_eq!(response.iter().map(|response| response.events.len()).collect::<Vec<_>>(), [1, 0, 0]);
@@ -239,7 +281,7 @@ mod tests {
         let permit = Arc::new(());
         let held = Arc::downgrade(&permit);
         let message = LargeMessage::default();
-        let changes = Box::pin(with_progress_notifications(one_large_change(permit)));
+        let changes = Box::pin(one_large_change(permit));
         let delivered = deliver(changes, message.unsent(), TIMEOUT).map(|item| item.map_err(Status::from));
         let mut response = with_permits(Response::new(Box::pin(delivered)), message);
         // The connection now has the change to send, and sends nothing of it.
@@ -247,19 +289,5 @@ mod tests {
         assert_eq!(held.strong_count(), 1);
         tokio::time::sleep(2 * SILENCE_MAX + 3 * TIMEOUT).await;
         assert_eq!(held.strong_count(), 0);
-    }
-
-    #[test]
-    fn a_watch_covers_what_was_asked_for_and_refuses_contradictions() {
-        let all = starts(&request(&[], &[(2, 7)]), 3).unwrap();
-        let expected = [(PartitionId(1), None), (PartitionId(2), Some(7)), (PartitionId(3), None)];
-        assert_eq!(all.into_iter().collect::<Vec<_>>(), expected);
-        assert!(matches!(
-            starts(&request(&[4], &[]), 3),
-            Err(Refusal::UnknownPartition { partition: 4, partitions_count: 3 })
-        ));
-        for bad in [request(&[1], &[(2, 7)]), request(&[], &[(1, 1), (1, 2)])] {
-            assert!(matches!(starts(&bad, 3), Err(Refusal::Invalid { reason: "BAD_AFTER", .. })));
-        }
     }
 }

@@ -1,27 +1,32 @@
 //! Sends a write to its partition's leader in one hop. If that fails the write is parked, and replayed with
 //! the same request id until its outcome is known or its deadline passes. Clients see no error while a leader
-//! changes.
+//! changes, or while a key changes its partition.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use evenkeel_cluster::Owners;
 use evenkeel_cluster::topology::SeenLeader;
-use evenkeel_protocol::internal::v1::{self as internal, Command, Misrouted, outcome};
+use evenkeel_protocol::internal::v1::{self as internal, Command, outcome};
 use evenkeel_protocol::v1::{Fence, RequestId};
 use evenkeel_protocol::v3::BatchOperation;
-use evenkeel_protocol::{NodeId, PartitionId, token_floor};
+use evenkeel_protocol::{NodeId, PartitionId, SYSTEM_GROUP, token_floor};
+use futures::{StreamExt, stream};
 use metrics::Gauge;
 use prost::Message;
 use tokio::time::Instant;
 
 use super::attempt::{Attempt, Attempted, applied};
+use super::batch_routes;
 use super::cluster_identity::settled_version;
 use super::conditions::Requirements;
 use super::replay::{Next, Replay, RetryReason};
-use super::router::{KnownRules, Router, is_bounded, sheds};
+use super::router::{Router, is_bounded, sheds};
 use crate::admission::budget::Permit;
 use crate::links::write_stream::Completion;
 use crate::metric_definitions;
+use crate::outcomes::PendingOutcome;
 use crate::refusals::Refusal;
 
 /// How long a write waits for a leader with free disk space.
@@ -64,6 +69,57 @@ impl Write {
 pub(crate) struct EncodedCommand {
     pub(crate) bytes: Bytes,
     pub(crate) requirements: Requirements,
+}
+
+/// A command on its way, over all of its attempts.
+pub(super) struct Delivery<'a> {
+    /// Where it was sent last.
+    pub(super) partition: PartitionId,
+    command: &'a EncodedCommand,
+    deadline: Instant,
+    source: Source,
+    replay: Replay,
+    /// Ends once the keys turn out to be changing their partition, which is no fault of a leader.
+    pending: Option<PendingOutcome<'a>>,
+    /// The owners by which `partition` was last checked.
+    routed_by: Option<Owners>,
+    /// By those owners the keys have parted, and `partition` is their common ancestor.
+    is_at_ancestor: bool,
+}
+
+impl<'a> Delivery<'a> {
+    pub(super) fn new(
+        partition: PartitionId,
+        command: &'a EncodedCommand,
+        deadline: Instant,
+        source: Source,
+    ) -> Self {
+        Self {
+            partition,
+            command,
+            deadline,
+            source,
+            replay: Replay::default(),
+            pending: None,
+            routed_by: None,
+            is_at_ancestor: false,
+        }
+    }
+
+    fn end_pending(&mut self, result: &Result<outcome::Outcome, Refusal>) {
+        if let Some(pending) = self.pending.take() {
+            pending.end(result);
+        }
+    }
+}
+
+/// What a command is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Addressee {
+    /// One partition, which may refuse it as [`Refusal::Misrouted`].
+    Partition,
+    /// Whichever partition serves its keys.
+    Owner,
 }
 
 /// Counts a request as parked while it exists.
@@ -123,16 +179,21 @@ impl Router {
         let command = write.into_command(id, trace);
         let result = match self.encoded(partition, command, Source::Call) {
             Ok(command) => {
-                let mut is_rerouted = false;
-                loop {
-                    let in_doubt = Refusal::OutcomeUnknown { partition, id, id_given: lane.is_none() };
-                    match self.send(partition, &command, in_doubt, deadline).await {
-                        Err(Refusal::Misrouted) if !is_rerouted => {
-                            (partition, is_rerouted) = (self.reroute(&command)?, true)
-                        }
-                        result => break result,
-                    }
-                }
+                let pending = self.outcomes.begin(partition, command.bytes.len());
+                let first = self.attempt_at_leader(&Replay::default(), partition, &command, deadline).await;
+                let outcome = if let Attempt::Known(outcome) = first.attempt {
+                    pending.end(&Ok(()));
+                    Ok(outcome)
+                } else {
+                    let mut delivery = Delivery::new(partition, &command, deadline, Source::Call);
+                    delivery.pending = Some(pending);
+                    // Boxed because it is large and rarely needed.
+                    let outcome =
+                        Box::pin(self.send_to_owner(&mut delivery, id, lane.is_none(), Some(first))).await;
+                    partition = delivery.partition;
+                    outcome
+                };
+                outcome.and_then(|outcome| applied(outcome, self.cluster_uuid()))
             }
             Err(full) => Err(full),
         };
@@ -144,35 +205,24 @@ impl Router {
         Ok((partition, result?))
     }
 
-    async fn send(
+    /// As [`Self::send_until_known`], for a write that follows its keys. A child has its parent's request ids, so the
+    /// write still applies at most once.
+    pub(super) async fn send_to_owner(
         &self,
-        partition: PartitionId,
-        command: &EncodedCommand,
-        in_doubt: Refusal,
-        deadline: Instant,
-    ) -> Result<outcome::Applied, Refusal> {
-        let pending = self.outcomes.begin(partition, command.bytes.len());
-        let first = self.attempt_at_leader(&Replay::default(), partition, command, deadline).await;
-        let outcome = match first.attempt {
-            Attempt::Known(outcome) => Ok(outcome),
-            // Boxed because it is large and rarely needed.
-            _ => {
-                Box::pin(self.send_until_known(
-                    partition,
-                    command,
-                    in_doubt,
-                    deadline,
-                    Source::Call,
-                    Some(first),
-                ))
-                .await
-            }
-        };
-        pending.end(&outcome);
-        self.applied(outcome?)
+        delivery: &mut Delivery<'_>,
+        id: RequestId,
+        id_given: bool,
+        first: Option<Attempted>,
+    ) -> Result<outcome::Outcome, Refusal> {
+        let mut outcome = self.deliver(delivery, Addressee::Owner, first).await;
+        if outcome.is_err() && delivery.replay.outcome_unknown() {
+            outcome = Err(Refusal::OutcomeUnknown { partition: delivery.partition, id, id_given });
+        }
+        delivery.end_pending(&outcome);
+        outcome
     }
 
-    /// Sends a command that is safe to repeat.
+    /// Sends a command that is safe to repeat to one partition.
     pub(crate) async fn send_idempotent(
         &self,
         partition: PartitionId,
@@ -180,29 +230,53 @@ impl Router {
         deadline: Instant,
     ) -> Result<(), Refusal> {
         let command = self.encoded(partition, command, Source::Call)?;
-        self.send(partition, &command, Refusal::ReadTimedOut { partition }, deadline).await.map(drop)
-    }
-
-    /// What a known outcome means for the caller. Adopts the rules in it.
-    pub(super) fn applied(&self, outcome: outcome::Outcome) -> Result<outcome::Applied, Refusal> {
-        if let outcome::Outcome::Malformed(outcome::Malformed {
-            misrouted: Some(Misrouted { routing: Some(routing) }),
-            ..
-        }) = outcome
-        {
-            self.learn(*routing);
-            return Err(Refusal::Misrouted);
+        let mut delivery = Delivery::new(partition, &command, deadline, Source::Call);
+        let pending = self.outcomes.begin(partition, command.bytes.len());
+        let mut outcome = self.deliver(&mut delivery, Addressee::Partition, None).await;
+        if delivery.replay.outcome_unknown() && !matches!(outcome, Ok(_) | Err(Refusal::Misrouted)) {
+            outcome = Err(Refusal::ReadTimedOut { partition });
         }
-        applied(outcome, self.cluster_uuid())
+        pending.end(&outcome);
+        applied(outcome?, self.cluster_uuid()).map(drop)
     }
 
-    /// The partition of all keys of a command, by the rules that have just been learned.
-    fn reroute(&self, command: &EncodedCommand) -> Result<PartitionId, Refusal> {
-        let KnownRules::Declared(routing) = self.rules() else { return Err(Refusal::Misrouted) };
-        let partition_of = self.partitioner(routing.partitions_count);
-        let operations = Command::decode(command.bytes.clone()).unwrap_or_default().operations;
-        let mut partitions = operations.iter().filter_map(|operation| Some(partition_of(operation.key()?)));
-        partitions.next().filter(|first| partitions.all(|other| other == *first)).ok_or(Refusal::Misrouted)
+    /// Sends a command that is safe to repeat to the partitions of all keys, and returns those owners. Waiting children
+    /// inherit its effect. `deadline` is asked for each partition, and once for all waits for splits.
+    pub(super) async fn send_to_all(
+        &self,
+        command: &Command,
+        in_flight_max: usize,
+        deadline: impl Fn() -> Instant,
+    ) -> Result<Owners, Refusal> {
+        let (mut done, mut waits_until) = (BTreeSet::<(PartitionId, u32)>::new(), None);
+        loop {
+            let owners = self.owners();
+            if owners.count() == 0 {
+                return Err(Refusal::NoTopology);
+            }
+            let parts: Vec<_> = owners
+                .serving()
+                .map(|id| (id, owners.doublings(id)))
+                .filter(|part| !done.contains(part))
+                .collect();
+            let send = |part: (PartitionId, u32)| {
+                let command = Command { doublings: Some(part.1), ..command.clone() };
+                let sent = Box::pin(self.send_idempotent(part.0, command, deadline()));
+                async move { sent.await.map(|()| part) }
+            };
+            let mut results = stream::iter(parts).map(send).buffer_unordered(in_flight_max);
+            let mut is_complete = true;
+            while let Some(result) = results.next().await {
+                match result {
+                    Err(Refusal::Misrouted) => is_complete = false,
+                    part => _ = done.insert(part?),
+                }
+            }
+            if is_complete {
+                return Ok(owners);
+            }
+            self.after_misrouted(&owners, *waits_until.get_or_insert_with(&deadline)).await?;
+        }
     }
 
     /// Sends a command until its outcome is known, or until `deadline`. `first` is an attempt that has
@@ -215,15 +289,28 @@ impl Router {
         in_doubt: Refusal,
         deadline: Instant,
         source: Source,
+        first: Option<Attempted>,
+    ) -> Result<outcome::Outcome, Refusal> {
+        let mut delivery = Delivery::new(partition, command, deadline, source);
+        let outcome = self.deliver(&mut delivery, Addressee::Partition, first).await;
+        outcome.map_err(|refusal| if delivery.replay.outcome_unknown() { in_doubt } else { refusal })
+    }
+
+    /// After an error, the delivery says whether an attempt is in doubt.
+    async fn deliver(
+        &self,
+        delivery: &mut Delivery<'_>,
+        addressee: Addressee,
         mut first: Option<Attempted>,
     ) -> Result<outcome::Outcome, Refusal> {
-        let mut replay = Replay::default();
+        let Delivery { command, deadline, source, .. } = *delivery;
         let mut parked: Option<Parked<'_>> = None;
         let mut full_since = None;
         let refusal = loop {
+            let partition = delivery.partition;
             let attempted = match first.take() {
                 Some(first) => first,
-                None => self.attempt_at_leader(&replay, partition, command, deadline).await,
+                None => self.attempt_at_leader(&delivery.replay, partition, command, deadline).await,
             };
             let Attempted { target, seen, attempt } = attempted;
             let reason = match (target, attempt) {
@@ -237,10 +324,20 @@ impl Router {
                     }
                     RetryReason::DiskFull
                 }
+                (_, Attempt::Misrouted(misrouted)) => {
+                    if let Some(routing) = misrouted.routing {
+                        self.learn(*routing);
+                    }
+                    if addressee == Addressee::Partition {
+                        break Refusal::Misrouted;
+                    }
+                    RetryReason::Misrouted
+                }
                 (_, Attempt::Retry(reason)) => reason,
             };
-            let next = replay.after(reason, target, rand::random());
-            if sheds(reason, partition) && !replay.outcome_unknown() {
+            let next = delivery.replay.after(reason, target, rand::random());
+            let is_in_doubt = delivery.replay.outcome_unknown();
+            if sheds(reason, partition) && !is_in_doubt {
                 break Refusal::BrokerOverloaded { partition };
             }
             let unavailable = Refusal::Unavailable { partition, last: reason.label() };
@@ -249,19 +346,61 @@ impl Router {
             }
             metric_definitions::replays(reason.label()).increment(1);
             evenkeel_server::traces::event("replayed", reason.label());
+            let (follows_keys, is_misrouted) =
+                (addressee == Addressee::Owner, reason == RetryReason::Misrouted);
+            if follows_keys && self.reroute(delivery, is_misrouted)? {
+                continue;
+            }
             let Next::Wait(pause) = next else { continue };
             if parked.is_none() {
-                match self.park(partition, command, source, reason, replay.outcome_unknown()) {
-                    Ok(guard) => parked = Some(guard),
-                    Err(refusal) => break refusal,
-                }
+                parked = Some(self.park(partition, command, source, reason, is_in_doubt)?);
             }
-            self.wait_for_leader_change(partition, seen, pause, deadline).await;
+            match &delivery.routed_by {
+                Some(owners) if is_misrouted => self.wait_for_owners(owners, deadline).await,
+                _ => self.wait_for_leader_change(partition, seen, pause, deadline).await,
+            }
             if Instant::now() >= deadline {
                 break unavailable;
             }
+            if follows_keys {
+                self.reroute(delivery, false)?;
+            }
         };
-        Err(if replay.outcome_unknown() { in_doubt } else { refusal })
+        Err(refusal)
+    }
+
+    /// Routes a write again if its partition has just refused it, or if the owners have changed. Returns whether its
+    /// route is a new one. Fails if its keys have parted, once it is certain that it was not applied.
+    fn reroute(&self, delivery: &mut Delivery<'_>, is_misrouted: bool) -> Result<bool, Refusal> {
+        let owners = self.owners();
+        let may_have_moved = owners.has_grown() && delivery.routed_by.as_ref() != Some(&owners);
+        if delivery.partition == SYSTEM_GROUP || !(is_misrouted || may_have_moved) {
+            return Ok(false);
+        }
+        let operations = Command::decode(delivery.command.bytes.clone()).unwrap_or_default().operations;
+        let (rules, before) = (self.rules(), (delivery.partition, delivery.is_at_ancestor));
+        let keys = operations.iter().filter_map(BatchOperation::key);
+        let route = match batch_routes::owner(&owners, rules.declared(), keys) {
+            Ok(owner) => (owner, false),
+            Err(parted) => {
+                let ancestor = batch_routes::common_ancestor(&owners, rules.declared(), &operations);
+                let route = ancestor.map_or(before, |ancestor| (ancestor, true));
+                // A partition checks the request id first. Only a refusal that was asked for after the split is final:
+                // an earlier one may be from a seal that was lifted again.
+                if is_misrouted && route == before {
+                    delivery.replay = Replay::default();
+                    return Err(parted);
+                }
+                route
+            }
+        };
+        (delivery.partition, delivery.is_at_ancestor) = route;
+        delivery.routed_by = Some(owners);
+        if is_misrouted || route != before {
+            delivery.replay.reroute();
+            delivery.end_pending(&Err(Refusal::Misrouted));
+        }
+        Ok(route != before)
     }
 
     /// Admits a write to those that wait for a leader. A write in doubt waits even beyond the limits, since
@@ -350,7 +489,7 @@ mod tests {
     use std::sync::Arc;
 
     use evenkeel_cluster::topology::{SharedTopology, Topology};
-    use evenkeel_protocol::{ClusterUuid, Position, Revision, SYSTEM_GROUP};
+    use evenkeel_protocol::{ClusterUuid, Position, Revision};
     use futures::FutureExt;
     use tokio::sync::watch;
 

@@ -149,7 +149,8 @@ mod tests {
         damaged.brokers[0].facts.state_damaged = true;
         let mut hanging = before.clone();
         hanging.brokers[0].facts.disk_hangs = true;
-        for after in [grown, switched, placed, damaged, hanging] {
+        let doubled = view(vec![partition(1, Some(0), 3, 0), partition(2, None, 0, 0)]);
+        for after in [doubled, grown, switched, placed, damaged, hanging] {
             assert_eq!(diff(&before, &after), [Event::Snapshot(to_v1(&after))]);
         }
     }

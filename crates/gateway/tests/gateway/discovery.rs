@@ -26,7 +26,7 @@ fn edit_map(harness: &Harness, edit: impl FnOnce(&mut ClusterMap)) {
     // Above the version under which the gateway stores the previous edit.
     map.head.version += 10_000;
     edit(&mut map);
-    harness.cluster.set_release(Release::Current(Some(map)));
+    harness.cluster.set_release(Release::Current(Some(Box::new(map))));
 }
 
 #[tokio::test(start_paused = true)]

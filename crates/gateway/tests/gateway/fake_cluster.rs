@@ -4,6 +4,8 @@
 mod fake_map;
 #[path = "fake_routing.rs"]
 mod fake_routing;
+#[path = "fake_split.rs"]
+mod fake_split;
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
@@ -70,6 +72,7 @@ struct Partition {
     markers: HashMap<u64, u64>,
     routing: Option<pb::Routing>,
     mishap: Option<Mishap>,
+    split: pb::SplitState,
 }
 
 struct Node {
@@ -119,6 +122,7 @@ struct State {
     /// Broker, partition and position.
     quarantined: Vec<(u64, u32, u64)>,
     cuts: Cuts,
+    are_statuses_frozen: bool,
 }
 
 /// How brokers take part in cuts.
@@ -199,6 +203,7 @@ impl FakeCluster {
             hashes: Default::default(),
             quarantined: Vec::new(),
             cuts: Cuts::default(),
+            are_statuses_frozen: false,
         };
         let mut cluster =
             Self { state: Arc::new(Mutex::new(state)), applied: watch::Sender::new(0), contacts: Vec::new() };
@@ -482,6 +487,9 @@ impl FakeCluster {
 
     fn publish(&self) {
         let state = self.state.lock();
+        if state.are_statuses_frozen {
+            return;
+        }
         for (node, entry) in (0..BROKERS).zip(&state.nodes) {
             let replicas = (0..).zip(&state.partitions).map(|(partition_id, partition)| pb::ReplicaStatus {
                 partition_id,
@@ -504,7 +512,7 @@ impl FakeCluster {
                 catching_up: partition.catching_up && partition.leader == Some(node),
                 ..pb::ReplicaStatus::default()
             });
-            entry.status.send_replace(state.with_map(pb::BrokerStatus {
+            entry.status.send_replace(state.with_splits(state.with_map(pb::BrokerStatus {
                 node_id: node,
                 cluster_id: "fake".into(),
                 host: "127.0.0.1".into(),
@@ -519,7 +527,7 @@ impl FakeCluster {
                 drained: entry.drained,
                 draining: entry.stopping,
                 ..pb::BrokerStatus::default()
-            }));
+            })));
         }
     }
 
@@ -545,8 +553,12 @@ impl FakeCluster {
                     0 => *state.looked_up.entry(request.key.clone()).or_default() += 1,
                     _ => state.gets[node as usize] += 1,
                 }
-                let record = state.partitions[request.partition_id as usize].records.get(&request.key);
-                pb::broker_get_response::Result::Found(pb::Found { record: record.cloned(), lock_token: 0 })
+                let partition = &state.partitions[request.partition_id as usize];
+                let found = pb::Found { record: partition.records.get(&request.key).cloned(), lock_token: 0 };
+                match partition.refuses_key(request.partition_id, &request.key) {
+                    Some(refused) => pb::broker_get_response::Result::Refused(refused),
+                    None => pb::broker_get_response::Result::Found(found),
+                }
             }
         };
         pb::BrokerGetResponse { result: Some(result) }
@@ -558,9 +570,12 @@ impl FakeCluster {
         if command.verify_marker != 0 {
             return Some(self.write_marker(write.partition_id, command.verify_marker));
         }
-        // Rules are safe to repeat.
+        // Rules and raises are safe to repeat.
         let once = || v1::RequestId { client_id: rand::random(), sequence: 1 };
-        let id = command.request_id.or_else(|| command.routing.as_ref().map(|_| once())).unwrap();
+        let id = command
+            .request_id
+            .or_else(|| (command.routing.is_some() || command.operations.is_empty()).then(once))
+            .unwrap();
         let manner = {
             let mut state = self.state.lock();
             state.received.push((node, id));
@@ -607,13 +622,11 @@ impl FakeCluster {
                 Some((sequence, _)) if *sequence > id.sequence => {
                     outcome::Outcome::Superseded(outcome::Superseded { last_sequence: *sequence })
                 }
-                _ => {
-                    let refusal = partition.route(write.partition_id, &command);
-                    let outcome =
-                        refusal.unwrap_or_else(|| apply(partition, write.partition_id, &command.operations));
+                _ => partition.route(write.partition_id, &command).unwrap_or_else(|| {
+                    let outcome = apply(partition, write.partition_id, &command.operations);
                     partition.sessions.insert(id.client_id, (id.sequence, outcome.clone()));
                     outcome
-                }
+                }),
             }
         };
         self.applied.send_modify(|count| *count += 1);
@@ -651,6 +664,7 @@ fn target(operation: &v3::BatchOperation) -> (&Bytes, Option<&v1::Precondition>)
     match operation.operation.as_ref().unwrap() {
         batch_operation::Operation::Put(put) => (&put.key, put.precondition.as_ref()),
         batch_operation::Operation::Delete(delete) => (&delete.key, delete.precondition.as_ref()),
+        batch_operation::Operation::Touch(touch) => (&touch.key, touch.precondition.as_ref()),
         other => panic!("{other:?} is not modelled"),
     }
 }
@@ -704,6 +718,10 @@ fn apply(partition: &mut Partition, id: u32, operations: &[v3::BatchOperation]) 
                 let kind = watch_event::Kind::Put.into();
                 partition.events.push(v2::WatchEvent { kind, record: Some(record.clone()), expired: false });
                 partition.records.insert(put.key, record);
+            }
+            batch_operation::Operation::Touch(touch) => {
+                let version = partition.records.get(&touch.key).map_or(0, |record| record.version);
+                results.push(v1::BatchResult { version, existed: version > 0 });
             }
             batch_operation::Operation::Delete(delete) => {
                 let removed = partition.records.remove(&delete.key);
@@ -812,19 +830,31 @@ impl Broker for FakeBroker {
             return Ok(Response::new(pb::BrokerListResponse { result }));
         }
         let mut state = self.cluster.state.lock();
-        let Partition { records, routing, position, .. } = &state.partitions[request.partition_id as usize];
+        let (id, partition) = (request.partition_id, &state.partitions[request.partition_id as usize]);
+        let refused = match &request.keys[..] {
+            [] => partition.refuses_range(request.doublings),
+            keys => keys.iter().find_map(|key| partition.refuses_key(id, key)),
+        };
+        if let Some(refused) = refused {
+            let result = Some(pb::broker_list_response::Result::Refused(refused));
+            return Ok(Response::new(pb::BrokerListResponse { result }));
+        }
+        let Partition { records, routing, position, .. } = partition;
         let mut rest = records
             .range::<Bytes, _>((Bound::Excluded(&request.after_key), Bound::Unbounded))
             .take_while(|(key, _)| request.before_key.is_empty() || **key < request.before_key)
-            .filter(|(key, _)| key.starts_with(&request.prefix))
+            .filter(|(key, _)| request.keys.is_empty() && key.starts_with(&request.prefix))
+            .filter(|(key, _)| !partition.hides(id, key))
             .map(|(_, record)| record.clone());
-        let page: Vec<v2::Record> = rest.by_ref().take(request.limit as usize).collect();
+        let mut page: Vec<v2::Record> = rest.by_ref().take(request.limit as usize).collect();
+        page.extend(request.keys.iter().filter_map(|key| records.get(key).cloned()));
         let page = pb::Page {
             records: page,
             more: rest.next().is_some(),
             routing: routing.clone(),
             // Otherwise left out, as by release 0.1.0.
-            position: Some(*position).filter(|position| *position >= Refounding::INDEX_STEP),
+            position: Some(*position)
+                .filter(|position| state.cluster_version >= 5 || *position >= Refounding::INDEX_STEP),
             ..Default::default()
         };
         state.listed += page.records.len() as u64;
@@ -849,6 +879,7 @@ impl Broker for FakeBroker {
             let mut applied = cluster.applied.subscribe();
             let mut after = request.after_position;
             let mut first = true;
+            let mut reported_split = pb::SplitState::default();
             loop {
                 applied.borrow_and_update();
                 let mut next_bytes = 0;
@@ -892,7 +923,14 @@ impl Broker for FakeBroker {
                     }
                     _ => (false, true),
                 };
-                if !nothing || first {
+                let split = cluster.state.lock().partitions[request.partition_id as usize].split.clone();
+                let has_split = !last && split != reported_split;
+                if has_split {
+                    reported_split.clone_from(&split);
+                    let result = Some(pb::broker_watch_response::Result::Split(split));
+                    let _ = sender.send(Ok(pb::BrokerWatchResponse { result, next_bytes: 0 })).await;
+                }
+                if !nothing || first || has_split {
                     first = false;
                     let message = pb::BrokerWatchResponse { result: Some(result), next_bytes };
                     if sender.send(Ok(message)).await.is_err() || last {

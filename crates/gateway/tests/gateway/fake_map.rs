@@ -24,7 +24,7 @@ pub enum Release {
     /// They have leaders, but no UUID or cluster version yet.
     Starting,
     /// With the map that they have cached.
-    Current(Option<ClusterMap>),
+    Current(Option<Box<ClusterMap>>),
 }
 
 impl FakeCluster {
@@ -58,6 +58,7 @@ impl FakeCluster {
                 replication_factor: BROKERS as u32,
                 leader_zones: Vec::new(),
                 exporting: None,
+                growth: None,
             },
             brokers: (0..).zip(&self.contacts).map(broker).collect(),
             groups: self.state.lock().partitions.iter().map(group).collect(),
@@ -67,7 +68,7 @@ impl FakeCluster {
 
 impl State {
     fn map(&self) -> Option<&ClusterMap> {
-        if let Release::Current(map) = &self.release { map.as_ref() } else { None }
+        if let Release::Current(map) = &self.release { map.as_deref() } else { None }
     }
 
     /// Adds what release 0.3.0 reports.
@@ -100,7 +101,7 @@ impl Membership for FakeBroker {
         let release = self.cluster.state.lock().release.clone();
         let map = match release {
             Release::First => return Err(Status::unimplemented("")),
-            Release::Current(Some(map)) => Some(map).filter(|map| map.head.version > known_version),
+            Release::Current(Some(map)) => Some(*map).filter(|map| map.head.version > known_version),
             Release::HeldBack | Release::Starting | Release::Current(None) => {
                 or_seed.then(|| self.cluster.seed())
             }
@@ -116,7 +117,7 @@ impl Membership for FakeBroker {
         let version = {
             let mut state = self.cluster.state.lock();
             if state.map().is_none_or(|known| known.head.version < map.head.version) {
-                state.release = Release::Current(Some(map));
+                state.release = Release::Current(Some(Box::new(map)));
             }
             state.map().unwrap().head.version
         };

@@ -67,9 +67,12 @@ impl Partition {
                 self.routing = Some(new.clone());
             }
         }
-        let routing = self.routing.as_ref()?;
-        let misrouted =
-            command.operations.iter().find_map(|operation| routing.refuses(id, operation.key()?))?;
+        let misrouted = if command.doublings.is_some_and(|doublings| !self.split.serves(doublings)) {
+            pb::Misrouted { routing: None }
+        } else {
+            let mut keys = command.operations.iter().filter_map(|operation| operation.key());
+            keys.find_map(|key| self.split.refuses(id, self.routing.as_ref(), key))?
+        };
         Some(outcome::Outcome::Malformed(outcome::Malformed {
             misrouted: Some(misrouted),
             ..Default::default()

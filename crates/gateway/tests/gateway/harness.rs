@@ -54,6 +54,14 @@ impl Harness {
         Self::connect(cluster, Addresses { grpc, api, monitoring }, stop, running).await
     }
 
+    /// In front of a cluster that can be doubled: it is at version 0.5, and its brokers have a map.
+    pub async fn splittable(cluster: FakeCluster) -> Self {
+        cluster.set_cluster_version(5);
+        let harness = Self::in_front_of(cluster, |_| ()).await;
+        until("a map", async || harness.cluster.map().is_some()).await;
+        harness
+    }
+
     /// A gateway with its listeners and threads. It needs the real clock.
     pub async fn on_sockets(partitions: u32) -> Self {
         let cluster = FakeCluster::on(Network::Loopback, partitions).await;

@@ -121,7 +121,8 @@ impl Drop for Lock {
 }
 
 impl DataDirectory {
-    /// Creates or opens the directory for a node of a cluster with this many partitions.
+    /// Creates or opens the directory for a node of a cluster with this many partitions. Once it has had a
+    /// cluster map, that has the count, and any number is accepted.
     pub fn open(
         path: impl AsRef<Path>,
         cluster_id: &str,
@@ -190,7 +191,8 @@ impl DataDirectory {
         if identity.node_id != node_id {
             return Err(DataDirectoryError::OtherNode { path, found: identity.node_id, expected: node_id });
         }
-        if identity.partitions != partitions {
+        let had_map = || [MAP_FILE, INVENTORY_FILE].iter().any(|name| path.join(name).exists());
+        if identity.partitions != partitions && !had_map() {
             let found = identity.partitions;
             return Err(DataDirectoryError::OtherPartitions { path, found, expected: partitions });
         }

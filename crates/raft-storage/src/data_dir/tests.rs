@@ -73,6 +73,17 @@ fn foreign_directory_is_refused_and_unchanged() {
 }
 
 #[test]
+fn with_a_map_the_configured_count_does_not_matter() {
+    let dir = tempfile::tempdir().unwrap();
+    DataDirectory::open(dir.path(), "c", 1, 12)
+        .unwrap()
+        .write_file(MAP_FILE, &serde_json::json!({"format": 1}))
+        .unwrap();
+    drop(DataDirectory::open(dir.path(), "c", 1, 24).unwrap());
+    assert_eq!(DataDirectory::stored_cluster(dir.path()).unwrap(), Some(("c".to_owned(), 12)));
+}
+
+#[test]
 fn newer_format_is_refused_before_parsing() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join(IDENTITY_FILE), r#"{"format": 9, "novelty": []}"#).unwrap();

@@ -30,8 +30,10 @@ pub(crate) fn advance(
             known.remove(0);
         }
         // Ordered by when they last reported.
-        let position = before.map_or(0, |before| before.position).max(reported.position);
-        known.push(ExportedPosition { position, ..reported });
+        let before = before.unwrap_or_default();
+        let position = before.position.max(reported.position);
+        let parent_done = before.parent_done || reported.parent_done;
+        known.push(ExportedPosition { position, parent_done, ..reported });
     }
     Ok(())
 }
@@ -41,7 +43,17 @@ mod tests {
     use super::*;
 
     fn reported(exporter: &str, position: u64) -> ExportedPosition {
-        ExportedPosition { exporter: exporter.to_owned(), position }
+        ExportedPosition { exporter: exporter.to_owned(), position, parent_done: false }
+    }
+
+    #[test]
+    fn reports_of_parent_and_child_merge() {
+        let done = |position| ExportedPosition { parent_done: true, ..reported("a", position) };
+        for reports in [[done(0), reported("a", 5)], [reported("a", 5), done(0)]] {
+            let mut known = Vec::new();
+            advance(&mut known, reports.into()).unwrap();
+            assert_eq!(known, [done(5)]);
+        }
     }
 
     #[test]

@@ -67,6 +67,11 @@ impl Fences {
         debug_assert!(before < Some(token), "a fence went back");
     }
 
+    /// What the current batch has raised.
+    pub(super) fn raised(&self) -> impl Iterator<Item = io::Result<Fence>> {
+        self.raised.0.iter().filter_map(|(key, token)| Some(of_row(key, token.as_ref()?)))
+    }
+
     /// Ends a batch. Its rows are committed before the next one reads anything.
     pub(super) fn write_rows(&mut self, write: &mut Rows) {
         write.0.append(&mut self.raised.0);

@@ -293,6 +293,12 @@ pub(crate) struct PartitionRow {
     /// Whether there is a row `o`, which is separate because it is large and rarely changes.
     #[prost(bool, tag = "15")]
     pub has_routing: bool,
+    /// Absent until it takes part in a split, which needs cluster version 0.5.
+    #[prost(message, optional, tag = "16")]
+    pub split: Option<internal::SplitState>,
+    /// Only a warning depends on it, so replicas may differ: releases before 0.5.0 drop it.
+    #[prost(message, optional, tag = "17")]
+    pub torn_batch: Option<internal::TornBatch>,
 }
 
 impl PartitionRow {
@@ -323,6 +329,26 @@ impl PartitionRow {
         let stored = get(&Scope { partition, generation: self.generation }.prefix(Kind::Routing))?;
         let routing = stored.and_then(|stored| internal::Routing::decode(&*stored).ok());
         routing.map(Some).ok_or_else(|| damaged("the rules of co-location cannot be decoded"))
+    }
+
+    /// Tells the records of this row's view that the other of a pair serves.
+    pub(crate) fn hidden_keys(
+        &self,
+        partition: GroupId,
+        view: &dyn StateView,
+    ) -> io::Result<impl Fn(&[u8]) -> bool> {
+        let split = self.split.as_ref().filter(|split| !split.is_settled());
+        let routing = if split.is_some() { self.routing(partition, |key| view.get(key))? } else { None };
+        Ok(move |key: &[u8]| split.is_some_and(|split| split.hides(partition, routing.as_ref(), key)))
+    }
+
+    /// How many records it serves.
+    pub(crate) fn records_shown(&self) -> u64 {
+        match &self.split {
+            Some(split) if split.is_waiting() => 0,
+            Some(split) => self.records_count.saturating_sub(split.unswept()),
+            None => self.records_count,
+        }
     }
 
     /// Approximate bytes of a snapshot.

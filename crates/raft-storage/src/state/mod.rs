@@ -32,11 +32,15 @@ mod size_estimate;
 mod snapshot;
 mod snapshot_frames;
 mod snapshot_receiver;
+mod split_delta;
+mod split_phases;
+mod split_source;
 mod state_machine;
 mod store;
 mod store_inner;
 #[cfg(test)]
 mod tests;
+mod torn_batches;
 mod version_cache;
 pub(crate) mod write_behind;
 
@@ -54,6 +58,8 @@ pub use records_hasher::RecordsHasher;
 pub use request_ids::CLIENTS_MAX;
 pub use snapshot::{CHUNK_BYTES_MAX, Snapshot, SnapshotChunks};
 pub use snapshot_receiver::SnapshotReceiver;
+pub use split_delta::MovingKeys;
+pub use split_source::SplitSource;
 pub use state_machine::{PartitionStateMachine, SnapshotBuilder};
 pub use store::StateStore;
 pub use store_inner::OpenPartitionError;

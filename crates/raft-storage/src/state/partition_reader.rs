@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use evenkeel_protocol::Position;
-use evenkeel_protocol::internal::v1::{ExportedPosition, Found, Misrouted, Routing};
+use evenkeel_protocol::internal::v1::{ExportedPosition, Found, Misrouted, Routing, SplitState, TornBatch};
 use evenkeel_protocol::v2::Record;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -24,6 +24,7 @@ use super::incarnation::Incarnation;
 use super::layout::{Kind, PartitionRow, Scope, StoredRecord, number_of_key, row_key};
 use super::markers::{MarkerWait, Markers};
 use super::renewals;
+use super::split_delta::Delta;
 use super::store_inner::StoreInner;
 use crate::lsm::database::StateView;
 use crate::type_config::GroupId;
@@ -50,6 +51,11 @@ pub(crate) struct PartitionShared {
     pub earliest_new_deadline: AtomicU64,
     pub expiring: AtomicU64,
     pub routing: Mutex<Option<Arc<Routing>>>,
+    /// Stored before a batch that takes keys away, too.
+    pub split: Mutex<Arc<SplitState>>,
+    pub torn_batch: Mutex<Option<TornBatch>>,
+    /// See [`PartitionReader::split_source`].
+    pub delta: Mutex<Weak<Mutex<Delta>>>,
     pub incarnation: Arc<Incarnation>,
     pub exported: Mutex<Vec<ExportedPosition>>,
     pub checksum: Mutex<Checksum>,
@@ -78,6 +84,8 @@ pub struct ListPage {
     /// The page shows the records exactly as of this log index.
     pub position: u64,
     pub last_token: u64,
+    /// Which keys the partition served then.
+    pub split: SplitState,
 }
 
 /// Which records a page has. Each of the keys may be empty, for no bound.
@@ -104,8 +112,8 @@ pub type Deadline = (u64, Bytes);
 /// anything that may take long through [`Self::off_runtime`].
 #[derive(Clone)]
 pub struct PartitionReader {
-    store: Arc<StoreInner>,
-    shared: Arc<PartitionShared>,
+    pub(super) store: Arc<StoreInner>,
+    pub(super) shared: Arc<PartitionShared>,
 }
 
 impl PartitionReader {
@@ -127,9 +135,7 @@ impl PartitionReader {
 
     /// Whether the state of this key is in memory because it was written recently.
     pub fn is_cached(&self, key: &[u8]) -> bool {
-        let generation = self.shared.generation.load(Ordering::Acquire);
-        let scope = Scope { partition: self.shared.partition, generation };
-        renewals::is_cached(&*self.store.database, scope, key, self.expiring() > 0)
+        renewals::is_cached(&*self.store.database, self.live_scope(), key, self.expiring() > 0)
     }
 
     /// The record with this key, if it exists.
@@ -195,14 +201,18 @@ impl PartitionReader {
         if !scan.before_key.is_empty() {
             end = end.min(scope.key(Kind::Record, scan.before_key));
         }
-        if from >= end {
+        if from >= end || page.split.is_waiting() {
             return Ok(page);
         }
+        let is_hidden = row.hidden_keys(scope.partition, &*view)?;
         let mut bytes = 0;
         for item in view.range(&from, &end) {
             let (key, stored) = item?;
             let key = Bytes::from(key).slice(Scope::PREFIX_BYTES..);
             debug_assert!(key.starts_with(scan.prefix), "the range has no other keys");
+            if is_hidden(&key) {
+                continue;
+            }
             if page.records.len() >= limit || (bytes >= bytes_max && !page.records.is_empty()) {
                 page.more = true;
                 break;
@@ -319,9 +329,24 @@ impl PartitionReader {
         self.shared.routing.lock().clone()
     }
 
-    /// Why the partition does not serve this key, if it does not.
+    /// Why the partition does not serve this key, if it does not. A split may give or take the key during a read, so ask
+    /// both before and after.
     pub fn refuses(&self, key: &[u8]) -> Option<Misrouted> {
-        self.routing()?.refuses(self.shared.partition, key)
+        self.split().refuses(self.shared.partition, self.routing().as_deref(), key)
+    }
+
+    /// Which keys the partition owns. It is at least as new as [`Self::applied`].
+    pub fn split(&self) -> Arc<SplitState> {
+        self.shared.split.lock().clone()
+    }
+
+    /// The last batch that a doubling may tear, while the changes from there on are kept.
+    pub fn torn_batch(&self) -> Option<TornBatch> {
+        self.shared
+            .torn_batch
+            .lock()
+            .clone()
+            .filter(|torn| torn.position >= self.first_available_position().0)
     }
 
     /// The first deadlines after one, and before a time. Forces a flush, like `list_page`.
@@ -340,7 +365,7 @@ impl PartitionReader {
         .collect()
     }
 
-    /// Number of records.
+    /// Number of records that it serves.
     pub fn records_count(&self) -> u64 {
         self.shared.records_count.load(Ordering::Acquire)
     }
@@ -371,13 +396,22 @@ impl PartitionReader {
         exported.iter().find(|known| known.exporter == exporter).map(|known| Position(known.position))
     }
 
+    /// Whether this exporter has passed the seal in the partition that this one was split from.
+    pub fn is_parent_done(&self, exporter: &str) -> bool {
+        self.shared.exported.lock().iter().any(|known| known.exporter == exporter && known.parent_done)
+    }
+
     /// Changes from this position on are kept.
     pub fn first_available_position(&self) -> Position {
         Position(self.shared.changes_first.load(Ordering::Acquire))
     }
 
+    pub(super) fn live_scope(&self) -> Scope {
+        Scope { partition: self.shared.partition, generation: self.shared.generation.load(Ordering::Acquire) }
+    }
+
     /// A view of everything committed, with the partition's scope and row in that view.
-    fn view(&self) -> io::Result<(Box<dyn StateView>, Scope, PartitionRow)> {
+    pub(super) fn view(&self) -> io::Result<(Box<dyn StateView>, Scope, PartitionRow)> {
         let (view, partition) = (self.store.database.view()?, self.shared.partition);
         self.shared.incarnation.check(partition)?;
         let row = PartitionRow::of_view(&*view, partition)?;
@@ -422,6 +456,7 @@ fn successor(mut key: Vec<u8>) -> Vec<u8> {
 impl ListPage {
     /// An empty page of the state that has this row.
     fn at(row: &PartitionRow) -> Self {
-        Self { records: Vec::new(), more: false, position: row.position(), last_token: row.last_token }
+        let split = row.split.clone().unwrap_or_default();
+        Self { records: Vec::new(), more: false, position: row.position(), last_token: row.last_token, split }
     }
 }

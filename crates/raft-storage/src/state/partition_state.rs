@@ -1,17 +1,19 @@
 //! Applies entries to one partition's state: its records, change history and request ids. Snapshots are made
 //! from this state, and replace it.
 
+mod ownership;
+
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
-use evenkeel_protocol::ClusterVersion;
 use evenkeel_protocol::internal::v1 as internal;
 use evenkeel_protocol::internal::v1::{Misrouted, Outcome, Routing, outcome};
 use evenkeel_protocol::v1::RequestId;
 use evenkeel_protocol::v2::WatchEvent;
 use evenkeel_protocol::v3::BatchOperation;
 use evenkeel_protocol::v3::batch_operation::Operation;
+use evenkeel_protocol::{ClusterVersion, has_bug};
 use openraft::EntryPayload;
 use parking_lot::Mutex;
 use prost::Message;
@@ -32,6 +34,7 @@ use super::request_ids::{RequestIds, Seen};
 use super::response_rows::Response;
 use super::snapshot::{Snapshot, SnapshotView};
 use super::snapshot_receiver::ReceivedGeneration;
+use super::split_delta::{Changed, Item};
 use super::store_inner::StoreInner;
 use super::version_cache::VersionCache;
 use super::{exporter_positions, renewals, size_estimate};
@@ -71,6 +74,8 @@ pub(super) struct PartitionState {
     tail: Option<Vec<UserValue>>,
     /// The earliest deadline that was set since then; [`u64::MAX`] for none.
     earliest_new_deadline: u64,
+    /// What has changed since then, while a leader copies the partition.
+    changed: Option<Changed>,
     /// Shared by the snapshots in flight to other replicas.
     pub(super) in_flight: Arc<()>,
     /// False while memory is ahead of the database; stays false if a commit failed or was interrupted.
@@ -99,7 +104,7 @@ impl PartitionState {
             partition,
             generation: AtomicU32::new(row.generation),
             changes_first: AtomicU64::new(row.changes_first),
-            records_count: AtomicU64::new(row.records_count),
+            records_count: AtomicU64::new(row.records_shown()),
             size_bytes: AtomicU64::new(row.size_bytes()),
             changes_bytes: AtomicU64::new(row.changes_bytes),
             clock_ms: AtomicU64::new(row.clock_ms),
@@ -107,6 +112,9 @@ impl PartitionState {
             earliest_new_deadline: AtomicU64::new(u64::MAX),
             expiring: AtomicU64::new(row.expiring),
             routing: Mutex::new(routing.clone()),
+            split: Mutex::new(Arc::new(row.split.clone().unwrap_or_default())),
+            torn_batch: Mutex::new(row.torn_batch.clone()),
+            delta: Mutex::default(),
             incarnation: store.incarnation(partition),
             exported: Mutex::new(row.exported.clone()),
             checksum: Mutex::new(checksum),
@@ -133,6 +141,7 @@ impl PartitionState {
             routing,
             tail: None,
             earliest_new_deadline: u64::MAX,
+            changed: None,
             in_flight: Arc::default(),
             usable: true,
             in_use,
@@ -175,7 +184,8 @@ impl PartitionState {
             !needs_value && self.versions.knows(key)
                 || renewals::is_cached(&*self.store.database, self.scope(), key, self.row.expiring > 0)
         };
-        command.tick.as_ref().is_none_or(|tick| tick.keys.is_empty())
+        command.split.is_none()
+            && command.tick.as_ref().is_none_or(|tick| tick.keys.is_empty())
             && command.operations.iter().all(|operation| {
                 let reads = !matches!(
                     operation.operation,
@@ -225,7 +235,7 @@ impl PartitionState {
         &mut self,
         batch: &mut Batch,
         position: u64,
-        command: internal::Command,
+        mut command: internal::Command,
     ) -> io::Result<Outcome> {
         #[cfg(feature = "known-bugs")]
         let known = !crate::known_bugs::KnownBug::SkipRequestIds.is_awake();
@@ -245,27 +255,16 @@ impl PartitionState {
             }
         }
         if !command.exported.is_empty()
-            && let Err(reason) = exporter_positions::advance(&mut self.row.exported, command.exported)
+            && let Err(reason) =
+                exporter_positions::advance(&mut self.row.exported, std::mem::take(&mut command.exported))
         {
             return Ok(malformed(reason));
         }
         if let Some(tick) = command.tick {
             return self.stage_tick(batch, position, *tick);
         }
-        if let Some(routing) = command
-            .routing
-            .filter(|new| self.routing.as_ref().is_none_or(|known| known.version < new.version))
-        {
-            (batch.routing, self.routing, self.row.has_routing) =
-                (Some(routing.encode_to_vec()), Some(routing.into()), true);
-        }
         // Not remembered: the same request is served once the seal has gone.
-        if let Some(routing) = &self.routing
-            && let Some(misrouted) = command
-                .operations
-                .iter()
-                .find_map(|operation| routing.refuses(self.partition, operation.key()?))
-        {
+        if let Some(misrouted) = self.route(batch, &mut command) {
             let refusal = outcome::Malformed {
                 reason: Misrouted::REASON.into(),
                 misrouted: Some(misrouted),
@@ -273,6 +272,10 @@ impl PartitionState {
             };
             return Ok(Outcome { outcome: Some(outcome::Outcome::Malformed(refusal)) });
         }
+        if let Some(entry) = command.split {
+            return self.stage_split(batch, position, *entry);
+        }
+        let torn_batch = self.torn_batch(batch, position, &command)?;
         let at = Moment {
             token: command.token_floor.max(self.row.last_token.saturating_add(1)),
             ..self.moment(position)
@@ -287,6 +290,9 @@ impl PartitionState {
         if let (outcome::Outcome::Applied(applied), 1..) = (&mut outcome, command.token_floor) {
             applied.token = at.token;
             self.row.last_token = applied.token;
+        }
+        if torn_batch.is_some() && matches!(outcome, outcome::Outcome::Applied(_)) {
+            self.row.torn_batch = torn_batch;
         }
         let outcome = Outcome { outcome: Some(outcome) };
         let Some((id, fingerprint)) = request else { return Ok(outcome) };
@@ -329,8 +335,12 @@ impl PartitionState {
         if tick.from != self.row.clock_ms {
             return Ok(malformed("another tick came first"));
         }
+        if self.row.split.as_ref().is_some_and(|split| split.is_sealed() || split.is_waiting()) {
+            return Ok(malformed("time stands still while records cannot be renewed"));
+        }
         self.row.clock_ms = tick.to;
-        let written = batch.records.expire(self.moment(position), tick.keys, self)?;
+        let is_ours = |key: &[u8]| !self.hides(key) || has_bug!(ParentExpiresMovedKey);
+        let written = batch.records.expire(self.moment(position), tick.keys, is_ours, self)?;
         Ok(Outcome { outcome: Some(self.account(batch, position, written)) })
     }
 
@@ -362,6 +372,12 @@ impl PartitionState {
         self.changes.take(&mut batch.changes, &mut self.row, scope, &*self.store.database, write)?;
         // Before the commit, so that no trimmed change is reported as available.
         self.shared.changes_first.store(self.row.changes_first, Ordering::Release);
+        if self.is_copied() {
+            let items =
+                self.fences.raised().map(|fence| fence.map(Item::fence)).collect::<io::Result<_>>()?;
+            self.changed = Some(Changed { records: batch.records.sizes().collect(), items });
+        }
+        self.publish_lost_keys();
         for (key, staged) in batch.records.drain() {
             self.write_record(&key, staged, write)?;
         }
@@ -434,14 +450,14 @@ impl PartitionState {
 
     /// Publishes to readers what was committed.
     pub(super) fn publish(&mut self) {
-        self.shared.records_count.store(self.row.records_count, Ordering::Release);
+        self.shared.records_count.store(self.row.records_shown(), Ordering::Release);
         self.shared.size_bytes.store(self.row.size_bytes(), Ordering::Relaxed);
         self.shared.changes_bytes.store(self.row.changes_bytes, Ordering::Relaxed);
         self.shared.clock_ms.store(self.row.clock_ms, Ordering::Release);
         let earliest = std::mem::replace(&mut self.earliest_new_deadline, u64::MAX);
         self.shared.earliest_new_deadline.fetch_min(earliest, Ordering::AcqRel);
         self.shared.expiring.store(self.row.expiring, Ordering::Release);
-        self.shared.routing.lock().clone_from(&self.routing);
+        self.publish_ownership();
         self.shared.exported.lock().clone_from(&self.row.exported);
         *self.shared.checksum.lock() = self.checksum;
         let applied = self.row.position();
@@ -521,6 +537,7 @@ impl PartitionState {
         self.checksum = checksum;
         self.membership = meta.last_membership.clone();
         self.shared.changes_first.store(self.row.changes_first, Ordering::Release);
+        self.publish_lost_keys();
         self.shared.generation.store(self.row.generation, Ordering::Release);
         self.usable = true;
         self.publish();

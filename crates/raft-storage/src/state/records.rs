@@ -176,6 +176,7 @@ impl StagedRecords {
         &mut self,
         at: Moment,
         keys: Vec<Bytes>,
+        is_ours: impl Fn(&[u8]) -> bool,
         stored: &impl Stored,
     ) -> io::Result<Written> {
         let mut written = Written::default();
@@ -184,13 +185,9 @@ impl StagedRecords {
             written.values.push(current.ttl_ms.cast_signed());
             let is_due =
                 current.deadline > 0 && (current.deadline <= at.clock_ms || has_bug!(ExpireWithoutRecheck));
-            self.stage(
-                at,
-                key,
-                current,
-                if is_due { Effect::Delete { expired: true } } else { Effect::Nothing },
-                &mut written,
-            );
+            let effect =
+                if is_due && is_ours(&key) { Effect::Delete { expired: true } } else { Effect::Nothing };
+            self.stage(at, key, current, effect, &mut written);
         }
         if has_bug!(SilentExpiry) {
             written.events.clear();
@@ -198,7 +195,31 @@ impl StagedRecords {
         Ok(written)
     }
 
-    fn head(&self, key: &[u8], stored: &impl Stored) -> io::Result<RecordHead> {
+    /// Stores records as they are, or deletes them, without events or results.
+    pub(crate) fn replace(
+        &mut self,
+        records: impl IntoIterator<Item = (Bytes, Option<StoredRecord>)>,
+        stored: &impl Stored,
+    ) -> io::Result<Written> {
+        let mut written = Written::default();
+        for (key, record) in records {
+            let current = self.head(&key, stored)?;
+            self.insert(key, current, record.map_or(Change::Deleted, Change::Put), &mut written);
+        }
+        Ok(written)
+    }
+
+    /// Each staged key, with the size of its row.
+    pub(crate) fn sizes(&self) -> impl Iterator<Item = (Bytes, u32)> {
+        let is_skipped = |change: &Change| {
+            has_bug!(DeltaSkipsDeletes) && matches!(change, Change::Deleted)
+                || has_bug!(DeltaSkipsTouches) && matches!(change, Change::Renewed(_))
+        };
+        let all = self.records.iter().filter(move |(_, staged)| !is_skipped(&staged.change));
+        all.map(|(key, staged)| (key.clone(), staged.change.head().bytes))
+    }
+
+    pub(crate) fn head(&self, key: &[u8], stored: &impl Stored) -> io::Result<RecordHead> {
         match self.records.get(key) {
             Some(staged) => Ok(staged.change.head()),
             None => stored.head(key),
@@ -262,9 +283,19 @@ impl StagedRecords {
                 Change::Deleted
             }
         };
+        written.results.push(BatchResult { version: change.head().version, existed });
+        self.insert(key, current, change, written)
+    }
+
+    fn insert(
+        &mut self,
+        key: Bytes,
+        current: RecordHead,
+        change: Change,
+        written: &mut Written,
+    ) -> Option<Staged> {
         let head = change.head();
-        written.results.push(BatchResult { version: head.version, existed });
-        written.records_added += i64::from(head.version > 0) - i64::from(existed);
+        written.records_added += i64::from(head.version > 0) - i64::from(current.version > 0);
         written.bytes_added += head.size(&key) as i64 - current.size(&key) as i64;
         match self.records.entry(key) {
             Entry::Occupied(mut earlier) => {

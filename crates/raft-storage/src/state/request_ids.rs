@@ -152,6 +152,12 @@ impl RequestIds {
         }
     }
 
+    /// The last responses after a position, with their clients, oldest first.
+    pub(crate) fn after(&self, position: u64) -> impl Iterator<Item = (u64, Response)> {
+        let later = self.by_age.range(self.by_age.partition_point(|(at, _)| *at <= position)..);
+        later.filter_map(|write| Some((write.1, last(&self.clients, write)?.response())))
+    }
+
     fn insert(&mut self, client: u64, response: &Response) {
         let newest = LastResponse::new(response);
         let found_bytes = newest.outcome.found_bytes();

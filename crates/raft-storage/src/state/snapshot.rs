@@ -20,7 +20,7 @@
 //! last. Format 2 has all that the sender retains. Release 0.1.0 refuses format 2, so it is sent from cluster
 //! version 0.2 on. Format 3 is format 2 with fences. It is sent exactly if the partition has any, so an older
 //! release refuses the snapshot instead of losing them. Format 4 is sent, likewise, if the partition has had a TTL
-//! or a rule. All formats are always accepted.
+//! or a rule, and format 5 if it has taken part in a split. All formats are always accepted.
 
 use std::sync::Arc;
 use std::{fmt, io};
@@ -37,9 +37,9 @@ use super::renewals;
 use super::request_ids::RequestIds;
 use super::response_rows::Response;
 use super::snapshot_frames::{
-    FORMAT_WITH_CHANGES, FORMAT_WITH_CLOCK, FORMAT_WITH_FENCES, FORMAT_WITHOUT_CHANGES, FRAME_CHANGES,
-    FRAME_CHANGES_LOST, FRAME_END, FRAME_FENCE, FRAME_HEADER, FRAME_RECORD, FRAME_REQUEST, FRAME_ROUTING,
-    SnapshotEnd, SnapshotHeader,
+    FORMAT_WITH_CHANGES, FORMAT_WITH_CLOCK, FORMAT_WITH_FENCES, FORMAT_WITH_SPLIT, FORMAT_WITHOUT_CHANGES,
+    FRAME_CHANGES, FRAME_CHANGES_LOST, FRAME_END, FRAME_FENCE, FRAME_HEADER, FRAME_RECORD, FRAME_REQUEST,
+    FRAME_ROUTING, SnapshotEnd, SnapshotHeader,
 };
 use super::snapshot_receiver::{ReceivedGeneration, SnapshotReceiver};
 use super::store_inner::StoreInner;
@@ -185,7 +185,7 @@ fn without_content() -> io::Error {
 }
 
 enum Section {
-    Header(SnapshotHeader),
+    Header(Box<SnapshotHeader>),
     Records,
     Fences,
     Requests(Box<dyn Iterator<Item = (u64, Response)> + Send>),
@@ -221,6 +221,7 @@ impl SnapshotChunks {
         let mut fences = all(Kind::Fence).peekable();
         // A fence proves cluster version 0.3, even if this broker has not heard of it yet.
         let format = match fences.peek() {
+            _ if row.split.is_some() => FORMAT_WITH_SPLIT,
             _ if row.has_routing || row.last_token > 0 || row.expiring > 0 || row.clock_ms > 0 => {
                 FORMAT_WITH_CLOCK
             }
@@ -240,10 +241,12 @@ impl SnapshotChunks {
             checksum: row.checksum,
             clock_ms: row.clock_ms,
             last_token: row.last_token,
+            split: row.split.clone(),
+            torn_batch: row.torn_batch.clone(),
             changes_first: if has_changes { row.changes_first } else { 0 },
         };
         Self {
-            section: Section::Header(header),
+            section: Section::Header(Box::new(header)),
             routing: all(Kind::Routing),
             records: renewals::whole_records(&*view, scope),
             records_count: row.records_count,

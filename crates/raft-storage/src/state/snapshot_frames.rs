@@ -9,6 +9,7 @@ pub(crate) const FORMAT_WITHOUT_CHANGES: u32 = 1;
 pub(crate) const FORMAT_WITH_CHANGES: u32 = 2;
 pub(crate) const FORMAT_WITH_FENCES: u32 = 3;
 pub(crate) const FORMAT_WITH_CLOCK: u32 = 4;
+pub(crate) const FORMAT_WITH_SPLIT: u32 = 5;
 pub(crate) const FRAME_HEADER: u8 = 1;
 pub(crate) const FRAME_RECORD: u8 = 2;
 pub(crate) const FRAME_REQUEST: u8 = 3;
@@ -46,6 +47,12 @@ pub(crate) struct SnapshotHeader {
     pub clock_ms: u64,
     #[prost(uint64, tag = "10")]
     pub last_token: u64,
+    /// Format 5: as in `PartitionRow`.
+    #[prost(message, optional, tag = "11")]
+    pub split: Option<internal::SplitState>,
+    /// As in `PartitionRow`. Releases before 0.5.0 neither send nor read it.
+    #[prost(message, optional, tag = "12")]
+    pub torn_batch: Option<internal::TornBatch>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

@@ -14,7 +14,7 @@ use super::layout::{KEY_BYTES_MAX, Kind, PartitionRow, RECORD_HEAD_BYTES, Scope,
 use super::received_changes::ReceivedChanges;
 use super::response_rows::{Response, ResponseRows};
 use super::snapshot_frames::{
-    FORMAT_WITH_CHANGES, FORMAT_WITH_CLOCK, FORMAT_WITH_FENCES, FORMAT_WITHOUT_CHANGES, FRAME_CHANGES,
+    FORMAT_WITH_CHANGES, FORMAT_WITH_FENCES, FORMAT_WITH_SPLIT, FORMAT_WITHOUT_CHANGES, FRAME_CHANGES,
     FRAME_CHANGES_LOST, FRAME_END, FRAME_FENCE, FRAME_HEAD_BYTES, FRAME_HEADER, FRAME_RECORD, FRAME_REQUEST,
     FRAME_ROUTING, SnapshotEnd, SnapshotHeader, invalid,
 };
@@ -257,7 +257,7 @@ impl Receiving {
 
 /// Checks a header, and returns the row of a generation that has received nothing else yet.
 fn row_of_header(header: SnapshotHeader, scope: Scope) -> io::Result<PartitionRow> {
-    if !(FORMAT_WITHOUT_CHANGES..=FORMAT_WITH_CLOCK).contains(&header.format) {
+    if !(FORMAT_WITHOUT_CHANGES..=FORMAT_WITH_SPLIT).contains(&header.format) {
         let format = header.format;
         return Err(invalid(format!(
             "format {format} is unknown; upgrade this broker to the sender's release"
@@ -289,6 +289,8 @@ fn row_of_header(header: SnapshotHeader, scope: Scope) -> io::Result<PartitionRo
         checksum: header.checksum,
         clock_ms: header.clock_ms,
         last_token: header.last_token,
+        split: header.split.filter(|_| !evenkeel_protocol::has_bug!(SnapshotDropsPhase)),
+        torn_batch: header.torn_batch,
         ..PartitionRow::default()
     })
 }

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
-use evenkeel_protocol::internal::v1::Outcome;
+use evenkeel_protocol::internal::v1::{Outcome, SplitState};
 use futures::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
@@ -64,6 +64,17 @@ impl PartitionStateMachine {
         self.usable()?.skip_changes_through(entry.log_id.index);
         self.apply_batch(vec![(entry, None)], |(), _| {}).await?;
         self.store.persist_now().await
+    }
+
+    /// Gives an empty partition its keys. [`Self::begin_with`] must follow, and stores them.
+    ///
+    /// # Errors
+    /// When the state database has failed.
+    pub fn set_first_keys(&mut self, keys: SplitState) -> io::Result<()> {
+        let state = self.usable()?;
+        assert_eq!(state.row.records_count, 0, "only its log changes the keys of a partition with records");
+        state.row.split = Some(keys);
+        Ok(())
     }
 
     /// Gives up old changes, also while nothing is applied.

@@ -72,6 +72,9 @@ pub async fn run(
         let end = cut().await?;
         // Writes go on beyond the cut.
         sleep(rng.millis(0, 200)).await;
+        if !segment.cutter.knows(&end) {
+            segment.changes = None;
+        }
         followed = followed.and_then(|()| segment.cutter.end_at(end.clone()));
         if followed.is_ok() {
             let reached = timeout(SEGMENT_TIMEOUT, segment.follow(|cutter| cutter.awaited().is_none()));

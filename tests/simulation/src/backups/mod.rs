@@ -1,5 +1,6 @@
 //! Runs in which a backup follows the cluster, through a gateway of its own. One broker is distant from it, and in half
 //! of the runs from all others too. Meanwhile leaders are transferred, and brokers crash or are cut off from their peers.
+//! In a fifth of the runs the partitions are doubled twice.
 
 mod follower;
 mod history;
@@ -13,7 +14,7 @@ use evenkeel_gateway::{InProcess, Options};
 use evenkeel_protocol::v1::RequestId;
 use evenkeel_protocol::v2::WriteRequest;
 use evenkeel_protocol::v2::records_server::Records;
-use futures::future::{join, try_join_all};
+use futures::future::{join3, try_join_all};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 use tonic::Request;
@@ -22,6 +23,7 @@ use turmoil::Sim;
 use self::history::History;
 use crate::checker::Shared;
 use crate::direct_calls::transfer;
+use crate::doublings::operator::Operator;
 use crate::machine::{Machine, contacts, name};
 use crate::nemesis::{GATEWAY, SYNC_FAST};
 use crate::network;
@@ -134,7 +136,20 @@ async fn write(
             transfer(shared, &mut rng, shape.brokers, shape.partitions).await;
         }
     };
-    join(try_join_all((0..WRITERS).map(|number| Box::pin(writer(number)))), Box::pin(transfers)).await.0?;
+    let doublings = async {
+        if shape.has_doublings {
+            let operator = Operator { routes: gateway.api(), shared: shared.clone() };
+            let mut rng = SeededRng::new(seed, "doublings");
+            for partitions in [2 * shape.partitions, shape.final_partitions()] {
+                sleep(rng.millis(2_000, 5_000)).await;
+                Box::pin(operator.double_to(partitions)).await?;
+            }
+        }
+        anyhow::Ok(())
+    };
+    let writers = try_join_all((0..WRITERS).map(|number| Box::pin(writer(number))));
+    let (written, (), doubled) = join3(writers, Box::pin(transfers), doublings).await;
+    written.and(doubled)?;
     history.lock().is_complete = true;
     Ok(())
 }

@@ -122,3 +122,28 @@ fn a_damaged_layout_is_refused_and_kept() {
     let text = layout(&options(3, 2)).check(&data).unwrap_err().to_string();
     assert!(text.contains("layout.json cannot be read"), "{text}");
 }
+
+#[test]
+fn a_founder_of_a_grown_cluster_may_have_either_count() {
+    let with_count = |partitions| {
+        let mut options = options(3, 2);
+        options.cluster.partitions = partitions;
+        let validated = options.validate().unwrap();
+        (seed(&options, &validated).unwrap(), options, validated)
+    };
+    let mut map = with_count(2).0;
+    assert!(!has_later_count(&with_count(4).0, &map), "it has not grown yet");
+    map.groups.extend_from_within(1..);
+    map.head.growth =
+        Some(evenkeel_cluster::map::Growth { first_count: 2, unfinished: [].into(), admitted: [].into() });
+    for (count, is_later) in [(2, false), (4, true), (6, false)] {
+        let (seed, options, validated) = with_count(count);
+        assert_eq!(has_later_count(&seed, &map), is_later, "{count}");
+        let mut call = Request::new(());
+        call.metadata_mut().insert("user-agent", LayoutFingerprint::of(&seed).to_string().parse().unwrap());
+        assert_eq!(LayoutFingerprint::check_count(&map, call).is_err(), is_later, "{count}");
+        let warnings = crate::config::drift::warnings(&options, &validated, &map);
+        assert_eq!(warnings.len(), usize::from(count != 4), "{warnings:?}");
+        assert!(warnings.iter().all(|warning| warning.contains("the cluster map has 4")), "{warnings:?}");
+    }
+}

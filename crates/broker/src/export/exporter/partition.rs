@@ -21,14 +21,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use evenkeel_cluster::map::Refounding;
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::{Backoff, Position};
 use evenkeel_raft_storage::{Changes, ChangesError, Command, ExportingPhase};
 use prost::Message;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::handover::{crosses_seal, waits_for_parent};
 use super::sink::{ExportError, Sink};
-use super::{Exporting, Inner};
+use super::{Exporting, Inner, POLL_INTERVAL, committed};
 use crate::change_feed::Subscription;
 use crate::config::exporters::ExporterOptions;
 use crate::export::lines;
@@ -51,17 +53,25 @@ impl Exporting {
     /// Never ends unless the broker stops.
     pub(super) async fn export(&self, replica: &Arc<Replica>, exporter: &ExporterOptions) {
         let (partition, name) = (replica.partition(), exporter.name.as_str());
-        let known = replica.reader().exported(name);
+        let known = committed(replica, name);
         // A new exporter starts at the oldest retained change.
         let begin = || Position(replica.reader().first_available_position().0.saturating_sub(1));
         // The exporter's position was lost with the partition, so its receiver is told of a gap.
-        let before_loss = || replica.placement().first_index().checked_sub(1).map(Position);
+        let before_loss = || {
+            let loss = replica.placement().refounding.filter(Refounding::is_loss)?;
+            loss.first_index().checked_sub(1).map(Position)
+        };
         let (after, is_uncommitted) = (known.or_else(before_loss).unwrap_or_else(begin), known.is_none());
         let mut export = Export::new(&self.0, replica, exporter, after, is_uncommitted);
         tracing::info!(%partition, exporter = name, after = after.0, begins = known.is_none(), "exporting");
         // Commit the start position first, even before files are repaired. Until the log has it, a gap would
         // go unnoticed.
         export.commit_if_due().await;
+        while waits_for_parent(replica, name) {
+            sleep(POLL_INTERVAL).await;
+            export.commit_if_due().await;
+        }
+        export.parent_done = replica.reader().is_parent_done(name);
         let (mut failures, mut last_error) = (0, String::new());
         loop {
             let began = (Instant::now(), export.after);
@@ -106,6 +116,8 @@ struct Export<'a> {
     /// Whether the position has yet to be committed.
     is_uncommitted: bool,
     committed_at: Option<Instant>,
+    /// Committed with each position, since an eviction forgets it too.
+    parent_done: bool,
     /// Whether more changes were waiting after the last batch.
     has_more: bool,
     /// Batches that the sink must accept before they are full size again. Each [`HALVED_FOR`] of them halves
@@ -130,6 +142,7 @@ impl<'a> Export<'a> {
             after,
             is_uncommitted,
             committed_at,
+            parent_done: false,
             has_more,
             until_full,
         }
@@ -160,8 +173,9 @@ impl<'a> Export<'a> {
                 continue;
             }
             let has_exported = self.step(&sink).await;
-            // Other exporters may have evicted its position.
-            self.is_uncommitted |= self.replica.reader().exported(&self.exporter.name).is_none();
+            // Other exporters may have evicted its position, or a child waits for it.
+            self.is_uncommitted |= committed(self.replica, &self.exporter.name)
+                .is_none_or(|known| crosses_seal(&self.replica.reader().split(), known.0, self.after.0));
             if !has_exported? {
                 let due = self.due();
                 // Without a subscription, it was paused or held back while it waited for a permit.
@@ -278,7 +292,11 @@ impl<'a> Export<'a> {
         if !self.is_uncommitted || !is_due {
             return;
         }
-        let position = pb::ExportedPosition { exporter: self.exporter.name.clone(), position: self.after.0 };
+        let position = pb::ExportedPosition {
+            exporter: self.exporter.name.clone(),
+            position: self.after.0,
+            parent_done: self.parent_done,
+        };
         let command = pb::Command { exported: vec![position], ..Default::default() };
         let mut known = false;
         let write = self.replica.write(vec![Command(command.encode_to_vec().into())], |response| {
@@ -296,6 +314,7 @@ mod tests {
 
     use axum::Router;
     use axum::routing::post;
+    use evenkeel_cluster::map::{FirstKeys, GroupEntry};
     use evenkeel_protocol::v2::BatchPut;
     use evenkeel_protocol::v3::BatchOperation;
     use evenkeel_protocol::v3::batch_operation::Operation;
@@ -309,6 +328,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
+    use super::super::handover::parent_done;
     use super::super::{EXPORTS_MAX, is_exported};
     use super::*;
     use crate::change_feed::ChangeFeeds;
@@ -397,7 +417,7 @@ mod tests {
         }
 
         async fn commit_positions(&self, exporters: impl IntoIterator<Item = String>) {
-            let position = |exporter| pb::ExportedPosition { exporter, position: 1 };
+            let position = |exporter| pb::ExportedPosition { exporter, position: 1, parent_done: false };
             let exported = exporters.into_iter().map(position).collect();
             self.write(pb::Command { exported, ..Default::default() }).await;
         }
@@ -526,6 +546,32 @@ mod tests {
         };
         tokio::select! {
             ended = export.run() => panic!("{ended:?}"),
+            result = tokio::time::timeout(Duration::from_secs(10), scenario) => result.unwrap(),
+        }
+    }
+
+    #[tokio::test]
+    async fn a_new_child_waits_for_its_parent_and_has_lost_nothing() {
+        let fixture = Fixture::keeping(100).await;
+        let Fixture { exporting, replica, .. } = &fixture;
+        // This count makes even partition 1 a child.
+        let keys = Some(FirstKeys { first_count: 0, doublings: 1, waiting: false, is_new: true });
+        let refounding =
+            Some(Refounding { losses: 1, version: 0, founders: [].into(), needs_routing: false, keys });
+        replica.set_placement(&GroupEntry { refounding, ..replica.placement() });
+        let last_put = Position(*replica.reader().applied().borrow());
+        let scenario = async {
+            fixture.await_position().await;
+            fixture.write(parent_done("another")).await;
+            assert!(committed(replica, FILES) < Some(last_put) && !exporting.0.watches.has_feed(1));
+            fixture.write(parent_done(FILES)).await;
+            let mut applied = replica.reader().applied();
+            while committed(replica, FILES) < Some(last_put) {
+                applied.changed().await.unwrap();
+            }
+        };
+        tokio::select! {
+            () = exporting.export(replica, &exporting.0.exporters[0]) => panic!("it gave up"),
             result = tokio::time::timeout(Duration::from_secs(10), scenario) => result.unwrap(),
         }
     }

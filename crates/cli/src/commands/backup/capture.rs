@@ -15,6 +15,10 @@
 //!
 //! Changes are kept only for a while. A partition whose changes are lost is started over, and needs a new cut.
 //!
+//! While the partitions are doubled, keys leave the partition that is being listed. So all are listed together then,
+//! and the file names those from before the doubling. The proof holds, because a watch delivers a parent's changes
+//! before its child's. A backup that a doubling overtakes starts over in this way.
+//!
 //! A misplaced record, whose key a rule of co-location routes to another partition, is saved only if that partition
 //! lacks the key. Its delete is left out, which would otherwise count for the record there.
 
@@ -37,9 +41,11 @@ use indicatif::ProgressBar;
 use tokio::time::{Instant, timeout_at};
 use tonic::Code;
 
-use super::feed::{Changes, Cluster, Feed, apart, lost_partition};
+use super::feed::{Changes, Cluster, Feed, apart, lost_partition, owners};
 use crate::commands::polling::poll_until;
 
+/// Stands for all partitions, as in a list.
+const ALL: u32 = 0;
 /// The gateway's page limit.
 const PAGE_RECORDS_MAX: u32 = 1000;
 /// Attempts per page, each with the call timeout. Together they last as long as a watch waits for a leader.
@@ -77,18 +83,23 @@ pub async fn capture(
     bar: &ProgressBar,
 ) -> Result<Summary, Failure> {
     let unwritable = |error: io::Error| Failure::new(1, format!("{name}: {error}"));
-    let cluster = &Cluster::find(client).await?;
+    let mut cluster = Cluster::find(client).await?;
+    let owners = owners(client, cluster.origin.partitions).await?;
+    let is_doubling = owners.waiting().next().is_some();
+    cluster.origin.partitions = if is_doubling { owners.count() / 2 } else { owners.count() };
+    let cluster = &cluster;
     let Origin { cluster: uuid, partitions: count } = cluster.origin;
     let begun_at = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
     let header = Header::new(begun_at, cluster.brokers.clone(), count, uuid)
         .with_keyspace(cluster.keyspace().await.map_err(undescribed)?);
     let out = BufWriter::with_capacity(BUFFER_BYTES, out);
+    let lists = if is_doubling { ALL..=ALL } else { 1..=count };
     let mut backup = Backup {
         cluster,
         per_partition: wanted.per_partition,
         routing: Routing { partitions_count: count, rules: header.colocations.clone(), ..Routing::default() },
         misplaced: 0,
-        partitions: (1..=count).map(|id| (id, Partition::default())).collect(),
+        partitions: lists.map(|id| (id, Partition::default())).collect(),
         feed: Feed::new(open_watch(cluster, Positions::new(), None).await?),
         file: BackupWriter::begin(out, &header).map_err(unwritable)?,
         unwritable: &unwritable,
@@ -147,6 +158,7 @@ struct Backup<'a, W: Write> {
     routing: Routing,
     /// How many misplaced records were listed.
     misplaced: u64,
+    /// Each of the file's, or only [`ALL`].
     partitions: BTreeMap<u32, Partition>,
     feed: Feed,
     file: BackupWriter<W>,
@@ -205,8 +217,17 @@ impl<W: Write> Backup<'_, W> {
                 apart(asked_at, self.feed.holding(opened).await?.positions().clone())
             }
         };
+        if goal.positions.keys().any(|id| self.listing_of(*id).is_none()) {
+            return Box::pin(self.start_over(ALL)).await.map(|()| None);
+        }
+        self.feed.cover(cluster, &goal.positions).await?;
         self.feed.cutter.end_at(goal.positions.clone()).map_err(taken_again)?;
         Ok(Some(goal))
+    }
+
+    /// How far this partition's keys are listed. `None` for one that a doubling has added since.
+    fn listing_of(&self, partition: u32) -> Option<&Listed> {
+        self.partitions.get(&partition).or_else(|| self.partitions.get(&ALL)).map(|known| &known.listed)
     }
 
     /// The first partition that is not completely listed.
@@ -227,15 +248,31 @@ impl<W: Write> Backup<'_, W> {
             page_token,
             ..ListQuery::default()
         };
-        let (client, routing) = (&self.cluster.client, self.routing.clone());
+        let (client, origin, routing) = (&self.cluster.client, self.cluster.origin, self.routing.clone());
         let page = Box::pin(async {
             let page = list(client, query).await?;
-            let is_misplaced = |record: &&Record| routing.refuses(partition, &record.key).is_some();
+            let is_misplaced = |record: &&Record| {
+                routing.refuses(origin.ancestor(record.partition_id), &record.key).is_some()
+            };
             let misplaced: Vec<Bytes> =
                 page.records.iter().filter(is_misplaced).map(|record| record.key.clone()).collect();
             Ok::<_, ClientError>((page, misplaced.len(), existing(client, misplaced).await?))
         });
-        let (page, misplaced, superseded) = self.feed.holding(page).await?;
+        let (page, misplaced, superseded) = match self.feed.holding(page).await {
+            // The partition was split, or lost, after its first page.
+            Err(error) if lost_partition(&error).is_some() => {
+                return Box::pin(self.start_over(partition)).await;
+            }
+            fetched => fetched?,
+        };
+        // A list of all partitions may show only one of a key's two records.
+        if partition == ALL && !superseded.is_empty() {
+            return Err(Failure::new(
+                1,
+                "records are misplaced during a doubling; once it has ended, take the backup again, and run \
+                 `evenkeel verify --repair`",
+            ));
+        }
         self.misplaced += misplaced as u64;
         for record in page.records.iter().filter(|record| !superseded.contains(&record.key)) {
             self.file.record(record).map_err(self.unwritable)?;
@@ -280,13 +317,16 @@ impl<W: Write> Backup<'_, W> {
     async fn take(&mut self, changes: Changes) -> Result<(), Failure> {
         let changes = match changes {
             Ok(changes) => changes,
-            Err(error) => return Box::pin(self.start_over(error)).await,
+            // The client has already done what it can to resume the watch.
+            Err(error) => return Box::pin(self.start_over(lost_partition(&error).ok_or(error)?)).await,
         };
-        let partition = changes.partition_id;
-        let Some(known) = self.partitions.get(&partition) else { return Ok(()) };
+        if self.listing_of(changes.partition_id).is_none() {
+            return Box::pin(self.start_over(ALL)).await;
+        }
+        let partition = self.cluster.origin.ancestor(changes.partition_id);
         for event in &changes.events {
             if let Some(record) = &event.record
-                && known.listed.has(&record.key)
+                && self.listing_of(partition).is_some_and(|listed| listed.has(&record.key))
                 && self.routing.refuses(partition, &record.key).is_none()
             {
                 self.file.change(partition, event.kind(), record).map_err(self.unwritable)?;
@@ -295,25 +335,36 @@ impl<W: Write> Backup<'_, W> {
         Ok(())
     }
 
-    /// Starts the partition over whose changes were lost, with a new watch that has no goal. The client has already
-    /// done what it can to resume the old one.
-    async fn start_over(&mut self, error: ClientError) -> Result<(), Failure> {
-        let lost = lost_partition(&error).and_then(|id| Some((id, self.partitions.get_mut(&id)?)));
-        let Some((id, known)) = lost else { return Err(error.into()) };
-        *known = Partition { losses: known.losses + 1, ..Partition::default() };
-        if known.losses == RESTARTS_MAX {
+    /// Starts a partition over, with a new watch that has no goal. During a doubling that means all of them.
+    async fn start_over(&mut self, partition: u32) -> Result<(), Failure> {
+        let (cluster, timeout) = (self.cluster, self.leader_timeout());
+        let mut watch = Box::pin(open_watch(cluster, Positions::new(), timeout)).await?;
+        let has_grown = watch.positions().len() > self.partitions.len();
+        let id = if has_grown || !self.partitions.contains_key(&partition) { ALL } else { partition };
+        let losses = self.partitions.get(&id).map_or(0, |known| known.losses) + 1;
+        if losses == RESTARTS_MAX {
             return Err(Failure::new(
                 1,
                 format!(
-                    "partition {id}: {RESTARTS_MAX} times brokers dropped changes before the backup could save them: \
+                    "partition {partition}: {RESTARTS_MAX} times brokers dropped changes before the backup could save them: \
                      raise data.changes_retained_max, write to a faster disk, or back up under a lower write load"
                 ),
             ));
         }
-        self.file.restart_partition(id).map_err(self.unwritable)?;
-        let mut after = self.feed.cutter.positions().clone();
-        after.remove(&id);
-        self.feed = Feed::new(open_watch(self.cluster, after, self.leader_timeout()).await?);
+        if id == ALL {
+            self.partitions.clear();
+            (1..=cluster.origin.partitions)
+                .try_for_each(|id| self.file.restart_partition(id))
+                .map_err(self.unwritable)?;
+        } else {
+            self.file.restart_partition(id).map_err(self.unwritable)?;
+            // Not left out: a child would then begin at its first position.
+            let mut after = self.feed.cutter.positions().clone();
+            after.extend(watch.positions().get_key_value(&id));
+            watch = Box::pin(open_watch(cluster, after, timeout)).await?;
+        }
+        self.partitions.insert(id, Partition { losses, ..Partition::default() });
+        self.feed = Feed::new(watch);
         Ok(())
     }
 
@@ -323,7 +374,7 @@ impl<W: Write> Backup<'_, W> {
     }
 }
 
-/// Opens a watch that knows the position of every partition. Those that `after` lacks begin now. It fails if another
+/// Opens a watch that knows the position of every partition. Without `after`, it begins now. It fails if another
 /// cluster responds, so that the file never mixes two.
 pub async fn open_watch(
     cluster: &Cluster,
@@ -335,7 +386,8 @@ pub async fn open_watch(
         cluster.client.watch_from(cursor.clone(), WatchQuery::default()).await.map_err(Failure::from)
     };
     let awaited = |watch: &Watch| {
-        let silent = (1..=cluster.origin.partitions).find(|id| !watch.positions().contains_key(id))?;
+        let mut named = (1..=cluster.origin.partitions).chain(watch.cursor().positions.into_keys());
+        let silent = named.find(|id| !watch.positions().contains_key(id))?;
         Some(leaderless(silent).message)
     };
     let watch = Box::pin(poll_until(timeout, ask, awaited)).await?;

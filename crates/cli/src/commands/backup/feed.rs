@@ -4,13 +4,15 @@ use std::collections::VecDeque;
 use std::pin::pin;
 
 use evenkeel_admin::backup::{Ending, Time};
-use evenkeel_client::{Client, ClientError, ClusterUuid, Watch};
+use evenkeel_client::{Client, ClientError, ClusterUuid, Cursor, Watch, WatchQuery};
+use evenkeel_cluster::Owners;
 use evenkeel_cluster::chain::{Cutter, Origin, Positions};
-use evenkeel_protocol::ClusterVersion;
 use evenkeel_protocol::v1::TopologyResponse;
 use evenkeel_protocol::v2::{Keyspace, WatchEvent, WatchResponse};
+use evenkeel_protocol::{ClusterVersion, PartitionId};
 use futures::StreamExt;
 use futures::stream::{self, BoxStream, Fuse};
+use tonic::Code;
 
 /// Most bytes of changes that are held during a call. The rest wait at the brokers, which retain them for a while.
 const HELD_BYTES_MAX: usize = 32 << 20;
@@ -31,6 +33,17 @@ impl Feed {
         // A read that has begun is kept while nobody waits for it.
         let watch = stream::unfold(watch, async |mut watch| Some((watch.next_with_ttls().await, watch)));
         Self { cutter, watch: watch.boxed().fuse(), held: VecDeque::new(), held_bytes: 0 }
+    }
+
+    /// Makes sure that the watch will report every partition of this cut.
+    pub async fn cover(&mut self, cluster: &Cluster, cut: &Positions) -> Result<(), ClientError> {
+        if !self.cutter.knows(cut) {
+            let cursor =
+                Cursor { cluster: cluster.origin.cluster, positions: self.cutter.positions().clone() };
+            let watch = Box::pin(cluster.client.watch_from(cursor, WatchQuery::default())).await?;
+            *self = Self { cutter: self.cutter.clone(), ..Self::new(watch) };
+        }
+        Ok(())
     }
 
     /// The next changes to write. Cancelling it loses none.
@@ -77,6 +90,18 @@ fn size(changes: &Changes) -> usize {
 pub fn lost_partition(error: &ClientError) -> Option<u32> {
     let refusal = error.refusal().filter(|refusal| refusal.reason == "POSITION_NOT_AVAILABLE")?;
     refusal.metadata.get("partition_id")?.parse().ok()
+}
+
+/// Which partitions serve keys. A gateway too old to say so serves only a cluster that has always had `count`.
+pub async fn owners(client: &Client, count: u32) -> Result<Owners, ClientError> {
+    match Box::pin(client.partition_owners()).await {
+        Ok(found) => {
+            let waiting = found.waiting_partition_ids.into_iter().map(PartitionId);
+            Ok(Owners::new(found.first_partitions_count, found.partitions_count, waiting))
+        }
+        Err(error) if error.code() == Some(Code::Unimplemented) => Ok(Owners::fixed(count)),
+        Err(error) => Err(error),
+    }
 }
 
 /// The cluster that responds now.

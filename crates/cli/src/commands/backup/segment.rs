@@ -163,7 +163,13 @@ impl<'a, W: Write> Segment<'a, W> {
         self.positions.clone_from(feed.cutter.positions());
         let ending = ending?;
         // After the cut, so that no rule and no token before it is missed.
-        Ok(ending.with_keyspace(cluster.keyspace().await?))
+        let ending = ending.with_keyspace(cluster.keyspace().await?);
+        // A new rule may move a key between two partitions that share an ancestor, and a watch does not order those.
+        if ending.positions.len() as u32 > self.origin.partitions && ending.colocations != self.routing.rules
+        {
+            return Err(Gap::Colocated.into());
+        }
+        Ok(ending)
     }
 
     async fn follow(&mut self, cluster: &Cluster, feed: &mut Feed) -> Result<Ending, Trouble> {
@@ -179,6 +185,7 @@ impl<'a, W: Write> Segment<'a, W> {
             }
             self.due = Instant::now() + CUT_PAUSE;
         };
+        feed.cover(cluster, &ending.positions).await?;
         feed.cutter.end_at(ending.positions.clone())?;
         let mut silent_until = Instant::now() + SILENCE_MAX;
         while let Some(partition) = feed.cutter.awaited() {
@@ -217,7 +224,7 @@ impl<'a, W: Write> Segment<'a, W> {
                 return Err(error.into());
             }
         };
-        let partition = changes.partition_id;
+        let partition = self.origin.ancestor(changes.partition_id);
         for event in &changes.events {
             // A misplaced record would be a second one for its key. Deletes stay: those that made way for a rule
             // may follow the cut whose file names it.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use evenkeel_admin::backup::{Ending, Summary, Time};
 use evenkeel_admin::failure::Failure;
+use evenkeel_cluster::chain::was_lost;
 use evenkeel_cluster::map::Refounding;
 
 use super::directory::{self, CLOCK_SKEW_MAX, Chain, Name, UUID_DIGITS, digits};
@@ -201,13 +202,16 @@ impl Directory {
         let ending = |chain: &Chain| {
             Part::check(self.path.join(chain.last().file_name()), &mut |_| {}).ok()?.checked.summary.ending
         };
-        let losses =
-            |ending: &Ending, id: &u32| ending.positions.get(id).map(|at| at / Refounding::INDEX_STEP);
         let mut endings = self.chains.iter().rev().filter_map(ending);
-        let was_lost = |newest: &Ending| partitions.iter().any(|id| losses(newest, id) > Some(0));
-        let Some(newest) = endings.next().filter(was_lost) else { return Ok(()) };
+        let began_later = |newest: &Ending| {
+            partitions.iter().any(|id| newest.positions.get(id) >= Some(&Refounding::INDEX_STEP))
+        };
+        let Some(newest) = endings.next().filter(began_later) else { return Ok(()) };
         let before_loss = endings.find_map(|earlier| {
-            Some((partitions.iter().find(|id| losses(&earlier, id) < losses(&newest, id))?, earlier.at))
+            Some((
+                partitions.iter().find(|id| was_lost(**id, &earlier.positions, &newest.positions))?,
+                earlier.at,
+            ))
         });
         before_loss.map_or(Ok(()), |(id, at)| {
             Err(self.refusal(&format!(

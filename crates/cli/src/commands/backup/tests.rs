@@ -126,6 +126,15 @@ async fn partition_restarts_when_changes_are_dropped() {
 }
 
 #[tokio::test]
+async fn a_doubling_starts_a_backup_over_once() {
+    let gateway = busy(0);
+    gateway.child_at.store(1 << 46, Relaxed);
+    let file = backup(&gateway).await.unwrap();
+    assert_eq!(String::from_utf8_lossy(&file).matches("anew").count(), 1);
+    assert_eq!(restored(&file), there(&gateway));
+}
+
+#[tokio::test]
 async fn repeated_losses_name_the_setting_to_raise() {
     let gateway = forgetful(0, |_| true);
     let failure = backup(&gateway).await.unwrap_err();

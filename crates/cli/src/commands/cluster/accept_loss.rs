@@ -46,9 +46,20 @@ pub async fn run(args: AcceptLossArgs, api: &ClusterApi, connection: &Connection
         }
     }
     let accepted = api.accept_loss(&request, false).await?;
-    let with_records: Vec<u32> =
-        accepted.partitions.iter().copied().filter(|id| *id != SYSTEM_GROUP.0).collect();
+    let with_records: Vec<u32> = accepted
+        .partitions
+        .iter()
+        .chain(&accepted.also_restore)
+        .copied()
+        .filter(|id| *id != SYSTEM_GROUP.0)
+        .collect();
     let mut text = format!("partition {lost} begins again, empty");
+    if !accepted.also_restore.is_empty() {
+        text += &format!(
+            "; an unfinished split shares its keys with partition {}",
+            listed(&accepted.also_restore)
+        );
+    }
     if !with_records.is_empty() {
         let refill = listed(&with_records);
         text += &format!("\nrefill it with `evenkeel restore BACKUP --partition {refill} --keep-existing`");

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 mod accept_loss;
 mod requests;
+mod set_partitions;
 
 use clap::{Args, Subcommand};
 use evenkeel_admin::changes::follow::{follow, has_joined, start};
@@ -50,7 +51,9 @@ enum Part {
     },
     #[command(flatten)]
     Change(Request),
-    /// Cancel the running change; finished moves stay
+    /// Double the number of partitions while the cluster serves; this cannot be undone
+    SetPartitions(set_partitions::SetPartitionsArgs),
+    /// Cancel the running change; finished moves and splits stay
     Cancel {
         /// Cancel only if the running change has this id
         id: Option<u64>,
@@ -88,7 +91,12 @@ pub async fn run(args: ClusterArgs, connection: &Connection) -> Result<(), Failu
                 confirm_factor(&api, connection, factor).await?;
             }
             let (request, how) = request.body()?;
-            change(&api, &request, how).await
+            change(&api, &request, how, &[]).await
+        }
+        Part::SetPartitions(args) => {
+            let request = args.request(&api).await?;
+            let shown = Box::pin(args.confirm(&request, &api, connection)).await?;
+            change(&api, &request, args.how, &shown).await
         }
         Part::Cancel { id, no_wait, wait } => cancel(&api, id, no_wait, wait).await,
         Part::AcceptLoss(args) => accept_loss::run(args, &api, connection).await,
@@ -151,7 +159,13 @@ async fn status(api: &ClusterApi, output: Output) -> Result<(), Failure> {
     })
 }
 
-async fn change(api: &ClusterApi, request: &ChangeRequest, how: ChangeArgs) -> Result<(), Failure> {
+/// `shown` are the warnings that the user has seen already.
+async fn change(
+    api: &ClusterApi,
+    request: &ChangeRequest,
+    how: ChangeArgs,
+    shown: &[String],
+) -> Result<(), Failure> {
     let output = how.wait.output;
     if how.dry_run {
         let plan = api.plan_change(request).await?;
@@ -164,7 +178,9 @@ async fn change(api: &ClusterApi, request: &ChangeRequest, how: ChangeArgs) -> R
             "{signal}: the cluster continues the change if it has accepted it; see `evenkeel cluster status`"
         ))),
     };
-    warnings(&started.warnings).for_each(note);
+    if started.warnings != shown {
+        warnings(&started.warnings).for_each(note);
+    }
     match (is_running(&started), how.no_wait) {
         (false, _) => report_end(&started, output),
         (true, true) => {

@@ -101,7 +101,10 @@ async fn scripted(line: &str, responses: &[Scripted]) -> (u8, Vec<String>) {
 #[tokio::test]
 async fn the_exit_code_tells_how_a_change_ended() {
     use ChangeStatus::{Cancelled, Cancelling, Completed, Planned, Running, Unchanged};
-    let table: [(&str, &[Scripted], u8); 11] = [
+    let table: [(&str, &[Scripted], u8); 14] = [
+        ("set-partitions 24 --yes --break-batches", &[Ok(Running), Ok(Completed)], 0),
+        ("set-partitions -24", &[Ok(Completed)], 2),
+        ("set-partitions 1.5", &[Ok(Completed)], 2),
         ("add 3", &[Ok(Running), Err((503, "NO_BROKER")), Ok(Running), Ok(Completed)], 0),
         ("add 3", &[Ok(Unchanged)], 0),
         ("add 3 --dry-run", &[Ok(Planned)], 0),

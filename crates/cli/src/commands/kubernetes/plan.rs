@@ -50,6 +50,14 @@ pub fn next(map: &Map, size: Size) -> Next {
     if request == ChangeRequest::default() { Next::Done } else { Next::Change(request) }
 }
 
+/// The doubling that leads to `wanted` partitions. Fewer than there are, as after a rollback, change nothing.
+pub fn doubling(map: &Map, wanted: u32) -> Option<ChangeRequest> {
+    let present = map.partitions.len().saturating_sub(1) as u32;
+    let continues = wanted >= present && !map.unfinished_splits.is_empty();
+    let partitions = Some(if continues { present } else { wanted });
+    (continues || wanted > present).then(|| ChangeRequest { partitions, ..ChangeRequest::default() })
+}
+
 /// Whether a running change leads away from this size. Replacing a broker that is down does not.
 pub fn contradicts(running: &ChangeRequest, map: &Map, size: Size) -> bool {
     running.add.iter().any(|node| *node >= size.brokers)
@@ -147,6 +155,15 @@ pub(super) mod tests {
             let size = Size { brokers, replication_factor: 3 };
             assert_eq!(contradicts(&running, &map(state), size), expected, "{running:?} to {brokers}");
         }
+    }
+
+    #[test]
+    fn partitions_only_grow() {
+        let mut map = Map { partitions: vec![Default::default(); 1 + 6], ..map("AAA") };
+        let asked = |map: &Map| [3, 6, 12].map(|wanted| doubling(map, wanted)?.partitions);
+        assert_eq!(asked(&map), [None, None, Some(12)]);
+        map.unfinished_splits = vec![5];
+        assert_eq!(asked(&map), [None, Some(6), Some(6)]);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! `evenkeel kubernetes shrink` and `scale`: make the cluster's members follow the chart's values.
+//! `evenkeel kubernetes shrink` and `scale`: make the cluster's members and partitions follow the chart's values.
 //!
 //! Helm writes the wanted size to a ConfigMap with the StatefulSet's name. What `scale` learns is in [`state`].
 
@@ -9,7 +9,7 @@ use clap::Args;
 use evenkeel_admin::changes::follow::{follow, start};
 use evenkeel_admin::changes::is_running;
 use evenkeel_admin::changes::progress::Progress;
-use evenkeel_admin::changes::report::progress_sentence;
+use evenkeel_admin::changes::report::{progress_sentence, warnings};
 use evenkeel_admin::client::cluster_api::ClusterApi;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::{EXIT_ALREADY_ACTIVE, EXIT_AUTH, EXIT_TRANSFERS_FAILED, Failure};
@@ -106,6 +106,7 @@ pub async fn scale(
     converge(&api, WAIT_MAX, async || resize(kubernetes, &api, name).await).await?;
     pin(kubernetes, &api, name).await?;
     converge(&api, WAIT_MAX, async || spread_over_zones(kubernetes, &api, name).await).await?;
+    Box::pin(converge(&api, WAIT_MAX, async || double(kubernetes, &api, name).await)).await?;
     note("the cluster's members are the StatefulSet's pods");
     Ok(())
 }
@@ -187,7 +188,10 @@ async fn next_change(
 async fn begin(api: &ClusterApi, request: &ChangeRequest) -> Result<Option<Awaited>, Failure> {
     match start(api, request).await {
         Ok(change) if change.status.known() == Some(ChangeStatus::Unchanged) => Ok(None),
-        Ok(change) => Ok(Some(Awaited::Own(change.id))),
+        Ok(change) => {
+            warnings(&change.warnings).for_each(note);
+            Ok(Some(Awaited::Own(change.id)))
+        }
         Err(failure) if failure.code == EXIT_ALREADY_ACTIVE => Err(Failure::unreachable(failure.message)),
         Err(failure) => Err(failure),
     }
@@ -211,6 +215,21 @@ async fn spread_over_zones(
     let awaited = begin(api, &ChangeRequest { even_out: true, ..ChangeRequest::default() }).await?;
     state::record(kubernetes, name, "zones", &zones).await?;
     Ok(awaited)
+}
+
+/// Comes last, since a doubling needs every broker updated and running.
+async fn double(kubernetes: &Kubernetes, api: &ClusterApi, name: &str) -> Result<Option<Awaited>, Failure> {
+    let config = kubernetes.get(Object::ConfigMap(name)).await?;
+    // Charts before 0.5.0 do not write it.
+    let Ok(wanted) = number(&config, "partitions") else { return Ok(None) };
+    let Some(request) = plan::doubling(&stored_map(api).await?, wanted) else { return Ok(None) };
+    match begin(api, &request).await {
+        // This code fails the Job. A retry would double without consent, once the batch is forgotten.
+        Err(failure) if failure.message.contains("--break-batches") => {
+            Err(Failure::new(EXIT_TRANSFERS_FAILED, failure.message))
+        }
+        begun => begun,
+    }
 }
 
 fn is_rolled_out(set: &Value) -> bool {

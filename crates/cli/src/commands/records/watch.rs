@@ -29,7 +29,8 @@ pub struct WatchArgs {
     #[command(flatten)]
     keys: KeyEncodingArgs,
     /// Resume after this cursor, printed by an earlier watch or `evenkeel list --positions`; or after
-    /// PARTITION=POSITION, which may be repeated. Other partitions start at their current position
+    /// PARTITION=POSITION, which may be repeated. Other partitions start at their current position, unless they
+    /// were split from these
     #[arg(long, value_name = "CURSOR", value_parser = start)]
     from: Vec<ChangeCursor>,
     /// With each change, print the cursor that resumes after it

@@ -53,7 +53,7 @@ pub struct InitArgs {
     /// machines or those of --host
     #[arg(long, conflicts_with = "partitions")]
     start_over: bool,
-    /// Number of partitions, which cannot change later
+    /// Number of partitions, which can only be doubled later
     #[arg(long, value_name = "N", default_value_t = BrokerSettings::default().cluster.partitions)]
     partitions: u32,
     /// How the machines take backups, also for a directory that exists [default: scheduled, or as before]

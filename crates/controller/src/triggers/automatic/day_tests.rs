@@ -58,6 +58,7 @@ fn cluster() -> ClusterView {
         let replicas: Vec<_> = (0..BROKERS).map(replica).collect();
         let (id, leader) = (PartitionId(id), Some(replicas[0].node));
         PartitionState {
+            splitting: false,
             id,
             leader,
             term: 1,

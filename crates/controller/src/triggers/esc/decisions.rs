@@ -110,9 +110,15 @@ pub(super) fn refused_by_brokers(topology: &Topology) -> Option<Refused> {
     (healthy < HEALTHY_MIN).then_some(Refused::TooFewHealthy { healthy, brokers })
 }
 
+/// Without the waiting children of a doubling, which own nothing to take over.
+fn serving(topology: &Topology) -> impl Iterator<Item = &PartitionView> {
+    let owners = topology.owners();
+    topology.partitions.iter().filter(move |partition| !owners.is_waiting(partition.id))
+}
+
 /// Whether ownership is being transferred because a broker failed. Then something has no leader.
 fn refused_by_failover(topology: &Topology) -> Option<Refused> {
-    let leaderless = topology.partitions.iter().find(|partition| partition.leader.is_none());
+    let leaderless = serving(topology).find(|partition| partition.leader.is_none());
     let refused = leaderless
         .map(|partition| Refused::FailoverInProgress { leaderless: Leaderless::Partition(partition.id) });
     refused.or_else(|| refused_by_system_group(topology))
@@ -162,7 +168,7 @@ struct Before {
 /// # Errors
 /// If a new leader has not caught up, or reachable brokers lack distinct UUIDs.
 pub(super) fn earmark(topology: &Topology, now: &LeaderReports) -> Result<Earmarked, Refused> {
-    if let Some(partition) = topology.partitions.iter().find(|partition| !partition.leader_caught_up) {
+    if let Some(partition) = serving(topology).find(|partition| !partition.leader_caught_up) {
         return Err(Refused::FailoverInProgress { leaderless: Leaderless::Partition(partition.id) });
     }
     let mut brokers = BTreeMap::new();

@@ -376,6 +376,7 @@ fn refusals_have_an_order_of_precedence() {
         topology.system = Some(PartitionView { leader: None, ..topology.partitions[0].clone() });
         topology
     };
+    let grown = Some(evenkeel_cluster::Owners::new(1, 2, [PartitionId(2)]));
     let no_status = Topology { cluster_size: 0, ..down(topology(3, &[]), &[0, 1, 2]) };
     let code = |refused: Option<Refused>| refused.map(|refused| (refused.code(), refused.name()));
     let table = [
@@ -386,6 +387,7 @@ fn refusals_have_an_order_of_precedence() {
         ("two of three left", down(topology(3, led), &[2]), None, None),
         ("nobody heard yet", no_status, Some((503, "refused_too_few_healthy")), None),
         ("no leader", topology(3, leaderless), None, Some((409, "refused_failover"))),
+        ("no leader of a waiting child", Topology { grown, ..topology(3, leaderless) }, None, None),
         ("no leader of the system group", no_system, None, Some((409, "refused_failover"))),
     ];
     for (name, topology, brokers, failover) in table {

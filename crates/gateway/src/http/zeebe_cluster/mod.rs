@@ -70,7 +70,10 @@ pub(super) fn operations() -> Vec<Operation> {
             .named("zeebeCluster", "The brokers with their replicas, and the latest changes")
             .json::<ZeebeCluster>(200, "The cluster"),
         forces(patch(ROOT, reconfigure, CHANGES))
-            .named("zeebePatchCluster", "Adds or removes brokers, or changes the replication factor")
+            .named(
+                "zeebePatchCluster",
+                "Adds or removes brokers, changes the replication factor, or doubles the partitions",
+            )
             .json_body::<ZeebePatch>("What to change"),
         forces(post("/actuator/cluster/brokers", scale, CHANGES))
             .named("zeebeScale", "Scales the cluster to exactly these brokers")
@@ -152,7 +155,7 @@ fn unimplemented(method: &Method, uri: &Uri) -> Option<&'static str> {
     match (method.as_str(), words.as_slice()) {
         ("POST", ["partitions"]) | ("POST" | "DELETE", ["partitions", _]) | ("PATCH", ["routing-state"]) => {
             Some(
-                "the partitions and their routing are fixed; for another count, restore a backup to a new cluster",
+                "partitions can only double, and routing follows; PATCH /actuator/cluster with partitions.count",
             )
         }
         ("POST", ["changes"] | ["changes", _]) => Some("start a change with PATCH /actuator/cluster"),

@@ -10,6 +10,7 @@ use evenkeel_controller::changes::AWAITED_MAX;
 use evenkeel_input::parse_bool;
 use evenkeel_protocol::NodeId;
 
+use crate::http::changes::with_valid_count;
 use crate::http::query::Parameters;
 use crate::json_body;
 
@@ -40,8 +41,9 @@ impl Query {
 
 /// `PATCH /actuator/cluster`.
 pub(super) fn patch(map: &ClusterMap, query: Query, body: &[u8]) -> Result<ChangeRequest, String> {
-    let patch: ZeebePatch =
-        json_body::object(body)?.ok_or(r#"body: send a patch, such as {"brokers":{"count":4}}"#)?;
+    let patch: ZeebePatch = json_body::object(body)
+        .map_err(|problem| with_valid_count(problem, "partitions.count:", map.partitions_count()))?
+        .ok_or(r#"body: send a patch, such as {"brokers":{"count":4}}"#)?;
     let (brokers, partitions) = (patch.brokers.unwrap_or_default(), patch.partitions.unwrap_or_default());
     if brokers.zone.is_some() {
         return Err("brokers.zone is not supported; set cluster.zone on each broker".into());

@@ -82,6 +82,8 @@ fn contradictions_are_refused() {
         ("replicationFactor=0", "[0]", "write a number from 1"),
         ("force=perhaps", "[0]", "write true or false"),
         ("", "", "send a patch"),
+        ("", r#"{"partitions": {"count": -6}}"#, "ask for 6"),
+        ("", r#"{"partitions": {"count": 4.5}}"#, "ask for 6"),
         ("", r#"{"dryRun": true}"#, "unknown field"),
         ("", r#"{"brokers": {"count": 0}}"#, "no broker would be left"),
         ("", r#"{"brokers": {"count": 4, "add": [3]}}"#, "cannot be combined"),
@@ -158,4 +160,32 @@ fn a_huge_count_is_cut_to_one_that_is_still_refused() {
     let added = translate(&even(), "", r#"{"brokers": {"count": 4000000000}}"#).unwrap().add.len();
     // Broker 3 is waiting, so it is not awaited.
     assert_eq!(added - 1, evenkeel_controller::changes::AWAITED_MAX + 1);
+}
+
+#[test]
+fn a_doubling_is_a_scale_up() {
+    let change = json!({
+        "id": 1, "status": "PLANNED", "summary": "", "request": {"partitions": 2}, "requestedBy": "",
+        "copies": 0, "copiesDone": 0, "bytes": 0, "bytesDone": 0, "warnings": [], "moves": [], "priorities": [],
+        "splits": [{"partitionId": 1, "childId": 2, "state": "PENDING", "bytes": 0, "bytesDone": 0}],
+    });
+    let change: Change = serde_json::from_value(change).unwrap();
+    let plan = responses::plan(&map(&[&[0], &[1, 2]]), &change);
+    let steps = json!([
+        {"operation": "START_PARTITION_SCALE_UP", "brokerId": 0},
+        {"operation": "PARTITION_BOOTSTRAP", "brokerId": 1, "partitionId": 2, "priority": 3},
+        {"operation": "AWAIT_RELOCATION", "brokerId": 0},
+    ]);
+    assert_eq!(json!(plan.planned_changes), steps);
+    assert_eq!(plan.expected_topology, responses::cluster(&map(&[&[0], &[1, 2], &[1, 2]]), &[]).brokers);
+
+    let mut halfway = map(&[&[0], &[1], &[2], &[1], &[2]]);
+    halfway.head.growth =
+        serde_json::from_value(json!({"first_count": 2, "unfinished": [4], "admitted": []})).unwrap();
+    let handling = json!({
+        "strategy": "ActivePartitions", "basePartitionCount": 2,
+        "additionalActivePartitions": [3], "inactivePartitions": [4],
+    });
+    let routing = responses::cluster(&halfway, &[]).routing;
+    assert_eq!((routing.version, json!(routing.request_handling)), (3, handling));
 }

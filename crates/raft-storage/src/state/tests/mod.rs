@@ -12,6 +12,7 @@ mod model;
 mod sizes;
 mod snapshot_history;
 mod snapshots;
+mod splits;
 mod work;
 
 use std::sync::Arc;

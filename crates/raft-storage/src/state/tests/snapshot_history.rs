@@ -185,7 +185,7 @@ async fn invalid_history_is_refused_and_leaves_nothing() {
         (of_event(WatchEvent { record: None, ..put(record(5)) }), "none of this partition's"),
         (of_rows(&[(FRAME_CHANGES, u32::MAX.to_le_bytes().into())]), "cannot be decoded"),
         (stream(&SnapshotHeader { format: 1, ..header.clone() }, &[at(&[5])]), "format does not allow"),
-        (stream(&SnapshotHeader { format: 5, ..header.clone() }, &[]), "upgrade this broker"),
+        (stream(&SnapshotHeader { format: 6, ..header.clone() }, &[]), "upgrade this broker"),
         (stream(&SnapshotHeader { changes_first: 11, ..header.clone() }, &[]), "contradict"),
         (stream(&SnapshotHeader { changes_last: Some(u64::MAX), ..header.clone() }, &[]), "contradict"),
     ];

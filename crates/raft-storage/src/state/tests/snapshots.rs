@@ -137,7 +137,8 @@ async fn caught_up_watcher_misses_nothing_after_a_snapshot() {
     drop(unchanged);
     leader.apply(&["put a x", "put b x"]).await;
     // What an exporter that has got this far reports.
-    let exported = vec![internal::ExportedPosition { exporter: "files".into(), position: 2 }];
+    let exported =
+        vec![internal::ExportedPosition { exporter: "files".into(), position: 2, parent_done: false }];
     let reported = internal::Command { exported, ..Default::default() };
     leader.apply_entries(vec![entry(3, reported.encode_to_vec().into())]).await;
     let tail = moved(&mut leader, &there, 1).await;

@@ -1,0 +1,109 @@
+//! Sends the parent's rows to the child, one import at a time.
+
+use std::io;
+
+use bytes::Bytes;
+use evenkeel_protocol::has_bug;
+use evenkeel_protocol::internal::v1::import::{Activate, Record};
+use evenkeel_protocol::internal::v1::{Import, SplitState};
+use evenkeel_raft_storage::SplitSource;
+use prost::Message;
+
+use super::decisions::next_delay;
+use super::pair::Pair;
+
+/// After so many imports of changes in a row, the scan goes on.
+const CHANGES_BEFORE_SCAN_MAX: usize = 64;
+/// After so many, the parent seals with any backlog. Its writes have long been as slow as they get.
+const CHANGES_BEFORE_SEAL_MAX: usize = 1_024;
+/// Most deletes in one import. Each reads its record.
+const LEFTOVERS_MAX: usize = 256;
+/// The parent seals when this part of an import is left. All of that is sent during the pause.
+const SEAL_SHARE: usize = 8;
+/// Or when one import is left, and so many in a row have not got it down to that.
+const SEAL_TRIES: usize = 3;
+
+/// Deletes what an earlier attempt has left in the child, beginning with these keys.
+pub async fn delete_leftovers(pair: &mut Pair, mut keys: Vec<Bytes>) -> Result<(), String> {
+    while !keys.is_empty() && !has_bug!(KeepOldCopy) {
+        let rest = keys.split_off(keys.len().min(LEFTOVERS_MAX));
+        let keys_after = keys.last().filter(|_| rest.is_empty()).cloned();
+        let records = keys.into_iter().map(|key| Record { key, stored: Bytes::new() }).collect();
+        let import = Import { records, ..Import::default() };
+        pair.pace(import.records.len(), import.encoded_len()).await;
+        keys = [rest, pair.import(import, keys_after).await?.keys].concat();
+    }
+    Ok(())
+}
+
+/// Copies while the parent serves, until little is left. `None` if the doubling was cancelled.
+pub async fn most(pair: &mut Pair, mut source: SplitSource) -> Result<Option<SplitSource>, String> {
+    let estimate = pair.replica.reader().records_bytes() / 2;
+    pair.note(|progress| (progress.bytes, progress.bytes_done) = (estimate, 0));
+    let mut changes_in_a_row = 0;
+    while pair.may_copy() {
+        pair.check()?;
+        let import;
+        let backlog = source.backlog_bytes();
+        let changes_max =
+            if source.has_scanned() { CHANGES_BEFORE_SEAL_MAX } else { CHANGES_BEFORE_SCAN_MAX };
+        let share = if source.has_scanned() && changes_in_a_row < SEAL_TRIES { SEAL_SHARE } else { 1 };
+        if backlog > pair.import_bytes() / share && changes_in_a_row < changes_max {
+            (source, import) = read(pair, source, SplitSource::changes).await?;
+            pair.import(import, None).await?;
+            let writes = pair.replica.splitting();
+            writes.set_delay(next_delay(
+                writes.delay(),
+                [backlog, source.backlog_bytes()],
+                pair.import_bytes(),
+            ));
+            changes_in_a_row += 1;
+        } else if source.has_scanned() {
+            return Ok(Some(source));
+        } else {
+            (source, import) = read(pair, source, SplitSource::scan).await?;
+            let copied: usize =
+                import.records.iter().map(|record| record.key.len() + record.stored.len()).sum();
+            pair.pace(import.records.len(), import.encoded_len()).await;
+            pair.import(import, None).await?;
+            pair.note(|progress| {
+                progress.bytes_done += copied as u64;
+                progress.bytes = progress.bytes.max(progress.bytes_done);
+            });
+            let writes = pair.replica.splitting();
+            writes.set_delay(writes.delay() / 2);
+            changes_in_a_row = 0;
+        }
+    }
+    Ok(None)
+}
+
+/// Copies what changed before the seal, and activates the child with the last of it. Returns the child's state.
+pub async fn rest(
+    pair: &mut Pair,
+    mut source: SplitSource,
+    activate: Activate,
+) -> Result<SplitState, String> {
+    loop {
+        let import;
+        (source, import) = read(pair, source, SplitSource::changes).await?;
+        let activate = (source.backlog_bytes() == 0).then_some(activate);
+        let response = pair.import(Import { activate, ..import }, None).await?;
+        if activate.is_some() {
+            return Ok(response.state.unwrap_or_default());
+        }
+    }
+}
+
+async fn read(
+    pair: &Pair,
+    mut source: SplitSource,
+    part: fn(&mut SplitSource, usize) -> io::Result<Import>,
+) -> Result<(SplitSource, Import), String> {
+    let bytes_max = pair.import_bytes();
+    let read = pair
+        .replica
+        .reader()
+        .off_runtime(move |_| part(&mut source, bytes_max).map(|import| (source, import)));
+    read.await.flatten().map_err(|error| error.to_string())
+}

@@ -1,0 +1,222 @@
+//! Proposes the entries of one attempt to the parent's log and the child's.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use evenkeel_protocol::PartitionId;
+use evenkeel_protocol::internal::v1::split_entry::Step;
+use evenkeel_protocol::internal::v1::{self as pb, Import, SplitState};
+use prost::Message;
+use tokio::time::{sleep, sleep_until};
+
+use super::decisions::{PairIds, may_copy};
+use super::hook::SplitHook;
+use crate::clock;
+use crate::disk::flow_control::{Admission, FlowControl};
+use crate::disk::free_space::{FreeSpace, Headroom};
+use crate::disk::map_cache::MapCache;
+use crate::forward::Forwarder;
+use crate::replica::Replica;
+use crate::status::StatusHub;
+
+const IMPORT_BYTES: usize = 256 << 10;
+/// An entry is proposed again for this long, so that a failover of the child costs no new copy.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(5), Duration::from_millis(100)];
+/// Longer than a new child takes to elect a leader.
+const STALLED_AFTER: Duration = Duration::from_secs(3);
+
+/// What all splits of a broker share.
+pub struct Context {
+    pub maps: MapCache,
+    pub status: StatusHub,
+    pub free_space: FreeSpace,
+    pub flow: FlowControl,
+    pub hook: Option<Arc<dyn SplitHook>>,
+}
+
+/// Errors are sentences for the operator. Each ends the attempt.
+#[derive(Clone)]
+pub struct Pair {
+    context: Arc<Context>,
+    /// The leader that drives it.
+    pub replica: Arc<Replica>,
+    pub ids: PairIds,
+    pub attempt: u64,
+    /// The rules of co-location by which this attempt chooses the keys.
+    pub routing: pb::Routing,
+    /// How many imports the child has applied.
+    imports: u64,
+}
+
+impl Pair {
+    pub fn new(context: Arc<Context>, replica: Arc<Replica>, ids: PairIds) -> Self {
+        Self { context, replica, ids, attempt: 0, routing: pb::Routing::default(), imports: 0 }
+    }
+
+    /// An import ends with the row that reaches this.
+    pub fn import_bytes(&self) -> usize {
+        self.context.hook.as_ref().map_or(IMPORT_BYTES, |hook| hook.import_bytes())
+    }
+
+    /// Whether the doubling has not been cancelled.
+    pub fn may_copy(&self) -> bool {
+        self.context
+            .maps
+            .current()
+            .head
+            .growth
+            .as_ref()
+            .is_some_and(|growth| may_copy(growth, self.ids.child))
+    }
+
+    pub fn is_admitted(&self) -> bool {
+        let map = self.context.maps.current();
+        map.head.growth.as_ref().is_some_and(|growth| growth.admitted.contains(&self.ids.child))
+    }
+
+    /// Fails unless a copy may go on.
+    pub fn check(&self) -> Result<(), String> {
+        if self.context.free_space.headroom() != Headroom::Enough {
+            return Err(self.context.free_space.refusal());
+        }
+        if self.replica.awaits_routing()
+            || self.replica.reader().routing().is_some_and(|rules| rules.is_transient())
+        {
+            return Err(
+                "a rule of co-location is being declared, or a repair runs; let it finish, or repeat it"
+                    .into(),
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns the state of the log that this step is for, after the step.
+    pub async fn step(&self, step: Step) -> Result<SplitState, String> {
+        Ok(self.propose(step, None).await?.state.unwrap_or_default())
+    }
+
+    /// Numbers an import, and returns once the child has applied it.
+    pub async fn import(
+        &mut self,
+        import: Import,
+        keys_after: Option<Bytes>,
+    ) -> Result<pb::ProposeResponse, String> {
+        let activates = import.activate.is_some();
+        let response =
+            self.propose(Step::Import(Import { number: self.imports, ..import }), keys_after).await?;
+        self.imports += 1;
+        let is_applied = |child: &SplitState| {
+            if activates {
+                !child.is_waiting()
+            } else {
+                (child.attempt, child.imports) == (self.attempt, self.imports)
+            }
+        };
+        if response.state.as_ref().is_some_and(is_applied) { Ok(response) } else { Err(superseded()) }
+    }
+
+    /// With `keys_after`, the response has some of the child's keys.
+    pub async fn propose(
+        &self,
+        step: Step,
+        keys_after: Option<Bytes>,
+    ) -> Result<pb::ProposeResponse, String> {
+        let PairIds { parent, child, first_count, doublings } = self.ids;
+        let to = if matches!(step, Step::Begin(_) | Step::Import(_)) { child } else { parent };
+        // Nobody would tell a waiting child how a declaration has ended.
+        let has_rules = matches!(step, Step::Begin(_)) && !self.routing.is_transient();
+        let command = pb::Command {
+            routing: has_rules.then(|| Box::new(self.routing.clone())),
+            split: Some(Box::new(pb::SplitEntry {
+                first_count,
+                doublings,
+                attempt: self.attempt,
+                step: Some(step),
+            })),
+            ..pb::Command::default()
+        };
+        let request = pb::ProposeRequest { group: to.0, command: command.encode_to_vec().into(), keys_after };
+        let Some(hook) = &self.context.hook else { return self.call(&request).await };
+        hook.before(to, &command).await;
+        let response = self.call(&request).await?;
+        hook.after(to, &command).await;
+        Ok(response)
+    }
+
+    /// Repeats a request until a leader has served it.
+    pub async fn call(&self, request: &pb::ProposeRequest) -> Result<pb::ProposeResponse, String> {
+        let (status, began) = (&self.context.status, clock::now());
+        let forwarder = Forwarder::new(status.registry().clone(), status.peers().clone());
+        loop {
+            let response = if request.group == self.replica.partition().0 {
+                // Never through another leader: the source must have seen all that precedes the entry.
+                let response = crate::forward::serve(&self.replica, request.clone()).await;
+                if response.state.is_some() { Ok(response) } else { Err(response.problem) }
+            } else {
+                let entry = self.context.maps.current().group(PartitionId(request.group)).cloned();
+                forwarder.call(&entry.unwrap_or_default(), request).await
+            };
+            let waited = clock::now() - began;
+            match response {
+                Err(problem) if waited < RETRY_TIMEOUT => {
+                    self.replica.splitting().set_delay(Duration::ZERO);
+                    if waited > STALLED_AFTER {
+                        self.note_stall(problem);
+                    }
+                    sleep((waited / 4).clamp(RETRY_PAUSES[0], RETRY_PAUSES[1])).await;
+                }
+                last => return last,
+            }
+        }
+    }
+
+    /// Waits as a move would after so many bytes, and as a bulk load would while compaction lags.
+    pub async fn pace(&self, rows: usize, bytes: usize) {
+        let (Admission::Propose(delay) | Admission::Refuse(delay)) =
+            self.context.flow.admit(rows, bytes, self.replica.pressure_of_majority(), true);
+        let now = clock::now();
+        let until =
+            self.context.status.peers().charge_move(bytes as u64, now).unwrap_or(now).max(now + delay);
+        if until > now {
+            sleep_until(until.into()).await;
+        }
+    }
+
+    /// Tells the gateways at once.
+    pub fn publish(&self, partition: PartitionId) {
+        self.context.status.changed(partition);
+    }
+
+    /// Reports progress, which ends a stall.
+    pub fn note(&self, change: impl FnOnce(&mut pb::SplitProgress)) {
+        self.report(|progress| {
+            progress.stalled.clear();
+            change(progress);
+        });
+    }
+
+    pub fn note_stall(&self, problem: String) {
+        self.replica.splitting().set_delay(Duration::ZERO);
+        self.report(|progress| {
+            if progress.stalled != problem {
+                tracing::info!(partition = %self.ids.parent, child = %self.ids.child, "the split waits: {problem}");
+            }
+            progress.stalled = problem;
+        });
+    }
+
+    fn report(&self, change: impl FnOnce(&mut pb::SplitProgress)) {
+        if self.replica.partition() == self.ids.parent {
+            let (mut progress, child) = (self.replica.splitting().progress.lock(), self.ids.child.0);
+            progress.take_if(|earlier| earlier.child != child);
+            change(progress.get_or_insert_with(|| pb::SplitProgress { child, ..Default::default() }));
+        }
+    }
+}
+
+/// For an entry that did not fit the state.
+pub fn superseded() -> String {
+    "a leader or a rule of co-location has changed, so the copy begins again".into()
+}

@@ -1,0 +1,129 @@
+//! Whether running programs can take a doubling, and what they will notice of it.
+
+use evenkeel_api::changes::ChangeRequest;
+use evenkeel_cluster::map::ClusterMap;
+use evenkeel_cluster::placement::Doubling;
+use evenkeel_cluster::topology::{PartitionView, Topology};
+use evenkeel_cluster::words;
+use evenkeel_input::escape;
+use evenkeel_protocol::internal::v1::Routing;
+use evenkeel_protocol::{ClusterVersion, PartitionId};
+use serde::Deserialize;
+
+use super::model::{Split, Splits};
+use super::refusals::too_old;
+use super::{ChangeError, Changes};
+use crate::moves::leaderless;
+use crate::system_store::COLOCATIONS_KEY;
+
+/// From this many partitions on, a plan warns of their cost.
+const COSTLY_COUNT: u32 = 256;
+
+/// No broker can tell whether such programs exist, so every plan names them.
+const NOTICES: [&str; 3] = [
+    "a batch or guarded write whose keys share a partition only by chance may then fail with SEVERAL_PARTITIONS; \
+     co-located keys stay together, and batches of only gets are not found beforehand",
+    "a program that lists or watches a fixed set of partitions misses the keys of the new ones; what it has open during \
+     a split ends with POSITION_NOT_AVAILABLE",
+    "of releases before 0.5.0, gateways and `evenkeel backup` are refused from then on; their watches from a stored \
+     cursor may get POSITION_NOT_AVAILABLE, and a session that closes may leave its records to expire",
+];
+
+#[derive(Deserialize)]
+struct StoredRules {
+    routing: Routing,
+}
+
+impl Changes {
+    /// The stored form of a doubling, unless the cluster's state forbids it.
+    pub(super) async fn check_doubling(
+        &self,
+        doubling: &Doubling,
+        request: &ChangeRequest,
+        map: &ClusterMap,
+        topology: &Topology,
+    ) -> Result<Splits, ChangeError> {
+        let count = doubling.count;
+        let rules = self.store().get::<StoredRules>(COLOCATIONS_KEY).await?;
+        let torn = torn_batch(doubling, topology);
+        let refusal = too_old(topology, ClusterVersion::V0_5)
+            .or_else(|| old_gateways(topology))
+            .or_else(|| sealed_prefix(&rules?.value.routing))
+            .or_else(|| unready_parent(doubling, map, topology));
+        if let Some(because) = refusal {
+            return Err(ChangeError::Refused(because));
+        }
+        if let Some(torn) = torn.as_ref().filter(|_| !request.break_batches) {
+            return Err(ChangeError::Refused(format!(
+                "{torn}; put such keys under a prefix of `evenkeel colocate`, or accept that with `evenkeel cluster \
+                 set-partitions {count} --break-batches` (breakBatches in the API)"
+            )));
+        }
+        let cost = (count >= COSTLY_COUNT).then(|| {
+            format!("{count} partitions cost CPU for each write, and with TTLs also when idle; see docs/operations/sizing.md")
+        });
+        let split = |(child, bytes): (&PartitionId, &u64)| Split {
+            child: *child,
+            bytes: *bytes,
+            done: false,
+            pause_us: None,
+        };
+        Ok(Splits {
+            count,
+            break_batches: request.break_batches,
+            warnings: torn.into_iter().chain(NOTICES.map(str::to_owned)).chain(cost).collect(),
+            pairs: doubling.children.iter().map(split).collect(),
+        })
+    }
+}
+
+fn parents(doubling: &Doubling) -> impl Iterator<Item = PartitionId> {
+    doubling.children.keys().map(|child| PartitionId(child.0 - doubling.count / 2))
+}
+
+fn old_gateways(topology: &Topology) -> Option<String> {
+    let broker = topology
+        .brokers
+        .iter()
+        .chain(&topology.standby)
+        .find(|broker| !broker.vitals.old_gateways.is_empty())?;
+    Some(format!(
+        "a gateway of a release before 0.5.0 cannot route to new partitions, and broker {} has one connected from {}; \
+         upgrade or stop it",
+        broker.node,
+        escape(&words::listed(&broker.vitals.old_gateways))
+    ))
+}
+
+fn sealed_prefix(routing: &Routing) -> Option<String> {
+    let prefix = &routing.sealed.as_ref()?.prefix;
+    Some(format!(
+        "the prefix {prefix:?} is sealed while `evenkeel colocate` declares it; retry when that has ended"
+    ))
+}
+
+/// Only a leader reports torn batches. And a partition that was rolled back repeats its last split first.
+fn unready_parent(doubling: &Doubling, map: &ClusterMap, topology: &Topology) -> Option<String> {
+    let (is_new, doublings) = (doubling.count > map.partitions_count(), map.doublings());
+    let is_settled = |view: &PartitionView| {
+        view.split.as_ref().map_or(doublings == 0, |state| state.is_settled() && state.doublings == doublings)
+    };
+    parents(doubling).find_map(|id| match topology.partition(id).filter(|view| view.leader.is_some()) {
+        None => Some(leaderless(topology, id)),
+        Some(view) => (is_new && !is_settled(view)).then(|| {
+            format!("partition {id} has not finished the last doubling; retry, and if that lasts, follow `evenkeel health`")
+        }),
+    })
+}
+
+fn torn_batch(doubling: &Doubling, topology: &Topology) -> Option<String> {
+    let mut batches = parents(doubling).filter_map(|id| topology.partition(id)?.torn_batch.as_deref());
+    let batch = batches.find(|batch| batch.shared_bits == (doubling.count / 2).trailing_zeros())?;
+    let keys: Vec<String> = batch.keys.iter().map(|key| format!("\"{}\"", key.escape_ascii())).collect();
+    Some(format!(
+        "a recent batch had the keys {}, which share a partition by chance; with {} partitions it fails with \
+         SEVERAL_PARTITIONS",
+        keys.join(" and "),
+        doubling.count
+    ))
+}
