@@ -459,13 +459,17 @@ def check_upgrades(folder, chart):
     """An upgrade is refused where it would stop brokers that the others need, or does not fit the data. The `--set` that a refusal
     names gets past it."""
     five = {**SECURED, "broker": {"replicas": 5}}
+    doubled = {**SECURED, "broker": {"partitions": 24}}
+    assert existing(chart, "RRR", values=doubled)["config"]["partitions"] == "24"
+    sets = [made for values in (SECURED, doubled) for _, made in render(chart, values) if made["kind"] == "StatefulSet"]
+    assert sets[0] == sets[1], "a doubling restarts no broker"
     insecure = "security.insecure=true,security.existingSecret="
     table = [
         (existing(chart, "RRR"), "", ""),
         (existing(chart, "RRR"), "broker.replicas=5,broker.replicationFactor=5", ""),
         (
             existing(chart, "RRR"),
-            "broker.partitions=24,clusterId=other",
+            "broker.partitions=18,clusterId=other",
             "clusterId=production,broker.partitions=12",
         ),
         (
@@ -497,7 +501,12 @@ def check_upgrades(folder, chart):
         (existing(chart, "TTT"), insecure, ""),
         (existing(chart, ""), "broker.replicas=5", ""),
         (existing(chart, "", 5, values=five), "", "broker.replicas=5"),
-        (existing(chart, ""), "broker.partitions=24", "broker.partitions=12"),
+        (existing(chart, ""), "broker.partitions=48", "broker.partitions=12"),
+        # Partitions only double.
+        (existing(chart, "RRR"), "broker.partitions=24", ""),
+        (existing(chart, "RRR", values=doubled), "", "broker.partitions=24"),
+        (existing(chart, "RRR"), "broker.partitions=24,image.tag=0.4.0", "broker.partitions=12"),
+        (existing(chart, "RRR", kind="new"), "broker.partitions=24", "broker.partitions=12"),
         # No broker has started with the present values.
         (existing(chart, "UUU", kind="new"), "broker.partitions=24", "stopped=true"),
         (existing(chart, "RRR", kind="new"), "broker.replicas=5", "broker.replicas=3"),

@@ -166,8 +166,8 @@ def lose_the_secret(server, tool, gateway):
 
 
 def dev_cluster(folder, stack):
-    """Starts three brokers for the scale Job, and returns the flags that name them."""
-    command = [BINARY, "dev", "--ports=auto", "--partitions=1", "--output=json", f"--data-dir={folder}/dev"]
+    """Starts three brokers with the chart's partitions for the scale Job, and returns the flags that name them."""
+    command = [BINARY, "dev", "--ports=auto", "--output=json", f"--data-dir={folder}/dev"]
     process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env={"HOME": folder}))
     stack.callback(process.terminate)
     text = ""

@@ -74,7 +74,7 @@ securityContext:
 broker:
   # An upgrade adds or decommissions brokers to match this, and applies the replication factor.
   replicas: 3
-  # Must not change once there is data.
+  # Twice the number splits every partition while the cluster serves. Nothing undoes that, not even a rollback.
   partitions: 12
   replicationFactor: 3
   storage:

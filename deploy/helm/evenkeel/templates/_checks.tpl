@@ -126,14 +126,16 @@
 {{- /* Values with which no broker has ever started may be corrected. */}}
 {{- if and $settings (or $formed $ready (and $volumes (not $running))) }}
 {{- $before := list }}
+{{- $mayDouble := not (or (include "evenkeel.hasOldImage" .) (dig "settings" "cluster" "version_max" "" $broker | toString | regexMatch "^0\\.[1-4]([^0-9]|$)")) }}
 {{- range list (list "id" "clusterId" .Values.clusterId) (list "partitions" "broker.partitions" (int $broker.partitions)) (list "replication_factor" "broker.replicationFactor" (int $broker.replicationFactor)) }}
 {{- $stored := regexFind (printf "\n%s = [^\n\\[]+" (first .)) $settings | splitList " = " | last | trimAll "\"" }}
-{{- if and (ne $stored (last . | toString)) (not (and $formed (eq (first .) "replication_factor"))) }}
+{{- $doubles := and $mayDouble (eq (first .) "partitions") (eq (mul 2 (int $stored)) (int64 $broker.partitions)) }}
+{{- if and (ne $stored (last . | toString)) (not (and $formed (or $doubles (eq (first .) "replication_factor")))) }}
 {{- $before = append $before (printf "%s=%s" (index . 1) $stored) }}
 {{- end }}
 {{- end }}
 {{- with $before }}
-{{- fail (printf "clusterId and broker.partitions must not change once there is data, nor broker.replicationFactor before all brokers have run this release; add --set %s" (join "," .)) }}
+{{- fail (printf "once there is data, clusterId must not change, and broker.partitions can only double. That and another broker.replicationFactor need all brokers to have run this release without cluster.version_max; add --set %s" (join "," .)) }}
 {{- end }}
 {{- end }}
 

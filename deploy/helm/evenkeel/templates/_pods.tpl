@@ -160,7 +160,7 @@ spec:
   podFailurePolicy:
     rules:
       - { action: Ignore, onPodConditions: [{ type: DisruptionTarget, status: "True" }] }
-      # Somebody has cancelled the Job's change.
+      # Somebody has cancelled the Job's change, or it needs an operator's consent.
       - { action: FailJob, onExitCodes: { operator: In, values: [6] }, onPodConditions: [] }
   template: {{- $template | nindent 4 }}
 {{- end }}

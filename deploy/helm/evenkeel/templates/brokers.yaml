@@ -35,8 +35,8 @@ spec:
     metadata:
       labels: {{- include "evenkeel.podLabels" (list . $pod "broker") | nindent 8 }}
       annotations:
-        # Changed settings replace the pods. The replication factor changes while they run.
-        checksum/settings: {{ regexReplaceAll "\nreplication_factor = .*" (include "evenkeel.settings" (list . "broker")) "" | sha256sum }}
+        # Changed settings replace the pods. The partitions and the replication factor change while they run.
+        checksum/settings: {{ regexReplaceAll "\n(partitions|replication_factor) = [0-9]+" (include "evenkeel.settings" (list . "broker")) "" | sha256sum }}
         {{- with $pod.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
     spec:
       # To read this StatefulSet before a stop, and the node's zone.

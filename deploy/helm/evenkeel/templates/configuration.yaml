@@ -19,6 +19,7 @@ metadata:
   labels: {{- include "evenkeel.labels" . | nindent 4 }}
 data:
   brokers: {{ include "evenkeel.brokerList" . | quote }}
+  partitions: {{ int .Values.broker.partitions | quote }}
   replicas: {{ int .Values.broker.replicas | quote }}
   replicationFactor: {{ int .Values.broker.replicationFactor | quote }}
   revision: {{ quote .Release.Revision }}

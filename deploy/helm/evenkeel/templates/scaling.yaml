@@ -39,7 +39,7 @@ spec:
 {{ include "evenkeel.role" (dict "root" . "name" $account "createsAccount" true "rules" $rules) }}
 {{- end }}
 ---
-# Adds the brokers of new pods, and decommissions those that the hook has not.
-{{- $runsFor := list .Release.Revision (pick $broker "replicas" "replicationFactor" "zones" "zoneLabel") | toJson }}
+# Adds the brokers of new pods, decommissions those that the hook has not, and doubles the partitions.
+{{- $runsFor := list .Release.Revision (pick $broker "replicas" "partitions" "replicationFactor" "zones" "zoneLabel") | toJson }}
 {{ include "evenkeel.job" (dict "root" . "component" "scale" "args" (list "kubernetes" "scale" $name) "account" $account "token" "operator.token" "runsFor" $runsFor) }}
 {{- end }}
