@@ -2,7 +2,9 @@
 
 use std::path::Path;
 
-use evenkeel_harness::{Cluster, Process, RELAXED_LEASE, Spec, announcement, evenkeel, slot, wait_until};
+use evenkeel_harness::{
+    ChangesApi, Cluster, Process, RELAXED_LEASE, Spec, announcement, evenkeel, slot, wait_until,
+};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -123,7 +125,7 @@ async fn progress_outlasts_the_gateway_and_a_cancel_exits_with_6() {
 
 fn start_dev(folder: &Path, log: &str) -> Process {
     let data = folder.join("data").display().to_string();
-    let words = "dev --ports auto -o json --brokers 1 --replication-factor 1 --partitions 2 --data-dir";
+    let words = "dev --ports auto -o json --brokers 1 --replication-factor 1 --partitions 1 --data-dir";
     Process::start("dev", words.split(' ').chain([data.as_str()]), &folder.join(log))
 }
 
@@ -136,6 +138,8 @@ async fn dev_adds_a_broker_and_starts_it_again_with_the_others() {
     for key in 0..8 {
         exits(0, &format!("put {key} v"), at).await;
     }
+    let api = ChangesApi { base: announced["gateway"]["api"].as_str().unwrap().to_owned() };
+    api.apply(&json!({"partitions": 2})).await;
     let added = as_json("dev add-broker", at).await;
     assert_eq!((&added["nodeId"], &added["change"]["status"]), (&json!(1), &json!("COMPLETED")), "{added}");
     dev.signal(Signal::TERM);
@@ -179,6 +183,11 @@ async fn bench_scale_reports_every_figure() {
         "/grown_writes_per_s",
         "/grow/p99_ms",
         "/shrink/p99_before_ms",
+        "/doubling/p99_before_ms",
+        "/doubling/pause_max_ms",
+        "/doubling/transfer_pause_max_ms",
+        "/doubling/peak_resident_bytes",
+        "/doubling/after/wal_bytes",
         "/move_rate/move_seconds",
         "/move_rate/rebuild_seconds",
         "/plan/add_seconds",

@@ -15,6 +15,7 @@ mod rebalance;
 mod rebalance_report;
 mod sampler;
 mod scale;
+mod settling;
 mod spread;
 mod steadiness;
 mod watchers;
@@ -62,7 +63,7 @@ enum Action {
     Growth(GrowthBenchArgs),
     /// Measure overload on a temporary cluster: the share of peak throughput left at a multiple of that load
     Overload(OverloadBenchArgs),
-    /// Measure growing and shrinking a temporary cluster under load; exits 0 only if no request failed, and no
+    /// Measure growing, shrinking and doubling a temporary cluster under load; exits 0 only if no request failed, and no
     /// watch or exporter missed a change
     Scale(ScaleBenchArgs),
     /// Measure pools on a temporary cluster: how long shards have no owner; exits 0 only if none had two, and no

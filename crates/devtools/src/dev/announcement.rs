@@ -8,13 +8,13 @@ use serde_json::{Value, json};
 
 use crate::local_cluster::{LocalCluster, Member};
 
-pub fn announcement(cluster: &LocalCluster, took: Duration) -> String {
+/// A cluster that has doubled has more `partitions` than its plan.
+pub fn announcement(cluster: &LocalCluster, partitions: u32, took: Duration) -> String {
     let plan = &cluster.plan;
     let mut lines = vec![
         format!(
-            "evenkeel dev: {} brokers, {} partitions, replication factor {}",
+            "evenkeel dev: {} brokers, {partitions} partitions, replication factor {}",
             plan.ports.brokers.len(),
-            plan.partitions,
             plan.replication_factor
         ),
         format!("data directory {}", plan.data_dir.display()),
@@ -33,9 +33,8 @@ pub fn announcement(cluster: &LocalCluster, took: Duration) -> String {
     lines.extend(export_lines(&place, &Connection::variables_set(), has_context));
     lines.push("To grow the cluster, run `evenkeel dev add-broker` in another terminal.".into());
     lines.push(format!(
-        "ready after {:.1} s: all {} partitions have a leader; Ctrl-C stops what was started here",
-        took.as_secs_f64(),
-        plan.partitions
+        "ready after {:.1} s: all {partitions} partitions have a leader; Ctrl-C stops what was started here",
+        took.as_secs_f64()
     ));
     lines.join("\n")
 }

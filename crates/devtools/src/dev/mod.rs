@@ -42,7 +42,7 @@ pub struct DevArgs {
     /// Brokers to start
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=i64::from(BROKERS_MAX)))]
     pub brokers: u32,
-    /// Partitions of the cluster
+    /// Partitions that the cluster begins with
     #[arg(long, default_value_t = 12, value_parser = clap::value_parser!(u32).range(1..))]
     pub partitions: u32,
     /// Replicas of each partition
@@ -103,8 +103,8 @@ async fn run_dev(args: DevArgs, connection: &Connection) -> Result<(), Failure> 
             return Ok(cluster.stop().await?);
         }
     };
-    let took = match result {
-        Ok((_, took)) => took,
+    let (partitions, took) = match result {
+        Ok((topology, took)) => (topology.partitions_count, took),
         Err(error) => {
             let code = configuration_exit_code(&cluster);
             cluster.stop().await?;
@@ -112,7 +112,7 @@ async fn run_dev(args: DevArgs, connection: &Connection) -> Result<(), Failure> 
         }
     };
     let requests = Requests::listen(cluster.plan.ports.gateway);
-    args.output.show(|| announcement(&cluster, took), || announcement_json(&cluster))?;
+    args.output.show(|| announcement(&cluster, partitions, took), || announcement_json(&cluster))?;
     supervise(&mut cluster, &args, &requests, stop).await;
     let again = stop_requested()?;
     tokio::select! {

@@ -83,7 +83,7 @@ pub fn cluster_id(plan: &Plan) -> anyhow::Result<String> {
         if let Some(has) = has.filter(|has| *has != wanted) {
             let directory = plan.data_dir.display();
             bail!(
-                "{option} {wanted}: the cluster in {directory} has {has}; give {option} {has}, or an empty --data-dir"
+                "{option} {wanted}: the cluster in {directory} began with {has}; give {option} {has}, or an empty --data-dir"
             );
         }
     }
@@ -153,7 +153,7 @@ mod tests {
         plan.partitions = 7;
         let error = cluster_id(&plan).unwrap_err().to_string();
         assert!(
-            error.starts_with("--partitions 7: the cluster in ") && error.contains(" has 6; give"),
+            error.starts_with("--partitions 7: the cluster in ") && error.contains(" began with 6; give"),
             "{error}"
         );
     }

@@ -1,14 +1,15 @@
-//! `evenkeel bench scale`: what clients see while a cluster grows and shrinks, and how fast data moves.
+//! `evenkeel bench scale`: what clients see while a cluster grows, shrinks and splits, and how fast data moves.
 //!
 //! A first temporary cluster, with default settings and an exporter, is filled and measured at full load. More
 //! brokers on the same machine are slower, so a cluster of the grown size is measured too. At a share of the lower rate,
-//! the first then doubles its brokers, and gives them up again. Each change is compared with the
+//! the first then doubles its brokers, gives them up again, and doubles its partitions. Each change is compared with the
 //! seconds just before it. A watch follows every write.
 //!
 //! A last cluster has no rate limit and no load. One broker rebuilds its replicas from an empty disk, and is
 //! then replaced by a new one, so both copy the same data to one empty disk.
 
 mod deliveries;
+mod footprint;
 mod planning;
 mod report;
 
@@ -20,7 +21,9 @@ use evenkeel_admin::changes::progress::Progress;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::note;
+use evenkeel_admin::rebalance::follow::follow;
 use evenkeel_api::changes::{Change, ChangeRequest, MoveState};
+use evenkeel_api::rebalance::RebalanceRequest;
 use evenkeel_client::Client;
 use evenkeel_input::parse_size;
 use evenkeel_protocol::v1::{Role, TopologyResponse};
@@ -31,8 +34,9 @@ use crate::bench::own_cluster::{
     LoadedCluster, balance_leaders, change_cluster, fill, kill_broker, on_own_cluster, until_replaced,
 };
 use crate::bench::scale::deliveries::{Acknowledged, exporter_settings, missed_by_exporter};
+use crate::bench::scale::footprint::{settled_footprint, with_peak_memory};
 use crate::bench::scale::planning::{copies_min, time_plans};
-use crate::bench::scale::report::{MoveRate, Report, Resize, UnderLoad};
+use crate::bench::scale::report::{Doubling, MoveRate, Report, Resize, UnderLoad};
 use crate::load::{Keys, Load, LoadPlan, LoadReport, Phase, millis};
 use crate::local_cluster::{LocalCluster, Plan};
 
@@ -219,6 +223,62 @@ impl Loads {
             p99_ms: millis(report.latencies_in_change.value_at_quantile(0.99)),
         })
     }
+
+    /// Doubles the partitions under load.
+    async fn double(&mut self, cluster: &LocalCluster) -> Result<Doubling, Failure> {
+        let (from_partitions, to_partitions) = (cluster.plan.partitions, 2 * cluster.plan.partitions);
+        note(format_args!("from {from_partitions} to {to_partitions} partitions"));
+        let request = ChangeRequest { partitions: Some(to_partitions), ..Default::default() };
+        let before = settled_footprint(cluster).await?;
+        let (load, _) = self.start().await?;
+        load.begin(Phase::Unmeasured);
+        let (transfer_pause_p50_ms, transfer_pause_max_ms) =
+            median_and_max(transfer_pauses_ms(cluster, &self.client).await?);
+
+        load.begin(Phase::Change);
+        let (began, acknowledged, mut progress) = (Instant::now(), load.acknowledged(), Progress::default());
+        let doubling = Box::pin(change_cluster(cluster, &request, &mut progress));
+        let (change, peak_resident_bytes) = with_peak_memory(cluster, doubling).await?;
+        drop(progress);
+        let seconds = began.elapsed().as_secs_f64();
+        let writes_per_s = (load.acknowledged() - acknowledged) as f64 / seconds;
+        let report = self.stop(load).await?;
+        let (pause_p50_ms, pause_max_ms) =
+            median_and_max(change.splits.iter().filter_map(|split| split.pause_ms).collect());
+        Ok(Doubling {
+            from_partitions,
+            to_partitions,
+            seconds,
+            bytes: change.bytes,
+            writes_per_s,
+            failed: report.failed,
+            p99_before_ms: millis(report.latencies.value_at_quantile(0.99)),
+            p99_ms: millis(report.latencies_in_change.value_at_quantile(0.99)),
+            pause_p50_ms,
+            pause_max_ms,
+            transfer_pause_p50_ms,
+            transfer_pause_max_ms,
+            before,
+            peak_resident_bytes,
+            after: settled_footprint(cluster).await?,
+        })
+    }
+}
+
+/// Moves every leader to its second replica, and returns the pauses of the transfers that bring them back.
+async fn transfer_pauses_ms(cluster: &LocalCluster, client: &Client) -> Result<Vec<f64>, Failure> {
+    let api = cluster.api();
+    let partitions = api.map().await?.partitions.into_iter().filter(|partition| partition.partition_id != 0);
+    let targets = partitions.filter_map(|of| Some((of.partition_id, of.replicas.get(1)?.node_id))).collect();
+    if let Some(id) = api.start(&RebalanceRequest { targets, ..Default::default() }).await? {
+        follow(&api, id, &mut ()).await?;
+    }
+    balance_leaders(cluster, client).await
+}
+
+fn median_and_max(mut values: Vec<f64>) -> (Option<f64>, Option<f64>) {
+    values.sort_by(f64::total_cmp);
+    (values.get(values.len() / 2).copied(), values.last().copied())
 }
 
 async fn under_load(
@@ -237,6 +297,7 @@ async fn under_load(
     loads.plan.per_second = Some(offered_writes_per_s);
     let grow = loads.resize(cluster, &founders, &all).await?;
     let shrink = loads.resize(cluster, &all, &founders).await?;
+    let doubling = Box::pin(loads.double(cluster)).await?;
 
     let Loads { acknowledged, failed, .. } = loads;
     let exports = cluster.plan.data_dir.join(EXPORTS);
@@ -246,6 +307,7 @@ async fn under_load(
         offered_writes_per_s,
         grow,
         shrink,
+        doubling,
         acknowledged: acknowledged.values().sum(),
         failed,
         missed_by_watch: watcher.missed(&acknowledged).await?,

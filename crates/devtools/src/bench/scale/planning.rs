@@ -48,6 +48,7 @@ pub fn time_plans(partitions: u32, brokers: u32) -> anyhow::Result<Planning> {
             replication_factor: REPLICATION_FACTOR,
             leader_zones: Vec::new(),
             exporting: None,
+            growth: None,
         },
         brokers: (0..members + tenth).map(|node| (NodeId(node), entry(node))).collect(),
         groups: std::iter::once(GroupEntry::seeded(Distribution::system_group(&nodes)))

@@ -15,7 +15,7 @@ pub struct Report {
     pub plan: Planning,
 }
 
-/// Growing and shrinking while clients write.
+/// Growing, shrinking and doubling while clients write.
 #[derive(Debug, Default, Serialize)]
 pub struct UnderLoad {
     pub full_writes_per_s: f64,
@@ -24,6 +24,7 @@ pub struct UnderLoad {
     pub offered_writes_per_s: f64,
     pub grow: Resize,
     pub shrink: Resize,
+    pub doubling: Doubling,
     pub acknowledged: u64,
     pub failed: u64,
     pub missed_by_watch: u64,
@@ -44,6 +45,37 @@ pub struct Resize {
     pub writes_per_s: f64,
     pub p99_before_ms: f64,
     pub p99_ms: f64,
+}
+
+/// A doubling of the partitions under load.
+#[derive(Debug, Default, Serialize)]
+pub struct Doubling {
+    pub from_partitions: u32,
+    pub to_partitions: u32,
+    pub seconds: f64,
+    pub bytes: u64,
+    pub writes_per_s: f64,
+    pub failed: u64,
+    pub p99_before_ms: f64,
+    pub p99_ms: f64,
+    /// How long the moving keys of a partition waited. `None` if no leader has reported it.
+    pub pause_p50_ms: Option<f64>,
+    pub pause_max_ms: Option<f64>,
+    /// The same for leader transfers under the same load.
+    pub transfer_pause_p50_ms: Option<f64>,
+    pub transfer_pause_max_ms: Option<f64>,
+    pub before: Footprint,
+    pub peak_resident_bytes: u64,
+    pub after: Footprint,
+}
+
+/// Of broker 0, without load or compactions.
+#[derive(Debug, Default, Serialize)]
+pub struct Footprint {
+    pub resident_bytes: u64,
+    /// With the changes that are kept for watches.
+    pub state_bytes: u64,
+    pub wal_bytes: u64,
 }
 
 /// The time for one broker's replicas to reach an empty disk, without a rate limit or a load.
@@ -79,6 +111,43 @@ impl Resize {
     }
 }
 
+impl Doubling {
+    fn to_text(&self) -> String {
+        let Self { from_partitions, to_partitions, seconds, p99_before_ms, p99_ms, before, after, .. } = self;
+        let pause = |median: Option<f64>, most: Option<f64>| match median.zip(most) {
+            Some((median, most)) => format!("{median:.1} ms, at most {most:.1} ms"),
+            None => "unknown".to_owned(),
+        };
+        let growth = |before: u64, after: u64| {
+            format!(
+                "{}, {} before: {:.2} times",
+                ByteSize(after),
+                ByteSize(before),
+                after as f64 / before as f64
+            )
+        };
+        let splits = pause(self.pause_p50_ms, self.pause_max_ms);
+        let transfers = pause(self.transfer_pause_p50_ms, self.transfer_pause_max_ms);
+        let memory = growth(before.resident_bytes, after.resident_bytes);
+        let disk = growth(before.state_bytes + before.wal_bytes, after.state_bytes + after.wal_bytes);
+        [
+            format!(
+                "{from_partitions} to {to_partitions} partitions: {} in {seconds:.1} s",
+                ByteSize(self.bytes)
+            ),
+            format!("load     {:.0} writes/s, {} failed", self.writes_per_s, self.failed),
+            format!("pause    {splits}; of a leader transfer {transfers}"),
+            format!(
+                "p99      {p99_ms:.1} ms, {p99_before_ms:.1} ms just before: {:.2} times",
+                p99_ms / p99_before_ms
+            ),
+            format!("memory   {memory}; at most {} meanwhile", ByteSize(self.peak_resident_bytes)),
+            format!("disk     {disk}; without the WAL {}", growth(before.state_bytes, after.state_bytes)),
+        ]
+        .join("\n  ")
+    }
+}
+
 impl MoveRate {
     fn to_text(&self) -> String {
         let per_second = |seconds: f64| ByteSize((self.bytes as f64 / seconds) as u64);
@@ -101,6 +170,7 @@ impl Report {
             ),
             load.grow.to_text(),
             load.shrink.to_text(),
+            load.doubling.to_text(),
             format!(
                 "{} writes acknowledged, {} failed; the watch missed {}, the exporter {}",
                 load.acknowledged, load.failed, load.missed_by_watch, load.missed_by_exporter
