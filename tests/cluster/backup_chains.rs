@@ -96,13 +96,13 @@ async fn a_backup_under_load_with_a_distant_broker_is_not_torn() {
 }
 
 /// `evenkeel backup --follow`, which writes to `backup` in the folder.
-struct Follower {
+pub struct Follower {
     process: Process,
     directory: PathBuf,
 }
 
 impl Follower {
-    fn start(folder: &Path, cluster: &Cluster) -> Self {
+    pub fn start(folder: &Path, cluster: &Cluster) -> Self {
         let directory = folder.join("backup");
         std::fs::create_dir_all(&directory).unwrap();
         let gateway = format!("--gateway=127.0.0.1:{}", cluster.ports.gateways[0][0]);
@@ -124,7 +124,7 @@ impl Follower {
     }
 
     /// Waits for a cut that was asked for after this call. Returns its file and time.
-    async fn next_cut(&self) -> (PathBuf, String) {
+    pub async fn next_cut(&self) -> (PathBuf, String) {
         let began = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
         let line = format!("backup verify {} -o json", self.directory.display());
         let mut seen = 0;

@@ -21,6 +21,7 @@ mod cursors;
 mod damaged_files;
 mod divergence;
 mod documents;
+mod doubling;
 mod dry_runs;
 mod fixed_distribution;
 mod fsync_failures;
