@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [simulation, chaos, upgrade, kubernetes, consumers]
+        part: [simulation, chaos, doubling, upgrade, kubernetes, consumers]
     runs-on: ubuntu-24.04
     timeout-minutes: 330
     steps:

@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 use evenkeel_admin::client::http::{Http, HttpResponse};
 use evenkeel_client::{Client, ClientError};
 use evenkeel_protocol::partition_of;
-use evenkeel_test_support::history::{History, WatchLog};
+use evenkeel_test_support::history::{Change, Delivery, History, WatchLog};
 use http::Method;
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 use tokio::time::sleep;
 
-use super::shape::PARTITIONS;
+use super::shape::PARTITIONS_MAX;
 use super::site::{API_PORT, Site, url};
 use super::steps::{PROGRAMS, Step};
 
@@ -28,6 +28,8 @@ const HTTP_RETRY_PAUSE: Duration = Duration::from_millis(100);
 pub struct Recorded {
     pub history: History,
     pub watches: WatchLog,
+    /// By watcher and key, the position of the last change that was delivered.
+    last_delivered: BTreeMap<(u64, Vec<u8>), u64>,
     pub steps: [Vec<Step>; PROGRAMS],
     pub answered: u64,
     /// Number of failed calls, by kind of failure.
@@ -36,6 +38,18 @@ pub struct Recorded {
     pub probes: BTreeMap<u32, Vec<(Instant, Instant)>>,
     /// The workloads that have made progress since this was last cleared.
     pub progressed: BTreeSet<&'static str>,
+}
+
+impl Recorded {
+    /// Every watcher is due all changes of a partition, and those of a key in order, even if a split has moved it.
+    pub fn delivered(&mut self, watcher: u64, partition: u32, delivery: Delivery) {
+        for change @ Change { key, position, .. } in &delivery.changes {
+            let before = self.last_delivered.insert((watcher, key.clone()), *position);
+            assert!(before < Some(*position), "watcher {watcher} got {change} after position {before:?}");
+        }
+        self.watches.begun(watcher, partition, 0);
+        self.watches.delivered(watcher, partition, delivery);
+    }
 }
 
 /// The state of all workloads.
@@ -163,8 +177,8 @@ impl Caller {
     }
 }
 
-/// A key with this prefix in this partition.
+/// A key with this prefix that is in this partition for as long as that serves. Until then, it is in an ancestor.
 pub fn key_in(partition: u32, prefix: &str) -> String {
     let mut keys = (0..).map(|number: u64| format!("{prefix}-{number}"));
-    keys.find(|key| partition_of(key.as_bytes(), PARTITIONS).0 == partition).unwrap()
+    keys.find(|key| partition_of(key.as_bytes(), PARTITIONS_MAX).0 == partition).unwrap()
 }

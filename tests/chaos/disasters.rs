@@ -31,7 +31,7 @@ const LATE: Duration = Duration::from_secs(20);
 /// More entries than a recovery appends.
 const LOST_WRITES: u32 = 50;
 /// Enough for some to hash to each partition.
-const COLOCATED_KEYS: u32 = 36;
+const COLOCATED_KEYS_PER_PARTITION: u32 = 6;
 
 struct Disaster {
     name: &'static str,
@@ -209,7 +209,8 @@ async fn lose_amid_writes(cluster: &mut Cluster) {
     let write = async {
         for (round, machine) in (0..site.shape.machines()).cycle().enumerate() {
             let client = &site.client_of(machine);
-            let keys = (0..COLOCATED_KEYS).map(|book| format!("{}late-{book}/{round}", ledger::PREFIX));
+            let books = 0..COLOCATED_KEYS_PER_PARTITION * site.shape.last_partitions();
+            let keys = books.map(|book| format!("{}late-{book}/{round}", ledger::PREFIX));
             let puts = keys.map(|key| async move { client.put(key.clone(), "0", None).await.map(|_| key) });
             acknowledged.extend(join_all(puts).await.into_iter().flatten());
             sleep(POLL_INTERVAL).await;

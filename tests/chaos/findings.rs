@@ -45,6 +45,7 @@ pub struct Findings {
     pub faults: u32,
     /// How often the cluster grew or shrank.
     pub changes: u32,
+    pub doublings: u32,
     /// Calls without a useful response, by kind of failure.
     pub failures: BTreeMap<String, u64>,
     pub waits: BTreeMap<Category, Vec<Duration>>,
@@ -56,6 +57,7 @@ impl Findings {
         self.acknowledged += other.acknowledged;
         self.faults += other.faults;
         self.changes += other.changes;
+        self.doublings += other.doublings;
         for (how, count) in other.failures {
             *self.failures.entry(how).or_default() += count;
         }
@@ -66,8 +68,8 @@ impl Findings {
 
     pub fn print(&self, what: &str) {
         println!(
-            "{what}: {} faults, {} changes of membership, {} operations, {} answered; without: {:?}",
-            self.faults, self.changes, self.operations, self.acknowledged, self.failures
+            "{what}: {} faults, {} changes of membership, {} doublings, {} operations, {} answered; without: {:?}",
+            self.faults, self.changes, self.doublings, self.operations, self.acknowledged, self.failures
         );
         for (category, waits) in &self.waits {
             let mut waits = waits.clone();

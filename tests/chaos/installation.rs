@@ -6,7 +6,7 @@ use evenkeel_harness::{Process, set};
 
 use super::network::End;
 use super::selection;
-use super::shape::{PARTITIONS, Shape};
+use super::shape::Shape;
 use super::site::{BROKER_PORT, CLUSTER, address, run_in};
 
 /// The holder of a token with prefixes, what it may write, and what it may only read.
@@ -33,7 +33,7 @@ pub async fn install(shape: &Shape, folder: &Path) {
     let host = |machine| End::Machine(machine).address().to_string();
     let founders: Vec<String> = (0..shape.founders).map(host).collect();
     let mut lines = vec![
-        format!("init {CLUSTER} --partitions {PARTITIONS} --host {}", founders.join(",")),
+        format!("init {CLUSTER} --partitions {} --host {}", shape.first_partitions, founders.join(",")),
         format!(
             "token {TENANT} --role write --prefix {TENANT_WRITES} --read-prefix {TENANT_READS} \
              --out {CLUSTER}/{TENANT}.token >> {CLUSTER}/tokens"

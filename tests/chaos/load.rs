@@ -9,7 +9,6 @@ use evenkeel_harness::wait_until;
 
 use super::caller::{Caller, Shared};
 use super::findings::Findings;
-use super::shape::PARTITIONS;
 use super::site::Site;
 use super::steps::Step;
 use super::threads::Threads;
@@ -79,7 +78,9 @@ impl Load {
             self.check();
             let recorded = self.shared.recorded.lock();
             let last_sent = |partition| Some(recorded.probes.get(&partition)?.last()?.0);
-            match (1..=PARTITIONS).find(|partition| last_sent(*partition) < Some(began)) {
+            match (1..=self.site.shape.last_partitions())
+                .find(|partition| last_sent(*partition) < Some(began))
+            {
                 Some(partition) => Err(format!("partition {partition} has acknowledged none")),
                 None => Ok(()),
             }

@@ -9,6 +9,7 @@
 //! CHAOS_MINUTES=480 cargo full --test e2e chaos:: -- --include-ignored --nocapture  # rounds of 90 s, for a night
 //! CHAOS_SEED=7 cargo full --test e2e chaos:: -- --include-ignored --nocapture       # a round's schedule again
 //! CHAOS_FAULTS=disk cargo full --test e2e chaos:: -- --include-ignored --nocapture  # only faults with this word
+//! CHAOS_DOUBLING=1 cargo full --test e2e chaos:: -- --include-ignored --nocapture   # from 3 partitions to 6 and 12
 //! ```
 //!
 //! The tests need root, iproute2, nftables and xfsprogs, so they run only with `--include-ignored`.

@@ -56,6 +56,7 @@ pub async fn run(mut cluster: Cluster, seed: u64, length: Duration) -> Findings 
     round.start_operator();
     let mut random = StdRng::seed_from_u64(seed);
     while round.elapsed() < length || round.findings.faults < LOSSES_MIN {
+        round.begin_doubling().await;
         sleep(Duration::from_millis(random.random_range(PAUSE_MS))).await;
         let cluster = &mut round.cluster;
         let killed = random.random_bool(0.5).then(|| random.random_range(0..cluster.shape.brokers()));

@@ -51,6 +51,7 @@ pub async fn run(cluster: Cluster, seed: u64, length: Duration) -> Findings {
         if round.elapsed() + event.draw.lasts / 2 >= length && round.findings.faults > 0 {
             break;
         }
+        round.begin_doubling().await;
         sleep(event.after).await;
         round.inject(&event).await;
     }
@@ -71,6 +72,13 @@ impl Round {
 
     pub fn start_operator(&mut self) {
         self.actions = self.operator.start(self.seed);
+    }
+
+    /// Lets the next fault hit a doubling, if one remains.
+    pub async fn begin_doubling(&self) {
+        if let Some(count) = self.operator.begin_doubling().await {
+            self.log(format_args!("doubling to {count} partitions"));
+        }
     }
 
     pub fn elapsed(&self) -> Duration {
@@ -140,6 +148,7 @@ impl Round {
         self.settle().await;
         let Self { actions, load, follower, operator, mut cluster, mut findings, seed, began } = self;
         findings.changes = operator.finish(actions).await;
+        findings.doublings = cluster.shape.doublings;
         log(began, "the operator has finished");
         drills::hold(&mut cluster, seed).await;
         let (programs, ended_unix_ms) = (load.finish(&mut findings).await, now_unix_ms());

@@ -1,4 +1,4 @@
-//! Narrows a round. Both variables hold comma-separated parts of names.
+//! Narrows a round. `CHAOS_FAULTS` and `CHAOS_WITHOUT` hold comma-separated parts of names.
 
 fn is_listed(variable: &str, name: &str) -> Option<bool> {
     let words = std::env::var(variable).ok().filter(|words| !words.is_empty())?;
@@ -13,4 +13,16 @@ pub fn is_aimed_at(name: &str) -> Option<bool> {
 /// `CHAOS_WITHOUT` leaves out workloads, actions and checks, such as those that an earlier release lacks.
 pub fn includes(name: &str) -> bool {
     is_listed("CHAOS_WITHOUT", name) != Some(true)
+}
+
+/// The name of that action.
+pub const DOUBLING: &str = "double the partitions";
+
+/// Rounds with an odd seed double their partitions, and with `CHAOS_DOUBLING` all do.
+pub fn doubles(seed: u64) -> bool {
+    includes(DOUBLING) && (!seed.is_multiple_of(2) || is_set("CHAOS_DOUBLING"))
+}
+
+pub fn is_set(variable: &str) -> bool {
+    std::env::var_os(variable).is_some_and(|value| !value.is_empty())
 }

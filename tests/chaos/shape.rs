@@ -6,8 +6,13 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
+use super::selection;
+
 /// Half the default, so that two cores can run the cluster.
-pub const PARTITIONS: u32 = 6;
+const PARTITIONS: u32 = 6;
+/// What a cluster that doubles ends with. Every other count divides it.
+pub const PARTITIONS_MAX: u32 = 12;
+const DOUBLINGS: u32 = 2;
 const ZONES: usize = 3;
 /// Founders, spares and the replication factor. The usual cluster is the most likely.
 const SIZES: [(usize, usize, usize); 8] =
@@ -23,6 +28,9 @@ pub struct Shape {
     /// The brokers that join later.
     pub spares: usize,
     pub replication_factor: usize,
+    pub first_partitions: u32,
+    /// How often the operator doubles the partitions.
+    pub doublings: u32,
     pub zoned: bool,
     /// A broker, and its round trip to everybody else.
     pub distant: Option<(usize, Duration)>,
@@ -38,7 +46,10 @@ impl Shape {
         let (founders, spares, replication_factor) = *SIZES.choose(&mut random).unwrap();
         let distant =
             (random.random_range(0..founders), Duration::from_millis(random.random_range(ROUND_TRIP_MS)));
+        let doubles = selection::doubles(seed);
         Self {
+            first_partitions: if doubles { PARTITIONS_MAX >> DOUBLINGS } else { PARTITIONS },
+            doublings: if doubles { DOUBLINGS } else { 0 },
             founders,
             spares,
             replication_factor,
@@ -47,6 +58,15 @@ impl Shape {
             separate_gateway: random.random_bool(0.5),
             snapshot_after: random.random_bool(0.5).then_some(500),
         }
+    }
+
+    pub fn doubles(&self) -> bool {
+        self.doublings > 0
+    }
+
+    /// How many partitions there are once the operator has finished.
+    pub fn last_partitions(&self) -> u32 {
+        self.first_partitions << self.doublings
     }
 
     pub fn brokers(&self) -> usize {

@@ -8,14 +8,14 @@ use evenkeel_protocol::v1::Record;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::chaos::cluster::Cluster;
-use crate::chaos::shape::PARTITIONS;
 use crate::chaos::site::{BROKER_PORT, CLUSTER, Site, url};
 
 pub async fn check(cluster: &Cluster) {
     let map = cluster.map().await;
     let services: Vec<_> =
         (0..cluster.shape.brokers()).map(|broker| service(&cluster.site, broker)).collect();
-    for partition in 1..=PARTITIONS {
+    let doublings = cluster.shape.doublings;
+    for partition in 1..=cluster.shape.last_partitions() {
         let brokers = holders(&map, partition);
         assert_eq!(
             brokers.len(),
@@ -23,9 +23,9 @@ pub async fn check(cluster: &Cluster) {
             "partition {partition} is on {brokers:?}"
         );
         wait_until(&format!("brokers {brokers:?} to hold the same of partition {partition}"), async || {
-            let first = records(services[brokers[0] as usize].clone(), partition).await?;
+            let first = records(services[brokers[0] as usize].clone(), partition, doublings).await?;
             for broker in &brokers[1..] {
-                let other = records(services[*broker as usize].clone(), partition).await?;
+                let other = records(services[*broker as usize].clone(), partition, doublings).await?;
                 if other != first {
                     let differs = other.iter().zip(&first).find(|(other, first)| other != first);
                     return Err(format!(
@@ -51,7 +51,11 @@ fn service(site: &Site, broker: usize) -> BrokerClient<Channel> {
 }
 
 /// In key order.
-async fn records(mut service: BrokerClient<Channel>, partition_id: u32) -> Result<Vec<Record>, String> {
+async fn records(
+    mut service: BrokerClient<Channel>,
+    partition_id: u32,
+    doublings: u32,
+) -> Result<Vec<Record>, String> {
     let mut records: Vec<Record> = Vec::new();
     loop {
         let request = BrokerListRequest {
@@ -60,6 +64,7 @@ async fn records(mut service: BrokerClient<Channel>, partition_id: u32) -> Resul
             limit: 1_000,
             bytes_max: 4 << 20,
             stale: true,
+            doublings,
             ..Default::default()
         };
         let page = service.list(request).await.map_err(|status| status.to_string())?.into_inner().result;

@@ -2,6 +2,7 @@
 
 mod backups;
 mod credentials;
+mod doubling;
 mod leaders;
 mod records;
 mod scaling;
@@ -60,6 +61,15 @@ pub static ACTIONS: &[Action] = &[
         run: |operator, random| Box::pin(scaling::change(&operator.site, &operator.scaling, random)),
     },
     Action {
+        name: selection::DOUBLING,
+        suits: Shape::doubles,
+        pause_ms: 500..3_000,
+        unnoticed: false,
+        run: |operator, random| {
+            Box::pin(operator.doubling.proceed(&operator.site, operator.stop.load(Relaxed), random))
+        },
+    },
+    Action {
         name: "back up",
         suits: |_| true,
         pause_ms: 4_000..12_000,
@@ -108,6 +118,7 @@ pub static ACTIONS: &[Action] = &[
 pub struct Operator {
     pub site: Site,
     scaling: Mutex<scaling::Progress>,
+    doubling: doubling::Doubling,
     ca: credentials::CaRounds,
     stop: AtomicBool,
 }
@@ -120,6 +131,7 @@ impl Operator {
         Arc::new(Self {
             site: site.clone(),
             scaling,
+            doubling: doubling::Doubling::new(site).await,
             ca: credentials::CaRounds::default(),
             stop: AtomicBool::new(false),
         })
@@ -137,6 +149,11 @@ impl Operator {
                 .spawn(action.name, move || Box::pin(async move { operator.repeat(action, random).await }));
         }
         threads
+    }
+
+    /// Returns the number of partitions of the doubling that it has begun, if any.
+    pub async fn begin_doubling(&self) -> Option<u32> {
+        self.doubling.begin(&self.site).await
     }
 
     /// For a healthy cluster, in which every action must succeed. Returns how often the cluster grew or shrank.

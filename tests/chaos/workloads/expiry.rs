@@ -58,8 +58,13 @@ async fn let_expire(caller: &Caller) -> Option<()> {
     }
     let expiry = timeout(WAIT_TIMEOUT, watch_expiry(caller, &key, &written)).await;
     let expiry = expiry.unwrap_or_else(|_| panic!("{key} does not expire"));
-    // A full disk shortens the history.
-    caller.answer_or_refusal(expiry, |error| error.code() == Some(tonic::Code::OutOfRange))?.ok()?;
+    // A full disk shortens the history, and a split ends the watch of a named partition.
+    if caller.answer_or_refusal(expiry, |error| error.code() == Some(tonic::Code::OutOfRange))?.is_err() {
+        while caller.answer(caller.client.get(key.clone(), Consistency::Linearizable).await)?.is_some() {
+            assert!(renewed.elapsed() < WAIT_TIMEOUT, "{key} does not expire");
+            sleep(Duration::from_millis(PAUSE_MS)).await;
+        }
+    }
     assert!(renewed.elapsed() >= ttl, "{key} expired after {:?} of {ttl:?}", renewed.elapsed());
     let record = caller.answer(caller.client.get(key.clone(), Consistency::Linearizable).await)?;
     assert_eq!(record, None, "{key} has expired");

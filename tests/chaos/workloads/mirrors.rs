@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use evenkeel_client::{ListQuery, Mirror};
 use evenkeel_harness::wait_until;
+use evenkeel_protocol::partition_of;
 use evenkeel_protocol::v1::Record;
 
 use super::registers::PREFIX;
@@ -37,7 +38,11 @@ pub async fn run(caller: Caller) {
     for (mirror, _) in &mirrors {
         wait_until("a mirror to equal a list", async || {
             let query = ListQuery { prefix: PREFIX.into(), ..ListQuery::default() };
-            let (listed, mirrored) = (caller.site.list_all(query).await?, mirror.records());
+            let (listed, mut mirrored) = (caller.site.list_all(query).await?, mirror.records());
+            // A split causes no event, so a mirror keeps the partition in which a record was last written.
+            for record in mirrored.iter_mut().filter(|_| caller.site.shape.doubles()) {
+                record.partition_id = partition_of(&record.key, caller.site.shape.last_partitions()).0;
+            }
             let differs = listed.iter().zip(&mirrored).find(|(listed, mirrored)| listed != mirrored);
             if listed == mirrored {
                 return Ok(());

@@ -7,6 +7,7 @@ mod holders;
 pub mod ledger;
 mod locks;
 mod mirrors;
+mod old_clients;
 mod pools;
 pub mod registers;
 mod rights;
@@ -27,7 +28,11 @@ pub struct Workload {
 }
 
 pub fn selected() -> impl Iterator<Item = &'static Workload> {
-    WORKLOADS.iter().filter(|workload| selection::includes(workload.name))
+    let given = OPTIONAL.iter().filter(|(variable, _)| selection::is_set(variable));
+    WORKLOADS
+        .iter()
+        .chain(given.map(|(_, workload)| workload))
+        .filter(|workload| selection::includes(workload.name))
 }
 
 static WORKLOADS: &[Workload] = &[
@@ -48,4 +53,13 @@ static WORKLOADS: &[Workload] = &[
     Workload { name: "pool", run: |caller| Box::pin(pools::run(caller)) },
     Workload { name: "token with prefixes", run: |caller| Box::pin(rights::run(caller)) },
     Workload { name: "verdicts", run: |caller| Box::pin(verdicts::run(caller)) },
+];
+
+/// Each runs if its variable names a program.
+static OPTIONAL: &[(&str, Workload)] = &[
+    (old_clients::BINARY, Workload { name: "old watch", run: |caller| Box::pin(old_clients::watch(caller)) }),
+    (
+        old_clients::PYTHON,
+        Workload { name: "old Python", run: |caller| Box::pin(old_clients::python(caller)) },
+    ),
 ];

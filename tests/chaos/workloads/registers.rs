@@ -10,6 +10,7 @@ use std::time::Instant;
 use evenkeel_api::batch::BatchApplied;
 use evenkeel_api::records::{Deleted, RecordPage, Written};
 use evenkeel_client::{ClientError, Expect};
+use evenkeel_cluster::map::Refounding;
 use evenkeel_harness::wait_until;
 use evenkeel_protocol::partition_of;
 use evenkeel_protocol::v1::batch_operation::Operation;
@@ -20,13 +21,14 @@ use http::Method;
 use serde_json::{Value, json};
 
 use crate::chaos::caller::{Caller, key_in};
-use crate::chaos::shape::PARTITIONS;
+use crate::chaos::shape::Shape;
 
 pub const PREFIX: &str = "registers/";
 const GRPC_WORKERS: usize = 4;
 const HTTP_WORKERS: usize = 2;
 const PAUSE_MS: u64 = 20;
-const PROBE_PAUSE_MS: u64 = 60;
+/// For each probe that there is, so that all of them together make the same load.
+const PROBE_PAUSE_MS: u64 = 10;
 /// Keys in use at a time.
 const KEYS: u64 = 16;
 /// Operations of all workers before they take new keys, and of a probe.
@@ -58,6 +60,18 @@ fn value(caller: &Caller) -> String {
     format!("{}-{number}{}", caller.number, ".".repeat(padding))
 }
 
+/// The partition whose log has the key's write at this position: a child begins one era above its parent. The response
+/// does not tell, since a child also answers repeats of what its parent has applied.
+fn partition_at(shape: &Shape, key: &str, position: u64) -> u32 {
+    let owner = |doublings: u32| partition_of(key.as_bytes(), shape.first_partitions << doublings).0;
+    let mut owners: Vec<u32> = (0..=shape.doublings).map(owner).collect();
+    owners.dedup();
+    let era = (position / Refounding::INDEX_STEP) as usize;
+    *owners
+        .get(era)
+        .unwrap_or_else(|| panic!("none of partitions {owners:?} has position {position} of {key}"))
+}
+
 /// An operation in the history. It stays open unless it gets a reply.
 struct Call<'a> {
     caller: &'a Caller,
@@ -82,7 +96,7 @@ impl<'a> Call<'a> {
         self.caller.progressed();
         let mut recorded = self.caller.recorded();
         if let Reply::Put { position, .. } | Reply::Deleted { existed: true, position } = reply {
-            let partition = partition_of(self.key.as_bytes(), PARTITIONS).0;
+            let partition = partition_at(&self.caller.site.shape, &self.key, position);
             recorded
                 .watches
                 .acknowledged(partition, Change { position, key: self.key.into(), value: self.value });
@@ -130,17 +144,30 @@ async fn put_if(caller: &Caller, key: &str, read: Option<&Record>) -> Option<()>
     Some(())
 }
 
-/// One batch on this key and another of its partition, if there is one.
+/// One batch on this key and another of its partition, if there is one. A doubling may part them, and a batch that is
+/// refused for that must not have been applied.
 async fn put_two(caller: &Caller, key: &str) -> Option<()> {
-    let partition = |key: &str| partition_of(key.as_bytes(), PARTITIONS);
-    let other = keys(caller).into_iter().find(|other| other != key && partition(other) == partition(key))?;
+    let shape = caller.site.shape;
+    let shares = |other: &str, count: u32| {
+        partition_of(other.as_bytes(), count) == partition_of(key.as_bytes(), count)
+    };
+    let count = shape.first_partitions << rand::random_range(0..=shape.doublings);
+    let other = keys(caller).into_iter().find(|other| other != key && shares(other, count))?;
+    let may_part = !shares(&other, shape.last_partitions());
     let puts = [key.to_owned(), other].map(|key| (key, value(caller)));
     let calls = puts.each_ref().map(|(key, value)| Call::put(caller, key, value, None));
     let operations = puts.map(|(key, value)| {
         let put = BatchPut { key: key.into(), value: value.into(), ..BatchPut::default() };
         BatchOperation { operation: Some(Operation::Put(put)) }
     });
-    let written = caller.answer(caller.client.batch(operations.into()).await)?;
+    let has_parted = |error: &ClientError| {
+        may_part && error.refusal().is_some_and(|refusal| refusal.reason == "SEVERAL_PARTITIONS")
+    };
+    let Ok(written) = caller.answer_or_refusal(caller.client.batch(operations.into()).await, has_parted)?
+    else {
+        calls.into_iter().for_each(|call| call.reply(Reply::NotDone));
+        return None;
+    };
     for (call, result) in calls.into_iter().zip(&written.results) {
         call.reply(Reply::Put { version: result.version, position: written.position });
     }
@@ -239,9 +266,10 @@ async fn compare_and_set_over_http(caller: &Caller, key: &str) -> Option<()> {
 
 /// Writes to every partition, one write after another. How long a write waits shows how long a failover took.
 pub async fn probes(caller: Caller) {
+    let partitions = caller.site.shape.last_partitions();
     let probe = async |caller: Caller, partition: u32| {
         let mut writes = 0;
-        while caller.goes_on_after(PROBE_PAUSE_MS).await {
+        while caller.goes_on_after(PROBE_PAUSE_MS * u64::from(partitions)).await {
             let key = key_in(partition, &format!("{PREFIX}probe-{}", writes / OPERATIONS_PER_PROBE_KEY));
             let called = Instant::now();
             // A write that fails is followed by the next: together they count as one wait.
@@ -251,7 +279,7 @@ pub async fn probes(caller: Caller) {
         }
     };
     let callers = [caller.another(), caller.another(), caller];
-    join_all((1..=PARTITIONS).zip(callers.iter().cycle()).map(|(id, caller)| probe(caller.clone(), id)))
+    join_all((1..=partitions).zip(callers.iter().cycle()).map(|(id, caller)| probe(caller.clone(), id)))
         .await;
 }
 

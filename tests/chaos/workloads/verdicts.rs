@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 
 use crate::chaos::caller::{Caller, key_in};
-use crate::chaos::shape::PARTITIONS;
 
 const FAILING_MAX: Duration = Duration::from_secs(10);
 /// More than one packet.
@@ -19,7 +18,7 @@ pub async fn run(caller: Caller) {
 /// Writes to one partition after another, and stays with one that fails.
 async fn write_through(caller: &Caller, machine: usize) {
     let client = caller.site.client_of(machine);
-    for partition in (1..=PARTITIONS).cycle() {
+    for partition in (1..=caller.site.shape.last_partitions()).cycle() {
         let (key, began) = (key_in(partition, &format!("verdicts/{machine}")), Instant::now());
         let mut was_healthy = false;
         loop {

@@ -10,7 +10,6 @@ use evenkeel_test_support::history::{Change, Delivery};
 
 use super::registers::PREFIX;
 use crate::chaos::caller::{Caller, key_in};
-use crate::chaos::shape::PARTITIONS;
 
 const PAUSE_MS: u64 = 100;
 
@@ -19,7 +18,8 @@ pub async fn run(caller: Caller) {
 }
 
 async fn watch(caller: Caller) {
-    (1..=PARTITIONS).for_each(|partition| caller.recorded().watches.begun(caller.number, partition, 0));
+    (1..=caller.site.shape.first_partitions)
+        .for_each(|partition| caller.recorded().watches.begun(caller.number, partition, 0));
     let following = async {
         loop {
             caller.answer(follow(&caller).await);
@@ -32,9 +32,11 @@ async fn watch(caller: Caller) {
     }
 }
 
+/// Lacks the children that the watch has not announced yet.
 fn positions(caller: &Caller) -> BTreeMap<u32, u64> {
     let recorded = caller.recorded();
-    (1..=PARTITIONS).map(|id| (id, recorded.watches.position(caller.number, id).unwrap())).collect()
+    let position = |id| Some((id, recorded.watches.position(caller.number, id)?));
+    (1..=caller.site.shape.last_partitions()).filter_map(position).collect()
 }
 
 /// Resumes the watch, and returns only with an error.
@@ -44,7 +46,7 @@ async fn follow(caller: &Caller) -> Result<(), ClientError> {
     loop {
         let WatchResponse { partition_id, events, position, .. } = watch.next().await?;
         let delivery = Delivery { position, changes: events.into_iter().map(change).collect() };
-        caller.recorded().watches.delivered(caller.number, partition_id, delivery);
+        caller.recorded().delivered(caller.number, partition_id, delivery);
         caller.progressed();
     }
 }
@@ -58,12 +60,12 @@ fn change(event: WatchEvent) -> Change {
 /// Once stopped, writes to every partition. A watcher that has seen that must have seen everything before it.
 async fn reach_the_end(caller: &Caller) {
     while caller.goes_on_after(PAUSE_MS).await {}
-    for partition in 1..=PARTITIONS {
+    for partition in 1..=caller.site.shape.last_partitions() {
         let key = key_in(partition, &format!("{PREFIX}last"));
         let last = caller.client.put(key, "", None).await.unwrap().position;
         wait_until(&format!("position {last} of partition {partition}"), async || {
-            let at = positions(caller)[&partition];
-            if at >= last { Ok(()) } else { Err(format!("the watcher is at {at}")) }
+            let at = positions(caller).get(&partition).copied();
+            if at >= Some(last) { Ok(()) } else { Err(format!("the watcher is at {at:?}")) }
         })
         .await;
     }
