@@ -11,12 +11,14 @@ use std::path::{Path, PathBuf};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use bytes::Bytes;
 use evenkeel_client::{Client, ListQuery, WatchQuery};
+use evenkeel_cluster::map::Refounding;
 use evenkeel_harness::{
     Cluster, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Spec, WAIT_TIMEOUT, command, evenkeel, holders, http, send,
     unpack, wait_until,
 };
 use evenkeel_protocol::Position;
-use evenkeel_protocol::internal::v1::Command;
+use evenkeel_protocol::internal::v1::credentials_client::CredentialsClient;
+use evenkeel_protocol::internal::v1::{Command, CompareCredentialsRequest};
 use evenkeel_protocol::v1::batch_operation::Operation;
 use evenkeel_protocol::v1::watch_event::Kind;
 use evenkeel_protocol::v1::{BatchOperation, BatchPut, PutRequest, Record, RequestId, WatchEvent};
@@ -29,9 +31,10 @@ use openraft::storage::RaftStateMachine;
 use prost::Message;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tonic::transport::Endpoint;
 
 /// The directories in `tests/fixtures`.
-const RELEASES: [&str; 4] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0"];
+const RELEASES: [&str; 5] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"];
 const BROKERS: usize = 3;
 const ALL_RECORDS: &str = "/v1/records?limit=1000";
 
@@ -51,6 +54,24 @@ struct Fixture {
     snapshots: Vec<RecordedSnapshot>,
     /// From 0.3.0 on.
     fenced: Option<FencedWrite>,
+    /// From 0.5.0 on, as are the next.
+    #[serde(default)]
+    doublings: u32,
+    #[serde(default)]
+    key_locks: Vec<KeyLock>,
+    /// Prefixes of two records, of which only the first was touched.
+    #[serde(default)]
+    renewed: Vec<String>,
+    #[serde(default)]
+    revoked_tokens: Vec<String>,
+}
+
+/// A lock as it was taken. Its value has changed since.
+#[derive(Deserialize)]
+struct KeyLock {
+    key: String,
+    revision: String,
+    token: u64,
 }
 
 /// A write of a shard's earlier owner.
@@ -103,12 +124,16 @@ impl Fixture {
         fixture
     }
 
+    fn first_partitions(&self) -> u32 {
+        self.partitions >> self.doublings
+    }
+
     fn data_folders(&self) -> PathBuf {
         self.folder.join("data-folders.tar.gz")
     }
 
     fn spec(&self) -> Spec {
-        let mut spec = Spec::new(BROKERS as u64, self.partitions);
+        let mut spec = Spec::new(BROKERS as u64, self.first_partitions());
         spec.data_folders = Some(self.data_folders());
         spec.broker("cluster.id", self.cluster_id.as_str())
             .broker("raft.lease", RELAXED_LEASE)
@@ -197,7 +222,7 @@ async fn assert_answers(cluster: &Cluster, fixture: &Fixture) {
 }
 
 async fn assert_changes(client: &Client, fixture: &Fixture) {
-    let after = (1..=fixture.partitions).map(|partition| (partition, 0)).collect();
+    let after = (1..=fixture.first_partitions()).map(|partition| (partition, 0)).collect();
     let mut watch = client.watch(WatchQuery { after, ..Default::default() }).await.unwrap();
     let mut changes: Vec<Change> = Vec::new();
     while changes.len() < fixture.changes.len() {
@@ -301,7 +326,44 @@ async fn data_of_0_4_0_opens_with_its_map_and_fence() {
     assert_map_and_fence("0.4.0").await;
 }
 
-async fn assert_map_and_fence(release: &str) {
+#[tokio::test(flavor = "multi_thread")]
+async fn data_of_0_5_0_opens_doubled_with_its_locks_and_renewals() {
+    let (cluster, fixture) = assert_map_and_fence("0.5.0").await;
+    assert!(
+        !fixture.key_locks.is_empty() && !fixture.renewed.is_empty() && !fixture.revoked_tokens.is_empty()
+    );
+    assert_eq!(cluster.topology().await.partitions_count, fixture.partitions);
+    let get = async |path: String| http(Method::GET, &cluster.api(&path)).await.unwrap().json();
+    for KeyLock { key, revision, token } in &fixture.key_locks {
+        assert_eq!(get(format!("/v2/elections/leader?key={key}")).await["token"], *token);
+        let (url, held) = (cluster.api("/v2/elections/resign"), json!({"key": key, "revision": revision}));
+        let resigned =
+            send(Method::POST, &url, &[("content-type", "application/json")], held.to_string()).await;
+        assert_eq!(resigned.unwrap().json()["wasHeld"], true, "{key}");
+    }
+    for prefix in &fixture.renewed {
+        let page = get(format!("/v2/records?prefix={prefix}")).await;
+        let left = |at: usize| page["records"][at]["expiresInMs"].as_u64().unwrap();
+        assert!(left(0) > left(1), "the renewal under {prefix} is lost");
+    }
+
+    let url = format!("http://127.0.0.1:{}", cluster.ports.brokers[0].0);
+    let mut credentials = CredentialsClient::new(Endpoint::from_shared(url).unwrap().connect_lazy());
+    let request = CompareCredentialsRequest { summary: Some(Default::default()), revoked: Vec::new() };
+    assert_eq!(credentials.compare(request).await.unwrap().into_inner().revoked, fixture.revoked_tokens);
+
+    // A broker that cannot read its history begins another.
+    let recorded = tempfile::tempdir().unwrap();
+    unpack(&fixture.data_folders(), recorded.path());
+    let [before, now] = [recorded.path().join("broker-0"), cluster.data_directory(0)].map(|directory| {
+        let file: Value =
+            std::fs::read_to_string(directory.join("watermarks.json")).unwrap().parse().unwrap();
+        file["history"]["boots"][0]["id"].as_u64().unwrap()
+    });
+    assert_eq!(now, before);
+}
+
+async fn assert_map_and_fence(release: &str) -> (Cluster, Fixture) {
     let fixture = Fixture::of(release);
     let cluster = Cluster::start(fixture.spec()).await;
     cluster.wait_for_version("0.5").await;
@@ -318,6 +380,7 @@ async fn assert_map_and_fence(release: &str) {
     let refused =
         send(Method::PUT, &url, &[("evenkeel-fence", fence.as_str())], "late".to_owned()).await.unwrap();
     assert!(refused.status == 412 && refused.text().contains("FENCED"), "{}", refused.text());
+    (cluster, fixture)
 }
 
 /// Guards the fixtures themselves: without a tail, no WAL would be replayed.
@@ -331,7 +394,7 @@ async fn fixtures_have_tables_blobs_and_a_wal_tail() {
             let state = folder.path().join(format!("broker-{node}/state"));
             assert!(std::fs::read_dir(state.join("tree/blobs")).unwrap().count() > 0, "{release}");
             let store = StateStore::open(state, StoreOptions::default()).unwrap();
-            for partition in 1..=fixture.partitions {
+            for partition in 1..=fixture.first_partitions() {
                 let last = fixture.records_of(partition).iter().map(|record| record.position).max().unwrap();
                 let in_tables = store.applied_at_open(partition);
                 assert!((10..last).contains(&in_tables), "{release}: {in_tables} of {last} entries");
@@ -372,9 +435,14 @@ async fn snapshots_of_every_release_install() {
                 fixture.expiring().filter(|of| **of == partition).count(),
                 "{release}"
             );
+            let split = reader.split();
+            assert!(split.is_settled() && split.serves(fixture.doublings), "{release}: {split:?}");
+            assert_eq!(split.origin.is_some(), partition > fixture.first_partitions(), "{release}");
             // Format 1 has no changes.
             if release != "0.1.0" {
-                let kept = reader.changes(Position(0), b"", usize::MAX, usize::MAX).unwrap().events;
+                // A child begins in a later era.
+                let first = Position(index - index % Refounding::INDEX_STEP);
+                let kept = reader.changes(first, b"", usize::MAX, usize::MAX).unwrap().events;
                 let recorded = fixture.changes.iter().filter(|change| change.0 == partition).cloned();
                 let mut kept: Vec<Change> = kept.into_iter().map(Into::into).map(change_of).collect();
                 kept.sort();
@@ -403,11 +471,12 @@ fn payload_of(PutRequest { key, value, precondition, request_id }: PutRequest) -
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_backup_of_every_release_restores() {
-    for release in RELEASES {
+    let files = RELEASES.map(|release| (release, "backup.jsonl"));
+    for (release, name) in files.into_iter().chain([("0.5.0", "chain")]) {
         let fixture = Fixture::of(release);
         let cluster = Cluster::start(Spec::new(1, 2)).await;
         let gateway = format!("--gateway=127.0.0.1:{}", cluster.ports.gateways[0][0]);
-        let backup = fixture.folder.join("backup.jsonl");
+        let backup = fixture.folder.join(name);
         let output = evenkeel(["restore", backup.to_str().unwrap(), &gateway]).await;
         assert!(output.status.success(), "{release}: {output:?}");
         let restored = cluster.client().list(ListQuery { page_size: 1000, ..Default::default() }).await;
