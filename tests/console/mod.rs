@@ -21,7 +21,8 @@ use chromium::Page;
 /// Requests that are repeated if they fail, by the page itself or by its user, as when a plan is out of date.
 fn is_retried(url: &str) -> bool {
     let path = url.split('?').next().unwrap_or(url);
-    let repeated = ["/cluster/v2/rebalance", "/ESCManager/internal/ownership", "/events"];
+    let repeated =
+        ["/cluster/v2/rebalance", "/cluster/v2/changes", "/ESCManager/internal/ownership", "/events"];
     repeated.iter().any(|end| path.ends_with(end))
 }
 

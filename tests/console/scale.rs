@@ -106,7 +106,7 @@ async fn a_thousand_partitions_are_paged_and_redraw_only_what_changed() {
     page.until_contains("#shown", "2 of 1,000 partitions").await;
     page.value("change(500, 4)").await;
     page.until_contains("#shown", "1 of 1,000 partitions").await;
-    assert_clean(&page, &origin, |_| false);
+    assert_clean(&page, &origin, |url| url.ends_with("/cluster/v2/changes"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -128,5 +128,5 @@ async fn the_gateways_verdict_is_shown_as_text() {
     }
     page.value("judge({})").await;
     page.until_contains("#verdict", "Healthy and balanced.").await;
-    assert_clean(&page, &origin, |_| false);
+    assert_clean(&page, &origin, |url| url.ends_with("/cluster/v2/changes"));
 }

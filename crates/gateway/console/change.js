@@ -121,12 +121,7 @@ export function movesTable(moves, withState) {
     broker(move.to),
     bytes(move.bytes),
   ];
-  const observed = (move) => [
-    ...planned(move),
-    bytes(move.bytesDone),
-    stateOf(move),
-    move.stalled ?? "",
-  ];
+  const observed = (move) => [...planned(move), bytes(move.bytesDone), stateOf(move), move.stalled ?? ""];
   const columns = ["Partition", "From", "To", { title: "Size", n: true }];
   if (withState) columns.push({ title: "Copied", n: true }, "State", "Waits for");
   return [

@@ -126,7 +126,7 @@ export function show(content) {
     fill(
       content,
       h("h1", { tabindex: "-1" }, "Cluster"),
-      h("div", null, pending && progress(pending, changeLink(pending, "Show moves"))),
+      h("div", null, pending && progress(pending, changeLink(pending, "Show details"))),
       h("div", null, loading(map), map.value && warnings(map.value.warnings)),
       h("div", { id: "brokers" }, map.value && [mapFacts(map.value), brokersTable(map.value, Boolean(pending))]),
       h("h2", null, "Changes"),

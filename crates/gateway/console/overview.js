@@ -3,12 +3,15 @@
 import { showActivity } from "./activity.js";
 import { ask } from "./api.js";
 import { operating } from "./caller.js";
+import { CHANGES, changeLink, isPending } from "./change.js";
 import { cluster, look } from "./cluster.js";
 import { bar, brokerLink, facts, fill, h, partitionLink, table, trouble } from "./page.js";
+import { poll } from "./polling.js";
 import { planFor } from "./rebalance.js";
 import { afterwards, bytes, clock, count, largestLag, marginTone, plural, quorumMargin, rate, split, takingPart, verdict } from "./words.js";
 
 const CHANGES_SHOWN = 12;
+const CHANGES_POLL_MS = 5_000;
 
 export const spokenVerdict = () => verdict(cluster.view, cluster.operations).headline;
 
@@ -55,7 +58,7 @@ export function show(content) {
         h("p", { class: "headline", id: "verdict" }, !live && `No update since ${clock(heardAt)}. Last known state: `, headline), remedy && h("p", { class: "remedy" }, withCode(remedy)),
         rest.map((finding) => h("p", { class: "finding" }, withCode(finding)))),
       numbers(view),
-      h("section", { "aria-labelledby": "under-way" }, h("h2", { id: "under-way" }, "In progress"), underWay(view, operations, resume), resumeError && trouble(resumeError)));
+      h("section", { "aria-labelledby": "under-way" }, h("h2", { id: "under-way" }, "In progress"), underWay(view, operations, history.value?.changes.find(isPending), resume), resumeError && trouble(resumeError)));
     fill(below,
       h("section", { "aria-labelledby": "loads" },
         h("div", { class: "section-head" }, h("h2", { id: "loads" }, "Brokers"),
@@ -63,8 +66,14 @@ export function show(content) {
         loads(view, plan), planError && trouble(planError), plan && h("p", { class: "hint" }, inWords(plan))),
       h("section", { "aria-labelledby": "changes" }, h("h2", { id: "changes" }, "Leader changes since this page was opened"), changes()));
   };
+  const history = poll(CHANGES, CHANGES_POLL_MS, render);
   render();
-  return { title: "Overview", update: render, close: showActivity(charts) };
+  const closeCharts = showActivity(charts);
+  const close = () => {
+    history.close();
+    closeCharts();
+  };
+  return { title: "Overview", update: render, close };
 }
 
 function numbers(view) {
@@ -85,8 +94,9 @@ function numbers(view) {
   );
 }
 
-function underWay(view, { running, paused }, resume) {
+function underWay(view, { running, paused }, change, resume) {
   const lines = [];
+  if (change) lines.push(h("li", null, changeLink(change, `Change ${change.id}`), ` since ${clock(change.startedAt)}: ${change.summary}`));
   if (running) {
     const partitions = takingPart(running);
     const done = partitions.filter((partition) => partition.progress === "COMPLETED").length;
