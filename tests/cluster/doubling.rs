@@ -196,6 +196,10 @@ async fn a_lost_pair_is_restored_during_and_after_its_split() {
     let (expected, backup) = (records(&client).await, folder.path().join("backup").display().to_string());
     let change = api.start(&json!({"partitions": 4})).await;
     until_children_are_led(&cluster).await;
+    let election =
+        (0..).map(|n| format!("election-{n}")).find(|key| partition_of(key.as_bytes(), 4).0 == 4).unwrap();
+    let mut observer = client.observe(election.clone()).await.unwrap();
+    assert_eq!(observer.next().await.unwrap(), None);
     for is_splitting in [true, false] {
         until_succeeds(&cluster, &format!("backup {backup}")).await;
         cluster.lose_disk(1);
@@ -211,4 +215,7 @@ async fn a_lost_pair_is_restored_during_and_after_its_split() {
         until_recovered(&cluster, &[0, 1]).await;
         assert!(records(&client).await == expected);
     }
+    let lock = client.lock_key(election, TTL, WAIT_TIMEOUT).await.unwrap().unwrap();
+    let leader = tokio::time::timeout(WAIT_TIMEOUT, observer.next()).await.unwrap().unwrap();
+    assert_eq!(leader.map(|leader| leader.token), Some(lock.token()), "an observer outlasts a loss");
 }

@@ -238,9 +238,11 @@ impl RecordsService {
             let next = Box::pin(observer.next()).await?;
             Ok(next.map(|next| (next, observer)))
         });
-        // An observer has no position to lose, so it can begin again in the key's new partition.
+        // An observer has no position to lose, so it can begin again in the key's new partition, or after a loss.
         let reopened = |refusal| match refusal {
-            Refusal::KeyElsewhere { .. } => Refusal::Misrouted,
+            Refusal::KeyElsewhere { .. } | Refusal::KeysMoved { .. } | Refusal::OutOfRange { .. } => {
+                Refusal::Misrouted
+            }
             other => other,
         };
         Ok(leaders.map_err(reopened).boxed())
