@@ -343,7 +343,7 @@ fn endpoint(address: &str, has_tls: bool, sends_token: bool) -> Result<Endpoint,
 
 /// The innermost cause ("Connection refused (os error 111)"), which is the helpful one.
 fn connection_detail(error: &(impl std::fmt::Debug + ?Sized)) -> String {
-    let text = format!("{error:?}");
+    let text = format!("{error:?}").replace("Kind(TimedOut)", "timed out");
     for known in ["Connection refused", "No route to host", "timed out", "failed to lookup address"] {
         if text.contains(known) {
             return known.to_lowercase();
