@@ -37,12 +37,6 @@ pub fn map_text(map: &Map, output: Output) -> String {
         let nodes = waiting.join(" ");
         lines.push(format!("a waiting broker holds nothing until you run `evenkeel cluster add {nodes}`"));
     }
-    if !map.unfinished_splits.is_empty() {
-        lines.push(format!(
-            "the doubling has {} left; unless it is running, continue it with `evenkeel cluster set-partitions {partitions}`",
-            count(map.unfinished_splits.len(), "split", "splits")
-        ));
-    }
     lines.extend(warnings(&map.warnings));
     lines.join("\n")
 }

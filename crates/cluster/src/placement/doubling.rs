@@ -61,8 +61,8 @@ pub fn plan_doubling(
         let parent = PartitionId(child.0 - count / 2);
         check_replicas(&doubled, parent, facts)?;
         check_replicas(&doubled, child, facts)?;
-        let half = facts.bytes(parent) / 2;
-        halved.group_bytes.extend([(parent, half), (child, half)]);
+        let half = facts.bytes(parent) * (100 - facts.changes_percent) / 200;
+        halved.group_bytes.extend([(parent, facts.bytes(parent) - half), (child, half)]);
         children.insert(child, half);
     }
     check_disks(&doubled, &children, facts)?;
@@ -97,6 +97,11 @@ fn children_for(map: &ClusterMap, asked: u32) -> Result<Vec<PartitionId>, Refusa
         kind.because(format!(
             "{cannot}: the last doubling is unfinished; finish it with `evenkeel cluster set-partitions {present}`"
         ))
+    } else if (1..present).contains(&asked) {
+        RefusalKind::Invalid.because(format!(
+            "{cannot}: partitions never merge, and can only double, to {twice}; for fewer, restore a backup into a new \
+             cluster, see docs/operations/backup.md"
+        ))
     } else if twice > PARTITIONS_MAX {
         RefusalKind::Invalid.because(format!(
             "{cannot}: it can only double, and {twice} is more than the limit of {PARTITIONS_MAX}; restore a backup \
@@ -123,7 +128,7 @@ fn check_replicas(map: &ClusterMap, id: PartitionId, facts: &Facts) -> Result<()
             "that of partition {id} on broker {node} is recovering or quarantined; follow `evenkeel health`, and retry"
         )
     } else {
-        format!("broker {node} is down; start it, or first run `evenkeel cluster decommission {node}`")
+        format!("broker {node} is down; start it, or follow `evenkeel health`")
     };
     RefusalKind::Unreachable.because(format!("doubling the partitions needs every replica, and {problem}"))
 }
@@ -171,6 +176,7 @@ mod tests {
         tight.brokers.get_mut(&NodeId(2)).unwrap().free_bytes = Some(5 << 20);
         for (request, facts, expected) in [
             (to(0), &up, "ask for 6"),
+            (to(2), &up, "never merge"),
             (to(4), &up, "ask for 6"),
             (to(12), &up, "ask for 6"),
             (ChangeRequest { force: true, ..to(6) }, &up, "make two changes"),
@@ -195,5 +201,7 @@ mod tests {
         let request = ChangeRequest { partitions: Some(2), ..scale([1], []) };
         let Doubling { children, forecast, .. } = plan_doubling(&map, &request, &facts).unwrap().unwrap();
         assert_eq!((Vec::from_iter(children), forecast.bytes), (vec![(PartitionId(2), 50)], 50));
+        facts.changes_percent = 60;
+        assert_eq!(plan_doubling(&map, &request, &facts).unwrap().unwrap().children[&PartitionId(2)], 20);
     }
 }

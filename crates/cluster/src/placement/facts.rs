@@ -11,6 +11,8 @@ pub struct Facts {
     pub brokers: BTreeMap<NodeId, BrokerFacts>,
     /// The estimated size of one replica of each group. 0 without an entry.
     pub group_bytes: BTreeMap<PartitionId, u64>,
+    /// How much of all those bytes is retained changes, which a split does not copy.
+    pub changes_percent: u64,
     /// Replicas on reachable brokers that do not vote, because they are recovering or quarantined.
     pub inactive: BTreeSet<(PartitionId, NodeId)>,
 }

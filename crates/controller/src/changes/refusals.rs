@@ -80,7 +80,11 @@ pub(super) fn facts(topology: &Topology) -> Facts {
         let (free_bytes, disk_full) = (broker.facts.disk_free_bytes, broker.facts.disk_full);
         (broker.node, BrokerFacts { reachable: broker.reachable, free_bytes, disk_full })
     };
+    let uses = || topology.brokers.iter().filter_map(|broker| broker.vitals.disk_use);
+    let changes: u64 = uses().map(|used| used.changes).sum();
+    let all = changes + uses().map(|used| used.records).sum::<u64>();
     let mut facts = Facts {
+        changes_percent: 100 * changes / all.max(1),
         brokers: topology.brokers.iter().chain(&topology.standby).map(broker).collect(),
         group_bytes: topology
             .system

@@ -143,6 +143,11 @@ async fn status(api: &ClusterApi, output: Output) -> Result<(), Failure> {
     let running = running.await;
     let text = || match &running {
         Ok(Some(change)) => format!("{}\n{}", map_text(&map, output), change_text(change, output)),
+        Ok(None) if !map.unfinished_splits.is_empty() => format!(
+            "{}\nno change is running, and the doubling is unfinished; continue it with `evenkeel cluster set-partitions {}`",
+            map_text(&map, output),
+            map.partitions.len().saturating_sub(1)
+        ),
         Ok(None) => format!("{}\nno change is running", map_text(&map, output)),
         Err(_) => map_text(&map, output),
     };
