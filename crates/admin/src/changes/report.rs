@@ -204,6 +204,17 @@ pub fn history_table(changes: &[Change]) -> Table {
     let mut rows = table(["id", "started", "ended", "status", "change", "by", "copies", "size"]);
     let time = |time: &Option<String>| time.clone().unwrap_or_else(|| "-".to_owned());
     for change in changes {
+        let copies = format!("{}/{}", change.copies_done, change.copies);
+        let work = match (change.splits.len(), change.copies) {
+            (0, _) => copies,
+            (splits, 0) => format!("{}/{splits} splits", splits_done(change)),
+            (splits, _) => format!("{copies}, {}/{splits} splits", splits_done(change)),
+        };
+        let size = if splits_done(change) < change.splits.len() {
+            format!("{} of {}", ByteSize(change.bytes_done), ByteSize(change.bytes))
+        } else {
+            ByteSize(change.bytes).to_string()
+        };
         rows.add_row([
             change.id.to_string(),
             time(&change.started_at),
@@ -211,8 +222,8 @@ pub fn history_table(changes: &[Change]) -> Table {
             change.status.to_string().to_lowercase(),
             change.summary.clone(),
             change.requested_by.clone(),
-            format!("{}/{}", change.copies_done, change.copies),
-            ByteSize(change.bytes).to_string(),
+            work,
+            size,
         ]);
     }
     right_align(&mut rows, &[0, 6, 7]);
@@ -278,7 +289,10 @@ dry run: add broker 3 would make 2 copies of about 2.0 MiB; nothing was changed"
             stalled: None,
         };
         let splits = vec![split(1, SplitStage::Done, Some(2.54)), split(2, SplitStage::Copying, None)];
-        let text = change_text(&Change { splits, ..change(ChangeStatus::Running, 0) }, Output::Table);
+        let doubling = Change { splits, ..change(ChangeStatus::Running, 0) };
+        let text = change_text(&doubling, Output::Table);
+        let history = history_table(&[doubling]).to_string();
+        assert!(history.contains("1/2 splits") && history.contains("0 B of"), "{history}");
         assert!(
             ["2.5 ms", "4 B of 9 B", "; 1 of 2 splits, 0 B"].iter().all(|part| text.contains(part)),
             "{text}"

@@ -102,9 +102,14 @@ pub async fn run(args: ClusterArgs, connection: &Connection) -> Result<(), Failu
         Part::AcceptLoss(args) => accept_loss::run(args, &api, connection).await,
         Part::History(PrintArgs { output }) => {
             let changes = api.changes().await?;
+            // The list leaves the splits out.
+            let mut rows = changes.clone();
+            for row in rows.iter_mut().filter(|row| row.request.partitions.is_some()) {
+                row.splits = api.change(row.id).await?.splits;
+            }
             let text = || match changes.is_empty() {
                 true => "the cluster has not been changed yet".to_owned(),
-                false => history_table(&changes).to_string(),
+                false => history_table(&rows).to_string(),
             };
             output.show(text, || json!(changes))
         }
