@@ -65,6 +65,9 @@ pub struct RestoreArgs {
     /// 1-3,7
     #[arg(long, value_name = "N", value_delimiter = ',', value_parser = partitions)]
     partition: Vec<RangeInclusive<u32>>,
+    /// With --partition, leave out the partitions that were split from those since the backup
+    #[arg(long, requires = "partition")]
+    without_children: bool,
     /// Check the file, the cluster and the caller's rights, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -113,6 +116,9 @@ pub async fn run(args: RestoreArgs, connection: &Connection) -> Result<(), Failu
     let client = connection.client_for(usize::from(args.in_flight)).await?;
     restore.only = Only::of(args.partition.into_iter().flatten().collect(), &client).await?;
     let prepared = Box::pin(restore.prepare(&client, input)).await?;
+    if let Some(only) = restore.only.as_ref().filter(|_| !args.without_children) {
+        only.refuse_unnamed_children(prepared.backup.last().header.partitions)?;
+    }
     if args.dry_run {
         return prepared.show_dry_run(args.output);
     }
@@ -145,7 +151,9 @@ impl Restore<'_> {
 
     /// Makes every check, and changes nothing.
     async fn prepare(&self, client: &Client, mut input: Input) -> Result<Prepared, Failure> {
-        let target = ClusterUuid::from_wire(&started_topology(client).await?.cluster_uuid);
+        let (target, count) = started_topology(client)
+            .await
+            .map(|found| (ClusterUuid::from_wire(&found.cluster_uuid), found.partitions_count))?;
         let mark = if self.is_whole() { Mark::read(client).await? } else { None };
         let record = if self.existing == Existing::Fail { self.some_record(client).await? } else { None };
         let state = match (&mark, &record) {
@@ -184,6 +192,13 @@ impl Restore<'_> {
                 "warning: a restore of another backup, as of {at}, was interrupted; what only that one has written stays"
             )),
             None => {}
+        }
+        let had = backup.last().header.partitions;
+        if self.is_whole() && (1..had).contains(&count) {
+            note(format_args!(
+                "note: the backup had {had} partitions, and this cluster has {count}; `evenkeel cluster set-partitions` \
+                 doubles them"
+            ));
         }
         let mut plan = backup.plan(&self.prefix);
         if !self.prefix.is_empty() && target.is_some() && target == backup.last().header.cluster() {

@@ -7,6 +7,7 @@ use evenkeel_admin::backup::Line;
 use evenkeel_admin::failure::Failure;
 use evenkeel_client::Client;
 use evenkeel_cluster::Owners;
+use evenkeel_cluster::advice::ranges;
 use evenkeel_protocol::PartitionId;
 use evenkeel_protocol::v2::Colocation;
 
@@ -53,6 +54,27 @@ impl Only {
         Ok(Self { partitions, owners })
     }
 
+    /// Fails if other partitions have taken keys from these since a backup of `had` partitions. A loss before that
+    /// split concerns them too.
+    pub fn refuse_unnamed_children(&self, had: u32) -> Result<(), Failure> {
+        let named: BTreeSet<PartitionId> = self.partitions.iter().copied().map(PartitionId).collect();
+        let mut all = named.clone();
+        for child in self.owners.serving().filter(|id| id.0 > had) {
+            if self.owners.parent_of(child).is_some_and(|parent| all.contains(&parent)) {
+                all.insert(child);
+            }
+        }
+        if all == named {
+            return Ok(());
+        }
+        Err(Failure::usage(format!(
+            "the backup began with {had} partitions, and partition {} was split from the named ones since; nothing was \
+             written. If the records were lost before that, give --partition {}. Otherwise add --without-children",
+            ranges(&(&all - &named)),
+            ranges(&all)
+        )))
+    }
+
     fn has(&self, rules: &[Colocation], key: &[u8]) -> bool {
         self.partitions.contains(&self.owners.of_key(rules, key).0)
     }
@@ -86,6 +108,19 @@ mod tests {
     use evenkeel_protocol::partition_of;
 
     use super::*;
+
+    #[test]
+    fn children_since_the_backup_must_be_named() {
+        let check = |named: &[u32], owners: &Owners, had: u32| {
+            Only::among(named.iter().copied().collect(), owners.clone()).unwrap().refuse_unnamed_children(had)
+        };
+        let grown = Owners::new(2, 8, [PartitionId(6)]);
+        assert!(check(&[1], &grown, 2).unwrap_err().message.contains("give --partition 1,3,5,7."));
+        check(&[1, 5], &grown, 4).unwrap();
+        check(&[2], &grown, 4).unwrap();
+        check(&[1], &grown, 8).unwrap();
+        check(&[1], &Owners::fixed(8), 2).unwrap();
+    }
 
     #[test]
     fn a_parent_has_the_keys_of_its_waiting_child() {
