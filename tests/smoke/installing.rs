@@ -251,3 +251,17 @@ async fn a_folder_and_a_machine_of_0_4_are_adopted() {
         assert!(files.contains(kept), "{kept} is not in {files}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_start_over_may_change_the_partitions() {
+    let site = Site::new();
+    for line in [
+        "evenkeel init one --host a.example.net --partitions 5",
+        "evenkeel init one --start-over --partitions 10 | grep 'with 10 partitions'",
+        "tar -xOf one/broker-0.tar broker.toml | grep 'partitions = 10'",
+    ] {
+        site.run(line).await.unwrap();
+    }
+    let refusal = site.run("evenkeel init one --backup off --partitions 20").await.unwrap_err();
+    assert!(refusal.contains("evenkeel cluster set-partitions 20"), "{refusal}");
+}

@@ -51,11 +51,11 @@ pub struct InitArgs {
     refresh: bool,
     /// After the loss of all disks: describe a new, empty cluster with the same CA, tokens and settings, on the same
     /// machines or those of --host
-    #[arg(long, conflicts_with = "partitions")]
+    #[arg(long)]
     start_over: bool,
-    /// Number of partitions, which can only be doubled later
-    #[arg(long, value_name = "N", default_value_t = BrokerSettings::default().cluster.partitions)]
-    partitions: u32,
+    /// Number of partitions, which can only be doubled later [default: 12, or that of cluster.toml]
+    #[arg(long, value_name = "N")]
+    partitions: Option<u32>,
     /// How the machines take backups, also for a directory that exists [default: scheduled, or as before]
     #[arg(long, value_enum, value_name = "MODE")]
     backup: Option<BackupMode>,
@@ -81,6 +81,11 @@ pub async fn run(args: &InitArgs) -> Result<(), Failure> {
     let is_new = !args.host.is_empty() && !args.start_over;
     if is_new {
         create(args, &std::path::absolute(&args.directory)?, &contexts)?;
+    } else if let Some(count) = args.partitions.filter(|_| !args.start_over) {
+        return Err(Failure::usage(format!(
+            "--partitions is for a new cluster; to double those of a running one, run `evenkeel cluster set-partitions \
+             {count}`"
+        )));
     }
     let mut folder = Folder::open(&args.directory)?;
     let hosts_before = folder.inventory.hosts.clone();
@@ -170,7 +175,7 @@ fn create(args: &InitArgs, directory: &Path, contexts: &Contexts) -> Result<(), 
     }
     let mut inventory = Inventory {
         name,
-        partitions: args.partitions,
+        partitions: args.partitions.unwrap_or_else(|| BrokerSettings::default().cluster.partitions),
         backup: Some(Backup::default()),
         ..Inventory::default()
     };
@@ -225,6 +230,7 @@ async fn start_over(args: &InitArgs, folder: &mut Folder) -> Result<String, Fail
     let before = folder.inventory.clone();
     let members: Vec<String> = before.members().map(|(_, host)| host.to_owned()).collect();
     folder.inventory.found(if args.host.is_empty() { &members } else { &args.host })?;
+    folder.inventory.partitions = args.partitions.unwrap_or(before.partitions);
     folder.inventory.former_ids.push(before.cluster_id());
     // Brokers are numbered anew, so each one's own settings follow its host.
     let mut own_settings = Vec::new();
@@ -255,9 +261,13 @@ async fn start_over(args: &InitArgs, folder: &mut Folder) -> Result<String, Fail
         .iter()
         .try_for_each(|(node, text)| folder.write(&format!("settings-{node}.toml"), text, Access::PUBLIC))?;
     certificates::issue_all(folder, args.valid_for)?;
+    let hint =
+        if args.partitions.is_none() { " (if they were doubled, repeat this with --partitions)" } else { "" };
     Ok(format!(
-        "{} now describes the empty cluster {}; to take that back before you deploy, copy the files of its {kept} into it",
+        "{} now describes the empty cluster {} with {} partitions{hint}; to take that back before you deploy, \
+         copy the files of its {kept} into it",
         args.directory.display(),
-        folder.inventory.cluster_id()
+        folder.inventory.cluster_id(),
+        folder.inventory.partitions
     ))
 }
