@@ -27,16 +27,17 @@ impl Display for Advice {
         let keep_copy = self.keep_copy.as_ref().map(ToString::to_string);
         clauses.extend(keep_copy.or_else(|| self.rebuild.as_ref().map(ToString::to_string)));
         if !self.lost.is_empty() {
+            let refill = if self.lost.is_subset(&self.keyless) { "" } else { " and refill it from a backup" };
             clauses.push(format!(
                 "unless the brokers are just starting, no replica has the data of partition {0}: put their disks back, \
-                 or give the data up with `evenkeel cluster accept-loss --partition {0}` and refill it from a backup, see \
+                 or give the data up with `evenkeel cluster accept-loss --partition {0}`{refill}, see \
                  docs/operations/disaster-recovery.md",
                 ranges(&self.lost)
             ));
         }
         if !self.keyless.is_empty() {
             clauses.push(format!(
-                "partition {} owns no key yet, so it loses no write and needs no backup",
+                "partition {} owns no key yet, so it loses no write and needs no backup, but watches may end",
                 ranges(&self.keyless)
             ));
         }

@@ -53,12 +53,15 @@ pub(super) fn keyless(topology: &Topology) -> BTreeSet<PartitionId> {
     keyless.map(|(_, child)| child.id).collect()
 }
 
-/// Whether a new child has yet to elect a leader, or that leader to hear from all running replicas.
+/// Whether a new child has yet to elect a leader, or that leader to hear from all running replicas. Without a
+/// leader, it shares an outage of its parent, and the remedy must name both.
 pub(super) fn is_founding(topology: &Topology, child: &PartitionView) -> bool {
     let is_late = |replica: &ReplicaView| replica.role == Role::Inactive || replica.lag_entries.is_none();
     let running = topology.brokers.iter().filter(|broker| broker.reachable);
+    let owners = topology.owners();
+    let parent = owners.parent_of(child.id).and_then(|id| topology.group(id));
     match child.leader {
-        None => topology.owners().is_waiting(child.id),
+        None => owners.is_waiting(child.id) && parent.is_some_and(|parent| parent.quorum_margin() >= 0),
         Some(_) => running.filter_map(|broker| broker.replica(child.id)).any(is_late),
     }
 }

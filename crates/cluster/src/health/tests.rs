@@ -273,6 +273,7 @@ fn a_step_of_a_split_is_a_problem_only_if_it_lasts() {
     use Phase::{Sealed, Serving, Waiting};
     for (parent, child, state, text) in [
         ((Serving, 0), None, Degraded, "partition 2 owns no key yet"),
+        ((Serving, 0), None, Degraded, "accept-loss --partition 2`, see"),
         ((Serving, 0), Some(Waiting), Healthy, "problems: []"),
         ((Sealed, 0), Some(Waiting), Unhealthy, "wait for a split"),
         ((Sealed, 0), None, Unhealthy, "wait for a split"),
@@ -294,6 +295,19 @@ fn a_step_of_a_split_is_a_problem_only_if_it_lasts() {
         assert!(first.healthy && (first.partitions, first.quorum_margin_min) == (2, 1), "{first:?}");
         assert!(later.state == state && format!("{later:?}").contains(text), "{text}: {later:?}");
     }
+}
+
+#[test]
+fn a_child_that_is_lost_with_its_parent_is_named_at_once() {
+    let mut topology = doubled((Phase::Serving, 0), None);
+    topology.partitions[0].leader = None;
+    for broker in &mut topology.brokers {
+        broker.replicas[0].role = Role::Inactive;
+    }
+    let trends = History::default().observe(&topology, Instant::now());
+    let gateway = Observations { trends, ..Observations::default() };
+    let found = judge(&topology, &Operations::default(), &gateway, UNIX_EPOCH);
+    assert!(found.verdict.contains("accept-loss --partition 1-2` and refill"), "{found:?}");
 }
 
 #[test]

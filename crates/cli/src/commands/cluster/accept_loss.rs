@@ -7,12 +7,13 @@ use evenkeel_admin::client::cluster_api::ClusterApi;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
-use evenkeel_api::changes::AcceptLossRequest;
+use evenkeel_api::changes::{AcceptLossRequest, Map};
 use evenkeel_cluster::advice::ranges;
 use evenkeel_protocol::{PartitionId, SYSTEM_GROUP};
 use serde_json::json;
 
 use crate::commands::confirmation;
+use crate::commands::polling::{EXTRAS_TIMEOUT, with_timeout};
 use crate::partition_range::partitions;
 
 #[derive(Args, Debug)]
@@ -46,13 +47,16 @@ pub async fn run(args: AcceptLossArgs, api: &ClusterApi, connection: &Connection
         }
     }
     let accepted = api.accept_loss(&request, false).await?;
-    let with_records: Vec<u32> = accepted
+    let affected: Vec<u32> = accepted
         .partitions
         .iter()
         .chain(&accepted.also_restore)
         .copied()
         .filter(|id| *id != SYSTEM_GROUP.0)
         .collect();
+    let map = with_timeout(EXTRAS_TIMEOUT, Box::pin(api.map())).await.unwrap_or_default();
+    let (keyless, with_records): (Vec<u32>, Vec<u32>) =
+        affected.iter().copied().partition(|id| is_keyless(*id, &affected, &map));
     let mut text = format!("partition {lost} begins again, empty");
     if !accepted.also_restore.is_empty() {
         text += &format!(
@@ -60,9 +64,18 @@ pub async fn run(args: AcceptLossArgs, api: &ClusterApi, connection: &Connection
             listed(&accepted.also_restore)
         );
     }
+    if !keyless.is_empty() {
+        text += &format!(
+            "\npartition {} owned no key yet, and needs no restore; open watches may end, and a following backup \
+             may begin a new chain",
+            listed(&keyless)
+        );
+    }
     if !with_records.is_empty() {
         let refill = listed(&with_records);
-        text += &format!("\nrefill it with `evenkeel restore BACKUP --partition {refill} --keep-existing`");
+        let what = if keyless.is_empty() { "it" } else { "the others" };
+        text +=
+            &format!("\nrefill {what} with `evenkeel restore BACKUP --partition {refill} --keep-existing`");
     }
     args.output.show(|| &text, || json!(accepted))?;
     if accepted.leaderless.is_empty() {
@@ -74,6 +87,29 @@ pub async fn run(args: AcceptLossArgs, api: &ClusterApi, connection: &Connection
     )))
 }
 
+/// Whether this is a child whose parent still has all its records. A parent that may have given them up is `affected`.
+fn is_keyless(id: u32, affected: &[u32], map: &Map) -> bool {
+    let count = map.partitions.iter().map(|group| group.partition_id).max().unwrap_or(0);
+    map.unfinished_splits.contains(&id) && !affected.contains(&id.saturating_sub(count / 2))
+}
+
 fn listed(ids: &[u32]) -> String {
     ranges(&ids.iter().copied().map(PartitionId).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use evenkeel_api::changes::MapPartition;
+
+    use super::*;
+
+    #[test]
+    fn a_waiting_child_is_restored_only_with_its_parent() {
+        let partitions =
+            (0..=4).map(|partition_id| MapPartition { partition_id, ..MapPartition::default() }).collect();
+        let map = Map { partitions, unfinished_splits: vec![3], ..Map::default() };
+        assert!(is_keyless(3, &[2, 3], &map));
+        assert!(!is_keyless(3, &[1, 3], &map));
+        assert!(!is_keyless(4, &[4], &map));
+    }
 }
