@@ -1,5 +1,6 @@
 //! `evenkeel broker rebuild`: discards replicas of a stopped broker, so that it fetches them from its peers.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::ops::RangeInclusive;
 use std::os::unix::fs::MetadataExt;
@@ -67,7 +68,7 @@ pub fn run(args: RebuildArgs) -> Result<(), Failure> {
         false if args.rely_on.is_empty() => Others::Asked,
         false => Others::LostBut(args.rely_on.into_iter().map(NodeId).collect()),
     };
-    let forgotten = as_owner(&directory, || evenkeel_broker::rebuild(options, named, others))?;
+    let forgotten = as_owner(&directory, || evenkeel_broker::rebuild(options, named.clone(), others))?;
     let groups: Vec<String> = forgotten.groups.iter().map(ToString::to_string).collect();
     let (done, then) = match groups.is_empty() {
         true => ("no replica lost anything; the WAL was rewritten".to_owned(), "start the broker"),
@@ -77,6 +78,9 @@ pub fn run(args: RebuildArgs) -> Result<(), Failure> {
         ),
     };
     note(done);
+    if let Some(why) = unnamed(&named, &forgotten.groups) {
+        note(why);
+    }
     for directory in forgotten.kept {
         note(format_args!(
             "the previous data is in {}; delete it once the broker has recovered",
@@ -85,6 +89,12 @@ pub fn run(args: RebuildArgs) -> Result<(), Failure> {
     }
     note(then);
     Ok(())
+}
+
+/// Explains why more replicas were discarded than were named.
+fn unnamed(named: &Affected, discarded: &BTreeSet<u32>) -> Option<&'static str> {
+    matches!(named, Affected::Groups(named) if !named.is_empty() && !discarded.is_subset(named))
+        .then_some("those that you did not name were still recovering")
 }
 
 /// Runs `work` as the directory's owner, on a thread of its own, since the user is set for each thread.
@@ -123,6 +133,13 @@ fn become_owner(directory: &str) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unnamed_replicas_are_explained() {
+        let named = Affected::Groups([7].into());
+        assert!(unnamed(&named, &[3, 7].into()).is_some());
+        assert_eq!(unnamed(&named, &[7].into()), None);
+    }
 
     #[test]
     fn partitions_are_single_or_a_bounded_range() {
