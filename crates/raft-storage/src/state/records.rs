@@ -211,9 +211,10 @@ impl StagedRecords {
 
     /// Each staged key, with the size of its row.
     pub(crate) fn sizes(&self) -> impl Iterator<Item = (Bytes, u32)> {
-        let is_skipped = |change: &Change| {
-            has_bug!(DeltaSkipsDeletes) && matches!(change, Change::Deleted)
-                || has_bug!(DeltaSkipsTouches) && matches!(change, Change::Renewed(_))
+        let is_skipped = |change: &Change| match change {
+            Change::Deleted => has_bug!(DeltaSkipsDeletes),
+            Change::Renewed(_) => has_bug!(DeltaSkipsTouches),
+            Change::Put(_) => false,
         };
         let all = self.records.iter().filter(move |(_, staged)| !is_skipped(&staged.change));
         all.map(|(key, staged)| (key.clone(), staged.change.head().bytes))
