@@ -32,7 +32,7 @@ pub fn accepted(url: &str, response: HttpResponse) -> Result<HttpResponse, Failu
     } else if let Ok(EscError { error }) = serde_json::from_slice(&response.body) {
         error.error_message
     } else {
-        format!("{url} returned {}; is that a gateway's API port?", response.status)
+        not_from_gateway(url, &response)
     };
     // It may quote the request.
     let message = escape(&message);
@@ -45,6 +45,15 @@ pub fn accepted(url: &str, response: HttpResponse) -> Result<HttpResponse, Failu
         504 => Failure::timed_out(message),
         _ => Failure::unreachable(message),
     })
+}
+
+/// Describes an error that no gateway has written.
+pub fn not_from_gateway(url: &str, response: &HttpResponse) -> String {
+    let cause = match response.status.as_u16() {
+        502..=504 => "a proxy gets no response from its gateways",
+        _ => "is that a gateway's API port?",
+    };
+    format!("{url} returned {}; {cause}", response.status)
 }
 
 /// Fails if a change got an error page from a proxy, which may have passed the request on.
@@ -117,6 +126,13 @@ mod tests {
             status: StatusCode::from_u16(status).unwrap(),
             headers: Default::default(),
             body: body.to_owned().into(),
+        }
+    }
+
+    #[test]
+    fn a_proxys_error_is_no_wrong_port() {
+        for (status, cause) in [(504, "a proxy"), (404, "API port")] {
+            assert!(not_from_gateway("http://a:1", &response(status, "<html>")).contains(cause));
         }
     }
 

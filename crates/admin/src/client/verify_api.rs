@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::client::cluster_api::PARTITIONS_PATH;
+use crate::client::errors::not_from_gateway;
 use crate::client::http::{Http, HttpResponse, join};
 use crate::failure::{EXIT_AUTH, Failure};
 
@@ -154,8 +155,6 @@ fn refusal(url: &str, response: &HttpResponse) -> Failure {
     match (response.status.as_u16(), problem.map(|problem| problem.detail)) {
         (401 | 403, Some(detail)) => Failure::new(EXIT_AUTH, detail),
         (_, Some(detail)) => Failure::refused(detail),
-        (_, None) => {
-            Failure::unreachable(format!("{url} returned {}; is that a gateway's API port?", response.status))
-        }
+        (_, None) => Failure::unreachable(not_from_gateway(url, response)),
     }
 }
