@@ -1,10 +1,11 @@
 //! Builds the planner's view of the cluster from the topology and from leaders' fresh reports. Pure.
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
 
 use evenkeel_cluster::map::MemberState;
 use evenkeel_cluster::topology::{BrokerView, PartitionView, Topology};
-use evenkeel_protocol::internal::v1::BrokerStatus;
+use evenkeel_protocol::internal::v1::{BrokerStatus, TornBatch};
 use evenkeel_protocol::v1::Role;
 use evenkeel_protocol::{Epoch, NodeId, PartitionId, Priority};
 
@@ -28,6 +29,7 @@ struct Report {
     records: u64,
     /// Whether the records include everything that earlier leaders acknowledged.
     caught_up: bool,
+    torn_batch: Option<Arc<TornBatch>>,
     followers: HashMap<NodeId, FollowerReport>,
 }
 
@@ -68,7 +70,8 @@ impl LeaderReports {
                 (NodeId(reported.node_id), follower)
             });
             let (records, caught_up) = (replica.records, !replica.catching_up);
-            let report = Report { records, caught_up, followers: followers.collect() };
+            let torn_batch = replica.torn_batch.clone().map(Arc::from);
+            let report = Report { records, caught_up, torn_batch, followers: followers.collect() };
             self.by_epoch.insert((PartitionId(replica.partition_id), epoch), report);
         }
     }
@@ -84,7 +87,7 @@ impl LeaderReports {
         reports.any(|follower| follower.reachable && !follower.unresponsive)
     }
 
-    /// The topology with the reported record counts. Unresponsive brokers are shown as unreachable, and their
+    /// The topology with the reported record counts and torn batches. Unresponsive brokers are shown as unreachable, and their
     /// partitions as leaderless.
     pub(crate) fn applied_to(&self, topology: &Topology) -> Topology {
         let mut updated = topology.clone();
@@ -96,6 +99,7 @@ impl LeaderReports {
                 (partition.leader, partition.leader_caught_up) = (None, false);
             } else if let Some(report) = self.of(partition) {
                 (partition.records, partition.leader_caught_up) = (report.records, report.caught_up);
+                partition.torn_batch.clone_from(&report.torn_batch);
             }
         }
         updated

@@ -1,7 +1,8 @@
 //! Which keys a partition serves while, and after, the partitions are doubled.
 
 use crate::internal::v1::split_state::Phase;
-use crate::internal::v1::{Misrouted, Routing, SplitState};
+use crate::internal::v1::{Misrouted, Routing, SplitState, TornBatch};
+use crate::v2::Colocation;
 use crate::{PartitionId, partition_under};
 
 /// The partition that `child` was split from, in a cluster that began with `first_count`. `None` for those first ones.
@@ -67,6 +68,23 @@ impl SplitState {
     }
 }
 
+impl TornBatch {
+    /// Its keys are shortened to this: enough to recognise them, and every apply batch writes them again.
+    pub const KEY_BYTES_MAX: usize = 64;
+
+    /// Whether rules that were declared since put its keys in one group.
+    pub fn is_colocated(&self, rules: &[Colocation]) -> bool {
+        let group = |key| {
+            // A longer group may differ in what was cut off.
+            rules
+                .iter()
+                .find_map(|rule| rule.hashed_part(key))
+                .filter(|part| part.len() < Self::KEY_BYTES_MAX)
+        };
+        matches!(&self.keys[..], [first, other] if group(first).is_some() && group(first) == group(other))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -76,6 +94,22 @@ mod tests {
     fn a_child_has_one_parent() {
         let parents: Vec<_> = (0..=13).map(|id| parent_of(PartitionId(id), 3).map_or(0, |it| it.0)).collect();
         assert_eq!(parents, [0, 0, 0, 0, 1, 2, 3, 1, 2, 3, 4, 5, 6, 1]);
+    }
+
+    #[test]
+    fn a_later_rule_mends_a_batch_within_one_group() {
+        let (rules, long) =
+            ([Colocation { prefix: "p/".into(), segments: 1 }], format!("p/{}", "x".repeat(62)));
+        for (keys, expected) in [
+            (["p/1/a", "p/1/b"], true),
+            (["p/1/a", "p/2/a"], false),
+            (["a", "b"], false),
+            ([&*long; 2], false),
+        ] {
+            let batch =
+                TornBatch { keys: keys.map(|key| key.to_owned().into()).into(), ..TornBatch::default() };
+            assert_eq!(batch.is_colocated(&rules), expected, "{keys:?}");
+        }
     }
 
     #[test]

@@ -7,12 +7,14 @@ use evenkeel_cluster::topology::{PartitionView, Topology};
 use evenkeel_cluster::words;
 use evenkeel_input::escape;
 use evenkeel_protocol::internal::v1::Routing;
+use evenkeel_protocol::v2::Colocation;
 use evenkeel_protocol::{ClusterVersion, PartitionId};
 use serde::Deserialize;
 
 use super::model::{Split, Splits};
 use super::refusals::too_old;
 use super::{ChangeError, Changes};
+use crate::leader_poll::{Poll, poll_leaders};
 use crate::moves::leaderless;
 use crate::system_store::COLOCATIONS_KEY;
 
@@ -45,19 +47,26 @@ impl Changes {
         topology: &Topology,
     ) -> Result<Splits, ChangeError> {
         let count = doubling.count;
-        let rules = self.store().get::<StoredRules>(COLOCATIONS_KEY).await?;
-        let torn = torn_batch(doubling, topology);
+        let stored = self.store().get::<StoredRules>(COLOCATIONS_KEY).await?;
+        let routing = stored.map(|stored| stored.value.routing).unwrap_or_default();
         let refusal = too_old(topology, ClusterVersion::V0_5)
             .or_else(|| old_gateways(topology))
-            .or_else(|| sealed_prefix(&rules?.value.routing))
+            .or_else(|| sealed_prefix(&routing))
             .or_else(|| unready_parent(doubling, map, topology));
         if let Some(because) = refusal {
             return Err(ChangeError::Refused(because));
         }
+        // The topology lacks the batches of the last second.
+        let reports = Box::pin(poll_leaders(&*self.cluster, Poll::Leaders)).await;
+        let torn = torn_batch(doubling, &reports.applied_to(topology), &routing.rules);
         if let Some(torn) = torn.as_ref().filter(|_| !request.break_batches) {
+            // No prefix can be co-located until the doubling is finished.
+            let is_new = count > map.partitions_count();
+            let colocate =
+                if is_new { "put such keys under a prefix of `evenkeel colocate`, or " } else { "" };
             return Err(ChangeError::Refused(format!(
-                "{torn}; put such keys under a prefix of `evenkeel colocate`, or accept that with `evenkeel cluster \
-                 set-partitions {count} --break-batches` (breakBatches in the API)"
+                "{torn}; {colocate}accept that with `evenkeel cluster set-partitions {count} --break-batches` \
+                 (breakBatches in the API)"
             )));
         }
         let cost = (count >= COSTLY_COUNT).then(|| {
@@ -117,9 +126,11 @@ fn unready_parent(doubling: &Doubling, map: &ClusterMap, topology: &Topology) ->
     })
 }
 
-fn torn_batch(doubling: &Doubling, topology: &Topology) -> Option<String> {
+fn torn_batch(doubling: &Doubling, topology: &Topology, rules: &[Colocation]) -> Option<String> {
     let mut batches = parents(doubling).filter_map(|id| topology.partition(id)?.torn_batch.as_deref());
-    let batch = batches.find(|batch| batch.shared_bits == (doubling.count / 2).trailing_zeros())?;
+    let batch = batches.find(|batch| {
+        batch.shared_bits == (doubling.count / 2).trailing_zeros() && !batch.is_colocated(rules)
+    })?;
     let keys: Vec<String> = batch.keys.iter().map(|key| format!("\"{}\"", key.escape_ascii())).collect();
     Some(format!(
         "a recent batch had the keys {}, which share a partition by chance; with {} partitions it fails with \

@@ -139,6 +139,23 @@ async fn refusals_name_the_cause_and_change_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_remedies_for_a_torn_batch_work() {
+    let torn = Some(TornBatch { position: 1, keys: vec!["o/1/a".into(), "o/1/b".into()], shared_bits: 1 });
+    let (cluster, gateway, id) = stalled_doubling(3).await;
+    gateway.controller.changes.cancel(id).await.unwrap();
+    ended(&cluster, &gateway, id).await;
+    cluster.world().groups[2].torn_batch = torn;
+    sleep(3 * TICK).await;
+    let refused = refusal(&gateway, DOUBLE).await;
+    assert!(refused.contains("--break-batches") && !refused.contains("colocate"), "{refused}");
+
+    let rules = vec![Colocation { prefix: "o/".into(), segments: 1 }];
+    let rules = json!({"routing": Routing { rules, ..Routing::default() }});
+    gateway.controller.changes.store().put(COLOCATIONS_KEY, &rules, Expect::Anything).await.unwrap();
+    request(&gateway, DOUBLE, true, None).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn healing_does_not_wait_for_it() {
     let (cluster, gateway, id) = stalled_doubling(4).await;
     assert_eq!(request(&gateway, r#"{"remove":[2]}"#, false, None).await, Err(ChangeError::Active { id }));

@@ -9,9 +9,6 @@ use evenkeel_protocol::internal::v1::TornBatch;
 use evenkeel_protocol::v2::Colocation;
 use evenkeel_protocol::v3::BatchOperation;
 
-/// Enough to recognise a key. Every apply batch writes it again.
-const KEY_BYTES_MAX: usize = 64;
-
 /// What this batch replaces `known` with, if it does.
 pub(super) fn find(
     operations: &[BatchOperation],
@@ -24,7 +21,7 @@ pub(super) fn find(
     let hash = hash_under(rules, first);
     let (shared_bits, other) =
         keys.map(|key| ((hash ^ hash_under(rules, key)).trailing_zeros(), key)).min()?;
-    let shortened = |key: &Bytes| Bytes::copy_from_slice(&key[..key.len().min(KEY_BYTES_MAX)]);
+    let shortened = |key: &Bytes| Bytes::copy_from_slice(&key[..key.len().min(TornBatch::KEY_BYTES_MAX)]);
     (shared_bits <= known.map_or(u32::BITS, |known| known.shared_bits)).then(|| TornBatch {
         position,
         keys: vec![shortened(first), shortened(other)],
