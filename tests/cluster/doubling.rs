@@ -204,7 +204,8 @@ async fn a_lost_pair_is_restored_during_and_after_its_split() {
         until_succeeds(&cluster, &format!("backup {backup}")).await;
         cluster.lose_disk(1);
         cluster.restart(1);
-        until_succeeds(&cluster, "cluster accept-loss --partition 2,4 --yes").await;
+        let accepted = until_succeeds(&cluster, "cluster accept-loss --partition 2,4 --yes").await;
+        assert!(accepted.contains("--keep-existing --without-children`"), "{accepted}");
         assert!(records(&client).await.len() < expected.len());
         until_succeeds(&cluster, &format!("restore {backup} --partition 2,4 --keep-existing")).await;
         if is_splitting {

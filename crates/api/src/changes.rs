@@ -17,6 +17,9 @@ pub struct Map {
     pub brokers: Vec<MapBroker>,
     /// Partition 0 is the system group.
     pub partitions: Vec<MapPartition>,
+    /// How many partitions the cluster began with. Absent unless they were doubled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub first_partitions_count: Option<u32>,
     /// New partitions whose splits are not done. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unfinished_splits: Vec<u32>,

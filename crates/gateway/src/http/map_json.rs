@@ -58,6 +58,7 @@ pub(super) fn map(map: &ClusterMap, topology: &Topology) -> Map {
         leader_zones: map.head.leader_zones.clone(),
         brokers: map.brokers.iter().map(broker).collect(),
         partitions: partitions.collect(),
+        first_partitions_count: map.head.growth.as_ref().map(|growth| growth.first_count),
         unfinished_splits: map
             .head
             .growth

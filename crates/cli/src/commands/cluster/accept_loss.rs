@@ -74,8 +74,11 @@ pub async fn run(args: AcceptLossArgs, api: &ClusterApi, connection: &Connection
     if !with_records.is_empty() {
         let refill = listed(&with_records);
         let what = if keyless.is_empty() { "it" } else { "the others" };
-        text +=
-            &format!("\nrefill {what} with `evenkeel restore BACKUP --partition {refill} --keep-existing`");
+        // The loss is of the keys that they have now.
+        let only = if map.first_partitions_count.is_some() { " --without-children" } else { "" };
+        text += &format!(
+            "\nrefill {what} with `evenkeel restore BACKUP --partition {refill} --keep-existing{only}`"
+        );
     }
     args.output.show(|| &text, || json!(accepted))?;
     if accepted.leaderless.is_empty() {

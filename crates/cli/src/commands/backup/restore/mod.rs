@@ -196,7 +196,7 @@ impl Restore<'_> {
         let had = backup.last().header.partitions;
         if self.is_whole() && (1..had).contains(&count) {
             note(format_args!(
-                "note: the backup had {had} partitions, and this cluster has {count}; `evenkeel cluster set-partitions` \
+                "note: the backup began with {had} partitions, and this cluster has {count}; `evenkeel cluster set-partitions` \
                  doubles them"
             ));
         }

@@ -69,7 +69,7 @@ impl Only {
         }
         Err(Failure::usage(format!(
             "the backup began with {had} partitions, and partition {} was split from the named ones since; nothing was \
-             written. If the records were lost before that, give --partition {}. Otherwise add --without-children",
+             written. If the records were lost after that, add --without-children. Otherwise give --partition {}",
             ranges(&(&all - &named)),
             ranges(&all)
         )))
@@ -115,7 +115,7 @@ mod tests {
             Only::among(named.iter().copied().collect(), owners.clone()).unwrap().refuse_unnamed_children(had)
         };
         let grown = Owners::new(2, 8, [PartitionId(6)]);
-        assert!(check(&[1], &grown, 2).unwrap_err().message.contains("give --partition 1,3,5,7."));
+        assert!(check(&[1], &grown, 2).unwrap_err().message.ends_with("give --partition 1,3,5,7"));
         check(&[1, 5], &grown, 4).unwrap();
         check(&[2], &grown, 4).unwrap();
         check(&[1], &grown, 8).unwrap();
