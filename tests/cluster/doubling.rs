@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use evenkeel_client::{Client, ListQuery, Operation};
+use evenkeel_client::{Client, ListQuery, Operation, WatchQuery};
 use evenkeel_harness::{
     Cluster, Load, Spec, WAIT_TIMEOUT, all_led, command, exported_lines, file_exporter, leads_per_broker,
     relaxed, until_printed, wait_until,
@@ -13,6 +13,7 @@ use evenkeel_protocol::partition_of;
 use evenkeel_protocol::v1::Record;
 use serde_json::json;
 
+use super::advice::follow_health;
 use super::backup::{fill, records};
 use super::backup_chains::Follower;
 use super::shapes::{keys, restart_gateway, until_recovered, until_succeeds, write};
@@ -184,6 +185,32 @@ async fn founders_recover_with_either_count() {
     }
     until_recovered(&cluster, &[0, 1, 2]).await;
     assert!(records(&client).await == expected);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_outlasts_a_split_that_follows_a_lost_majority() {
+    let mut cluster = with_slow_splits(relaxed(3, 2)).await;
+    let api = cluster.changes_api(0);
+    let cancelled = api.start(&json!({"partitions": 4})).await;
+    until_children_are_led(&cluster).await;
+    api.cancel(cancelled).await;
+    until_printed(&cluster, "health -o json", "SPLIT_UNFINISHED").await;
+    cluster.wait_until_caught_up(2).await;
+    (0..3).for_each(|node| cluster.kill(node));
+    [0, 1].into_iter().for_each(|node| cluster.lose_disk(node));
+    [2, 0, 1].into_iter().for_each(|node| cluster.restart(node));
+    until_printed(&cluster, "health", "--rely-on 2`").await;
+    follow_health(&mut cluster).await;
+    until_recovered(&cluster, &[0, 1, 2]).await;
+
+    let mut watch = cluster.client().watch(WatchQuery::default()).await.unwrap();
+    until_succeeds(&cluster, "cluster set-partitions 4 --yes").await;
+    write(&cluster).await;
+    let mut unseen: BTreeSet<_> = keys().map(String::into_bytes).collect();
+    while !unseen.is_empty() {
+        let change = tokio::time::timeout(WAIT_TIMEOUT, watch.next_change()).await.unwrap().unwrap();
+        assert!(unseen.remove(&change.record.unwrap().key[..]));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

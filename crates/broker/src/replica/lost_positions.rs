@@ -31,6 +31,17 @@ pub fn has_skipped(last: LogId) -> bool {
     last.index.is_multiple_of(INDEX_STEP) && !last.index.is_multiple_of(Refounding::INDEX_STEP)
 }
 
+/// Where a reader goes on that has seen everything up to `after`. A child that skipped while it waited has dropped no
+/// change, so its first position still precedes them all. Any later one may belong to the lost history.
+pub fn resume_after(after: u64, first_available: u64, activated_at: u64) -> u64 {
+    let has_every_change = (1..=activated_at).contains(&first_available);
+    if has_every_change && after.is_multiple_of(Refounding::INDEX_STEP) {
+        after.max(first_available - 1)
+    } else {
+        after
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -42,6 +53,21 @@ mod tests {
             assert!(next.index - last > INDEX_STEP && next.leader_id.term > 9 && has_skipped(next), "{last}");
             assert!(!has_skipped(LogId { index: next.index + 1, ..next }));
             assert!(!has_skipped(LogId { index: Refounding::INDEX_STEP, ..next }));
+        }
+    }
+
+    #[test]
+    fn only_a_childs_first_position_passes_a_skip() {
+        let (first, skip) = (Refounding::INDEX_STEP, Refounding::INDEX_STEP + 2 * INDEX_STEP);
+        for (after, first_available, activated_at, expected) in [
+            (first, skip + 1, skip + 9, skip),
+            (first + 5, skip + 1, skip + 9, first + 5),
+            (first, skip + 20, skip + 9, first),
+            (first, skip + 1, first + 9, first),
+            (first, skip + 1, 0, first),
+            (first, first + 1, first + 9, first),
+        ] {
+            assert_eq!(resume_after(after, first_available, activated_at), expected);
         }
     }
 }

@@ -188,9 +188,9 @@ async fn begins_after(replica: &Replica, request: &pb::BrokerWatchRequest) -> Re
         return Err(R::Refused(refused(Reason::UnknownPartition, problem)));
     }
     let applied = *applied.borrow();
-    Ok(match requested {
+    Ok(match requested.map(|after| replica.resume_after(after)) {
         Some(estimate) if request.awaited_leader => start_of_term(replica, estimate, applied),
-        _ => requested.unwrap_or(applied),
+        after => after.unwrap_or(applied),
     })
 }
 

@@ -40,7 +40,8 @@ pub(super) fn next(state: &SplitState, entry: &SplitEntry, at: Place<'_>) -> Opt
             next.imports += u64::from(attempt.is_eq() && import.number == state.imports);
             if let Some(activate) = import.activate {
                 let (parent, child) = (at.partition.checked_sub(modulus / 2)?, at.partition);
-                next = serving(next);
+                let activated_at = if activate.sealed_at > 0 { at.position } else { 0 };
+                next = SplitState { activated_at, ..serving(next) };
                 next.origin =
                     Some(Handover { parent, child, sealed_at: activate.sealed_at, records: 0, rules });
             }

@@ -72,6 +72,7 @@ impl Exporting {
             export.commit_if_due().await;
         }
         export.parent_done = replica.reader().is_parent_done(name);
+        export.after = Position(replica.resume_after(export.after.0));
         let (mut failures, mut last_error) = (0, String::new());
         loop {
             let began = (Instant::now(), export.after);

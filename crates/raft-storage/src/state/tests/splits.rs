@@ -79,7 +79,9 @@ async fn the_child_gets_all_that_changes_at_any_moment_of_the_copy() {
         let last = source.changes(usize::MAX).unwrap();
         parent.run(format!("#3.1 put {stays} y")).await;
         assert_eq!(source.backlog_bytes(), 0);
-        child.import(Import { activate: Some(Activate::default()), ..last }).await;
+        let activate = Some(Activate { sealed_at: parent.reader.split().sealed_at });
+        child.import(Import { activate, ..last }).await;
+        assert_eq!(child.reader.split().activated_at, child.next - 1);
 
         let after = [&a, &b, &c, &d].map(|key| child.reader.get(key.as_bytes()).unwrap());
         assert_eq!(after, before.map(|record| record.map(|record| Record { partition_id: 2, ..record })));
@@ -102,6 +104,7 @@ async fn a_record_that_comes_and_goes_ahead_of_the_scan_is_not_copied() {
     child.import(source.scan(1).unwrap()).await;
     child.import(Import { activate, ..source.changes(1).unwrap() }).await;
     assert_eq!(child.keys(), format!("{a}=x@1v1"));
+    assert_eq!(child.reader.split().activated_at, 0, "without a seal, it may lack records");
 }
 
 #[tokio::test]
