@@ -358,7 +358,10 @@ async fn configuration_troubleshooting_and_recovery_output_matches() {
         ]
         .map(shown_in);
         for shown in pages.iter().flatten() {
-            if shown.command.starts_with("evenkeel broker rebuild") {
+            if shown.command == "evenkeel rebalance" {
+                cluster.lose_broker_1().await?;
+            } else if shown.command.starts_with("evenkeel broker rebuild") {
+                cluster.prepare("evenkeel broker --config broker-1.toml --pid-file broker-1.pid &").await?;
                 cluster.prepare("evenkeel probe restart 0 --wait").await?;
                 // Until the process has ended and has been waited for, the folder belongs to it.
                 cluster
