@@ -46,9 +46,12 @@ async fn carry_out(cluster: &mut Cluster, remedy: &str) {
         let command =
             command_in(remedy).unwrap().replace("FILE", cluster.config_file(node).to_str().unwrap());
         let output = evenkeel(command.split(' ')).await;
-        assert!(output.status.success(), "{command}: {output:?}");
+        // A broker that already relies on the survivor may have recovered since the remedy was given.
+        let is_outdated = String::from_utf8_lossy(&output.stderr).contains(", too; leave --rely-on out");
+        assert!(output.status.success() || is_outdated, "{command}: {output:?}");
         cluster.restart(node);
-        cluster.wait_for("the broker to be heard", |view| broker(view, node).reachable).await;
+        let is_heard = |broker: &Broker| broker.reachable || is_outdated && !broker.refused.is_empty();
+        cluster.wait_for("the broker to be heard", |view| is_heard(&broker(view, node))).await;
     }
 }
 
