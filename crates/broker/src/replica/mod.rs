@@ -285,7 +285,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Makes the broker's planned copies yield.
+    /// Makes the broker's planned copies yield. Not for its own entries, or a split would yield to itself.
     fn note_client(&self) {
         if let Some(pace) = &self.move_pace {
             pace.note_client();

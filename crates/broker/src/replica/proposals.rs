@@ -42,6 +42,7 @@ pub struct Writes {
 /// Queues the writes for the partition's next batch.
 pub fn propose(replica: Arc<Replica>, rounds: &Rounds, arrived: Writes) {
     let (count, bytes) = (arrived.unanswered.len(), bytes_of(&arrived.unanswered));
+    replica.note_client();
     replica.batcher.add(arrived, count, bytes);
     propose_next(&replica, rounds);
 }

@@ -47,7 +47,6 @@ impl Replica {
             (0..total).for_each(|_| respond(WriteResponse::NotLeader(self.unknown_leader())));
             return;
         }
-        self.note_client();
         let _active = self.quiescence.begin_write();
         if self.has_lapsed_lease() {
             // Boxed because the future takes kilobytes, and few writes need it.

@@ -239,6 +239,12 @@ async fn only_a_planned_move_beside_clients_begins_slowly() {
             };
             mover.cluster.write_command(0, &command(Operation::Put(put))).await;
         }
+        // Their expiries are the broker's own entries, like those of a split.
+        for key in 1..=40 {
+            let put =
+                BatchPut { key: format!("t{key}").into(), ttl_ms: Some(500 * key), ..Default::default() };
+            mover.cluster.write_command(0, &command(Operation::Put(put))).await;
+        }
         if has_clients {
             mover.cluster.keep_busy(0, 1, &put());
         }
