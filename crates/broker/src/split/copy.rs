@@ -16,6 +16,9 @@ use super::pair::Pair;
 const CHANGES_BEFORE_SCAN_MAX: usize = 64;
 /// After so many, the parent seals with any backlog. Its writes have long been as slow as they get.
 const CHANGES_BEFORE_SEAL_MAX: usize = 1_024;
+/// Most bytes in an import of the scan, because other partitions' writes wait while it is applied. Imports of changes
+/// are larger: they must outrun the parent's writes.
+const SCAN_BYTES_MAX: usize = 64 << 10;
 /// Most deletes in one import. Each reads its record.
 const LEFTOVERS_MAX: usize = 256;
 /// The parent seals when this part of an import is left. All of that is sent during the pause.
@@ -61,7 +64,8 @@ pub async fn most(pair: &mut Pair, mut source: SplitSource) -> Result<Option<Spl
         } else if source.has_scanned() {
             return Ok(Some(source));
         } else {
-            (source, import) = read(pair, source, SplitSource::scan).await?;
+            (source, import) =
+                read(pair, source, |source, bytes| source.scan(bytes.min(SCAN_BYTES_MAX))).await?;
             let copied: usize =
                 import.records.iter().map(|record| record.key.len() + record.stored.len()).sum();
             pair.pace(import.records.len(), import.encoded_len()).await;

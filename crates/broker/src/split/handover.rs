@@ -14,7 +14,7 @@ use super::pair::{Pair, superseded};
 use crate::{clock, forward};
 
 /// Most keys in one sweep. All partitions' writes wait while it is applied.
-const SWEEP_KEYS_MAX: usize = 128;
+const SWEEP_KEYS_MAX: usize = 64;
 /// A swept key is paced like this many copied bytes.
 const SWEPT_KEY_BYTES: usize = 128;
 

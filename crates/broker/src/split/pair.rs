@@ -172,13 +172,15 @@ impl Pair {
         }
     }
 
-    /// Waits as a move would after so many bytes, and as a bulk load would while compaction lags.
+    /// Waits as moves would after so many bytes to each replica, and as a bulk load would while compaction lags.
     pub async fn pace(&self, rows: usize, bytes: usize) {
         let (Admission::Propose(delay) | Admission::Refuse(delay)) =
             self.context.flow.admit(rows, bytes, self.replica.pressure_of_majority(), true);
-        let now = clock::now();
+        let replicas =
+            self.context.maps.current().group(self.ids.child).map_or(1, |child| child.replicas.len());
+        let (applied_bytes, now) = ((bytes * replicas) as u64, clock::now());
         let until =
-            self.context.status.peers().charge_move(bytes as u64, now).unwrap_or(now).max(now + delay);
+            self.context.status.peers().charge_move(applied_bytes, now).unwrap_or(now).max(now + delay);
         if until > now {
             sleep_until(until.into()).await;
         }
