@@ -29,8 +29,8 @@ use evenkeel_raft_storage::testing::SimulatedState;
 use evenkeel_raft_storage::testing::faulty_disk::FaultyDisk;
 use evenkeel_raft_storage::wal::CommitterDriver;
 use evenkeel_raft_storage::{DataDirectory, DiskSpace, Offload, StateStore, StoreOptions, Wal, WalOptions};
-use futures::StreamExt;
 use futures::stream::{once, pending, unfold};
+use futures::{FutureExt, StreamExt};
 use hyper_util::rt::TokioIo;
 use metrics_exporter_prometheus::PrometheusRecorder;
 use parking_lot::Mutex;
@@ -74,6 +74,8 @@ struct Connections {
     cuts: Vec<Cut>,
     /// What a link between brokers carries in a millisecond, if that is bounded.
     bytes_per_ms: Arc<OnceLock<usize>>,
+    /// How long such a link takes in each direction, if the brokers are distant.
+    latency: Arc<OnceLock<Duration>>,
 }
 
 impl Network {
@@ -86,11 +88,12 @@ impl Network {
         let (near, this_end) = duplex(PIPE_BYTES);
         let (other_end, far) = duplex(PIPE_BYTES);
         let bounded = if from == usize::MAX { Arc::default() } else { all.bytes_per_ms.clone() };
+        let latency = if from == usize::MAX { Arc::default() } else { all.latency.clone() };
         let carried = tokio::spawn(async move {
             let ((asked, responses), (replies, asks)) = (split(this_end), split(other_end));
             tokio::join!(
-                carry(asked, asks, Duration::ZERO, &bounded),
-                carry(replies, responses, RESPONSE_DELAY, &bounded)
+                carry(asked, asks, Duration::ZERO, &bounded, &latency),
+                carry(replies, responses, RESPONSE_DELAY, &bounded, &latency)
             )
         });
         all.wires.push((from, to, carried.abort_handle()));
@@ -111,6 +114,7 @@ async fn carry(
     mut to: WriteHalf<DuplexStream>,
     takes: Duration,
     bytes_per_ms: &OnceLock<usize>,
+    latency: &OnceLock<Duration>,
 ) -> io::Result<()> {
     let mut bytes = vec![0; PIPE_BYTES];
     loop {
@@ -124,7 +128,28 @@ async fn carry(
         let carried_in = bytes_per_ms.get().map_or(0, |bytes| read.div_ceil(*bytes));
         sleep(takes + Duration::from_millis(carried_in as u64)).await;
         to.write_all(&bytes[..read]).await?;
+        if let Some(latency) = latency.get() {
+            return carry_delayed(from, to, *latency).await;
+        }
     }
+}
+
+/// Goes on reading while earlier bytes are in flight.
+async fn carry_delayed(
+    from: ReadHalf<DuplexStream>,
+    mut to: WriteHalf<DuplexStream>,
+    latency: Duration,
+) -> io::Result<()> {
+    let reads = unfold(from, move |mut from| async move {
+        let mut bytes = Vec::with_capacity(PIPE_BYTES);
+        from.read_buf(&mut bytes).await.ok().filter(|read| *read > 0)?;
+        Some((sleep(latency).map(move |()| bytes), from))
+    });
+    let mut arrivals = reads.buffered(usize::MAX).boxed();
+    while let Some(bytes) = arrivals.next().await {
+        to.write_all(&bytes).await?;
+    }
+    to.shutdown().await
 }
 
 #[derive(Clone)]

@@ -19,7 +19,7 @@ use evenkeel_protocol::internal::v1::ReadClockRequest;
 use futures::future::join_all;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 use self::clock_credit::Readings;
 use self::reach::reach;
@@ -32,6 +32,8 @@ use crate::replication::peers::Peers;
 
 /// How long a round waits for a broker, beyond the round trip.
 const READ_TIMEOUT: Duration = Duration::from_millis(200);
+/// A round counts only if it begins after the last one's deposits. This leaves time for those when rounds are slow.
+const ROUND_PAUSE: Duration = Duration::from_millis(20);
 
 /// Never returns.
 pub async fn run(registry: Registry, peers: Peers, free_space: FreeSpace) {
@@ -75,6 +77,7 @@ pub async fn run(registry: Registry, peers: Peers, free_space: FreeSpace) {
         (readings, silent) = read_clocks(&peers, round_trip_max).await;
         readings.insert(me, own);
         rounds.send_replace(Arc::new(Round { began, readings }));
+        sleep(ROUND_PAUSE).await;
     }
 }
 

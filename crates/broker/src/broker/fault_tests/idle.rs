@@ -76,6 +76,18 @@ async fn banked_time_shortens_no_later_ttl() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_distant_majority_stretches_no_idle_ttl() {
+    let cluster =
+        Cluster::with(3, |options| (options.cluster.partitions, options.raft.lease) = (1, SECOND)).await;
+    cluster.network.0.lock().latency.set(Duration::from_millis(150)).unwrap();
+    sleep(SECOND * 30).await;
+    cluster.put_with_ttl("long", HOUR).await;
+    sleep(SECOND * 60).await;
+    let counted = HOUR - cluster.expires_in(0, "long").unwrap();
+    assert!((SECOND * 56..SECOND * 61).contains(&counted), "{counted:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_transfer_keeps_banked_time_and_a_crash_loses_a_hundredth_of_the_ttl() {
     let cluster = Cluster::start(3).await;
     cluster.put_with_ttl("long", HOUR).await;
