@@ -232,9 +232,10 @@ async fn a_lost_pair_is_restored_during_and_after_its_split() {
         cluster.lose_disk(1);
         cluster.restart(1);
         let accepted = until_succeeds(&cluster, "cluster accept-loss --partition 2,4 --yes").await;
-        assert!(accepted.contains("--keep-existing --without-children`"), "{accepted}");
+        assert!(accepted.contains("--keep-existing --out-of 4`"), "{accepted}");
         assert!(records(&client).await.len() < expected.len());
-        until_succeeds(&cluster, &format!("restore {backup} --partition 2,4 --keep-existing")).await;
+        until_succeeds(&cluster, &format!("restore {backup} --partition 2,4 --keep-existing --out-of 4"))
+            .await;
         if is_splitting {
             cluster.kill(0);
             cluster.restart(0);
@@ -246,4 +247,8 @@ async fn a_lost_pair_is_restored_during_and_after_its_split() {
     let lock = client.lock_key(election, TTL, WAIT_TIMEOUT).await.unwrap().unwrap();
     let leader = tokio::time::timeout(WAIT_TIMEOUT, observer.next()).await.unwrap().unwrap();
     assert_eq!(leader.map(|leader| leader.token), Some(lock.token()), "an observer outlasts a loss");
+
+    until_succeeds(&cluster, "cluster set-partitions 8 --yes").await;
+    let outdated = format!("restore {backup} --partition 2,4 --keep-existing --out-of 4");
+    until_printed(&cluster, &outdated, "give --partition 2,4,6,8").await;
 }

@@ -74,8 +74,10 @@ pub async fn run(args: AcceptLossArgs, api: &ClusterApi, connection: &Connection
     if !with_records.is_empty() {
         let refill = listed(&with_records);
         let what = if keyless.is_empty() { "it" } else { "the others" };
-        // The loss is of the keys that they have now.
-        let only = if map.first_partitions_count.is_some() { " --without-children" } else { "" };
+        // The loss is of the keys that they have now, and another doubling may precede the restore.
+        let count = map.partitions.len().saturating_sub(1);
+        let only =
+            if map.first_partitions_count.is_some() { format!(" --out-of {count}") } else { String::new() };
         text += &format!(
             "\nrefill {what} with `evenkeel restore BACKUP --partition {refill} --keep-existing{only}`"
         );

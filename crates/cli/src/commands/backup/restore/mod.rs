@@ -65,9 +65,10 @@ pub struct RestoreArgs {
     /// 1-3,7
     #[arg(long, value_name = "N", value_delimiter = ',', value_parser = partitions)]
     partition: Vec<RangeInclusive<u32>>,
-    /// With --partition, leave out the partitions that were split from those since the backup
-    #[arg(long, requires = "partition")]
-    without_children: bool,
+    /// With --partition, how many partitions the cluster had when the records were lost; those that were split from
+    /// the named ones since must be named too [default: as in the full backup]
+    #[arg(long, value_name = "COUNT", requires = "partition")]
+    out_of: Option<u32>,
     /// Check the file, the cluster and the caller's rights, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -116,8 +117,9 @@ pub async fn run(args: RestoreArgs, connection: &Connection) -> Result<(), Failu
     let client = connection.client_for(usize::from(args.in_flight)).await?;
     restore.only = Only::of(args.partition.into_iter().flatten().collect(), &client).await?;
     let prepared = Box::pin(restore.prepare(&client, input)).await?;
-    if let Some(only) = restore.only.as_ref().filter(|_| !args.without_children) {
-        only.refuse_unnamed_children(prepared.backup.last().header.partitions)?;
+    if let Some(only) = &restore.only {
+        let had = args.out_of.map(|count| only.earlier_count(count)).transpose()?;
+        only.refuse_unnamed_children(had.unwrap_or(prepared.backup.last().header.partitions))?;
     }
     if args.dry_run {
         return prepared.show_dry_run(args.output);

@@ -54,7 +54,18 @@ impl Only {
         Ok(Self { partitions, owners })
     }
 
-    /// Fails if other partitions have taken keys from these since a backup of `had` partitions. A loss before that
+    /// Fails unless the cluster has had so many partitions.
+    pub fn earlier_count(&self, count: u32) -> Result<u32, Failure> {
+        let (first, now) = (self.owners.first_count(), self.owners.count());
+        if count.is_multiple_of(first) && now.is_multiple_of(count) {
+            return Ok(count);
+        }
+        Err(Failure::usage(format!(
+            "--out-of {count}: the cluster began with {first} partitions and has {now}; give a count that it has had"
+        )))
+    }
+
+    /// Fails if other partitions have taken keys from these since there were `had` partitions. A loss before that
     /// split concerns them too.
     pub fn refuse_unnamed_children(&self, had: u32) -> Result<(), Failure> {
         let named: BTreeSet<PartitionId> = self.partitions.iter().copied().map(PartitionId).collect();
@@ -68,8 +79,8 @@ impl Only {
             return Ok(());
         }
         Err(Failure::usage(format!(
-            "the backup began with {had} partitions, and partition {} was split from the named ones since; nothing was \
-             written. If the records were lost after that, add --without-children. Otherwise give --partition {}",
+            "partition {} was split from the named ones since there were {had} partitions; nothing was written. If \
+             there were more when the records were lost, give that count with --out-of. Otherwise give --partition {}",
             ranges(&(&all - &named)),
             ranges(&all)
         )))
@@ -120,6 +131,13 @@ mod tests {
         check(&[2], &grown, 4).unwrap();
         check(&[1], &grown, 8).unwrap();
         check(&[1], &Owners::fixed(8), 2).unwrap();
+    }
+
+    #[test]
+    fn only_a_count_that_the_cluster_has_had_is_taken() {
+        let only = Only::among([1].into(), Owners::new(3, 12, [])).unwrap();
+        let taken: Vec<u32> = (0..50).filter_map(|count| only.earlier_count(count).ok()).collect();
+        assert_eq!(taken, [3, 6, 12]);
     }
 
     #[test]
