@@ -188,8 +188,10 @@ async fn founders_recover_with_either_count() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_outlasts_a_split_that_follows_a_lost_majority() {
-    let mut cluster = with_slow_splits(relaxed(3, 2)).await;
+async fn a_watch_and_an_exporter_outlast_a_split_that_follows_a_lost_majority() {
+    let exports = tempfile::tempdir().unwrap();
+    let mut cluster =
+        with_slow_splits(relaxed(3, 2).broker("exporters", file_exporter(exports.path()))).await;
     let api = cluster.changes_api(0);
     let cancelled = api.start(&json!({"partitions": 4})).await;
     until_children_are_led(&cluster).await;
@@ -211,6 +213,15 @@ async fn a_watch_outlasts_a_split_that_follows_a_lost_majority() {
         let change = tokio::time::timeout(WAIT_TIMEOUT, watch.next_change()).await.unwrap().unwrap();
         assert!(unseen.remove(&change.record.unwrap().key[..]));
     }
+    // The survivor cannot know what the others had exported, so the children have a gap too.
+    wait_until("a gap in each partition, and every later write", async || {
+        let lines = exported_lines(exports.path());
+        let gaps = lines.iter().filter(|line| line["type"] == "gap");
+        let gaps: BTreeSet<_> = gaps.map(|line| line["partitionId"].as_u64()).collect();
+        let missed = keys().find(|key| !lines.iter().any(|line| line["key"] == *key && line["version"] == 2));
+        if gaps.len() == 4 && missed.is_none() { Ok(()) } else { Err(format!("{gaps:?}, {missed:?}")) }
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

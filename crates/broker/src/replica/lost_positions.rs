@@ -31,7 +31,7 @@ pub fn has_skipped(last: LogId) -> bool {
     last.index.is_multiple_of(INDEX_STEP) && !last.index.is_multiple_of(Refounding::INDEX_STEP)
 }
 
-/// Where a reader goes on that has seen everything up to `after`. A child that skipped while it waited has dropped no
+/// Where a watch goes on that has seen everything up to `after`. A child that skipped while it waited has dropped no
 /// change, so its first position still precedes them all. Any later one may belong to the lost history.
 pub fn resume_after(after: u64, first_available: u64, activated_at: u64) -> u64 {
     let has_every_change = (1..=activated_at).contains(&first_available);

@@ -21,7 +21,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_cluster::map::Refounding;
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::{Backoff, Position};
 use evenkeel_raft_storage::{Changes, ChangesError, Command, ExportingPhase};
@@ -56,10 +55,11 @@ impl Exporting {
         let known = committed(replica, name);
         // A new exporter starts at the oldest retained change.
         let begin = || Position(replica.reader().first_available_position().0.saturating_sub(1));
-        // The exporter's position was lost with the partition, so its receiver is told of a gap.
-        let before_loss = || {
-            let loss = replica.placement().refounding.filter(Refounding::is_loss)?;
-            loss.first_index().checked_sub(1).map(Position)
+        // The exporter's position may have been lost with the partition, or with the majority of a child that now
+        // waits again. Its receiver is then told of a gap.
+        let before_loss = || match replica.placement().refounding? {
+            loss if loss.is_loss() => loss.first_index().checked_sub(1).map(Position),
+            child => replica.reader().split().is_waiting().then(|| Position(child.first_index())),
         };
         let (after, is_uncommitted) = (known.or_else(before_loss).unwrap_or_else(begin), known.is_none());
         let mut export = Export::new(&self.0, replica, exporter, after, is_uncommitted);
@@ -72,7 +72,6 @@ impl Exporting {
             export.commit_if_due().await;
         }
         export.parent_done = replica.reader().is_parent_done(name);
-        export.after = Position(replica.resume_after(export.after.0));
         let (mut failures, mut last_error) = (0, String::new());
         loop {
             let began = (Instant::now(), export.after);
@@ -273,7 +272,8 @@ impl<'a> Export<'a> {
         let lost = first.0.saturating_sub(after.0 + 1);
         tracing::error!(
             %partition, exporter, after = after.0, first_available = first.0,
-            "changes of {lost} positions are not kept any more and will not be exported; raise data.changes_retained_max"
+            "changes of {lost} positions are not kept any more and will not be exported; unless the partition has lost \
+             writes, raise data.changes_retained_max"
         );
         metric::export_lost(partition.0, exporter, lost);
     }
@@ -315,7 +315,7 @@ mod tests {
 
     use axum::Router;
     use axum::routing::post;
-    use evenkeel_cluster::map::{FirstKeys, GroupEntry};
+    use evenkeel_cluster::map::{FirstKeys, GroupEntry, Refounding};
     use evenkeel_protocol::v2::BatchPut;
     use evenkeel_protocol::v3::BatchOperation;
     use evenkeel_protocol::v3::batch_operation::Operation;
