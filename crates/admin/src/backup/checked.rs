@@ -4,10 +4,9 @@ use std::collections::HashMap;
 use std::io::BufRead;
 
 use bytes::Bytes;
-use evenkeel_protocol::partition_under;
 
 use super::entries::{Entries, Entry};
-use super::{BackupError, Counts, Summary};
+use super::{BackupError, PartitionCounts, Summary};
 
 /// A verified backup or segment.
 #[derive(Clone, Debug)]
@@ -39,10 +38,11 @@ impl Checked {
     pub fn read(input: impl BufRead, mut on_line: impl FnMut(Option<&[u8]>)) -> Result<Self, BackupError> {
         let (header, mut entries) = Entries::begin(input)?;
         let (mut counts, mut lines, mut has_ttls, mut restarts) =
-            (Counts::default(), 0, false, HashMap::new());
+            (PartitionCounts::default(), 0, false, HashMap::new());
         loop {
             match entries.next_entry()? {
-                (_, Entry::Record { key, ttl_ms, is_change, .. }) => {
+                (_, Entry::Record { key, ttl_ms, is_change, partition, .. }) => {
+                    let counts = counts.of(partition.unwrap_or_else(|| header.partition_of(&key)));
                     has_ttls |= ttl_ms > 0;
                     counts.changes += u64::from(is_change);
                     counts.listed += u64::from(!is_change);
@@ -50,10 +50,16 @@ impl Checked {
                 }
                 (number, Entry::Anew { partition }) => {
                     restarts.insert(partition, number);
+                    counts.restart(partition);
                     on_line(None);
                 }
                 (_, Entry::End { ending, checksum }) => {
-                    let summary = Summary { header, counts, ending: ending.map(|ending| *ending), checksum };
+                    let summary = Summary {
+                        header,
+                        counts: counts.total(),
+                        ending: ending.map(|ending| *ending),
+                        checksum,
+                    };
                     return Ok(Self { summary, lines, has_ttls, restarts });
                 }
             }
@@ -79,9 +85,7 @@ impl Checked {
                 };
                 match next {
                     Ok((number, Entry::Record { key, value, ttl_ms, partition, .. })) => {
-                        let partition = partition.unwrap_or_else(|| {
-                            partition_under(&header.colocations, &key, header.partitions).0
-                        });
+                        let partition = partition.unwrap_or_else(|| header.partition_of(&key));
                         if restarts.get(&partition).is_none_or(|at| number > *at) {
                             return Some(Ok(Line { number, partition, key, value, ttl_ms }));
                         }

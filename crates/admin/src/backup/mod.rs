@@ -26,12 +26,13 @@ mod tests;
 mod time;
 mod writer;
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use evenkeel_cluster::chain::{Origin, Positions};
 use evenkeel_input::Error as InputError;
-use evenkeel_protocol::ClusterUuid;
 use evenkeel_protocol::v2::{Colocation, Keyspace};
+use evenkeel_protocol::{ClusterUuid, partition_under};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -70,6 +71,11 @@ pub struct Header {
 }
 
 impl Header {
+    /// The partition of a line that names none.
+    fn partition_of(&self, key: &[u8]) -> u32 {
+        partition_under(&self.colocations, key, self.partitions).0
+    }
+
     pub fn new(
         begun_at: String,
         brokers: Vec<String>,
@@ -146,7 +152,7 @@ impl Ending {
     }
 }
 
-/// How many lines of each kind a backup has.
+/// How many lines of each kind a backup has, apart from those before a partition was started over.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     pub listed: u64,
@@ -156,6 +162,27 @@ pub struct Counts {
 impl fmt::Display for Counts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} records, and {} changes made during the backup", self.listed, self.changes)
+    }
+}
+
+/// The counts of each partition.
+#[derive(Default)]
+struct PartitionCounts(BTreeMap<u32, Counts>);
+
+impl PartitionCounts {
+    fn of(&mut self, partition: u32) -> &mut Counts {
+        self.0.entry(partition).or_default()
+    }
+
+    fn restart(&mut self, partition: u32) {
+        self.0.remove(&partition);
+    }
+
+    fn total(&self) -> Counts {
+        self.0.values().fold(Counts::default(), |sum, counts| Counts {
+            listed: sum.listed + counts.listed,
+            changes: sum.changes + counts.changes,
+        })
     }
 }
 
@@ -171,6 +198,14 @@ pub struct Summary {
 }
 
 impl Summary {
+    /// With those that doublings have added since the chain began.
+    pub fn partitions_at_end(&self) -> u32 {
+        let first = self.header.partitions;
+        let last = self.ending.as_ref().and_then(|ending| ending.positions.keys().max().copied());
+        let factor = last.unwrap_or(first).div_ceil(first).checked_next_power_of_two();
+        first.saturating_mul(factor.unwrap_or(u32::MAX))
+    }
+
     pub fn is_consistent(&self) -> bool {
         self.ending.as_ref().is_some_and(|ending| ending.consistent)
     }

@@ -103,6 +103,31 @@ fn restarted_partition_discards_earlier_lines() {
 }
 
 #[test]
+fn the_last_count_includes_an_unfinished_doubling() {
+    let mut summary = Checked::read(&written(|_| {})[..], |_| {}).unwrap().summary;
+    summary.header.partitions = 3;
+    for (last, expected) in [(3, 3), (4, 6), (6, 6), (7, 12)] {
+        summary.ending = Some(Ending { positions: [(1, 7), (last, 7)].into(), ..Ending::default() });
+        assert_eq!(summary.partitions_at_end(), expected);
+    }
+}
+
+#[test]
+fn discarded_lines_are_not_counted() {
+    let header = Header { partitions: 2, ..header() };
+    let key_in = |id| (0..=u8::MAX).map(|byte| [byte]).find(|key| header.partition_of(key) == id).unwrap();
+    written_after(&header, |backup| {
+        for id in [1, 2] {
+            backup.record(&record(&key_in(id), b"listed")).unwrap();
+            backup.change(id, Kind::Put, &record(&key_in(id), b"changed")).unwrap();
+        }
+        backup.restart_partition(1).unwrap();
+        backup.record(&record(&key_in(1), b"changed")).unwrap();
+        assert_eq!(backup.counts(), Counts { listed: 2, changes: 1 });
+    });
+}
+
+#[test]
 fn a_key_that_a_new_rule_moves_survives_the_delete_in_its_old_partition() {
     let full = written(|backup| backup.record(&record(b"a", b"old")).unwrap());
     // A watch does not order the changes of two partitions.

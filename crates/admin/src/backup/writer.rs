@@ -8,14 +8,14 @@ use serde::Serialize;
 use serde_json::{Map, json};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{Counts, Ending, Event, Header, Summary, hex, seal};
+use super::{Counts, Ending, Event, Header, PartitionCounts, Summary, hex, seal};
 use crate::output::records::insert_bytes;
 
 /// Writes a backup, line by line.
 pub struct BackupWriter<W> {
     out: W,
     header: Header,
-    counts: Counts,
+    counts: PartitionCounts,
     line: Vec<u8>,
     lines: u64,
     checksum: Xxh3,
@@ -23,14 +23,14 @@ pub struct BackupWriter<W> {
 
 impl<W: Write> BackupWriter<W> {
     pub fn begin(out: W, header: &Header) -> io::Result<Self> {
-        let (counts, checksum) = (Counts::default(), Xxh3::new());
+        let (counts, checksum) = (PartitionCounts::default(), Xxh3::new());
         let mut writer = Self { out, header: header.clone(), counts, line: Vec::new(), lines: 0, checksum };
         writer.write(header)?;
         Ok(writer)
     }
 
     pub fn counts(&self) -> Counts {
-        self.counts
+        self.counts.total()
     }
 
     /// Writes a record as it was listed.
@@ -38,7 +38,7 @@ impl<W: Write> BackupWriter<W> {
         let mut fields = Map::new();
         insert_bytes(&mut fields, "key", &record.key);
         insert_value(&mut fields, record);
-        self.counts.listed += 1;
+        self.counts.of(self.header.partition_of(&record.key)).listed += 1;
         self.write(&fields)
     }
 
@@ -55,12 +55,13 @@ impl<W: Write> BackupWriter<W> {
         if self.header.previous.is_some() {
             fields.insert("partitionId".into(), json!(partition));
         }
-        self.counts.changes += 1;
+        self.counts.of(partition).changes += 1;
         self.write(&fields)
     }
 
     /// Starts this partition over: none of its lines so far count.
     pub fn restart_partition(&mut self, partition: u32) -> io::Result<()> {
+        self.counts.restart(partition);
         self.write(&json!({"event": Event::Anew, "partitionId": partition}))
     }
 
@@ -72,7 +73,7 @@ impl<W: Write> BackupWriter<W> {
             &json!({"event": Event::End, "lines": lines, "checksum": of_lines, "key": checksum, "value": text}),
         )?;
         self.out.flush()?;
-        Ok(Summary { header: self.header, counts: self.counts, ending: Some(ending), checksum })
+        Ok(Summary { header: self.header, counts: self.counts.total(), ending: Some(ending), checksum })
     }
 
     fn write(&mut self, line: &impl Serialize) -> io::Result<()> {

@@ -370,7 +370,8 @@ impl<W: Write> Backup<'_, W> {
 
     /// Missing leaders are waited for only if the backup has made progress.
     fn leader_timeout(&self) -> Option<Duration> {
-        (self.file.counts().listed > 0).then_some(LEADER_TIMEOUT)
+        let has_started_over = self.partitions.values().any(|known| known.losses > 0);
+        (has_started_over || self.file.counts().listed > 0).then_some(LEADER_TIMEOUT)
     }
 }
 

@@ -195,11 +195,12 @@ impl Restore<'_> {
             )),
             None => {}
         }
-        let had = backup.last().header.partitions;
+        let had = backup.last().partitions_at_end();
         if self.is_whole() && (1..had).contains(&count) {
             note(format_args!(
-                "note: the backup began with {had} partitions, and this cluster has {count}; `evenkeel cluster set-partitions` \
-                 doubles them"
+                "note: the backup is of {had} partitions, and this cluster has {count}; `evenkeel cluster set-partitions {}` \
+                 doubles them",
+                2 * count
             ));
         }
         let mut plan = backup.plan(&self.prefix);
