@@ -13,8 +13,8 @@ use crate::output::tables::{Table, right_align, table};
 /// Only `--output wide` shows more rows of a change.
 const ROWS_MAX: usize = 50;
 
-/// The brokers, with `--output wide` the replicas, and what needs attention.
-pub fn map_text(map: &Map, output: Output) -> String {
+/// The brokers, with `--output wide` the replicas, and what needs attention. A running change is `adding` some.
+pub fn map_text(map: &Map, adding: &[u64], output: Output) -> String {
     let mut lines = vec![brokers_table(map).to_string()];
     if output == Output::Wide {
         lines.push(replicas_table(map).to_string());
@@ -31,8 +31,10 @@ pub fn map_text(map: &Map, output: Output) -> String {
         map.version
     ));
     let waiting = map.brokers.iter().filter(|broker| broker.state == MapBrokerState::Waiting);
-    let waiting: Vec<String> =
-        waiting.filter(|broker| broker.reachable).map(|broker| broker.node_id.to_string()).collect();
+    let waiting: Vec<String> = waiting
+        .filter(|broker| broker.reachable && !adding.contains(&broker.node_id))
+        .map(|broker| broker.node_id.to_string())
+        .collect();
     if !waiting.is_empty() {
         let nodes = waiting.join(" ");
         lines.push(format!("a waiting broker holds nothing until you run `evenkeel cluster add {nodes}`"));
@@ -320,9 +322,10 @@ dry run: add broker 3 would make 2 copies of about 2.0 MiB; nothing was changed"
             partitions: vec![MapPartition::default(), MapPartition { partition_id: 1, ..Default::default() }],
             ..Map::default()
         };
-        let text = map_text(&map, Output::Wide);
+        let text = map_text(&map, &[], Output::Wide);
         assert!(text.contains("active, down") && !text.contains("left, down"), "{text}");
         assert!(text.contains("\n1 partition, ") && text.contains("`evenkeel cluster add 2`"), "{text}");
         assert!(!text.contains('\u{1b}'));
+        assert!(!map_text(&map, &[2], Output::Wide).contains("cluster add"));
     }
 }

@@ -147,14 +147,16 @@ async fn status(api: &ClusterApi, output: Output) -> Result<(), Failure> {
     // Gateways cache the map, so it can be shown while the system group is down.
     let running = running.await;
     let text = || match &running {
-        Ok(Some(change)) => format!("{}\n{}", map_text(&map, output), change_text(change, output)),
+        Ok(Some(change)) => {
+            format!("{}\n{}", map_text(&map, &change.request.add, output), change_text(change, output))
+        }
         Ok(None) if !map.unfinished_splits.is_empty() => format!(
             "{}\nno change is running, and the doubling is unfinished; continue it with `evenkeel cluster set-partitions {}`",
-            map_text(&map, output),
+            map_text(&map, &[], output),
             map.partitions.len().saturating_sub(1)
         ),
-        Ok(None) => format!("{}\nno change is running", map_text(&map, output)),
-        Err(_) => map_text(&map, output),
+        Ok(None) => format!("{}\nno change is running", map_text(&map, &[], output)),
+        Err(_) => map_text(&map, &[], output),
     };
     let data = || {
         let mut data = json!(map);
