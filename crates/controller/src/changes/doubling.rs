@@ -27,7 +27,7 @@ const NOTICES: [&str; 3] = [
      co-located keys stay together, and batches of only gets are not found beforehand",
     "a program that lists or watches a fixed set of partitions misses the keys of the new ones; what it has open during \
      a split ends with POSITION_NOT_AVAILABLE",
-    "of releases before 0.5.0, gateways, `evenkeel backup` and Rust lists of a whole partition in pages of 1,000 \
+    "of releases before 0.5.0, gateways, the backup command and Rust lists of a whole partition in pages of 1,000 \
      are refused from then on; their watches from a stored \
      cursor may get POSITION_NOT_AVAILABLE, and a session that closes may leave its records to expire",
 ];

@@ -81,7 +81,7 @@ impl Search<'_> {
             found = self.two_rounds(&leaders, rand::random_range(1..=u64::MAX)).await?;
         }
         let (mut positions, at) = found.ok_or_else(|| {
-            no_cut("writes went on, and leaders pause them for at most a tenth of a minute".to_owned())
+            no_cut("writes went on, and leaders pause them for at most a tenth of the time".to_owned())
         })?;
         positions.extend(waiting);
         positions.sort_unstable_by_key(|at| at.partition_id);

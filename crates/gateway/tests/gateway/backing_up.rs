@@ -57,7 +57,7 @@ async fn nobody_holds_unless_every_leader_can() {
         (
             |cluster| cluster.with_cuts(|cuts| cuts.cooldown_ms = 500),
             Code::Unavailable,
-            "a tenth of a minute",
+            "a tenth of the time",
         ),
         (
             |cluster| cluster.with_cuts(|cuts| cuts.old_broker = Some(1)),
