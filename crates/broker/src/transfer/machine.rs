@@ -236,7 +236,9 @@ impl Attempts {
 
     pub fn add(&mut self, spent: Spent) {
         self.spent += spent;
-        self.charged += spent.paused / self.freeze_scale();
+        // Rounded up, because the rest of the budget is multiplied again.
+        let scale = self.freeze_scale();
+        self.charged += (spent.paused + Duration::from_nanos(u64::from(scale - 1))) / scale;
     }
 
     /// What all attempts so far have cost.

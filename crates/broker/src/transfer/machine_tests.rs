@@ -157,6 +157,18 @@ proptest! {
 }
 
 #[test]
+fn rounding_never_adds_to_a_scaled_budget() {
+    for write_ms in 0..300 {
+        let mut attempts = Attempts::new(limits());
+        attempts.scale_for(Duration::from_millis(write_ms));
+        let paused = Duration::from_millis(1);
+        attempts.add(Spent { paused, ..Spent::default() });
+        let left = attempts.next_limits().expect("most of the budget is left").freeze;
+        assert!(paused + left <= limits().freeze * attempts.freeze_scale(), "{left:?} at {write_ms} ms");
+    }
+}
+
+#[test]
 fn a_stalled_attempt_leaves_half_of_the_budget() {
     let mut driver = Driver::new(1);
     let mut attempts = Attempts::new(limits());
