@@ -53,6 +53,12 @@ pub(super) fn l0_tables_under_load(levels: &[u64], sizes: Sizes) -> usize {
     tables.clamp(L0_THRESHOLD as u64, L0_THRESHOLD_MAX as u64) as usize
 }
 
+/// The number of L0 tables that a compaction waits for from now on. It does not fall while L0 is overdue: the limit at
+/// which commits stall would fall with it, and a load that flow control has slowed looks light. Pure.
+pub(super) fn next_l0_threshold(current: usize, wanted: usize, l0_tables: usize) -> usize {
+    if l0_tables > L0_THRESHOLD_MAX { wanted.max(current) } else { wanted }
+}
+
 /// The size of the tables that a leveled compaction writes. It bounds that compaction's work, for which L0 waits: the
 /// first level's size is a number of tables, and lsm-tree merges into at most 50 tables of a lower one. Pure.
 pub(super) fn table_bytes(levels: &[u64], sizes: Sizes) -> u64 {
@@ -198,6 +204,15 @@ mod tests {
         for (last_level, tables) in [(0, 4), (19 * MB, 4), (32 * MB, 8), (48 * MB, 12), (9_000 * MB, 12)] {
             let levels = [128 * MB, 0, 0, 0, 0, 0, last_level];
             assert_eq!(l0_tables_under_load(&levels, SIZES), tables, "{levels:?}");
+        }
+    }
+
+    #[test]
+    fn a_deferral_does_not_end_during_a_backlog() {
+        for (current, wanted, l0_tables, expected) in
+            [(12, 4, 33, 12), (12, 4, 13, 12), (12, 4, 12, 4), (8, 4, 9, 4), (4, 12, 33, 12), (4, 4, 33, 4)]
+        {
+            assert_eq!(next_l0_threshold(current, wanted, l0_tables), expected, "{l0_tables} tables");
         }
     }
 

@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 
 use lsm_tree::{AbstractTree, Table};
 
-use super::picker::{Compaction, is_load_light, l0_tables_under_load, next_compactions, wants_one_level};
+use super::picker::{
+    Compaction, is_load_light, l0_tables_under_load, next_compactions, next_l0_threshold, wants_one_level,
+};
 use super::table_drops::TableDrop;
 use super::{Attempt, INTERVAL, L0_THRESHOLD, L0_THRESHOLD_MAX, Worker};
 use crate::background_priority::lower_this_thread;
@@ -97,7 +99,9 @@ impl Worker {
         let tables = version.l0().iter().flat_map(|run| run.iter());
         let deletes: u64 = tables.map(Table::tombstone_count).sum();
         let may_defer = !self.load_is_light() && deletes < DEFERRED_DELETES_MAX;
-        let threshold = if may_defer { self.l0_capacity() } else { L0_THRESHOLD };
+        let wanted = if may_defer { self.l0_capacity() } else { L0_THRESHOLD };
+        let current = L0_THRESHOLD + self.deferred_tables.load(Relaxed);
+        let threshold = next_l0_threshold(current, wanted, self.tree.l0_run_count());
         self.deferred_tables.store(threshold - L0_THRESHOLD, Relaxed);
         // Small tables count only once there are many: one is written for each snapshot that is received.
         (threshold + self.memtables.small_tables()).min(L0_THRESHOLD_MAX)

@@ -159,3 +159,54 @@ fn a_get_reads_small_blocks_without_a_cache() {
     let (per_get, pinned) = ((read() - before) / 100, database.tree.pinned_block_index_size());
     assert!(per_get < 16 << 10 && pinned < 32 << 10, "{per_get} {pinned}");
 }
+
+/// Here the free space ends the deferral. So do a pause in the writes and many deletes.
+#[test]
+fn pressure_does_not_jump_when_compactions_may_no_longer_be_deferred() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = small_memtables();
+    // The compactor stops when it looks at the free space more often than allowed.
+    let counters = Arc::new([100 << 30, 0, u64::MAX].map(AtomicU64::new));
+    let shared = counters.clone();
+    let free_bytes = Arc::new(move || {
+        let [free, looks, allowed] = &*shared;
+        if is_compactor() {
+            let look = looks.fetch_add(1, Relaxed);
+            wait_until("the next step", || look < allowed.load(Relaxed));
+        }
+        Some(free.load(Relaxed))
+    });
+    let [free, looks, allowed] = &*counters;
+    let sizes = Sizes { bytes_per_l0_table: 1, ..Sizes::new(options.memtable_bytes) };
+    let database = TreeDatabase::open_with(dir.path(), &options, free_bytes, sizes).unwrap();
+    let mut numbers = 0..;
+    let mut add_table = || {
+        numbers.by_ref().take(10).for_each(|number| commit(&database, scattered(number), 1000));
+        database.compactor.memtable_is_full();
+        database.persist().unwrap();
+    };
+    let step = || {
+        allowed.store(looks.load(Relaxed), Relaxed);
+        wait_until("the compactor to stop", || {
+            database.compactor.memtable_is_full();
+            looks.load(Relaxed) > allowed.load(Relaxed)
+        });
+    };
+    (0..12).for_each(|_| add_table());
+    while database.compactor.deferred_tables() == 0 {
+        step();
+    }
+    step();
+    while database.backlog().pressure < 0.75 {
+        add_table();
+    }
+    free.store(1 << 30, Relaxed);
+    let mut highest = 0.0;
+    while database.backlog().pressure > 0.0 {
+        highest = database.backlog().pressure.max(highest);
+        step();
+    }
+    allowed.store(u64::MAX, Relaxed);
+    assert_eq!(highest, 0.75);
+    wait_until("the deferral to end", || database.compactor.deferred_tables() == 0);
+}
