@@ -12,6 +12,7 @@ pub struct StoreOptions {
     pub memtable_bytes: u64,
     /// How long a caller that [makes the state durable](crate::StateStore::persist) waits for a memtable to
     /// fill up, since it then becomes a table anyway. Under full load it takes a second or two to fill one.
+    /// The wait is longer while compaction lags.
     pub persist_delay_max: Duration,
     /// With less free disk space, the broker accepts only deletes, and their space is reclaimed at once,
     /// whatever that costs.

@@ -99,7 +99,8 @@ pub(crate) trait StateDatabase: Send + Sync + 'static {
     fn commit(&self, rows: Rows, sync: bool) -> io::Result<()>;
     /// Makes everything that was written durable.
     fn persist(&self) -> io::Result<()>;
-    /// Like [`persist`](Self::persist), but may wait up to `delay_max` to share a table with later commits.
+    /// Like [`persist`](Self::persist), but may wait up to `delay_max` to share a table with later commits,
+    /// and longer while compaction lags.
     fn persist_within(&self, _patience: Duration) -> io::Result<()> {
         self.persist()
     }

@@ -51,7 +51,7 @@ const FILES_OF_MEMTABLE: u64 = 2;
 pub(crate) const L0_THRESHOLD: usize = 4;
 /// …or up to this many, if they are small or their compaction is [deferred](picker::l0_tables_under_load).
 /// Every read looks through them.
-const L0_THRESHOLD_MAX: usize = 12;
+pub(crate) const L0_THRESHOLD_MAX: usize = 12;
 /// Under load, L0 may hold one table for this many bytes in the levels.
 const BYTES_PER_L0_TABLE: u64 = 4 << 20;
 /// How long to wait for a memtable to be written, or for space.

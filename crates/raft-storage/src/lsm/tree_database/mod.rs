@@ -29,7 +29,7 @@ use super::tree::{PinnedSeqNo, StateTree, io_error};
 use super::unfinished_files::UnfinishedFiles;
 use crate::Backlog;
 use crate::disk::DiskSpace;
-use crate::lsm::compactor::L0_THRESHOLD;
+use crate::lsm::compactor::{L0_THRESHOLD, L0_THRESHOLD_MAX};
 use crate::store_options::StoreOptions;
 
 /// Sealed memtables that may wait to be written.
@@ -47,6 +47,9 @@ const GROWN_TIMES_MAX: u64 = 8;
 const GROWN_TIMES_WITHOUT_SPACE: u64 = 2;
 /// From this many L0 tables on, besides the deferred ones, compactions are not throttled.
 const L0_TABLES_UNTHROTTLED: usize = 8;
+/// While compaction lags, a persist waits this many times as long for a memtable to fill. Partitions take their
+/// snapshots at about the same time, and a table for each would stall commits before flow control could react.
+const LAGGING_DELAY_FACTOR: u32 = 15;
 /// While waiting for a table, how often to check whether anything else has changed, such as the free space.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -197,9 +200,14 @@ impl TreeDatabase {
 
     /// Whether it is worth waiting until the active memtable is full, and its table will still have space
     /// then.
-    fn may_fill_active(&self) -> bool {
-        !self.stopping.load(Relaxed)
-            && !self.memtables.active_is_small()
+    fn may_fill_active(&self, waited: Duration, delay_max: Duration) -> bool {
+        let is_worth_waiting = if self.tree.l0_run_count() > L0_THRESHOLD_MAX && !self.compactor.is_stuck() {
+            waited < delay_max * LAGGING_DELAY_FACTOR
+        } else {
+            waited < delay_max && !self.memtables.active_is_small()
+        };
+        is_worth_waiting
+            && !self.stopping.load(Relaxed)
             && self.writer.has_space_beside(self.memtable_bytes_max)
             && !self.throttle.is_space_low()
     }
@@ -255,14 +263,14 @@ impl StateDatabase for TreeDatabase {
         self.persist_within(Duration::ZERO)
     }
 
-    /// Waits up to `delay_max` for a memtable that is not empty to fill up, and then for disk space.
+    /// Waits for a memtable that is not empty to fill up, and then for disk space.
     fn persist_within(&self, delay_max: Duration) -> io::Result<()> {
         let (newest, began) = (self.memtables.newest(), Instant::now());
         let mut reported = false;
         while !self.memtables.are_written(newest) {
             self.memtables.check()?;
-            let should_seal = !self.memtables.have_sealed(newest)
-                && (began.elapsed() >= delay_max || !self.may_fill_active());
+            let should_seal =
+                !self.memtables.have_sealed(newest) && !self.may_fill_active(began.elapsed(), delay_max);
             if should_seal && self.may_seal_early() {
                 self.memtables.seal_active();
                 self.compactor.wake();

@@ -210,3 +210,32 @@ fn pressure_does_not_jump_when_compactions_may_no_longer_be_deferred() {
     assert_eq!(highest, 0.75);
     wait_until("the deferral to end", || database.compactor.deferred_tables() == 0);
 }
+
+#[test]
+fn snapshots_add_no_small_tables_while_compaction_lags() {
+    let dir = tempfile::tempdir().unwrap();
+    let is_held = Arc::new(AtomicBool::new(true));
+    let holds = is_held.clone();
+    let database = on_disk(dir.path(), &small_memtables(), move || {
+        wait_until("the release", || !is_compactor() || !holds.load(Relaxed));
+        u64::MAX / 2
+    });
+    while database.tree.l0_run_count() < 20 {
+        commit(&database, 0, 1000);
+        // This wait is bounded too.
+        database.persist_within(Duration::from_micros(1)).unwrap();
+    }
+    let tables = std::thread::scope(|scope| {
+        for partition in 1..=12 {
+            commit(&database, partition, 1000);
+            scope.spawn(|| database.persist_within(Duration::from_secs(3_600)).unwrap());
+            std::thread::sleep(2 * POLL_INTERVAL);
+        }
+        let tables = database.memtables.unwritten() + database.tree.l0_run_count();
+        (0..70).for_each(|_| commit(&database, 0, 1000));
+        is_held.store(false, Relaxed);
+        tables
+    });
+    assert_eq!(tables, 20);
+    assert!((1..=12).all(|partition| has(&database, partition)));
+}
