@@ -2,9 +2,11 @@
 //!
 //! Writing a table takes a few hundred milliseconds of CPU time. The brokers of a cluster fill their
 //! memtables at the same rate, so on a small machine these threads become busy together and would delay every
-//! hop of every write. A higher nice value helps, but once the scheduler runs such a thread, it does so until
-//! the next tick: 4 ms or more. So these threads also yield by themselves, and work that nothing waits for
-//! pauses between its steps.
+//! hop of every write. Once the scheduler runs such a thread, it does so until the next tick: 4 ms or more. So
+//! these threads yield by themselves, and work that nothing waits for pauses between its steps.
+//!
+//! They keep their nice value, because writes may come to wait for them, and only a privileged thread can take
+//! a higher one back.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -20,7 +22,7 @@ pub(crate) const STEP: Duration = Duration::from_millis(2);
 const PAUSE_FACTOR: u32 = 3;
 
 /// Added to the nice value: about a tenth of the CPU while others want it, all of it otherwise.
-pub(crate) const NICENESS: i32 = 10;
+const NICENESS: i32 = 10;
 
 thread_local! {
     /// When the next break is due, on threads that take breaks.

@@ -89,9 +89,12 @@ impl Throttle {
         Ok(())
     }
 
+    fn is_urgent(&self) -> bool {
+        self.expedited.load(Ordering::Relaxed) || self.falling_behind.load(Ordering::Relaxed)
+    }
+
     fn pauses(&self) -> bool {
-        let is_urgent = self.expedited.load(Ordering::Relaxed) || self.falling_behind.load(Ordering::Relaxed);
-        !is_urgent && !self.is_space_low()
+        !self.is_urgent() && !self.is_space_low()
     }
 
     /// From now on nothing waits, and no compaction continues: the database is closed.
@@ -222,7 +225,9 @@ impl ThrottleFilter {
     fn pause(&mut self) -> io::Result<()> {
         // A break is no work. One is due after each pause, and on a busy machine it is as long as a step: if it
         // counted, a compaction would pause after every few items.
-        self.step_began += yield_if_due();
+        if !self.throttle.is_urgent() {
+            self.step_began += yield_if_due();
+        }
         let worked = self.step_began.elapsed();
         if worked >= STEP {
             self.incremental_sync.sync_if_due()?;

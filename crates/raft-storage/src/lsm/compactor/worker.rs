@@ -12,7 +12,7 @@ use super::picker::{
 };
 use super::table_drops::TableDrop;
 use super::{Attempt, INTERVAL, L0_THRESHOLD, L0_THRESHOLD_MAX, Worker};
-use crate::background_priority::lower_this_thread;
+use crate::background_priority::take_breaks;
 use crate::lsm::failure::is_transient;
 
 /// Compactions are deferred only with space for this much: the tables that accumulate, and their compaction.
@@ -27,7 +27,7 @@ pub(super) const PAUSE_FACTOR: u32 = 3;
 
 impl Worker {
     pub(super) fn run(mut self, woken: &Receiver<()>, drops: &Receiver<TableDrop>) {
-        lower_this_thread();
+        take_breaks();
         while !matches!(woken.recv_timeout(POLL_INTERVAL), Err(RecvTimeoutError::Disconnected)) {
             self.clean_up();
             if let Err(error) = self.compact_while_due(drops).and_then(|()| self.reclaim())

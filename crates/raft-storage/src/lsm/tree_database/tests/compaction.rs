@@ -6,7 +6,6 @@ use std::sync::OnceLock;
 use rustix::process::getpriority_process;
 
 use super::*;
-use crate::background_priority::NICENESS;
 use crate::lsm::compactor::{LARGE_COMPACTION_THREAD, ONE_LEVEL_BYTES_MAX};
 use crate::lsm::failure::tests::flip_bit;
 use crate::lsm::tree::BLOB_BYTES_MIN;
@@ -415,8 +414,8 @@ fn commits_continue_during_a_large_compaction() {
     });
     wait_until("commits", || committing.is_finished());
     committing.join().unwrap();
-    // It yields no more than other compactions do: everybody waits for it when it ends.
-    let expected = (getpriority_process(None).unwrap() + NICENESS).min(19);
+    // It inherits the compactor's priority. With a lower one, writes on a busy machine would outrun both.
+    let expected = getpriority_process(None).unwrap();
     wait_until("a large compaction", || niceness.get().is_some());
     assert_eq!(niceness.get(), Some(&expected));
     let version = || database.tree.current_version();
