@@ -66,19 +66,16 @@ pub struct DelayLine {
 }
 
 impl DelayLine {
-    /// Creates both devices in this namespace. Each frame that leaves through one arrives at the other after `delay`.
-    pub fn start(namespace: &str, devices: [&str; 2], delay: Duration) -> Result<Self, String> {
+    /// Creates both devices in the namespace that this option of `nsenter` names. Each frame that leaves through one
+    /// arrives at the other after `delay`.
+    pub fn start(entering: &str, devices: [&str; 2], delay: Duration) -> Result<Self, String> {
         let folder = tempfile::tempdir().unwrap();
         let (source, program) = (folder.path().join("delay.c"), folder.path().join("delay"));
         std::fs::write(&source, SOURCE).unwrap();
         let compiled = Command::new("cc").arg("-o").arg(&program).arg(&source).output().unwrap();
         assert!(compiled.status.success(), "{}", String::from_utf8_lossy(&compiled.stderr));
-        let mut command = Command::new("ip");
-        command
-            .args(["netns", "exec", namespace])
-            .arg(&program)
-            .args(devices)
-            .arg(delay.as_millis().to_string());
+        let mut command = Command::new("nsenter");
+        command.arg(entering).arg(&program).args(devices).arg(delay.as_millis().to_string());
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut line = Self { process: command.spawn().map_err(|error| error.to_string())?, _folder: folder };
         let ready = line.process.stdout.take().unwrap().read_exact(&mut [0]);

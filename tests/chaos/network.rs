@@ -89,12 +89,18 @@ fn file_of(namespace: &str) -> String {
     format!("/var/run/netns/{namespace}")
 }
 
+/// The option with which `nsenter` enters a namespace. `ip netns exec` and `ip -n` would also copy the mounts: a disk
+/// that this run or another unmounts would stay mounted there.
+fn entering(namespace: &str) -> String {
+    format!("--net={}", file_of(namespace))
+}
+
 fn ip(namespace: &str, line: &str) -> Result<(), String> {
-    run(&["ip", "-n", namespace].into_iter().chain(line.split(' ')).collect::<Vec<_>>())
+    run(&["nsenter", &entering(namespace), "ip"].into_iter().chain(line.split(' ')).collect::<Vec<_>>())
 }
 
 fn nft(at: End, script: &str) -> Result<(), String> {
-    run_with_input(&["ip", "netns", "exec", &namespace(&at.name()), "nft", "-f", "-"], script)
+    run_with_input(&["nsenter", &entering(&namespace(&at.name())), "nft", "-f", "-"], script)
 }
 
 impl Network {
@@ -110,7 +116,8 @@ impl Network {
             run(&["ip", "netns", "add", &own])?;
             match shape.distant.filter(|(broker, _)| end == End::Machine(*broker)) {
                 Some((_, round_trip)) => {
-                    network.delay_line = Some(DelayLine::start(&switch, [&port, "net0"], round_trip / 2)?);
+                    network.delay_line =
+                        Some(DelayLine::start(&entering(&switch), [&port, "net0"], round_trip / 2)?);
                     ip(&switch, &format!("link set net0 netns {own}"))?;
                 }
                 None => {
@@ -138,11 +145,9 @@ impl Network {
         move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
     }
 
-    /// What must precede a command to run it on this machine. `ip netns exec` would also give it mounts of its
-    /// own: a disk unmounted here would stay mounted there.
+    /// What must precede a command to run it on this machine.
     pub fn on_machine(&self, machine: usize) -> Vec<OsString> {
-        let file = file_of(&namespace(&End::Machine(machine).name()));
-        vec!["nsenter".into(), format!("--net={file}").into()]
+        vec!["nsenter".into(), entering(&namespace(&End::Machine(machine).name())).into()]
     }
 
     /// Drops the packets from one end to the other that match an nftables expression, or all if it is empty. The
