@@ -226,16 +226,20 @@ fn snapshots_add_no_small_tables_while_compaction_lags() {
         database.persist_within(Duration::from_micros(1)).unwrap();
     }
     let tables = std::thread::scope(|scope| {
-        for partition in 1..=12 {
-            commit(&database, partition, 1000);
-            scope.spawn(|| database.persist_within(Duration::from_secs(3_600)).unwrap());
+        let snapshots = [(); 12].map(|()| {
+            // Always the same key: tables that do not overlap count as one.
+            commit(&database, 0, 1000);
+            let snapshot = scope.spawn(|| database.persist_within(Duration::from_secs(3_600)).unwrap());
             std::thread::sleep(2 * POLL_INTERVAL);
-        }
+            snapshot
+        });
         let tables = database.memtables.unwritten() + database.tree.l0_run_count();
-        (0..70).for_each(|_| commit(&database, 0, 1000));
         is_held.store(false, Relaxed);
+        wait_until("a full memtable", || {
+            commit(&database, 0, 1000);
+            snapshots.iter().all(|snapshot| snapshot.is_finished())
+        });
         tables
     });
     assert_eq!(tables, 20);
-    assert!((1..=12).all(|partition| has(&database, partition)));
 }
