@@ -87,15 +87,21 @@ fn get_finds_the_last_commit_wherever_it_is() {
     assert!(database.tree.table_count() > 0);
 }
 
-#[test]
-fn pressure_rises_gradually_while_compaction_is_held_back_and_then_falls() {
-    let dir = tempfile::tempdir().unwrap();
+/// A database that compacts nothing until the flag is cleared.
+fn with_compactor_held(dir: &Path) -> (TreeDatabase, Arc<AtomicBool>) {
     let is_held = Arc::new(AtomicBool::new(true));
     let holds = is_held.clone();
-    let database = on_disk(dir.path(), &small_memtables(), move || {
+    let database = on_disk(dir, &small_memtables(), move || {
         wait_until("the release", || !is_compactor() || !holds.load(Relaxed));
         u64::MAX / 2
     });
+    (database, is_held)
+}
+
+#[test]
+fn pressure_rises_gradually_while_compaction_is_held_back_and_then_falls() {
+    let dir = tempfile::tempdir().unwrap();
+    let (database, is_held) = with_compactor_held(dir.path());
     let (mut numbers, mut pressures) = (0.., vec![0.0]);
     while database.backlog().pressure < 1.0 {
         assert!(!database.would_stall());
@@ -214,12 +220,7 @@ fn pressure_does_not_jump_when_compactions_may_no_longer_be_deferred() {
 #[test]
 fn snapshots_add_no_small_tables_while_compaction_lags() {
     let dir = tempfile::tempdir().unwrap();
-    let is_held = Arc::new(AtomicBool::new(true));
-    let holds = is_held.clone();
-    let database = on_disk(dir.path(), &small_memtables(), move || {
-        wait_until("the release", || !is_compactor() || !holds.load(Relaxed));
-        u64::MAX / 2
-    });
+    let (database, is_held) = with_compactor_held(dir.path());
     while database.tree.l0_run_count() < 20 {
         commit(&database, 0, 1000);
         // This wait is bounded too.
