@@ -23,6 +23,7 @@ SCENARIOS = {
     "failover": recovering.failover,
     "upgrade": upgrading.upgrade,
     "scale": scaling.scale,
+    "double": scaling.double,
     "node-zone": scaling.node_zone,
     "lost-volume": recovering.lost_volume,
     "stop-start": recovering.stop_start,

@@ -1,10 +1,10 @@
-"""More and fewer brokers, and their zones."""
+"""More and fewer brokers, their zones, and more partitions."""
 
 import contextlib
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-from release import UPGRADE
+from release import KUBECTL, UPGRADE
 from waiting import equal, eventually
 
 ZONE_LABEL = "topology.kubernetes.io/zone"
@@ -77,6 +77,32 @@ def node_zone(release):
             eventually(lambda: assert_zones(release, ["east"] * 3))
     finally:
         terminal.run(f"kubectl label node node {ZONE_LABEL}-")
+    release.assert_no_crashes()
+    release.assert_intact()
+    return load
+
+
+def double(release):
+    """Doubles the partitions under load, rolls the release back, and restarts the brokers with the first number."""
+    terminal = release.terminal
+    release.install("--set broker.partitions=3")
+    gateway = release.gateway()
+    containers = release.containers("broker") | release.containers("gateway")
+    with release.load() as load:
+        assert "can only double" in terminal.refused(f"{UPGRADE} --set broker.partitions=9")
+        terminal.run(f"{UPGRADE} --set broker.partitions=6")
+        equal(sorted(gateway.leaders().values()), [0, 0, 1, 1, 2, 2])
+        terminal.run("helm rollback evenkeel -n store --wait --wait-for-jobs")
+        equal(release.containers("broker") | release.containers("gateway"), containers)
+        terminal.run(f"{KUBECTL} rollout restart statefulset/evenkeel-broker")
+        terminal.run(f"{KUBECTL} rollout status statefulset/evenkeel-broker")
+        equal(len(gateway.leaders()), 6)
+
+        # Only the second of these has anything to double.
+        terminal.run(f"{UPGRADE} --set broker.partitions=6")
+        terminal.run(f"{UPGRADE} --set broker.partitions=12,broker.replicas=4")
+        release.assert_brokers(4)
+        equal(sorted(gateway.leaders().values()), sorted([0, 1, 2, 3] * 3))
     release.assert_no_crashes()
     release.assert_intact()
     return load
