@@ -5,6 +5,7 @@
 //! stream is not read further. Only long messages of streams, large changes and pages of lists queue, on
 //! semaphores.
 
+pub(crate) mod arrivals;
 pub(crate) mod budget;
 pub(crate) mod gzip;
 pub(crate) mod large_changes;

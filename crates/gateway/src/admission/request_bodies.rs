@@ -33,6 +33,7 @@ use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::server::NamedService;
 
+use super::arrivals::Arrival;
 use super::budget::{Budget, Permit};
 use super::gzip::{self, Decompressor, MESSAGE_HEADER_BYTES};
 use super::limits::OPERATIONS_MAX;
@@ -61,9 +62,9 @@ const PARTS_MAX: usize = 2 * OPERATIONS_MAX;
 /// is two of them, and takes 430 bytes.
 const PART_BYTES: usize = 256;
 
-/// Admits or refuses a request by its path. Nothing is acquired for the request yet: it may never be
-/// complete.
-pub(crate) type Gatekeeper = Arc<dyn Fn(&str) -> Result<(), Refusal> + Send + Sync>;
+/// Admits or refuses a request by its header. What it returns is held until the body has been read.
+pub(crate) type Gatekeeper =
+    Arc<dyn Fn(&http::Request<Body>) -> Result<Option<Arrival>, Refusal> + Send + Sync>;
 
 /// A service whose request bodies share a budget with those of other services.
 #[derive(Clone)]
@@ -88,7 +89,7 @@ impl<S> BodyLimiter<S> {
             budget,
             streams_budget,
             long_messages,
-            gatekeeper: Arc::new(|_| Ok(())),
+            gatekeeper: Arc::new(|_| Ok(None)),
             message_bytes_max,
         }
     }
@@ -120,9 +121,10 @@ where
     }
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
-        if let Err(refusal) = (self.gatekeeper)(request.uri().path()) {
-            return Either::Left(ready(Ok(Status::from(refusal).into_http())));
-        }
+        let arrival = match (self.gatekeeper)(&request) {
+            Ok(arrival) => arrival,
+            Err(refusal) => return Either::Left(ready(Ok(Status::from(refusal).into_http()))),
+        };
         let is_gzip = match gzip::take_encoding(request.headers_mut()) {
             Ok(is_gzip) => is_gzip,
             Err(status) => return Either::Left(ready(Ok(status.into_http()))),
@@ -133,7 +135,7 @@ where
         let decompressor = is_gzip.then(|| Box::new(Decompressor::new(budget, self.message_bytes_max)));
         let bounded = |body| {
             let body = BoundedBody::new(body, budget, long_messages);
-            Body::new(BoundedBody { decompressor, _admission: admission, ..body })
+            Body::new(BoundedBody { decompressor, _admission: admission, _arrival: arrival, ..body })
         };
         let held: fn(ServiceResult<S::Error>) -> ServiceResult<S::Error> = if is_gzip {
             |result| result.map(hold_until_sent).map(in_chunks).map(gzip::with_accepted_encodings)
@@ -163,6 +165,7 @@ struct BoundedBody<B> {
     queued: Option<LongMessagePermit>,
     /// The permit that the request was admitted with, kept while the body may be unread.
     _admission: Option<MemoryPermit>,
+    _arrival: Option<Arrival>,
 }
 
 impl<B> BoundedBody<B> {
@@ -178,6 +181,7 @@ impl<B> BoundedBody<B> {
             long_messages,
             queued: None,
             _admission: None,
+            _arrival: None,
         }
     }
 

@@ -121,9 +121,13 @@ impl Router {
         }
     }
 
+    pub(crate) fn in_flight_max(&self) -> usize {
+        self.in_flight.capacity()
+    }
+
     /// A permit for one more call in flight.
     pub(crate) fn admit(&self) -> Result<Permit, Refusal> {
-        let in_flight_max = self.in_flight.capacity();
+        let in_flight_max = self.in_flight_max();
         self.in_flight.try_acquire(1).ok_or(Refusal::TooManyInFlight { in_flight_max })
     }
 

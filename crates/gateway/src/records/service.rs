@@ -34,6 +34,7 @@ use super::{
     watch_request,
 };
 use crate::access;
+use crate::admission::arrivals::Arrivals;
 use crate::admission::budget::{Budget, Permit};
 use crate::admission::limits::{SEVERAL_PARTITIONS, check_request_id};
 use crate::admission::request_bodies::Gatekeeper;
@@ -119,17 +120,24 @@ impl RecordsService {
         }
     }
 
-    /// Refuses a request while the limit on calls in flight is reached. A request acquires its permit only
-    /// once it is complete, so a client that merely begins requests keeps none from others. Watches have
-    /// their own limit.
+    /// Refuses a request while the limit on calls in flight, or on [`Arrivals`], is reached. A request is in
+    /// flight only once it is complete, so a client that merely begins requests keeps no permit from others.
+    /// Watches have their own limit.
     pub(crate) fn gatekeeper(router: Arc<Router>) -> Gatekeeper {
         let bounded: Vec<_> =
             access::bounded_calls().map(|(path, name)| (path, MethodMetrics::new(name))).collect();
-        Arc::new(move |called| {
-            let Some((_, metrics)) = bounded.iter().find(|(path, _)| path == called) else {
-                return Ok(());
+        let arrivals = Arrivals::new(router.in_flight_max());
+        Arc::new(move |request| {
+            let Some((_, metrics)) = bounded.iter().find(|(path, _)| path == request.uri().path()) else {
+                return Ok(None);
             };
-            router.admit().map(drop).inspect_err(|_| metrics.record(Code::ResourceExhausted, Duration::ZERO))
+            let arrive =
+                |()| request.extensions().get().map(|connection| arrivals.admit(connection)).transpose();
+            router
+                .admit()
+                .map(drop)
+                .and_then(arrive)
+                .inspect_err(|_| metrics.record(Code::ResourceExhausted, Duration::ZERO))
         })
     }
 

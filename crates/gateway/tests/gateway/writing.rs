@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use evenkeel_protocol::v1::records_client::RecordsClient;
 use evenkeel_protocol::v1::{
     BatchDelete, BatchOperation, BatchPut, BatchRequest, DeleteRequest, Precondition, PutRequest, RequestId,
     batch_operation, precondition,
@@ -12,6 +13,7 @@ use hyper::body::Frame;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::codegen::Service;
+use tonic::transport::channel::ResponseFuture;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
@@ -230,13 +232,11 @@ async fn a_leaderless_partition_does_not_starve_others() {
     harness.stop().await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn unfinished_requests_hold_no_permit() {
-    const REQUESTS_MAX: i64 = 8;
-    let harness = Harness::with_options(1, |o| o.routing.in_flight_max = REQUESTS_MAX).await;
+/// Sends only the headers of so many puts.
+async fn begin_puts(harness: &Harness, count: i64) -> Vec<ResponseFuture> {
     let mut channel = harness.channel.clone();
     let mut begun = Vec::new();
-    for _ in 0..REQUESTS_MAX {
+    for _ in 0..count {
         let silent = StreamBody::new(futures::stream::pending::<Result<Frame<Bytes>, Status>>());
         let request = http::Request::post("/evenkeel.v1.Records/Put")
             .header("content-type", "application/grpc")
@@ -245,6 +245,33 @@ async fn unfinished_requests_hold_no_permit() {
         std::future::poll_fn(|cx| channel.poll_ready(cx)).await.unwrap();
         begun.push(channel.call(request));
     }
+    begun
+}
+
+#[tokio::test(start_paused = true)]
+async fn unfinished_requests_are_bounded_and_shut_no_other_connection_out() {
+    let harness = Harness::with_options(1, |_| {}).await;
+    let request = put(&harness.key(1, 1), "a");
+    harness.records().put(request.clone()).await.unwrap();
+    let begun = begin_puts(&harness, 4_096).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let status = harness.records().put(request.clone()).await.unwrap_err();
+    assert_eq!(error_info(&status).reason, "TOO_MANY_IN_FLIGHT");
+    assert!(status.get_details_retry_info().is_some());
+    RecordsClient::new(harness.channel_with(|endpoint| endpoint)).put(request.clone()).await.unwrap();
+    for response in begun {
+        let status = Status::from_header_map(response.await.unwrap().headers()).unwrap();
+        assert_eq!(error_info(&status).reason, "REQUEST_LATE");
+    }
+    harness.records().put(request).await.unwrap();
+    harness.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn unfinished_requests_hold_no_permit() {
+    const REQUESTS_MAX: i64 = 8;
+    let harness = Harness::with_options(1, |o| o.routing.in_flight_max = REQUESTS_MAX).await;
+    let begun = begin_puts(&harness, REQUESTS_MAX).await;
     // On the same connection, and so after them.
     harness.records().put(put(&harness.key(1, 1), "a")).await.unwrap();
     drop(begun);

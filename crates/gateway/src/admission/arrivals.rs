@@ -1,0 +1,101 @@
+//! Bounds the calls whose header has arrived, and whose body has not.
+//!
+//! A client with a full socket sends the headers of new calls before the bodies of earlier ones. A gateway
+//! that is short of CPU then has few calls in flight, and ever more that wait here, at about 10 KiB each.
+//!
+//! At the limit, only a connection that has its even share is refused. So a client that begins calls and
+//! never completes them shuts nobody out. The shares of n connections add up to at most 1 + ln n limits,
+//! and one call each.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use evenkeel_transport::Connection;
+use parking_lot::Mutex;
+
+use crate::refusals::Refusal;
+
+/// However few calls may be in flight, a burst of so many may wait to be read.
+const LIMIT_MIN: usize = 4_096;
+
+pub(crate) struct Arrivals {
+    limit: usize,
+    counts: Arc<Mutex<Counts>>,
+}
+
+#[derive(Default)]
+struct Counts {
+    total: usize,
+    /// Only connections that have such calls, by [`key`].
+    by_connection: HashMap<usize, usize>,
+}
+
+/// Counts one call until it is dropped.
+pub(crate) struct Arrival {
+    counts: Arc<Mutex<Counts>>,
+    /// While it is held, no other connection gets its key.
+    connection: Arc<Connection>,
+}
+
+fn key(connection: &Arc<Connection>) -> usize {
+    Arc::as_ptr(connection).addr()
+}
+
+impl Arrivals {
+    pub(crate) fn new(in_flight_max: usize) -> Self {
+        Self { limit: in_flight_max.max(LIMIT_MIN), counts: Arc::default() }
+    }
+
+    pub(crate) fn admit(&self, connection: &Arc<Connection>) -> Result<Arrival, Refusal> {
+        let Counts { total, by_connection } = &mut *self.counts.lock();
+        let connections = by_connection.len();
+        let own = by_connection.entry(key(connection)).or_default();
+        if *total >= self.limit && *own * connections >= self.limit {
+            return Err(Refusal::TooManyInFlight { in_flight_max: self.limit });
+        }
+        *own += 1;
+        *total += 1;
+        Ok(Arrival { counts: Arc::clone(&self.counts), connection: Arc::clone(connection) })
+    }
+}
+
+impl Drop for Arrival {
+    fn drop(&mut self) {
+        let Counts { total, by_connection } = &mut *self.counts.lock();
+        let own = by_connection.entry(key(&self.connection)).or_default();
+        *own -= 1;
+        *total -= 1;
+        if *own == 0 {
+            by_connection.remove(&key(&self.connection));
+        }
+        debug_assert_eq!(*total == 0, by_connection.is_empty(), "every call counts for one connection");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Begins calls on a new connection until one is refused.
+    fn flood(arrivals: &Arrivals) -> Vec<Arrival> {
+        let connection = Arc::new(Connection::new(None, None));
+        std::iter::from_fn(|| arrivals.admit(&connection).ok()).take(100_000).collect()
+    }
+
+    #[test]
+    fn at_the_limit_each_connection_still_gets_its_share() {
+        let arrivals = Arrivals::new(6_000);
+        let held = [(); 3].map(|()| flood(&arrivals));
+        assert_eq!(held.each_ref().map(Vec::len), [6_000, 3_000, 2_000]);
+        drop(held);
+        assert_eq!(flood(&arrivals).len(), 6_000);
+    }
+
+    #[test]
+    fn below_the_limit_a_connection_gets_what_others_leave() {
+        let arrivals = Arrivals::new(1);
+        let mut other = flood(&arrivals);
+        other.truncate(10);
+        assert_eq!(flood(&arrivals).len(), LIMIT_MIN - other.len());
+    }
+}
