@@ -10,12 +10,11 @@ use std::ffi::OsString;
 use std::time::{Duration, Instant};
 
 use evenkeel_harness::{
-    Process, RELAXED_LEASE, RELAXED_STAGGER, WAIT_TIMEOUT, announcement, manual_paths, page_paths, page_text,
-    parts, require, shell, shell_commands, slot, wait_until,
+    Process, RELAXED_LEASE, RELAXED_STAGGER, Slot, WAIT_TIMEOUT, announcement, manual_paths, page_paths,
+    page_text, parts, require, shell, shell_commands, slot, wait_until,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use tokio::sync::SemaphorePermit;
 
 /// How long a read-only command is retried until its output matches.
 const POLL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -60,7 +59,7 @@ struct DevCluster {
     /// Texts in the documents, and what replaces them here.
     here: Vec<(String, String)>,
     _dev: Process,
-    _slot: SemaphorePermit<'static>,
+    _slot: Slot,
 }
 
 impl DevCluster {

@@ -1,6 +1,9 @@
 //! What the other tests rely on in the harness.
 
-use evenkeel_harness::{Cluster, Process, Spec, wait_until};
+use std::time::Duration;
+
+use evenkeel_harness::{Cluster, Process, Spec, slot, wait_until};
+use tokio::time::timeout;
 
 #[tokio::test]
 #[should_panic(expected = "--no-such-flag")]
@@ -19,4 +22,13 @@ async fn brokers_join_through_one_that_the_test_has_left_running() {
     cluster.join(1).await;
     let config = std::fs::read_to_string(cluster.config_file(3)).unwrap();
     assert!(config.contains(&format!("127.0.0.1:{}", cluster.ports.brokers[1].0)), "{config}");
+}
+
+#[tokio::test]
+async fn a_test_that_holds_a_slot_never_waits_for_another() {
+    let mut held = vec![slot().await];
+    // More than any machine has.
+    for _ in 0..16 {
+        held.push(timeout(Duration::ZERO, slot()).await.expect("the slot is shared"));
+    }
 }

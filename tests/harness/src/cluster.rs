@@ -2,10 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::num::NonZero;
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
-use std::thread::available_parallelism;
 
 use evenkeel_client::{Client, Options};
 use evenkeel_protocol::internal::v1::broker_client::BrokerClient;
@@ -16,7 +13,6 @@ use flate2::read::GzDecoder;
 use http::Method;
 use rustix::process::Signal;
 use tempfile::TempDir;
-use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::transport::{Channel, Endpoint};
 
 use crate::config::{ClusterPorts, Spec};
@@ -26,23 +22,9 @@ use crate::ports::reserve_ports;
 use crate::process::{Process, binary};
 use crate::rebalance_api::{RebalanceApi, run_of};
 use crate::secured::ADMIN;
+use crate::slots::{Slot, slot};
 use crate::small_disk::SmallDisk;
 use crate::waiting::{WAIT_TIMEOUT, wait_until};
-
-/// Most tests spend their time waiting, so a core serves two clusters. All of them share one disk.
-static CLUSTERS_MAX: LazyLock<u32> =
-    LazyLock::new(|| 2 * available_parallelism().map_or(1, NonZero::get).min(4) as u32);
-static SLOTS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(*CLUSTERS_MAX as usize));
-
-/// Waits until one more cluster may run. Those that commands start for themselves count, too.
-pub async fn slot() -> SemaphorePermit<'static> {
-    SLOTS.acquire().await.unwrap()
-}
-
-/// Waits until no cluster runs, and keeps others from starting.
-pub async fn whole_machine() -> SemaphorePermit<'static> {
-    SLOTS.acquire_many(*CLUSTERS_MAX).await.unwrap()
-}
 
 /// Running brokers and gateways. Dropping it kills them, and prints their logs if the test failed.
 pub struct Cluster {
@@ -54,7 +36,7 @@ pub struct Cluster {
     /// first.
     pub disks: Vec<SmallDisk>,
     pub(crate) folder: TempDir,
-    _slot: SemaphorePermit<'static>,
+    _slot: Slot,
 }
 
 impl Cluster {

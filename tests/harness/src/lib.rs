@@ -20,11 +20,12 @@ mod process;
 pub mod raw_http2;
 mod rebalance_api;
 mod secured;
+mod slots;
 mod small_disk;
 mod waiting;
 
 pub use changes_api::{ChangesApi, holders, replicas_per_broker, settled, state_of};
-pub use cluster::{Cluster, all_led, leaders, leads_per_broker, slot, terms, unpack, whole_machine};
+pub use cluster::{Cluster, all_led, leaders, leads_per_broker, terms, unpack};
 pub use commands::{cli, command, until_printed};
 pub use config::{
     ClusterPorts, ENDLESS_LEASE, LONG_STAGGER, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, RELAXED_PROBE_TIMEOUT,
@@ -41,4 +42,5 @@ pub use prerequisites::require;
 pub use process::{Process, announcement, evenkeel, evenkeel_unread, evenkeel_with, preloaded, shell};
 pub use rebalance_api::{RebalanceApi, partition_of, partitions_where, run_of};
 pub use secured::{ADMIN, READER, Secured, WRITER};
+pub use slots::{Slot, slot, whole_machine};
 pub use waiting::{WAIT_TIMEOUT, until_gone, wait_until};
