@@ -47,6 +47,8 @@ async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, way: Duration, b
         {
             tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / bytes_per_s)).await;
         }
+        // The close takes as long, or it would overtake what the same process sent on other connections.
+        sent.send((Instant::now() + way, Vec::new())).await.ok();
     };
     let arrive = async move {
         while let Some((at, piece)) = arriving.recv().await {
@@ -57,4 +59,22 @@ async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, way: Duration, b
         }
     };
     tokio::join!(depart, arrive);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_close_travels_no_faster_than_data() {
+        let way = Duration::from_millis(200);
+        let server = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let port = relay_to(server.local_addr().unwrap().port(), way, f64::INFINITY).unwrap();
+        let mut caller = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.unwrap();
+        let accepted = server.accept().await.unwrap();
+        let closed_at = Instant::now();
+        drop(accepted);
+        assert_eq!(caller.read(&mut [0]).await.unwrap(), 0);
+        assert!(closed_at.elapsed() >= way);
+    }
 }
