@@ -132,6 +132,8 @@ class PoolsTest {
       // A busy machine may move the leader as well, or fail a transfer.
       Cluster.until(
           () -> {
+            // Reads are served before the gateway has reached every broker.
+            cluster.evenkeel("health --wait-healthy");
             cluster.evenkeel("drain 0 --wait");
             cluster.evenkeel("undrain 0");
             Rebalance report = client.rebalance();
