@@ -27,8 +27,9 @@ const EFFECT_COUNTERS: [(&str, &str); 10] = [
     ("members paused", "writes fenced"),
     ("changes", "moves"),
     ("changes refused", "changes"),
-    ("doublings", "entries redelivered"),
-    ("doublings", "stale owners refused"),
+    // Seeds with backups double too, but without cancels and without these faults.
+    ("doublings cancelled", "entries redelivered"),
+    ("doublings cancelled", "stale owners refused"),
 ];
 /// Out of this many faults, at least one must have had an effect.
 const EFFECT_WITHIN: u64 = 20;
