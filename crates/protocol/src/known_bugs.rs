@@ -1,17 +1,78 @@
-//! Planted bugs of pools, records, backups and splits. Each removes one safety rule, and is dormant until it is enabled by
-//! name.
+//! Planted bugs, with which the simulation proves that its checks can fail. Each removes one safety rule.
 //!
-//! Compiled only with the feature `known-bugs`, and only the simulation wakes them. They are here because
-//! their crates have no other in common.
+//! A site asks for its bug with [`has_bug!`](crate::has_bug). That is the constant `false`, unless the simulation was
+//! built with the feature `known-bugs`. So every build type-checks the sites, and only that one contains them. The bugs
+//! are listed here because every crate with a site depends on this one.
 
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::OnceLock;
 
-/// The bugs of pools, records, backups and splits, in this order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd)]
-#[repr(u8)]
-pub enum SharedBug {
+/// Whether this build contains the planted bugs.
+pub const COMPILED_IN: bool = cfg!(feature = "known-bugs");
+
+static ENABLED: OnceLock<KnownBug> = OnceLock::new();
+
+/// Whether this process has the [`KnownBug`] of that name.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! has_bug {
+    ($bug:ident) => {
+        $crate::known_bugs::COMPILED_IN && $crate::known_bugs::KnownBug::$bug.is_enabled()
+    };
+}
+
+/// Declares the enum together with its list, so that the search cannot miss a bug.
+macro_rules! known_bugs {
+    ($(#[$description:meta] $bug:ident,)*) => {
+        /// A planted bug.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum KnownBug {
+            $(#[$description] $bug,)*
+        }
+
+        impl KnownBug {
+            /// Every planted bug.
+            pub const ALL: &[Self] = &[$(Self::$bug),*];
+        }
+    };
+}
+
+known_bugs! {
+    /// The committer acknowledges before it has synced.
+    AcknowledgeBeforeSync,
+    /// The state machine does not deduplicate requests.
+    SkipRequestIds,
+    /// A replica that believes it is the leader serves reads without checking that its lease still holds.
+    ServeExpiredLease,
+    /// A restarted broker does not know whom it voted for.
+    ForgetVote,
+    /// A transfer sends TimeoutNow to a lagging target, and then counts as done.
+    ClaimTransfer,
+    /// A transfer never reopens the gate that holds writes back.
+    KeepGateClosed,
+    /// A watch that resumes after a position receives nothing.
+    DeafWatch,
+    /// An empty replica that the map names as its group's only one leads at once.
+    LeadEmptyReplica,
+    /// An empty replica writes entry 0 with today's members instead of the founders.
+    RewriteFirstEntry,
+    /// A new replica votes and campaigns before it holds its leader's log.
+    VoteWhileEmpty,
+    /// A learner accepts a leader transfer.
+    TransferToLearner,
+    /// A replica that is added again reuses generations of its state that are still being dropped.
+    ReuseGeneration,
+    /// A group that has lost all replicas begins again, empty, without an operator.
+    RefoundUnasked,
+    /// Small files have no checksums, and the map alone decides that a replica is deleted.
+    TrustDamagedFiles,
+    /// A founder with an empty disk bootstraps a cluster, although the members of its own claim it.
+    IgnoreClaims,
+    /// A follower ends its leader's lease as soon as the connection closes.
+    TrustClosedConnection,
+    /// A broker that returns with less than its peers remember votes at once.
+    TrustOldCopy,
     /// A heartbeat that does not decline a shard counts as its release.
-    SilenceReleases = 1,
+    SilenceReleases,
     /// A member loads a grant that it has released, if an assignment still has it.
     ReloadReleased,
     /// A member follows an assignment that is older than one it has seen.
@@ -78,53 +139,17 @@ pub enum SharedBug {
     ListIgnoresModuli,
 }
 
-impl SharedBug {
-    /// All of them, with the names that wake them.
-    pub const ALL: [(Self, &str); 33] = [
-        (Self::SilenceReleases, "silence-releases"),
-        (Self::ReloadReleased, "reload-released"),
-        (Self::FollowOldAssignment, "follow-old-assignment"),
-        (Self::OutliveLease, "outlive-lease"),
-        (Self::TrustLeaderClock, "trust-leader-clock"),
-        (Self::ExpireWithoutRecheck, "expire-without-recheck"),
-        (Self::RestartTtlOnElection, "restart-ttl-on-election"),
-        (Self::SnapshotDropsDeadlines, "snapshot-drops-deadlines"),
-        (Self::SilentExpiry, "silent-expiry"),
-        (Self::TickAfterWrite, "tick-after-write"),
-        (Self::ForgetIncrementResult, "forget-increment-result"),
-        (Self::TouchAnyRevision, "touch-any-revision"),
-        (Self::ActivateBeforeSealed, "activate-before-sealed"),
-        (Self::CutSkipsSecondRound, "cut-skips-second-round"),
-        (Self::CutReadsStale, "cut-reads-stale"),
-        (Self::BackupPassesCut, "backup-passes-cut"),
-        (Self::ChainIgnoresGap, "chain-ignores-gap"),
-        (Self::UnsealWithoutAsking, "unseal-without-asking"),
-        (Self::ActivateBeforeSeal, "activate-before-seal"),
-        (Self::AcceptOldAttempt, "accept-old-attempt"),
-        (Self::LateUnseal, "late-unseal"),
-        (Self::RepeatImport, "repeat-import"),
-        (Self::KeepOldCopy, "keep-old-copy"),
-        (Self::DeltaSkipsDeletes, "delta-skips-deletes"),
-        (Self::SnapshotDropsPhase, "snapshot-drops-phase"),
-        (Self::DeltaSkipsTouches, "delta-skips-touches"),
-        (Self::ParentExpiresMovedKey, "parent-expires-moved-key"),
-        (Self::ChildForgetsRequestIds, "child-forgets-request-ids"),
-        (Self::RaiseSkipsChild, "raise-skips-child"),
-        (Self::ChildStartsAtZero, "child-starts-at-zero"),
-        (Self::WatchChildFromNewest, "watch-child-from-newest"),
-        (Self::ChildEventsFirst, "child-events-first"),
-        (Self::ListIgnoresModuli, "list-ignores-moduli"),
-    ];
-
-    /// Gives this process the bug from now on.
-    pub fn wake(self) {
-        AWAKE.store(self as u8, Ordering::SeqCst);
+impl KnownBug {
+    /// Gives this process the bug for the rest of its life.
+    ///
+    /// # Panics
+    /// If the process has a bug already, or the bugs are not [`COMPILED_IN`].
+    pub fn enable(self) {
+        assert!(COMPILED_IN && ENABLED.set(self).is_ok(), "cannot enable {self:?}");
     }
 
-    /// Whether this process has the bug.
-    pub fn is_awake(self) -> bool {
-        AWAKE.load(Ordering::Relaxed) == self as u8
+    /// Whether this process has the bug. Sites use [`has_bug!`](crate::has_bug) instead.
+    pub fn is_enabled(self) -> bool {
+        ENABLED.get() == Some(&self)
     }
 }
-
-static AWAKE: AtomicU8 = AtomicU8::new(0);

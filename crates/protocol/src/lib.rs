@@ -11,7 +11,7 @@ mod cursor;
 mod dialer;
 mod fence;
 mod ids;
-#[cfg(feature = "known-bugs")]
+#[doc(hidden)]
 pub mod known_bugs;
 mod metric_table;
 mod operations;
@@ -89,26 +89,6 @@ pub const COMMAND_BYTES_MAX: usize = 40 << 20;
 
 /// Domain of the `google.rpc.ErrorInfo` in our errors.
 pub const ERROR_DOMAIN: &str = "evenkeel";
-
-/// Whether a planted bug is enabled.
-#[cfg(feature = "known-bugs")]
-#[doc(hidden)]
-#[macro_export]
-macro_rules! has_bug {
-    ($bug:ident) => {
-        $crate::known_bugs::SharedBug::$bug.is_awake()
-    };
-}
-
-/// No bug is compiled in.
-#[cfg(not(feature = "known-bugs"))]
-#[doc(hidden)]
-#[macro_export]
-macro_rules! has_bug {
-    ($bug:ident) => {
-        false
-    };
-}
 
 /// The header of a write stream whose client can do without it.
 pub const OPTIONAL_STREAM: &str = "evenkeel-optional-stream";

@@ -18,8 +18,6 @@ mod background_priority;
 pub mod data_dir;
 pub mod disk;
 mod dispatcher;
-#[cfg(feature = "known-bugs")]
-pub mod known_bugs;
 mod lsm;
 pub mod metric_definitions;
 mod offload;

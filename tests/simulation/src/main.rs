@@ -18,6 +18,7 @@ mod foreign_disk;
 mod group_safety;
 mod half_failures;
 mod http_call;
+mod known_bugs;
 mod ledger;
 mod losses;
 mod machine;
@@ -75,7 +76,7 @@ fn command() -> anyhow::Result<bool> {
         match word.as_str() {
             "--seconds" => seed_runner.seconds = value()?.parse().context("--seconds")?,
             "--jobs" => seed_runner.jobs = value()?.parse().context("--jobs")?,
-            "--bug" => seed_runner.bug = Some(value()?),
+            "--bug" => seed_runner.bug = Some(known_bugs::named(&value()?)?),
             "--focus" => {
                 let name = value()?;
                 let known = Focus::ALL.iter().find(|(_, known)| *known == name);
@@ -90,7 +91,9 @@ fn command() -> anyhow::Result<bool> {
     match verb.as_str() {
         "seed" => {
             let seed = operand()?.parse().context("the seed is a number")?;
-            wake(seed_runner.bug.as_deref())?;
+            if let Some(bug) = seed_runner.bug {
+                bug.enable();
+            }
             if let Ok(filter) = std::env::var("EVENKEEL_LOG") {
                 tracing_subscriber::fmt().with_env_filter(filter).without_time().init();
             }
@@ -104,7 +107,7 @@ fn command() -> anyhow::Result<bool> {
             // seeded those of this thread at random.
             let simulated = std::thread::spawn(move || run::run(plan));
             let report = simulated.join().map_err(|_| anyhow::anyhow!("the simulation panicked"))??;
-            Ok(seed_runner::tell(plan, &report, process::processor_time(), seed_runner.bug.as_deref()))
+            Ok(seed_runner::tell(plan, &report, process::processor_time(), seed_runner.bug))
         }
         "seeds" => {
             let (from, to) = operand()?.split_once("..").context("seeds are FROM..TO")?;
@@ -113,24 +116,4 @@ fn command() -> anyhow::Result<bool> {
         "fish" => seed_runner.fish(),
         _ => bail!("{verb} is not understood"),
     }
-}
-
-#[cfg(feature = "known-bugs")]
-fn wake(bug: Option<&str>) -> anyhow::Result<()> {
-    use evenkeel_protocol::known_bugs::SharedBug;
-    use evenkeel_raft_storage::known_bugs::KnownBug;
-    let Some(bug) = bug else { return Ok(()) };
-    if let Some((shared, _)) = SharedBug::ALL.iter().find(|(_, name)| *name == bug) {
-        shared.wake();
-        return Ok(());
-    }
-    let known = KnownBug::ALL.iter().find(|(_, name)| *name == bug);
-    known.with_context(|| format!("no known bug is called {bug}"))?.0.wake();
-    Ok(())
-}
-
-#[cfg(not(feature = "known-bugs"))]
-fn wake(bug: Option<&str>) -> anyhow::Result<()> {
-    anyhow::ensure!(bug.is_none(), "known bugs are not compiled in: build with --features known-bugs");
-    Ok(())
 }

@@ -7,11 +7,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use evenkeel_protocol::known_bugs::{COMPILED_IN, KnownBug};
 use parking_lot::Mutex;
 
-use crate::process;
 use crate::run::{Plan, Report};
 use crate::shape::{Focus, Shape};
+use crate::{known_bugs, process};
 
 /// A known bug must be found within this many seeds.
 const FISH_SEEDS_MAX: u64 = 200;
@@ -55,7 +56,7 @@ pub struct SeedRunner {
     pub seconds: u64,
     pub focus: Option<Focus>,
     pub jobs: usize,
-    pub bug: Option<String>,
+    pub bug: Option<KnownBug>,
 }
 
 impl Default for SeedRunner {
@@ -70,7 +71,7 @@ fn listed(counts: &BTreeMap<&str, u64>) -> String {
 }
 
 /// Prints the outcome of one seed and the CPU time that it took. Returns whether it passed.
-pub fn tell(plan: Plan, report: &Report, took: Duration, bug: Option<&str>) -> bool {
+pub fn tell(plan: Plan, report: &Report, took: Duration, bug: Option<KnownBug>) -> bool {
     let Plan { seed, focus, simulated, .. } = plan;
     let verdict = if report.failure.is_some() { "FAILED" } else { "ok" };
     let Shape { brokers, replication_factor, partitions, .. } = Shape::of(seed, focus);
@@ -89,9 +90,9 @@ pub fn tell(plan: Plan, report: &Report, took: Duration, bug: Option<&str>) -> b
     for line in &report.tail {
         println!("    {line}");
     }
-    let bug = bug.map_or(String::new(), |bug| format!(" --bug {bug}"));
+    let bug = bug.map_or(String::new(), |bug| format!(" --bug {}", known_bugs::name(bug)));
     let focus = focus.map_or(String::new(), |focus| format!(" --focus {}", focus.name()));
-    let features = if cfg!(feature = "known-bugs") { " --features known-bugs" } else { "" };
+    let features = if COMPILED_IN { " --features known-bugs" } else { "" };
     println!(
         "replay: cargo run -p evenkeel-simulation{features} -- seed {seed} --seconds {}{focus}{bug} --trace",
         simulated.as_secs()
@@ -140,20 +141,17 @@ impl SeedRunner {
     /// Looks for each known bug, seed after seed, until it is found. The seed that finds it must succeed
     /// without the bug: otherwise whatever ends that run would pass for the bug.
     pub fn fish(&self) -> anyhow::Result<bool> {
-        let names = bugs();
-        anyhow::ensure!(
-            !names.is_empty(),
-            "known bugs are not compiled in: build with --features known-bugs"
-        );
+        known_bugs::require_compiled_in()?;
         let mut finders = Vec::new();
         let mut all_found = true;
-        for (name, focus) in names {
+        for &bug in KnownBug::ALL {
+            let (name, focus) = (known_bugs::name(bug), known_bugs::focus(bug));
             let began = Instant::now();
             let seconds =
                 if focus == Focus::Fixed { self.seconds } else { self.seconds.min(FISH_MOVES_SECONDS) };
             // The first seed's script is aimed at all bugs of splits, so a second one would run in vain.
             let jobs = if focus == Focus::Doublings { 1 } else { self.jobs };
-            let hunt = Self { bug: Some(name.to_owned()), focus: Some(focus), seconds, jobs };
+            let hunt = Self { bug: Some(bug), focus: Some(focus), seconds, jobs };
             let ran = hunt.each(0..FISH_SEEDS_MAX, true)?;
             match ran.iter().find(|(_, ran)| !ran.is_ok) {
                 Some((seed, SeedResult { output, .. })) => {
@@ -198,8 +196,8 @@ impl SeedRunner {
                 if let Some(focus) = self.focus {
                     command.args(["--focus", focus.name()]);
                 }
-                if let Some(bug) = &self.bug {
-                    command.args(["--bug", bug]);
+                if let Some(bug) = self.bug {
+                    command.args(["--bug", &known_bugs::name(bug)]);
                 }
                 let output = command.stdin(Stdio::null()).output().context("start a run")?;
                 let (is_ok, ended) = (output.status.success(), output.status);
@@ -223,35 +221,4 @@ impl SeedRunner {
         })?;
         Ok(ran.into_inner())
     }
-}
-
-/// Each bug's name, and the runs in which it can show.
-#[cfg(feature = "known-bugs")]
-fn bugs() -> Vec<(&'static str, Focus)> {
-    use evenkeel_raft_storage::known_bugs::KnownBug;
-    let focus = |bug| match bug {
-        KnownBug::RefoundUnasked | KnownBug::TrustDamagedFiles | KnownBug::IgnoreClaims => Focus::Losses,
-        KnownBug::LeadEmptyReplica => Focus::SoleMoves,
-        KnownBug::RewriteFirstEntry
-        | KnownBug::VoteWhileEmpty
-        | KnownBug::TransferToLearner
-        | KnownBug::ReuseGeneration => Focus::Moves,
-        _ => Focus::Fixed,
-    };
-    use evenkeel_protocol::known_bugs::SharedBug;
-    let shared = SharedBug::ALL.map(|(bug, name)| {
-        let focus = match bug {
-            _ if bug < SharedBug::TrustLeaderClock => Focus::Pools,
-            _ if bug < SharedBug::CutSkipsSecondRound => Focus::Expiry,
-            _ if bug < SharedBug::UnsealWithoutAsking => Focus::Backups,
-            _ => Focus::Doublings,
-        };
-        (name, focus)
-    });
-    KnownBug::ALL.iter().map(|(bug, name)| (*name, focus(*bug))).chain(shared).collect()
-}
-
-#[cfg(not(feature = "known-bugs"))]
-fn bugs() -> Vec<(&'static str, Focus)> {
-    Vec::new()
 }

@@ -61,6 +61,15 @@ fn a_seed_replays_identically() {
     assert_eq!(verdict, first.1);
 }
 
+/// The other tests share this program's libraries, so they run the code that ships.
+#[cfg(not(feature = "known-bugs"))]
+#[test]
+fn an_ordinary_build_has_no_planted_bugs() {
+    let ran = simulate(&["seed", "1", "--bug", "forget-vote"]);
+    assert_eq!(ran.status.code(), Some(2), "{}", text(&ran));
+    assert!(text(&ran).contains("known bugs are not compiled in"), "{}", text(&ran));
+}
+
 #[test]
 fn bad_arguments_print_the_usage() {
     for arguments in [&["seeds", "7"][..], &["seed", "x"], &["seed", "1", "--bug", "none"], &[]] {

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use evenkeel_protocol::has_bug;
 use tokio::time::timeout;
 
 use super::elector::Elector;
 use crate::registry::Registry;
-use crate::replica::promise::trusts_closed_connections;
 use crate::replication::peer::Peer;
 
 /// A broker's last requests come on its own connection, and may be read after the close of ours.
@@ -16,7 +16,7 @@ const LAST_REQUESTS: Duration = Duration::from_millis(15);
 /// Runs until the peer is retired. One that reconnects within `read_lease` keeps its leaderships.
 pub async fn watch(peer: Arc<Peer>, read_lease: Duration, elector: Elector, registry: Registry) {
     let mut connected = peer.connected();
-    let first = if trusts_closed_connections() { Duration::ZERO } else { read_lease };
+    let first = if has_bug!(TrustClosedConnection) { Duration::ZERO } else { read_lease };
     let watching = async {
         while connected.wait_for(|is_up| *is_up).await.is_ok()
             && connected.wait_for(|is_up| !is_up).await.is_ok()

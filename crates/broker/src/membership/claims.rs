@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use evenkeel_protocol::{NodeId, unclaimed};
+use evenkeel_protocol::{NodeId, has_bug, unclaimed};
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 
@@ -21,8 +21,7 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Never returns.
 pub async fn run(handshake: Arc<Handshake>, peering: Peering) {
-    #[cfg(feature = "known-bugs")]
-    if evenkeel_raft_storage::known_bugs::KnownBug::IgnoreClaims.is_awake() {
+    if has_bug!(IgnoreClaims) {
         return std::future::pending().await;
     }
     let me = handshake.identity.get().node;

@@ -4,10 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use evenkeel_cluster::map::{ClusterMap, GroupEntry};
-use evenkeel_protocol::{NodeId, PartitionId};
+use evenkeel_protocol::{NodeId, PartitionId, has_bug};
 use evenkeel_raft_storage::RecoveringReplicas;
-#[cfg(feature = "known-bugs")]
-use evenkeel_raft_storage::known_bugs::KnownBug;
 
 use crate::disk::marks::Marks;
 use crate::disk::open::{check_states_reach_log, hosted};
@@ -103,9 +101,7 @@ impl Starter {
         // Only the seed names the members that a group began with. Raft would never repair other members under
         // the same log id.
         let founds = map.head.version == 0 || matches!(stage, Stage::Voter);
-        #[cfg(feature = "known-bugs")]
-        let founds =
-            founds || KnownBug::RewriteFirstEntry.is_awake() && matches!(stage, Stage::Recovering(_));
+        let founds = founds || has_bug!(RewriteFirstEntry) && matches!(stage, Stage::Recovering(_));
         if founds {
             let founders: Vec<NodeId> = stored.placement.placed().map(|placed| placed.node).collect();
             stored.found(founders).await?;
@@ -120,14 +116,11 @@ fn placement(map: &ClusterMap, partition: PartitionId) -> GroupEntry {
 
 /// A broker that knows of no other has nobody to ask. In any larger cluster even a group's only replica asks
 /// first: the group may have moved since the configuration was written.
-#[cfg_attr(not(feature = "known-bugs"), expect(unused_variables))]
 fn founds_unasked(map: &ClusterMap, entry: &GroupEntry, is_claimed: bool) -> bool {
-    #[cfg(feature = "known-bugs")]
-    if KnownBug::LeadEmptyReplica.is_awake() && entry.placed().count() == 1 {
+    if has_bug!(LeadEmptyReplica) && entry.placed().count() == 1 {
         return true;
     }
-    #[cfg(feature = "known-bugs")]
-    if KnownBug::RefoundUnasked.is_awake() && map.head.version > 0 && entry.target.is_none() {
+    if has_bug!(RefoundUnasked) && map.head.version > 0 && entry.target.is_none() {
         return true;
     }
     map.head.version == 0 && map.brokers.len() == 1 && !is_claimed

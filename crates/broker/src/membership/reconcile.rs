@@ -5,6 +5,7 @@
 //! has given the group's data up.
 
 use evenkeel_cluster::map::Placed;
+use evenkeel_protocol::has_bug;
 
 /// What this broker has of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,10 +42,8 @@ pub fn next_step(placed: Option<Placed>, local: Local) -> Step {
         (Some(placed), Local::Absent) => Step::Open { since: placed.since },
         // The founding entry names brokers that may have left the group long ago.
         (_, Local::Deleting | Local::Seeded) => Step::Delete,
-        #[cfg(feature = "known-bugs")]
         (Some(placed), Local::Running { since, .. })
-            if since < placed.since
-                && evenkeel_raft_storage::known_bugs::KnownBug::TrustDamagedFiles.is_awake() =>
+            if since < placed.since && has_bug!(TrustDamagedFiles) =>
         {
             Step::Delete
         }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use evenkeel_cluster::ReplicaSet;
 use evenkeel_protocol::internal::v1 as pb;
-use evenkeel_protocol::{NodeId, PartitionId};
+use evenkeel_protocol::{NodeId, PartitionId, has_bug};
 use evenkeel_raft_storage::type_config::raft::{LogId, Vote};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -118,8 +118,7 @@ impl Promoter {
 impl Recovery<'_> {
     /// Waits until the replica durably holds the goal of a leader that it accepts. `false` if it has stopped.
     async fn reach_goal(&mut self) -> bool {
-        #[cfg(feature = "known-bugs")]
-        if evenkeel_raft_storage::known_bugs::KnownBug::VoteWhileEmpty.is_awake() {
+        if has_bug!(VoteWhileEmpty) {
             return true;
         }
         let replica = self.replica;

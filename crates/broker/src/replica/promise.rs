@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use evenkeel_protocol::NodeId;
+use evenkeel_protocol::{NodeId, has_bug};
 use evenkeel_raft_storage::type_config::raft::Vote;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::TransferLeaderRequest;
@@ -38,7 +38,7 @@ impl Promise {
     }
 
     fn release(&mut self, leader: Vote, now: Instant) -> bool {
-        let is_over = self.reads_until <= Some(now) || trusts_closed_connections();
+        let is_over = self.reads_until <= Some(now) || has_bug!(TrustClosedConnection);
         if is_over {
             self.released = Some((leader, now));
         }
@@ -49,15 +49,6 @@ impl Promise {
         let is_leased = self.released.is_some_and(|(released, until)| released == *followed && now < until);
         (!is_leased).then(|| self.deciding.one())
     }
-}
-
-/// Only as a planted bug.
-pub fn trusts_closed_connections() -> bool {
-    #[cfg(feature = "known-bugs")]
-    if evenkeel_raft_storage::known_bugs::KnownBug::TrustClosedConnection.is_awake() {
-        return true;
-    }
-    false
 }
 
 impl Replica {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use evenkeel_protocol::has_bug;
 use evenkeel_protocol::internal::v1::{NotLeader, Refused, refused::Reason};
 use evenkeel_raft_storage::TypeConfig;
 use openraft::async_runtime::WatchReceiver;
@@ -65,9 +66,7 @@ impl Replica {
         let open = self.gate.try_pass();
         let term = self.raft.metrics().borrow_watched().current_term;
         let may_use_lease = self.lease_reads && open.is_some() && !self.gate.is_lease_void(term);
-        #[cfg(feature = "known-bugs")]
-        if self.leads().is_some() && evenkeel_raft_storage::known_bugs::KnownBug::ServeExpiredLease.is_awake()
-        {
+        if self.leads().is_some() && has_bug!(ServeExpiredLease) {
             return Ok(());
         }
         if may_use_lease && self.metrics_show_lease() {

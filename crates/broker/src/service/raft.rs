@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::internal::v1::raft_server;
+use evenkeel_protocol::{NodeId, has_bug};
 use futures::stream::BoxStream;
 use openraft::raft::{VoteRequest, VoteResponse};
 use tonic::{Request, Response, Status, Streaming};
@@ -102,8 +102,7 @@ fn ends_lease(replica: &Replica, request: &VoteRequest<evenkeel_raft_storage::Ty
 
 /// openraft lets any replica campaign after TimeoutNow, even a learner.
 fn may_lead(replica: &Replica) -> bool {
-    #[cfg(feature = "known-bugs")]
-    if evenkeel_raft_storage::known_bugs::KnownBug::TransferToLearner.is_awake() {
+    if has_bug!(TransferToLearner) {
         return true;
     }
     !replica.is_learner()

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::internal::v1::broker_watch_response::Result as R;
 use evenkeel_protocol::internal::v1::refused::Reason;
-use evenkeel_protocol::{Position, v2};
+use evenkeel_protocol::{Position, has_bug, v2};
 use evenkeel_raft_storage::{Changes, ChangesError, PartitionReader};
 use evenkeel_server::http::{LargeMessage, MemoryPermit, with_permits};
 use futures::StreamExt;
@@ -114,8 +114,7 @@ pub async fn watch_partition(
         Ok(leader) => leader,
         Err(refusal) => return out.send(message(R::clone(refusal))).await,
     };
-    #[cfg(feature = "known-bugs")]
-    if request.after_position > Some(0) && evenkeel_raft_storage::known_bugs::KnownBug::DeafWatch.is_awake() {
+    if request.after_position > Some(0) && has_bug!(DeafWatch) {
         return scope.ended().await;
     }
     let mut progress = None;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use evenkeel_protocol::internal::v1 as pb;
-use evenkeel_protocol::{Epoch, NodeId};
+use evenkeel_protocol::{Epoch, NodeId, has_bug};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -54,10 +54,7 @@ pub async fn run(
                     timeout_now.is_pending = true;
                     running.push(Box::pin(send_timeout_now(peer, replica, epoch.term, limits.freeze)));
                 }
-                #[cfg(feature = "known-bugs")]
-                Effect::OpenGate
-                    if evenkeel_raft_storage::known_bugs::KnownBug::KeepGateClosed.is_awake() =>
-                {
+                Effect::OpenGate if has_bug!(KeepGateClosed) => {
                     std::mem::forget(gate.take());
                 }
                 Effect::OpenGate => gate = None,

@@ -37,7 +37,7 @@ use std::time::{Duration, Instant};
 
 pub use evenkeel_cluster::FREEZE_MS_MAX;
 use evenkeel_cluster::{LagVerdict, freeze_left, freeze_scale, judge_lag};
-use evenkeel_protocol::NodeId;
+use evenkeel_protocol::{NodeId, has_bug};
 
 /// A target that has not campaigned this long after TimeoutNow never will: the request was lost or late.
 const CAMPAIGN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -310,17 +310,11 @@ impl Transfer {
         match (self.phase, event) {
             (Phase::Done, _) => vec![],
             (_, Event::ReplicaStopped) => self.finish(Outcome::LeaderChanged(None), now),
-            #[cfg(feature = "known-bugs")]
-            (Phase::Probing, Event::ProbeReady)
-                if evenkeel_raft_storage::known_bugs::KnownBug::ClaimTransfer.is_awake() =>
-            {
+            (Phase::Probing, Event::ProbeReady) if has_bug!(ClaimTransfer) => {
                 self.enter(Phase::Electing, now + self.limits.freeze, now);
                 vec![Effect::SendTimeoutNow]
             }
-            #[cfg(feature = "known-bugs")]
-            (Phase::Electing, Event::TimeoutNowAccepted)
-                if evenkeel_raft_storage::known_bugs::KnownBug::ClaimTransfer.is_awake() =>
-            {
+            (Phase::Electing, Event::TimeoutNowAccepted) if has_bug!(ClaimTransfer) => {
                 self.finish(Outcome::Transferred, now)
             }
             (Phase::Probing, Event::ProbeReady) => {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use evenkeel_cluster::Member;
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::internal::v1::step_down_response::Result as Code;
-use evenkeel_protocol::{Epoch, NodeId};
+use evenkeel_protocol::{Epoch, NodeId, has_bug};
 use openraft::ServerState;
 use tokio_util::sync::CancellationToken;
 
@@ -320,9 +320,7 @@ impl Transfers {
 /// The other voters, without one that is being removed.
 fn possible_targets(replica: &Replica) -> Vec<Member> {
     let set = replica.replica_set();
-    #[cfg(feature = "known-bugs")]
-    if evenkeel_raft_storage::known_bugs::KnownBug::TransferToLearner.is_awake() && !set.learners().is_empty()
-    {
+    if has_bug!(TransferToLearner) && !set.learners().is_empty() {
         return set.learners().iter().map(|&node| Member { node, priority: replica.priority() }).collect();
     }
     let is_target = |member: &Member| member.node != replica.node() && set.keeps(member.node);

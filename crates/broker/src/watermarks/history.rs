@@ -3,6 +3,7 @@
 //! Counting starts is not enough: an old copy that starts again reaches the same count. So each start draws an id,
 //! like a timeline in PostgreSQL, and the directory lists its recent ones.
 
+use evenkeel_protocol::has_bug;
 use serde::{Deserialize, Serialize};
 
 /// Every call to a peer carries the list. A peer that was down for more starts than this notices nothing.
@@ -65,8 +66,7 @@ pub struct History {
 impl History {
     /// Whether the directory has all that it had when a peer saw it at `seen`.
     pub fn covers(&self, seen: Boot) -> bool {
-        #[cfg(feature = "known-bugs")]
-        if evenkeel_raft_storage::known_bugs::KnownBug::TrustOldCopy.is_awake() {
+        if has_bug!(TrustOldCopy) {
             return true;
         }
         seen.id <= self.floor || self.boots.iter().any(|own| own.id == seen.id && own.batch >= seen.batch)

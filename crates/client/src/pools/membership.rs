@@ -12,8 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-#[cfg(feature = "known-bugs")]
-use evenkeel_protocol::known_bugs::SharedBug;
+use evenkeel_protocol::has_bug;
 use evenkeel_protocol::v1::{Assignment, Grant};
 
 /// The longest pause after a heartbeat that failed.
@@ -127,18 +126,14 @@ impl Membership {
 
     /// An assignment has arrived. By itself, that renews nothing.
     pub fn assigned(&mut self, assignment: &Assignment) {
-        let is_old = assignment.revision < self.revision;
-        #[cfg(feature = "known-bugs")]
-        let is_old = is_old && !SharedBug::FollowOldAssignment.is_awake();
-        if is_old {
+        if assignment.revision < self.revision && !has_bug!(FollowOldAssignment) {
             return;
         }
         self.revision = assignment.revision;
         let keep = assignment.keep.iter().map(|grant| (key(grant), false));
         self.assigned = keep.chain(assignment.unload.iter().map(|grant| (key(grant), true))).collect();
         self.released.retain(|released| self.assigned.contains_key(released));
-        #[cfg(feature = "known-bugs")]
-        if SharedBug::ReloadReleased.is_awake() {
+        if has_bug!(ReloadReleased) {
             self.released.retain(|released| self.assigned.get(released) == Some(&true));
         }
     }
@@ -265,8 +260,7 @@ impl Membership {
     /// Whether the member may still work on its shards.
     #[must_use]
     pub fn has_lease(&self, now: Duration) -> bool {
-        #[cfg(feature = "known-bugs")]
-        if SharedBug::OutliveLease.is_awake() {
+        if has_bug!(OutliveLease) {
             return !self.has_ended;
         }
         !self.has_ended && now < self.lease_ends

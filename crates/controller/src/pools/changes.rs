@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use evenkeel_protocol::has_bug;
 use evenkeel_protocol::v1::{Grant, HeartbeatRequest, JoinRequest};
 use evenkeel_protocol::v2::FailureReport;
 
@@ -181,11 +182,8 @@ fn report(draft: &mut State, heartbeat: &HeartbeatRequest) -> Result<(), Refused
     };
     let released = shards(released);
     let declined = &(&shards(declined) & &member.asked) - &released;
-    #[cfg(feature = "known-bugs")]
-    let released = match evenkeel_protocol::known_bugs::SharedBug::SilenceReleases.is_awake() {
-        true => &released | &(&member.asked - &declined),
-        false => released,
-    };
+    let released =
+        if has_bug!(SilenceReleases) { &released | &(&member.asked - &declined) } else { released };
     if released.is_empty() && declined.is_empty() && (member.leaving || !leaving) && member.silent.is_none() {
         take_offers(draft, name, id);
         return Ok(());

@@ -6,6 +6,7 @@
 use std::io;
 use std::path::Path;
 
+use evenkeel_protocol::has_bug;
 use serde::Serialize;
 use serde::de::{DeserializeOwned, Error as _};
 
@@ -29,8 +30,7 @@ fn with_checksum(object: &[u8]) -> Vec<u8> {
 }
 
 pub(super) fn parse<T: DeserializeOwned>(json: &[u8]) -> serde_json::Result<T> {
-    #[cfg(feature = "known-bugs")]
-    if crate::known_bugs::KnownBug::TrustDamagedFiles.is_awake() {
+    if has_bug!(TrustDamagedFiles) {
         return serde_json::from_slice(json);
     }
     let (content, found) = json.split_at(json.len().saturating_sub(trailer(&[]).len()));

@@ -237,13 +237,9 @@ impl PartitionState {
         position: u64,
         mut command: internal::Command,
     ) -> io::Result<Outcome> {
-        #[cfg(feature = "known-bugs")]
-        let known = !crate::known_bugs::KnownBug::SkipRequestIds.is_awake();
-        #[cfg(not(feature = "known-bugs"))]
-        let known = true;
         let fingerprint = || Fingerprint::of(&command.operations).fenced(command.fence.as_ref());
         let request = command.request_id.map(|id| (id, fingerprint()));
-        if let Some((id, fingerprint)) = request.filter(|_| known) {
+        if let Some((id, fingerprint)) = request.filter(|_| !has_bug!(SkipRequestIds)) {
             match self.requests.check(&id, fingerprint) {
                 Seen::New => {}
                 Seen::Duplicate(outcome) => return Ok(outcome),

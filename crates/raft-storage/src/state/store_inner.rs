@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use evenkeel_protocol::ClusterVersion;
+use evenkeel_protocol::{ClusterVersion, has_bug};
 use parking_lot::Mutex;
 use prost::Message;
 
@@ -74,8 +74,7 @@ impl StoreInner {
         }
         self.applied_at_open.lock().remove(&partition);
         let old = self.switch_to_empty(partition)?;
-        #[cfg(feature = "known-bugs")]
-        if crate::known_bugs::KnownBug::ReuseGeneration.is_awake() {
+        if has_bug!(ReuseGeneration) {
             self.generations.lock().remove(&partition);
             let mut rows = Rows::default();
             rows.remove(row_key(partition));

@@ -12,6 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use evenkeel_protocol::has_bug;
 use metrics::{counter, gauge, histogram};
 
 use super::error::WalFailure;
@@ -100,13 +101,10 @@ pub async fn run_on_task(committer: Committer) {
     let mut progress = Progress::new(wal);
     loop {
         let outcome = match next(wal, &mut progress.in_flight) {
-            Some(next) => {
-                #[cfg(feature = "known-bugs")]
-                let mut next = next;
+            Some(mut next) => {
                 let mut written = write(wal, &next, &mut progress.preallocation);
                 if let Ok(true) = written {
-                    #[cfg(feature = "known-bugs")]
-                    if crate::known_bugs::KnownBug::AcknowledgeBeforeSync.is_awake() {
+                    if has_bug!(AcknowledgeBeforeSync) {
                         complete(std::mem::take(&mut next.batch.waiters));
                     }
                     let takes = wal.disk.sync_takes();

@@ -7,6 +7,7 @@ use std::hash::{BuildHasher, Hasher};
 use std::path::Path;
 use std::sync::Arc;
 
+use evenkeel_protocol::has_bug;
 use metrics::gauge;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::{Notify, watch};
@@ -41,10 +42,8 @@ impl Wal {
     /// [`CommitterDriver::Task`] this must be called on a tokio runtime. Blocks while it reads the WAL.
     pub fn open(disk: Arc<dyn Disk>, options: WalOptions) -> Result<Self, OpenWalError> {
         options.check()?;
-        #[cfg_attr(not(feature = "known-bugs"), expect(unused_mut))]
         let mut recovered = recovery::recover(&*disk, &options.directory, fresh_salt())?;
-        #[cfg(feature = "known-bugs")]
-        if crate::known_bugs::KnownBug::ForgetVote.is_awake() {
+        if has_bug!(ForgetVote) {
             recovered.groups.values_mut().for_each(|group| group.vote = None);
         }
         let salt = recovered.salt;
