@@ -73,14 +73,16 @@ static DISASTERS: &[Disaster] = &[
     },
 ];
 
-pub async fn strike(cluster: &mut Cluster, seed: u64) {
+/// Returns how many disasters the cluster has survived.
+pub async fn strike(cluster: &mut Cluster, seed: u64) -> u32 {
     let suitable = DISASTERS.iter().filter(|disaster| (disaster.suits)(&cluster.shape));
     let drawn = suitable.clone().choose(&mut StdRng::seed_from_u64(seed ^ 0xd15a)).unwrap();
     let wanted: Vec<_> =
         suitable.filter(|of| selection::is_aimed_at(of.name).unwrap_or(of.name == drawn.name)).collect();
-    for disaster in wanted {
+    for disaster in &wanted {
         survive(cluster, disaster).await;
     }
+    wanted.len() as u32
 }
 
 async fn survive(cluster: &mut Cluster, disaster: &Disaster) {

@@ -55,10 +55,12 @@ static DRILLS: &[Drill] = &[
     Drill { name: "a clone starts", run: |cluster, roles| Box::pin(start_clone(cluster, roles)) },
 ];
 
-pub async fn hold(cluster: &mut Cluster, seed: u64) {
+/// Returns how many drills the cluster has passed. They all need three replicas.
+pub async fn hold(cluster: &mut Cluster, seed: u64) -> u32 {
     if cluster.shape.is_small() || !cluster.shape.is_redundant() {
-        return;
+        return 0;
     }
+    let mut passed = 0;
     let drawn = DRILLS.choose(&mut StdRng::seed_from_u64(seed ^ 0xd211)).unwrap();
     for drill in DRILLS.iter().filter(|of| selection::is_aimed_at(of.name).unwrap_or(of.name == drawn.name)) {
         let roles = roles(cluster).await;
@@ -67,7 +69,9 @@ pub async fn hold(cluster: &mut Cluster, seed: u64) {
         cluster.network.heal();
         cluster.wait_until_healthy().await;
         wait_until("drains to end", async || undrain_all(&cluster.site, roles.witness).await).await;
+        passed += 1;
     }
+    passed
 }
 
 async fn roles(cluster: &Cluster) -> Roles {

@@ -37,6 +37,33 @@ impl Category {
     }
 }
 
+/// For each planned action, how often it was shown to disturb nobody, and how often the machine was too busy to tell.
+#[derive(Debug, Default)]
+pub struct PlannedWork {
+    judged: BTreeMap<&'static str, u32>,
+    not_judged: BTreeMap<&'static str, u32>,
+}
+
+impl PlannedWork {
+    pub fn count(&mut self, action: &'static str, was_judged: bool) {
+        let counts = if was_judged { &mut self.judged } else { &mut self.not_judged };
+        *counts.entry(action).or_default() += 1;
+    }
+
+    fn add(&mut self, other: Self) {
+        for (own, others) in [(&mut self.judged, other.judged), (&mut self.not_judged, other.not_judged)] {
+            for (action, count) in others {
+                *own.entry(action).or_default() += count;
+            }
+        }
+    }
+
+    /// The actions that were tried, and not judged even once.
+    pub fn never_judged(&self) -> Vec<&'static str> {
+        self.not_judged.keys().copied().filter(|action| !self.judged.contains_key(action)).collect()
+    }
+}
+
 /// What a round found out, if it did not fail.
 #[derive(Debug, Default)]
 pub struct Findings {
@@ -46,6 +73,9 @@ pub struct Findings {
     /// How often the cluster grew or shrank.
     pub changes: u32,
     pub doublings: u32,
+    pub drills: u32,
+    pub disasters: u32,
+    pub planned_work: PlannedWork,
     /// Calls without a useful response, by kind of failure.
     pub failures: BTreeMap<String, u64>,
     pub waits: BTreeMap<Category, Vec<Duration>>,
@@ -58,6 +88,9 @@ impl Findings {
         self.faults += other.faults;
         self.changes += other.changes;
         self.doublings += other.doublings;
+        self.drills += other.drills;
+        self.disasters += other.disasters;
+        self.planned_work.add(other.planned_work);
         for (how, count) in other.failures {
             *self.failures.entry(how).or_default() += count;
         }
@@ -68,9 +101,23 @@ impl Findings {
 
     pub fn print(&self, what: &str) {
         println!(
-            "{what}: {} faults, {} changes of membership, {} doublings, {} operations, {} answered; without: {:?}",
-            self.faults, self.changes, self.doublings, self.operations, self.acknowledged, self.failures
+            "{what}: {} faults, {} changes of membership, {} doublings, {} drills, {} disasters, {} operations, \
+             {} answered; without: {:?}",
+            self.faults,
+            self.changes,
+            self.doublings,
+            self.drills,
+            self.disasters,
+            self.operations,
+            self.acknowledged,
+            self.failures
         );
+        let PlannedWork { judged, not_judged } = &self.planned_work;
+        if !(judged.is_empty() && not_judged.is_empty()) {
+            println!(
+                "  planned work judged: {judged:?}; not judged, because the machine was too busy: {not_judged:?}"
+            );
+        }
         for (category, waits) in &self.waits {
             let mut waits = waits.clone();
             waits.sort();
@@ -86,4 +133,16 @@ impl Findings {
             );
         }
     }
+}
+
+#[test]
+fn an_action_is_judged_if_any_round_judged_it() {
+    let (mut all, mut later) = (Findings::default(), Findings::default());
+    all.planned_work.count("drain", false);
+    all.planned_work.count("rebalance", false);
+    assert_eq!(all.planned_work.never_judged(), ["drain", "rebalance"]);
+    later.planned_work.count("drain", true);
+    later.planned_work.count("rebalance", false);
+    all.add(later);
+    assert_eq!(all.planned_work.never_judged(), ["rebalance"]);
 }

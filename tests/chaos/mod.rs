@@ -113,6 +113,16 @@ fn rounds(
     }
     let minutes = began.elapsed().as_secs_f64() / 60.0;
     all.print(&format!("in all, {rounds} rounds of {kind} in {minutes:.1} minutes"));
+    assert!(
+        all.faults + all.drills + all.disasters > 0,
+        "CHAOS_FAULTS selects nothing that suits these clusters"
+    );
+    // One round on a busy machine may judge nothing, and says so. Several rounds must do better.
+    let never_judged = all.planned_work.never_judged();
+    assert!(
+        rounds == 1 || never_judged.is_empty(),
+        "the machine was always too busy to judge {never_judged:?}"
+    );
 }
 
 /// Runs a round on a runtime of its own, at the clients' end of the network. No task of a client outlives it.

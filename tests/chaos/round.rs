@@ -42,7 +42,8 @@ pub async fn run(cluster: Cluster, seed: u64, length: Duration) -> Findings {
     let mut round = Round::begin(cluster, seed).await;
     if selection::includes("planned work") {
         round.log("planned work");
-        planned_work::check(&mut round.cluster, &mut round.load, &round.operator, seed).await;
+        round.findings.planned_work =
+            planned_work::check(&mut round.cluster, &mut round.load, &round.operator, seed).await;
     }
     round.start_operator();
     let wanted = std::env::var("CHAOS_FAULTS").unwrap_or_default();
@@ -55,8 +56,8 @@ pub async fn run(cluster: Cluster, seed: u64, length: Duration) -> Findings {
         sleep(event.after).await;
         round.inject(&event).await;
     }
-    let (mut cluster, findings) = round.conclude().await;
-    disasters::strike(&mut cluster, seed).await;
+    let (mut cluster, mut findings) = round.conclude().await;
+    findings.disasters = disasters::strike(&mut cluster, seed).await;
     findings
 }
 
@@ -150,7 +151,7 @@ impl Round {
         findings.changes = operator.finish(actions).await;
         findings.doublings = cluster.shape.doublings;
         log(began, "the operator has finished");
-        drills::hold(&mut cluster, seed).await;
+        findings.drills = drills::hold(&mut cluster, seed).await;
         let (programs, ended_unix_ms) = (load.finish(&mut findings).await, now_unix_ms());
         log(began, "the workloads have finished");
         balance::check(&mut cluster, seed).await;

@@ -1,7 +1,7 @@
 //! Planned work in a sound cluster succeeds, fails no request, and leaves every gateway's verdict healthy.
 //!
 //! A busy machine causes elections and timeouts of its own. So an action is blamed only if it is noticed every time,
-//! and nothing is noticed for as long between its attempts.
+//! and nothing is noticed for as long between its attempts. Otherwise it counts as not judged, which the result shows.
 
 use std::time::{Duration, Instant};
 
@@ -10,30 +10,46 @@ use rand::rngs::StdRng;
 use tokio::time::sleep;
 
 use crate::chaos::cluster::Cluster;
+use crate::chaos::findings::PlannedWork;
 use crate::chaos::load::Load;
-use crate::chaos::operator::{Operator, Outcome};
+use crate::chaos::operator::{Action, Operator, Outcome};
 use crate::chaos::site::Site;
 
 const ATTEMPTS: u32 = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-pub async fn check(cluster: &mut Cluster, load: &mut Load, operator: &Operator, seed: u64) {
-    let mut random = StdRng::seed_from_u64(seed);
+/// Tries each action. Returns which of them it could judge.
+pub async fn check(cluster: &mut Cluster, load: &mut Load, operator: &Operator, seed: u64) -> PlannedWork {
+    let (mut random, mut planned_work) = (StdRng::seed_from_u64(seed), PlannedWork::default());
     for action in operator.actions().filter(|action| action.unnoticed) {
-        for attempt in 1.. {
-            let (outcome, took) = observe(cluster, load, (action.run)(operator, &mut random)).await;
-            let Err(noticed) = outcome else { break };
-            println!("          during {:?}: {noticed}", action.name);
-            assert!(attempt < ATTEMPTS, "{:?} has disturbed a sound cluster {ATTEMPTS} times", action.name);
-            let idle = async {
-                sleep(took).await;
-                Ok(())
-            };
-            if let (Err(noticed), _) = observe(cluster, load, idle).await {
-                return println!("          too busy to judge planned work; without any: {noticed}");
-            }
+        let was_judged = judge(cluster, load, operator, action, &mut random).await;
+        planned_work.count(action.name, was_judged);
+    }
+    planned_work
+}
+
+/// Panics if the action is to blame. `false` if the cluster is disturbed without it too, so that nobody can tell.
+async fn judge(
+    cluster: &mut Cluster,
+    load: &mut Load,
+    operator: &Operator,
+    action: &Action,
+    random: &mut StdRng,
+) -> bool {
+    for _ in 0..ATTEMPTS {
+        let (outcome, took) = observe(cluster, load, (action.run)(operator, random)).await;
+        let Err(noticed) = outcome else { return true };
+        println!("          during {:?}: {noticed}", action.name);
+        let idle = async {
+            sleep(took).await;
+            Ok(())
+        };
+        if let (Err(noticed), _) = observe(cluster, load, idle).await {
+            println!("          too busy to judge {:?}; without any planned work: {noticed}", action.name);
+            return false;
         }
     }
+    panic!("{:?} has disturbed a sound cluster {ATTEMPTS} times", action.name);
 }
 
 /// Does the work once the cluster is sound. Returns what was noticed, and how long the work took.
