@@ -57,7 +57,7 @@ static DRILLS: &[Drill] = &[
 
 /// Returns how many drills the cluster has passed. They all need three replicas.
 pub async fn hold(cluster: &mut Cluster, seed: u64) -> u32 {
-    if cluster.shape.is_small() || !cluster.shape.is_redundant() {
+    if !cluster.shape.is_redundant() {
         return 0;
     }
     let mut passed = 0;

@@ -66,10 +66,21 @@ fn length() -> Duration {
     minutes.map_or(SHORT, |minutes| Duration::from_secs_f64(minutes * 60.0))
 }
 
-/// A run that has no time for a whole round gets a small cluster.
-fn random_seed() -> u64 {
-    let mut seeds = std::iter::repeat_with(|| u64::from(rand::random::<u32>()));
-    seeds.find(|seed| length() >= ROUND || Shape::of(*seed).is_small()).unwrap()
+/// A long run draws its seeds. A run with no time for a whole round, such as the gate's, gets the first seed whose
+/// cluster covers the most. That seed is always the same, so that a failure points to the change under test.
+fn default_seed() -> u64 {
+    if length() >= ROUND {
+        return rand::random::<u32>().into();
+    }
+    // `CHAOS_WITHOUT` may leave out the doublings.
+    let doubles = selection::includes(selection::DOUBLING);
+    let covers_most = |shape: Shape| {
+        shape.is_small()
+            && shape.doubles() == doubles
+            && shape.separate_gateway
+            && shape.snapshot_after.is_some()
+    };
+    (0..).find(|seed| covers_most(Shape::of(*seed))).unwrap()
 }
 
 #[test]
@@ -94,7 +105,7 @@ fn rounds(
     run: impl AsyncFn(Cluster, u64, Duration) -> Findings + Sync,
 ) {
     let _machine = Runtime::new().unwrap().block_on(whole_machine());
-    let first_seed = setting("CHAOS_SEED").unwrap_or_else(random_seed);
+    let first_seed = setting("CHAOS_SEED").unwrap_or_else(default_seed);
     let began = Instant::now();
     let mut all = Findings::default();
     let mut rounds = 0;

@@ -36,7 +36,7 @@ pub struct Round {
 
 /// Runs for about this long, whatever the seed brings. Panics if a guarantee is broken.
 pub async fn run(cluster: Cluster, seed: u64, length: Duration) -> Findings {
-    if !cluster.shape.is_small() && selection::includes("first start") {
+    if selection::includes("first start") {
         cluster.check_that_none_logged_an_error();
     }
     let mut round = Round::begin(cluster, seed).await;
