@@ -1,6 +1,7 @@
 //! The figures of rounds that have passed.
 
 use std::collections::BTreeMap;
+use std::io::Write;
 use std::time::Duration;
 
 /// The group in which the failover times of a fault are counted.
@@ -99,8 +100,9 @@ impl Findings {
         }
     }
 
+    /// Writes to standard output itself, because the test runner hides what a passing test prints.
     pub fn print(&self, what: &str) {
-        println!(
+        let mut lines = vec![format!(
             "{what}: {} faults, {} changes of membership, {} doublings, {} drills, {} disasters, {} operations, \
              {} answered; without: {:?}",
             self.faults,
@@ -111,18 +113,18 @@ impl Findings {
             self.operations,
             self.acknowledged,
             self.failures
-        );
+        )];
         let PlannedWork { judged, not_judged } = &self.planned_work;
         if !(judged.is_empty() && not_judged.is_empty()) {
-            println!(
+            lines.push(format!(
                 "  planned work judged: {judged:?}; not judged, because the machine was too busy: {not_judged:?}"
-            );
+            ));
         }
         for (category, waits) in &self.waits {
             let mut waits = waits.clone();
             waits.sort();
             let at = |share: f64| waits[((waits.len() - 1) as f64 * share).round() as usize].as_millis();
-            println!(
+            lines.push(format!(
                 "  writes waited after {:32} p50 {:5} ms   p99 {:5} ms   max {:5} ms   (of {}; goal for p99: {} ms)",
                 category.name(),
                 at(0.5),
@@ -130,8 +132,9 @@ impl Findings {
                 at(1.0),
                 waits.len(),
                 category.p99_goal().as_millis()
-            );
+            ));
         }
+        std::io::stdout().write_all((lines.join("\n") + "\n").as_bytes()).unwrap();
     }
 }
 
