@@ -2,10 +2,10 @@
 
 from evenkeel._calls import Wait
 from evenkeel._lease import process_name
+from evenkeel._session import Session
 from evenkeel._store import Store
 from evenkeel.key_lock import Contender, KeyLock, Leadership
 from evenkeel.records import Data
-from evenkeel.session import Session
 
 
 class Scope(Store):

@@ -13,10 +13,10 @@ from evenkeel import errors
 from evenkeel._calls import Wait, backoff
 from evenkeel._gateways import Gateways, Stream
 from evenkeel._operations import Guard, Operations
+from evenkeel._session import Session
 from evenkeel._store import Store
 from evenkeel._streams import LeaderFeed
 from evenkeel.records import Data, Leader, _TakeLock, to_bytes
-from evenkeel.session import Session
 
 _log = logging.getLogger("evenkeel")
 # A waiter tries again after this long, even if it has observed nothing.
