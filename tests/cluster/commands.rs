@@ -276,12 +276,12 @@ async fn bench_overload_pins_its_load_to_other_cpus() {
     assert!(output.status.code() == Some(2) && reported.contains("leave the cluster none"), "{reported}");
 }
 
-/// What a benchmark with its own cluster has measured, even if a busy machine left a request unanswered in
-/// time, and what it printed meanwhile.
+/// Runs a benchmark with its own cluster, which must succeed. Returns its report and its standard error.
 async fn measured(words: &str) -> (Value, String) {
     let _slot = slot().await;
     let output = evenkeel(words.split(' ')).await;
-    let report = serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {output:?}"));
+    let report =
+        serde_json::from_str(&printed(&output)).unwrap_or_else(|error| panic!("{error}: {output:?}"));
     (report, String::from_utf8(output.stderr).unwrap())
 }
 
@@ -358,7 +358,7 @@ async fn bench_expiry_reports_every_figure() {
     let line = "bench expiry --records 1500 --due-after 8 --sessions 20 --seconds 1 --clients 2 --partitions 3 -o json";
     let output = evenkeel(line.split(' ')).await;
     let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
-    assert_eq!(output.status.success(), report["false_expiries"] == 0, "{output:?}");
+    assert!(output.status.success() && report["false_expiries"] == 0, "{output:?}");
     assert!(report["expiry_seconds"].as_f64() > Some(0.0) && report["ttl_writes"]["failed"] == 0, "{report}");
 }
 
@@ -383,7 +383,7 @@ async fn bench_backup_reports_every_figure() {
     let lease = [("EVENKEEL_RAFT_LEASE", RELAXED_LEASE.to_owned())];
     let output = evenkeel_with(&lease, line.split(' ')).await;
     let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
-    assert_eq!(output.status.success(), report["failed"] == 0, "{output:?}");
+    assert!(output.status.success() && report["failed"] == 0, "{output:?}");
     let size = &report["sizes"][0];
     for figure in [&report["cut_gaps_ms"][0], &size["follower_peak_bytes"], &size["restore_peak_bytes"]] {
         assert!(figure.as_f64() > Some(0.0), "{report}");

@@ -211,12 +211,11 @@ async fn bench_pool_reports_every_figure() {
     let _slot = slot().await;
     let line =
         "bench pool --rounds 2 --handover-shards 12 --kills 1 --members 8 --shards 32 --timeout 5 -o json";
-    // On a busy machine a member may expire, which fails the command.
     let output = evenkeel(line.split(' ')).await;
     let report: Value =
         serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {output:?}"));
     assert_eq!(report["overlaps"], 0, "{report}");
-    assert_eq!(output.status.success(), report["false_expiries"] == 0, "{output:?}");
+    assert!(output.status.success() && report["false_expiries"] == 0, "{output:?}");
     assert!(report["handovers"].as_u64() >= Some(4), "{report}");
     for figure in ["/handover_ms/p99", "/takeover_ms/max", "/restart_seconds"] {
         assert!(report.pointer(figure).and_then(Value::as_f64) > Some(0.0), "{figure}: {report}");
