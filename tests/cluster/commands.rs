@@ -5,16 +5,13 @@ use std::process::Output;
 use evenkeel_client::ListQuery;
 use evenkeel_harness::{
     Cluster, Process, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, Spec, WAIT_TIMEOUT, evenkeel, evenkeel_unread,
-    evenkeel_with, http, reserve_ports, slot, wait_until,
+    evenkeel_with, http, relaxed, reserve_ports, slot, wait_until,
 };
 use http::Method;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::graceful_shutdown::{open_terminal, with_errors_in};
-
-/// How often a benchmark is run at most: a transfer may fail, or somebody else may be elected meanwhile.
-const BENCHES_MAX: u32 = 3;
 
 /// Runs a command on this cluster.
 async fn run(cluster: &Cluster, args: &[&str]) -> Output {
@@ -189,27 +186,21 @@ async fn a_drained_broker_leads_again_after_undrain() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bench_rebalance_moves_misplaced_leaders_and_cleans_up() {
-    let cluster = Cluster::start_balanced(Spec::new(3, 6).broker("raft.lease", RELAXED_LEASE)).await;
+    let cluster = Cluster::start_balanced(relaxed(3, 6)).await;
     let bench = async |more: &[&str]| -> Value {
         // Few writes: a busy machine answers many of them too late for a leader, which waits for them before
         // it transfers leadership.
         let words =
             ["bench", "rebalance", "--clients", "4", "--capacity-seconds", "1", "--load-percent", "5"];
         let words = [&words[..], &["--output", "json"], more].concat();
-        let mut output = run(&cluster, &words).await;
-        for _ in 1..BENCHES_MAX {
-            if String::from_utf8_lossy(&output.stderr).contains("checks failed") {
-                output = run(&cluster, &words).await;
-            }
-        }
-        serde_json::from_str(&printed(&output)).unwrap()
+        serde_json::from_str(&printed(&run(&cluster, &words).await)).unwrap()
     };
     let report = bench(&["--rounds", "2"]).await;
     assert_eq!((&report["failed"], &report["moved"]), (&0.into(), &4.into()), "{report}");
     assert_eq!((&report["misplaced"], &report["broken"]), (&4.into(), &Value::Array(Vec::new())), "{report}");
     assert!(report["frozen_ms"]["max"].is_f64(), "{report}");
-    // If the disk stalls while the load is measured, the load is too small to reach every partition.
-    assert_eq!(report["write_gap_ms"]["max"].is_f64(), report["moved_and_written_to"] != 0, "{report}");
+    assert!(report["moved_and_written_to"].as_u64() > Some(0), "{report}");
+    assert!(report["write_gap_ms"]["max"].is_f64(), "{report}");
     let report = bench(&["--rounds", "1", "--misplace-all"]).await;
     assert_eq!((&report["misplaced"], &report["moved"]), (&6.into(), &6.into()), "{report}");
     let status = printed(&run(&cluster, &["status"]).await);
