@@ -64,6 +64,7 @@ mod run_takeover;
 mod runs;
 mod saved_settings;
 mod security;
+mod sessions;
 mod shapes;
 mod sites;
 mod space;

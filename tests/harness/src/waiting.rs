@@ -32,10 +32,12 @@ pub async fn wait_until<T>(what: &str, mut probe: impl AsyncFnMut() -> Result<T,
 }
 
 /// Waits until a record has expired or been deleted.
-pub async fn until_gone(client: &Client, key: &'static str) {
-    wait_until(&format!("{key} to go"), async || match client.get(key, Consistency::Linearizable).await {
-        Ok(None) => Ok(()),
-        other => Err(format!("{other:?}")),
+pub async fn until_gone(client: &Client, key: &str) {
+    wait_until(&format!("{key} to go"), async || {
+        match client.get(key.to_owned(), Consistency::Linearizable).await {
+            Ok(None) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
     })
     .await;
 }
