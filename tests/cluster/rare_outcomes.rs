@@ -384,10 +384,5 @@ async fn a_leader_that_hangs_gives_no_response() {
     let partition = partition_of(&run, 1);
     assert!(partition["detail"].as_str().unwrap().contains("does not respond"), "{run}");
 
-    wait_until("the primary to lead", async || {
-        let response = api.post(&json!({})).await;
-        let balance = api.balance().await;
-        if balance["state"] == "BALANCED" { Ok(()) } else { Err(format!("{}: {balance}", response.status)) }
-    })
-    .await;
+    cluster.rebalance_once().await;
 }

@@ -124,13 +124,7 @@ async fn brokers_down_yield_the_next_best_or_no_leader() {
     cluster.restart(1);
     cluster.wait_until_caught_up(0).await;
     cluster.wait_until_caught_up(1).await;
-    wait_until("every primary to lead", async || {
-        // Brokers may need a moment to catch up, so ask again, as an operator would.
-        let response = api.post(&json!({})).await;
-        let balance = api.balance().await;
-        if balance["state"] == "BALANCED" { Ok(()) } else { Err(format!("{}: {balance}", response.status)) }
-    })
-    .await;
+    cluster.rebalance_once().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

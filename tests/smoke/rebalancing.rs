@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 
 use evenkeel_harness::{
-    Cluster, HttpResponse, Load, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Spec, http, leads_per_broker,
-    partitions_where, pending, terms, wait_until,
+    Cluster, HttpResponse, Load, RELAXED_LEASE, Spec, leaders, leads_per_broker, partitions_where, pending,
+    relaxed, run_of, terms, wait_until,
 };
 use evenkeel_protocol::v1::TopologyResponse;
-use http::Method;
 use serde_json::{Value, json};
 
 /// More than the 8 MiB of lag that a rebalance allows by default.
@@ -19,14 +18,11 @@ fn status_of(response: &HttpResponse) -> &str {
     response.header("rebalance-status").unwrap()
 }
 
-/// Follows a started run to its end.
-async fn run_of(cluster: &Cluster, response: &HttpResponse) -> Value {
-    let location = cluster.api(response.header("location").unwrap());
-    wait_until("the run to end", async || {
-        let run = http(Method::GET, &location).await?.json();
-        if run["finishedAt"].is_string() { Ok(run) } else { Err(run.to_string()) }
-    })
-    .await
+/// Asks for one rebalance, which must start, and returns its run once that has ended.
+async fn rebalance(cluster: &Cluster) -> Value {
+    let response = cluster.rebalance().await;
+    assert_eq!(status_of(&response), "started");
+    cluster.rebalance_api(0).finished_despite_overruns(run_of(&response).unwrap()).await
 }
 
 fn leader(topology: &TopologyResponse, partition: u32) -> Option<u64> {
@@ -48,26 +44,22 @@ fn best_live(topology: &TopologyResponse) -> BTreeMap<u32, u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rebalance_under_load_fails_no_request() {
-    let spec = Spec::new(3, 12)
-        .broker("raft.lease", RELAXED_LEASE)
-        .gateway("routing.park_timeout", RELAXED_PARK_TIMEOUT);
-    let mut cluster = Cluster::start_balanced(spec).await;
+    let mut cluster = Cluster::start_balanced(relaxed(3, 12)).await;
     cluster.stop_and_return(2).await;
     assert_eq!(leads_per_broker(&cluster.topology().await)[2], 0);
+    let api = cluster.rebalance_api(0);
+    api.wait_until_planned(&[3, 6, 9, 12].map(|partition| (partition, 2)).into()).await;
     let load = Load::without_retries(cluster.records(), 4);
     load.progress(100).await;
 
-    let response = cluster.rebalance().await;
-    assert_eq!(status_of(&response), "started");
-    let first = run_of(&cluster, &response).await;
-    let topology = cluster.rebalance_until_balanced().await;
+    let first = rebalance(&cluster).await;
+    let topology = cluster.wait_until_balanced().await;
     load.progress(200).await;
 
     assert_eq!(leads_per_broker(&topology), [4, 4, 4]);
     let left_alone = partitions_where(&first, |partition| partition["result"] == "ALREADY_LEADER");
     assert_eq!(left_alone, [1, 2, 4, 5, 7, 8, 10, 11], "the others are told of, and left alone: {first}");
-    // If writes are answered late, a run may leave some partitions to the next one.
-    let api = cluster.rebalance_api(0);
+    // There are several runs if a transfer overran.
     let mut moved = Vec::new();
     for reported in api.history().await {
         let run = api.run(reported["rebalanceId"].as_u64().unwrap()).await;
@@ -106,30 +98,20 @@ async fn rebalancing_a_balanced_cluster_is_a_noop() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_best_of_two_live_brokers_leads() {
-    let mut cluster = Cluster::start_balanced(Spec::new(3, 6)).await;
-    cluster.lose_and_return(0).await;
+    let mut cluster = Cluster::start_balanced(relaxed(3, 6)).await;
+    cluster.stop_and_return(0).await;
     cluster.kill(2);
-    cluster.wait_until_failed_over(2).await;
-    assert_eq!(status_of(&cluster.rebalance().await), "started");
-    wait_until("the best live replica of each partition to lead", async || {
-        let topology = cluster.topology().await;
-        let best = best_live(&topology);
-        if best.len() == 6
-            && best.iter().all(|(partition, node)| leader(&topology, *partition) == Some(*node))
-        {
-            return Ok(());
-        }
-        // A run that is in progress continues. If one has failed, the next begins.
-        cluster.rebalance().await;
-        Err(format!("{:?}", terms(&topology)))
-    })
-    .await;
+    let best = best_live(&cluster.wait_until_failed_over(2).await);
+    assert_eq!(best.len(), 6, "{best:?}");
+    cluster.rebalance_api(0).wait_until_planned(&best).await;
+    rebalance(&cluster).await;
+    cluster.wait_for("the best live replica of each partition to lead", |view| leaders(view) == best).await;
     cluster.client().put("k", "v", None).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_next_best_leads_while_the_preferred_is_down() {
-    let mut spec = Spec::new(5, 5);
+    let mut spec = relaxed(5, 5);
     spec.replication_factor = 5;
     let mut cluster = Cluster::start_balanced(spec).await;
     // Partition 1 ranks brokers 0, 1, 2, 3, 4. One of the last three should lead it.
@@ -142,14 +124,9 @@ async fn the_next_best_leads_while_the_preferred_is_down() {
         })
         .await;
     cluster.restart(1);
-    cluster.wait_for("broker 1 to be back", |topology| topology.brokers[1].reachable).await;
-    wait_until("the next best replica to lead", async || {
-        // Broker 1 may need a moment to catch up, so ask again, as an operator would.
-        cluster.rebalance().await;
-        let topology = cluster.topology().await;
-        if leader(&topology, 1) == Some(1) { Ok(()) } else { Err(format!("{:?}", terms(&topology))) }
-    })
-    .await;
+    cluster.rebalance_api(0).wait_until_planned(&[(1, 1)].into()).await;
+    rebalance(&cluster).await;
+    cluster.wait_for("the next best replica to lead", |topology| leader(topology, 1) == Some(1)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

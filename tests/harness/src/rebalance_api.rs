@@ -1,5 +1,7 @@
 //! The rebalance API of one gateway.
 
+use std::collections::BTreeMap;
+
 use http::Method;
 use serde_json::{Value, json};
 
@@ -7,6 +9,11 @@ use crate::http::{HttpResponse, http, send};
 use crate::waiting::wait_until;
 
 const PATH: &str = "/cluster/v2/rebalance";
+
+/// The results of a transfer that took longer than the leader allows. With `LEADER_CHANGED`, the next
+/// candidate was faster than the target.
+const OVERRUNS: [&str; 4] =
+    ["PAUSE_FAILED", "REPLICATION_TIMED_OUT", "TIMEOUT_NOW_EXHAUSTED", "LEADER_CHANGED"];
 
 /// One gateway's `/cluster/v2/rebalance`.
 #[derive(Clone, Debug)]
@@ -98,6 +105,56 @@ impl RebalanceApi {
     pub async fn finished(&self, id: u64) -> Value {
         self.wait_for(id, "to end", |run| run["finishedAt"].is_string()).await
     }
+
+    /// Waits until a run of the default policy has ended, and returns it. If it [`overran`], further runs
+    /// move what it left. Any other failure is left for the test to find.
+    pub async fn finished_despite_overruns(&self, id: u64) -> Value {
+        let first = self.finished(id).await;
+        if overran(&first) {
+            wait_until("further runs to move what overran", async || {
+                let response = self.post(&json!({})).await;
+                if !response.status.is_success() {
+                    return Err(response.text());
+                }
+                let Some(id) = run_of(&response) else { return Ok(()) };
+                let run = self.finished(id).await;
+                // After a failed transfer, a run may choose the next best replica first.
+                let moved = partitions_where(&run, |partition| partition["result"] == "TRANSFERRED");
+                if overran(&run) || !moved.is_empty() { Err(run.to_string()) } else { Ok(()) }
+            })
+            .await;
+        }
+        first
+    }
+
+    /// Waits until a run would give these partitions these leaders. The system group is then available, and
+    /// each target has caught up and answers its leader.
+    pub async fn wait_until_planned(&self, leaders: &BTreeMap<u32, u64>) {
+        assert!(!leaders.is_empty(), "no leaders to wait for");
+        wait_until(&format!("a plan with the leaders {leaders:?}"), async || {
+            let response = self.post_as("?dryRun=true", &[], "{}").await;
+            if response.status != 202 {
+                return Err(response.text());
+            }
+            let plan = response.json()["runningRebalance"].take();
+            let is_planned = |(id, node): (&u32, &u64)| {
+                let partition = partition_of(&plan, *id);
+                let leader = partition["to"].as_str().or(partition["currentLeader"].as_str());
+                leader == Some(&node.to_string())
+            };
+            if leaders.iter().all(is_planned) { Ok(()) } else { Err(plan.to_string()) }
+        })
+        .await;
+    }
+}
+
+/// Whether a leader abandoned a transfer of this run because it took too long.
+///
+/// A transfer may pause writes for about 90 ms, and no setting raises that. So no precondition rules this out
+/// on a busy machine, where a process may wait longer for a CPU. The documented remedy is another run.
+pub fn overran(run: &Value) -> bool {
+    let is_overrun = |partition: &Value| OVERRUNS.iter().any(|result| partition["result"] == *result);
+    !partitions_where(run, is_overrun).is_empty()
 }
 
 /// The id of the run that a response's `Location` names.
