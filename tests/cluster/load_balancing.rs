@@ -1,6 +1,6 @@
 //! Leaders measure their load, and the policy `load` spreads it.
 
-use evenkeel_harness::{Cluster, Spec, http, partitions_where, run_of, wait_until};
+use evenkeel_harness::{Cluster, ENDLESS_LEASE, http, overran, partitions_where, relaxed, wait_until};
 use evenkeel_protocol::partition_of;
 use evenkeel_protocol::v1::Consistency;
 use http::Method;
@@ -16,7 +16,7 @@ fn per_broker(plan: &Value, field: &str) -> Vec<f64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hot_partitions_on_one_broker_are_spread_once() {
-    let cluster = Cluster::start_balanced(Spec::new(3, PARTITIONS)).await;
+    let cluster = Cluster::start_balanced(relaxed(3, PARTITIONS).broker("raft.lease", ENDLESS_LEASE)).await;
     let (api, client, by_load) = (cluster.rebalance_api(0), cluster.client(), json!({"policy": "load"}));
     let idle = api.dry_run(&by_load).await;
     assert!(idle["note"].as_str().is_some_and(|note| note.contains("is idle")), "{idle}");
@@ -34,28 +34,38 @@ async fn hot_partitions_on_one_broker_are_spread_once() {
         }
         Ok::<_, String>(())
     };
-    // An election may interfere at any time, so the whole story is told again until it holds.
-    let run = wait_until("one run to spread the load", async || {
+    // Repeats the set-up only if a transfer overran its pause budget.
+    let (run, load) = wait_until("a run whose transfers are in time", async || {
         for partition in 1..=PARTITIONS {
             cluster.give(partition, 0).await;
         }
-        read_all().await?;
-        let plan = api.dry_run(&by_load).await;
-        let (before, after) = (per_broker(&plan, "loadBefore"), per_broker(&plan, "loadAfter"));
-        if before[0] < 600.0 || after.iter().any(|work| *work < before[0] / 5.0) {
-            return Err(plan.to_string());
-        }
-        let started = api.post(&by_load).await;
-        let run = api.finished(run_of(&started).ok_or_else(|| started.text())?).await;
-        // The new leaders have served nothing yet, and must not look idle.
-        let again = api.dry_run(&by_load).await;
-        let is_settled = partitions_where(&again, |partition| partition["result"] != "ALREADY_LEADER")
-            .is_empty()
-            && per_broker(&again, "loadBefore").iter().all(|work| *work > before[0] / 10.0);
-        let moved = partitions_where(&run, |partition| partition["result"] == "TRANSFERRED");
-        if is_settled && moved.len() == 2 { Ok(run) } else { Err(format!("{run}\nthen {again}")) }
+        let load = wait_until("the load to be measured", async || {
+            read_all().await?;
+            let plan = api.dry_run(&by_load).await;
+            let (before, after) = (per_broker(&plan, "loadBefore"), per_broker(&plan, "loadAfter"));
+            let is_spread = before[0] >= 600.0 && after.iter().all(|work| *work >= before[0] / 5.0);
+            if is_spread { Ok(before[0]) } else { Err(plan.to_string()) }
+        })
+        .await;
+        let run = api.run_to_the_end(&by_load).await;
+        if overran(&run) { Err(run.to_string()) } else { Ok((run, load)) }
     })
     .await;
+    assert_eq!(partitions_where(&run, |partition| partition["result"] == "TRANSFERRED").len(), 2, "{run}");
+    // A leader that is slow to answer counts as silent, and its partition is left open.
+    let again = wait_until("a plan that moves nothing", async || {
+        let again = api.dry_run(&by_load).await;
+        assert!(
+            partitions_where(&again, |partition| !partition["to"].is_null()).is_empty(),
+            "{run}\nthen {again}"
+        );
+        let open = partitions_where(&again, |partition| partition["result"] != "ALREADY_LEADER");
+        if open.is_empty() { Ok(again) } else { Err(again.to_string()) }
+    })
+    .await;
+    // The new leaders have served nothing yet, and must not look idle. Each has a third of the load, but
+    // that average falls for as long as the run takes.
+    assert!(per_broker(&again, "loadBefore").iter().all(|work| *work > load / 30.0), "{run}\nthen {again}");
     assert_eq!(run["policy"], "load", "{run}");
     assert!(run["note"].as_str().is_some_and(|note| note.contains("rebalance.policy")), "{run}");
 
