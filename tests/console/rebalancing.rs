@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use evenkeel_harness::{
-    Cluster, ENDLESS_LEASE, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, RELAXED_STAGGER, Spec, all_led, require,
-    run_of, shell, wait_until,
+    Cluster, ENDLESS_LEASE, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, RELAXED_STAGGER, Spec, all_led, overran,
+    require, run_of, shell, wait_until,
 };
 use serde_json::json;
 
@@ -49,7 +49,7 @@ pub async fn until_planned(page: &Page, part: &str) {
     page.until_true(&is_planned).await;
 }
 
-/// Starts the rebalance of the open dialog, and another for as long as one leaves something where it is.
+/// Starts the rebalance of the open dialog, and another only if a transfer overran its pause budget.
 /// Returns what the last one says in the end, and which one that was. `press` uses a button.
 pub async fn rebalance(cluster: &Cluster, page: &Page, press: impl AsyncFn(&str)) -> (String, u32) {
     let mut run = 1;
@@ -66,6 +66,8 @@ pub async fn rebalance(cluster: &Cluster, page: &Page, press: impl AsyncFn(&str)
         if said.starts_with("Completed") {
             return (said, run);
         }
+        let ended = cluster.rebalance_api(0).run(run.into()).await;
+        assert!(overran(&ended), "{said}: {ended}");
         run += 1;
         page.go(&cluster.api("/")).await;
         page.until_contains("#verdict", "Healthy, but").await;
@@ -286,8 +288,9 @@ async fn the_dialogs_shell_commands_do_the_same() {
     let page = Page::open().await;
     let origin = cluster.api("/");
     for program in ["evenkeel ", "curl "] {
-        // The plan may be out of date by then, or its run may leave the partition where it is.
-        wait_until("a command that does it", async || {
+        // Repeats the set-up only if the plan was refused as out of date, which a leader that is silent for a
+        // moment causes, or if the transfer overran its pause budget.
+        wait_until("a command whose plan holds", async || {
             cluster.give(1, 1).await;
             page.go(&origin).await;
             page.until_contains("#verdict", "1 of 3 leaders").await;
@@ -295,14 +298,22 @@ async fn the_dialogs_shell_commands_do_the_same() {
             until_planned(&page, "1 partition would move").await;
             let shown = page.until_contains("dialog", program).await;
             let command = shown.lines().find(|line| line.starts_with(program)).unwrap();
+            let api = cluster.rebalance_api(0);
+            let runs_before = api.history().await.len();
             let output = shell(command).env("EVENKEEL_API", cluster.api("")).output().await.unwrap();
-            let balance = wait_until("the run to end", async || {
-                let balance = cluster.rebalance_api(0).balance().await;
-                if balance["state"] == "BALANCING" { Err(balance.to_string()) } else { Ok(balance) }
-            })
-            .await;
-            let well = output.status.success() && balance["state"] == "BALANCED";
-            if well { Ok(()) } else { Err(format!("{command}: {output:?}")) }
+            let printed =
+                String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned();
+            if printed.contains("the cluster has changed since the dry run") {
+                return Err(printed);
+            }
+            let history = api.history().await;
+            assert_eq!(history.len(), runs_before + 1, "{command}: {output:?}");
+            let run = api.finished(history[0]["rebalanceId"].as_u64().unwrap()).await;
+            if overran(&run) {
+                return Err(run.to_string());
+            }
+            assert!(output.status.success() && run["result"] == "COMPLETED", "{command}: {output:?}: {run}");
+            Ok(())
         })
         .await;
         page.press("Escape").await;
