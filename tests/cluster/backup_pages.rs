@@ -71,15 +71,21 @@ impl<'a> Terminal<'a> {
         tokio::time::timeout(WAIT_TIMEOUT, shell.output()).await.unwrap().unwrap()
     }
 
-    /// Repeats a script until it succeeds without a warning: on a busy machine an election may get in its way.
+    /// Runs a script once. It must succeed without a warning. Returns its standard output.
     pub async fn succeeds(&self, script: &str) -> String {
+        let output = self.run(script).await;
+        let has_warned = String::from_utf8_lossy(&output.stderr).contains("warning");
+        assert!(output.status.success() && !has_warned, "{script}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// Polls a script that changes nothing while the cluster is not ready for it.
+    pub async fn until_succeeds(&self, script: &str) {
         wait_until(script, async || {
             let output = self.run(script).await;
-            let is_clean =
-                output.status.success() && !String::from_utf8_lossy(&output.stderr).contains("warning");
-            if is_clean { Ok(String::from_utf8(output.stdout).unwrap()) } else { Err(format!("{output:?}")) }
+            if output.status.success() { Ok(()) } else { Err(format!("{output:?}")) }
         })
-        .await
+        .await;
     }
 
     /// Returns what the script wrote to standard error.
@@ -160,11 +166,10 @@ async fn a_lost_cluster_is_recovered_into_one_of_another_size() {
     assert!(checked.contains("is intact: 301 records") && checked.contains(&uuid), "{checked}");
     let new = Cluster::start(spec(4, 5)).await;
     let [reader, writer, operator] = [READER, WRITER, ADMIN].map(|token| Terminal::new(home, &new, token));
-    reader.succeeds(wait).await;
-    if !writer.run(restore).await.status.success() {
-        writer.succeeds(&format!("{restore} --overwrite")).await;
-    }
-    operator.succeeds(compare).await;
+    reader.until_succeeds(wait).await;
+    new.wait_for_version("0.5").await;
+    writer.succeeds(restore).await;
+    operator.until_succeeds(compare).await;
     assert!(records(&new.client()).await == expected, "the restored records are others");
 
     wait_for_metric(&new, 0, LAST_SUCCESS, |at| at == 0.0).await;

@@ -16,7 +16,7 @@ use serde_json::json;
 use super::advice::follow_health;
 use super::backup::{fill, records};
 use super::backup_chains::Follower;
-use super::shapes::{keys, restart_gateway, until_recovered, until_succeeds, write};
+use super::shapes::{keys, restart_gateway, succeeds, until_recovered, until_succeeds, write};
 
 /// Renewals come three times as often, and a busy machine may delay them.
 const TTL: Duration = Duration::from_secs(18);
@@ -92,7 +92,8 @@ async fn two_doublings_under_load_go_unnoticed() {
     let (last_file, _) = follower.next_cut().await;
     drop((follower, cluster));
     let restored = Cluster::start(relaxed(1, 2)).await;
-    until_succeeds(&restored, &format!("restore {}", last_file.parent().unwrap().display())).await;
+    restored.wait_for_version("0.5").await;
+    succeeds(&restored, &format!("restore {}", last_file.parent().unwrap().display())).await;
     assert_eq!(records(&restored.client()).await, expected);
 }
 

@@ -9,7 +9,7 @@ use tonic::Code;
 
 use super::identity::copy_over;
 use super::shapes::{
-    Shape, Shaped, bootstrap_anew, keys, restart_gateway, until_recovered, until_succeeds, write,
+    Shape, Shaped, bootstrap_anew, keys, restart_gateway, succeeds, until_recovered, until_succeeds, write,
 };
 
 const ACCEPT: &str = "cluster accept-loss --partition 2 --yes";
@@ -55,7 +55,7 @@ async fn each_loss_of_a_partition_needs_an_operator_and_ends_its_cursors() {
     for _ in 0..2 {
         write(&cluster).await;
         until_recovered(&cluster, &[0, 1, 2, 3, 4]).await;
-        until_succeeds(&cluster, &format!("backup {backup}")).await;
+        succeeds(&cluster, &format!("backup {backup}")).await;
         let page = client.list(ListQuery { page_size: 1, ..ListQuery::default() }).await.unwrap();
         let cursor = Cursor::of_list(&page).unwrap();
         let mut open = client.watch_from(cursor.clone(), WatchQuery::default()).await.unwrap();
@@ -73,7 +73,7 @@ async fn each_loss_of_a_partition_needs_an_operator_and_ends_its_cursors() {
         assert!(client.put(key_of(2), "newer", None).await.unwrap().position > cursor.positions[&2]);
         client.delete(key_of(1), None).await.unwrap();
         until_printed(&cluster, &format!("restore {backup} --partition 2"), "--keep-existing").await;
-        until_succeeds(&cluster, &format!("restore {backup} --partition 2 --keep-existing")).await;
+        succeeds(&cluster, &format!("restore {backup} --partition 2 --keep-existing")).await;
         for key in keys() {
             let expected =
                 (key != key_of(1)).then(|| if key == key_of(2) { "newer".to_owned() } else { key.clone() });

@@ -1,6 +1,6 @@
 //! The procedures of disaster-recovery.md and backup.md, on clusters of every shape.
 
-use evenkeel_harness::{READER, evenkeel, holders, reserve_ports, until_printed, wait_until};
+use evenkeel_harness::{READER, evenkeel, holders, leaders, reserve_ports, until_printed, wait_until};
 use serde_json::json;
 
 use super::advice::follow_health;
@@ -101,7 +101,8 @@ async fn recover_a_lost_partition(mut shaped: Shaped) {
     until_printed(cluster, "health", "`evenkeel cluster accept-loss --partition 2").await;
     let steps = blocks(PAGE, "Recover a lost partition", "sh");
     let [accept, refill] = &steps[..] else { panic!("other steps: {steps:?}") };
-    terminal.succeeds(&format!("{accept} --yes")).await;
+    terminal.until_succeeds(&format!("{accept} --yes")).await;
+    cluster.wait_for("partition 2 to have a leader again", |view| leaders(view).contains_key(&2)).await;
     terminal.succeeds(refill).await;
     // A group that has begun again is copied like any other.
     api.apply(&json!({"replicationFactor": 3})).await;
@@ -136,9 +137,13 @@ async fn recover_from_a_backup(mut shaped: Shaped) {
     }
     cluster.gateways[0].set("cluster.brokers", all);
     restart_gateway(cluster);
-    for step in recovery_steps() {
-        terminal.succeeds(&step).await;
-    }
+    let [check, wait, restore, compare, back_up] = &recovery_steps();
+    terminal.succeeds(check).await;
+    terminal.until_succeeds(wait).await;
+    cluster.wait_for_version("0.5").await;
+    terminal.succeeds(restore).await;
+    terminal.until_succeeds(compare).await;
+    terminal.succeeds(back_up).await;
     shaped.until_recovered().await;
 }
 

@@ -9,7 +9,7 @@ use evenkeel_protocol::{partition_of, partition_under};
 use futures::StreamExt;
 use prost::Message;
 
-use super::shapes::until_succeeds;
+use super::shapes::{succeeds, until_succeeds};
 
 const PARTITIONS: u32 = 3;
 
@@ -53,7 +53,7 @@ async fn misplaced_records_are_found_backed_up_and_repaired() {
     for line in
         [format!("{only} stranded"), format!("{rewritten} stranded"), format!("{expiring} stranded --ttl 1h")]
     {
-        until_succeeds(&cluster, &format!("put {line}")).await;
+        succeeds(&cluster, &format!("put {line}")).await;
     }
     force_rule(&cluster).await;
     cluster.client().put(rewritten.clone(), "newer", None).await.unwrap();
@@ -65,7 +65,7 @@ async fn misplaced_records_are_found_backed_up_and_repaired() {
 
     let folder = tempfile::tempdir().unwrap();
     let backup = folder.path().join("backup.jsonl").display().to_string();
-    let saved = until_succeeds(&cluster, &format!("backup {backup}")).await;
+    let saved = succeeds(&cluster, &format!("backup {backup}")).await;
     assert!(saved.contains("warning: misplaced records: 3."), "{saved}");
 
     assert_eq!(command(&cluster, "verify --repair --output json").await.0, 2);
@@ -89,6 +89,7 @@ async fn misplaced_records_are_found_backed_up_and_repaired() {
     check(&cluster).await;
     drop(cluster);
     let restored = Cluster::start(Spec::new(1, 2)).await;
-    until_succeeds(&restored, &format!("restore {backup}")).await;
+    restored.wait_for_version("0.5").await;
+    succeeds(&restored, &format!("restore {backup}")).await;
     check(&restored).await;
 }

@@ -91,7 +91,15 @@ pub async fn write(cluster: &Cluster) {
     }
 }
 
-/// Waits until a command succeeds, and returns what it printed.
+/// Runs a command once, which must succeed, and returns what it printed.
+pub async fn succeeds(cluster: &Cluster, line: &str) -> String {
+    let (code, printed) = command(cluster, line).await;
+    assert_eq!(code, 0, "{line}: {printed}");
+    printed
+}
+
+/// Waits until a command succeeds, and returns what it printed. This is for checks, and for requests that
+/// the cluster refuses until it has recovered. Otherwise use [`succeeds`].
 pub async fn until_succeeds(cluster: &Cluster, line: &str) -> String {
     wait_until(line, async || match command(cluster, line).await {
         (0, printed) => Ok(printed),
