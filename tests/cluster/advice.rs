@@ -200,11 +200,8 @@ async fn a_drain_beside_drained_replicas_names_one_to_undrain() {
     let undrain = command_in(reported.lines().last().unwrap()).unwrap();
     assert!(undrain.starts_with("undrain "), "{reported}");
     assert_eq!(run(&cluster, undrain).await.0, 0);
-    wait_until("the drain", async || {
-        let (code, _, reported) = run(&cluster, "drain 2").await;
-        if code == 0 { Ok(()) } else { Err(reported) }
-    })
-    .await;
+    let (code, _, reported) = run(&cluster, "drain 2 --wait").await;
+    assert_eq!(code, 0, "{reported}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
