@@ -10,15 +10,21 @@ use std::ffi::OsString;
 use std::time::{Duration, Instant};
 
 use evenkeel_harness::{
-    Process, RELAXED_LEASE, RELAXED_STAGGER, Slot, WAIT_TIMEOUT, announcement, manual_paths, page_paths,
-    page_text, parts, require, shell, shell_commands, slot, wait_until,
+    Process, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, RELAXED_STAGGER, RebalanceApi, Slot, WAIT_TIMEOUT,
+    announcement, http, manual_paths, overran, page_paths, page_text, parts, require, shell, shell_commands,
+    slot, wait_until,
 };
+use evenkeel_protocol::partition_of;
+use http::Method;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-/// How long a read-only command is retried until its output matches.
+/// How long a read-only command is polled until its output matches.
 const POLL_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
+
+/// The partitions of `evenkeel dev`.
+const PARTITIONS: u32 = 12;
 
 /// A watch never ends, so it is not run here. `tests/interfaces` reads such a stream.
 const ENDLESS_COMMAND: &str = "curl -sN -H 'Accept: text/event-stream'";
@@ -58,6 +64,7 @@ struct DevCluster {
     variables: Vec<(&'static str, String)>,
     /// Texts in the documents, and what replaces them here.
     here: Vec<(String, String)>,
+    api: RebalanceApi,
     _dev: Process,
     _slot: Slot,
 }
@@ -67,8 +74,12 @@ impl DevCluster {
         let slot = slot().await;
         let folder = tempfile::tempdir().unwrap();
         let data = folder.path().join("data");
-        // The machine may be busy, so use a long lease and stagger to keep elections predictable.
-        let timeouts = [("EVENKEEL_RAFT_LEASE", RELAXED_LEASE), ("EVENKEEL_RAFT_STAGGER", RELAXED_STAGGER)];
+        // The machine may be busy, so use long timeouts to keep elections and transfers predictable.
+        let timeouts = [
+            ("EVENKEEL_RAFT_LEASE", RELAXED_LEASE),
+            ("EVENKEEL_RAFT_STAGGER", RELAXED_STAGGER),
+            ("EVENKEEL_TRANSFER_PROBE_TIMEOUT", RELAXED_PROBE_TIMEOUT),
+        ];
         let args = ["dev", "--ports", "auto", "--output", "json", "--data-dir"].map(OsString::from);
         let args = args.into_iter().chain([data.clone().into_os_string()]);
         let settings = timeouts.iter().map(|(name, value)| format!("{name}={value}").into());
@@ -87,10 +98,11 @@ impl DevCluster {
             here.push((format!("localhost:961{node}"), host_of(&text(&broker["monitoring"]))));
         }
         let timeouts = timeouts.map(|(name, value)| (name, value.to_owned()));
+        let rebalance_api = RebalanceApi { base: format!("http://{}", host_of(&api)) };
         let addresses =
             [("EVENKEEL_GATEWAY", grpc), ("EVENKEEL_API", api), ("EVENKEEL_MONITORING", monitoring)];
         let variables = addresses.into_iter().chain(timeouts).collect();
-        Self { folder, variables, here, _dev: dev, _slot: slot }
+        Self { folder, variables, here, api: rebalance_api, _dev: dev, _slot: slot }
     }
 
     fn localize(&self, text: &str) -> String {
@@ -129,16 +141,85 @@ impl DevCluster {
     /// Kills broker 1, which leads some partitions, and waits until others lead them.
     async fn lose_broker_1(&self) -> Result<(), String> {
         self.prepare("kill -9 $(cat broker-1.pid)").await?;
-        wait_until("others to lead what broker 1 led", async || {
-            let (_, printed) = self.run("evenkeel status").await;
-            let are_led = printed.contains("unreachable: broker 1") && !printed.contains("have no leader");
-            if are_led { Ok(()) } else { Err(printed) }
-        })
-        .await;
+        self.until_failed_over().await;
         Ok(())
     }
 
-    /// Runs a command of a page, and compares its output. Read-only commands are retried.
+    /// Waits until others lead what broker 1 led, and returns what `evenkeel status` prints then.
+    async fn until_failed_over(&self) -> String {
+        wait_until("others to lead what broker 1 led", async || {
+            let (_, printed) = self.run("evenkeel status").await;
+            let are_led = printed.contains("unreachable: broker 1") && !printed.contains("have no leader");
+            if are_led { Ok(printed) } else { Err(printed) }
+        })
+        .await
+    }
+
+    /// Waits until no run is active and every replica has caught up, so that a command may move leaders.
+    async fn until_settled(&self) {
+        wait_until("the cluster to settle", async || {
+            self.prepare("evenkeel probe restart 1 --wait --recovered").await?;
+            let balance = self.api.balance().await;
+            if balance["runningRebalance"].is_null() { Ok(()) } else { Err(balance.to_string()) }
+        })
+        .await;
+    }
+
+    /// Whether a transfer of the latest run overran its pause budget.
+    async fn last_run_overran(&self) -> bool {
+        let Some(last) = self.api.history().await.into_iter().next() else { return false };
+        overran(&self.api.run(last["rebalanceId"].as_u64().unwrap()).await)
+    }
+
+    /// Repeats a command that moves leaders for as long as its run [`overran`].
+    async fn finish_overruns(&self, command: &str) {
+        wait_until(&format!("`{command}` to move what overran"), async || {
+            if !self.last_run_overran().await {
+                return Ok(());
+            }
+            // A command that finds nothing left to move starts no run.
+            let runs = self.api.history().await.len();
+            let (succeeded, printed) = self.run(command).await;
+            if succeeded && self.api.history().await.len() == runs { Ok(()) } else { Err(printed) }
+        })
+        .await;
+    }
+
+    /// Runs a command that must succeed at once, unless it starts a run that [`overran`].
+    async fn prepare_despite_overruns(&self, command: &str) {
+        let runs = self.api.history().await.len();
+        if let Err(failure) = self.prepare(command).await {
+            let has_started_run = self.api.history().await.len() > runs;
+            assert!(has_started_run && self.last_run_overran().await, "{failure}");
+            self.finish_overruns(command).await;
+        }
+    }
+
+    /// Leaves one record in each partition, so that a single ownership rebalance can even them out exactly.
+    async fn fill_evenly(&self) -> Result<(), String> {
+        self.prepare("evenkeel delete lights/kitchen").await?;
+        for id in 1..=PARTITIONS {
+            let mut keys = (0..).map(|number| format!("order-{number}"));
+            let key = keys.find(|key| partition_of(key.as_bytes(), PARTITIONS).0 == id).unwrap();
+            self.prepare(&format!("evenkeel put {key} paid")).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the gateway has counted the records of [`DevCluster::fill_evenly`], and broker 1 owns this
+    /// many.
+    async fn until_broker_1_owns(&self, records: u64) {
+        let url = format!("{}/ESCManager/internal/ownership", self.api.base);
+        wait_until(&format!("broker 1 to own {records} records"), async || {
+            let shown = http(Method::GET, &url).await?.json();
+            let owned = [0, 1, 2].map(|node| shown["brokers"][node]["records"].as_u64());
+            let is_counted = owned.into_iter().sum::<Option<u64>>() == Some(PARTITIONS.into());
+            if is_counted && owned[1] == Some(records) { Ok(()) } else { Err(shown.to_string()) }
+        })
+        .await;
+    }
+
+    /// Runs a command of a page, and compares its output. Only read-only commands run more than once.
     async fn check(&self, shown: &Shown) -> Result<(), String> {
         let Shown { page, command, output } = shown;
         let expected: Vec<String> = output.iter().map(|line| self.localize(line)).collect();
@@ -155,15 +236,10 @@ impl DevCluster {
                 "{page}: $ {command}\nsucceeded: {succeeded}, missing: {missing:?}, printed:\n{printed}\n{before}"
             ))
         };
-        // On a busy machine one ownership rebalance may leave something for the next: a partition whose new
-        // leader has to catch up first stays where it is.
-        let until_nothing_is_left =
-            expected.iter().any(|line| line.contains("No configs found for rebalance."));
-        let may_retry = is_read_only(command) || until_nothing_is_left;
         let deadline = Instant::now() + POLL_TIMEOUT;
         loop {
             let tried = attempt().await;
-            if tried.is_ok() || !may_retry || Instant::now() >= deadline {
+            if tried.is_ok() || !is_read_only(command) || Instant::now() >= deadline {
                 return tried;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -196,9 +272,22 @@ fn host_of(url: &str) -> String {
 }
 
 fn is_read_only(command: &str) -> bool {
-    let prefixes =
-        ["evenkeel status", "evenkeel get", "evenkeel rebalance --dry-run", "curl -s localhost", "curl -s '"];
-    prefixes.iter().any(|prefix| command.starts_with(prefix))
+    let prefixes = [
+        "evenkeel audit",
+        "evenkeel cluster status",
+        "evenkeel doctor",
+        "evenkeel get",
+        "evenkeel health",
+        "evenkeel list",
+        "evenkeel pools list",
+        "evenkeel rebalance --dry-run",
+        "evenkeel rebalance status",
+        "evenkeel status",
+        "evenkeel top",
+        "curl -s localhost",
+        "curl -s '",
+    ];
+    command == "evenkeel verify" || prefixes.iter().any(|prefix| command.starts_with(prefix))
 }
 
 /// The first expected line that is missing from the output.
@@ -260,29 +349,42 @@ fn fields(text: &str) -> BTreeSet<String> {
     names.map(|pair| skeleton(pair[0])).collect()
 }
 
+/// The tutorial kills a broker under load, so the next priority may have had the shorter log, and lost to the
+/// lowest. A rebalance would then help at once, and `evenkeel status` gives other advice than the page shows.
+async fn check_status_after_kill(cluster: &DevCluster, shown: &Shown) -> Result<(), String> {
+    let mut output = shown.output.clone();
+    if cluster.until_failed_over().await.contains("LEADER (1)") {
+        let advice = "4 of 12 leaders are not the preferred ones: run `evenkeel rebalance`";
+        wait_until("the advice to rebalance", async || {
+            let printed = cluster.until_failed_over().await;
+            if printed.contains(advice) { Ok(()) } else { Err(printed) }
+        })
+        .await;
+        output.retain(|line| line.starts_with('│'));
+    }
+    cluster.check(&Shown { page: shown.page, command: shown.command.clone(), output }).await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs curl"]
 async fn tutorial_output_matches() {
     require("curl", "curl");
     run_scenario(async |cluster| {
-        // On a busy machine a broker may start late, and others then win its first elections.
+        // The page begins with a balanced cluster. On a busy machine a broker may start late, and others then
+        // win its first elections.
         let balance = "evenkeel status | grep '^balanced' || { evenkeel rebalance; false; }";
         wait_until("balanced leaders", async || cluster.prepare(balance).await).await;
         let mut run = 0;
         for shown in &shown_in("docs/tutorial.md") {
             match shown.command.as_str() {
-                // The broker was killed under load, so the next priority may have had the shorter log, and lost.
                 "evenkeel status" if shown.output.iter().any(|line| line.contains("start broker 1")) => {
-                    wait_until("the next priorities to lead", async || {
-                        cluster
-                            .prepare("evenkeel rebalance; evenkeel status | grep 'ones: start broker 1'")
-                            .await
-                    })
-                    .await;
+                    check_status_after_kill(cluster, shown).await?;
+                    run += 1;
+                    continue;
                 }
                 // Of the two possible leaders of partition 5, the one that the page shows.
                 command if command.starts_with("curl -s localhost:9610") => {
-                    cluster.prepare("evenkeel partitions transfer 5 --to 0").await?;
+                    cluster.prepare_despite_overruns("evenkeel partitions transfer 5 --to 0").await;
                 }
                 // The page's reader has seen the lag disappear.
                 command if command.starts_with("curl -i -X POST") => {
@@ -390,10 +492,15 @@ async fn http_api_output_matches() {
                     cluster.prepare("evenkeel rebalance").await?;
                 }
                 _ if shown.output[0].contains("previous_configs_count") => {
-                    cluster
-                        .prepare("for i in 1 2 3 4 5 6 7 8 9; do evenkeel put order-$i paid; done")
-                        .await?;
+                    cluster.fill_evenly().await?;
                     cluster.unbalance().await?;
+                    cluster.until_settled().await;
+                    cluster.until_broker_1_owns(0).await;
+                }
+                command if shown.output[0].contains("No configs found for rebalance.") => {
+                    cluster.finish_overruns(command).await;
+                    cluster.until_settled().await;
+                    cluster.until_broker_1_owns((PARTITIONS / 3).into()).await;
                 }
                 "curl -i -X POST localhost:9600/actuator/rebalance" => {
                     cluster.prepare("evenkeel resume").await?;
@@ -442,13 +549,13 @@ async fn runbook_commands_succeed() {
             if HOST_COMMANDS.iter().any(|begin| command.starts_with(begin)) {
                 continue;
             }
-            // What the previous page started may still be running.
-            let what = format!("{page}: {command}");
-            wait_until(&what, async || {
-                let (succeeded, printed) = cluster.run(&command).await;
-                if succeeded { Ok(()) } else { Err(printed) }
-            })
-            .await;
+            if is_read_only(&command) {
+                wait_until(&format!("{page}: {command}"), async || cluster.prepare(&command).await).await;
+            } else {
+                // What the previous command started may still be running.
+                cluster.until_settled().await;
+                cluster.prepare_despite_overruns(&command).await;
+            }
             run += 1;
         }
     }
