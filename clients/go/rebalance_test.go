@@ -8,6 +8,7 @@ import (
 	"net/http/httptest"
 	"os"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 
@@ -26,7 +27,7 @@ func withoutCredentials(t *testing.T) {
 func TestRebalanceReportsTheMoves(t *testing.T) {
 	withoutCredentials(t)
 	dev := cli("dev", "--ports=auto", "--output=json", "--partitions=3", "--data-dir", t.TempDir())
-	dev.Env = []string{"EVENKEEL_RAFT_LEASE=4s"}
+	dev.Env = []string{"EVENKEEL_RAFT_LEASE=4s", "EVENKEEL_TRANSFER_PROBE_TIMEOUT=5s"}
 	output, err := dev.StdoutPipe()
 	ok(t, err)
 	ok(t, dev.Start())
@@ -37,18 +38,30 @@ func TestRebalanceReportsTheMoves(t *testing.T) {
 	t.Setenv("EVENKEEL_GATEWAY", announced.Gateway.GRPC)
 	t.Setenv("EVENKEEL_API", announced.Gateway.API)
 	client, ctx := connect(t)
-	until(t, "a rebalance that moves a leader", func() bool {
-		for _, args := range [][]string{{"drain", "1", "--wait"}, {"undrain", "1"}} {
-			if output, err := cli(args...).CombinedOutput(); err != nil {
-				t.Logf("%s", output)
-				return false
+	// Repeats the set-up only if a transfer overran its pause budget, which a busy machine can always cause.
+	until(t, "a rebalance whose transfers are in time", func() bool {
+		for _, line := range []string{"health --wait-healthy", "drain 1 --wait", "undrain 1", "probe restart 1 --wait --recovered"} {
+			if output, err := cli(strings.Fields(line)...).CombinedOutput(); err != nil {
+				t.Fatalf("%s: %v: %s", line, err, output)
 			}
 		}
 		report, err := client.Rebalance(ctx, evenkeel.WithPolicy(evenkeel.PolicyPrimary))
 		t.Log(report, err)
-		return err == nil && report.FinishedAt.After(report.StartedAt) &&
-			slices.ContainsFunc(report.Partitions, func(p evenkeel.PartitionReport) bool { return p.Result == "TRANSFERRED" && p.To == "1" })
+		if slices.ContainsFunc(report.Partitions, overran) {
+			return false
+		}
+		ok(t, err)
+		moved := func(p evenkeel.PartitionReport) bool { return p.Result == "TRANSFERRED" && p.To == "1" }
+		if !report.FinishedAt.After(report.StartedAt) || !slices.ContainsFunc(report.Partitions, moved) {
+			t.Fatal("the report has no times, or no move to broker 1")
+		}
+		return true
 	})
+}
+
+// overran reports whether the leader abandoned the transfer because it took too long.
+func overran(p evenkeel.PartitionReport) bool {
+	return slices.Contains([]string{"PAUSE_FAILED", "REPLICATION_TIMED_OUT", "TIMEOUT_NOW_EXHAUSTED", "LEADER_CHANGED"}, p.Result)
 }
 
 func TestRebalanceIsRefused(t *testing.T) {

@@ -93,6 +93,7 @@ public final class Cluster implements AutoCloseable {
               network.port = %d
               network.monitoring_port = %d
               raft.lease = '4s'
+              transfer.probe_timeout = '5s'
               """
                   .formatted(
                       node, partitions, brokers, node, ports.get(node), cluster.reservePort()));

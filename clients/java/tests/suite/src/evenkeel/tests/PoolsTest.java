@@ -4,6 +4,7 @@ import static org.junit.jupiter.api.Assertions.assertDoesNotThrow;
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertInstanceOf;
 import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import evenkeel.client.Bytes;
 import evenkeel.client.Client;
@@ -129,16 +130,25 @@ class PoolsTest {
   void aRebalanceReportsItsTransfers() throws Exception {
     try (Cluster cluster = Cluster.start(3, 1, false);
         Client client = cluster.client().build()) {
-      // A busy machine may move the leader as well, or fail a transfer.
+      List<String> overruns =
+          List.of(
+              "PAUSE_FAILED", "REPLICATION_TIMED_OUT", "TIMEOUT_NOW_EXHAUSTED", "LEADER_CHANGED");
+      // Repeats the set-up only if the transfer overran its pause budget, as on a busy machine.
       Cluster.until(
           () -> {
             // Reads are served before the gateway has reached every broker.
             cluster.evenkeel("health --wait-healthy");
             cluster.evenkeel("drain 0 --wait");
             cluster.evenkeel("undrain 0");
+            cluster.evenkeel("probe restart 0 --wait --recovered");
             Rebalance report = client.rebalance();
-            return report.isCompleted()
-                && report.partitions().get(0).result().equals("TRANSFERRED");
+            String result = report.partitions().get(0).result();
+            if (overruns.contains(result)) {
+              return false;
+            }
+            assertEquals("TRANSFERRED", result, report.toString());
+            assertTrue(report.isCompleted(), report.toString());
+            return true;
           });
       cluster.evenkeel("pause");
       assertEquals("PAUSED", assertThrows(RefusedException.class, client::rebalance).reason());
