@@ -49,6 +49,7 @@ async fn a_backup_during_failover_has_every_acknowledged_write() {
 
     let gateway = format!("--gateway=127.0.0.1:{}", cluster.ports.gateways[0][0]);
     let args = ["backup", file.to_str().unwrap(), &gateway];
+    // Repeats the set-up until the signal arrives before the backup ends.
     let mut backup = wait_until("a backup to be stopped half-way", async || {
         // Left by a backup that finished too soon.
         let _ = std::fs::remove_file(&file);

@@ -55,7 +55,8 @@ async fn bad_targets_freeze_no_writes() {
     }
     assert_eq!(led(&cluster).await, before, "the old leader leads on, in the same term");
 
-    // With a good candidate after the bad ones, leadership moves. A busy machine may have to be asked again.
+    // With a good candidate after the bad ones, leadership moves. A bare step-down makes one attempt, which
+    // may miss its time limits on a busy machine, so the request is repeated as a run would repeat it.
     wait_until("broker 3 to lead", async || {
         let response = step_down(&cluster, &[1, 2, 3]).await;
         match response.result() {
@@ -81,6 +82,7 @@ async fn stalled_writes_block_no_others() {
     client.put("k", "before", None).await.unwrap();
     let (_, term) = led(&cluster).await;
     // The target is healthy, but there is no majority: what is proposed now stays unanswered.
+    // Repeats the set-up until the step-down wins its race with the detection of the paused brokers.
     wait_until("a step-down before the target notices whom it reaches no more", async || {
         for node in [2, 3, 4] {
             cluster.pause(node);
@@ -116,6 +118,7 @@ async fn a_concurrent_step_down_is_reported() {
     let spec = Spec::new(3, 1).broker("transfer.probe_timeout", "5s").broker("raft.lease", RELAXED_LEASE);
     let mut cluster = Cluster::start_balanced(spec).await;
     let before = led(&cluster).await;
+    // Repeats the set-up until both requests arrive before the paused target is detected.
     wait_until("two step-downs at once", async || {
         cluster.pause(1);
         let answers = tokio::join!(step_down(&cluster, &[1]), step_down(&cluster, &[1]));

@@ -91,6 +91,7 @@ async fn progress_outlasts_the_gateway_and_a_cancel_exits_with_6() {
     };
     // The newcomer is still taken for reachable, and then the change stalls.
     let start_stalled = async |cluster: &mut Cluster| {
+        // Repeats the set-up until the change is accepted before the paused broker is detected.
         wait_until("a change that the paused broker holds up", async || {
             cluster.wait_for_map("broker 3 to respond", |map| map.brokers[3].reachable).await;
             cluster.pause(3);

@@ -125,7 +125,7 @@ async fn with_value(brokers: u64, value: &str, restart_checksum: bool) -> (Clust
 async fn with_twin_history(brokers: u64, restart_checksum: bool) -> Cluster {
     let last = brokers as usize - 1;
     let volume = tempfile::tempdir().unwrap();
-    // On a busy machine, one of them may need a second election.
+    // Repeats the set-up until both have the same terms: on a busy machine, one may need a second election.
     let mut cluster = wait_until("two clusters with the same log ids", async || {
         let (mut twin, forged) = with_value(brokers, "wrong", restart_checksum).await;
         twin.stop(last).await;

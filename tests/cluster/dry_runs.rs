@@ -143,6 +143,7 @@ async fn a_dry_run_detects_lagging_and_hung_targets() {
     let spec = Spec::new(3, 2).fixed(&layout).broker("raft.lease", RELAXED_LEASE);
     let mut cluster = Cluster::start_balanced(spec).await;
     let api = cluster.rebalance_api(0);
+    // Repeats the set-up until both win their race with the detection of the paused broker.
     wait_until("a dry run and a run before the pause is noticed", async || {
         for partition in [1, 2] {
             cluster.give(partition, 1).await;

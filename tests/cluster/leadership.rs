@@ -45,6 +45,8 @@ async fn a_transfer_ends_the_leader_scope_and_raises_the_epoch() {
     assert!(matches!(&first, Event::Snapshot(view) if view.partitions == [before]), "{first:?}");
     let watch = watch_at(&cluster, 0).await;
 
+    // Repeats the set-up until a transfer keeps to its time limits. A bare step-down, unlike a run, makes
+    // only one attempt.
     let response = wait_until("broker 1 to take over", async || {
         // It may have done so after the last attempt was given up.
         cluster.give(1, 0).await;

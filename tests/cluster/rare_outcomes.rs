@@ -79,6 +79,7 @@ async fn stalled_writes_and_a_target_without_quorum_fail_a_transfer() {
     };
 
     // The leader and the target are healthy, but there is no majority: what is proposed now stays unanswered.
+    // Repeats the set-up until the run wins its race with the detection of the paused brokers.
     wait_until("a run with a write that nobody answers", async || {
         cluster.pause(2);
         cluster.pause(3);
@@ -109,6 +110,7 @@ async fn stalled_writes_and_a_target_without_quorum_fail_a_transfer() {
     .await;
 
     // Nothing is in flight, so the gate closes. But two votes out of four are no majority.
+    // Repeats the set-up until the run wins its race with the detection of the paused brokers.
     wait_until("a run without a majority", async || {
         cluster.pause(2);
         cluster.pause(3);
@@ -130,6 +132,7 @@ async fn stalled_writes_and_a_target_without_quorum_fail_a_transfer() {
 async fn a_target_unheard_by_a_new_leader_is_not_replicating() {
     let mut cluster = Cluster::start_balanced(spec()).await;
     let api = cluster.rebalance_api(0);
+    // Repeats the set-up until the run wins its race with the detection of the paused broker.
     wait_until("a run before the pause is noticed", async || {
         cluster.give(1, 1).await;
         until_movable(&cluster).await;
@@ -166,6 +169,7 @@ async fn a_slow_catch_up_times_out() {
     let client = cluster.client();
     let hurried = json!({"replicationTimeout": "PT0.001S", "replicationLagThreshold": 1_u64 << 40,
                          "maxTransferAttempts": 1});
+    // Repeats the set-up until the run begins before broker 2 has caught up.
     wait_until("a run while broker 2 catches up", async || {
         cluster.give(1, 1).await;
         cluster.pause(2);
@@ -225,6 +229,7 @@ pub async fn send_timeout_now(cluster: &Cluster, to: u64, leader: u64, term: u64
 async fn a_leader_deposed_mid_transfer_is_reported_as_changed() {
     let mut cluster = Cluster::start_balanced(spec().broker("transfer.probe_timeout", "30s")).await;
     let api = cluster.rebalance_api(0);
+    // Repeats the set-up until the election falls within the transfer.
     wait_until("a transfer to be held up for long enough", async || {
         cluster.give(1, 1).await;
         until_movable(&cluster).await;
@@ -367,6 +372,7 @@ async fn a_leader_that_hangs_gives_no_response() {
     let mut cluster = Cluster::start_balanced(Spec::new(3, 1).broker("raft.lease", ENDLESS_LEASE)).await;
     let api = cluster.rebalance_api(0);
     give_system_group(&cluster, 0).await;
+    // Repeats the set-up until the run wins its race with the detection of the paused broker.
     let run = wait_until("a run before the pause is noticed", async || {
         cluster.give(1, 1).await;
         cluster

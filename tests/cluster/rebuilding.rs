@@ -148,7 +148,8 @@ async fn a_corrupt_wal_segment_is_refused_and_rebuilt() {
     let load = Load::with_retries(&client, 4);
     write_some(&client, "old", 200).await;
     for sealed in [true, false] {
-        let (path, offset) = loop {
+        // Repeats the set-up until the kill leaves records in both of the last two segments.
+        let (path, offset) = wait_until("records in the last two segments", async || {
             write_some(&client, if sealed { "sealed" } else { "active" }, 40).await;
             cluster.wait_until_caught_up(DAMAGED).await;
             cluster.kill(DAMAGED);
@@ -159,10 +160,12 @@ async fn a_corrupt_wal_segment_is_refused_and_rebuilt() {
             });
             // The last segment may have begun just now.
             if let (Some(active), Some(older)) = (active, older) {
-                break if sealed { older } else { active };
+                return Ok(if sealed { older } else { active });
             }
             cluster.restart(DAMAGED);
-        };
+            Err("one of them has none".to_owned())
+        })
+        .await;
         flip_bit(&path, offset);
 
         let refusal = refusal(&mut cluster, DAMAGED).await;

@@ -114,6 +114,7 @@ async fn a_pre_stop_waits_for_the_previous_restart() {
 async fn only_one_of_two_simultaneous_stops_proceeds() {
     let cluster = Cluster::start_balanced(Spec::new(3, 3).broker("raft.lease", RELAXED_LEASE)).await;
     let [one, other] = [0, 1].map(|node| of_gateway(&cluster, node));
+    // Repeats the race until it has a winner. If each request sees the other, both are refused.
     wait_until("one of them to be given its turn", async || {
         let (one, other) = tokio::join!(http(Method::POST, &one), http(Method::POST, &other));
         let may = [one?.json(), other?.json()].map(|reported| reported["safe"] == true);

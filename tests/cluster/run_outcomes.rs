@@ -26,6 +26,7 @@ async fn a_paused_target_is_lagging_or_unreachable() {
         .broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT);
     let mut cluster = Cluster::start_balanced(spec).await;
     let (client, api) = (cluster.client(), cluster.rebalance_api(0));
+    // Repeats the set-up until the run wins its race with the detection of the paused broker.
     let (before, run) = wait_until("a run before the pause is noticed", async || {
         cluster.give(1, 1).await;
         wait_until("broker 2 to be known as caught up", async || {
@@ -221,6 +222,7 @@ async fn a_competing_transfer_is_reported() {
     let mut cluster = Cluster::start_balanced(spec).await;
     cluster.give(1, 1).await;
     let api = cluster.rebalance_api(0);
+    // Repeats the set-up until the run falls within the other transfer.
     wait_until("a transfer to be held up for long enough", async || {
         cluster.give(1, 1).await;
         let planned = api.dry_run(&json!({})).await;

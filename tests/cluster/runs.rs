@@ -403,6 +403,7 @@ async fn an_idempotency_key_returns_the_same_run() {
 async fn a_run_stops_when_its_pause_budget_is_spent() {
     let cluster = Cluster::start_balanced(spec(9)).await;
     let api = cluster.rebalance_api(0);
+    // Repeats the set-up until a successful transfer spends the budget, and not a failed one.
     let run = wait_until("a run whose first transfer does it", async || {
         for partition in HELD {
             cluster.give(partition, 0).await;

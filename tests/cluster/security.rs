@@ -371,7 +371,7 @@ async fn certificates_and_tokens_reload_without_a_restart() {
 
     // A certificate says who calls, until it expires.
     let folder = secured.path("");
-    // On a busy machine the first certificate may expire before it was of any use.
+    // Repeats the set-up with a longer validity until the certificate is used before it expires.
     let mut lives = ["3s", "10s", "30s"].into_iter();
     let (mut brief, renewing) = loop {
         let life = lives.next().unwrap_or_else(|| panic!("no certificate was accepted in time"));

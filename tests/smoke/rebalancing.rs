@@ -135,6 +135,7 @@ async fn a_lagging_target_is_skipped_until_caught_up() {
     let spec = Spec::new(3, 1).fixed(&[&["2=3", "1=2", "0=1"]]).broker("raft.lease", RELAXED_LEASE);
     let mut cluster = Cluster::start_balanced(spec).await;
     let (client, api) = (cluster.client(), cluster.rebalance_api(0));
+    // Repeats the set-up until the run wins its race with the detection of the paused broker.
     wait_until("a run before the pause is noticed", async || {
         // The second best broker leads, so nobody else is worth a transfer.
         cluster.give(1, 1).await;

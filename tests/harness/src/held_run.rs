@@ -58,6 +58,7 @@ impl HeldRun {
     /// Starts a held run, and another one if the first transfer was given up before anybody looked.
     pub async fn start(cluster: &mut Cluster, gateway: usize) -> Self {
         let api = cluster.rebalance_api(gateway);
+        // Repeats the set-up until the run wins its race with the detection of the paused target.
         wait_until("a run in its first transfer", async || {
             Self::prepare(cluster).await;
             let id = api.start(&Self::request()).await;
