@@ -80,6 +80,7 @@ async fn damage_each_file(joiners: usize) {
     all.iter().for_each(|node| copy_over(&cluster.data_directory(*node), intact[*node].path()));
     let files = files(&cluster.data_directory(joiners));
     assert!(files.len() >= 6, "{files:?}");
+    let mut damaged = Vec::new();
     for file in files {
         all.iter().for_each(|node| copy_over(intact[*node].path(), &cluster.data_directory(*node)));
         let Some(at) = change_byte(&file, &mut rng) else { continue };
@@ -93,7 +94,9 @@ async fn damage_each_file(joiners: usize) {
             .any(|name| file.ends_with(name));
         assert!(serves(&mut cluster, joiners, logged).await || !is_repairable);
         all.iter().for_each(|node| cluster.kill(*node));
+        damaged.push(file);
     }
+    assert!(damaged.len() >= 4 && damaged.iter().any(|file| file.ends_with("map.json")), "only {damaged:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -56,7 +56,9 @@ async fn no_restart_is_safe_while_a_broker_is_down() {
             if verdict.contains("start broker 2 first") { Ok(reported) } else { Err(reported.to_string()) }
         })
         .await;
-        for group in reported["partitions"].as_array().unwrap() {
+        let groups = reported["partitions"].as_array().unwrap();
+        assert!(!groups.is_empty(), "{reported}");
+        for group in groups {
             assert_eq!(
                 (&group["reason"], &group["losesAvailability"]),
                 (&"NO_MAJORITY".into(), &true.into())

@@ -39,8 +39,10 @@ impl Before {
         for partition in moved {
             let retried = format!("campaigning again partition={partition} ");
             if cluster.brokers.iter().any(|broker| broker.log().contains(&retried)) {
-                arrived.remove(partition);
-                expected.remove(partition);
+                assert!(
+                    arrived.remove(partition) >= expected.remove(partition),
+                    "partition {partition}: {run}"
+                );
             }
         }
         assert_eq!(arrived, expected, "how often broker 2 has come to lead: {run}");

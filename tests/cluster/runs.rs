@@ -55,7 +55,9 @@ fn moves(run: &Value) -> Vec<(u64, String, String)> {
 /// Checks that the leaders reported by a finished run are those that the cluster has.
 async fn assert_matches_topology(cluster: &Cluster, run: &Value) {
     let leaders = leaders(&cluster.topology().await);
-    for partition in run["partitions"].as_array().unwrap() {
+    let partitions = run["partitions"].as_array().unwrap();
+    assert!(!partitions.is_empty(), "{run}");
+    for partition in partitions {
         let id = u32::try_from(partition["partitionId"].as_u64().unwrap()).unwrap();
         assert_eq!(partition["currentLeader"], leaders[&id].to_string(), "partition {id}: {run}");
     }
@@ -185,7 +187,9 @@ async fn a_zeebe_client_finds_its_run_even_if_empty() {
 }
 
 fn assert_shape(balance: &Value) {
-    for partition in balance["partitions"].as_array().unwrap() {
+    let partitions = balance["partitions"].as_array().unwrap();
+    assert!(!partitions.is_empty(), "{balance}");
+    for partition in partitions {
         let expected = ["currentLeader", "desiredLeader", "partitionId", "physicalTenantId", "state"];
         assert_eq!(keys(partition), expected.into());
         assert_eq!(
@@ -210,6 +214,7 @@ fn assert_shape(balance: &Value) {
         assert_eq!(partition["progress"], "COMPLETED");
     }
     assert_eq!(run["partitions"].as_array().map(Vec::len), Some(6), "those that were led as wanted, too");
+    assert!(!partitions_where(run, |p| p["result"] == "TRANSFERRED").is_empty(), "{run}");
     for partition in run["partitions"].as_array().unwrap().iter().filter(|p| p["result"] != "ALREADY_LEADER")
     {
         assert_eq!((&partition["currentLeader"], &partition["result"]), (&json!("2"), &json!("TRANSFERRED")));

@@ -180,7 +180,9 @@ fn commands_in_broker_pods_reach_the_gateways() {
     let policy = find(&cases["everything"], "NetworkPolicy", "test-evenkeel-gateway");
     let release =
         serde_json::json!({"app.kubernetes.io/name": "evenkeel", "app.kubernetes.io/instance": "test"});
-    for rule in policy["spec"]["ingress"].as_array().unwrap() {
+    let rules = policy["spec"]["ingress"].as_array().unwrap();
+    assert!(!rules.is_empty(), "{policy}");
+    for rule in rules {
         let mut peers = rule["from"].as_array().unwrap().iter();
         assert!(peers.any(|peer| peer["podSelector"]["matchLabels"] == release), "{rule}");
     }

@@ -192,7 +192,9 @@ async fn a_fleet_of_monitors_never_loads_a_deployment_twice() {
     let mut all: Vec<Ownership> = fleet.iter().flat_map(|monitor| until(monitor, u128::MAX)).collect();
     all.extend(until(&killed, killed_at).chain(until(&paused, paused_at)));
     all.sort_unstable();
-    for pair in all.windows(2).filter(|pair| pair[0].shard == pair[1].shard) {
+    let handovers: Vec<_> = all.windows(2).filter(|pair| pair[0].shard == pair[1].shard).collect();
+    assert!(!handovers.is_empty(), "no shard has changed its owner: {all:?}");
+    for pair in handovers {
         assert!(pair[0].unloaded <= Some(pair[1].loaded), "loaded twice at once: {pair:?}");
     }
 }
@@ -239,5 +241,6 @@ async fn the_registry_forgets_the_dead_and_the_limit_is_shared() {
         assert!(server.ended().await.success(), "{}", server.log());
     }
     let [allowed, refused] = ["allowed", "refused"].map(|word| servers[0].log().matches(word).count());
-    assert!(allowed + refused == 8 && (allowed == 5 || hour() > began), "{}", servers[0].log());
+    let allowed_max = if hour() > began { 8 } else { 5 };
+    assert!(allowed + refused == 8 && (5..=allowed_max).contains(&allowed), "{}", servers[0].log());
 }

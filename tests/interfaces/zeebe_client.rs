@@ -108,7 +108,9 @@ async fn zeebes_python_client_sees_leader_changes() {
         (&first["replicationFactor"], &first["gatewayVersion"]),
         (&3.into(), &env!("CARGO_PKG_VERSION").into())
     );
-    for broker in first["brokers"].as_array().unwrap() {
+    let brokers = first["brokers"].as_array().unwrap();
+    assert_eq!(brokers.len(), 3, "{first}");
+    for broker in brokers {
         let partitions = broker["partitions"].as_array().unwrap();
         assert_eq!(partitions.len(), 6, "{broker}");
     }
