@@ -3,7 +3,7 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::super::damage::{Affected, affected_groups, is_intact};
-use super::super::{CopyError, copy_without, frame, segment};
+use super::super::{CopyError, OpenWalError, copy_without, frame, segment};
 use super::*;
 
 const NEW: &str = "/new";
@@ -199,7 +199,8 @@ proptest! {
             disk.set_content(path, bytes);
             let affected = match affected_groups(&disk, Path::new(DIRECTORY)) {
                 // The version was overwritten.
-                Err(_) => return,
+                Err(OpenWalError::NewerFormat { .. }) => return,
+                Err(error) => panic!("{error}"),
                 Ok(affected) => affected,
             };
             let intact: BTreeSet<u32> = (0..3).filter(|group| !affected.contains(*group)).collect();
