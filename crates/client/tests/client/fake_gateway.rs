@@ -99,8 +99,8 @@ pub async fn pair(options: impl FnOnce(Options) -> Options) -> (Client, [Gateway
     let mut gateways: [Gateway; 2] = Default::default();
     let addresses = [gateways[0].serve().await, gateways[1].serve().await];
     let client = Client::new(options(Options::new(addresses))).unwrap();
-    // On a busy machine, an attempt may time out and reach both.
-    loop {
+    // Repeats the probe until one needs no retry: on a busy machine, an attempt may time out and reach both.
+    for _ in 0..100 {
         let retries = client.retries();
         let key = format!("probe {retries}");
         client.put(key.clone(), "", None).await.unwrap();
@@ -110,6 +110,7 @@ pub async fn pair(options: impl FnOnce(Options) -> Options) -> (Client, [Gateway
             return (client, gateways);
         }
     }
+    panic!("the client has retried every probe");
 }
 
 type Stream_<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
