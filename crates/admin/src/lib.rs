@@ -4,6 +4,7 @@
 //! [`changes`] and [`import`] drive long operations. [`output`] prints the results, and a [`failure::Failure`]
 //! ends a command with its exit code. [`backup`] is the format of backups.
 
+pub mod atomic_file;
 pub mod backup;
 pub mod changes;
 pub mod client;

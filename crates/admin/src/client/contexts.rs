@@ -6,7 +6,7 @@
 //! credentials never reach another cluster.
 
 use std::collections::BTreeMap;
-use std::io::{ErrorKind, Write};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use clap::ArgMatches;
@@ -15,6 +15,7 @@ use evenkeel_input::{escape, read_text, shell_word};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::GATEWAY_DEFAULT;
+use crate::atomic_file::{self, Mode};
 use crate::client::address::with_default_port;
 use crate::client::connection::Connection;
 use crate::failure::Failure;
@@ -139,9 +140,7 @@ impl Contexts {
         let text = toml::to_string_pretty(self).map_err(|error| unwritable(&error))?;
         let directory = path.parent().ok_or_else(|| unwritable(&"it has no directory"))?;
         std::fs::create_dir_all(directory).map_err(|error| unwritable(&error))?;
-        let mut new = tempfile::NamedTempFile::new_in(directory).map_err(|error| unwritable(&error))?;
-        new.write_all(text.as_bytes()).map_err(|error| unwritable(&error))?;
-        new.persist(path).map_err(|error| unwritable(&error.error)).map(drop)
+        atomic_file::replace(path, text.as_bytes(), Mode::PRIVATE).map_err(|error| unwritable(&error))
     }
 
     /// The context with this name, or an error with the remedy.

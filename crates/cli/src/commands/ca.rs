@@ -3,13 +3,11 @@
 //! Keys never leave the directory, and only their owner can read them. Each file is replaced by a rename, the
 //! key first and the certificate last, so that a process that reloads in between keeps its old pair.
 
-use std::fs::OpenOptions;
-use std::io::Write;
 use std::net::IpAddr;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use evenkeel_admin::atomic_file::{self, Mode};
 use evenkeel_admin::failure::Failure;
 use evenkeel_input::{read_text, shell_word};
 use evenkeel_transport::{Certificate, CertificateChain, role_uri};
@@ -163,9 +161,9 @@ impl<'a> Ca<'a> {
 
     /// Writes a file atomically.
     fn write(&self, name: &str, text: &str, mode: u32) -> Result<(), Failure> {
-        let (path, beside) = (self.directory.join(name), self.directory.join(format!(".{name}.new")));
-        let written = write_new(&beside, text, mode).and_then(|()| std::fs::rename(&beside, &path));
-        written.map_err(|error| self.failed(&path, &error))
+        let path = self.directory.join(name);
+        atomic_file::replace(&path, text.as_bytes(), Mode::Masked(mode))
+            .map_err(|error| self.failed(&path, &error))
     }
 
     fn failed(&self, path: &Path, error: &std::io::Error) -> Failure {
@@ -180,19 +178,6 @@ pub fn validity(text: &str) -> Result<Duration, String> {
         true => Ok(given),
         false => Err("give a second to ten years, such as 90d".into()),
     }
-}
-
-/// Writes a file that has these permissions from its first byte on. An existing one is replaced.
-pub fn write_new(path: &Path, content: impl AsRef<[u8]>, mode: u32) -> std::io::Result<()> {
-    let removed = std::fs::remove_file(path);
-    if let Err(error) = removed
-        && error.kind() != std::io::ErrorKind::NotFound
-    {
-        return Err(error);
-    }
-    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
-    file.write_all(content.as_ref())?;
-    file.sync_all()
 }
 
 fn check_name(name: &str) -> Result<(), Failure> {

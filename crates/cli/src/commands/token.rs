@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand, ValueEnum};
+use evenkeel_admin::atomic_file::{self, Mode};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::PrintArgs;
 use evenkeel_admin::output::note;
@@ -13,7 +14,6 @@ use evenkeel_input::shell_word;
 use evenkeel_transport::{Prefixes, Role, Tokens};
 use serde_json::json;
 
-use crate::commands::ca::write_new;
 use crate::commands::setup::folder::{self, Folder};
 pub use crate::commands::setup::token_file::generate;
 use crate::commands::setup::token_file::{self, Entry};
@@ -129,7 +129,7 @@ fn create(name: &str, rights: &Rights, out: &Path, shown: PrintArgs) -> Result<(
     }
     // Without a newline: the Prometheus Operator uses a Secret's value as it is, and no header may contain
     // one.
-    write_new(out, &token, 0o600)
+    atomic_file::replace(out, token.as_bytes(), Mode::PRIVATE)
         .map_err(|error| Failure::usage(format!("--out {file}: {error}; name a file that can be written")))?;
     shown.output.show(
         // The comment remains when the last token is removed: servers reject an empty file.

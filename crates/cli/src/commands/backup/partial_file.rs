@@ -7,50 +7,23 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use evenkeel_admin::atomic_file::{AtomicFile, Mode, RANDOM_CHARS};
 use rustix::fs::{AtFlags, CWD, linkat};
-use tempfile::NamedTempFile;
 
 const SUFFIX: &str = ".partial";
-/// Random letters and digits before the suffix, which keep two backups apart.
-const RANDOM_CHARS: usize = 6;
 /// A partial file that nobody has written to for this long was left behind by a backup that was killed:
 /// running ones write all the time, or give up.
 const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 
-/// Readable only by its owner. Removed when dropped.
-pub struct PartialFile {
-    file: NamedTempFile,
-    directory: PathBuf,
+/// Creates `STEM.RANDOM.partial`, which only its owner can read. Removes such files that killed backups have left
+/// behind.
+pub fn create(directory: &Path, stem: &str) -> io::Result<AtomicFile> {
+    let prefix = format!("{stem}.");
+    remove_abandoned(directory, &prefix);
+    AtomicFile::create(directory, &prefix, SUFFIX, Mode::PRIVATE)
 }
 
-impl PartialFile {
-    /// Creates `STEM.RANDOM.partial`, and removes such files that killed backups have left behind.
-    pub fn create(directory: &Path, stem: &str) -> io::Result<Self> {
-        let prefix = format!("{stem}.");
-        remove_abandoned(directory, &prefix);
-        let mut builder = tempfile::Builder::new();
-        let file = builder.prefix(&prefix).rand_bytes(RANDOM_CHARS).suffix(SUFFIX).tempfile_in(directory);
-        Ok(Self { file: file?, directory: directory.to_owned() })
-    }
-
-    pub fn as_file(&self) -> &File {
-        self.file.as_file()
-    }
-
-    /// Opens it for reading from the start.
-    pub fn reopen(&self) -> io::Result<File> {
-        self.file.reopen()
-    }
-
-    /// Durably replaces `path`, which must be in the same directory.
-    pub fn persist(self, path: &Path) -> io::Result<()> {
-        self.file.as_file().sync_all()?;
-        self.file.persist(path).map_err(|error| error.error)?;
-        File::open(&self.directory)?.sync_all()
-    }
-}
-
-/// Has no name at all until then, so a crash leaves nothing behind, and a sync tool never copies a growing file.
+/// Has no name until it is complete, so a crash leaves nothing behind, and a sync tool never copies a growing file.
 pub struct UnnamedFile {
     file: File,
     directory: PathBuf,
@@ -69,7 +42,7 @@ impl UnnamedFile {
     }
 
     /// Durably creates `path`, which must be in the same directory, and returns its size. Where the file system
-    /// cannot link such a file, it is copied to a [`PartialFile`] with this stem.
+    /// cannot link such a file, it is copied to a partial file with this stem.
     pub fn persist(mut self, path: &Path, stem: &str) -> io::Result<u64> {
         if path.try_exists()? {
             return Err(io::ErrorKind::AlreadyExists.into());
@@ -79,10 +52,10 @@ impl UnnamedFile {
         if linkat(CWD, itself.as_str(), CWD, path, AtFlags::SYMLINK_FOLLOW).is_ok() {
             File::open(&self.directory)?.sync_all()?;
         } else {
-            let partial = PartialFile::create(&self.directory, stem)?;
+            let partial = create(&self.directory, stem)?;
             self.file.rewind()?;
             io::copy(&mut self.file, &mut partial.as_file())?;
-            partial.persist(path)?;
+            partial.commit(path)?;
         }
         Ok(self.file.metadata()?.len())
     }

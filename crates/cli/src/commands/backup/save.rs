@@ -5,6 +5,7 @@ use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use evenkeel_admin::atomic_file::{AtomicFile, directory_of};
 use evenkeel_admin::backup::{Summary, Time};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
@@ -16,7 +17,7 @@ use super::capture::{Wanted, capture};
 use super::compression::Compression;
 use super::directory::{self, Name};
 use super::part::{check, in_background, shown};
-use super::partial_file::PartialFile;
+use super::partial_file;
 
 pub struct Save {
     pub client: Client,
@@ -46,19 +47,18 @@ impl Save {
             note(format_args!("warning: {name} will not be compressed; only .gz and .zst files are"));
             Compression::None
         });
-        let directory =
-            path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let directory = directory_of(&path);
         let partial =
-            PartialFile::create(directory, &stem.to_string_lossy()).map_err(not_created(directory, file))?;
+            partial_file::create(directory, &stem.to_string_lossy()).map_err(not_created(directory, file))?;
         let summary = unless_stopped(&name, self.write(partial.as_file(), &name, compression)).await?;
-        partial.persist(&path).map_err(unwritable(&name))?;
+        partial.commit(&path).map_err(unwritable(&name))?;
         Ok(summary)
     }
 
     /// Adds a file to the directory. It is read back first, because older backups are deleted for it.
     pub async fn to_directory(&self, path: &Path) -> Result<(Name, Summary), Failure> {
         let (shown, compression) = (shown(path), self.compression.unwrap_or(Compression::Zstd));
-        let partial = PartialFile::create(path, directory::STEM).map_err(not_created(path, path))?;
+        let partial = partial_file::create(path, directory::STEM).map_err(not_created(path, path))?;
         wait_for_a_free_name(path).await.map_err(unwritable(&shown))?;
         let summary = unless_stopped(&shown, async {
             self.write(partial.as_file(), &shown, compression).await?;
@@ -66,7 +66,7 @@ impl Save {
         });
         let summary = Box::pin(summary).await?;
         let name = directory::free_name(path, &summary, compression).map_err(unwritable(&shown))?;
-        partial.persist(&path.join(name.file_name())).map_err(unwritable(&shown))?;
+        partial.commit(&path.join(name.file_name())).map_err(unwritable(&shown))?;
         Ok((name, summary))
     }
 
@@ -108,7 +108,7 @@ pub fn delete_expired(path: &Path, written: &Name, keep: NonZeroUsize) -> Vec<Pa
     files.filter(|file| std::fs::remove_file(file).inspect_err(|error| warn(file, error)).is_ok()).collect()
 }
 
-async fn read_back(partial: &PartialFile, directory: &str) -> Result<Summary, Failure> {
+async fn read_back(partial: &AtomicFile, directory: &str) -> Result<Summary, Failure> {
     let file = partial.reopen().map_err(unwritable(directory))?;
     let name = format!("the new backup in {directory}");
     Ok(in_background(move || check(&name, file, &mut |_| {})).await??.summary)

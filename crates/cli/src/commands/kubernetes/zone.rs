@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args};
+use evenkeel_admin::atomic_file::{self, Mode};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
 use evenkeel_input::read_text;
@@ -11,7 +12,6 @@ use evenkeel_settings::FILE_BYTES_MAX;
 use serde_json::Value;
 
 use super::api::{Kubernetes, Object, RETRY_FOR};
-use crate::commands::ca::write_new;
 use crate::commands::polling::poll_until;
 
 const SECTION: &str = "[cluster]\n";
@@ -46,7 +46,7 @@ pub async fn run(args: &ZoneArgs) -> Result<(), Failure> {
     let settings = read_text(&args.from, FILE_BYTES_MAX).map_err(|error| unusable(error.to_string()))?;
     let settings =
         with_zone(&settings, &zone).ok_or_else(|| unusable("has no line [cluster]; add one".to_owned()))?;
-    write_new(&args.to, &settings, 0o600).map_err(|error| {
+    atomic_file::replace(&args.to, settings.as_bytes(), Mode::PRIVATE).map_err(|error| {
         Failure::usage(format!("{}: {error}; name a file that can be written", args.to.display()))
     })?;
     note(format_args!("cluster.zone = {zone:?}"));

@@ -1,11 +1,12 @@
 //! Reads, compares, locks and atomically replaces the files of a folder or a machine.
 
-use std::fs::{self, File, Permissions, TryLockError};
+use std::fs::{self, File, TryLockError};
 use std::io::{self, Read};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use evenkeel_admin::atomic_file::{self, Mode};
 use evenkeel_admin::failure::Failure;
 use evenkeel_input::read_text;
 use ring::digest::{Context, SHA256};
@@ -61,19 +62,10 @@ pub fn copy(from: &Path, to: &Path, access: Access) -> Result<(), Failure> {
     replace(to, File::open(from).map_err(|error| failed(from, error))?, access)
 }
 
-fn replace(path: &Path, mut content: impl Read, access: Access) -> Result<(), Failure> {
-    let mut attempt = || -> io::Result<()> {
-        let directory = path.parent().unwrap_or(path);
-        fs::create_dir_all(directory)?;
-        let mut file = tempfile::NamedTempFile::new_in(directory)?;
-        io::copy(&mut content, file.as_file_mut())?;
-        fchown(file.as_file(), access.user, access.group)?;
-        file.as_file().set_permissions(Permissions::from_mode(access.mode))?;
-        file.as_file().sync_all()?;
-        file.persist(path)?;
-        File::open(directory)?.sync_all()
-    };
-    attempt().map_err(|error| failed(path, error))
+fn replace(path: &Path, content: impl Read, Access { mode, user, group }: Access) -> Result<(), Failure> {
+    fs::create_dir_all(atomic_file::directory_of(path))
+        .and_then(|()| atomic_file::replace(path, content, Mode::Exact { bits: mode, user, group }))
+        .map_err(|error| failed(path, error))
 }
 
 /// Removes a file or a whole directory, if it exists.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use evenkeel_admin::atomic_file::{self, Mode};
 use evenkeel_admin::failure::Failure;
 use evenkeel_transport::{Certificate, CertificateChain, Tokens};
 use serde::{Deserialize, Serialize};
@@ -345,7 +346,7 @@ fn validate(
     let (trial, mut keys) = (tempfile::tempdir()?, settings.clone());
     for (name, text) in credentials {
         let (path, copy) = (machine.file(name), trial.path().join(name));
-        crate::commands::ca::write_new(&copy, text, 0o600)?;
+        atomic_file::replace(&copy, text.as_bytes(), Mode::PRIVATE)?;
         for value in keys.values_mut().filter(|value| value.as_str() == path.to_str()) {
             *value = copy.to_string_lossy().into_owned().into();
         }
