@@ -11,8 +11,10 @@ pub mod client;
 pub mod failure;
 pub mod import;
 pub mod output;
+pub mod polling;
 pub mod process;
 pub mod rebalance;
+pub mod restart_risk;
 pub mod status_table;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

@@ -19,6 +19,7 @@ use crate::atomic_file::{self, Mode};
 use crate::client::address::with_default_port;
 use crate::client::connection::Connection;
 use crate::failure::Failure;
+use crate::output::note;
 
 /// Size limit of the file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -213,6 +214,14 @@ impl Connection {
             }
         }
         true
+    }
+}
+
+/// Warns of variables that override the selected context.
+pub fn warn_of_overrides() {
+    let set = Connection::variables_set();
+    if !set.is_empty() {
+        note(format_args!("variables override contexts: `unset {}`", set.join(" ")));
     }
 }
 

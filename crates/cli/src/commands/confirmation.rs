@@ -5,8 +5,8 @@ use std::io::{BufRead, IsTerminal, Read};
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
+use evenkeel_admin::polling::{EXTRAS_TIMEOUT, with_timeout};
 
-use super::polling::{EXTRAS_TIMEOUT, with_timeout};
 use super::view::cluster_label;
 
 const ANSWER_BYTES_MAX: u64 = 64;

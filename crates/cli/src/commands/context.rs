@@ -4,10 +4,9 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use evenkeel_admin::client::connection::Connection;
-use evenkeel_admin::client::contexts::{Context, Contexts, file};
+use evenkeel_admin::client::contexts::{Context, Contexts, file, warn_of_overrides};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::PrintArgs;
-use evenkeel_admin::output::note;
 use evenkeel_admin::output::tables::table;
 use evenkeel_input::shell_word;
 use serde_json::{Value, json};
@@ -108,14 +107,6 @@ fn add(args: &AddArgs, connection: &Connection, mut contexts: Contexts, path: &P
         warn_of_overrides();
     }
     Ok(())
-}
-
-/// Warns of variables that override the selected context.
-pub(super) fn warn_of_overrides() {
-    let set = Connection::variables_set();
-    if !set.is_empty() {
-        note(format_args!("variables override contexts: `unset {}`", set.join(" ")));
-    }
 }
 
 /// Stores absolute paths, since commands also run in other directories.

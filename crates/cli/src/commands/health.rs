@@ -6,11 +6,11 @@ use clap::Args;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::{EXIT_UNBALANCED, EXIT_UNHEALTHY, Failure};
 use evenkeel_admin::output::format::Output;
+use evenkeel_admin::polling::{TIMEOUT_DEFAULT, parse_timeout, poll_until};
 use evenkeel_cluster::health::summary::is_summarized;
 use evenkeel_cluster::health::{Assessment, Finding, FindingKind, State};
 use serde_json::json;
 
-use crate::commands::polling::{TIMEOUT_DEFAULT, parse_timeout, poll_until};
 use crate::commands::view::{cluster_label, fetch_settled_view};
 
 /// For the verdicts of the other gateways. One that hangs must not hold up the command.

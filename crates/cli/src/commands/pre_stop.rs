@@ -16,14 +16,14 @@ use evenkeel_admin::client::cluster_api::ClusterApi;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
+use evenkeel_admin::polling::{parse_timeout, poll_until};
+use evenkeel_admin::restart_risk::is_permanently_unsafe;
 use evenkeel_api::restart_risk::RestartRisk;
 use evenkeel_settings::environment;
 use tokio::time::Instant;
 
 use crate::broker_settings::BrokerSettings;
 use crate::commands::kubernetes::removal;
-use crate::commands::polling::{parse_timeout, poll_until};
-use crate::commands::restart_risk::is_permanently_unsafe;
 
 /// Gives up after this long without a response. A restarting gateway is back sooner.
 const SILENCE_MAX: Duration = Duration::from_secs(8);

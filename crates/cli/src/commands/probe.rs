@@ -13,11 +13,10 @@ use evenkeel_admin::failure::{EXIT_UNHEALTHY, Failure};
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::print;
 use evenkeel_admin::output::tables::{right_align, table};
+use evenkeel_admin::polling::{TIMEOUT_DEFAULT, parse_timeout, poll_until};
+use evenkeel_admin::restart_risk::is_permanently_unsafe;
 use evenkeel_api::restart_risk::{GroupRisk, RestartRisk};
 use serde_json::Value;
-
-use crate::commands::polling::{TIMEOUT_DEFAULT, parse_timeout, poll_until};
-use crate::commands::restart_risk::is_permanently_unsafe;
 
 /// Readiness of a broker or gateway on this machine.
 const READINESS_URL: &str = "http://127.0.0.1:9600/actuator/health/readiness";

@@ -6,6 +6,7 @@ use clap::Args;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
+use evenkeel_admin::polling::parse_interval;
 use evenkeel_admin::status_table::{status_table, wide_table, wrap_summary};
 use evenkeel_api::health::FindingKind;
 use evenkeel_cluster::health::findings;
@@ -17,7 +18,6 @@ use evenkeel_protocol::v1::{Partition, TopologyResponse};
 use serde_json::{Value, json};
 
 use crate::commands::live::{Frame, repeat};
-use crate::commands::polling::parse_interval;
 use crate::commands::view::{ClusterView, cluster_label, fetch_view};
 
 #[derive(Args, Debug)]

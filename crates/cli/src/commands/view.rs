@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
+use evenkeel_admin::polling::{EXTRAS_TIMEOUT, with_timeout};
 use evenkeel_admin::rebalance::RunExt;
 use evenkeel_client::Client;
 use evenkeel_cluster::health::Assessment;
@@ -12,8 +13,6 @@ use evenkeel_cluster::health::assessment::assess;
 use evenkeel_cluster::health::queries::{lags_are_known, misplaced};
 use evenkeel_cluster::health::summary::Intent;
 use evenkeel_protocol::v1::{Role, TopologyResponse};
-
-use crate::commands::polling::{EXTRAS_TIMEOUT, with_timeout};
 
 /// Timeout for the [`Intent`] while a partition has no leader. The system group, which stores it, may have
 /// none either, and a user is watching the brokers come back.

@@ -31,6 +31,7 @@ use bytes::Bytes;
 use evenkeel_admin::backup::{BackupWriter, Ending, Header, Summary, Time};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
+use evenkeel_admin::polling::poll_until;
 use evenkeel_client::{Client, ClientError, Cursor, ListQuery, Watch, WatchQuery};
 use evenkeel_cluster::chain::{Gap, Origin, Positions};
 use evenkeel_protocol::internal::v1::Routing;
@@ -42,7 +43,6 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Code;
 
 use super::feed::{Changes, Cluster, Feed, apart, lost_partition, owners};
-use crate::commands::polling::poll_until;
 
 /// Stands for all partitions, as in a list.
 const ALL: u32 = 0;

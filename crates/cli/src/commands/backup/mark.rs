@@ -7,13 +7,12 @@ use evenkeel_admin::backup::{Summary, Time};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::note;
+use evenkeel_admin::polling::poll_until;
 use evenkeel_client::{Client, ClientError};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tonic::Code;
 use xxhash_rust::xxh3::xxh3_64;
-
-use crate::commands::polling::poll_until;
 
 const END_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -6,14 +6,13 @@ use evenkeel_admin::failure::{EXIT_AUTH, Failure};
 use evenkeel_admin::import::item::Item;
 use evenkeel_admin::output::note;
 use evenkeel_admin::output::records::readable;
+use evenkeel_admin::polling::poll_until;
 use evenkeel_client::{Client, ClientError, Condition, ListQuery};
 use evenkeel_protocol::ClusterVersion;
 use evenkeel_protocol::v1::{Broker, TopologyResponse};
 use evenkeel_protocol::v2::Colocation;
 use futures::{TryStreamExt, stream};
 use tonic::Code;
-
-use crate::commands::polling::poll_until;
 
 /// A condition that holds for no record.
 const NEVER: Condition = Condition::VersionEquals(i64::MAX.unsigned_abs());

@@ -7,13 +7,13 @@ use evenkeel_admin::client::cluster_api::ClusterApi;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
+use evenkeel_admin::polling::{EXTRAS_TIMEOUT, with_timeout};
 use evenkeel_api::changes::{AcceptLossRequest, Map};
 use evenkeel_cluster::advice::ranges;
 use evenkeel_protocol::{PartitionId, SYSTEM_GROUP};
 use serde_json::json;
 
 use crate::commands::confirmation;
-use crate::commands::polling::{EXTRAS_TIMEOUT, with_timeout};
 use crate::partition_range::partitions;
 
 #[derive(Args, Debug)]

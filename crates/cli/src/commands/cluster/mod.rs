@@ -20,13 +20,13 @@ use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::{EXIT_TRANSFERS_FAILED, EXIT_USAGE, Failure};
 use evenkeel_admin::output::format::{Output, PrintArgs};
 use evenkeel_admin::output::note;
+use evenkeel_admin::polling::poll_until;
 use evenkeel_admin::process::signals::stop_requested;
 use evenkeel_api::changes::{Change, ChangeRequest, ChangeStatus, Map};
 use serde_json::{Value, json};
 
 use crate::commands::cluster::requests::{ChangeArgs, Request, WaitArgs};
 use crate::commands::confirmation;
-use crate::commands::polling::poll_until;
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 

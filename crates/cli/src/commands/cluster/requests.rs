@@ -6,9 +6,8 @@ use std::time::Duration;
 use clap::{ArgGroup, Args, Subcommand};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
+use evenkeel_admin::polling::parse_timeout;
 use evenkeel_api::changes::{ChangeRequest, PriorityChange, ReplicaMove};
-
-use crate::commands::polling::parse_timeout;
 
 #[derive(Debug, Subcommand)]
 pub enum Request {

@@ -17,6 +17,8 @@ use evenkeel_admin::failure::{EXIT_UNHEALTHY, Failure};
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::tables::table;
 use evenkeel_admin::output::{note, suggestions};
+use evenkeel_admin::polling::{EXTRAS_TIMEOUT, with_timeout};
+use evenkeel_admin::restart_risk::is_permanently_unsafe;
 use evenkeel_api::changes::{Map, MapBrokerState};
 use evenkeel_cluster::health::findings as found_in;
 use evenkeel_cluster::health::queries::drained;
@@ -27,8 +29,6 @@ use evenkeel_protocol::v1::TopologyResponse;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
-use crate::commands::polling::{EXTRAS_TIMEOUT, with_timeout};
-use crate::commands::restart_risk::is_permanently_unsafe;
 use crate::commands::view::{ClusterView, fetch_settled_view, reached};
 
 #[derive(Args, Debug)]

@@ -9,11 +9,11 @@ use evenkeel_admin::client::cluster_api::ClusterApi;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
+use evenkeel_admin::polling::{poll_until, with_timeout};
 use serde_json::Value;
 
 use super::api::{Kubernetes, Object};
 use super::plan;
-use crate::commands::polling::{poll_until, with_timeout};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -14,13 +14,13 @@ use evenkeel_admin::client::cluster_api::ClusterApi;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::{EXIT_ALREADY_ACTIVE, EXIT_AUTH, EXIT_TRANSFERS_FAILED, Failure};
 use evenkeel_admin::output::note;
+use evenkeel_admin::polling::{poll_until, with_timeout};
 use evenkeel_api::changes::{ChangeRequest, ChangeStatus, Map};
 use serde_json::Value;
 
 use super::api::{Kubernetes, Object, RETRY_FOR};
 use super::plan::{self, Next, Size};
 use super::state::{self, JOIN};
-use crate::commands::polling::{poll_until, with_timeout};
 
 /// The longest wait for a change, or for pods.
 const WAIT_MAX: Duration = Duration::from_secs(86_400);

@@ -13,13 +13,13 @@ use base64::prelude::BASE64_STANDARD;
 use clap::Args;
 use evenkeel_admin::failure::{EXIT_AUTH, Failure};
 use evenkeel_admin::output::note;
+use evenkeel_admin::polling::poll_until;
 use evenkeel_transport::{Certificate, CertificateChain};
 use serde_json::{Value, json};
 
 use super::api::{Kubernetes, Object, RETRY_FOR};
 use super::state;
 use crate::commands::ca::{Ca, CertificateSpec, validity};
-use crate::commands::polling::poll_until;
 use crate::commands::token;
 
 /// Each token's name and roles.

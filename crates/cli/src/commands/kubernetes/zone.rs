@@ -7,12 +7,12 @@ use clap::{ArgGroup, Args};
 use evenkeel_admin::atomic_file::{self, Mode};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
+use evenkeel_admin::polling::poll_until;
 use evenkeel_input::read_text;
 use evenkeel_settings::FILE_BYTES_MAX;
 use serde_json::Value;
 
 use super::api::{Kubernetes, Object, RETRY_FOR};
-use crate::commands::polling::poll_until;
 
 const SECTION: &str = "[cluster]\n";
 

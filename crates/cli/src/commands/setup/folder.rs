@@ -18,7 +18,7 @@ use super::files::{self, Access};
 use super::inventory::Inventory;
 use super::settings_file::{self, Keys, MEMBERSHIP};
 use super::{prometheus, token_file};
-use crate::commands::{context, installed};
+use crate::commands::installed;
 
 pub(super) const INVENTORY: &str = "cluster.toml";
 const SETTINGS: &str = "settings.toml";
@@ -307,7 +307,7 @@ impl Folder {
         let mut contexts = before.clone();
         if contexts.contexts.insert(name.clone(), context).is_none() && contexts.contexts.len() == 1 {
             contexts.current = Some(name.clone());
-            context::warn_of_overrides();
+            contexts::warn_of_overrides();
         }
         if contexts == before { Ok(()) } else { contexts.write(&file) }
     }

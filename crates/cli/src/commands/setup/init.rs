@@ -9,6 +9,7 @@ use evenkeel_admin::client::contexts::{self, Contexts};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::PrintArgs;
 use evenkeel_admin::output::note;
+use evenkeel_admin::polling::{EXTRAS_TIMEOUT, with_timeout};
 use evenkeel_api::changes::MapBrokerState;
 use evenkeel_input::shell_word;
 use serde_json::json;
@@ -20,7 +21,6 @@ use super::inventory::{Inventory, host};
 use super::{certificates, token_file};
 use crate::broker_settings::BrokerSettings;
 use crate::commands::ca::{self, Ca};
-use crate::commands::polling::{EXTRAS_TIMEOUT, with_timeout};
 
 /// The folder issues those that it needs itself.
 const TOKENS: [(&str, &str); 2] = [("app", "write"), ("prometheus", "read")];

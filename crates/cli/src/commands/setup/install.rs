@@ -9,6 +9,7 @@ use clap::Args;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::PrintArgs;
 use evenkeel_admin::output::note;
+use evenkeel_admin::polling::{TIMEOUT_DEFAULT, parse_timeout};
 use evenkeel_input::shell_word;
 use serde_json::json;
 
@@ -18,7 +19,6 @@ use super::machine::apply::apply;
 use super::machine::state::Machine;
 use super::machine::systemd::UNIT;
 use super::machine::update::{Report, Update};
-use crate::commands::polling::{TIMEOUT_DEFAULT, parse_timeout};
 
 #[derive(Args, Debug)]
 pub struct InstallArgs {

@@ -12,6 +12,7 @@ use evenkeel_admin::client::metrics_text::samples;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::tables::{right_align, table};
+use evenkeel_admin::polling::{EXTRAS_TIMEOUT, parse_interval, with_timeout};
 use evenkeel_cluster::health::Assessment;
 use evenkeel_cluster::health::queries::max_lag;
 use parking_lot::Mutex;
@@ -19,7 +20,6 @@ use serde_json::{Value, json};
 
 use self::hottest::Loads;
 use crate::commands::live::{Frame, repeat};
-use crate::commands::polling::{EXTRAS_TIMEOUT, parse_interval, with_timeout};
 use crate::commands::view::{ClusterView, fetch_view_with};
 
 /// Completed requests, by call and outcome.

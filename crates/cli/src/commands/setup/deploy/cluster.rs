@@ -9,15 +9,14 @@ use evenkeel_admin::client::cluster_api::ClusterApi;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::{EXIT_ALREADY_ACTIVE, EXIT_AUTH, EXIT_TRANSFERS_FAILED, Failure};
 use evenkeel_admin::output::note;
+use evenkeel_admin::polling::{poll_until, with_timeout};
 use evenkeel_admin::rebalance::report::outcome_sentence;
 use evenkeel_admin::rebalance::{self, RunExt};
+use evenkeel_admin::restart_risk::is_permanently_unsafe;
 use evenkeel_api::changes::{Change, ChangeRequest, ChangeStatus, Map};
 use evenkeel_api::rebalance::RebalanceRequest;
 use evenkeel_api::restart_risk::RestartRisk;
 use evenkeel_protocol::v1::TopologyResponse;
-
-use crate::commands::polling::{poll_until, with_timeout};
-use crate::commands::restart_risk::is_permanently_unsafe;
 
 /// A broker that has just restarted may refuse leadership for a moment.
 const REBALANCE_ATTEMPTS: usize = 5;

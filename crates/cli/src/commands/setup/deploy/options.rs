@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use clap::Args;
 use evenkeel_admin::output::format::PrintArgs;
+use evenkeel_admin::polling::{TIMEOUT_DEFAULT, parse_timeout};
 
 use super::remote::Ssh;
-use crate::commands::polling::{TIMEOUT_DEFAULT, parse_timeout};
 use crate::commands::setup::inventory::host;
 
 const SSH_DEFAULT: &str = "ssh -o BatchMode=yes -o ConnectTimeout=10 -o ServerAliveInterval=15";

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
+use evenkeel_admin::polling::poll_until;
 use evenkeel_transport::CertificateChain;
 use futures::future::join_all;
 
@@ -13,7 +14,6 @@ use super::options::DeployArgs;
 use super::plan::{self, Step};
 use super::remote::Remote;
 use super::survey::Survey;
-use crate::commands::polling::poll_until;
 use crate::commands::setup::certificates;
 use crate::commands::setup::folder::Folder;
 

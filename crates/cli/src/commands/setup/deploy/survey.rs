@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
+use evenkeel_admin::polling::{EXTRAS_TIMEOUT, with_timeout};
+use evenkeel_admin::restart_risk::is_permanently_unsafe;
 use evenkeel_api::changes::{ChangeRequest, Map};
 use evenkeel_protocol::ClusterVersion;
 use futures::future::join_all;
@@ -14,8 +16,6 @@ use super::cluster::Cluster;
 use super::options::DeployArgs;
 use super::plan::{self, Reports};
 use super::remote::Remote;
-use crate::commands::polling::{EXTRAS_TIMEOUT, with_timeout};
-use crate::commands::restart_risk::is_permanently_unsafe;
 use crate::commands::setup::folder::Folder;
 use crate::commands::setup::token_file;
 

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use evenkeel_admin::failure::Failure;
-use evenkeel_admin::output::note;
 use futures::FutureExt;
 use tokio::time::Instant;
+
+use crate::failure::Failure;
+use crate::output::note;
 
 /// Default of `--for`.
 pub const TIMEOUT_DEFAULT: &str = "5m";
@@ -76,9 +77,8 @@ fn between(text: &str, least: Duration, most: Duration) -> Result<Duration, Stri
 mod tests {
     use std::cell::Cell;
 
-    use evenkeel_admin::failure::{EXIT_UNREACHABLE, EXIT_USAGE};
-
     use super::*;
+    use crate::failure::{EXIT_UNREACHABLE, EXIT_USAGE};
 
     #[test]
     fn durations_are_bounded() {
