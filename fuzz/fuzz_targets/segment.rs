@@ -1,7 +1,8 @@
 //! Reads the input as a backup or as a segment of one, as a restore does.
 #![no_main]
 
-use evenkeel_admin::backup::{ChangedKeys, Checked, Header, Latest};
+use evenkeel_backup::format::{Checked, Header};
+use evenkeel_backup::latest::{ChangedKeys, Latest};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {

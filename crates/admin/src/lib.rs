@@ -2,10 +2,9 @@
 //!
 //! [`client`] reaches a cluster, and [`rebalance`],
 //! [`changes`] and [`import`] drive long operations. [`output`] prints the results, and a [`failure::Failure`]
-//! ends a command with its exit code. [`backup`] is the format of backups.
+//! ends a command with its exit code. [`polling`] waits for a cluster, and [`atomic_file`] replaces a file.
 
 pub mod atomic_file;
-pub mod backup;
 pub mod changes;
 pub mod client;
 pub mod failure;

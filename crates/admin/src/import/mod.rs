@@ -5,7 +5,7 @@
 //! other on every rerun. If `--skip-bad` skips it as too large for the cluster, the file is read again for the
 //! previous one. Standard input and pipes can be read only once, so there duplicate keys are written in order.
 
-pub(crate) mod external_sort;
+pub mod external_sort;
 pub mod formats;
 pub mod item;
 pub mod survey;

@@ -1,28 +1,6 @@
-//! `evenkeel backup`, `evenkeel backup verify` and `evenkeel restore`.
-//!
-//! A backup is read from the cluster by `capture`, and put in its place by `save`; `follow` adds a `segment` at each
-//! cut. A restore and a verification get their files from `source`. Both sides share the names in a `directory`, and
-//! the format in [`evenkeel_admin::backup`].
+//! The flags of `evenkeel backup`, `evenkeel backup verify` and `evenkeel restore`. [`evenkeel_backup`] does the work.
 
-mod capture;
-mod compression;
-mod directory;
-mod feed;
-mod follow;
-mod mark;
-mod part;
-mod partial_file;
-mod preflight;
-mod progress;
-mod record;
 pub mod restore;
-mod save;
-mod segment;
-mod source;
-#[cfg(test)]
-mod tests;
-mod until;
-mod verify;
 
 use std::io::{self, IsTerminal};
 use std::num::NonZeroUsize;
@@ -33,22 +11,13 @@ use clap::{Args, Subcommand};
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
-use evenkeel_admin::output::{bar, note};
+use evenkeel_backup::{Compression, Follow, Single, Verify, parse_cluster};
 use serde_json::json;
-
-use self::capture::Wanted;
-use self::compression::Compression;
-use self::follow::Follow;
-use self::mark::Mark;
-use self::part::shown;
-use self::save::{Save, delete_expired};
 
 const EVERY_DEFAULT: Duration = Duration::from_secs(60);
 /// Each cut may pause writes.
 const EVERY_MIN: Duration = Duration::from_secs(10);
 const EVERY_MAX: Duration = Duration::from_secs(86_400);
-/// A backup matters most when the system group does not respond.
-const MARK_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Args, Debug)]
 #[command(
@@ -92,7 +61,7 @@ pub struct BackupArgs {
 #[derive(Debug, Subcommand)]
 enum BackupCommand {
     /// Check that a backup is complete and undamaged, without a cluster; exits 1 if not
-    Verify(verify::VerifyArgs),
+    Verify(VerifyArgs),
     /// Stop warning about a `backup --follow` that has been removed
     Forget {
         /// Its name in `evenkeel health`: the absolute path of its directory
@@ -101,6 +70,23 @@ enum BackupCommand {
         #[arg(long, value_enum, default_value_t)]
         output: Output,
     },
+}
+
+#[derive(Args, Debug)]
+struct VerifyArgs {
+    /// File or directory that `evenkeel backup` wrote; - reads standard input. For a directory it prints the times
+    /// that can be restored
+    file: PathBuf,
+    /// In a directory, check only the backups of this cluster
+    #[arg(long, value_name = "UUID", value_parser = parse_cluster)]
+    cluster: Option<String>,
+    /// If it is intact, connect to its cluster and record it as a successful backup; for one that went through
+    /// a pipe
+    #[arg(long)]
+    record: bool,
+    /// Output format of the summary
+    #[arg(long, value_enum, default_value_t)]
+    output: Output,
 }
 
 fn parse_every(text: &str) -> Result<Duration, String> {
@@ -114,7 +100,9 @@ fn parse_keep(text: &str) -> Result<NonZeroUsize, &'static str> {
 
 pub async fn run(args: BackupArgs, connection: &Connection) -> Result<(), Failure> {
     match args.command {
-        Some(BackupCommand::Verify(args)) => verify::run(args, connection).await,
+        Some(BackupCommand::Verify(VerifyArgs { file, cluster, record, output })) => {
+            Verify { file, cluster, record, output }.run(connection).await
+        }
         Some(BackupCommand::Forget { name, output }) => {
             connection.client().await?.forget_follower(name.clone()).await?;
             output.show(|| format!("forgot the follower {name}"), || json!({"forgotten": name}))
@@ -151,53 +139,6 @@ async fn take_one(args: BackupArgs, connection: &Connection) -> Result<(), Failu
              `evenkeel backup records.jsonl`, or redirect the output. With docker, kubectl or ssh, leave out -t",
         ));
     }
-    let bar = bar("{pos} records  {per_sec}  {elapsed}");
-    let wanted = Wanted { per_partition: args.per_partition, every: None };
-    let save = Save { client: connection.client().await?, compression: args.compression, wanted, bar };
-    if let Ok(Ok(Some(_))) = tokio::time::timeout(MARK_TIMEOUT, Mark::read(&save.client)).await {
-        if args.directory.is_some() {
-            return Err(Failure::refused(
-                "a restore of the cluster is unfinished, and half of one must not become the newest backup; finish it, \
-                 or run `evenkeel restore --abandon`",
-            ));
-        }
-        note(
-            "warning: a restore of the cluster is unfinished, so this backup has only a part of its records",
-        );
-    }
-    let (summary, file, deleted) = match (file, args.directory) {
-        (Some(file), _) => (save.to_file(&file).await?, file, Vec::new()),
-        (None, Some(directory)) => {
-            let (name, summary) = save.to_directory(&directory).await?;
-            let deleted = args.keep.map(|keep| delete_expired(&directory, &name, keep));
-            (summary, directory.join(name.file_name()), deleted.unwrap_or_default())
-        }
-        (None, None) => {
-            // The reader may still fail to store it, so it is no successful backup yet.
-            let summary = save.to_standard_output().await?;
-            note(summary.counts);
-            note("once it is stored, have the cluster record it with `evenkeel backup verify FILE --record`");
-            note(summary.instant());
-            return Ok(());
-        }
-    };
-    // The file is good, and matters most when the cluster is unwell.
-    let recorded = record::record(&save.client, &summary).await.inspect_err(|failure| {
-        note(format_args!("warning: the backup is complete, but the cluster has not recorded it: {failure}"));
-    });
-    let counts = summary.counts;
-    args.output.show(
-        || {
-            let lines = deleted.iter().map(|file| format!("\ndeleted {}", shown(file)));
-            format!("{}: {counts}{}\n{}", shown(&file), lines.collect::<String>(), summary.instant())
-        },
-        || {
-            let deleted: Vec<_> = deleted.iter().map(|file| file.to_string_lossy()).collect();
-            json!({
-                "file": file.to_string_lossy(), "records": counts.listed, "changes": counts.changes,
-                "recorded": recorded.is_ok(), "deleted": deleted,
-                "consistent": summary.is_consistent(), "at": summary.at(),
-            })
-        },
-    )
+    let BackupArgs { directory, keep, compression, per_partition, output, .. } = args;
+    Single { file, directory, keep, compression, per_partition, output }.run(connection).await
 }

@@ -2,11 +2,12 @@
 
 use std::time::UNIX_EPOCH;
 
-use evenkeel_admin::backup::Summary;
 use evenkeel_admin::failure::Failure;
 use evenkeel_client::Client;
 use evenkeel_protocol::v1::RecordBackupRequest;
 use tonic::Code;
+
+use crate::format::Summary;
 
 pub async fn record(client: &Client, Summary { header, counts, .. }: &Summary) -> Result<(), Failure> {
     let begun_at = humantime::parse_rfc3339(&header.begun_at).ok();

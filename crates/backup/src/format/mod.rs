@@ -16,11 +16,10 @@
 //! The last line also has an [`Ending`]. A *segment* has the same form, with only changes, each with its
 //! `partitionId`. Its first line names the checksum of the file that it continues.
 //!
-//! Only the last line of a key in a partition counts, and [`Latest`] finds those.
+//! Only the last line of a key in a partition counts, and [`crate::latest`] finds those.
 
 mod checked;
 mod entries;
-mod latest;
 #[cfg(test)]
 mod tests;
 mod time;
@@ -37,7 +36,6 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
 pub use self::checked::{Checked, Line};
-pub use self::latest::{ChangedKeys, Latest};
 pub use self::time::Time;
 pub use self::writer::BackupWriter;
 
@@ -238,7 +236,7 @@ impl Summary {
 
 /// Why a file cannot be restored.
 #[derive(Debug, thiserror::Error)]
-pub enum BackupError {
+pub enum FormatError {
     #[error("it is empty; check the command that wrote it. To read a pipe, docker and kubectl need -i")]
     Empty,
     #[error(

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use evenkeel_admin::backup::Line;
 use evenkeel_admin::failure::Failure;
 use evenkeel_client::Client;
 use evenkeel_cluster::Owners;
@@ -11,7 +10,8 @@ use evenkeel_cluster::advice::ranges;
 use evenkeel_protocol::PartitionId;
 use evenkeel_protocol::v2::Colocation;
 
-use crate::commands::backup::feed::owners;
+use crate::feed::owners;
+use crate::format::Line;
 
 /// Some of the cluster's partitions, with the keys that they had when the restore began.
 #[derive(Clone, Debug)]

@@ -6,12 +6,12 @@
 use std::io;
 use std::sync::Arc;
 
+use evenkeel_admin::failure::Failure;
+use evenkeel_admin::import::external_sort::Sorter;
+use evenkeel_admin::import::item::{Item, Place};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-use super::Line;
-use crate::failure::Failure;
-use crate::import::external_sort::Sorter;
-use crate::import::item::{Item, Place};
+use crate::format::Line;
 
 /// A line's index takes the low bits of a sorted number. That leaves 88 bits for the hash, so the odds that any
 /// two of a billion keys collide are 2 in a billion.

@@ -1,8 +1,8 @@
 //! `evenkeel restore`: writes the records of a backup into a cluster, whatever its partitions.
 //!
 //! The files are read three times: to verify them, to find the last line of each key, and to write those lines.
-//! Before the first write, [`super::preflight`] checks the cluster and the caller's rights, and the cluster gets a
-//! [`super::mark`]. [`evenkeel_admin::import::writers`] explains how an interrupted restore is resumed.
+//! Before the first write, [`crate::preflight`] checks the cluster and the caller's rights, and the cluster gets a
+//! [`crate::mark`]. [`evenkeel_admin::import::writers`] explains how an interrupted restore is resumed.
 
 mod input;
 mod prepared;
@@ -10,17 +10,14 @@ mod selection;
 #[cfg(test)]
 mod tests;
 
-use std::ffi::OsString;
-use std::ops::RangeInclusive;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use clap::Args;
-use evenkeel_admin::backup::Latest;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
-use evenkeel_admin::import::writers::{Existing, IN_FLIGHT_MAX, Tally, TooLarge, Writers};
+use evenkeel_admin::import::writers::{Existing, Tally, TooLarge, Writers};
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::note;
 use evenkeel_admin::output::records::readable;
@@ -30,114 +27,78 @@ use serde_json::json;
 use self::input::{Backup, Files, Input, Target};
 use self::prepared::Prepared;
 use self::selection::{Only, Wanted};
-use super::directory::digits;
-use super::mark::{self, Mark};
-use super::preflight::{Plan, started_topology};
-use super::progress::Progress;
-use super::source::parse_cluster;
-use crate::commands::records::keys::KeyEncodingArgs;
-use crate::partition_range::partitions;
+use crate::directory::digits;
+use crate::latest::Latest;
+use crate::mark::{self, Mark};
+use crate::preflight::{Plan, started_topology};
+use crate::progress::Progress;
 
-#[derive(Args, Debug)]
-pub struct RestoreArgs {
-    /// File or directory that `evenkeel backup` wrote, plain or compressed with gzip or zstd; - reads standard input
-    #[arg(required_unless_present = "abandon")]
-    file: Option<PathBuf>,
-    /// Restore the last cut at or before this time, such as 2027-01-05T14:03:00Z, '2027-01-05 15:03 +01:00' or
-    /// '10m ago' [default: the last cut]
-    #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
-    until: Option<String>,
-    /// Restore only keys that begin with this; with --keep-existing it brings deleted records back
-    #[arg(long, allow_negative_numbers = true)]
-    prefix: Option<OsString>,
-    #[command(flatten)]
-    keys: KeyEncodingArgs,
-    /// In a directory with the backups of several clusters, take those of this one
-    #[arg(long, value_name = "UUID", value_parser = parse_cluster)]
-    cluster: Option<String>,
-    /// Also restore into a cluster that has records: those with the same keys are replaced, others stay
-    #[arg(long)]
-    overwrite: bool,
-    /// Also restore into a cluster that has records, and replace none of them
-    #[arg(long, conflicts_with = "overwrite")]
-    keep_existing: bool,
-    /// Restore only the records that belong to this partition of the cluster; may be repeated, or a list such as
-    /// 1-3,7
-    #[arg(long, value_name = "N", value_delimiter = ',', value_parser = partitions)]
-    partition: Vec<RangeInclusive<u32>>,
-    /// With --partition, how many partitions the cluster had when the records were lost; those that were split from
-    /// the named ones since must be named too [default: as in the full backup]
-    #[arg(long, value_name = "COUNT", requires = "partition")]
-    out_of: Option<u32>,
-    /// Check the file, the cluster and the caller's rights, and change nothing
-    #[arg(long)]
-    dry_run: bool,
-    /// With --dry-run, check for the empty cluster that will replace this one, with the same tokens
-    #[arg(long, requires = "dry_run", conflicts_with = "partition")]
-    as_if_empty: bool,
-    /// Give up an interrupted restore: its records stay, and the cluster grants shards and locks again
-    #[arg(long, conflicts_with_all = ["file", "until", "prefix", "partition", "dry_run"])]
-    abandon: bool,
-    /// Most writes in flight; they never exceed 4 MiB together
-    #[arg(long, default_value_t = IN_FLIGHT_MAX, value_parser = clap::value_parser!(u16).range(1..=i64::from(IN_FLIGHT_MAX)))]
-    in_flight: u16,
-    /// Output format of the summary
-    #[arg(long, value_enum, default_value_t)]
-    output: Output,
+/// A restore into a cluster.
+pub struct Restore {
+    /// A file, a directory, or `-` for standard input.
+    pub file: PathBuf,
+    /// The time to restore, as it was typed; `None` for the last cut.
+    pub until: Option<String>,
+    /// In a directory, only this cluster's backups count. It comes from [`crate::parse_cluster`].
+    pub cluster: Option<String>,
+    /// Empty for all keys.
+    pub prefix: Bytes,
+    /// Only the keys of these partitions of the cluster; empty for all.
+    pub partitions: BTreeSet<u32>,
+    /// How many partitions the cluster had when those were lost; `None` for as many as in the full backup.
+    pub out_of: Option<u32>,
+    /// What happens to records that the cluster has.
+    pub existing: Existing,
+    /// Makes every check, and changes nothing.
+    pub dry_run: bool,
+    /// A dry run for the empty cluster that will replace this one.
+    pub as_if_empty: bool,
+    /// Most writes in flight.
+    pub in_flight: usize,
+    pub output: Output,
 }
 
-pub async fn run(args: RestoreArgs, connection: &Connection) -> Result<(), Failure> {
-    let file = match &args.file {
-        Some(file) => file,
-        None if args.abandon => return mark::abandon(&connection.client().await?, args.output).await,
-        None => return Err(Failure::usage("name the file or the directory to restore")),
-    };
-    let prefix = args.keys.decode(args.prefix.as_deref().unwrap_or_default())?;
-    if args.prefix.is_some() && prefix.is_empty() {
-        return Err(Failure::usage(
-            "--prefix is empty; name one, or leave the flag out to restore every key",
-        ));
+impl Restore {
+    /// Writes the records, and prints how many. The same restore continues after an interruption.
+    pub async fn run(self, connection: &Connection) -> Result<(), Failure> {
+        let input = Input::open(&self.file, self.cluster.as_deref(), self.until.as_deref())?;
+        let tally = Arc::<Tally>::default();
+        let mut restore = Restorer {
+            existing: self.existing,
+            prefix: self.prefix,
+            only: None,
+            writers: self.in_flight,
+            tally: &tally,
+        };
+        if self.as_if_empty {
+            return Box::pin(restore.prepare_as_if_empty(input, connection)).await?.show_dry_run(self.output);
+        }
+        let client = connection.client_for(self.in_flight).await?;
+        restore.only = Only::of(self.partitions, &client).await?;
+        let prepared = Box::pin(restore.prepare(&client, input)).await?;
+        if let Some(only) = &restore.only {
+            let had = self.out_of.map(|count| only.earlier_count(count)).transpose()?;
+            only.refuse_unnamed_children(had.unwrap_or(prepared.backup.last().header.partitions))?;
+        }
+        if self.dry_run {
+            return prepared.show_dry_run(self.output);
+        }
+        Box::pin(restore.write(&client, &prepared, self.until.as_deref())).await?;
+        let ([written, there, updated, ..], last) = (tally.counts(), prepared.backup.last());
+        self.output.show(
+            || tally.summary(),
+            || {
+                json!({
+                    "written": written, "alreadyThere": there, "updated": updated,
+                    "consistent": last.is_consistent(), "at": last.at(),
+                })
+            },
+        )
     }
-    let input = Input::open(file, args.cluster.as_deref(), args.until.as_deref())?;
-    let tally = Arc::<Tally>::default();
-    let mut restore = Restore {
-        existing: match (args.overwrite, args.keep_existing) {
-            (true, _) => Existing::ReplaceUnlessLocked,
-            (_, true) => Existing::Keep,
-            _ => Existing::Fail,
-        },
-        prefix,
-        only: None,
-        writers: usize::from(args.in_flight),
-        tally: &tally,
-    };
-    if args.as_if_empty {
-        return Box::pin(restore.prepare_as_if_empty(input, connection)).await?.show_dry_run(args.output);
-    }
-    let client = connection.client_for(usize::from(args.in_flight)).await?;
-    restore.only = Only::of(args.partition.into_iter().flatten().collect(), &client).await?;
-    let prepared = Box::pin(restore.prepare(&client, input)).await?;
-    if let Some(only) = &restore.only {
-        let had = args.out_of.map(|count| only.earlier_count(count)).transpose()?;
-        only.refuse_unnamed_children(had.unwrap_or(prepared.backup.last().header.partitions))?;
-    }
-    if args.dry_run {
-        return prepared.show_dry_run(args.output);
-    }
-    Box::pin(restore.write(&client, &prepared, args.until.as_deref())).await?;
-    let ([written, there, updated, ..], last) = (tally.counts(), prepared.backup.last());
-    args.output.show(
-        || tally.summary(),
-        || {
-            json!({
-                "written": written, "alreadyThere": there, "updated": updated,
-                "consistent": last.is_consistent(), "at": last.at(),
-            })
-        },
-    )
 }
 
-struct Restore<'a> {
+/// The passes of a restore.
+struct Restorer<'a> {
     existing: Existing,
     /// Empty for all keys.
     prefix: Bytes,
@@ -146,7 +107,7 @@ struct Restore<'a> {
     tally: &'a Arc<Tally>,
 }
 
-impl Restore<'_> {
+impl Restorer<'_> {
     fn is_whole(&self) -> bool {
         self.prefix.is_empty() && self.only.is_none()
     }

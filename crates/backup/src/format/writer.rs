@@ -2,6 +2,7 @@
 
 use std::io::{self, Write};
 
+use evenkeel_admin::output::records::insert_bytes;
 use evenkeel_protocol::v1::watch_event::Kind;
 use evenkeel_protocol::v2::Record;
 use serde::Serialize;
@@ -9,7 +10,6 @@ use serde_json::{Map, json};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{Counts, Ending, Event, Header, PartitionCounts, Summary, hex, seal};
-use crate::output::records::insert_bytes;
 
 /// Writes a backup, line by line.
 pub struct BackupWriter<W> {

@@ -2,8 +2,9 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use evenkeel_admin::backup::Time;
 use evenkeel_input::parse_duration;
+
+use crate::format::Time;
 
 const EXAMPLES: &str = "write a time such as 2027-01-05T14:03:00Z, '2027-01-05 15:03 +01:00' or '10m ago'";
 const MONTHS: [&str; 12] = [

@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 use std::pin::pin;
 
-use evenkeel_admin::backup::{Ending, Time};
 use evenkeel_client::{Client, ClientError, ClusterUuid, Cursor, Watch, WatchQuery};
 use evenkeel_cluster::Owners;
 use evenkeel_cluster::chain::{Cutter, Origin, Positions};
@@ -13,6 +12,8 @@ use evenkeel_protocol::{ClusterVersion, PartitionId};
 use futures::StreamExt;
 use futures::stream::{self, BoxStream, Fuse};
 use tonic::Code;
+
+use crate::format::{Ending, Time};
 
 /// Most bytes of changes that are held during a call. The rest wait at the brokers, which retain them for a while.
 const HELD_BYTES_MAX: usize = 32 << 20;

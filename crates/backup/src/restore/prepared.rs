@@ -1,6 +1,5 @@
 //! What a restore will write, and how it is described.
 
-use evenkeel_admin::backup::Latest;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::import::item::Item;
 use evenkeel_admin::output::format::Output;
@@ -9,7 +8,8 @@ use serde_json::json;
 
 use super::input::Backup;
 use super::selection::Wanted;
-use crate::commands::backup::preflight::Plan;
+use crate::latest::Latest;
+use crate::preflight::Plan;
 
 /// A restore that only has to be written.
 pub struct Prepared {

@@ -14,10 +14,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use evenkeel_admin::backup::{Summary, Time};
 use evenkeel_protocol::ClusterUuid;
 
-use super::compression::Compression;
+use crate::compression::Compression;
+use crate::format::{Summary, Time};
 
 /// How every name begins.
 pub const STEM: &str = "evenkeel";

@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use evenkeel_admin::backup::{Ending, Summary, Time};
 use evenkeel_admin::failure::Failure;
 use evenkeel_cluster::chain::was_lost;
 use evenkeel_cluster::map::Refounding;
 
-use super::directory::{self, CLOCK_SKEW_MAX, Chain, Name, UUID_DIGITS, digits};
-use super::part::{OnLine, Part, shown};
+use crate::directory::{self, CLOCK_SKEW_MAX, Chain, Name, UUID_DIGITS, digits};
+use crate::format::{Ending, Summary, Time};
+use crate::part::{OnLine, Part, shown};
 
 /// After this many intervals without a cut, a follower was not following.
 const INTERVALS_COVERED: u32 = 3;
@@ -304,11 +304,11 @@ fn covers(summary: &Summary, until: Time) -> bool {
 mod tests {
     use std::fs::File;
 
-    use evenkeel_admin::backup::{BackupWriter, Header};
     use evenkeel_protocol::ClusterUuid;
 
     use super::*;
-    use crate::commands::backup::compression::Compression;
+    use crate::compression::Compression;
+    use crate::format::{BackupWriter, Header};
 
     /// The minute after which the partition has begun again.
     const LOST_AT: u64 = 1_000;

@@ -7,6 +7,7 @@ use evenkeel_protocol::v2::Record;
 use rand::prelude::*;
 
 use super::*;
+use crate::latest::{ChangedKeys, Latest};
 
 fn header() -> Header {
     Header::new("2026-12-21T02:00:00Z".into(), vec!["a:1".into()], 1, Some(ClusterUuid::random()))
@@ -179,7 +180,7 @@ fn a_file_that_is_replaced_after_the_check_is_detected() {
     let [one, other] =
         [b"1", b"2"].map(|value| written(|backup| backup.record(&record(b"a", value)).unwrap()));
     let problem = Checked::read(&one[..], |_| {}).unwrap().lines(&other[..]).find_map(Result::err);
-    assert!(matches!(problem, Some(BackupError::Replaced)), "{problem:?}");
+    assert!(matches!(problem, Some(FormatError::Replaced)), "{problem:?}");
 }
 
 #[test]
@@ -211,7 +212,7 @@ fn truncation_after_the_check_is_detected() {
     for length in 0..file.len() - 1 {
         let checked = Checked::read(&file[..], |_| {}).unwrap();
         let problem = checked.lines(&file[..length]).find_map(Result::err);
-        assert!(matches!(problem, Some(BackupError::CutShort { .. })), "{length} bytes: {problem:?}");
+        assert!(matches!(problem, Some(FormatError::CutShort { .. })), "{length} bytes: {problem:?}");
     }
 }
 

@@ -5,13 +5,13 @@ use std::io::BufRead;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use evenkeel_admin::import::item::json_problem;
 use evenkeel_input::{Error as InputError, Lines};
 use serde::Deserialize;
 use serde_json::Value;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{BackupError, Ending, Event, FORMAT, FORMAT_OF_SEGMENTS, FORMAT_WITH_RULES, Header, hex, seal};
-use crate::import::item::json_problem;
+use super::{Ending, Event, FORMAT, FORMAT_OF_SEGMENTS, FORMAT_WITH_RULES, FormatError, Header, hex, seal};
 
 /// The largest value has 32 MiB, and each of its bytes may take six as JSON.
 const LINE_BYTES_MAX: u64 = 256 << 20;
@@ -89,9 +89,9 @@ pub(super) struct Entries<R> {
 }
 
 impl<R: BufRead> Entries<R> {
-    pub(super) fn begin(input: R) -> Result<(Header, Self), BackupError> {
+    pub(super) fn begin(input: R) -> Result<(Header, Self), FormatError> {
         let (mut lines, mut checksum) = (Lines::new(input, LINE_BYTES_MAX), Xxh3::new());
-        let line = lines.next_line()?.ok_or(BackupError::Empty)?;
+        let line = lines.next_line()?.ok_or(FormatError::Empty)?;
         let (header, number) = (parse_header(line.text)?, line.number);
         add_line(&mut checksum, line.text);
         let is_segment = header.previous.is_some();
@@ -99,10 +99,10 @@ impl<R: BufRead> Entries<R> {
     }
 
     /// The next entry with its line's number.
-    pub(super) fn next_entry(&mut self) -> Result<(u64, Entry), BackupError> {
+    pub(super) fn next_entry(&mut self) -> Result<(u64, Entry), FormatError> {
         let line = match self.lines.next_line() {
             Ok(Some(line)) => line,
-            Ok(None) => return Err(BackupError::CutShort { number: self.number }),
+            Ok(None) => return Err(FormatError::CutShort { number: self.number }),
             Err(InputError::NotUtf8 { line, column, .. }) => {
                 return Err(self.incomplete(line, format!("not UTF-8 at column {column}")));
             }
@@ -118,7 +118,7 @@ impl<R: BufRead> Entries<R> {
                 return Err(if is_incomplete {
                     self.incomplete(number, problem)
                 } else {
-                    BackupError::Damaged { number, problem }
+                    FormatError::Damaged { number, problem }
                 });
             }
         };
@@ -127,29 +127,29 @@ impl<R: BufRead> Entries<R> {
         } else {
             add_line(&mut self.checksum, line.text);
             self.count += 1;
-            Entry::new(fields).map_err(|problem| BackupError::Damaged { number, problem })?
+            Entry::new(fields).map_err(|problem| FormatError::Damaged { number, problem })?
         };
         let fits_a_segment = matches!(
             entry,
             Entry::Record { is_change: true, partition: Some(_), .. } | Entry::End { ending: Some(_), .. }
         );
         if self.is_segment && !fits_a_segment {
-            return Err(BackupError::Damaged { number, problem: "not a line of a segment".to_owned() });
+            return Err(FormatError::Damaged { number, problem: "not a line of a segment".to_owned() });
         }
         Ok((number, entry))
     }
 
     /// The error for a line that ends too early: the file was cut short, unless another line follows.
-    fn incomplete(&mut self, number: u64, problem: String) -> BackupError {
+    fn incomplete(&mut self, number: u64, problem: String) -> FormatError {
         match self.lines.next_line() {
-            Ok(None) => BackupError::CutShort { number },
-            _ => BackupError::Damaged { number, problem },
+            Ok(None) => FormatError::CutShort { number },
+            _ => FormatError::Damaged { number, problem },
         }
     }
 
-    fn end(&mut self, fields: Fields) -> Result<Entry, BackupError> {
+    fn end(&mut self, fields: Fields) -> Result<Entry, FormatError> {
         let number = self.number;
-        let damaged = |problem: String| BackupError::Damaged { number, problem };
+        let damaged = |problem: String| FormatError::Damaged { number, problem };
         let end = self.confirmed(fields).map_err(damaged)?;
         match self.lines.next_line()? {
             Some(_) => Err(damaged("something follows the end of the backup".to_owned())),
@@ -183,14 +183,14 @@ fn add_line(checksum: &mut Xxh3, text: &str) {
     checksum.update(b"\n");
 }
 
-fn parse_header(text: &str) -> Result<Header, BackupError> {
-    let value: Value = serde_json::from_str(text).map_err(|_| BackupError::NoBackup)?;
+fn parse_header(text: &str) -> Result<Header, FormatError> {
+    let value: Value = serde_json::from_str(text).map_err(|_| FormatError::NoBackup)?;
     match value["evenkeelBackup"].as_u64().and_then(|format| u32::try_from(format).ok()) {
         Some(FORMAT | FORMAT_WITH_RULES | FORMAT_OF_SEGMENTS) => {}
-        Some(found) => return Err(BackupError::OtherFormat { found }),
-        None => return Err(BackupError::NoBackup),
+        Some(found) => return Err(FormatError::OtherFormat { found }),
+        None => return Err(FormatError::NoBackup),
     }
-    let damaged = |problem: String| BackupError::Damaged { number: 1, problem };
+    let damaged = |problem: String| FormatError::Damaged { number: 1, problem };
     let header: Header = serde_json::from_value(value).map_err(|error| damaged(error.to_string()))?;
     if header.previous.is_some() != (header.evenkeel_backup == FORMAT_OF_SEGMENTS) {
         return Err(damaged("a segment names a previous file, and nothing else does".to_owned()));

@@ -3,18 +3,19 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use evenkeel_admin::backup::{ChangedKeys, Line, Summary, Time};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
 use evenkeel_protocol::v2::Colocation;
 
-use crate::commands::backup::directory::{CLOCK_SKEW_MAX, segments_after};
-use crate::commands::backup::mark::Mark;
-use crate::commands::backup::part::{Part, Unchecked};
-use crate::commands::backup::preflight::Plan;
-use crate::commands::backup::progress::Progress;
-use crate::commands::backup::source::{Directory, refuse_segment};
-use crate::commands::backup::until;
+use crate::directory::{CLOCK_SKEW_MAX, segments_after};
+use crate::format::{Line, Summary, Time};
+use crate::latest::ChangedKeys;
+use crate::mark::Mark;
+use crate::part::{Part, Unchecked};
+use crate::preflight::Plan;
+use crate::progress::Progress;
+use crate::source::{Directory, refuse_segment};
+use crate::until;
 
 /// What a restore knows of the cluster that it writes to.
 #[derive(Clone, Copy)]

@@ -6,7 +6,7 @@ use std::io::BufRead;
 use bytes::Bytes;
 
 use super::entries::{Entries, Entry};
-use super::{BackupError, PartitionCounts, Summary};
+use super::{FormatError, PartitionCounts, Summary};
 
 /// A verified backup or segment.
 #[derive(Clone, Debug)]
@@ -35,7 +35,7 @@ impl Checked {
     ///
     /// # Errors
     /// If anything in it is not as it was written.
-    pub fn read(input: impl BufRead, mut on_line: impl FnMut(Option<&[u8]>)) -> Result<Self, BackupError> {
+    pub fn read(input: impl BufRead, mut on_line: impl FnMut(Option<&[u8]>)) -> Result<Self, FormatError> {
         let (header, mut entries) = Entries::begin(input)?;
         let (mut counts, mut lines, mut has_ttls, mut restarts) =
             (PartitionCounts::default(), 0, false, HashMap::new());
@@ -69,12 +69,12 @@ impl Checked {
 
     /// Reads the same input once more, up to the first error; it may have changed since. Leaves out the lines from
     /// before a partition was started over.
-    pub fn lines<R: BufRead>(&self, input: R) -> impl Iterator<Item = Result<Line, BackupError>> + use<R> {
+    pub fn lines<R: BufRead>(&self, input: R) -> impl Iterator<Item = Result<Line, FormatError>> + use<R> {
         let Self { summary: Summary { header, checksum: expected, .. }, restarts, .. } = self.clone();
         // A beginning that was valid in the first pass has been cut off.
         let mut state =
             Some(Entries::begin(input).map(|(_, entries)| entries).map_err(|error| match error {
-                BackupError::Empty | BackupError::NoBackup => BackupError::CutShort { number: 1 },
+                FormatError::Empty | FormatError::NoBackup => FormatError::CutShort { number: 1 },
                 other => other,
             }));
         std::iter::from_fn(move || {
@@ -92,7 +92,7 @@ impl Checked {
                     }
                     Ok((_, Entry::Anew { .. })) => {}
                     Ok((_, Entry::End { checksum, .. })) => {
-                        state = (checksum != expected).then_some(Err(BackupError::Replaced));
+                        state = (checksum != expected).then_some(Err(FormatError::Replaced));
                     }
                     Err(error) => state = Some(Err(error)),
                 }

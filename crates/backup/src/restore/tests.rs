@@ -2,13 +2,13 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use evenkeel_admin::backup::{BackupWriter, Ending, Header};
 use evenkeel_admin::testing::FakeGateway;
 use evenkeel_protocol::v1::watch_event::Kind;
 use evenkeel_protocol::v2::Record;
 use tempfile::NamedTempFile;
 
 use super::*;
+use crate::format::{BackupWriter, Ending, Header};
 
 const RECORDS: usize = 200;
 
@@ -40,7 +40,7 @@ async fn restore_prefix(
     prefix: &'static str,
 ) -> (String, [u64; 3]) {
     let (client, tally) = (gateway.client().await, Arc::<Tally>::default());
-    let restore = Restore { existing, prefix: prefix.into(), only: None, writers: 4, tally: &tally };
+    let restore = Restorer { existing, prefix: prefix.into(), only: None, writers: 4, tally: &tally };
     let result = Box::pin(async {
         let prepared = restore.prepare(&client, Input::open(file.path(), None, None)?).await?;
         restore.write(&client, &prepared, None).await

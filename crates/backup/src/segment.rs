@@ -3,7 +3,6 @@
 use std::io::{self, BufWriter, Write};
 use std::time::Duration;
 
-use evenkeel_admin::backup::{BackupWriter, Ending, Header, Summary, Time};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
 use evenkeel_client::{Client, ClientError, Cursor, WatchQuery};
@@ -14,10 +13,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tonic::Code;
 
-use super::capture::{BUFFER_BYTES, leaderless, open_watch};
-use super::directory::CLOCK_SKEW_MAX;
-use super::feed::{Changes, Cluster, Feed, apart, lost_partition};
-use super::mark;
+use crate::capture::{BUFFER_BYTES, leaderless, open_watch};
+use crate::directory::CLOCK_SKEW_MAX;
+use crate::feed::{Changes, Cluster, Feed, apart, lost_partition};
+use crate::format::{BackupWriter, Ending, Header, Summary, Time};
+use crate::mark;
 
 /// How long changes are written after a failed attempt at a cut.
 const CUT_PAUSE: Duration = Duration::from_secs(3);

@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use evenkeel_admin::backup::{Summary, Time};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::note;
@@ -13,6 +12,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tonic::Code;
 use xxhash_rust::xxh3::xxh3_64;
+
+use crate::format::{Summary, Time};
 
 const END_TIMEOUT: Duration = Duration::from_secs(60);
 

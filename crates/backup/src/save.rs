@@ -6,18 +6,18 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use evenkeel_admin::atomic_file::{AtomicFile, directory_of};
-use evenkeel_admin::backup::{Summary, Time};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
 use evenkeel_admin::process::signals::stop_requested;
 use evenkeel_client::Client;
 use indicatif::ProgressBar;
 
-use super::capture::{Wanted, capture};
-use super::compression::Compression;
-use super::directory::{self, Name};
-use super::part::{check, in_background, shown};
-use super::partial_file;
+use crate::capture::{Wanted, capture};
+use crate::compression::Compression;
+use crate::directory::{self, Name};
+use crate::format::{Summary, Time};
+use crate::part::{check, in_background, shown};
+use crate::partial_file;
 
 pub struct Save {
     pub client: Client,

@@ -8,10 +8,11 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use evenkeel_admin::backup::{BackupError, Checked, Line, Time};
 use evenkeel_admin::failure::Failure;
 use evenkeel_input::{Stream, escape};
 use tokio::sync::oneshot;
+
+use crate::format::{Checked, FormatError, Line, Time};
 
 /// Called for each line that is checked, with its key if it is a change.
 pub type OnLine<'a> = &'a mut dyn FnMut(Option<&[u8]>);
@@ -96,11 +97,11 @@ pub fn shown(path: &Path) -> String {
 
 /// Reads a file to its end. Fails unless it is complete and undamaged.
 pub fn check(name: &str, input: impl Read + Send + 'static, on_line: OnLine<'_>) -> Result<Checked, Failure> {
-    let input = Stream::new(input).map_err(BackupError::from);
+    let input = Stream::new(input).map_err(FormatError::from);
     input.and_then(|input| Checked::read(input, on_line)).map_err(|error| unusable(name, &error))
 }
 
-fn unusable(name: &str, error: &BackupError) -> Failure {
+fn unusable(name: &str, error: &FormatError) -> Failure {
     Failure::new(1, format!("{name}: {}", escape(&error.to_string())))
 }
 

@@ -10,7 +10,6 @@ use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use evenkeel_admin::backup::{Summary, Time};
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::{EXIT_AUTH, Failure};
 use evenkeel_admin::output::format::Output;
@@ -25,17 +24,18 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Code;
 
-use super::capture::Wanted;
-use super::compression::Compression;
-use super::directory::{self, Chain, Name, STEM, digits};
-use super::feed::Cluster;
-use super::mark;
-use super::part::{Part, in_background, shown};
-use super::partial_file::UnnamedFile;
-use super::record::record;
-use super::save::{Save, delete_expired, not_created, unwritable, wait_for_a_free_name};
-use super::segment::{Retries, Segment, Trouble};
-use super::source::Walk;
+use crate::capture::Wanted;
+use crate::compression::Compression;
+use crate::directory::{self, Chain, Name, STEM, digits};
+use crate::feed::Cluster;
+use crate::format::{Summary, Time};
+use crate::mark;
+use crate::part::{Part, in_background, shown};
+use crate::partial_file::UnnamedFile;
+use crate::record::record;
+use crate::save::{Save, delete_expired, not_created, unwritable, wait_for_a_free_name};
+use crate::segment::{Retries, Segment, Trouble};
+use crate::source::Walk;
 
 const LOCK_FILE: &str = ".evenkeel-follow.lock";
 const CHAIN_AGE_MAX: Duration = Duration::from_secs(86_400);
@@ -52,9 +52,12 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest name of a follower that a cluster takes.
 const NAME_BYTES_MAX: usize = 256;
 
+/// A continuous backup.
 pub struct Follow {
     pub directory: PathBuf,
+    /// The time between two cuts.
     pub every: Duration,
+    /// How many chains remain in the directory; `None` keeps all.
     pub keep: Option<NonZeroUsize>,
     pub compression: Compression,
     pub output: Output,

@@ -8,7 +8,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use evenkeel_admin::backup::{ChangedKeys, Checked, Latest};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::testing::FakeGateway;
 use evenkeel_client::{Client, Options};
@@ -16,9 +15,11 @@ use evenkeel_input::Stream;
 use indicatif::ProgressBar;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::capture::{Wanted, capture};
-use super::compression::Compression;
-use super::save::Save;
+use crate::capture::{Wanted, capture};
+use crate::compression::Compression;
+use crate::format::Checked;
+use crate::latest::{ChangedKeys, Latest};
+use crate::save::Save;
 
 const KEYS: u64 = 60;
 

@@ -28,7 +28,6 @@ use std::pin::pin;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use evenkeel_admin::backup::{BackupWriter, Ending, Header, Summary, Time};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
 use evenkeel_admin::polling::poll_until;
@@ -42,7 +41,8 @@ use indicatif::ProgressBar;
 use tokio::time::{Instant, timeout_at};
 use tonic::Code;
 
-use super::feed::{Changes, Cluster, Feed, apart, lost_partition, owners};
+use crate::feed::{Changes, Cluster, Feed, apart, lost_partition, owners};
+use crate::format::{BackupWriter, Ending, Header, Summary, Time};
 
 /// Stands for all partitions, as in a list.
 const ALL: u32 = 0;

@@ -2,60 +2,61 @@
 
 use std::path::PathBuf;
 
-use clap::Args;
-use evenkeel_admin::backup::Summary;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
 use evenkeel_input::escape;
 use serde_json::{Value, json};
 
-use super::part::{Part, Unchecked, check};
-use super::progress::Progress;
-use super::record::record;
-use super::source::{Directory, Walk, parse_cluster, refuse_segment};
+use crate::format::Summary;
+use crate::part::{Part, Unchecked, check};
+use crate::progress::Progress;
+use crate::record::record;
+use crate::source::{Directory, Walk, refuse_segment};
 
-#[derive(Args, Debug)]
-pub struct VerifyArgs {
-    /// File or directory that `evenkeel backup` wrote; - reads standard input. For a directory it prints the times
-    /// that can be restored
-    file: PathBuf,
-    /// In a directory, check only the backups of this cluster
-    #[arg(long, value_name = "UUID", value_parser = parse_cluster)]
-    cluster: Option<String>,
-    /// If it is intact, connect to its cluster and record it as a successful backup; for one that went through
-    /// a pipe
-    #[arg(long)]
-    record: bool,
-    /// Output format of the summary
-    #[arg(long, value_enum, default_value_t)]
-    output: Output,
+/// A check of a backup's files.
+pub struct Verify {
+    /// A file, a directory, or `-` for standard input.
+    pub file: PathBuf,
+    /// In a directory, only this cluster's backups count. It comes from [`crate::parse_cluster`].
+    pub cluster: Option<String>,
+    /// Has the cluster record an intact backup.
+    pub record: bool,
+    pub output: Output,
 }
 
-pub async fn run(args: VerifyArgs, connection: &Connection) -> Result<(), Failure> {
-    if args.file.as_os_str() != "-" && args.file.is_dir() {
-        return verify_directory(&args, connection).await;
+impl Verify {
+    /// Prints what the files restore. Connects only to record the backup.
+    pub async fn run(&self, connection: &Connection) -> Result<(), Failure> {
+        if self.file.as_os_str() != "-" && self.file.is_dir() {
+            verify_directory(self, connection).await
+        } else {
+            verify_file(self, connection).await
+        }
     }
-    let Unchecked { name, file } = Unchecked::open(&args.file)?;
+}
+
+async fn verify_file(options: &Verify, connection: &Connection) -> Result<(), Failure> {
+    let Unchecked { name, file } = Unchecked::open(&options.file)?;
     let summary = {
         let progress = Progress::of_lines("checked");
         check(&name, file, &mut |_| progress.bar.inc(1))?.summary
     };
     refuse_segment(&name, &summary, "backup verify")?;
-    if args.record {
+    if options.record {
         record_intact(connection, &name, &summary).await?;
     }
-    args.output.show(
+    options.output.show(
         || format!("{name} is intact: {}\n{}\n{}", summary.counts, origin(&summary), summary.instant()),
-        || data(&name, &summary, args.record),
+        || data(&name, &summary, options.record),
     )
 }
 
 /// A damaged backup without segments fails the check only if it is the newest, since nothing depends on it.
-async fn verify_directory(args: &VerifyArgs, connection: &Connection) -> Result<(), Failure> {
-    let directory = Directory::open(&args.file, args.cluster.as_deref())?;
+async fn verify_directory(options: &Verify, connection: &Connection) -> Result<(), Failure> {
+    let directory = Directory::open(&options.file, options.cluster.as_deref())?;
     directory.refuse_future()?;
-    if args.record {
+    if options.record {
         directory.refuse_several_clusters()?;
     }
     let (mut texts, mut chains, mut failure) = (Vec::new(), Vec::new(), None);
@@ -65,7 +66,7 @@ async fn verify_directory(args: &VerifyArgs, connection: &Connection) -> Result<
         let walk = Walk::of(&directory.path, chain, None, &mut |_| progress.bar.inc(1));
         let name = directory.shown(&chain.full());
         texts.push(chain_text(&name, &walk));
-        if !args.output.is_human_readable() {
+        if !options.output.is_human_readable() {
             chains.push(chain_data(&name, &walk));
         }
         times.extend(walk.parts.first().map(Part::at).into_iter().chain(walk.at()));
@@ -80,11 +81,11 @@ async fn verify_directory(args: &VerifyArgs, connection: &Connection) -> Result<
         newest = walk.parts.into_iter().next().or(newest);
     }
     drop(progress);
-    let recorded = args.record && failure.is_none();
+    let recorded = options.record && failure.is_none();
     if let Some(full) = newest.as_ref().filter(|_| recorded) {
         record_intact(connection, &full.name, &full.checked.summary).await?;
     }
-    args.output.show(
+    options.output.show(
         || texts.join("\n"),
         || {
             let mut all =

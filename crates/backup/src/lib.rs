@@ -1,0 +1,36 @@
+//! Takes, verifies and restores backups of a running cluster, through its gateways.
+//!
+//! [`Single`] takes one backup, and [`Follow`] is the continuous backup. `capture` reads a full backup from the cluster,
+//! and `save` puts it in its place; a continuous backup adds a `segment` at each cut. [`Restore`] and [`Verify`] get
+//! their files from `source`. Both sides share the names in a `directory`, and the [`mod@format`].
+
+mod capture;
+mod compression;
+mod directory;
+mod feed;
+mod follow;
+pub mod format;
+pub mod latest;
+mod mark;
+mod part;
+mod partial_file;
+mod preflight;
+mod progress;
+mod record;
+mod restore;
+mod save;
+mod segment;
+mod single;
+mod source;
+#[cfg(test)]
+mod tests;
+mod until;
+mod verify;
+
+pub use compression::Compression;
+pub use follow::Follow;
+pub use mark::abandon as abandon_restore;
+pub use restore::Restore;
+pub use single::Single;
+pub use source::parse_cluster;
+pub use verify::Verify;
