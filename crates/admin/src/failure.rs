@@ -113,10 +113,19 @@ impl Failure {
     }
 }
 
-/// Escapes control characters, and indents further lines so that none can pass for a message of its own.
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (number, line) in self.message.split('\n').enumerate() {
+        write!(f, "{}", Escaped(&self.message))
+    }
+}
+
+/// Shows an error's message. Escapes control characters, and indents further lines so that none can pass for a message
+/// of its own.
+pub struct Escaped<T>(pub T);
+
+impl<T: fmt::Display> fmt::Display for Escaped<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (number, line) in self.0.to_string().split('\n').enumerate() {
             let indent = if line.is_empty() || line.starts_with(' ') { "" } else { "  " };
             if number > 0 {
                 write!(f, "\n{indent}")?;

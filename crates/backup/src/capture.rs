@@ -41,6 +41,7 @@ use indicatif::ProgressBar;
 use tokio::time::{Instant, timeout_at};
 use tonic::Code;
 
+use crate::error::Error;
 use crate::feed::{Changes, Cluster, Feed, apart, lost_partition, owners};
 use crate::format::{BackupWriter, Ending, Header, Summary, Time};
 
@@ -81,8 +82,8 @@ pub async fn capture(
     out: impl Write,
     name: &str,
     bar: &ProgressBar,
-) -> Result<Summary, Failure> {
-    let unwritable = |error: io::Error| Failure::new(1, format!("{name}: {error}"));
+) -> Result<Summary, Error> {
+    let unwritable = |source| Error::File { name: name.to_owned(), source };
     let mut cluster = Cluster::find(client).await?;
     let owners = owners(client, cluster.origin.partitions).await?;
     let is_doubling = owners.waiting().next().is_some();
@@ -108,7 +109,7 @@ pub async fn capture(
     let ending = Box::pin(backup.write()).await?;
     let ending = ending.with_keyspace(cluster.keyspace().await.map_err(undescribed)?);
     if ending.colocations != header.colocations {
-        return Err(Failure::new(1, "a prefix was co-located during the backup; take it again"));
+        return Err(Error::Interrupted("a prefix was co-located during the backup; take it again".into()));
     }
     let every_ms = wanted.every.map(|every| every.as_millis() as u64);
     let summary = backup.file.end(Ending { every_ms, ..ending }).map_err(unwritable)?;
@@ -162,12 +163,12 @@ struct Backup<'a, W: Write> {
     partitions: BTreeMap<u32, Partition>,
     feed: Feed,
     file: BackupWriter<W>,
-    unwritable: &'a dyn Fn(io::Error) -> Failure,
+    unwritable: &'a dyn Fn(io::Error) -> Error,
     bar: &'a ProgressBar,
 }
 
 impl<W: Write> Backup<'_, W> {
-    async fn write(&mut self) -> Result<Ending, Failure> {
+    async fn write(&mut self) -> Result<Ending, Error> {
         loop {
             while let Some(partition) = self.unlisted() {
                 self.list_page(partition).await?;
@@ -182,7 +183,7 @@ impl<W: Write> Backup<'_, W> {
     }
 
     /// Decides where the changes end: at a cut, if there is one. `None` if a partition has to be listed again.
-    async fn find_goal(&mut self) -> Result<Option<Ending>, Failure> {
+    async fn find_goal(&mut self) -> Result<Option<Ending>, Error> {
         let (cluster, gives_up_at) = (self.cluster, Instant::now() + CUT_TIMEOUT);
         let mut goal = None;
         while goal.is_none() && !self.per_partition {
@@ -237,7 +238,7 @@ impl<W: Write> Backup<'_, W> {
     }
 
     /// Writes the next page of a partition, and then the changes that arrived meanwhile.
-    async fn list_page(&mut self, partition: u32) -> Result<(), Failure> {
+    async fn list_page(&mut self, partition: u32) -> Result<(), Error> {
         let page_token = match self.partitions.get(&partition).map(|known| &known.listed) {
             Some(Listed::UpTo { next_page, .. }) => next_page.clone(),
             _ => Bytes::new(),
@@ -267,10 +268,10 @@ impl<W: Write> Backup<'_, W> {
         };
         // A list of all partitions may show only one of a key's two records.
         if partition == ALL && !superseded.is_empty() {
-            return Err(Failure::new(
-                1,
+            return Err(Error::Interrupted(
                 "records are misplaced during a doubling; once it has ended, take the backup again, and run \
-                 `evenkeel verify --repair`",
+                 `evenkeel verify --repair`"
+                    .into(),
             ));
         }
         self.misplaced += misplaced as u64;
@@ -290,7 +291,7 @@ impl<W: Write> Backup<'_, W> {
     }
 
     /// Writes the changes that were held, and those that arrive before this time.
-    async fn take_until(&mut self, end: Instant) -> Result<(), Failure> {
+    async fn take_until(&mut self, end: Instant) -> Result<(), Error> {
         while self.feed.has_held() || Instant::now() < end {
             let Ok(changes) = timeout_at(end, self.feed.next()).await else { break };
             self.take(changes).await?;
@@ -299,7 +300,7 @@ impl<W: Write> Backup<'_, W> {
     }
 
     /// Writes changes until every partition has reached its goal, or one has to be listed again.
-    async fn reach_goal(&mut self) -> Result<(), Failure> {
+    async fn reach_goal(&mut self) -> Result<(), Error> {
         let mut silent_until = Instant::now() + SILENCE_MAX;
         while let Some(partition) = self.feed.cutter.awaited() {
             let changes =
@@ -314,7 +315,7 @@ impl<W: Write> Backup<'_, W> {
     }
 
     /// Writes the changes that a watch delivered, except for those that a later page will show.
-    async fn take(&mut self, changes: Changes) -> Result<(), Failure> {
+    async fn take(&mut self, changes: Changes) -> Result<(), Error> {
         let changes = match changes {
             Ok(changes) => changes,
             // The client has already done what it can to resume the watch.
@@ -336,20 +337,17 @@ impl<W: Write> Backup<'_, W> {
     }
 
     /// Starts a partition over, with a new watch that has no goal. During a doubling that means all of them.
-    async fn start_over(&mut self, partition: u32) -> Result<(), Failure> {
+    async fn start_over(&mut self, partition: u32) -> Result<(), Error> {
         let (cluster, timeout) = (self.cluster, self.leader_timeout());
         let mut watch = Box::pin(open_watch(cluster, Positions::new(), timeout)).await?;
         let has_grown = watch.positions().len() > self.partitions.len();
         let id = if has_grown || !self.partitions.contains_key(&partition) { ALL } else { partition };
         let losses = self.partitions.get(&id).map_or(0, |known| known.losses) + 1;
         if losses == RESTARTS_MAX {
-            return Err(Failure::new(
-                1,
-                format!(
-                    "partition {partition}: {RESTARTS_MAX} times brokers dropped changes before the backup could save them: \
+            return Err(Error::Interrupted(format!(
+                "partition {partition}: {RESTARTS_MAX} times brokers dropped changes before the backup could save them: \
                      raise data.changes_retained_max, write to a faster disk, or back up under a lower write load"
-                ),
-            ));
+            )));
         }
         if id == ALL {
             self.partitions.clear();
@@ -381,7 +379,7 @@ pub async fn open_watch(
     cluster: &Cluster,
     after: Positions,
     timeout: Option<Duration>,
-) -> Result<Watch, Failure> {
+) -> Result<Watch, Error> {
     let cursor = Cursor { cluster: cluster.origin.cluster, positions: after };
     let ask = async || {
         cluster.client.watch_from(cursor.clone(), WatchQuery::default()).await.map_err(Failure::from)
@@ -389,29 +387,29 @@ pub async fn open_watch(
     let awaited = |watch: &Watch| {
         let mut named = (1..=cluster.origin.partitions).chain(watch.cursor().positions.into_keys());
         let silent = named.find(|id| !watch.positions().contains_key(id))?;
-        Some(leaderless(silent).message)
+        Some(leaderless(silent).to_string())
     };
     let watch = Box::pin(poll_until(timeout, ask, awaited)).await?;
     match awaited(&watch) {
-        Some(message) => Err(Failure::unreachable(message)),
+        Some(message) => Err(Error::Leaderless(message)),
         None => Ok(watch),
     }
 }
 
-fn taken_again(gap: Gap) -> Failure {
-    Failure::new(1, format!("during the backup: {gap}; take it again"))
+fn taken_again(gap: Gap) -> Error {
+    Error::Interrupted(format!("during the backup: {gap}; take it again"))
 }
 
-fn undescribed(error: ClientError) -> Failure {
+fn undescribed(error: ClientError) -> Error {
     if error.is_unreachable() {
-        Failure::unreachable(format!("a partition has no leader; see `evenkeel status` ({error})"))
+        Error::Leaderless(format!("a partition has no leader; see `evenkeel status` ({error})"))
     } else {
         error.into()
     }
 }
 
-pub fn leaderless(partition: u32) -> Failure {
-    Failure::unreachable(format!("partition {partition} has no leader; see `evenkeel status`"))
+pub fn leaderless(partition: u32) -> Error {
+    Error::Leaderless(format!("partition {partition} has no leader; see `evenkeel status`"))
 }
 
 /// Those of the keys that a get finds.

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use evenkeel_admin::client::connection::Connection;
-use evenkeel_admin::failure::{EXIT_AUTH, Failure};
+use evenkeel_admin::failure::Escaped;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::{note, say};
 use evenkeel_admin::process::signals::stop_requested;
@@ -27,6 +27,7 @@ use tonic::Code;
 use crate::capture::Wanted;
 use crate::compression::Compression;
 use crate::directory::{self, Chain, Name, STEM, digits};
+use crate::error::Error;
 use crate::feed::Cluster;
 use crate::format::{Summary, Time};
 use crate::mark;
@@ -65,7 +66,7 @@ pub struct Follow {
 
 impl Follow {
     /// Runs until SIGINT or SIGTERM.
-    pub async fn run(self, connection: &Connection) -> Result<(), Failure> {
+    pub async fn run(self, connection: &Connection) -> Result<(), Error> {
         let (signal, _lock) = (stop_requested()?, lock(&self.directory)?);
         let (stopping, is_in_segment) = (watch::Sender::new(None), Cell::new(false));
         let stopped = async {
@@ -103,7 +104,7 @@ impl Follow {
 }
 
 /// Keeps other followers out of the directory while the file is open.
-fn lock(directory: &Path) -> Result<File, Failure> {
+fn lock(directory: &Path) -> Result<File, Error> {
     let file = File::options().write(true).create(true).truncate(false).open(directory.join(LOCK_FILE));
     let file = file.map_err(not_created(directory, directory))?;
     let problem = match file.try_lock() {
@@ -121,15 +122,15 @@ fn lock(directory: &Path) -> Result<File, Failure> {
             )
         }
     };
-    Err(Failure::new(1, problem))
+    Err(Error::Directory(problem))
 }
 
 /// Waits for a cluster that is not up yet.
-async fn connect(connection: &Connection) -> Result<Client, Failure> {
+async fn connect(connection: &Connection) -> Result<Client, Error> {
     let mut retries = Retries::default();
     loop {
-        match connection.client().await {
-            Err(failure) if failure.is_transient() => retries.pause(&failure).await,
+        match connection.client().await.map_err(Error::from) {
+            Err(error) if error.is_transient() => retries.pause(&error).await,
             connected => return connected,
         }
     }
@@ -172,7 +173,7 @@ struct Follower<'a> {
 }
 
 impl Follower<'_> {
-    async fn run(&self) -> Result<(), Failure> {
+    async fn run(&self) -> Result<(), Error> {
         let cluster = self.retrying(async || self.cluster().await).await?;
         self.report(Some(cluster), 0).await;
         let mut next = self.resume(cluster).await?;
@@ -201,16 +202,16 @@ impl Follower<'_> {
     }
 
     /// Repeats the work until it succeeds. After a costly failure, such as a full disk, it rests as long as it has worked.
-    async fn retrying<T>(&self, work: impl AsyncFn() -> Result<T, Failure>) -> Result<T, Failure> {
+    async fn retrying<T>(&self, work: impl AsyncFn() -> Result<T, Error>) -> Result<T, Error> {
         let mut retries = Retries::default();
         loop {
             let began = Instant::now();
             match Box::pin(work()).await {
                 // Later, credentials may be between two rotations.
-                Err(failure) if failure.code == EXIT_AUTH && !self.has_written.get() => return Err(failure),
-                Err(failure) => {
-                    let spent = if failure.is_transient() { Duration::ZERO } else { began.elapsed() };
-                    retries.pause(&failure).await;
+                Err(error) if error.is_denied() && !self.has_written.get() => return Err(error),
+                Err(error) => {
+                    let spent = if error.is_transient() { Duration::ZERO } else { began.elapsed() };
+                    retries.pause(&error).await;
                     sleep(spent).await;
                 }
                 done => return done,
@@ -219,17 +220,18 @@ impl Follower<'_> {
     }
 
     /// A new cluster takes a moment to get its UUID.
-    async fn cluster(&self) -> Result<ClusterUuid, Failure> {
+    async fn cluster(&self) -> Result<ClusterUuid, Error> {
         Cluster::find(&self.save.client).await?.origin.cluster.ok_or_else(|| {
-            Failure::refused(
-                "the cluster has no UUID yet, which a chain needs; see its version in `evenkeel status`",
+            Error::Refused(
+                "the cluster has no UUID yet, which a chain needs; see its version in `evenkeel status`"
+                    .into(),
             )
         })
     }
 
     /// The end of the cluster's newest chain, if it has one that may go on. Only its last file is read here, since
     /// brokers do not retain changes for long.
-    async fn resume(&self, cluster: ClusterUuid) -> Result<Option<Tip>, Failure> {
+    async fn resume(&self, cluster: ClusterUuid) -> Result<Option<Tip>, Error> {
         let directory = &self.options.directory;
         let chains = directory::list(directory).map_err(unwritable(&shown(directory)))?;
         let ours = digits(Some(cluster));
@@ -241,7 +243,7 @@ impl Follower<'_> {
                 let (name, path) = (chain.last().clone(), |name: &Name| directory.join(name.file_name()));
                 let last = path(&name);
                 match in_background(move || Part::check(last, &mut |_| {})).await? {
-                    Err(failure) => failure.message,
+                    Err(error) => error.to_string(),
                     Ok(part) => {
                         let mut sizes =
                             chain.links().map(|name| path(name).metadata().map_or(0, |it| it.len()));
@@ -263,7 +265,7 @@ impl Follower<'_> {
         Ok(None)
     }
 
-    async fn full_backup(&self) -> Result<Tip, Failure> {
+    async fn full_backup(&self) -> Result<Tip, Error> {
         let (directory, compression) = (&self.options.directory, self.options.compression);
         let place = shown(directory);
         let attempt = async || {
@@ -276,7 +278,7 @@ impl Follower<'_> {
             let name = directory::free_name(directory, &summary, compression).map_err(unwritable(&place))?;
             let full_bytes =
                 file.persist(&directory.join(name.file_name()), STEM).map_err(unwritable(&place))?;
-            Ok::<_, Failure>(Tip { full_at: name.time, name, summary, full_bytes, segments_bytes: 0 })
+            Ok::<_, Error>(Tip { full_at: name.time, name, summary, full_bytes, segments_bytes: 0 })
         };
         let tip = self.retrying(attempt).await?;
         self.was_consistent.set(tip.summary.is_consistent());
@@ -286,7 +288,7 @@ impl Follower<'_> {
 
     /// Adds segments to a chain until it ends. Meanwhile it reads the chain back, and takes the next full backup
     /// when that is due.
-    async fn follow(&self, tip: Tip) -> Result<End, Failure> {
+    async fn follow(&self, tip: Tip) -> Result<End, Error> {
         let outgrown = watch::Sender::new(false);
         let mut tidied = Box::pin(self.tidy(tip.name.clone()));
         let damaged = Box::pin(self.until_damaged(tip.name.clone()));
@@ -301,8 +303,8 @@ impl Follower<'_> {
                 return end;
             }
         };
-        if let Err(failure) = damage {
-            return Ok(End::Gap(failure.message));
+        if let Err(error) = damage {
+            return Ok(End::Gap(error.to_string()));
         }
         let successor = Box::pin(async {
             let _ = outgrown.subscribe().wait_for(|outgrown| *outgrown).await;
@@ -311,29 +313,29 @@ impl Follower<'_> {
         tokio::select! {
             end = segments => end,
             tip = successor => Ok(End::Replaced(Box::new(tip?))),
-            failure = damaged => Ok(End::Gap(failure.message)),
+            error = damaged => Ok(End::Gap(error.to_string())),
         }
     }
 
-    async fn until_damaged(&self, member: Name) -> Failure {
+    async fn until_damaged(&self, member: Name) -> Error {
         loop {
             sleep(self.options.every * SEGMENTS_BETWEEN_CHECKS).await;
-            if let Err(failure) = self.read_back(&member).await {
-                return failure;
+            if let Err(error) = self.read_back(&member).await {
+                return error;
             }
         }
     }
 
     /// The files of this one's chain, if all are intact.
-    async fn read_back(&self, member: &Name) -> Result<Vec<Part>, Failure> {
+    async fn read_back(&self, member: &Name) -> Result<Vec<Part>, Error> {
         let (directory, chain) = (self.options.directory.clone(), self.chain_of(member)?);
         let Walk { parts, problem } =
             in_background(move || Walk::of(&directory, &chain, None, &mut |_| {})).await?;
-        problem.map_or(Ok(parts), |problem| Err(Failure::new(1, problem)))
+        problem.map_or(Ok(parts), |problem| Err(Error::BrokenChain(problem)))
     }
 
     /// Checks the chain of this file. If it is intact, has the cluster record it, and deletes the expired ones.
-    async fn tidy(&self, last: Name) -> Result<(), Failure> {
+    async fn tidy(&self, last: Name) -> Result<(), Error> {
         let parts = self.read_back(&last).await?;
         for file in
             self.options.keep.iter().flat_map(|keep| delete_expired(&self.options.directory, &last, *keep))
@@ -344,33 +346,34 @@ impl Follower<'_> {
             );
         }
         if let Some(full) = parts.first()
-            && let Err(failure) = record(&self.save.client, &full.checked.summary).await
+            && let Err(error) = record(&self.save.client, &full.checked.summary).await
         {
             note(format_args!(
-                "warning: the backup is complete, but the cluster has not recorded it: {failure}"
+                "warning: the backup is complete, but the cluster has not recorded it: {}",
+                Escaped(&error)
             ));
         }
         Ok(())
     }
 
     /// Fails unless the directory has every file up to this one.
-    fn chain_of(&self, last: &Name) -> Result<Chain, Failure> {
+    fn chain_of(&self, last: &Name) -> Result<Chain, Error> {
         let directory = &self.options.directory;
         let chains = directory::list(directory).map_err(unwritable(&shown(directory)))?;
         let is_whole = |chain: &Chain| {
             chain.last().is_of_chain(last) && chain.last().number >= last.number && chain.is_complete()
         };
-        let removed = || Failure::new(1, format!("a file of {} has been removed", last.stem()));
+        let removed = || Error::BrokenChain(format!("a file of {} has been removed", last.stem()));
         chains.into_iter().find(is_whole).ok_or_else(removed)
     }
 
     /// Adds segments, and says when they have outgrown their full backup.
-    async fn segments(&self, mut tip: Tip, outgrown: &watch::Sender<bool>) -> Result<End, Failure> {
+    async fn segments(&self, mut tip: Tip, outgrown: &watch::Sender<bool>) -> Result<End, Error> {
         let mut retries = Retries::default();
         loop {
             outgrown.send_replace(tip.is_outgrown());
             let ((), written) = tokio::join!(Box::pin(self.report_cut(&tip)), Box::pin(self.segment(&tip)));
-            let failure = match written {
+            let error = match written {
                 Ok(next) => {
                     tip = next;
                     self.announce(&tip);
@@ -384,13 +387,13 @@ impl Follower<'_> {
                 }
                 Err(Trouble::Gap(why)) => return Ok(End::Gap(why)),
                 Err(Trouble::Unwritable(error)) => unwritable(&shown(&self.options.directory))(error),
-                Err(Trouble::Failed(failure)) => failure,
+                Err(Trouble::Failed(error)) => error,
             };
             if self.stopping.borrow().is_some() {
-                note(format_args!("warning: there is no last segment: {failure}"));
+                note(format_args!("warning: there is no last segment: {}", Escaped(&error)));
                 return Ok(End::Stopped);
             }
-            retries.pause(&failure).await;
+            retries.pause(&error).await;
         }
     }
 
@@ -403,7 +406,7 @@ impl Follower<'_> {
             .write()
             .await?;
         encoder.finish()?;
-        self.chain_of(&tip.name).map_err(|failure| Trouble::Gap(failure.message))?;
+        self.chain_of(&tip.name).map_err(|error| Trouble::Gap(error.to_string()))?;
         let name = tip.name.next(summary.at(), *compression);
         let segments_bytes = tip.segments_bytes + file.persist(&directory.join(name.file_name()), STEM)?;
         if self.was_consistent.replace(summary.is_consistent()) && !summary.is_consistent() {

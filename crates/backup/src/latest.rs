@@ -6,11 +6,11 @@
 use std::io;
 use std::sync::Arc;
 
-use evenkeel_admin::failure::Failure;
 use evenkeel_admin::import::external_sort::Sorter;
 use evenkeel_admin::import::item::{Item, Place};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
+use crate::error::Error;
 use crate::format::Line;
 
 /// A line's index takes the low bits of a sorted number. That leaves 88 bits for the hash, so the odds that any
@@ -71,9 +71,9 @@ impl Latest {
     /// # Errors
     /// The first of `lines`, or if the temporary folder is full.
     pub fn find(
-        lines: impl Iterator<Item = Result<Line, Failure>>,
+        lines: impl Iterator<Item = Result<Line, Error>>,
         changed: &ChangedKeys,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, Error> {
         let (mut obsolete, mut keys, mut total) = (Bits::default(), Sorter::default(), 0_u64);
         for line in lines {
             let line = line?;
@@ -103,28 +103,25 @@ impl Latest {
     }
 
     /// The records, from the same lines once more.
-    pub fn records<I: Iterator<Item = Result<Line, Failure>>>(
+    pub fn records<I: Iterator<Item = Result<Line, Error>>>(
         &self,
         lines: I,
-    ) -> impl Iterator<Item = Result<Item, Failure>> + use<I> {
+    ) -> impl Iterator<Item = Result<Item, Error>> + use<I> {
         let obsolete = Arc::clone(&self.obsolete);
         (0..).zip(lines).filter_map(move |(index, line)| match line {
             Ok(_) if obsolete.has(index) => None,
             Ok(Line { number, key, value, ttl_ms, .. }) => {
                 Some(Ok(Item { place: Place::line(number), key, value: value?, ttl_ms }))
             }
-            Err(failure) => Some(Err(failure)),
+            Err(error) => Some(Err(error)),
         })
     }
 }
 
-fn no_space(error: io::Error) -> Failure {
+fn no_space(error: io::Error) -> Error {
     let folder = std::env::temp_dir();
-    Failure::new(
-        1,
-        format!(
-            "cannot sort the changed keys in {}: {error}; set TMPDIR to another folder",
-            folder.display()
-        ),
-    )
+    Error::Directory(format!(
+        "cannot sort the changed keys in {}: {error}; set TMPDIR to another folder",
+        folder.display()
+    ))
 }

@@ -7,6 +7,7 @@
 mod capture;
 mod compression;
 mod directory;
+mod error;
 mod feed;
 mod follow;
 pub mod format;
@@ -28,6 +29,7 @@ mod until;
 mod verify;
 
 pub use compression::Compression;
+pub use error::Error;
 pub use follow::Follow;
 pub use mark::abandon as abandon_restore;
 pub use restore::Restore;

@@ -13,6 +13,7 @@ use serde_json::json;
 use tonic::Code;
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::error::Error;
 use crate::format::{Summary, Time};
 
 const END_TIMEOUT: Duration = Duration::from_secs(60);
@@ -42,7 +43,7 @@ impl Mark {
     }
 
     /// `None` also if the cluster has no marks, or does not show them to this caller.
-    pub async fn read(client: &Client) -> Result<Option<Self>, Failure> {
+    pub async fn read(client: &Client) -> Result<Option<Self>, Error> {
         match client.unfinished_restore().await {
             Ok(text) => Ok(text.map(|text| serde_json::from_str(&text).unwrap_or_default())),
             Err(error) if is_unsupported(&error) => Ok(None),
@@ -51,7 +52,7 @@ impl Mark {
     }
 
     /// Returns the id for [`clear`], or `None` with a warning if the cluster cannot be marked.
-    pub async fn set(&self, client: &Client) -> Result<Option<u64>, Failure> {
+    pub async fn set(&self, client: &Client) -> Result<Option<u64>, Error> {
         match client.begin_restore(json!(self).to_string()).await {
             Ok(id) => Ok(Some(id)),
             Err(error) if is_unsupported(&error) => {
@@ -62,10 +63,9 @@ impl Mark {
                 Ok(None)
             }
             Err(error) => {
-                let Failure { code, message } = error.into();
                 let remedy =
                     "run it again, or let the cluster grant shards with `evenkeel restore --abandon`";
-                Err(Failure::new(code, format!("{message}; no record was written: {remedy}")))
+                Err(Error::from(error).context("", format!("; no record was written: {remedy}")))
             }
         }
     }
@@ -80,38 +80,37 @@ fn is_unsupported(error: &ClientError) -> bool {
 }
 
 /// Ends the restore with this id, once all its records are written.
-pub async fn clear(client: &Client, id: u64) -> Result<(), Failure> {
+pub async fn clear(client: &Client, id: u64) -> Result<(), Error> {
     let end = async || client.end_restore(id).await.map_err(Failure::from);
     match poll_until(Some(END_TIMEOUT), end, |_| None).await {
         Ok(true) => Ok(()),
-        Ok(false) => Err(Failure::new(
-            1,
-            "all records are written, but another restore has begun meanwhile; the cluster waits for that one",
+        Ok(false) => Err(Error::Conflict(
+            "all records are written, but another restore has begun meanwhile; the cluster waits for that one"
+                .into(),
         )),
-        Err(Failure { code, message }) => Err(Failure::new(
-            code,
-            format!(
-                "all records are written, but the cluster may still count as being restored: {message}; end that with \
-                 `evenkeel restore --abandon`"
-            ),
+        Err(failure) => Err(Error::from(failure).context(
+            "all records are written, but the cluster may still count as being restored: ",
+            "; end that with `evenkeel restore --abandon`",
         )),
     }
 }
 
 /// `evenkeel restore --abandon`.
-pub async fn abandon(client: &Client, output: Output) -> Result<(), Failure> {
+pub async fn abandon(client: &Client, output: Output) -> Result<(), Error> {
     let abandoned = client.abandon_restore().await?;
     let text = match abandoned {
         true => "the restore is abandoned: its records stay, and the cluster grants shards and locks again",
         false => "no restore is unfinished",
     };
-    output.show(|| text, || json!({"abandoned": abandoned}))
+    Ok(output.show(|| text, || json!({"abandoned": abandoned}))?)
 }
 
 /// Half a restore is no state to go back to.
-pub async fn refuse_unfinished(client: &Client) -> Result<(), Failure> {
+pub async fn refuse_unfinished(client: &Client) -> Result<(), Error> {
     match Mark::read(client).await? {
-        Some(_) => Err(Failure::refused("a restore of the cluster is unfinished; see `evenkeel health`")),
+        Some(_) => {
+            Err(Error::Refused("a restore of the cluster is unfinished; see `evenkeel health`".into()))
+        }
         None => Ok(()),
     }
 }

@@ -8,10 +8,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use evenkeel_admin::failure::Failure;
 use evenkeel_input::{Stream, escape};
 use tokio::sync::oneshot;
 
+use crate::error::Error;
 use crate::format::{Checked, FormatError, Line, Time};
 
 /// Called for each line that is checked, with its key if it is a change.
@@ -26,25 +26,26 @@ pub struct Unchecked {
 
 impl Unchecked {
     /// Opens a file, or standard input for `-`.
-    pub fn open(path: &Path) -> Result<Self, Failure> {
+    pub fn open(path: &Path) -> Result<Self, Error> {
         if path.as_os_str() != "-" {
             let name = shown(path);
-            let file = File::open(path).map_err(|error| Failure::usage(format!("{name}: {error}")))?;
+            let file = File::open(path).map_err(|error| Error::Invalid(format!("{name}: {error}")))?;
             return Ok(Self { name, file });
         }
         if io::stdin().is_terminal() {
-            return Err(Failure::usage(
-                "standard input is a terminal; name a file, or pipe a backup in. With docker, kubectl or ssh, leave \
-                 out -t",
+            return Err(Error::Invalid(
+                "standard input is a terminal; name a file, or pipe a backup in. With docker, kubectl or ssh, \
+                 leave out -t"
+                    .into(),
             ));
         }
         Ok(Self { name: "standard input".to_owned(), file: io::stdin().as_fd().try_clone_to_owned()?.into() })
     }
 
-    pub fn check(self, on_line: OnLine<'_>) -> Result<Part, Failure> {
+    pub fn check(self, on_line: OnLine<'_>) -> Result<Part, Error> {
         let Self { name, file } = self;
         let (first_pass, file) =
-            for_more_passes(file).map_err(|error| Failure::usage(format!("{name}: {error}")))?;
+            for_more_passes(file).map_err(|error| Error::Invalid(format!("{name}: {error}")))?;
         Ok(Part { checked: check(&name, first_pass, on_line)?, name, content: Content::Open(file) })
     }
 }
@@ -63,9 +64,9 @@ enum Content {
 }
 
 impl Part {
-    pub fn check(path: PathBuf, on_line: OnLine<'_>) -> Result<Self, Failure> {
+    pub fn check(path: PathBuf, on_line: OnLine<'_>) -> Result<Self, Error> {
         let name = shown(&path);
-        let file = File::open(&path).map_err(|error| Failure::new(1, format!("{name}: {error}")))?;
+        let file = File::open(&path).map_err(|source| Error::File { name: name.clone(), source })?;
         Ok(Self { checked: check(&name, file, on_line)?, name, content: Content::Closed(path) })
     }
 
@@ -74,7 +75,7 @@ impl Part {
     }
 
     /// Begins another pass.
-    pub fn lines(&self) -> Box<dyn Iterator<Item = Result<Line, Failure>> + Send> {
+    pub fn lines(&self) -> Box<dyn Iterator<Item = Result<Line, Error>> + Send> {
         let name = self.name.clone();
         let file = match &self.content {
             Content::Open(file) => Ok(Arc::clone(file)),
@@ -83,9 +84,9 @@ impl Part {
         match file.map_err(evenkeel_input::Error::from).and_then(|file| Stream::new(Pass { file, offset: 0 }))
         {
             Ok(input) => Box::new(
-                self.checked.lines(input).map(move |line| line.map_err(|error| unusable(&name, &error))),
+                self.checked.lines(input).map(move |line| line.map_err(|error| unusable(&name, error))),
             ),
-            Err(error) => Box::new(std::iter::once(Err(unusable(&name, &error.into())))),
+            Err(error) => Box::new(std::iter::once(Err(unusable(&name, error.into())))),
         }
     }
 }
@@ -96,22 +97,20 @@ pub fn shown(path: &Path) -> String {
 }
 
 /// Reads a file to its end. Fails unless it is complete and undamaged.
-pub fn check(name: &str, input: impl Read + Send + 'static, on_line: OnLine<'_>) -> Result<Checked, Failure> {
+pub fn check(name: &str, input: impl Read + Send + 'static, on_line: OnLine<'_>) -> Result<Checked, Error> {
     let input = Stream::new(input).map_err(FormatError::from);
-    input.and_then(|input| Checked::read(input, on_line)).map_err(|error| unusable(name, &error))
+    input.and_then(|input| Checked::read(input, on_line)).map_err(|error| unusable(name, error))
 }
 
-fn unusable(name: &str, error: &FormatError) -> Failure {
-    Failure::new(1, format!("{name}: {}", escape(&error.to_string())))
+fn unusable(name: &str, source: FormatError) -> Error {
+    Error::Damaged { name: name.to_owned(), source }
 }
 
 /// Reads files on a thread. It is no task of the runtime, which would wait for it after a signal.
-pub async fn in_background<T: Send + 'static>(
-    work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, Failure> {
+pub async fn in_background<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
     let (send, done) = oneshot::channel();
     std::thread::Builder::new().spawn(move || drop(send.send(work())))?;
-    done.await.map_err(|_| Failure::new(1, "the check of a backup ended early"))
+    done.await.map_err(|_| Error::Interrupted("the check of a backup ended early".into()))
 }
 
 /// Reads a file from its start. Clones of a `File` share their offset, and so would disturb each other.

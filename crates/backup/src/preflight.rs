@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use evenkeel_admin::failure::{EXIT_AUTH, Failure};
+use evenkeel_admin::failure::Failure;
 use evenkeel_admin::import::item::Item;
 use evenkeel_admin::output::note;
 use evenkeel_admin::output::records::readable;
@@ -13,6 +13,8 @@ use evenkeel_protocol::v1::{Broker, TopologyResponse};
 use evenkeel_protocol::v2::Colocation;
 use futures::{TryStreamExt, stream};
 use tonic::Code;
+
+use crate::error::Error;
 
 /// A condition that holds for no record.
 const NEVER: Condition = Condition::VersionEquals(i64::MAX.unsigned_abs());
@@ -33,7 +35,7 @@ pub struct Plan {
 
 impl Plan {
     /// Turns a plan for an empty cluster into one for this cluster. Fails if that cannot take the TTLs or rules.
-    pub async fn for_cluster(self, client: &Client, needs_rules: bool) -> Result<Self, Failure> {
+    pub async fn for_cluster(self, client: &Client, needs_rules: bool) -> Result<Self, Error> {
         let mut plan = self;
         let needs_0_4 = plan.has_ttls || !plan.missing.is_empty();
         if !needs_rules && !needs_0_4 && plan.token_floor.is_none() {
@@ -48,7 +50,7 @@ impl Plan {
                     }
                     false => "upgrade every broker, and remove cluster.version_max from their settings",
                 };
-                return Err(Failure::refused(format_args!(
+                return Err(Error::Refused(format!(
                     "the backup has TTLs or co-located prefixes, which need cluster version 0.4; {remedy}"
                 )));
             }
@@ -69,8 +71,8 @@ impl Plan {
     pub async fn check_rights(
         &self,
         client: &Client,
-        records: impl Iterator<Item = Result<Item, Failure>>,
-    ) -> Result<(), Failure> {
+        records: impl Iterator<Item = Result<Item, Error>>,
+    ) -> Result<(), Error> {
         if let Some(rule) = self.missing.first() {
             // A gateway checks the role first, and then refuses the empty prefix.
             match client.colocate("", 0).await {
@@ -105,12 +107,12 @@ impl Plan {
 }
 
 /// A new cluster leaves the first version only once all its brokers run. Until then it takes no TTL, rule or mark.
-pub async fn started_topology(client: &Client) -> Result<TopologyResponse, Failure> {
+pub async fn started_topology(client: &Client) -> Result<TopologyResponse, Error> {
     let topology = async || client.found_topology().await.map_err(Failure::from);
     let awaited = |topology: &TopologyResponse| {
         may_be_starting(topology).then(|| "the cluster has no version yet, and may be starting".to_owned())
     };
-    poll_until(Some(START_TIMEOUT), topology, awaited).await
+    Ok(poll_until(Some(START_TIMEOUT), topology, awaited).await?)
 }
 
 fn may_be_starting(topology: &TopologyResponse) -> bool {
@@ -126,7 +128,7 @@ fn version(topology: &TopologyResponse) -> ClusterVersion {
 }
 
 /// A declared rule stays for good, so none is declared if a later one would be refused.
-async fn check_rule(client: &Client, rule: &Colocation, declared: &[Colocation]) -> Result<(), Failure> {
+async fn check_rule(client: &Client, rule: &Colocation, declared: &[Colocation]) -> Result<(), Error> {
     let prefix = &rule.prefix;
     let overlaps =
         |other: &&Colocation| other.prefix.starts_with(prefix) || prefix.starts_with(&other.prefix);
@@ -139,14 +141,10 @@ async fn check_rule(client: &Client, rule: &Colocation, declared: &[Colocation])
         return Ok(());
     };
     let problem = format!("the backup co-locates {prefix:?} with {} segments", rule.segments);
-    Err(Failure::new(1, format!("{problem}, and the cluster {obstacle}; restore into a new cluster")))
+    Err(Error::Conflict(format!("{problem}, and the cluster {obstacle}; restore into a new cluster")))
 }
 
-fn denied(error: ClientError, need: &str) -> Failure {
-    match Failure::from(error) {
-        Failure { code: EXIT_AUTH, message } => {
-            Failure::new(EXIT_AUTH, format!("{need}, so nothing was changed: {message}"))
-        }
-        other => other,
-    }
+fn denied(error: ClientError, need: &str) -> Error {
+    let error = Error::from(error);
+    if error.is_denied() { error.context(format!("{need}, so nothing was changed: "), "") } else { error }
 }

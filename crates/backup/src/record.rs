@@ -2,20 +2,19 @@
 
 use std::time::UNIX_EPOCH;
 
-use evenkeel_admin::failure::Failure;
 use evenkeel_client::Client;
 use evenkeel_protocol::v1::RecordBackupRequest;
 use tonic::Code;
 
+use crate::error::Error;
 use crate::format::Summary;
 
-pub async fn record(client: &Client, Summary { header, counts, .. }: &Summary) -> Result<(), Failure> {
+pub async fn record(client: &Client, Summary { header, counts, .. }: &Summary) -> Result<(), Error> {
     let begun_at = humantime::parse_rfc3339(&header.begun_at).ok();
     let begun_at = begun_at.and_then(|at| at.duration_since(UNIX_EPOCH).ok());
     let (Some(cluster), Some(begun_at)) = (header.cluster(), begun_at) else {
-        return Err(Failure::new(
-            1,
-            "it does not name its cluster: the cluster or the backup is older than 0.3.0",
+        return Err(Error::Conflict(
+            "it does not name its cluster: the cluster or the backup is older than 0.3.0".into(),
         ));
     };
     let request = RecordBackupRequest {
@@ -25,7 +24,7 @@ pub async fn record(client: &Client, Summary { header, counts, .. }: &Summary) -
     };
     client.record_backup(request).await.map_err(|error| match error.refusal() {
         Some(refusal) if refusal.code == Code::Unimplemented && refusal.reason.is_empty() => {
-            Failure::refused("the gateway is older than 0.3.0, and records no backups; upgrade it")
+            Error::Refused("the gateway is older than 0.3.0, and records no backups; upgrade it".into())
         }
         _ => error.into(),
     })

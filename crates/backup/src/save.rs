@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use evenkeel_admin::atomic_file::{AtomicFile, directory_of};
-use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
 use evenkeel_admin::process::signals::stop_requested;
 use evenkeel_client::Client;
@@ -15,6 +14,7 @@ use indicatif::ProgressBar;
 use crate::capture::{Wanted, capture};
 use crate::compression::Compression;
 use crate::directory::{self, Name};
+use crate::error::Error;
 use crate::format::{Summary, Time};
 use crate::part::{check, in_background, shown};
 use crate::partial_file;
@@ -28,18 +28,18 @@ pub struct Save {
 }
 
 impl Save {
-    pub async fn to_standard_output(&self) -> Result<Summary, Failure> {
+    pub async fn to_standard_output(&self) -> Result<Summary, Error> {
         self.write(io::stdout(), "standard output", self.compression.unwrap_or(Compression::None)).await
     }
 
     /// Writes next to the file, and replaces it once the backup is complete and on disk.
-    pub async fn to_file(&self, file: &Path) -> Result<Summary, Failure> {
+    pub async fn to_file(&self, file: &Path) -> Result<Summary, Error> {
         let name = shown(file);
         // If it is a link, its target is replaced.
         let path = std::fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
         let is_other = path.exists() && !path.is_file() || name.ends_with('/');
         let (Some(stem), false) = (path.file_name(), is_other) else {
-            return Err(Failure::usage(format!(
+            return Err(Error::Invalid(format!(
                 "{name}: no file; name one, - for standard output, or a directory with --directory"
             )));
         };
@@ -56,7 +56,7 @@ impl Save {
     }
 
     /// Adds a file to the directory. It is read back first, because older backups are deleted for it.
-    pub async fn to_directory(&self, path: &Path) -> Result<(Name, Summary), Failure> {
+    pub async fn to_directory(&self, path: &Path) -> Result<(Name, Summary), Error> {
         let (shown, compression) = (shown(path), self.compression.unwrap_or(Compression::Zstd));
         let partial = partial_file::create(path, directory::STEM).map_err(not_created(path, path))?;
         wait_for_a_free_name(path).await.map_err(unwritable(&shown))?;
@@ -75,7 +75,7 @@ impl Save {
         out: impl Write,
         name: &str,
         compression: Compression,
-    ) -> Result<Summary, Failure> {
+    ) -> Result<Summary, Error> {
         let mut encoder = compression.encoder(out).map_err(unwritable(name))?;
         let summary =
             Box::pin(capture(&self.client, self.wanted, encoder.as_writer(), name, &self.bar)).await;
@@ -108,7 +108,7 @@ pub fn delete_expired(path: &Path, written: &Name, keep: NonZeroUsize) -> Vec<Pa
     files.filter(|file| std::fs::remove_file(file).inspect_err(|error| warn(file, error)).is_ok()).collect()
 }
 
-async fn read_back(partial: &AtomicFile, directory: &str) -> Result<Summary, Failure> {
+async fn read_back(partial: &AtomicFile, directory: &str) -> Result<Summary, Error> {
     let file = partial.reopen().map_err(unwritable(directory))?;
     let name = format!("the new backup in {directory}");
     Ok(in_background(move || check(&name, file, &mut |_| {})).await??.summary)
@@ -117,25 +117,25 @@ async fn read_back(partial: &AtomicFile, directory: &str) -> Result<Summary, Fai
 /// Turns SIGINT and SIGTERM into a failure, so that the partial file is removed.
 async fn unless_stopped(
     name: &str,
-    work: impl Future<Output = Result<Summary, Failure>>,
-) -> Result<Summary, Failure> {
+    work: impl Future<Output = Result<Summary, Error>>,
+) -> Result<Summary, Error> {
     let stop = stop_requested()?;
     tokio::select! {
         done = work => done,
-        signal = stop => Err(Failure::new(1, format!("{name}: not written: ended by {signal}"))),
+        signal = stop => Err(Error::Interrupted(format!("{name}: not written: ended by {signal}"))),
     }
 }
 
 /// `destination` is as on the command line.
-pub fn not_created(directory: &Path, destination: &Path) -> impl Fn(io::Error) -> Failure {
+pub fn not_created(directory: &Path, destination: &Path) -> impl Fn(io::Error) -> Error {
     move |error| match error.kind() {
         io::ErrorKind::NotFound => {
-            Failure::new(1, format!("there is no directory {}; create it, and try again", shown(directory)))
+            Error::Directory(format!("there is no directory {}; create it, and try again", shown(directory)))
         }
         _ => unwritable(&shown(destination))(error),
     }
 }
 
-pub fn unwritable(name: &str) -> impl Fn(io::Error) -> Failure {
-    move |error| Failure::new(1, format!("{name}: {error}"))
+pub fn unwritable(name: &str) -> impl Fn(io::Error) -> Error {
+    move |source| Error::File { name: name.to_owned(), source }
 }

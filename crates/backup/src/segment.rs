@@ -3,7 +3,7 @@
 use std::io::{self, BufWriter, Write};
 use std::time::Duration;
 
-use evenkeel_admin::failure::Failure;
+use evenkeel_admin::failure::Escaped;
 use evenkeel_admin::output::note;
 use evenkeel_client::{Client, ClientError, Cursor, WatchQuery};
 use evenkeel_cluster::chain::{Gap, Origin, Positions};
@@ -15,6 +15,7 @@ use tonic::Code;
 
 use crate::capture::{BUFFER_BYTES, leaderless, open_watch};
 use crate::directory::CLOCK_SKEW_MAX;
+use crate::error::Error;
 use crate::feed::{Changes, Cluster, Feed, apart, lost_partition};
 use crate::format::{BackupWriter, Ending, Header, Summary, Time};
 use crate::mark;
@@ -33,7 +34,7 @@ pub enum Trouble {
     /// The file is unusable.
     Unwritable(io::Error),
     /// Another attempt may succeed.
-    Failed(Failure),
+    Failed(Error),
 }
 
 impl From<Gap> for Trouble {
@@ -48,9 +49,9 @@ impl From<io::Error> for Trouble {
     }
 }
 
-impl From<Failure> for Trouble {
-    fn from(failure: Failure) -> Self {
-        Self::Failed(failure)
+impl From<Error> for Trouble {
+    fn from(error: Error) -> Self {
+        Self::Failed(error)
     }
 }
 
@@ -67,15 +68,15 @@ pub struct Retries {
 }
 
 impl Retries {
-    pub fn warn(&mut self, failure: &Failure) {
+    pub fn warn(&mut self, error: &Error) {
         if self.quiet_until.is_none_or(|end| Instant::now() >= end) {
-            note(format_args!("warning: {failure}; retrying"));
+            note(format_args!("warning: {}; retrying", Escaped(error)));
             self.quiet_until = Some(Instant::now() + WARNING_INTERVAL);
         }
     }
 
-    pub async fn pause(&mut self, failure: &Failure) {
-        self.warn(failure);
+    pub async fn pause(&mut self, error: &Error) {
+        self.warn(error);
         sleep(Duration::from_millis(rand::random_range(500..1500))).await;
     }
 }
@@ -127,8 +128,8 @@ impl<'a, W: Write> Segment<'a, W> {
     pub async fn write(mut self) -> Result<Summary, Trouble> {
         let ending = loop {
             match Box::pin(self.attempt()).await {
-                Err(Trouble::Failed(failure)) if self.stopping.borrow().is_none() => {
-                    self.retries.pause(&failure).await;
+                Err(Trouble::Failed(error)) if self.stopping.borrow().is_none() => {
+                    self.retries.pause(&error).await;
                     self.due = self.due.max(Instant::now() + CUT_PAUSE);
                 }
                 ended => break ended?,
@@ -150,7 +151,7 @@ impl<'a, W: Write> Segment<'a, W> {
     async fn attempt(&mut self) -> Result<Ending, Trouble> {
         let cluster = Cluster::find(self.client).await?;
         if cluster.origin.cluster.is_none() {
-            return Err(Failure::refused("the gateway does not know the cluster's UUID").into());
+            return Err(Error::Refused("the gateway does not know the cluster's UUID".into()).into());
         }
         self.origin.continues_in(cluster.origin)?;
         let cursor = Cursor { cluster: self.origin.cluster, positions: self.positions.clone() };
@@ -180,8 +181,8 @@ impl<'a, W: Write> Segment<'a, W> {
                     self.origin.continues_in(origin)?;
                     break ending;
                 }
-                Err(failure) if self.stopping.borrow().is_some() => return Err(failure.into()),
-                Err(failure) => self.retries.warn(&failure),
+                Err(error) if self.stopping.borrow().is_some() => return Err(error.into()),
+                Err(error) => self.retries.warn(&error),
             }
             self.due = Instant::now() + CUT_PAUSE;
         };
@@ -239,7 +240,7 @@ impl<'a, W: Write> Segment<'a, W> {
 }
 
 /// One attempt at a cut. Of servers that know none, it takes each partition's position.
-async fn cut(cluster: &Cluster) -> Result<(Origin, Ending), Failure> {
+async fn cut(cluster: &Cluster) -> Result<(Origin, Ending), Error> {
     mark::refuse_unfinished(&cluster.client).await?;
     let cut = match cluster.cut().await {
         Err(error) if error.code() == Some(Code::Unimplemented) => {

@@ -5,13 +5,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use evenkeel_admin::client::connection::Connection;
-use evenkeel_admin::failure::Failure;
+use evenkeel_admin::failure::Escaped;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::{bar, note};
 use serde_json::json;
 
 use crate::capture::Wanted;
 use crate::compression::Compression;
+use crate::error::Error;
 use crate::mark::Mark;
 use crate::part::shown;
 use crate::record::record;
@@ -35,15 +36,16 @@ pub struct Single {
 
 impl Single {
     /// Takes the backup, and prints its summary.
-    pub async fn run(self, connection: &Connection) -> Result<(), Failure> {
+    pub async fn run(self, connection: &Connection) -> Result<(), Error> {
         let bar = bar("{pos} records  {per_sec}  {elapsed}");
         let wanted = Wanted { per_partition: self.per_partition, every: None };
         let save = Save { client: connection.client().await?, compression: self.compression, wanted, bar };
         if let Ok(Ok(Some(_))) = tokio::time::timeout(MARK_TIMEOUT, Mark::read(&save.client)).await {
             if self.directory.is_some() {
-                return Err(Failure::refused(
-                    "a restore of the cluster is unfinished, and half of one must not become the newest backup; finish it, \
-                 or run `evenkeel restore --abandon`",
+                return Err(Error::Refused(
+                    "a restore of the cluster is unfinished, and half of one must not become the newest backup; \
+                     finish it, or run `evenkeel restore --abandon`"
+                        .into(),
                 ));
             }
             note(
@@ -69,9 +71,10 @@ impl Single {
             }
         };
         // The file is good, and matters most when the cluster is unwell.
-        let recorded = record(&save.client, &summary).await.inspect_err(|failure| {
+        let recorded = record(&save.client, &summary).await.inspect_err(|error| {
             note(format_args!(
-                "warning: the backup is complete, but the cluster has not recorded it: {failure}"
+                "warning: the backup is complete, but the cluster has not recorded it: {}",
+                Escaped(error)
             ));
         });
         let counts = summary.counts;
@@ -88,6 +91,7 @@ impl Single {
                     "consistent": summary.is_consistent(), "at": summary.at(),
                 })
             },
-        )
+        )?;
+        Ok(())
     }
 }

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use evenkeel_admin::failure::Failure;
 use evenkeel_cluster::chain::was_lost;
 use evenkeel_cluster::map::Refounding;
 
 use crate::directory::{self, CLOCK_SKEW_MAX, Chain, Name, UUID_DIGITS, digits};
+use crate::error::Error;
 use crate::format::{Ending, Summary, Time};
 use crate::part::{OnLine, Part, shown};
 
@@ -66,7 +66,7 @@ impl Walk {
             if is_too_late(earliest_cut(name)) {
                 break;
             }
-            let mut part = Part::check(path, on_line).map_err(|failure| failure.message)?;
+            let mut part = Part::check(path, on_line).map_err(|error| error.to_string())?;
             let previous = self.parts.last().map(|part| &part.checked.summary);
             if let Some(problem) = broken_link(chain, previous, &part.checked.summary) {
                 return Err(format!("{}: {problem}", part.name));
@@ -113,10 +113,10 @@ fn broken_link(chain: &Chain, previous: Option<&Summary>, file: &Summary) -> Opt
 }
 
 /// Fails for a segment that was named as a file.
-pub fn refuse_segment(name: &str, summary: &Summary, command: &str) -> Result<(), Failure> {
+pub fn refuse_segment(name: &str, summary: &Summary, command: &str) -> Result<(), Error> {
     match summary.header.previous {
         None => Ok(()),
-        Some(_) => Err(Failure::usage(format!(
+        Some(_) => Err(Error::Invalid(format!(
             "{name}: a segment has only changes; name its directory, as in `evenkeel {command} DIRECTORY`. Its cut is at {}",
             summary.at()
         ))),
@@ -132,9 +132,9 @@ pub struct Directory {
 
 impl Directory {
     /// With `cluster`, only that one's chains count.
-    pub fn open(path: &Path, cluster: Option<&str>) -> Result<Self, Failure> {
+    pub fn open(path: &Path, cluster: Option<&str>) -> Result<Self, Error> {
         let chains =
-            directory::list(path).map_err(|error| Failure::usage(format!("{}: {error}", shown(path))))?;
+            directory::list(path).map_err(|error| Error::Invalid(format!("{}: {error}", shown(path))))?;
         let mut directory = Self { path: path.to_owned(), chains };
         if directory.chains.is_empty() {
             return Err(directory
@@ -170,7 +170,7 @@ impl Directory {
         })
     }
 
-    pub fn refuse_several_clusters(&self) -> Result<(), Failure> {
+    pub fn refuse_several_clusters(&self) -> Result<(), Error> {
         match self.clusters().len() {
             1 => Ok(()),
             count => Err(self.refusal(&format!(
@@ -182,7 +182,7 @@ impl Directory {
     }
 
     /// Fails if a wrong clock hides which backup is the newest.
-    pub fn refuse_future(&self) -> Result<(), Failure> {
+    pub fn refuse_future(&self) -> Result<(), Error> {
         let (now, mut files) = (Time::now(), self.chains.iter().rev().map(Chain::last));
         let Some(newest) = files.next().filter(|newest| newest.is_in_future(now) && self.chains.len() > 1)
         else {
@@ -198,7 +198,7 @@ impl Directory {
     }
 
     /// Fails if one of these partitions was lost after an earlier chain: the newest one cannot refill it.
-    pub fn refuse_after_loss(&self, partitions: &BTreeSet<u32>) -> Result<(), Failure> {
+    pub fn refuse_after_loss(&self, partitions: &BTreeSet<u32>) -> Result<(), Error> {
         let ending = |chain: &Chain| {
             Part::check(self.path.join(chain.last().file_name()), &mut |_| {}).ok()?.checked.summary.ending
         };
@@ -224,7 +224,7 @@ impl Directory {
 
     /// The files of the last cut at or before `until`, or else of the very last. It never takes an earlier cut in
     /// place of one that is missing or damaged.
-    pub fn find(&self, until: Option<Time>, on_line: OnLine<'_>) -> Result<Vec<Part>, Failure> {
+    pub fn find(&self, until: Option<Time>, on_line: OnLine<'_>) -> Result<Vec<Part>, Error> {
         self.refuse_several_clusters()?;
         if until.is_none() {
             self.refuse_future()?;
@@ -253,7 +253,7 @@ impl Directory {
         };
         match (problem, until, best.parts.last()) {
             (_, Some(until), Some(last)) if last.at() == until => Ok(best.parts),
-            (Some(problem), ..) => Err(Failure::new(1, format!("{problem}\n{advice}"))),
+            (Some(problem), ..) => Err(Error::BrokenChain(format!("{problem}\n{advice}"))),
             (None, Some(until), None) => Err(self.outside(&format!("--until {until} is before the first backup"))),
             (None, Some(until), Some(last)) if !covers(&last.checked.summary, until) => Err(self.refusal(&format!(
                 "no chain reaches --until {until}: the follower did not run then, or its later files are not here\n{advice}"
@@ -263,13 +263,13 @@ impl Directory {
     }
 
     /// The refusal of a time, with the range that the directory has. It reads only the first file and the last.
-    pub fn outside(&self, problem: &str) -> Failure {
+    pub fn outside(&self, problem: &str) -> Error {
         let at = |name: &Name| Some(Part::check(self.path.join(name.file_name()), &mut |_| {}).ok()?.at());
         let mut fulls: Vec<Name> = self.chains.iter().map(Chain::full).collect();
         fulls.sort();
         let first = fulls.iter().find_map(at);
         let last = self.chains.iter().rev().map(Chain::last).find_map(at);
-        Failure::usage(match first.zip(last) {
+        Error::Invalid(match first.zip(last) {
             Some((first, last)) => {
                 format!("{problem}; {} has the times from {first} to {last}", shown(&self.path))
             }
@@ -289,8 +289,8 @@ impl Directory {
         self.clusters().into_iter().map(line).collect::<Vec<_>>().join("\n")
     }
 
-    fn refusal(&self, problem: &str) -> Failure {
-        Failure::usage(format!("{}: {problem}", shown(&self.path)))
+    fn refusal(&self, problem: &str) -> Error {
+        Error::Invalid(format!("{}: {problem}", shown(&self.path)))
     }
 }
 
@@ -342,7 +342,7 @@ mod tests {
 
     fn found(directory: &Path, until: Option<Time>) -> Result<Vec<Time>, String> {
         let parts = Directory::open(directory, None).and_then(|directory| directory.find(until, &mut |_| {}));
-        parts.map(|parts| parts.iter().map(Part::at).collect()).map_err(|failure| failure.message)
+        parts.map(|parts| parts.iter().map(Part::at).collect()).map_err(|error| error.to_string())
     }
 
     #[test]
@@ -380,7 +380,7 @@ mod tests {
         chain(folder.path(), cluster, &[998, 999]);
         refill().unwrap();
         chain(folder.path(), cluster, &[1_001, 1_002]);
-        let refusal = refill().unwrap_err().message;
+        let refusal = refill().unwrap_err().to_string();
         assert!(refusal.contains(&format!("before that, add --until {}", minute(999))), "{refusal}");
     }
 

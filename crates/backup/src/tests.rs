@@ -8,7 +8,6 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use evenkeel_admin::failure::Failure;
 use evenkeel_admin::testing::FakeGateway;
 use evenkeel_client::{Client, Options};
 use evenkeel_input::Stream;
@@ -17,13 +16,14 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::capture::{Wanted, capture};
 use crate::compression::Compression;
+use crate::error::Error;
 use crate::format::Checked;
 use crate::latest::{ChangedKeys, Latest};
 use crate::save::Save;
 
 const KEYS: u64 = 60;
 
-async fn backup(gateway: &FakeGateway) -> Result<Vec<u8>, Failure> {
+async fn backup(gateway: &FakeGateway) -> Result<Vec<u8>, Error> {
     let mut file = Vec::new();
     capture(&gateway.client().await, Wanted::default(), &mut file, "file", &ProgressBar::hidden()).await?;
     Ok(file)
@@ -138,8 +138,8 @@ async fn a_doubling_starts_a_backup_over_once() {
 #[tokio::test]
 async fn repeated_losses_name_the_setting_to_raise() {
     let gateway = forgetful(0, |_| true);
-    let failure = backup(&gateway).await.unwrap_err();
-    assert!(failure.message.contains("data.changes_retained_max"), "{failure}");
+    let error = backup(&gateway).await.unwrap_err();
+    assert!(error.to_string().contains("data.changes_retained_max"), "{error}");
 }
 
 async fn save(gateway: &FakeGateway, compression: Option<Compression>) -> Save {

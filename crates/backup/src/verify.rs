@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use evenkeel_admin::client::connection::Connection;
-use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
 use evenkeel_input::escape;
 use serde_json::{Value, json};
 
+use crate::error::Error;
 use crate::format::Summary;
 use crate::part::{Part, Unchecked, check};
 use crate::progress::Progress;
@@ -27,7 +27,7 @@ pub struct Verify {
 
 impl Verify {
     /// Prints what the files restore. Connects only to record the backup.
-    pub async fn run(&self, connection: &Connection) -> Result<(), Failure> {
+    pub async fn run(&self, connection: &Connection) -> Result<(), Error> {
         if self.file.as_os_str() != "-" && self.file.is_dir() {
             verify_directory(self, connection).await
         } else {
@@ -36,7 +36,7 @@ impl Verify {
     }
 }
 
-async fn verify_file(options: &Verify, connection: &Connection) -> Result<(), Failure> {
+async fn verify_file(options: &Verify, connection: &Connection) -> Result<(), Error> {
     let Unchecked { name, file } = Unchecked::open(&options.file)?;
     let summary = {
         let progress = Progress::of_lines("checked");
@@ -49,17 +49,18 @@ async fn verify_file(options: &Verify, connection: &Connection) -> Result<(), Fa
     options.output.show(
         || format!("{name} is intact: {}\n{}\n{}", summary.counts, origin(&summary), summary.instant()),
         || data(&name, &summary, options.record),
-    )
+    )?;
+    Ok(())
 }
 
 /// A damaged backup without segments fails the check only if it is the newest, since nothing depends on it.
-async fn verify_directory(options: &Verify, connection: &Connection) -> Result<(), Failure> {
+async fn verify_directory(options: &Verify, connection: &Connection) -> Result<(), Error> {
     let directory = Directory::open(&options.file, options.cluster.as_deref())?;
     directory.refuse_future()?;
     if options.record {
         directory.refuse_several_clusters()?;
     }
-    let (mut texts, mut chains, mut failure) = (Vec::new(), Vec::new(), None);
+    let (mut texts, mut chains, mut error) = (Vec::new(), Vec::new(), None);
     let (mut newest, mut times) = (None, Vec::new());
     let progress = Progress::of_lines("checked");
     for (index, chain) in directory.chains.iter().enumerate() {
@@ -76,12 +77,12 @@ async fn verify_directory(options: &Verify, connection: &Connection) -> Result<(
             let works =
                 walk.at().or_else(|| times.iter().copied().filter(|at| *at < chain.last().time).max());
             let advice = works.map(|at| format!("\nthe latest time before it that works is --until {at}"));
-            failure = Some(Failure::new(1, format!("{problem}{}", advice.unwrap_or_default())));
+            error = Some(Error::BrokenChain(format!("{problem}{}", advice.unwrap_or_default())));
         }
         newest = walk.parts.into_iter().next().or(newest);
     }
     drop(progress);
-    let recorded = options.record && failure.is_none();
+    let recorded = options.record && error.is_none();
     if let Some(full) = newest.as_ref().filter(|_| recorded) {
         record_intact(connection, &full.name, &full.checked.summary).await?;
     }
@@ -96,14 +97,12 @@ async fn verify_directory(options: &Verify, connection: &Connection) -> Result<(
             all
         },
     )?;
-    failure.map_or(Ok(()), Err)
+    error.map_or(Ok(()), Err)
 }
 
-async fn record_intact(connection: &Connection, name: &str, summary: &Summary) -> Result<(), Failure> {
+async fn record_intact(connection: &Connection, name: &str, summary: &Summary) -> Result<(), Error> {
     let recorded = async { record(&connection.client().await?, summary).await };
-    recorded.await.map_err(|Failure { code, message }| {
-        Failure::new(code, format!("{name} is intact, but was not recorded: {message}"))
-    })
+    recorded.await.map_err(|error| error.context(format!("{name} is intact, but was not recorded: "), ""))
 }
 
 fn origin(Summary { header, .. }: &Summary) -> String {

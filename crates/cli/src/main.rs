@@ -5,6 +5,7 @@
 
 mod broker_settings;
 mod commands;
+mod exit_codes;
 mod flag_variables;
 mod help;
 #[cfg(test)]

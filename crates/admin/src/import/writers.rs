@@ -126,11 +126,11 @@ impl Writers {
     /// in flight at a failure are awaited, so that the tally says what was written.
     ///
     /// Nothing may catch SIGINT here: a shell ends a loop over several files only if the command dies of it.
-    pub async fn write(
+    pub async fn write<E: From<Failure> + Send + 'static>(
         &self,
         client: &Client,
-        lines: impl Iterator<Item = Result<Item, Failure>> + Send + 'static,
-    ) -> Result<(), Failure> {
+        lines: impl Iterator<Item = Result<Item, E>> + Send + 'static,
+    ) -> Result<(), E> {
         let read_first = Arc::new(AtomicBool::new(false));
         let running = Arc::new(RwLock::new(()));
         let pipeline = client.pipeline(self.count);
@@ -161,7 +161,7 @@ impl Writers {
             if let Err(failure) = result.and_then(|result| result) {
                 let _stopped = running.write().await;
                 writers.shutdown().await;
-                return Err(failure);
+                return Err(failure.into());
             }
         }
         reader.await.map_err(|_| Failure::new(1, "the reader stopped"))?
@@ -172,10 +172,10 @@ impl Writers {
 type Queued = (Item, OwnedSemaphorePermit);
 
 /// Gives each line to the writer of its key, so that writes of one key stay in order.
-async fn dispatch(
-    lines: impl Iterator<Item = Result<Item, Failure>>,
+async fn dispatch<E>(
+    lines: impl Iterator<Item = Result<Item, E>>,
     queues: &[mpsc::Sender<Queued>],
-) -> Result<(), Failure> {
+) -> Result<(), E> {
     let budget = Arc::new(Semaphore::new(IN_FLIGHT_BYTES_MAX));
     for line in lines {
         let line = line?;
@@ -376,7 +376,7 @@ mod tests {
             bar: ProgressBar::hidden(),
             tally: Arc::default(),
         };
-        writers.write(&gateway.client().await, lines).await.unwrap();
+        writers.write::<Failure>(&gateway.client().await, lines).await.unwrap();
         let most = in_flight_max.load(Relaxed) << 20;
         assert!(most <= IN_FLIGHT_BYTES_MAX as u64, "{most} bytes were without a response");
         assert_eq!(gateway.records.lock().len(), 64);

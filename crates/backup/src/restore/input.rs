@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
 use evenkeel_protocol::v2::Colocation;
 
 use crate::directory::{CLOCK_SKEW_MAX, segments_after};
+use crate::error::Error;
 use crate::format::{Line, Summary, Time};
 use crate::latest::ChangedKeys;
 use crate::mark::Mark;
@@ -40,7 +40,7 @@ pub enum Files {
 }
 
 impl Input {
-    pub fn open(path: &Path, cluster: Option<&str>, until: Option<&str>) -> Result<Self, Failure> {
+    pub fn open(path: &Path, cluster: Option<&str>, until: Option<&str>) -> Result<Self, Error> {
         let files = match (path.as_os_str() != "-" && path.is_dir(), cluster) {
             (true, _) => Files::Directory(Directory::open(path, cluster)?),
             (false, None) => {
@@ -51,7 +51,9 @@ impl Input {
                 }
                 Files::One(Unchecked::open(path)?)
             }
-            (false, Some(_)) => return Err(Failure::usage("--cluster chooses within a directory; name one")),
+            (false, Some(_)) => {
+                return Err(Error::Invalid("--cluster chooses within a directory; name one".into()));
+            }
         };
         let Some(text) = until else { return Ok(Self { files, until: None }) };
         let now = Time::now();
@@ -63,13 +65,13 @@ impl Input {
         let problem = format!("--until {text:?}: {problem}");
         Err(match files {
             Files::Directory(directory) => directory.outside(&problem),
-            Files::One(_) => Failure::usage(problem),
+            Files::One(_) => Error::Invalid(problem),
         })
     }
 
     /// Among the backups of several clusters, a part is repaired from the target's own. A cluster that replaces a lost
     /// one wants the other's, although its own follower may have written there since.
-    pub fn choose_cluster(&mut self, target: &str, state: Target) -> Result<(), Failure> {
+    pub fn choose_cluster(&mut self, target: &str, state: Target) -> Result<(), Error> {
         let Files::Directory(directory) = &mut self.files else { return Ok(()) };
         let clusters: Vec<String> = directory.clusters().into_keys().map(str::to_owned).collect();
         let (own, others): (Vec<_>, Vec<_>) = clusters.iter().partition(|cluster| *cluster == target);
@@ -88,7 +90,7 @@ impl Input {
     }
 
     /// The first pass. If the same command has left this mark, it takes the same files, whatever has been added since.
-    pub fn check(self, mark: Option<&Mark>) -> Result<Backup, Failure> {
+    pub fn check(self, mark: Option<&Mark>) -> Result<Backup, Error> {
         let (typed, until) = self.until.unzip();
         let (progress, mut changed) = (Progress::of_lines("checked"), ChangedKeys::default());
         let on_line = &mut |key: Option<&[u8]>| {
@@ -108,7 +110,7 @@ impl Input {
                 refuse_segment(&part.name, &part.checked.summary, "restore")?;
                 if let Some(until) = until.filter(|until| *until < part.at()) {
                     let (name, at) = (&part.name, part.at());
-                    return Err(Failure::usage(format!(
+                    return Err(Error::Invalid(format!(
                         "--until {until} is before {name}, which restores only {at}"
                     )));
                 }
@@ -145,7 +147,7 @@ impl Backup {
     }
 
     /// Begins another pass.
-    pub fn lines(&self) -> impl Iterator<Item = Result<Line, Failure>> + Send + use<> {
+    pub fn lines(&self) -> impl Iterator<Item = Result<Line, Error>> + Send + use<> {
         let parts = Arc::clone(&self.parts);
         (0..parts.len()).flat_map(move |index| parts[index].lines())
     }

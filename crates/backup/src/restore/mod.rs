@@ -16,7 +16,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use evenkeel_admin::client::connection::Connection;
-use evenkeel_admin::failure::Failure;
 use evenkeel_admin::import::writers::{Existing, Tally, TooLarge, Writers};
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::note;
@@ -28,6 +27,7 @@ use self::input::{Backup, Files, Input, Target};
 use self::prepared::Prepared;
 use self::selection::{Only, Wanted};
 use crate::directory::digits;
+use crate::error::Error;
 use crate::latest::Latest;
 use crate::mark::{self, Mark};
 use crate::preflight::{Plan, started_topology};
@@ -60,7 +60,7 @@ pub struct Restore {
 
 impl Restore {
     /// Writes the records, and prints how many. The same restore continues after an interruption.
-    pub async fn run(self, connection: &Connection) -> Result<(), Failure> {
+    pub async fn run(self, connection: &Connection) -> Result<(), Error> {
         let input = Input::open(&self.file, self.cluster.as_deref(), self.until.as_deref())?;
         let tally = Arc::<Tally>::default();
         let mut restore = Restorer {
@@ -93,7 +93,8 @@ impl Restore {
                     "consistent": last.is_consistent(), "at": last.at(),
                 })
             },
-        )
+        )?;
+        Ok(())
     }
 }
 
@@ -113,7 +114,7 @@ impl Restorer<'_> {
     }
 
     /// Makes every check, and changes nothing.
-    async fn prepare(&self, client: &Client, mut input: Input) -> Result<Prepared, Failure> {
+    async fn prepare(&self, client: &Client, mut input: Input) -> Result<Prepared, Error> {
         let (target, count) = started_topology(client)
             .await
             .map(|found| (ClusterUuid::from_wire(&found.cluster_uuid), found.partitions_count))?;
@@ -127,14 +128,11 @@ impl Restorer<'_> {
         };
         input.choose_cluster(&digits(target), state)?;
         if let (Some(key), None) = (&record, &mark) {
-            return Err(Failure::new(
-                1,
-                format!(
-                    "the cluster has records, such as {:?}; with --overwrite those of the backup replace them where keys are the same, \
+            return Err(Error::Conflict(format!(
+                "the cluster has records, such as {:?}; with --overwrite those of the backup replace them where keys are the same, \
                      and others stay. With --keep-existing they all stay",
-                    readable(key)
-                ),
-            ));
+                readable(key)
+            )));
         }
         if let (Files::Directory(directory), Some(only), None) = (&input.files, &self.only, &input.until) {
             directory.refuse_after_loss(&only.partitions)?;
@@ -143,13 +141,10 @@ impl Restorer<'_> {
         match mark {
             Some(mark) if mark.is_of(backup.last()) => note("continuing the interrupted restore"),
             Some(Mark { at, .. }) if record.is_some() => {
-                return Err(Failure::new(
-                    1,
-                    format!(
-                        "the cluster has a part of another backup, as of {at}; continue that restore with its files and \
+                return Err(Error::Conflict(format!(
+                    "the cluster has a part of another backup, as of {at}; continue that restore with its files and \
                          --until {at}. With --overwrite this one is mixed into it"
-                    ),
-                ));
+                )));
             }
             Some(Mark { at, .. }) => note(format_args!(
                 "warning: a restore of another backup, as of {at}, was interrupted; what only that one has written stays"
@@ -175,7 +170,7 @@ impl Restorer<'_> {
     }
 
     /// The files come first, since the cluster that is about to be replaced may not respond.
-    async fn prepare_as_if_empty(&self, input: Input, connection: &Connection) -> Result<Prepared, Failure> {
+    async fn prepare_as_if_empty(&self, input: Input, connection: &Connection) -> Result<Prepared, Error> {
         let backup = input.check(None)?;
         note(format_args!("{} is intact; checking the rights", backup.parts[0].name));
         let plan = backup.plan(&self.prefix);
@@ -185,7 +180,7 @@ impl Restorer<'_> {
     }
 
     /// The key of a record that the restore may meet.
-    async fn some_record(&self, client: &Client) -> Result<Option<Bytes>, Failure> {
+    async fn some_record(&self, client: &Client) -> Result<Option<Bytes>, Error> {
         // 0 lists all partitions.
         for partition_id in self.only.as_ref().map_or_else(|| [0].into(), |only| only.partitions.clone()) {
             let query =
@@ -198,7 +193,7 @@ impl Restorer<'_> {
     }
 
     /// The second pass.
-    fn select(&self, backup: Backup, plan: Plan) -> Result<Prepared, Failure> {
+    fn select(&self, backup: Backup, plan: Plan) -> Result<Prepared, Error> {
         let rules = [&plan.declared[..], &plan.missing[..]].concat();
         let wanted = Wanted { prefix: self.prefix.clone(), only: self.only.clone(), rules };
         let progress = Progress::of_lines("sorted");
@@ -219,7 +214,7 @@ impl Restorer<'_> {
     }
 
     /// `until` is as it was typed.
-    async fn write(&self, client: &Client, prepared: &Prepared, until: Option<&str>) -> Result<(), Failure> {
+    async fn write(&self, client: &Client, prepared: &Prepared, until: Option<&str>) -> Result<(), Error> {
         let replaced = match self.existing {
             Existing::Replace | Existing::ReplaceUnlessLocked => {
                 "; records with the same keys are replaced, others stay"
@@ -231,7 +226,7 @@ impl Restorer<'_> {
             true => Mark::new(prepared.backup.last(), until).set(client).await?,
             false => None,
         };
-        if let Err(Failure { code, message }) = self.write_records(client, prepared).await {
+        if let Err(error) = self.write_records(client, prepared).await {
             let flag = if self.existing == Existing::Keep { "--keep-existing" } else { "--overwrite" };
             let held = match id {
                 Some(_) => {
@@ -240,10 +235,10 @@ impl Restorer<'_> {
                 None => "",
             };
             let so_far = self.tally.summary();
-            return Err(Failure::new(
-                code,
+            return Err(error.context(
+                "",
                 format!(
-                    "{message}; so far: {so_far}. With {flag} it resumes: existing records are not written again{held}"
+                    "; so far: {so_far}. With {flag} it resumes: existing records are not written again{held}"
                 ),
             ));
         }
@@ -260,7 +255,7 @@ impl Restorer<'_> {
         }
     }
 
-    async fn write_records(&self, client: &Client, prepared: &Prepared) -> Result<(), Failure> {
+    async fn write_records(&self, client: &Client, prepared: &Prepared) -> Result<(), Error> {
         for rule in &prepared.plan.missing {
             client.colocate(&rule.prefix, rule.segments).await?;
         }

@@ -1,6 +1,5 @@
 //! What a restore will write, and how it is described.
 
-use evenkeel_admin::failure::Failure;
 use evenkeel_admin::import::item::Item;
 use evenkeel_admin::output::format::Output;
 use evenkeel_input::escape;
@@ -8,6 +7,7 @@ use serde_json::json;
 
 use super::input::Backup;
 use super::selection::Wanted;
+use crate::error::Error;
 use crate::latest::Latest;
 use crate::preflight::Plan;
 
@@ -21,7 +21,7 @@ pub struct Prepared {
 
 impl Prepared {
     /// Begins another pass.
-    pub fn records(&self) -> impl Iterator<Item = Result<Item, Failure>> + Send + use<> {
+    pub fn records(&self) -> impl Iterator<Item = Result<Item, Error>> + Send + use<> {
         self.latest.records(self.wanted.clone().filter(self.backup.lines()))
     }
 
@@ -43,7 +43,7 @@ impl Prepared {
         )
     }
 
-    pub fn show_dry_run(&self, output: Output) -> Result<(), Failure> {
+    pub fn show_dry_run(&self, output: Output) -> Result<(), Error> {
         let (records, rules, last) = (self.latest.count(), &self.plan.missing, self.backup.last());
         output.show(
             || {
@@ -59,6 +59,7 @@ impl Prepared {
                     "consistent": last.is_consistent(), "at": last.at(),
                 })
             },
-        )
+        )?;
+        Ok(())
     }
 }

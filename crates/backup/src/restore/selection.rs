@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use evenkeel_admin::failure::Failure;
 use evenkeel_client::Client;
 use evenkeel_cluster::Owners;
 use evenkeel_cluster::advice::ranges;
 use evenkeel_protocol::PartitionId;
 use evenkeel_protocol::v2::Colocation;
 
+use crate::error::Error;
 use crate::feed::owners;
 use crate::format::Line;
 
@@ -22,22 +22,22 @@ pub struct Only {
 
 impl Only {
     /// `None` if no partition is named.
-    pub async fn of(partitions: BTreeSet<u32>, client: &Client) -> Result<Option<Self>, Failure> {
+    pub async fn of(partitions: BTreeSet<u32>, client: &Client) -> Result<Option<Self>, Error> {
         if partitions.is_empty() {
             return Ok(None);
         }
         let partitions_count = client.topology().await?.partitions_count;
         if partitions_count == 0 {
-            return Err(Failure::refused("the gateway knows no partition yet; see `evenkeel health`"));
+            return Err(Error::Refused("the gateway knows no partition yet; see `evenkeel health`".into()));
         }
         Self::among(partitions, owners(client, partitions_count).await?).map(Some)
     }
 
-    fn among(partitions: BTreeSet<u32>, owners: Owners) -> Result<Self, Failure> {
+    fn among(partitions: BTreeSet<u32>, owners: Owners) -> Result<Self, Error> {
         let count = owners.count();
         for &id in &partitions {
             if !(1..=count).contains(&id) {
-                return Err(Failure::usage(format!(
+                return Err(Error::Invalid(format!(
                     "--partition {id}: records are in partitions 1 to {count}; name those only"
                 )));
             }
@@ -45,7 +45,7 @@ impl Only {
                 && let Some(PartitionId(parent)) = owners.parent_of(PartitionId(id))
                 && !partitions.contains(&parent)
             {
-                return Err(Failure::usage(format!(
+                return Err(Error::Invalid(format!(
                     "--partition {id}: its keys are still in partition {parent}, whose split is unfinished; give \
                      --partition {parent},{id}"
                 )));
@@ -55,19 +55,19 @@ impl Only {
     }
 
     /// Fails unless the cluster has had so many partitions.
-    pub fn earlier_count(&self, count: u32) -> Result<u32, Failure> {
+    pub fn earlier_count(&self, count: u32) -> Result<u32, Error> {
         let (first, now) = (self.owners.first_count(), self.owners.count());
         if count.is_multiple_of(first) && now.is_multiple_of(count) {
             return Ok(count);
         }
-        Err(Failure::usage(format!(
+        Err(Error::Invalid(format!(
             "--out-of {count}: the cluster began with {first} partitions and has {now}; give a count that it has had"
         )))
     }
 
     /// Fails if other partitions have taken keys from these since there were `had` partitions. A loss before that
     /// split concerns them too.
-    pub fn refuse_unnamed_children(&self, had: u32) -> Result<(), Failure> {
+    pub fn refuse_unnamed_children(&self, had: u32) -> Result<(), Error> {
         let named: BTreeSet<PartitionId> = self.partitions.iter().copied().map(PartitionId).collect();
         let mut all = named.clone();
         for child in self.owners.serving().filter(|id| id.0 > had) {
@@ -78,7 +78,7 @@ impl Only {
         if all == named {
             return Ok(());
         }
-        Err(Failure::usage(format!(
+        Err(Error::Invalid(format!(
             "partition {} was split from the named ones since there were {had} partitions; nothing was written. If \
              there were more when the records were lost, give that count with --out-of. Otherwise give --partition {}",
             ranges(&(&all - &named)),
@@ -101,10 +101,7 @@ pub struct Wanted {
 }
 
 impl Wanted {
-    pub fn filter<I: Iterator<Item = Result<Line, Failure>>>(
-        self,
-        lines: I,
-    ) -> impl Iterator<Item = I::Item> {
+    pub fn filter<I: Iterator<Item = Result<Line, Error>>>(self, lines: I) -> impl Iterator<Item = I::Item> {
         lines.filter(move |line| {
             line.as_ref().ok().is_none_or(|Line { key, .. }| {
                 key.starts_with(&self.prefix)
@@ -126,7 +123,7 @@ mod tests {
             Only::among(named.iter().copied().collect(), owners.clone()).unwrap().refuse_unnamed_children(had)
         };
         let grown = Owners::new(2, 8, [PartitionId(6)]);
-        assert!(check(&[1], &grown, 2).unwrap_err().message.ends_with("give --partition 1,3,5,7"));
+        assert!(check(&[1], &grown, 2).unwrap_err().to_string().ends_with("give --partition 1,3,5,7"));
         check(&[1, 5], &grown, 4).unwrap();
         check(&[2], &grown, 4).unwrap();
         check(&[1], &grown, 8).unwrap();
@@ -150,6 +147,6 @@ mod tests {
                 assert_eq!(only.has(&[], &key), expected.contains(&partition_of(&key, 4).0), "{named:?}");
             }
         }
-        assert!(only(&[3]).unwrap_err().message.ends_with("give --partition 1,3"));
+        assert!(only(&[3]).unwrap_err().to_string().ends_with("give --partition 1,3"));
     }
 }

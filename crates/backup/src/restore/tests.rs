@@ -47,7 +47,7 @@ async fn restore_prefix(
     })
     .await;
     let [written, there, updated, ..] = tally.counts();
-    (result.err().map(|failure| failure.message).unwrap_or_default(), [written, there, updated])
+    (result.err().map(|error| error.to_string()).unwrap_or_default(), [written, there, updated])
 }
 
 #[tokio::test]

@@ -14,6 +14,8 @@ use evenkeel_admin::output::format::Output;
 use evenkeel_backup::{Compression, Follow, Single, Verify, parse_cluster};
 use serde_json::json;
 
+use crate::exit_codes::Exit;
+
 const EVERY_DEFAULT: Duration = Duration::from_secs(60);
 /// Each cut may pause writes.
 const EVERY_MIN: Duration = Duration::from_secs(10);
@@ -101,7 +103,7 @@ fn parse_keep(text: &str) -> Result<NonZeroUsize, &'static str> {
 pub async fn run(args: BackupArgs, connection: &Connection) -> Result<(), Failure> {
     match args.command {
         Some(BackupCommand::Verify(VerifyArgs { file, cluster, record, output })) => {
-            Verify { file, cluster, record, output }.run(connection).await
+            Verify { file, cluster, record, output }.run(connection).await.map_err(Exit::into_failure)
         }
         Some(BackupCommand::Forget { name, output }) => {
             connection.client().await?.forget_follower(name.clone()).await?;
@@ -128,7 +130,10 @@ async fn follow(args: BackupArgs, connection: &Connection) -> Result<(), Failure
     }
     let (every, compression) =
         (args.every.unwrap_or(EVERY_DEFAULT), args.compression.unwrap_or(Compression::Zstd));
-    Follow { directory, every, keep: args.keep, compression, output: args.output }.run(connection).await
+    Follow { directory, every, keep: args.keep, compression, output: args.output }
+        .run(connection)
+        .await
+        .map_err(Exit::into_failure)
 }
 
 async fn take_one(args: BackupArgs, connection: &Connection) -> Result<(), Failure> {
@@ -140,5 +145,8 @@ async fn take_one(args: BackupArgs, connection: &Connection) -> Result<(), Failu
         ));
     }
     let BackupArgs { directory, keep, compression, per_partition, output, .. } = args;
-    Single { file, directory, keep, compression, per_partition, output }.run(connection).await
+    Single { file, directory, keep, compression, per_partition, output }
+        .run(connection)
+        .await
+        .map_err(Exit::into_failure)
 }

@@ -12,6 +12,7 @@ use evenkeel_admin::output::format::Output;
 use evenkeel_backup::{Restore, abandon_restore, parse_cluster};
 
 use crate::commands::records::keys::KeyEncodingArgs;
+use crate::exit_codes::Exit;
 use crate::partition_range::partitions;
 
 #[derive(Args, Debug)]
@@ -65,7 +66,11 @@ pub struct RestoreArgs {
 pub async fn run(args: RestoreArgs, connection: &Connection) -> Result<(), Failure> {
     let file = match args.file {
         Some(file) => file,
-        None if args.abandon => return abandon_restore(&connection.client().await?, args.output).await,
+        None if args.abandon => {
+            return abandon_restore(&connection.client().await?, args.output)
+                .await
+                .map_err(Exit::into_failure);
+        }
         None => return Err(Failure::usage("name the file or the directory to restore")),
     };
     let prefix = args.keys.decode(args.prefix.as_deref().unwrap_or_default())?;
@@ -91,5 +96,5 @@ pub async fn run(args: RestoreArgs, connection: &Connection) -> Result<(), Failu
         in_flight: usize::from(args.in_flight),
         output: args.output,
     };
-    restore.run(connection).await
+    restore.run(connection).await.map_err(Exit::into_failure)
 }
