@@ -14,6 +14,7 @@ mod partition_range;
 mod runtime;
 mod serve;
 mod server_settings;
+mod settings_reader;
 mod usage_errors;
 
 use std::ffi::OsString;
@@ -26,18 +27,19 @@ use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::{EXIT_CODES, Failure};
 use evenkeel_admin::output::format::PrintArgs;
 use evenkeel_admin::output::{note, suggestions};
+use evenkeel_deploy::{deploy, init, install, uninstall};
 use evenkeel_devtools::{bench, demo, dev};
 
 use crate::commands::backup::{self, restore};
 use crate::commands::pools::{self, elect, guard, lock};
 use crate::commands::records::{colocate, delete, get, import, list, operations, put, watch};
-use crate::commands::setup::{deploy, init, install, uninstall};
 use crate::commands::{
     audit, brokers, check, cluster, configuration, context, doctor, drain, health, installed, kubernetes,
     ownership, partitions, pre_stop, probe, rebalance, shell, status, tls, token, top, verify, version,
 };
 use crate::flag_variables::with_variables;
 use crate::help::with_help;
+use crate::settings_reader::OwnRelease;
 
 /// A replicated key-value store that keeps its leaders balanced.
 #[derive(Debug, Parser)]
@@ -296,10 +298,10 @@ async fn run_command(command: Command, connection: &Connection) -> Result<(), Fa
     match command {
         Command::Dev(args) => dev::run(args, connection).await,
         Command::Demo(args) => demo::run(args).await,
-        Command::Init(args) => Box::pin(init::run(&args)).await,
-        Command::Deploy(args) => Box::pin(deploy::run(&args)).await,
-        Command::Uninstall(args) => uninstall::run(&args),
-        Command::Install(args) => install::run(&args),
+        Command::Init(args) => Box::pin(init::run(&args, &OwnRelease)).await,
+        Command::Deploy(args) => Box::pin(deploy::run(&args, &OwnRelease)).await,
+        Command::Uninstall(args) => uninstall::run(&args, &OwnRelease),
+        Command::Install(args) => install::run(&args, &OwnRelease),
         Command::Broker(args) => serve::broker(*args).await,
         Command::Gateway(args) => serve::gateway(*args).await,
         Command::Put(args) => put::run(args, connection).await,

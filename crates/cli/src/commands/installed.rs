@@ -3,11 +3,9 @@
 use clap::{Args, Subcommand, ValueEnum};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::write_out;
+use evenkeel_deploy::shipped::{ALERTS, BROKER_UNIT, RECORDING};
 
 const DASHBOARD: &str = include_str!("../../../../dashboards/evenkeel.json");
-pub(super) const ALERTS: &str = include_str!("../../../../dashboards/rules/alerts.yml");
-pub(super) const RECORDING: &str = include_str!("../../../../dashboards/rules/recording.yml");
-pub(super) const BROKER_UNIT: &str = include_str!("../../../../deploy/evenkeel-broker.service");
 const GATEWAY_UNIT: &str = include_str!("../../../../deploy/evenkeel-gateway.service");
 
 #[derive(Args, Debug)]

@@ -3,7 +3,6 @@
 pub mod audit;
 pub mod backup;
 pub mod brokers;
-mod ca;
 pub mod check;
 pub mod cluster;
 pub mod configuration;
@@ -22,7 +21,6 @@ pub mod pre_stop;
 pub mod probe;
 pub mod rebalance;
 pub mod records;
-pub mod setup;
 pub mod shell;
 pub mod status;
 pub mod tls;

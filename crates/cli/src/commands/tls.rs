@@ -8,14 +8,15 @@ use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::{EXIT_UNHEALTHY, Failure};
 use evenkeel_admin::output::format::{Output, PrintArgs};
 use evenkeel_admin::output::{note, say};
+use evenkeel_deploy::ca::{Ca, CertificateSpec, validity};
+use evenkeel_deploy::certificates::{RenewArgs, renew};
+use evenkeel_deploy::folder::{Folder, is_folder};
 use evenkeel_input::{escape, shell_word};
 use evenkeel_transport::{Certificate, CertificateChain};
 use ring::digest;
 use serde_json::{Value, json};
 
-use crate::commands::ca::{Ca, CertificateSpec, validity};
-use crate::commands::setup::certificates::{RenewArgs, renew};
-use crate::commands::setup::folder::{Folder, is_folder};
+use crate::settings_reader::OwnRelease;
 
 /// Names under which this machine connects to itself.
 const LOCAL_HOSTS: &str = "localhost,127.0.0.1,::1";
@@ -110,7 +111,7 @@ pub async fn run(args: TlsArgs, connection: &Connection) -> Result<(), Failure> 
     match args.command {
         TlsCommand::Init(args) => init(&args),
         TlsCommand::Issue(args) => issue(&args),
-        TlsCommand::Renew(args) => renew(&args),
+        TlsCommand::Renew(args) => renew(&args, &OwnRelease),
         TlsCommand::Inspect(args) => inspect(&args, connection).await,
     }
 }
@@ -163,7 +164,7 @@ fn issue(args: &IssueArgs) -> Result<(), Failure> {
     }
     let spec = CertificateSpec { name: &args.name, hosts: &hosts, roles: &roles, valid_for: args.valid_for };
     let is_bundled = args.name.starts_with("broker-") && is_folder(&args.directory);
-    let folder = is_bundled.then(|| Folder::open(&args.directory)).transpose()?;
+    let folder = is_bundled.then(|| Folder::open(&args.directory, &OwnRelease)).transpose()?;
     let made = [ca.issue(&spec, args.replace)?];
     if let Some(mut folder) = folder {
         folder.save()?;

@@ -10,13 +10,13 @@ use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::PrintArgs;
 use evenkeel_admin::output::note;
 use evenkeel_admin::output::tables::table;
+use evenkeel_deploy::folder::{self, Folder};
+use evenkeel_deploy::token_file::{self, Entry, generate};
 use evenkeel_input::shell_word;
 use evenkeel_transport::{Prefixes, Role, Tokens};
 use serde_json::json;
 
-use crate::commands::setup::folder::{self, Folder};
-pub use crate::commands::setup::token_file::generate;
-use crate::commands::setup::token_file::{self, Entry};
+use crate::settings_reader::OwnRelease;
 
 /// A token's id is the start of its hash.
 const ID_DIGITS: usize = 8;
@@ -149,7 +149,7 @@ fn add(directory: &Path, name: &str, rights: &Rights, shown: PrintArgs) -> Resul
             "{name:?}: is also the name of the token's file; leave out the /"
         )));
     }
-    let mut folder = Folder::open(directory)?;
+    let mut folder = Folder::open(directory, &OwnRelease)?;
     let (file, word) = (folder.token_path(name), folder.word());
     if std::fs::read_to_string(&file).is_ok_and(|known| token_file::accepts(&folder.tokens, &known)) {
         return Err(Failure::usage(format!(
@@ -189,7 +189,7 @@ fn list(directory: &Path, shown: PrintArgs) -> Result<(), Failure> {
 }
 
 fn revoke(directory: &Path, which: &str, shown: PrintArgs) -> Result<(), Failure> {
-    let mut folder = Folder::open(directory)?;
+    let mut folder = Folder::open(directory, &OwnRelease)?;
     let (word, is_chosen) = (folder.word(), |entry: &Entry<'_>| entry.name == which || id(entry) == which);
     let ids: Vec<String> =
         token_file::entries(&folder.tokens).filter(is_chosen).map(|entry| id(&entry).to_owned()).collect();
@@ -236,8 +236,9 @@ fn make(name: &str, args: &Rights) -> Result<(String, String), Failure> {
 
 #[cfg(test)]
 mod tests {
+    use evenkeel_deploy::token_file::TOKEN_BYTES;
+
     use super::*;
-    use crate::commands::setup::token_file::TOKEN_BYTES;
 
     fn rights(roles: &[TokenRole]) -> Rights {
         Rights { roles: roles.to_vec(), prefix: Vec::new(), read_prefix: Vec::new() }

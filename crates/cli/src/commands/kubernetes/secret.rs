@@ -14,13 +14,13 @@ use clap::Args;
 use evenkeel_admin::failure::{EXIT_AUTH, Failure};
 use evenkeel_admin::output::note;
 use evenkeel_admin::polling::poll_until;
+use evenkeel_deploy::ca::{Ca, CertificateSpec, validity};
+use evenkeel_deploy::token_file;
 use evenkeel_transport::{Certificate, CertificateChain};
 use serde_json::{Value, json};
 
 use super::api::{Kubernetes, Object, RETRY_FOR};
 use super::state;
-use crate::commands::ca::{Ca, CertificateSpec, validity};
-use crate::commands::token;
 
 /// Each token's name and roles.
 const TOKENS: [(&str, &str); 4] =
@@ -239,7 +239,7 @@ fn missing_tokens(present: &Files) -> Result<Files, Failure> {
     for (name, role) in TOKENS {
         let key = format!("{name}.token");
         if listed.is_none() || !present.contains_key(&key) {
-            let (token, line) = token::generate(name, role)?;
+            let (token, line) = token_file::generate(name, role)?;
             // Servers refuse a token whose line is commented out, even those with an old file.
             for earlier in lines.iter_mut().filter(|line| line.split_whitespace().next() == Some(name)) {
                 earlier.insert_str(0, "# ");
@@ -355,7 +355,7 @@ mod tests {
     #[test]
     fn a_new_token_revokes_only_its_predecessor() {
         let mut files = missing_tokens(&Files::new()).unwrap();
-        let (own, line) = token::generate("billing", "write").unwrap();
+        let (own, line) = token_file::generate("billing", "write").unwrap();
         files.get_mut("tokens").unwrap().extend(line.bytes());
         let old = files.remove("app.token").unwrap();
         files.append(&mut missing_tokens(&files).unwrap());

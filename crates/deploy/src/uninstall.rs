@@ -8,11 +8,12 @@ use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::PrintArgs;
 use serde_json::json;
 
-use super::bundle::{BACKUP_TOKEN, CA, CERTIFICATE, CONFIG_DIRECTORY, KEY, PIN, SETTINGS, TOKENS};
-use super::files;
-use super::machine::backups::Units;
-use super::machine::state::{BINARY_CACHE, Data, Machine, RECORD};
-use super::machine::systemd::{self, UNIT};
+use crate::broker::Reader;
+use crate::bundle::{BACKUP_TOKEN, CA, CERTIFICATE, CONFIG_DIRECTORY, KEY, PIN, SETTINGS, TOKENS};
+use crate::files;
+use crate::machine::backups::Units;
+use crate::machine::state::{BINARY_CACHE, Data, Machine, RECORD};
+use crate::machine::systemd::{self, UNIT};
 
 const LOCK_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -31,11 +32,10 @@ pub struct UninstallArgs {
     shown: PrintArgs,
 }
 
-pub fn run(args: &UninstallArgs) -> Result<(), Failure> {
-    let machine = Machine::open(args.root.as_deref(), LOCK_TIMEOUT)?;
+pub fn run(args: &UninstallArgs, reader: Reader) -> Result<(), Failure> {
+    let machine = Machine::open(args.root.as_deref(), LOCK_TIMEOUT, reader)?;
     let settings = machine.settings()?;
-    let found =
-        settings.as_ref().map(|settings| format!("{}/{}", settings.cluster.id, settings.cluster.node_id));
+    let found = settings.as_ref().map(|settings| format!("{}/{}", settings.cluster_id, settings.node_id));
     if let Some(only) = args.only.as_ref().filter(|_| args.only != found) {
         return Err(Failure::usage(format!(
             "this machine does not have broker {only}, and nothing was changed"

@@ -9,10 +9,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::systemd::{self, Service};
-use crate::broker_settings::BrokerSettings;
-use crate::commands::setup::bundle::{CONFIG_DIRECTORY, DATA_DIRECTORY, SETTINGS};
-use crate::commands::setup::files::{self, Access};
-use crate::commands::setup::settings_file;
+use crate::broker::{Check, Reader, Settings};
+use crate::bundle::{CONFIG_DIRECTORY, DATA_DIRECTORY, SETTINGS};
+use crate::files::{self, Access};
+use crate::settings_file;
 
 pub const RECORD: &str = "installed.json";
 /// Where `deploy` keeps the binaries that it has sent, named by their SHA-256.
@@ -57,12 +57,13 @@ pub struct Machine {
     pub service: Option<Service>,
     pub record: Record,
     pub variables: Vec<(String, String)>,
+    reader: Reader,
     _lock: Option<File>,
 }
 
 impl Machine {
     /// Waits for an installation that an interrupted `deploy` has left running.
-    pub fn open(root: Option<&Path>, timeout: Duration) -> Result<Self, Failure> {
+    pub fn open(root: Option<&Path>, timeout: Duration, reader: Reader) -> Result<Self, Failure> {
         let (service, _lock) = match root {
             Some(_) => (None, None),
             None => {
@@ -73,7 +74,8 @@ impl Machine {
             }
         };
         let root = std::path::absolute(root.unwrap_or(Path::new("/")))?;
-        let mut machine = Self { root, service, record: Record::default(), variables: Vec::new(), _lock };
+        let mut machine =
+            Self { root, service, record: Record::default(), variables: Vec::new(), reader, _lock };
         if let Some(text) = machine.read(RECORD)? {
             machine.record = serde_json::from_str(&text).map_err(|error| {
                 Failure::usage(format!("{}: {error}; delete it", machine.file(RECORD).display()))
@@ -97,16 +99,21 @@ impl Machine {
     }
 
     /// The settings as the broker would read them now; `None` without a file.
-    pub fn settings(&self) -> Result<Option<BrokerSettings>, Failure> {
+    pub fn settings(&self) -> Result<Option<Settings>, Failure> {
         let file = self.file(SETTINGS);
-        file.exists().then(|| settings_file::load(&file, &self.variables)).transpose()
+        file.exists().then(|| self.load_settings(&file, Check::Keys)).transpose()
+    }
+
+    /// Reads a file as the broker would, with this machine's variables.
+    pub fn load_settings(&self, file: &Path, check: Check) -> Result<Settings, Failure> {
+        self.reader.load(file, &self.variables, check).map_err(Failure::usage)
     }
 
     /// A service's working directory is the root.
-    pub fn data_directory(&self, settings: Option<&BrokerSettings>) -> PathBuf {
+    pub fn data_directory(&self, settings: Option<&Settings>) -> PathBuf {
         settings.map_or_else(
             || self.below_root(DATA_DIRECTORY),
-            |settings| self.root.join(&settings.data.directory),
+            |settings| self.root.join(&settings.data_directory),
         )
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::files::{TEXT_BYTES_MAX, digest};
+use crate::files::{TEXT_BYTES_MAX, digest};
 
 pub const SETTINGS: &str = "broker.toml";
 pub const CERTIFICATE: &str = "broker.crt";

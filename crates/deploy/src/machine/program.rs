@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use evenkeel_admin::failure::Failure;
 
 use super::systemd::{LOCAL_PROGRAM, PACKAGED_PROGRAM, Service, UNIT};
-use crate::commands::setup::files;
+use crate::files;
 
 const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
 

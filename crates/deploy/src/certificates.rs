@@ -12,11 +12,12 @@ use evenkeel_admin::output::format::PrintArgs;
 use evenkeel_transport::{Certificate, CertificateChain};
 use serde_json::json;
 
-use super::bundle::{self, CA};
-use super::files::{self, Access};
-use super::folder::Folder;
-use super::inventory::NewCa;
-use crate::commands::ca::{self, Ca, CertificateSpec};
+use crate::broker::Reader;
+use crate::bundle::{self, CA};
+use crate::ca::{self, Ca, CertificateSpec};
+use crate::files::{self, Access};
+use crate::folder::Folder;
+use crate::inventory::NewCa;
 
 const NEXT_CA: &str = "next-ca";
 
@@ -38,8 +39,8 @@ pub struct RenewArgs {
     shown: PrintArgs,
 }
 
-pub fn renew(args: &RenewArgs) -> Result<(), Failure> {
-    let mut folder = Folder::open(&args.directory)?;
+pub fn renew(args: &RenewArgs, reader: Reader) -> Result<(), Failure> {
+    let mut folder = Folder::open(&args.directory, reader)?;
     folder.check_settings()?;
     let word = folder.word();
     let text = match (args.new_ca, args.next_round, folder.inventory.new_ca) {
@@ -74,7 +75,7 @@ pub fn renew(args: &RenewArgs) -> Result<(), Failure> {
 }
 
 /// Keeps the names of an earlier certificate.
-pub(super) fn issue(folder: &Folder, node: u64, valid_for: Duration) -> Result<(), Failure> {
+pub(crate) fn issue(folder: &Folder, node: u64, valid_for: Duration) -> Result<(), Failure> {
     let (ca, name) = (Ca::open(&folder.path), format!("broker-{node}"));
     let mut hosts = ca.hosts(&name);
     for host in
@@ -87,7 +88,7 @@ pub(super) fn issue(folder: &Folder, node: u64, valid_for: Duration) -> Result<(
     ca.issue(&CertificateSpec { name: &name, hosts: &hosts, roles: &["broker"], valid_for }, true).map(drop)
 }
 
-pub(super) fn issue_all(folder: &Folder, valid_for: Duration) -> Result<(), Failure> {
+pub(crate) fn issue_all(folder: &Folder, valid_for: Duration) -> Result<(), Failure> {
     folder.inventory.present().try_for_each(|(node, _)| issue(folder, node, valid_for))
 }
 
@@ -113,7 +114,7 @@ fn cas(folder: &Folder) -> Result<(String, String), Failure> {
 }
 
 /// Saves the folder, and says what has changed.
-pub(super) fn next_round(folder: &mut Folder) -> Result<&'static str, Failure> {
+pub(crate) fn next_round(folder: &mut Folder) -> Result<&'static str, Failure> {
     let (old, new) = cas(folder)?;
     if let Some(round @ NewCa { has_issued: false, .. }) = folder.inventory.new_ca {
         // The first CA in the file issues.

@@ -6,8 +6,8 @@ use std::path::Path;
 use evenkeel_admin::failure::Failure;
 
 use super::systemd::{PACKAGED_PROGRAM, execute, systemctl, unit_path};
-use crate::commands::setup::bundle::Backup;
-use crate::commands::setup::files::{self, Access};
+use crate::bundle::Backup;
+use crate::files::{self, Access};
 
 const SERVICE: &str = "evenkeel-backup.service";
 const TIMER: &str = "evenkeel-backup.timer";
@@ -43,13 +43,12 @@ impl Units {
             Role::Scheduled { host } => vec![
                 (
                     SERVICE,
-                    fill(include_str!("../../../../../../deploy/evenkeel-backup.service"))
-                        .replace("@HOST@", host),
+                    fill(include_str!("../../../../deploy/evenkeel-backup.service")).replace("@HOST@", host),
                 ),
-                (TIMER, fill(include_str!("../../../../../../deploy/evenkeel-backup.timer"))),
+                (TIMER, fill(include_str!("../../../../deploy/evenkeel-backup.timer"))),
             ],
             Role::Follower { gateways, inputs } => {
-                let text = fill(include_str!("../../../../../../deploy/evenkeel-backup-follow.service"));
+                let text = fill(include_str!("../../../../deploy/evenkeel-backup-follow.service"));
                 vec![(FOLLOWER, text.replace("@GATEWAYS@", &gateways.join(",")).replace("@INPUTS@", inputs))]
             }
         };

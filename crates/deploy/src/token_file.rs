@@ -7,7 +7,7 @@ use evenkeel_input::needs_escape;
 use evenkeel_transport::{Tokens, hashed};
 use ring::rand::{SecureRandom, SystemRandom};
 
-use super::files::hex;
+use crate::files::hex;
 
 pub const TOKEN_BYTES: usize = 32;
 

@@ -6,8 +6,6 @@ use std::path::Path;
 use evenkeel_admin::failure::Failure;
 use toml::{Table, Value};
 
-use crate::broker_settings::BrokerSettings;
-
 /// Values by their dotted keys. A list counts as one value.
 pub type Keys = BTreeMap<String, Value>;
 
@@ -23,12 +21,6 @@ pub const MEMBERSHIP: [&str; 7] = [
 ];
 const HEADER: &str = "# Written by `evenkeel install`, which keeps the keys that you change here.\n\
                       # `evenkeel broker --help` lists every key with its default.\n\n";
-
-/// Reads a file as the broker does, with these variables.
-pub fn load(file: &Path, variables: &[(String, String)]) -> Result<BrokerSettings, Failure> {
-    evenkeel_settings::load(Some(file), variables.to_vec(), &clap::ArgMatches::default())
-        .map_err(|error| Failure::usage(error.to_string()))
-}
 
 /// `origin` is for the error.
 pub fn parse(text: &str, origin: &Path) -> Result<Keys, Failure> {

@@ -9,10 +9,10 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
 
 use super::binaries::{Binaries, Binary};
-use crate::commands::setup::bundle::Bundle;
-use crate::commands::setup::files::TEXT_BYTES_MAX;
-use crate::commands::setup::machine::state::BINARY_CACHE;
-use crate::commands::setup::machine::update::Report;
+use crate::bundle::Bundle;
+use crate::files::TEXT_BYTES_MAX;
+use crate::machine::state::BINARY_CACHE;
+use crate::machine::update::Report;
 
 /// ssh's own failures.
 const EXIT_SSH: i32 = 255;

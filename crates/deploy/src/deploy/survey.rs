@@ -16,8 +16,8 @@ use super::cluster::Cluster;
 use super::options::DeployArgs;
 use super::plan::{self, Reports};
 use super::remote::Remote;
-use crate::commands::setup::folder::Folder;
-use crate::commands::setup::token_file;
+use crate::folder::Folder;
+use crate::token_file;
 
 #[derive(Default)]
 pub struct Survey<'a> {

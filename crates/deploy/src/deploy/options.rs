@@ -8,7 +8,7 @@ use evenkeel_admin::output::format::PrintArgs;
 use evenkeel_admin::polling::{TIMEOUT_DEFAULT, parse_timeout};
 
 use super::remote::Ssh;
-use crate::commands::setup::inventory::host;
+use crate::inventory::host;
 
 const SSH_DEFAULT: &str = "ssh -o BatchMode=yes -o ConnectTimeout=10 -o ServerAliveInterval=15";
 

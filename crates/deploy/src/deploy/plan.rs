@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use evenkeel_api::changes::{Map, MapBrokerState};
 
-use crate::commands::setup::inventory::Inventory;
-use crate::commands::setup::machine::update::Report;
+use crate::inventory::Inventory;
+use crate::machine::update::Report;
 
 /// Of the members that were reached, by node id.
 pub type Reports = BTreeMap<u64, Report>;

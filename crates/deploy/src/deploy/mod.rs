@@ -21,11 +21,12 @@ use self::plan::Step;
 use self::remote::is_unreachable;
 use self::steps::Deployment;
 use self::survey::Survey;
-use super::folder::Folder;
-use super::inventory::Inventory;
+use crate::broker::Reader;
+use crate::folder::Folder;
+use crate::inventory::Inventory;
 
-pub async fn run(args: &DeployArgs) -> Result<(), Failure> {
-    let mut folder = Folder::open(&args.directory)?;
+pub async fn run(args: &DeployArgs, reader: Reader) -> Result<(), Failure> {
+    let mut folder = Folder::open(&args.directory, reader)?;
     let before = folder.inventory.clone();
     suggestions::repeat_flags(suggestions::flag("context", &before.name));
     args.skip.iter().try_for_each(|host| before.node_at(host).map(drop))?;

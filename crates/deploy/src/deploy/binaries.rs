@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use evenkeel_admin::failure::Failure;
 
-use crate::commands::setup::files::{self, Access};
-use crate::commands::setup::machine::state::BINARY_CACHE;
+use crate::files::{self, Access};
+use crate::machine::state::BINARY_CACHE;
 
 /// ELF's `e_machine`, and what `uname -m` prints.
 const ARCHITECTURES: [(u16, &str); 2] = [(62, "x86_64"), (183, "aarch64")];

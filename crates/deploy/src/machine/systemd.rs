@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use evenkeel_admin::failure::Failure;
 
-use crate::commands::installed::BROKER_UNIT;
-use crate::commands::setup::files;
+use crate::files;
+use crate::shipped::BROKER_UNIT;
 
 pub const UNIT: &str = "evenkeel-broker.service";
 pub const PACKAGED_PROGRAM: &str = "/usr/bin/evenkeel";

@@ -14,13 +14,13 @@ use evenkeel_api::changes::MapBrokerState;
 use evenkeel_input::shell_word;
 use serde_json::json;
 
-use super::bundle::{self, Backup};
-use super::files::{self, Access};
-use super::folder::{Folder, INVENTORY};
-use super::inventory::{Inventory, host};
-use super::{certificates, token_file};
-use crate::broker_settings::BrokerSettings;
-use crate::commands::ca::{self, Ca};
+use crate::broker::{self, Reader};
+use crate::bundle::{self, Backup};
+use crate::ca::{self, Ca};
+use crate::files::{self, Access};
+use crate::folder::{Folder, INVENTORY};
+use crate::inventory::{Inventory, host};
+use crate::{certificates, token_file};
 
 /// The folder issues those that it needs itself.
 const TOKENS: [(&str, &str); 2] = [("app", "write"), ("prometheus", "read")];
@@ -76,18 +76,18 @@ enum BackupMode {
     Off,
 }
 
-pub async fn run(args: &InitArgs) -> Result<(), Failure> {
+pub async fn run(args: &InitArgs, reader: Reader) -> Result<(), Failure> {
     let contexts = Contexts::read(&contexts::file()?)?;
     let is_new = !args.host.is_empty() && !args.start_over;
     if is_new {
-        create(args, &std::path::absolute(&args.directory)?, &contexts)?;
+        create(args, &std::path::absolute(&args.directory)?, &contexts, reader)?;
     } else if let Some(count) = args.partitions.filter(|_| !args.start_over) {
         return Err(Failure::usage(format!(
             "--partitions is for a new cluster; to double those of a running one, run `evenkeel cluster set-partitions \
              {count}`"
         )));
     }
-    let mut folder = Folder::open(&args.directory)?;
+    let mut folder = Folder::open(&args.directory, reader)?;
     let hosts_before = folder.inventory.hosts.clone();
     let mut added = None;
     let mut text = match (
@@ -159,7 +159,7 @@ pub async fn run(args: &InitArgs) -> Result<(), Failure> {
 }
 
 /// The directory appears whole, or not at all.
-fn create(args: &InitArgs, directory: &Path, contexts: &Contexts) -> Result<(), Failure> {
+fn create(args: &InitArgs, directory: &Path, contexts: &Contexts, reader: Reader) -> Result<(), Failure> {
     let name = directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
     if directory.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(Failure::usage(format!(
@@ -175,7 +175,7 @@ fn create(args: &InitArgs, directory: &Path, contexts: &Contexts) -> Result<(), 
     }
     let mut inventory = Inventory {
         name,
-        partitions: args.partitions.unwrap_or_else(|| BrokerSettings::default().cluster.partitions),
+        partitions: args.partitions.unwrap_or(broker::PARTITIONS),
         backup: Some(Backup::default()),
         ..Inventory::default()
     };
@@ -188,7 +188,7 @@ fn create(args: &InitArgs, directory: &Path, contexts: &Contexts) -> Result<(), 
     let private = std::fs::Permissions::from_mode(0o700);
     let staged = tempfile::Builder::new().permissions(private).tempdir_in(parent).map_err(unwritable)?;
     Ca::create(staged.path(), &inventory.name)?;
-    let mut folder = Folder::new(staged.path(), inventory, String::new())?;
+    let mut folder = Folder::new(staged.path(), inventory, String::new(), reader)?;
     for (holder, roles) in TOKENS {
         let (token, line) = token_file::generate(holder, roles)?;
         folder.add_token(holder, token, &line);

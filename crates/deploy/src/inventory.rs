@@ -8,9 +8,9 @@ use evenkeel_transport::is_loopback;
 use serde::{Deserialize, Serialize};
 use toml::Value;
 
-use super::bundle::{self, Backup, CONFIG_DIRECTORY, DATA_DIRECTORY};
-use super::settings_file::Keys;
-use crate::broker_settings::BrokerSettings;
+use crate::broker;
+use crate::bundle::{self, Backup, CONFIG_DIRECTORY, DATA_DIRECTORY};
+use crate::settings_file::Keys;
 
 /// Release 0.4.0 wrote only `name` and `hosts`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -116,8 +116,8 @@ impl Inventory {
     pub fn found(&mut self, hosts: &[String]) -> Result<(), Failure> {
         (self.hosts, self.leaving, self.left) = Default::default();
         (self.uuid, self.version_max, self.founders) = (None, None, hosts.len());
-        let usual = BrokerSettings::default().cluster.replication_factor;
-        self.replication_factor = self.replication_factor.max(usual).min(hosts.len() as u32);
+        self.replication_factor =
+            self.replication_factor.max(broker::REPLICATION_FACTOR).min(hosts.len() as u32);
         hosts.iter().try_for_each(|host| self.add(host).map(drop))
     }
 
@@ -168,7 +168,7 @@ impl Inventory {
 
     /// A broker's settings, before the operator's.
     pub fn settings(&self, node: u64) -> Keys {
-        let (host, port) = (&self.hosts[node as usize], BrokerSettings::default().network.port);
+        let (host, port) = (&self.hosts[node as usize], broker::PORT);
         let everywhere = if host.starts_with('[') { "::" } else { "0.0.0.0" };
         let file = |name: &str| Value::from(format!("{CONFIG_DIRECTORY}/{name}"));
         let mut keys: Vec<(&str, Value)> = vec![

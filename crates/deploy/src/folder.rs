@@ -13,14 +13,14 @@ use evenkeel_admin::output::note;
 use evenkeel_input::shell_word;
 use evenkeel_transport::Tokens;
 
-use super::bundle::{self, Bundle, Manifest};
-use super::files::{self, Access};
-use super::inventory::Inventory;
-use super::settings_file::{self, Keys, MEMBERSHIP};
-use super::{prometheus, token_file};
-use crate::commands::installed;
+use crate::broker::{Check, Reader};
+use crate::bundle::{self, Bundle, Manifest};
+use crate::files::{self, Access};
+use crate::inventory::Inventory;
+use crate::settings_file::{self, Keys, MEMBERSHIP};
+use crate::{prometheus, shipped, token_file};
 
-pub(super) const INVENTORY: &str = "cluster.toml";
+pub(crate) const INVENTORY: &str = "cluster.toml";
 const SETTINGS: &str = "settings.toml";
 const HISTORY: &str = "history";
 const HISTORY_DIGITS: usize = 16;
@@ -46,12 +46,13 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Folder {
     /// As the user wrote it.
     given: PathBuf,
-    pub(super) path: PathBuf,
-    pub(super) inventory: Inventory,
+    pub(crate) path: PathBuf,
+    pub(crate) inventory: Inventory,
     /// The text of the token file.
     pub tokens: String,
     /// New tokens, by holder.
     issued: BTreeMap<String, String>,
+    reader: Reader,
     _lock: File,
 }
 
@@ -71,7 +72,12 @@ pub fn read(folder: &Path, name: &str) -> Result<String, Failure> {
 }
 
 impl Folder {
-    pub(super) fn new(path: &Path, inventory: Inventory, tokens: String) -> Result<Self, Failure> {
+    pub(crate) fn new(
+        path: &Path,
+        inventory: Inventory,
+        tokens: String,
+        reader: Reader,
+    ) -> Result<Self, Failure> {
         let _lock = files::lock(path, LOCK_TIMEOUT)?;
         Ok(Self {
             given: path.into(),
@@ -79,13 +85,14 @@ impl Folder {
             inventory,
             tokens,
             issued: BTreeMap::new(),
+            reader,
             _lock,
         })
     }
 
-    pub fn open(path: &Path) -> Result<Self, Failure> {
+    pub fn open(path: &Path, reader: Reader) -> Result<Self, Failure> {
         read(path, INVENTORY)?;
-        let mut folder = Self::new(path, Inventory::default(), String::new())?;
+        let mut folder = Self::new(path, Inventory::default(), String::new(), reader)?;
         let wrong = |name: &str, problem: &str| {
             Failure::usage(format!("{}: {problem}; correct it", path.join(name).display()))
         };
@@ -111,11 +118,11 @@ impl Folder {
             ))
         };
         let first = File::open(&path).and_then(Bundle::unpack).map_err(|error| unusable(&error))?;
-        let settings: crate::broker_settings::BrokerSettings =
-            toml::from_str(&first.files[bundle::SETTINGS]).map_err(|error| unusable(&error.message()))?;
-        self.inventory.founders = settings.cluster.brokers.len();
-        self.inventory.partitions = settings.cluster.partitions;
-        self.inventory.replication_factor = settings.cluster.replication_factor;
+        let settings =
+            self.reader.parse(&first.files[bundle::SETTINGS]).map_err(|problem| unusable(&problem))?;
+        self.inventory.founders = settings.founders;
+        self.inventory.partitions = settings.partitions;
+        self.inventory.replication_factor = settings.replication_factor;
         self.inventory.first_tokens = first.manifest.first_tokens;
         Ok(())
     }
@@ -125,7 +132,7 @@ impl Folder {
         shell_word(self.given.as_os_str().as_encoded_bytes())
     }
 
-    pub(super) fn bundle_file(&self, node: u64) -> PathBuf {
+    pub(crate) fn bundle_file(&self, node: u64) -> PathBuf {
         self.given.join(format!("broker-{node}.tar"))
     }
 
@@ -133,12 +140,12 @@ impl Folder {
         self.given.join(format!("{holder}.token"))
     }
 
-    pub(super) fn read(&self, name: &str) -> Result<String, Failure> {
+    pub(crate) fn read(&self, name: &str) -> Result<String, Failure> {
         read(&self.given, name)
     }
 
     /// Under sudo, files stay those of the folder's owner.
-    pub(super) fn write(&self, name: &str, content: impl AsRef<[u8]>, access: Access) -> Result<(), Failure> {
+    pub(crate) fn write(&self, name: &str, content: impl AsRef<[u8]>, access: Access) -> Result<(), Failure> {
         let owner = Access::of(&self.path).filter(|_| rustix::process::geteuid().is_root());
         files::write(&self.path.join(name), content, Access { mode: access.mode, ..owner.unwrap_or(access) })
     }
@@ -173,7 +180,7 @@ impl Folder {
     fn own_settings(&self, name: &str) -> Result<Keys, Failure> {
         let path = self.given.join(name);
         let Some(text) = files::read_if_present(&path)? else { return Ok(Keys::new()) };
-        settings_file::load(&path, &[])?;
+        self.reader.load(&path, &[], Check::Keys).map_err(Failure::usage)?;
         let keys = settings_file::parse(&text, &path)?;
         match MEMBERSHIP.into_iter().chain(FIXED_KEYS).find(|key| keys.contains_key(*key)) {
             Some(key) => Err(Failure::usage(format!(
@@ -190,17 +197,17 @@ impl Folder {
         keys.extend(self.own_settings(&format!("settings-{node}.toml"))?);
         let (text, trial) = (settings_file::render(&keys), tempfile::NamedTempFile::new()?);
         std::fs::write(&trial, &text)?;
-        settings_file::load(trial.path(), &[])?.validate()?;
+        self.reader.load(trial.path(), &[], Check::Values).map_err(Failure::usage)?;
         Ok(text)
     }
 
     /// Fails unless the settings of every member are valid.
-    pub(super) fn check_settings(&self) -> Result<(), Failure> {
+    pub(crate) fn check_settings(&self) -> Result<(), Failure> {
         self.inventory.members().try_for_each(|(node, _)| self.settings(node).map(drop))
     }
 
     /// The members' bundles, as [`Self::save`] would write them.
-    pub(super) fn bundles(&mut self) -> Result<BTreeMap<u64, Bundle>, Failure> {
+    pub(crate) fn bundles(&mut self) -> Result<BTreeMap<u64, Bundle>, Failure> {
         self.issue_own_tokens()?;
         let Inventory { restarts, left, former_ids, former_cas, first_tokens, backup, .. } =
             self.inventory.clone();
@@ -264,8 +271,8 @@ impl Folder {
 
     fn save_prometheus(&self) -> Result<(), Failure> {
         self.write("prometheus/prometheus.yml", prometheus::configuration(&self.inventory), Access::PUBLIC)?;
-        self.write("prometheus/alerts.yml", installed::ALERTS, Access::PUBLIC)?;
-        self.write("prometheus/recording.yml", installed::RECORDING, Access::PUBLIC)?;
+        self.write("prometheus/alerts.yml", shipped::ALERTS, Access::PUBLIC)?;
+        self.write("prometheus/recording.yml", shipped::RECORDING, Access::PUBLIC)?;
         self.write("prometheus/ca.crt", self.read(bundle::CA)?, Access::PUBLIC)?;
         self.token("prometheus")?
             .map_or(Ok(()), |token| self.write("prometheus/prometheus.token", token, Access::PRIVATE))
@@ -296,7 +303,7 @@ impl Folder {
         (context, is_free)
     }
 
-    pub(super) fn save_context(&self, gone: &[String]) -> Result<(), Failure> {
+    pub(crate) fn save_context(&self, gone: &[String]) -> Result<(), Failure> {
         let (file, name) = (contexts::file()?, &self.inventory.name);
         let before = Contexts::read(&file)?;
         let (context, is_free) = self.context(&before, gone);
@@ -313,7 +320,7 @@ impl Folder {
     }
 
     /// Reaches this folder's cluster, whatever context or variables are in effect.
-    pub(super) fn connection(&self) -> Result<Connection, Failure> {
+    pub(crate) fn connection(&self) -> Result<Connection, Failure> {
         let (context, _) = self.context(&Contexts::read(&contexts::file()?)?, &[]);
         Ok(Context { token_file: Some(self.path.join("operator.token")), ..context }.connection())
     }

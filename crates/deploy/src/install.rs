@@ -13,12 +13,13 @@ use evenkeel_admin::polling::{TIMEOUT_DEFAULT, parse_timeout};
 use evenkeel_input::shell_word;
 use serde_json::json;
 
-use super::bundle::{Bundle, SETTINGS};
-use super::folder::{Folder, is_folder};
-use super::machine::apply::apply;
-use super::machine::state::Machine;
-use super::machine::systemd::UNIT;
-use super::machine::update::{Report, Update};
+use crate::broker::Reader;
+use crate::bundle::{Bundle, SETTINGS};
+use crate::folder::{Folder, is_folder};
+use crate::machine::apply::apply;
+use crate::machine::state::Machine;
+use crate::machine::systemd::UNIT;
+use crate::machine::update::{Report, Update};
 
 #[derive(Args, Debug)]
 pub struct InstallArgs {
@@ -46,9 +47,9 @@ pub struct InstallArgs {
     shown: PrintArgs,
 }
 
-pub fn run(args: &InstallArgs) -> Result<(), Failure> {
-    let bundle = read(&args.bundle, args.dry_run)?;
-    let mut machine = Machine::open(args.root.as_deref(), args.timeout)?;
+pub fn run(args: &InstallArgs, reader: Reader) -> Result<(), Failure> {
+    let bundle = read(&args.bundle, args.dry_run, reader)?;
+    let mut machine = Machine::open(args.root.as_deref(), args.timeout, reader)?;
     let update = Update::new(&machine, bundle, args.binary.as_deref(), args.move_data_aside)?;
     let is_complete = !args.dry_run && apply(&mut machine, &update, !args.no_restart, args.timeout)?;
 
@@ -76,14 +77,14 @@ pub fn run(args: &InstallArgs) -> Result<(), Failure> {
 }
 
 /// A bundle that is still in its folder is derived anew, since files there may have been edited.
-fn read(path: &Path, is_dry_run: bool) -> Result<Bundle, Failure> {
+fn read(path: &Path, is_dry_run: bool, reader: Reader) -> Result<Bundle, Failure> {
     let directory = path.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."));
     let node = path
         .file_name()
         .and_then(|name| name.to_str()?.strip_prefix("broker-")?.strip_suffix(".tar")?.parse::<u64>().ok());
     let is_writable = rustix::fs::access(directory, rustix::fs::Access::WRITE_OK).is_ok();
     if let Some(node) = node.filter(|_| is_folder(directory) && is_writable && path.exists()) {
-        let mut folder = Folder::open(directory)?;
+        let mut folder = Folder::open(directory, reader)?;
         if !is_dry_run {
             folder.save()?;
         }

@@ -14,8 +14,8 @@ use super::options::DeployArgs;
 use super::plan::{self, Step};
 use super::remote::Remote;
 use super::survey::Survey;
-use crate::commands::setup::certificates;
-use crate::commands::setup::folder::Folder;
+use crate::certificates;
+use crate::folder::Folder;
 
 /// Processes reload their credentials within three seconds.
 const RELOAD_TIME: Duration = Duration::from_secs(4);

@@ -10,10 +10,8 @@ use evenkeel_admin::output::note;
 use super::state::{Data, Machine};
 use super::systemd::{self, Service, UNIT};
 use super::update::Update;
-use crate::commands::setup::bundle::{
-    BACKUP_TOKEN, CA, CERTIFICATE, CONFIG_DIRECTORY, KEY, PIN, SETTINGS, TOKENS,
-};
-use crate::commands::setup::files::{self, Access};
+use crate::bundle::{BACKUP_TOKEN, CA, CERTIFICATE, CONFIG_DIRECTORY, KEY, PIN, SETTINGS, TOKENS};
+use crate::files::{self, Access};
 
 /// Without `may_restart`, settings and program that need a restart are not written either: after a crash, the broker
 /// would start with them out of turn. Returns whether the machine is up to the bundle.
@@ -159,8 +157,9 @@ fn write_service(machine: &mut Machine, update: &Update, owner: (u32, u32)) -> R
 }
 
 fn start(update: &Update, timeout: Duration) -> Result<(), Failure> {
-    let network = &update.settings.network;
-    let waits_at = (!update.report.has_data).then_some((network.host.trim_matches(['[', ']']), network.port));
+    let settings = &update.settings;
+    let waits_at =
+        (!update.report.has_data).then_some((settings.host.trim_matches(['[', ']']), settings.port));
     let (service, program) = (systemd::start(waits_at, timeout)?, &update.program);
     if program.is_managed && !service.runs(&program.path) {
         return Err(Failure::new(

@@ -1,11 +1,11 @@
 //! The scrape configuration of a folder's cluster.
 
-use super::inventory::Inventory;
-use crate::broker_settings::BrokerSettings;
+use crate::broker;
+use crate::inventory::Inventory;
 
 /// Prometheus finds relative paths beside the file.
 pub fn configuration(inventory: &Inventory) -> String {
-    let (name, port) = (&inventory.name, BrokerSettings::default().network.monitoring_port);
+    let (name, port) = (&inventory.name, broker::MONITORING_PORT);
     let target = |(node, host)| {
         format!(
             "      - targets: [\"{host}:{port}\"]\n        labels: {{ cluster: \"{name}\", namespace: default, pod: broker-{node} }}\n"

@@ -13,13 +13,13 @@ use super::backups::{self, Role, Units};
 use super::program::Program;
 use super::state::{Data, Machine, RECORD, Started};
 use super::systemd::Service;
-use crate::broker_settings::BrokerSettings;
-use crate::commands::setup::bundle::{
+use crate::broker::{Check, Settings};
+use crate::bundle::{
     self, BACKUP_TOKEN, Bundle, CA, CERTIFICATE, CONFIG_DIRECTORY, DATA_DIRECTORY, KEY, Manifest, PIN,
     SETTINGS, TOKENS,
 };
-use crate::commands::setup::settings_file::{self, Keys, MEMBERSHIP};
-use crate::commands::setup::{files, token_file};
+use crate::settings_file::{self, Keys, MEMBERSHIP};
+use crate::{files, token_file};
 
 /// A running broker has no use for these.
 const START_ONLY_KEYS: [&str; 2] = ["cluster.join", "cluster.pin_file"];
@@ -62,7 +62,7 @@ pub struct Update {
     pub bundle_settings: String,
     /// With the machine's own keys.
     pub settings_text: String,
-    pub settings: BrokerSettings,
+    pub settings: Settings,
     pub pin: Option<String>,
     pub program: Program,
     pub data_directory: PathBuf,
@@ -110,7 +110,7 @@ impl Update {
             Some(current) if report.replaces.is_none() => check_change(machine, current, &settings, &report)?,
             _ => Duration::ZERO,
         };
-        if (&settings.cluster.id, settings.cluster.node_id) != (&report.cluster, report.node_id) {
+        if (&settings.cluster_id, settings.node_id) != (&report.cluster, report.node_id) {
             let file = machine.file("broker.env");
             return Err(Failure::usage(format!(
                 "{}: sets another cluster.id or cluster.node_id; remove that",
@@ -185,7 +185,7 @@ fn identify(
     machine: &Machine,
     bundle: &Bundle,
     new: &Keys,
-    current: Option<&BrokerSettings>,
+    current: Option<&Settings>,
     may_move_data: bool,
 ) -> Result<Report, Failure> {
     let cluster = new.get("cluster.id").and_then(toml::Value::as_str).unwrap_or_default().to_owned();
@@ -200,7 +200,7 @@ fn identify(
         )))
     };
     let data = Data::read(&directory);
-    let configured = current.map(|found| (machine.file(SETTINGS), &found.cluster.id, found.cluster.node_id));
+    let configured = current.map(|found| (machine.file(SETTINGS), &found.cluster_id, found.node_id));
     let mut replaces = None;
     for (path, its_cluster, its_node) in
         configured.into_iter().chain(data.iter().map(|data| (directory.clone(), &data.cluster, data.node)))
@@ -342,7 +342,7 @@ fn validate(
     settings: &Keys,
     credentials: &BTreeMap<&str, String>,
     program: &Program,
-) -> Result<BrokerSettings, Failure> {
+) -> Result<Settings, Failure> {
     let (trial, mut keys) = (tempfile::tempdir()?, settings.clone());
     for (name, text) in credentials {
         let (path, copy) = (machine.file(name), trial.path().join(name));
@@ -353,10 +353,9 @@ fn validate(
     }
     let file = trial.path().join(SETTINGS);
     std::fs::write(&file, settings_file::render(&keys))?;
-    let checked = settings_file::load(&file, &machine.variables).and_then(|loaded| {
-        loaded.clone().check()?;
-        program.validate(&file, &machine.variables).map(|()| loaded)
-    });
+    let checked = machine
+        .load_settings(&file, Check::Files)
+        .and_then(|loaded| program.validate(&file, &machine.variables).map(|()| loaded));
     let directory = machine.below_root(CONFIG_DIRECTORY);
     checked.map_err(|failure| {
         Failure::usage(
@@ -368,8 +367,8 @@ fn validate(
 /// Refuses changes that a restart cannot make safely. Returns how long the broker must stay down.
 fn check_change(
     machine: &Machine,
-    old: &BrokerSettings,
-    new: &BrokerSettings,
+    old: &Settings,
+    new: &Settings,
     report: &Report,
 ) -> Result<Duration, Failure> {
     let (from, to) = (machine.data_directory(Some(old)), machine.data_directory(Some(new)));
@@ -380,16 +379,16 @@ fn check_change(
             from.display()
         )));
     }
-    if new.raft.lease >= old.raft.lease || !report.has_data {
+    if new.lease >= old.lease || !report.has_data {
         return Ok(Duration::ZERO);
     }
-    if old.raft.heartbeat_interval * 2 >= new.raft.lease {
+    if old.heartbeat_interval * 2 >= new.lease {
         return Err(Failure::usage(
             "raft.lease: first deploy a raft.heartbeat_interval below half of the new lease",
         ));
     }
     // A leader that misses the restart relies on the old lease.
-    Ok(old.raft.lease)
+    Ok(old.lease)
 }
 
 fn fingerprint(settings: &Keys, machine: &Machine) -> String {

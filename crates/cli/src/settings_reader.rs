@@ -1,0 +1,58 @@
+//! Reads a broker's settings for `init`, `deploy`, `install` and the other commands that use a cluster's folder.
+
+use std::path::Path;
+
+use evenkeel_deploy::broker::{Check, Settings, SettingsReader};
+
+use crate::broker_settings::BrokerSettings;
+
+/// Reads settings as this release's broker does.
+pub struct OwnRelease;
+
+impl SettingsReader for OwnRelease {
+    fn load(&self, file: &Path, variables: &[(String, String)], check: Check) -> Result<Settings, String> {
+        let loaded: BrokerSettings =
+            evenkeel_settings::load(Some(file), variables.to_vec(), &clap::ArgMatches::default())
+                .map_err(|error| error.to_string())?;
+        let settings = for_deployment(&loaded);
+        let checked = match check {
+            Check::Keys => Ok(()),
+            Check::Values => loaded.validate().map(drop),
+            Check::Files => loaded.check(),
+        };
+        checked.map(|()| settings).map_err(|failure| failure.message)
+    }
+
+    fn parse(&self, text: &str) -> Result<Settings, String> {
+        toml::from_str(text).map(|parsed| for_deployment(&parsed)).map_err(|error| error.message().to_owned())
+    }
+}
+
+fn for_deployment(BrokerSettings { cluster, network, data, raft, .. }: &BrokerSettings) -> Settings {
+    Settings {
+        cluster_id: cluster.id.clone(),
+        node_id: cluster.node_id,
+        founders: cluster.brokers.len(),
+        partitions: cluster.partitions,
+        replication_factor: cluster.replication_factor,
+        host: network.host.clone(),
+        port: network.port,
+        data_directory: data.directory.clone(),
+        heartbeat_interval: raft.heartbeat_interval,
+        lease: raft.lease,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use evenkeel_deploy::broker::{MONITORING_PORT, PARTITIONS, PORT, REPLICATION_FACTOR};
+
+    use super::*;
+
+    #[test]
+    fn deployments_assume_the_brokers_defaults() {
+        let BrokerSettings { cluster, network, .. } = BrokerSettings::default();
+        assert_eq!((network.port, network.monitoring_port), (PORT, MONITORING_PORT));
+        assert_eq!((cluster.partitions, cluster.replication_factor), (PARTITIONS, REPLICATION_FACTOR));
+    }
+}

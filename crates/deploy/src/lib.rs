@@ -1,0 +1,22 @@
+//! Sets up and changes clusters on machines.
+//!
+//! The [`folder`] of [`init`] describes a cluster, and each machine's `bundle` is derived from it. [`install`] brings a
+//! `machine` up to its bundle, and [`deploy`] does that for all of them over ssh. The [`ca`] and the [`token_file`] also
+//! serve clusters that have no folder.
+
+pub mod broker;
+mod bundle;
+pub mod ca;
+pub mod certificates;
+pub mod deploy;
+mod files;
+pub mod folder;
+pub mod init;
+pub mod install;
+mod inventory;
+mod machine;
+mod prometheus;
+mod settings_file;
+pub mod shipped;
+pub mod token_file;
+pub mod uninstall;
