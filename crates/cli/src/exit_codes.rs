@@ -1,7 +1,8 @@
 //! Gives the typed errors of the library crates their exit codes.
 
-use evenkeel_admin::failure::{EXIT_UNREACHABLE, EXIT_USAGE, Failure};
+use evenkeel_admin::failure::{EXIT_TIMED_OUT, EXIT_TRANSFERS_FAILED, EXIT_UNREACHABLE, EXIT_USAGE, Failure};
 use evenkeel_backup::Error as BackupError;
+use evenkeel_deploy::Error as DeployError;
 
 /// The exit code of every failure without one of its own.
 const EXIT_FAILED: u8 = 1;
@@ -33,6 +34,25 @@ impl Exit for BackupError {
     }
 }
 
+impl Exit for DeployError {
+    fn exit_code(&self) -> u8 {
+        match self {
+            Self::Invalid(_) => EXIT_USAGE,
+            Self::Unreachable(_) => EXIT_UNREACHABLE,
+            Self::TimedOut(_) => EXIT_TIMED_OUT,
+            Self::Incomplete(_) => EXIT_TRANSFERS_FAILED,
+            Self::File { .. } | Self::Locked(_) | Self::Crypto(_) | Self::Program(_) | Self::Io(_) => {
+                EXIT_FAILED
+            }
+            Self::Blocked { problems, .. } => {
+                problems.iter().map(Self::exit_code).min().unwrap_or(EXIT_FAILED)
+            }
+            Self::Admin(failure) => failure.code,
+            Self::Context { cause, .. } => cause.exit_code(),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -41,6 +61,14 @@ mod tests {
     fn a_backups_refusal_is_that_of_other_commands() {
         let (found, expected) = (BackupError::Refused("why".into()).into_failure(), Failure::refused("why"));
         assert_eq!((found.code, found.message), (expected.code, expected.message));
+    }
+
+    #[test]
+    fn a_blocked_deployment_exits_with_its_lowest_code() {
+        let problems =
+            vec![DeployError::Unreachable("a: down".into()), DeployError::Invalid("b: wrong".into())];
+        let failure = DeployError::Blocked { problems, effect: "nothing was changed".into() }.into_failure();
+        assert_eq!((failure.code, failure.message.as_str()), (2, "a: down\nb: wrong\nnothing was changed"));
     }
 
     #[test]

@@ -37,6 +37,7 @@ use crate::commands::{
     audit, brokers, check, cluster, configuration, context, doctor, drain, health, installed, kubernetes,
     ownership, partitions, pre_stop, probe, rebalance, shell, status, tls, token, top, verify, version,
 };
+use crate::exit_codes::Exit;
 use crate::flag_variables::with_variables;
 use crate::help::with_help;
 use crate::settings_reader::OwnRelease;
@@ -298,10 +299,10 @@ async fn run_command(command: Command, connection: &Connection) -> Result<(), Fa
     match command {
         Command::Dev(args) => dev::run(args, connection).await,
         Command::Demo(args) => demo::run(args).await,
-        Command::Init(args) => Box::pin(init::run(&args, &OwnRelease)).await,
-        Command::Deploy(args) => Box::pin(deploy::run(&args, &OwnRelease)).await,
-        Command::Uninstall(args) => uninstall::run(&args, &OwnRelease),
-        Command::Install(args) => install::run(&args, &OwnRelease),
+        Command::Init(args) => Box::pin(init::run(&args, &OwnRelease)).await.map_err(Exit::into_failure),
+        Command::Deploy(args) => Box::pin(deploy::run(&args, &OwnRelease)).await.map_err(Exit::into_failure),
+        Command::Uninstall(args) => uninstall::run(&args, &OwnRelease).map_err(Exit::into_failure),
+        Command::Install(args) => install::run(&args, &OwnRelease).map_err(Exit::into_failure),
         Command::Broker(args) => serve::broker(*args).await,
         Command::Gateway(args) => serve::gateway(*args).await,
         Command::Put(args) => put::run(args, connection).await,

@@ -8,13 +8,14 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use evenkeel_admin::atomic_file::{self, Mode};
-use evenkeel_admin::failure::Failure;
 use evenkeel_input::{read_text, shell_word};
 use evenkeel_transport::{Certificate, CertificateChain, role_uri};
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedName, DnType, ExtendedKeyUsagePurpose,
     IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType,
 };
+
+use crate::error::Error;
 
 const CA_CERTIFICATE: &str = "ca.crt";
 const CA_KEY: &str = "ca.key";
@@ -45,14 +46,14 @@ pub struct Ca<'a> {
 
 impl<'a> Ca<'a> {
     /// Creates a CA. Fails without changes if the directory already has one.
-    pub fn create(directory: &'a Path, name: &str) -> Result<Self, Failure> {
+    pub fn create(directory: &'a Path, name: &str) -> Result<Self, Error> {
         let this = Self { directory };
         std::fs::create_dir_all(directory).map_err(|error| this.failed(directory, &error))?;
         for file in [CA_CERTIFICATE, CA_KEY] {
             if directory.join(file).exists() {
                 let (file, directory) =
                     (directory.join(file), shell_word(directory.as_os_str().as_encoded_bytes()));
-                return Err(Failure::usage(format!(
+                return Err(Error::Invalid(format!(
                     "{}: there is a CA already; issue certificates from it with `evenkeel tls issue {directory}`, or \
                      name another directory",
                     file.display()
@@ -93,12 +94,12 @@ impl<'a> Ca<'a> {
     /// Issues a certificate with a new key. An existing one is replaced only on request, and only if all its
     /// host names are kept: processes reload it at once, and clients that use a dropped name could no longer
     /// connect.
-    pub fn issue(&self, spec: &CertificateSpec<'_>, replace: bool) -> Result<PathBuf, Failure> {
+    pub fn issue(&self, spec: &CertificateSpec<'_>, replace: bool) -> Result<PathBuf, Error> {
         let CertificateSpec { name, hosts, roles, valid_for } = spec;
         check_name(name)?;
         let [certificate_file, key_file] = self.files(name);
         if !replace && (certificate_file.exists() || key_file.exists()) {
-            return Err(Failure::usage(format!(
+            return Err(Error::Invalid(format!(
                 "{}: already exists; renew it with --replace, or give another name",
                 certificate_file.display()
             )));
@@ -119,7 +120,7 @@ impl<'a> Ca<'a> {
             |host: &String| host_name(host).is_ok_and(|name| !params.subject_alt_names.contains(&name));
         let left_out: Vec<String> = self.hosts(name).into_iter().filter(is_left_out).collect();
         if !left_out.is_empty() {
-            return Err(Failure::usage(format!(
+            return Err(Error::Invalid(format!(
                 "{}: is for {} too; omit --host to keep all names, or remove that file first to drop some",
                 certificate_file.display(),
                 left_out.join(", ")
@@ -137,12 +138,12 @@ impl<'a> Ca<'a> {
         Ok(certificate_file)
     }
 
-    fn issuer(&self) -> Result<Issuer<'static, KeyPair>, Failure> {
+    fn issuer(&self) -> Result<Issuer<'static, KeyPair>, Error> {
         let read = |file: &str| {
             let path = self.directory.join(file);
             read_text(&path, PEM_BYTES_MAX).map_err(|error| {
                 let directory = shell_word(self.directory.as_os_str().as_encoded_bytes());
-                Failure::usage(format!(
+                Error::Invalid(format!(
                     "{}: {error}; name the directory of a CA, `evenkeel tls init {directory}` creates one",
                     path.display()
                 ))
@@ -150,7 +151,7 @@ impl<'a> Ca<'a> {
         };
         let (certificate, key) = (read(CA_CERTIFICATE)?, read(CA_KEY)?);
         let unusable = |file: &str, error: &dyn std::fmt::Display| {
-            Failure::usage(format!(
+            Error::Invalid(format!(
                 "{}: {error}; restore it from a copy",
                 self.directory.join(file).display()
             ))
@@ -160,14 +161,14 @@ impl<'a> Ca<'a> {
     }
 
     /// Writes a file atomically.
-    fn write(&self, name: &str, text: &str, mode: u32) -> Result<(), Failure> {
+    fn write(&self, name: &str, text: &str, mode: u32) -> Result<(), Error> {
         let path = self.directory.join(name);
         atomic_file::replace(&path, text.as_bytes(), Mode::Masked(mode))
             .map_err(|error| self.failed(&path, &error))
     }
 
-    fn failed(&self, path: &Path, error: &std::io::Error) -> Failure {
-        Failure::usage(format!("{}: {error}; name a directory that can be written", path.display()))
+    fn failed(&self, path: &Path, error: &std::io::Error) -> Error {
+        Error::Invalid(format!("{}: {error}; name a directory that can be written", path.display()))
     }
 }
 
@@ -180,25 +181,25 @@ pub fn validity(text: &str) -> Result<Duration, String> {
     }
 }
 
-fn check_name(name: &str) -> Result<(), Failure> {
+fn check_name(name: &str) -> Result<(), Error> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     let is_file_name = !name.is_empty() && !name.starts_with('.') && name.chars().all(allowed);
     if !is_file_name || name.len() > NAME_BYTES_MAX || name == "ca" {
-        return Err(Failure::usage(format!(
+        return Err(Error::Invalid(format!(
             "{name:?}: not a name for a certificate; use 1 to {NAME_BYTES_MAX} letters, digits, '-', '_' or '.', and not ca"
         )));
     }
     Ok(())
 }
 
-fn host_name(host: &str) -> Result<SanType, Failure> {
+fn host_name(host: &str) -> Result<SanType, Error> {
     if let Ok(address) = host.trim_matches(['[', ']']).parse::<IpAddr>() {
         return Ok(SanType::IpAddress(address));
     }
     let allowed = |c: char| c.is_ascii_alphanumeric() || "-_.*".contains(c);
     let name = host.to_owned().try_into().ok().filter(|_| !host.is_empty() && host.chars().all(allowed));
     name.map(SanType::DnsName).ok_or_else(|| {
-        Failure::usage(format!("{host:?}: not a host; write a name or an address, without a port"))
+        Error::Invalid(format!("{host:?}: not a host; write a name or an address, without a port"))
     })
 }
 
@@ -215,8 +216,8 @@ fn set_validity(params: &mut CertificateParams, valid_for: Duration) {
     params.not_after = epoch + now + valid_for;
 }
 
-fn internal(error: &dyn std::fmt::Display) -> Failure {
-    Failure::new(1, format!("making a certificate: {error}"))
+fn internal(error: &dyn std::fmt::Display) -> Error {
+    Error::Crypto(format!("making a certificate: {error}"))
 }
 
 #[cfg(test)]
@@ -244,7 +245,7 @@ mod tests {
             let mode = std::fs::metadata(directory.path().join(key)).unwrap().permissions().mode();
             assert_eq!(mode & 0o777, 0o600, "{key}");
         }
-        assert!(!ca.issue(&spec("broker-0", &hosts), false).unwrap_err().message.is_empty());
+        assert!(!ca.issue(&spec("broker-0", &hosts), false).unwrap_err().to_string().is_empty());
         let before = std::fs::read(&file).unwrap();
         ca.issue(&spec("broker-0", &hosts), true).unwrap();
         let renewed = std::fs::read(&file).unwrap();
@@ -252,10 +253,11 @@ mod tests {
 
         // With a name missing, some client could no longer connect.
         for (left, gone) in [(&hosts[..1], "a.example.net"), (&hosts[1..], "127.0.0.1")] {
-            let failure = ca.issue(&spec("broker-0", left), true).unwrap_err();
+            let error = ca.issue(&spec("broker-0", left), true).unwrap_err();
             assert!(
-                failure.code == 2 && failure.message.contains(&format!("is for {gone} too")),
-                "{failure}"
+                matches!(error, Error::Invalid(_))
+                    && error.to_string().contains(&format!("is for {gone} too")),
+                "{error}"
             );
         }
         assert_eq!(renewed, std::fs::read(&file).unwrap());
@@ -264,7 +266,7 @@ mod tests {
         ca.issue(&spec("broker-0", &hosts[..1]), true).unwrap();
         assert_eq!(ca.hosts("broker-0"), ["127.0.0.1"]);
         let again = Ca::create(directory.path(), "ours").unwrap_err();
-        assert!(again.code == 2 && again.message.contains("tls issue"), "{again}");
+        assert!(matches!(again, Error::Invalid(_)) && again.to_string().contains("tls issue"), "{again}");
     }
 
     #[test]
@@ -272,14 +274,14 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let ca = Ca::create(directory.path(), "ours").unwrap();
         for name in ["", "ca", ".hidden", "a/b", "..", "ü", &"x".repeat(65)] {
-            assert_eq!(ca.issue(&spec(name, &[]), true).unwrap_err().code, 2, "{name}");
+            assert!(matches!(ca.issue(&spec(name, &[]), true), Err(Error::Invalid(_))), "{name}");
         }
         for host in ["", "a b", "host:1", "ü"] {
-            let failure = ca.issue(&spec("b", &[host.to_owned()]), true).unwrap_err();
-            assert!(failure.message.contains("not a host"), "{failure}");
+            let error = ca.issue(&spec("b", &[host.to_owned()]), true).unwrap_err();
+            assert!(error.to_string().contains("not a host"), "{error}");
         }
         let nowhere = directory.path().join("nowhere");
-        let failure = Ca::open(&nowhere).issue(&spec("b", &[]), true).unwrap_err();
-        assert!(failure.message.contains("evenkeel tls init"), "{failure}");
+        let error = Ca::open(&nowhere).issue(&spec("b", &[]), true).unwrap_err();
+        assert!(error.to_string().contains("evenkeel tls init"), "{error}");
     }
 }

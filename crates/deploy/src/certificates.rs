@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
-use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::PrintArgs;
 use evenkeel_transport::{Certificate, CertificateChain};
 use serde_json::json;
@@ -15,6 +14,7 @@ use serde_json::json;
 use crate::broker::Reader;
 use crate::bundle::{self, CA};
 use crate::ca::{self, Ca, CertificateSpec};
+use crate::error::Error;
 use crate::files::{self, Access};
 use crate::folder::Folder;
 use crate::inventory::NewCa;
@@ -39,17 +39,19 @@ pub struct RenewArgs {
     shown: PrintArgs,
 }
 
-pub fn renew(args: &RenewArgs, reader: Reader) -> Result<(), Failure> {
+pub fn renew(args: &RenewArgs, reader: Reader) -> Result<(), Error> {
     let mut folder = Folder::open(&args.directory, reader)?;
     folder.check_settings()?;
     let word = folder.word();
     let text = match (args.new_ca, args.next_round, folder.inventory.new_ca) {
-        (_, true, None) => return Err(Failure::usage("the CA is not being replaced; begin with --new-ca")),
+        (_, true, None) => {
+            return Err(Error::Invalid("the CA is not being replaced; begin with --new-ca".into()));
+        }
         (_, true, Some(_)) => {
             format!("in these bundles, {}; install them on all machines", next_round(&mut folder)?)
         }
         (true, _, Some(_)) => {
-            return Err(Failure::usage(format!(
+            return Err(Error::Invalid(format!(
                 "the CA is being replaced already; finish that with `evenkeel deploy {word}`"
             )));
         }
@@ -69,13 +71,12 @@ pub fn renew(args: &RenewArgs, reader: Reader) -> Result<(), Failure> {
     };
     let bundles: Vec<_> =
         folder.inventory.members().map(|(node, _)| folder.bundle_file(node).display().to_string()).collect();
-    args.shown
-        .output
-        .show(|| text, || json!({"bundles": bundles, "replacingCa": folder.inventory.new_ca.is_some()}))
+    let data = json!({"bundles": bundles, "replacingCa": folder.inventory.new_ca.is_some()});
+    Ok(args.shown.output.show(|| text, || data)?)
 }
 
 /// Keeps the names of an earlier certificate.
-pub(crate) fn issue(folder: &Folder, node: u64, valid_for: Duration) -> Result<(), Failure> {
+pub(crate) fn issue(folder: &Folder, node: u64, valid_for: Duration) -> Result<(), Error> {
     let (ca, name) = (Ca::open(&folder.path), format!("broker-{node}"));
     let mut hosts = ca.hosts(&name);
     for host in
@@ -88,11 +89,11 @@ pub(crate) fn issue(folder: &Folder, node: u64, valid_for: Duration) -> Result<(
     ca.issue(&CertificateSpec { name: &name, hosts: &hosts, roles: &["broker"], valid_for }, true).map(drop)
 }
 
-pub(crate) fn issue_all(folder: &Folder, valid_for: Duration) -> Result<(), Failure> {
+pub(crate) fn issue_all(folder: &Folder, valid_for: Duration) -> Result<(), Error> {
     folder.inventory.present().try_for_each(|(node, _)| issue(folder, node, valid_for))
 }
 
-fn begin(folder: &mut Folder, valid_for: Duration) -> Result<(), Failure> {
+fn begin(folder: &mut Folder, valid_for: Duration) -> Result<(), Error> {
     let directory = folder.path.join(NEXT_CA);
     if !directory.join(CA).exists() {
         files::remove(&directory)?;
@@ -106,7 +107,7 @@ fn begin(folder: &mut Folder, valid_for: Duration) -> Result<(), Failure> {
 }
 
 /// The old CAs and the new one, in PEM.
-fn cas(folder: &Folder) -> Result<(String, String), Failure> {
+fn cas(folder: &Folder) -> Result<(String, String), Error> {
     let new = folder.read(&format!("{NEXT_CA}/{CA}"))?;
     let is_old = |(found, _): &(String, String)| bundle::certificates(&new).all(|(next, _)| next != *found);
     let old = bundle::certificates(&folder.read(CA)?).filter(is_old).map(|(_, text)| text).collect();
@@ -114,7 +115,7 @@ fn cas(folder: &Folder) -> Result<(String, String), Failure> {
 }
 
 /// Saves the folder, and says what has changed.
-pub(crate) fn next_round(folder: &mut Folder) -> Result<&'static str, Failure> {
+pub(crate) fn next_round(folder: &mut Folder) -> Result<&'static str, Error> {
     let (old, new) = cas(folder)?;
     if let Some(round @ NewCa { has_issued: false, .. }) = folder.inventory.new_ca {
         // The first CA in the file issues.
@@ -133,7 +134,7 @@ pub(crate) fn next_round(folder: &mut Folder) -> Result<&'static str, Failure> {
 }
 
 /// Separate gateways and clients with a certificate of the old CA would be locked out.
-fn refuse_stranded(folder: &Folder) -> Result<(), Failure> {
+fn refuse_stranded(folder: &Folder) -> Result<(), Error> {
     let first =
         |file: &Path| Certificate::parse(CertificateChain::from_file(file).ok()?.certificates().next()?).ok();
     let new = first(&folder.path.join(CA)).map(|ca| ca.subject);
@@ -151,7 +152,7 @@ fn refuse_stranded(folder: &Folder) -> Result<(), Failure> {
     if stranded.is_empty() {
         return Ok(());
     }
-    Err(Failure::usage(format!(
+    Err(Error::Invalid(format!(
         "the old CA stays trusted, since it has issued the certificates of {}; delete their files, or renew each with \
          `evenkeel tls issue {} NAME --role ROLE --replace` and hand it out. Then run this again",
         stranded.join(", "),

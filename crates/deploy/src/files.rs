@@ -7,9 +7,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use evenkeel_admin::atomic_file::{self, Mode};
-use evenkeel_admin::failure::Failure;
 use evenkeel_input::read_text;
 use ring::digest::{Context, SHA256};
+
+use crate::error::Error;
 
 pub const TEXT_BYTES_MAX: u64 = 16 << 20;
 const CHUNK_BYTES: u64 = 1 << 20;
@@ -34,12 +35,12 @@ impl Access {
     }
 }
 
-pub fn failed(path: &Path, error: impl std::fmt::Display) -> Failure {
-    Failure::new(1, format!("{}: {error}; correct that, and run this again", path.display()))
+pub fn failed(path: &Path, error: impl std::fmt::Display) -> Error {
+    Error::File { path: path.to_owned(), problem: error.to_string() }
 }
 
 /// `None` if there is no such file.
-pub fn read_if_present(path: &Path) -> Result<Option<String>, Failure> {
+pub fn read_if_present(path: &Path) -> Result<Option<String>, Error> {
     match path.try_exists().map_err(|error| failed(path, error))? {
         true => read_text(path, TEXT_BYTES_MAX).map(Some).map_err(|error| failed(path, error)),
         false => Ok(None),
@@ -51,25 +52,25 @@ pub fn has_content(path: &Path, content: &[u8]) -> bool {
 }
 
 /// Leaves a file with this content alone.
-pub fn write(path: &Path, content: impl AsRef<[u8]>, access: Access) -> Result<(), Failure> {
+pub fn write(path: &Path, content: impl AsRef<[u8]>, access: Access) -> Result<(), Error> {
     if has_content(path, content.as_ref()) { Ok(()) } else { replace(path, content.as_ref(), access) }
 }
 
-pub fn copy(from: &Path, to: &Path, access: Access) -> Result<(), Failure> {
+pub fn copy(from: &Path, to: &Path, access: Access) -> Result<(), Error> {
     if are_same(from, to) {
         return Ok(());
     }
     replace(to, File::open(from).map_err(|error| failed(from, error))?, access)
 }
 
-fn replace(path: &Path, content: impl Read, Access { mode, user, group }: Access) -> Result<(), Failure> {
+fn replace(path: &Path, content: impl Read, Access { mode, user, group }: Access) -> Result<(), Error> {
     fs::create_dir_all(atomic_file::directory_of(path))
         .and_then(|()| atomic_file::replace(path, content, Mode::Exact { bits: mode, user, group }))
         .map_err(|error| failed(path, error))
 }
 
 /// Removes a file or a whole directory, if it exists.
-pub fn remove(path: &Path) -> Result<(), Failure> {
+pub fn remove(path: &Path) -> Result<(), Error> {
     match if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) } {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed(path, error)),
         _ => Ok(()),
@@ -120,7 +121,7 @@ pub fn hex(bytes: &[u8]) -> String {
 }
 
 /// Locks a file or directory until the result is dropped.
-pub fn lock(path: &Path, timeout: Duration) -> Result<File, Failure> {
+pub fn lock(path: &Path, timeout: Duration) -> Result<File, Error> {
     let (file, began) = (File::open(path).map_err(|error| failed(path, error))?, Instant::now());
     loop {
         match file.try_lock() {
@@ -129,13 +130,7 @@ pub fn lock(path: &Path, timeout: Duration) -> Result<File, Failure> {
             Err(TryLockError::WouldBlock) if began.elapsed() < timeout => {
                 std::thread::sleep(LOCK_POLL_INTERVAL)
             }
-            Err(TryLockError::WouldBlock) => {
-                let path = path.display();
-                return Err(Failure::new(
-                    1,
-                    format!("{path}: another command is using it; wait for that, or interrupt it"),
-                ));
-            }
+            Err(TryLockError::WouldBlock) => return Err(Error::Locked(path.to_owned())),
         }
     }
 }

@@ -8,13 +8,13 @@ use std::time::Duration;
 use evenkeel_admin::client::address::with_default_port;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::client::contexts::{self, Context, Contexts};
-use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
 use evenkeel_input::shell_word;
 use evenkeel_transport::Tokens;
 
 use crate::broker::{Check, Reader};
 use crate::bundle::{self, Bundle, Manifest};
+use crate::error::Error;
 use crate::files::{self, Access};
 use crate::inventory::Inventory;
 use crate::settings_file::{self, Keys, MEMBERSHIP};
@@ -61,10 +61,10 @@ pub fn is_folder(path: &Path) -> bool {
 }
 
 /// Reads a file that every folder has.
-pub fn read(folder: &Path, name: &str) -> Result<String, Failure> {
+pub fn read(folder: &Path, name: &str) -> Result<String, Error> {
     let path = folder.join(name);
     files::read_if_present(&path)?.ok_or_else(|| {
-        Failure::usage(format!(
+        Error::Invalid(format!(
             "{}: is missing; name a directory that `evenkeel init` has made",
             path.display()
         ))
@@ -77,7 +77,7 @@ impl Folder {
         inventory: Inventory,
         tokens: String,
         reader: Reader,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, Error> {
         let _lock = files::lock(path, LOCK_TIMEOUT)?;
         Ok(Self {
             given: path.into(),
@@ -90,11 +90,11 @@ impl Folder {
         })
     }
 
-    pub fn open(path: &Path, reader: Reader) -> Result<Self, Failure> {
+    pub fn open(path: &Path, reader: Reader) -> Result<Self, Error> {
         read(path, INVENTORY)?;
         let mut folder = Self::new(path, Inventory::default(), String::new(), reader)?;
         let wrong = |name: &str, problem: &str| {
-            Failure::usage(format!("{}: {problem}; correct it", path.join(name).display()))
+            Error::Invalid(format!("{}: {problem}; correct it", path.join(name).display()))
         };
         folder.inventory =
             toml::from_str(&folder.read(INVENTORY)?).map_err(|error| wrong(INVENTORY, error.message()))?;
@@ -108,10 +108,10 @@ impl Folder {
     }
 
     /// Release 0.4.0 recorded the cluster's shape only in the bundles.
-    fn adopt(&mut self) -> Result<(), Failure> {
+    fn adopt(&mut self) -> Result<(), Error> {
         let path = self.bundle_file(0);
         let unusable = |error: &dyn std::fmt::Display| {
-            Failure::usage(format!(
+            Error::Invalid(format!(
                 "{}: {error}; put it back, or add to {INVENTORY} the number of `founders`, and their `partitions` and \
                  `replication_factor`",
                 path.display()
@@ -140,12 +140,12 @@ impl Folder {
         self.given.join(format!("{holder}.token"))
     }
 
-    pub(crate) fn read(&self, name: &str) -> Result<String, Failure> {
+    pub(crate) fn read(&self, name: &str) -> Result<String, Error> {
         read(&self.given, name)
     }
 
     /// Under sudo, files stay those of the folder's owner.
-    pub(crate) fn write(&self, name: &str, content: impl AsRef<[u8]>, access: Access) -> Result<(), Failure> {
+    pub(crate) fn write(&self, name: &str, content: impl AsRef<[u8]>, access: Access) -> Result<(), Error> {
         let owner = Access::of(&self.path).filter(|_| rustix::process::geteuid().is_root());
         files::write(&self.path.join(name), content, Access { mode: access.mode, ..owner.unwrap_or(access) })
     }
@@ -155,7 +155,7 @@ impl Folder {
         self.issued.insert(holder.to_owned(), token);
     }
 
-    fn token(&self, holder: &str) -> Result<Option<String>, Failure> {
+    fn token(&self, holder: &str) -> Result<Option<String>, Error> {
         match self.issued.get(holder) {
             Some(token) => Ok(Some(token.clone())),
             None => files::read_if_present(&self.token_path(holder)),
@@ -163,7 +163,7 @@ impl Folder {
     }
 
     /// Replaces the tokens of `deploy` and of backups if they are missing or revoked. Returns their holders.
-    pub fn issue_own_tokens(&mut self) -> Result<Vec<&'static str>, Failure> {
+    pub fn issue_own_tokens(&mut self) -> Result<Vec<&'static str>, Error> {
         let backup = self.inventory.backup.is_some().then_some(("backup", "read"));
         let mut holders = Vec::new();
         for (holder, roles) in [("operator", "write,operate")].into_iter().chain(backup) {
@@ -177,13 +177,13 @@ impl Folder {
     }
 
     /// The operator's keys in one file.
-    fn own_settings(&self, name: &str) -> Result<Keys, Failure> {
+    fn own_settings(&self, name: &str) -> Result<Keys, Error> {
         let path = self.given.join(name);
         let Some(text) = files::read_if_present(&path)? else { return Ok(Keys::new()) };
-        self.reader.load(&path, &[], Check::Keys).map_err(Failure::usage)?;
+        self.reader.load(&path, &[], Check::Keys).map_err(Error::Invalid)?;
         let keys = settings_file::parse(&text, &path)?;
         match MEMBERSHIP.into_iter().chain(FIXED_KEYS).find(|key| keys.contains_key(*key)) {
-            Some(key) => Err(Failure::usage(format!(
+            Some(key) => Err(Error::Invalid(format!(
                 "{}: {key} follows from {INVENTORY} and the installation, and cannot be set here; remove it",
                 path.display()
             ))),
@@ -191,23 +191,23 @@ impl Folder {
         }
     }
 
-    fn settings(&self, node: u64) -> Result<String, Failure> {
+    fn settings(&self, node: u64) -> Result<String, Error> {
         let mut keys = self.inventory.settings(node);
         keys.extend(self.own_settings(SETTINGS)?);
         keys.extend(self.own_settings(&format!("settings-{node}.toml"))?);
         let (text, trial) = (settings_file::render(&keys), tempfile::NamedTempFile::new()?);
         std::fs::write(&trial, &text)?;
-        self.reader.load(trial.path(), &[], Check::Values).map_err(Failure::usage)?;
+        self.reader.load(trial.path(), &[], Check::Values).map_err(Error::Invalid)?;
         Ok(text)
     }
 
     /// Fails unless the settings of every member are valid.
-    pub(crate) fn check_settings(&self) -> Result<(), Failure> {
+    pub(crate) fn check_settings(&self) -> Result<(), Error> {
         self.inventory.members().try_for_each(|(node, _)| self.settings(node).map(drop))
     }
 
     /// The members' bundles, as [`Self::save`] would write them.
-    pub(crate) fn bundles(&mut self) -> Result<BTreeMap<u64, Bundle>, Failure> {
+    pub(crate) fn bundles(&mut self) -> Result<BTreeMap<u64, Bundle>, Error> {
         self.issue_own_tokens()?;
         let Inventory { restarts, left, former_ids, former_cas, first_tokens, backup, .. } =
             self.inventory.clone();
@@ -246,7 +246,7 @@ impl Folder {
     }
 
     /// Writes nothing unless all bundles can be derived.
-    pub fn save(&mut self) -> Result<(), Failure> {
+    pub fn save(&mut self) -> Result<(), Error> {
         let bundles = self.bundles()?;
         let inventory = toml::to_string(&self.inventory).map_err(std::io::Error::other)?;
         for (holder, token) in std::mem::take(&mut self.issued) {
@@ -269,7 +269,7 @@ impl Folder {
         self.save_prometheus()
     }
 
-    fn save_prometheus(&self) -> Result<(), Failure> {
+    fn save_prometheus(&self) -> Result<(), Error> {
         self.write("prometheus/prometheus.yml", prometheus::configuration(&self.inventory), Access::PUBLIC)?;
         self.write("prometheus/alerts.yml", shipped::ALERTS, Access::PUBLIC)?;
         self.write("prometheus/recording.yml", shipped::RECORDING, Access::PUBLIC)?;
@@ -303,7 +303,7 @@ impl Folder {
         (context, is_free)
     }
 
-    pub(crate) fn save_context(&self, gone: &[String]) -> Result<(), Failure> {
+    pub(crate) fn save_context(&self, gone: &[String]) -> Result<(), Error> {
         let (file, name) = (contexts::file()?, &self.inventory.name);
         let before = Contexts::read(&file)?;
         let (context, is_free) = self.context(&before, gone);
@@ -316,11 +316,11 @@ impl Folder {
             contexts.current = Some(name.clone());
             contexts::warn_of_overrides();
         }
-        if contexts == before { Ok(()) } else { contexts.write(&file) }
+        if contexts == before { Ok(()) } else { Ok(contexts.write(&file)?) }
     }
 
     /// Reaches this folder's cluster, whatever context or variables are in effect.
-    pub(crate) fn connection(&self) -> Result<Connection, Failure> {
+    pub(crate) fn connection(&self) -> Result<Connection, Error> {
         let (context, _) = self.context(&Contexts::read(&contexts::file()?)?, &[]);
         Ok(Context { token_file: Some(self.path.join("operator.token")), ..context }.connection())
     }

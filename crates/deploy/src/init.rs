@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{ArgGroup, Args, ValueEnum};
+use evenkeel_admin::client::cluster_api::ClusterApi;
 use evenkeel_admin::client::contexts::{self, Contexts};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::PrintArgs;
@@ -17,6 +18,7 @@ use serde_json::json;
 use crate::broker::{self, Reader};
 use crate::bundle::{self, Backup};
 use crate::ca::{self, Ca};
+use crate::error::Error;
 use crate::files::{self, Access};
 use crate::folder::{Folder, INVENTORY};
 use crate::inventory::{Inventory, host};
@@ -76,13 +78,13 @@ enum BackupMode {
     Off,
 }
 
-pub async fn run(args: &InitArgs, reader: Reader) -> Result<(), Failure> {
+pub async fn run(args: &InitArgs, reader: Reader) -> Result<(), Error> {
     let contexts = Contexts::read(&contexts::file()?)?;
     let is_new = !args.host.is_empty() && !args.start_over;
     if is_new {
         create(args, &std::path::absolute(&args.directory)?, &contexts, reader)?;
     } else if let Some(count) = args.partitions.filter(|_| !args.start_over) {
-        return Err(Failure::usage(format!(
+        return Err(Error::Invalid(format!(
             "--partitions is for a new cluster; to double those of a running one, run `evenkeel cluster set-partitions \
              {count}`"
         )));
@@ -100,7 +102,7 @@ pub async fn run(args: &InitArgs, reader: Reader) -> Result<(), Failure> {
         _ if args.start_over => start_over(args, &mut folder).await?,
         (None, None) => "the bundles are up to date".to_owned(),
         (Some(new), Some(old)) if new == old => {
-            return Err(Failure::usage(format!(
+            return Err(Error::Invalid(format!(
                 "{old} cannot replace itself; if it has lost its disk or its system, `evenkeel deploy {}` sets it up again",
                 folder.word()
             )));
@@ -155,20 +157,20 @@ pub async fn run(args: &InitArgs, reader: Reader) -> Result<(), Failure> {
     let bundles: Vec<_> = listed
         .map(|(node, host)| json!({"nodeId": node, "host": host, "file": folder.bundle_file(node).to_string_lossy()}))
         .collect();
-    args.shown.output.show(|| text, || json!({"context": name, "bundles": bundles}))
+    Ok(args.shown.output.show(|| text, || json!({"context": name, "bundles": bundles}))?)
 }
 
 /// The directory appears whole, or not at all.
-fn create(args: &InitArgs, directory: &Path, contexts: &Contexts, reader: Reader) -> Result<(), Failure> {
+fn create(args: &InitArgs, directory: &Path, contexts: &Contexts, reader: Reader) -> Result<(), Error> {
     let name = directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
     if directory.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
-        return Err(Failure::usage(format!(
+        return Err(Error::Invalid(format!(
             "{}: is not empty, and nothing is overwritten; name a new directory, or add a machine with --add",
             directory.display()
         )));
     }
     if contexts.contexts.get(&name).is_some_and(|known| known.ca != Some(directory.join(bundle::CA))) {
-        return Err(Failure::usage(format!(
+        return Err(Error::Invalid(format!(
             "there is a context {name:?} already; choose another name, or run `evenkeel context remove {}`",
             shell_word(&name)
         )));
@@ -181,7 +183,7 @@ fn create(args: &InitArgs, directory: &Path, contexts: &Contexts, reader: Reader
     };
     inventory.found(&args.host)?;
     let unwritable = |error| {
-        Failure::usage(format!("{}: {error}; name a directory that can be created", directory.display()))
+        Error::Invalid(format!("{}: {error}; name a directory that can be created", directory.display()))
     };
     let parent = directory.parent().unwrap_or(directory);
     std::fs::create_dir_all(parent).map_err(unwritable)?;
@@ -199,17 +201,22 @@ fn create(args: &InitArgs, directory: &Path, contexts: &Contexts, reader: Reader
     // A deleted folder of this name may have left its context, with other machines.
     let mut contexts = contexts.clone();
     match contexts.contexts.remove(&folder.inventory.name) {
-        Some(_) => contexts.write(&contexts::file()?),
+        Some(_) => Ok(contexts.write(&contexts::file()?)?),
         None => Ok(()),
     }
 }
 
+/// `None` if the folder's cluster does not respond.
+async fn ask<T>(folder: &Folder, request: impl AsyncFnOnce(&ClusterApi) -> Result<T, Failure>) -> Option<T> {
+    let api = folder.connection().ok()?.cluster_api().ok()?;
+    with_timeout(EXTRAS_TIMEOUT, request(&api)).await.ok()
+}
+
 /// The host is free if its broker has left, also through `evenkeel cluster` or by self-healing.
-async fn add(folder: &mut Folder, host: &str) -> Result<u64, Failure> {
+async fn add(folder: &mut Folder, host: &str) -> Result<u64, Error> {
     if let Ok(node) = folder.inventory.node_at(host) {
-        let map =
-            with_timeout(EXTRAS_TIMEOUT, async { folder.connection()?.cluster_api()?.map().await }).await;
-        if map.is_ok_and(|map| {
+        let map = ask(folder, async |api| api.map().await).await;
+        if map.is_some_and(|map| {
             map.brokers.iter().any(|found| found.node_id == node && found.state == MapBrokerState::Left)
         }) {
             folder.inventory.mark_left(node);
@@ -218,11 +225,10 @@ async fn add(folder: &mut Folder, host: &str) -> Result<u64, Failure> {
     folder.inventory.add(host)
 }
 
-async fn start_over(args: &InitArgs, folder: &mut Folder) -> Result<String, Failure> {
-    let health =
-        with_timeout(EXTRAS_TIMEOUT, async { folder.connection()?.cluster_api()?.health().await }).await;
-    if health.is_ok_and(|health| health.partitions > 0 && health.leaderless == 0) {
-        return Err(Failure::usage(format!(
+async fn start_over(args: &InitArgs, folder: &mut Folder) -> Result<String, Error> {
+    let health = ask(folder, async |api| api.health().await).await;
+    if health.is_some_and(|health| health.partitions > 0 && health.leaderless == 0) {
+        return Err(Error::Invalid(format!(
             "cluster {} serves all its partitions; to give it up anyway, run `evenkeel uninstall` on its machines first",
             folder.inventory.name
         )));

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::PrintArgs;
 use evenkeel_admin::output::note;
 use evenkeel_admin::polling::{TIMEOUT_DEFAULT, parse_timeout};
@@ -15,6 +14,7 @@ use serde_json::json;
 
 use crate::broker::Reader;
 use crate::bundle::{Bundle, SETTINGS};
+use crate::error::Error;
 use crate::folder::{Folder, is_folder};
 use crate::machine::apply::apply;
 use crate::machine::state::Machine;
@@ -47,7 +47,7 @@ pub struct InstallArgs {
     shown: PrintArgs,
 }
 
-pub fn run(args: &InstallArgs, reader: Reader) -> Result<(), Failure> {
+pub fn run(args: &InstallArgs, reader: Reader) -> Result<(), Error> {
     let bundle = read(&args.bundle, args.dry_run, reader)?;
     let mut machine = Machine::open(args.root.as_deref(), args.timeout, reader)?;
     let update = Update::new(&machine, bundle, args.binary.as_deref(), args.move_data_aside)?;
@@ -73,11 +73,11 @@ pub fn run(args: &InstallArgs, reader: Reader) -> Result<(), Failure> {
     let mut data = json!(update.report);
     data["config"] = json!(config.to_string_lossy());
     data["started"] = json!(is_complete && args.root.is_none());
-    args.shown.output.show(|| format!("broker {node_id} of cluster {cluster} {outcome}"), || data)
+    Ok(args.shown.output.show(|| format!("broker {node_id} of cluster {cluster} {outcome}"), || data)?)
 }
 
 /// A bundle that is still in its folder is derived anew, since files there may have been edited.
-fn read(path: &Path, is_dry_run: bool, reader: Reader) -> Result<Bundle, Failure> {
+fn read(path: &Path, is_dry_run: bool, reader: Reader) -> Result<Bundle, Error> {
     let directory = path.parent().filter(|parent| *parent != Path::new("")).unwrap_or(Path::new("."));
     let node = path
         .file_name()
@@ -98,6 +98,6 @@ fn read(path: &Path, is_dry_run: bool, reader: Reader) -> Result<Bundle, Failure
         File::open(path).and_then(Bundle::unpack)
     };
     read.map_err(|error| {
-        Failure::usage(format!("{}: {error}; give a broker-N.tar from `evenkeel init`", path.display()))
+        Error::Invalid(format!("{}: {error}; give a broker-N.tar from `evenkeel init`", path.display()))
     })
 }

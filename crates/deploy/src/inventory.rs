@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use evenkeel_admin::failure::Failure;
 use evenkeel_transport::is_loopback;
 use serde::{Deserialize, Serialize};
 use toml::Value;
 
 use crate::broker;
 use crate::bundle::{self, Backup, CONFIG_DIRECTORY, DATA_DIRECTORY};
+use crate::error::Error;
 use crate::settings_file::Keys;
 
 /// Release 0.4.0 wrote only `name` and `hosts`.
@@ -105,15 +105,15 @@ impl Inventory {
         self.members().next().filter(|_| self.backup.as_ref().is_some_and(|backup| backup.follow))
     }
 
-    pub fn node_at(&self, host: &str) -> Result<u64, Failure> {
+    pub fn node_at(&self, host: &str) -> Result<u64, Error> {
         self.present().find(|(_, known)| *known == host).map(|(node, _)| node).ok_or_else(|| {
             let known: Vec<&str> = self.present().map(|(_, host)| host).collect();
-            Failure::usage(format!("{host} is no machine of {}; name one of {}", self.name, known.join(", ")))
+            Error::Invalid(format!("{host} is no machine of {}; name one of {}", self.name, known.join(", ")))
         })
     }
 
     /// Makes these hosts the founders of a new cluster.
-    pub fn found(&mut self, hosts: &[String]) -> Result<(), Failure> {
+    pub fn found(&mut self, hosts: &[String]) -> Result<(), Error> {
         (self.hosts, self.leaving, self.left) = Default::default();
         (self.uuid, self.version_max, self.founders) = (None, None, hosts.len());
         self.replication_factor =
@@ -122,17 +122,17 @@ impl Inventory {
     }
 
     /// Returns the node id. A machine that is still leaving stays instead.
-    pub fn add(&mut self, host: &str) -> Result<u64, Failure> {
+    pub fn add(&mut self, host: &str) -> Result<u64, Error> {
         if let Ok(node) = self.node_at(host) {
             return match self.leaving.remove(&node) {
                 true => Ok(node),
                 false => {
-                    Err(Failure::usage(format!("{host} is broker {node} already; name each machine once")))
+                    Err(Error::Invalid(format!("{host} is broker {node} already; name each machine once")))
                 }
             };
         }
         if let Some(first) = self.hosts.first().filter(|first| is_loopback(first) != is_loopback(host)) {
-            return Err(Failure::usage(format!(
+            return Err(Error::Invalid(format!(
                 "{first} and {host} cannot reach each other, since one is a loopback address; name each machine as the others reach it"
             )));
         }
@@ -140,11 +140,11 @@ impl Inventory {
         Ok(self.hosts.len() as u64 - 1)
     }
 
-    pub fn remove(&mut self, host: &str) -> Result<(), Failure> {
+    pub fn remove(&mut self, host: &str) -> Result<(), Error> {
         self.leaving.insert(self.node_at(host)?);
         match self.members().next() {
             Some(_) => Ok(()),
-            None => Err(Failure::usage(format!(
+            None => Err(Error::Invalid(format!(
                 "{host} is the last machine; run `evenkeel uninstall` there instead"
             ))),
         }
@@ -222,7 +222,7 @@ mod tests {
         assert_eq!(inventory.add("a").unwrap(), 2);
         assert_eq!(inventory.settings(2)["cluster.join"], Value::from(vec!["b:26501"]));
         inventory.remove("a").unwrap();
-        assert!(inventory.remove("b").unwrap_err().message.contains("last machine"));
+        assert!(inventory.remove("b").unwrap_err().to_string().contains("last machine"));
     }
 
     #[test]

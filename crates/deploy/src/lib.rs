@@ -9,6 +9,7 @@ mod bundle;
 pub mod ca;
 pub mod certificates;
 pub mod deploy;
+mod error;
 mod files;
 pub mod folder;
 pub mod init;
@@ -20,3 +21,5 @@ mod settings_file;
 pub mod shipped;
 pub mod token_file;
 pub mod uninstall;
+
+pub use error::Error;

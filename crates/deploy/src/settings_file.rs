@@ -3,8 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use evenkeel_admin::failure::Failure;
 use toml::{Table, Value};
+
+use crate::error::Error;
 
 /// Values by their dotted keys. A list counts as one value.
 pub type Keys = BTreeMap<String, Value>;
@@ -23,9 +24,9 @@ const HEADER: &str = "# Written by `evenkeel install`, which keeps the keys that
                       # `evenkeel broker --help` lists every key with its default.\n\n";
 
 /// `origin` is for the error.
-pub fn parse(text: &str, origin: &Path) -> Result<Keys, Failure> {
+pub fn parse(text: &str, origin: &Path) -> Result<Keys, Error> {
     let table: Table = toml::from_str(text)
-        .map_err(|error| Failure::usage(format!("{}: {}; correct it", origin.display(), error.message())))?;
+        .map_err(|error| Error::Invalid(format!("{}: {}; correct it", origin.display(), error.message())))?;
     let mut keys = Keys::new();
     flatten("", table, &mut keys);
     Ok(keys)

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use evenkeel_admin::failure::Failure;
 use evenkeel_input::needs_escape;
 use evenkeel_transport::{Tokens, hashed};
 use ring::rand::{SecureRandom, SystemRandom};
 
+use crate::error::Error;
 use crate::files::hex;
 
 pub const TOKEN_BYTES: usize = 32;
@@ -39,17 +39,17 @@ impl<'a> Entry<'a> {
 }
 
 /// A new token, and its line for the servers. `roles` are comma-separated.
-pub fn generate(name: &str, roles: &str) -> Result<(String, String), Failure> {
+pub fn generate(name: &str, roles: &str) -> Result<(String, String), Error> {
     let mut bytes = [0; TOKEN_BYTES];
     SystemRandom::new()
         .fill(&mut bytes)
-        .map_err(|_| Failure::new(1, "the system's random number generator failed"))?;
+        .map_err(|_| Error::Crypto("the system's random number generator failed".into()))?;
     let token = hex(&bytes);
     let line = format!("{name} {roles} {}", hashed(&token));
     // A line that servers accept may still be a comment, or give the token another name.
     let is_named = |tokens: Tokens| tokens.find(token.as_bytes()).is_some_and(|caller| caller.name == name);
     if name.contains(needs_escape) || !line.parse().is_ok_and(is_named) {
-        return Err(Failure::usage(format!(
+        return Err(Error::Invalid(format!(
             "{name:?}: not a name for a token; use one printable word of at most 64 bytes that does not begin with #"
         )));
     }

@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::PrintArgs;
 use serde_json::json;
 
 use crate::broker::Reader;
 use crate::bundle::{BACKUP_TOKEN, CA, CERTIFICATE, CONFIG_DIRECTORY, KEY, PIN, SETTINGS, TOKENS};
+use crate::error::Error;
 use crate::files;
 use crate::machine::backups::Units;
 use crate::machine::state::{BINARY_CACHE, Data, Machine, RECORD};
@@ -32,19 +32,19 @@ pub struct UninstallArgs {
     shown: PrintArgs,
 }
 
-pub fn run(args: &UninstallArgs, reader: Reader) -> Result<(), Failure> {
+pub fn run(args: &UninstallArgs, reader: Reader) -> Result<(), Error> {
     let machine = Machine::open(args.root.as_deref(), LOCK_TIMEOUT, reader)?;
     let settings = machine.settings()?;
     let found = settings.as_ref().map(|settings| format!("{}/{}", settings.cluster_id, settings.node_id));
     if let Some(only) = args.only.as_ref().filter(|_| args.only != found) {
-        return Err(Failure::usage(format!(
+        return Err(Error::Invalid(format!(
             "this machine does not have broker {only}, and nothing was changed"
         )));
     }
     let data = machine.data_directory(settings.as_ref());
     let is_brokers = Data::read(&data).is_some() || data == machine.data_directory(None) || !data.exists();
     if args.delete_data && !is_brokers {
-        return Err(Failure::usage(format!(
+        return Err(Error::Invalid(format!(
             "{}: is no broker's data directory; leave out --delete-data",
             data.display()
         )));
@@ -70,11 +70,12 @@ pub fn run(args: &UninstallArgs, reader: Reader) -> Result<(), Failure> {
     args.shown.output.show(
         || format!("the broker is uninstalled; {rest}"),
         || json!({"dataDirectory": data.to_string_lossy(), "dataDeleted": args.delete_data}),
-    )
+    )?;
+    Ok(())
 }
 
 /// The data directory may be a mount point, and a separate gateway may have its files beside the settings.
-fn delete_data(machine: &Machine, data: &Path) -> Result<(), Failure> {
+fn delete_data(machine: &Machine, data: &Path) -> Result<(), Error> {
     let mut entries: Vec<PathBuf> =
         data.read_dir().into_iter().flatten().flatten().map(|entry| entry.path()).collect();
     entries.sort_by_key(|path| path.ends_with("identity.json"));

@@ -16,6 +16,7 @@ use evenkeel_transport::{Certificate, CertificateChain};
 use ring::digest;
 use serde_json::{Value, json};
 
+use crate::exit_codes::Exit;
 use crate::settings_reader::OwnRelease;
 
 /// Names under which this machine connects to itself.
@@ -111,7 +112,7 @@ pub async fn run(args: TlsArgs, connection: &Connection) -> Result<(), Failure> 
     match args.command {
         TlsCommand::Init(args) => init(&args),
         TlsCommand::Issue(args) => issue(&args),
-        TlsCommand::Renew(args) => renew(&args, &OwnRelease),
+        TlsCommand::Renew(args) => renew(&args, &OwnRelease).map_err(Exit::into_failure),
         TlsCommand::Inspect(args) => inspect(&args, connection).await,
     }
 }
@@ -121,7 +122,7 @@ fn hosts(text: &str) -> Vec<String> {
 }
 
 fn init(args: &InitArgs) -> Result<(), Failure> {
-    let ca = Ca::create(&args.directory, "Evenkeel cluster authority")?;
+    let ca = Ca::create(&args.directory, "Evenkeel cluster authority").map_err(Exit::into_failure)?;
     let brokers =
         args.brokers.iter().enumerate().map(|(node, hosts)| (format!("broker-{node}"), hosts, "broker"));
     let gateways = args
@@ -133,11 +134,11 @@ fn init(args: &InitArgs) -> Result<(), Failure> {
     for (name, text, role) in brokers.chain(gateways) {
         let spec =
             CertificateSpec { name: &name, hosts: &hosts(text), roles: &[role], valid_for: args.valid_for };
-        made.push(ca.issue(&spec, false)?);
+        made.push(ca.issue(&spec, false).map_err(Exit::into_failure)?);
     }
     let spec =
         CertificateSpec { name: "operator", hosts: &[], roles: &["operate"], valid_for: args.valid_for };
-    made.push(ca.issue(&spec, false)?);
+    made.push(ca.issue(&spec, false).map_err(Exit::into_failure)?);
     args.shown.output.show(|| listed(&made), || json!({"files": made}))?;
     let directory = shell_word(args.directory.as_os_str().as_encoded_bytes());
     note(format_args!(
@@ -164,10 +165,13 @@ fn issue(args: &IssueArgs) -> Result<(), Failure> {
     }
     let spec = CertificateSpec { name: &args.name, hosts: &hosts, roles: &roles, valid_for: args.valid_for };
     let is_bundled = args.name.starts_with("broker-") && is_folder(&args.directory);
-    let folder = is_bundled.then(|| Folder::open(&args.directory, &OwnRelease)).transpose()?;
-    let made = [ca.issue(&spec, args.replace)?];
+    let folder = is_bundled
+        .then(|| Folder::open(&args.directory, &OwnRelease))
+        .transpose()
+        .map_err(Exit::into_failure)?;
+    let made = [ca.issue(&spec, args.replace).map_err(Exit::into_failure)?];
     if let Some(mut folder) = folder {
-        folder.save()?;
+        folder.save().map_err(Exit::into_failure)?;
         note(format_args!("apply it with `evenkeel deploy {}`", folder.word()));
     }
     args.shown.output.show(|| listed(&made), || json!({"files": made}))

@@ -16,6 +16,7 @@ use evenkeel_input::shell_word;
 use evenkeel_transport::{Prefixes, Role, Tokens};
 use serde_json::json;
 
+use crate::exit_codes::Exit;
 use crate::settings_reader::OwnRelease;
 
 /// A token's id is the start of its hash.
@@ -149,7 +150,7 @@ fn add(directory: &Path, name: &str, rights: &Rights, shown: PrintArgs) -> Resul
             "{name:?}: is also the name of the token's file; leave out the /"
         )));
     }
-    let mut folder = Folder::open(directory, &OwnRelease)?;
+    let mut folder = Folder::open(directory, &OwnRelease).map_err(Exit::into_failure)?;
     let (file, word) = (folder.token_path(name), folder.word());
     if std::fs::read_to_string(&file).is_ok_and(|known| token_file::accepts(&folder.tokens, &known)) {
         return Err(Failure::usage(format!(
@@ -159,7 +160,7 @@ fn add(directory: &Path, name: &str, rights: &Rights, shown: PrintArgs) -> Resul
         )));
     }
     folder.add_token(name, token, &line);
-    folder.save()?;
+    folder.save().map_err(Exit::into_failure)?;
     shown.output.show(
         || format!("the token is in {}; it works after `evenkeel deploy {word}`", file.display()),
         || json!({"name": name, "roles": rights.role_names(), "line": line, "file": file.to_string_lossy()}),
@@ -171,7 +172,7 @@ fn id<'a>(entry: &Entry<'a>) -> &'a str {
 }
 
 fn list(directory: &Path, shown: PrintArgs) -> Result<(), Failure> {
-    let text = folder::read(directory, "tokens")?;
+    let text = folder::read(directory, "tokens").map_err(Exit::into_failure)?;
     let (mut rows, mut data) = (table(["name", "id", "roles", "prefixes", "state"]), Vec::new());
     for entry in token_file::entries(&text) {
         let Entry { name, roles, prefixes, is_revoked, .. } = &entry;
@@ -189,7 +190,7 @@ fn list(directory: &Path, shown: PrintArgs) -> Result<(), Failure> {
 }
 
 fn revoke(directory: &Path, which: &str, shown: PrintArgs) -> Result<(), Failure> {
-    let mut folder = Folder::open(directory, &OwnRelease)?;
+    let mut folder = Folder::open(directory, &OwnRelease).map_err(Exit::into_failure)?;
     let (word, is_chosen) = (folder.word(), |entry: &Entry<'_>| entry.name == which || id(entry) == which);
     let ids: Vec<String> =
         token_file::entries(&folder.tokens).filter(is_chosen).map(|entry| id(&entry).to_owned()).collect();
@@ -199,8 +200,8 @@ fn revoke(directory: &Path, which: &str, shown: PrintArgs) -> Result<(), Failure
         )));
     }
     folder.tokens = token_file::revoke(&folder.tokens, is_chosen);
-    let replaced = folder.issue_own_tokens()?;
-    folder.save()?;
+    let replaced = folder.issue_own_tokens().map_err(Exit::into_failure)?;
+    folder.save().map_err(Exit::into_failure)?;
     let news: String = replaced
         .iter()
         .map(|holder| {
@@ -221,7 +222,7 @@ impl Rights {
 }
 
 fn make(name: &str, args: &Rights) -> Result<(String, String), Failure> {
-    let (token, line) = generate(name, &args.role_names().join(","))?;
+    let (token, line) = generate(name, &args.role_names().join(",")).map_err(Exit::into_failure)?;
     let role = if args.roles.contains(&TokenRole::Write) { Role::Write } else { Role::Read };
     let prefixes = args
         .prefix

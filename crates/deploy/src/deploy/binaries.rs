@@ -4,8 +4,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use evenkeel_admin::failure::Failure;
-
+use crate::error::Error;
 use crate::files::{self, Access};
 use crate::machine::state::BINARY_CACHE;
 
@@ -20,9 +19,9 @@ pub struct Binary {
 }
 
 impl Binary {
-    fn read(path: &Path) -> Result<Self, Failure> {
+    fn read(path: &Path) -> Result<Self, Error> {
         let unusable = |problem: &dyn std::fmt::Display| {
-            Failure::usage(format!(
+            Error::Invalid(format!(
                 "{}: {problem}; give the file bin/evenkeel of a release's archive",
                 path.display()
             ))
@@ -58,7 +57,7 @@ pub struct Binaries {
 }
 
 impl Binaries {
-    pub fn read(folder: &Path, given: &[PathBuf]) -> Result<Self, Failure> {
+    pub fn read(folder: &Path, given: &[PathBuf]) -> Result<Self, Error> {
         let stored = ARCHITECTURES
             .into_iter()
             .map(|(_, architecture)| stored(folder, architecture))
@@ -69,21 +68,21 @@ impl Binaries {
             .iter()
             .any(|(_, name)| brokers.iter().filter(|binary| binary.architecture == *name).count() > 1)
         {
-            return Err(Failure::usage("--binary: give one for each architecture"));
+            return Err(Error::Invalid("--binary: give one for each architecture".into()));
         }
         Ok(Self { own: Binary::read(&std::env::current_exe()?)?, brokers, is_given: !given.is_empty() })
     }
 
     /// The installer, and the broker's binary unless the machine keeps its own. This program installs wherever it can
     /// run, since the broker's may be of an older release.
-    pub fn for_machine(&self, architecture: &str) -> Result<(Binary, Option<Binary>), Failure> {
+    pub fn for_machine(&self, architecture: &str) -> Result<(Binary, Option<Binary>), Error> {
         let broker = self.brokers.iter().find(|binary| binary.architecture == architecture);
         let installer = Some(&self.own).filter(|own| own.architecture == architecture).or(broker);
         match installer.filter(|_| broker.is_some() || !self.is_given) {
             Some(installer) => Ok((installer.clone(), broker.cloned())),
             None => {
                 let other = self.brokers.first().unwrap_or(&self.own);
-                Err(Failure::usage(format!(
+                Err(Error::Invalid(format!(
                     "is {architecture}, and {} is for {}; give a binary for it with --binary",
                     other.path.display(),
                     other.architecture
@@ -100,7 +99,7 @@ impl Binaries {
     }
 
     /// Later runs keep the machines on these, whichever release the operator then has.
-    pub fn store(&self, folder: &Path) -> Result<(), Failure> {
+    pub fn store(&self, folder: &Path) -> Result<(), Error> {
         self.brokers.iter().try_for_each(|binary| {
             files::copy(&binary.path, &stored(folder, binary.architecture), Access::PROGRAM)
         })

@@ -7,7 +7,7 @@ use evenkeel_admin::changes::is_running;
 use evenkeel_admin::changes::report::progress_sentence;
 use evenkeel_admin::client::cluster_api::ClusterApi;
 use evenkeel_admin::client::connection::Connection;
-use evenkeel_admin::failure::{EXIT_ALREADY_ACTIVE, EXIT_AUTH, EXIT_TRANSFERS_FAILED, Failure};
+use evenkeel_admin::failure::{EXIT_ALREADY_ACTIVE, EXIT_AUTH, Failure};
 use evenkeel_admin::output::note;
 use evenkeel_admin::polling::{poll_until, with_timeout};
 use evenkeel_admin::rebalance::report::outcome_sentence;
@@ -17,6 +17,8 @@ use evenkeel_api::changes::{Change, ChangeRequest, ChangeStatus, Map};
 use evenkeel_api::rebalance::RebalanceRequest;
 use evenkeel_api::restart_risk::RestartRisk;
 use evenkeel_protocol::v1::TopologyResponse;
+
+use crate::error::Error;
 
 /// A broker that has just restarted may refuse leadership for a moment.
 const REBALANCE_ATTEMPTS: usize = 5;
@@ -56,7 +58,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    pub fn new(connection: Connection, timeout: Duration) -> Result<Self, Failure> {
+    pub fn new(connection: Connection, timeout: Duration) -> Result<Self, Error> {
         Ok(Self { api: connection.cluster_api()?, connection, timeout })
     }
 
@@ -70,7 +72,7 @@ impl Cluster {
         &self,
         ask: impl AsyncFn() -> Result<T, Failure>,
         awaited: impl Fn(&T) -> Option<String>,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, Error> {
         let ask = async || {
             ask().await.map_err(|failure| {
                 if failure.code == EXIT_AUTH || failure.is_refusal() {
@@ -87,10 +89,10 @@ impl Cluster {
             },
             Err(failure) => failure.message,
         };
-        Err(Failure::timed_out(format!("after {}: {problem}", humantime::format_duration(self.timeout))))
+        Err(Error::TimedOut(format!("after {}: {problem}", humantime::format_duration(self.timeout))))
     }
 
-    pub async fn map(&self) -> Result<Map, Failure> {
+    pub async fn map(&self) -> Result<Map, Error> {
         self.until(
             async || self.api.map().await,
             |map| (map.version == 0).then(|| "the cluster has no map yet".into()),
@@ -98,7 +100,7 @@ impl Cluster {
         .await
     }
 
-    pub async fn await_recovery(&self, node: u64) -> Result<(), Failure> {
+    pub async fn await_recovery(&self, node: u64) -> Result<(), Error> {
         let awaited = |risk: &RestartRisk| {
             (!risk.recovered)
                 .then(|| risk.recovery.clone().unwrap_or_else(|| format!("broker {node} has not recovered")))
@@ -107,7 +109,7 @@ impl Cluster {
     }
 
     /// Waits until the restart probe allows it, and reserves the restart.
-    pub async fn await_restart(&self, node: u64, allows_downtime: bool) -> Result<(), Failure> {
+    pub async fn await_restart(&self, node: u64, allows_downtime: bool) -> Result<(), Error> {
         let awaited = |risk: &RestartRisk| {
             let is_allowed = risk.safe || allows_downtime && is_permanently_unsafe(risk);
             (!is_allowed).then(|| risk.verdict.clone())
@@ -116,7 +118,7 @@ impl Cluster {
     }
 
     /// Waits for a change that an interrupted deployment, or anybody else, has started.
-    pub async fn await_running_change(&self) -> Result<(), Failure> {
+    pub async fn await_running_change(&self) -> Result<(), Error> {
         let changes = self.until(async || self.api.changes().await, |_| None).await?;
         match changes.iter().find(|change| is_running(change)) {
             Some(change) => self.follow(change.id).await,
@@ -124,7 +126,7 @@ impl Cluster {
         }
     }
 
-    pub async fn change(&self, add: Vec<u64>, remove: Vec<u64>) -> Result<(), Failure> {
+    pub async fn change(&self, add: Vec<u64>, remove: Vec<u64>) -> Result<(), Error> {
         let missing = |map: &Map| {
             add.iter()
                 .find(|node| !has_joined(map, **node))
@@ -137,15 +139,15 @@ impl Cluster {
         if is_running(&started) { self.follow(started.id).await } else { Ok(()) }
     }
 
-    async fn follow(&self, id: u64) -> Result<(), Failure> {
+    async fn follow(&self, id: u64) -> Result<(), Error> {
         let ended = with_timeout(CHANGE_TIMEOUT, follow(&self.api, id, &mut Progress::default())).await?;
         match ended.status == ChangeStatus::Completed {
             true => Ok(()),
-            false => Err(Failure::new(EXIT_TRANSFERS_FAILED, progress_sentence(&ended))),
+            false => Err(Error::Incomplete(progress_sentence(&ended))),
         }
     }
 
-    pub async fn rebalance(&self) -> Result<(), Failure> {
+    pub async fn rebalance(&self) -> Result<(), Error> {
         if self.until(async || self.api.is_paused().await, |_| None).await? {
             note("rebalancing is paused, so the leaders stay where they are");
             return Ok(());
@@ -169,6 +171,6 @@ impl Cluster {
             note(format_args!("  {outcome}; trying again"));
             tokio::time::sleep(REBALANCE_PAUSE).await;
         }
-        Err(Failure::new(EXIT_TRANSFERS_FAILED, outcome))
+        Err(Error::Incomplete(outcome))
     }
 }

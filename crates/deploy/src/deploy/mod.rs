@@ -11,21 +11,20 @@ mod remote;
 mod steps;
 mod survey;
 
-use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::{note, suggestions};
 use serde_json::json;
 
 use self::binaries::Binaries;
 pub use self::options::DeployArgs;
 use self::plan::Step;
-use self::remote::is_unreachable;
 use self::steps::Deployment;
 use self::survey::Survey;
 use crate::broker::Reader;
+use crate::error::Error;
 use crate::folder::Folder;
 use crate::inventory::Inventory;
 
-pub async fn run(args: &DeployArgs, reader: Reader) -> Result<(), Failure> {
+pub async fn run(args: &DeployArgs, reader: Reader) -> Result<(), Error> {
     let mut folder = Folder::open(&args.directory, reader)?;
     let before = folder.inventory.clone();
     suggestions::repeat_flags(suggestions::flag("context", &before.name));
@@ -80,7 +79,7 @@ pub async fn run(args: &DeployArgs, reader: Reader) -> Result<(), Failure> {
     };
     let held = &deployment.folder.inventory.version_max;
     let data = json!({"cluster": before.name, "dryRun": args.dry_run, "steps": lines, "skipped": args.skip, "versionHeld": held});
-    args.shown.output.show(|| text, || data)
+    Ok(args.shown.output.show(|| text, || data)?)
 }
 
 /// Enters what the flags ask for. A repeated `--restart` continues an unfinished one.
@@ -94,11 +93,9 @@ fn request(args: &DeployArgs, inventory: &mut Inventory) {
 }
 
 /// Names all problems. If they are only unreachable machines, the others still get a revocation.
-async fn refuse(deployment: &mut Deployment<'_>) -> Failure {
-    let Survey { problems, reports, .. } = &deployment.survey;
-    let mut lines: Vec<String> = problems.iter().map(|problem| problem.message.clone()).collect();
-    let (code, are_down) =
-        (problems.iter().map(|problem| problem.code).min().unwrap_or(1), problems.iter().all(is_unreachable));
+async fn refuse(deployment: &mut Deployment<'_>) -> Error {
+    let problems = std::mem::take(&mut deployment.survey.problems);
+    let (reports, are_down) = (&deployment.survey.reports, problems.iter().all(Error::is_unreachable));
     let nodes: Vec<u64> =
         reports.iter().filter(|(_, report)| report.is_serving).map(|(node, _)| *node).collect();
     let mut effect = "nothing was changed".to_owned();
@@ -109,7 +106,7 @@ async fn refuse(deployment: &mut Deployment<'_>) -> Failure {
         };
         effect = match revoked.await {
             Ok(()) => "the other machines have the revocation, and nothing was restarted".into(),
-            Err(failure) => format!("the revocation has failed too: {}", failure.message),
+            Err(error) => format!("the revocation has failed too: {error}"),
         };
     }
     if are_down {
@@ -118,15 +115,14 @@ async fn refuse(deployment: &mut Deployment<'_>) -> Failure {
             "; go on without a machine with --skip HOST, or replace it with `evenkeel init {folder} --replace HOST --with NEW`"
         );
     }
-    lines.push(effect);
-    Failure::new(code, lines.join("\n"))
+    Error::Blocked { problems, effect }
 }
 
 async fn execute(
     deployment: &mut Deployment<'_>,
     steps: &[Step],
     described: &[Vec<String>],
-) -> Result<(), Failure> {
+) -> Result<(), Error> {
     // The hold goes first: without it, a rerun would find the new binary and let the cluster version rise.
     deployment.folder.save()?;
     deployment.binaries.store(&deployment.folder.path)?;
@@ -137,9 +133,9 @@ async fn execute(
             number += 1;
             note(format_args!("[{number}/{count}] {}", lines.join("; ")));
         }
-        Box::pin(deployment.perform(step)).await.map_err(|failure| {
+        Box::pin(deployment.perform(step)).await.map_err(|error| {
             let again = format!("evenkeel deploy {}", deployment.folder.word());
-            Failure::new(failure.code, format!("{}\nstopped there; `{again}` continues", failure.message))
+            error.context("", format!("\nstopped there; `{again}` continues"))
         })?;
     }
     if deployment.args.skip.is_empty() {

@@ -3,13 +3,14 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use evenkeel_admin::failure::{EXIT_UNREACHABLE, EXIT_USAGE, Failure};
+use evenkeel_admin::failure::EXIT_USAGE;
 use evenkeel_input::shell_command;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
 
 use super::binaries::{Binaries, Binary};
 use crate::bundle::Bundle;
+use crate::error::Error;
 use crate::files::TEXT_BYTES_MAX;
 use crate::machine::state::BINARY_CACHE;
 use crate::machine::update::Report;
@@ -48,7 +49,7 @@ impl Ssh<'_> {
         words: &[&str],
         mut input: impl AsyncRead + Unpin,
         timeout: Duration,
-    ) -> Result<(String, String), Failure> {
+    ) -> Result<(String, String), Error> {
         let remote = shell_command(["sh", "-c", AS_ROOT, "sh"].iter().chain(words));
         let mut command = Command::new("sh");
         command.args([
@@ -73,25 +74,24 @@ impl Ssh<'_> {
         };
         let ended = Box::pin(async { tokio::join!(send, text(stdout), text(stderr), child.wait()) });
         let late =
-            |_| Failure::unreachable(format!("no answer within {}", humantime::format_duration(timeout)));
+            |_| Error::Unreachable(format!("no answer within {}", humantime::format_duration(timeout)));
         let ((), stdout, stderr, status) = tokio::time::timeout(timeout, ended).await.map_err(late)?;
         let problem = stderr.trim().replace("error: ", "");
         match status?.code() {
             Some(0) => Ok((stdout, stderr)),
-            Some(EXIT_SSH) | None => Err(Failure::unreachable(format!("cannot be reached: {problem}"))),
+            Some(EXIT_SSH) | None => Err(Error::Unreachable(format!("cannot be reached: {problem}"))),
             _ if SUDO_REFUSALS.iter().any(|refusal| problem.contains(refusal)) => {
-                Err(Failure::usage(format!(
+                Err(Error::Invalid(format!(
                     "{problem}; allow sudo without a password, or log in as root with --ssh 'ssh -l root'"
                 )))
             }
-            Some(code) => {
-                Err(Failure::new(if code == i32::from(EXIT_USAGE) { EXIT_USAGE } else { 1 }, problem))
-            }
+            Some(code) if code == i32::from(EXIT_USAGE) => Err(Error::Invalid(problem)),
+            Some(_) => Err(Error::Program(problem)),
         }
     }
 
-    fn named(&self, failure: Failure) -> Failure {
-        Failure::new(failure.code, format!("{}: {}", self.host, failure.message))
+    fn named(&self, error: Error) -> Error {
+        error.context(format!("{}: ", self.host), "")
     }
 }
 
@@ -104,26 +104,22 @@ async fn text(output: Option<impl AsyncRead + Unpin>) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-pub fn is_unreachable(failure: &Failure) -> bool {
-    failure.code == EXIT_UNREACHABLE
-}
-
 impl<'a> Remote<'a> {
     /// Checks the machine, and sends it the binaries that it lacks. They only go into a cache.
-    pub async fn connect(ssh: Ssh<'a>, binaries: &Binaries) -> Result<Self, Failure> {
+    pub async fn connect(ssh: Ssh<'a>, binaries: &Binaries) -> Result<Self, Error> {
         let connect = async {
             let (found, _) = ssh
                 .run(&["sh", "-c", INSPECT, "sh", BINARY_CACHE], tokio::io::empty(), INSPECT_TIMEOUT)
                 .await?;
             let has = |wanted: &str| found.lines().any(|line| line == wanted);
             let Some(architecture) = found.lines().find_map(|line| line.strip_prefix("architecture ")) else {
-                return Err(Failure::usage(
-                    "ran no command; --ssh must take a host and a command, as ssh does",
+                return Err(Error::Invalid(
+                    "ran no command; --ssh must take a host and a command, as ssh does".into(),
                 ));
             };
             if !has("systemd") {
-                return Err(Failure::usage(
-                    "systemd does not run there; install its bundle with `evenkeel install --root /`",
+                return Err(Error::Invalid(
+                    "systemd does not run there; install its bundle with `evenkeel install --root /`".into(),
                 ));
             }
             let (installer, broker) = binaries.for_machine(architecture)?;
@@ -143,7 +139,7 @@ impl<'a> Remote<'a> {
             }
             Ok(Self { ssh, installer, broker })
         };
-        connect.await.map_err(|failure| ssh.named(failure))
+        connect.await.map_err(|error| ssh.named(error))
     }
 
     pub fn host(&self) -> &'a str {
@@ -151,28 +147,28 @@ impl<'a> Remote<'a> {
     }
 
     /// Returns the report, and what `install` has noted.
-    pub async fn install(&self, bundle: &Bundle, flags: &[&str]) -> Result<(Report, String), Failure> {
+    pub async fn install(&self, bundle: &Bundle, flags: &[&str]) -> Result<(Report, String), Error> {
         let (installer, broker) =
             (self.installer.remote_path(), self.broker.as_ref().map(Binary::remote_path));
         let timeout = format!("{}ms", self.ssh.timeout.as_millis());
         let mut words = vec![&*installer, "install", "-", "--output", "json", "--for", &timeout];
         words.extend(broker.iter().flat_map(|path| ["--binary", path]).chain(flags.iter().copied()));
         let ran = self.ssh.run(&words, &bundle.pack()?[..], self.ssh.timeout * 2 + MARGIN).await;
-        let (printed, notes) = ran.map_err(|failure| self.ssh.named(failure))?;
+        let (printed, notes) = ran.map_err(|error| self.ssh.named(error))?;
         // A login script may have printed something first.
         let json = printed.lines().skip_while(|line| !line.starts_with('{')).collect::<String>();
         let report = serde_json::from_str(&json)
-            .map_err(|error| self.ssh.named(Failure::new(1, format!("unexpected answer: {error}"))))?;
+            .map_err(|error| self.ssh.named(Error::Program(format!("unexpected answer: {error}"))))?;
         Ok((report, notes))
     }
 
     /// Keeps the data, and refuses any other broker than this one.
-    pub async fn uninstall(&self, cluster: &str, node: u64) -> Result<(), Failure> {
+    pub async fn uninstall(&self, cluster: &str, node: u64) -> Result<(), Error> {
         let words = [&*self.installer.remote_path(), "uninstall", "--only", &format!("{cluster}/{node}")];
         self.ssh
             .run(&words, tokio::io::empty(), self.ssh.timeout + MARGIN)
             .await
             .map(drop)
-            .map_err(|failure| self.ssh.named(failure))
+            .map_err(|error| self.ssh.named(error))
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use evenkeel_admin::failure::Failure;
+use evenkeel_admin::failure::Escaped;
 use evenkeel_admin::output::note;
 use evenkeel_admin::polling::poll_until;
 use evenkeel_transport::CertificateChain;
@@ -15,6 +15,7 @@ use super::plan::{self, Step};
 use super::remote::Remote;
 use super::survey::Survey;
 use crate::certificates;
+use crate::error::Error;
 use crate::folder::Folder;
 
 /// Processes reload their credentials within three seconds.
@@ -30,11 +31,11 @@ pub struct Deployment<'a> {
 
 impl Deployment<'_> {
     /// Anew each time, since the CA and the operator's token may have changed.
-    pub fn cluster(&self) -> Result<Cluster, Failure> {
+    pub fn cluster(&self) -> Result<Cluster, Error> {
         Cluster::new(self.folder.connection()?, self.args.timeout)
     }
 
-    pub async fn perform(&mut self, step: &Step) -> Result<(), Failure> {
+    pub async fn perform(&mut self, step: &Step) -> Result<(), Error> {
         match step {
             Step::Update(nodes) => self.update(nodes).await,
             Step::Start(nodes) => self.start(nodes).await,
@@ -58,7 +59,7 @@ impl Deployment<'_> {
     }
 
     /// On all these machines at once.
-    async fn install(&mut self, nodes: &[u64], mode: Option<&'static str>) -> Result<(), Failure> {
+    async fn install(&mut self, nodes: &[u64], mode: Option<&'static str>) -> Result<(), Error> {
         let (bundles, flags) = (self.folder.bundles()?, self.args.flags(mode));
         let remotes = &self.survey.remotes;
         let answers = join_all(nodes.iter().map(|node| remotes[node].install(&bundles[node], &flags))).await;
@@ -69,7 +70,7 @@ impl Deployment<'_> {
         answers.into_iter().try_for_each(|answer| answer.map(drop))
     }
 
-    pub async fn update(&mut self, nodes: &[u64]) -> Result<(), Failure> {
+    pub async fn update(&mut self, nodes: &[u64]) -> Result<(), Error> {
         self.install(nodes, Some("--no-restart")).await?;
         if nodes.iter().any(|node| !self.survey.reports[node].files.is_empty()) {
             self.await_reload(nodes).await?;
@@ -78,31 +79,31 @@ impl Deployment<'_> {
     }
 
     /// A broker that this machine cannot connect to is judged by the time alone.
-    async fn await_reload(&self, nodes: &[u64]) -> Result<(), Failure> {
+    async fn await_reload(&self, nodes: &[u64]) -> Result<(), Error> {
         tokio::time::sleep(RELOAD_TIME).await;
         for node in nodes {
             let host = self.survey.remotes[node].host();
             let file = CertificateChain::from_file(&self.folder.path.join(format!("broker-{node}.crt")));
-            let wanted = file.map_err(|error| Failure::usage(error.to_string()))?;
+            let wanted = file.map_err(|error| Error::Invalid(error.to_string()))?;
             let is_old = async || {
                 let served = CertificateChain::from_server(host.trim_matches(['[', ']']), GATEWAY_PORT).await;
                 Ok(served.is_ok_and(|served| served.certificates().next() != wanted.certificates().next()))
             };
             let problem = format!("{host} still presents another certificate");
             if poll_until(Some(self.args.timeout), is_old, |is_old| is_old.then(|| problem.clone())).await? {
-                return Err(Failure::timed_out(format!("{problem}; see its log")));
+                return Err(Error::TimedOut(format!("{problem}; see its log")));
             }
         }
         Ok(())
     }
 
-    async fn start(&mut self, nodes: &[u64]) -> Result<(), Failure> {
+    async fn start(&mut self, nodes: &[u64]) -> Result<(), Error> {
         self.install(nodes, None).await?;
         self.record_uuid().await
     }
 
     /// From then on, a machine that has lost everything gets its pin from the folder.
-    pub async fn record_uuid(&mut self) -> Result<(), Failure> {
+    pub async fn record_uuid(&mut self) -> Result<(), Error> {
         let first = self.survey.remotes.iter().next();
         let Some((node, remote)) = first.filter(|_| self.folder.inventory.uuid.is_none()) else {
             return Ok(());
@@ -115,7 +116,7 @@ impl Deployment<'_> {
         self.folder.save()
     }
 
-    async fn change(&self) -> Result<(), Failure> {
+    async fn change(&self) -> Result<(), Error> {
         let cluster = self.cluster()?;
         cluster.await_running_change().await?;
         let map = cluster.map().await?;
@@ -123,28 +124,29 @@ impl Deployment<'_> {
         if add.is_empty() && remove.is_empty() { Ok(()) } else { cluster.change(add, remove).await }
     }
 
-    async fn uninstall(&mut self, node: u64) -> Result<(), Failure> {
+    async fn uninstall(&mut self, node: u64) -> Result<(), Error> {
         let inventory = &self.folder.inventory;
         let host = inventory.hosts[node as usize].clone();
         let attempt = async {
             if self.args.skip.contains(&host) {
-                return Err(Failure::usage(format!("{host}: is skipped")));
+                return Err(Error::Invalid(format!("{host}: is skipped")));
             }
             Remote::connect(self.args.ssh(&host), &self.binaries)
                 .await?
                 .uninstall(&inventory.cluster_id(), node)
                 .await
         };
-        if let Err(failure) = attempt.await {
+        if let Err(error) = attempt.await {
             note(format_args!(
-                "note: {failure}\n  Broker {node} has left. If it still exists, run `evenkeel uninstall` there."
+                "note: {}\n  Broker {node} has left. If it still exists, run `evenkeel uninstall` there.",
+                Escaped(error)
             ));
         }
         self.folder.inventory.mark_left(node);
         self.folder.save()
     }
 
-    async fn replace_ca(&mut self) -> Result<(), Failure> {
+    async fn replace_ca(&mut self) -> Result<(), Error> {
         let nodes: Vec<u64> = self.survey.reports.keys().copied().collect();
         // An interrupted deployment may only just have delivered this round.
         self.await_reload(&nodes).await?;

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
 use evenkeel_admin::polling::{EXTRAS_TIMEOUT, with_timeout};
 use evenkeel_admin::restart_risk::is_permanently_unsafe;
@@ -16,6 +15,7 @@ use super::cluster::Cluster;
 use super::options::DeployArgs;
 use super::plan::{self, Reports};
 use super::remote::Remote;
+use crate::error::Error;
 use crate::folder::Folder;
 use crate::token_file;
 
@@ -25,7 +25,7 @@ pub struct Survey<'a> {
     pub reports: Reports,
     /// `None` if no gateway answers.
     pub map: Option<Map>,
-    pub problems: Vec<Failure>,
+    pub problems: Vec<Error>,
 }
 
 impl<'a> Survey<'a> {
@@ -35,7 +35,7 @@ impl<'a> Survey<'a> {
         hosts: &'a [String],
         folder: &mut Folder,
         binaries: &Binaries,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, Error> {
         let mut survey = Self::default();
         folder.check_settings()?;
         let members =
@@ -45,7 +45,7 @@ impl<'a> Survey<'a> {
         for (node, connected) in join_all(members.map(|(node, _)| connect(node))).await {
             match connected {
                 Ok(remote) => drop(survey.remotes.insert(node, remote)),
-                Err(failure) => survey.problems.push(failure),
+                Err(error) => survey.problems.push(error),
             }
         }
         survey.ask(args, folder).await?;
@@ -53,7 +53,7 @@ impl<'a> Survey<'a> {
     }
 
     /// Gets reports for the folder as it is now.
-    pub async fn ask(&mut self, args: &DeployArgs, folder: &mut Folder) -> Result<(), Failure> {
+    pub async fn ask(&mut self, args: &DeployArgs, folder: &mut Folder) -> Result<(), Error> {
         let (bundles, flags) = (folder.bundles()?, args.flags(Some("--dry-run")));
         let asked = self
             .remotes
@@ -63,7 +63,7 @@ impl<'a> Survey<'a> {
         for (node, answer) in join_all(asked).await {
             match answer {
                 Ok((report, _)) => drop(self.reports.insert(node, report)),
-                Err(failure) => self.problems.push(failure),
+                Err(error) => self.problems.push(error),
             }
         }
         self.remotes.retain(|node, _| self.reports.contains_key(node));
@@ -83,7 +83,7 @@ impl<'a> Survey<'a> {
     }
 
     /// Reads the map, and checks that the cluster allows the plan. Holds the cluster version for an upgrade.
-    pub async fn of_cluster(&mut self, args: &DeployArgs, folder: &mut Folder) -> Result<(), Failure> {
+    pub async fn of_cluster(&mut self, args: &DeployArgs, folder: &mut Folder) -> Result<(), Error> {
         if self.reports.values().any(|report| report.is_serving) {
             let cluster = Cluster::new(folder.connection()?, args.timeout)?;
             self.map = with_timeout(EXTRAS_TIMEOUT, cluster.api.map()).await.ok();
@@ -101,7 +101,7 @@ impl<'a> Survey<'a> {
         }
         let objections =
             plan::objections(&folder.inventory, &self.reports, self.map.as_ref(), &folder.word());
-        self.problems.extend(objections.into_iter().map(Failure::usage));
+        self.problems.extend(objections.into_iter().map(Error::Invalid));
         Ok(())
     }
 
@@ -110,14 +110,12 @@ impl<'a> Survey<'a> {
         cluster: &Cluster,
         folder: &mut Folder,
         is_given: bool,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), Error> {
         if !is_given && !self.reports.values().any(|report| report.changes_binary) {
             return Ok(());
         }
         let unknown = |problem: &str| {
-            Failure::unreachable(format!(
-                "a new binary needs the cluster version, which is unknown: {problem}"
-            ))
+            Error::Unreachable(format!("a new binary needs the cluster version, which is unknown: {problem}"))
         };
         let topology = cluster.topology().await.map_err(|failure| unknown(&failure.message))?;
         let current: ClusterVersion =
@@ -126,7 +124,7 @@ impl<'a> Survey<'a> {
             // A release after 0.x is newer than any of those.
             let release = report.version.split('-').next().unwrap_or_default().parse::<ClusterVersion>().ok();
             if release.is_some_and(|release| release < current) {
-                return Err(Failure::usage(format!(
+                return Err(Error::Invalid(format!(
                     "release {} cannot run at cluster version {current}, and nothing was changed; to go back after an \
                      upgrade was finalised, restore a backup into a new cluster",
                     report.version
@@ -156,7 +154,7 @@ impl<'a> Survey<'a> {
         {
             let undo = format!("evenkeel init {} --add {first}", folder.word());
             self.problems
-                .push(Failure::usage(format!("{}; to keep the machine, run `{undo}`", failure.message)));
+                .push(Error::Invalid(format!("{}; to keep the machine, run `{undo}`", failure.message)));
         }
         let restarted =
             self.reports.iter().filter(|(_, report)| report.is_serving && !report.restart_for.is_empty());
@@ -165,7 +163,7 @@ impl<'a> Survey<'a> {
                 cluster.api.restart_risk(*node).await.ok().filter(|(risk, _)| is_permanently_unsafe(risk))
             {
                 self.problems
-                    .push(Failure::usage(format!("{}; accept that with --allow-downtime", risk.verdict)));
+                    .push(Error::Invalid(format!("{}; accept that with --allow-downtime", risk.verdict)));
                 break;
             }
         }

@@ -4,13 +4,13 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::time::Duration;
 
-use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
 
 use super::state::{Data, Machine};
 use super::systemd::{self, Service, UNIT};
 use super::update::Update;
 use crate::bundle::{BACKUP_TOKEN, CA, CERTIFICATE, CONFIG_DIRECTORY, KEY, PIN, SETTINGS, TOKENS};
+use crate::error::Error;
 use crate::files::{self, Access};
 
 /// Without `may_restart`, settings and program that need a restart are not written either: after a crash, the broker
@@ -20,7 +20,7 @@ pub fn apply(
     update: &Update,
     may_restart: bool,
     timeout: Duration,
-) -> Result<bool, Failure> {
+) -> Result<bool, Error> {
     let report = &update.report;
     if !may_restart && !report.is_installed {
         return Ok(false);
@@ -72,11 +72,7 @@ pub fn apply(
     Ok(true)
 }
 
-fn write_credentials(
-    machine: &mut Machine,
-    update: &Update,
-    owner: Option<(u32, u32)>,
-) -> Result<(), Failure> {
+fn write_credentials(machine: &mut Machine, update: &Update, owner: Option<(u32, u32)>) -> Result<(), Error> {
     let (user, group) = owner.unzip();
     let directory = machine.below_root(CONFIG_DIRECTORY);
     let prepare = || {
@@ -116,7 +112,7 @@ fn write_credentials(
 }
 
 /// Also for a file that has not changed, as after `--root /`.
-fn set_owner(machine: &Machine, name: &str, Access { mode, user, group }: Access) -> Result<(), Failure> {
+fn set_owner(machine: &Machine, name: &str, Access { mode, user, group }: Access) -> Result<(), Error> {
     if user.or(group).is_none() {
         return Ok(());
     }
@@ -126,7 +122,7 @@ fn set_owner(machine: &Machine, name: &str, Access { mode, user, group }: Access
     changed.map_err(|error| files::failed(&path, error))
 }
 
-fn write_settings(machine: &mut Machine, update: &Update) -> Result<(), Failure> {
+fn write_settings(machine: &mut Machine, update: &Update) -> Result<(), Error> {
     let path = machine.file(SETTINGS);
     // It may have secrets of exporters, and comments.
     let access = Access::of(&path).unwrap_or(Access::PUBLIC);
@@ -142,7 +138,7 @@ fn write_settings(machine: &mut Machine, update: &Update) -> Result<(), Failure>
 }
 
 /// A changed unit takes effect at the broker's next start.
-fn write_service(machine: &mut Machine, update: &Update, owner: (u32, u32)) -> Result<(), Failure> {
+fn write_service(machine: &mut Machine, update: &Update, owner: (u32, u32)) -> Result<(), Error> {
     let program = &update.program;
     if program.is_managed {
         files::copy(&program.source, &program.path, Access::PROGRAM)?;
@@ -156,19 +152,16 @@ fn write_service(machine: &mut Machine, update: &Update, owner: (u32, u32)) -> R
     update.backup_units.as_ref().map_or(Ok(()), |units| units.install(owner))
 }
 
-fn start(update: &Update, timeout: Duration) -> Result<(), Failure> {
+fn start(update: &Update, timeout: Duration) -> Result<(), Error> {
     let settings = &update.settings;
     let waits_at =
         (!update.report.has_data).then_some((settings.host.trim_matches(['[', ']']), settings.port));
     let (service, program) = (systemd::start(waits_at, timeout)?, &update.program);
     if program.is_managed && !service.runs(&program.path) {
-        return Err(Failure::new(
-            1,
-            format!(
-                "the broker does not run {}; remove the ExecStart that overrides it",
-                program.path.display()
-            ),
-        ));
+        return Err(Error::Program(format!(
+            "the broker does not run {}; remove the ExecStart that overrides it",
+            program.path.display()
+        )));
     }
     Ok(())
 }

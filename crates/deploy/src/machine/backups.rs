@@ -3,10 +3,9 @@
 use std::os::unix::fs::chown;
 use std::path::Path;
 
-use evenkeel_admin::failure::Failure;
-
 use super::systemd::{PACKAGED_PROGRAM, execute, systemctl, unit_path};
 use crate::bundle::Backup;
+use crate::error::Error;
 use crate::files::{self, Access};
 
 const SERVICE: &str = "evenkeel-backup.service";
@@ -79,7 +78,7 @@ impl Units {
         self.files.iter().map(|(name, _)| *name).find(|name| unit_path(name).exists() && !is_generated(name))
     }
 
-    pub fn remove_obsolete(&self) -> Result<(), Failure> {
+    pub fn remove_obsolete(&self) -> Result<(), Error> {
         for name in self.obsolete() {
             // A scheduled backup that is running may finish.
             if name != SERVICE {
@@ -91,7 +90,7 @@ impl Units {
         Ok(())
     }
 
-    pub fn install(&self, (user, group): (u32, u32)) -> Result<(), Failure> {
+    pub fn install(&self, (user, group): (u32, u32)) -> Result<(), Error> {
         self.remove_obsolete()?;
         let Some(started) = self.started() else { return Ok(()) };
         let directory = Path::new(&self.directory);
@@ -121,10 +120,10 @@ fn is_generated(name: &str) -> bool {
         .is_ok_and(|text| text.is_some_and(|text| text.starts_with("# Written by `evenkeel install`")))
 }
 
-pub fn check_schedule(backup: &Backup) -> Result<(), Failure> {
+pub fn check_schedule(backup: &Backup) -> Result<(), Error> {
     execute("systemd-analyze", &["calendar", "--", &backup.schedule])
         .map(drop)
-        .map_err(|failure| Failure::usage(format!("backup.schedule in cluster.toml: {}", failure.message)))
+        .map_err(|error| Error::Invalid(format!("backup.schedule in cluster.toml: {error}")))
 }
 
 #[cfg(test)]

@@ -3,9 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use evenkeel_admin::failure::Failure;
-
 use super::systemd::{LOCAL_PROGRAM, PACKAGED_PROGRAM, Service, UNIT};
+use crate::error::Error;
 use crate::files;
 
 const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -21,14 +20,14 @@ pub struct Program {
 }
 
 impl Program {
-    pub fn own() -> Result<Self, Failure> {
+    pub fn own() -> Result<Self, Error> {
         let own = std::env::current_exe()?;
         Ok(Self { path: own.clone(), source: own, version: OWN_VERSION.into(), is_managed: false })
     }
 
     /// The `given` one, or else the service's, or else this one. The service cannot see home or temporary directories,
     /// so a program that is elsewhere is copied. The package's is never overwritten.
-    pub fn choose(service: &Service, given: Option<&Path>) -> Result<Self, Failure> {
+    pub fn choose(service: &Service, given: Option<&Path>) -> Result<Self, Error> {
         let (own, usual) = (std::env::current_exe()?, [PACKAGED_PROGRAM, LOCAL_PROGRAM].map(Path::new));
         let default = if own == usual[0] { usual[0] } else { usual[1] };
         let current = service.program.as_deref().unwrap_or(default);
@@ -36,7 +35,7 @@ impl Program {
             let path = usual.into_iter().rfind(|path| path.exists()).map_or(own, Path::to_owned);
             return match given {
                 None => Ok(Self { version: version(&path)?, source: path.clone(), path, is_managed: false }),
-                Some(_) => Err(Failure::usage(format!(
+                Some(_) => Err(Error::Invalid(format!(
                     "{UNIT} runs {}, which cannot be upgraded from here; set its ExecStart to {LOCAL_PROGRAM}",
                     current.display()
                 ))),
@@ -56,7 +55,7 @@ impl Program {
     }
 
     /// Lets another release judge the settings too.
-    pub fn validate(&self, settings: &Path, variables: &[(String, String)]) -> Result<(), Failure> {
+    pub fn validate(&self, settings: &Path, variables: &[(String, String)]) -> Result<(), Error> {
         if self.version == OWN_VERSION {
             return Ok(());
         }
@@ -68,16 +67,16 @@ impl Program {
             .envs(variables.to_vec());
         output(&mut command)
             .map(drop)
-            .map_err(|problem| Failure::usage(format!("release {}: {problem}", self.version)))
+            .map_err(|problem| Error::Invalid(format!("release {}: {problem}", self.version)))
     }
 }
 
-fn version(program: &Path) -> Result<String, Failure> {
+fn version(program: &Path) -> Result<String, Error> {
     let printed = output(Command::new(program).arg("--version"));
     let version = printed
         .and_then(|text| Ok(text.trim().strip_prefix("evenkeel ").ok_or("it is not evenkeel")?.to_owned()));
     version.map_err(|problem| {
-        Failure::usage(format!("{}: {problem}; give a binary of a release with --binary", program.display()))
+        Error::Invalid(format!("{}: {problem}; give a binary of a release with --binary", program.display()))
     })
 }
 

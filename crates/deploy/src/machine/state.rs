@@ -4,13 +4,13 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use evenkeel_admin::failure::Failure;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::systemd::{self, Service};
 use crate::broker::{Check, Reader, Settings};
 use crate::bundle::{CONFIG_DIRECTORY, DATA_DIRECTORY, SETTINGS};
+use crate::error::Error;
 use crate::files::{self, Access};
 use crate::settings_file;
 
@@ -63,7 +63,7 @@ pub struct Machine {
 
 impl Machine {
     /// Waits for an installation that an interrupted `deploy` has left running.
-    pub fn open(root: Option<&Path>, timeout: Duration, reader: Reader) -> Result<Self, Failure> {
+    pub fn open(root: Option<&Path>, timeout: Duration, reader: Reader) -> Result<Self, Error> {
         let (service, _lock) = match root {
             Some(_) => (None, None),
             None => {
@@ -78,7 +78,7 @@ impl Machine {
             Self { root, service, record: Record::default(), variables: Vec::new(), reader, _lock };
         if let Some(text) = machine.read(RECORD)? {
             machine.record = serde_json::from_str(&text).map_err(|error| {
-                Failure::usage(format!("{}: {error}; delete it", machine.file(RECORD).display()))
+                Error::Invalid(format!("{}: {error}; delete it", machine.file(RECORD).display()))
             })?;
         }
         machine.variables = settings_file::variables(&machine.read("broker.env")?.unwrap_or_default());
@@ -94,19 +94,19 @@ impl Machine {
         self.below_root(CONFIG_DIRECTORY).join(name)
     }
 
-    pub fn read(&self, name: &str) -> Result<Option<String>, Failure> {
+    pub fn read(&self, name: &str) -> Result<Option<String>, Error> {
         files::read_if_present(&self.file(name))
     }
 
     /// The settings as the broker would read them now; `None` without a file.
-    pub fn settings(&self) -> Result<Option<Settings>, Failure> {
+    pub fn settings(&self) -> Result<Option<Settings>, Error> {
         let file = self.file(SETTINGS);
         file.exists().then(|| self.load_settings(&file, Check::Keys)).transpose()
     }
 
     /// Reads a file as the broker would, with this machine's variables.
-    pub fn load_settings(&self, file: &Path, check: Check) -> Result<Settings, Failure> {
-        self.reader.load(file, &self.variables, check).map_err(Failure::usage)
+    pub fn load_settings(&self, file: &Path, check: Check) -> Result<Settings, Error> {
+        self.reader.load(file, &self.variables, check).map_err(Error::Invalid)
     }
 
     /// A service's working directory is the root.
@@ -117,7 +117,7 @@ impl Machine {
         )
     }
 
-    pub fn save_record(&self) -> Result<(), Failure> {
+    pub fn save_record(&self) -> Result<(), Error> {
         let text = serde_json::to_string_pretty(&self.record).map_err(std::io::Error::other)?;
         files::write(&self.file(RECORD), text, Access::PRIVATE)
     }
@@ -136,7 +136,7 @@ impl Data {
     }
 
     /// Moves all data into a new subdirectory, since the directory may be a mount point. Returns that.
-    pub fn move_aside(directory: &Path) -> Result<PathBuf, Failure> {
+    pub fn move_aside(directory: &Path) -> Result<PathBuf, Error> {
         // One that an interrupted move has left lacks the identity, which goes last.
         let mut candidates = (1..u32::MAX).map(|number| directory.join(format!("replaced-{number}")));
         let aside = candidates.find(|path| !path.join(IDENTITY).exists()).unwrap_or_default();

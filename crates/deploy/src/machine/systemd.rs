@@ -5,8 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use evenkeel_admin::failure::Failure;
-
+use crate::error::Error;
 use crate::files;
 use crate::shipped::BROKER_UNIT;
 
@@ -33,7 +32,7 @@ pub struct Service {
 }
 
 impl Service {
-    pub fn query() -> Result<Self, Failure> {
+    pub fn query() -> Result<Self, Error> {
         let shown =
             execute("systemctl", &["show", "--property=ActiveState,SubState,MainPID,ExecStart", UNIT])?;
         let value = |key: &str| shown.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default();
@@ -60,22 +59,23 @@ impl Service {
 }
 
 /// Fails unless this is root on a machine with systemd.
-pub fn check() -> Result<(), Failure> {
+pub fn check() -> Result<(), Error> {
     if !rustix::process::geteuid().is_root() {
-        return Err(Failure::usage(
-            "only root can change a service; use sudo, or change only files with --root DIR",
+        return Err(Error::Invalid(
+            "only root can change a service; use sudo, or change only files with --root DIR".into(),
         ));
     }
     if !Path::new("/run/systemd/system").exists() {
-        return Err(Failure::usage(
-            "systemd does not run here; change only the files with --root /, and run the broker yourself",
+        return Err(Error::Invalid(
+            "systemd does not run here; change only the files with --root /, and run the broker yourself"
+                .into(),
         ));
     }
     Ok(())
 }
 
 /// Creates the service's user if it is missing. Returns the user and group ids.
-pub fn user() -> Result<(u32, u32), Failure> {
+pub fn user() -> Result<(u32, u32), Error> {
     if execute("id", &[USER]).is_err() {
         execute(
             "useradd",
@@ -88,7 +88,7 @@ pub fn user() -> Result<(u32, u32), Failure> {
             .split(':')
             .nth(2)
             .and_then(|id| id.parse().ok())
-            .ok_or_else(|| Failure::new(1, format!("getent {database} {USER}: no id")))
+            .ok_or_else(|| Error::Program(format!("getent {database} {USER}: no id")))
     };
     Ok((id("passwd")?, id("group")?))
 }
@@ -104,7 +104,7 @@ pub fn own_unit(program: &Path) -> String {
 
 /// The unit that belongs in `/etc`; `None` if the package's serves. One that the operator has edited since it was
 /// `written` only follows the program.
-pub fn unit(program: &Path, written: &str) -> Result<Option<String>, Failure> {
+pub fn unit(program: &Path, written: &str) -> Result<Option<String>, Error> {
     let is_own = |text: &str| {
         let own = [PACKAGED_PROGRAM, LOCAL_PROGRAM].map(|program| own_unit(Path::new(program)));
         text == written || own.iter().any(|own| text == own || text == own.replace(PIN_LINE, ""))
@@ -120,7 +120,7 @@ pub fn unit(program: &Path, written: &str) -> Result<Option<String>, Failure> {
 
 /// Starts the broker, and waits until it serves. One that `waits_at` an address need only listen there: without data
 /// it waits for peers, which may be installed later.
-pub fn start(waits_at: Option<(&str, u16)>, timeout: Duration) -> Result<Service, Failure> {
+pub fn start(waits_at: Option<(&str, u16)>, timeout: Duration) -> Result<Service, Error> {
     systemctl(&["enable", UNIT])?;
     if Service::query()?.sub_state == "auto-restart" {
         systemctl(&["stop", UNIT])?;
@@ -149,17 +149,17 @@ pub fn start(waits_at: Option<(&str, u16)>, timeout: Duration) -> Result<Service
     };
     let log = execute("journalctl", &["--unit", UNIT, "--lines=8", "--output=cat", "--no-pager"])
         .unwrap_or_default();
-    Err(Failure::new(
-        1,
-        format!("the broker {problem}; `journalctl --unit {UNIT}` ends with:\n{}", log.trim_end()),
-    ))
+    Err(Error::Program(format!(
+        "the broker {problem}; `journalctl --unit {UNIT}` ends with:\n{}",
+        log.trim_end()
+    )))
 }
 
-pub fn systemctl(arguments: &[&str]) -> Result<(), Failure> {
+pub fn systemctl(arguments: &[&str]) -> Result<(), Error> {
     execute("systemctl", arguments).map(drop)
 }
 
-pub fn execute(program: &str, arguments: &[&str]) -> Result<String, Failure> {
+pub fn execute(program: &str, arguments: &[&str]) -> Result<String, Error> {
     // sudo may pass on a user's PATH.
     let path = format!(
         "{}:/usr/sbin:/usr/bin:/sbin:/bin",
@@ -171,8 +171,8 @@ pub fn execute(program: &str, arguments: &[&str]) -> Result<String, Failure> {
         Ok(ended) => String::from_utf8_lossy(ended.stderr.trim_ascii()).into_owned(),
         Err(error) => error.to_string(),
     };
-    Err(Failure::new(
-        1,
-        format!("{program} {}: {problem}; correct that, and run this again", arguments.join(" ")),
-    ))
+    Err(Error::Program(format!(
+        "{program} {}: {problem}; correct that, and run this again",
+        arguments.join(" ")
+    )))
 }

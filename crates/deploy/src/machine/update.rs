@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use evenkeel_admin::atomic_file::{self, Mode};
-use evenkeel_admin::failure::Failure;
 use evenkeel_transport::{Certificate, CertificateChain, Tokens};
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +17,7 @@ use crate::bundle::{
     self, BACKUP_TOKEN, Bundle, CA, CERTIFICATE, CONFIG_DIRECTORY, DATA_DIRECTORY, KEY, Manifest, PIN,
     SETTINGS, TOKENS,
 };
+use crate::error::Error;
 use crate::settings_file::{self, Keys, MEMBERSHIP};
 use crate::{files, token_file};
 
@@ -80,7 +80,7 @@ impl Update {
         bundle: Bundle,
         binary: Option<&Path>,
         may_move_data: bool,
-    ) -> Result<Self, Failure> {
+    ) -> Result<Self, Error> {
         let program =
             machine.service.as_ref().map_or_else(Program::own, |service| Program::choose(service, binary))?;
         let new = bundle_settings(machine, &bundle, &program)?;
@@ -112,7 +112,7 @@ impl Update {
         };
         if (&settings.cluster_id, settings.node_id) != (&report.cluster, report.node_id) {
             let file = machine.file("broker.env");
-            return Err(Failure::usage(format!(
+            return Err(Error::Invalid(format!(
                 "{}: sets another cluster.id or cluster.node_id; remove that",
                 file.display()
             )));
@@ -166,7 +166,7 @@ impl Update {
 }
 
 /// With paths below the machine's root.
-fn bundle_settings(machine: &Machine, bundle: &Bundle, program: &Program) -> Result<Keys, Failure> {
+fn bundle_settings(machine: &Machine, bundle: &Bundle, program: &Program) -> Result<Keys, Error> {
     let mut keys = settings_file::parse(&bundle.files[SETTINGS], Path::new("the bundle's broker.toml"))?;
     for value in keys.values_mut() {
         if let Some(path) = value
@@ -187,12 +187,12 @@ fn identify(
     new: &Keys,
     current: Option<&Settings>,
     may_move_data: bool,
-) -> Result<Report, Failure> {
+) -> Result<Report, Error> {
     let cluster = new.get("cluster.id").and_then(toml::Value::as_str).unwrap_or_default().to_owned();
     let node_id = new.get("cluster.node_id").and_then(toml::Value::as_integer).unwrap_or_default() as u64;
     let (manifest, directory) = (&bundle.manifest, machine.data_directory(current));
     let refuse = |path: &Path, whose: &str| {
-        Err(Failure::usage(format!(
+        Err(Error::Invalid(format!(
             "{} belongs to {whose}, and nothing was changed; use that one's folder or bundle, or stop it and move {} and {} away",
             path.display(),
             machine.below_root(CONFIG_DIRECTORY).display(),
@@ -220,7 +220,7 @@ fn identify(
     }
     let data = data.filter(|data| data.has_map);
     if let Some(data) = data.as_ref().filter(|data| data.cluster != cluster && !may_move_data) {
-        return Err(Failure::usage(format!(
+        return Err(Error::Invalid(format!(
             "{} still has data of cluster {:?}, which may be newer than any backup; recover from it, or keep it in a \
              subdirectory with --move-data-aside",
             directory.display(),
@@ -256,14 +256,14 @@ fn known_cas(bundle: &Bundle) -> BTreeSet<String> {
 }
 
 /// Refuses a bundle that does not continue the installed one. Returns whether it is that one.
-fn check_age(machine: &Machine, Manifest { history, .. }: &Manifest) -> Result<bool, Failure> {
+fn check_age(machine: &Machine, Manifest { history, .. }: &Manifest) -> Result<bool, Error> {
     let generation = machine.record.generation;
     if generation == 0 || history.get(generation - 1) == Some(&machine.record.state) {
         return Ok(history.len() == generation);
     }
     let problem =
         if history.len() < generation { "is older than" } else { "is from another copy of the folder than" };
-    Err(Failure::usage(format!(
+    Err(Error::Invalid(format!(
         "this bundle {problem} the installed one, and could bring back revoked tokens or old certificates; use the folder \
          that was deployed last. If that is lost, delete {}",
         machine.file(RECORD).display()
@@ -275,7 +275,7 @@ fn merged_settings(
     local: Option<&Keys>,
     new: &Keys,
     report: &mut Report,
-) -> Result<Keys, Failure> {
+) -> Result<Keys, Error> {
     let Some(local) = local else { return Ok(new.clone()) };
     let mut base = settings_file::parse(&machine.record.settings, &machine.file(RECORD))?;
     // Whatever these are here, they do not count as the operator's.
@@ -299,7 +299,7 @@ fn credentials(
     machine: &Machine,
     bundle: &Bundle,
     report: &mut Report,
-) -> Result<BTreeMap<&'static str, String>, Failure> {
+) -> Result<BTreeMap<&'static str, String>, Error> {
     let mut texts = bundle.files.clone();
     texts.remove(SETTINGS);
     let known = known_cas(bundle);
@@ -342,7 +342,7 @@ fn validate(
     settings: &Keys,
     credentials: &BTreeMap<&str, String>,
     program: &Program,
-) -> Result<Settings, Failure> {
+) -> Result<Settings, Error> {
     let (trial, mut keys) = (tempfile::tempdir()?, settings.clone());
     for (name, text) in credentials {
         let (path, copy) = (machine.file(name), trial.path().join(name));
@@ -357,9 +357,9 @@ fn validate(
         .load_settings(&file, Check::Files)
         .and_then(|loaded| program.validate(&file, &machine.variables).map(|()| loaded));
     let directory = machine.below_root(CONFIG_DIRECTORY);
-    checked.map_err(|failure| {
-        Failure::usage(
-            failure.message.replace(&*trial.path().to_string_lossy(), &directory.to_string_lossy()),
+    checked.map_err(|error| {
+        Error::Invalid(
+            error.to_string().replace(&*trial.path().to_string_lossy(), &directory.to_string_lossy()),
         )
     })
 }
@@ -370,10 +370,10 @@ fn check_change(
     old: &Settings,
     new: &Settings,
     report: &Report,
-) -> Result<Duration, Failure> {
+) -> Result<Duration, Error> {
     let (from, to) = (machine.data_directory(Some(old)), machine.data_directory(Some(new)));
     if report.has_data && Data::read(&to).is_none() {
-        return Err(Failure::usage(format!(
+        return Err(Error::Invalid(format!(
             "data.directory: {} has none of the data in {}; stop the broker and move that first",
             to.display(),
             from.display()
@@ -383,8 +383,8 @@ fn check_change(
         return Ok(Duration::ZERO);
     }
     if old.heartbeat_interval * 2 >= new.lease {
-        return Err(Failure::usage(
-            "raft.lease: first deploy a raft.heartbeat_interval below half of the new lease",
+        return Err(Error::Invalid(
+            "raft.lease: first deploy a raft.heartbeat_interval below half of the new lease".into(),
         ));
     }
     // A leader that misses the restart relies on the old lease.
@@ -404,7 +404,7 @@ fn fingerprint(settings: &Keys, machine: &Machine) -> String {
 }
 
 /// A machine that has lost everything must not bootstrap, so it gets the pin from the folder.
-fn pin(machine: &Machine, manifest: &Manifest, report: &Report) -> Result<Option<String>, Failure> {
+fn pin(machine: &Machine, manifest: &Manifest, report: &Report) -> Result<Option<String>, Error> {
     let line = manifest.uuid.as_ref().map(|uuid| format!("{uuid} {}\n", report.cluster));
     Ok(match machine.read(PIN)? {
         Some(text) if report.replaces.is_none() => line.filter(|_| text.trim().is_empty()),
@@ -419,7 +419,7 @@ fn backup_units(
     credentials: &BTreeMap<&str, String>,
     program: &Program,
     report: &mut Report,
-) -> Result<Option<Units>, Failure> {
+) -> Result<Option<Units>, Error> {
     if machine.service.is_none() {
         return Ok(None);
     }

@@ -21,6 +21,7 @@ use serde_json::{Value, json};
 
 use super::api::{Kubernetes, Object, RETRY_FOR};
 use super::state;
+use crate::exit_codes::Exit;
 
 /// Each token's name and roles.
 const TOKENS: [(&str, &str); 4] =
@@ -191,7 +192,7 @@ fn missing_certificates(present: &Files, args: &SecretArgs, now: SystemTime) -> 
         Ca::open(directory.path())
     } else {
         written.push("ca");
-        Ca::create(directory.path(), &args.name)?
+        Ca::create(directory.path(), &args.name).map_err(Exit::into_failure)?
     };
     let certificate = |name: &str| first_certificate(&directory.path().join(format!("{name}.crt")));
     let issuer = certificate("ca").filter(|_| present.contains_key("ca.key")).map(|ca| ca.subject);
@@ -213,7 +214,8 @@ fn missing_certificates(present: &Files, args: &SecretArgs, now: SystemTime) -> 
         ca.issue(
             &CertificateSpec { name: role, hosts: &hosts, roles: &[role], valid_for: args.valid_for },
             true,
-        )?;
+        )
+        .map_err(Exit::into_failure)?;
         written.push(role);
     }
     let keys = written.into_iter().flat_map(|name| [format!("{name}.crt"), format!("{name}.key")]);
@@ -239,7 +241,7 @@ fn missing_tokens(present: &Files) -> Result<Files, Failure> {
     for (name, role) in TOKENS {
         let key = format!("{name}.token");
         if listed.is_none() || !present.contains_key(&key) {
-            let (token, line) = token_file::generate(name, role)?;
+            let (token, line) = token_file::generate(name, role).map_err(Exit::into_failure)?;
             // Servers refuse a token whose line is commented out, even those with an old file.
             for earlier in lines.iter_mut().filter(|line| line.split_whitespace().next() == Some(name)) {
                 earlier.insert_str(0, "# ");
