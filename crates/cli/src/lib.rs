@@ -1,4 +1,4 @@
-//! The `evenkeel` binary: brokers and gateways, the operator's commands, and the development tools.
+//! The `evenkeel` command: brokers and gateways, the operator's commands, and the development tools.
 //!
 //! Data goes to standard output, everything else to standard error. [`evenkeel_admin::failure`] defines the
 //! exit codes.
@@ -172,10 +172,6 @@ enum Command {
     Version(PrintArgs),
 }
 
-/// See the workspace's Cargo.toml for why.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 /// Shown after the long help.
 const HELP_END: &str = concat!(
     "Every flag can also be set by an environment variable: EVENKEEL_OUTPUT for --output, those shown with the ",
@@ -243,7 +239,8 @@ fn calls_plugin(words: impl IntoIterator<Item = impl Into<OsString>>) -> bool {
     readable.is_ok_and(|matches| check::CheckArgs::are_for_nagios(&matches))
 }
 
-fn main() -> ExitCode {
+/// Runs the command that the process's arguments name.
+pub fn main() -> ExitCode {
     if let Some(code) = guard::run() {
         return code;
     }

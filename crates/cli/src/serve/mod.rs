@@ -27,6 +27,9 @@ use crate::serve::logging::{end_log, start_logging};
 use crate::serve::rebuild::RebuildArgs;
 use crate::server_settings;
 
+/// The target of this module's log lines. Operators' filters name it, so it does not follow the crate's name.
+const LOG_TARGET: &str = "evenkeel::serve";
+
 /// Backstop for a shutdown that hangs, although servers bound each step. A gateway also gets
 /// `network.leave_delay`.
 const SHUTDOWN_MAX: Duration = Duration::from_secs(20);
@@ -130,11 +133,11 @@ async fn serve<T: Settings, S: Future<Output = Result<(), Failure>>>(
     let stop_trigger = stop_trigger(args.stop_with_stdin)?;
     let log = start_logging()?;
     for warning in warnings {
-        tracing::warn!("{warning}");
+        tracing::warn!(target: LOG_TARGET, "{warning}");
     }
     match file_limit::raise() {
-        Some(files) => tracing::debug!("may have {files} files and connections open"),
-        None => tracing::debug!("may have any number of files and connections open"),
+        Some(files) => tracing::debug!(target: LOG_TARGET, "may have {files} files and connections open"),
+        None => tracing::debug!(target: LOG_TARGET, "may have any number of files and connections open"),
     }
     let (request_stop, stop) = oneshot::channel();
     let progress = Progress::new();
@@ -148,7 +151,7 @@ async fn serve<T: Settings, S: Future<Output = Result<(), Failure>>>(
     let result = tokio::select! {
         result = &mut server => result,
         cause = stop_trigger => {
-            tracing::info!("{cause}: stopping");
+            tracing::info!(target: LOG_TARGET, "{cause}: stopping");
             if let Some(systemd) = &systemd {
                 systemd.stopping(stop_max);
             }
@@ -184,7 +187,7 @@ async fn await_shutdown(
             Err(Failure::new(1, format!("did not stop within {timeout:?}: exiting anyway")))
         }),
         name = again => {
-            tracing::warn!("{name} again: exiting at once");
+            tracing::warn!(target: LOG_TARGET, "{name} again: exiting at once");
             Err(Failure::new(1, "exited before the shutdown was complete"))
         }
     }
