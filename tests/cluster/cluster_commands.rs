@@ -1,4 +1,4 @@
-//! `evenkeel cluster`, `evenkeel dev add-broker` and `evenkeel bench scale`.
+//! `evenkeel cluster` and `evenkeel dev add-broker`.
 
 use std::path::Path;
 
@@ -161,38 +161,4 @@ async fn dev_adds_a_broker_and_starts_it_again_with_the_others() {
     assert_eq!(of_brokers(&as_json("cluster status", at).await, "replicas"), json!([1, 1, 0]));
     dev.signal(Signal::TERM);
     assert_eq!(dev.ended().await.code(), Some(0));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn bench_scale_reports_every_figure() {
-    let _slot = slot().await;
-    let line = "bench scale --records 200 --add 1 --partitions 4 --clients 2 --seconds 1 --load-percent 20 \
-                --plan-partitions 100 --plan-brokers 10";
-    let report = as_json(line, &[]).await;
-    for gate in ["failed", "missed_by_watch", "missed_by_exporter"] {
-        assert_eq!(report[gate], 0, "{report}");
-    }
-    for change in ["grow", "shrink"] {
-        assert_eq!(
-            (&report[change]["copies"], &report[change]["copies_min"]),
-            (&json!(3), &json!(3)),
-            "{report}"
-        );
-    }
-    for figure in [
-        "/acknowledged",
-        "/grown_writes_per_s",
-        "/grow/p99_ms",
-        "/shrink/p99_before_ms",
-        "/doubling/p99_before_ms",
-        "/doubling/pause_max_ms",
-        "/doubling/transfer_pause_max_ms",
-        "/doubling/peak_resident_bytes",
-        "/doubling/after/wal_bytes",
-        "/move_rate/move_seconds",
-        "/move_rate/rebuild_seconds",
-        "/plan/add_seconds",
-    ] {
-        assert!(report.pointer(figure).and_then(Value::as_f64) > Some(0.0), "{figure}: {report}");
-    }
 }

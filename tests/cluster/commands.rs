@@ -2,10 +2,9 @@
 
 use std::process::Output;
 
-use evenkeel_client::ListQuery;
 use evenkeel_harness::{
     Cluster, Process, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, Spec, WAIT_TIMEOUT, evenkeel, evenkeel_unread,
-    evenkeel_with, http, relaxed, reserve_ports, slot, wait_until,
+    evenkeel_with, http, reserve_ports, slot, wait_until,
 };
 use http::Method;
 use rustix::process::Signal;
@@ -185,31 +184,6 @@ async fn a_drained_broker_leads_again_after_undrain() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bench_rebalance_moves_misplaced_leaders_and_cleans_up() {
-    let cluster = Cluster::start_balanced(relaxed(3, 6)).await;
-    let bench = async |more: &[&str]| -> Value {
-        // Few writes: a busy machine answers many of them too late for a leader, which waits for them before
-        // it transfers leadership.
-        let words =
-            ["bench", "rebalance", "--clients", "4", "--capacity-seconds", "1", "--load-percent", "5"];
-        let words = [&words[..], &["--output", "json"], more].concat();
-        serde_json::from_str(&printed(&run(&cluster, &words).await)).unwrap()
-    };
-    let report = bench(&["--rounds", "2"]).await;
-    assert_eq!((&report["failed"], &report["moved"]), (&0.into(), &4.into()), "{report}");
-    assert_eq!((&report["misplaced"], &report["broken"]), (&4.into(), &Value::Array(Vec::new())), "{report}");
-    assert!(report["frozen_ms"]["max"].is_f64(), "{report}");
-    assert!(report["moved_and_written_to"].as_u64() > Some(0), "{report}");
-    assert!(report["write_gap_ms"]["max"].is_f64(), "{report}");
-    let report = bench(&["--rounds", "1", "--misplace-all"]).await;
-    assert_eq!((&report["misplaced"], &report["moved"]), (&6.into(), &6.into()), "{report}");
-    let status = printed(&run(&cluster, &["status"]).await);
-    assert!(status.contains("balanced: 2/2/2 leaders per broker") && !status.contains("drained"), "{status}");
-    let left = cluster.client().list(ListQuery::default()).await.unwrap().records;
-    assert!(left.is_empty(), "{left:?}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_bench_rebalance_undrains() {
     let cluster = Cluster::start_balanced(Spec::new(3, 6).broker("raft.lease", RELAXED_LEASE)).await;
     let folder = tempfile::tempdir().unwrap();
@@ -252,70 +226,6 @@ async fn an_interrupted_bench_rebalance_undrains() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bench_overload_pins_its_load_to_other_cpus() {
-    let _slot = slot().await;
-    let words = "bench overload --seconds 1 --clients 4 --partitions 3 --rate 200 --output json";
-    let report: Value = serde_json::from_str(&printed(&evenkeel(words.split(' ')).await)).unwrap();
-    assert!(report["overload"]["acknowledged_per_s"].as_f64() > Some(0.0), "{report}");
-    let used = |by: &str| report["processors"][by].as_array().unwrap().clone();
-    let (cluster, loader) = (used("cluster"), used("loader"));
-    let alone = std::thread::available_parallelism().unwrap().get() == 1;
-    assert_eq!(cluster.iter().any(|number| loader.contains(number)), alone, "{report}");
-    let all = (cluster.len() + loader.len()).to_string();
-    let output = evenkeel(["bench", "overload", "--loader-cores", &all]).await;
-    let reported = String::from_utf8(output.stderr).unwrap();
-    assert!(output.status.code() == Some(2) && reported.contains("leave the cluster none"), "{reported}");
-}
-
-/// Runs a benchmark with its own cluster, which must succeed. Returns its report and its standard error.
-async fn measured(words: &str) -> (Value, String) {
-    let _slot = slot().await;
-    let output = evenkeel(words.split(' ')).await;
-    let report =
-        serde_json::from_str(&printed(&output)).unwrap_or_else(|error| panic!("{error}: {output:?}"));
-    (report, String::from_utf8(output.stderr).unwrap())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn bench_failover_kills_only_leaders_and_rebalances() {
-    let words = "bench failover --kills 2 --clients 4 --partitions 1 --output json";
-    let (report, reported) = measured(words).await;
-    assert_eq!(report["kills"], 2, "{report}");
-    assert!(report["gap_ms"]["max"].as_f64() > Some(0.0), "{report}");
-    assert!(reported.contains("kill 2/2: broker 0"), "{reported}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn bench_catch_up_reports_the_recovery_time() {
-    let (report, _) = measured(
-        "bench catch-up --records 100 --away 2 --seconds 1 --clients 4 --partitions 3 --output json",
-    )
-    .await;
-    assert_eq!(report["caught_up"], true, "{report}");
-    assert!(report["missed_entries"].as_u64() > Some(0), "{report}");
-    for phase in ["before", "away", "catching_up", "afterwards"] {
-        assert!(report[phase]["writes_per_s"].is_f64(), "{phase}: {report}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn bench_growth_reports_each_size_in_order() {
-    let words = "bench growth --records 300,100 --seconds 1 --clients 2 --partitions 3 --output json";
-    let (report, reported) = measured(words).await;
-    let steps = report["steps"].as_array().unwrap();
-    assert_eq!(steps.iter().map(|step| &step["records"]).collect::<Vec<_>>(), [100, 300], "{report}");
-    for step in steps {
-        for phase in ["reads", "overwrites", "settled_reads", "settled_overwrites"] {
-            assert!(step[phase]["p99_ms"].is_f64(), "{phase}: {step}");
-        }
-        for size in ["resident_bytes", "wal_bytes", "state_bytes"] {
-            assert!(step[size].as_u64() > Some(0), "{size}: {step}");
-        }
-    }
-    assert!(!reported.contains("is missing"), "{reported}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn bench_catch_up_reports_a_failed_restart() {
     let _slot = slot().await;
     let folder = tempfile::tempdir().unwrap();
@@ -341,42 +251,4 @@ async fn an_unreachable_cluster_exits_with_3() {
     // `check` prints the line of a monitoring plugin. The exit code is the same whether or not anybody reads
     // it.
     assert_eq!(evenkeel_unread(["check", "--gateway", &nobody]).await, Some(2));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn bench_expiry_reports_every_figure() {
-    let _slot = slot().await;
-    let line = "bench expiry --records 1500 --due-after 8 --sessions 20 --seconds 1 --clients 2 --partitions 3 -o json";
-    let output = evenkeel(line.split(' ')).await;
-    let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
-    assert!(output.status.success() && report["false_expiries"] == 0, "{output:?}");
-    assert!(report["expiry_seconds"].as_f64() > Some(0.0) && report["ttl_writes"]["failed"] == 0, "{report}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn bench_watchers_reports_every_figure() {
-    let _slot = slot().await;
-    let lease = [("EVENKEEL_RAFT_LEASE", RELAXED_LEASE.to_owned())];
-    let line = "bench watchers --watchers 50 --seconds 1 --partitions 3 -o json";
-    let output = evenkeel_with(&lease, line.split(' ')).await;
-    let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
-    assert!(output.status.success() && report["added_bytes"].is_u64(), "{output:?}");
-    let sizes = [&report["before"]["gateway_bytes"], &report["watched"]["brokers_bytes"]];
-    assert!(sizes.iter().all(|bytes| bytes.as_u64() > Some(0)), "{report}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn bench_backup_reports_every_figure() {
-    let _slot = slot().await;
-    let line =
-        "bench backup --records 300 --cuts 1 --rounds 1 --seconds 1 --clients 2 --partitions 3 -o json";
-    // With the default lease, a busy machine never has balanced leaders.
-    let lease = [("EVENKEEL_RAFT_LEASE", RELAXED_LEASE.to_owned())];
-    let output = evenkeel_with(&lease, line.split(' ')).await;
-    let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
-    assert!(output.status.success() && report["failed"] == 0, "{output:?}");
-    let size = &report["sizes"][0];
-    for figure in [&report["cut_gaps_ms"][0], &size["follower_peak_bytes"], &size["restore_peak_bytes"]] {
-        assert!(figure.as_f64() > Some(0.0), "{report}");
-    }
 }

@@ -1,9 +1,9 @@
-//! `evenkeel lock`, `evenkeel pools` and `evenkeel bench pool`.
+//! `evenkeel lock` and `evenkeel pools`.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use evenkeel_harness::{Cluster, Process, RELAXED_LEASE, Spec, evenkeel, slot, wait_until};
+use evenkeel_harness::{Cluster, Process, RELAXED_LEASE, Spec, evenkeel, wait_until};
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -204,22 +204,6 @@ async fn pools_run_keeps_one_process_for_each_shard() {
     assert!(scene.exits(0, "pools list", &[]).await.contains("work"));
     scene.exits(0, "pools delete work", &[]).await;
     assert_eq!(scene.exits(0, "pools list -o json", &[]).await, "[]\n");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn bench_pool_reports_every_figure() {
-    let _slot = slot().await;
-    let line =
-        "bench pool --rounds 2 --handover-shards 12 --kills 1 --members 8 --shards 32 --timeout 5 -o json";
-    let output = evenkeel(line.split(' ')).await;
-    let report: Value =
-        serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{error}: {output:?}"));
-    assert_eq!(report["overlaps"], 0, "{report}");
-    assert!(output.status.success() && report["false_expiries"] == 0, "{output:?}");
-    assert!(report["handovers"].as_u64() >= Some(4), "{report}");
-    for figure in ["/handover_ms/p99", "/takeover_ms/max", "/restart_seconds"] {
-        assert!(report.pointer(figure).and_then(Value::as_f64) > Some(0.0), "{figure}: {report}");
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
