@@ -22,13 +22,14 @@ def parse_arguments():
     parser = argparse.ArgumentParser(prog="tests/conformance", description=__doc__)
     parser.add_argument("--binary", required=True, help="the evenkeel that runs the cluster")
     parser.add_argument("--only", action="append", default=[], help="run the scenarios whose names contain this")
+    parser.add_argument("--without", action="append", default=[], help="leave out those whose names contain this")
     parser.add_argument("--may-skip", type=int, default=0, help="how many scenarios the adapter may not support")
     parser.add_argument("--jobs", type=int, default=len(SCENARIOS), help="run fewer at once, on a busy machine")
     parser.add_argument("adapter", nargs="+", help="the command that starts the adapter")
     arguments = parser.parse_args()
     if arguments.jobs < 1:
         parser.error("--jobs must be at least 1")
-    if unknown := [part for part in arguments.only if not any(part in name for name in SCENARIOS)]:
+    if unknown := [part for part in arguments.only + arguments.without if not any(part in name for name in SCENARIOS)]:
         parser.error(f"no scenario's name contains {unknown[0]!r}; they are: {', '.join(SCENARIOS)}")
     return arguments
 
@@ -56,6 +57,7 @@ async def main(arguments):
     # For the requests to the HTTP API.
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(100))
     names = [name for name in SCENARIOS if any(part in name for part in arguments.only or [""])]
+    names = [name for name in names if not any(part in name for part in arguments.without)]
     async with (
         Cluster(arguments.binary, partitions=12) as cluster,
         Adapter(arguments.adapter, cluster.binary) as adapter,
@@ -71,7 +73,7 @@ async def main(arguments):
         outcomes = await asyncio.gather(*(run_in_turn(*one) for one in enumerate(reversed(names))))
     passed, failed, skipped = map(outcomes.count, ("ok", "FAILED", "skipped"))
     print(f"{passed} passed, {failed} failed, {skipped} skipped of at most {arguments.may_skip}")
-    return int(failed > 0 or skipped > arguments.may_skip)
+    return int(passed == 0 or failed > 0 or skipped > arguments.may_skip)
 
 
 if __name__ == "__main__":

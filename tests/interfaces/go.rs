@@ -4,6 +4,7 @@ use std::process::Command;
 
 use evenkeel_harness::{slot, whole_machine};
 
+use super::conformance::options_of_a_repeat;
 use super::python::{file, run};
 use super::python_client::{python_with_client, repository};
 
@@ -28,7 +29,7 @@ async fn the_go_client_conforms() {
     let python = python_with_client();
     // A suite runs many scenarios at once, and their leases need the CPU.
     let _machine = whole_machine().await;
-    passes(check("conformance").env("PYTHON", python));
+    passes(check("conformance").args(options_of_a_repeat()).env("PYTHON", python));
 }
 
 #[tokio::test(flavor = "multi_thread")]
