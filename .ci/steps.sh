@@ -22,6 +22,33 @@ install_packages() {
         as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "$@"
 }
 
+# install_without_services 'UNIT...' PACKAGE... installs Debian packages for their programs: no service may start.
+install_without_services() {
+    local policy=/usr/sbin/policy-rc.d units installed=0
+    read -r -a units <<< "$1"
+    shift
+    if [ -e "$policy" ]; then
+        policy=
+    else
+        # Debian runs this before it starts a service. 101 forbids the start.
+        printf '#!/bin/sh\nexit 101\n' | as_root tee "$policy" > /dev/null
+        as_root chmod 0755 "$policy"
+    fi
+    install_packages "$@" || installed=$?
+    [ -z "$policy" ] || as_root rm -f "$policy"
+    # Do not start them at the next boot either, if there is systemd.
+    if command -v systemctl > /dev/null; then
+        as_root systemctl disable "${units[@]}" 2> /dev/null || true
+    fi
+    return "$installed"
+}
+
+# Debian's nginx and haproxy, behind which tests/conformance runs the clients.
+install_proxies() {
+    command -v nginx || install_without_services nginx nginx
+    command -v haproxy || install_without_services haproxy haproxy
+}
+
 # The tools with which tests/chaos creates its networks.
 install_network_tools() {
     if ! command -v ip || ! command -v nft; then
