@@ -130,7 +130,7 @@ impl<'a> Survey<'a> {
                     report.version
                 )));
             }
-            if release != Some(current) {
+            if may_raise(release, current) {
                 folder.inventory.version_max = Some(current.to_string());
             }
         }
@@ -166,6 +166,37 @@ impl<'a> Survey<'a> {
                     .push(Error::Invalid(format!("{}; accept that with --allow-downtime", risk.verdict)));
                 break;
             }
+        }
+    }
+}
+
+/// Whether brokers of `release` may raise the cluster version above `current`, which would end the way back.
+///
+/// Not every release has a cluster version of its own. This program knows that only of releases up to its own.
+fn may_raise(release: Option<ClusterVersion>, current: ClusterVersion) -> bool {
+    let own: Option<ClusterVersion> = env!("CARGO_PKG_VERSION").parse().ok();
+    match release {
+        Some(release) if Some(release) <= own => release.min(ClusterVersion::NEWEST) > current,
+        _ => true,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_release_with_a_higher_cluster_version_is_held_back() {
+        let (own, newest) = (env!("CARGO_PKG_VERSION"), ClusterVersion::NEWEST);
+        for (release, current, expected) in [
+            (own, newest, false),
+            (own, ClusterVersion::V0_4, true),
+            ("0.4.0", ClusterVersion::V0_4, false),
+            ("0.5.0", ClusterVersion::V0_4, true),
+            ("0.99.0", newest, true),
+            ("1.0.0", newest, true),
+        ] {
+            assert_eq!(may_raise(release.parse().ok(), current), expected, "{release} at {current}");
         }
     }
 }
