@@ -53,23 +53,28 @@ fn did_you_mean(meant: Option<String>) -> String {
 }
 
 fn for_zeebes(name: &str, known: &[Key], spelled: impl Fn(&Key) -> String) -> String {
-    let found = counterpart(name, Server::Broker).or_else(|| counterpart(name, Server::Gateway));
-    match found.map(Counterpart::key) {
-        Some(Ok(path)) => match known.iter().find(|key| key.path == path) {
-            Some(key) => format!("its counterpart is {}, and {CONVERT}", spelled(key)),
-            None => format!("its counterpart is {path} of brokers, and {CONVERT}"),
-        },
+    if let Some(key) = known_counterpart(name, known) {
+        return format!("its counterpart is {}, and {CONVERT}", spelled(key));
+    }
+    match counterpart(name, Server::Broker).map(Counterpart::key) {
+        Some(Ok(path)) => format!("its counterpart is {path} of brokers, and {CONVERT}"),
         Some(Err(reason)) => reason.to_owned(),
         None => format!("no counterpart is known, and {CONVERT}"),
     }
 }
 
+/// The counterpart of one of Zeebe's names, if this server has it.
+fn known_counterpart<'a>(name: &str, known: &'a [Key]) -> Option<&'a Key> {
+    [Server::Broker, Server::Gateway].into_iter().find_map(|server| {
+        let path = counterpart(name, server)?.key().ok()?;
+        known.iter().find(|key| key.path == path)
+    })
+}
+
 /// The counterpart of one of Zeebe's names that is given without its prefix, such as `partitionsCount`.
 fn zeebes_key<'a>(name: &str, known: &'a [Key]) -> Option<&'a Key> {
-    let prefixed =
-        ["zeebe.broker", "zeebe.broker.cluster", "camunda.cluster"].map(|at| format!("{at}.{name}"));
-    let path = prefixed.iter().find_map(|name| counterpart(name, Server::Broker)?.key().ok())?;
-    known.iter().find(|key| key.path == path)
+    let prefixes = ["zeebe.broker", "zeebe.broker.cluster", "camunda.cluster", "camunda.cluster.raft"];
+    prefixes.iter().find_map(|prefix| known_counterpart(&format!("{prefix}.{name}"), known))
 }
 
 fn nearest_key(path: &str, known: &[Key]) -> Option<String> {

@@ -100,6 +100,7 @@ impl Draft {
         if self.server == Server::Broker {
             self.add_defaults();
             self.add_fixed();
+            self.note_separate_gateways();
         }
         for (key, value) in self.values {
             set(&mut self.result.settings, key, value);
@@ -122,6 +123,15 @@ impl Draft {
                 self.assume(format!("{key} = {default} is Zeebe's default"));
                 self.values.insert(key, default);
             }
+        }
+    }
+
+    fn note_separate_gateways(&mut self) {
+        let is_embedded = self.values.get("gateway.enable").and_then(Value::as_bool) == Some(true);
+        if !is_embedded && self.values.keys().any(|key| key.starts_with("gateway.rebalance.")) {
+            self.assume(
+                "[gateway.rebalance] needs gateway.enable; give separate gateways its keys under [rebalance]",
+            );
         }
     }
 
@@ -196,6 +206,7 @@ fn value(form: Form, text: &str) -> Result<Value, Expected> {
             let duration = text.parse().map(Duration::from_millis).or_else(|_| parse_duration(text))?;
             format!("{}ms", duration.as_millis()).into()
         }
+        Form::Size => spring_size(text).ok_or(Expected("a size such as 8MB"))?.into(),
         Form::Scheme => {
             let scheme = ["round-robin", "fixed"].into_iter().find(|scheme| same_name(scheme, text));
             scheme
@@ -203,6 +214,14 @@ fn value(form: Form, text: &str) -> Result<Value, Expected> {
                 .into()
         }
     })
+}
+
+/// In bytes. For Spring, `KB` and its like are powers of 1,024; for us they are powers of 1,000.
+fn spring_size(text: &str) -> Option<i64> {
+    let (count, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+    let unit = if unit.is_empty() { "B" } else { unit.trim() };
+    let power = ["B", "KB", "MB", "GB", "TB"].iter().position(|known| known.eq_ignore_ascii_case(unit))?;
+    count.parse::<i64>().ok()?.checked_mul(1 << (10 * power))
 }
 
 fn number(text: &str) -> Result<u32, Expected> {

@@ -22,6 +22,7 @@ pub(crate) enum Form {
     Number,
     Switch,
     Duration,
+    Size,
     Text,
     Scheme,
 }
@@ -90,6 +91,15 @@ const BROKER: &[(&str, Option<&str>, Counterpart)] = {
     ]
 };
 
+/// The name below `camunda.cluster.raft.rebalance`, and the key of an embedded gateway. Zeebe's brokers have these
+/// settings, because one of them runs each rebalance. Here a gateway does.
+const REBALANCE: [(&str, &str, Form); 4] = [
+    ("replication-lag-threshold", "gateway.rebalance.replication_lag_bytes_max", Form::Size),
+    ("replication-timeout", "gateway.rebalance.replication_timeout", Form::Duration),
+    ("max-transfer-attempts", "gateway.rebalance.transfer_attempts_max", Form::Number),
+    ("leader-wait-timeout", "gateway.rebalance.leader_wait_timeout", Form::Duration),
+];
+
 /// A name without case and separators. A property and its environment variable give the same.
 fn squashed(name: &str) -> String {
     name.chars().filter(char::is_ascii_alphanumeric).map(|c| c.to_ascii_lowercase()).collect()
@@ -114,6 +124,11 @@ pub(crate) fn counterpart(name: &str, server: Server) -> Option<Counterpart> {
     if let Some(index) = below("clusterinitialcontactpoints", "initialcontactpoints") {
         let index = if index.is_empty() { None } else { Some(index.parse().ok()?) };
         return Some(Counterpart::ContactPoints(index));
+    }
+    if let Some(name) = new.and_then(|new| new.strip_prefix("raftrebalance")) {
+        let (_, key, form) = REBALANCE.into_iter().find(|row| squashed(row.0) == name)?;
+        let key = if server == Server::Gateway { key.trim_start_matches("gateway.") } else { key };
+        return Some(Counterpart::Key(key, form));
     }
     if server == Server::Gateway {
         return None;

@@ -115,3 +115,48 @@ fn a_gateway_gets_only_its_brokers() {
         [("ZEEBE_BROKER_CLUSTER_NODEID".to_owned(), "it is a broker's".to_owned())]
     );
 }
+
+#[test]
+fn the_defaults_of_rebalances_go_to_the_gateway() {
+    let yaml = "
+camunda.cluster.raft.rebalance:
+  replication-lag-threshold: 8MB
+  replication-timeout: 20s
+  max-transfer-attempts: 5
+";
+    let env = [("CAMUNDA_CLUSTER_RAFT_REBALANCE_LEADERWAITTIMEOUT".to_owned(), "PT2M".to_owned())];
+    let expected = toml! {
+        replication_lag_bytes_max = 8_388_608
+        replication_timeout = "20000ms"
+        transfer_attempts_max = 5
+        leader_wait_timeout = "120000ms"
+    };
+    let gateway = convert(yaml, &env, Server::Gateway).unwrap();
+    assert_eq!((gateway.settings["rebalance"].as_table(), gateway.left_out.len()), (Some(&expected), 0));
+    for (more, needs_a_gateway) in [("", true), ("zeebe.broker.gateway.enable: true", false)] {
+        let broker = convert(&format!("{yaml}{more}"), &env, Server::Broker).unwrap();
+        assert_eq!(broker.settings["gateway"]["rebalance"].as_table(), Some(&expected));
+        assert_eq!(broker.to_toml().contains("needs gateway.enable"), needs_a_gateway);
+    }
+}
+
+#[test]
+fn sizes_are_read_as_spring_reads_them() {
+    let table = [
+        ("4096", Some(4_096)),
+        ("0B", Some(0)),
+        ("512kb", Some(512 << 10)),
+        ("2 GB", Some(2 << 30)),
+        ("-1MB", None),
+        ("1.5MB", None),
+        ("MB", None),
+        ("99999999999TB", None),
+    ];
+    for (text, bytes) in table {
+        let line = format!("CAMUNDA_CLUSTER_RAFT_REBALANCE_REPLICATIONLAGTHRESHOLD={text}");
+        let conversion = convert(&line, &[], Server::Gateway).unwrap();
+        let section = conversion.settings.get("rebalance");
+        assert_eq!(section.and_then(|keys| keys["replication_lag_bytes_max"].as_integer()), bytes, "{text}");
+        assert_eq!(conversion.to_toml().contains("expected a size such as 8MB"), bytes.is_none(), "{text}");
+    }
+}
