@@ -304,11 +304,11 @@ impl Gateway {
 }
 
 fn offer(state: HttpState, runtime: Handle) -> Offer {
-    let prometheus = state.prometheus.clone();
+    let scraped = state.clone();
     Offer {
         routes: monitoring_routes(state.clone()),
         runtime,
-        metrics: Box::new(move || metric_definitions::render(&prometheus)),
+        metrics: Box::new(move || scraped.metrics()),
         is_ready: Box::new(move || state.readiness().is_up()),
     }
 }

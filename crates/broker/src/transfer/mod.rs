@@ -7,6 +7,7 @@
 mod attempt;
 pub(crate) mod evacuate;
 pub mod machine;
+pub(crate) mod pauses;
 mod response;
 pub(crate) mod shutdown;
 pub(crate) mod step_down;

@@ -199,6 +199,13 @@ impl Ledger {
         Ok(heads.into_iter().rev().filter_map(read).collect())
     }
 
+    /// Whether a later job than this one has been stored.
+    pub(crate) async fn has_job_after(&self, id: u64) -> Result<bool, SystemStoreError> {
+        let later: Vec<(String, Versioned<IgnoredAny>)> =
+            self.store.list_after(&self.prefix("head"), &self.head_key(id)).await?;
+        Ok(!later.is_empty())
+    }
+
     /// The ids of all stored jobs, readable or not, newest first.
     async fn ids(&self) -> Result<Vec<u64>, SystemStoreError> {
         let prefix = self.prefix("head");

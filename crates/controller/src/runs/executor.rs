@@ -20,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 use super::debounce::Debouncer;
 use super::limiter::Limiter;
 use super::model::{Run, RunHead, RunResult, Transition};
+use super::progress::Progress;
 use super::step_runner::StepRunner;
 use super::store::RunStore;
 use crate::cluster::Cluster;
@@ -49,6 +50,7 @@ pub(super) struct Executor<'a> {
     began: Instant,
     journal: &'a Journal<RunHead>,
     stopping: &'a CancellationToken,
+    progress: &'a Mutex<Progress>,
     steps: StepRunner,
     outcomes: Mutex<BTreeMap<PartitionId, Outcome>>,
     /// Partitions whose step was stale at its turn. `None` once nothing is deferred any more.
@@ -64,6 +66,7 @@ impl<'a> Executor<'a> {
         journal: &'a Journal<RunHead>,
         cluster: Arc<dyn Cluster>,
         stopping: &'a CancellationToken,
+        progress: &'a Mutex<Progress>,
     ) -> Self {
         let settings = &run.head.settings;
         let cx = Context::new(cluster, settings.clone(), run.frozen());
@@ -73,6 +76,7 @@ impl<'a> Executor<'a> {
             began: Instant::now(),
             journal,
             stopping,
+            progress,
             steps: StepRunner::new(cx, limiter, journal.clone()),
             outcomes: Mutex::default(),
             postponed: Mutex::default(),
@@ -117,7 +121,8 @@ impl<'a> Executor<'a> {
             run.apply(transition);
         }
         let result = run.end(SystemTime::now(), self.journal.cancelled.is_cancelled());
-        self.journal.finish(run.head).await?;
+        self.journal.finish(run.head.clone()).await?;
+        self.progress.lock().count(&run, result, Instant::now());
         Ok(result)
     }
 
@@ -231,6 +236,7 @@ impl<'a> Executor<'a> {
         let Ok(Some(outcome)) = self.run_one(planned).await else { return };
         let Some(outcome) = self.unless_postponed(partition, outcome) else { return };
         report(self.run.head.id, partition, &outcome);
+        self.progress.lock().end_step(self.run.head.id, partition, Instant::now());
         let earlier = self.outcomes.lock().insert(partition, outcome.clone());
         debug_assert!(earlier.is_none(), "partition {partition} was run twice");
         let _ = self.journal.enqueue(Transition::Ended(partition, outcome)).await;
@@ -273,6 +279,7 @@ impl<'a> Executor<'a> {
             return Ok(None);
         }
         self.journal.enqueue(Transition::Begun(partition)).await?;
+        self.progress.lock().begin_step(self.run.head.id, partition, Instant::now());
         Ok(Some(self.steps.run(step, sent, permit).await))
     }
 }

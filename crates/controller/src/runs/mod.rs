@@ -8,7 +8,8 @@
 //! 3. Its `owner` spawns an `executor`, which writes the journal and gives each step to the `step_runner`.
 //! 4. If the owner dies, `takeover` continues the run on another gateway.
 //!
-//! [`Rebalancer`] is the entry point. `response` and `events` present runs to the HTTP API.
+//! [`Rebalancer`] is the entry point. `response` and `events` present runs to the HTTP API, and `progress` to
+//! Prometheus.
 
 mod catch_up;
 mod debounce;
@@ -18,6 +19,7 @@ mod limiter;
 mod model;
 mod owner;
 mod plan;
+mod progress;
 mod rebalancer;
 mod request;
 mod response;
@@ -27,10 +29,9 @@ mod store;
 mod takeover;
 
 pub use events::{NoEvents, RunEvent, RunEvents};
-pub use plan::RefusedBecause;
-pub(crate) use plan::check_policy;
 pub use rebalancer::Rebalancer;
 pub use request::{BadRequest, RebalanceRequest};
 pub use start::{Accepted, NotStarted};
 
-pub use crate::run_settings::RunSettings;
+pub use crate::balance::RefusedBecause;
+pub use crate::run_settings::{RunLimits, RunSettings};

@@ -195,14 +195,8 @@ impl Run {
         let outcomes: Vec<&Outcome> =
             self.states.keys().filter_map(|partition| self.outcome(*partition)).collect();
         let result = RunResult::of(&outcomes, cancel_requested);
-        let unchanged = self.unchanged.iter().flat_map(|group| &group.partitions);
-        let uncorrected = unchanged.filter(|partition| self.outcome(**partition).is_none());
         let mut results = BTreeMap::new();
-        for result in outcomes
-            .iter()
-            .map(|outcome| outcome.result)
-            .chain(uncorrected.map(|_| PartitionResult::AlreadyLeader))
-        {
+        for (_, result) in self.results() {
             *results.entry(result.name().to_owned()).or_default() += 1;
         }
         self.head.finished_at = Some(timestamp(at));
@@ -210,6 +204,18 @@ impl Run {
         self.head.results = results;
         self.head.waiting = None;
         result
+    }
+
+    /// The partitions that were balanced when the run was planned.
+    pub(crate) fn unchanged_partitions(&self) -> impl Iterator<Item = PartitionId> {
+        self.unchanged.iter().flat_map(|group| group.partitions.iter().copied())
+    }
+
+    /// The result of each partition that has one, in no order.
+    pub(crate) fn results(&self) -> impl Iterator<Item = (PartitionId, PartitionResult)> {
+        let ended = self.states.keys().filter_map(|id| Some((*id, self.outcome(*id)?.result)));
+        let uncorrected = self.unchanged_partitions().filter(|id| self.outcome(*id).is_none());
+        ended.chain(uncorrected.map(|id| (id, PartitionResult::AlreadyLeader)))
     }
 
     /// New outcomes for the partitions whose leader has changed since their step ended, or since they were

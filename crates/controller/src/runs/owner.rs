@@ -11,11 +11,12 @@ use tokio_util::task::TaskTracker;
 
 use super::executor::Executor;
 use super::model::{Run, RunHead};
+use super::progress::Progress;
 use super::store::RunStore;
 use crate::cluster::Cluster;
 use crate::jobs::{Journal, OwnershipLost, owner_name};
 use crate::metric_definitions;
-use crate::system_store::SystemStore;
+use crate::system_store::{SystemStore, SystemStoreError};
 
 /// Executes the runs that this gateway starts or takes over.
 pub(super) struct Owner {
@@ -25,6 +26,7 @@ pub(super) struct Owner {
     pub(super) runs: RunStore,
     pub(super) tasks: TaskTracker,
     pub(super) stopping: CancellationToken,
+    pub(super) progress: Mutex<Progress>,
     /// The id and journal of the run that is executing here.
     current: Mutex<Option<(u64, Journal<RunHead>)>>,
 }
@@ -35,6 +37,7 @@ pub(super) struct Registration(Arc<Owner>, u64);
 
 impl Drop for Registration {
     fn drop(&mut self) {
+        self.0.progress.lock().release(self.1);
         // The next run may have begun already.
         self.0.current.lock().take_if(|(id, _)| *id == self.1);
     }
@@ -44,7 +47,8 @@ impl Owner {
     pub(super) fn new(cluster: Arc<dyn Cluster>, tasks: TaskTracker, stopping: CancellationToken) -> Self {
         let runs = RunStore::new(SystemStore::new(Arc::clone(&cluster)));
         let name = owner_name();
-        Self { name, cluster, runs, tasks, stopping, current: Mutex::default() }
+        let progress = Mutex::new(Progress::new());
+        Self { name, cluster, runs, tasks, stopping, progress, current: Mutex::default() }
     }
 
     pub(super) fn topology(&self) -> SharedTopology {
@@ -69,10 +73,12 @@ impl Owner {
     pub(super) fn execute(self: &Arc<Self>, run: Run, journal: Journal<RunHead>) {
         let id = run.head.id;
         let registration = self.register(id, journal.clone());
+        self.progress.lock().show(&run, Instant::now());
         let this = Arc::clone(self);
         self.tasks.spawn(async move {
             let began = Instant::now();
-            let executor = Executor::new(&run, &journal, Arc::clone(&this.cluster), &this.stopping);
+            let executor =
+                Executor::new(&run, &journal, Arc::clone(&this.cluster), &this.stopping, &this.progress);
             let executed = tokio::select! {
                 biased;
                 executed = executor.execute() => executed,
@@ -95,6 +101,16 @@ impl Owner {
             drop(registration);
             this.prune().await;
         });
+    }
+
+    /// Stops showing the state of this gateway's last run once there is a newer one. A short run elsewhere may
+    /// begin and end between two polls for the active run, so this goes by the stored runs.
+    pub(super) async fn hide_superseded_run(&self) -> Result<(), SystemStoreError> {
+        let Some(shown) = self.progress.lock().shown() else { return Ok(()) };
+        if self.runs.ledger.has_job_after(shown).await? {
+            self.progress.lock().hide(shown);
+        }
+        Ok(())
     }
 
     pub(super) async fn prune(&self) {

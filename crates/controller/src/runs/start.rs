@@ -6,13 +6,15 @@ use std::time::SystemTime;
 use evenkeel_api::rebalance as api;
 use evenkeel_cluster::topology::SharedTopology;
 use evenkeel_protocol::{NodeId, PartitionId};
+use tokio::time::Instant;
 
 use super::executor::final_corrections;
-use super::model::{Run, RunHead, Transition};
-use super::plan::{RefusedBecause, check_plan, check_policy, note, unbalanced, unchanged};
+use super::model::{Run, RunHead, RunResult, Transition};
+use super::plan::{check_plan, note, unbalanced, unchanged};
 use super::rebalancer::Rebalancer;
 use super::request::RebalanceRequest;
 use super::response;
+use crate::balance::{RefusedBecause, check_policy};
 use crate::jobs::{Journal, KeyUse, UnusedKey};
 use crate::leader_poll::{Poll, poll_leaders};
 use crate::leader_reports::{LeaderReports, cluster_view};
@@ -189,21 +191,28 @@ impl Rebalancer {
         if let Err(error) = self.runs().create_ended(&mut run, key).await {
             return Err(self.explain_conflict(error).await);
         }
+        self.owner.progress.lock().show(&run, Instant::now());
         let (id, owner) = (run.head.id, Arc::clone(&self.owner));
         self.owner.tasks.spawn(async move { owner.prune().await });
         let corrections = final_corrections(&*self.owner.cluster, &run).await.into_iter();
         let corrections: Vec<_> =
             corrections.map(|(partition, outcome)| Transition::Ended(partition, outcome)).collect();
         if corrections.is_empty() {
+            self.owner.progress.lock().count(&run, RunResult::Completed, Instant::now());
             return Ok(Accepted::Noop { run: Some(id) });
         }
         for transition in &corrections {
             run.apply(transition.clone());
         }
-        let result = run.end(SystemTime::now(), false).name();
+        let result = run.end(SystemTime::now(), false);
         self.runs().correct_ended(&run.head, &corrections).await?;
-        metric_definitions::rebalance_runs(result).increment(1);
-        tracing::info!(run = id, result, "rebalance: leaders have changed since it was planned");
+        self.owner.progress.lock().count(&run, result, Instant::now());
+        metric_definitions::rebalance_runs(result.name()).increment(1);
+        tracing::info!(
+            run = id,
+            result = result.name(),
+            "rebalance: leaders have changed since it was planned"
+        );
         Ok(Accepted::Started { id })
     }
 
