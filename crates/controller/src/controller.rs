@@ -14,7 +14,7 @@ use crate::cluster::Cluster;
 use crate::maps::{MapStore, push_to_brokers};
 use crate::operations::OperationsReader;
 use crate::pools::Pools;
-use crate::runs::Rebalancer;
+use crate::runs::{Rebalancer, RunLimits};
 use crate::steps::outcome::PartitionResult;
 use crate::system_store::SystemStore;
 use crate::triggers::automatic::decisions::Skipped;
@@ -54,6 +54,7 @@ impl Controller {
     /// `stopping`. Loops that may be aborted at any time are spawned on `background`.
     pub fn start(
         cluster: Arc<dyn Cluster>,
+        limits: RunLimits,
         automatic: Option<automatic::Config>,
         tasks: &TaskTracker,
         stopping: &CancellationToken,
@@ -61,8 +62,9 @@ impl Controller {
     ) -> Self {
         let store = SystemStore::new(Arc::clone(&cluster));
         let topology = cluster.topology().clone();
-        let rebalancer = Rebalancer::new(Arc::clone(&cluster), tasks.clone(), stopping.clone());
+        let rebalancer = Rebalancer::new(Arc::clone(&cluster), limits, tasks.clone(), stopping.clone());
         background.spawn(rebalancer.clone().watch_for_takeover());
+        background.spawn(rebalancer.clone().hide_superseded_runs());
         let (audit, audit_writer) = Audit::new(store.clone(), tasks.clone());
         background.spawn(audit_writer.run());
         let drains = Drains::new(Arc::clone(&cluster), rebalancer.clone(), audit.clone(), stopping.clone());

@@ -9,6 +9,37 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::planner::{LOAD_TOLERANCE_PERCENT, PlanRequest, Policy};
 
+/// The limits of a run whose request names none. Zeebe has the same four, with the same defaults.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RunLimits {
+    /// The most bytes by which a target may lag when its transfer begins.
+    pub replication_lag_bytes_max: u64,
+    /// How long a target may take to catch up.
+    pub replication_timeout: Duration,
+    /// How many times a transfer is attempted.
+    pub transfer_attempts_max: u32,
+    /// How long a leaderless partition may take to elect a leader.
+    pub leader_wait_timeout: Duration,
+}
+
+impl RunLimits {
+    /// The most attempts that a request or a setting may allow.
+    pub const ATTEMPTS_MAX: u32 = 100;
+    /// The longest timeout that a request or a setting may name.
+    pub const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3_600);
+}
+
+impl Default for RunLimits {
+    fn default() -> Self {
+        Self {
+            replication_lag_bytes_max: REPLICATION_LAG_BYTES_MAX,
+            replication_timeout: Duration::from_secs(10),
+            transfer_attempts_max: 3,
+            leader_wait_timeout: Duration::from_secs(60),
+        }
+    }
+}
+
 /// How to execute a run. Stored with it, so that a gateway that takes over does the same. The field names are
 /// fixed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,7 +69,7 @@ pub struct RunSettings {
     /// How long one partition's writes may be frozen, whatever the load and the distance.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) pause_max: Option<Duration>,
-    /// The request has set limits for catching up, so the run does not wait beyond them.
+    /// The request or the gateway's settings have set limits for catching up, so the run does not wait beyond them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_own_limits: bool,
 }
@@ -65,12 +96,24 @@ impl<'de> Deserialize<'de> for RunSettings {
 
 impl Default for RunSettings {
     fn default() -> Self {
+        RunLimits::default().into()
+    }
+}
+
+impl From<RunLimits> for RunSettings {
+    fn from(limits: RunLimits) -> Self {
+        let RunLimits {
+            replication_lag_bytes_max,
+            replication_timeout,
+            transfer_attempts_max,
+            leader_wait_timeout,
+        } = limits;
         Self {
             policy: Policy::default(),
-            replication_lag_bytes_max: REPLICATION_LAG_BYTES_MAX,
-            replication_timeout: Duration::from_secs(10),
-            leader_wait_timeout: Duration::from_secs(60),
-            transfer_attempts_max: 3,
+            replication_lag_bytes_max,
+            replication_timeout,
+            leader_wait_timeout,
+            transfer_attempts_max,
             concurrent_max: 1,
             partitions: None,
             leaders_per_broker_max: None,
@@ -78,7 +121,8 @@ impl Default for RunSettings {
             pause_budget: None,
             is_drain: false,
             pause_max: None,
-            has_own_limits: false,
+            // An operator who has changed a limit for catching up means it, as a request does.
+            has_own_limits: limits != RunLimits { leader_wait_timeout, ..RunLimits::default() },
             load_tolerance_percent: None,
         }
     }

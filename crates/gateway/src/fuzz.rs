@@ -1,6 +1,6 @@
 //! Fuzz entry points, for property tests and the targets in `fuzz/`.
 
-use evenkeel_controller::runs::RebalanceRequest;
+use evenkeel_controller::runs::{RebalanceRequest, RunSettings};
 
 use crate::admission::budget::Budget;
 use crate::admission::gzip::Decompressor;
@@ -8,7 +8,7 @@ use crate::admission::gzip::Decompressor;
 /// Parses the bytes as the body of a rebalance request, and returns whether that worked.
 #[must_use]
 pub fn rebalance_body(bytes: &[u8]) -> bool {
-    RebalanceRequest::parse(bytes).is_ok()
+    RebalanceRequest::parse(bytes, RunSettings::default()).is_ok()
 }
 
 /// Decompresses the bytes as the body of a gRPC request with gzip.

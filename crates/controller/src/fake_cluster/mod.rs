@@ -100,8 +100,14 @@ impl FakeCluster {
         let (world, topology) = (Arc::clone(&self.world), self.topology.clone());
         let link = Arc::new(Link { world, topology, is_frozen: AtomicBool::new(false) });
         let (stopping, mut background) = (CancellationToken::new(), JoinSet::new());
-        let controller =
-            Controller::start(link.clone(), None, &TaskTracker::new(), &stopping, &mut background);
+        let controller = Controller::start(
+            link.clone(),
+            Default::default(),
+            None,
+            &TaskTracker::new(),
+            &stopping,
+            &mut background,
+        );
         Gateway { controller, stopping, link, _background: background }
     }
 

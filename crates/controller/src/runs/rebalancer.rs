@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use evenkeel_api::rebalance as api;
 use evenkeel_protocol::PartitionId;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -19,7 +19,7 @@ use super::{response, takeover};
 use crate::clock::is_within;
 use crate::cluster::Cluster;
 use crate::jobs::{ActiveJob, JOBS_KEPT_MAX, OWNER_TIMEOUT};
-use crate::run_settings::RunSettings;
+use crate::run_settings::{RunLimits, RunSettings};
 use crate::steps::outcome::{Outcome, PartitionResult};
 use crate::system_store::SystemStoreError;
 
@@ -31,13 +31,30 @@ const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub struct Rebalancer {
     pub(super) owner: Arc<Owner>,
     events: RunEvents,
+    limits: RunLimits,
 }
 
 impl Rebalancer {
     /// Runs are spawned on `tasks`, so that a stopping gateway can wait until it has released them.
-    pub(crate) fn new(cluster: Arc<dyn Cluster>, tasks: TaskTracker, stopping: CancellationToken) -> Self {
+    pub(crate) fn new(
+        cluster: Arc<dyn Cluster>,
+        limits: RunLimits,
+        tasks: TaskTracker,
+        stopping: CancellationToken,
+    ) -> Self {
         let owner = Arc::new(Owner::new(cluster, tasks, stopping.clone()));
-        Self { events: RunEvents::new(owner.runs.clone(), stopping), owner }
+        Self { events: RunEvents::new(owner.runs.clone(), stopping), owner, limits }
+    }
+
+    /// The settings of a run that asks for nothing else, with the limits that this gateway is configured with.
+    pub fn defaults(&self) -> RunSettings {
+        self.limits.into()
+    }
+
+    /// Zeebe's metrics of runs, in Prometheus's text format.
+    pub fn zeebe_metrics(&self) -> String {
+        let partitions_count = self.owner.topology().partitions_count;
+        self.owner.progress.lock().render(partitions_count, Instant::now())
     }
 
     pub(super) fn runs(&self) -> &RunStore {
@@ -47,6 +64,19 @@ impl Rebalancer {
     /// Takes over orphaned runs until the gateway stops.
     pub(crate) async fn watch_for_takeover(self) {
         takeover::watch(self.owner).await;
+    }
+
+    /// Until the gateway stops, ends the state metric of each run that another has followed.
+    pub(crate) async fn hide_superseded_runs(self) {
+        let owner = self.owner;
+        while owner.stopping.run_until_cancelled(sleep(POLL_INTERVAL)).await.is_some() {
+            if !owner.is_executing()
+                && owner.topology().has_system_leader()
+                && let Err(error) = owner.hide_superseded_run().await
+            {
+                tracing::debug!("the metrics may show an earlier rebalance: {error}");
+            }
+        }
     }
 
     /// Follows runs in progress.
@@ -218,8 +248,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_waiter_does_not_keep_a_crashed_run_alive() {
         let (_publish, topology) = watch::channel(SharedTopology::default());
-        let rebalancer =
-            Rebalancer::new(Hanging::cluster(topology), TaskTracker::new(), CancellationToken::new());
+        let rebalancer = Rebalancer::new(
+            Hanging::cluster(topology),
+            RunLimits::default(),
+            TaskTracker::new(),
+            CancellationToken::new(),
+        );
         let value = ActiveJob { id: 1, owner: "a".into(), beat: 0, cancel_requested: false };
         let journal = Journal::start(rebalancer.runs().ledger.clone(), Versioned { value, version: 1 });
         let closed = journal.closed.clone();

@@ -9,15 +9,13 @@ use evenkeel_input::{Lenient, decode, escape, parse_duration};
 use evenkeel_protocol::{NodeId, PartitionId};
 
 use crate::planner::{LOAD_TOLERANCE_PERCENT_MAX, Policy};
-use crate::run_settings::RunSettings;
+use crate::run_settings::{RunLimits, RunSettings};
 
 const CONCURRENT_MAX: u32 = 64;
 /// By default a run has one step in flight for every hundred partitions, up to [`CONCURRENT_DEFAULT_MAX`]. So
 /// only a small share of the partitions is frozen at once.
 const PARTITIONS_PER_STEP: u32 = 100;
 const CONCURRENT_DEFAULT_MAX: u32 = 4;
-const TRANSFER_ATTEMPTS_MAX: u32 = 100;
-const TIMEOUT_MAX: Duration = Duration::from_secs(24 * 3_600);
 
 /// A checked request for a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -42,15 +40,16 @@ pub struct RebalanceRequest {
 pub struct BadRequest(pub String);
 
 impl RebalanceRequest {
-    /// Parses a body: nothing, or a JSON object, whatever its content type says.
+    /// Parses a body: nothing, or a JSON object, whatever its content type says. `defaults` supplies the limits
+    /// that it leaves out.
     ///
     /// # Errors
     /// The first field that is malformed or out of range.
-    pub fn parse(body: &[u8]) -> Result<Self, BadRequest> {
+    pub fn parse(body: &[u8], defaults: RunSettings) -> Result<Self, BadRequest> {
         let text = decode(body).map_err(|error| BadRequest(format!("body: {error}")))?;
         match text.trim() {
-            "" | "null" => Ok(Self::default()),
-            object => parse_object(object)?.try_into(),
+            "" | "null" => Ok(defaults.into()),
+            object => Self::checked(parse_object(object)?, defaults),
         }
     }
 
@@ -59,18 +58,8 @@ impl RebalanceRequest {
         let default = (partitions_count / PARTITIONS_PER_STEP).clamp(1, CONCURRENT_DEFAULT_MAX);
         RunSettings { concurrent_max: self.concurrent_max.unwrap_or(default), ..self.settings.clone() }
     }
-}
 
-impl From<RunSettings> for RebalanceRequest {
-    fn from(settings: RunSettings) -> Self {
-        Self { settings, ..Self::default() }
-    }
-}
-
-impl TryFrom<api::RebalanceRequest> for RebalanceRequest {
-    type Error = BadRequest;
-
-    fn try_from(body: api::RebalanceRequest) -> Result<Self, BadRequest> {
+    fn checked(body: api::RebalanceRequest, default: RunSettings) -> Result<Self, BadRequest> {
         if body.partitions.as_ref().is_some_and(BTreeSet::is_empty) {
             return Err(BadRequest("partitions = []: name at least one, or leave the field out".into()));
         }
@@ -98,7 +87,6 @@ impl TryFrom<api::RebalanceRequest> for RebalanceRequest {
                 "maxPause: give at least {ATTEMPT_MS_MIN} ms, which an election may take"
             )));
         }
-        let default = RunSettings::default();
         let settings = RunSettings {
             policy: match body.policy.unwrap_or_default() {
                 api::Policy::Primary => Policy::Primary,
@@ -121,7 +109,7 @@ impl TryFrom<api::RebalanceRequest> for RebalanceRequest {
             transfer_attempts_max: count(
                 "maxTransferAttempts",
                 body.max_transfer_attempts,
-                TRANSFER_ATTEMPTS_MAX,
+                RunLimits::ATTEMPTS_MAX,
             )?
             .unwrap_or(default.transfer_attempts_max),
             partitions: body.partitions.map(|ids| ids.into_iter().map(PartitionId).collect()),
@@ -129,13 +117,20 @@ impl TryFrom<api::RebalanceRequest> for RebalanceRequest {
             targets: body.targets.into_iter().map(|(id, node)| (PartitionId(id), NodeId(node))).collect(),
             pause_budget: duration("pauseBudget", body.pause_budget.as_deref())?,
             pause_max,
-            has_own_limits: body.replication_lag_threshold.is_some()
+            has_own_limits: default.has_own_limits
+                || body.replication_lag_threshold.is_some()
                 || body.replication_timeout.is_some()
                 || body.max_transfer_attempts.is_some(),
             ..default
         };
         let concurrent_max = count("maxConcurrent", body.max_concurrent, CONCURRENT_MAX)?;
         Ok(Self { settings, concurrent_max, plan: body.plan, ..Self::default() })
+    }
+}
+
+impl From<RunSettings> for RebalanceRequest {
+    fn from(settings: RunSettings) -> Self {
+        Self { settings, ..Self::default() }
     }
 }
 
@@ -177,7 +172,7 @@ fn parse_object(text: &str) -> Result<api::RebalanceRequest, BadRequest> {
 fn duration(name: &str, given: Option<&str>) -> Result<Option<Duration>, BadRequest> {
     let Some(given) = given else { return Ok(None) };
     match parse_duration(given) {
-        Ok(duration) if !duration.is_zero() && duration <= TIMEOUT_MAX => Ok(Some(duration)),
+        Ok(duration) if !duration.is_zero() && duration <= RunLimits::TIMEOUT_MAX => Ok(Some(duration)),
         Ok(_) => Err(BadRequest(format!("{name} = {given:?}: give more than nothing and at most P1D"))),
         Err(expected) => Err(BadRequest(format!("{name} = {given:?}: {expected}"))),
     }
@@ -187,6 +182,29 @@ fn duration(name: &str, given: Option<&str>) -> Result<Option<Duration>, BadRequ
 mod tests {
     use super::*;
 
+    fn parse(body: &[u8]) -> Result<RebalanceRequest, BadRequest> {
+        RebalanceRequest::parse(body, RunSettings::default())
+    }
+
+    #[test]
+    fn a_request_overrides_only_the_limits_that_it_names() {
+        let s = Duration::from_secs;
+        let patient = RunLimits { leader_wait_timeout: s(7), ..RunLimits::default() };
+        let strict = RunLimits { replication_lag_bytes_max: 5, replication_timeout: s(6), ..patient };
+        let table = [
+            (patient, "", (8 << 20, s(10), 3, s(7)), false),
+            (strict, "", (5, s(6), 3, s(7)), true),
+            (strict, r#"{"leaderWaitTimeout": "PT2S"}"#, (5, s(6), 3, s(2)), true),
+            (strict, r#"{"replicationLagThreshold": 9, "maxTransferAttempts": 1}"#, (9, s(6), 1, s(7)), true),
+        ];
+        for (limits, body, expected, has_own_limits) in table {
+            let got = RebalanceRequest::parse(body.as_bytes(), limits.into()).unwrap().settings;
+            let (lag, attempts) = (got.replication_lag_bytes_max, got.transfer_attempts_max);
+            assert_eq!((lag, got.replication_timeout, attempts, got.leader_wait_timeout), expected, "{body}");
+            assert_eq!(got.has_own_limits, has_own_limits, "{limits:?} {body}");
+        }
+    }
+
     #[test]
     fn other_spellings_and_encodings_give_the_same_request() {
         let exact = r#"{"replicationLagThreshold": 1024, "replicationTimeout": "PT30S", "pauseBudget": "PT0.5S",
@@ -194,16 +212,16 @@ mod tests {
         let loose = "\u{feff}{\"replicationLagThreshold\": \"1KiB\", \"replicationTimeout\": \"PT0.5M\",\r\n\
             \"pauseBudget\": \"500ms\", \"policy\": \"EVEN_COUNT\", \"partitions\": [\"3\"], \"targets\": {\"3\": \"1\"}}";
         let utf_16: Vec<u8> = loose.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        let expected = RebalanceRequest::parse(exact.as_bytes()).unwrap();
+        let expected = parse(exact.as_bytes()).unwrap();
         for body in [loose.as_bytes(), &utf_16] {
-            assert_eq!(RebalanceRequest::parse(body).as_ref(), Ok(&expected));
+            assert_eq!(parse(body).as_ref(), Ok(&expected));
         }
     }
 
     #[test]
     fn no_body_and_an_empty_object_ask_for_the_defaults() {
         for body in ["", "  \n", "{}", "null"] {
-            assert_eq!(RebalanceRequest::parse(body.as_bytes()), Ok(RebalanceRequest::default()), "{body:?}");
+            assert_eq!(parse(body.as_bytes()), Ok(RebalanceRequest::default()), "{body:?}");
         }
     }
 
@@ -232,7 +250,7 @@ mod tests {
         let body = r#"{"replicationLagThreshold": 1024, "replicationTimeout": "PT2S", "leaderWaitTimeout": "PT3S",
             "maxTransferAttempts": 2, "policy": "even-count", "maxConcurrent": 7, "partitions": [3, 1],
             "maxLeadersPerBroker": 5, "targets": {"3": 2}, "pauseBudget": "PT0.5S", "plan": "00000000000000ff"}"#;
-        let request = RebalanceRequest::parse(body.as_bytes()).unwrap();
+        let request = parse(body.as_bytes()).unwrap();
         let expected = RunSettings {
             has_own_limits: true,
             pause_max: None,
@@ -277,7 +295,7 @@ mod tests {
             ("[1024]", "JSON object"),
         ];
         for (body, named) in table {
-            let error = RebalanceRequest::parse(body.as_bytes()).unwrap_err().to_string();
+            let error = parse(body.as_bytes()).unwrap_err().to_string();
             assert!(error.contains(named), "{error}");
         }
     }

@@ -8,7 +8,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use evenkeel_api::actuator::{self, Links};
 use evenkeel_api::restart_risk::RestartRisk;
-use evenkeel_controller::runs::{NotStarted, RebalanceRequest};
+use evenkeel_controller::runs::NotStarted;
 use evenkeel_server::http::{Health, actuator_links};
 use serde_json::json;
 
@@ -17,7 +17,7 @@ use super::operation::{MONITORING, Operation, Port, get, get_on_brokers, one_of,
 use super::rebalance::{status_of, with_status};
 use super::rules::Rules;
 use super::state::{HttpState, SharedState};
-use crate::metric_definitions;
+use crate::{metric_definitions, zeebe_balance};
 
 pub(super) const REBALANCE_PATH: &str = "/actuator/rebalance";
 /// The endpoints below `/actuator`.
@@ -73,7 +73,7 @@ pub(super) fn operations() -> Vec<Operation> {
 
 /// Zeebe's contract: 200 without a body, whatever the outcome. The headers say more.
 async fn rebalance(State(state): State<SharedState>) -> Response {
-    let (status, run) = match state.rebalancer.start(&RebalanceRequest::default()).await {
+    let (status, run) = match state.rebalancer.start(&state.rebalancer.defaults().into()).await {
         Ok(accepted) => status_of(accepted),
         Err(NotStarted::Active { id }) => ("running", Some(id)),
         Err(_) => return rebalance_refused(),
@@ -88,8 +88,7 @@ pub(super) fn rebalance_refused() -> Response {
 
 async fn prometheus(State(state): State<SharedState>) -> Response {
     let process = evenkeel_server::process_metrics::render("gateway", env!("CARGO_PKG_VERSION"));
-    ([(header::CONTENT_TYPE, PROMETHEUS_TEXT)], metric_definitions::render(&state.prometheus) + &process)
-        .into_response()
+    ([(header::CONTENT_TYPE, PROMETHEUS_TEXT)], state.metrics() + &process).into_response()
 }
 
 async fn health(State(state): State<SharedState>) -> Health {
@@ -104,7 +103,7 @@ async fn liveness(State(state): State<SharedState>) -> Health {
 async fn readiness(State(state): State<SharedState>) -> Health {
     // Always up: one leaderless partition must not take every gateway out of service.
     let topology = state.topology.borrow().clone();
-    let verdict = json!({ "state": state.verdicts.of(&topology).state });
+    let verdict = json!({ "state": state.verdicts.state_of(&topology) });
     state.readiness().with("cluster", true, verdict)
 }
 
@@ -115,6 +114,13 @@ async fn startup(State(state): State<SharedState>) -> Health {
 }
 
 impl HttpState {
+    /// The gateway's metrics in Prometheus's text format, without those of the process.
+    pub(crate) fn metrics(&self) -> String {
+        let topology = self.topology.borrow().clone();
+        let zeebes = zeebe_balance::render(&topology) + &self.rebalancer.zeebe_metrics();
+        metric_definitions::render(&self.prometheus) + &zeebes
+    }
+
     pub(crate) fn readiness(&self) -> Health {
         self.with_brokers(self.with_lifecycle(Health::group()))
     }

@@ -96,7 +96,7 @@ pub(super) fn with_location(response: impl IntoResponse, run: Option<u64>) -> Re
 }
 
 async fn start(State(state): State<SharedState>, uri: Uri, headers: HeaderMap, body: Bytes) -> Response {
-    let parsed = dry_run(&uri).and_then(|dry| Ok((dry, parse_request(&headers, &body)?)));
+    let parsed = dry_run(&uri).and_then(|dry| Ok((dry, parse_request(&state, &headers, &body)?)));
     let (dry, request) = match parsed {
         Ok(parsed) => parsed,
         Err(error) => return problem(StatusCode::BAD_REQUEST, &uri, error.to_string()),
@@ -115,8 +115,12 @@ async fn start(State(state): State<SharedState>, uri: Uri, headers: HeaderMap, b
     with_status((StatusCode::ACCEPTED, Json(balance)), status, run)
 }
 
-fn parse_request(headers: &HeaderMap, body: &[u8]) -> Result<RebalanceRequest, BadRequest> {
-    let request = RebalanceRequest::parse(body)?;
+fn parse_request(
+    state: &HttpState,
+    headers: &HeaderMap,
+    body: &[u8],
+) -> Result<RebalanceRequest, BadRequest> {
+    let request = RebalanceRequest::parse(body, state.rebalancer.defaults())?;
     let idempotency_key = idempotency_key(headers)?.map(str::to_owned);
     Ok(RebalanceRequest { always_a_run: true, idempotency_key, ..request })
 }

@@ -69,11 +69,14 @@ impl Settings for Options {
             "limits.threads",
             "Threads that serve records, and as many for the control plane; 0: one for each processor, or half as many with an embedded gateway",
         ),
-        ("rebalance.automatic", "When to rebalance without being asked: off, scheduled or when-idle"),
+        (
+            "rebalance.automatic",
+            "When to rebalance without being asked: off, always (under any load), when-idle, or scheduled (if idle then)",
+        ),
         ("rebalance.schedule", "Cron expression for scheduled, in UTC: minute, hour, day, month, weekday"),
         (
             "rebalance.policy",
-            "Who should lead after an automatic rebalance: primary, even-count, records or load",
+            "Who should lead, which defines balanced for status, alerts, changes and automatic rounds: primary, even-count, records or load",
         ),
         (
             "rebalance.load_tolerance_percent",
@@ -84,8 +87,24 @@ impl Settings for Options {
             "The cluster counts as idle while all leaders together replicate less than this per second",
         ),
         ("rebalance.idle_window", "How long the cluster must have been idle before leadership is moved"),
-        ("rebalance.interval", "With when-idle: how often to check whether leadership should be moved"),
+        (
+            "rebalance.interval",
+            "With always and when-idle: how often to check whether leadership should be moved",
+        ),
         ("rebalance.cool_down", "How long a partition that was moved is left alone"),
+        (
+            "rebalance.replication_lag_bytes_max",
+            "A rebalance moves leadership only to a replica that lags by at most this many bytes",
+        ),
+        (
+            "rebalance.replication_timeout",
+            "How long the target of a rebalance's transfer may take to catch up",
+        ),
+        ("rebalance.transfer_attempts_max", "How many times a rebalance attempts each leader transfer"),
+        (
+            "rebalance.leader_wait_timeout",
+            "How long a rebalance waits for a leaderless partition to elect a leader",
+        ),
         (
             "traces.endpoint",
             "http://HOST:PORT of an OpenTelemetry collector's OTLP port for gRPC, or empty for no traces; \

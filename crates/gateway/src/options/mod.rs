@@ -302,7 +302,7 @@ mod tests {
     #[test]
     fn every_bad_setting_is_named_with_its_value_and_remedy() {
         type Change = fn(&mut Options);
-        let table: [(&str, Change); 24] = [
+        let table: [(&str, Change); 27] = [
             ("cluster.brokers = []: names no broker", |o| o.cluster.brokers.clear()),
             ("cluster.brokers = \"0:1\": is not a contact", |o| o.cluster.brokers = vec!["0:1".into()]),
             ("cluster.brokers = \"0=::1:5\": is not a contact", |o| {
@@ -349,6 +349,15 @@ mod tests {
             ("rebalance.idle_bytes_per_s = 0: is a rate", |o| o.rebalance.idle_bytes_per_s = 0),
             ("rebalance.interval = 1ms: is out of range; set 1s to 7days", |o| {
                 o.rebalance.interval = Duration::from_millis(1)
+            }),
+            ("rebalance.transfer_attempts_max = 0: is out of range; set 1 to 100", |o| {
+                o.rebalance.transfer_attempts_max = 0
+            }),
+            ("rebalance.replication_timeout = 0s: is out of range; set 1ms to 1day", |o| {
+                o.rebalance.replication_timeout = Duration::ZERO
+            }),
+            ("rebalance.leader_wait_timeout = 2days: is out of range; set 1ms to 1day", |o| {
+                o.rebalance.leader_wait_timeout = Duration::from_secs(2 * 86_400)
             }),
             ("limits.batch_bytes_max = 9: is less than limits.value_bytes_max", |o| {
                 o.limits.batch_bytes_max = 9

@@ -1,4 +1,4 @@
-//! The settings of automatic rebalancing.
+//! The settings of rebalancing: when it happens by itself, and the limits of runs.
 
 use std::time::Duration;
 
@@ -6,6 +6,7 @@ use chrono::{DateTime, Utc};
 use croner::Cron;
 use croner::parser::{CronParser, Year};
 use evenkeel_controller::planner::{LOAD_TOLERANCE_PERCENT, LOAD_TOLERANCE_PERCENT_MAX, Policy};
+use evenkeel_controller::runs::RunLimits;
 use evenkeel_controller::triggers::automatic::{self, Schedule};
 use serde::{Deserialize, Serialize};
 
@@ -25,9 +26,11 @@ pub enum Automatic {
     Scheduled,
     /// Whenever the cluster is idle.
     WhenIdle,
+    /// Under any load.
+    Always,
 }
 
-/// Automatic rebalancing.
+/// Automatic rebalancing, and the limits of runs.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RebalanceOptions {
@@ -44,16 +47,27 @@ pub struct RebalanceOptions {
     /// …for this long.
     #[serde(with = "evenkeel_input::serde_duration")]
     pub idle_window: Duration,
-    /// How often `when-idle` checks.
+    /// How often `always` and `when-idle` check.
     #[serde(with = "evenkeel_input::serde_duration")]
     pub interval: Duration,
     /// A partition that was moved is left alone for this long.
     #[serde(with = "evenkeel_input::serde_duration")]
     pub cool_down: Duration,
+    /// The default of a request's `replicationLagThreshold`.
+    pub replication_lag_bytes_max: u64,
+    /// The default of a request's `replicationTimeout`.
+    #[serde(with = "evenkeel_input::serde_duration")]
+    pub replication_timeout: Duration,
+    /// The default of a request's `maxTransferAttempts`.
+    pub transfer_attempts_max: u32,
+    /// The default of a request's `leaderWaitTimeout`.
+    #[serde(with = "evenkeel_input::serde_duration")]
+    pub leader_wait_timeout: Duration,
 }
 
 impl Default for RebalanceOptions {
     fn default() -> Self {
+        let limits = RunLimits::default();
         Self {
             automatic: Automatic::Off,
             schedule: String::new(),
@@ -63,6 +77,10 @@ impl Default for RebalanceOptions {
             idle_window: Duration::from_secs(60),
             interval: Duration::from_secs(30),
             cool_down: Duration::from_secs(600),
+            replication_lag_bytes_max: limits.replication_lag_bytes_max,
+            replication_timeout: limits.replication_timeout,
+            transfer_attempts_max: limits.transfer_attempts_max,
+            leader_wait_timeout: limits.leader_wait_timeout,
         }
     }
 }
@@ -91,15 +109,26 @@ impl RebalanceOptions {
         }
     }
 
+    /// The limits of a run whose request names none.
+    pub(crate) fn limits(&self) -> RunLimits {
+        RunLimits {
+            replication_lag_bytes_max: self.replication_lag_bytes_max,
+            replication_timeout: self.replication_timeout,
+            transfer_attempts_max: self.transfer_attempts_max,
+            leader_wait_timeout: self.leader_wait_timeout,
+        }
+    }
+
     /// The controller's settings for automatic rebalancing; `None` if it is off.
     pub(crate) fn config(&self) -> Result<Option<automatic::Config>, OptionsError> {
         let schedule = match self.automatic {
             Automatic::Off => return Ok(None),
-            Automatic::WhenIdle => Schedule::Every(self.interval),
+            Automatic::Always | Automatic::WhenIdle => Schedule::Every(self.interval),
             Automatic::Scheduled => Schedule::Cron(Box::new(self.cron()?)),
         };
         Ok(Some(automatic::Config {
             schedule,
+            under_any_load: self.automatic == Automatic::Always,
             policy: self.policy,
             load_tolerance_percent: self.load_tolerance_percent,
             idle_bytes_per_s: self.idle_bytes_per_s as f64,
@@ -128,13 +157,25 @@ impl RebalanceOptions {
                 format!("set 1 to {LOAD_TOLERANCE_PERCENT_MAX}; {LOAD_TOLERANCE_PERCENT} is the default"),
             ));
         }
+        if !(1..=RunLimits::ATTEMPTS_MAX).contains(&self.transfer_attempts_max) {
+            let (most, default) = (RunLimits::ATTEMPTS_MAX, RunLimits::default().transfer_attempts_max);
+            return Err(refuse(
+                "rebalance.transfer_attempts_max",
+                self.transfer_attempts_max,
+                "is out of range",
+                format!("set 1 to {most}; {default} is the default"),
+            ));
+        }
+        let (second, millisecond) = (Duration::from_secs(1), Duration::from_millis(1));
         let durations = [
-            ("rebalance.idle_window", self.idle_window, Duration::from_secs(1)),
-            ("rebalance.interval", self.interval, Duration::from_secs(1)),
-            ("rebalance.cool_down", self.cool_down, Duration::ZERO),
+            ("rebalance.idle_window", self.idle_window, second, AUTOMATIC_TIME_MAX),
+            ("rebalance.interval", self.interval, second, AUTOMATIC_TIME_MAX),
+            ("rebalance.cool_down", self.cool_down, Duration::ZERO, AUTOMATIC_TIME_MAX),
+            ("rebalance.replication_timeout", self.replication_timeout, millisecond, RunLimits::TIMEOUT_MAX),
+            ("rebalance.leader_wait_timeout", self.leader_wait_timeout, millisecond, RunLimits::TIMEOUT_MAX),
         ];
-        for (key, given, least) in durations {
-            if given < least || given > AUTOMATIC_TIME_MAX {
+        for (key, given, least, most) in durations {
+            if given < least || given > most {
                 return Err(refuse(
                     key,
                     humantime::format_duration(given),
@@ -142,7 +183,7 @@ impl RebalanceOptions {
                     format!(
                         "set {} to {}",
                         humantime::format_duration(least),
-                        humantime::format_duration(AUTOMATIC_TIME_MAX)
+                        humantime::format_duration(most)
                     ),
                 ));
             }

@@ -110,7 +110,8 @@ struct State {
     watched: Vec<pb::BrokerWatchRequest>,
     knows_get_streams: bool,
     hears_of_drains: bool,
-    step_downs: Vec<(u64, u32)>,
+    /// Each request, with the broker that received it.
+    step_downs: Vec<(u64, pb::StepDownRequest)>,
     step_down_hold: Option<CancellationToken>,
     rival: Option<Rival>,
     /// How long followers take to answer their leader's probes.
@@ -461,7 +462,11 @@ impl FakeCluster {
     }
 
     pub fn step_downs(&self) -> Vec<(u64, u32)> {
-        self.state.lock().step_downs.clone()
+        self.state.lock().step_downs.iter().map(|(node, request)| (*node, request.partition_id)).collect()
+    }
+
+    pub fn last_step_down(&self) -> Option<pb::StepDownRequest> {
+        self.state.lock().step_downs.last().map(|(_, request)| request.clone())
     }
 
     /// Step-downs wait until the returned token is cancelled.
@@ -1045,10 +1050,10 @@ impl Broker for FakeBroker {
         request: Request<pb::StepDownRequest>,
     ) -> Result<Response<pb::StepDownResponse>, Status> {
         self.cluster.check_alive(self.node)?;
-        let pb::StepDownRequest { partition_id: id, candidates, .. } = request.into_inner();
+        let pb::StepDownRequest { partition_id: id, candidates, .. } = request.get_ref().clone();
         let hold = {
             let mut state = self.cluster.state.lock();
-            state.step_downs.push((self.node, id));
+            state.step_downs.push((self.node, request.into_inner()));
             state.step_down_hold.clone()
         };
         if let Some(hold) = hold {

@@ -20,10 +20,11 @@ use tokio_util::task::TaskTracker;
 use self::decisions::{Backoff, drift, may_drain, without_removed};
 pub use self::decisions::{DrainedBrokers, DrainedSince, Undrainable};
 use crate::audit::{Audit, Entry, STORED_WAIT};
+use crate::balance::check_policy;
 use crate::clock::{ticker, timestamp};
 use crate::cluster::Cluster;
 use crate::planner::Policy;
-use crate::runs::{Accepted, NotStarted, RebalanceRequest, Rebalancer, RunSettings, check_policy};
+use crate::runs::{Accepted, NotStarted, RebalanceRequest, Rebalancer, RunSettings};
 use crate::system_store::{CHANGE_ATTEMPTS_MAX, Expect, SystemStore, SystemStoreError, Versioned};
 
 const DRAINED_KEY: &str = "drained-brokers";
@@ -175,7 +176,7 @@ impl Drains {
     fn move_away_request(&self, led: BTreeSet<PartitionId>) -> RebalanceRequest {
         let by_priority = check_policy(&self.topology(), Policy::Primary).is_ok();
         let policy = if by_priority { Policy::Primary } else { Policy::EvenCount };
-        RunSettings { policy, partitions: Some(led), is_drain: true, ..RunSettings::default() }.into()
+        RunSettings { policy, partitions: Some(led), is_drain: true, ..self.rebalancer.defaults() }.into()
     }
 
     async fn move_away(&self, led: BTreeSet<PartitionId>) -> Result<Option<u64>, NotStarted> {

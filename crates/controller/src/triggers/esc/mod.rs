@@ -387,7 +387,12 @@ mod tests {
         let (publish, topology) = watch::channel(SharedTopology::new(shown));
         let cluster = Hanging::cluster(topology);
         let tasks = TaskTracker::new();
-        let rebalancer = Rebalancer::new(Arc::clone(&cluster), tasks.clone(), CancellationToken::new());
+        let rebalancer = Rebalancer::new(
+            Arc::clone(&cluster),
+            Default::default(),
+            tasks.clone(),
+            CancellationToken::new(),
+        );
         let (audit, _writer) = Audit::new(SystemStore::new(Arc::clone(&cluster)), tasks.clone());
         let (maps, stopping) = (MapStore::new(Arc::clone(&cluster)), CancellationToken::new());
         let changes = Changes::new(
