@@ -52,9 +52,26 @@ async fn automatic_rebalancing_waits_until_idle() {
     assert_eq!(leads_per_broker(&topology), [2, 2, 2]);
     until_round(&cluster, "started").await;
     let log = cluster.gateways[0].log();
-    for because in ["the cluster is busy", "every partition is balanced"] {
+    for because in ["the cluster is busy", "no leader needs to move"] {
         assert!(log.contains(&format!("not rebalancing now: {because}")), "{log}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn with_always_leaders_return_under_load() {
+    // With this window, the cluster never counts as idle.
+    let spec = spec().gateway("rebalance.automatic", "always").gateway("rebalance.idle_window", "1day");
+    let mut cluster = Cluster::start(spec).await;
+    let load = Load::with_retries(&cluster.client(), 16);
+    load.progress(100).await;
+    cluster.stop(2).await;
+    cluster.wait_until_failed_over(2).await;
+    load.progress(100).await;
+    cluster.restart(2);
+    assert_eq!(leads_per_broker(&cluster.wait_until_balanced().await), [2, 2, 2]);
+    until_round(&cluster, "started").await;
+    load.progress(100).await;
+    load.stop().await.assert_no_failures();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,7 +4,9 @@
 //! partitions that were recently moved, or failed to move. Every reason to skip a round has a name, for the
 //! log and the metric.
 //!
-//! The policy `load` exists for busy clusters. A plan by load needs no idleness.
+//! The policy `load` exists for busy clusters. A plan by load needs no idleness. Nor does a round under
+//! `automatic = "always"`, which also moves what it can while other partitions lag or have no leader: a busy
+//! cluster may never be free of both.
 //!
 //! ```text
 //! busy ─── below the limit ───► quieting ─── for a whole window ───► idle
@@ -78,6 +80,8 @@ impl AppendRate {
 /// How busy the cluster is.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Activity {
+    /// Leaders are to move under any load.
+    Ignored,
     /// Not known yet.
     Unknown,
     Busy {
@@ -149,7 +153,7 @@ pub(crate) enum Round {
 pub(crate) enum Skipped {
     #[error("its time, {at}, was missed by a minute or more: the machine slept, or its clock was set")]
     Missed { at: DateTime<Utc> },
-    #[error("every partition is balanced")]
+    #[error("no leader needs to move to a broker that is up")]
     Balanced,
     #[error("how much is written is not known yet")]
     ActivityUnknown,
@@ -196,26 +200,29 @@ pub(crate) fn decide(plan: &Plan, activity: Activity, cooling: &BTreeSet<Partiti
     let is_to_move = |decided: &&PartitionDecision| {
         matches!(decided.decision, Decision::Move { .. }) && decided.reason != Reason::PrimaryUnreachable
     };
-    let moves = || plan.decisions.iter().filter(is_to_move);
+    let may_be_busy = plan.by_load || activity == Activity::Ignored;
     let is_lagging = |decided: &&PartitionDecision| match decided.reason {
         // Even if another broker would lead until this one has caught up.
         Reason::PrimaryLagging | Reason::TargetLagging | Reason::NotReplicating => true,
         // Under load, every follower lags a little. The planner has applied the limit in bytes.
-        _ if plan.by_load => false,
+        _ if may_be_busy => false,
         _ => is_to_move(decided) && decided.lag_entries.is_none_or(|lag| lag > CAUGHT_UP_ENTRIES_MAX),
     };
-    if let Some(decided) = plan.decisions.iter().find(is_lagging) {
-        return skip(Skipped::Lagging { partition: decided.partition });
-    }
-    if let Some(decided) = plan.decisions.iter().find(|decided| decided.reason == Reason::NoLeader) {
-        return skip(Skipped::Leaderless { partition: decided.partition });
-    }
+    let lagging = plan.decisions.iter().find(is_lagging);
+    let leaderless = plan.decisions.iter().find(|decided| decided.reason == Reason::NoLeader);
+    let obstacle = lagging
+        .map(|decided| Skipped::Lagging { partition: decided.partition })
+        .or(leaderless.map(|decided| Skipped::Leaderless { partition: decided.partition }));
+    let moves = || plan.decisions.iter().filter(is_to_move).filter(|decided| !is_lagging(decided));
     if moves().next().is_none() {
-        return skip(Skipped::Balanced);
+        return skip(obstacle.unwrap_or(Skipped::Balanced));
+    }
+    if let Some(obstacle) = obstacle.filter(|_| activity != Activity::Ignored) {
+        return skip(obstacle);
     }
     match activity {
         _ if plan.by_load => {}
-        Activity::Idle => {}
+        Activity::Idle | Activity::Ignored => {}
         Activity::Unknown => return skip(Skipped::ActivityUnknown),
         Activity::Busy { bytes_per_s } => return skip(Skipped::Busy { bytes_per_s }),
         Activity::Quieting { remaining } => return skip(Skipped::Quieting { remaining }),

@@ -143,3 +143,27 @@ fn a_round_needs_idleness_no_lag_and_cool_down() {
         assert_eq!(decide(&plan(decisions), activity, &ids(&cooling)), expected, "{name}");
     }
 }
+
+#[test]
+fn under_any_load_a_round_moves_what_it_can() {
+    let lagging = || decided(2, Decision::Skip, Reason::PrimaryLagging, Some(9_000));
+    let leaderless = || decided(2, Decision::Skip, Reason::NoLeader, None);
+    let to_second_best = |reason| PartitionDecision { reason, ..moved(2, Some(0)) };
+    let (one, two) = (PartitionId(1), PartitionId(2));
+    let only_one = || Round::Start([one].into());
+    let table = [
+        (vec![moved(1, Some(9_000))], None, only_one()),
+        (vec![moved(1, Some(0)), lagging()], None, only_one()),
+        (vec![moved(1, Some(0)), leaderless()], None, only_one()),
+        (vec![moved(1, Some(0)), to_second_best(Reason::PrimaryLagging)], None, only_one()),
+        (vec![moved(1, Some(0)), to_second_best(Reason::PrimaryUnreachable)], None, only_one()),
+        (vec![lagging()], None, Round::Skip(Skipped::Lagging { partition: two })),
+        (vec![leaderless()], None, Round::Skip(Skipped::Leaderless { partition: two })),
+        (vec![moved(1, Some(0))], Some(one), Round::Skip(Skipped::CoolingDown { partitions: 1 })),
+    ];
+    for (decisions, cooling, expected) in table {
+        let name = format!("{decisions:?} {cooling:?}");
+        let cooling = cooling.into_iter().collect();
+        assert_eq!(decide(&plan(decisions), Activity::Ignored, &cooling), expected, "{name}");
+    }
+}

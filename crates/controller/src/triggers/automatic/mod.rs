@@ -1,5 +1,5 @@
-//! Automatic rebalancing: measures how busy the cluster is, and starts a run when a round finds it idle and
-//! unbalanced, or finds a lasting imbalance of load.
+//! Automatic rebalancing: measures how busy the cluster is, and starts a run when a round finds it
+//! unbalanced and, if that is required, idle, or finds a lasting imbalance of load.
 //!
 //! Every gateway with the option does this. Runs exclude each other, and the cool-down is read from the
 //! system group, so it applies to all gateways.
@@ -36,6 +36,8 @@ const LATE_MAX: Duration = Duration::from_secs(60);
 pub struct Config {
     /// When rounds take place.
     pub schedule: Schedule,
+    /// Whether a round starts a run however busy the cluster is.
+    pub under_any_load: bool,
     /// Which brokers should lead.
     pub policy: Policy,
     /// For [`Policy::Load`].
@@ -159,6 +161,7 @@ impl AutomaticRebalancer {
             }
             if let Some(due) = rounds.due(now, SystemTime::now().into()) {
                 let outcome = match due {
+                    Ok(()) if self.config.under_any_load => self.round(Activity::Ignored).await,
                     Ok(()) => self.round(gate.activity()).await,
                     Err(missed) => Err(missed),
                 };
@@ -170,7 +173,7 @@ impl AutomaticRebalancer {
     async fn round(&self, activity: Activity) -> Result<u64, Skipped> {
         let Config { policy, load_tolerance_percent, cool_down, .. } = self.config;
         let load_tolerance_percent = Some(load_tolerance_percent);
-        let mut settings = RunSettings { policy, load_tolerance_percent, ..RunSettings::default() };
+        let mut settings = RunSettings { policy, load_tolerance_percent, ..self.rebalancer.defaults() };
         let view = self.rebalancer.view_now(policy).await.map_err(skipped)?;
         let cooling = self.moved_within(cool_down).await?;
         let (plan, loads) = if policy == Policy::Load {
