@@ -182,8 +182,22 @@ pub struct Change {
     pub splits: Vec<PlannedSplit>,
     /// New priorities of replicas that stay where they are. Empty in the list of changes.
     pub priorities: Vec<PriorityChange>,
+    /// The partitions that get another preferred leader. Absent except in a dry run, and if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub preferred_leaders: Vec<PreferredLeaderChange>,
     /// The id of the leader rebalance with which it ended.
     pub rebalance_id: Option<u64>,
+}
+
+/// A partition's preferred leader before and after a change. A new partition begins with that of its parent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct PreferredLeaderChange {
+    pub partition_id: u32,
+    /// Null if the highest priorities tie.
+    pub from: Option<u64>,
+    /// Null if the highest priorities tie.
+    pub to: Option<u64>,
 }
 
 /// How far a change is. `PLANNED` is the result of a dry run, and `UNCHANGED` that of a request that is already

@@ -205,6 +205,13 @@ impl GroupEntry {
         Self { replicas, target: None, refounding: self.refounding.clone() }
     }
 
+    /// The replica with the single highest priority.
+    #[must_use]
+    pub fn preferred_leader(&self) -> Option<NodeId> {
+        let (first, others) = self.replicas.split_first()?;
+        others.iter().all(|other| other.priority < first.priority).then_some(first.node)
+    }
+
     /// Positions below this belong to a history that was lost.
     #[must_use]
     pub fn first_index(&self) -> u64 {

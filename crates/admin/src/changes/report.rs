@@ -1,9 +1,12 @@
 //! The cluster map and its changes, for people.
 
+use std::collections::BTreeMap;
+
 use bytesize::ByteSize;
 use evenkeel_api::changes::{
     Change, ChangeStatus, Map, MapBrokerState, MapReplica, MoveState, PlannedMove, PlannedSplit, SplitStage,
 };
+use evenkeel_cluster::words::listed;
 use evenkeel_input::escape;
 
 use crate::changes::is_running;
@@ -103,9 +106,24 @@ pub fn change_text(change: &Change, output: Output) -> String {
     if rows > rows_max {
         lines.push(format!("{} more; --output wide shows all", rows - rows_max));
     }
+    lines.extend(preferred_leaders(change));
     lines.extend(warnings(&change.warnings));
     lines.push(progress_sentence(change));
     lines.join("\n")
+}
+
+/// Every preferred leader that a plan changes, with one line for each pair of brokers.
+pub fn preferred_leaders(plan: &Change) -> impl Iterator<Item = String> {
+    let mut by_pair: BTreeMap<(Option<u64>, Option<u64>), Vec<u32>> = BTreeMap::new();
+    for change in &plan.preferred_leaders {
+        by_pair.entry((change.to, change.from)).or_default().push(change.partition_id);
+    }
+    by_pair.into_iter().map(|((to, from), ids)| {
+        let broker =
+            |node: Option<u64>| node.map_or_else(|| "none".to_owned(), |node| format!("broker {node}"));
+        let noun = if ids.len() == 1 { "partition" } else { "partitions" };
+        format!("preferred leader: {} instead of {} for {noun} {}", broker(to), broker(from), listed(ids))
+    })
 }
 
 fn splits_table(change: &Change, rows_max: usize) -> Table {
@@ -247,7 +265,7 @@ fn count(number: usize, one: &str, many: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_api::changes::{MapBroker, MapPartition};
+    use evenkeel_api::changes::{MapBroker, MapPartition, PreferredLeaderChange};
 
     use super::*;
     use crate::testing::change;
@@ -266,6 +284,20 @@ mod tests {
 warning: zone a\\nholds a majority
 dry run: add broker 3 would make 2 copies of about 2.0 MiB; nothing was changed";
         assert_eq!(change_text(&plan, Output::Table), expected);
+    }
+
+    #[test]
+    fn a_plan_names_every_preferred_leader_that_changes() {
+        let moved = |partition_id, from| PreferredLeaderChange { partition_id, from, to: Some(3) };
+        let preferred_leaders = (1..=60).map(|id| moved(id, Some(0))).chain([moved(61, None)]).collect();
+        let text =
+            change_text(&Change { preferred_leaders, ..change(ChangeStatus::Planned, 62) }, Output::Table);
+        let expected = format!(
+            "preferred leader: broker 3 instead of none for partition 61\n\
+             preferred leader: broker 3 instead of broker 0 for partitions {}\n",
+            listed(1..=60)
+        );
+        assert!(text.contains(&expected), "{text}");
     }
 
     #[test]

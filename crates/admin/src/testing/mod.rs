@@ -42,6 +42,7 @@ pub fn change(status: ChangeStatus, copies: u32) -> Change {
         moves: (0..copies).map(planned).collect(),
         splits: Vec::new(),
         priorities: Vec::new(),
+        preferred_leaders: Vec::new(),
         rebalance_id: None,
     }
 }

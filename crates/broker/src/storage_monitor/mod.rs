@@ -116,6 +116,7 @@ impl StorageMonitor {
             unapplied: applies.record(indices),
             out_of_descriptors: evenkeel_server::descriptors::are_exhausted(),
             disk_use: Some(disk_use),
+            has_fixed_layout: self.scheme == Scheme::Fixed,
             accepts_any_layout: self.scheme == Scheme::Auto
                 && replicas.iter().all(|replica| replica.is_new()),
             ..pb::Vitals::default()

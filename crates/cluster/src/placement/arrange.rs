@@ -42,7 +42,8 @@ impl Draft {
         let dispensability = |slot: &usize| {
             let broker = entry.now[*slot];
             let is_dead = entry.inactive.contains(&broker);
-            (!self.brokers[broker].stays, is_dead, self.crowd(group, broker), self.loads[broker])
+            let may_go = !entry.is_chosen_leader(broker);
+            (!self.brokers[broker].stays, is_dead, self.crowd(group, broker), may_go, self.loads[broker])
         };
         (0..entry.now.len()).max_by_key(dispensability).unwrap_or(0)
     }
@@ -92,7 +93,8 @@ impl Draft {
         let entry = &self.groups[group];
         let crowding = |slot: &usize| {
             let broker = entry.now[*slot];
-            (self.crowd(group, broker), entry.inactive.contains(&broker), self.loads[broker])
+            let may_go = !entry.is_chosen_leader(broker);
+            (self.crowd(group, broker), entry.inactive.contains(&broker), may_go, self.loads[broker])
         };
         (0..entry.now.len()).max_by_key(crowding).unwrap_or(0)
     }
@@ -125,6 +127,7 @@ impl Shares for Replicas<'_> {
         let held = &self.held[from];
         self.draft.dice.rotation(held.len()).map(|at| held[at]).find(|group| {
             (self.may_copy || self.draft.groups[*group].extra_copies(from, to) <= 0)
+                && !self.draft.groups[*group].is_chosen_leader(from)
                 && self.draft.can_move(*group, from, to)
                 && !used.contains(group)
         })

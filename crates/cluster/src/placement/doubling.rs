@@ -1,14 +1,14 @@
 //! Plans a doubling of the partitions: which pairs split, and the layout afterwards.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use evenkeel_api::changes::ChangeRequest;
 use evenkeel_protocol::{NodeId, PartitionId};
 
 use super::facts::Facts;
 use super::outcome::{Plan, Refusal, RefusalKind};
-use super::planner::plan;
-use crate::map::ClusterMap;
+use super::planner::plan_evenly;
+use crate::map::{ClusterMap, Growth};
 use crate::words;
 
 /// Most partitions of one cluster.
@@ -55,6 +55,8 @@ pub fn plan_doubling(
     let (mut doubled, mut halved) = (map.clone(), facts.clone());
     if count > map.partitions_count() {
         doubled.groups.extend_from_within(1..);
+        let (unfinished, admitted) = (ids.iter().copied().collect(), BTreeSet::new());
+        doubled.head.growth = Some(Growth { first_count: map.first_count(), unfinished, admitted });
     }
     let mut children = BTreeMap::new();
     for child in ids {
@@ -69,14 +71,15 @@ pub fn plan_doubling(
     Ok(Some(Doubling { count, children, forecast: plan_after_splits(&doubled, request, &halved)? }))
 }
 
-/// The rest of a doubling's request, with an even-out. If there is no rest, an even-out that cannot be had is a warning.
+/// The rest of a doubling's request, with an even-out that keeps hand-made rankings. If there is no rest, an even-out
+/// that cannot be had is a warning.
 ///
 /// # Errors
-/// As [`plan`].
+/// As [`plan`](super::plan).
 pub fn plan_after_splits(map: &ClusterMap, request: &ChangeRequest, facts: &Facts) -> Result<Plan, Refusal> {
-    let rest = ChangeRequest { even_out: true, partitions: None, break_batches: false, ..request.clone() };
-    let only_evens_out = rest == ChangeRequest { even_out: true, ..ChangeRequest::default() };
-    match plan(map, &rest, facts) {
+    let rest = ChangeRequest { partitions: None, break_batches: false, ..request.clone() };
+    let only_evens_out = rest == ChangeRequest { even_out: rest.even_out, ..ChangeRequest::default() };
+    match plan_evenly(map, &rest, facts) {
         Err(refusal) if only_evens_out && refusal.kind != RefusalKind::LostMajority => {
             let warning =
                 format!("the replicas are not evened out: {refusal}; then run `evenkeel cluster even-out`");

@@ -35,6 +35,8 @@ pub(super) struct Group {
     pub now: Vec<usize>,
     /// A broker in a better zone that could not take a replica.
     pub passed_over: Option<usize>,
+    /// Whether an operator has chosen the order of `before`, which the change then keeps.
+    pub is_hand_ranked: bool,
 }
 
 impl Group {
@@ -50,6 +52,11 @@ impl Group {
 
     pub(super) fn has_moved(&self) -> bool {
         self.now.len() != self.before.len() || self.now.iter().any(|broker| self.is_new(*broker))
+    }
+
+    /// Whether `broker` is the preferred leader that an operator has chosen.
+    pub(super) fn is_chosen_leader(&self, broker: usize) -> bool {
+        self.is_hand_ranked && self.before[0] == broker
     }
 
     pub(super) fn slot_of(&self, broker: usize) -> Option<usize> {
@@ -97,7 +104,15 @@ impl Draft {
             let before: Vec<usize> =
                 entry.replicas.iter().filter_map(|placed| index_of(placed.node)).collect();
             let inactive = before.iter().copied().filter(|at| !facts.votes(id, brokers[*at].node)).collect();
-            Group { id, bytes: facts.bytes(id), now: before.clone(), before, inactive, passed_over: None }
+            Group {
+                id,
+                bytes: facts.bytes(id),
+                now: before.clone(),
+                before,
+                inactive,
+                passed_over: None,
+                is_hand_ranked: false,
+            }
         };
         let groups: Vec<Group> = entries.map(group).collect();
         let mut loads = vec![0; brokers.len()];
@@ -160,10 +175,13 @@ impl Draft {
         self.insert(group, slot, broker);
     }
 
-    /// Gives the replicas in the leader zones the highest priorities.
+    /// Gives the replicas in the leader zones the highest priorities, unless an operator has overruled the zones.
     pub(super) fn rank_by_zone(&mut self) {
+        let rank = |broker: &usize| self.brokers[*broker].rank;
         for group in &mut self.groups {
-            group.now.sort_by_key(|broker| self.brokers[*broker].rank);
+            if !group.is_hand_ranked || group.before.iter().is_sorted_by_key(rank) {
+                group.now.sort_by_key(rank);
+            }
         }
     }
 }

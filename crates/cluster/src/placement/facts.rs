@@ -15,6 +15,8 @@ pub struct Facts {
     pub changes_percent: u64,
     /// Replicas on reachable brokers that do not vote, because they are recovering or quarantined.
     pub inactive: BTreeSet<(PartitionId, NodeId)>,
+    /// Whether a broker has `partitioning.scheme = "fixed"`.
+    pub has_fixed_layout: bool,
 }
 
 /// The observed state of a broker.

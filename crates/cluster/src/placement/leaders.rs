@@ -105,10 +105,12 @@ impl<'a> Leaders<'a> {
         self.churn -= churn_of(group);
     }
 
-    /// The slot of `broker` in the group, if its zone allows it to lead as well as the leader's does.
+    /// The slot of `broker` in the group, if its zone allows it to lead as well as the leader's does, and no
+    /// operator has ranked the group.
     pub(super) fn rival_slot(&self, group: usize, broker: usize) -> Option<usize> {
         let (group, brokers) = (&self.draft.groups[group], &self.draft.brokers);
-        group.slot_of(broker).filter(|slot| *slot > 0 && brokers[broker].rank == brokers[group.now[0]].rank)
+        let may_lead = !group.is_hand_ranked && brokers[broker].rank == brokers[group.now[0]].rank;
+        group.slot_of(broker).filter(|slot| *slot > 0 && may_lead)
     }
 
     /// What `heir_squares` is when each broker's groups go evenly to all others.

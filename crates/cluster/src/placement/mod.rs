@@ -11,6 +11,9 @@
 //! 5. Preferred leaders are in the leader zones, and even among those brokers.
 //! 6. A failed broker's leaderships go evenly to all survivors.
 //! 7. As few preferred leaders as possible change.
+//!
+//! A ranking that an operator has made comes before aims 3 to 7, unless the request is `even_out` or names new
+//! leader zones.
 
 mod arrange;
 mod dice;
@@ -20,6 +23,9 @@ mod draft;
 mod facts;
 #[cfg(test)]
 mod fixtures;
+mod hand_ranked;
+#[cfg(test)]
+mod hand_ranked_tests;
 mod leaders;
 mod level;
 mod manual;

@@ -6,11 +6,11 @@ use evenkeel_protocol::{NodeId, SYSTEM_GROUP};
 use super::distribution::SYSTEM_REPLICAS_MAX;
 use super::draft::{Draft, Group, brokers_of};
 use super::facts::Facts;
-use super::manual;
 use super::outcome::{GroupPlan, Plan, Refusal, RefusalKind};
 use super::request::{Goal, places_replicas};
 use super::risks::{critical_zone, warnings};
 use super::swaps::{check_majorities, check_swaps, members_of, plan_group, with_priorities};
+use super::{hand_ranked, manual};
 use crate::map::ClusterMap;
 use crate::words;
 
@@ -23,7 +23,17 @@ use crate::words;
 /// # Errors
 /// If the request is invalid, or the brokers, their zones, their disks or a majority do not allow it.
 pub fn plan(map: &ClusterMap, request: &ChangeRequest, facts: &Facts) -> Result<Plan, Refusal> {
-    let goal = Goal::of(map, request, facts)?;
+    plan_for(Goal::of(map, request, facts)?, map, request, facts)
+}
+
+/// As [`plan`], but the result is even in all that no operator has ranked.
+pub(super) fn plan_evenly(map: &ClusterMap, request: &ChangeRequest, facts: &Facts) -> Result<Plan, Refusal> {
+    let evenly = ChangeRequest { even_out: true, ..request.clone() };
+    let keeps_rankings = Goal::of(map, request, facts)?.keeps_rankings;
+    plan_for(Goal { keeps_rankings, ..Goal::of(map, &evenly, facts)? }, map, &evenly, facts)
+}
+
+fn plan_for(goal: Goal, map: &ClusterMap, request: &ChangeRequest, facts: &Facts) -> Result<Plan, Refusal> {
     let mut notes = Vec::new();
     let groups = if request.keep_replicas {
         check_empty(map, &goal)?;
@@ -31,7 +41,7 @@ pub fn plan(map: &ClusterMap, request: &ChangeRequest, facts: &Facts) -> Result<
     } else if request.force {
         force_out(map, &goal, facts)?
     } else if places_replicas(request) {
-        place(map, &goal, facts, &mut notes)?
+        place(map, request, &goal, facts, &mut notes)?
     } else if goal.leader_zones != map.head.leader_zones {
         rerank(map, &goal, facts)
     } else {
@@ -102,6 +112,7 @@ fn rerank(map: &ClusterMap, goal: &Goal, facts: &Facts) -> Vec<GroupPlan> {
 
 fn place(
     map: &ClusterMap,
+    request: &ChangeRequest,
     goal: &Goal,
     facts: &Facts,
     notes: &mut Vec<String>,
@@ -110,6 +121,10 @@ fn place(
     goal.check_size()?;
     let system = place_system_group(map, goal, facts)?;
     let mut draft = Draft::new(system.brokers.clone(), map.groups().skip(1), facts);
+    if goal.keeps_rankings {
+        let kept = hand_ranked::find(map, request, facts);
+        draft.groups.iter_mut().for_each(|group| group.is_hand_ranked = kept.contains(&group.id));
+    }
     resize(&mut draft, goal.replication_factor as usize, goal)?;
     let reranks = goal.leader_zones != map.head.leader_zones;
     // A broker that replaces another takes over its replicas and priorities as they are.
@@ -121,6 +136,7 @@ fn place(
         if reranks || goal.evens_out || draft.groups.iter().any(Group::has_moved) {
             notes.extend(shortfalls(&draft));
             draft.choose_priorities();
+            notes.extend(draft.hand_ranking_note());
         }
     } else if reranks {
         draft.choose_priorities();

@@ -21,6 +21,8 @@ pub(super) struct Goal {
     pub successors: BTreeMap<NodeId, NodeId>,
     /// Whether replicas may be copied just to make the layout even.
     pub evens_out: bool,
+    /// Whether rankings that an operator has made are kept.
+    pub keeps_rankings: bool,
 }
 
 /// Whether the request leaves it to the planner where replicas go.
@@ -69,7 +71,17 @@ impl Goal {
         let successors = successors(map, &(&removed & &present), &added).filter(|_| only_replaces);
         let evens_out = request.even_out || (!added.is_empty() && successors.is_none());
         let successors = successors.unwrap_or_default();
-        Ok(Self { members, admit, retire, replication_factor, leader_zones, successors, evens_out })
+        let keeps_rankings = !request.even_out && leader_zones == map.head.leader_zones;
+        Ok(Self {
+            members,
+            admit,
+            retire,
+            replication_factor,
+            leader_zones,
+            successors,
+            evens_out,
+            keeps_rankings,
+        })
     }
 
     pub(super) fn check_size(&self) -> Result<(), Refusal> {

@@ -19,7 +19,11 @@ const SCAN_MAX: usize = 48;
 
 impl Draft {
     pub(super) fn choose_priorities(&mut self) {
+        self.keep_hand_rankings();
         self.rank_by_zone();
+        if self.groups.iter().all(|group| group.is_hand_ranked) {
+            return;
+        }
         let members: Vec<usize> = self.members().collect();
         let mut leaders = Leaders::of(self);
         level(&mut leaders, members.clone());
@@ -145,7 +149,7 @@ impl<'a> Search<'a> {
         let other = slot + 1 + self.roll(lower);
         let draft = &*self.leaders.draft;
         let rank = |slot: usize| draft.brokers[draft.groups[group].now[slot]].rank;
-        if lower > 0 && rank(slot) == rank(other) {
+        if lower > 0 && rank(slot) == rank(other) && !draft.groups[group].is_hand_ranked {
             self.edit(Edit::Reorder { group, slots: (slot, other) });
         }
     }
@@ -186,14 +190,14 @@ impl<'a> Search<'a> {
         let extra = entry.extra_copies(from, to);
         let (giver, taker) = (&draft.brokers[from], &draft.brokers[to]);
         let are_alike = giver.rank == taker.rank && giver.is_up && taker.is_up;
-        if extra > 0 || !are_alike || !draft.can_move(group, from, to) {
+        if extra > 0 || entry.is_hand_ranked || !are_alike || !draft.can_move(group, from, to) {
             return;
         }
         if draft.loads[from] > draft.loads[to] && draft.dice.below(2) == 0 {
             return self.edit(Edit::Replace { group, slot, broker: to });
         }
         let back = draft.dice.rotation(draft.groups.len()).take(SCAN_MAX).find_map(|other| {
-            let slot = draft.groups[other].slot_of(to)?;
+            let slot = draft.groups[other].slot_of(to).filter(|_| !draft.groups[other].is_hand_ranked)?;
             let is_free = extra + draft.groups[other].extra_copies(to, from) <= 0;
             (is_free && draft.can_move(other, to, from)).then_some((other, slot))
         });

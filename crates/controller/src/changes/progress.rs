@@ -1,9 +1,10 @@
 //! Presents a change and its progress to the HTTP API. Pure.
 
 use evenkeel_api::changes::{
-    Change, ChangeStatus, MoveState, PlannedMove, PlannedSplit, PriorityChange, SplitStage,
+    Change, ChangeStatus, MoveState, PlannedMove, PlannedSplit, PreferredLeaderChange, PriorityChange,
+    SplitStage,
 };
-use evenkeel_cluster::map::ClusterMap;
+use evenkeel_cluster::map::{ClusterMap, GroupEntry};
 use evenkeel_cluster::topology::Topology;
 
 use super::model::{ChangeHead, GroupSteps, Split, Stalls, SwapStep};
@@ -39,6 +40,7 @@ pub(super) fn overview(head: &ChangeHead, status: ChangeStatus) -> Change {
         splits: Vec::new(),
         moves: Vec::new(),
         priorities: Vec::new(),
+        preferred_leaders: Vec::new(),
         rebalance_id: end.and_then(|end| end.rebalance_id),
     }
 }
@@ -62,6 +64,20 @@ pub(super) fn at_rest(head: &ChangeHead, plan: &[GroupSteps], status: ChangeStat
         shown.bytes_done = if is_done { shown.bytes } else { 0 };
     }
     change
+}
+
+/// The partitions whose preferred leader differs between the maps before and after a change.
+pub(super) fn preferred_leaders(before: &ClusterMap, after: &ClusterMap) -> Vec<PreferredLeaderChange> {
+    let preferred = |entry: &GroupEntry| entry.preferred_leader().map(|node| node.0);
+    let partitions = before.groups().zip(&after.groups).skip(1);
+    partitions
+        .map(|((id, before), after)| PreferredLeaderChange {
+            partition_id: id.0,
+            from: preferred(before),
+            to: preferred(after),
+        })
+        .filter(|change| change.from != change.to)
+        .collect()
 }
 
 /// The active change.

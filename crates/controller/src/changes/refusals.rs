@@ -92,6 +92,7 @@ pub(super) fn facts(topology: &Topology) -> Facts {
             .chain(&topology.partitions)
             .map(|group| (group.id, group.size_bytes))
             .collect(),
+        has_fixed_layout: topology.brokers.iter().any(|broker| broker.vitals.has_fixed_layout),
         ..Facts::default()
     };
     for broker in topology.brokers.iter().filter(|broker| broker.reachable) {

@@ -127,6 +127,7 @@ impl Changes {
             splits::add_children(&mut next, &topology);
         }
         let (id, take_id) = ledger.next_id().await?;
+        let preferred_leaders = progress::preferred_leaders(&next, &plan.applied_to(&next));
         let (head, plan) = from_plan(plan, &next);
         let mut head =
             ChangeHead { id, request: request.into(), requested_by: caller.to_owned(), splits, ..head };
@@ -145,7 +146,10 @@ impl Changes {
             )));
         }
         if dry_run {
-            return Ok(progress::at_rest(&head, &plan, ChangeStatus::Planned));
+            return Ok(Change {
+                preferred_leaders,
+                ..progress::at_rest(&head, &plan, ChangeStatus::Planned)
+            });
         }
         if let Some(id) = active {
             return Err(self.preempt(id).await);

@@ -123,6 +123,9 @@ async fn a_cluster_grows_and_shrinks_back() {
         (planned.id, &planned.status, state(&cluster, 3)),
         (1, &ChangeStatus::Planned.into(), MemberState::Waiting)
     );
+    let preferred =
+        || -> Vec<u64> { cluster.world().map().groups.iter().map(|of| of.replicas[0].node.0).collect() };
+    let mut expected = preferred();
     let id = start(&gateway, r#"{"add":[3,4,5]}"#).await;
     let halfway = shown(&gateway, id, |change| {
         change.moves.iter().any(|m| m.state == MoveState::Copying && m.bytes_done > 0)
@@ -132,6 +135,11 @@ async fn a_cluster_grows_and_shrinks_back() {
     let grown = ended(&cluster, &gateway, id).await;
     assert_eq!((grown.copies_done, grown.bytes_done), (planned.copies, planned.bytes));
     assert!(grown.rebalance_id.is_some() && is_balanced(&cluster.world()));
+    for shown in &planned.preferred_leaders {
+        let leader = &mut expected[shown.partition_id as usize];
+        assert_eq!(shown.from, Some(std::mem::replace(leader, shown.to.unwrap())));
+    }
+    assert_eq!(preferred()[1..], expected[1..], "the dry run names every preferred leader that changes");
     assert_eq!(cluster.world().copies, planned.copies, "a step that is sent twice copies once");
     assert_eq!(cluster.world().learners_max, 2);
 

@@ -3,7 +3,7 @@
 use std::io::IsTerminal;
 
 use clap::Args;
-use evenkeel_admin::changes::report::warnings;
+use evenkeel_admin::changes::report::{preferred_leaders, warnings};
 use evenkeel_admin::client::cluster_api::ClusterApi;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
@@ -61,7 +61,7 @@ impl SetPartitionsArgs {
             return Ok(Vec::new());
         }
         let plan = api.plan_change(request).await?;
-        warnings(&plan.warnings).for_each(note);
+        preferred_leaders(&plan).chain(warnings(&plan.warnings)).for_each(note);
         let question = format!("this cannot be undone: {}?", escape(&plan.summary));
         if !plan.splits.is_empty() && confirmation::ask(connection, &question).await? == Some(false) {
             return Err(Failure::new(1, "nothing was changed"));
