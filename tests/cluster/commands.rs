@@ -174,7 +174,7 @@ async fn a_drained_broker_leads_again_after_undrain() {
     assert_eq!(status["brokers"][1]["drained"], true);
     // It already leads nothing.
     printed(&run(&cluster, &["drain", "1", "--wait"]).await);
-    assert!(printed(&run(&cluster, &["undrain", "1"]).await).contains("evenkeel rebalance"));
+    assert!(printed(&run(&cluster, &["undrain", "1"]).await).contains("may lead again; `evenkeel status"));
     let watched = run(&cluster, &["rebalance", "--watch"]).await;
     assert!(printed(&watched).contains("balanced: 2 moved"), "{watched:?}");
     let lines = String::from_utf8(watched.stderr).unwrap();

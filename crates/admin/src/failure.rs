@@ -97,8 +97,7 @@ impl Failure {
             _ if self.message.is_empty() || self.names_remedy() => None,
             // A gateway's refusal includes its own remedy.
             EXIT_UNREACHABLE | EXIT_TIMED_OUT if !self.is_refusal() => Some("evenkeel doctor"),
-            EXIT_UNBALANCED => Some("evenkeel rebalance"),
-            EXIT_UNHEALTHY => Some("evenkeel status"),
+            EXIT_UNBALANCED | EXIT_UNHEALTHY => Some("evenkeel status"),
             _ => None,
         }
     }

@@ -26,8 +26,9 @@ fn cell(topology: &TopologyResponse, broker: &Broker, partition: &Partition) -> 
         return String::new();
     };
     let priority = replica.priority;
+    let lag = replica.lag_entries.map_or_else(|| "lag ?".to_owned(), |lag| format!("lag {lag}"));
     if !broker.reachable {
-        return format!("{} ({priority})", absence(broker));
+        return format!("{} ({priority}) {lag}", absence(broker));
     }
     if broker.quarantined_partitions.contains(&partition.partition_id) {
         return format!("quarantined ({priority})");
@@ -36,7 +37,6 @@ fn cell(topology: &TopologyResponse, broker: &Broker, partition: &Partition) -> 
         let misplaced = if lead(topology, partition) == Lead::NotPrimary { " not preferred" } else { "" };
         return format!("LEADER ({priority}){misplaced}");
     }
-    let lag = replica.lag_entries.map_or_else(|| "lag ?".to_owned(), |lag| format!("lag {lag}"));
     format!("{} ({priority}) {lag}", role_name(replica.role))
 }
 
@@ -118,7 +118,7 @@ fn summary(topology: &TopologyResponse) -> String {
             leaders.to_string(),
             primaries.to_string(),
             broker.replicas.len().to_string(),
-            lag.filter(|_| broker.reachable).map_or_else(|| "?".to_owned(), |lag| lag.to_string()),
+            lag.map_or_else(|| "?".to_owned(), |lag| lag.to_string()),
         ]);
     }
     right_align(&mut brokers, &[0, 2, 3, 4, 5]);

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::Open;
+use crate::rebalance::Policy;
 
 /// The header with which a gateway says, at `/`, that it reaches neither a leader nor most brokers.
 pub const ISOLATED_HEADER: &str = "evenkeel-isolated";
@@ -153,9 +154,13 @@ pub struct Assessment {
     pub cluster_name: Option<String>,
     pub state: State,
     pub healthy: bool,
-    /// Whether every partition has an acceptable leader.
+    /// Whether every partition has a leader, and `policy` would move none. False if that is unknown.
     pub balanced: bool,
-    /// One line for people.
+    /// The gateway's `rebalance.policy`, or `even-count` if that cannot work. Null if it is unknown.
+    #[serde(default)]
+    #[schema(value_type = Option<Policy>)]
+    pub policy: Option<Open<Policy>>,
+    /// One line for people. It begins with the cause of `state`, unless that is healthy.
     pub verdict: String,
     /// Why it is not healthy, worst first.
     pub problems: Vec<Finding>,
@@ -168,11 +173,13 @@ pub struct Assessment {
     pub partitions: usize,
     #[serde(rename = "partitionsLeaderless")]
     pub leaderless: usize,
+    /// How many leaders `policy` would move.
     #[serde(rename = "partitionsMisplaced")]
     pub misplaced: usize,
     /// How many more replicas the worst partition can lose.
     pub quorum_margin_min: i64,
-    /// The lag of the follower that is furthest behind; null while any follower's lag is unknown.
+    /// The lag of the follower that is furthest behind, also on a broker that is down. Null while any follower's lag
+    /// is unknown.
     pub lag_bytes_max: Option<u64>,
     pub lag_entries_max: Option<u64>,
     /// The number of partitions that each broker leads, by node id.

@@ -29,6 +29,7 @@ pub struct Partition {
     pub size_bytes: u64,
     /// Null if no replica reports it, as before release 0.3.0.
     pub load: Option<Load>,
+    /// Whether it has a leader that the gateway's policy would not move.
     pub balanced: bool,
     /// How many replicas it can lose and keep a quorum. Negative if it has no quorum.
     pub quorum_margin: i64,

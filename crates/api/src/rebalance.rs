@@ -137,7 +137,8 @@ pub struct PartitionBalance {
     /// Node id; null without a leader.
     #[schema(required)]
     pub current_leader: Option<String>,
-    /// Node id of the preferred leader, or of the current leader if any will do. Empty if there is neither.
+    /// Node id of the broker that should lead under the gateway's policy, by default the preferred leader. Empty if
+    /// there is no leader, and any will do.
     pub desired_leader: String,
     #[schema(value_type = PartitionState)]
     pub state: Open<PartitionState>,

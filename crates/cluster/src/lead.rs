@@ -1,11 +1,11 @@
-//! What "balanced" means for one partition.
+//! Whether a partition is led by its preferred leader.
 
 /// Where a partition's leader is, compared with its preferred leader (the primary).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lead {
     Primary,
-    /// Any leader is acceptable: there is no single primary, priority election is off, or the policy evens
-    /// out the brokers' counts.
+    /// Priorities do not decide: there is no single primary, priority election is off, or the policy is another.
+    /// Only a [`Balance`](crate::Balance) says whether that leader should stay.
     Any,
     NotPrimary,
     Nobody,
@@ -25,10 +25,5 @@ impl Lead {
             (Some(_), Some(_)) if priority_election && !any_leader => Self::NotPrimary,
             _ => Self::Any,
         }
-    }
-
-    /// Whether the partition has an acceptable leader.
-    pub fn is_balanced(self) -> bool {
-        matches!(self, Self::Primary | Self::Any)
     }
 }

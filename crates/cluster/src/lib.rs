@@ -3,9 +3,11 @@
 //! [`placement`] assigns each partition its [`ReplicaSet`], and [`Quorum`] answers every question about a
 //! majority. [`judge_lag`] decides whether a replica lags too far to lead, [`freeze_left`] bounds how long
 //! leader transfers pause writes, and [`restart_risk()`] judges what restarting a broker would cost.
-//! [`advice`] derives what an operator should do next, and [`health`] judges the whole cluster.
+//! [`Balance`] defines "balanced", [`advice`] derives what an operator should do next, and [`health`] judges the
+//! whole cluster.
 
 pub mod advice;
+mod balance;
 pub mod chain;
 mod freeze;
 mod group_health;
@@ -23,7 +25,9 @@ mod restart_risk;
 pub mod roster;
 pub mod topology;
 pub mod words;
+pub mod zeebe_metrics;
 
+pub use balance::{Balance, BalanceRules};
 pub use evenkeel_api::restart_risk::{GroupRisk, RestartRisk, RiskReason};
 pub use freeze::{
     ATTEMPT_MS_MIN, FREEZE_MS_MAX, FREEZE_SCALE_MAX, distance, distance_scale, expected_pause, freeze_left,

@@ -12,6 +12,7 @@
 //! - [`runs`] stores, executes, cancels and takes over runs. At most one is active in the cluster.
 //! - `jobs` has what runs and changes share: an owner, its heartbeats, and takeover.
 //! - `steps` are what a run does to one partition.
+//! - [`balance`] asks the planner whether the cluster is balanced.
 //! - [`planner`] is a pure function from the cluster's state and a policy to a plan.
 //! - [`audit`], [`backups`] and [`system_store`] keep records in the system group.
 //! - [`cluster`] has the traits through which all of them reach the brokers.
@@ -20,6 +21,7 @@
 
 pub mod audit;
 pub mod backups;
+pub mod balance;
 pub mod changes;
 pub mod clock;
 pub mod cluster;

@@ -4,18 +4,17 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use evenkeel_api::rebalance::{PartitionResult, Run};
-use evenkeel_cluster::Lead;
 use evenkeel_cluster::health::Operations;
 use evenkeel_cluster::topology::Topology;
 use evenkeel_protocol::{ClusterVersion, PartitionId};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
-use crate::backups;
 use crate::changes::Changes;
 use crate::pools::Pools;
 use crate::runs::Rebalancer;
 use crate::system_store::SystemStore;
+use crate::{backups, balance};
 
 /// Health is asked for when things are broken, so it must not wait for long.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -86,6 +85,7 @@ impl OperationsReader {
         let change = async {
             has_changes.then_some(())?;
             let active = self.changes.active_id().await.ok()?;
+            found.intent.change = active;
             found.no_change_after =
                 topology.map.as_ref().filter(|_| active.is_none()).map(|map| map.head.version);
             found.stalled_change = match active {
@@ -110,7 +110,7 @@ impl OperationsReader {
 
     /// The running rebalance and the last one. A run has an entry for each partition, so none is read without a reason.
     async fn runs(&self, topology: &Topology) -> Option<(Option<Run>, Option<Run>)> {
-        let is_misplaced = topology.partitions.iter().any(|view| topology.lead(view) == Lead::NotPrimary);
+        let is_misplaced = !balance::judge(topology).moves.is_empty();
         if !is_misplaced && !self.rebalancer.is_running().await.ok()? {
             return Some((None, None));
         }

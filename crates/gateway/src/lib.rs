@@ -20,6 +20,7 @@ mod access;
 mod activity;
 mod admission;
 mod backups;
+mod balance;
 pub mod batch_json;
 mod clock;
 mod control_plane;
@@ -48,6 +49,7 @@ mod topology;
 mod verdict;
 mod verify;
 mod wiring;
+mod zeebe_balance;
 
 pub use evenkeel_controller::planner;
 pub use gateway::{Addresses, Gateway, GatewayError, run, run_embedded};

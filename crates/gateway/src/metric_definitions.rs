@@ -27,8 +27,8 @@ evenkeel_protocol::metric_table! {
     counter FENCED_WRITES = "evenkeel_fenced_writes_total",
         "Writes that were refused because their shard had passed to another owner";
     gauge PARTITION_BALANCED = "evenkeel_partition_balanced",
-        "1 when the partition is led by its preferred leader, or by anybody where priorities do not decide or \
-         rebalance.policy is not preferred; else 0";
+        "1 when the partition has a leader that rebalance.policy would not move, by default its preferred leader; \
+         else 0";
     gauge PARTITION_LEADER = "evenkeel_partition_leader", "Node id of the partition's leader; -1 while it has none";
     gauge PARTITION_WORK = "evenkeel_partition_work",
         "The partition's load per second, averaged over 30 s: a read counts 1, a write 2, and every 4 KiB another 1; \

@@ -4,9 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use evenkeel_api::health::Availability;
+use evenkeel_api::health::{Availability, State};
+use evenkeel_cluster::Balance;
 use evenkeel_cluster::health::{Assessment, History, Observations, Operations, judge};
 use evenkeel_cluster::topology::{SharedTopology, Topology};
+use evenkeel_controller::balance;
 use evenkeel_controller::operations::OperationsReader;
 use evenkeel_protocol::internal::v1::Vitals;
 use evenkeel_transport::Security;
@@ -36,7 +38,7 @@ impl Verdicts {
         let topology = self.topology.borrow().clone();
         let operations = self.operations.read(&topology).await;
         let topology = self.topology.borrow().clone();
-        let found = self.judge(&topology, &operations);
+        let found = self.judge(&topology, &balance::judge(&topology), &operations);
         self.is_healthy.store(found.healthy, Ordering::Relaxed);
         found
     }
@@ -53,11 +55,16 @@ impl Verdicts {
     }
 
     /// With what was last read from the system group.
-    pub(crate) fn of(&self, topology: &Topology) -> Assessment {
-        self.judge(topology, &self.operations.last())
+    pub(crate) fn of(&self, topology: &Topology, balance: &Balance) -> Assessment {
+        self.judge(topology, balance, &self.operations.last())
     }
 
-    fn judge(&self, topology: &Topology, operations: &Operations) -> Assessment {
+    /// The state does not depend on the balance, so this saves the plan.
+    pub(crate) fn state_of(&self, topology: &Topology) -> State {
+        self.of(topology, &topology.balance_by_priority()).state
+    }
+
+    fn judge(&self, topology: &Topology, balance: &Balance, operations: &Operations) -> Assessment {
         let expire_at =
             self.security.certificates_expire_at().and_then(|at| at.duration_since(UNIX_EPOCH).ok());
         let vitals = Vitals {
@@ -68,7 +75,7 @@ impl Verdicts {
         };
         let failing = self.outcomes.timeouts().lasting();
         let trends = self.history.lock().observe(topology, clock::now());
-        judge(topology, operations, &Observations { vitals, trends, failing }, SystemTime::now())
+        judge(topology, balance, operations, &Observations { vitals, trends, failing }, SystemTime::now())
     }
 
     /// Never returns.

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
+use evenkeel_cluster::BalanceRules;
 use evenkeel_cluster::topology::{ClusterState, SharedTopology, Topology};
 use evenkeel_controller::Controller;
-use evenkeel_controller::planner::Policy;
+use evenkeel_controller::planner::LOAD_TOLERANCE_PERCENT;
 use evenkeel_protocol::Dialer;
 use evenkeel_server::supervision::Progress;
 use evenkeel_transport::Security;
@@ -60,9 +61,7 @@ impl Wired {
         let runs = TaskTracker::new();
         let mut background = JoinSet::new();
         let contacts = options.contacts()?;
-        let any_leader = options.rebalance.policy != Policy::Primary;
-        let initial =
-            Topology { any_leader, by_load: options.rebalance.policy == Policy::Load, ..Topology::default() };
+        let initial = Topology { rules: balance_rules(options), ..Topology::default() };
         let (publish, topology) = watch::channel(SharedTopology::new(initial));
         let (events, received) = mpsc::channel(TOPOLOGY_EVENTS_MAX);
         let links = BrokerLinks::start(&contacts, dialer, &events)?;
@@ -82,7 +81,14 @@ impl Wired {
         let adapter = Arc::new(ControllerAdapter::new(Arc::clone(&router), events));
         let automatic = options.rebalance.config()?;
         let Controller { rebalancer, changes, drains, ownership, pools, audit, store, operations } =
-            Controller::start(adapter, automatic, &runs, &stopping, &mut background);
+            Controller::start(
+                adapter,
+                options.rebalance.limits(),
+                automatic,
+                &runs,
+                &stopping,
+                &mut background,
+            );
         let watchers = Watchers::new(bound(options.limits.watchers_max), memory.watched_partitions);
         let records = RecordsService::new(
             options,
@@ -107,6 +113,7 @@ impl Wired {
             outcomes: Arc::clone(&router.outcomes),
         };
         background.spawn(verdicts.clone().export());
+        background.spawn(crate::balance::export(topology.clone()));
         let colocations = Colocations { router: Arc::clone(&router), store: store.clone() };
         background.spawn(colocations.clone().run());
         let http = HttpState {
@@ -142,5 +149,14 @@ impl Wired {
     pub(crate) fn records_v2(&self) -> RecordsV2 {
         let HttpState { records, pools, colocations, audit, .. } = self.http.clone();
         RecordsV2 { records, pools: pools.pools.clone(), colocations, audit }
+    }
+}
+
+fn balance_rules(Options { rebalance, .. }: &Options) -> BalanceRules {
+    BalanceRules {
+        policy: rebalance.policy.into(),
+        load_tolerance_percent: Some(rebalance.load_tolerance_percent)
+            .filter(|set| *set != LOAD_TOLERANCE_PERCENT),
+        lag_bytes_max: rebalance.replication_lag_bytes_max,
     }
 }

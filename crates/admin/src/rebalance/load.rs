@@ -77,6 +77,6 @@ note: too hot
 note: will be undone
 would move 1 of 1 partitions; plan f
 run just this plan: evenkeel rebalance --policy load --partition 4 --target 4=2";
-        assert_eq!(plan_summary(&plan, &request), expected);
+        assert_eq!(plan_summary(&plan, &request, false), expected);
     }
 }

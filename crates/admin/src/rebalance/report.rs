@@ -124,12 +124,18 @@ fn wide_plan_table(plan: &Run) -> Table {
     rows
 }
 
-/// How much a run would move, and the command that runs exactly this plan.
-pub fn plan_summary(plan: &Run, request: &RebalanceRequest) -> String {
+/// A request may name partitions, targets or another policy than the gateway's. So its success alone does not
+/// make the cluster balanced.
+pub fn nothing_to_move(is_balanced: bool) -> &'static str {
+    if is_balanced { "balanced: nothing to move" } else { "nothing to move for this request" }
+}
+
+/// How much a run would move, and the command that runs exactly this plan. `is_balanced` is about the cluster.
+pub fn plan_summary(plan: &Run, request: &RebalanceRequest, is_balanced: bool) -> String {
     let moves = plan.partitions.iter().filter(|partition| partition.result.is_none()).count();
     let left = plan.partitions.iter().filter(|p| decision(p) == "skip").count();
     let mut text = match plan.partitions.iter().all(needs_no_move) {
-        true => "balanced: nothing to move".to_owned(),
+        true => nothing_to_move(is_balanced).to_owned(),
         false => format!("would move {moves} of {} partitions", plan.partitions.len()),
     };
     if left > 0 {
@@ -232,8 +238,8 @@ pub fn partition_line(partition: &RunPartition, done: usize, all: usize) -> Stri
     line
 }
 
-/// A run's outcome or progress, in one line.
-pub fn outcome_sentence(run: &Run) -> String {
+/// A run's outcome or progress, in one line. `is_balanced` is about the cluster as it is now.
+pub fn outcome_sentence(run: &Run, is_balanced: bool) -> String {
     let (id, all) = (run.rebalance_id, run.partitions.len());
     if !run.is_finished() {
         let done = run.partitions.iter().filter(|partition| partition.result.is_some()).count();
@@ -244,8 +250,9 @@ pub fn outcome_sentence(run: &Run) -> String {
     if run.succeeded() {
         let moved = run.transferred().count();
         return match moved {
-            0 => format!("balanced: nothing to move (rebalance {id})"),
-            moved => format!("balanced: {moved} moved (rebalance {id})"),
+            0 => format!("{} (rebalance {id})", nothing_to_move(is_balanced)),
+            moved if is_balanced => format!("balanced: {moved} moved (rebalance {id})"),
+            moved => format!("completed: {moved} moved (rebalance {id})"),
         };
     }
     let failed = run.failed().count();
@@ -308,7 +315,9 @@ pub fn remedy(partition: &RunPartition) -> &'static str {
         Some("NO_CANDIDATE") if result_of(partition) == Some(PartitionResult::Unreachable) => {
             "no other replica can take over from its drained leader; the detail says why"
         }
-        Some("PRIORITY_ELECTION_DISABLED") => "set raft.priority_election = true on the brokers",
+        Some("PRIORITY_ELECTION_DISABLED") => {
+            "set raft.priority_election = true on the brokers, or choose another --policy"
+        }
         Some("NO_PRIMARY") => {
             "raise one replica's priority with `evenkeel cluster set-priority`, or choose another --policy"
         }
@@ -383,15 +392,21 @@ mod tests {
 ╰───────────┴──────┴────┴──────────────┴────────┴──────────────────────────────╯";
         assert_eq!(run_table(&run()).to_string(), expected);
         assert_eq!(
-            outcome_sentence(&run()),
+            outcome_sentence(&run(), false),
             "rebalance 7 failed: 3 of its 4 partitions did not reach their target"
         );
         let idle = Run { result: Some(RunResult::Completed.into()), partitions: Vec::new(), ..run() };
         let sentence = "balanced: nothing to move (rebalance 7)";
-        assert_eq!(above(&idle, run_table(&idle), outcome_sentence(&idle)), sentence);
+        assert_eq!(above(&idle, run_table(&idle), outcome_sentence(&idle, true)), sentence);
+        assert_eq!(outcome_sentence(&idle, false), "nothing to move for this request (rebalance 7)");
+        let partial = Run { partitions: run().partitions[..1].to_vec(), ..idle };
+        assert_eq!(outcome_sentence(&partial, false), "completed: 1 moved (rebalance 7)");
         let mut running = Run { result: None, finished_at: None, cancel_requested: true, ..run() };
         running.partitions[0].result = None;
-        assert_eq!(outcome_sentence(&running), "rebalance 7 is being cancelled: 3 of 4 partitions are done");
+        assert_eq!(
+            outcome_sentence(&running, false),
+            "rebalance 7 is being cancelled: 3 of 4 partitions are done"
+        );
     }
 
     #[test]
@@ -504,7 +519,7 @@ mod tests {
             ..RebalanceRequest::default()
         };
         assert_eq!(
-            plan_summary(&plan(), &request),
+            plan_summary(&plan(), &request, false),
             "would move 1 of 3 partitions, and leave 1 that cannot be moved now; plan 3f00000000000001\n\
              run just this plan: evenkeel rebalance --plan 3f00000000000001 --policy records --partition 1,3 \
              --target 3=0 --max-leaders-per-broker 4 --max-concurrent 2 --pause-budget 1s500ms --leader-wait 5s \
@@ -519,14 +534,17 @@ mod tests {
         assert_eq!(shown(&request, Output::Table), [1, 2, 3], "they were asked for");
         let still = Run { partitions: vec![plan().partitions[1].clone()], ..plan() };
         assert_eq!(
-            plan_summary(&still, &RebalanceRequest::default()),
+            plan_summary(&still, &RebalanceRequest::default(), true),
             "balanced: nothing to move; plan 3f00000000000001"
         );
         let mut capped = still;
         capped.partitions[0].reason = Some("CAPPED".into());
         let everything = RebalanceRequest::default();
         assert_eq!(without_balanced(&capped, &everything, Output::Table).partitions.len(), 1);
-        assert_eq!(plan_summary(&capped, &everything), "would move 0 of 1 partitions; plan 3f00000000000001");
+        assert_eq!(
+            plan_summary(&capped, &everything, false),
+            "would move 0 of 1 partitions; plan 3f00000000000001"
+        );
     }
 
     #[test]

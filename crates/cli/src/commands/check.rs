@@ -138,12 +138,16 @@ fn prometheus(assessment: Result<&Assessment, &Failure>) -> String {
     let Ok(found) = assessment else { return text };
     gauge("healthy", "Whether everything works on every broker", (found.state == State::Healthy).into());
     gauge("serving", "Whether everything can be read and written", (found.state != State::Unhealthy).into());
-    gauge("balanced", "Whether every partition has its preferred leader", found.balanced.into());
+    gauge(
+        "balanced",
+        "Whether every partition has a leader that the policy would not move",
+        found.balanced.into(),
+    );
     gauge("brokers", "Configured brokers", found.brokers as f64);
     gauge("brokers_reachable", "Reachable brokers", found.brokers_reachable as f64);
     gauge("partitions", "Partitions", found.partitions as f64);
     gauge("partitions_leaderless", "Partitions without a leader", found.leaderless as f64);
-    gauge("partitions_misplaced", "Partitions not led by their preferred leader", found.misplaced as f64);
+    gauge("partitions_misplaced", "Partitions whose leader the policy would move", found.misplaced as f64);
     gauge("quorum_margin_min", "Replicas that the worst partition can lose", found.quorum_margin_min as f64);
     let lag = found.lag_bytes_max.map_or(f64::INFINITY, |bytes| bytes as f64);
     gauge("lag_bytes_max", "Largest follower lag in bytes; +Inf if unknown", lag);
@@ -216,11 +220,11 @@ mod tests {
     }
 
     #[test]
-    fn even_count_policy_accepts_any_leader() {
-        let even = TopologyResponse { any_leader: true, ..topology(&[Some(0), Some(0), Some(2)]) };
-        let found = assess(&even, &Intent::default());
-        assert_eq!(nagios(Ok(&found)).1, 0);
-        exit_status(&found).unwrap();
+    fn unknown_balance_is_not_reported_as_balanced() {
+        let by_count = TopologyResponse { any_leader: true, ..topology(&[Some(0), Some(0), Some(2)]) };
+        let found = assess(&by_count, &Intent::default());
+        assert_eq!(nagios(Ok(&found)).1, NAGIOS_WARNING);
+        assert_eq!(exit_status(&found).unwrap_err().code, EXIT_UNBALANCED);
     }
 
     #[test]

@@ -72,6 +72,7 @@ fn add_failing_requests(found: &mut Assessment, gateway: &str, theirs: Assessmen
     for failing in theirs.problems.into_iter().filter(|problem| problem.kind == FindingKind::RequestsFailing)
     {
         let what = format!("{gateway}: {}", failing.what);
+        found.verdict = format!("{what}; {}", found.verdict);
         found.problems.push(Finding { state: State::Degraded, what, ..failing });
         (found.state, found.healthy) = (State::Degraded, false);
     }
@@ -128,12 +129,20 @@ mod tests {
                 serve_http(Router::new().route("/v1/health", get(move || std::future::ready(verdict)))).await,
             );
         }
-        let mut found = Assessment { state: State::Healthy, healthy: true, ..Assessment::default() };
+        let mut found = Assessment {
+            state: State::Healthy,
+            healthy: true,
+            verdict: "balanced".into(),
+            ..Assessment::default()
+        };
         let api = ClusterApi::new(Http::default(), gateways.clone());
         for (gateway, theirs) in api.health_of_each(Duration::from_secs(60)).await {
             add_failing_requests(&mut found, &gateway, theirs);
         }
         assert!(!found.healthy);
-        assert_eq!(to_text(&found), format!("degraded: \n  {}: it fails: mend it", gateways[1]));
+        assert_eq!(
+            to_text(&found),
+            format!("degraded: {0}: it fails; balanced\n  {0}: it fails: mend it", gateways[1])
+        );
     }
 }

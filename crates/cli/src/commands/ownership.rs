@@ -13,6 +13,6 @@ pub async fn set_paused(paused: bool, shown: PrintArgs, connection: &Connection)
 fn sentence(paused: bool) -> &'static str {
     match paused {
         true => "ownership is paused: every rebalance is refused until `evenkeel resume`",
-        false => "ownership is not paused: `evenkeel rebalance` moves leaderships again",
+        false => "ownership is not paused: rebalances are allowed again",
     }
 }

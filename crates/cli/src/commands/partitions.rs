@@ -5,11 +5,11 @@ use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::tables::{Table, right_align, table};
+use evenkeel_api::health::FindingKind;
 use evenkeel_api::rebalance::RebalanceRequest;
 use evenkeel_cluster::health::queries::{
     Lead, active_replicas, health_name, lead, max_lag, quorum_margin, replicas, role_name,
 };
-use evenkeel_cluster::health::summary::advice;
 use evenkeel_protocol::v1::{Partition, TopologyResponse};
 use serde_json::{Value, json};
 
@@ -146,7 +146,7 @@ fn unknown(partition: u32, count: u32) -> Failure {
     ))
 }
 
-fn description(ClusterView { topology, intent, .. }: &ClusterView, partition: &Partition) -> String {
+fn description(ClusterView { topology, intent, health }: &ClusterView, partition: &Partition) -> String {
     let (active, all) = active_replicas(topology, partition);
     let broker = |node: Option<u64>| node.map_or_else(|| "none".to_owned(), |node| format!("broker {node}"));
     let mut rows = table(["broker", "role", "priority", "health", "lag entries", "lag bytes", "reachable"]);
@@ -169,13 +169,14 @@ fn description(ClusterView { topology, intent, .. }: &ClusterView, partition: &P
         ..0 => "no quorum".to_owned(),
         margin => format!("{margin} can be lost"),
     };
-    let next = if lead(topology, partition) == Lead::NotPrimary {
-        let this = format!("`evenkeel rebalance --partition {id}`");
-        let advice = advice(topology, &[partition], intent).replace("`evenkeel rebalance`", &this);
-        format!("\nto move it back: {advice}")
-    } else {
-        String::new()
-    };
+    let unbalanced = health.warnings.iter().find(|warning| warning.kind == FindingKind::Unbalanced);
+    let next = unbalanced.filter(|_| lead(topology, partition) == Lead::NotPrimary).map_or_else(
+        String::new,
+        |found| {
+            let this = format!("`evenkeel rebalance --partition {id}`");
+            format!("\nto move it back: {}", found.fix.replace("`evenkeel rebalance`", &this))
+        },
+    );
     format!(
         "partition  {id}\nleader     {} ({})\npreferred  {}\nterm       {}\nquorum     {active} of {all} replicas active, \
          {spare}\n{rows}{next}",

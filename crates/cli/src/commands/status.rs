@@ -8,12 +8,11 @@ use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::polling::parse_interval;
 use evenkeel_admin::status_table::{status_table, wide_table, wrap_summary};
-use evenkeel_api::health::FindingKind;
+use evenkeel_api::health::{Assessment, FindingKind};
+use evenkeel_cluster::health::assessment::assess;
 use evenkeel_cluster::health::findings;
-use evenkeel_cluster::health::queries::{
-    Lead, health_name, is_balanced, lead, leaders_per_broker, replicas, role_name,
-};
-use evenkeel_cluster::health::summary::{Intent, is_summarized, summarize};
+use evenkeel_cluster::health::queries::{Lead, health_name, lead, leaders_per_broker, replicas, role_name};
+use evenkeel_cluster::health::summary::is_summarized;
 use evenkeel_protocol::v1::{Partition, TopologyResponse};
 use serde_json::{Value, json};
 
@@ -63,13 +62,14 @@ fn frame(
     let others: String = others
         .map(|found| format!("\n{}", wrap_summary(&format!("{}: {}", found.what, found.fix))))
         .collect();
-    let mut data = status_json(topology, intent);
+    // The gateway judged a moment after it sent the topology, and the verdict must not contradict the table. But only
+    // the gateway can tell lost replicas from new ones, and from old copies.
+    let own = assess(topology, intent);
+    let is_same_state = (&own.leaders, own.brokers_reachable) == (&health.leaders, health.brokers_reachable);
+    let shown = if is_same_state || intent.advises_loss(topology) { health } else { &own };
+    let mut data = status_json(topology, shown);
     data["health"] = json!(health);
-    // Only the gateway can tell lost replicas from new ones, and from old copies.
-    let verdict =
-        if intent.advises_loss(topology) { health.verdict.clone() } else { summarize(topology, intent) };
-    data["verdict"] = json!(verdict);
-    Frame { text: format!("{table}\n{identity}{}{others}", wrap_summary(&verdict)), data }
+    Frame { text: format!("{table}\n{identity}{}{others}", wrap_summary(&shown.verdict)), data }
 }
 
 fn unless_empty(text: &str) -> Option<&str> {
@@ -98,7 +98,7 @@ pub fn partition_json(topology: &TopologyResponse, partition: &Partition) -> Val
     })
 }
 
-pub fn status_json(topology: &TopologyResponse, intent: &Intent) -> Value {
+pub fn status_json(topology: &TopologyResponse, found: &Assessment) -> Value {
     let partitions = topology.partitions.iter().map(|partition| partition_json(topology, partition));
     let leaders = leaders_per_broker(topology);
     let brokers = topology.brokers.iter().zip(leaders).map(|(broker, (_, leaders))| {
@@ -128,8 +128,8 @@ pub fn status_json(topology: &TopologyResponse, intent: &Intent) -> Value {
         "clusterUuid": unless_empty(&topology.cluster_uuid),
         "clusterVersion": unless_empty(&topology.cluster_version),
         "disagreements": disagreements.collect::<Vec<_>>(),
-        "balanced": is_balanced(topology),
-        "verdict": summarize(topology, intent),
+        "balanced": found.balanced,
+        "verdict": found.verdict,
         "clusterSize": topology.cluster_size,
         "partitionsCount": topology.partitions_count,
         "replicationFactor": topology.replication_factor,
@@ -150,8 +150,8 @@ mod tests {
     use axum::{Json, Router};
     use evenkeel_admin::process::free_ports::free_ports;
     use evenkeel_admin::testing::{FakeGateway, serve_http, topology};
-    use evenkeel_cluster::health::assessment::assess;
     use evenkeel_cluster::health::queries::lags_are_known;
+    use evenkeel_cluster::health::summary::Intent;
     use evenkeel_protocol::v1::{Broker, Replica, Role};
 
     use super::*;
@@ -217,7 +217,7 @@ mod tests {
     fn json_matches_the_table() {
         let mut skewed = topology(&[Some(0), Some(0), Some(2)]);
         skewed.brokers[2].drained = true;
-        let json = status_json(&skewed, &Intent::default());
+        let json = status_json(&skewed, &assess(&skewed, &Intent::default()));
         assert_eq!(json["balanced"], false);
         assert_eq!(json["partitions"][1]["onPrimary"], false);
         assert_eq!(json["partitions"][1]["replicas"][1]["lagEntries"], 10);

@@ -7,23 +7,27 @@ use evenkeel_protocol::PartitionId;
 use evenkeel_protocol::v1::{Broker, Partition, Replica, Role, TopologyResponse};
 
 use super::queries::{
-    damaged, drained, full, hanging, is_balanced, leaders_per_broker, max_lag, misplaced, quorum_margin,
+    balance_by_priority, damaged, drained, full, hanging, leaders_per_broker, max_lag, quorum_margin,
     replicas, takes_no_writes,
 };
-use super::summary::advice;
 use crate::advice::{Goal, JointQuorums, Situation};
-use crate::health::findings;
-use crate::health::summary::{DAMAGED_REMEDY, HANGING_REMEDY, Intent, SYSTEM_GROUP_LOST, summarize};
+use crate::health::summary::{DAMAGED_REMEDY, HANGING_REMEDY, Intent, SYSTEM_GROUP_LOST, summarize_with};
+use crate::health::{findings, imbalance};
 use crate::words::{PARTITIONS_NAMED_MAX, listed, shortened};
-use crate::{LagVerdict, REPLICATION_LAG_BYTES_MAX, ReplicaHealth, judge_lag};
+use crate::{Balance, LagVerdict, REPLICATION_LAG_BYTES_MAX, ReplicaHealth, judge_lag};
 
 /// Assesses the cluster from its topology alone, for a gateway that gives no verdict itself.
 pub fn assess(topology: &TopologyResponse, intent: &Intent) -> Assessment {
-    assess_with(topology, intent, Vec::new())
+    assess_with(topology, intent, balance_by_priority(topology).as_ref(), Vec::new())
 }
 
-/// The same, with findings that the topology does not show.
-pub(super) fn assess_with(topology: &TopologyResponse, intent: &Intent, others: Vec<Finding>) -> Assessment {
+/// The same, with findings that the topology does not show. `balance` is `None` if it is unknown.
+pub(super) fn assess_with(
+    topology: &TopologyResponse,
+    intent: &Intent,
+    balance: Option<&Balance>,
+    others: Vec<Finding>,
+) -> Assessment {
     let partitions = &topology.partitions;
     let leaderless = named(partitions, |partition| partition.leader.is_none());
     let situation = intent.situation(topology);
@@ -34,34 +38,38 @@ pub(super) fn assess_with(topology: &TopologyResponse, intent: &Intent, others: 
     problems.extend(availability_problems(topology, &situation, &intent.joint));
     problems.extend(checks.iter().flat_map(|check| check(topology, &situation)));
     problems.extend(
-        others.into_iter().chain(findings::disagreements(topology)).chain(leader_warnings(topology, intent)),
+        others
+            .into_iter()
+            .chain(findings::disagreements(topology))
+            .chain(leader_warnings(topology, balance, intent)),
     );
     problems[causes..].sort_by_key(|finding| std::cmp::Reverse(finding.state));
     let warnings = problems.split_off(problems.partition_point(|finding| finding.state > State::Healthy));
-    let followers = || partitions.iter().flat_map(|partition| followers(topology, partition));
+    let all_replicas = || topology.brokers.iter().flat_map(|broker| &broker.replicas);
     Assessment {
         cluster_name: None,
         state: problems.iter().map(|problem| problem.state).max().unwrap_or(State::Healthy),
         healthy: problems.is_empty(),
-        balanced: is_balanced(topology),
+        balanced: balance.is_some_and(Balance::is_balanced),
+        policy: balance.map(|balance| balance.rules.policy.into()),
+        verdict: summarize_with(topology, intent, balance, &problems),
         problems,
         warnings,
         brokers: topology.brokers.len(),
         brokers_reachable: topology.brokers.iter().filter(|broker| broker.reachable).count(),
         partitions: topology.partitions_count as usize,
         leaderless: (topology.partitions_count as usize).saturating_sub(partitions.len()) + leaderless.len(),
-        misplaced: misplaced(topology).len(),
+        misplaced: balance.map_or(0, |balance| balance.moves.len()),
         quorum_margin_min: partitions
             .iter()
             .map(|p| quorum_margin(topology, p, &intent.joint))
             .min()
             .unwrap_or(0),
-        lag_bytes_max: max_lag(followers().map(|(_, replica)| replica.lag_bytes)),
-        lag_entries_max: max_lag(followers().map(|(_, replica)| replica.lag_entries)),
+        lag_bytes_max: max_lag(all_replicas().map(|replica| replica.lag_bytes)),
+        lag_entries_max: max_lag(all_replicas().map(|replica| replica.lag_entries)),
         leaders: leaders_per_broker(topology).into_iter().collect(),
         paused: intent.unknown.is_none().then_some(intent.paused),
         drained: drained(topology).len(),
-        verdict: summarize(topology, intent),
     }
 }
 
@@ -71,17 +79,8 @@ fn divergence_problems(topology: &TopologyResponse, situation: &Situation) -> Ve
 }
 
 /// Leaders that are not where they belong, and maintenance that may have been forgotten.
-fn leader_warnings(topology: &TopologyResponse, intent: &Intent) -> Vec<Finding> {
-    let ids = misplaced(topology);
-    let misplaced: Vec<&Partition> =
-        topology.partitions.iter().filter(|of| ids.contains(&of.partition_id)).collect();
-    let unbalanced = (!ids.is_empty()).then(|| {
-        Finding::warning(
-            FindingKind::Unbalanced,
-            format!("{} of {} leaders are not the preferred ones", ids.len(), topology.partitions_count),
-            advice(topology, &misplaced, intent),
-        )
-    });
+fn leader_warnings(topology: &TopologyResponse, balance: Option<&Balance>, intent: &Intent) -> Vec<Finding> {
+    let unbalanced = balance.and_then(|balance| imbalance::finding(topology, balance, intent));
     let paused = intent.paused.then(|| {
         Finding::warning(
             FindingKind::Maintenance,
@@ -361,5 +360,6 @@ mod tests {
         skewed.brokers[1].reachable = false;
         let numbers = assess(&skewed, &Intent::default());
         assert_eq!((numbers.quorum_margin_min, numbers.brokers_reachable), (0, 2));
+        assert_eq!(numbers.lag_entries_max, Some(900_000), "a broker that is down lags too");
     }
 }

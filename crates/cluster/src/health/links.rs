@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use evenkeel_api::health::{Finding, FindingKind, State};
-use evenkeel_protocol::NodeId;
+use evenkeel_protocol::{NodeId, PartitionId};
 
 use crate::topology::Topology;
 use crate::words::{PARTITIONS_NAMED_MAX, shortened};
@@ -35,8 +35,8 @@ pub(super) fn missing(topology: &Topology) -> Vec<Link> {
     links
 }
 
-/// The links that leaders lack now, and those that have been missing for a while.
-pub(super) fn cut(topology: &Topology, lasting: &BTreeSet<Link>) -> Option<Finding> {
+/// The voters whose brokers run, and to which their leaders have no connection.
+pub(super) fn cut_off(topology: &Topology) -> impl Iterator<Item = (PartitionId, NodeId)> {
     let of_partitions = topology
         .brokers
         .iter()
@@ -44,8 +44,13 @@ pub(super) fn cut(topology: &Topology, lasting: &BTreeSet<Link>) -> Option<Findi
     let replicas =
         of_partitions.chain(topology.system_replicas.iter().map(|(node, replica)| (*node, replica)));
     let cut = replicas.filter(|(_, replica)| replica.cut_off && !replica.learner);
-    let links: BTreeSet<Link> = cut
-        .filter_map(|(node, replica)| Some((topology.partition(replica.partition)?.leader?, node)))
+    cut.map(|(node, replica)| (replica.partition, node))
+}
+
+/// The links that leaders lack now, and those that have been missing for a while.
+pub(super) fn cut(topology: &Topology, lasting: &BTreeSet<Link>) -> Option<Finding> {
+    let links: BTreeSet<Link> = cut_off(topology)
+        .filter_map(|(id, node)| Some((topology.partition(id)?.leader?, node)))
         .chain(lasting.iter().copied())
         .collect();
     let what = shortened(

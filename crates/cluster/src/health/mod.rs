@@ -7,6 +7,8 @@ pub mod credentials;
 pub mod example;
 pub mod findings;
 mod history;
+mod imbalance;
+mod intent;
 mod links;
 mod operations;
 pub mod outcomes;
@@ -29,6 +31,7 @@ pub use self::operations::{Follower, Operations};
 pub use self::processes::why_unable_to_return;
 pub use self::splits::Ownership;
 use self::summary::Intent;
+use crate::Balance;
 use crate::topology::Topology;
 use crate::topology::published::to_v1;
 
@@ -46,22 +49,24 @@ pub struct Observations {
 /// Judges the cluster as one gateway sees it. A brief change of leader is no problem if nothing else is wrong.
 pub fn judge(
     topology: &Topology,
+    balance: &Balance,
     operations: &Operations,
     gateway: &Observations,
     now: SystemTime,
 ) -> Assessment {
-    let found = judge_instant(topology, operations, gateway, now);
+    let found = judge_instant(topology, balance, operations, gateway, now);
     if found.healthy || gateway.trends.settling.is_empty() {
         return found;
     }
     let Assessment { healthy, state, verdict, problems, .. } =
-        judge_instant(&gateway.trends.settled(topology), operations, gateway, now);
+        judge_instant(&gateway.trends.settled(topology), balance, operations, gateway, now);
     // The numbers stay as they were reported.
     if healthy { Assessment { healthy, state, verdict, problems, ..found } } else { found }
 }
 
 fn judge_instant(
     topology: &Topology,
+    balance: &Balance,
     operations: &Operations,
     gateway: &Observations,
     now: SystemTime,
@@ -71,16 +76,18 @@ fn judge_instant(
         old_copies: topology.newest_old_copies(),
         undetermined: topology.undetermined().collect(),
         keyless: splits::keyless(topology),
+        cut_off: links::cut_off(topology).collect(),
         ..operations.intent.clone()
     };
     let mut others = processes::findings(topology, &gateway.vitals, now);
     others.extend(links::cut(topology, &gateway.trends.cut_links).into_iter().chain(links::slow(topology)));
     others.extend(credentials::findings(topology));
     others.extend(outcomes::finding(&gateway.failing));
-    others.extend(operations.findings(topology, now));
+    others.extend(operations.findings(topology, balance, now));
     others.extend(splits::stuck(topology, &gateway.trends.stuck_splits));
     let founding = &gateway.trends.founding;
-    let mut found = assessment::assess_with(&splits::without(to_v1(topology), founding), &intent, others);
+    let mut found =
+        assessment::assess_with(&splits::without(to_v1(topology), founding), &intent, Some(balance), others);
     found.partitions = topology.partitions_count as usize;
     found.cluster_name.clone_from(&topology.cluster_name);
     let founded = topology.partitions.iter().filter(|partition| !founding.contains(&partition.id));

@@ -8,7 +8,7 @@ use evenkeel_protocol::PartitionId;
 
 use super::splits;
 use super::summary::Intent;
-use crate::Lead;
+use crate::Balance;
 use crate::placement::zone_risks;
 use crate::topology::Topology;
 use crate::words::{self, PARTITIONS_NAMED_MAX, shortened};
@@ -54,7 +54,7 @@ pub struct Operations {
 }
 
 impl Operations {
-    pub(super) fn findings(&self, topology: &Topology, now: SystemTime) -> Vec<Finding> {
+    pub(super) fn findings(&self, topology: &Topology, balance: &Balance, now: SystemTime) -> Vec<Finding> {
         let mut found = Vec::new();
         let mut warn = |kind, what: String, fix: &str| found.push(Finding::warning(kind, what, fix));
         if let Some(id) = self.intent.running.filter(|_| self.run_idle_for >= RUN_IDLE_MAX) {
@@ -64,9 +64,7 @@ impl Operations {
                 "see `evenkeel rebalance status`",
             );
         }
-        let is_misplaced = |id: &PartitionId| {
-            topology.partition(*id).is_some_and(|view| topology.lead(view) == Lead::NotPrimary)
-        };
+        let is_misplaced = |id: &PartitionId| balance.moves.contains_key(id);
         let skipped: Vec<PartitionId> = self.skipped_for_lag.iter().copied().filter(is_misplaced).collect();
         if !skipped.is_empty() {
             warn(

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use evenkeel_protocol::NodeId;
 use evenkeel_protocol::v1::{Broker, Health, Partition, Replica, Role, TopologyResponse};
+use evenkeel_protocol::{NodeId, PartitionId};
 
 pub use crate::Lead;
-use crate::Quorum;
 use crate::advice::JointQuorums;
+use crate::{Balance, BalanceRules, Quorum};
 
 /// Whether every partition has a leader.
 pub fn all_led(topology: &TopologyResponse) -> bool {
@@ -20,11 +20,23 @@ pub fn lead(topology: &TopologyResponse, partition: &Partition) -> Lead {
     Lead::of(partition.leader, partition.primary, topology.priority_election, topology.any_leader)
 }
 
-/// Whether every partition has an acceptable leader.
-pub fn is_balanced(topology: &TopologyResponse) -> bool {
-    let known = topology.partitions.len() == topology.partitions_count as usize;
-    let settled = |partition| lead(topology, partition).is_balanced();
-    known && !topology.partitions.is_empty() && topology.partitions.iter().all(settled)
+/// Whether every partition has a leader, and none is [`misplaced`]. Only under the policy `primary` is that balanced.
+pub fn all_preferred_lead(topology: &TopologyResponse) -> bool {
+    all_led(topology) && misplaced(topology).is_empty()
+}
+
+/// The balance, if priorities decide it. Any other policy needs a gateway's planner.
+pub fn balance_by_priority(topology: &TopologyResponse) -> Option<Balance> {
+    let partitions = || topology.partitions.iter();
+    let has_primaries = partitions().any(|partition| partition.primary.is_some());
+    let moves = partitions()
+        .filter(|partition| lead(topology, partition) == Lead::NotPrimary)
+        .filter_map(|partition| Some((PartitionId(partition.partition_id), NodeId(partition.primary?))));
+    (topology.priority_election && !topology.any_leader && has_primaries).then(|| Balance {
+        rules: BalanceRules::default(),
+        moves: moves.collect(),
+        all_led: all_led(topology),
+    })
 }
 
 /// Partitions that should be led by their primary, but have another leader.
@@ -51,6 +63,12 @@ pub fn lags_are_known(topology: &TopologyResponse) -> bool {
 pub fn leaders_per_broker(topology: &TopologyResponse) -> Vec<(u64, usize)> {
     let led = |node| topology.partitions.iter().filter(|partition| partition.leader == Some(node)).count();
     topology.brokers.iter().map(|broker| (broker.node_id, led(broker.node_id))).collect()
+}
+
+/// Such as `4/0/8 leaders per broker`.
+pub(super) fn spread(topology: &TopologyResponse) -> String {
+    let counts: Vec<String> = leaders_per_broker(topology).iter().map(|(_, led)| led.to_string()).collect();
+    format!("{} leaders per broker", counts.join("/"))
 }
 
 /// A [`Role`] as shown in tables and JSON.
@@ -103,7 +121,7 @@ pub fn active_replicas(topology: &TopologyResponse, partition: &Partition) -> (u
 pub fn quorum_margin(topology: &TopologyResponse, partition: &Partition, joint: &JointQuorums) -> i64 {
     let active = active_nodes(topology, partition);
     let voters = replicas(topology, partition).map(|(broker, _)| NodeId(broker.node_id));
-    let quorum = joint.get(&evenkeel_protocol::PartitionId(partition.partition_id)).cloned();
+    let quorum = joint.get(&PartitionId(partition.partition_id)).cloned();
     quorum.unwrap_or_else(|| Quorum::of(voters)).margin(|node| active.contains(&node))
 }
 
@@ -147,17 +165,19 @@ mod tests {
     use crate::health::example::topology;
 
     #[test]
-    fn balanced_means_led_by_primaries() {
+    fn the_topology_shows_balance_only_if_priorities_decide() {
         let skewed = topology(&[Some(0), Some(0), Some(2)]);
-        assert!(!is_balanced(&skewed));
-        assert_eq!(misplaced(&skewed), [2].into());
-        let even = topology(&[Some(0), Some(1), Some(2)]);
-        assert!(is_balanced(&even));
-        assert!(!is_balanced(&topology(&[Some(0), None, Some(2)])));
+        assert_eq!(balance_by_priority(&skewed).unwrap().moves, [(PartitionId(2), NodeId(1))].into());
+        let is_balanced =
+            |leaders: &[Option<u64>]| balance_by_priority(&topology(leaders)).unwrap().is_balanced();
+        assert!(is_balanced(&[Some(0), Some(1), Some(2)]));
+        assert!(!is_balanced(&[Some(0), None, Some(2)]));
         let by_chance = TopologyResponse { priority_election: false, ..skewed.clone() };
-        let by_count = TopologyResponse { any_leader: true, ..skewed };
-        for view in [by_chance, by_count] {
-            assert!(is_balanced(&view) && misplaced(&view).is_empty(), "as the gateway's API has it");
+        let by_count = TopologyResponse { any_leader: true, ..skewed.clone() };
+        let mut tied = skewed;
+        tied.partitions.iter_mut().for_each(|partition| partition.primary = None);
+        for view in [by_chance, by_count, tied] {
+            assert_eq!((balance_by_priority(&view), misplaced(&view)), (None, BTreeSet::new()));
         }
     }
 

@@ -1,19 +1,21 @@
-//! A one-line summary of a cluster, with remedies. It recommends only what can work now: no rebalance while
-//! the preferred leaders are down or lag, or while ownership is paused.
+//! A one-line summary of a cluster, with remedies. Causes come first, and the balance after them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use evenkeel_api::health::Finding;
-use evenkeel_protocol::v1::{Broker, Partition, Replica, TopologyResponse};
-use evenkeel_protocol::{NodeId, PartitionId, SYSTEM_GROUP};
+use evenkeel_api::Open;
+use evenkeel_api::health::{Finding, State};
+use evenkeel_api::rebalance::Policy;
+use evenkeel_protocol::SYSTEM_GROUP;
+use evenkeel_protocol::v1::TopologyResponse;
 
+pub use super::intent::Intent;
 use super::queries::{
-    Lead, damaged, drained, full, hanging, lead, leaders_per_broker, replicas, takes_no_writes,
+    all_led, balance_by_priority, damaged, drained, full, hanging, spread, takes_no_writes,
 };
-use crate::advice::{Goal, JointQuorums, Situation};
-use crate::health::findings;
+use super::{findings, imbalance};
+use crate::Balance;
+use crate::advice::{Goal, Situation};
 use crate::words::listed;
-use crate::{LagVerdict, REPLICATION_LAG_BYTES_MAX, judge_lag};
 
 /// Remedy for a broker with corrupt state. On restart it reads everything first, and may refuse to run.
 pub const DAMAGED_REMEDY: &str =
@@ -24,93 +26,93 @@ pub const SYSTEM_GROUP_LOST: &str =
 /// Remedy for a disk that hangs.
 pub const HANGING_REMEDY: &str = "see docs/runbooks/EvenkeelDiskHangs.md";
 
-/// What operators have requested that the topology does not show, as reported by the gateway.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Intent {
-    /// Whether every rebalance is refused.
-    pub paused: bool,
-    /// The running rebalance. Only set while there is something to rebalance.
-    pub running: Option<u64>,
-    /// Why the pause state is unknown.
-    pub unknown: Option<String>,
-    /// The moves that are in joint consensus. Only set while a replica is inactive.
-    pub joint: JointQuorums,
-    /// For each group, the broker with the newest old copy. Only a gateway knows them.
-    pub old_copies: BTreeMap<PartitionId, NodeId>,
-    /// The brokers whose empty replicas may be new. Only a gateway knows them.
-    pub undetermined: BTreeSet<NodeId>,
-    /// Waiting children, whose keys their parents still serve. Only a gateway knows them.
-    pub keyless: BTreeSet<PartitionId>,
-}
-
-impl Intent {
-    pub(super) fn situation(&self, topology: &TopologyResponse) -> Situation {
-        let mut situation = Situation::of(topology, &self.joint);
-        situation.brokers.old_copies.clone_from(&self.old_copies);
-        situation.brokers.undetermined.clone_from(&self.undetermined);
-        situation.brokers.keyless.clone_from(&self.keyless);
-        situation
-    }
-
-    /// Whether the remedy for a group without a leader would discard data, or give it up.
-    pub fn advises_loss(&self, topology: &TopologyResponse) -> bool {
-        let advice = self.situation(topology).advice(Goal::Leader);
-        advice.rebuild.is_some() || !advice.lost.is_empty()
-    }
-}
-
-/// Summarizes the cluster's state and the remedies in one line.
+/// Summarizes what the topology alone shows.
 pub fn summarize(topology: &TopologyResponse, intent: &Intent) -> String {
-    let total = topology.partitions_count as usize;
-    let led = topology.partitions.iter().filter(|partition| partition.leader.is_some()).count();
-    let misplaced: Vec<&Partition> = topology
-        .partitions
-        .iter()
-        .filter(|partition| lead(topology, partition) == Lead::NotPrimary)
-        .collect();
+    summarize_with(topology, intent, balance_by_priority(topology).as_ref(), &[])
+}
+
+/// Also names those of `problems` that the topology does not show. `balance` is `None` if it is unknown.
+pub(super) fn summarize_with(
+    topology: &TopologyResponse,
+    intent: &Intent,
+    balance: Option<&Balance>,
+    problems: &[Finding],
+) -> String {
+    let others = |state: State| {
+        let others = problems.iter().filter(move |problem| problem.state == state && !is_summarized(problem));
+        others.map(|problem| problem.what.clone())
+    };
     let situation = intent.situation(topology);
     let mut parts = faults(topology, &situation);
-    if total == 0 {
-        parts.push("the gateway knows no partition yet: are the brokers running?".to_owned());
-    } else if led < total {
-        let what = match led {
-            0 => "no partition has a leader, reads and writes wait".to_owned(),
-            _ => format!("{} of {total} partitions have no leader", total - led),
-        };
-        parts.push(format!("{what}: {}", situation.advice_for(|group| group.leader.is_none(), Goal::Leader)));
-    } else if situation.lacks_system_quorum() {
-        let advice = situation.advice_for(|group| group.id == SYSTEM_GROUP, Goal::Leader);
-        parts.push(format!("{SYSTEM_GROUP_LOST}: {advice}"));
-    }
-    if !misplaced.is_empty() {
-        let count = misplaced.len();
-        let advice = advice(topology, &misplaced, intent);
-        parts.push(format!("{count} of {led} leaders are not the preferred ones: {advice}"));
-    } else if total > 0 && led == total {
-        let spread = leaders_per_broker(topology).iter().map(|(_, led)| led.to_string()).collect::<Vec<_>>();
-        parts.push(format!("balanced: {} leaders per broker", spread.join("/")));
-    }
+    parts.extend(outage(topology, &situation));
+    parts.extend(others(State::Unhealthy));
     let down = topology.brokers.iter().filter(|broker| !broker.reachable).map(|broker| broker.node_id);
     let down: BTreeSet<u64> = down.collect();
     if !down.is_empty() {
         parts.push(format!("unreachable: broker {}", listed(&down)));
+    }
+    parts.extend(others(State::Degraded));
+    parts.extend(findings::disagreements(topology).map(with_remedy));
+    match balance.and_then(|balance| imbalance::finding(topology, balance, intent)) {
+        Some(unbalanced) => parts.push(with_remedy(unbalanced)),
+        None => parts.extend(all_led(topology).then(|| leaders(topology, balance))),
     }
     let drained = drained(topology);
     if let Some(first) = drained.first() {
         let all = listed(&drained);
         parts.push(format!("drained: broker {all}; `evenkeel undrain {first}` lets it lead again"));
     }
-    if intent.paused && misplaced.is_empty() {
+    if intent.paused && !parts.iter().any(|part| part.contains("`evenkeel resume`")) {
         parts.push("ownership is paused; `evenkeel resume` allows rebalances again".to_owned());
     }
     // Without any leader there is nothing to rebalance.
-    if let Some(reason) = intent.unknown.as_ref().filter(|_| led > 0 && !situation.lacks_system_quorum()) {
+    let has_leader = topology.partitions.iter().any(|partition| partition.leader.is_some());
+    if let Some(reason) = intent.unknown.as_ref().filter(|_| has_leader && !situation.lacks_system_quorum()) {
         parts.push(format!("whether ownership is paused is unknown: {reason}"));
     }
     parts.join("; ")
 }
 
-/// Whether [`summarize`] mentions findings of this kind.
+fn with_remedy(finding: Finding) -> String {
+    format!("{}: {}", finding.what, finding.fix)
+}
+
+/// Groups without a leader or a quorum, with the remedy.
+fn outage(topology: &TopologyResponse, situation: &Situation) -> Option<String> {
+    let total = topology.partitions_count as usize;
+    let led = topology.partitions.iter().filter(|partition| partition.leader.is_some()).count();
+    if total == 0 {
+        return Some("the gateway knows no partition yet: are the brokers running?".to_owned());
+    }
+    if led < total {
+        let what = match led {
+            0 => "no partition has a leader, reads and writes wait".to_owned(),
+            _ => format!("{} of {total} partitions have no leader", total - led),
+        };
+        return Some(format!(
+            "{what}: {}",
+            situation.advice_for(|group| group.leader.is_none(), Goal::Leader)
+        ));
+    }
+    situation.lacks_system_quorum().then(|| {
+        let advice = situation.advice_for(|group| group.id == SYSTEM_GROUP, Goal::Leader);
+        format!("{SYSTEM_GROUP_LOST}: {advice}")
+    })
+}
+
+/// The leaders of a cluster in which no move is known to be due.
+fn leaders(topology: &TopologyResponse, balance: Option<&Balance>) -> String {
+    let spread = spread(topology);
+    match balance.map(|balance| (balance.is_balanced(), balance.rules.policy)) {
+        None => format!("{spread}; without the gateway's verdict, it is unknown whether any should move"),
+        // The verdict overlooks a brief change of leader.
+        Some((false, _)) => format!("leaders are changing: {spread}"),
+        Some((true, Policy::Primary)) => format!("balanced: {spread}"),
+        Some((true, policy)) => format!("balanced: {spread}, by the policy {}", Open::from(policy)),
+    }
+}
+
+/// Whether [`summarize`] gives findings of this kind with their remedies.
 pub fn is_summarized(finding: &Finding) -> bool {
     use evenkeel_api::health::FindingKind as K;
     let kinds = [
@@ -131,12 +133,12 @@ pub fn is_summarized(finding: &Finding) -> bool {
     kinds.iter().any(|kind| finding.kind == *kind)
 }
 
-/// Diverged replicas, conflicting settings and disk faults, each with its remedy.
+/// Diverged replicas, refused brokers and disk faults, each with its remedy.
 fn faults(topology: &TopologyResponse, situation: &Situation) -> Vec<String> {
     let found =
         findings::disputed(topology, situation).into_iter().chain(findings::quarantined(topology, situation));
-    let found = found.chain(findings::refused(topology, situation)).chain(findings::disagreements(topology));
-    let mut faults: Vec<String> = found.map(|finding| format!("{}: {}", finding.what, finding.fix)).collect();
+    let mut faults: Vec<String> =
+        found.chain(findings::refused(topology, situation)).map(with_remedy).collect();
     let unwritable =
         topology.partitions.iter().filter(|partition| takes_no_writes(topology, partition)).count();
     if unwritable > 0 {
@@ -155,62 +157,12 @@ fn faults(topology: &TopologyResponse, situation: &Situation) -> Vec<String> {
     faults
 }
 
-/// How to return misplaced partitions to their primaries.
-pub fn advice(topology: &TopologyResponse, misplaced: &[&Partition], intent: &Intent) -> String {
-    if let Some(id) = intent.running {
-        return format!("rebalance {id} is running, see `evenkeel rebalance status --watch`");
-    }
-    let awaited: BTreeMap<u32, u64> = misplaced
-        .iter()
-        .filter_map(|partition| Some((partition.partition_id, awaited_broker(topology, partition)?)))
-        .collect();
-    let nodes: Vec<NodeId> =
-        awaited.values().copied().collect::<BTreeSet<_>>().into_iter().map(NodeId).collect();
-    let first = intent
-        .situation(topology)
-        .advice_for(|group| awaited.contains_key(&group.id.0), Goal::Recovery(&nodes));
-    let movable = misplaced.len() - awaited.len();
-    let rebalance = match intent.paused {
-        true => "`evenkeel resume`, since ownership is paused, and then run `evenkeel rebalance`",
-        false => "run `evenkeel rebalance`",
-    };
-    match (movable, first.is_empty()) {
-        (_, true) => rebalance.to_owned(),
-        (0, false) => format!("{first}, then {rebalance}"),
-        (_, false) => format!("{rebalance}, which moves {movable}; for the others {first}"),
-    }
-}
-
-/// The broker that a misplaced partition waits for. `None` if a rebalance would move it now: it transfers
-/// leadership to a reachable, caught-up replica with a higher priority than the leader.
-fn awaited_broker(topology: &TopologyResponse, partition: &Partition) -> Option<u64> {
-    let leader = partition.leader;
-    let is_ineligible = |broker: &Broker| broker.state_damaged || broker.drained;
-    let own = replicas(topology, partition).find(|(broker, _)| Some(broker.node_id) == leader);
-    let must_leave = own.is_some_and(|(broker, _)| is_ineligible(broker));
-    let own = own.map_or(0, |(_, replica)| replica.priority);
-    let mut better: Vec<(&Broker, &Replica)> = replicas(topology, partition)
-        .filter(|(broker, _)| Some(broker.node_id) != leader && !is_ineligible(broker))
-        .filter(|(_, replica)| must_leave || replica.priority > own)
-        .collect();
-    better.sort_by_key(|(_, replica)| std::cmp::Reverse(replica.priority));
-    let able = |(broker, replica): &(&Broker, &Replica)| {
-        let lag = judge_lag(replica.lag_entries, replica.lag_bytes, REPLICATION_LAG_BYTES_MAX);
-        broker.reachable && lag == LagVerdict::WithinLimit
-    };
-    match better.first() {
-        _ if better.iter().any(able) => None,
-        Some((broker, _)) => Some(broker.node_id),
-        // The gateway has not heard from the primary's broker yet, so it lists no replica for it.
-        None => partition.primary,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use evenkeel_protocol::v1::{Health, Role};
 
     use super::*;
+    use crate::REPLICATION_LAG_BYTES_MAX;
     use crate::health::example::topology;
 
     fn summary(topology: &TopologyResponse) -> String {
@@ -225,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn advises_rebalance_only_if_it_would_move_something() {
+    fn whatever_would_fail_a_rebalance_comes_before_it() {
         const NOT_PRIMARY: &str = "1 of 3 leaders are not the preferred ones: ";
         let skewed = topology(&[Some(0), Some(0), Some(2)]);
         assert_eq!(summary(&skewed), format!("{NOT_PRIMARY}run `evenkeel rebalance`"));
@@ -233,7 +185,7 @@ mod tests {
         let mut down = skewed.clone();
         down.brokers[1].reachable = false;
         let expected =
-            format!("{NOT_PRIMARY}start broker 1, then run `evenkeel rebalance`; unreachable: broker 1");
+            format!("unreachable: broker 1; {NOT_PRIMARY}start broker 1, then run `evenkeel rebalance`");
         assert_eq!(summary(&down), expected);
 
         let mut lagging = skewed.clone();
@@ -246,9 +198,18 @@ mod tests {
 
         let mut mixed = topology(&[Some(2), Some(0), Some(2)]);
         mixed.brokers[1].reachable = false;
-        let expected = "2 of 3 leaders are not the preferred ones: run `evenkeel rebalance`, which moves 1; for the others \
-                        start broker 1; unreachable: broker 1";
-        assert_eq!(summary(&mixed), expected);
+        let expected = "unreachable: broker 1; 2 of 3 leaders are not the preferred ones: start broker 1, then run \
+                        `evenkeel rebalance`";
+        assert_eq!(summary(&mixed), expected, "a run would move one, and fail for the other");
+
+        let mut full = skewed.clone();
+        full.brokers[1].disk_full = true;
+        assert!(summary(&full).ends_with("free space on broker 1, then run `evenkeel rebalance`"));
+
+        let leaderless = summary(&topology(&[Some(0), Some(0), None]));
+        assert!(leaderless.ends_with("they cannot all move until the outage has ended"), "{leaderless}");
+        let changing = summarize(&skewed, &Intent { change: Some(2), ..Intent::default() });
+        assert!(changing.starts_with(&format!("{NOT_PRIMARY}change 2 is running")), "{changing}");
 
         let paused = Intent { paused: true, ..Intent::default() };
         assert_eq!(
@@ -264,23 +225,20 @@ mod tests {
     }
 
     #[test]
-    fn any_leader_is_balanced_without_priority_election() {
+    fn balance_is_not_claimed_if_only_a_gateway_can_judge_it() {
         let skewed = TopologyResponse { priority_election: false, ..topology(&[Some(0), Some(0), Some(2)]) };
-        assert_eq!(summary(&skewed), "balanced: 2/0/1 leaders per broker");
+        assert!(summary(&skewed).starts_with("2/0/1 leaders per broker; without the gateway's verdict"));
         let leaderless = TopologyResponse { priority_election: false, ..topology(&[Some(0), None, Some(2)]) };
         assert!(summary(&leaderless).starts_with("1 of 3 partitions have no leader"));
     }
 
     #[test]
-    fn next_best_replica_is_worth_a_rebalance() {
+    fn the_next_best_replica_does_not_balance_the_cluster() {
         // Broker 0 should lead partition 1 and is down; broker 1 has the next priority.
         let mut view = topology(&[Some(2), Some(1), Some(2)]);
         view.brokers[0].reachable = false;
         view.brokers[1].replicas[0].priority = 2;
-        assert!(
-            summary(&view)
-                .starts_with("1 of 3 leaders are not the preferred ones: run `evenkeel rebalance`;")
-        );
+        assert!(summary(&view).ends_with("preferred ones: start broker 0, then run `evenkeel rebalance`"));
     }
 
     #[test]
@@ -327,7 +285,7 @@ mod tests {
         damaged.brokers[1].reachable = false;
         assert_eq!(
             summary(&damaged),
-            format!("{damage}balanced: 1/0/2 leaders per broker; unreachable: broker 1")
+            format!("{damage}unreachable: broker 1; balanced: 1/0/2 leaders per broker")
         );
         (damaged.partitions[1].leader, damaged.brokers[1].reachable) = (Some(1), true);
         let expected = "1 of 3 leaders are not the preferred ones: run `evenkeel rebalance`";
@@ -399,6 +357,6 @@ mod tests {
         failed.brokers[1].replicas[0].priority = 2;
         let advice =
             "1 of 3 leaders are not the preferred ones: start broker 0, then run `evenkeel rebalance`";
-        assert_eq!(summary(&failed), format!("{advice}; unreachable: broker 0; {remedy}"));
+        assert_eq!(summary(&failed), format!("unreachable: broker 0; {advice}; {remedy}"));
     }
 }

@@ -39,16 +39,28 @@ fn sound() -> Topology {
     }
 }
 
+fn by_priority(
+    topology: &Topology,
+    operations: &Operations,
+    gateway: &Observations,
+    now: SystemTime,
+) -> Assessment {
+    judge(topology, &topology.balance_by_priority(), operations, gateway, now)
+}
+
 fn judged(fault: Fault) -> Assessment {
     let (mut topology, mut operations) = (sound(), Operations::default());
     fault(&mut topology, &mut operations);
-    judge(&topology, &operations, &Observations::default(), UNIX_EPOCH + Duration::from_secs(NOW))
+    by_priority(&topology, &operations, &Observations::default(), UNIX_EPOCH + Duration::from_secs(NOW))
 }
 
 fn assert_found(kind: FindingKind, state: State, fault: Fault) {
     let found = judged(fault);
     assert!(found.state == state && found.findings().any(|found| found.kind == kind), "{kind:?}: {found:?}");
     assert_eq!(severity(&found) > 2, state > Healthy, "{kind:?}");
+    let leads_with_balance =
+        found.verdict.starts_with("balanced") || found.verdict.starts_with("1 of 1 leaders");
+    assert!(state == Healthy || !leads_with_balance, "the cause comes first: {}", found.verdict);
 }
 
 #[test]
@@ -185,9 +197,14 @@ fn assert_states(steps: &[(u64, Fault, State)]) {
     for (ms, change, state) in steps {
         change(&mut topology, &mut operations);
         let trends = history.observe(&topology, began + Duration::from_millis(*ms));
-        let found =
-            judge(&topology, &operations, &Observations { trends, ..Observations::default() }, UNIX_EPOCH);
+        let found = by_priority(
+            &topology,
+            &operations,
+            &Observations { trends, ..Observations::default() },
+            UNIX_EPOCH,
+        );
         assert_eq!(found.state, *state, "at {ms} ms: {found:?}");
+        assert_eq!(found.verdict.contains("balanced"), found.balanced, "at {ms} ms: {found:?}");
     }
 }
 
@@ -244,7 +261,7 @@ fn lasting_timeouts_are_unhealthy_until_a_similar_request_succeeds() {
         timeouts.expire(&topology, at(ended));
         let gateway = Observations { failing: timeouts.lasting(), ..Observations::default() };
         assert_eq!(
-            judge(&topology, &Operations::default(), &gateway, UNIX_EPOCH).state,
+            by_priority(&topology, &Operations::default(), &gateway, UNIX_EPOCH).state,
             state,
             "at {ended} ms"
         );
@@ -285,7 +302,7 @@ fn a_step_of_a_split_is_a_problem_only_if_it_lasts() {
         history.observe(&sound(), began);
         let [first, later] = [0, 60].map(|seconds| {
             let trends = history.observe(&topology, began + Duration::from_secs(seconds));
-            judge(
+            by_priority(
                 &topology,
                 &Operations::default(),
                 &Observations { trends, ..Default::default() },
@@ -306,7 +323,7 @@ fn a_child_that_is_lost_with_its_parent_is_named_at_once() {
     }
     let trends = History::default().observe(&topology, Instant::now());
     let gateway = Observations { trends, ..Observations::default() };
-    let found = judge(&topology, &Operations::default(), &gateway, UNIX_EPOCH);
+    let found = by_priority(&topology, &Operations::default(), &gateway, UNIX_EPOCH);
     assert!(found.verdict.contains("accept-loss --partition 1-2` and refill"), "{found:?}");
 }
 
@@ -320,7 +337,7 @@ fn an_unfinished_doubling_is_a_warning_unless_a_change_may_run() {
     let again = "run `evenkeel cluster set-partitions 2` again";
     for (no_change_after, fix) in [(None, None), (Some(6), None), (Some(7), Some(again))] {
         let operations = Operations { no_change_after, ..Operations::default() };
-        let found = judge(&topology, &operations, &Observations::default(), UNIX_EPOCH);
+        let found = by_priority(&topology, &operations, &Observations::default(), UNIX_EPOCH);
         let warning = found.warnings.iter().find(|warning| warning.kind == K::SplitUnfinished);
         assert_eq!((found.healthy, warning.map(|warning| warning.fix.as_str())), (true, fix));
     }

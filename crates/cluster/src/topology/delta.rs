@@ -56,21 +56,6 @@ impl TopologyDelta {
     pub fn brokers(&self) -> &[BrokerView] {
         &self.cluster.brokers
     }
-
-    /// Where a partition's leader is once this is applied to `before`.
-    pub fn lead(&self, before: &Topology, partition: &PartitionView) -> crate::Lead {
-        crate::Lead::of(
-            partition.leader,
-            partition.preferred_leader,
-            self.cluster.priority_election,
-            before.any_leader,
-        )
-    }
-
-    /// Whether any reachable broker elects by priority.
-    pub fn priority_election(&self) -> bool {
-        self.cluster.priority_election
-    }
 }
 
 impl Group {

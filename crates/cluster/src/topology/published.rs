@@ -1,5 +1,6 @@
 //! The topology as `evenkeel.v1` publishes it.
 
+use evenkeel_api::rebalance::Policy;
 use evenkeel_protocol::{ClusterUuid, Epoch, v1};
 
 use super::view::{BrokerView, ReplicaView, Topology};
@@ -53,7 +54,7 @@ pub fn to_v1(topology: &Topology) -> v1::TopologyResponse {
         replication_factor: topology.replication_factor,
         gateway_version: GATEWAY_VERSION.into(),
         priority_election: topology.priority_election,
-        any_leader: topology.any_leader,
+        any_leader: topology.rules.policy != Policy::Primary,
         cluster_uuid: ClusterUuid::to_wire(topology.cluster_uuid),
         cluster_version: topology.cluster_version.to_string(),
         disagreements: topology.disagreements.clone(),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use evenkeel_api::rebalance::Policy;
 use evenkeel_protocol::internal::v1::{
     GroupMembers, JoinRequest, SplitProgress, SplitState, TornBatch, Vitals,
 };
@@ -13,7 +14,7 @@ use evenkeel_protocol::{ClusterUuid, ClusterVersion, Epoch, NodeId, PartitionId,
 use crate::load::Load;
 use crate::map::ClusterMap;
 use crate::quorum::Quorum;
-use crate::{Lead, Owners};
+use crate::{Balance, BalanceRules, Lead, Owners};
 
 /// One replica as the gateway sees it.
 #[derive(Clone, Debug, PartialEq)]
@@ -262,17 +263,6 @@ impl PartitionView {
         self.joint.clone().unwrap_or_else(|| Quorum::of(self.replicas.iter().copied()))
     }
 
-    /// The broker that should lead: the preferred leader if there is one and `by_priority` is set, otherwise
-    /// the current leader.
-    pub fn desired_leader(&self, by_priority: bool) -> Option<NodeId> {
-        self.preferred_leader.filter(|_| by_priority).or(self.leader)
-    }
-
-    /// Whether it is led by its [desired leader](Self::desired_leader), whatever the policy. Zeebe's API asks this.
-    pub fn is_on_primary(&self, by_priority: bool) -> bool {
-        self.leader.is_some() && self.leader == self.desired_leader(by_priority)
-    }
-
     /// Who leads it, if that leadership is later than this epoch.
     pub fn leader_after(&self, before: Epoch) -> Option<NodeId> {
         self.leader.filter(|_| self.epoch > Some(before))
@@ -312,10 +302,8 @@ pub struct Topology {
     pub replication_factor: u32,
     /// Whether any reachable broker elects by priority.
     pub priority_election: bool,
-    /// This gateway's `rebalance.policy` ignores preferred leaders, so any leader counts as balanced.
-    pub any_leader: bool,
-    /// This gateway's `rebalance.policy` is `load`.
-    pub by_load: bool,
+    /// This gateway's settings, as configured. They never change.
+    pub rules: BalanceRules,
     /// The newest stored map that this gateway has seen.
     pub map: Option<Arc<ClusterMap>>,
     /// The members: brokers that are active or leaving. In order of node id.
@@ -383,10 +371,23 @@ impl Topology {
         self.cluster_version < needed && !self.brokers.iter().any(is_old) && can_rise()
     }
 
-    /// Where a partition's leader is, by this gateway's policy.
+    /// Whether there are partitions, and each has a leader.
     #[must_use]
-    pub fn lead(&self, partition: &PartitionView) -> Lead {
-        Lead::of(partition.leader, partition.preferred_leader, self.priority_election, self.any_leader)
+    pub fn all_led(&self) -> bool {
+        !self.partitions.is_empty() && self.partitions.iter().all(|partition| partition.leader.is_some())
+    }
+
+    /// The balance under the policy `primary`. It wants a preferred leader to lead even while that is down.
+    #[must_use]
+    pub fn balance_by_priority(&self) -> Balance {
+        let misplaced = self.partitions.iter().filter(|view| {
+            Lead::of(view.leader, view.preferred_leader, self.priority_election, false) == Lead::NotPrimary
+        });
+        Balance {
+            rules: BalanceRules { policy: Policy::Primary, ..self.rules },
+            moves: misplaced.filter_map(|view| Some((view.id, view.preferred_leader?))).collect(),
+            all_led: self.all_led(),
+        }
     }
 
     /// The broker, if it is a member.

@@ -17,12 +17,13 @@ use super::model::{ChangeHead, End, GroupSteps, Stalls, from_plan};
 use super::schedule::{self, MOVES_MAX, Schedule, has_moves};
 use super::splits::{self, Admission, Pair};
 use super::{Changes, deferred};
+use crate::balance::policy_in_effect;
 use crate::clock::timestamp;
 use crate::jobs::Journal;
 use crate::maps::{NoMap, Seeds, StoredMap};
 use crate::moves::{Direction, Mover, OBSTACLE_STALLS_AFTER};
 use crate::planner::Policy;
-use crate::runs::{NotStarted, RunSettings, check_policy};
+use crate::runs::{NotStarted, RunSettings};
 use crate::system_store::{Batch, Expect, SystemStoreError};
 
 /// The longest time between two rounds. Usually the topology starts the next.
@@ -306,16 +307,12 @@ impl<'a> Executor<'a> {
         let deadline = Instant::now() + REBALANCE_WAIT_MAX;
         loop {
             let topology = self.changes.topology();
-            let by_priority = !topology.any_leader && check_policy(&topology, Policy::Primary).is_ok();
-            let policy = if topology.by_load && check_policy(&topology, Policy::Load).is_ok() {
-                Policy::Load
-            } else if by_priority {
-                Policy::Primary
-            } else {
-                Policy::EvenCount
-            };
+            let policy = policy_in_effect(&topology);
+            let load_tolerance_percent =
+                topology.rules.load_tolerance_percent.filter(|_| policy == Policy::Load);
+            let settings = RunSettings { policy, load_tolerance_percent, ..rebalancer.defaults() };
             let started = match rebalancer.check_may_start().await {
-                Ok(_) => rebalancer.start(&RunSettings { policy, ..RunSettings::default() }.into()).await,
+                Ok(_) => rebalancer.start(&settings.into()).await,
                 Err(because) => Err(because),
             };
             match started {

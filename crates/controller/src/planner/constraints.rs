@@ -184,7 +184,9 @@ impl<'a> Constraints<'a> {
             Policy::Primary if !partition.priority_election => {
                 Mobility::Fixed(Reason::PriorityElectionDisabled)
             }
-            Policy::Primary if highest_priority(partition).len() != 1 => Mobility::Fixed(Reason::NoPrimary),
+            Policy::Primary if highest_priority(partition, brokers).len() != 1 => {
+                Mobility::Fixed(Reason::NoPrimary)
+            }
             _ => Mobility::Free,
         }
     }
@@ -232,9 +234,10 @@ fn rank(replica: &ReplicaState) -> (Reverse<Priority>, NodeId) {
     (Reverse(replica.priority), replica.node)
 }
 
-/// The replicas that share the highest priority.
-pub(super) fn highest_priority(partition: &PartitionState) -> Vec<NodeId> {
-    let highest = partition.replicas.iter().map(|replica| replica.priority).max();
-    let top = partition.replicas.iter().filter(|replica| Some(replica.priority) == highest);
+/// The replicas that share the highest priority. As for the preferred leader, drained brokers do not count.
+pub(super) fn highest_priority(partition: &PartitionState, brokers: &Brokers) -> Vec<NodeId> {
+    let candidates = || partition.replicas.iter().filter(|replica| !brokers.drained(replica.node));
+    let highest = candidates().map(|replica| replica.priority).max();
+    let top = candidates().filter(|replica| Some(replica.priority) == highest);
     top.map(|replica| replica.node).collect()
 }

@@ -217,7 +217,7 @@ impl Explanation<'_, '_> {
             (Reason::PriorityElectionDisabled, _) => {
                 "priority election is switched off; set raft.priority_election = true to rebalance".to_owned()
             }
-            (Reason::NoPrimary, _) => match highest_priority(partition)[..] {
+            (Reason::NoPrimary, _) => match highest_priority(partition, self.evaluator.brokers)[..] {
                 [] => {
                     "it has no replicas that anybody reports; `evenkeel health` names the remedy".to_owned()
                 }

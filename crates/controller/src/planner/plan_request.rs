@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use evenkeel_api::rebalance as api;
 use evenkeel_cluster::REPLICATION_LAG_BYTES_MAX;
 use evenkeel_protocol::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
@@ -19,6 +20,28 @@ pub enum Policy {
     Records,
     /// The busiest broker's work as low as the partitions allow. Like `Primary` while the cluster is idle.
     Load,
+}
+
+impl From<api::Policy> for Policy {
+    fn from(policy: api::Policy) -> Self {
+        match policy {
+            api::Policy::Primary => Self::Primary,
+            api::Policy::EvenCount => Self::EvenCount,
+            api::Policy::Records => Self::Records,
+            api::Policy::Load => Self::Load,
+        }
+    }
+}
+
+impl From<Policy> for api::Policy {
+    fn from(policy: Policy) -> Self {
+        match policy {
+            Policy::Primary => Self::Primary,
+            Policy::EvenCount => Self::EvenCount,
+            Policy::Records => Self::Records,
+            Policy::Load => Self::Load,
+        }
+    }
 }
 
 /// The default of [`PlanRequest::load_tolerance_percent`].

@@ -4,53 +4,15 @@
 
 use std::collections::BTreeMap;
 
+use evenkeel_api::Open;
 use evenkeel_cluster::topology::Topology;
 use evenkeel_protocol::{NodeId, PartitionId};
 
 use super::model::Unchanged;
+use crate::balance::{RefusedBecause, check_policy};
 use crate::planner::{PartitionDecision, Plan, Policy, Reason};
 use crate::run_settings::RunSettings;
 use crate::steps::planned::PlannedPartition;
-
-/// Why a rebalance cannot start.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RefusedBecause {
-    /// No broker is reachable.
-    #[error("no broker can be reached; check cluster.brokers and that the brokers run")]
-    NoBroker,
-    /// The policy needs priority election.
-    #[error("priority election is switched off; set raft.priority_election = true on the brokers")]
-    PriorityElectionDisabled,
-    /// The policy needs preferred leaders, and no partition has one.
-    #[error("no partition has a preferred leader; give each a replica with the single highest priority")]
-    NoPrimary,
-    /// The policy needs loads, and a leader reports none.
-    #[error("broker {node} does not report its load; upgrade every broker to 0.3.0, or use another policy")]
-    LoadUnknown {
-        /// The leader's broker.
-        node: NodeId,
-    },
-}
-
-/// Checks that the policy can work on this cluster.
-pub(crate) fn check_policy(topology: &Topology, policy: Policy) -> Result<(), RefusedBecause> {
-    if !topology.is_reachable() {
-        Err(RefusedBecause::NoBroker)
-    } else if policy == Policy::Load {
-        let mut silent = topology.partitions.iter().filter(|partition| partition.load.is_none());
-        silent
-            .find_map(|partition| partition.leader)
-            .map_or(Ok(()), |node| Err(RefusedBecause::LoadUnknown { node }))
-    } else if policy != Policy::Primary {
-        Ok(())
-    } else if !topology.priority_election {
-        Err(RefusedBecause::PriorityElectionDisabled)
-    } else if topology.partitions.iter().all(|partition| partition.preferred_leader.is_none()) {
-        Err(RefusedBecause::NoPrimary)
-    } else {
-        Ok(())
-    }
-}
 
 /// Like [`check_policy`], but accepts a plan that does not depend on the policy: one with named targets, or
 /// with moves off a drained broker, even if a pause holds them back.
@@ -72,18 +34,16 @@ pub(super) fn note(plan: &Plan, topology: &Topology, policy: Policy) -> Option<S
     let follows_policy = |decided: &PartitionDecision| {
         matches!(decided.reason, Reason::Misplaced | Reason::Uneven | Reason::Overloaded)
     };
-    let warning = if plan.by_load && !topology.by_load && !plan.is_empty() {
-        let unbalanced =
-            if topology.any_leader { "" } else { "status and alerts will call this unbalanced, and " };
-        Some(format!(
-            "{unbalanced}automatic rebalancing, if it is on, will undo it; to keep it, set rebalance.policy = \"load\" \
-             on every gateway"
-        ))
-    } else if policy != Policy::Load && topology.by_load && plan.decisions.iter().any(follows_policy) {
+    let configured = Policy::from(topology.rules.policy);
+    let warning = if plan.by_load && configured != Policy::Load && !plan.is_empty() {
         Some(
-            "these moves ignore load, although rebalance.policy is \"load\"; a request must name that policy"
-                .into(),
+            "status and alerts will call this unbalanced, and automatic rebalancing, if it is on, will undo it; to keep \
+             it, set rebalance.policy = \"load\" on every gateway"
+                .to_owned(),
         )
+    } else if ![policy, Policy::Primary].contains(&configured) && plan.decisions.iter().any(follows_policy) {
+        let name = Open::from(topology.rules.policy);
+        Some(format!("these moves ignore rebalance.policy = \"{name}\"; a request must name that policy"))
     } else {
         None
     };

@@ -17,13 +17,20 @@ use crate::steps::planned::{PlannedPartition, TOO_FAR};
 
 /// How balanced the cluster is, with the active run and the last one.
 pub(super) fn balance(topology: &Topology, running: Option<&Run>, last: Option<&Run>) -> api::Balance {
-    let by_priority = topology.priority_election;
+    let judged = crate::balance::judge(topology);
+    let by_priority = judged.rules.policy == api::Policy::Primary;
+    // A partition without a leader has no move, but may have a preferred leader.
+    let desired = |partition: &PartitionView| {
+        judged
+            .desired_leader(partition.id, partition.leader)
+            .or(partition.preferred_leader.filter(|_| by_priority))
+    };
     let is_transferring =
         |partition: &PartitionView| running.is_some_and(|run| run.sent(partition.id) == Sent::Yes);
     let partition = |partition: &PartitionView| {
         let state = if is_transferring(partition) {
             api::PartitionState::Transferring
-        } else if partition.is_on_primary(by_priority) {
+        } else if judged.accepts(partition.id, partition.leader) {
             api::PartitionState::Balanced
         } else {
             api::PartitionState::Unbalanced
@@ -32,13 +39,13 @@ pub(super) fn balance(topology: &Topology, running: Option<&Run>, last: Option<&
             partition_id: partition.id.0,
             physical_tenant_id: Default::default(),
             current_leader: partition.leader.map(text),
-            desired_leader: partition.desired_leader(by_priority).map_or_else(String::new, text),
+            desired_leader: desired(partition).map_or_else(String::new, text),
             state: state.into(),
         }
     };
     let state = if running.is_some_and(|run| run.head.finished_at.is_none()) {
         api::BalanceState::Balancing
-    } else if topology.partitions.iter().all(|p| p.is_on_primary(by_priority) && !is_transferring(p)) {
+    } else if judged.is_balanced() && !topology.partitions.iter().any(is_transferring) {
         api::BalanceState::Balanced
     } else {
         api::BalanceState::Unbalanced

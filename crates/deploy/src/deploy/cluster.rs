@@ -152,7 +152,11 @@ impl Cluster {
             note("rebalancing is paused, so the leaders stay where they are");
             return Ok(());
         }
-        let start = async || match self.api.start(&RebalanceRequest::default()).await {
+        // A gateway before release 0.6.0 does not name its policy.
+        let health = with_timeout(self.timeout, self.api.health()).await.ok();
+        let policy = health.and_then(|health| health.policy?.known());
+        let request = RebalanceRequest { policy, ..RebalanceRequest::default() };
+        let start = async || match self.api.start(&request).await {
             Err(failure) if failure.code == EXIT_ALREADY_ACTIVE => Err(Failure::unreachable(failure.message)),
             started => started,
         };
@@ -164,7 +168,7 @@ impl Cluster {
             if run.succeeded() {
                 return Ok(());
             }
-            outcome = outcome_sentence(&run);
+            outcome = outcome_sentence(&run, false);
             if attempt == REBALANCE_ATTEMPTS || began.elapsed() >= self.timeout {
                 break;
             }

@@ -17,7 +17,7 @@ use evenkeel_admin::rebalance::follow::follow;
 use evenkeel_api::changes::{Change, ChangeRequest, ChangeStatus};
 use evenkeel_api::rebalance::RebalanceRequest;
 use evenkeel_client::{Client, ClientError};
-use evenkeel_cluster::health::queries::{all_led, is_balanced, lags_are_known};
+use evenkeel_cluster::health::queries::{all_led, all_preferred_lead, lags_are_known};
 use evenkeel_protocol::v1::TopologyResponse;
 use futures::future::select_all;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
@@ -81,7 +81,7 @@ pub async fn balance_leaders(cluster: &LocalCluster, client: &Client) -> Result<
     let deadline = Instant::now() + BALANCE_TIMEOUT;
     loop {
         let (topology, _) = cluster.wait_for(client, "leaders", |_| true, settled).await?;
-        if is_balanced(&topology) {
+        if all_preferred_lead(&topology) {
             return Ok(pauses_ms);
         }
         // The system group, which keeps the runs, may have no leader yet.

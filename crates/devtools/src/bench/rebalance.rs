@@ -22,7 +22,7 @@ use evenkeel_admin::rebalance::follow::follow;
 use evenkeel_api::rebalance::{RebalanceRequest, Run};
 use evenkeel_client::Client;
 use evenkeel_cluster::health::queries::{
-    Lead, all_led, is_balanced, lags_are_known, lead, leaders_per_broker, misplaced,
+    Lead, all_led, all_preferred_lead, lags_are_known, lead, leaders_per_broker, misplaced,
 };
 use evenkeel_protocol::v1::{Broker, Partition, TopologyResponse};
 use parking_lot::Mutex;
@@ -310,7 +310,7 @@ impl Bench {
             Ok(run)
         };
         self.rebalance_until_done("balance the leaders", start).await?;
-        self.wait_for("every partition to be led by its preferred leader", is_balanced).await
+        self.wait_for("every partition to be led by its preferred leader", all_preferred_lead).await
     }
 
     /// Starts rebalances until there is nothing to do. If a machine stalls for longer than the lease, new

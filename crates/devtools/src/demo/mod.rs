@@ -27,7 +27,7 @@ use evenkeel_admin::status_table::status_table;
 use evenkeel_api::changes::ChangeRequest;
 use evenkeel_api::rebalance::RebalanceRequest;
 use evenkeel_client::Client;
-use evenkeel_cluster::health::queries::{is_balanced, lags_are_known};
+use evenkeel_cluster::health::queries::{all_preferred_lead, lags_are_known};
 use evenkeel_cluster::health::summary::{Intent, summarize};
 use evenkeel_protocol::v1::TopologyResponse;
 use futures::future::LocalBoxFuture;
@@ -285,7 +285,7 @@ impl Demo {
         let topology = client.topology().await?;
         self.step("leaders are now unbalanced")?;
         print(format_args!("{}\n{}", status_table(&topology), summarize(&topology, &Intent::default())))?;
-        self.check(!is_balanced(&topology), "leaders were still balanced after the failover");
+        self.check(!all_preferred_lead(&topology), "leaders were still balanced after the failover");
         Ok(gap_us)
     }
 
@@ -301,10 +301,11 @@ impl Demo {
         let mut reported = None;
         loop {
             let lags = follower_lags(&http, cluster, victim).await?;
-            caught_up.extend(lags.iter().filter(|(_, lag)| **lag == 0).map(|(partition, _)| *partition));
-            let missing: u64 =
-                lags.iter().filter(|(id, _)| !caught_up.contains(*id)).map(|(_, lag)| lag).sum();
-            if reported != Some(missing) {
+            caught_up
+                .extend(lags.iter().filter(|(_, lag)| **lag == Some(0)).map(|(partition, _)| *partition));
+            let missing: Option<u64> =
+                lags.iter().filter(|(id, _)| !caught_up.contains(*id)).map(|(_, lag)| *lag).sum();
+            if let Some(missing) = missing.filter(|missing| reported != Some(*missing)) {
                 reported = Some(missing);
                 let seconds = began.elapsed().as_secs_f64();
                 print(format_args!("  {seconds:6.2} s  {missing:>8} entries behind"))?;
@@ -350,11 +351,11 @@ impl Demo {
             }
             None => self.check(false, "the rebalance found nothing to move"),
         }
-        cluster.wait_for(client, "the preferred leaders", |_| true, is_balanced).await?;
+        cluster.wait_for(client, "the preferred leaders", |_| true, all_preferred_lead).await?;
         let took = began.elapsed();
         tokio::time::sleep(QUIET).await;
         // The lag of a new leader's followers is known once each has responded it.
-        let settled = |topology: &_| is_balanced(topology) && lags_are_known(topology);
+        let settled = |topology: &_| all_preferred_lead(topology) && lags_are_known(topology);
         let (topology, _) = cluster.wait_for(client, "the lag of every follower", |_| true, settled).await?;
         let gap_us = load.take_gaps().worst_us();
         print(format_args!(

@@ -89,7 +89,7 @@ async fn show(State(state): State<SharedState>, Path(node): Path<String>, uri: U
     let topology = state.topology.borrow().clone();
     let found = node.parse().ok().and_then(|node| topology.broker(NodeId(node)));
     let Some(found) = found else { return unknown(&uri, &node) };
-    let mut partitions = cluster_json::partitions(&topology);
+    let mut partitions = cluster_json::partitions(&topology, &evenkeel_controller::balance::judge(&topology));
     partitions.retain(|shown| found.replicas.iter().any(|replica| replica.partition.0 == shown.partition_id));
     Json(BrokerDetail { broker: cluster_json::broker(&topology, found), partitions }).into_response()
 }

@@ -7,9 +7,9 @@ use evenkeel_api::brokers::{Broker, Disagreement, SettingValue};
 use evenkeel_api::health::Assessment;
 use evenkeel_api::partitions::{self as api, Partition, ReplicaHealth, Role};
 use evenkeel_api::topology::{self, ClusterSnapshot, MembershipState, TopologyBroker, TopologyReplica};
-use evenkeel_cluster::Load;
 use evenkeel_cluster::map::{GroupEntry, Placed};
 use evenkeel_cluster::topology::{BrokerView, PartitionView, ReplicaView, Topology};
+use evenkeel_cluster::{Balance, Load};
 use evenkeel_controller::clock::timestamp;
 use evenkeel_protocol::{NodeId, PartitionId, v1};
 
@@ -56,7 +56,7 @@ fn membership_state(topology: &Topology, node: NodeId, replica: &ReplicaView) ->
     }
 }
 
-pub(super) fn snapshot(topology: &Topology, health: Assessment) -> ClusterSnapshot {
+pub(super) fn snapshot(topology: &Topology, balance: &Balance, health: Assessment) -> ClusterSnapshot {
     ClusterSnapshot {
         health,
         cluster_size: topology.cluster_size,
@@ -66,7 +66,7 @@ pub(super) fn snapshot(topology: &Topology, health: Assessment) -> ClusterSnapsh
         gateway_version: GATEWAY_VERSION.into(),
         system_leader: topology.system.as_ref().and_then(|group| group.leader).map(|node| node.0),
         brokers: topology.brokers.iter().map(|view| broker(topology, view)).collect(),
-        partitions: partitions(topology),
+        partitions: partitions(topology, balance),
     }
 }
 
@@ -122,7 +122,7 @@ fn certificate_expires_at(broker: &BrokerView) -> Option<String> {
 }
 
 /// All partitions, in order.
-pub(super) fn partitions(topology: &Topology) -> Vec<Partition> {
+pub(super) fn partitions(topology: &Topology, balance: &Balance) -> Vec<Partition> {
     let mut replicas: BTreeMap<PartitionId, Vec<api::ReplicaView>> = BTreeMap::new();
     for broker in &topology.brokers {
         for view in &broker.replicas {
@@ -132,13 +132,17 @@ pub(super) fn partitions(topology: &Topology) -> Vec<Partition> {
     let margins = quorum_margins(topology);
     let shown = topology.partitions.iter().map(|view| {
         let margin = margins.get(&view.id).copied().unwrap_or_default();
-        partition_of(topology, view, margin, replicas.remove(&view.id).unwrap_or_default())
+        partition_of(balance, view, margin, replicas.remove(&view.id).unwrap_or_default())
     });
     shown.collect()
 }
 
 /// Only a single partition shows log indices, because they change with every write.
-pub(super) fn partition_with_indices(topology: &Topology, view: &PartitionView) -> Partition {
+pub(super) fn partition_with_indices(
+    topology: &Topology,
+    balance: &Balance,
+    view: &PartitionView,
+) -> Partition {
     let replicas = topology.brokers.iter().filter_map(|broker| {
         let held = broker.replicas.iter().find(|replica| replica.partition == view.id)?;
         Some(api::ReplicaView {
@@ -149,11 +153,11 @@ pub(super) fn partition_with_indices(topology: &Topology, view: &PartitionView) 
         })
     });
     let margin = quorum_margins(topology).get(&view.id).copied().unwrap_or_default();
-    partition_of(topology, view, margin, replicas.collect())
+    partition_of(balance, view, margin, replicas.collect())
 }
 
 fn partition_of(
-    topology: &Topology,
+    balance: &Balance,
     view: &PartitionView,
     quorum_margin: i64,
     replicas: Vec<api::ReplicaView>,
@@ -166,7 +170,7 @@ fn partition_of(
         records: view.records,
         size_bytes: view.size_bytes,
         load: view.load.map(Into::into),
-        balanced: topology.lead(view).is_balanced(),
+        balanced: balance.accepts(view.id, view.leader),
         quorum_margin,
         replicas,
     }

@@ -6,6 +6,7 @@ use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use evenkeel_api::partitions::{PartitionDetail, PartitionList};
 use evenkeel_api::problem::Reason;
+use evenkeel_controller::balance;
 use evenkeel_protocol::PartitionId;
 
 use super::cluster_json;
@@ -28,7 +29,7 @@ pub(super) fn operations() -> Vec<Operation> {
 
 async fn list(State(state): State<SharedState>) -> Json<PartitionList> {
     let topology = state.topology.borrow().clone();
-    Json(PartitionList { partitions: cluster_json::partitions(&topology) })
+    Json(PartitionList { partitions: cluster_json::partitions(&topology, &balance::judge(&topology)) })
 }
 
 async fn show(State(state): State<SharedState>, Path(id): Path<String>, uri: Uri) -> Response {
@@ -37,7 +38,7 @@ async fn show(State(state): State<SharedState>, Path(id): Path<String>, uri: Uri
     let found =
         id.parse().ok().and_then(|id| topology.partitions.iter().find(|view| view.id == PartitionId(id)));
     let Some(found) = found else { return unknown(&uri, &id, topology.partitions_count) };
-    let partition = cluster_json::partition_with_indices(&topology, found);
+    let partition = cluster_json::partition_with_indices(&topology, &balance::judge(&topology), found);
     Json(PartitionDetail { partition, leaderships: state.leaderships.of(found.id) }).into_response()
 }
 

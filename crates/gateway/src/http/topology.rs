@@ -20,6 +20,7 @@ use axum::response::{IntoResponse, Response};
 use evenkeel_api::problem::Reason;
 use evenkeel_api::topology::{ClusterChanges, ClusterSnapshot, Topology};
 use evenkeel_cluster::topology::SharedTopology;
+use evenkeel_controller::balance;
 use futures::Stream;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::sleep;
@@ -92,7 +93,8 @@ impl TopologyStream {
                 }
             }
             let now = self.topology.borrow_and_update().clone();
-            let now = snapshot(&now, self.verdicts.of(&now));
+            let balance = balance::judge(&now);
+            let now = snapshot(&now, &balance, self.verdicts.of(&now, &balance));
             let event = diff(self.sent.as_ref(), &now);
             self.sent = Some(now);
             match event {
@@ -153,10 +155,8 @@ mod tests {
             ..PartitionView::unknown(0)
         };
         let partitions = (1..).zip(leaders).map(partition).collect();
-        snapshot(
-            &Topology { partitions_count: leaders.len() as u32, partitions, ..Topology::default() },
-            Default::default(),
-        )
+        let topology = Topology { partitions_count: leaders.len() as u32, partitions, ..Topology::default() };
+        snapshot(&topology, &balance::judge(&topology), Default::default())
     }
 
     /// Name and data, as sent over the wire.

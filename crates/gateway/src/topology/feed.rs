@@ -119,16 +119,9 @@ fn name_cluster(prefix: &AgentPrefix, before: Option<ClusterUuid>, now: Option<C
 /// set: a large cluster has tens of thousands.
 fn record_changes(before: &Topology, delta: &TopologyDelta) {
     let number = |yes| f64::from(u8::from(yes));
-    let balanced = |partition: &PartitionView| delta.lead(before, partition).is_balanced();
     let work = |partition: &PartitionView| {
         partition.load.map_or(0.0, |load| evenkeel_api::load::Load::from(load).work)
     };
-    if before.priority_election != delta.priority_election() {
-        // This decides whether a partition is balanced, even if it is not in the delta.
-        for partition in &before.partitions {
-            metric_definitions::partition_balanced(partition.id).set(number(balanced(partition)));
-        }
-    }
     for broker in delta.brokers() {
         let state = |broker: &BrokerView| (broker.reachable, broker.drained);
         if before.broker(broker.node).map(state) != Some(state(broker)) {
@@ -154,9 +147,6 @@ fn record_changes(before: &Topology, delta: &TopologyDelta) {
         }
         if before.as_ref().map(|before| work(&before.view)) != Some(work(&group.view)) {
             metric_definitions::partition_work(id).set(work(&group.view));
-        }
-        if before.as_ref().map(|before| balanced(&before.view)) != Some(balanced(&group.view)) {
-            metric_definitions::partition_balanced(id).set(number(balanced(&group.view)));
         }
         if before.as_ref().map(Group::quorum_margin) != Some(group.quorum_margin()) {
             metric_definitions::quorum_margin(id).set(group.quorum_margin() as f64);
@@ -184,10 +174,8 @@ pub(crate) fn quorum_margins(view: &Topology) -> BTreeMap<PartitionId, i64> {
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_cluster::topology::{Contact, ReplicaView};
-    use evenkeel_protocol::internal::v1::{BrokerStatus, ReplicaPriority, ReplicaStatus};
+    use evenkeel_cluster::topology::ReplicaView;
     use evenkeel_protocol::v1::{Health, Role};
-    use metrics_exporter_prometheus::PrometheusBuilder;
 
     use super::*;
 
@@ -236,35 +224,6 @@ mod tests {
         ];
         for (roles, margin) in table {
             assert_eq!(quorum_margins(&view(&roles)), [(PartitionId(1), margin)].into(), "{roles:?}");
-        }
-    }
-
-    #[test]
-    fn the_balanced_gauge_follows_the_policy() {
-        let recorder = PrometheusBuilder::new().build_recorder();
-        let (now, mut before) = (clock::now(), Topology::default());
-        let mut state = ClusterState::new(&[Contact { node: NodeId(0), host: "b".into(), port: 1 }]);
-        // Its preferred leader is broker 1.
-        let led = ReplicaStatus {
-            partition_id: 1,
-            role: Role::Leader.into(),
-            replicas: (0..2).map(|id| ReplicaPriority { node_id: id, priority: id as u32 }).collect(),
-            ..Default::default()
-        };
-        for (priority_election, any_leader, balanced) in
-            [(true, false, 0), (false, false, 1), (true, false, 0), (false, true, 1), (true, true, 1)]
-        {
-            before.any_leader = any_leader;
-            let replicas = vec![led.clone()];
-            let status =
-                BrokerStatus { partitions_count: 1, priority_election, replicas, ..Default::default() };
-            state.apply(Event::Status(Box::new(status.into())), now).unwrap();
-            let delta = state.delta(&before, now).unwrap();
-            metrics::with_local_recorder(&recorder, || record_changes(&before, &delta));
-            before.apply(delta);
-            let shown = recorder.handle().render();
-            let wanted = format!("evenkeel_partition_balanced{{partition=\"1\"}} {balanced}\n");
-            assert!(shown.contains(&wanted), "{wanted}{shown}");
         }
     }
 }

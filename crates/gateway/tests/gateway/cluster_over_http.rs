@@ -1,6 +1,5 @@
 //! Partitions, brokers and the console's files on the API port.
 
-use evenkeel_gateway::planner::Policy;
 use serde_json::{Value, json};
 
 use crate::harness::{Harness, http};
@@ -39,17 +38,6 @@ async fn only_a_single_partition_shows_indices_and_leaderships() {
             "{unknown}"
         );
     }
-    harness.stop().await;
-}
-
-#[tokio::test(start_paused = true)]
-async fn any_leader_is_balanced_under_even_count() {
-    let harness = Harness::with_options(3, |options| options.rebalance.policy = Policy::EvenCount).await;
-    harness.cluster.set_leader(2, Some(0));
-    harness.until_leader(2, Some(0)).await;
-    assert!(harness.topology().await.any_leader);
-    let second = http("GET", harness.addresses.api, "/cluster/v2/partitions/2").await.json();
-    assert_eq!((&second["primary"], &second["balanced"]), (&json!(1), &json!(true)), "{second}");
     harness.stop().await;
 }
 

@@ -6,6 +6,7 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on should stop")]
 
 mod backing_up;
+mod balance;
 mod changing_leaders;
 mod changing_the_cluster;
 mod cluster_over_http;
@@ -24,6 +25,7 @@ mod reading;
 mod repairing;
 mod rerouting;
 mod rights;
+mod run_limits;
 mod run_ownership;
 mod run_requests;
 mod streaming;
@@ -32,3 +34,4 @@ mod verifying;
 mod watching;
 mod watching_splits;
 mod writing;
+mod zeebe_metrics;

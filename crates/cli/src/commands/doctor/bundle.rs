@@ -48,8 +48,8 @@ pub async fn write(
         ("variables.txt".to_owned(), variables(std::env::vars_os().filter_map(readable))),
     ];
     let mut brokers = Vec::new();
-    if let Some(ClusterView { topology, intent, .. }) = view {
-        files.push(("status.json".to_owned(), format!("{:#}", status_json(topology, intent))));
+    if let Some(ClusterView { topology, health, .. }) = view {
+        files.push(("status.json".to_owned(), format!("{:#}", status_json(topology, health))));
         brokers.extend(topology.brokers.iter().map(|broker| broker.node_id));
     }
     let (api, http, monitoring) = (connection.cluster_api()?, connection.http()?, connection.monitoring());

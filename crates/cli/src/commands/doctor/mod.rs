@@ -20,6 +20,7 @@ use evenkeel_admin::output::{note, suggestions};
 use evenkeel_admin::polling::{EXTRAS_TIMEOUT, with_timeout};
 use evenkeel_admin::restart_risk::is_permanently_unsafe;
 use evenkeel_api::changes::{Map, MapBrokerState};
+use evenkeel_api::health::FindingKind;
 use evenkeel_cluster::health::findings as found_in;
 use evenkeel_cluster::health::queries::drained;
 use evenkeel_cluster::health::summary::is_summarized;
@@ -310,9 +311,9 @@ fn cluster(view: &ClusterView) -> Vec<Finding> {
     }
     if found.balanced {
         findings.push(Finding::ok("balance", found.verdict));
-    } else if found.leaderless == 0 && found.misplaced > 0 {
-        findings.push(Finding::new("balance", Level::Warning, found.verdict, "evenkeel rebalance explain"));
     }
+    let unbalanced = found.warnings.into_iter().filter(|warning| warning.kind == FindingKind::Unbalanced);
+    findings.extend(unbalanced.map(|unbalanced| warning("balance", unbalanced)));
     findings
 }
 

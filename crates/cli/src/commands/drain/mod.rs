@@ -206,7 +206,7 @@ pub async fn undrain(args: UndrainArgs, connection: &Connection) -> Result<(), F
     args.shown.output.show(
         || match was_drained {
             true => {
-                format!("broker {broker} may lead again; its leaderships come back with `evenkeel rebalance`")
+                format!("broker {broker} may lead again; `evenkeel status` shows how to give it leaders")
             }
             false => format!("broker {broker} was not drained"),
         },

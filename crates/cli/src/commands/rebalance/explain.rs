@@ -11,7 +11,7 @@ use evenkeel_admin::rebalance::report::{
 use evenkeel_api::rebalance::{Run, RunPartition};
 use serde_json::{Value, json};
 
-use super::RunArgs;
+use super::{RunArgs, is_balanced};
 
 #[derive(Args, Debug)]
 pub struct ExplainArgs {
@@ -26,10 +26,11 @@ pub async fn run(args: &ExplainArgs, api: &ClusterApi) -> Result<(), Failure> {
     args.params.check()?;
     let body = args.params.body();
     let (plan, _) = api.dry_run(&body).await?;
+    let summary = plan_summary(&plan, &body, is_balanced(api).await);
     args.output.show(
         || {
             let shown = without_balanced(&plan, &body, args.output);
-            above(&shown, to_text(&shown), plan_summary(&plan, &body))
+            above(&shown, to_text(&shown), summary)
         },
         || plan.partitions.iter().map(to_json).collect(),
     )

@@ -1,6 +1,6 @@
 //! `evenkeel rebalance`: starts a rebalance, follows it, and reports the outcome for each partition.
 //!
-//! Exit codes: 0 balanced, 2 invalid usage, 3 unreachable or refused, 6 some transfers failed, 7 a rebalance
+//! Exit codes: 0 completed, 2 invalid usage, 3 unreachable or refused, 6 some transfers failed, 7 a rebalance
 //! was already running.
 
 mod explain;
@@ -16,12 +16,13 @@ use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::{EXIT_TRANSFERS_FAILED, Failure};
 use evenkeel_admin::output::format::{Output, PrintArgs};
 use evenkeel_admin::output::{note, say};
+use evenkeel_admin::polling::{EXTRAS_TIMEOUT, with_timeout};
 use evenkeel_admin::process::signals::stop_requested;
 use evenkeel_admin::rebalance::follow::follow;
 use evenkeel_admin::rebalance::load::notes;
 use evenkeel_admin::rebalance::report::{
-    above, hints, history_table, leaders_awaited, outcome_sentence, plan_summary, plan_table, run_table,
-    without_balanced,
+    above, hints, history_table, leaders_awaited, nothing_to_move, outcome_sentence, plan_summary,
+    plan_table, run_table, without_balanced,
 };
 use evenkeel_admin::rebalance::{RunExt, iso_8601};
 use evenkeel_api::rebalance::{Policy, RebalanceRequest, Run};
@@ -113,7 +114,7 @@ pub struct RunArgs {
     /// Longest pause of one partition's writes, such as 100ms; skips targets that are too far away for it
     #[arg(long, value_name = "DURATION", value_parser = up_to_a_day)]
     max_pause: Option<Duration>,
-    /// How long to wait for a leaderless partition to elect a leader, such as 5s [default: 1m]
+    /// How long to wait for a leaderless partition to elect a leader, such as 5s [default: the gateway's setting, 1m]
     #[arg(long, value_name = "DURATION", value_parser = up_to_a_day)]
     leader_wait: Option<Duration>,
     /// Largest lag of a new leader at the start of a transfer, such as 1048576 or 8MiB
@@ -220,15 +221,21 @@ pub async fn run(args: RebalanceArgs, connection: &Connection) -> Result<(), Fai
             || json!({"rebalanceId": id}),
         ),
         Some(id) => follow_and_report(&api, id, args.watch, args.output).await,
-        None => nothing_to_move(&api, &body, args.output).await,
+        None => report_no_move(&api, &body, args.output).await,
     }
 }
 
 /// Under the policy `load`, brokers may be uneven although nothing moves. A dry run tells why.
-async fn nothing_to_move(api: &ClusterApi, body: &RebalanceRequest, output: Output) -> Result<(), Failure> {
+async fn report_no_move(api: &ClusterApi, body: &RebalanceRequest, output: Output) -> Result<(), Failure> {
     let plan = if body.policy == Some(Policy::Load) { api.dry_run(body).await.ok() } else { None };
     let notes = plan.map(|(plan, _)| notes(&plan)).unwrap_or_default();
-    output.show(|| format!("{notes}balanced: nothing to move"), || json!({"rebalanceId": null}))
+    let sentence = nothing_to_move(is_balanced(api).await);
+    output.show(|| format!("{notes}{sentence}"), || json!({"rebalanceId": null}))
+}
+
+/// Whether the gateway calls the cluster balanced now. Without its verdict, that is not claimed.
+async fn is_balanced(api: &ClusterApi) -> bool {
+    with_timeout(EXTRAS_TIMEOUT, api.health()).await.is_ok_and(|health| health.balanced)
 }
 
 /// Starts a run. If interrupted before the response, says that the run may have started.
@@ -247,7 +254,8 @@ pub async fn start(api: &ClusterApi, body: &RebalanceRequest) -> Result<Option<u
 pub async fn show_plan(api: &ClusterApi, body: &RebalanceRequest, output: Output) -> Result<(), Failure> {
     let (plan, raw) = api.dry_run(body).await?;
     let shown = without_balanced(&plan, body, output);
-    output.show(|| above(&shown, plan_table(&shown, output), plan_summary(&plan, body)), || raw)
+    let summary = plan_summary(&plan, body, is_balanced(api).await);
+    output.show(|| above(&shown, plan_table(&shown, output), summary), || raw)
 }
 
 /// Prints a message: to standard output in human-readable formats, otherwise to standard error.
@@ -289,7 +297,8 @@ async fn show(api: &ClusterApi, id: Option<u64>, watch: bool, output: Output) ->
     if watch {
         return follow_and_report(api, run.rebalance_id, true, output).await;
     }
-    output.show(|| above(&run, run_table(&run), notes(&run) + &outcome_sentence(&run)), || raw)
+    let sentence = outcome_sentence(&run, run.succeeded() && is_balanced(api).await);
+    output.show(|| above(&run, run_table(&run), notes(&run) + &sentence), || raw)
 }
 
 /// Waits for the run to end and reports the outcome for each partition.
@@ -301,20 +310,21 @@ pub async fn follow_and_report(
 ) -> Result<(), Failure> {
     let (run, raw) = follow_until_interrupted(api, id, watch).await?;
     output.show(|| run_table(&run), || raw)?;
-    report_outcome(&run, output)
+    report_outcome(api, &run, output).await
 }
 
 /// Succeeds if the run did; otherwise prints the remedies and fails.
-fn report_outcome(run: &Run, output: Output) -> Result<(), Failure> {
+async fn report_outcome(api: &ClusterApi, run: &Run, output: Output) -> Result<(), Failure> {
     if run.succeeded() {
-        return inform(&format!("{}{}", notes(run), outcome_sentence(run)), output);
+        let sentence = outcome_sentence(run, is_balanced(api).await);
+        return inform(&format!("{}{sentence}", notes(run)), output);
     }
     for hint in hints(run) {
         inform(&hint, output)?;
     }
     Err(Failure::new(
         EXIT_TRANSFERS_FAILED,
-        format!("{}; fix the causes, then run it again", outcome_sentence(run)),
+        format!("{}; fix the causes, then run it again", outcome_sentence(run, false)),
     ))
 }
 

@@ -1,0 +1,96 @@
+//! Says which leaders are unbalanced, and what to do. It advises a rebalance only if one would then succeed, so
+//! whatever is in the way comes first. Pure.
+
+use std::collections::BTreeSet;
+
+use evenkeel_api::Open;
+use evenkeel_api::health::{Finding, FindingKind};
+use evenkeel_api::rebalance::Policy;
+use evenkeel_protocol::v1::{Broker, TopologyResponse};
+use evenkeel_protocol::{NodeId, PartitionId};
+
+use super::intent::Intent;
+use super::queries::{all_led, replica_of, spread, takes_no_writes};
+use crate::advice::{Action, Advice, Goal, Situation};
+use crate::{Balance, LagVerdict, judge_lag};
+
+/// The warning about the leaders that the policy would move, if there are any.
+pub(super) fn finding(topology: &TopologyResponse, balance: &Balance, intent: &Intent) -> Option<Finding> {
+    let moves = Some(balance.moves.len()).filter(|moves| *moves > 0)?;
+    let led = topology.partitions.iter().filter(|partition| partition.leader.is_some()).count().max(moves);
+    let what = match balance.rules.policy {
+        Policy::Primary => format!("{moves} of {led} leaders are not the preferred ones"),
+        policy => {
+            format!(
+                "the policy {} would move {moves} of {led} leaders ({})",
+                Open::from(policy),
+                spread(topology)
+            )
+        }
+    };
+    Some(Finding::warning(FindingKind::Unbalanced, what, remedy(topology, balance, intent)))
+}
+
+fn remedy(topology: &TopologyResponse, balance: &Balance, intent: &Intent) -> String {
+    if let Some(id) = intent.running {
+        return format!("rebalance {id} is running, see `evenkeel rebalance status --watch`");
+    }
+    if let Some(id) = intent.change {
+        return format!("change {id} is running and ends with a rebalance, see `evenkeel cluster status`");
+    }
+    let situation = intent.situation(topology);
+    let is_unwritable = topology.partitions.iter().any(|partition| takes_no_writes(topology, partition));
+    // Each of these has a finding of its own, with the remedy.
+    if !all_led(topology) || is_unwritable || situation.lacks_system_quorum() {
+        return "they cannot all move until the outage has ended".to_owned();
+    }
+    let run = format!("run `{}`", balance.command());
+    let run = if intent.paused {
+        format!("`evenkeel resume`, since ownership is paused, and then {run}")
+    } else {
+        run
+    };
+    match preparation(topology, balance, intent, &situation) {
+        first if first.is_empty() => run,
+        first => format!("{first}, then {run}"),
+    }
+}
+
+/// What has to happen before every replica that a run may choose can take over.
+fn preparation(
+    topology: &TopologyResponse,
+    balance: &Balance,
+    intent: &Intent,
+    situation: &Situation,
+) -> Advice {
+    let candidates = candidates(topology, balance);
+    let nodes: BTreeSet<NodeId> = candidates.iter().map(|(_, broker)| NodeId(broker.node_id)).collect();
+    let ids: BTreeSet<PartitionId> = candidates.iter().map(|(id, _)| *id).collect();
+    let mut advice =
+        situation.advice_for(|group| ids.contains(&group.id), Goal::Recovery(&Vec::from_iter(nodes)));
+    // The situation judges lag by the default limit, and knows no links between brokers.
+    for (id, broker) in candidates {
+        let node = NodeId(broker.node_id);
+        let has_caught_up = replica_of(broker, id.0).is_some_and(|replica| {
+            judge_lag(replica.lag_entries, replica.lag_bytes, balance.rules.lag_bytes_max)
+                == LagVerdict::WithinLimit
+        });
+        let is_named = advice.actions.values().any(|nodes| nodes.contains(&node)) || advice.rebuild.is_some();
+        if !is_named && (!has_caught_up || intent.cut_off.contains(&(id, node))) {
+            advice.actions.entry(Action::AwaitCatchUp).or_default().insert(node);
+        }
+    }
+    advice
+}
+
+/// The replicas that a run may choose. Under any policy but `primary`, one that is not ready changes the whole plan.
+fn candidates<'a>(topology: &'a TopologyResponse, balance: &Balance) -> Vec<(PartitionId, &'a Broker)> {
+    let broker = |node: &NodeId| topology.brokers.iter().find(|broker| broker.node_id == node.0);
+    let targets = balance.moves.iter().filter_map(|(id, node)| Some((*id, broker(node)?)));
+    let may_lead = |broker: &&Broker| broker.reachable && !broker.drained && !broker.state_damaged;
+    let others = topology.brokers.iter().filter(|_| balance.rules.policy != Policy::Primary).filter(may_lead);
+    let replicas_of = |broker: &'a Broker| {
+        broker.replicas.iter().map(move |replica| (PartitionId(replica.partition_id), broker))
+    };
+    targets.chain(others.flat_map(replicas_of)).collect()
+}

@@ -1,0 +1,49 @@
+//! Every route means the same by "balanced".
+
+use evenkeel_gateway::planner::Policy;
+use serde_json::Value;
+
+use crate::harness::{Harness, finished_run, http, http_with};
+
+/// How many partitions each route calls unbalanced, after checking that they agree.
+async fn unbalanced(harness: &Harness) -> usize {
+    let get = async |path| http("GET", harness.addresses.api, path).await.json();
+    let (health, list, zeebe) =
+        (get("/v1/health").await, get("/cluster/v2/partitions").await, get("/cluster/v2/rebalance").await);
+    let ids = |body: &Value, is_unbalanced: fn(&Value) -> bool| -> Vec<Value> {
+        let partitions = body["partitions"].as_array().unwrap().iter();
+        partitions.filter(|partition| is_unbalanced(partition)).map(|of| of["partitionId"].clone()).collect()
+    };
+    let listed = ids(&list, |partition| partition["balanced"] == false);
+    assert_eq!(listed, ids(&zeebe, |partition| partition["state"] == "UNBALANCED"), "{list} {zeebe}");
+    assert_eq!(listed, ids(&zeebe, |partition| partition["desiredLeader"] != partition["currentLeader"]));
+    assert_eq!(health["partitionsMisplaced"], listed.len(), "{health}");
+    assert_eq!(health["balanced"], listed.is_empty(), "{health}");
+    assert_eq!(zeebe["state"] == "BALANCED", listed.is_empty(), "{zeebe}");
+    listed.len()
+}
+
+async fn lead_by(harness: &Harness, leaders: [u64; 6]) {
+    for (partition, leader) in (1..).zip(leaders) {
+        harness.cluster.set_leader(partition, Some(leader));
+        harness.until_leader(partition, Some(leader)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn under_even_count_only_the_counts_matter() {
+    let harness = Harness::with_options(6, |options| options.rebalance.policy = Policy::EvenCount).await;
+    assert!(harness.topology().await.any_leader);
+    lead_by(&harness, [1, 2, 0, 1, 2, 0]).await;
+    assert_eq!(unbalanced(&harness).await, 0, "no preferred leader leads");
+    lead_by(&harness, [0, 0, 0, 2, 2, 2]).await;
+    assert_eq!(unbalanced(&harness).await, 2);
+
+    let health = http("GET", harness.addresses.api, "/v1/health").await.json();
+    assert_eq!(health["policy"], "even-count");
+    let body = r#"{"policy": "even-count"}"#;
+    let started = http_with("POST", harness.addresses.api, "/cluster/v2/rebalance", body).await;
+    assert_eq!(finished_run(&harness, started.header("location").unwrap()).await["result"], "COMPLETED");
+    assert_eq!(unbalanced(&harness).await, 0);
+    harness.stop().await;
+}
