@@ -12,6 +12,7 @@ pub mod import;
 pub mod output;
 pub mod polling;
 pub mod process;
+pub mod prometheus_rules;
 pub mod rebalance;
 pub mod restart_risk;
 pub mod status_table;

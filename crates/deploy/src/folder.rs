@@ -9,6 +9,7 @@ use evenkeel_admin::client::address::with_default_port;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::client::contexts::{self, Context, Contexts};
 use evenkeel_admin::output::note;
+use evenkeel_admin::prometheus_rules::{ALERTS, RECORDING};
 use evenkeel_input::shell_word;
 use evenkeel_transport::Tokens;
 
@@ -18,7 +19,7 @@ use crate::error::Error;
 use crate::files::{self, Access};
 use crate::inventory::Inventory;
 use crate::settings_file::{self, Keys, MEMBERSHIP};
-use crate::{prometheus, shipped, token_file};
+use crate::{prometheus, token_file};
 
 pub(crate) const INVENTORY: &str = "cluster.toml";
 const SETTINGS: &str = "settings.toml";
@@ -271,8 +272,8 @@ impl Folder {
 
     fn save_prometheus(&self) -> Result<(), Error> {
         self.write("prometheus/prometheus.yml", prometheus::configuration(&self.inventory), Access::PUBLIC)?;
-        self.write("prometheus/alerts.yml", shipped::ALERTS, Access::PUBLIC)?;
-        self.write("prometheus/recording.yml", shipped::RECORDING, Access::PUBLIC)?;
+        self.write("prometheus/alerts.yml", ALERTS, Access::PUBLIC)?;
+        self.write("prometheus/recording.yml", RECORDING, Access::PUBLIC)?;
         self.write("prometheus/ca.crt", self.read(bundle::CA)?, Access::PUBLIC)?;
         self.token("prometheus")?
             .map_or(Ok(()), |token| self.write("prometheus/prometheus.token", token, Access::PRIVATE))
@@ -314,6 +315,9 @@ impl Folder {
         let mut contexts = before.clone();
         if contexts.contexts.insert(name.clone(), context).is_none() && contexts.contexts.len() == 1 {
             contexts.current = Some(name.clone());
+            note(format_args!(
+                "note: {name} is now the current context, so commands without --context or --gateway go to that cluster"
+            ));
             contexts::warn_of_overrides();
         }
         if contexts == before { Ok(()) } else { Ok(contexts.write(&file)?) }

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::client::contexts::{self, Contexts};
+use evenkeel_input::{escape, shell_word};
 use serde_json::{Value, json};
 
+use crate::dev::prometheus;
 use crate::local_cluster::{LocalCluster, Member};
 
 /// A cluster that has doubled has more `partitions` than its plan.
@@ -29,8 +31,13 @@ pub fn announcement(cluster: &LocalCluster, partitions: u32, took: Duration) -> 
     lines.push(String::new());
     let place = [cluster.gateway_address(), cluster.api_url(), cluster.monitoring_url()];
     let contexts = contexts::file().and_then(|file| Contexts::read(&file));
-    let has_context = contexts.is_ok_and(|contexts| contexts.current.is_some());
-    lines.extend(export_lines(&place, &Connection::variables_set(), has_context));
+    let context = contexts.ok().and_then(|contexts| contexts.current);
+    lines.extend(export_lines(&place, &Connection::variables_set(), context.as_deref()));
+    let configuration = prometheus::configuration_file(plan);
+    lines.push(format!(
+        "To graph its metrics, run `prometheus --config.file {}`.",
+        shell_word(&*configuration.to_string_lossy())
+    ));
     lines.push("To grow the cluster, run `evenkeel dev add-broker` in another terminal.".into());
     lines.push(format!(
         "ready after {:.1} s: all {partitions} partitions have a leader; Ctrl-C stops what was started here",
@@ -41,12 +48,18 @@ pub fn announcement(cluster: &LocalCluster, partitions: u32, took: Duration) -> 
 
 /// Shell commands that point the CLI at this cluster; empty if it is the default. Variables or a context may
 /// still select another cluster.
-fn export_lines(place: &[String; 3], variables: &[String], has_context: bool) -> Vec<String> {
+fn export_lines(place: &[String; 3], variables: &[String], context: Option<&str>) -> Vec<String> {
     let is_default = *place == ["127.0.0.1:26500", "http://127.0.0.1:8080", "http://127.0.0.1:9600"];
-    if is_default && variables.is_empty() && !has_context {
+    if is_default && variables.is_empty() && context.is_none() {
         return Vec::new();
     }
-    let mut lines = vec!["The other commands find this cluster with:".to_owned()];
+    let mut lines = vec![match context {
+        Some(name) => format!(
+            "The other commands go to the context {}, not to this cluster, until you run:",
+            escape(name)
+        ),
+        None => "The other commands find this cluster with:".to_owned(),
+    }];
     if !variables.is_empty() {
         lines.push(format!("  unset {}", variables.join(" ")));
     }
@@ -61,6 +74,7 @@ fn export_lines(place: &[String; 3], variables: &[String], has_context: bool) ->
 pub fn announcement_json(cluster: &LocalCluster) -> Value {
     json!({
         "dataDir": cluster.plan.data_dir,
+        "prometheusConfig": prometheus::configuration_file(&cluster.plan),
         "gateway": member_json(&cluster.gateway),
         "brokers": (0..cluster.brokers.len()).map(|node| broker_json(cluster, node)).collect::<Vec<_>>(),
     })
@@ -99,20 +113,21 @@ mod tests {
 
     #[test]
     fn exports_are_printed_unless_defaults_apply() {
-        let exports = |port: u16, variables: &[&str], has_context| {
+        let exports = |port: u16, variables: &[&str], context| {
             let place =
                 [format!("127.0.0.1:{port}"), "http://127.0.0.1:8080".into(), "http://127.0.0.1:9600".into()];
             let variables: Vec<String> = variables.iter().map(ToString::to_string).collect();
-            export_lines(&place, &variables, has_context).join("\n")
+            export_lines(&place, &variables, context).join("\n")
         };
-        assert_eq!(exports(26500, &[], false), "");
-        for exports in [exports(1, &[], false), exports(26500, &[], true)] {
+        assert_eq!(exports(26500, &[], None), "");
+        for exports in [exports(1, &[], None), exports(26500, &[], Some("prod"))] {
             assert!(
                 exports.contains("  export EVENKEEL_GATEWAY=127.0.0.1:") && !exports.contains("unset"),
                 "{exports}"
             );
         }
-        let exports = exports(26500, &["EVENKEEL_CA", "EVENKEEL_CONTEXT"], false);
+        assert!(exports(26500, &[], Some("prod")).contains("go to the context prod, not to this cluster"));
+        let exports = exports(26500, &["EVENKEEL_CA", "EVENKEEL_CONTEXT"], None);
         assert!(exports.contains("  unset EVENKEEL_CA EVENKEEL_CONTEXT\n  export "), "{exports}");
     }
 }

@@ -2,6 +2,7 @@
 
 mod add_broker;
 mod announcement;
+mod prometheus;
 
 use std::path::{Path, PathBuf};
 
@@ -93,6 +94,7 @@ async fn run_dev(args: DevArgs, connection: &Connection) -> Result<(), Failure> 
     tokio::pin!(stop);
     let plan = plan(&args)?;
     let mut cluster = LocalCluster::start(plan).map_err(|error| Failure::usage(format!("{error:#}")))?;
+    prometheus::write(&cluster.plan)?;
     let client = cluster.client(1)?;
     let is_ready = |topology: &TopologyResponse| all_led(topology) && !topology.cluster_uuid.is_empty();
     let ready = cluster.wait_for(&client, "leaders of all partitions", |_| true, is_ready);
@@ -143,6 +145,7 @@ async fn supervise(
                 let started = joiner_ports(args, cluster.brokers.len()).and_then(|ports| cluster.start_joiner(ports));
                 if let Ok(node) = started {
                     note(format_args!("started broker {node}:\n{}", member_line(&cluster.brokers[node])));
+                    prometheus::write(&cluster.plan).unwrap_or_else(|error| note(format_args!("warning: {error:#}")));
                     exits.push(exit_report(&cluster.brokers[node]));
                 }
                 request.respond(cluster, started).await;
