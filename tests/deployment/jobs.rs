@@ -63,7 +63,8 @@ async fn every_job_works_under_load() {
     let mut site = Site::new();
     site.boot("abcde").await;
     let first = job("First write");
-    site.must(&format!("{} --partitions 3", first[0])).await;
+    let said = site.must(&format!("{} --partitions 3 2>&1", first[0])).await;
+    assert!(said.contains("prod is now the current context"), "{said}");
     site.must(&format!("echo 'raft.lease = \"{RELAXED_LEASE}\"' >> prod/settings.toml")).await;
     site.interrupt_each_step(&first[1]).await;
     site.must(&first[2]).await;
@@ -75,6 +76,7 @@ async fn every_job_works_under_load() {
     site.must("sed -i 's/^every = .*/every = \"10s\"/' prod/cluster.toml").await;
     assert!(follow(&site, "Back up every minute").await.contains("evenkeel-backup-follow.service"));
     Box::pin(credentials_change_without_a_restart(&site)).await;
+    Box::pin(the_actuator_rebalances(&site)).await;
     Box::pin(brokers_restart_in_turn(&site)).await;
     Box::pin(machines_come_and_go(&mut site)).await;
     Box::pin(prometheus_scrapes_the_members(&site)).await;
@@ -139,6 +141,19 @@ async fn credentials_change_without_a_restart(site: &Site) {
     assert_eq!(pids(site, "abc").await, before);
 }
 
+async fn the_actuator_rebalances(site: &Site) {
+    site.must("evenkeel drain 1 --wait --context prod && evenkeel undrain 1 --context prod").await;
+    let response = follow(site, "through the actuator").await;
+    let run = response.lines().find_map(|line| line.trim().strip_prefix("location: /cluster/v2/rebalance/"));
+    let status = format!("evenkeel rebalance status {} --context prod --output json", run.expect(&response));
+    let run = wait_until("the run to end", async || {
+        let run: Value = site.run(&format!("{status} 2> /dev/null || true")).await?.parse().unwrap();
+        if run["finishedAt"].is_null() { Err(run.to_string()) } else { Ok(run) }
+    })
+    .await;
+    assert!(run["partitions"].as_array().unwrap().iter().any(|moved| moved["to"] == "1"), "{run}");
+}
+
 async fn brokers_restart_in_turn(site: &Site) {
     let before = pids(site, "abc").await;
     assert_eq!(follow_with_interruptions(site, "Rolling restart").await.matches("for --restart").count(), 3);
@@ -162,7 +177,7 @@ async fn brokers_restart_in_turn(site: &Site) {
     .unwrap();
     follow(site, "Apply changed").await;
     let settings = site.on('b', "cat /etc/evenkeel/broker.toml").await.unwrap();
-    assert!(settings.contains("when-idle") && settings.contains("4000000"), "{settings}");
+    assert!(settings.contains("\"always\"") && settings.contains("4000000"), "{settings}");
     assert_eq!(pids(site, "ac").await, before);
 
     site.must("rm prod/settings-1.toml; mkdir old new; cp prod/evenkeel-* old/evenkeel; cp old/evenkeel new; echo >> new/evenkeel").await;
