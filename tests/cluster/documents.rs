@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use evenkeel_harness::{
     Process, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, RELAXED_STAGGER, RebalanceApi, Slot, WAIT_TIMEOUT,
-    announcement, http, manual_paths, overran, page_paths, page_text, parts, require, shell, shell_commands,
-    slot, wait_until,
+    announcement, http, manual_paths, overran, page_paths, page_text, parts, require, reserve_ports, shell,
+    shell_commands, slot, wait_until,
 };
 use evenkeel_protocol::partition_of;
 use http::Method;
@@ -91,6 +91,8 @@ impl DevCluster {
             ["grpc", "api", "monitoring"].map(|name| text(&announced["gateway"][name]));
         let mut here = vec![
             ("/tmp/evenkeel".to_owned(), data.to_str().unwrap().to_owned()),
+            ("EVENKEEL_GATEWAY=127.0.0.1:26500".to_owned(), format!("EVENKEEL_GATEWAY={grpc}")),
+            ("localhost:9095".to_owned(), format!("127.0.0.1:{}", reserve_ports::<1>()[0])),
             ("localhost:8080".to_owned(), host_of(&api)),
             ("localhost:9600".to_owned(), host_of(&monitoring)),
         ];
@@ -286,6 +288,7 @@ fn is_read_only(command: &str) -> bool {
         "evenkeel top",
         "curl -s localhost",
         "curl -s '",
+        "promtool query",
     ];
     command == "evenkeel verify" || prefixes.iter().any(|prefix| command.starts_with(prefix))
 }
@@ -349,42 +352,41 @@ fn fields(text: &str) -> BTreeSet<String> {
     names.map(|pair| skeleton(pair[0])).collect()
 }
 
-/// The tutorial kills a broker under load, so the next priority may have had the shorter log, and lost to the
-/// lowest. A rebalance would then help at once, and `evenkeel status` gives other advice than the page shows.
-async fn check_status_after_kill(cluster: &DevCluster, shown: &Shown) -> Result<(), String> {
-    let mut output = shown.output.clone();
-    if cluster.until_failed_over().await.contains("LEADER (1)") {
-        let advice = "4 of 12 leaders are not the preferred ones: run `evenkeel rebalance`";
-        wait_until("the advice to rebalance", async || {
-            let printed = cluster.until_failed_over().await;
-            if printed.contains(advice) { Ok(()) } else { Err(printed) }
-        })
-        .await;
-        output.retain(|line| line.starts_with('│'));
-    }
-    cluster.check(&Shown { page: shown.page, command: shown.command.clone(), output }).await
-}
-
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs curl"]
+#[ignore = "needs curl and Prometheus"]
 async fn tutorial_output_matches() {
     require("curl", "curl");
+    require("prometheus", "prometheus");
     run_scenario(async |cluster| {
         // The page begins with a balanced cluster. On a busy machine a broker may start late, and others then
         // win its first elections.
         let balance = "evenkeel status | grep '^balanced' || { evenkeel rebalance; false; }";
         wait_until("balanced leaders", async || cluster.prepare(balance).await).await;
-        let mut run = 0;
+        let (mut run, mut _prometheus) = (0, None);
         for shown in &shown_in("docs/tutorial.md") {
             match shown.command.as_str() {
                 "evenkeel status" if shown.output.iter().any(|line| line.contains("start broker 1")) => {
-                    check_status_after_kill(cluster, shown).await?;
-                    run += 1;
+                    cluster.until_failed_over().await;
+                }
+                command if command.starts_with("prometheus ") => {
+                    let mut shell =
+                        shell(&format!("exec {}", cluster.localize(command.trim_end_matches('&'))));
+                    shell.current_dir(cluster.folder.path().join("data"));
+                    _prometheus = Some(shell.kill_on_drop(true).spawn().unwrap());
                     continue;
                 }
-                // Of the two possible leaders of partition 5, the one that the page shows.
-                command if command.starts_with("curl -s localhost:9610") => {
-                    cluster.prepare_despite_overruns("evenkeel partitions transfer 5 --to 0").await;
+                // The comparison below ignores numbers, but these must rise and fall as the page's do.
+                command if command.starts_with("promtool ") => {
+                    let lags = |line: &str| Some(line.split_whitespace().nth(2)?.parse::<u64>().ok()? > 0);
+                    wait_until(&format!("`{command}` to print what the page shows"), async || {
+                        let (_, printed) = cluster.run(command).await;
+                        if lags(&printed) == Some(lags(&shown.output[0]).unwrap()) {
+                            Ok(())
+                        } else {
+                            Err(printed)
+                        }
+                    })
+                    .await;
                 }
                 // The page's reader has seen the lag disappear.
                 command if command.starts_with("curl -i -X POST") => {
@@ -402,14 +404,29 @@ async fn tutorial_output_matches() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl"]
 async fn readme_quick_start_works() {
+    require("curl", "curl");
     let cluster = DevCluster::start().await;
-    let is_client = |command: &String| command.starts_with("evenkeel ") && command != "evenkeel dev";
-    let commands: Vec<String> = shell_commands("README.md").into_iter().filter(is_client).collect();
-    assert!(commands.len() >= 3, "{commands:?}");
-    for command in commands {
-        cluster.prepare(&command).await.unwrap();
+    let commands = shell_commands("README.md");
+    let second_terminal = commands.iter().skip_while(|command| !command.starts_with("export "));
+    // What broker 1 leads by its own metrics, each time that the page looks at the status.
+    let mut leaderships = Vec::new();
+    for command in second_terminal.take_while(|command| !command.starts_with("cargo ")) {
+        cluster.prepare(command).await.unwrap();
+        // The page sleeps instead, which a busy machine may outlast.
+        if command.starts_with("kill ") {
+            cluster.until_failed_over().await;
+        } else if command.starts_with("curl ") {
+            cluster.until_settled().await;
+            cluster.finish_overruns("evenkeel rebalance").await;
+        } else if command == "evenkeel status" {
+            let roles =
+                "curl -s localhost:9611/actuator/prometheus | grep -c '^atomix_role.*raft-partition.* 3$'";
+            leaderships.push(cluster.run(roles).await.1.trim().parse::<u32>().unwrap());
+        }
     }
+    assert_eq!(leaderships, [0, PARTITIONS / 3]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
