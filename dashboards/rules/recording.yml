@@ -36,7 +36,7 @@ groups:
       - record: cluster:evenkeel_partitions_leaderless:sum
         expr: sum by (cluster, namespace) (partition:zeebe_gateway_topology_partition_roles:max < bool 3)
 
-      # Partitions that are not on their preferred leader.
+      # Partitions that have no leader, or whose leader `rebalance.policy` would move.
       - record: cluster:evenkeel_partitions_unbalanced:sum
         expr: >-
           sum by (cluster, namespace)
@@ -73,7 +73,7 @@ groups:
       - record: cluster:evenkeel_rebalance_active:max
         expr: max by (cluster, namespace) (evenkeel_rebalance_active)
 
-      # Follower lag in bytes. Above 8 MiB a follower is not given leadership. A broker that no longer leads reports 0.
+      # Follower lag in bytes; +Inf if unknown. By default, a follower above 8 MiB is not given leadership.
       - record: partition:evenkeel_non_replicated_bytes:max
         expr: >-
           max by (cluster, namespace, partition, follower)
@@ -105,17 +105,6 @@ groups:
       - record: instance:evenkeel_data_disk_free:ratio
         expr: evenkeel_data_disk_free_bytes / evenkeel_data_disk_size_bytes
 
-      # 1 if a rebalance would succeed with little impact: low load, no large lag, no broker down, every partition has a
-      # leader, no run in progress and no pause.
-      - record: cluster:evenkeel_rebalance_safe:bool
-        expr: >-
-          (cluster:atomix_append_entries_data_rate:rate1m < bool 65536)
-          * (max by (cluster, namespace) (partition:evenkeel_non_replicated_bytes:max) <= bool 8388608)
-          * (cluster:evenkeel_brokers_away:sum == bool 0)
-          * (cluster:evenkeel_partitions_leaderless:sum == bool 0)
-          * (cluster:evenkeel_rebalance_active:max == bool 0)
-          * (max by (cluster, namespace) (evenkeel_ownership_paused) == bool 0)
-
       # The worst current condition. 8 cluster down, 7 requests fail or replicas differ, 6 leaderless partitions,
       # 5 one more failure stops partitions, 4 a broker is down or its disk is full, hung or corrupt, 3 a follower lags,
       # 2 unbalanced, 1 maintenance, 0 healthy and balanced. The gateway that sees the most decides. The conditions
@@ -126,7 +115,8 @@ groups:
           or max by (cluster, namespace) (
           label_replace(8 * cluster:evenkeel_down:bool, "because", "down", "", "")
           or label_replace(7 * (count by (cluster, namespace) (atomix_role{partitionGroupName="raft-partition"} == 3
-          and zeebe_health == 0) > bool 0), "because", "unwritable", "", "")
+          and ignoring (physicalTenant) zeebe_health == 0) > bool 0),
+          "because", "unwritable", "", "")
           or label_replace(4 * max by (cluster, namespace) (evenkeel_data_disk_full), "because", "full", "", "")
           or label_replace(4 * max by (cluster, namespace) (evenkeel_data_disk_hangs), "because", "hangs", "", "")
           or label_replace(4 * max by (cluster, namespace) (max_over_time(evenkeel_state_damaged[15m])),
@@ -140,3 +130,11 @@ groups:
           or label_replace(2 * (cluster:evenkeel_partitions_unbalanced:sum > bool 0), "because", "unbalanced", "", "")
           or label_replace(1 * (cluster:evenkeel_maintenance:sum > bool 0), "because", "maintenance", "", "")
           )
+
+      # 1 if a rebalance would succeed: the cluster is healthy, no run is in progress and there is no pause. Load is no
+      # obstacle.
+      - record: cluster:evenkeel_rebalance_safe:bool
+        expr: >-
+          (cluster:evenkeel_verdict:max <= bool 2)
+          * (cluster:evenkeel_rebalance_active:max == bool 0)
+          * (max by (cluster, namespace) (evenkeel_ownership_paused) == bool 0)

@@ -26,15 +26,6 @@ const ROWS: [&str; 10] = [
 const VARIABLES: [&str; 6] = ["datasource", "cluster", "namespace", "pod", "partition", "follower"];
 /// Grafana's own variables.
 const BUILT_IN: [&str; 2] = ["__rate_interval", "__range"];
-/// The text of these is fixed: operators know it from Zeebe's documentation, and paste it.
-const FIXED_BY_ZEEBE: [(&str, &str); 2] = [
-    (
-        "Non replicated records",
-        "sum(atomix_non_replicated_entries{partition=~\"$partition\", follower=~\"$follower\"}) by (partition, \
-         follower)",
-    ),
-    ("Leader append data rate", "sum(rate(atomix_append_entries_data_rate_total[1m]))"),
-];
 /// Grafana's units for what our metrics measure.
 const UNITS: [&str; 8] = ["none", "short", "percentunit", "bytes", "Bps", "s", "cps", "reqps"];
 /// Functions that only make sense for values that grow.
@@ -49,10 +40,6 @@ pub struct Panel {
 }
 
 impl Panel {
-    fn is_fixed(&self) -> bool {
-        FIXED_BY_ZEEBE.iter().any(|(title, query)| self.title == *title && self.queries == [*query])
-    }
-
     fn text(&self, pointer: &str) -> &str {
         self.json.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
     }
@@ -183,14 +170,6 @@ fn panels_do_not_overlap() {
 }
 
 #[test]
-fn the_raft_row_keeps_zeebes_queries() {
-    for (title, query) in FIXED_BY_ZEEBE {
-        let known = panels().into_iter().find(|panel| panel.row == "Raft" && panel.title == title);
-        assert_eq!(known.unwrap_or_else(|| panic!("no panel {title}")).queries, [query]);
-    }
-}
-
-#[test]
 fn rates_use_counters_and_the_rate_interval() {
     for panel in panels() {
         let is_stat = panel.json["type"] == "stat";
@@ -207,7 +186,7 @@ fn rates_use_counters_and_the_rate_interval() {
                     None | Some("$__rate_interval") => {}
                     // The whole time range shown, as one figure.
                     Some("$__range") if is_stat => {}
-                    Some(_) => assert!(panel.is_fixed(), "{}: {query}", panel.title),
+                    Some(range) => panic!("{}: [{range}] in {query}", panel.title),
                 }
             }
         }
@@ -216,8 +195,7 @@ fn rates_use_counters_and_the_rate_interval() {
 
 #[test]
 fn queries_filter_by_cluster_and_namespace() {
-    let is_fixed = |query: &str| FIXED_BY_ZEEBE.iter().any(|(_, fixed)| query == *fixed);
-    for (title, query) in queries().iter().filter(|(_, query)| !is_fixed(query)) {
+    for (title, query) in &queries() {
         for selector in selectors(query) {
             let chosen = r#"cluster=~"$cluster", namespace=~"$namespace""#;
             assert!(selector.matchers.contains(chosen), "{title}: {} in {query}", selector.metric);
@@ -229,8 +207,10 @@ fn queries_filter_by_cluster_and_namespace() {
 /// outage.
 #[test]
 fn aggregations_keep_clusters_apart() {
-    for (place, query) in queries().into_iter().chain(documented_queries()) {
-        for labels in query.split("max by (").skip(1).map(|rest| rest.split(')').next().unwrap()) {
+    // Pages also show the sums that operators know from Zeebe's manual.
+    let of_pages = documented_queries().into_iter().map(|query| (query, "max by ("));
+    for ((place, query), aggregation) in queries().into_iter().map(|query| (query, " by (")).chain(of_pages) {
+        for labels in query.split(aggregation).skip(1).map(|rest| rest.split(')').next().unwrap()) {
             let is_number = |label: &str| ["broker", "partition", "follower"].contains(&label);
             let by_itself = labels.starts_with("cluster, namespace, ");
             assert!(by_itself || !labels.split(", ").any(is_number), "{place}: {query}");

@@ -7,6 +7,7 @@ mod compose;
 mod dashboard;
 mod live;
 mod metrics_reference;
+mod neighbours;
 mod prometheus;
 mod promql;
 mod rules;

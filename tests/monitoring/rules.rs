@@ -8,8 +8,8 @@ use super::prometheus::{promtool, write_installed_configuration};
 use super::promql::selectors;
 use super::{at_root, read};
 
-const ALERTS: &str = "dashboards/rules/alerts.yml";
-const RECORDING: &str = "dashboards/rules/recording.yml";
+pub const ALERTS: &str = "dashboards/rules/alerts.yml";
+pub const RECORDING: &str = "dashboards/rules/recording.yml";
 const ALERT_TESTS: &str = "dashboards/rules/tests/alerts.test.yml";
 const LONG_ALERT_TESTS: &str = "dashboards/rules/tests/alerts-over-a-day.test.yml";
 const RECORDING_TESTS: &str = "dashboards/rules/tests/recording.test.yml";
@@ -44,7 +44,15 @@ pub fn alerts() -> Vec<Alert> {
     alerts
 }
 
-fn succeeds(args: &[&str]) {
+/// The names of the recorded series.
+pub fn records() -> Vec<String> {
+    let name = |line: &str| Some(line.trim().strip_prefix("- record:")?.trim().to_owned());
+    let records: Vec<String> = read(RECORDING).lines().filter_map(name).collect();
+    assert!(!records.is_empty());
+    records
+}
+
+pub fn succeeds(args: &[&str]) {
     let output = promtool(args, "");
     let text =
         String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
@@ -120,11 +128,7 @@ fn every_alert_is_tested_firing_and_silent() {
 #[test]
 fn recording_rules_are_named_by_convention_and_tested() {
     let tests = read(RECORDING_TESTS);
-    let text = read(RECORDING);
-    let records: Vec<&str> =
-        text.lines().filter_map(|line| line.trim().strip_prefix("- record:")).map(str::trim).collect();
-    assert!(!records.is_empty());
-    for record in records {
+    for record in &records() {
         let parts: Vec<&str> = record.split(':').collect();
         assert!(parts.len() == 3 && parts.iter().all(|part| !part.is_empty()), "{record}");
         assert!(["cluster", "broker", "partition", "instance"].contains(&parts[0]), "{record}");

@@ -278,10 +278,10 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c, namespace: "n" }
             exp_annotations:
-              summary: 2 partitions are not on their preferred leader.
+              summary: 2 partitions are unbalanced.
               description: >-
-                2 partitions have not been on their preferred leader for 15 minutes, so some brokers carry more load.
-                Leaders move back only in a manual or automatic rebalance.
+                For 15 minutes, 2 partitions have not been led as `rebalance.policy` wants, so some brokers carry more
+                load. Leaders move back only in a manual or automatic rebalance.
               runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelLeadersUnbalanced.md
 
   # ---- quorum

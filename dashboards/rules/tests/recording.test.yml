@@ -191,11 +191,11 @@ tests:
     input_series:
       - series: atomix_role{cluster="c", namespace="n", partitionGroupName="raft-partition", partition="1", instance="full"}
         values: 3x9 1x10
-      - series: zeebe_health{cluster="c", namespace="n", partitionGroupName="raft-partition", partition="1", instance="full"}
+      - series: zeebe_health{cluster="c", namespace="n", physicalTenant="default", partitionGroupName="raft-partition", partition="1", instance="full"}
         values: 0x9 1x10
       - series: atomix_role{cluster="c", namespace="n", partitionGroupName="raft-partition", partition="1", instance="other"}
         values: 1x9 3x10
-      - series: zeebe_health{cluster="c", namespace="n", partitionGroupName="raft-partition", partition="1", instance="other"}
+      - series: zeebe_health{cluster="c", namespace="n", physicalTenant="default", partitionGroupName="raft-partition", partition="1", instance="other"}
         values: 1x20
       - series: evenkeel_data_disk_full{cluster="c", namespace="n", instance="full"}
         values: 1x20
@@ -214,7 +214,7 @@ tests:
     input_series:
       - series: atomix_role{cluster="c", namespace="n", partitionGroupName="raft-partition", partition="1", instance="leader"}
         values: 3x20
-      - series: zeebe_health{cluster="c", namespace="n", partitionGroupName="raft-partition", partition="1", instance="leader"}
+      - series: zeebe_health{cluster="c", namespace="n", physicalTenant="default", partitionGroupName="raft-partition", partition="1", instance="leader"}
         values: 0x9 1x10
       - series: evenkeel_data_disk_hangs{cluster="c", namespace="n", instance="leader"}
         values: 0x20
@@ -258,9 +258,10 @@ tests:
         values: 0x39 1x9 0x50
       - series: evenkeel_broker_reachable{cluster="c", namespace="n", broker="1"}
         values: 1x49 0x9 1x30
-      # Given as it would be recorded: its rate needs two scrapes a minute, and has a test of its own below.
-      - series: cluster:atomix_append_entries_data_rate:rate1m{cluster="c", namespace="n"}
-        values: 0x90
+      - series: evenkeel_partition_quorum_margin{cluster="c", namespace="n", partition="1"}
+        values: 1x90
+      - series: evenkeel_data_disk_full{cluster="c", namespace="n"}
+        values: 0x69 1x20
     promql_expr_test:
       - expr: cluster:evenkeel_rebalance_active:max
         eval_time: 35m
@@ -286,6 +287,9 @@ tests:
       - expr: cluster:evenkeel_rebalance_safe:bool + 0
         eval_time: 65m
         exp_samples: [{ labels: '{cluster="c", namespace="n"}', value: 1 }]
+      - expr: cluster:evenkeel_rebalance_safe:bool + 0
+        eval_time: 75m
+        exp_samples: [{ labels: '{cluster="c", namespace="n"}', value: 0 }]
 
   - name: rates, quantiles and ratios
     interval: 15s
@@ -307,8 +311,8 @@ tests:
         values: 0+900e3x400
       - series: evenkeel_non_replicated_bytes{cluster="c", namespace="n", partitionGroupName="raft-partition", partition="1", follower="1", pod="leader"}
         values: 7x400
-      - series: evenkeel_non_replicated_bytes{cluster="c", namespace="n", partitionGroupName="raft-partition", partition="1", follower="1", pod="former"}
-        values: 0x400
+      - series: evenkeel_verdict{cluster="c", namespace="n"}
+        values: 2x400
       - series: zeebe_gateway_topology_partition_roles{cluster="c", namespace="n", partition="1", broker="0"}
         values: 3x400
       - series: evenkeel_rebalance_active{cluster="c", namespace="n"}
@@ -342,9 +346,10 @@ tests:
         exp_samples:
           - labels: partition:evenkeel_non_replicated_bytes:max{cluster="c", namespace="n", partition="1", follower="1"}
             value: 7
+      # Load is no obstacle.
       - expr: cluster:evenkeel_rebalance_safe:bool
         eval_time: 30m
-        exp_samples: [{ labels: 'cluster:evenkeel_rebalance_safe:bool{cluster="c", namespace="n"}', value: 0 }]
+        exp_samples: [{ labels: 'cluster:evenkeel_rebalance_safe:bool{cluster="c", namespace="n"}', value: 1 }]
       - expr: cluster:evenkeel_gateway_requests:rate5m
         eval_time: 30m
         exp_samples:

@@ -66,10 +66,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $value }} partitions are not on their preferred leader."
+          summary: "{{ $value }} partitions are unbalanced."
           description: >-
-            {{ $value }} partitions have not been on their preferred leader for 15 minutes, so some brokers carry more
-            load. Leaders move back only in a manual or automatic rebalance.
+            For 15 minutes, {{ $value }} partitions have not been led as `rebalance.policy` wants, so some brokers carry
+            more load. Leaders move back only in a manual or automatic rebalance.
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelLeadersUnbalanced.md
 
       - alert: EvenkeelRebalanceStuck
