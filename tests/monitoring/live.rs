@@ -46,8 +46,8 @@ const NAMES_FIXED_BY_ZEEBE: [&str; 6] = [
     "atomix_snapshot_replication_duration_milliseconds",
     "zeebe_leader_transition_latency",
 ];
-/// Zeebe's label on every metric of a partition. Ours carry it too, so that they can be joined.
-const LABEL_FIXED_BY_ZEEBE: &str = "partitionGroupName";
+/// Zeebe's labels on the metrics of a partition. Ours carry the first too, so that they can be joined.
+const LABELS_FIXED_BY_ZEEBE: [&str; 2] = ["partitionGroupName", "physicalTenant"];
 const LABEL_COMPLAINT: &str = "label names should be written in 'snake_case' not 'camelCase'";
 
 async fn write_without_broker(cluster: &Cluster) {
@@ -280,7 +280,8 @@ fn complaints(text: &str) -> Vec<String> {
             rest.is_some_and(|rest| rest.starts_with('{'))
         };
         let only_zeebes_label = text.lines().filter(series).all(|line| {
-            let labels = line.replace(LABEL_FIXED_BY_ZEEBE, "");
+            let labels =
+                LABELS_FIXED_BY_ZEEBE.iter().fold(line.to_owned(), |line, label| line.replace(label, ""));
             let labels =
                 labels.split('{').nth(1).unwrap_or_default().split('}').next().unwrap_or_default().to_owned();
             labels

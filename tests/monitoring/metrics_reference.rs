@@ -55,8 +55,21 @@ const LABELS: &[(&str, &str)] = &[
          evenkeel_leaderships_loaded_total evenkeel_leaderships_unloaded_total evenkeel_partition_priority
          evenkeel_partition_records evenkeel_partition_resting evenkeel_read_confirmations_total
          evenkeel_replica_diverged evenkeel_replica_rebuilding evenkeel_role_changes_total
-         evenkeel_snapshots_installed_total zeebe_health zeebe_leader_transition_latency",
+         evenkeel_snapshots_installed_total zeebe_leader_transition_latency",
     ),
+    ("partition partitionGroupName physicalTenant", "zeebe_health"),
+    (
+        "partition physicalTenant",
+        "zeebe_cluster_partition_balanced zeebe_cluster_rebalance_partition_state
+         zeebe_cluster_rebalance_partition_paused zeebe_cluster_rebalance_partition_pause_duration_seconds
+         zeebe_cluster_rebalance_partition_pause_duration_seconds_max",
+    ),
+    (
+        "partition physicalTenant result",
+        "zeebe_cluster_rebalance_partition_duration_seconds
+         zeebe_cluster_rebalance_partition_duration_seconds_max",
+    ),
+    ("follower partition physicalTenant", "zeebe_raft_replication_lag_bytes"),
     (
         "follower partition partitionGroupName",
         "atomix_append_entries_data_rate_total atomix_append_entries_latency atomix_append_entries_rate_total
@@ -97,7 +110,8 @@ const LABELS: &[(&str, &str)] = &[
     ("trigger", "evenkeel_pool_rebalances_total"),
     (
         "result",
-        "evenkeel_rebalance_partition_results_total evenkeel_rebalance_runs_total evenkeel_transfers_total",
+        "evenkeel_rebalance_partition_results_total evenkeel_rebalance_runs_total evenkeel_transfers_total
+         zeebe_cluster_rebalance_elapsed_seconds zeebe_cluster_rebalance_elapsed_seconds_max",
     ),
 ];
 
