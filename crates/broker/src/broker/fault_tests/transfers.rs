@@ -22,6 +22,43 @@ async fn a_target_with_a_slow_disk_keeps_the_leadership() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_partition_shows_as_paused_only_while_its_writes_wait() {
+    let cluster = Cluster::start(3).await;
+    let registry = cluster.brokers[0].observer.lock().as_ref().unwrap().registry().clone();
+    let is_paused = || {
+        let series = r#"zeebe_cluster_rebalance_partition_paused{partition="1",physicalTenant="default"} 1"#;
+        crate::transfer::pauses::render(registry.iter(), 1).contains(series)
+    };
+    cluster.write(0).await;
+    // The slower target never gets close enough for a pause. The faster one persists its last entries during one.
+    for (sync_ms, expected) in [(80, StepDown::ReplicationTimedOut), (5, StepDown::Transferred)] {
+        cluster.slow_disks([1], Duration::from_millis(sync_ms));
+        let write = async {
+            while matches!(cluster.write(0).await, write_result::Result::Outcome(_)) {}
+            std::future::pending().await
+        };
+        let mut shown_ms = 0;
+        let scrape = async {
+            loop {
+                sleep(Duration::from_millis(1)).await;
+                shown_ms += u64::from(is_paused());
+            }
+        };
+        let response = tokio::select! {
+            response = cluster.step_down(0, &[1]) => response,
+            () = write => unreachable!("it never ends"),
+            () = scrape => unreachable!("it never ends"),
+        };
+        assert_eq!(response.result(), expected, "{response:?}");
+        assert_eq!(shown_ms > 0, expected == StepDown::Transferred, "{shown_ms} ms, {response:?}");
+        assert!(
+            shown_ms <= response.frozen_us.div_ceil(1_000) && !is_paused(),
+            "{shown_ms} ms, {response:?}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_deposed_leader_does_not_campaign_against_its_own_vote() {
     let cluster = Cluster::start(3).await;
     let before = cluster.leader_of(|_| true).await;
@@ -233,4 +270,21 @@ async fn a_saturated_partition_is_transferred_at_the_first_attempt() {
             assert_eq!(cluster.leader_of(|_| true).await, Epoch { term: before.term + 1, node: NodeId(to) });
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_target_that_catches_up_over_a_slow_link_is_not_unreachable() {
+    let cluster = Cluster::with(3, long_lease).await;
+    // At 1.1 MB/s, the buffers of a connection alone delay a probe for longer than its timeout.
+    cluster.network.0.lock().bytes_per_ms.set(1_100).unwrap();
+    let large =
+        BatchPut { key: "k".into(), value: vec![0; 2 << 20].into(), precondition: None, ttl_ms: None };
+    let large = command(Operation::Put(large));
+    let transfer = async {
+        sleep(Duration::from_millis(200)).await;
+        cluster.step_down(0, &[1]).await
+    };
+    let (_, response) = tokio::join!(cluster.write_command(0, &large), transfer);
+    assert_eq!(response.result(), StepDown::Transferred, "{response:?}");
+    assert!(response.phases.is_some_and(|phases| phases.probe_us > 200_000), "{response:?}");
 }
