@@ -211,6 +211,15 @@ impl GroupIndex {
         (through > self.bytes_before).then_some(self.first + before as u64)
     }
 
+    /// See [`GroupLog::last_before`](super::GroupLog::last_before).
+    pub fn last_before(&self, leader: CommittedLeaderId) -> Option<LogId> {
+        let earlier = self.slots.partition_point(|slot| slot.leader < leader);
+        match earlier.checked_sub(1) {
+            Some(at) => Some(LogId::new(self.slots.get(at)?.leader, self.first + at as u64)),
+            None => self.purged.filter(|purged| purged.leader_id < leader),
+        }
+    }
+
     fn bytes_through_last(&self) -> u64 {
         self.slots.last().map_or(self.bytes_before, |slot| slot.bytes_through)
     }

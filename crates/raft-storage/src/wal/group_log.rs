@@ -19,7 +19,7 @@ use super::shared::{CommitterDriver, WalHandle, WalShared};
 use super::vote_state::Durable;
 use super::wal_core::{Waiter, WalCore};
 use crate::quiet_watch;
-use crate::type_config::raft::{Entry, LogId, Vote};
+use crate::type_config::raft::{CommittedLeaderId, Entry, LogId, Vote};
 use crate::type_config::{GroupId, TypeConfig};
 
 /// The log of one group. Cheap to clone; clones see the same log.
@@ -85,6 +85,11 @@ impl GroupLog {
     /// `None` if none has to.
     pub fn last_beyond(&self, bytes: u64) -> Option<u64> {
         self.index(&self.wal().core.lock())?.last_beyond(bytes)
+    }
+
+    /// The last entry of a leader before `leader`; `None` if there is none, or later entries are purged.
+    pub fn last_before(&self, leader: CommittedLeaderId) -> Option<LogId> {
+        self.index(&self.wal().core.lock())?.last_before(leader)
     }
 
     /// Last purged and last appended log id.

@@ -173,6 +173,22 @@ async fn limited_read_returns_at_least_one_entry() {
 }
 
 #[tokio::test]
+async fn the_last_entry_before_a_leader_is_found_until_later_ones_are_purged() {
+    let disk = FaultyDisk::new();
+    let mut group = open(&disk, options()).group(0);
+    let entries = vec![entry(1, 5, "a"), entry(1, 6, "b"), entry(3, 7, "c"), entry(3, 8, "d")];
+    let ids: Vec<_> = entries.iter().map(|entry| entry.log_id).collect();
+    append(&mut group, entries).await;
+    let leaders = [1, 2, 3, 4].map(|term| entry(term, 0, "").log_id.leader_id);
+    let all = [None, Some(ids[1]), Some(ids[1]), Some(ids[3])];
+    assert_eq!(leaders.map(|leader| group.last_before(leader)), all);
+    group.purge(ids[1]).await.unwrap();
+    assert_eq!(leaders.map(|leader| group.last_before(leader)), all);
+    group.purge(ids[2]).await.unwrap();
+    assert_eq!(leaders.map(|leader| group.last_before(leader)), [None, None, None, Some(ids[3])]);
+}
+
+#[tokio::test]
 async fn lag_in_bytes_counts_payloads_after_an_index() {
     let disk = FaultyDisk::new();
     let log = open(&disk, options());
