@@ -220,6 +220,7 @@ pub async fn send_timeout_now(cluster: &Cluster, to: u64, leader: u64, term: u64
         from_leader: Some(RaftVote { term, node_id: leader, committed: true }),
         to_node_id: to,
         last_log_id: Some(LogId { term, node_id: leader, index: last_index }),
+        positions: Vec::new(),
     };
     let response = broker.transfer_leader(request).await.unwrap().into_inner();
     assert_eq!(response.rejection, None);

@@ -50,5 +50,6 @@ pub use error::BrokerError;
 pub use evenkeel_raft_storage::{Affected, Wiped};
 pub use membership::keep_copy::keep_copy;
 pub use membership::rebuild::{Others, rebuild};
+pub use metric_definitions::{FollowerGauges, ReplicaGauges};
 pub use observer::{Observed, Observer};
 pub use split::SplitHook;

@@ -125,8 +125,8 @@ fn review(
         let set = replica.replica_set();
         let followers =
             set.with_learners().filter(|node| replica.leads().is_some() && peers.is_connected(*node));
-        let lags =
-            followers.map(|node| replica.lag_of(&metrics, node).and_then(|lag| lag.1).unwrap_or(u64::MAX));
+        let lags = followers
+            .map(|node| replica.matched_lag_of(&metrics, node).and_then(|lag| lag.bytes).unwrap_or(u64::MAX));
         let recent = log.bytes_after(before.get(&partition).copied());
         let kept = lags.chain([recent, replica.reader().records_bytes()]).fold(KEPT.bytes, u64::max);
         freed += log.bytes_after(None).saturating_sub(kept.saturating_mul(2));

@@ -19,9 +19,11 @@ use crate::clock;
 evenkeel_protocol::metric_table! {
     gauge ROLE = "atomix_role", "Role of this broker's replica: 0 inactive, 1 follower, 2 candidate, 3 leader.";
     gauge NON_REPLICATED_ENTRIES = "atomix_non_replicated_entries",
-        "The follower's lag in entries, as its leader sees it.";
+        "The lag of a follower or learner in entries; NaN if unknown. Only the leader has the series.";
     gauge NON_REPLICATED_BYTES = "evenkeel_non_replicated_bytes",
-        "The follower's lag in bytes, as its leader sees it; +Inf if unknown.";
+        "The lag of a follower or learner in bytes; +Inf if unknown, or if it needs a snapshot. Only the leader has the series.";
+    gauge RAFT_REPLICATION_LAG_BYTES = "zeebe_raft_replication_lag_bytes",
+        "The lag of a follower or learner in bytes, or the size of the snapshot that it needs; NaN if unknown. Only the leader has the series.";
     gauge NON_COMMITTED_ENTRIES = "atomix_non_committed_entries",
         "Entries in the leader's log that are not committed yet.";
     counter APPEND_ENTRIES_RATE = "atomix_append_entries_rate_total",
@@ -118,6 +120,9 @@ evenkeel_protocol::metric_table! {
 const GROUP_NAME: &str = "raft-partition";
 /// The system group is not a partition, and Zeebe's dashboard must not count it as one.
 const SYSTEM_GROUP_NAME: &str = "system";
+
+/// Zeebe's dashboard filters by this label.
+const TENANT: (&str, &str) = ("physicalTenant", "default");
 
 const LATENCY_SECONDS: &[f64] =
     &[0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0];
@@ -436,7 +441,9 @@ pub fn transfer_took(paused: Duration, phases: [(&'static str, Duration); 4]) {
 }
 
 /// A sample of one replica's gauges.
+#[derive(Clone, Debug, Default)]
 pub struct ReplicaGauges {
+    pub partition: u32,
     pub role: f64,
     pub health: f64,
     pub commit_index: u64,
@@ -447,27 +454,58 @@ pub struct ReplicaGauges {
     pub non_committed: u64,
     pub records: u64,
     pub priority: u32,
-    /// (follower, entries, bytes); only on the leader. An unknown number of bytes counts as infinite.
-    pub followers: Vec<(u64, u64, f64)>,
+    /// Only on the leader, so that a sum over all brokers counts each follower once.
+    pub followers: Vec<FollowerGauges>,
 }
 
-pub fn set_replica_gauges(partition: u32, replica: &ReplicaGauges, others: impl Iterator<Item = u64>) {
-    let labels = partition_labels(partition);
+/// A sample of the lag of one follower or learner.
+#[derive(Clone, Copy, Debug)]
+pub struct FollowerGauges {
+    pub node: NodeId,
+    /// NaN if unknown.
+    pub entries: f64,
+    /// Infinite if unknown, or if the follower needs a snapshot.
+    pub bytes: f64,
+    /// As `bytes`, but with a snapshot's estimated size. NaN if unknown.
+    pub outstanding_bytes: f64,
+}
+
+/// Sets all gauges but those of the followers.
+pub fn set_replica_gauges(replica: &ReplicaGauges) {
+    let labels = partition_labels(replica.partition);
     gauge!(ROLE, &labels).set(replica.role);
-    gauge!(HEALTH, &labels).set(replica.health);
+    let [group, part] = labels.clone();
+    gauge!(HEALTH, &[group, part, (TENANT.0, TENANT.1.to_owned())]).set(replica.health);
     gauge!(PARTITION_RAFT_COMMIT_INDEX, &labels).set(replica.commit_index as f64);
     gauge!(PARTITION_RAFT_APPEND_INDEX, &labels).set(replica.append_index as f64);
     gauge!(PARTITION_RESTING, &labels).set(f64::from(u8::from(replica.quiesced)));
     gauge!(PARTITION_RECORDS, &labels).set(replica.records as f64);
     gauge!(PARTITION_PRIORITY, &labels).set(f64::from(replica.priority));
     gauge!(NON_COMMITTED_ENTRIES, &labels).set(replica.non_committed as f64);
-    for other in others {
-        // A former leader reports zero, not its last values.
-        let lag = replica.followers.iter().find(|f| f.0 == other);
-        let [group, part] = labels.clone();
-        let labels = [group, part, ("follower", other.to_string())];
-        gauge!(NON_REPLICATED_ENTRIES, &labels).set(lag.map_or(0.0, |l| l.1 as f64));
-        gauge!(NON_REPLICATED_BYTES, &labels).set(lag.map_or(0.0, |l| l.2));
+}
+
+/// Renders the followers' gauges. They get a recorder of their own for each scrape: the process's recorder would keep
+/// their series after the leadership has ended.
+pub fn render_lag_gauges(replicas: &[ReplicaGauges]) -> String {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    metrics::with_local_recorder(&recorder, || {
+        describe_all();
+        for replica in replicas {
+            replica.followers.iter().for_each(|follower| set_lag_gauges(replica.partition, follower));
+        }
+    });
+    recorder.handle().render()
+}
+
+fn set_lag_gauges(partition: u32, follower: &FollowerGauges) {
+    let [group, part] = partition_labels(partition);
+    let labels = [group, part, ("follower", follower.node.to_string())];
+    gauge!(NON_REPLICATED_ENTRIES, &labels).set(follower.entries);
+    gauge!(NON_REPLICATED_BYTES, &labels).set(follower.bytes);
+    if partition != SYSTEM_GROUP.0 {
+        let [_, part, node] = labels;
+        let labels = [part, (TENANT.0, TENANT.1.to_owned()), node];
+        gauge!(RAFT_REPLICATION_LAG_BYTES, &labels).set(follower.outstanding_bytes);
     }
 }
 
@@ -487,6 +525,26 @@ pub fn expired(records: impl Iterator<Item = Duration>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_lag_series_ends_with_its_sample() {
+        let follower =
+            FollowerGauges { node: NodeId(2), entries: 24.0, bytes: 900.0, outstanding_bytes: 900.0 };
+        let led = |partition| ReplicaGauges { partition, followers: vec![follower], ..Default::default() };
+        let text = render_lag_gauges(&[led(0), led(7)]);
+        let mut series: Vec<_> = text.lines().filter(|line| line.contains('{')).collect();
+        series.sort_unstable();
+        let expected = [
+            r#"atomix_non_replicated_entries{partitionGroupName="raft-partition",partition="7",follower="2"} 24"#,
+            r#"atomix_non_replicated_entries{partitionGroupName="system",partition="0",follower="2"} 24"#,
+            r#"evenkeel_non_replicated_bytes{partitionGroupName="raft-partition",partition="7",follower="2"} 900"#,
+            r#"evenkeel_non_replicated_bytes{partitionGroupName="system",partition="0",follower="2"} 900"#,
+            r#"zeebe_raft_replication_lag_bytes{partition="7",physicalTenant="default",follower="2"} 900"#,
+        ];
+        assert_eq!(series, expected);
+        assert_eq!(text.matches("# HELP").count(), 3, "{text}");
+        assert_eq!(render_lag_gauges(&[ReplicaGauges { partition: 7, ..Default::default() }]), "");
+    }
 
     #[test]
     fn a_snapshot_counts_as_in_flight_until_it_ends() {

@@ -11,12 +11,13 @@ use openraft::async_runtime::WatchReceiver;
 use prost::Message;
 
 use crate::forward;
-use crate::registry::Registry;
+use crate::metric_definitions::ReplicaGauges;
 use crate::replica::Replica;
+use crate::status::StatusHub;
 
 /// Cheap handle.
 #[derive(Clone)]
-pub struct Observer(Registry);
+pub struct Observer(StatusHub);
 
 /// The current state of one replica. Log positions are indexes, 0 for none.
 #[derive(Clone)]
@@ -50,24 +51,37 @@ pub struct Observed {
     /// `committed`: a majority has that entry, whether or not this replica belongs to it.
     pub flushed: Option<(Epoch, u64)>,
     pub appended: u64,
+    /// The last entry in its WAL, durable or not. `appended` is from openraft's metrics, which follow later.
+    pub logged: u64,
     /// The leader that proposed the entry at `applied`: all replicas must agree on it for any one index.
     pub applied_of: Option<Epoch>,
     pub reader: PartitionReader,
 }
 
 impl Observer {
-    pub(crate) fn new(registry: Registry) -> Self {
-        Self(registry)
+    pub(crate) fn new(status: StatusHub) -> Self {
+        Self(status)
     }
 
     /// All replicas, by partition.
     pub fn replicas(&self) -> impl Iterator<Item = Observed> {
-        self.0.iter().map(|replica| observe(&replica))
+        self.0.registry().iter().map(|replica| observe(&replica))
+    }
+
+    /// What a scrape would show of all replicas, by partition. Call it on the broker's runtime, because it reads that
+    /// clock.
+    pub fn gauges(&self) -> impl Iterator<Item = ReplicaGauges> {
+        self.0.registry().iter().map(|replica| self.0.gauges_of(&replica))
+    }
+
+    #[cfg(test)]
+    pub(crate) fn registry(&self) -> &crate::registry::Registry {
+        self.0.registry()
     }
 
     /// Proposes a command as if a peer had sent it. Returns whether this broker leads, and has applied it.
     pub async fn propose(&self, to: PartitionId, command: &pb::Command) -> bool {
-        let Some(replica) = self.0.get(to.0) else { return false };
+        let Some(replica) = self.0.registry().get(to.0) else { return false };
         forward::commit(&replica, Command(command.encode_to_vec().into())).await.is_ok()
     }
 }
@@ -101,6 +115,7 @@ fn observe(replica: &Replica) -> Observed {
         committed_of: metrics.local_committed.as_ref().map(epoch_of),
         flushed: replica.log().durable().map(|id| (epoch_of(&id), id.index)),
         appended: metrics.last_log_index.unwrap_or(0),
+        logged: replica.log().state().last_log_id.map_or(0, |id| id.index),
         applied_of: metrics.last_applied.as_ref().map(epoch_of),
         reader: replica.reader().clone(),
     }

@@ -19,7 +19,7 @@ pub enum LagVerdict {
     NotReplicating,
 }
 
-/// Judges a replica's lag. `entries` is `None` if it has not responded to its leader. `bytes` is `None` if
+/// Judges a replica's lag. `entries` is `None` if its leader knows no position of it. `bytes` is `None` if
 /// unknown, which includes needing entries that the leader has purged.
 #[must_use]
 pub fn judge_lag(entries: Option<u64>, bytes: Option<u64>, bytes_max: u64) -> LagVerdict {

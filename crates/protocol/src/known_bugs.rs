@@ -137,6 +137,8 @@ known_bugs! {
     ChildEventsFirst,
     /// A parent answers a list from a gateway that does not know its child.
     ListIgnoresModuli,
+    /// A follower that has not responded to a new leader lags by the whole log.
+    LagByWholeLog,
 }
 
 impl KnownBug {

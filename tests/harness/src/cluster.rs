@@ -299,7 +299,7 @@ impl Cluster {
     }
 
     /// Waits until the leaders have purged entries that a down broker needs, so that it will get snapshots.
-    /// Skips leaders that have never heard from it and so do not know its lag.
+    /// Skips leaders that know no position of it.
     pub async fn wait_until_snapshot_needed(&self, follower: usize) {
         wait_until(&format!("nobody to know how many bytes broker {follower} lacks"), async || {
             let labels = [PARTITIONS[0], ("follower", &*follower.to_string())];
@@ -334,7 +334,7 @@ impl Cluster {
                     let to_follower = ("follower", &*follower.to_string());
                     let lag = scrape.sum("atomix_non_replicated_entries", &[of_partition, to_follower]);
                     let last = scrape.sum("atomix_partition_raft_append_index", &[of_partition]);
-                    if lag > 0.0 && last - lag < *goals.entry(partition).or_insert(last) {
+                    if lag.is_nan() || lag > 0.0 && last - lag < *goals.entry(partition).or_insert(last) {
                         return Err(format!("it lacks {lag} entries of partition {partition}"));
                     }
                 }

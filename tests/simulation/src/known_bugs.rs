@@ -40,7 +40,8 @@ pub fn focus(bug: KnownBug) -> Focus {
         | KeepGateClosed
         | DeafWatch
         | TrustClosedConnection
-        | TrustOldCopy => Focus::Fixed,
+        | TrustOldCopy
+        | LagByWholeLog => Focus::Fixed,
         RefoundUnasked | TrustDamagedFiles | IgnoreClaims => Focus::Losses,
         LeadEmptyReplica => Focus::SoleMoves,
         RewriteFirstEntry | VoteWhileEmpty | TransferToLearner | ReuseGeneration => Focus::Moves,

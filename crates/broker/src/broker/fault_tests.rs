@@ -5,6 +5,7 @@
 mod check_quorum;
 mod elections;
 mod idle;
+mod lag;
 mod moves;
 mod requests;
 mod stopping;

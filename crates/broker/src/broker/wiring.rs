@@ -64,7 +64,7 @@ impl Broker {
     ) -> Result<Self, BrokerError> {
         let inventory = Inventory::read(&storage.data, &foundation.map)?;
         let parts = Arc::new(Parts::start(foundation, storage, &inventory, dialer).await?);
-        started(Observer::new(parts.registry.clone()));
+        started(Observer::new(parts.status.clone()));
         let ((request_stop, stop), (failed, failures)) = (Stop::new(), mpsc::channel(1));
         let tasks = Tasks::new(stop, failed);
         let reconciler =

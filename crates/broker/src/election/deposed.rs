@@ -138,7 +138,7 @@ async fn release_lease(replica: &Replica, peers: &Peers, epoch: Epoch) {
     let over = TransferLeaderRequest::new(Vote::new_committed(epoch.term, me), me, None);
     let over = wire::transfer_to_wire(partition, &over);
     let release = |node| {
-        let mut client = peers.get(node)?.client();
+        let (mut client, over) = (peers.get(node)?.client(), over.clone());
         Some(async move { (client.transfer_leader(over).await.is_ok() && node != candidate).then_some(node) })
     };
     let mut requests: FuturesUnordered<_> = replica.others().filter_map(release).collect();

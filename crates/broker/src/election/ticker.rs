@@ -23,6 +23,7 @@ use crate::clock;
 use crate::config::RaftOptions;
 use crate::registry::{Registry, ReplicaList};
 use crate::replica::Replica;
+use crate::replica::lag::matched_index;
 use crate::replica::quiescence::{Action, Facts, Timeouts};
 use crate::replication::peers::Peers;
 use crate::replication::read_lease::short_lease;
@@ -146,10 +147,7 @@ impl Ticker {
         let metrics = replica.raft().metrics();
         let metrics = metrics.borrow_watched();
         let last_log_index = metrics.last_log_index.unwrap_or(0);
-        let matched = |node: NodeId| {
-            let matched = metrics.replication.as_ref().and_then(|all| all.get(&node.0));
-            matched.and_then(|matched| matched.as_ref()).map_or(0, |id| id.index())
-        };
+        let matched = |node| matched_index(&metrics, node).unwrap_or(0);
         let voters = set.nodes().filter(|node| followers.contains(node));
         let replicated = if has_quorum { voters.map(matched).min().unwrap_or(last_log_index) } else { 0 };
         let settled = may_quiesce

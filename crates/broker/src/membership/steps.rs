@@ -161,7 +161,7 @@ async fn obstacle(replica: &Replica, transfers: &Transfers, node: NodeId) -> Opt
         return Some("has a full or hung disk");
     }
     let metrics = replica.raft_metrics();
-    let (entries, bytes) = replica.lag_of(&metrics, node).unzip();
+    let (entries, bytes) = replica.matched_lag_of(&metrics, node).map(|lag| (lag.entries, lag.bytes)).unzip();
     let members_index = replica.logged_members().and_then(|members| members.id).map_or(0, |id| id.index);
     let lag_max = learner_lag_max(metrics.last_log_index.unwrap_or(0), members_index);
     let is_lagging_learner = !replica.replica_set().contains(node) && entries > Some(lag_max);

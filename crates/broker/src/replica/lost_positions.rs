@@ -31,6 +31,13 @@ pub fn has_skipped(last: LogId) -> bool {
     last.index.is_multiple_of(INDEX_STEP) && !last.index.is_multiple_of(Refounding::INDEX_STEP)
 }
 
+/// How many entries a log that ends at `last` has after `index`. Across a skip, or the start of an era, the unused
+/// indexes are no entries, and only those since then are counted.
+pub fn entries_between(index: u64, last: u64) -> u64 {
+    let distance = last.saturating_sub(index);
+    if distance < INDEX_STEP { distance } else { last % INDEX_STEP + 1 }
+}
+
 /// Where a watch goes on that has seen everything up to `after`. A child that skipped while it waited has dropped no
 /// change, so its first position still precedes them all. Any later one may belong to the lost history.
 pub fn resume_after(after: u64, first_available: u64, activated_at: u64) -> u64 {
@@ -53,6 +60,23 @@ mod tests {
             assert!(next.index - last > INDEX_STEP && next.leader_id.term > 9 && has_skipped(next), "{last}");
             assert!(!has_skipped(LogId { index: next.index + 1, ..next }));
             assert!(!has_skipped(LogId { index: Refounding::INDEX_STEP, ..next }));
+        }
+    }
+
+    #[test]
+    fn unused_indexes_are_no_entries() {
+        let (skip, era) = (skip_from(500, 9, NodeId(1)).index, Refounding::INDEX_STEP);
+        let table = [
+            (500, 524, 24),
+            (524, 500, 0),
+            (INDEX_STEP - 4, INDEX_STEP + 20, 24),
+            (500, skip, 1),
+            (500, skip + 23, 24),
+            (0, era + 23, 24),
+            (era, era + 24, 24),
+        ];
+        for (index, last, expected) in table {
+            assert_eq!(entries_between(index, last), expected, "{index} to {last}");
         }
     }
 

@@ -4,7 +4,7 @@
 //! the drivers above it decide those.
 //!
 //! - [`proposals`] and [`batcher`] group writes, `writes` proposes them, and `reads` confirms leadership.
-//! - `members` says who belongs to the group.
+//! - `members` says who belongs to the group, and [`lag`] how far each of them is behind.
 //! - `gate` pauses both during a leader transfer.
 //! - [`time_bank`] puts measured time into the log before each write.
 //! - `check_quorum` says when a leader must stop leading.
@@ -16,6 +16,7 @@ mod check_quorum;
 mod commits;
 pub mod fence;
 mod gate;
+pub mod lag;
 pub mod leader_scope;
 pub mod lost_positions;
 mod members;
@@ -255,15 +256,6 @@ impl Replica {
         let known = |metrics: &RaftMetrics| over(metrics) || self.has_applied_entry_of(metrics, term);
         let known = self.raft.wait(None).metrics(known, "the leader's first entry is applied").await;
         known.is_ok_and(|metrics| !over(&metrics))
-    }
-
-    /// The lag of a follower that has responded to this leader, as (entries, bytes). The bytes are `None` if
-    /// the follower needs a snapshot.
-    pub fn lag_of(&self, metrics: &RaftMetrics, node: NodeId) -> Option<(u64, Option<u64>)> {
-        let matched = metrics.replication.as_ref()?.get(&node.0)?.as_ref()?.index;
-        let last = metrics.last_log_index.unwrap_or(0);
-        let held = metrics.purged.is_none_or(|purged| purged.index() <= matched);
-        Some((last.saturating_sub(matched), held.then(|| self.log.bytes_after(Some(matched)))))
     }
 
     /// Whether a request to a follower is unsent or in flight.

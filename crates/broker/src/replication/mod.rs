@@ -3,7 +3,8 @@
 //!
 //! [`network`] implements openraft's network traits. [`progress`] is the flow control of one follower's
 //! stream, [`peer_stream`] multiplexes all streams to one broker, and [`catch_up`] limits the rate for
-//! followers that lag, which [`move_pace`] lowers for moves. See `docs/internals/replication.md`.
+//! followers that lag, which [`move_pace`] lowers for moves. [`positions`] remembers how far each follower has come.
+//! See `docs/internals/replication.md`.
 
 pub(crate) mod catch_up;
 pub(crate) mod coalesce;
@@ -13,6 +14,7 @@ pub(crate) mod network;
 pub(crate) mod peer;
 mod peer_stream;
 pub(crate) mod peers;
+pub(crate) mod positions;
 mod progress;
 pub(crate) mod read_lease;
 mod round_trips;

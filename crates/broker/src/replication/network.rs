@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1 as pb;
+use evenkeel_raft_storage::type_config::raft::Vote;
 use evenkeel_raft_storage::{GroupId, GroupLog, TypeConfig};
 use futures::{Stream, StreamExt};
 use openraft::base::{BoxFuture, BoxStream};
@@ -89,8 +90,13 @@ impl RaftNetworkFactory<C> for Network {
     type Network = Box<Client>;
 
     async fn new_client(&mut self, target: u64, _node: &EmptyNode) -> Box<Client> {
-        // Another leader may have overwritten what this replica sent in an earlier term.
-        self.state.acknowledged.lock().remove(&NodeId(target));
+        // A leadership sends nothing before it has made a client.
+        if let Some(Vote { leader_id, .. }) = self.log.given_vote()
+            && leader_id.node_id == self.me.0
+        {
+            let previous = self.log.last_before(leader_id);
+            self.state.positions.lock().begin(leader_id, previous);
+        }
         self.client(target, false)
     }
 
@@ -161,18 +167,15 @@ impl Client {
     /// Records what a response says about the follower's log, and reports a log that has become shorter.
     fn record(&self, response: &AppendResult<C>) {
         match response {
-            Ok(matched) => {
-                let mut acknowledged = self.state.acknowledged.lock();
-                let highest = acknowledged.entry(self.target).or_default();
-                *highest = matched.map_or(*highest, |id| id.index.max(*highest));
-            }
-            Err(AppendError::Conflict { log_id: conflict, .. }) => {
-                let acknowledged = self.state.acknowledged.lock().remove(&self.target);
-                if let Some(index) = acknowledged.filter(|index| conflict.index <= *index) {
+            Ok(Some(matched)) => self.state.positions.lock().acknowledge(self.target, *matched),
+            Err(AppendError::Conflict { log_id: conflict, hint }) => {
+                let end = hint.as_ref().map(|hint| hint.log_ids.last().map_or(0, |last| last.index));
+                let lost = self.state.positions.lock().reject(self.target, conflict.index, end);
+                if let Some(index) = lost {
                     log_went_backwards(self.group, self.target, index);
                 }
             }
-            Err(AppendError::HigherVote(_)) => {}
+            Ok(None) | Err(AppendError::HigherVote(_)) => {}
         }
     }
 }

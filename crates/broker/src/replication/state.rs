@@ -13,6 +13,7 @@ use openraft::type_config::alias::WatchReceiverOf;
 use parking_lot::Mutex;
 
 use super::in_flight::InFlightCounter;
+use super::positions::Positions;
 use super::read_lease::ReadLease;
 
 /// openraft's view of a replica's role and members.
@@ -36,8 +37,7 @@ pub struct ReplicationState {
     /// Tells who votes. Set once openraft runs.
     pub server_metrics: Arc<OnceLock<ServerMetrics>>,
     pub read_lease: Arc<Mutex<ReadLease>>,
-    /// The highest index that each follower has acknowledged to this leader, for entries or heartbeats.
-    pub(super) acknowledged: Arc<Mutex<HashMap<NodeId, u64>>>,
+    pub positions: Arc<Mutex<Positions>>,
     /// When each follower last installed a snapshot from this replica.
     pub(super) snapshot_sent_at: Arc<Mutex<HashMap<NodeId, Instant>>>,
 }
@@ -45,7 +45,7 @@ pub struct ReplicationState {
 impl ReplicationState {
     /// Forgets what an earlier replica on that broker reported, before an empty one is added in its place.
     pub fn forget(&self, follower: NodeId) {
-        self.acknowledged.lock().remove(&follower);
+        self.positions.lock().forget(follower);
         self.snapshot_sent_at.lock().remove(&follower);
     }
 

@@ -257,6 +257,7 @@ pub fn transfer_to_wire(
         from_leader: Some(vote_to_wire(request.from_leader())),
         to_node_id: *request.to_node_id(),
         last_log_id: request.last_log_id().map(log_id_to_wire),
+        positions: Vec::new(),
     }
 }
 

@@ -29,6 +29,7 @@ use super::running::{Running, starting};
 use crate::metric_definitions;
 use crate::restart_risk::own_restart_risk;
 use crate::stop::Stop;
+use crate::transfer::pauses;
 
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// The paths below `/actuator`.
@@ -174,8 +175,9 @@ async fn metrics(State(state): State<Monitoring>, uri: Uri) -> Response {
 impl Monitoring {
     /// Renders all metrics. Slow.
     fn scrape(&self) -> String {
+        let mut lag = String::new();
         if let Some(running) = self.running.get() {
-            running.status.refresh_gauges();
+            lag = running.status.refresh_gauges();
             running.exporting.refresh_gauges(running.status.registry().iter());
         }
         // If the disk's space cannot be read, it is reported as unknown.
@@ -184,7 +186,10 @@ impl Monitoring {
         let mut text = self.prometheus.render();
         if let Some(running) = self.running.get() {
             text = running.status.without_removed(text);
+            let partitions_count = running.status.map().partitions_count();
+            text += &pauses::render(running.status.registry().iter(), partitions_count);
         }
+        text.push_str(&lag);
         text.extend(self.embedded.iter().map(EmbeddedGateway::metrics));
         text + &evenkeel_server::process_metrics::render("broker", env!("CARGO_PKG_VERSION"))
     }

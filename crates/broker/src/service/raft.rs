@@ -209,6 +209,10 @@ impl raft_server::Raft for RaftService {
             wire::transfer_from_wire(&request).map_err(|e| Status::invalid_argument(e.to_string()))?;
         if is_target {
             replica.metrics().election_began();
+            if let Some(last) = decoded.last_log_id() {
+                let positions = request.positions.iter().map(|known| (NodeId(known.node_id), known.index));
+                replica.receive_positions(*last, positions.collect());
+            }
         }
         let response = replica.raft().handle_transfer_leader(decoded).await;
         let response = response.map_err(|e| Status::unavailable(e.to_string()))?;

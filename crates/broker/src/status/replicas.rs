@@ -48,24 +48,27 @@ impl StatusHub {
         peer.is_some_and(|peer| !peer.responded_within(clock::now(), replica.cut_off_after()))
     }
 
+    /// The lag of each follower and learner of a leader.
+    pub(super) fn followers(&self, leader: &Replica, metrics: &RaftMetrics) -> Vec<pb::FollowerLag> {
+        let follower = |node: NodeId| {
+            let is_connected = self.0.peers.is_connected(node);
+            let lag = leader.lag_of(metrics, node, is_connected);
+            pb::FollowerLag {
+                node_id: node.0,
+                entries: lag.map(|lag| lag.entries),
+                bytes: lag.and_then(|lag| lag.bytes),
+                unreachable: !is_connected,
+                silent: false,
+            }
+        };
+        leader.replica_set().with_learners().filter(|node| *node != leader.node()).map(follower).collect()
+    }
+
     pub(super) fn replica_status(&self, replica: &Replica) -> pb::ReplicaStatus {
         let metrics = replica.raft_metrics();
         let (role, health) = self.role_and_health(replica, &metrics);
         let leads = role == Role::Leader;
         let set = replica.replica_set();
-        let others = set.with_learners().filter(|node| *node != replica.node() && leads);
-        let followers = others
-            .map(|node| {
-                let lag = replica.lag_of(&metrics, node);
-                pb::FollowerLag {
-                    node_id: node.0,
-                    entries: lag.map(|l| l.0),
-                    bytes: lag.and_then(|l| l.1),
-                    unreachable: !self.0.peers.is_connected(node),
-                    silent: false,
-                }
-            })
-            .collect();
         let (members, split) = (set.members().iter(), replica.reader().split());
         pb::ReplicaStatus {
             partition_id: replica.partition().0,
@@ -77,7 +80,7 @@ impl StatusHub {
             last_log_index: metrics.last_log_index.unwrap_or(0),
             commit_index: metrics.local_committed.map_or(0, |id| id.index()),
             applied_index: metrics.last_applied.map_or(0, |id| id.index()),
-            followers,
+            followers: if leads { self.followers(replica, &metrics) } else { Vec::new() },
             records: replica.reader().records_count(),
             replicas: members
                 .map(|m| pb::ReplicaPriority { node_id: m.node.0, priority: m.priority.0 })

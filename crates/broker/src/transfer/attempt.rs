@@ -14,7 +14,9 @@ use openraft::raft::TransferLeaderRequest;
 use tokio_util::sync::CancellationToken;
 
 use super::machine::{Effect, Event, Limits, Outcome, Spent, Transfer, View};
+use super::pauses;
 use crate::clock;
+use crate::replica::lag::matched_index;
 use crate::replica::{ClosedGate, RaftMetrics, Replica};
 use crate::replication::peer::Peer;
 use crate::replication::wire;
@@ -40,7 +42,7 @@ pub async fn run(
     loop {
         for effect in effects.drain(..) {
             match effect {
-                Effect::Probe => running.push(Box::pin(probe(peer, replica, limits.probe))),
+                Effect::Probe => running.push(Box::pin(probe(peer, replica))),
                 Effect::CloseGate => {
                     // The vote is synced while writes drain, so that the target need not wait for it.
                     promised = Some(replica.log().promise(Vote::new(epoch.term + 1, target.0)));
@@ -65,6 +67,7 @@ pub async fn run(
         if let Some(outcome) = transfer.outcome() {
             timeout_now.is_pending = false;
             drop((promised, gate));
+            pauses::record(replica.partition(), transfer.spent().paused);
             return (outcome.clone(), transfer.spent());
         }
         let event = tokio::select! {
@@ -113,32 +116,30 @@ enum Done {
 }
 
 fn view(replica: &Replica, metrics: &RaftMetrics, target: NodeId) -> View {
-    let lag = replica.lag_of(metrics, target);
-    let last_index = metrics.last_log_index.unwrap_or(0);
     View {
         term: metrics.current_term,
         leader: metrics.current_leader.map(NodeId),
-        last_index,
+        last_index: metrics.last_log_index.unwrap_or(0),
         applied: metrics.last_applied.as_ref().map_or(0, |id| id.index()),
-        target_matched: lag.map(|(entries, _)| last_index - entries),
-        lag_bytes: lag.and_then(|l| l.1),
+        target_matched: matched_index(metrics, target),
+        lag_bytes: replica.matched_lag_of(metrics, target).and_then(|lag| lag.bytes),
     }
 }
 
-async fn probe(peer: &Arc<Peer>, replica: &Replica, timeout: Duration) -> Done {
+/// The transfer's deadline bounds it.
+async fn probe(peer: &Arc<Peer>, replica: &Replica) -> Done {
     let mut client = peer.client();
     let call = client.probe(pb::ProbeRequest { group: replica.partition().0, groups: Vec::new() });
     let asked_at = clock::now();
-    Done::Event(match tokio::time::timeout(timeout, call).await {
-        Ok(Ok(response)) => {
+    Done::Event(match call.await {
+        Ok(response) => {
             peer.record_round_trip(clock::now() - asked_at);
             match response.into_inner() {
                 response if response.ready => Event::ProbeReady,
                 response => Event::ProbeFailed(response.reason),
             }
         }
-        Ok(Err(status)) => Event::ProbeFailed(status.message().to_owned()),
-        Err(_) => Event::ProbeFailed(format!("no response to the probe within {} ms", timeout.as_millis())),
+        Err(status) => Event::ProbeFailed(status.message().to_owned()),
     })
 }
 
@@ -147,8 +148,13 @@ async fn send_timeout_now(peer: &Arc<Peer>, replica: &Replica, term: u64, timeou
     let last_log_id = metrics.last_applied;
     let request =
         TransferLeaderRequest::new(Vote::new_committed(term, replica.node().0), peer.node.0, last_log_id);
+    let positions = replica.known_positions(&metrics).into_iter();
+    let request = pb::TransferLeaderRequest {
+        positions: positions.map(|(node, index)| pb::FollowerPosition { node_id: node.0, index }).collect(),
+        ..wire::transfer_to_wire(replica.partition().0, &request)
+    };
     let mut client = peer.client();
-    let call = client.transfer_leader(wire::transfer_to_wire(replica.partition().0, &request));
+    let call = client.transfer_leader(request);
     Done::Event(match tokio::time::timeout(timeout, call).await {
         Ok(Ok(response)) => match response.into_inner().rejection {
             None => Event::TimeoutNowAccepted,

@@ -303,14 +303,15 @@ impl Transfers {
     fn views(&self, replica: &Replica) -> Vec<ReplicaView> {
         let metrics = replica.raft_metrics();
         let view = |member: &Member| {
-            let lag = replica.lag_of(&metrics, member.node);
+            let reachable = self.peers.is_connected(member.node);
+            let lag = replica.lag_of(&metrics, member.node, reachable);
             ReplicaView {
                 node: member.node,
                 priority: member.priority,
-                reachable: self.peers.is_connected(member.node),
+                reachable,
                 deprioritized: self.peers.get(member.node).is_some_and(|peer| peer.is_deprioritized()),
-                lag_entries: lag.map(|(entries, _)| entries),
-                lag_bytes: lag.and_then(|(_, bytes)| bytes),
+                lag_entries: lag.map(|lag| lag.entries),
+                lag_bytes: lag.and_then(|lag| lag.bytes),
             }
         };
         possible_targets(replica).iter().map(view).collect()

@@ -194,17 +194,11 @@ async fn measure(args: &CatchUpBenchArgs, cluster: &mut LocalCluster) -> Result<
 
     let away = RunningPhase::begin(Load::start(&client, &plan)?);
     let back_at = away.began + Duration::from_secs(args.away);
-    let led = kill_broker(cluster, &client, VICTIM).await?;
+    kill_broker(cluster, &client, VICTIM).await?;
     until_replaced(cluster, &client, VICTIM).await?;
-    // The new leaders of these partitions have never heard from the broker, so their lag includes entries
-    // that it has.
-    let mut has = follower_lags(&http, cluster, VICTIM).await?;
-    has.retain(|partition, _| led.contains(partition));
     tokio::time::sleep_until(back_at).await;
     let away = away.end().await?;
-    let lags = follower_lags(&http, cluster, VICTIM).await?;
-    let has = |partition| has.get(partition).copied().unwrap_or(0);
-    let missed_entries = lags.iter().map(|(partition, lag)| lag.saturating_sub(has(partition))).sum();
+    let missed_entries = follower_lags(&http, cluster, VICTIM).await?.values().flatten().sum();
     note(format_args!("broker {VICTIM} is restarted and lags by {missed_entries} entries"));
 
     let catching_up = RunningPhase::begin(Load::start(&client, &plan)?);
@@ -237,11 +231,14 @@ async fn await_catch_up(
                 format!("{} ended ({status}) instead of catching up: {tail}", broker.name),
             ));
         }
-        let lag = follower_lags(http, cluster, VICTIM).await?.values().sum();
+        // The lag is unknown from the moment that the broker is connected until it has responded.
+        let lag: Option<u64> = follower_lags(http, cluster, VICTIM).await?.into_values().sum();
+        let has_caught_up = lag.is_some_and(|lag| lag <= tolerance);
+        let lag = lag.unwrap_or(missed_entries);
         bar.set_position(missed_entries.saturating_sub(lag));
-        if lag <= tolerance || began.elapsed() > CATCH_UP_TIMEOUT {
+        if has_caught_up || began.elapsed() > CATCH_UP_TIMEOUT {
             bar.finish_and_clear();
-            return Ok((lag > tolerance).then_some(lag));
+            return Ok((!has_caught_up).then_some(lag));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

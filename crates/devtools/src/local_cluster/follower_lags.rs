@@ -10,12 +10,12 @@ use crate::local_cluster::LocalCluster;
 
 pub const LAG_ENTRIES: &str = "atomix_non_replicated_entries";
 
-/// Missing entries by partition. A leader that this follower has not responded to yet counts its whole log.
+/// The follower's lag in entries by partition, or `None` where it is unknown. A partition without a leader is left out.
 pub async fn follower_lags(
     http: &Http,
     cluster: &LocalCluster,
     follower: usize,
-) -> Result<BTreeMap<u32, u64>, Failure> {
+) -> Result<BTreeMap<u32, Option<u64>>, Failure> {
     let follower = follower.to_string();
     let mut lags = BTreeMap::new();
     for (node, (_, monitoring)) in cluster.plan.ports.brokers.iter().enumerate() {
@@ -28,10 +28,7 @@ pub async fn follower_lags(
                 continue;
             }
             if let Some(partition) = sample.label("partition").and_then(|label| label.parse().ok()) {
-                // A broker that led before may still show the last figure that it knew: the higher one is the
-                // newer.
-                let lag = lags.entry(partition).or_insert(0);
-                *lag = (*lag).max(sample.value as u64);
+                lags.insert(partition, sample.value.is_finite().then_some(sample.value as u64));
             }
         }
     }

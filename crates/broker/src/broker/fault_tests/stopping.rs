@@ -13,7 +13,7 @@ async fn a_stopping_broker_waits_for_new_leaders() {
     cluster.slow_disks([4], Duration::from_secs(10));
     let from_leader = Some(pb::RaftVote { term: before.term, node_id: 0, committed: true });
     let timeout_now =
-        pb::TransferLeaderRequest { group: PARTITION, from_leader, to_node_id: 4, last_log_id: None };
+        pb::TransferLeaderRequest { group: PARTITION, from_leader, to_node_id: 4, ..Default::default() };
     RaftClient::new(cluster.channel(4)).transfer_leader(timeout_now).await.unwrap();
     while cluster.seen_by(0).unwrap().leads.is_some() {
         sleep(Duration::from_millis(1)).await;

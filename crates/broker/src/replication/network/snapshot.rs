@@ -52,9 +52,13 @@ impl NetSnapshot<C> for Box<Client> {
         let previous = self.state.snapshot_sent_at.lock().get(&self.target).copied();
         let is_repeated = previous.is_some_and(|at| clock::now() - at < REPEATED_WITHIN);
         let throttle = if is_repeated { self.throttle().lifted() } else { self.throttle() };
+        let last = snapshot.meta.last_log_id;
         let send = async {
             let sent = snapshot_sender::send(&peer, self.group, vote, snapshot, permit, throttle).await;
-            if sent.is_ok() {
+            if let Ok(response) = &sent {
+                if let Some(last) = last.filter(|_| response.vote == vote) {
+                    self.state.positions.lock().install(self.target, last.index);
+                }
                 self.state.snapshot_sent_at.lock().insert(self.target, clock::now());
             } else {
                 let backoff = Backoff::after_refusal(self.backoff, clock::now());
