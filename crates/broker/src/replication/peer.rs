@@ -25,6 +25,7 @@ use tonic::{Code, Status, Streaming};
 
 use super::in_flight::InFlightCounter;
 use super::peer_stream::{AppendStream, Frames, PeerStream};
+use super::progress::SLOWEST_BYTES_PER_S;
 use crate::clock;
 use crate::replication::round_trips::RoundTrips;
 use crate::stop::Stop;
@@ -65,6 +66,8 @@ pub struct Peer {
     next_stream_id: AtomicU64,
     /// Bytes of entries, over all partitions, that are queued or sent and have no response yet.
     pub(super) in_flight_bytes: InFlightCounter,
+    /// Snapshots that are being sent.
+    pub(super) in_flight_snapshots: InFlightCounter,
     pub(super) created_at: Instant,
     responded_at: Mutex<Option<Instant>>,
     round_trips: Mutex<RoundTrips>,
@@ -127,6 +130,7 @@ impl Peer {
             last_report: Mutex::default(),
             next_stream_id: AtomicU64::new(1),
             in_flight_bytes: InFlightCounter::default(),
+            in_flight_snapshots: InFlightCounter::default(),
             created_at: clock::now(),
             responded_at: Mutex::new(None),
             round_trips: Mutex::default(),
@@ -277,6 +281,15 @@ impl Peer {
     /// See [`evenkeel_cluster::distance`].
     pub fn distance(&self) -> Duration {
         evenkeel_cluster::distance(self.round_trip())
+    }
+
+    /// How long the slowest supported link needs for what is in flight to the peer. A call shares the connection, and
+    /// may wait behind all of that.
+    pub fn backlog(&self) -> Duration {
+        let snapshots = self.in_flight_snapshots.total() * STREAM_WINDOW_BYTES as usize;
+        Duration::from_secs_f64(
+            (self.in_flight_bytes.total() + snapshots) as f64 / SLOWEST_BYTES_PER_S as f64,
+        )
     }
 
     /// How well its storage keeps up; `None` if it is not connected, or runs a release before 0.4.0.

@@ -66,7 +66,7 @@ pub async fn send(
             .into(),
     };
     // Held until the peer has installed it.
-    let in_flight = snapshot.snapshot.in_flight();
+    let in_flight = (snapshot.snapshot.in_flight(), peer.in_flight_snapshots.one());
     let local_error: Arc<Mutex<Option<io::Error>>> = Arc::default();
     let chunks = chunk_messages(header, throttled(snapshot, throttle), local_error.clone());
     let sent = peer.client().install_snapshot(chunks).await;

@@ -47,6 +47,8 @@ const LAG_INTERVAL: Duration = Duration::from_secs(1);
 const DEBOUNCE: Duration = Duration::from_millis(1);
 /// The same for followers. Their changes can wait, because only leaders affect routing.
 const FOLLOWER_DEBOUNCE: Duration = Duration::from_millis(20);
+/// How long the probe for a plan waits behind what is in flight to a peer. An operator is waiting for the plan.
+const PROBE_BACKLOG_MAX: Duration = Duration::from_secs(1);
 
 /// Replicas per chunk. Consecutive statuses share unchanged chunks.
 const CHUNK_REPLICAS: usize = 32;
@@ -263,10 +265,15 @@ impl StatusHub {
             let Some(&group) = groups.first() else { return Vec::new() };
             let mut client = peer.client();
             let request = pb::ProbeRequest { group, groups: groups.clone() };
-            let response = tokio::time::timeout(timeout + 2 * peer.distance(), client.probe(request)).await;
-            // A peer that hangs could lead none of them.
-            let unready =
-                response.ok().and_then(Result::ok).map_or(groups, |response| response.into_inner().unready);
+            let backlog = peer.backlog();
+            let timeout = timeout + 2 * peer.distance() + backlog.min(PROBE_BACKLOG_MAX);
+            let unready = match tokio::time::timeout(timeout, client.probe(request)).await {
+                Ok(Ok(response)) => response.into_inner().unready,
+                // The probe may still be queued. A transfer would wait for it.
+                Err(_) if backlog > PROBE_BACKLOG_MAX => Vec::new(),
+                // A peer that hangs could lead none of them.
+                Ok(Err(_)) | Err(_) => groups,
+            };
             unready.into_iter().map(|group| (peer.node.0, group)).collect()
         });
         let silent: HashSet<(u64, u32)> =

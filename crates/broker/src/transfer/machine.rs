@@ -56,6 +56,8 @@ pub const STOPPING_FREEZE: Duration = Duration::from_millis(500);
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     pub probe: Duration,
+    /// How much longer the probe may wait behind what is in flight to the target. That time is taken from `catch_up`.
+    pub backlog: Duration,
     pub catch_up: Duration,
     /// From the closing of the gate until it opens.
     pub freeze: Duration,
@@ -63,6 +65,12 @@ pub struct Limits {
     pub freeze_scale: u32,
     pub leader_wait: Duration,
     pub lag_bytes_max: u64,
+}
+
+impl Limits {
+    fn probe_with_backlog(&self) -> Duration {
+        self.probe + self.backlog.min(self.catch_up)
+    }
 }
 
 /// What the leader's broker knows at a given moment.
@@ -280,7 +288,7 @@ impl Transfer {
             limits,
             phase: Phase::Probing,
             phase_since: now,
-            deadline: now + limits.probe,
+            deadline: now + limits.probe_with_backlog(),
             round: None,
             long_rounds: 0,
             frozen_at: None,
@@ -318,15 +326,17 @@ impl Transfer {
                 self.finish(Outcome::Transferred, now)
             }
             (Phase::Probing, Event::ProbeReady) => {
-                self.enter(Phase::CatchingUp, now + self.limits.catch_up, now);
+                let began = now.min(self.phase_since + self.limits.probe);
+                self.enter(Phase::CatchingUp, began + self.limits.catch_up, now);
                 vec![]
             }
             (Phase::Probing, Event::ProbeFailed(reason)) => self.finish(Outcome::Unreachable(reason), now),
             (Phase::Probing | Phase::CatchingUp, Event::BrokerStopping) => {
                 self.limits.catch_up = self.limits.catch_up.min(STOPPING_CATCH_UP);
-                if self.phase == Phase::CatchingUp {
-                    self.deadline = self.deadline.min(now + self.limits.catch_up);
-                }
+                let probed_by = self.phase_since + self.limits.probe_with_backlog();
+                let latest =
+                    if self.phase == Phase::Probing { probed_by } else { now + self.limits.catch_up };
+                self.deadline = self.deadline.min(latest);
                 vec![]
             }
             (Phase::Freezing, Event::Frozen) => {
@@ -349,8 +359,12 @@ impl Transfer {
         let still_mine = view.term == self.term && view.leader == Some(self.me);
         let late = now >= self.deadline;
         match self.phase {
+            // The probe may still be queued, so nothing says that the target is unreachable.
+            Phase::Probing if late && self.limits.backlog > self.limits.catch_up => {
+                self.finish(Outcome::ReplicationTimedOut, now)
+            }
             Phase::Probing if late => {
-                let ms = self.limits.probe.as_millis();
+                let ms = self.limits.probe_with_backlog().as_millis();
                 self.finish(Outcome::Unreachable(format!("no response to the probe within {ms} ms")), now)
             }
             Phase::Probing => {

@@ -12,6 +12,7 @@ const ELECTION_MS_MIN: u64 = 15;
 fn limits() -> Limits {
     Limits {
         probe: Duration::from_millis(200),
+        backlog: Duration::ZERO,
         catch_up: Duration::from_secs(10),
         freeze: Duration::from_millis(FREEZE_MS_MAX),
         freeze_scale: 1,

@@ -70,6 +70,7 @@ impl Transfers {
         let transfer = &options.transfer;
         let limits = Limits {
             probe: transfer.probe_timeout,
+            backlog: Duration::ZERO,
             catch_up: transfer.catch_up_timeout,
             freeze: Duration::from_millis(FREEZE_MS_MAX),
             freeze_scale: 1,
@@ -277,7 +278,10 @@ impl Transfers {
         limits: Limits,
     ) -> (Outcome, Spent) {
         let (outcome, spent) = match self.peers.get(target) {
-            Some(peer) => attempt::run(replica, &peer, epoch, limits, &self.stopping).await,
+            Some(peer) => {
+                let limits = Limits { backlog: peer.backlog(), ..limits };
+                attempt::run(replica, &peer, epoch, limits, &self.stopping).await
+            }
             None => {
                 (Outcome::Unreachable(format!("broker {target} is not in the cluster map")), Spent::default())
             }

@@ -4,6 +4,7 @@
 //!
 //! ```text
 //! 0ms begin                              or: begin writes=60ms, if writes take that long
+//!                                        or: begin backlog=4s, if what is in flight may take that long
 //! 1ms probe ready                        or: probe failed REASON
 //! 2ms see leader=0 term=5 last=110 matched=90 bytes=0          also: applied=100; by default all are
 //! 3ms frozen
@@ -21,6 +22,7 @@ use evenkeel_protocol::NodeId;
 
 const LIMITS: Limits = Limits {
     probe: Duration::from_millis(200),
+    backlog: Duration::ZERO,
     catch_up: Duration::from_secs(10),
     freeze: Duration::from_millis(FREEZE_MS_MAX),
     freeze_scale: 1,
@@ -42,7 +44,10 @@ fn transfers_follow_their_scripts() {
                     if let Some((_, latency)) = begin.split_once("writes=") {
                         attempts.scale_for(humantime::parse_duration(latency).unwrap());
                     }
-                    let limits = attempts.next_limits().unwrap();
+                    let mut limits = attempts.next_limits().unwrap();
+                    if let Some((_, backlog)) = begin.split_once("backlog=") {
+                        limits.backlog = humantime::parse_duration(backlog).unwrap();
+                    }
                     let (begun, effects) = Transfer::new(NodeId(0), NodeId(1), 5, limits, now);
                     transfer = Some(begun);
                     effects
