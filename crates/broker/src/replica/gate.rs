@@ -88,6 +88,11 @@ impl Replica {
         self.replication.transfers.any()
     }
 
+    /// Whether this replica leads, and a transfer has closed its gate or is closing it.
+    pub fn is_paused_for_transfer(&self) -> bool {
+        self.is_transferring() && self.gate.try_pass().is_none() && self.leads().is_some()
+    }
+
     /// Keeps the gate closed until the future is dropped, and returns at once if a transfer needs the gate. Drops
     /// `draining` when all earlier proposals have completed.
     pub async fn hold_writes(&self, draining: impl Send) {
