@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use evenkeel_broker::{Observed, Observer};
+use evenkeel_api::partitions::Partition;
+use evenkeel_broker::{Observed, Observer, ReplicaGauges};
 use evenkeel_protocol::Epoch;
 use evenkeel_raft_storage::{PartitionReader, StateStore, Wal};
 use evenkeel_test_support::history::{OperationId, Reply};
 use parking_lot::Mutex;
 
+use crate::exported::Exported;
 use crate::foreign_disk::ForeignDisk;
 use crate::group_safety::GroupSafety;
 use crate::ledger::Ledger;
@@ -57,6 +59,7 @@ pub struct Group {
     /// replicas end up equal, or that the difference is reported.
     pub is_harmed: bool,
     pub safety: GroupSafety,
+    pub exported: Exported,
 }
 
 impl Group {
@@ -88,6 +91,8 @@ struct BrokerSeen {
     stopped_at: BTreeMap<u32, Duration>,
     /// For each group, the last index appended in this incarnation.
     appended: BTreeMap<u32, u64>,
+    /// A scrape that has yet to be checked: each replica's gauges, and its state at that instant.
+    scraped: Vec<(ReplicaGauges, Observed)>,
     /// Present while it has the disk of another cluster.
     foreign_disk: Option<ForeignDisk>,
 }
@@ -98,6 +103,7 @@ impl Checker {
             ledger: Ledger::new(id),
             is_harmed: false,
             safety: GroupSafety::new(&members, shape.machines()),
+            exported: Exported::new(shape.machines(), shape.lease),
         };
         Self {
             trace: Trace::new(loud),
@@ -186,6 +192,22 @@ impl Checker {
         }
     }
 
+    // Monitoring.
+
+    /// Keeps a scrape until the end of the tick, when the logs of all other brokers have been recorded.
+    pub fn scraped(&mut self, node: usize, replicas: Vec<(ReplicaGauges, Observed)>) {
+        if self.runs(node) && !self.is_on_foreign_disk(node) {
+            self.brokers[node].scraped = replicas;
+        }
+    }
+
+    /// Checks what the gateway shows of a partition.
+    pub fn shown(&mut self, shown: &Partition) {
+        if let Err(what) = self.groups[shown.partition_id as usize].exported.check_shown(shown, self.now) {
+            self.fail_unless_harmed(shown.partition_id, &what);
+        }
+    }
+
     // Brokers.
 
     pub fn broker_started(&mut self, node: usize, observer: Observer, storage: (Wal, StateStore)) {
@@ -198,10 +220,14 @@ impl Checker {
         self.note(&format!("broker {node} ended: {why:?}"));
         let broker = &mut self.brokers[node];
         (broker.ended, broker.storage) = (Some(why), None);
+        broker.scraped.clear();
         // The broker may have made something durable, and acknowledged it, since it was last observed.
         if let Some(observer) = broker.observer.take().filter(|_| broker.foreign_disk.is_none()) {
             for seen in observer.replicas() {
-                self.groups[seen.partition.0 as usize].safety.record_durable(node, &seen);
+                let group = &mut self.groups[seen.partition.0 as usize];
+                group.safety.record_durable(node, &seen);
+                group.exported.record(node, &seen, self.now);
+                group.exported.reset(node);
             }
         }
     }
@@ -214,7 +240,10 @@ impl Checker {
             foreign_disk: broker.foreign_disk.take(),
             ..Default::default()
         };
-        self.groups.iter_mut().for_each(|group| group.safety.reset(node));
+        for group in &mut self.groups {
+            group.safety.reset(node);
+            group.exported.reset(node);
+        }
     }
 
     /// Why the broker exited on its own. This is reported only once.
@@ -312,9 +341,23 @@ impl Checker {
             }
             self.check_removed(node, hosted);
         }
+        (0..self.brokers.len()).for_each(|node| self.check_scrape(node));
         for group in 0..self.groups.len() {
             if let Err(what) = self.groups[group].safety.check_commit_is_durable() {
                 self.fail_unless_harmed(group as u32, &what);
+            }
+        }
+    }
+
+    fn check_scrape(&mut self, node: usize) {
+        for (gauges, seen) in std::mem::take(&mut self.brokers[node].scraped) {
+            // The replica may have been deleted since.
+            if !self.brokers[node].appended.contains_key(&gauges.partition) {
+                continue;
+            }
+            let exported = &mut self.groups[gauges.partition as usize].exported;
+            if let Err(what) = exported.check_scrape(node, &gauges, &seen, self.now) {
+                self.fail_unless_harmed(gauges.partition, &format!("broker {node}: {what}"));
             }
         }
     }
@@ -325,6 +368,7 @@ impl Checker {
         for group in had.filter(|group| hosted & (1 << group) == 0).collect::<Vec<_>>() {
             self.brokers[node].appended.remove(&group);
             self.brokers[node].stopped_at.remove(&group);
+            self.groups[group as usize].exported.reset(node);
             self.event("replicas deleted", &format!("partition {group}: broker {node} deletes its replica"));
             if let Err(what) = self.groups[group as usize].safety.removed(node) {
                 self.fail(format!("broker {node}, partition {group}: {what}"));
@@ -352,6 +396,7 @@ impl Checker {
         }
         let steps = group.safety.observe_members(node, seen)?;
         group.safety.observe(node, seen)?;
+        group.exported.record(node, seen, self.now);
         let has_skipped =
             broker.appended.insert(partition, seen.appended).is_some_and(|end| seen.purged > end);
         if let Some(epoch) = seen.leads

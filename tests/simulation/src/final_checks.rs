@@ -61,7 +61,7 @@ fn check_group_settled(checker: &Checker, id: u32) -> Result<(), String> {
         return Err("its replicas have not all applied the leader's whole log".into());
     }
     // It takes a few seconds until a difference is reported.
-    if group.is_harmed { common_records(&replicas).map(drop) } else { Ok(()) }
+    if group.is_harmed { common_records(&replicas).map(drop) } else { group.exported.check_settled() }
 }
 
 /// Checks the records of a settled cluster, and everything that its clients saw.

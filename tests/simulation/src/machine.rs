@@ -17,9 +17,9 @@ use tempfile::TempDir;
 use tokio::sync::{Notify, watch};
 
 use crate::checker::{Ended, Shared};
-use crate::network;
 use crate::shape::Shape;
 use crate::split_tap::SplitTap;
+use crate::{monitoring, network};
 
 pub const PORT: u16 = 26501;
 pub const CLUSTER: &str = "simulated";
@@ -183,6 +183,7 @@ impl Machine {
             if let Some(tap) = self.split_tap.get() {
                 tokio::spawn(tap.clone().propose_duplicates(observer.clone()));
             }
+            tokio::spawn(monitoring::scrape(self.node, observer.clone(), shared.clone()));
             shared.lock().broker_started(self.node, observer, storage);
         };
         Ok(run_on(options, surroundings, started, self.stop.notified()).await?)

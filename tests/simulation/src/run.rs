@@ -23,7 +23,7 @@ use crate::nemesis::{CHANGES_GATEWAY, GATEWAY, LATENCY_MAX, Nemesis};
 use crate::operator::Operator;
 use crate::rng::SeededRng;
 use crate::shape::{Disks, Focus, Shape};
-use crate::{change_operator, final_checks, losses, network, pools, process};
+use crate::{change_operator, final_checks, losses, monitoring, network, pools, process};
 
 /// After the last fault, every partition must have a leader within this time.
 const LED_WITHIN: Duration = Duration::from_secs(12);
@@ -297,6 +297,7 @@ async fn use_cluster(seed: u64, shared: Shared, shape: Shape, value_prefix: &'st
         partitions: shape.partitions,
     };
     tokio::spawn(Box::pin(operator.run()));
+    tokio::spawn(monitoring::poll_gateway(gateway.api(), shared.clone()));
     tokio::spawn(read_from_deposed_leaders(
         shared.clone(),
         SeededRng::new(seed, "deposed"),

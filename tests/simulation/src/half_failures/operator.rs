@@ -14,11 +14,11 @@ use tokio::time::{Instant, sleep};
 use crate::checker::Shared;
 use crate::http_call::call;
 use crate::machine::contacts;
-use crate::network;
 use crate::records::Records;
 use crate::rng::SeededRng;
 use crate::scripted::{POLL_INTERVAL, until};
 use crate::shape::Shape;
+use crate::{monitoring, network};
 
 /// By then the verdict must show a fault, and the cluster must have worked around it.
 const NOTICED_WITHIN: Duration = Duration::from_secs(10);
@@ -58,6 +58,7 @@ impl Operator {
     }
 
     pub async fn run(mut self, length: Duration) -> Result<()> {
+        tokio::spawn(monitoring::poll_gateway(self.routes.clone(), self.shared.clone()));
         let end = Instant::now() + length;
         self.recover().await?;
         while Instant::now() < end {
@@ -149,6 +150,13 @@ impl Operator {
         .await?;
         ensure!(is_served, "a request failed during a rebalance: {ended:?}");
         ensure!(ended.state == BalanceState::Balanced, "one rebalance was not enough: {ended:?}");
+        // Nobody is drained, so the layout says who should lead.
+        for (id, founders) in (0..).zip(self.shape.groups()).skip(1) {
+            let replicas = self.shared.lock().replicas_of(id);
+            let leader =
+                replicas.iter().filter_map(|(_, seen)| seen.leads).max().map(|epoch| epoch.node.0 as usize);
+            ensure!(leader == founders.first().copied(), "broker {leader:?} leads partition {id}: {ended:?}");
+        }
         Ok(())
     }
 
