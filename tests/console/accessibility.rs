@@ -67,6 +67,12 @@ const PARTED: &str = "[...document.querySelectorAll('.legend .cell')].filter((sa
     return meaning.getClientRects()[0].top > sample.getBoundingClientRect().bottom;
 }).map((sample) => sample.textContent)";
 
+/// Finds tabs that are not wholly on the screen.
+const TABS_CUT_OFF: &str = "[...document.querySelectorAll('#pages a')].filter((tab) => {
+    const { left, right } = tab.getBoundingClientRect();
+    return left < 0 || right > innerWidth;
+}).map((tab) => tab.textContent)";
+
 pub async fn assert_accessible(page: &Page, place: &str) {
     let tree = page.accessible().await;
     let text = |node: &Value, key: &str| node[key]["value"].as_str().unwrap_or_default().trim().to_owned();
@@ -90,6 +96,7 @@ pub async fn assert_accessible(page: &Page, place: &str) {
         page.value("document.documentElement.scrollWidth - document.documentElement.clientWidth").await;
     assert_eq!(wider, 0, "{place}: wider than a phone");
     assert_eq!(page.value(PARTED).await, serde_json::json!([]), "{place}: parted from their meanings");
+    assert_eq!(page.value(TABS_CUT_OFF).await, serde_json::json!([]), "{place}: tabs beyond a phone's edge");
     if ["overview", "partitions"].contains(&place) {
         page.picture(&format!("console-phone-{place}")).await;
     }

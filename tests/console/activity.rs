@@ -5,7 +5,7 @@ use http::Method;
 
 use super::busy::keep_busy;
 use super::chromium::Page;
-use super::rebalancing::{steady, until_planned};
+use super::rebalancing::{relaxed, steady, until_planned};
 use super::{assert_clean, is_retried};
 
 /// Waits until every value in a chart's legend is known, and above zero.
@@ -29,7 +29,7 @@ async fn load_is_charted_and_the_charts_survive_a_reload() {
     page.until_contains("#chart-appends", "low load: 1 B/s").await;
     page.until_contains("#chart-latency", "this gateway").await;
     page.click("#rebalance").await;
-    until_planned(&page, "Safe now, but a quieter time is better.").await;
+    until_planned(&page, "so some writes will wait briefly.").await;
     page.until_true(
         "[...document.querySelectorAll('#before-after .gauge')].some((e) => parseFloat(e.innerText) > 0)",
     )
@@ -49,6 +49,37 @@ async fn load_is_charted_and_the_charts_survive_a_reload() {
     page.until_true(&format!("moment.getAttribute('aria-valuetext') === {first}")).await;
     let refused = http(Method::GET, &cluster.api("/cluster/v2/activity?seconds=soon")).await.unwrap();
     assert_eq!(refused.status, 400, "{}", refused.text());
+    assert_clean(&page, &origin, is_retried);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
+async fn the_lag_chart_shows_what_a_dead_leader_has_missed() {
+    let mut cluster = Cluster::start_balanced(relaxed(Spec::new(3, 1))).await;
+    let client = cluster.client();
+    let write = async |count| {
+        for _ in 0..count {
+            client.put("k", "v", None).await.unwrap();
+        }
+    };
+    let last_index = async |cluster: &Cluster, node| {
+        let status = cluster.status_of(node).await.unwrap();
+        status.replicas.iter().find(|replica| replica.partition_id == 1).unwrap().last_log_index
+    };
+    write(50).await;
+    let had = last_index(&cluster, 0).await;
+    cluster.kill(0);
+    let leader = cluster.wait_until_failed_over(0).await.partitions[0].leader.unwrap();
+    write(24).await;
+    let page = Page::open().await;
+    let origin = cluster.api("/");
+    page.go(&origin).await;
+    let missed = last_index(&cluster, leader as usize).await - had;
+    let lines = [format!("broker 0: {missed}"), "broker 1: 0".to_owned(), "broker 2: 0".to_owned()];
+    page.until("#chart-lag .values", "each broker's lag", |text| text.lines().eq(&lines)).await;
+    page.until_contains("main .facts", &format!("Largest lag\n{missed} entries")).await;
+    page.show("#/partitions").await;
+    page.until_contains("#matrix td.down", &format!("+{missed}")).await;
     assert_clean(&page, &origin, is_retried);
 }
 

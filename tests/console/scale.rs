@@ -23,7 +23,7 @@ pub const LARGE: &str = r#"(() => {
     const partitions = Array.from({ length: 1000 }, (_, i) => partition(i + 1, i % 5, 1));
     const brokers = [0, 1, 2, 3, 4].map((nodeId) => ({ nodeId, host: "b", port: 1, version: "1", uuid: "u", reachable: true, drained: false,
         stopping: false, leaders: 200, primaries: 200, replicas: 600, records: 1, replicatedBytesTotal: 0, diskFreeBytes: 1, diskSizeBytes: 2, diskFull: false, diskHangs: false, stateDamaged: false, certificateExpiresAt: null }));
-    const health = { state: "healthy", healthy: true, problems: [], warnings: [] };
+    const health = { state: "healthy", healthy: true, balanced: true, policy: "primary", problems: [], warnings: [] };
     const snapshot = { health, clusterSize: 5, partitionsCount: 1000, replicationFactor: 3, priorityElection: true, gatewayVersion: "1", systemLeader: 0, brokers, partitions };
     const real = window.fetch;
     window.fetch = (path, options) => {

@@ -33,14 +33,14 @@ pub struct ActivitySample {
     pub write_p99_ms: Option<f64>,
     /// The same for gets.
     pub read_p99_ms: Option<f64>,
-    /// The lag of all followers in log entries, as far as their leaders know it.
+    /// The lag of all followers and learners in log entries. Null if any is unknown.
     pub non_replicated_records: Option<u64>,
     /// What leaders sent to followers since the previous sample.
     pub append_bytes_per_second: Option<f64>,
     pub brokers: Vec<BrokerSample>,
 }
 
-/// What a broker led.
+/// What a broker led, and how far it lagged.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct BrokerSample {
@@ -48,6 +48,8 @@ pub struct BrokerSample {
     pub leaders: u32,
     /// The `work` of those partitions.
     pub work: f64,
+    /// The lag of all its replicas in log entries. Null if any is unknown.
+    pub non_replicated_records: Option<u64>,
 }
 
 /// Others took over from a leader that was down, hung or cut off.

@@ -16,9 +16,8 @@ import { bytes, clock, count, millis, plural, rate } from "./words.js";
  * @property {number | null} readsPerSecond
  * @property {number | null} writeP99Ms
  * @property {number | null} readP99Ms
- * @property {number | null} nonReplicatedRecords
  * @property {number | null} appendBytesPerSecond
- * @property {{nodeId: number, leaders: number, work: number}[]} brokers
+ * @property {{nodeId: number, leaders: number, work: number, nonReplicatedRecords: number | null}[]} brokers
  *
  * @typedef {object} Activity
  * @property {string} now
@@ -128,9 +127,9 @@ function chartsOf(samples, lowLoad) {
     {
       id: "chart-lag",
       title: "Non-replicated records",
-      scope: "cluster",
+      scope: "lag of each broker",
       format: count,
-      series: [series("all followers", "nonReplicatedRecords")],
+      series: perBroker("nonReplicatedRecords"),
     },
   ];
 }

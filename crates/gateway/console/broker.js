@@ -28,7 +28,7 @@ export function show(content, id) {
     render();
     try {
       const { value } = await send(method, `/cluster/v2/brokers/${id}/drain`);
-      announce(method === "PUT" ? `Broker ${id} is drained.` : `Broker ${id} may lead again; rebalance to give it its partitions.`);
+      announce(method === "PUT" ? `Broker ${id} is drained.` : `Broker ${id} may lead again.`);
       look();
       // Whoever has gone to another page meanwhile stays there.
       if (value.rebalanceId && content.isConnected) location.hash = `#/runs/${value.rebalanceId}`;

@@ -3,7 +3,7 @@
 import { ask } from "./api.js";
 import { CHANGES, movesTable, warnings } from "./change.js";
 import { announce, command, dialog, fill, h, isOpen, trouble } from "./page.js";
-import { bytes, plural } from "./words.js";
+import { bytes, plural, some, together } from "./words.js";
 
 function sentence(plan) {
   if (plan.status === "UNCHANGED") return "Nothing needs to change.";
@@ -11,10 +11,23 @@ function sentence(plan) {
   return `${plural(plan.copies, "replica")} would be copied, about ${bytes(plan.bytes)}.`;
 }
 
+// One line for each pair of brokers, as on the command line.
+function preferredLeaders(changes = []) {
+  // The highest priorities may tie.
+  const name = (node) => (node === null ? "none" : `broker ${node}`);
+  const line = ({ ids, first: { from, to } }) => {
+    const partitions = `${ids.length === 1 ? "partition" : "partitions"} ${some(ids, ids.length)}`;
+    return h("li", null, `Preferred leader: ${name(to)} instead of ${name(from)} for ${partitions}.`);
+  };
+  const pairs = together(changes, ({ from, to }) => `${from} ${to}`);
+  return pairs.length > 0 && h("ul", { class: "plain", id: "preferred-leaders" }, pairs.map(line));
+}
+
 function shown(plan, commandLine) {
   return [
     h("p", { class: "sentence", id: "plan-sentence" }, sentence(plan)),
     plan.copies > 0 && h("p", null, "Each new replica catches up before the old one is removed. Clients keep running."),
+    preferredLeaders(plan.preferredLeaders),
     warnings(plan.warnings),
     plan.moves.length > 0 && h("details", null, h("summary", null, "Moves"), movesTable(plan.moves, false)),
     h("details", { open: true }, h("summary", null, "Equivalent command"), command("command line", commandLine)),

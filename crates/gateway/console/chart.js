@@ -176,7 +176,8 @@ function legend({ series, stacked, threshold, format }, { cursor, times }) {
 export function drawChart(chart, frame) {
   const { drawn, ticks } = plot(chart, frame);
   const { from, to, point } = frame;
-  const peak = ({ name, values }) => `${name} up to ${chart.format(Math.max(0, ...values))}`;
+  const peak = ({ name, values }) =>
+    values.every((value) => value === null) ? `${name} unknown` : `${name} up to ${chart.format(Math.max(...values))}`;
   const label = `${chart.title}: ${chart.series.slice(0, LEGEND_MAX).map(peak).join(", ")}`;
   const canvas = svg("svg", { class: "plot", role: "img", "aria-label": label }, drawn, ...overlay(frame));
   canvas.onpointermove = ({ currentTarget, clientX }) => {

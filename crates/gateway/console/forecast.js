@@ -8,7 +8,7 @@ import { bytes, lags, plural, some } from "./words.js";
  * @typedef {{mean: number, threshold: number}} AppendRate in bytes per second
  * @typedef {{rebalanceId: number, partitions: {result: string | null, gapMs: number | null}[]}} Run
  * @typedef {{rebalanceId: number, transfers: number, median: number, worst: number}} Pauses in milliseconds
- * @typedef {{tone: "good" | "note" | "warn", headline: string, reason: string}} Timing
+ * @typedef {{tone: "good" | "warn", headline: string, reason: string}} Timing
  */
 
 const RATE_OVER_SECONDS = 15;
@@ -25,52 +25,41 @@ export async function recentAppendRate() {
 }
 
 /**
- * What speaks against a rebalance, apart from the load. These are the conditions of the recording rule
+ * What speaks against a rebalance. These are the conditions of the recording rule
  * cluster:evenkeel_rebalance_safe:bool.
- * @param {{brokers: any[], partitions: any[]}} view
+ * @param {{brokers: any[], partitions: any[], health: any}} view
  * @param {{running: object | null, paused: boolean | null}} operations
  * @returns {string[]}
  */
-function obstacles({ brokers, partitions }, { running, paused }) {
+function obstacles({ brokers, partitions, health }, { running, paused }) {
   const down = brokers.filter((broker) => !broker.reachable).map((broker) => broker.nodeId);
   const leaderless = partitions.filter((partition) => partition.leader === null).length;
   const behind = partitions.flatMap((partition) => partition.replicas.filter(lags).map((replica) => replica.nodeId));
   const lagging = [...new Set(behind)].filter((node) => !down.includes(node)).sort((a, b) => a - b);
   const named = (nodes, one, many) =>
     nodes.length > 0 && (nodes.length === 1 ? `Broker ${nodes[0]} ${one}.` : `Brokers ${some(nodes)} ${many}.`);
-  return [
+  const found = [
     running && "A rebalance is running.",
     paused && "Rebalancing is paused.",
     named(down, "is down", "are down"),
     leaderless > 0 && `${plural(leaderless, "partition has", "partitions have")} no leader.`,
     named(lagging, "is still catching up", "are still catching up"),
   ].filter(Boolean);
+  return found.length > 0 || health.healthy ? found : [`The cluster is ${health.state}: ${health.problems[0].what}.`];
 }
 
 /**
- * @param {{brokers: any[], partitions: any[]}} view
+ * @param {{brokers: any[], partitions: any[], health: any}} view
  * @param {{running: object | null, paused: boolean | null}} operations
  * @param {AppendRate | null} rate
- * @param {string} policy
  * @returns {Timing}
  */
-export function timing(view, operations, rate, policy) {
+export function timing(view, operations, rate) {
   const against = obstacles(view, operations);
   if (against.length > 0) return { tone: "warn", headline: "Not a good time.", reason: against.join(" ") };
-  const ready = "No follower is far behind";
-  if (rate === null) return { tone: "note", headline: "The load is not known yet.", reason: `${ready}.` };
-  const isLow = rate.mean < rate.threshold;
-  const compared = `${isLow ? "below" : "above"} the low-load threshold of ${bytes(rate.threshold)}/s`;
-  const load = `leaders replicate ${bytes(Math.round(rate.mean))}/s, ${compared}`;
-  if (isLow) return { tone: "good", headline: "Now is a good time.", reason: `${ready}, and ${load}.` };
-  if (policy === "load") {
-    return { tone: "good", headline: "Now is a good time to balance by load.", reason: `${ready}, and ${load}.` };
-  }
-  return {
-    tone: "note",
-    headline: "Safe now, but a quieter time is better.",
-    reason: `${ready}, but ${load}. More writes will wait than at low load.`,
-  };
+  const isBusy = rate !== null && rate.mean >= rate.threshold;
+  const load = isBusy ? ` Leaders replicate ${bytes(Math.round(rate.mean))}/s, so some writes will wait briefly.` : "";
+  return { tone: "good", headline: "Now is a good time.", reason: `No follower is far behind.${load}` };
 }
 
 /**

@@ -4,7 +4,7 @@ import { cluster } from "./cluster.js";
 import { bar, fill, h, partitionLink, remember } from "./page.js";
 import { brokerState } from "./overview.js";
 import { FILTERS, ORDERS, SEARCH_HELP, parseSearch, sorted } from "./partition_list.js";
-import { bytes, count, marginTone, plural, rate, role } from "./words.js";
+import { byPriority, bytes, count, marginTone, plural, rate, role } from "./words.js";
 
 const PAGE_SIZE = 25;
 // Rows change places no more often than this, and never under the pointer or the focus.
@@ -12,10 +12,10 @@ const RESORT_MS = 3_000;
 
 // What a cell looks like, and what that means.
 const LEGEND = [
-  ["cell leader", "leads", "the preferred leader leads"],
-  ["cell leader off", "leads ▲", "leads, but is not the preferred leader"],
+  ["cell leader", "leads", "leads, and the partition is balanced"],
+  ["cell leader off", "leads ▲", "leads, but a rebalance would move it"],
   ["cell wanted", "0", "the preferred leader, now a follower"],
-  ["cell", "+12", "a follower and its lag in entries; ? if unknown"],
+  ["cell", "+12", "a replica and its lag in entries; ? if unknown"],
   ["cell", "candidate", "campaigns, because it hears no leader"],
 ];
 
@@ -88,16 +88,17 @@ function cell(partition, replica, brokers) {
   if (!replica) return h("td", { class: "cell empty" }, h("span", { class: "unseen" }, "no replica"));
   const priority = h("small", null, h("span", { class: "unseen" }, ", priority "), `${replica.priority}`);
   const primary = partition.primary === replica.nodeId;
-  const wanted = primary && !partition.balanced;
+  const wanted = primary && !partition.balanced && byPriority(cluster.view);
+  const lag = replica.lagEntries === null ? "?" : replica.lagEntries === 0 ? "0" : `+${count(replica.lagEntries)}`;
   if (replica.role === "leader") {
     const off = !partition.balanced;
-    return h("td", { class: off ? "cell leader off" : "cell leader" }, "leads", off && h("span", { title: "not the preferred leader" }, " ▲", h("span", { class: "unseen" }, " not the preferred leader")), priority);
+    return h("td", { class: off ? "cell leader off" : "cell leader" }, "leads", off && h("span", { title: "a rebalance would move it" }, " ▲", h("span", { class: "unseen" }, " a rebalance would move it")), priority);
   }
   if (replica.role === "inactive") {
     const word = role(replica, brokers);
-    return h("td", { class: wanted ? `cell ${word} wanted` : `cell ${word}` }, primary && h("span", { class: "unseen" }, "preferred leader, "), word, priority);
+    return h("td", { class: wanted ? `cell ${word} wanted` : `cell ${word}` }, primary && h("span", { class: "unseen" }, "preferred leader, "), word,
+      replica.lagEntries !== 0 && [h("span", { class: "unseen" }, ", lag"), ` ${lag}`], priority);
   }
-  const lag = replica.lagEntries === null ? "?" : replica.lagEntries === 0 ? "0" : `+${count(replica.lagEntries)}`;
   const classes = ["cell", wanted && "wanted", replica.lagEntries > 0 && "lags", replica.health !== "healthy" && "sick"].filter(Boolean).join(" ");
   return h("td", { class: classes }, h("span", { class: "unseen" }, primary ? "preferred leader, follower, lag " : "follower, lag "), replica.role === "candidate" ? "candidate" : lag, priority);
 }

@@ -83,13 +83,12 @@ function numbers(view) {
   const home = view.partitions.filter((partition) => partition.leader !== null && partition.leader === partition.primary).length;
   const off = view.partitions.some((partition) => partition.leader !== null && !partition.balanced);
   const there = view.brokers.filter((broker) => broker.reachable).length;
-  const lag = largestLag(view);
   return facts(
     ["Quorum margin", margin === Infinity ? "–" : margin < 0 ? "lost" : `${margin}`, marginTone(margin, view.replicationFactor)],
     ["Brokers", `${there} of ${view.brokers.length}`, there < view.brokers.length ? "warn" : null],
     ["With a leader", `${count(led)} of ${count(partitions)}`, led < partitions ? "bad" : null],
     ["On preferred leader", `${count(home)} of ${count(partitions)}`, off ? "note" : null],
-    ["Largest lag", lag === null ? "–" : lag.entries === 0 ? "none" : `${count(lag.entries)} entries`],
+    ["Largest lag", largestLag(view)],
     ["Records", count(view.partitions.reduce((sum, partition) => sum + partition.records, 0))],
   );
 }

@@ -6,7 +6,7 @@ import { cluster } from "./cluster.js";
 import { brokerState } from "./overview.js";
 import { brokerLink, facts, fill, h, svg, table, trouble } from "./page.js";
 import { openTransfer } from "./rebalance.js";
-import { bytes, clock, count, duration, marginTone, priority, rate, role } from "./words.js";
+import { byPriority, bytes, clock, count, duration, marginTone, priority, rate, role } from "./words.js";
 
 const ASK_MS_MIN = 1_000;
 const TONES = 6;
@@ -52,7 +52,8 @@ export function show(content, id) {
 
 function sentence(partition) {
   if (partition.leader === null) return ["bad", "No leader: reads and writes wait."];
-  if (partition.primary === null) return ["note", `Broker ${partition.leader} leads. There is no single preferred leader.`];
+  if (!partition.balanced && !byPriority(cluster.view)) return ["note", `Broker ${partition.leader} leads, but the policy ${cluster.view.health.policy} would move the partition.`];
+  if (partition.primary === null && byPriority(cluster.view)) return ["note", `Broker ${partition.leader} leads. There is no single preferred leader.`];
   if (!partition.balanced) return ["note", `Broker ${partition.leader} leads, but the preferred leader is broker ${partition.primary}.`];
   if (partition.quorumMargin === 0 && partition.replicas.length > 2) return ["warn", `Broker ${partition.leader} leads. The partition is balanced, but one more failure stops it.`];
   return ["good", `Broker ${partition.leader} leads. The partition is balanced.`];

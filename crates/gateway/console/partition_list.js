@@ -12,11 +12,14 @@
  * @property {{nodeId: number, lagEntries: number | null}[]} replicas
  */
 
+// An unknown lag may be the largest.
+const UNKNOWN_LAG = Number.MAX_SAFE_INTEGER;
+
 /** @type {Record<string, [string, (partition: Partition) => boolean]>} */
 export const FILTERS = {
   all: ["all partitions", () => true],
-  off: ["not on their preferred leader", (partition) => partition.leader !== null && !partition.balanced],
-  lag: ["with a lagging follower", (partition) => partition.replicas.some((replica) => replica.lagEntries > 0)],
+  off: ["unbalanced", (partition) => partition.leader !== null && !partition.balanced],
+  lag: ["with lag, or unknown lag", (partition) => partition.replicas.some((replica) => replica.lagEntries !== 0)],
   weak: ["without a quorum margin", (partition) => partition.quorumMargin <= 0],
   none: ["without a leader", (partition) => partition.leader === null],
 };
@@ -31,7 +34,7 @@ export const ORDERS = {
   reads: ["most reads", (partition) => partition.load?.readsPerSecond ?? 0],
   size: ["largest size", (partition) => partition.sizeBytes ?? 0],
   records: ["most records", (partition) => partition.records],
-  lag: ["largest lag", (partition) => Math.max(0, ...partition.replicas.map((replica) => replica.lagEntries ?? 0))],
+  lag: ["largest lag", ({ replicas }) => Math.max(0, ...replicas.map(({ lagEntries }) => lagEntries ?? UNKNOWN_LAG))],
   id: ["by number", () => 0],
 };
 

@@ -20,7 +20,7 @@ const POLICIES = {
 // A dry run: the balance, whose `runningRebalance` is the plan.
 export const planFor = async (body) => (await ask("POST", `${PATH}?dryRun=true`, { body })).value;
 
-export const openRebalance = () => open("Rebalance leadership", { policy: "primary" });
+export const openRebalance = () => open("Rebalance leadership", { policy: cluster.view?.health.policy ?? "primary" });
 
 // A transfer is a run of one partition with a given target.
 export const openTransfer = (id, node) => open(`Transfer partition ${id} to broker ${node}`, { partitions: [id], targets: { [id]: node } });
@@ -81,7 +81,7 @@ function open(title, request) {
     };
     const goodTime = () => {
       if (cluster.view === null) return null;
-      const { tone, headline, reason } = timing(cluster.view, cluster.operations, appendRate, request.policy);
+      const { tone, headline, reason } = timing(cluster.view, cluster.operations, appendRate);
       return h("p", { class: `verdict ${tone}`, id: "timing" }, h("strong", null, headline), ` ${reason}`);
     };
     const retime = () => fill(body.querySelector(".timing"), goodTime());
@@ -93,7 +93,7 @@ function open(title, request) {
       fill(body,
         request.policy && h("div", { class: "form" },
           h("label", { for: "policy" }, "Policy"),
-          h("select", { id: "policy", onchange: choose }, Object.entries(POLICIES).map(([value, title]) => h("option", { value }, title))),
+          h("select", { id: "policy", onchange: choose }, Object.entries(POLICIES).map(([value, title]) => h("option", { value, selected: value === request.policy }, title))),
           h("label", { for: "budget" }, "Pause budget"),
           h("span", null, h("input", { id: "budget", type: "number", min: "1", step: "1", inputmode: "numeric", placeholder: "no limit", onchange: limit }), " ms")),
         h("div", { class: "timing" }, goodTime()),
@@ -126,7 +126,7 @@ function beforeAndAfter(brokers) {
 
 function sentence(plan) {
   const { moves, stays, skips } = split(plan);
-  if (moves.length === 0 && skips.length === 0) return stays.length === 1 || plan.note ? "Nothing has to move." : `Nothing has to move: all ${plural(stays.length, "partition")} are balanced.`;
+  if (moves.length === 0 && skips.length === 0) return "Nothing has to move.";
   const parts = [`${moves.length ? plural(moves.length, "partition") : "No partition"} would move`];
   if (stays.length) parts.push(plural(stays.length, "stays", "stay"));
   if (skips.length) parts.push(`${count(skips.length)} would be skipped`);

@@ -59,8 +59,11 @@ export function verdict({ health }, operations) {
   if (!health.healthy) return { tone: health.state === "degraded" ? "warn" : "bad", headline: sentence(`${health.state}: ${first.what}`), remedy: sentence(first.fix), rest };
   if (operations.running && (!first || routine)) return { tone: "note", headline: "A rebalance is running. Every partition is served.", rest };
   if (first) return { tone: "note", headline: `Healthy, but ${first.what}.`, remedy: sentence(first.fix), rest };
-  return { tone: "good", headline: "Healthy and balanced.", rest };
+  return { tone: "good", headline: health.balanced ? "Healthy and balanced." : "Healthy.", rest };
 }
+
+// Whether priorities decide who should lead. Other policies choose by counts or by load.
+export const byPriority = (view) => (view?.health.policy ?? "primary") === "primary";
 
 // Without a margin the next loss stops a partition; one with two replicas never has any.
 export const marginTone = (margin, replicas) => (margin < 0 ? "bad" : margin === 0 && replicas > 2 ? "warn" : null);
@@ -68,17 +71,12 @@ export const marginTone = (margin, replicas) => (margin < 0 ? "bad" : margin ===
 // The smallest of any partition.
 export const quorumMargin = (view) => view.partitions.reduce((least, partition) => Math.min(least, partition.quorumMargin), Infinity);
 
-// The most that any follower lacks: {entries, bytes, partitionId, nodeId}, or null.
+// The most that any follower lacks, in words. One whose lag is unknown may lack the most.
 export function largestLag(view) {
-  let largest = null;
-  for (const partition of view.partitions) {
-    for (const replica of partition.replicas) {
-      if (replica.lagEntries !== null && (largest === null || replica.lagEntries > largest.entries)) {
-        largest = { entries: replica.lagEntries, bytes: replica.lagBytes, partitionId: partition.partitionId, nodeId: replica.nodeId };
-      }
-    }
-  }
-  return largest;
+  const all = view.partitions.flatMap((partition) => partition.replicas.map((replica) => replica.lagEntries));
+  const most = all.reduce((a, b) => Math.max(a, b ?? 0), 0);
+  if (all.length === 0 || all.includes(null)) return most === 0 ? "unknown" : `${plural(most, "entry", "entries")} or more`;
+  return most === 0 ? "none" : plural(most, "entry", "entries");
 }
 
 // What a run did, or a plan would do, split by what becomes of each partition.

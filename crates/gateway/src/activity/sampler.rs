@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 use evenkeel_api::activity::{ActivitySample, BrokerSample};
 use evenkeel_api::load as api;
 use evenkeel_cluster::Load;
-use evenkeel_cluster::topology::Topology;
+use evenkeel_cluster::topology::{ReplicaView, Topology};
 use evenkeel_controller::clock::timestamp;
 use evenkeel_controller::triggers::automatic::{AppendRate, Rate};
 use evenkeel_protocol::NodeId;
@@ -33,8 +33,6 @@ impl Sampler {
             Rate::TooSoon | Rate::Unknown | Rate::NoBrokers => None,
         };
         let load = total_load(view);
-        let lags =
-            view.brokers.iter().flat_map(|broker| &broker.replicas).filter_map(|held| held.lag_entries);
         let millis = |took: Duration| took.as_micros() as f64 / 1000.0;
         ActivitySample {
             at: timestamp(at),
@@ -42,7 +40,7 @@ impl Sampler {
             reads_per_second: load.map(|load| load.reads_per_second),
             write_p99_ms: self.writes.next_p99().map(millis),
             read_p99_ms: self.reads.next_p99().map(millis),
-            non_replicated_records: lags.reduce(u64::saturating_add),
+            non_replicated_records: total_lag(view, view.brokers.iter().flat_map(|broker| &broker.replicas)),
             append_bytes_per_second,
             brokers: brokers(view),
         }
@@ -54,6 +52,12 @@ fn total_load(view: &Topology) -> Option<api::Load> {
     let mut led = view.partitions.iter().filter(|partition| partition.leader.is_some()).peekable();
     led.peek()?;
     led.map(|partition| partition.load).sum::<Option<Load>>().map(Into::into)
+}
+
+/// In entries. `None` if any replica's lag is unknown, or no broker has reported the partitions.
+fn total_lag<'a>(view: &Topology, replicas: impl IntoIterator<Item = &'a ReplicaView>) -> Option<u64> {
+    view.partitions.first()?;
+    replicas.into_iter().try_fold(0_u64, |sum, replica| Some(sum.saturating_add(replica.lag_entries?)))
 }
 
 fn brokers(view: &Topology) -> Vec<BrokerSample> {
@@ -69,6 +73,7 @@ fn brokers(view: &Topology) -> Vec<BrokerSample> {
         node_id: node.0,
         leaders,
         work: api::Load::from(load).work,
+        non_replicated_records: view.broker(node).and_then(|broker| total_lag(view, &broker.replicas)),
     };
     led.into_iter().map(sample).collect()
 }
@@ -77,7 +82,7 @@ fn brokers(view: &Topology) -> Vec<BrokerSample> {
 mod tests {
     use std::time::UNIX_EPOCH;
 
-    use evenkeel_cluster::topology::{BrokerView, PartitionView, ReplicaView};
+    use evenkeel_cluster::topology::{BrokerView, PartitionView};
 
     use super::*;
 
@@ -108,6 +113,21 @@ mod tests {
         assert_eq!((sample.non_replicated_records, sample.append_bytes_per_second), (Some(6), Some(400.0)));
         let led: Vec<_> = sample.brokers.iter().map(|broker| (broker.leaders, broker.work)).collect();
         assert_eq!(led, [(2, 420.0), (0, 0.0)]);
+    }
+
+    #[test]
+    fn unknown_lag_is_not_shown_as_zero() {
+        let lags = |view: &Topology| {
+            let sample = Sampler::new().sample(view, Instant::now(), UNIX_EPOCH);
+            let of_brokers: Vec<_> =
+                sample.brokers.iter().map(|broker| broker.non_replicated_records).collect();
+            (sample.non_replicated_records, of_brokers)
+        };
+        let mut view = view(0);
+        assert_eq!(lags(&view), (Some(6), vec![Some(0), Some(6)]));
+        view.brokers[1].replicas[0].lag_entries = None;
+        assert_eq!(lags(&view), (None, vec![Some(0), None]));
+        assert_eq!(lags(&Topology::default()), (None, vec![]));
     }
 
     #[test]
