@@ -201,7 +201,8 @@ proptest! {
         match found.warnings.iter().find(|warning| warning.kind == FindingKind::Unbalanced) {
             None => {
                 let policy = found.policy.and_then(|policy| policy.known()).unwrap();
-                model.paused = false;
+                // No run is advised. One that comes anyway may report a replica that is not ready.
+                (model.paused, model.lagging, model.cut_off) = (false, None, None);
                 prop_assert_eq!((found.balanced, model.rebalance(policy.into())), (true, Ok(0)));
             }
             Some(warning) => {

@@ -247,9 +247,10 @@ impl Evaluator<'_> {
         self.brokers.sharing().map(|broker| self.after.leaders[broker]).min().unwrap_or(0)
     }
 
-    /// The replica with the highest priority, if its broker is drained.
+    /// The replica with the highest priority, if its broker is drained and no other has as high a one.
     pub(super) fn drained_preferred(&self, constraints: &Constraints<'_>) -> Option<NodeId> {
-        let preferred = constraints.partition.replicas.iter().max_by_key(|replica| replica.priority)?;
+        let replicas = constraints.partition.replicas.iter();
+        let preferred = replicas.max_by_key(|of| (of.priority, !self.brokers.drained(of.node), of.node))?;
         self.brokers.drained(preferred.node).then_some(preferred.node)
     }
 

@@ -120,8 +120,9 @@ proptest! {
         prop_assert_eq!(plan.decisions.len(), cluster.partitions.len());
         for (decision, partition) in plan.decisions.iter().zip(&cluster.partitions) {
             let broker = |node: NodeId| cluster.brokers.iter().find(|b| b.node == node).unwrap();
-            let highest = partition.replicas.iter().map(|r| r.priority).max().unwrap();
-            let single = partition.replicas.iter().filter(|r| r.priority == highest).count() == 1;
+            let undrained = || partition.replicas.iter().filter(|r| broker(r.node).ineligible.is_none());
+            let highest = undrained().map(|r| r.priority).max();
+            let single = undrained().filter(|r| Some(r.priority) == highest).count() == 1;
             let expected = partition
                 .leader
                 .filter(|leader| broker(*leader).healthy)
