@@ -2,9 +2,10 @@
 
 use evenkeel_harness::{Cluster, RELAXED_LEASE, Spec, command, wait_until};
 
+/// Where the broker's log of partition 1 ends. A status may be a second old.
 async fn last_index(cluster: &Cluster, node: usize) -> u64 {
-    let status = cluster.status_of(node).await.unwrap();
-    status.replicas.iter().find(|replica| replica.partition_id == 1).unwrap().last_log_index
+    let scrape = cluster.scrape_broker(node).await.unwrap();
+    scrape.value("atomix_partition_raft_append_index", &[("partition", "1")]).unwrap() as u64
 }
 
 /// The series of this metric for broker 0's replica of partition 1, from both other brokers.

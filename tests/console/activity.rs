@@ -63,8 +63,8 @@ async fn the_lag_chart_shows_what_a_dead_leader_has_missed() {
         }
     };
     let last_index = async |cluster: &Cluster, node| {
-        let status = cluster.status_of(node).await.unwrap();
-        status.replicas.iter().find(|replica| replica.partition_id == 1).unwrap().last_log_index
+        let scrape = cluster.scrape_broker(node).await.unwrap();
+        scrape.value("atomix_partition_raft_append_index", &[("partition", "1")]).unwrap() as u64
     };
     write(50).await;
     let had = last_index(&cluster, 0).await;
