@@ -90,17 +90,15 @@ impl RaftNetworkFactory<C> for Network {
     type Network = Box<Client>;
 
     async fn new_client(&mut self, target: u64, _node: &EmptyNode) -> Box<Client> {
-        // A leadership sends nothing before it has made a client.
-        if let Some(Vote { leader_id, .. }) = self.log.given_vote()
-            && leader_id.node_id == self.me.0
-        {
-            let previous = self.log.last_before(leader_id);
-            self.state.positions.lock().begin(leader_id, previous);
-        }
         self.client(target, false)
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, _node: &EmptyNode) -> Box<Client> {
+        // Only a leader makes these clients. A candidate makes the others too, even under the vote of a past leadership.
+        if let Some(Vote { leader_id, .. }) = self.log.given_vote() {
+            let previous = self.log.last_before(leader_id);
+            self.state.positions.lock().begin(leader_id, previous);
+        }
         self.client(target, true)
     }
 }

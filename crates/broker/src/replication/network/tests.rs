@@ -9,7 +9,7 @@ use futures::FutureExt;
 use futures::future::pending;
 use openraft::errors::StreamingError;
 use openraft::network::NetSnapshot;
-use openraft::storage::RaftStateMachine;
+use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use tokio::time::Instant;
 
 use super::*;
@@ -67,6 +67,23 @@ async fn no_entries_are_read_for_a_peer_that_is_down() {
     let mut stream = client.stream_append(requests(), option()).await.unwrap();
     assert!(stream.next().now_or_never().is_none());
     assert!(polled.load(Ordering::Relaxed) > 0);
+}
+
+#[tokio::test]
+async fn a_restarted_leader_inherits_nothing_from_its_old_predecessor() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut network = network(folder.path());
+    let leader = |term, node_id| CommittedLeaderId { term, node_id };
+    let entry = |leader, index| Entry { log_id: LogId::new(leader, index), payload: Payload::Blank };
+    // Broker 2 led before this one, and may have followed it for long.
+    network.log.save_vote(&Vote::new_committed(2, 1)).await.unwrap();
+    network.log.blocking_append([entry(leader(1, 2), 1), entry(leader(2, 1), 2)]).await.unwrap();
+    // For a pre-vote.
+    network.new_client(2, &EmptyNode {}).await;
+    network.log.save_vote(&Vote::new_committed(3, 1)).await.unwrap();
+    network.new_heartbeat_client(2, &EmptyNode {}).await;
+    network.new_client(2, &EmptyNode {}).await;
+    assert_eq!(network.state.positions.lock().get(leader(3, 1), NodeId(2)), None);
 }
 
 /// A leader that was deposed unawares may have a map from which its follower's broker was removed.
