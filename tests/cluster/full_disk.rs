@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use evenkeel_harness::{
-    Cluster, Load, Process, RELAXED_PARK_TIMEOUT, Spec, evenkeel, http, leaders, until_gone, wait_until,
+    Cluster, Load, Process, RELAXED_PARK_TIMEOUT, Spec, evenkeel, http, leaders, until_gone, until_printed,
+    wait_until,
 };
 use evenkeel_protocol::v1::precondition::Condition;
 use evenkeel_protocol::v1::{Consistency, Precondition, PutRequest};
@@ -26,6 +27,23 @@ async fn wait_until_full(cluster: &Cluster, node: usize, full: bool) {
         if reported == Some(f64::from(u8::from(full))) { Ok(()) } else { Err(format!("{reported:?}")) }
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, to mount a tmpfs"]
+async fn a_doubling_that_would_end_writes_is_refused() {
+    let spec = Spec::new(1, 1).disks_of(2 * DISK_BYTES).broker("data.free_bytes_min", 128 * MIB as i64);
+    let cluster = Cluster::start(spec).await;
+    cluster.wait_for_version("0.5").await;
+    let client = cluster.client();
+    for number in 0..64 {
+        client.put(format!("key-{number}"), vec![b'x'; 256 << 10], None).await.unwrap();
+    }
+    let plan = "cluster set-partitions 2 --dry-run";
+    until_printed(&cluster, plan, "nothing was changed").await;
+    // Half of the records fit into the free space many times, but not into what writes may use of it.
+    cluster.disks[0].fill(140 * MIB);
+    until_printed(&cluster, plan, "beside data.free_bytes_min").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -126,6 +126,7 @@ impl Broker {
         ));
         let monitor = StorageMonitor {
             scheme: parts.options.partitioning.scheme,
+            free_bytes_min: options.data.free_bytes_min,
             store,
             wal: parts.storage.log.clone(),
             flow: parts.flow.clone(),

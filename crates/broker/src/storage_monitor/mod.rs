@@ -55,6 +55,7 @@ pub struct StorageMonitor {
     pub elector: Elector,
     pub status: StatusHub,
     pub scheme: Scheme,
+    pub free_bytes_min: u64,
 }
 
 impl StorageMonitor {
@@ -116,6 +117,7 @@ impl StorageMonitor {
             unapplied: applies.record(indices),
             out_of_descriptors: evenkeel_server::descriptors::are_exhausted(),
             disk_use: Some(disk_use),
+            free_bytes_min: self.free_bytes_min,
             has_fixed_layout: self.scheme == Scheme::Fixed,
             accepts_any_layout: self.scheme == Scheme::Auto
                 && replicas.iter().all(|replica| replica.is_new()),

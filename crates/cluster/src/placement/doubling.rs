@@ -149,13 +149,13 @@ fn check_disks(
             *sum = sum.saturating_add(*bytes);
         }
     }
-    let Some((node, bytes)) = needed.into_iter().find(|(node, bytes)| facts.capacity(*node) < Some(*bytes))
-    else {
+    let mut needed = needed.into_iter().map(|(node, bytes)| (node, facts.space_for_entries(node, bytes)));
+    let Some((node, bytes)) = needed.find(|(node, bytes)| facts.capacity(*node) < Some(*bytes)) else {
         return Ok(());
     };
     RefusalKind::TooLittleDisk.because(format!(
-        "doubling the partitions copies half of the records of broker {node}, about {}, but its disk has room for {}; \
-         free space on it, or add brokers first",
+        "doubling the partitions copies half of the records of broker {node}, which takes about {}, but its disk has \
+         room for {} beside data.free_bytes_min; free space on it, or add brokers first",
         words::mebibytes(bytes),
         words::mebibytes(facts.capacity(node).unwrap_or(0))
     ))
@@ -177,6 +177,9 @@ mod tests {
         let (up, without_1, mut tight) = (all_up(&map), down(&map, &[1]), all_up(&map));
         tight.group_bytes.extend((1..=3).map(|id| (PartitionId(id), 4 << 20)));
         tight.brokers.get_mut(&NodeId(2)).unwrap().free_bytes = Some(5 << 20);
+        let mut reserved = tight.clone();
+        let broker = reserved.brokers.get_mut(&NodeId(2)).unwrap();
+        (broker.free_bytes, broker.free_bytes_min) = (Some(522 << 20), 512 << 20);
         for (request, facts, expected) in [
             (to(0), &up, "ask for 6"),
             (to(2), &up, "never merge"),
@@ -186,7 +189,8 @@ mod tests {
             (ChangeRequest { break_batches: true, ..factor(1) }, &up, "add partitions"),
             (ChangeRequest { partitions: Some(6), ..factor(5) }, &up, "needs 5 brokers"),
             (to(6), &without_1, "broker 1 is down; start it"),
-            (to(6), &tight, "broker 2, about 6.0 MiB, but its disk has room for 4.0 MiB"),
+            (to(6), &tight, "broker 2, which takes about 6.0 MiB, but its disk has room for 4.0 MiB"),
+            (to(6), &reserved, "broker 2, which takes about 12.0 MiB, but its disk has room for 8.0 MiB"),
         ] {
             let refusal = plan_doubling(&map, &request, facts).unwrap_err();
             assert!(refusal.message.contains(expected), "{refusal}");

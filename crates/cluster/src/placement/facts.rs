@@ -26,11 +26,13 @@ pub struct BrokerFacts {
     pub reachable: bool,
     /// Free space on its disk. `None` if unknown, which sets no limit.
     pub free_bytes: Option<u64>,
+    /// Its `data.free_bytes_min`. It refuses writes once less is free, so no copy may use this space.
+    pub free_bytes_min: u64,
     /// Whether it refuses writes for lack of space.
     pub disk_full: bool,
 }
 
-/// Copies leave this part of a disk's free space to the WAL and to compactions.
+/// Copies leave this part of a disk's usable space to the WAL and to compactions.
 const HEADROOM_DIVISOR: u64 = 5;
 
 impl Facts {
@@ -55,6 +57,16 @@ impl Facts {
     /// How many bytes may be copied to the broker. `None` if it can take no replica, however small.
     pub(super) fn capacity(&self, node: NodeId) -> Option<u64> {
         let broker = self.brokers.get(&node).filter(|broker| broker.reachable && !broker.disk_full)?;
-        Some(broker.free_bytes.map_or(u64::MAX, |free| free - free / HEADROOM_DIVISOR))
+        let usable = broker.free_bytes.map(|free| free.saturating_sub(broker.free_bytes_min));
+        Some(usable.map_or(u64::MAX, |usable| usable - usable / HEADROOM_DIVISOR))
+    }
+
+    /// The disk space that the broker needs to receive so many bytes as log entries, and not as a snapshot.
+    ///
+    /// They are also in its WAL. A broker that is short of space truncates that to a quarter of `data.free_bytes_min`,
+    /// and it may reach twice its limit first.
+    pub(super) fn space_for_entries(&self, node: NodeId, bytes: u64) -> u64 {
+        let wal_bytes_max = self.brokers.get(&node).map_or(0, |broker| broker.free_bytes_min / 2);
+        bytes.saturating_add(bytes.min(wal_bytes_max))
     }
 }

@@ -50,7 +50,9 @@ fn with_disks(map: &ClusterMap, free: &[(u64, u64)]) -> Facts {
     let mut facts = all_up(map);
     facts.group_bytes = map.groups().skip(1).map(|(id, _)| (id, 100 << 20)).collect();
     for (node, mebibytes) in free {
-        facts.brokers.get_mut(&NodeId(*node)).unwrap().free_bytes = Some(mebibytes << 20);
+        // The space below `data.free_bytes_min` must make no difference to any plan.
+        let broker = facts.brokers.get_mut(&NodeId(*node)).unwrap();
+        (broker.free_bytes, broker.free_bytes_min) = (Some((512 + mebibytes) << 20), 512 << 20);
     }
     facts
 }

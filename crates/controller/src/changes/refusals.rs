@@ -77,8 +77,13 @@ fn lost_majority(topology: &Topology, group: &PartitionView) -> Option<String> {
 
 pub(super) fn facts(topology: &Topology) -> Facts {
     let broker = |broker: &BrokerView| {
-        let (free_bytes, disk_full) = (broker.facts.disk_free_bytes, broker.facts.disk_full);
-        (broker.node, BrokerFacts { reachable: broker.reachable, free_bytes, disk_full })
+        let facts = BrokerFacts {
+            reachable: broker.reachable,
+            free_bytes: broker.facts.disk_free_bytes,
+            free_bytes_min: broker.vitals.free_bytes_min,
+            disk_full: broker.facts.disk_full,
+        };
+        (broker.node, facts)
     };
     let uses = || topology.brokers.iter().filter_map(|broker| broker.vitals.disk_use);
     let changes: u64 = uses().map(|used| used.changes).sum();
