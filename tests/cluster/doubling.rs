@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use evenkeel_client::{Client, ListQuery, Operation, WatchQuery};
 use evenkeel_harness::{
-    Cluster, Load, Spec, WAIT_TIMEOUT, all_led, command, exported_lines, file_exporter, leads_per_broker,
-    relaxed, until_printed, wait_until,
+    Cluster, Load, Spec, WAIT_TIMEOUT, all_led, command, exported_lines, file_exporter, http,
+    leads_per_broker, relaxed, until_printed, wait_until,
 };
 use evenkeel_protocol::partition_of;
 use evenkeel_protocol::v1::Record;
+use http::Method;
 use serde_json::json;
 
 use super::advice::follow_health;
@@ -151,6 +152,31 @@ async fn until_children_are_led(cluster: &Cluster) {
     cluster
         .wait_for("leaders of the children", |topology| topology.partitions_count == 4 && all_led(topology))
         .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cancelled_copy_is_deleted() {
+    let mut cluster = with_slow_splits(Spec::new(1, 2)).await;
+    let (expected, api) = (records(&cluster.client()).await, cluster.changes_api(0));
+    let id = api.start(&json!({"partitions": 4})).await;
+    until_first_child_holds(&cluster, |bytes| bytes > 0).await;
+    api.cancel(id).await;
+    // The next leader has no memory of the copy.
+    cluster.kill(0);
+    cluster.restart(0);
+    until_children_are_led(&cluster).await;
+    until_first_child_holds(&cluster, |bytes| bytes == 0).await;
+    until_succeeds(&cluster, "cluster set-partitions 4 --yes").await;
+    assert!(records(&cluster.client()).await == expected);
+}
+
+async fn until_first_child_holds(cluster: &Cluster, is_expected: fn(u64) -> bool) {
+    wait_until("the size of partition 3", async || {
+        let partition = http(Method::GET, &cluster.api("/cluster/v2/partitions/3")).await?.json();
+        let size = partition["sizeBytes"].as_u64().filter(|_| !partition["leader"].is_null());
+        if size.is_some_and(is_expected) { Ok(()) } else { Err(partition.to_string()) }
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

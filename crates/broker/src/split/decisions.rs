@@ -13,6 +13,9 @@ const DELAY_MAX: Duration = Duration::from_millis(250);
 pub enum Duty {
     /// Of a parent: resolves an earlier seal, and hands the keys over if it may.
     HandOver,
+    /// Of a parent whose copy was cancelled: deletes what the child has received.
+    DiscardCopy,
+    /// Of a parent that has released keys: deletes their records.
     Sweep,
     /// Of a waiting child, whose parent may have nothing left to hand over.
     AwaitParent,
@@ -24,7 +27,7 @@ pub struct PairIds {
     pub parent: PartitionId,
     pub child: PartitionId,
     pub first_count: u32,
-    /// Those of both afterwards.
+    /// How often the parent and the child have been split, once this split is done.
     pub doublings: u32,
 }
 
@@ -53,8 +56,12 @@ fn duty_in(
         return None;
     }
     let (parent, child) = (PartitionId(parent), PartitionId(parent + distance));
-    (duty != Duty::HandOver || state.is_sealed() || may_copy(growth, child))
-        .then_some((duty, PairIds { parent, child, first_count: growth.first_count, doublings }))
+    let ids = PairIds { parent, child, first_count: growth.first_count, doublings };
+    if duty != Duty::HandOver || state.is_sealed() || may_copy(growth, child) {
+        return Some((duty, ids));
+    }
+    // The parent stores an attempt before its first import, so without one the child is empty.
+    (state.attempt > 0).then_some((Duty::DiscardCopy, ids))
 }
 
 /// A parent that is behind a finished split has lost writes, and needs no admission to catch up.
@@ -106,6 +113,16 @@ mod tests {
                 "{id}: {state:?}"
             );
         }
+    }
+
+    #[test]
+    fn a_copy_is_discarded_once_its_admission_is_withdrawn() {
+        let mut growth =
+            Growth { first_count: 1, unfinished: [PartitionId(2)].into(), admitted: [PartitionId(2)].into() };
+        let copying = SplitState { first_count: 1, attempt: 7, ..Default::default() };
+        assert_eq!(duty_in(PartitionId(1), &copying, &growth, 1).unwrap().0, Duty::HandOver);
+        growth.admitted.clear();
+        assert_eq!(duty_in(PartitionId(1), &copying, &growth, 1).unwrap().0, Duty::DiscardCopy);
     }
 
     #[test]

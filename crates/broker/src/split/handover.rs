@@ -7,7 +7,7 @@ use evenkeel_protocol::has_bug;
 use evenkeel_protocol::internal::v1::import::Activate;
 use evenkeel_protocol::internal::v1::split_entry::{Begin, Release, Seal, Step, Sweep, Unseal};
 use evenkeel_protocol::internal::v1::{Import, ProposeRequest, SplitState};
-use evenkeel_raft_storage::{Command, MovingKeys};
+use evenkeel_raft_storage::{Command, MovingKeys, SplitSource};
 
 use super::copy;
 use super::pair::{Pair, superseded};
@@ -25,27 +25,7 @@ pub async fn attempt(pair: &mut Pair) -> Result<(), String> {
     if !reader.split().is_sealed() && pair.is_admitted() {
         pair.check()?;
     }
-    // No other attempt has this position, whoever leads and however often it has restarted.
-    pair.attempt = forward::commit(&pair.replica, Command(Bytes::new())).await?;
-    pair.routing = reader.routing().as_deref().cloned().unwrap_or_default();
-    if has_bug!(UnsealWithoutAsking) {
-        pair.step(Step::Unseal(Unseal {})).await?;
-    }
-    let begun = pair.propose(Step::Begin(Begin {}), Some(Bytes::new())).await?;
-    let child = begun.state.unwrap_or_default();
-    if !child.is_waiting() && child.doublings >= pair.ids.doublings {
-        return release(pair, &child).await;
-    }
-    if !child.is_waiting() || child.attempt != pair.attempt {
-        return Err(superseded());
-    }
-    let (modulus, rules) = (child.modulus(), pair.routing.rules.clone());
-    let source = reader.split_source(MovingKeys { child: pair.ids.child.0, modulus, rules });
-    if pair.step(Step::Unseal(Unseal {})).await?.attempt != pair.attempt || pair.routing.is_transient() {
-        return Err(superseded());
-    }
-    pair.publish(pair.ids.parent);
-    copy::delete_leftovers(pair, begun.keys).await?;
+    let Some(source) = begin(pair).await? else { return Ok(()) };
     let Some(source) = copy::most(pair, source).await? else { return Ok(()) };
 
     let began = clock::now();
@@ -59,6 +39,46 @@ pub async fn attempt(pair: &mut Pair) -> Result<(), String> {
             (progress.bytes_done, Some((clock::now() - began).as_micros() as u64));
     });
     release(pair, &child).await
+}
+
+/// Empties the child of a cancelled doubling, and then waits until the doubling is continued.
+///
+/// Nothing records that the child is empty, so each new leader of the parent does this once.
+pub async fn discard_copy(pair: &mut Pair) -> Result<(), String> {
+    pair.replica.splitting().set_delay(Duration::ZERO);
+    if begin(pair).await?.is_some() {
+        pair.clear_progress();
+        pair.until_may_copy().await;
+    }
+    Ok(())
+}
+
+/// Ends all earlier attempts, and deletes what they have copied. Returns the source for a new copy, or `None` if an
+/// earlier attempt has activated the child. In that case the parent has now released the keys.
+async fn begin(pair: &mut Pair) -> Result<Option<SplitSource>, String> {
+    let reader = pair.replica.reader().clone();
+    // No other attempt has this position, whoever leads and however often it has restarted.
+    pair.attempt = forward::commit(&pair.replica, Command(Bytes::new())).await?;
+    pair.routing = reader.routing().as_deref().cloned().unwrap_or_default();
+    if has_bug!(UnsealWithoutAsking) {
+        pair.step(Step::Unseal(Unseal {})).await?;
+    }
+    let begun = pair.propose(Step::Begin(Begin {}), Some(Bytes::new())).await?;
+    let child = begun.state.unwrap_or_default();
+    if !child.is_waiting() && child.doublings >= pair.ids.doublings {
+        return release(pair, &child).await.map(|()| None);
+    }
+    if !child.is_waiting() || child.attempt != pair.attempt {
+        return Err(superseded());
+    }
+    let (modulus, rules) = (child.modulus(), pair.routing.rules.clone());
+    let source = reader.split_source(MovingKeys { child: pair.ids.child.0, modulus, rules });
+    if pair.step(Step::Unseal(Unseal {})).await?.attempt != pair.attempt || pair.routing.is_transient() {
+        return Err(superseded());
+    }
+    pair.publish(pair.ids.parent);
+    copy::delete_leftovers(pair, begun.keys).await?;
+    Ok(Some(source))
 }
 
 async fn seal(pair: &Pair) -> Result<u64, String> {

@@ -80,6 +80,7 @@ async fn drive(context: &Arc<Context>, replica: &Arc<Replica>) {
         let mut pair = Pair::new(context.clone(), replica.clone(), ids);
         let result = match duty {
             Duty::HandOver => handover::attempt(&mut pair).await,
+            Duty::DiscardCopy => handover::discard_copy(&mut pair).await,
             Duty::Sweep => handover::sweep(&pair).await,
             Duty::AwaitParent => {
                 sleep(2 * RETRY_INTERVAL).await;

@@ -71,6 +71,12 @@ impl Pair {
             .is_some_and(|growth| may_copy(growth, self.ids.child))
     }
 
+    /// Returns once a cancelled doubling has been continued, and has admitted this split.
+    pub async fn until_may_copy(&self) {
+        let mut maps = self.context.maps.subscribe();
+        while !self.may_copy() && maps.changed().await.is_ok() {}
+    }
+
     pub fn is_admitted(&self) -> bool {
         let map = self.context.maps.current();
         map.head.growth.as_ref().is_some_and(|growth| growth.admitted.contains(&self.ids.child))
@@ -197,6 +203,12 @@ impl Pair {
             progress.stalled.clear();
             change(progress);
         });
+    }
+
+    /// Reports that no copy is running.
+    pub fn clear_progress(&self) {
+        *self.replica.splitting().progress.lock() = None;
+        self.publish(self.ids.parent);
     }
 
     pub fn note_stall(&self, problem: String) {
