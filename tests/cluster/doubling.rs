@@ -17,6 +17,7 @@ use serde_json::json;
 use super::advice::follow_health;
 use super::backup::{fill, records};
 use super::backup_chains::Follower;
+use super::backup_pages::{Terminal, blocks};
 use super::shapes::{keys, restart_gateway, succeeds, until_recovered, until_succeeds, write};
 
 /// Renewals come three times as often, and a busy machine may delay them.
@@ -152,6 +153,28 @@ async fn until_children_are_led(cluster: &Cluster) {
     cluster
         .wait_for("leaders of the children", |topology| topology.partitions_count == 4 && all_led(topology))
         .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_batch_that_the_second_doubling_parts_is_found_and_colocated() {
+    let (folder, cluster) = (tempfile::tempdir().unwrap(), Cluster::start(relaxed(1, 1)).await);
+    cluster.wait_for_version("0.5").await;
+    let key_in =
+        |id| (0..).map(|n| format!("orders/1/{n}")).find(|key| partition_of(key.as_bytes(), 4).0 == id);
+    let (client, batch) =
+        (cluster.client(), || [2, 4].map(|id| Operation::put(key_in(id).unwrap(), "x", None)));
+    client.write(batch()).await.unwrap();
+    let expected = records(&client).await;
+    until_succeeds(&cluster, "cluster set-partitions 2 --yes").await;
+    let recipe = "Co-locate existing keys";
+    until_printed(&cluster, "cluster set-partitions 4 --dry-run", recipe).await;
+
+    Terminal::new(folder.path(), &cluster, "")
+        .succeeds(&blocks("scaling.md", "Double the partitions", "sh")[1])
+        .await;
+    until_succeeds(&cluster, "cluster set-partitions 4 --yes").await;
+    assert_eq!(records(&client).await, expected);
+    client.write(batch()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

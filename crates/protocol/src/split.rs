@@ -68,6 +68,9 @@ impl SplitState {
     }
 }
 
+// prost derives no `Eq` for a message that repeats a message.
+impl Eq for TornBatch {}
+
 impl TornBatch {
     /// Its keys are shortened to this: enough to recognise them, and every apply batch writes them again.
     pub const KEY_BYTES_MAX: usize = 64;

@@ -24,7 +24,8 @@ const COSTLY_COUNT: u32 = 256;
 /// No broker can tell whether such programs exist, so every plan names them.
 const NOTICES: [&str; 3] = [
     "a batch or guarded write whose keys share a partition only by chance may then fail with SEVERAL_PARTITIONS; \
-     co-located keys stay together, and batches of only gets are not found beforehand",
+     co-located keys stay together; this check cannot find batches that only get records, or only delete exact revisions \
+     of records with a TTL",
     "a program that lists or watches a fixed set of partitions misses the keys of the new ones; what it has open during \
      a split ends with POSITION_NOT_AVAILABLE",
     "of releases before 0.5.0, gateways, the backup command and Rust lists of a whole partition in pages of 1,000 \
@@ -62,8 +63,12 @@ impl Changes {
         if let Some(torn) = torn.as_ref().filter(|_| !request.break_batches) {
             // No prefix can be co-located until the doubling is finished.
             let is_new = count > map.partitions_count();
-            let colocate =
-                if is_new { "put such keys under a prefix of `evenkeel colocate`, or " } else { "" };
+            let colocate = if is_new {
+                "`evenkeel colocate` keeps keys together but takes only an empty prefix, so follow \"Co-locate existing \
+                 keys\" in docs/operations/scaling.md, or "
+            } else {
+                ""
+            };
             return Err(ChangeError::Refused(format!(
                 "{torn}; {colocate}accept that with `evenkeel cluster set-partitions {count} --break-batches` \
                  (breakBatches in the API)"

@@ -97,8 +97,9 @@ async fn it_is_cancelled_and_continued_at_every_step() {
 async fn refusals_name_the_cause_and_change_nothing() {
     let (cluster, gateway) = cluster(3, 2, 3, 0).await;
     let map = cluster.world().map();
-    let torn =
-        |shared_bits| Some(TornBatch { position: 1, keys: vec!["a".into(), "b\n".into()], shared_bits });
+    let torn = |shared_bits| {
+        Some(TornBatch { position: 1, keys: vec!["a".into(), "b\n".into()], shared_bits, later: Vec::new() })
+    };
     let refused_for = async |cause: &str| {
         sleep(3 * TICK).await;
         let refused = refusal(&gateway, DOUBLE).await;
@@ -140,7 +141,12 @@ async fn refusals_name_the_cause_and_change_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn the_remedies_for_a_torn_batch_work() {
-    let torn = Some(TornBatch { position: 1, keys: vec!["o/1/a".into(), "o/1/b".into()], shared_bits: 1 });
+    let torn = Some(TornBatch {
+        position: 1,
+        keys: vec!["o/1/a".into(), "o/1/b".into()],
+        shared_bits: 1,
+        later: Vec::new(),
+    });
     let (cluster, gateway, id) = stalled_doubling(3).await;
     gateway.controller.changes.cancel(id).await.unwrap();
     ended(&cluster, &gateway, id).await;

@@ -340,13 +340,10 @@ impl PartitionReader {
         self.shared.split.lock().clone()
     }
 
-    /// The last batch that a doubling may tear, while the changes from there on are kept.
+    /// The last batch that the nearest doubling would part, of those whose changes are still retained.
     pub fn torn_batch(&self) -> Option<TornBatch> {
-        self.shared
-            .torn_batch
-            .lock()
-            .clone()
-            .filter(|torn| torn.position >= self.first_available_position().0)
+        let stored = self.shared.torn_batch.lock().clone();
+        super::torn_batches::first_since(stored, self.first_available_position().0)
     }
 
     /// The first deadlines after one, and before a time. Forces a flush, like `list_page`.

@@ -287,8 +287,9 @@ impl PartitionState {
             applied.token = at.token;
             self.row.last_token = applied.token;
         }
-        if torn_batch.is_some() && matches!(outcome, outcome::Outcome::Applied(_)) {
-            self.row.torn_batch = torn_batch;
+        // A batch whose condition has failed counts too: its program will send it again.
+        if let Some(torn) = torn_batch.filter(|_| !matches!(outcome, outcome::Outcome::Malformed(_))) {
+            self.row.torn_batch = super::torn_batches::remember(self.row.torn_batch.take(), torn);
         }
         let outcome = Outcome { outcome: Some(outcome) };
         let Some((id, fingerprint)) = request else { return Ok(outcome) };

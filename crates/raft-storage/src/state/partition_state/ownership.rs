@@ -8,6 +8,7 @@ use evenkeel_protocol::internal::v1::split_entry::Step;
 use evenkeel_protocol::internal::v1::{
     Command, Fence, Import, Misrouted, Outcome, Routing, SplitEntry, SplitState, TornBatch, import,
 };
+use evenkeel_protocol::v1::precondition::Condition;
 use evenkeel_protocol::v3::batch_operation::Operation;
 use evenkeel_protocol::{SYSTEM_GROUP, has_bug};
 use prost::Message;
@@ -105,8 +106,9 @@ impl PartitionState {
                     sweep.keys.into_iter().filter(|key| key.len() <= KEY_BYTES_MAX && self.hides(key));
                 written = batch.records.replace(released.map(|key| (key, None)), self)?;
             }
-            // Its keys have parted now.
-            Some(Step::Release(_)) => self.row.torn_batch = None,
+            Some(Step::Release(_)) => {
+                self.row.torn_batch = torn_batches::after_split(self.row.torn_batch.take(), after.modulus());
+            }
             _ => {}
         }
         let outcome = self.account(batch, position, written);
@@ -143,7 +145,10 @@ impl PartitionState {
         batch.records.replace(imported.records, self)
     }
 
-    /// What to remember of this command, if it applies. Sessions' renewals and closing deletes survive a doubling.
+    /// The keys of this command that a doubling would part.
+    ///
+    /// The batches of sessions survive a doubling, and are left out. A session renews with touches, and closes by deleting
+    /// exact revisions of records that have a TTL or have expired.
     pub(super) fn torn_batch(
         &self,
         batch: &Batch,
@@ -158,19 +163,18 @@ impl PartitionState {
                 Some(Operation::Touch(_)) => continue,
                 Some(Operation::Delete(delete)) if delete.key.len() <= KEY_BYTES_MAX => {
                     let head = batch.records.head(&delete.key, self)?;
-                    if head.version == 0 || head.deadline > 0 {
+                    let condition =
+                        delete.precondition.as_ref().and_then(|only_if| only_if.condition.as_ref());
+                    if matches!(condition, Some(Condition::RevisionEquals(_)))
+                        && (head.version == 0 || head.deadline > 0)
+                    {
                         continue;
                     }
                 }
                 _ => {}
             }
             let rules = self.routing.as_ref().map_or(&[][..], |routing| &routing.rules);
-            return Ok(torn_batches::find(
-                &command.operations,
-                rules,
-                position,
-                self.row.torn_batch.as_ref(),
-            ));
+            return Ok(torn_batches::find(&command.operations, rules, position));
         }
         Ok(None)
     }

@@ -152,9 +152,19 @@ async fn only_batches_that_a_doubling_breaks_are_noted() {
     let (([moves], [stays, too]), (_dir, store)) = ((keys_of(2), keys_of(1)), open_store(small()));
     let mut parent = Partition::open(&store, 1);
     parent.run(format!("put:9000 {moves} x, put:9000 {stays} x, touch {moves} ; touch {stays}")).await;
-    parent.run(format!("del {moves} ; del {stays}, put {stays} x ; get {stays}")).await;
+    parent.run(format!("del {moves} @1 ; del {stays} @2, put {stays} x ; get {stays}")).await;
     assert_eq!(parent.reader.torn_batch(), None);
     parent.run(format!("put {stays} x ; put {too} x ; put {moves} x, put {stays} x ; put {too} x")).await;
     let torn = parent.reader.torn_batch().unwrap();
     assert_eq!((torn.position, torn.shared_bits, torn.keys), (6, 0, vec![stays.into(), moves.into()]));
+}
+
+#[tokio::test]
+async fn plain_deletes_and_failed_conditions_count_as_batches() {
+    let (([moves], [stays]), (_dir, store)) = ((keys_of(2), keys_of(1)), open_store(small()));
+    let mut parent = Partition::open(&store, 1);
+    parent.run(format!("put:9000 {moves} x, put:9000 {stays} x, del {moves} ; del {stays}")).await;
+    assert_eq!(parent.reader.torn_batch().unwrap().position, 3);
+    parent.run(format!("put {stays} x exists ; put {moves} x")).await;
+    assert_eq!(parent.reader.torn_batch().unwrap().position, 4);
 }
