@@ -1,4 +1,4 @@
-//! Proposes a command to the leader of another partition, wherever that is. Only the two of a split need this.
+//! Proposes a command to the leader of another partition, on any broker. Only a split's parent and child need this.
 
 use std::time::Duration;
 
@@ -75,7 +75,8 @@ impl Forwarder {
     }
 }
 
-/// The receiving side.
+/// Serves a forwarded request on the leader. An empty command only reads the state and the rules. A response
+/// without a `state` is a failure, and `problem` says why.
 pub async fn serve(replica: &Replica, request: pb::ProposeRequest) -> pb::ProposeResponse {
     let served = async {
         let only_asks = request.command.is_empty();

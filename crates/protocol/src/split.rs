@@ -28,18 +28,22 @@ impl SplitState {
         self.phase() == Phase::Sealed
     }
 
-    /// Whether it serves all that it stores.
+    /// Whether the partition serves every record that it stores: it is not waiting, sealed or sweeping.
     pub fn is_settled(&self) -> bool {
         self.phase() == Phase::Serving && self.unswept.is_none()
     }
 
-    /// Whether it serves exactly the keys that it has after so many doublings. A request about all keys of a
-    /// partition names that number, so that the parts of a list, a watch or a fence cover every key once.
+    /// Whether the partition serves exactly the keys that it owns after `doublings` doublings. A sealed parent
+    /// counts as already split.
+    ///
+    /// A request about all keys of a partition names that number, so that the parts of a list, a watch or a fence
+    /// cover every key exactly once.
     pub fn serves(&self, doublings: u32) -> bool {
         !self.is_waiting() && self.doublings + u32::from(self.is_sealed()) == doublings
     }
 
-    /// Whether a stored record must be neither shown nor expired, because the other of the pair has its key.
+    /// Whether a stored record must be neither shown nor expired. A waiting child hides all its records. A parent
+    /// hides its child's records from the seal until they are swept.
     pub fn hides(&self, partition: u32, routing: Option<&Routing>, key: &[u8]) -> bool {
         let rules = routing.map_or(&[][..], |routing| &routing.rules);
         let modulus = self.served_modulus();
@@ -47,7 +51,7 @@ impl SplitState {
             && (self.is_waiting() || partition_under(rules, key, modulus).0 == partition + modulus / 2)
     }
 
-    /// Why a partition in this state, and with these rules, does not serve a key, if it does not.
+    /// Returns a refusal if a partition in this state, and with these rules, does not serve `key`.
     pub fn refuses(&self, partition: u32, routing: Option<&Routing>, key: &[u8]) -> Option<Misrouted> {
         if self.serves(0) {
             return routing?.refuses(partition, key);
@@ -63,6 +67,8 @@ impl SplitState {
         })
     }
 
+    /// The modulus of the keys that are served now. It doubles at the seal, whereas [`Self::modulus`] doubles at
+    /// the release.
     fn served_modulus(&self) -> u32 {
         (self.modulus() << u32::from(self.is_sealed())).max(1)
     }
@@ -72,7 +78,7 @@ impl SplitState {
 impl Eq for TornBatch {}
 
 impl TornBatch {
-    /// Its keys are shortened to this: enough to recognise them, and every apply batch writes them again.
+    /// Keys are truncated to this length. That is enough to recognise them, and every apply batch rewrites them.
     pub const KEY_BYTES_MAX: usize = 64;
 
     /// Whether rules that were declared since put its keys in one group.

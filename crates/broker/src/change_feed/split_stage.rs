@@ -8,7 +8,9 @@ pub struct SplitStage {
     /// Whether the partition has ever taken part in a split. Another leader may have reported a seal that is lifted.
     has_state: bool,
     doublings: u32,
+    /// The position of the current seal, which may still be lifted.
     sealed_at: Option<u64>,
+    /// How many seals, released or not, are at or before the watcher's position.
     seals_passed: usize,
 }
 

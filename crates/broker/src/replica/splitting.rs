@@ -1,4 +1,4 @@
-//! What a replica knows of splits, beside its stored state.
+//! A replica's in-memory state of a running split.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -8,10 +8,10 @@ use parking_lot::Mutex;
 
 use super::{Replica, lost_positions};
 
-/// What the driver of a split leaves with the parent's replica.
+/// Set by the task that drives a split, and read by the parent's write path and status.
 #[derive(Default)]
 pub struct Splitting {
-    /// For the status.
+    /// The progress that the broker's status reports.
     pub progress: Mutex<Option<SplitProgress>>,
     delay_ms: AtomicU64,
 }

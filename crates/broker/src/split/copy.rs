@@ -12,18 +12,20 @@ use prost::Message;
 use super::decisions::next_delay;
 use super::pair::Pair;
 
-/// After so many imports of changes in a row, the scan goes on.
+/// The scan resumes after this many consecutive imports of changes, so that writes cannot starve it.
 const CHANGES_BEFORE_SCAN_MAX: usize = 64;
-/// After so many, the parent seals with any backlog. Its writes have long been as slow as they get.
+/// After this many consecutive imports of changes, the parent seals whatever its backlog. Delaying its writes has
+/// not helped by then.
 const CHANGES_BEFORE_SEAL_MAX: usize = 1_024;
 /// Most bytes in an import of the scan, because other partitions' writes wait while it is applied. Imports of changes
 /// are larger: they must outrun the parent's writes.
 const SCAN_BYTES_MAX: usize = 64 << 10;
 /// Most deletes in one import. Each reads its record.
 const LEFTOVERS_MAX: usize = 256;
-/// The parent seals when this part of an import is left. All of that is sent during the pause.
+/// The parent seals once the backlog is at most an import's size divided by this. The moving keys are unavailable
+/// while that backlog is sent.
 const SEAL_SHARE: usize = 8;
-/// Or when one import is left, and so many in a row have not got it down to that.
+/// After this many consecutive imports of changes, a backlog of one whole import is small enough to seal.
 const SEAL_TRIES: usize = 3;
 
 /// Deletes what an earlier attempt has left in the child, beginning with these keys.
@@ -39,13 +41,17 @@ pub async fn delete_leftovers(pair: &mut Pair, mut keys: Vec<Bytes>) -> Result<(
     Ok(())
 }
 
-/// Copies while the parent serves, until little is left. `None` if the doubling was cancelled.
-pub async fn most(pair: &mut Pair, mut source: SplitSource) -> Result<Option<SplitSource>, String> {
+/// Copies while the parent still serves the moving keys, until the scan is complete and the backlog is small enough
+/// to seal. Returns `None` if the doubling was cancelled.
+pub async fn copy_while_serving(
+    pair: &mut Pair,
+    mut source: SplitSource,
+) -> Result<Option<SplitSource>, String> {
     let estimate = pair.replica.reader().records_bytes() / 2;
-    pair.note(|progress| (progress.bytes, progress.bytes_done) = (estimate, 0));
+    pair.report_progress(|progress| (progress.bytes, progress.bytes_done) = (estimate, 0));
     let mut changes_in_a_row = 0;
     while pair.may_copy() {
-        pair.check()?;
+        pair.check_preconditions()?;
         let import;
         let backlog = source.backlog_bytes();
         let changes_max =
@@ -70,7 +76,7 @@ pub async fn most(pair: &mut Pair, mut source: SplitSource) -> Result<Option<Spl
                 import.records.iter().map(|record| record.key.len() + record.stored.len()).sum();
             pair.pace(import.records.len(), import.encoded_len()).await;
             pair.import(import, None).await?;
-            pair.note(|progress| {
+            pair.report_progress(|progress| {
                 progress.bytes_done += copied as u64;
                 progress.bytes = progress.bytes.max(progress.bytes_done);
             });
@@ -82,8 +88,9 @@ pub async fn most(pair: &mut Pair, mut source: SplitSource) -> Result<Option<Spl
     Ok(None)
 }
 
-/// Copies what changed before the seal, and activates the child with the last of it. Returns the child's state.
-pub async fn rest(
+/// Sends the remaining backlog, activates the child with the last import, and returns the child's state. The loop
+/// ends because the backlog of a sealed parent does not grow.
+pub async fn copy_after_seal(
     pair: &mut Pair,
     mut source: SplitSource,
     activate: Activate,

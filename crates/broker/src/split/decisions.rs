@@ -9,23 +9,27 @@ use evenkeel_protocol::{PartitionId, SYSTEM_GROUP};
 const DELAY_MIN: Duration = Duration::from_millis(1);
 const DELAY_MAX: Duration = Duration::from_millis(250);
 
+/// The next task of a partition's leader. It follows from replicated state alone, so it survives a change of
+/// leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Duty {
-    /// Of a parent: resolves an earlier seal, and hands the keys over if it may.
+    /// The parent resolves the seal of any earlier attempt, and hands the keys over if the split is admitted.
     HandOver,
-    /// Of a parent whose copy was cancelled: deletes what the child has received.
+    /// The doubling was cancelled, so the parent deletes what the child has received.
     DiscardCopy,
-    /// Of a parent that has released keys: deletes their records.
+    /// The parent has released the moving keys, and deletes their records.
     Sweep,
-    /// Of a waiting child, whose parent may have nothing left to hand over.
+    /// A waiting child polls its parent. After a loss of writes, the parent may have released the keys already, and
+    /// would never activate the child.
     AwaitParent,
 }
 
-/// Names one split.
+/// Identifies one split. Invariant: `doublings >= 1`, and `child == parent + (first_count << (doublings - 1))`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PairIds {
     pub parent: PartitionId,
     pub child: PartitionId,
+    /// How many partitions the cluster began with.
     pub first_count: u32,
     /// How often the parent and the child have been split, once this split is done.
     pub doublings: u32,
@@ -51,7 +55,8 @@ fn duty_in(
     }
     let distance = growth.first_count << (doublings - 1);
     let parent = if state.is_waiting() { id.0.checked_sub(distance)? } else { id.0 };
-    // A child's replica has no state until it has received one.
+    // This id is too high for a parent in this doubling. It is a child whose replica has not received its state
+    // yet.
     if parent > distance {
         return None;
     }
@@ -64,12 +69,16 @@ fn duty_in(
     (state.attempt > 0).then_some((Duty::DiscardCopy, ids))
 }
 
-/// A parent that is behind a finished split has lost writes, and needs no admission to catch up.
+/// Whether the parent may copy to `child`, which normally needs the controller's admission. If the map lists the
+/// split as finished, the parent has lost writes, and repeats the split without admission.
 pub fn may_copy(growth: &Growth, child: PartitionId) -> bool {
     growth.admitted.contains(&child) || !growth.unfinished.contains(&child)
 }
 
-/// The delay of the parent's writes, after an import of changes has taken the backlog from one size to another.
+/// The next delay of the parent's writes, given the backlog in bytes before and after an import of changes.
+///
+/// The delay halves once the backlog fits one import. It doubles if the backlog shrank by less than a quarter of an
+/// import, because the copy must outrun the writes.
 pub fn next_delay(delay: Duration, [before, after]: [usize; 2], import_bytes: usize) -> Duration {
     if after <= import_bytes {
         delay / 2

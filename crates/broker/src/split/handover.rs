@@ -1,4 +1,7 @@
-//! The steps of a split, in their order.
+//! Drives the steps of a split: begin, copy, seal, activate, release and sweep.
+//!
+//! At most one partition serves a key, because the parent seals before the child is activated. The parent lifts a
+//! seal only after the child has committed the `Begin` of a higher attempt while still waiting.
 
 use std::time::Duration;
 
@@ -18,23 +21,25 @@ const SWEEP_KEYS_MAX: usize = 64;
 /// A swept key is paced like this many copied bytes.
 const SWEPT_KEY_BYTES: usize = 128;
 
-/// One attempt of the parent's leader. It leaves the parent released or, after a cancellation, unsealed.
+/// Runs one attempt on the parent's leader. On success the parent has released the keys or, if the doubling was
+/// cancelled, is unsealed.
 pub async fn attempt(pair: &mut Pair) -> Result<(), String> {
     let reader = pair.replica.reader().clone();
-    // A child that may serve already is asked in any case.
+    // Skip the preconditions of a copy if the child may be serving already: the parent must find that out in any
+    // case.
     if !reader.split().is_sealed() && pair.is_admitted() {
-        pair.check()?;
+        pair.check_preconditions()?;
     }
     let Some(source) = begin(pair).await? else { return Ok(()) };
-    let Some(source) = copy::most(pair, source).await? else { return Ok(()) };
+    let Some(source) = copy::copy_while_serving(pair, source).await? else { return Ok(()) };
 
     let began = clock::now();
     let sealed_at =
         if has_bug!(ActivateBeforeSeal) { *reader.applied().borrow() } else { seal(pair).await? };
     pair.replica.splitting().set_delay(Duration::ZERO);
-    let child = copy::rest(pair, source, Activate { sealed_at }).await?;
+    let child = copy::copy_after_seal(pair, source, Activate { sealed_at }).await?;
     pair.publish(pair.ids.child);
-    pair.note(|progress| {
+    pair.report_progress(|progress| {
         (progress.bytes, progress.pause_us) =
             (progress.bytes_done, Some((clock::now() - began).as_micros() as u64));
     });
@@ -57,7 +62,7 @@ pub async fn discard_copy(pair: &mut Pair) -> Result<(), String> {
 /// earlier attempt has activated the child. In that case the parent has now released the keys.
 async fn begin(pair: &mut Pair) -> Result<Option<SplitSource>, String> {
     let reader = pair.replica.reader().clone();
-    // No other attempt has this position, whoever leads and however often it has restarted.
+    // The position of a new no-op entry numbers the attempt. It is unique across leaders and restarts.
     pair.attempt = forward::commit(&pair.replica, Command(Bytes::new())).await?;
     pair.routing = reader.routing().as_deref().cloned().unwrap_or_default();
     if has_bug!(UnsealWithoutAsking) {
@@ -72,6 +77,7 @@ async fn begin(pair: &mut Pair) -> Result<Option<SplitSource>, String> {
         return Err(superseded());
     }
     let (modulus, rules) = (child.modulus(), pair.routing.rules.clone());
+    // Start tracking changes before `Unseal`, which is also the barrier that `split_source` requires.
     let source = reader.split_source(MovingKeys { child: pair.ids.child.0, modulus, rules });
     if pair.step(Step::Unseal(Unseal {})).await?.attempt != pair.attempt || pair.routing.is_transient() {
         return Err(superseded());
@@ -81,6 +87,7 @@ async fn begin(pair: &mut Pair) -> Result<Option<SplitSource>, String> {
     Ok(Some(source))
 }
 
+/// Makes the parent refuse the moving keys, and returns the position of the seal.
 async fn seal(pair: &Pair) -> Result<u64, String> {
     let parent = pair.step(Step::Seal(Seal { routing_version: pair.routing.version })).await?;
     if parent.is_sealed() && parent.attempt == pair.attempt {
@@ -90,6 +97,7 @@ async fn seal(pair: &Pair) -> Result<u64, String> {
     }
 }
 
+/// Makes the parent give up the moving keys for good. The child must have been activated.
 async fn release(pair: &Pair, child: &SplitState) -> Result<(), String> {
     assert!(!child.is_waiting(), "nobody would serve the keys");
     let records = child.origin.map_or(0, |origin| origin.records);
@@ -109,15 +117,16 @@ pub async fn sweep(pair: &Pair) -> Result<(), String> {
         (keys, next) = read.flatten().map_err(|error| error.to_string())?;
         for keys in keys.chunks(SWEEP_KEYS_MAX) {
             pair.step(Step::Sweep(Sweep { keys: keys.to_vec(), last: false })).await?;
-            pair.note(|_| {});
+            pair.report_progress(|_| {});
             pair.pace(keys.len(), keys.len() * SWEPT_KEY_BYTES).await;
         }
     }
-    pair.note(|_| {});
+    pair.report_progress(|_| {});
     pair.step(Step::Sweep(Sweep { keys: Vec::new(), last: true })).await.map(drop)
 }
 
-/// For the child's leader. A child waits for a released parent only after a loss, and then serves what it has.
+/// Runs on a waiting child's leader, and activates the child if the parent has already released its keys. That
+/// happens only after a loss of writes. No import will come, so the child serves the records that it has.
 pub async fn activate_if_released(pair: &mut Pair) -> Result<(), String> {
     let parent = pair.call(&ProposeRequest { group: pair.ids.parent.0, ..Default::default() }).await?;
     let child = pair.replica.reader().split();

@@ -1,7 +1,8 @@
 //! Splits the partitions that this broker leads. See `docs/internals/splitting.md`.
 //!
-//! `decisions` says what a leader has to do, from its partition's state and the map alone. So a new leader goes on
-//! by looking again. `handover` has the steps, `copy` sends the rows, and `pair` reaches the two logs.
+//! `decisions` derives a leader's task from its partition's state and the cluster map alone, so a new leader needs
+//! nothing from its predecessor. `handover` has the steps, `copy` sends the rows, and `pair` proposes to the two
+//! logs.
 
 mod copy;
 mod decisions;
@@ -23,12 +24,12 @@ pub use self::pair::Context;
 use self::pair::Pair;
 use crate::replica::Replica;
 
-/// How soon a new leader is noticed during a doubling. Its partition may be sealed.
+/// How often to poll for new leaderships during a doubling. It is short because a new leader may inherit a seal.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
-/// The same at other times, and the pause after a failure.
+/// The poll interval while no split is admitted, and the pause after a failed attempt.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Never returns.
+/// Runs one task for each partition that this broker leads and that has work to do for a split. Never returns.
 pub async fn run(context: Context) {
     let (mut maps, context) = (context.maps.subscribe(), Arc::new(context));
     let (mut tasks, mut driven) = (JoinSet::new(), BTreeSet::new());
@@ -89,8 +90,8 @@ async fn drive(context: &Arc<Context>, replica: &Arc<Replica>) {
         };
         context.status.changed(replica.partition());
         if let Err(problem) = result {
-            pair.note_stall(problem);
-            // Keys are waiting while it is sealed.
+            pair.report_stall(problem);
+            // Retry sooner while the parent is sealed, because the moving keys may be unavailable.
             sleep(if replica.reader().split().is_sealed() { POLL_INTERVAL } else { RETRY_INTERVAL }).await;
         }
     }

@@ -21,10 +21,10 @@ use crate::replica::Replica;
 use crate::status::StatusHub;
 
 const IMPORT_BYTES: usize = 256 << 10;
-/// An entry is proposed again for this long, so that a failover of the child costs no new copy.
+/// A proposal is retried for this long, so that a failover of the child does not restart the copy.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_PAUSES: [Duration; 2] = [Duration::from_millis(5), Duration::from_millis(100)];
-/// Longer than a new child takes to elect a leader.
+/// Retries are reported as a stall after this long, which is more than a new child needs to elect a leader.
 const STALLED_AFTER: Duration = Duration::from_secs(3);
 
 /// What all splits of a broker share.
@@ -36,17 +36,20 @@ pub struct Context {
     pub hook: Option<Arc<dyn SplitHook>>,
 }
 
-/// Errors are sentences for the operator. Each ends the attempt.
+/// The proposer's state for one attempt at a split.
+///
+/// Errors are messages for the operator. Every error ends the attempt, so callers need not tell them apart.
 #[derive(Clone)]
 pub struct Pair {
     context: Arc<Context>,
-    /// The leader that drives it.
+    /// The local leader that drives the attempt: the parent's, unless a child activates itself after a loss.
     pub replica: Arc<Replica>,
     pub ids: PairIds,
+    /// The number that every entry of this attempt carries, or 0 before the attempt has begun. A sweep needs none.
     pub attempt: u64,
     /// The rules of co-location by which this attempt chooses the keys.
     pub routing: pb::Routing,
-    /// How many imports the child has applied.
+    /// The number of the next import. Only one is in flight, so the child has applied this many in this attempt.
     imports: u64,
 }
 
@@ -55,7 +58,7 @@ impl Pair {
         Self { context, replica, ids, attempt: 0, routing: pb::Routing::default(), imports: 0 }
     }
 
-    /// An import ends with the row that reaches this.
+    /// The target size of an import in bytes. Its last row may exceed it.
     pub fn import_bytes(&self) -> usize {
         self.context.hook.as_ref().map_or(IMPORT_BYTES, |hook| hook.import_bytes())
     }
@@ -82,8 +85,8 @@ impl Pair {
         map.head.growth.as_ref().is_some_and(|growth| growth.admitted.contains(&self.ids.child))
     }
 
-    /// Fails unless a copy may go on.
-    pub fn check(&self) -> Result<(), String> {
+    /// Checks the preconditions of a copy: the disk has headroom, and the co-location rules are known and stable.
+    pub fn check_preconditions(&self) -> Result<(), String> {
         if self.context.free_space.headroom() != Headroom::Enough {
             return Err(self.context.free_space.refusal());
         }
@@ -98,7 +101,8 @@ impl Pair {
         Ok(())
     }
 
-    /// Returns the state of the log that this step is for, after the step.
+    /// Proposes a step to the parent or the child, and returns that partition's state afterwards. The step may have
+    /// been a no-op, so the caller must check the state.
     pub async fn step(&self, step: Step) -> Result<SplitState, String> {
         Ok(self.propose(step, None).await?.state.unwrap_or_default())
     }
@@ -123,7 +127,8 @@ impl Pair {
         if response.state.as_ref().is_some_and(is_applied) { Ok(response) } else { Err(superseded()) }
     }
 
-    /// With `keys_after`, the response has some of the child's keys.
+    /// Proposes `Begin` and `Import` to the child, and other steps to the parent. With `keys_after`, the response
+    /// lists a page of the child's stored keys after that key.
     pub async fn propose(
         &self,
         step: Step,
@@ -131,7 +136,7 @@ impl Pair {
     ) -> Result<pb::ProposeResponse, String> {
         let PairIds { parent, child, first_count, doublings } = self.ids;
         let to = if matches!(step, Step::Begin(_) | Step::Import(_)) { child } else { parent };
-        // Nobody would tell a waiting child how a declaration has ended.
+        // Do not pass on transient rules: a waiting child is not told how a declaration ends, and would keep them.
         let has_rules = matches!(step, Step::Begin(_)) && !self.routing.is_transient();
         let command = pb::Command {
             routing: has_rules.then(|| Box::new(self.routing.clone())),
@@ -151,13 +156,14 @@ impl Pair {
         Ok(response)
     }
 
-    /// Repeats a request until a leader has served it.
+    /// Retries a request until a leader has served it, for up to `RETRY_TIMEOUT`. Split entries are idempotent.
     pub async fn call(&self, request: &pb::ProposeRequest) -> Result<pb::ProposeResponse, String> {
         let (status, began) = (&self.context.status, clock::now());
         let forwarder = Forwarder::new(status.registry().clone(), status.peers().clone());
         loop {
             let response = if request.group == self.replica.partition().0 {
-                // Never through another leader: the source must have seen all that precedes the entry.
+                // Never forward to a newer leader of this partition. The local delta must contain every change that
+                // precedes the entry.
                 let response = crate::forward::serve(&self.replica, request.clone()).await;
                 if response.state.is_some() { Ok(response) } else { Err(response.problem) }
             } else {
@@ -169,7 +175,7 @@ impl Pair {
                 Err(problem) if waited < RETRY_TIMEOUT => {
                     self.replica.splitting().set_delay(Duration::ZERO);
                     if waited > STALLED_AFTER {
-                        self.note_stall(problem);
+                        self.report_stall(problem);
                     }
                     sleep((waited / 4).clamp(RETRY_PAUSES[0], RETRY_PAUSES[1])).await;
                 }
@@ -178,7 +184,8 @@ impl Pair {
         }
     }
 
-    /// Waits as moves would after so many bytes to each replica, and as a bulk load would while compaction lags.
+    /// Rate-limits the split. It charges `bytes` for each replica to the budget of replica moves, and obeys the
+    /// flow control of bulk loads while compaction lags.
     pub async fn pace(&self, rows: usize, bytes: usize) {
         let (Admission::Propose(delay) | Admission::Refuse(delay)) =
             self.context.flow.admit(rows, bytes, self.replica.pressure_of_majority(), true);
@@ -192,13 +199,13 @@ impl Pair {
         }
     }
 
-    /// Tells the gateways at once.
+    /// Sends the partition's status to the gateways now, so that they reroute without delay.
     pub fn publish(&self, partition: PartitionId) {
         self.context.status.changed(partition);
     }
 
     /// Reports progress, which ends a stall.
-    pub fn note(&self, change: impl FnOnce(&mut pb::SplitProgress)) {
+    pub fn report_progress(&self, change: impl FnOnce(&mut pb::SplitProgress)) {
         self.report(|progress| {
             progress.stalled.clear();
             change(progress);
@@ -211,7 +218,7 @@ impl Pair {
         self.publish(self.ids.parent);
     }
 
-    pub fn note_stall(&self, problem: String) {
+    pub fn report_stall(&self, problem: String) {
         self.replica.splitting().set_delay(Duration::ZERO);
         self.report(|progress| {
             if progress.stalled != problem {
@@ -230,7 +237,7 @@ impl Pair {
     }
 }
 
-/// For an entry that did not fit the state.
+/// The error for an entry that was a no-op, because it did not fit the partition's state.
 pub fn superseded() -> String {
     "a leader or a rule of co-location has changed, so the copy begins again".into()
 }

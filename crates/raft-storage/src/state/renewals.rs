@@ -22,7 +22,8 @@ pub(super) fn encode(head: RecordHead) -> Vec<u8> {
     [head.position.to_le_bytes(), head.deadline.to_le_bytes()].concat()
 }
 
-/// A read outside a view may find the renewal of a record that has just replaced this one. The position tells.
+/// Overrides the record's deadline, if the renewal names the record's position. A read without a consistent view
+/// may find the renewal of a newer record with the same key.
 fn apply(record: StoredRecord, renewal: &[u8]) -> io::Result<StoredRecord> {
     let mut numbers = Cursor(renewal);
     let (position, deadline) = (numbers.u64_le()?, numbers.u64_le()?);

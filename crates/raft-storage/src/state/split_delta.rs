@@ -1,6 +1,8 @@
-//! What a parent has changed since its leader began to copy it. Only in that leader's memory.
+//! Tracks the changes that a parent applies while its leader copies it. The delta exists only in that leader's
+//! memory, so a new leader starts the copy again.
 //!
-//! A key enters after its row is committed, and leaves before its row is read. So no change is missed.
+//! A key is added after its row is committed, and removed before its row is read for an import. A concurrent write
+//! is therefore either seen by that read or adds the key again, and no change is missed.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,16 +14,16 @@ use prost::Message;
 
 use super::response_rows::Response;
 
-/// Beyond this the delta is given up, and the copy with it.
+/// A delta that grows beyond this size overflows, which fails the attempt.
 const MEMORY_BYTES_MAX: usize = 64 << 20;
-/// What an item takes besides its content.
+/// The estimated overhead of one key or item, in addition to its content.
 pub(super) const ITEM_BYTES: usize = 64;
 
 /// The keys that go to a child.
 #[derive(Clone, Debug)]
 pub struct MovingKeys {
     pub child: u32,
-    /// The child's.
+    /// The number of partitions after the split. A key moves if `hash % modulus + 1 == child`.
     pub modulus: u32,
     pub rules: Vec<Colocation>,
 }
@@ -32,7 +34,7 @@ impl MovingKeys {
     }
 }
 
-/// A change of something else than a record.
+/// State other than records that the child needs: a fence, or the stored response to a request id.
 pub(super) enum Item {
     Fence(import::Fence),
     Request(import::Request),
@@ -56,7 +58,7 @@ impl Item {
         }
     }
 
-    /// Returns its size.
+    /// Appends the item to `import`, and returns its estimated size in bytes.
     pub(super) fn add_to(self, import: &mut Import) -> usize {
         let bytes = self.bytes();
         match self {
@@ -75,13 +77,19 @@ pub(super) struct Changed {
     pub items: Vec<Item>,
 }
 
+/// The changes that have yet to be sent to the child.
 pub(crate) struct Delta {
     moving: MovingKeys,
+    /// The moving keys that have changed, each with the size of its latest row. Values are read when they are sent,
+    /// so repeated writes of a key need one entry.
     records: BTreeMap<Bytes, u32>,
-    /// Oldest first.
+    /// In log order, because the child skips a request id that is older than one it has imported.
     items: VecDeque<Item>,
+    /// The estimated memory of `records` and `items`. It is 0 exactly if both are empty.
     memory_bytes: usize,
+    /// The sum of the sizes in `records`.
     rows_bytes: usize,
+    /// Once set, it stays set: changes were dropped, so this delta can never complete a copy.
     has_overflowed: bool,
 }
 
@@ -98,7 +106,7 @@ impl Delta {
         }
         for (key, bytes) in changed.records.into_iter().filter(|(key, _)| self.moving.contains(key)) {
             self.rows_bytes += bytes as usize;
-            // Copied: a slice would keep the whole frame that it came in.
+            // Copy the key, because a slice would keep its whole network frame in memory.
             match self.records.insert(Bytes::copy_from_slice(&key), bytes) {
                 Some(before) => self.rows_bytes -= before as usize,
                 None => self.memory_bytes += ITEM_BYTES + key.len(),
@@ -113,7 +121,7 @@ impl Delta {
         self.has_overflowed
     }
 
-    /// About what its imports will take. 0 exactly if it is empty.
+    /// The estimated size of the imports that would drain the delta. It is 0 exactly if the delta is empty.
     pub(super) fn bytes(&self) -> usize {
         self.memory_bytes + self.rows_bytes
     }
@@ -128,7 +136,7 @@ impl Delta {
         Some(key)
     }
 
-    /// Drops the keys that a scan from here on will read anyway.
+    /// Drops `first` and all later keys, because the scan has yet to read them.
     pub(super) fn drop_keys_from(&mut self, first: &[u8]) {
         self.records.split_off(first).into_iter().for_each(|(key, bytes)| self.deduct(&key, bytes));
     }

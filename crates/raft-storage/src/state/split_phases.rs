@@ -6,7 +6,9 @@
 //! child    waiting ──Begin, Import, ...──► waiting ──Import that activates──► serving
 //! ```
 //!
-//! Any entry may arrive late or twice. One that does not fit the state does nothing.
+//! Any entry may arrive late or twice, because proposals are retried and a deposed leader may still be sending.
+//! Each entry therefore names its *attempt*, which fences earlier attempts as a Raft term fences earlier leaders.
+//! An entry that does not fit the state is a no-op.
 
 use std::cmp::Ordering;
 
@@ -15,7 +17,7 @@ use evenkeel_protocol::internal::v1::split_entry::Step;
 use evenkeel_protocol::internal::v1::split_state::Phase;
 use evenkeel_protocol::internal::v1::{Handover, Import, Routing, SplitEntry, SplitState};
 
-/// Where an entry is applied.
+/// The partition and log position at which an entry is applied, and the co-location rules in effect there.
 #[derive(Clone, Copy)]
 pub(super) struct Place<'a> {
     pub partition: u32,
@@ -30,6 +32,7 @@ pub(super) fn next(state: &SplitState, entry: &SplitEntry, at: Place<'_>) -> Opt
         return None;
     }
     let is_child = state.is_waiting() && state.doublings == entry.doublings;
+    // A parent must finish its sweep before it splits again, because it hides only the keys of its last child.
     let is_parent = !state.is_waiting() && state.doublings + 1 == entry.doublings && state.unswept.is_none();
     let attempt = entry.attempt.cmp(&state.attempt);
     let rules = at.routing.map_or(0, |routing| routing.rules.len() as u32);
@@ -40,23 +43,27 @@ pub(super) fn next(state: &SplitState, entry: &SplitEntry, at: Place<'_>) -> Opt
             next.imports += u64::from(attempt.is_eq() && import.number == state.imports);
             if let Some(activate) = import.activate {
                 let (parent, child) = (at.partition.checked_sub(modulus / 2)?, at.partition);
+                // An activation without a seal follows a loss of writes, so the child may have had earlier changes.
                 let activated_at = if activate.sealed_at > 0 { at.position } else { 0 };
                 next = SplitState { activated_at, ..serving(next) };
                 next.origin =
                     Some(Handover { parent, child, sealed_at: activate.sealed_at, records: 0, rules });
             }
         }
+        // Only a higher attempt may lift a seal. Its `Begin` has made the child reject the sealing attempt's
+        // imports.
         Step::Unseal(_) if is_parent && (attempt.is_gt() || has_bug!(LateUnseal)) => {
             next = SplitState { attempt: entry.attempt.max(state.attempt), ..serving(next) };
         }
         Step::Seal(seal) if is_parent && attempt.is_eq() && !state.is_sealed() => {
-            // Other rules would move other keys than those that were copied.
+            // If the co-location rules have changed, the keys that were copied are not the keys that would move.
             if at.routing.map_or(0, |routing| routing.version) != seal.routing_version {
                 return None;
             }
             (next.phase, next.sealed_at) = (Phase::Sealed.into(), at.position);
         }
-        // Of any attempt, because a child that serves never stops. Only a parent that has lost writes has no seal.
+        // Any attempt may release, because activation is irreversible. The parent is sealed here unless it has lost
+        // writes.
         Step::Release(release) if is_parent => {
             let sealed_at = if state.is_sealed() { state.sealed_at } else { at.position };
             let (parent, child) = (at.partition, at.partition.checked_add(modulus / 2)?);
@@ -76,6 +83,8 @@ pub(super) fn next(state: &SplitState, entry: &SplitEntry, at: Place<'_>) -> Opt
     Some(next)
 }
 
+/// Whether the child expects this import. Imports apply exactly once and in order, because a repeated one could
+/// overwrite a newer row. `attempt` compares the entry's attempt with the child's.
 fn is_next(import: &Import, attempt: Ordering, imports: u64) -> bool {
     match attempt {
         Ordering::Equal => import.number == imports || has_bug!(RepeatImport) && import.number < imports,
@@ -84,7 +93,8 @@ fn is_next(import: &Import, attempt: Ordering, imports: u64) -> bool {
     }
 }
 
-/// Without what belongs to a running split. The attempts of the next may be positions of another log.
+/// Enters the serving phase, and clears the fields of the running split. The attempt is reset too: attempts are
+/// positions in the parent's log, and a child is itself the parent in its next split.
 fn serving(state: SplitState) -> SplitState {
     SplitState {
         phase: Phase::Serving.into(),

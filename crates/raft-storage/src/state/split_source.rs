@@ -13,24 +13,30 @@ use super::request_ids::RequestIds;
 use super::split_delta::{Delta, ITEM_BYTES, Item, MovingKeys};
 use super::{fences, renewals};
 
-/// One read of [`PartitionReader::hidden_keys`] passes at most this many keys, and this many bytes of them.
+/// One call of [`PartitionReader::hidden_keys`] scans at most this many keys, and about this many bytes of keys.
 const KEYS_MAX: usize = 4_096;
 const KEYS_BYTES_MAX: usize = 256 << 10;
 
-/// How far the stored state has been read.
+/// The progress of the scan of the stored state. It moves through the variants in order, and never back.
 enum Section {
     Start,
-    /// Fences and request ids. Those of the delta must follow them.
+    /// Reading the stored fences and request ids. The delta is held back meanwhile, because the child must receive
+    /// request ids in log order.
     Items(Box<dyn Iterator<Item = io::Result<Item>> + Send>),
+    /// Reading records in key order. All keys before `from` have been scanned.
     Records {
         from: Vec<u8>,
     },
+    /// The scan is complete. Whatever the child still needs is in the delta.
     End,
 }
 
-/// The partition notes its changes for as long as this exists. Its reads block.
+/// Produces the imports of one attempt. The partition tracks its changes for as long as this value exists. Its
+/// reads block on the disk.
 pub struct SplitSource {
     reader: PartitionReader,
+    /// The generation of the state when the copy began. If it changes, rows were replaced without passing through
+    /// the delta, and reads fail.
     scope: Scope,
     moving: MovingKeys,
     delta: Arc<Mutex<Delta>>,
@@ -38,16 +44,18 @@ pub struct SplitSource {
 }
 
 impl PartitionReader {
-    /// Starts noting changes, in place of any earlier source. A batch that is being applied may be missed, so read
-    /// only once an entry that is proposed afterwards has been applied.
+    /// Starts tracking changes, and invalidates any earlier source.
+    ///
+    /// The delta may miss a batch that is being applied right now. Before the first read, the caller must therefore
+    /// propose an entry and wait until it is applied.
     pub fn split_source(&self, moving: MovingKeys) -> SplitSource {
         let delta = Arc::new(Mutex::new(Delta::new(moving.clone())));
         *self.shared.delta.lock() = Arc::downgrade(&delta);
         SplitSource { reader: self.clone(), scope: self.live_scope(), moving, delta, section: Section::Start }
     }
 
-    /// Some keys after this one that are stored here and served by the other of the pair. Unless they are the last,
-    /// also the key after which to go on. Forces a flush, like [`Self::scan`].
+    /// Returns a page of the keys after `after` that this partition stores but does not serve, because of a split.
+    /// The second value is the `after` of the next page, or `None` at the end. Forces a flush, like [`Self::scan`].
     pub fn hidden_keys(&self, after: &[u8]) -> io::Result<(Vec<Bytes>, Option<Bytes>)> {
         let (view, scope, row) = self.view()?;
         let is_hidden = row.hidden_keys(scope.partition, &*view)?;
@@ -104,7 +112,8 @@ impl SplitSource {
         self.finish(import)
     }
 
-    /// Each page has a view of its own, so it is no older than the changes that were sent before it.
+    /// Reads one page of records. Each page takes a new view, so that it cannot overwrite a change that was already
+    /// sent with an older row.
     fn scan_records(&self, from: &[u8], bytes_max: usize, import: &mut Import) -> io::Result<Section> {
         self.delta.lock().drop_keys_from(from);
         let (view, scope, _) = self.reader.view()?;
@@ -125,7 +134,7 @@ impl SplitSource {
         Ok(Section::End)
     }
 
-    /// Part of the backlog, with the same bound.
+    /// Removes changes from the backlog, and returns them as an import. `bytes_max` is as for [`Self::scan`].
     pub fn changes(&mut self, bytes_max: usize) -> io::Result<Import> {
         assert!(
             matches!(self.section, Section::Records { .. } | Section::End),
@@ -173,7 +182,7 @@ impl SplitSource {
     }
 }
 
-/// Returns its size.
+/// Appends a record to `import`, or a delete if `record` is `None`. Returns its estimated size in bytes.
 fn add_record(import: &mut Import, key: Bytes, record: Option<StoredRecord>) -> usize {
     let stored: Bytes = record.map(|record| record.encode().into()).unwrap_or_default();
     let bytes = ITEM_BYTES + key.len() + stored.len();

@@ -14,7 +14,7 @@ use evenkeel_protocol::v3::BatchOperation;
 /// For how many doublings a partition keeps a batch. Every apply batch writes them again.
 const KEPT_MAX: usize = 6;
 
-/// The two keys of this batch that part first. `None` if no doubling parts any.
+/// Finds the two keys of this batch that the earliest doubling would separate. `None` if no doubling separates any.
 pub(super) fn find(operations: &[BatchOperation], rules: &[Colocation], position: u64) -> Option<TornBatch> {
     let mut keys = operations.iter().filter_map(BatchOperation::key);
     let first = keys.next()?;
@@ -30,7 +30,8 @@ pub(super) fn find(operations: &[BatchOperation], rules: &[Colocation], position
     })
 }
 
-/// Adds a batch to the stored ones, in place of the one that the same doubling parts.
+/// Adds a batch to the stored ones, replacing the one with the same `shared_bits`. The result is sorted by
+/// `shared_bits`.
 pub(super) fn remember(stored: Option<TornBatch>, new: TornBatch) -> Option<TornBatch> {
     let mut batches: Vec<_> = unpack(stored).filter(|batch| batch.shared_bits != new.shared_bits).collect();
     batches.push(new);
@@ -45,7 +46,7 @@ pub(super) fn after_split(stored: Option<TornBatch>, partitions: u32) -> Option<
     pack(unpack(stored).filter(|batch| batch.shared_bits >= partitions.trailing_zeros()))
 }
 
-/// Of the batches from this position on, the one that parts first.
+/// Among the batches at or after `position`, the one that the earliest doubling would separate.
 pub(super) fn first_since(stored: Option<TornBatch>, position: u64) -> Option<TornBatch> {
     unpack(stored).find(|batch| batch.position >= position)
 }

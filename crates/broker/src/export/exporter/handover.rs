@@ -17,7 +17,7 @@ use crate::disk::map_cache::MapCache;
 use crate::forward::Forwarder;
 use crate::replica::Replica;
 
-/// A child that was rolled back to an old copy has forgotten what it was told.
+/// How often `parent_done` is proposed again. A child that was rolled back to an old copy may have lost it.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(300);
 
 /// How a parent finds and reaches its children.
@@ -30,24 +30,24 @@ impl Exporting {
     /// Lets this exporter begin in each child, once it has passed that child's seal here. Never returns.
     pub(super) async fn start_children(&self, replica: &Replica, exporter: &str, children: &Children) {
         let (parent, mut maps) = (replica.partition(), children.maps.subscribe());
-        // By child and era.
-        let mut told_at = BTreeMap::<(PartitionId, u64), Instant>::new();
+        // When `parent_done` was last committed, by child and by the first index of the child's era.
+        let mut notified_at = BTreeMap::<(PartitionId, u64), Instant>::new();
         loop {
             let map = maps.borrow_and_update().current.clone();
-            told_at.retain(|_, at| at.elapsed() < REPEAT_INTERVAL);
+            notified_at.retain(|_, at| at.elapsed() < REPEAT_INTERVAL);
             let mut is_pending = false;
             for doubling in 0..map.doublings() {
                 let child = PartitionId(parent.0 + (map.first_count() << doubling));
                 let is_ours = parent_of(child, map.first_count()) == Some(parent);
                 let Some(entry) = map.group(child).filter(|_| is_ours) else { continue };
-                if told_at.contains_key(&(child, entry.first_index())) {
+                if notified_at.contains_key(&(child, entry.first_index())) {
                     continue;
                 }
                 if self.is_done_with(replica, exporter, child) {
                     let command = parent_done(exporter);
                     match Box::pin(children.forwarder.propose(child, entry, &command)).await {
                         Ok(_) => {
-                            told_at.insert((child, entry.first_index()), Instant::now());
+                            notified_at.insert((child, entry.first_index()), Instant::now());
                             continue;
                         }
                         Err(problem) => tracing::debug!(%child, exporter, "not started yet: {problem}"),
@@ -64,8 +64,9 @@ impl Exporting {
         }
     }
 
-    /// Only a committed position counts, or the next leader would repeat old changes after the child's. A soft pause
-    /// commits none, and accepts such repetitions.
+    /// Whether the exporter has passed the seal of `child`. Only a committed position counts, or the parent's next
+    /// leader would export old changes again after the child's. A soft pause commits no position, and accepts such
+    /// duplicates.
     fn is_done_with(&self, replica: &Replica, exporter: &str, child: PartitionId) -> bool {
         let mut position = replica.reader().exported(exporter);
         if *self.0.phase.borrow() == ExportingPhase::SoftPaused {
@@ -89,7 +90,8 @@ pub(super) fn waits_for_parent(replica: &Replica, exporter: &str) -> bool {
         && !replica.reader().is_parent_done(exporter)
 }
 
-/// Whether a parent has no change of this child's keys after `position`. One that was lost has none at all.
+/// Whether the parent has released this child's keys, and has no change of them after `position`. After an accepted
+/// loss the parent has neither the handover nor any such change.
 fn has_passed(parent: &pb::SplitState, child: PartitionId, position: u64) -> bool {
     child.0 <= parent.modulus()
         && parent.handovers.iter().all(|handover| handover.child != child.0 || handover.sealed_at <= position)

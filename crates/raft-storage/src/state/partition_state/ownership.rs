@@ -21,9 +21,9 @@ use crate::state::split_delta::Item;
 use crate::state::split_phases::{self, Place};
 use crate::state::{fences, torn_batches};
 
-/// The rows of an import, checked for form.
+/// The decoded rows of an import. All are validated before any is applied, so a malformed import changes nothing.
 struct Imported {
-    /// `None` deletes one.
+    /// `None` deletes the key.
     records: Vec<(Bytes, Option<StoredRecord>)>,
     fences: Vec<Fence>,
     requests: Vec<(u64, Response)>,
@@ -54,7 +54,8 @@ impl Imported {
 }
 
 impl PartitionState {
-    /// Takes the command's rules of co-location. Returns why the partition does not serve the command, if it does not.
+    /// Adopts the command's co-location rules if they are newer. Returns a refusal if the partition does not serve
+    /// the command's keys.
     pub(super) fn route(&mut self, batch: &mut Batch, command: &mut Command) -> Option<Misrouted> {
         let never_split = SplitState::default();
         let split = self.row.split.as_ref().unwrap_or(&never_split);
@@ -65,7 +66,8 @@ impl PartitionState {
         }
         let is_newer = |new: &Routing| self.routing.as_ref().is_none_or(|known| known.version < new.version);
         if let Some(routing) = command.routing.take().filter(|new| is_newer(new)) {
-            // The rules decide which of its rows are hidden, and will be swept.
+            // The rules decide which rows are hidden and swept, so they must not change between the seal and the
+            // last sweep.
             if routing.version > 0 && !split.is_settled() && !split.is_waiting() {
                 return Some(Misrouted { routing: None });
             }
@@ -76,11 +78,13 @@ impl PartitionState {
         keys.find_map(|key| split.refuses(self.partition, self.routing.as_deref(), key))
     }
 
-    /// Whether the other of a pair serves this key, which may still be stored here.
+    /// Whether a split hides this key's record. See [`SplitState::hides`].
     pub(super) fn hides(&self, key: &[u8]) -> bool {
         self.row.split.as_ref().is_some_and(|split| split.hides(self.partition, self.routing.as_deref(), key))
     }
 
+    /// Applies a split entry to `batch`. A no-op is also reported as applied: the proposer learns the result from
+    /// the partition's state.
     pub(super) fn stage_split(
         &mut self,
         batch: &mut Batch,
@@ -119,7 +123,8 @@ impl PartitionState {
         Ok(Outcome { outcome: Some(outcome) })
     }
 
-    /// Skips those up to a position, which an earlier import has brought. Returns the newest position.
+    /// Stores the request ids after position `through`, and returns the newest position. Earlier ones were already
+    /// imported: the scan overlaps with the delta, and with earlier attempts.
     fn import_requests(&mut self, requests: &[(u64, Response)], mut through: u64) -> u64 {
         for (client, response) in requests.iter().filter(|_| !has_bug!(ChildForgetsRequestIds)) {
             if response.position > through {
@@ -137,7 +142,8 @@ impl PartitionState {
                 self.fences.raise(key, fence.token);
             }
         }
-        // An import that only deletes has no clock. That of a parent which has lost writes may have gone back.
+        // An import that only deletes carries no clock. Any other overwrites the child's clock, even with a lower
+        // value, because the clock of a parent that has lost writes may have gone back.
         if imported.clock_ms > 0 {
             self.row.clock_ms = imported.clock_ms;
         }
@@ -145,10 +151,10 @@ impl PartitionState {
         batch.records.replace(imported.records, self)
     }
 
-    /// The keys of this command that a doubling would part.
+    /// Finds two keys of this command that a doubling would put in different partitions.
     ///
-    /// The batches of sessions survive a doubling, and are left out. A session renews with touches, and closes by deleting
-    /// exact revisions of records that have a TTL or have expired.
+    /// The batches of sessions survive a doubling, and are left out. A session renews with touches, and closes by
+    /// deleting exact revisions of records that have a TTL or have expired.
     pub(super) fn torn_batch(
         &self,
         batch: &Batch,
@@ -179,7 +185,8 @@ impl PartitionState {
         Ok(None)
     }
 
-    /// Whether a leader copies the partition, and needs this batch. Nothing after the seal concerns the child.
+    /// Whether this batch's changes must be added to the delta of a running copy. Batches after the seal are left
+    /// out, because they cannot change a moving key.
     pub(super) fn is_copied(&self) -> bool {
         let stays_sealed = || {
             self.shared.split.lock().is_sealed() && self.row.split.as_ref().is_some_and(SplitState::is_sealed)
@@ -187,14 +194,17 @@ impl PartitionState {
         self.shared.delta.lock().strong_count() > 0 && !stays_sealed()
     }
 
-    /// Before other rows show: a reader that misses a swept record must also see that its key has gone.
+    /// Publishes a parent's split state. Call it before the batch's rows become visible: a reader that misses a
+    /// swept record must also see that its key has moved.
     pub(super) fn publish_lost_keys(&self) {
         if self.row.split.is_some() && !self.shared.split.lock().is_waiting() {
             self.publish_split();
         }
     }
 
-    /// After the commit, and before the applied index is published.
+    /// Publishes the rules and the split state to readers, and adds the batch's changes to the delta. Call it after
+    /// the commit and before publishing the applied index, so that the delta is complete once the seal shows as
+    /// applied.
     pub(super) fn publish_ownership(&mut self) {
         self.shared.routing.lock().clone_from(&self.routing);
         self.shared.torn_batch.lock().clone_from(&self.row.torn_batch);
