@@ -35,7 +35,7 @@ use crate::replication::catch_up::CatchUpLimiter;
 use crate::replication::peers::Peers;
 use crate::status::{Identity, StatusHub};
 use crate::transfer::step_down::Transfers;
-use crate::watermarks::file::{Found, WatermarkFile};
+use crate::watermarks::file::{DirectoryState, WatermarkFile};
 
 /// What a broker stores, already open.
 pub struct Storage {
@@ -219,7 +219,7 @@ async fn record_boot(
     let (data, wal) = (storage.data.clone(), storage.log.clone());
     let is_recovering = marks.recovering().await != Default::default();
     let (file, found) = WatermarkFile::open(data, storage.offload, wal, is_recovering);
-    if found == Found::Incomplete {
+    if found == DirectoryState::Incomplete {
         tracing::error!(
             "the data directory lacks part of what this broker wrote there, as after an incomplete copy: its replicas \
              do not vote until they have recovered from their peers; if that does not end, follow `evenkeel health`"

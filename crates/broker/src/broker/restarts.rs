@@ -27,7 +27,7 @@ impl Restarts<'_> {
         let is_concurrent = watermark_file.watermarks.is_concurrent(lost);
         let is_affected = |replica: &Arc<Replica>| match replica.replica_set().size() {
             _ if !replica.is_voter() => false,
-            // A directory that stood in for this one cannot have had a group's only replica.
+            // A group's only replica cannot have made progress in another directory.
             ..=1 => is_own,
             // The other process may have acknowledged entries of any leader.
             _ if is_concurrent => true,
@@ -57,12 +57,13 @@ impl Restarts<'_> {
             self.start(stored).await?;
         }
         gossip.doubt_map();
-        watermark_file.begin_anew(lost).await.map_err(BrokerError::WriteMap)?;
+        watermark_file.reset_history(lost).await.map_err(BrokerError::WriteMap)?;
         peers.iter().for_each(|peer| peer.retry_now());
         Ok(())
     }
 
-    /// Does nothing if the replica has voted since the caller's report: it may have skipped already.
+    /// Restarts a replica with its log advanced past the lost positions. Does nothing if its vote has changed since
+    /// the request was made, because it may have skipped already.
     pub async fn skip_lost_positions(
         &mut self,
         SkipRequest { partition, vote }: SkipRequest,

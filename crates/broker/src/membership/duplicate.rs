@@ -14,7 +14,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// By then a peer has noticed that the connection to this broker's previous process is dead.
 const POLLS_BEFORE_EXIT: u32 = 5;
 
-/// Returns once this process must leave its id to the other.
+/// Returns once this process must exit because another has its node id.
 pub async fn until_displaced(node: NodeId, peers: &Peers, watermarks: &Watermarks) -> BrokerError {
     tokio::select! {
         biased;
@@ -24,7 +24,7 @@ pub async fn until_displaced(node: NodeId, peers: &Peers, watermarks: &Watermark
     BrokerError::Duplicate { node }
 }
 
-/// Returns once no peer has accepted this process for a while, and one has named the other.
+/// Returns once, for several polls in a row, no peer is connected and at least one reports a duplicate node id.
 async fn until_refused(peers: &Peers) {
     let mut polls = 0;
     while polls < POLLS_BEFORE_EXIT {

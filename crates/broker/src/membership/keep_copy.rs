@@ -54,8 +54,8 @@ fn no_old_copy(of: &str) -> String {
     )
 }
 
-/// A kept copy wins every election, so each other voter must itself report that it has nothing better
-/// than this log, which ends at `last`.
+/// Checks that keeping this log, which ends at `last`, discards nothing newer. A kept copy wins every election, so
+/// every other voter must respond. `intact` has each responder's last index, or `None` if it has no intact replica.
 fn check_nothing_newer(
     partition: PartitionId,
     members: Option<&ReplicaSet>,

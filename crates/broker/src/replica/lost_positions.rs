@@ -19,14 +19,15 @@ pub struct SkipRequest {
     pub vote: Vote,
 }
 
-/// The id at which the log on `node` continues: at least one whole step after its `last` entry and its `term`. The
-/// id and the vote after it are its own: another replica that heard of a vote for itself would act on it.
+/// The log id at which the log on `node` continues: at least one whole step after its `last` index and its `term`.
+/// It names `node` as the leader, because another replica that saw a vote for itself would act on it.
 pub fn skip_from(last: u64, term: u64, node: NodeId) -> LogId {
     let leader = CommittedLeaderId { term: term + TERM_STEP, node_id: node.0 };
     LogId::new(leader, (last / INDEX_STEP + 2) * INDEX_STEP)
 }
 
-/// Whether a log that ends here has just skipped. The first entry of an era is no skip: lost ones may follow it.
+/// Whether a log that ends at `last` has just skipped. The first entry of an era does not count, because the
+/// positions after it may have been used and lost.
 pub fn has_skipped(last: LogId) -> bool {
     last.index.is_multiple_of(INDEX_STEP) && !last.index.is_multiple_of(Refounding::INDEX_STEP)
 }
@@ -38,8 +39,10 @@ pub fn entries_between(index: u64, last: u64) -> u64 {
     if distance < INDEX_STEP { distance } else { last % INDEX_STEP + 1 }
 }
 
-/// Where a watch goes on that has seen everything up to `after`. A child that skipped while it waited has dropped no
-/// change, so its first position still precedes them all. Any later one may belong to the lost history.
+/// The position after which to resume a watch that has seen everything up to `after`.
+///
+/// A child that skipped positions while it was waiting had no changes to lose, so a watch from its first position
+/// moves past the skip. Any later position may belong to the lost history, and is returned unchanged.
 pub fn resume_after(after: u64, first_available: u64, activated_at: u64) -> u64 {
     let has_every_change = (1..=activated_at).contains(&first_available);
     if has_every_change && after.is_multiple_of(Refounding::INDEX_STEP) {

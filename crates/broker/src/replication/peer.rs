@@ -29,7 +29,7 @@ use super::progress::SLOWEST_BYTES_PER_S;
 use crate::clock;
 use crate::replication::round_trips::RoundTrips;
 use crate::stop::Stop;
-use crate::watermarks::{Calling, LastReport, Watermarks};
+use crate::watermarks::{CallerInterceptor, LastReport, Watermarks};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A paused process or a cut link is detected within two of these.
@@ -151,8 +151,8 @@ impl Peer {
     }
 
     /// A client for votes, transfers, snapshots and probes.
-    pub fn client(&self) -> RaftClient<InterceptedService<PrefixedChannel, Calling>> {
-        RaftClient::new(InterceptedService::new(self.channel(), self.watermarks.calling(self.node)))
+    pub fn client(&self) -> RaftClient<InterceptedService<PrefixedChannel, CallerInterceptor>> {
+        RaftClient::new(InterceptedService::new(self.channel(), self.watermarks.interceptor(self.node)))
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }

@@ -1,5 +1,5 @@
-//! Refuses Raft calls between two brokers while one has returned with less than the other has seen, and those of a
-//! second process with a member's id. See [`crate::watermarks`].
+//! Refuses Raft RPCs while the caller's or the callee's data directory is stale, and RPCs from a process with a
+//! duplicate node id. See [`crate::watermarks`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::watermarks::{Caller, Watermarks};
 
 /// A few refusals prove nothing: a broker may just have restarted, or be about to recover.
 const REFUSALS_BEFORE_ERROR: u32 = 16;
-/// A few minutes' worth.
+/// Repeats the error in the log every few minutes.
 const REFUSALS_BETWEEN_ERRORS: u32 = 1_024;
 
 /// An interceptor. Cheap handle.
@@ -51,7 +51,7 @@ impl CallerCheck {
                 if !self.watermarks.matches_reports(&caller)
                     || process.is_none() && !self.watermarks.is_complete(&caller) =>
             {
-                // Our call tells it.
+                // The caller learns that it is stale only from an incoming RPC, so connect to it now.
                 peer.retry_now();
                 Status::unavailable(format!(
                     "broker {node} runs on an old copy of its data directory: if it is a clone or has been replaced, \
@@ -59,7 +59,8 @@ impl CallerCheck {
                     peer.address
                 ))
             }
-            // The process that responds has checked our watermark of it, which a call in flight may trail.
+            // A process that responds to our RPCs has checked our watermark of it. Checking again here could refuse
+            // an RPC that was sent just before that watermark.
             _ => {
                 let mut refusals = self.refusals.lock();
                 if refusals.get(&node).is_some_and(|(process, _)| *process == caller.process) {
@@ -73,7 +74,7 @@ impl CallerCheck {
         Err(self.refuse(&caller, from, reason))
     }
 
-    /// Both sides log a refusal that lasts.
+    /// Counts a refusal. The first few return `ABORTED`. Later ones return `reason`, and both brokers log them.
     fn refuse(&self, caller: &Caller, from: Option<String>, reason: Status) -> Status {
         let mut refusals = self.refusals.lock();
         let (process, count) = refusals.entry(caller.node).or_default();

@@ -16,18 +16,20 @@ use super::Watermarks;
 use super::history::{Entropy, History, Watermark};
 
 const FILE: &str = "watermarks.json";
-/// A broker that crashes forgets this much of its peers' progress. Their starts are stored at once.
+/// How often the peers' watermarks are saved, and so how much of their progress a crash loses. A peer's new boot id
+/// is saved at once.
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);
 const SAVE_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// The field names are stored.
+/// The content of the file. The field names are part of the on-disk format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Content {
-    /// The WAL whose batches `history` counts.
+    /// The id of the WAL that the batch numbers in `history` refer to.
     wal: u64,
     history: History,
     peers: BTreeMap<NodeId, Watermark>,
-    /// The broker stopped while some replicas were not voters.
+    /// The broker stopped while some replicas were recovering. If the next start finds the same WAL and no list of
+    /// them, the directory was copied incompletely.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     stopped_recovering: bool,
     /// See [`WatermarkFile::may_lack_groups`].
@@ -35,65 +37,73 @@ struct Content {
     may_lack_groups: bool,
 }
 
-/// What the directory itself shows at a start.
+/// The result of comparing the stored history with the WAL at startup. A complete but stale copy passes this check:
+/// only a peer can detect it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Found {
-    /// It is new, or its history is unreadable. Nothing speaks against it.
+pub enum DirectoryState {
+    /// The directory is new, or its history is unreadable. There is no evidence of lost data.
     Unknown,
-    /// Its WAL is the one of its last boot, and no shorter.
+    /// The WAL is the one that the last boot used, and has every batch that the history records.
     Continued,
     /// A rebuild has replaced the WAL.
     Rebuilt,
-    /// It lacks the end of its WAL, or the list of its recovering replicas.
+    /// The end of the WAL, or the list of recovering replicas, is missing. The replicas must recover before they
+    /// vote.
     Incomplete,
 }
 
 impl Content {
-    fn judge(&self, wal: u64, batch: u64, is_recovering: bool) -> Found {
+    fn classify(&self, wal: u64, batch: u64, is_recovering: bool) -> DirectoryState {
         match self.history.boots.last() {
             // An earlier release wrote the directory. Peers notice if that is a copy.
-            None => Found::Continued,
-            Some(_) if wal != self.wal => Found::Rebuilt,
-            Some(last) if batch < last.batch => Found::Incomplete,
+            None => DirectoryState::Continued,
+            Some(_) if wal != self.wal => DirectoryState::Rebuilt,
+            Some(last) if batch < last.batch => DirectoryState::Incomplete,
             Some(last) if batch == last.batch && self.stopped_recovering && !is_recovering => {
-                Found::Incomplete
+                DirectoryState::Incomplete
             }
-            Some(_) => Found::Continued,
+            Some(_) => DirectoryState::Continued,
         }
     }
 }
 
-/// Stores [`Watermarks`]. It is apart from them, because it keeps the directory locked.
+/// Persists [`Watermarks`]. It is a separate type because it holds the data directory's lock, which the many clones
+/// of that handle must not keep alive.
 pub struct WatermarkFile {
     pub watermarks: Watermarks,
     data: Arc<DataDirectory>,
     offload: Offload,
     wal: Wal,
     may_lack_groups: AtomicBool,
-    /// Held while the file is written.
+    /// What the file contains. The lock is held during a write, so that writes cannot be reordered.
     stored: Arc<Mutex<Content>>,
 }
 
 impl WatermarkFile {
     /// Reads the file. `is_recovering` says whether the directory lists replicas that are not voters.
-    pub fn open(data: Arc<DataDirectory>, offload: Offload, wal: Wal, is_recovering: bool) -> (Self, Found) {
+    pub fn open(
+        data: Arc<DataDirectory>,
+        offload: Offload,
+        wal: Wal,
+        is_recovering: bool,
+    ) -> (Self, DirectoryState) {
         let (stored, found) = match data.read_file::<Content>(FILE) {
             Ok(stored) => {
                 let stored = stored.unwrap_or_default();
-                let found = stored.judge(wal.id(), wal.durable_batch(), is_recovering);
-                let is_new = wal.groups().is_empty() && found != Found::Incomplete;
-                (stored, if is_new { Found::Unknown } else { found })
+                let found = stored.classify(wal.id(), wal.durable_batch(), is_recovering);
+                let is_new = wal.groups().is_empty() && found != DirectoryState::Incomplete;
+                (stored, if is_new { DirectoryState::Unknown } else { found })
             }
             Err(error) => {
                 tracing::warn!(%error, "{FILE} is unreadable, and is written anew; check the disk");
-                (Content::default(), Found::Unknown)
+                (Content::default(), DirectoryState::Unknown)
             }
         };
         let directory = data.broker_uuid().as_u64_pair().1;
         let watermarks =
             Watermarks::new(data.node_id(), directory, wal.clone(), stored.peers.clone(), unix_ms());
         watermarks.set_history(stored.history.clone());
-        let may_lack_groups = AtomicBool::new(stored.may_lack_groups || found == Found::Incomplete);
+        let may_lack_groups = AtomicBool::new(stored.may_lack_groups || found == DirectoryState::Incomplete);
         (
             Self { watermarks, data, offload, wal, may_lack_groups, stored: Arc::new(Mutex::new(stored)) },
             found,
@@ -112,30 +122,31 @@ impl WatermarkFile {
         self.save(false).await;
     }
 
-    /// Records this start. After [`Found::Incomplete`], mark the replicas as recovering first.
-    pub async fn boot(&self, found: Found) {
+    /// Records this start. After [`DirectoryState::Incomplete`], mark the replicas as recovering first.
+    pub async fn boot(&self, found: DirectoryState) {
         let (history, batch) = (self.watermarks.history(), self.wal.durable_batch());
         let next = match found {
-            Found::Unknown | Found::Incomplete => history.begun_anew(0, batch, entropy()),
-            Found::Continued => history.continued(batch, entropy()),
-            // How far the last boot came is no longer known.
-            Found::Rebuilt => history.at(u64::MAX).continued(batch, entropy()),
+            DirectoryState::Unknown | DirectoryState::Incomplete => history.reset(0, batch, entropy()),
+            DirectoryState::Continued => history.continued(batch, entropy()),
+            // The new WAL does not show the last batch of the previous boot, so cover all batches of that boot.
+            DirectoryState::Rebuilt => history.at(u64::MAX).continued(batch, entropy()),
         };
-        // A full disk must not prevent the start. The last boot then goes on.
+        // A full disk must not prevent the start. The broker then keeps its previous boot id.
         if let Err(error) = self.write(Some(next), false).await {
             tracing::warn!(%error, "{FILE} does not record this start; check the disk and its free space");
         }
     }
 
-    /// Makes peers accept this directory again. Call it once the replicas that must recover are marked.
-    pub async fn begin_anew(&self, lost: Watermark) -> io::Result<()> {
+    /// Resets the history so that it covers `lost`, which makes peers accept this directory again. The affected
+    /// replicas must already be durably marked as recovering, or they could vote with stale state.
+    pub async fn reset_history(&self, lost: Watermark) -> io::Result<()> {
         self.watermarks.displace(lost);
         self.may_lack_groups.store(true, Relaxed);
-        let next = self.watermarks.history().begun_anew(lost.boot.id, self.wal.durable_batch(), entropy());
+        let next = self.watermarks.history().reset(lost.boot.id, self.wal.durable_batch(), entropy());
         self.write(Some(next), false).await
     }
 
-    /// Never returns.
+    /// Saves the watermarks at intervals, and whenever a peer has a new boot id. Never returns.
     pub async fn save_periodically(self: Arc<Self>) {
         loop {
             let _ = timeout(SAVE_INTERVAL, self.watermarks.0.peer_booted.notified()).await;
@@ -144,14 +155,15 @@ impl WatermarkFile {
         }
     }
 
-    /// Stores what has changed. `stopped_recovering` is for the last call.
+    /// Writes the file if its content has changed. Only the last call before shutdown may set `stopped_recovering`.
     pub async fn save(&self, stopped_recovering: bool) {
         if let Err(error) = self.write(None, stopped_recovering).await {
             tracing::debug!(%error, "{FILE} is out of date");
         }
     }
 
-    /// A `next` history becomes visible once it is durable, even if the caller is cancelled.
+    /// Writes the file, and publishes `next` once it is durable, even if the caller is cancelled. Peers must never
+    /// see a boot id that a crash could lose, because the directory would then look stale.
     async fn write(&self, next: Option<History>, stopped_recovering: bool) -> io::Result<()> {
         let mut stored = self.stored.clone().lock_owned().await;
         let (data, watermarks) = (self.data.clone(), self.watermarks.clone());
@@ -205,14 +217,18 @@ mod tests {
             ..Content::default()
         };
         let table = [
-            ("stopped", content(false).judge(7, 50, false), Found::Continued),
-            ("crashed", content(false).judge(7, 90, false), Found::Continued),
-            ("without its last segment", content(false).judge(7, 49, false), Found::Incomplete),
-            ("rebuilt", content(false).judge(8, 1, true), Found::Rebuilt),
-            ("still recovering", content(true).judge(7, 50, true), Found::Continued),
-            ("without rebuilding.json", content(true).judge(7, 50, false), Found::Incomplete),
-            ("recovered under an earlier release", content(true).judge(7, 90, false), Found::Continued),
-            ("of an earlier release", Content::default().judge(7, 50, false), Found::Continued),
+            ("stopped", content(false).classify(7, 50, false), DirectoryState::Continued),
+            ("crashed", content(false).classify(7, 90, false), DirectoryState::Continued),
+            ("without its last segment", content(false).classify(7, 49, false), DirectoryState::Incomplete),
+            ("rebuilt", content(false).classify(8, 1, true), DirectoryState::Rebuilt),
+            ("still recovering", content(true).classify(7, 50, true), DirectoryState::Continued),
+            ("without rebuilding.json", content(true).classify(7, 50, false), DirectoryState::Incomplete),
+            (
+                "recovered under an earlier release",
+                content(true).classify(7, 90, false),
+                DirectoryState::Continued,
+            ),
+            ("of an earlier release", Content::default().classify(7, 50, false), DirectoryState::Continued),
         ];
         for (case, found, expected) in table {
             assert_eq!(found, expected, "{case}");
@@ -227,7 +243,7 @@ mod tests {
         let open = || WatermarkFile::open(data.clone(), Offload::InPlace, wal.clone(), false).0;
         assert!(!open().may_lack_groups());
         let lost = Watermark { directory: 1, boot: Boot { id: 1, batch: 9 }, started: 1, displaces: 0 };
-        open().begin_anew(lost).await.unwrap();
+        open().reset_history(lost).await.unwrap();
         assert!(open().may_lack_groups());
         open().set_groups_listed().await;
         assert!(!open().may_lack_groups());

@@ -1,14 +1,16 @@
-//! Notices a broker whose data directory is an old or incomplete copy.
+//! Detects a broker whose data directory is a stale or incomplete copy. Raft is safe only if a voter never loses a
+//! vote or an entry that it has acknowledged, and such a broker may have lost both.
 //!
-//! Node heartbeats carry each broker's [`Watermark`], and its peers store the newest. Every Raft call then names the
-//! caller's [`History`] and what it remembers of the callee. So two brokers compare them before either votes for
-//! or follows the other. [`file`](mod@file) keeps both across restarts.
+//! Node heartbeats carry each broker's [`Watermark`], and its peers store the newest. Every Raft RPC carries the
+//! caller's [`History`] and the watermarks that it knows of the callee. So two brokers compare them before either
+//! votes for or follows the other. [`file`](mod@file) persists both.
 //!
-//! Only a broker that is *called* learns that it has returned with less, and recovers. Peers call the address of the
-//! member, so a second process with its id stays refused.
+//! A broker learns that its data directory is stale only from an incoming Raft RPC, and then recovers. Peers
+//! connect to the member's address, so a second process with the same node id at another address stays refused.
 //!
-//! Peers may reach different processes at that address. So they pass on what they have [`seen`], and each process
-//! learns that it lacks the other's boot. One recovers, and names the other in its watermark, which makes that exit.
+//! Different peers may reach different processes at one address. Peers therefore forward the watermarks that they
+//! have [`seen`], and each process learns of a boot id that is not in its history. One recovers and names the other
+//! in its watermark, which makes the other exit.
 
 pub mod file;
 pub mod history;
@@ -35,44 +37,56 @@ const CALLER_KEY: &str = "evenkeel-caller-bin";
 /// Unless a boot is new, only one of this many node heartbeats carries the watermarks of all brokers.
 const HEARTBEATS_PER_REPORT: u32 = 16;
 
-/// This broker's history, and its peers' watermarks. Cheap handle. The default has no WAL, and says nothing in calls.
+/// This broker's history, and its peers' watermarks. Cheap to clone. The default has no WAL, and adds no metadata
+/// to RPCs.
 #[derive(Clone, Default)]
 pub struct Watermarks(Arc<Inner>);
 
 #[derive(Default)]
 struct Inner {
     node: u64,
+    /// See [`Watermark::directory`].
     directory: u64,
+    /// A random id of this process.
     process: u32,
+    /// See [`Watermark::started`].
     started: u64,
+    /// See [`Watermark::displaces`].
     displaces: AtomicU64,
+    /// Notified when another process's watermark tells this one to exit.
     displaced: Notify,
     wal: Option<Wal>,
-    /// As it is on disk, apart from the last batch.
+    /// Changes only after the file is durable. The batch of the last boot is out of date here: read it from the
+    /// WAL.
     history: Mutex<History>,
     peers: Mutex<Seen>,
+    /// Notified when a peer reports a new boot id, so that it is saved at once.
     peer_booted: Notify,
-    /// What a peer has seen and this directory lacks, until its replicas are marked as recovering.
+    /// The highest watermark that a peer has seen and `history` does not cover. It only rises, until a history that
+    /// covers it is durable and clears it.
     lost: watch::Sender<Option<Watermark>>,
 }
 
 /// When one peer stream last carried a report.
 #[derive(Default)]
 pub struct LastReport {
+    /// The value of [`Seen::generation`] at that report.
     generation: u64,
+    /// Node heartbeats until the next periodic report.
     heartbeats_left: u32,
 }
 
-/// What a Raft call says about the broker that makes it.
+/// The metadata of a Raft RPC, which describes the calling broker.
 pub struct Caller {
     pub node: NodeId,
     pub process: u32,
     history: History,
+    /// The watermarks that the caller knows of the receiving broker.
     callee: Vec<Watermark>,
 }
 
 impl Caller {
-    /// `None` for a release before 0.5.0.
+    /// Decodes a request's metadata. Returns `None` if there is none, as from a release before 0.5.0.
     pub fn of<T>(request: &Request<T>) -> Result<Option<Self>, Status> {
         let Some(value) = request.metadata().get_bin(CALLER_KEY) else { return Ok(None) };
         let wire = value.to_bytes().ok().and_then(|bytes| pb::Caller::decode(bytes).ok());
@@ -105,8 +119,8 @@ impl Watermarks {
         self.0.process
     }
 
-    /// For node heartbeats. A directory without votes reports none: it has promised nothing, and the disk that it
-    /// stands in for may still return.
+    /// The watermark to send in node heartbeats. A directory that has never voted reports none: it has promised
+    /// nothing, and it may be a temporary replacement for a disk that will return.
     pub fn own(&self) -> Option<pb::Watermark> {
         let wal = self.0.wal.as_ref().filter(|wal| wal.has_votes())?;
         let id = self.0.history.lock().boots.last()?.id;
@@ -123,7 +137,8 @@ impl Watermarks {
         }
     }
 
-    /// For the next node heartbeat to `receiver`; mostly empty.
+    /// The watermarks to forward in the next node heartbeat to `receiver`. Empty unless a boot id is new or the
+    /// periodic report is due.
     pub fn report(&self, receiver: NodeId, last: &mut LastReport) -> Vec<pb::PeerWatermark> {
         let peers = self.0.peers.lock();
         last.heartbeats_left = last.heartbeats_left.saturating_sub(1);
@@ -156,7 +171,8 @@ impl Watermarks {
         self.check(&of_this)
     }
 
-    /// Whether this directory has all that the caller knows of it. If not, [`Self::lost`] or [`Self::displaced`] says so.
+    /// Whether this directory's history covers every watermark that the caller knows of it. If not, this also
+    /// signals [`Self::lost`] or [`Self::displaced`].
     pub fn check_own(&self, caller: &Caller) -> bool {
         self.check(&caller.callee)
     }
@@ -179,19 +195,20 @@ impl Watermarks {
         self.0.peers.lock().direct.get(&caller.node).is_none_or(|seen| caller.history.covers(seen.boot))
     }
 
-    /// Whether it has all that other brokers have seen. A report of its present boot may be newer than its call.
+    /// Whether the caller's history covers the watermarks that other brokers have forwarded. Batches of its current
+    /// boot are not compared, because a report may be newer than the RPC.
     pub fn matches_reports(&self, caller: &Caller) -> bool {
         let present = caller.history.boots.last().map(|boot| boot.id);
         let is_covered = |seen: Watermark| Some(seen.boot.id) == present || caller.history.covers(seen.boot);
         self.0.peers.lock().reported(caller.node).all(is_covered)
     }
 
-    /// Completes once another process with this id has told this one to exit. For one caller.
+    /// Completes once another process with this node id has told this one to exit. Only one task may wait for it.
     pub async fn displaced(&self) {
         self.0.displaced.notified().await;
     }
 
-    /// Whether the watermark's process started after this one, and so ran beside it.
+    /// Whether the watermark's process started no earlier than this one, which means that both ran concurrently.
     pub fn is_concurrent(&self, watermark: Watermark) -> bool {
         watermark.started >= self.0.started
     }
@@ -201,17 +218,17 @@ impl Watermarks {
         self.0.lost.subscribe()
     }
 
-    /// Whether the watermark is of this directory, and not of one that has stood in for it.
+    /// Whether the watermark is of this directory, and not of another that ran under the same node id.
     pub fn is_own(&self, watermark: Watermark) -> bool {
         watermark.directory == self.0.directory
     }
 
     /// Adds the [`Caller`] to calls to this peer.
-    pub fn calling(&self, callee: NodeId) -> Calling {
-        Calling { watermarks: self.clone(), callee }
+    pub fn interceptor(&self, callee: NodeId) -> CallerInterceptor {
+        CallerInterceptor { watermarks: self.clone(), callee }
     }
 
-    /// Tells the watermark's process to exit, if this one outranks it. Mostly it has ended long ago.
+    /// Tells the watermark's process to exit, if this one outranks it. Usually that process has already ended.
     fn displace(&self, other: Watermark) {
         if other.is_outranked_by(self.0.directory, self.0.started) {
             self.0.displaces.store(other.started, Relaxed);
@@ -229,14 +246,14 @@ impl Watermarks {
     }
 }
 
-/// See [`Watermarks::calling`].
+/// See [`Watermarks::interceptor`].
 #[derive(Clone)]
-pub struct Calling {
+pub struct CallerInterceptor {
     watermarks: Watermarks,
     callee: NodeId,
 }
 
-impl Interceptor for Calling {
+impl Interceptor for CallerInterceptor {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         let inner = &self.watermarks.0;
         if inner.wal.is_some() {

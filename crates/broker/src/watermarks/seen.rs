@@ -1,6 +1,7 @@
 //! The peers' watermarks, as this broker has seen them and as others report them. Pure.
 //!
-//! Reports stay apart from each other, because a later boot proves nothing about an earlier one: it may be a copy's.
+//! Each witness's report is kept separately. A higher boot id does not supersede a lower one from another witness,
+//! because it may belong to a stale copy.
 
 use std::collections::BTreeMap;
 
@@ -10,11 +11,12 @@ use super::history::{BOOTS_MAX, Watermark};
 
 #[derive(Default)]
 pub struct Seen {
-    /// From each peer's own node heartbeats. Only these are stored.
+    /// The highest watermark from each peer's own node heartbeats. An entry never decreases. Only these are
+    /// persisted.
     pub direct: BTreeMap<NodeId, Watermark>,
-    /// For each peer, the last report of each other one.
+    /// The highest forwarded watermark, by the broker that it describes and then by the witness that reported it.
     reported: BTreeMap<NodeId, BTreeMap<NodeId, Watermark>>,
-    /// Rises with each new boot.
+    /// Incremented whenever a new boot id is seen, which makes the next node heartbeats carry a report.
     pub generation: u64,
 }
 
@@ -30,7 +32,7 @@ impl Seen {
         is_new
     }
 
-    /// The same for what `witness` has seen of `node`.
+    /// Keeps the watermark that `witness` has seen of `node`, unless that witness has reported a later one.
     pub fn record_report(&mut self, witness: NodeId, node: NodeId, watermark: Watermark) {
         let is_known = self.direct.get(&node).is_some_and(|known| known.boot.id == watermark.boot.id);
         let is_new = advance(self.reported.entry(node).or_default(), witness, watermark);
@@ -42,7 +44,8 @@ impl Seen {
         self.reported.get(&node).into_iter().flat_map(BTreeMap::values).copied()
     }
 
-    /// The furthest watermark of each boot of `node` that anybody has seen last, newest first.
+    /// The highest known watermark for each boot id of `node`, direct or forwarded. Newest first, and at most
+    /// [`BOOTS_MAX`].
     pub fn all_of(&self, node: NodeId) -> Vec<Watermark> {
         let mut all: Vec<_> = self.reported(node).chain(self.direct.get(&node).copied()).collect();
         all.sort_unstable_by_key(|seen| std::cmp::Reverse(seen.boot));
@@ -52,6 +55,8 @@ impl Seen {
     }
 }
 
+/// Raises the watermark under `node` to `next`, and returns whether its boot id rose. It never lowers one, because
+/// a stale copy would then erase the evidence against it.
 fn advance(watermarks: &mut BTreeMap<NodeId, Watermark>, node: NodeId, next: Watermark) -> bool {
     let known = watermarks.get(&node).map(|known| known.boot);
     if known < Some(next.boot) {
