@@ -95,6 +95,7 @@ pub async fn copy_after_seal(
     mut source: SplitSource,
     activate: Activate,
 ) -> Result<SplitState, String> {
+    assert!(source.has_scanned(), "a child is activated only with a complete copy");
     loop {
         let import;
         (source, import) = read(pair, source, SplitSource::changes).await?;

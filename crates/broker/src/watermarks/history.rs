@@ -93,10 +93,12 @@ impl History {
     /// Appends a new boot. If the list is full, the oldest boot is evicted and becomes the floor, so it stays
     /// covered.
     pub fn continued(mut self, batch: u64, entropy: Entropy) -> Self {
+        let previous = self.boots.last().copied();
         self.boots.push(Boot { id: self.next_id(0, entropy), batch });
         if self.boots.len() > BOOTS_MAX {
             self.floor = self.boots.remove(0).id;
         }
+        assert!(previous.is_none_or(|boot| self.covers(boot)), "a restart covers the previous boot");
         self
     }
 
@@ -104,7 +106,10 @@ impl History {
     /// and every boot that began before now.
     pub fn reset(&self, lost: u64, batch: u64, entropy: Entropy) -> Self {
         let id = self.next_id(lost, entropy);
-        Self { floor: id - 1, boots: vec![Boot { id, batch }] }
+        let next = Self { floor: id - 1, boots: vec![Boot { id, batch }] };
+        // Only a corrupt id from a peer or the disk saturates, and that must not cause a panic.
+        assert!(next.floor >= lost || id == u64::MAX, "a reset history covers the lost boot");
+        next
     }
 
     /// An id greater than `above` and than this history's last. It saturates, because both come from outside the

@@ -114,6 +114,7 @@ impl Delta {
         }
         self.memory_bytes += changed.items.iter().map(Item::bytes).sum::<usize>();
         self.items.extend(changed.items);
+        self.assert_sizes();
     }
 
     /// Whether changes were dropped.
@@ -127,18 +128,29 @@ impl Delta {
     }
 
     pub(super) fn pop_item(&mut self) -> Option<Item> {
-        self.items.pop_front().inspect(|item| self.memory_bytes -= item.bytes())
+        let item = self.items.pop_front()?;
+        self.memory_bytes -= item.bytes();
+        self.assert_sizes();
+        Some(item)
     }
 
     pub(super) fn pop_key(&mut self) -> Option<Bytes> {
         let (key, bytes) = self.records.pop_first()?;
         self.deduct(&key, bytes);
+        self.assert_sizes();
         Some(key)
     }
 
     /// Drops `first` and all later keys, because the scan has yet to read them.
     pub(super) fn drop_keys_from(&mut self, first: &[u8]) {
         self.records.split_off(first).into_iter().for_each(|(key, bytes)| self.deduct(&key, bytes));
+        self.assert_sizes();
+    }
+
+    /// The child is activated when [`Self::bytes`] reaches 0, so a wrong count would lose writes or never end the seal.
+    fn assert_sizes(&self) {
+        let is_empty = self.records.is_empty() && self.items.is_empty();
+        assert_eq!(self.bytes() == 0, is_empty, "the size of a delta is 0 exactly if it is empty");
     }
 
     fn deduct(&mut self, key: &[u8], bytes: u32) {

@@ -76,11 +76,35 @@ pub(super) fn next(state: &SplitState, entry: &SplitEntry, at: Place<'_>) -> Opt
         }
         _ => return None,
     }
+    assert_transition(state, &next);
+    Some(next)
+}
+
+/// Asserts the invariants of one transition. They assume nothing about `before`, which comes from the disk or a snapshot.
+fn assert_transition(before: &SplitState, after: &SplitState) {
     assert!(
-        next.doublings >= state.doublings && (state.is_waiting() || !next.is_waiting()),
+        after.doublings >= before.doublings && (before.is_waiting() || !after.is_waiting()),
         "keys never return"
     );
-    Some(next)
+    let is_release = after.doublings > before.doublings;
+    let is_activation = before.is_waiting() && !after.is_waiting();
+    assert!(
+        after.attempt >= before.attempt || is_release || is_activation,
+        "the attempt never decreases during a split"
+    );
+    assert_eq!(
+        after.handovers.len(),
+        before.handovers.len() + usize::from(is_release),
+        "exactly the releases are recorded as handovers"
+    );
+    if is_release {
+        assert!(after.unswept.is_some(), "released records stay hidden until they are swept");
+    } else if before.is_sealed() && !after.is_sealed() {
+        assert!(after.attempt > before.attempt || has_bug!(LateUnseal), "only a higher attempt lifts a seal");
+    }
+    if after.is_sealed() && !before.is_sealed() {
+        assert!(before.is_settled(), "a partition takes part in one split at a time");
+    }
 }
 
 /// Whether the child expects this import. Imports apply exactly once and in order, because a repeated one could
