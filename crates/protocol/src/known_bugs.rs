@@ -89,7 +89,7 @@ known_bugs! {
     SnapshotDropsDeadlines,
     /// An expiry is no event.
     SilentExpiry,
-    /// Banked time enters the log after a write, so it counts against that write's TTL.
+    /// Unlogged time enters the log after a write, so it counts against that write's TTL.
     TickAfterWrite,
     /// A retried increment returns 0.
     ForgetIncrementResult,

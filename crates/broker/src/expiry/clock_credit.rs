@@ -18,7 +18,8 @@ pub type Readings = BTreeMap<NodeId, ClockReading>;
 pub struct ClockCredit(BTreeMap<NodeId, (ClockReading, i64)>);
 
 impl ClockCredit {
-    /// The milliseconds to bank. The round must have begun after the last deposit.
+    /// The milliseconds by which the partition's clock may advance. The round must have begun after its last
+    /// advance.
     pub fn spend(&mut self, readings: &Readings, quorum: &Quorum) -> u64 {
         let credits = readings.iter().map(|(node, now)| {
             // A broker that has missed a round or restarted begins at 0, and so does one with a slow clock.
@@ -36,7 +37,7 @@ impl ClockCredit {
             .highest_reached(|node| self.0.get(&node).map_or(0, |(_, credit)| *credit))
             .unwrap_or(0)
             .max(0);
-        assert!(spent <= CREDIT_MS_MAX, "a larger deposit could expire a record early");
+        assert!(spent <= CREDIT_MS_MAX, "a larger advance could expire a record early");
         self.0.values_mut().for_each(|(_, credit)| *credit -= spent);
         spent.unsigned_abs()
     }

@@ -4,7 +4,7 @@
 const STEP_MS: u64 = 100;
 const STEPS_MAX: usize = 64;
 
-/// The partition's clock at each step, and all that it had lost by then. Both ascend.
+/// Pairs of the partition's clock and the total time that it had lost by then, in milliseconds. Both ascend.
 #[derive(Default)]
 pub struct ClockLag(Vec<(u64, u64)>);
 

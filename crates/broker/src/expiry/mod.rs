@@ -1,8 +1,9 @@
 //! Expires records. No wall clock has a part in it.
 //!
 //! A partition's clock is in its state, and only ticks in its log advance it. While this broker leads partitions
-//! with TTLs, it reads the monotonic clocks of the brokers within `reach`, in rounds. After each, `ticks` banks what
-//! `clock_credit` allows. It proposes a tick when a record is due, or the bank holds as much as `next_deadline` allows.
+//! with TTLs, it reads the monotonic clocks of the brokers within `reach`, in rounds. After each round, `ticks`
+//! adds what `clock_credit` allows to the leader's unlogged time. It proposes a tick when a record is due, or when
+//! the unlogged time reaches the limit from `next_deadline`.
 
 mod clock_credit;
 mod clock_lag;
@@ -32,7 +33,8 @@ use crate::replication::peers::Peers;
 
 /// How long a round waits for a broker, beyond the round trip.
 const READ_TIMEOUT: Duration = Duration::from_millis(200);
-/// A round counts only if it begins after the last one's deposits. This leaves time for those when rounds are slow.
+/// A round counts only if it begins after the partitions have processed the previous one. This pause lets them do
+/// so when rounds are slow.
 const ROUND_PAUSE: Duration = Duration::from_millis(20);
 
 /// Never returns.
@@ -81,7 +83,7 @@ pub async fn run(registry: Registry, peers: Peers, free_space: FreeSpace) {
     }
 }
 
-/// Also returns those that were asked in vain.
+/// Reads the clocks of the peers within `round_trip_max`. Also returns the peers that did not respond.
 async fn read_clocks(peers: &Peers, round_trip_max: Duration) -> (Readings, BTreeSet<NodeId>) {
     let asked: Vec<_> =
         peers.iter().filter(|peer| peer.is_connected() && peer.round_trip() <= round_trip_max).collect();

@@ -1,4 +1,4 @@
-//! Banks one partition's time and proposes its ticks, during one leadership.
+//! Advances one partition's clock and proposes its ticks, during one leadership.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,11 +15,11 @@ use super::clock_credit::{ClockCredit, Readings};
 use super::clock_lag::ClockLag;
 use super::next_deadline::NextDeadline;
 use crate::disk::free_space::{FreeSpace, Headroom};
-use crate::replica::time_bank::{ProposedTicks, tick_command};
+use crate::replica::unlogged_time::{ProposedTicks, tick_command};
 use crate::replica::{Replica, WriteResponse};
 use crate::{clock, metric_definitions as metric};
 
-/// A credit holds two, so a partition that skips a round loses no time.
+/// A broker's clock credit can hold two intervals, so a partition that skips a round loses no time.
 pub const ROUND_INTERVAL: Duration = Duration::from_millis(240);
 /// Most keys in one tick. All partitions' writes wait while it is applied.
 const KEYS_MAX: usize = 128;
@@ -44,7 +44,7 @@ enum TickError {
 pub struct Ticks {
     replica: Arc<Replica>,
     free_space: FreeSpace,
-    /// The partition's clock, with the banked time.
+    /// The partition's clock, with the unlogged time.
     clock_ms: u64,
     next: NextDeadline,
     /// The leader's clock and the partition's, when ticks began.
@@ -84,14 +84,14 @@ impl Ticks {
             let restart = pb::Tick { from: replica.reader().clock_ms(), ..pb::Tick::default() };
             replica.write(vec![tick_command(restart)], drop).await;
         }
-        let account = replica.open_time_account(epoch);
-        self.clock_ms = account.deposit(0);
+        let leader_clock = replica.start_clock(epoch);
+        self.clock_ms = leader_clock.advance(0);
         self.began = (clock::now(), self.clock_ms);
         // The first scan finds those that were set until now.
         replica.reader().take_earliest_new_deadline();
         self.next = NextDeadline::unknown(self.clock_ms);
         // The time of an earlier leader's ticks ends before this leader's first round.
-        let (mut credits, mut deposited_at) = (ClockCredit::default(), None);
+        let (mut credits, mut advanced_at) = (ClockCredit::default(), None);
         let mut pause = Duration::MAX;
         while replica.reader().expiring() > 0 && self.free_space.headroom() != Headroom::Exhausted {
             if let Ok(changed) = timeout(pause, rounds.changed()).await {
@@ -99,11 +99,11 @@ impl Ticks {
                     break;
                 }
                 let round = Arc::clone(&rounds.borrow_and_update());
-                match account.proposed_ticks() {
+                match leader_clock.proposed_ticks() {
                     ProposedTicks::Failed => return Err(TickError::NotApplied(None)),
-                    ProposedTicks::Applied if Some(round.began) >= deposited_at => {
-                        self.clock_ms = account.deposit(self.spend(&mut credits, &round));
-                        deposited_at = Some(clock::now());
+                    ProposedTicks::Applied if Some(round.began) >= advanced_at => {
+                        self.clock_ms = leader_clock.advance(self.spend(&mut credits, &round));
+                        advanced_at = Some(clock::now());
                         self.record_lag();
                     }
                     // Time stands still while nothing commits, because no TTL can be renewed.
@@ -112,10 +112,11 @@ impl Ticks {
             }
             let began = clock::now();
             let due = self.take_due().await?;
-            if !due.is_empty() || self.is_bank_full() {
+            if !due.is_empty() || self.must_log_time() {
                 Box::pin(self.tick(due)).await?;
             }
-            // A backlog leaves half of the time to clients.
+            // While more records are due, pause for as long as this tick took, which leaves half of the time to
+            // clients.
             pause = if self.next.may_be_due(self.clock_ms) { clock::now() - began } else { Duration::MAX };
         }
         Ok(())
@@ -129,13 +130,13 @@ impl Ticks {
     }
 
     /// Whether another round would exceed the limit. A transfer may end the leadership before that round.
-    fn is_bank_full(&self) -> bool {
+    fn must_log_time(&self) -> bool {
         let limit = if self.replica.is_transferring() {
             0
         } else {
-            self.next.banked_ms_max(self.replica.partition())
+            self.next.unlogged_ms_max(self.replica.partition())
         };
-        self.replica.banked_ms() > limit.saturating_sub(ROUND_INTERVAL.as_millis() as u64)
+        self.replica.unlogged_ms() > limit.saturating_sub(ROUND_INTERVAL.as_millis() as u64)
     }
 
     fn record_lag(&mut self) {

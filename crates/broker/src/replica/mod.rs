@@ -6,7 +6,7 @@
 //! - [`proposals`] and [`batcher`] group writes, `writes` proposes them, and `reads` confirms leadership.
 //! - `members` says who belongs to the group, and [`lag`] how far each of them is behind.
 //! - `gate` pauses both during a leader transfer.
-//! - [`time_bank`] puts measured time into the log before each write.
+//! - [`unlogged_time`] puts measured time into the log before each write.
 //! - `check_quorum` says when a leader must stop leading.
 //! - [`participation`] says whether the replica may vote, [`quiescence`] whether it sends heartbeats, and
 //!   [`leader_scope`] ends leader-only services with the leadership.
@@ -32,7 +32,7 @@ mod served;
 pub mod spans;
 mod splitting;
 pub mod start;
-pub mod time_bank;
+pub mod unlogged_time;
 mod votes;
 mod write_latency;
 mod writes;
@@ -67,7 +67,7 @@ use self::quiescence::Quiescence;
 pub use self::reads::ReadRefusal;
 use self::served::Served;
 use self::splitting::Splitting;
-use self::time_bank::TimeBank;
+use self::unlogged_time::UnloggedTime;
 pub use self::writes::WriteResponse;
 use crate::metric_definitions::ReplicaMetrics;
 use crate::replication::in_flight::InFlightCounter;
@@ -111,7 +111,7 @@ pub struct Replica {
     quiescence: Quiescence,
     batcher: Batcher<Writes>,
     gate: Gate,
-    time_bank: TimeBank,
+    unlogged_time: UnloggedTime,
     splitting: Splitting,
     /// Is told of clients' requests. The system group has none.
     move_pace: Option<Arc<MovePace>>,

@@ -213,7 +213,7 @@ impl Host {
             quiescence: Quiescence::new(clock::now()),
             batcher: Default::default(),
             gate: Default::default(),
-            time_bank: Default::default(),
+            unlogged_time: Default::default(),
             splitting: Default::default(),
             move_pace: (partition != SYSTEM_GROUP).then(|| self.peers.move_pace()),
             penalties: Mutex::default(),

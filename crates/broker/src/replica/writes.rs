@@ -25,16 +25,16 @@ impl Replica {
         self.propose(None, commands, respond)
     }
 
-    /// Puts the banked time into the log, with a tick that deletes those of `keys` that are due then. `None` if no
-    /// account is open.
+    /// Proposes a tick with the unlogged time, which deletes those of `keys` that are due by then. Returns `None`
+    /// if this replica is not running the partition's clock.
     pub async fn tick(&self, keys: Vec<Bytes>) -> Option<WriteResponse> {
         let mut response = None;
         self.propose(Some(keys), Vec::new(), |given| response = Some(given)).await;
         response
     }
 
-    /// Proposes a tick, if time is banked or `due` asks for one, and then the commands. Only a tick that was asked
-    /// for gets a response.
+    /// Proposes the commands, preceded by a tick if there is unlogged time or `due` is `Some`. The tick gets a
+    /// response only if `due` is `Some`.
     async fn propose(
         &self,
         due: Option<Vec<Bytes>>,
@@ -54,13 +54,12 @@ impl Replica {
         }
         let _open = self.gate.pass().await;
         let (proposed_at, mut is_applied) = (clock::now(), false);
-        let order = self.time_bank.order.lock().await;
-        let withdrawal = self.time_bank.withdraw(due);
+        let order = self.unlogged_time.order.lock().await;
+        let pending = self.unlogged_time.take_tick(due);
         let mut option = WriteOption::default();
-        if let Some(withdrawal) = &withdrawal {
-            commands
-                .insert(if has_bug!(TickAfterWrite) { commands.len() } else { 0 }, withdrawal.tick.clone());
-            option = WriteOption::expect_leader(withdrawal.leader);
+        if let Some(pending) = &pending {
+            commands.insert(if has_bug!(TickAfterWrite) { commands.len() } else { 0 }, pending.tick.clone());
+            option = WriteOption::expect_leader(pending.leader);
         }
         let Some(unasked) = commands.len().checked_sub(total) else { return };
         let proposed = self.raft.client_write_many(commands, option).await;

@@ -18,7 +18,7 @@ use crate::replica::{RaftMetrics, Replica};
 use crate::replication::peers::Peers;
 use crate::{clock, metric_definitions as metric};
 
-/// How long a step-down waits until banked time is in the log.
+/// How long a step-down waits until unlogged time is in the log.
 const TICK_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a step-down waits until few writes are in flight.
 const FEW_WRITES_TIMEOUT: Duration = Duration::from_millis(500);
@@ -163,7 +163,7 @@ impl Transfers {
                 ),
             ));
         };
-        if replica.banked_ms() > 0 && replica.reaches_quorum_with_space() {
+        if replica.unlogged_ms() > 0 && replica.reaches_quorum_with_space() {
             // The next leader continues the clock from the log. After a failure, records only expire later.
             let _ = tokio::time::timeout(TICK_TIMEOUT, Box::pin(replica.tick(Vec::new()))).await;
         }

@@ -88,7 +88,7 @@ async fn all_expired(world: &World) -> Result<()> {
     .await
 }
 
-/// Only long TTLs are left, so leaders bank time. None of it may count against new records.
+/// Only long TTLs are left, so leaders leave time unlogged. None of it may count against new records.
 async fn write_after_idling(world: &World, mut rng: SeededRng) -> Result<()> {
     sleep(rng.millis(9_000, 12_000)).await;
     let ttl = Duration::from_secs(2);

@@ -62,7 +62,7 @@ async fn a_quiesced_leader_notices_the_loss_of_its_last_follower() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn banked_time_shortens_no_later_ttl() {
+async fn unlogged_time_shortens_no_later_ttl() {
     let cluster = Cluster::start(3).await;
     cluster.put_with_ttl("long", HOUR).await;
     let before = cluster.seen_by(0).unwrap().appended;
@@ -88,7 +88,7 @@ async fn a_distant_majority_stretches_no_idle_ttl() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_transfer_keeps_banked_time_and_a_crash_loses_a_hundredth_of_the_ttl() {
+async fn a_transfer_keeps_unlogged_time_and_a_crash_loses_a_hundredth_of_the_ttl() {
     let cluster = Cluster::start(3).await;
     cluster.put_with_ttl("long", HOUR).await;
     let deadline = Instant::now() + HOUR;
