@@ -15,7 +15,8 @@ use crate::{ClusterVersion, v3};
 /// From a second to 365 days.
 pub const TTL_MS: RangeInclusive<u64> = 1_000..=365 * 86_400_000;
 
-/// How much the gets of a command may find. Replicas remember it for retries, and must all agree on the bound.
+/// Limits the size of the records that one command's gets return. Replicas keep them for retries. The limit decides
+/// a command's outcome, so it must be the same on all replicas.
 pub const OUTCOME_RECORDS_BYTES_MAX: usize = 64 << 10;
 
 const ABSENT: Precondition = Precondition { condition: Some(Condition::MustNotExist(true)) };
@@ -114,7 +115,7 @@ impl v3::BatchOperation {
         }
     }
 
-    /// The first cluster version that has it, whatever its condition.
+    /// The lowest cluster version that supports this operation, ignoring its precondition.
     pub fn needs(&self) -> ClusterVersion {
         match &self.operation {
             Some(V3::Put(BatchPut { ttl_ms: None, .. }) | V3::Delete(_)) => ClusterVersion::V0_1,

@@ -59,7 +59,8 @@ impl Routing {
         self.rules.iter().any(|rule| rule.segments == Self::WHOLE_KEY && rule.hashed_part(key).is_some())
     }
 
-    /// Why a partition that was never split, and has these rules, does not serve a key, if it does not.
+    /// Returns a refusal if a partition with these rules does not serve `key`. Only for partitions that have never
+    /// split.
     pub fn refuses(&self, partition: u32, key: &[u8]) -> Option<Misrouted> {
         if self.seals(key) {
             return Some(Misrouted { routing: None });

@@ -276,7 +276,7 @@ impl Reconciler {
         Ok(purged.map_or(applied > 0 && stored.is_empty(), |purged| applied < purged.index))
     }
 
-    /// Whether this directory has entries whose loss was accepted while another one stood in for it.
+    /// Whether this directory has entries whose loss was accepted while the broker ran on another directory.
     fn is_lost_disk(&self, partition: PartitionId, entry: &GroupEntry) -> bool {
         let Parts { registry, validated, storage, .. } = &*self.parts;
         let (Some(refounding), Some(replica)) = (&entry.refounding, registry.get(partition.0)) else {
@@ -390,7 +390,8 @@ impl Reconciler {
             placed.keys().copied().filter(|id| !refounded.contains_key(id)).collect();
         parts.starter.mark_empty(map, &empty).await?;
         if parts.watermark_file.may_lack_groups() {
-            // It may have founded them before. Their first state is then an old copy like the rest of the directory.
+            // The broker may have bootstrapped these children and voted in them before, so they must recover like
+            // the rest of the stale directory.
             let children: Vec<u32> =
                 refounded.iter().filter(|(_, it)| !it.is_loss()).map(|(id, _)| id.0).collect();
             parts.marks.add_old_copies(children).await?;

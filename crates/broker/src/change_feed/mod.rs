@@ -30,7 +30,7 @@ pub struct ChangeFeeds {
     pub permits: ReadPermits,
     /// By partition, while it has subscribers.
     feeds: Mutex<HashMap<u32, Weak<ChangeFeed>>>,
-    /// How many the broker had at its start.
+    /// How many partitions the broker had when it started.
     partitions: usize,
 }
 
@@ -73,7 +73,7 @@ impl ChangeFeeds {
             feeds.remove(&partition);
             let share = NEWEST_BYTES_MAX / self.partitions.max(feeds.len() + 1);
             let share = share.clamp(NEWEST_OF_ONE_BYTES_MIN, NEWEST_OF_ONE_BYTES_MAX);
-            // Splits and moves add partitions, and the budget stays.
+            // Splits and moves add partitions but no memory, so the existing feeds must shrink.
             if feeds.len() >= self.partitions {
                 feeds.values().filter_map(Weak::upgrade).for_each(|feed| feed.set_bytes_max(share));
             }

@@ -44,7 +44,7 @@ const WRITE_OVERHEAD_BYTES: usize = 128;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Admission {
     Propose(Duration),
-    /// Not at once: their retries would take the CPU time that compaction needs.
+    /// Refuse after this delay. Immediate retries would take the CPU time that compaction needs.
     Refuse(Duration),
 }
 

@@ -1,4 +1,4 @@
-//! Which peers respond, and how often each has come back. Pure.
+//! Which peers respond, and how often each has reconnected. Pure.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,9 @@ pub(super) struct Liveness(BTreeMap<NodeId, PeerLiveness>);
 struct PeerLiveness {
     /// The number of the connection on which it responds, if it does.
     connection: Option<u64>,
-    returns: u64,
+    /// How often the peer has begun to respond, after a silence or on a new connection. It may have restarted each
+    /// time, so a change unquiesces the leaders that it follows.
+    reconnects: u64,
 }
 
 impl Liveness {
@@ -19,8 +21,8 @@ impl Liveness {
     pub(super) fn observe(&mut self, peers: impl IntoIterator<Item = (NodeId, Option<u64>)>) -> bool {
         let observed = peers.into_iter().map(|(node, connection)| {
             let before = self.0.get(&node).copied().unwrap_or_default();
-            let has_returned = connection.is_some() && connection != before.connection;
-            (node, PeerLiveness { connection, returns: before.returns + u64::from(has_returned) })
+            let has_reconnected = connection.is_some() && connection != before.connection;
+            (node, PeerLiveness { connection, reconnects: before.reconnects + u64::from(has_reconnected) })
         });
         let observed = observed.collect();
         std::mem::replace(&mut self.0, observed) != self.0
@@ -30,8 +32,8 @@ impl Liveness {
         self.0.get(&node).is_some_and(|peer| peer.connection.is_some())
     }
 
-    pub(super) fn returns(&self, node: NodeId) -> u64 {
-        self.0.get(&node).map_or(0, |peer| peer.returns)
+    pub(super) fn reconnects(&self, node: NodeId) -> u64 {
+        self.0.get(&node).map_or(0, |peer| peer.reconnects)
     }
 }
 
@@ -42,7 +44,7 @@ mod tests {
     #[test]
     fn a_peer_returns_after_a_silence_or_on_a_new_connection() {
         let (mut liveness, node) = (Liveness::default(), NodeId(1));
-        for (connection, has_changed, returns) in [
+        for (connection, has_changed, reconnects) in [
             (Some(1), true, 1),
             (Some(1), false, 1),
             (None, true, 1),
@@ -51,7 +53,10 @@ mod tests {
             (Some(2), true, 3),
         ] {
             assert_eq!(liveness.observe([(node, connection)]), has_changed);
-            assert_eq!((liveness.responds(node), liveness.returns(node)), (connection.is_some(), returns));
+            assert_eq!(
+                (liveness.responds(node), liveness.reconnects(node)),
+                (connection.is_some(), reconnects)
+            );
         }
     }
 }

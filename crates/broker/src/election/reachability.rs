@@ -7,12 +7,12 @@ use crate::replica::CUT_OFF_LEASES;
 /// How long peers may take to connect after a start or an outage. They normally do within a second.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What the last lease has shown.
+/// The evidence about inbound connections during the last lease period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Inbound {
     /// A node heartbeat has arrived.
     Heard,
-    /// None has, although most peers respond to this broker's own.
+    /// No node heartbeat has arrived, although most peers respond to this broker's own.
     Silent,
     /// Most peers do not respond, or they have no reason to connect.
     Unknown,
@@ -20,7 +20,9 @@ pub enum Inbound {
 
 #[derive(Debug, Default)]
 pub struct Reachability {
+    /// Whether the last observation other than `Silent` was `Heard`.
     was_heard: bool,
+    /// When the current run of `Silent` observations began. Any other observation clears it.
     silent_since: Option<Instant>,
 }
 

@@ -31,8 +31,8 @@ use crate::watermarks::Watermarks;
 
 /// Parts of a heartbeat interval.
 const SLOTS: u32 = 8;
-/// A quiesced leader sends one heartbeat in this many intervals while a follower is unreachable. If that follower
-/// has been elected, only the others can tell.
+/// While a follower is unreachable, a quiesced leader sends one heartbeat in this many intervals. That follower may
+/// have been elected, and the leader can learn the higher term only from the others.
 const RECHECK_INTERVALS: u32 = 300;
 
 /// The state of the tick loop.
@@ -142,7 +142,7 @@ impl Ticker {
             && set.learners().is_empty()
             && !set.is_joint()
             && !replica.is_cut_off();
-        let returns = set.nodes().map(|node| self.liveness.returns(node)).sum();
+        let reconnects = set.nodes().map(|node| self.liveness.reconnects(node)).sum();
         let (writes, in_flight) = (replica.writes_received(), replica.awaits_followers());
         let metrics = replica.raft().metrics();
         let metrics = metrics.borrow_watched();
@@ -153,7 +153,7 @@ impl Ticker {
         let settled = may_quiesce
             && replicated == last_log_index
             && metrics.local_committed.as_ref().map(|id| id.index()) == Some(last_log_index);
-        Some(Facts { epoch, last_log_index, writes, returns, replicated, settled, has_sent, in_flight })
+        Some(Facts { epoch, last_log_index, writes, reconnects, replicated, settled, has_sent, in_flight })
     }
 
     /// Whether the next slot's partitions may have lost a follower's broker, or regained one.

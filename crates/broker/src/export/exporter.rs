@@ -220,7 +220,7 @@ impl Exporting {
     }
 }
 
-/// An exporter's position in the partition's log. The 0 that a parent writes is none.
+/// An exporter's committed position. The 0 that a parent writes along with `parent_done` does not count as one.
 fn committed(replica: &Replica, exporter: &str) -> Option<Position> {
     let reader = replica.reader();
     reader.exported(exporter).filter(|position| position.0 > 0 || !reader.is_parent_done(exporter))

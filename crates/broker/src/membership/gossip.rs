@@ -45,7 +45,7 @@ pub struct Gossip {
 pub struct GossipState {
     /// The map versions that peers have reported since the last round.
     versions: Mutex<BTreeMap<NodeId, u64>>,
-    /// The first that each has reported since this broker last began to [doubt](Gossip::doubt_map) its own.
+    /// The first map version that each peer has reported since the start, or since [`Gossip::doubt_map`].
     first_versions: Mutex<BTreeMap<NodeId, u64>>,
     offered_at: Mutex<Option<Instant>>,
     /// A member of an existing cluster has been heard, so no offer expires.
@@ -61,12 +61,13 @@ impl Gossip {
         self.wake();
     }
 
-    /// This broker may once have had a newer map than it has now.
+    /// Discards the peers' confirmations of the map. A broker with a stale directory may once have had a newer one.
     pub fn doubt_map(&self) {
         self.state.first_versions.lock().clear();
     }
 
-    /// Whether every other member has reported since then, or since the start, and had no newer map than this.
+    /// Whether every other member has reported a map version since the start or [`Self::doubt_map`], and none of
+    /// their first reports was newer than `map`.
     pub fn confirms(&self, map: &ClusterMap) -> bool {
         let (me, versions) = (self.identity.get().node, self.state.first_versions.lock());
         let confirms = |node| versions.get(&node).is_some_and(|version| *version <= map.head.version);

@@ -58,7 +58,7 @@ impl Fence {
         Self { awaits_skip: !self.relies_on.is_empty(), ..self }
     }
 
-    /// For a replica that is not empty, but has gone back to an earlier state.
+    /// Marks the replica as having a stale log rather than an empty one.
     pub fn with_old_copy(self) -> Self {
         Self { has_old_copy: true, ..self }
     }

@@ -35,7 +35,7 @@ pub struct Facts {
     /// How many writes of clients have arrived.
     pub writes: u64,
     /// Changes whenever a follower's broker responds again, or on a new connection.
-    pub returns: u64,
+    pub reconnects: u64,
     /// Every reachable follower has acknowledged the entries up to this index; zero without a majority.
     pub replicated: u64,
     /// A majority is reachable. All reachable followers have all entries, and those are committed.
@@ -69,7 +69,7 @@ impl Facts {
     }
 
     fn same_followers(&self, seen: &Self) -> bool {
-        (self.epoch, self.returns) == (seen.epoch, seen.returns)
+        (self.epoch, self.reconnects) == (seen.epoch, seen.reconnects)
     }
 }
 
@@ -312,7 +312,7 @@ mod tests {
         epoch: EPOCH,
         last_log_index: 7,
         writes: 0,
-        returns: 2,
+        reconnects: 2,
         replicated: 7,
         settled: true,
         has_sent: false,
@@ -398,7 +398,7 @@ mod tests {
             (Facts { last_log_index: 8, settled: false, ..FACTS }, Action::None),
             (Facts { last_log_index: 8, replicated: 6, settled: false, ..FACTS }, Action::Heartbeat),
             (Facts { settled: false, ..FACTS }, Action::Heartbeat),
-            (Facts { returns: 3, ..FACTS }, Action::Heartbeat),
+            (Facts { reconnects: 3, ..FACTS }, Action::Heartbeat),
             (Facts { writes: 1, ..FACTS }, Action::Heartbeat),
             (Facts { epoch: elsewhere, ..FACTS }, Action::Heartbeat),
             (Facts { epoch: elsewhere, last_log_index: 8, ..FACTS }, Action::Heartbeat),
@@ -437,7 +437,7 @@ mod tests {
         assert_eq!(leader.tick(in_flight(15, 10)), Action::None, "sent lately");
         assert_eq!(leader.tick(in_flight(20, 14)), Action::Heartbeat, "one has not responded since");
         assert_eq!(
-            leader.tick(Facts { returns: 4, ..wrote(25) }),
+            leader.tick(Facts { reconnects: 4, ..wrote(25) }),
             Action::Heartbeat,
             "sent on another connection"
         );

@@ -22,7 +22,7 @@ type Batch = BoxFuture<'static, ()>;
 /// Cheap handle.
 #[derive(Clone)]
 pub struct Rounds {
-    /// At most one batch of each replica: the one that is claimed.
+    /// Bounded by the number of replicas, because each has at most one batch waiting.
     waiting: mpsc::UnboundedSender<Batch>,
 }
 

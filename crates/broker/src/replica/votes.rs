@@ -87,8 +87,9 @@ impl Replica {
         *self.granted.lock() = Some(vote);
     }
 
-    /// Whether it has applied an entry of a leader that it has elected since it started, which may be itself. It then
-    /// holds all that the group still counts as committed.
+    /// Whether this replica has applied an entry of a leader that it voted for since it started, which may be
+    /// itself. By log matching, it then has every entry that the group committed before that leader's term and
+    /// still holds.
     pub fn follows_own_choice(&self) -> bool {
         let applied = self.reader.checksum().applied.map(|id| (id.leader_id.term, id.leader_id.node_id));
         let (granted, led) = (*self.granted.lock(), self.leads().map(|epoch| (epoch.term, epoch.node.0)));

@@ -58,7 +58,7 @@ impl Positions {
             Some((last, positions)) if last == previous => positions,
             _ => BTreeMap::new(),
         };
-        // The founders' entry has no author.
+        // The bootstrap entry was not written by a leader, so its node id says nothing about that broker's log.
         if !previous.index.is_multiple_of(Refounding::INDEX_STEP) {
             inherited.insert(NodeId(previous.leader_id.node_id), previous.index);
         }

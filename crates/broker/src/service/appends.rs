@@ -186,7 +186,8 @@ impl Receiver {
         }
     }
 
-    /// Returns whether the stream may go on. If not, the sender connects again, and that call is checked.
+    /// Returns whether the stream may stay open. If not, the sender reconnects, and the new RPC's watermarks are
+    /// checked.
     fn compare_watermarks(&self, heartbeat: &pb::Pulse) -> bool {
         let broker = NodeId(heartbeat.node_id);
         let is_peer = |node| self.peers.get(node).is_some();

@@ -159,7 +159,7 @@ impl broker_server::Broker for BrokerService {
         }
         let statuses = tokio_stream::wrappers::WatchStream::new(self.status.subscribe());
         let updates = statuses.scan(None::<Arc<Published>>, move |before, status| {
-            // Without statuses it knows no leader, and so uses none of its other streams.
+            // Ending the status stream is enough: a gateway that knows no leader uses none of its other streams.
             if old_gateway.is_some() && status.head.first_partitions_count > 0 {
                 return futures::future::ready(Some(Err(OldGateways::refusal())));
             }
@@ -265,7 +265,7 @@ async fn list(replica: &Arc<Replica>, request: pb::BrokerListRequest) -> Result<
             before_key: &before_key,
             keys_only,
         };
-        // Also before, since a refused scan may pass many hidden rows.
+        // Check before the scan as well as after it, because a scan that will be refused may read many hidden rows.
         let check = |split: &pb::SplitState| {
             let serves = split.serves(request.doublings) || has_bug!(ListIgnoresModuli);
             if serves { Ok(()) } else { Err(gets::not_served(pb::Misrouted::default())) }

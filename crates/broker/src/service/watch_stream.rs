@@ -35,7 +35,7 @@ type Queued = Result<pb::TaggedWatchResponse, Box<Status>>;
 struct TaggedOutlet {
     tag: u64,
     queue: mpsc::Sender<Queued>,
-    /// In bytes. The last message may overdraw it.
+    /// The flow-control window in bytes. A message is sent whenever it is positive, so it can become negative.
     credit: AtomicI64,
     granted: Notify,
 }

@@ -12,26 +12,27 @@ use tonic::{Request, Status};
 /// Enough to name in a refusal. Every status carries them.
 const REPORTED_MAX: usize = 8;
 
-/// The addresses of those that have a status stream open.
+/// The addresses of the old gateways that have a status stream open.
 #[derive(Default)]
 pub struct OldGateways(Mutex<Vec<Weak<str>>>);
 
 impl OldGateways {
-    /// Whether one of them makes this call. Brokers and gateways name an addressee, and only brokers a layout.
+    /// Whether an old gateway sent this request. Brokers and gateways both name an addressee, but only brokers name
+    /// a layout.
     pub fn is_caller<T>(request: &Request<T>) -> bool {
         wire_version::check_release(request, ClusterVersion::V0_5).is_err()
             && wire_version::product(request, ADDRESSEE).is_some()
             && wire_version::product(request, LAYOUT).is_none()
     }
 
-    /// What they are told once the cluster has grown.
+    /// The error that an old gateway gets once the partitions have been doubled.
     pub fn refusal() -> Status {
         Status::failed_precondition(
             "the partitions were doubled, and this gateway runs a release before 0.5.0; run 0.5.0 or later there",
         )
     }
 
-    /// Lists the caller if it is one, until the result is dropped.
+    /// If the caller is an old gateway, lists its address until the result is dropped.
     pub fn register<T>(&self, request: &Request<T>) -> Option<Arc<str>> {
         if !Self::is_caller(request) {
             return None;

@@ -127,7 +127,7 @@ pub(crate) fn number_of_key(key: &[u8]) -> io::Result<u64> {
 
 /// Set in the stored version of a record with a TTL.
 const EXPIRES: u64 = 1 << 63;
-/// Set as well for a key lock.
+/// Set in the stored version of a key lock, in addition to the bit for a TTL.
 const LOCKED: u64 = 1 << 62;
 
 /// How a key lock was taken: position u64, token u64. Both outlast changes of its value.
@@ -145,7 +145,7 @@ pub(crate) struct StoredRecord {
     /// Both are 0 if it is permanent.
     pub ttl_ms: u64,
     pub deadline: u64,
-    /// Only with a TTL.
+    /// Set if the record is a key lock, which always has a TTL.
     pub lock: Option<Lock>,
     pub value: Bytes,
 }
@@ -331,7 +331,7 @@ impl PartitionRow {
         routing.map(Some).ok_or_else(|| damaged("the rules of co-location cannot be decoded"))
     }
 
-    /// Tells the records of this row's view that the other of a pair serves.
+    /// Returns a predicate for the keys that a split hides. The view must be the one that this row was read from.
     pub(crate) fn hidden_keys(
         &self,
         partition: GroupId,

@@ -51,7 +51,8 @@ pub(crate) struct PartitionShared {
     pub earliest_new_deadline: AtomicU64,
     pub expiring: AtomicU64,
     pub routing: Mutex<Option<Arc<Routing>>>,
-    /// Stored before a batch that takes keys away, too.
+    /// Never older than the applied index. A parent publishes it before a batch's rows too, so that a swept record
+    /// is refused rather than reported as absent.
     pub split: Mutex<Arc<SplitState>>,
     pub torn_batch: Mutex<Option<TornBatch>>,
     /// See [`PartitionReader::split_source`].
@@ -84,7 +85,7 @@ pub struct ListPage {
     /// The page shows the records exactly as of this log index.
     pub position: u64,
     pub last_token: u64,
-    /// Which keys the partition served then.
+    /// The split state at the page's position, which says which keys the page covers.
     pub split: SplitState,
 }
 
@@ -143,7 +144,7 @@ impl PartitionReader {
         Ok(self.find(key)?.record)
     }
 
-    /// The same, with its token if it is a key lock.
+    /// Like [`Self::get`], but also returns the token if the record is a key lock.
     pub fn find(&self, key: &[u8]) -> io::Result<Found> {
         let get = |row: &[u8]| self.store.database.get(row);
         // A record that is replaced between the two reads may show less of its TTL than it had left.

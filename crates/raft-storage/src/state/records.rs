@@ -85,7 +85,7 @@ pub(crate) struct Written {
     pub results: Vec<BatchResult>,
     /// The sums of its increments. For a tick, the TTL of each key.
     pub values: Vec<i64>,
-    /// What its gets have found, and the size of that.
+    /// The records that the command's gets have found. `records_bytes` is their encoded size.
     pub records: Vec<Record>,
     records_bytes: usize,
     /// Bytes of the records whose TTL it has set, and of those that it has touched. The command carries neither.

@@ -22,7 +22,7 @@ use crate::lsm::database::{RowIter, Rows, StateView, UserValue};
 /// Clients that a partition remembers. Beyond that, the one whose last write is oldest is evicted.
 pub const CLIENTS_MAX: usize = 100_000;
 
-/// Records that the remembered responses hold, in all.
+/// Limits the total size of the records that stored responses keep for retried gets.
 const FOUND_BYTES_MAX: usize = 16 << 20;
 
 /// Superseded responses that may stay stored, besides three for each client.

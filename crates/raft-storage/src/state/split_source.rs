@@ -151,7 +151,7 @@ impl SplitSource {
                 break;
             }
             bytes += item.map_or(0, |item| item.add_to(&mut import));
-            // The scan would not undo a row that was sent ahead of it, and then deleted.
+            // Leave keys ahead of the scan to the scan. If one were sent now and then deleted, the child would keep it.
             let is_ahead =
                 |key: &Bytes| matches!(&self.section, Section::Records { from } if key[..] >= from[..]);
             if let Some(key) = key.filter(|key| !is_ahead(key)) {
