@@ -74,7 +74,7 @@ impl<T> State<T> {
 }
 
 /// Keeps few writes in flight until it is dropped.
-pub struct Throttle<'a, T>(&'a Batcher<T>);
+pub struct BatchLimitGuard<'a, T>(&'a Batcher<T>);
 
 impl<T> Default for Batcher<T> {
     fn default() -> Self {
@@ -147,13 +147,13 @@ impl<T> Batcher<T> {
     }
 
     /// Begins to throttle. Only one transfer at a time does so.
-    pub fn throttle(&self) -> Throttle<'_, T> {
+    pub fn throttle(&self) -> BatchLimitGuard<'_, T> {
         self.state.lock().throttled = true;
-        Throttle(self)
+        BatchLimitGuard(self)
     }
 }
 
-impl<T> Throttle<'_, T> {
+impl<T> BatchLimitGuard<'_, T> {
     /// Returns when few writes are in flight, or after `timeout`.
     pub async fn few(&self, timeout: Duration) {
         let few = async {
@@ -169,7 +169,7 @@ impl<T> Throttle<'_, T> {
     }
 }
 
-impl<T> Drop for Throttle<'_, T> {
+impl<T> Drop for BatchLimitGuard<'_, T> {
     fn drop(&mut self) {
         self.0.state.lock().throttled = false;
     }

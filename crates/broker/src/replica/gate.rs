@@ -13,7 +13,7 @@ use parking_lot::MutexGuard;
 use tokio::sync::{Mutex, Notify, OwnedRwLockWriteGuard, RwLock, RwLockReadGuard};
 
 use super::Replica;
-use super::batcher::Throttle;
+use super::batcher::BatchLimitGuard;
 use super::penalties::Penalties;
 use super::proposals::Writes;
 use super::write_latency::WriteLatency;
@@ -57,7 +57,7 @@ pub type ClosedGate = OwnedRwLockWriteGuard<()>;
 /// sent entries without a rate limit.
 pub struct TransferGuard<'a> {
     _unlimited: InFlightGuard,
-    throttle: Throttle<'a, Writes>,
+    throttle: BatchLimitGuard<'a, Writes>,
     _exclusive: tokio::sync::MutexGuard<'a, ()>,
 }
 

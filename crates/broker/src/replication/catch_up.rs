@@ -94,7 +94,7 @@ impl Bucket {
 }
 
 /// Applies the [`CatchUpLimiter`] to one follower of one partition.
-pub struct Throttle {
+pub struct CatchUpThrottle {
     limiter: CatchUpLimiter,
     log: GroupLog,
     /// The partition's running leader transfers.
@@ -112,7 +112,7 @@ pub struct Throttle {
     progressed_at: Instant,
 }
 
-impl Throttle {
+impl CatchUpThrottle {
     pub fn new(limiter: CatchUpLimiter, log: GroupLog, transfers: InFlightCounter) -> Self {
         Self {
             limiter,
@@ -234,8 +234,8 @@ mod tests {
         log
     }
 
-    fn throttle(limiter: &CatchUpLimiter, log: &GroupLog) -> Throttle {
-        Throttle::new(limiter.clone(), log.clone(), InFlightCounter::default())
+    fn throttle(limiter: &CatchUpLimiter, log: &GroupLog) -> CatchUpThrottle {
+        CatchUpThrottle::new(limiter.clone(), log.clone(), InFlightCounter::default())
     }
 
     /// Bytes sent in ten seconds to `followers` followers, each of which could take a request every

@@ -29,7 +29,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use self::pipeline::Pipeline;
 pub use self::vote::VOTE_TIMEOUT;
-use super::catch_up::Throttle;
+use super::catch_up::CatchUpThrottle;
 use super::peer::Peer;
 use super::peer_stream::{AppendStream, Enqueued};
 use super::peers::Peers;
@@ -128,11 +128,12 @@ impl Client {
         self.peers.get(self.target).ok_or_else(unknown)
     }
 
-    fn throttle(&self) -> Throttle {
+    fn throttle(&self) -> CatchUpThrottle {
         let (state, peers, me, target) = (self.state.clone(), self.peers.clone(), self.me, self.target);
-        Throttle::new(peers.catch_up_limiter.clone(), self.log.clone(), state.transfers.clone()).paced_while(
-            move || state.is_planned_move(target, |voter| voter == me || peers.is_connected(voter)),
-        )
+        CatchUpThrottle::new(peers.catch_up_limiter.clone(), self.log.clone(), state.transfers.clone())
+            .paced_while(move || {
+                state.is_planned_move(target, |voter| voter == me || peers.is_connected(voter))
+            })
     }
 
     fn timed_out(&self, action: RPCTypes, timeout: Duration) -> Timeout<C> {

@@ -26,7 +26,7 @@ use openraft::type_config::alias::SnapshotOf;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::catch_up::Throttle;
+use super::catch_up::CatchUpThrottle;
 use super::peer::Peer;
 use super::wire;
 
@@ -55,7 +55,7 @@ pub async fn send(
     vote: Vote,
     snapshot: SnapshotOf<TypeConfig, Snapshot>,
     permit: OwnedSemaphorePermit,
-    throttle: Throttle,
+    throttle: CatchUpThrottle,
 ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
     let header = pb::SnapshotHeader {
         group,
@@ -97,7 +97,7 @@ pub async fn send(
 /// The chunks of a snapshot, at the rate that `throttle` allows.
 fn throttled(
     snapshot: SnapshotOf<TypeConfig, Snapshot>,
-    throttle: Throttle,
+    throttle: CatchUpThrottle,
 ) -> BoxStream<'static, io::Result<Bytes>> {
     let index = snapshot.meta.last_log_id.map_or(0, |last| last.index);
     let state = (snapshot.snapshot.stream(), throttle);

@@ -16,7 +16,7 @@ use tokio::time::Sleep;
 
 use super::{C, Client, Response};
 use crate::clock;
-use crate::replication::catch_up::Throttle;
+use crate::replication::catch_up::CatchUpThrottle;
 use crate::replication::in_flight::{InFlightCounter, InFlightGuard};
 use crate::replication::peer::Peer;
 use crate::replication::peer_stream::{AppendStream, Enqueued};
@@ -27,7 +27,7 @@ use crate::replication::wire;
 pub struct Pipeline<'s, S> {
     client: &'s mut Client,
     progress: Progress,
-    throttle: Throttle,
+    throttle: CatchUpThrottle,
     requests: S,
     stream: AppendStream,
     /// Index of the last entry in the leader's log, and its value when it was last read.

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{C, Client};
 use crate::clock;
-use crate::replication::catch_up::Throttle;
+use crate::replication::catch_up::CatchUpThrottle;
 use crate::replication::peer::Peer;
 use crate::replication::progress::Backoff;
 use crate::replication::snapshot_sender;
@@ -79,7 +79,7 @@ impl NetSnapshot<C> for Box<Client> {
 async fn wait_for_permit(
     peer: &Peer,
     permits: Arc<Semaphore>,
-    throttle: Throttle,
+    throttle: CatchUpThrottle,
 ) -> Option<OwnedSemaphorePermit> {
     let mut connected = peer.connected();
     tokio::select! {
