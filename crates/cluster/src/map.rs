@@ -45,14 +45,15 @@ pub struct Head {
     pub growth: Option<Growth>,
 }
 
-/// How the partitions were doubled. Like all of the map it says what is wanted: a pair's logs say who owns a key.
+/// The progress of doubling the partitions. Like the rest of the map it states intent: only the logs of a parent
+/// and its child decide which of them owns a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Growth {
     /// How many partitions the cluster began with.
     pub first_count: u32,
     /// Children of the last doubling that are waiting, or whose parents have not swept their records yet.
     pub unfinished: BTreeSet<PartitionId>,
-    /// Those of them whose parents may copy and seal now.
+    /// The subset of `unfinished` whose parents may copy and seal now.
     pub admitted: BTreeSet<PartitionId>,
 }
 
@@ -142,9 +143,9 @@ pub struct FirstKeys {
     pub first_count: u32,
     /// How often the partitions had been doubled by then.
     pub doublings: u32,
-    /// It owns nothing until its parent has handed the keys over.
+    /// Whether the partition owns no key until its parent has handed them over.
     pub waiting: bool,
-    /// A doubling has added it, so it has lost nothing.
+    /// Whether a doubling added the partition. Otherwise it is empty because its loss was accepted.
     pub is_new: bool,
 }
 
@@ -283,7 +284,8 @@ impl ClusterMap {
         if self.head.growth.is_some() { ClusterVersion::V0_5 } else { ClusterVersion::V0_3 }
     }
 
-    /// Takes back the children that only `grown` has. This map was built on one from before their doubling.
+    /// Adds the children that only `grown` has. It repairs a map that derives from one before their doubling,
+    /// because partitions never merge.
     pub fn restore_children(&mut self, grown: &Self) {
         self.groups.extend(grown.groups.iter().skip(self.groups.len()).cloned());
         self.head.growth.clone_from(&grown.head.growth);

@@ -1,4 +1,5 @@
-//! Which partition serves which keys, as a gateway believes. The partitions refuse what is wrong.
+//! A gateway's view of which partition serves which keys. A stale view is safe, because a partition refuses keys
+//! that it does not serve.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,7 +12,8 @@ use evenkeel_protocol::{PartitionId, parent_of, partition_under};
 pub struct Owners {
     first_count: u32,
     count: u32,
-    /// `None` if there are none.
+    /// The children whose keys still go to their parents. All are in `count / 2 + 1..=count`. The set is never
+    /// empty, so that equal views compare equal.
     waiting: Option<Arc<BTreeSet<PartitionId>>>,
 }
 
@@ -59,12 +61,13 @@ impl Owners {
         self.waiting.iter().flat_map(|waiting| waiting.iter().copied())
     }
 
-    /// All other partitions, in order.
+    /// The partitions that are not waiting, by ascending id.
     pub fn serving(&self) -> impl Iterator<Item = PartitionId> {
         (1..=self.count).map(PartitionId).filter(|id| !self.is_waiting(*id))
     }
 
-    /// What a request about all keys of this partition must name. 0 for the system group.
+    /// How many doublings this partition's keys reflect, which is one less for a parent whose child is waiting. A
+    /// request about all its keys must carry this number. It is 0 for the system group.
     pub fn doublings(&self, id: PartitionId) -> u32 {
         let all = self.count.checked_div(self.first_count).and_then(u32::checked_ilog2).unwrap_or(0);
         let is_behind = self.is_waiting(PartitionId(id.0.saturating_add(self.count / 2)));

@@ -41,9 +41,10 @@ pub struct Brokers {
     pub down: BTreeSet<NodeId>,
     /// Those that an operator has drained.
     pub drained: BTreeSet<NodeId>,
-    /// For each group, the one with the newest old copy, if that is ahead of all intact replicas. Such a replica is inactive, but not empty.
+    /// For each group, the broker with the newest old copy, if that is ahead of all intact replicas. Such a replica
+    /// is inactive, but not empty.
     pub old_copies: BTreeMap<PartitionId, NodeId>,
-    /// Those with empty replicas that may be new. They have yet to hear from the others.
+    /// The brokers with empty replicas that have yet to learn from their peers whether the groups are new.
     pub undetermined: BTreeSet<NodeId>,
     /// The waiting children among their groups, whose keys the parents still serve.
     pub keyless: BTreeSet<PartitionId>,

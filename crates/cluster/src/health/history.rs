@@ -1,4 +1,4 @@
-//! What the verdict remembers of earlier topologies, to tell passing states from lasting ones.
+//! What the health check remembers of earlier topologies, to tell transient states from persistent ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ const SETTLING_MAX: Duration = Duration::from_secs(2);
 /// A broker that has just started is connected to, and reported, within this time.
 const LINK_MISSING_MAX: Duration = Duration::from_secs(3);
 /// Brokers open hundreds of children, and elect their leaders, within this time.
-const FOUNDING_MAX: Duration = Duration::from_secs(30);
+const BOOTSTRAP_MAX: Duration = Duration::from_secs(30);
 /// A seal lasts for three commits, or for a failover.
 const SEAL_MAX: Duration = Duration::from_secs(5);
 
@@ -43,7 +43,7 @@ struct Leadership {
 pub struct History {
     leaderships: BTreeMap<PartitionId, Leadership>,
     missing_since: BTreeMap<Link, Instant>,
-    founding_since: BTreeMap<PartitionId, Instant>,
+    bootstrapping_since: BTreeMap<PartitionId, Instant>,
     unsettled_since: BTreeMap<(PartitionId, Ownership), Instant>,
 }
 
@@ -69,21 +69,21 @@ impl History {
         trends
     }
 
-    /// Must come before the leaderships are recorded, which tell it the partitions that are known already.
+    /// Call this before updating `leaderships`, whose length shows which partitions are new.
     fn observe_splits(&mut self, topology: &Topology, now: Instant) -> Trends {
         let (owners, known) = (topology.owners(), self.leaderships.len());
         let added = topology.partitions.iter().skip(known).map(|partition| partition.id);
         let added = added.filter(|id| owners.is_waiting(*id) || owners.has_grown() && known > 0);
-        self.founding_since.extend(added.map(|id| (id, now)));
-        self.founding_since.retain(|id, since| {
-            now - *since < FOUNDING_MAX
-                && topology.partition(*id).is_some_and(|child| splits::is_founding(topology, child))
+        self.bootstrapping_since.extend(added.map(|id| (id, now)));
+        self.bootstrapping_since.retain(|id, since| {
+            now - *since < BOOTSTRAP_MAX
+                && topology.partition(*id).is_some_and(|child| splits::is_bootstrapping(topology, child))
         });
         let since = |found| (found, self.unsettled_since.get(&found).copied().unwrap_or(now));
         self.unsettled_since = splits::unsettled(topology).map(since).collect();
         let lasting = self.unsettled_since.iter().filter(|(_, since)| now - **since >= SEAL_MAX);
         Trends {
-            founding: self.founding_since.keys().copied().collect(),
+            founding: self.bootstrapping_since.keys().copied().collect(),
             stuck_splits: lasting.map(|(found, _)| *found).collect(),
             ..Trends::default()
         }
@@ -91,7 +91,8 @@ impl History {
 }
 
 impl Trends {
-    /// The topology without what a change of leader hides for a moment: the leader, and its followers' lag.
+    /// The topology with the transient effects of a leader change masked: a missing leader, and unknown follower
+    /// lag.
     pub(super) fn settled(&self, topology: &Topology) -> Topology {
         let mut settled = topology.clone();
         for partition in settled.partitions.iter_mut().filter(|of| self.settling.contains(&of.id)) {

@@ -27,11 +27,15 @@ pub struct Request {
     pub began: Instant,
 }
 
+/// A run of timeouts of one partition, under one leader.
 #[derive(Debug)]
 struct Streak {
     epoch: Epoch,
+    /// When the earliest of the requests began.
     since: Instant,
+    /// When the latest of them timed out.
     last_at: Instant,
+    /// The size of the smallest of them.
     bytes_min: usize,
 }
 

@@ -18,7 +18,7 @@ pub enum Ownership {
     Overlap,
 }
 
-/// Each child of every doubling, after its parent.
+/// The `(parent, child)` pairs of all doublings.
 fn pairs(topology: &Topology) -> impl Iterator<Item = (&PartitionView, &PartitionView)> {
     let owners = topology.owners();
     let children = topology.partitions.iter().skip(owners.first_count() as usize);
@@ -53,9 +53,10 @@ pub(super) fn keyless(topology: &Topology) -> BTreeSet<PartitionId> {
     keyless.map(|(_, child)| child.id).collect()
 }
 
-/// Whether a new child has yet to elect a leader, or that leader to hear from all running replicas. Without a
-/// leader, it shares an outage of its parent, and the remedy must name both.
-pub(super) fn is_founding(topology: &Topology, child: &PartitionView) -> bool {
+/// Whether a new child has yet to elect a leader, or that leader has yet to hear from all running replicas. A
+/// leaderless child whose parent has no quorum does not count: it shares that outage, and the remedy must name
+/// both.
+pub(super) fn is_bootstrapping(topology: &Topology, child: &PartitionView) -> bool {
     let is_late = |replica: &ReplicaView| replica.role == Role::Inactive || replica.lag_entries.is_none();
     let running = topology.brokers.iter().filter(|broker| broker.reachable);
     let owners = topology.owners();
@@ -76,7 +77,7 @@ pub(super) fn without(mut topology: TopologyResponse, ids: &BTreeSet<PartitionId
     topology
 }
 
-/// For a cluster in which no change runs.
+/// Warns of a doubling with unfinished splits. Call it only while no change is running.
 pub(super) fn unfinished(topology: &Topology) -> Option<Finding> {
     let map = topology.map.as_ref()?;
     let (left, count) = (map.head.growth.as_ref()?.unfinished.len(), map.partitions_count());
@@ -89,7 +90,7 @@ pub(super) fn unfinished(topology: &Topology) -> Option<Finding> {
     })
 }
 
-/// For what has been [`unsettled`] for too long.
+/// The findings for children that have been [`unsettled`] for too long.
 pub(super) fn stuck(topology: &Topology, lasting: &BTreeSet<(PartitionId, Ownership)>) -> Vec<Finding> {
     let finding = |(ownership, effect): (Ownership, &str)| {
         let affected = || pairs(topology).filter(|(_, child)| lasting.contains(&(child.id, ownership)));

@@ -71,8 +71,8 @@ pub fn plan_doubling(
     Ok(Some(Doubling { count, children, forecast: plan_after_splits(&doubled, request, &halved)? }))
 }
 
-/// The rest of a doubling's request, with an even-out that keeps hand-made rankings. If there is no rest, an even-out
-/// that cannot be had is a warning.
+/// Plans what the request asks for besides the doubling, and evens out the replicas while keeping an operator's
+/// rankings. If it asks for nothing else, a refused even-out is only a warning, unless a majority is lost.
 ///
 /// # Errors
 /// As [`plan`](super::plan).
@@ -136,7 +136,8 @@ fn check_replicas(map: &ClusterMap, id: PartitionId, facts: &Facts) -> Result<()
     RefusalKind::Unreachable.because(format!("doubling the partitions needs every replica, and {problem}"))
 }
 
-/// A parent's copies take space until compactions drop them, which may be after the last split.
+/// Checks that each broker has space for all its children at once. A parent's swept records take space until
+/// compaction drops them, which may be after the last split.
 fn check_disks(
     map: &ClusterMap,
     children: &BTreeMap<PartitionId, u64>,

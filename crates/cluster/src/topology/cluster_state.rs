@@ -59,7 +59,7 @@ pub struct ClusterState {
     identity: Identity,
     /// How many partitions the cluster began with. All its brokers agree on that.
     first_count: u32,
-    /// The most that a broker or a map has named. They learn of a doubling one by one.
+    /// The highest partition count in any status or map, because brokers learn of a doubling at different times.
     partitions_count: u32,
     /// Groups with reports since the last delta.
     dirty: BTreeSet<u32>,

@@ -226,11 +226,11 @@ pub struct PartitionView {
     pub records: u64,
     /// Whether there is a leader that had applied everything acknowledged by earlier ones when it counted.
     pub leader_caught_up: bool,
-    /// Of the replica that has applied most. `None` if that has never taken part in a split.
+    /// The split state of the replica with the highest applied index. `None` if it has never taken part in a split.
     pub split: Option<Arc<SplitState>>,
     /// What its leader reports about splitting it.
     pub split_progress: Option<Arc<SplitProgress>>,
-    /// By its leader, the last batch whose keys a doubling would part.
+    /// The last batch whose keys a doubling would separate, as reported by the leader.
     pub torn_batch: Option<Arc<TornBatch>>,
 }
 

@@ -1,4 +1,4 @@
-//! Whether running programs can take a doubling, and what they will notice of it.
+//! Checks whether a doubling is safe for running clients and gateways, and warns of what they will notice.
 
 use evenkeel_api::changes::ChangeRequest;
 use evenkeel_cluster::map::ClusterMap;
@@ -57,7 +57,7 @@ impl Changes {
         if let Some(because) = refusal {
             return Err(ChangeError::Refused(because));
         }
-        // The topology lacks the batches of the last second.
+        // Poll the leaders, because the topology may not show the batches of the last second.
         let reports = Box::pin(poll_leaders(&*self.cluster, Poll::Leaders)).await;
         let torn = torn_batch(doubling, &reports.applied_to(topology), &routing.rules);
         if let Some(torn) = torn.as_ref().filter(|_| !request.break_batches) {
@@ -117,7 +117,8 @@ fn sealed_prefix(routing: &Routing) -> Option<String> {
     ))
 }
 
-/// Only a leader reports torn batches. And a partition that was rolled back repeats its last split first.
+/// Why a parent is not ready to split, if one is not. Each needs a leader, because only leaders report torn
+/// batches. A parent that was rolled back must first repeat its last split.
 fn unready_parent(doubling: &Doubling, map: &ClusterMap, topology: &Topology) -> Option<String> {
     let (is_new, doublings) = (doubling.count > map.partitions_count(), map.doublings());
     let is_settled = |view: &PartitionView| {

@@ -161,7 +161,8 @@ fn refounded(
             };
             founders.insert(node, broker.uuid.clone());
         }
-        // So a parent begins released, and an unfinished child waits for its parent's word.
+        // A lost parent restarts as released. An unfinished child restarts as waiting, because its parent may still
+        // serve the keys.
         let keys = next.head.growth.as_ref().filter(|_| id != SYSTEM_GROUP).map(|growth| FirstKeys {
             first_count: growth.first_count,
             doublings,

@@ -26,6 +26,7 @@ pub(super) fn add_children(map: &mut ClusterMap, topology: &Topology) {
     };
     let child = |parent: &GroupEntry| {
         let era = parent.refounding.as_ref().map_or(0, |last| last.losses);
+        // A child's log begins one era above its parent's, so that a key's positions keep increasing when it moves.
         let losses = if has_bug!(ChildStartsAtZero) { era } else { era.saturating_add(1) };
         let founders = parent.replicas.iter().map(founder).collect();
         GroupEntry {
@@ -78,14 +79,15 @@ impl<'a> Pair<'a> {
             .filter(|progress| progress.child == self.child.0)
     }
 
-    /// Reports from before an accepted loss do not count.
+    /// The partition's reported split state. A report from before an accepted loss describes a lost log, and is
+    /// ignored.
     fn state(self, id: PartitionId) -> Option<&'a SplitState> {
         let first_term = self.map.group(id)?.refounding.as_ref().map_or(0, Refounding::first_term);
         let view = self.topology.partition(id)?;
         view.split.as_deref().filter(|_| view.epoch.is_some_and(|epoch| epoch.term >= first_term))
     }
 
-    /// What keeps it from beginning, or from going on.
+    /// Why the split can neither begin nor continue: a missing leader or a full disk.
     fn obstacle(self) -> Option<String> {
         let Self { parent, child, map, topology } = self;
         let is_leaderless =
@@ -126,7 +128,7 @@ pub(super) fn without_finished(map: &ClusterMap, topology: &Topology) -> Option<
     Some(growth)
 }
 
-/// The same with no pair admitted, as it must be while no doubling runs.
+/// Like [`without_finished`], but with no pair admitted, as required while no doubling is running.
 pub(crate) fn idle_growth(map: &ClusterMap, topology: &Topology) -> Option<Growth> {
     without_finished(map, topology).map(|growth| Growth { admitted: BTreeSet::new(), ..growth })
 }
@@ -137,11 +139,12 @@ pub(super) struct Admission {
     pub(super) children: Vec<PartitionId>,
     /// Why pairs cannot begin or go on, by parent.
     pub(super) blocked: BTreeMap<PartitionId, String>,
-    /// Some pair that was admitted earlier is not blocked.
+    /// Whether at least one pair that was admitted earlier is not blocked.
     pub(super) advances: bool,
 }
 
-/// A broker splits one of the partitions that it leads at a time.
+/// Chooses the splits to admit: at most one at a time for each broker that leads parents, which bounds the load of
+/// copying. Admitted pairs are visited first, so that their leaders count as busy.
 pub(super) fn admit(map: &ClusterMap, topology: &Topology) -> Admission {
     let mut admission = Admission::default();
     let Some(Growth { unfinished, admitted, .. }) = &map.head.growth else { return admission };
