@@ -47,7 +47,7 @@ impl InProcess {
         let prometheus = PrometheusBuilder::new().build_recorder().handle();
         let (stopping, progress) = (CancellationToken::new(), Progress::new());
         progress.start();
-        // Not what this machine has, so that the same happens on all machines.
+        // Ignore the host's memory limit, so that a simulation is deterministic across machines.
         let memory = Memory::within(options.memory_bytes_max().unwrap_or(u64::MAX), message_bytes_max);
         let wired = Wired::start(
             options,
@@ -91,7 +91,7 @@ impl InProcess {
         &*self.wired.records
     }
 
-    /// Its extension.
+    /// The `evenkeel.v2` records service.
     pub fn records_v2(&self) -> impl evenkeel_protocol::v2::records_server::Records + use<> {
         self.wired.records_v2()
     }

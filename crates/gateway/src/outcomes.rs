@@ -1,4 +1,5 @@
-//! Collects how requests to partitions end, for the verdict and the relay.
+//! Records the outcomes of requests to partitions. Timeouts feed the health check, and make the gateway try a
+//! relay.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -15,7 +16,7 @@ use crate::refusals::{MISROUTED, Refusal};
 pub(crate) struct Outcomes {
     topology: watch::Receiver<SharedTopology>,
     timeouts: Mutex<Timeouts>,
-    /// Spares requests the lock while nothing fails.
+    /// Set whenever `timeouts` is not empty, so that successful requests can usually skip the lock.
     has_timeouts: AtomicBool,
 }
 
@@ -58,7 +59,7 @@ impl Outcomes {
         }
     }
 
-    /// Those that still count.
+    /// Locks the timeouts, after dropping those that have expired.
     pub(crate) fn timeouts(&self) -> MutexGuard<'_, Timeouts> {
         let topology = self.topology.borrow().clone();
         let mut timeouts = self.timeouts.lock();

@@ -241,7 +241,7 @@ impl Refusal {
         Self::Invalid { reason, field: field.into(), problem: problem.into() }
     }
 
-    /// For a write that may be repeated whatever became of it.
+    /// Turns an unknown outcome into a retryable timeout. Only for idempotent writes.
     pub(crate) fn repeatable(self) -> Self {
         match self {
             Self::OutcomeUnknown { partition, .. } => Self::ReadTimedOut { partition },

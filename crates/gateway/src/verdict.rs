@@ -28,7 +28,7 @@ pub(crate) struct Verdicts {
     pub(crate) security: Security,
     pub(crate) history: Arc<Mutex<History>>,
     pub(crate) outcomes: Arc<Outcomes>,
-    /// By the last verdict.
+    /// The result of the last health check.
     pub(crate) is_healthy: Arc<AtomicBool>,
 }
 
@@ -43,7 +43,7 @@ impl Verdicts {
         found
     }
 
-    /// Judges nothing anew, since callers without credentials ask for it.
+    /// Uses the result of the last health check, so that unauthenticated callers cannot trigger a new one.
     pub(crate) fn availability(&self) -> Availability {
         if self.topology.borrow().partitions.iter().all(|partition| partition.leader.is_none()) {
             Availability::Down
@@ -59,7 +59,7 @@ impl Verdicts {
         self.judge(topology, balance, &self.operations.last())
     }
 
-    /// The state does not depend on the balance, so this saves the plan.
+    /// The health state alone. It does not depend on the balance, so no rebalance is planned.
     pub(crate) fn state_of(&self, topology: &Topology) -> State {
         self.of(topology, &topology.balance_by_priority()).state
     }

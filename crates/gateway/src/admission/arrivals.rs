@@ -25,6 +25,7 @@ pub(crate) struct Arrivals {
 
 #[derive(Default)]
 struct Counts {
+    /// The sum of the counts in `by_connection`.
     total: usize,
     /// Only connections that have such calls, by [`key`].
     by_connection: HashMap<usize, usize>,
@@ -33,7 +34,7 @@ struct Counts {
 /// Counts one call until it is dropped.
 pub(crate) struct Arrival {
     counts: Arc<Mutex<Counts>>,
-    /// While it is held, no other connection gets its key.
+    /// Keeps the allocation alive, so that no other connection can get the address that serves as its key.
     connection: Arc<Connection>,
 }
 

@@ -100,7 +100,7 @@ pub(crate) struct BrokerLink {
     watch_connections: Mutex<Vec<WatchConnection>>,
     /// Opened for the first watch, on a connection of its own.
     watch_stream: Mutex<Option<Arc<WatchStream>>>,
-    /// The data plane's.
+    /// The runtime of the data plane.
     runtime: Handle,
     pub(super) endpoint: Endpoint,
     /// Connects with these flow-control windows, of a stream and of the connection.
@@ -225,7 +225,7 @@ impl BrokerLink {
         let channel = (self.dial)(endpoint, STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES);
         let mut client = MembershipClient::new(channel);
         let mut request = Request::new(GetMapRequest { known_version: u64::MAX, or_seed: false });
-        // HPACK does not shorten this letter.
+        // HPACK's Huffman code for `X` has eight bits, so the padding keeps its size on the wire.
         if let Ok(padding) = "X".repeat(PROBE_PADDING_BYTES).parse() {
             request.metadata_mut().insert("evenkeel-padding", padding);
         }

@@ -50,11 +50,14 @@ enum End {
 
 #[derive(Default)]
 struct State {
+    /// Tags are never reused, so a late message for a closed watch cannot reach another watch.
     last_tag: u64,
     inboxes: BTreeMap<u64, Inbox>,
-    /// At most one request for each watch that is open here or at the broker.
+    /// Requests that wait to be sent. They are coalesced by tag, so there is at most one for each watch that is
+    /// open here or at the broker.
     unsent: BTreeMap<u64, TaggedWatch>,
     sender: Option<Waker>,
+    /// Why the stream has ended. It is never cleared: the link starts a new stream instead.
     end: Option<End>,
 }
 
@@ -62,10 +65,12 @@ struct State {
 struct Inbox {
     /// Encoded messages, each after its length. They are copies: a slice would keep the stream's buffer.
     messages: BytesMut,
-    /// Bytes that have arrived, and whose credit has not been returned.
-    owed: usize,
-    /// The part of those that the watcher has read.
-    read: usize,
+    /// Bytes that have arrived, and whose credit has not been returned. The broker may send only while this is
+    /// below `WINDOW_BYTES`.
+    unacked_bytes: usize,
+    /// The bytes of `unacked_bytes` that the watcher has read, so never more than that. Their credit is returned
+    /// once they reach half a window.
+    read_bytes: usize,
     reader: Option<Waker>,
 }
 
@@ -104,10 +109,10 @@ impl State {
 
     fn receive(&mut self, tag: u64, message: &[u8]) -> Result<(), Status> {
         let Some(inbox) = self.inboxes.get_mut(&tag) else { return Ok(()) };
-        if inbox.owed >= WINDOW_BYTES {
+        if inbox.unacked_bytes >= WINDOW_BYTES {
             return Err(Status::internal("the broker sent changes without credit"));
         }
-        inbox.owed += message.len();
+        inbox.unacked_bytes += message.len();
         inbox.messages.reserve(size_of::<u32>() + message.len());
         inbox.messages.put_u32(message.len() as u32);
         inbox.messages.put_slice(message);
@@ -127,11 +132,11 @@ impl State {
         let is_last = bytes == inbox.messages.len();
         let message =
             if is_last { std::mem::take(&mut inbox.messages) } else { inbox.messages.split_to(bytes) };
-        inbox.read += bytes;
-        assert!(inbox.read <= inbox.owed, "watch {tag} has read more than has arrived");
-        if inbox.read >= WINDOW_BYTES / 2 {
-            let credit = std::mem::take(&mut inbox.read);
-            inbox.owed -= credit;
+        inbox.read_bytes += bytes;
+        assert!(inbox.read_bytes <= inbox.unacked_bytes, "watch {tag} has read more than has arrived");
+        if inbox.read_bytes >= WINDOW_BYTES / 2 {
+            let credit = std::mem::take(&mut inbox.read_bytes);
+            inbox.unacked_bytes -= credit;
             let request = self.request(tag);
             request.credit_bytes = request.credit_bytes.saturating_add(credit as u32);
         }

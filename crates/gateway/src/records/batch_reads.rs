@@ -44,7 +44,7 @@ pub(super) async fn read(
         let route = |owners: &Owners| batch_routes::owner(owners, router.rules().declared(), keys.iter());
         let partition = route(&owners)?;
         match read_in(router, pages, partition, &keys, fence.as_ref(), deadline).await {
-            // The refusal has taught a rule.
+            // The refusal carried a new co-location rule that changes the route, so retry at once.
             Err(Refusal::Misrouted) if route(&owners) != Ok(partition) => {}
             Err(Refusal::Misrouted) => router.after_misrouted(&owners, deadline).await?,
             page => break (partition, page?),

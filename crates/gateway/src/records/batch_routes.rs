@@ -1,4 +1,4 @@
-//! Where a batch goes, if a doubling may have parted its keys. Pure.
+//! Routes a batch whose keys a doubling may have put in different partitions. Pure.
 
 use bytes::Bytes;
 use evenkeel_cluster::Owners;

@@ -234,7 +234,8 @@ impl Colocations {
         Err(Refusal::Conflict { reason: "SPLIT_UNFINISHED", problem })
     }
 
-    /// Returns the owners. Rules carry their first count, which only partitions that have never split go by.
+    /// Checks the cluster version, and returns the owners. Rules carry the initial partition count, which only
+    /// partitions that have never split use.
     pub(crate) async fn check_version(&self) -> Result<Owners, Refusal> {
         let deadline = Instant::now() + TIMEOUT;
         self.router.partitions_count(deadline).await?;

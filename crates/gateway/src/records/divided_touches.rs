@@ -25,7 +25,7 @@ const PARTS_IN_FLIGHT_MAX: usize = 16;
 
 type Written = Result<(PartitionId, Applied), Refusal>;
 
-/// Whether a batch is of this kind.
+/// Whether a batch consists of two or more touches and nothing else.
 pub(super) fn is_divisible(operations: &[BatchOperation]) -> bool {
     operations.len() > 1
         && operations.iter().all(|given| matches!(given.operation, Some(Operation::Touch(_))))
@@ -34,7 +34,8 @@ pub(super) fn is_divisible(operations: &[BatchOperation]) -> bool {
 /// As [`Router::write`]. A divided batch reports the partition and position of its first operation.
 pub(super) async fn write(router: &Router, partition: PartitionId, batch: Write) -> Written {
     if !router.owners().has_grown() {
-        // No copy is kept. If a whole split overtakes the batch, its retry is divided.
+        // Avoid copying the batch in a cluster that has never doubled. If a split completes while it is in flight,
+        // the client's retry is divided.
         let written = router.write(partition, batch).await;
         return if is_parted(&written) { Err(Refusal::Misrouted) } else { written };
     }
@@ -94,8 +95,8 @@ async fn send_parts(router: &Router, batch: &Write, indexes: Vec<usize>) -> Vec<
     stream::iter(by_owner).map(send).buffer_unordered(PARTS_IN_FLIGHT_MAX).collect().await
 }
 
-/// The same at every gateway, so that a retry gets the part's first outcome. Under the batch's own id, the partition
-/// would take that retry for another write. Pure.
+/// Derives the request id of one part. It is deterministic, so that a retry through any gateway is deduplicated.
+/// The batch's own id cannot be used, because the partition would see it reused for different operations. Pure.
 fn part_id(of_batch: RequestId, owner: PartitionId, doublings: u32) -> RequestId {
     let salt = ((u64::from(owner.0) << 32) | u64::from(doublings)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     RequestId { client_id: of_batch.client_id ^ salt, ..of_batch }
@@ -122,7 +123,7 @@ fn join(mut parts: Vec<(Vec<usize>, Written)>, in_doubt: Refusal) -> Written {
                 Refusal::Fenced { .. } | Refusal::Superseded { .. } | Refusal::RequestIdReused => {
                     return Err(refusal);
                 }
-                // It would promise that no other part was written either.
+                // Any other refusal tells the client that nothing was written, but another part may have been.
                 _ => _ = failures.insert(u32::MAX, in_doubt.clone()),
             },
         }

@@ -29,7 +29,7 @@ use crate::refusals::Refusal;
 use crate::rights::Rights;
 
 const WAIT_MAX: Duration = Duration::from_secs(60);
-/// How often a candidate looks whether a restore has finished.
+/// How often a candidate polls for the end of a restore.
 const RESTORE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl RecordsService {
@@ -46,7 +46,7 @@ impl RecordsService {
         let candidate = BatchLock { key, value, ttl_ms };
         self.limits.check_operation(&Operation::Lock(candidate.clone()).into(), "")?;
         rights.check(Role::Write, &candidate.key)?;
-        // Nothing else bounds the values of those who wait.
+        // Charge the value to the response budget, because nothing else bounds the memory of waiting candidates.
         let _memory = self.responses.try_acquire(candidate.value.len(), connection.clone())?;
         loop {
             let waited_ms = if request_id.is_some() { 0 } else { began.elapsed().as_millis() as u32 };
@@ -76,8 +76,9 @@ impl RecordsService {
         }
     }
 
-    /// A campaign with a request id, for callers without a client library. The wait precedes the only attempt. That may
-    /// be a repetition whose lock has gone since, so the lock is renewed.
+    /// Campaigns with a request id, for callers without a client library. A request id allows one attempt, so this
+    /// waits for a vacancy first. The response may be a replay for a lock that has since expired, so a renewal
+    /// confirms it.
     pub(crate) async fn campaign_once(
         &self,
         rights: &Rights,
@@ -107,7 +108,7 @@ impl RecordsService {
         Ok(if is_held { CampaignResponse { waited_ms, ..response } } else { CampaignResponse::default() })
     }
 
-    /// `None` if another holds it.
+    /// Makes one attempt to take the lock. Returns `None` if it is already held.
     async fn try_lock(
         &self,
         rights: &Rights,
@@ -117,7 +118,7 @@ impl RecordsService {
     ) -> Result<Option<WriteResponse>, Refusal> {
         let operation = match self.router.require_v0_5(deadline).await {
             Ok(()) => Operation::Lock(lock),
-            // As clients of release 0.4.0 do it.
+            // Fall back to a conditional put, which is how clients of release 0.4.0 take a lock.
             Err(Refusal::NeedsV0_5 { .. }) => {
                 let precondition = Some(Precondition { condition: Some(Condition::MustNotExist(true)) });
                 Operation::Put(BatchPut {

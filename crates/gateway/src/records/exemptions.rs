@@ -18,7 +18,7 @@ pub(super) fn grant<'a>(
     keys: impl Iterator<Item = &'a [u8]>,
 ) -> Option<Routing> {
     let exemption = |key: &[u8]| Colocation {
-        // A prefix is text. It still covers the declared one.
+        // A rule's prefix must be UTF-8, so take the key's valid part. That is no shorter than the declared prefix.
         prefix: key.utf8_chunks().next().map_or("", |chunk| chunk.valid()).to_owned(),
         segments: Routing::WHOLE_KEY,
     };

@@ -97,7 +97,7 @@ impl Records for RecordsV2 {
             )
             .into());
         }
-        // Otherwise the clock does it.
+        // Tokens derive from the wall clock, so a token from the past needs no raise.
         if last_token >= token_floor(SystemTime::now()) {
             let token_floor = last_token + TOKENS_AFTER_BACKUP_MAX;
             self.colocations.broadcast(Command { token_floor, ..Command::default() }).await?;

@@ -14,12 +14,14 @@ use crate::refusals::Refusal;
 
 pub(super) struct ListScope {
     pub(super) owners: Owners,
+    /// The partitions to read. None is a waiting child.
     pub(super) read: Vec<PartitionId>,
     /// The list names a waiting child. Its parent is read only to confirm that.
     pub(super) is_empty: bool,
-    /// For the next page's token.
+    /// The doublings of the named partition, or 0 if none is named. The next page's token carries it, so that a
+    /// split between pages is detected.
     pub(super) doublings: u32,
-    /// Consecutive.
+    /// The partitions whose positions the page reports. Their ids are consecutive.
     reported: Vec<PartitionId>,
 }
 
@@ -39,7 +41,7 @@ impl ListScope {
         let doublings = owners.doublings(partition);
         match token.cluster.map(|_| token.doublings.cmp(&doublings)) {
             Some(Ordering::Less) => return Err(Refusal::ListedPartitionSplit { partition }),
-            // The token is from a gateway that knows more.
+            // The page token is from a gateway that has seen a split which this one has not.
             Some(Ordering::Greater) => return Err(Refusal::Misrouted),
             Some(Ordering::Equal) | None => {}
         }

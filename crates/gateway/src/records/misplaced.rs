@@ -32,11 +32,11 @@ pub(super) struct Misplaced {
     pub(super) home: PartitionId,
 }
 
-/// What a whole partition holds.
+/// The misplaced records of a whole partition.
 #[derive(Debug, Default)]
 pub(crate) struct Summary {
     pub(crate) count: u64,
-    /// Without their values.
+    /// The first few misplaced records, without their values.
     pub(crate) examples: Vec<Record>,
 }
 
@@ -73,7 +73,7 @@ pub(super) struct Scan<'a> {
     colocations: &'a Colocations,
     partition: PartitionId,
     routing: Routing,
-    /// Those that are not read to their end, in order.
+    /// The prefixes that are not completely scanned, in key order. The first is being scanned.
     prefixes: VecDeque<Bytes>,
     after_key: Bytes,
     records_read: u64,
@@ -132,8 +132,8 @@ impl<'a> Scan<'a> {
     }
 }
 
-/// Where misplaced records can be. A partition that has begun again may also have taken keys by rules that every
-/// group has lost. Pure.
+/// The prefixes under which records can be misplaced: normally those of the rules. After an accepted loss it is the
+/// whole key space, because the partition may have stored keys under rules that no group has any more. Pure.
 fn suspect_prefixes(routing: &Routing, is_refounded: Option<bool>) -> VecDeque<Bytes> {
     if is_refounded != Some(false) {
         return [Bytes::new()].into();

@@ -49,7 +49,7 @@ pub(super) type Changes = (WatchResponse, Option<MemoryPermit>);
 /// What a partition's leaders send.
 pub(super) enum Report {
     Changes(Changes),
-    /// It has every seal up to the position of the changes that follow.
+    /// The partition's split state. It includes every seal up to the position of the changes that follow.
     Split(PartitionId, Box<SplitState>),
 }
 
@@ -172,7 +172,8 @@ impl PartitionWatch {
         }
     }
 
-    /// Like the wait for a change, this lasts as long as the client stays.
+    /// Waits until the child serves its keys. Like the wait for a change, it has no deadline and ends with the
+    /// watch.
     async fn wait_for_keys(&mut self) -> Result<(), Refusal> {
         let (mut topology, child) = (self.router.topology.clone(), self.partition);
         topology.wait_for(|view| !view.owners().is_waiting(child)).await.map_err(|_| Refusal::Stopping)?;

@@ -33,7 +33,7 @@ const COPIES_IN_FLIGHT_MAX: usize = 16;
 #[derive(Default)]
 pub(crate) struct Step {
     pub(crate) moved: Vec<Record>,
-    /// Still in the partition.
+    /// Misplaced records whose key has a different record in its home. They have not been deleted.
     pub(crate) superseded: Vec<Record>,
     /// `None` after the last step.
     pub(crate) resume_after: Option<Bytes>,
@@ -90,7 +90,8 @@ pub(crate) async fn drop_records(
     delete(colocations, partition, records).await
 }
 
-/// Whether the home has the record afterwards. If not, it has another one with that key, or has just had one.
+/// Copies a record to its home unless the key exists there. Returns whether the home has an equivalent record
+/// afterwards, so that the misplaced one can be deleted.
 async fn copy_home(router: &Router, Misplaced { record, home }: &Misplaced) -> Result<bool, Refusal> {
     let put = BatchPut {
         key: record.key.clone(),
@@ -121,7 +122,8 @@ fn is_copy(at_home: &Record, misplaced: &Record) -> bool {
         && (at_home.ttl_ms == 0 || misplaced.ttl_ms > 0)
 }
 
-/// Never follows a partition's redirection, which would delete the records in their homes.
+/// Deletes the records that still have these versions, and returns their number. It never reroutes, because that
+/// would delete the records in their homes.
 async fn delete(
     colocations: &Colocations,
     partition: PartitionId,

@@ -96,7 +96,8 @@ impl Replay {
         self.outcome_unknown
     }
 
-    /// The request goes to another partition. Only its doubt goes with it.
+    /// Resets the retry state for another partition. It keeps `outcome_unknown`, because an earlier attempt may
+    /// have been applied.
     pub(crate) fn reroute(&mut self) {
         *self = Self { outcome_unknown: self.outcome_unknown, ..Self::default() };
     }

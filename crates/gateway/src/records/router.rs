@@ -35,7 +35,8 @@ use crate::refusals::Refusal;
 pub(super) const RESPONSE_USUAL_MAX: Duration = Duration::from_millis(50);
 /// For this long after another broker has taken over, the old leader's response may still arrive.
 pub(super) const RESPONSE_GRACE: Duration = Duration::from_millis(20);
-/// The longest wait for other owners. A seal that is lifted changes none.
+/// The longest wait for the owners to change before a retry. Lifting a seal does not change them, so it wakes
+/// nobody.
 const OWNERS_PAUSE_MAX: Duration = Duration::from_millis(100);
 /// Reserved from a caller's deadline for the way back, so that it gets our response and not its own timeout.
 const DEADLINE_MARGIN_MAX: Duration = Duration::from_millis(50);
@@ -165,7 +166,8 @@ impl Router {
         if Instant::now() < deadline { Ok(()) } else { Err(Refusal::Misrouted) }
     }
 
-    /// The same for a read of a key that `partition` has refused. It goes on at once if the key's route has changed.
+    /// Like [`Self::after_misrouted`], for a read that `partition` has refused. Returns at once if the key's route
+    /// has changed.
     pub(super) async fn after_misrouted_key(
         &self,
         key: &[u8],
@@ -218,7 +220,7 @@ impl Router {
         self.owner_of_prefix(&self.owners(), prefix)
     }
 
-    /// The same by given owners.
+    /// Like [`Self::partition_of_prefix`], with the given owners.
     pub(super) fn owner_of_prefix(&self, owners: &Owners, prefix: &[u8]) -> Option<PartitionId> {
         let KnownRules::Declared(routing) = self.rules() else { return None };
         let is_within_group = routing.rules.iter().any(|rule| {

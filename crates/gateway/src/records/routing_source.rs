@@ -45,7 +45,8 @@ pub(super) async fn refresh(router: &Router, deadline: Instant) -> Result<(), Re
     Ok(())
 }
 
-/// A partition that has begun again cannot know that there are no rules. A child is told so by its parent.
+/// The rules according to a page, or `None` if its partition does not know them. Absent rules mean that none were
+/// declared only in the first era: a later one may have lost them. A child gets explicit rules from its parent.
 fn rules_in(page: Page) -> Option<Routing> {
     page.routing.or_else(|| (page.position < Some(Refounding::INDEX_STEP)).then(Routing::default))
 }

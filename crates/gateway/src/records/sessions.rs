@@ -23,7 +23,7 @@ const RECORDS_MAX: usize = 10_000;
 const BATCH_MAX: usize = 500;
 /// Enough that partitions without a leader rarely hold up the others.
 const BATCHES_IN_FLIGHT_MAX: usize = 128;
-/// For each batch that is sent record by record.
+/// The concurrency limit within a batch that is sent record by record.
 const RECORDS_IN_FLIGHT_MAX: usize = 8;
 
 /// What to do with each record that still has its revision.
@@ -101,13 +101,15 @@ struct Sender<'a> {
 }
 
 impl Sender<'_> {
-    /// Returns the indexes of the lost records. One of them fails the batch, which is then sent record by record.
+    /// Returns the indexes of the lost records. A single lost record fails the whole batch, which is then sent
+    /// again record by record.
     async fn send(&self, partition: PartitionId, batch: &[Indexed]) -> Result<Vec<u32>, Refusal> {
         if batch.len() > 1 {
             let operations = batch.iter().map(|(_, operation)| operation.clone()).collect();
             match self.write(partition, operations).await {
                 Err(refusal) if refusal.is_lost_revision() => {}
-                // A split or a rule has just parted them. The next request groups them anew.
+                // A split or a new rule has just separated the keys. The next request groups them by their new
+                // partitions.
                 Err(Refusal::Invalid { reason: SEVERAL_PARTITIONS, .. }) => {}
                 written => return written.map(|()| Vec::new()),
             }

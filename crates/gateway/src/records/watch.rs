@@ -113,7 +113,7 @@ impl Watch {
                     state.modulus() << u32::from(state.is_sealed())
                 }
             };
-            // It has the children's first positions.
+            // Wait for the map that has the children's first positions.
             Box::pin(wait_for_map(&self.router, count)).await;
         }
     }

@@ -17,15 +17,15 @@ use crate::refusals::Refusal;
 /// The partitions of a request, and the position after which each begins. `None` is its newest change.
 pub(super) type Starts = BTreeMap<PartitionId, Option<u64>>;
 
-/// Which children a watch takes on.
+/// Which children a watch follows when a partition splits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Scope {
     All,
-    /// None but those in the request.
+    /// Only the partitions that the request names.
     Named,
-    /// Those that get the key with this hash, each in place of its parent.
+    /// The child that gets the key with this hash. It replaces its parent.
     Key(u64),
-    /// The same for a co-located group.
+    /// The child that gets the co-located group with this hash. It replaces its parent.
     Group(u64),
 }
 
@@ -43,7 +43,7 @@ impl Scope {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FirstPosition {
     pub(super) position: u64,
-    /// Changes before it were lost.
+    /// Whether the log begins here because of an accepted loss, so that earlier changes are gone.
     pub(super) is_loss: bool,
 }
 
@@ -57,16 +57,17 @@ impl FirstPosition {
     }
 }
 
-/// What follows from a request or a message.
+/// The actions that the caller must perform after a request or a message.
 #[derive(Debug, Default)]
 pub(super) struct Effects {
     /// Children and their first positions, to be sent to the client.
     pub(super) announce: Vec<(PartitionId, u64)>,
-    /// The message precedes the announcements, because a client may take it as the whole cursor of a key.
+    /// Whether this is the partition's first message. It must then be sent before the announcements, because a
+    /// client may take the first message of a key's watch as its whole cursor.
     pub(super) is_first_message: bool,
     /// The watched keys have left the only partition that is followed.
     pub(super) leaves_parent: bool,
-    /// To be followed from now on.
+    /// The partitions to start following, each with the position after which it begins.
     pub(super) start: Vec<(PartitionId, Option<u64>)>,
     /// Ends the watch after the message.
     pub(super) end: Option<Refusal>,
@@ -78,15 +79,17 @@ struct Seal {
     child: PartitionId,
     /// The number of partitions after this doubling.
     count: u32,
-    /// 0 after a loss, which no earlier position of the parent survives.
+    /// The seal's position in the parent's log. It is 0 after an accepted loss, when every valid position is past
+    /// the seal.
     at: u64,
-    /// Otherwise it may be lifted again.
+    /// Whether the parent has released the keys. Until then the seal may be lifted, so the child must not be
+    /// started.
     is_released: bool,
     /// How many rules of co-location there were, if known.
     rules: Option<u32>,
 }
 
-/// Oldest first.
+/// The seals of a parent's finished splits and of its running one, oldest first.
 fn seals_of(parent: PartitionId, state: &SplitState) -> Vec<Seal> {
     let doublings = state.doublings.min(u32::BITS - 1) + u32::from(state.is_sealed());
     let seal = |earlier: u32| {
@@ -122,12 +125,16 @@ fn position_of(event: &WatchEvent) -> u64 {
 
 #[derive(Debug, Default)]
 struct Part {
-    /// The client has its changes up to here.
+    /// The position up to which changes have been delivered. `None` until the first message of a watch from the
+    /// newest change.
     position: Option<u64>,
-    /// It is announced, and waits for its parent.
+    /// Whether this child is announced but not yet followed. It delivers no change until its parent has passed the
+    /// seal and released the keys. Once cleared, this is never set again.
     is_held: bool,
-    /// Of a child that has begun according to the request: where the request puts its parent.
+    /// The parent's position in the request, if the request resumes this child past its first position. It must not
+    /// precede the seal, or a key's changes would be skipped or reordered.
     parent_after: Option<u64>,
+    /// The seals in the leader's last reported state that have not been handled yet, oldest first.
     seals: Vec<Seal>,
 }
 
@@ -149,12 +156,13 @@ impl WatchOrder {
         first_of: impl Fn(PartitionId) -> Result<FirstPosition, Refusal>,
     ) -> Result<(Self, Effects), Refusal> {
         let (mut parts, mut effects) = (BTreeMap::<PartitionId, Part>::new(), Effects::default());
-        // Such a cursor keeps the positions of partitions that the keys have left, which may be long gone.
+        // Follow one partition only. The cursor of a key or group also names ancestors that the keys have left,
+        // whose changes may no longer be retained.
         let only = scope.shared_hash().and_then(|_| {
             let youngest = starts.iter().rfind(|(_, after)| after.is_some_and(has_begun));
             youngest.or(starts.first_key_value()).map(|(id, _)| *id)
         });
-        // Parents come first.
+        // A parent's id is lower than its child's, so the parent is already in `parts`.
         for (&id, &after) in starts.iter().filter(|(id, _)| only.is_none_or(|only| only == **id)) {
             let parent = owners.parent_of(id);
             let followed_parent = parent.and_then(|parent| parts.get(&parent));
@@ -183,7 +191,7 @@ impl WatchOrder {
         Ok((Self { scope, key_rule: None, parts }, effects))
     }
 
-    /// Those that are followed or held.
+    /// The partitions that are followed or held.
     pub(super) fn partitions(&self) -> impl ExactSizeIterator<Item = PartitionId> {
         self.parts.keys().copied()
     }
@@ -223,7 +231,8 @@ impl WatchOrder {
                 (seal.child, (before.saturating_add(1)..=changes.position).contains(&seal.at));
             let moves =
                 self.scope.shared_hash().is_none_or(|hash| partition_among(hash, seal.count) == child);
-            // The cursor is older than the key's rule, so the key may have taken the other way.
+            // The key's co-location rule was declared after this split, so its present hash does not say where it
+            // went.
             if (moves || crosses) && self.key_rule.zip(seal.rules).is_some_and(|(rule, then)| rule >= then) {
                 return Err(Refusal::KeysMoved { partition, child });
             }

@@ -1,4 +1,4 @@
-//! Checks a watch request, and finds what it is about.
+//! Validates a watch request, and resolves its partitions and start positions.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,15 +23,17 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct CheckedWatch {
     pub(super) scope: Scope,
     pub(super) starts: Starts,
-    /// Those by which the starts were chosen.
+    /// The routing view from which `starts` was computed.
     pub(super) owners: Owners,
-    /// The one that the starts belong to, if the client has named it.
+    /// The cluster that the positions in `starts` belong to, if the client has named it.
     pub(super) cluster: Option<ClusterUuid>,
 }
 
-/// A watch within one co-located group follows only its partition, if it resumes there alone: other positions may
-/// precede deletes that made way for the rule. A new one does so only with `narrows_new`, because clients of gRPC may
-/// wait for every partition.
+/// Validates a request, and chooses its scope.
+///
+/// A resumed watch within one co-located group follows only the group's partition if its cursor names no unrelated
+/// one. Otherwise it could miss the deletes that emptied the prefix before the rule was declared. A new watch is
+/// narrowed only with `narrows_new`, because gRPC clients may wait for a message from every partition.
 pub(super) async fn check(
     router: &Router,
     request: WatchRequest,
@@ -82,11 +84,12 @@ pub(super) async fn wait_for_map(router: &Router, count: u32) {
         view.partitions_count >= count && view.map.as_ref().is_some_and(|map| map.partitions_count() >= count)
     };
     let mut topology = router.topology.clone();
-    // Only a watch that needs a first position fails without it.
+    // Ignore a timeout. A watch that needs a child's first position from the map fails later.
     let _ = timeout(CATCH_UP_TIMEOUT, topology.wait_for(has_them)).await;
 }
 
-/// The client may come from a gateway that knew of a doubling, or of a rule, before this one.
+/// Waits briefly for the doubling or the rule that the request implies. The client may come from a gateway that
+/// learned of it earlier.
 async fn catch_up(router: &Router, request: &WatchRequest) -> Result<(), Refusal> {
     let owners = router.owners();
     let in_later_eras =

@@ -71,7 +71,7 @@ pub(crate) struct EncodedCommand {
     pub(crate) requirements: Requirements,
 }
 
-/// A command on its way, over all of its attempts.
+/// The state of one command across all of its attempts.
 pub(super) struct Delivery<'a> {
     /// Where it was sent last.
     pub(super) partition: PartitionId,
@@ -81,9 +81,10 @@ pub(super) struct Delivery<'a> {
     replay: Replay,
     /// Ends once the keys turn out to be changing their partition, which is no fault of a leader.
     pending: Option<PendingOutcome<'a>>,
-    /// The owners by which `partition` was last checked.
+    /// The routing view against which `partition` was last checked.
     routed_by: Option<Owners>,
-    /// By those owners the keys have parted, and `partition` is their common ancestor.
+    /// Whether `routed_by` puts the keys in different partitions. `partition` is then their common ancestor, which
+    /// knows whether the request id was applied before the split.
     is_at_ancestor: bool,
 }
 
@@ -385,8 +386,9 @@ impl Router {
             Err(parted) => {
                 let ancestor = batch_routes::common_ancestor(&owners, rules.declared(), &operations);
                 let route = ancestor.map_or(before, |ancestor| (ancestor, true));
-                // A partition checks the request id first. Only a refusal that was asked for after the split is final:
-                // an earlier one may be from a seal that was lifted again.
+                // A partition checks the request id before the keys, so its refusal proves that the write was not
+                // applied. That is final only for an attempt sent after the split: an earlier refusal may be due to
+                // a seal that was lifted.
                 if is_misrouted && route == before {
                     delivery.replay = Replay::default();
                     return Err(parted);
