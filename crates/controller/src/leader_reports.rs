@@ -116,7 +116,8 @@ pub(crate) fn is_leaving(topology: &Topology, node: NodeId) -> bool {
     entry.is_some_and(|entry| entry.state == MemberState::Leaving)
 }
 
-/// A drain comes last, because ending it would not cure the others.
+/// Why a broker is ineligible to lead. A drain is reported last, because ending it would not remove any other
+/// cause.
 fn why_ineligible(topology: &Topology, broker: &BrokerView) -> Option<Ineligible> {
     let causes = [
         (broker.stopping, Ineligible::Stopping),

@@ -121,7 +121,7 @@ impl From<RunLimits> for RunSettings {
             pause_budget: None,
             is_drain: false,
             pause_max: None,
-            // An operator who has changed a limit for catching up means it, as a request does.
+            // A catch-up limit that differs from the default is a hard limit, like one in a request.
             has_own_limits: limits != RunLimits { leader_wait_timeout, ..RunLimits::default() },
             load_tolerance_percent: None,
         }

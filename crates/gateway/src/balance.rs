@@ -19,7 +19,7 @@ pub(crate) async fn export(mut topology: watch::Receiver<SharedTopology>) {
     loop {
         let (began, view) = (clock::now(), topology.borrow_and_update().clone());
         shown = update(&view, &shown);
-        // The next change would otherwise have to copy the topology.
+        // Release the shared topology before sleeping, or its next update would have to copy it.
         drop(view);
         let took = clock::now().saturating_duration_since(began);
         tokio::time::sleep((took * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX)).await;

@@ -57,7 +57,7 @@ fn fits(fields: &HeaderMap) -> bool {
     sizes.sum::<usize>() + ADDED_BYTES_MAX <= TRAILERS_BYTES_MAX
 }
 
-/// With its texts shortened, and without the details that only repeat the message.
+/// Returns the status with its texts truncated, and without the details that only repeat the message.
 fn rebuilt(status: &Status, text_bytes_max: usize) -> Status {
     let mut details = ErrorDetails::new();
     if let Some(info) = status.get_details_error_info() {
@@ -79,8 +79,8 @@ fn rebuilt(status: &Status, text_bytes_max: usize) -> Status {
     Status::with_error_details(status.code(), shortened(message, text_bytes_max), details)
 }
 
-/// For the errors of tonic and its services, which refuse a message before any handler has it. Any other might follow a
-/// write, and must not pass for a refusal.
+/// The reason for an error with which tonic rejects a request before any handler runs. Other errors get none: they
+/// may follow a write, and clients must not conclude that nothing was written.
 fn reason_of(status: &Status) -> Option<&'static str> {
     Some(match status.code() {
         Code::Unimplemented if status.message().is_empty() => "UNKNOWN_METHOD",

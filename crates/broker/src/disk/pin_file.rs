@@ -1,7 +1,7 @@
 //! `cluster.pin_file`: remembers the cluster outside the data directory, so that an emptied broker does not bootstrap.
 //!
 //! The file has one line: the cluster's UUID, a space, and the configured `cluster.id`. Another id makes it void,
-//! because that is how an operator asks for a new cluster. A directory that has a map speaks for itself.
+//! because that is how an operator asks for a new cluster. The pin is ignored if the data directory has a map.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -69,7 +69,8 @@ fn read(cluster: &ClusterOptions) -> io::Result<Option<ClusterUuid>> {
     Ok(uuid.filter(|_| name.trim() == cluster.id.trim()))
 }
 
-/// Only `cluster.uuid` replaces a pin: a wrong volume must not. It writes in place, since the directory may be read-only.
+/// Writes the pin. An existing one is replaced only if `cluster.uuid` is set, so that mounting the wrong volume
+/// cannot change it. The file is written in place, because its directory may be read-only.
 fn write(cluster: &ClusterOptions, uuid: ClusterUuid) -> io::Result<()> {
     if matches!(read(cluster), Ok(Some(known)) if known == uuid || cluster.uuid.is_empty()) {
         return Ok(());

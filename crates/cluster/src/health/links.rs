@@ -10,7 +10,7 @@ use crate::words::{PARTITIONS_NAMED_MAX, shortened};
 
 /// An election takes two round trips, and so may the renewal of a lease.
 const ROUND_TRIPS_PER_LEASE: u32 = 2;
-/// No distance explains a longer round trip.
+/// Geographic distance cannot explain a longer round trip.
 const DISTANCE_MS_MAX: u32 = 1_000;
 
 /// From one broker to another.

@@ -1,7 +1,7 @@
 //! Recognises the rankings that an operator has made, and keeps them through a change.
 //!
 //! The map does not record who chose a priority. But the planner numbers a group's replicas down from the
-//! replication factor, and leaves the preferred leaders even. What it would not have done is the operator's word.
+//! replication factor, and leaves the preferred leaders even. Any other ranking is attributed to an operator.
 
 use std::collections::BTreeSet;
 

@@ -53,9 +53,10 @@ pub(super) struct Splits {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Split {
     pub(super) child: PartitionId,
-    /// Estimated.
+    /// The estimated size of the records that move to the child.
     pub(super) bytes: u64,
     pub(super) done: bool,
+    /// How long the moving keys were unavailable, if the parent's leader has reported it.
     pub(super) pause_us: Option<u64>,
 }
 

@@ -228,7 +228,8 @@ impl Changes {
         Ok(Planned { is_deferred: forecast.is_some() || splits.is_some(), plan, splits })
     }
 
-    /// Cancels a doubling. Once it has ended, the result is a conflict, so the request is planned again.
+    /// Cancels a doubling and waits for it to end. It then returns a conflict, which makes the caller plan its
+    /// request again.
     async fn preempt(&self, id: u64) -> ChangeError {
         tracing::warn!(change = id, "cancelling this doubling, so that a failed broker can be removed");
         if let Err(error) = self.cancel(id).await {

@@ -37,10 +37,10 @@ pub struct BrokerState {
     pub zone_rank: usize,
 }
 
-/// Why a broker leads only what no other can.
+/// Why a broker is ineligible to lead. It still leads a partition that no other broker can.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ineligible {
-    /// By an operator.
+    /// An operator has drained it.
     Drained,
     /// Its process is about to exit.
     Stopping,
@@ -75,7 +75,7 @@ pub struct PartitionState {
     pub replicas: Vec<ReplicaState>,
     /// Whether priorities decide who leads it.
     pub priority_election: bool,
-    /// Its leader is handing keys to a new partition. Another would begin that copy again.
+    /// Whether the leader is copying keys to a child. A leader transfer would restart that copy.
     pub splitting: bool,
 }
 
