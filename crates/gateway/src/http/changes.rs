@@ -30,7 +30,7 @@ use super::rebalance::{dry_run, idempotency_key, idempotency_key_schema};
 use super::rules::Rules;
 use super::state::{HttpState, LastChange, SharedState};
 use crate::http::rebalance::is_dry_run;
-use crate::json_body;
+use crate::json_body::{self, BodyError};
 
 pub(super) const CHANGES_PATH: &str = "/cluster/v2/changes";
 pub(super) const ACCEPT_LOSS_PATH: &str = "/cluster/v2/accept-loss";
@@ -107,7 +107,7 @@ async fn start(
         let is_dry = dry_run(&uri).map_err(|error| error.to_string())?;
         let key = idempotency_key(&headers).map_err(|error| error.to_string())?;
         let request = json_body::object::<ChangeRequest>(&body).map_err(|problem| {
-            with_valid_count(problem, "partitions:", state.topology.borrow().partitions_count)
+            with_valid_count(problem, "partitions", state.topology.borrow().partitions_count)
         })?;
         let request = request.ok_or(r#"body: send what to change, such as {"add":[3]}"#)?;
         Ok::<_, String>((request, is_dry, key))
@@ -127,9 +127,11 @@ async fn start(
     }
 }
 
-/// Adds the remedy to a problem of parsing, if it is about `field`, which takes the number of partitions.
-pub(super) fn with_valid_count(problem: String, field: &str, present: u32) -> String {
-    if present == 0 || !problem.starts_with(field) {
+/// The message of a parse error. If the error is in `field`, which takes the number of partitions, it names the
+/// valid number.
+pub(super) fn with_valid_count(error: BodyError, field: &str, present: u32) -> String {
+    let problem = error.message;
+    if present == 0 || error.field.as_deref() != Some(field) {
         return problem;
     }
     format!("{problem}; the cluster has {present} partitions, which can only double: ask for {}", 2 * present)

@@ -112,7 +112,8 @@ fn unknown(state: &SharedState, uri: &Uri, id: &str) -> Response {
 
 fn parse<T: DeserializeOwned + Default>(uri: &Uri, body: &[u8]) -> Result<T, Refusal> {
     Parameters::of(uri, &[])?;
-    let parsed = json_body::object(body).map_err(|problem| Refusal::invalid("BAD_BODY", "body", problem))?;
+    let parsed =
+        json_body::object(body).map_err(|error| Refusal::invalid("BAD_BODY", "body", error.message))?;
     Ok(parsed.unwrap_or_default())
 }
 

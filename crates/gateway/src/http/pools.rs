@@ -167,7 +167,7 @@ fn names_only(uri: &Uri) -> Result<(String, String), Refusal> {
 }
 
 fn parsed<T: DeserializeOwned>(body: &[u8]) -> Result<Option<T>, Refusal> {
-    json_body::object(body).map_err(|problem| Refusal::invalid("BAD_BODY", "body", problem))
+    json_body::object(body).map_err(|error| Refusal::invalid("BAD_BODY", "body", error.message))
 }
 
 pub(super) fn required<T: DeserializeOwned>(body: &[u8], fields: &str) -> Result<T, Refusal> {

@@ -42,7 +42,7 @@ impl Query {
 /// `PATCH /actuator/cluster`.
 pub(super) fn patch(map: &ClusterMap, query: Query, body: &[u8]) -> Result<ChangeRequest, String> {
     let patch: ZeebePatch = json_body::object(body)
-        .map_err(|problem| with_valid_count(problem, "partitions.count:", map.partitions_count()))?
+        .map_err(|problem| with_valid_count(problem, "partitions.count", map.partitions_count()))?
         .ok_or(r#"body: send a patch, such as {"brokers":{"count":4}}"#)?;
     let (brokers, partitions) = (patch.brokers.unwrap_or_default(), patch.partitions.unwrap_or_default());
     if brokers.zone.is_some() {
