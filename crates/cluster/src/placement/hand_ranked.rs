@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use evenkeel_api::changes::ChangeRequest;
-use evenkeel_protocol::{NodeId, PartitionId};
+use evenkeel_protocol::{NodeId, PartitionId, Priority};
 
 use super::draft::{Draft, brokers_of};
 use super::facts::Facts;
@@ -18,26 +18,32 @@ use crate::words;
 
 /// The partitions whose ranking a change must keep.
 pub(super) fn find(map: &ClusterMap, request: &ChangeRequest, facts: &Facts) -> BTreeSet<PartitionId> {
-    let has_ranking = |entry: &GroupEntry| entry.replicas.len() > 1 && entry.preferred_leader().is_some();
+    let has_ranking = |entry: &GroupEntry| {
+        entry.replicas.len() > 1 && entry.preferred_leader().is_some() || pin(map, entry).is_some()
+    };
     let ranked = || map.groups().skip(1).filter(|(_, entry)| has_ranking(entry));
-    let factor = map.head.replication_factor;
-    let has_own_numbers =
-        |entry: &GroupEntry| entry.replicas.len() == factor as usize && entry.replicas[0].priority.0 > factor;
-    let numbered: BTreeSet<PartitionId> =
-        ranked().filter(|(_, entry)| has_own_numbers(entry)).map(|(id, _)| id).collect();
+    let pinned: BTreeSet<PartitionId> =
+        ranked().filter(|(_, entry)| pin(map, entry).is_some()).map(|(id, _)| id).collect();
     // Which partitions have made the leaders uneven is unknown, unless their numbers show it.
-    if facts.has_fixed_layout || unevenness_by_hand(map, request) > numbered.len() {
+    if facts.has_fixed_layout || is_uneven_by_hand(map, request, &pinned) {
         ranked().map(|(id, _)| id).collect()
     } else {
-        numbered
+        pinned
     }
 }
 
-/// How many preferred leaders the planner would change, or 0 if an unfinished change may be the reason.
-fn unevenness_by_hand(map: &ClusterMap, request: &ChangeRequest) -> usize {
+/// The priority of the preferred leader, if it is higher than any that the planner gives.
+pub(super) fn pin(map: &ClusterMap, entry: &GroupEntry) -> Option<Priority> {
+    entry.preferred_leader()?;
+    let planned_max = map.head.replication_factor.max(entry.replicas.len() as u32);
+    Some(entry.replicas.first()?.priority).filter(|highest| highest.0 > planned_max)
+}
+
+/// Whether the preferred leaders are uneven, and neither the pinned partitions nor an unfinished change explain that.
+fn is_uneven_by_hand(map: &ClusterMap, request: &ChangeRequest, pinned: &BTreeSet<PartitionId>) -> bool {
     let factor = map.head.replication_factor as usize;
     let all_up = Facts::reachable(map.brokers.keys().copied());
-    let Ok(present) = Goal::of(map, &ChangeRequest::default(), &all_up) else { return 0 };
+    let Ok(present) = Goal::of(map, &ChangeRequest::default(), &all_up) else { return false };
     let partitions = map.groups().skip(1).take(original_count(map));
     let mut draft = Draft::new(brokers_of(map, &present, &all_up), partitions, &all_up);
     for (broker, load) in draft.brokers.iter_mut().zip(&draft.loads) {
@@ -50,9 +56,11 @@ fn unevenness_by_hand(map: &ClusterMap, request: &ChangeRequest) -> usize {
     // A cancelled change leaves the replicas uneven too. So does the round-robin layout, but by less.
     let is_unfinished = copies >= factor || is_repeated && copies > 0;
     if is_unfinished || draft.groups.iter().any(|group| group.now.len() != factor) {
-        return 0;
+        return false;
     }
-    draft.uneven_leaders()
+    let is_even_around_pins = draft.has_leaders_of(&draft.levelled(|id| !pinned.contains(&id)));
+    let is_even_without_pins = !draft.levelled(|id| pinned.contains(&id)).has_uneven_leaders();
+    !is_even_around_pins && !is_even_without_pins
 }
 
 /// A doubling copies each parent's ranking to its child, which doubles the differences. Then only the parents count.
@@ -64,13 +72,22 @@ fn original_count(map: &ClusterMap) -> usize {
 }
 
 impl Draft {
-    /// How many preferred leaders would have to change to be even, whoever has ranked them.
-    fn uneven_leaders(&self) -> usize {
+    /// Whether the preferred leaders could be more even, whoever has ranked them.
+    fn has_uneven_leaders(&self) -> bool {
+        !self.has_leaders_of(&self.levelled(|_| true))
+    }
+
+    fn has_leaders_of(&self, other: &Self) -> bool {
+        self.groups.iter().zip(&other.groups).all(|(ours, theirs)| ours.now[0] == theirs.now[0])
+    }
+
+    /// A copy whose preferred leaders are as even as they get if only some partitions may change theirs.
+    fn levelled(&self, may_change: impl Fn(PartitionId) -> bool) -> Self {
         let mut even = self.clone();
-        even.groups.iter_mut().for_each(|group| group.is_hand_ranked = false);
+        even.groups.iter_mut().for_each(|group| group.is_hand_ranked = !may_change(group.id));
         let members = even.members().collect();
         level(&mut Leaders::of(&mut even), members);
-        even.groups.iter().zip(&self.groups).filter(|(even, group)| even.now[0] != group.now[0]).count()
+        even
     }
 
     /// Restores the order of the replicas that stay in each hand-ranked group. A new replica follows them, but a
@@ -96,7 +113,7 @@ impl Draft {
     pub(super) fn hand_ranking_note(&self) -> Option<String> {
         let kept: Vec<PartitionId> =
             self.groups.iter().filter(|group| group.is_hand_ranked).map(|group| group.id).collect();
-        (!kept.is_empty() && self.uneven_leaders() > 0).then(|| {
+        (!kept.is_empty() && self.has_uneven_leaders()).then(|| {
             format!(
                 "the priorities of {} look hand-made, so their order is kept and the preferred leaders stay uneven; \
                  change them with `evenkeel cluster set-priority`, or discard them with `evenkeel cluster even-out`",

@@ -87,6 +87,38 @@ fn a_priority_above_the_replication_factor_pins_only_its_partition() {
     );
 }
 
+fn pinned(map: &ClusterMap, node_id: u64, partitions: impl IntoIterator<Item = u32>) -> ClusterMap {
+    let pin = |partition_id| PriorityChange { partition_id, node_id, priority: 4 };
+    let priorities = partitions.into_iter().map(pin).collect();
+    change(map, &ChangeRequest { priorities, ..ChangeRequest::default() }).1
+}
+
+#[test]
+fn a_pin_outlasts_other_replication_factors_and_a_forced_removal() {
+    let mut map = pinned(&seeded(Distribution::round_robin, 3, 2, 6, 3), 1, 1..=4);
+    let forced = ChangeRequest { force: true, ..scale([], [0]) };
+    for request in
+        [factor(1), factor(3), scale([3], []), factor(4), factor(3), forced, factor(3), scale([4], [])]
+    {
+        map = change(&map, &request).1;
+        assert_eq!([1, 2, 3, 4].map(|group| holders(&map, group)[0]), [1; 4], "{request:?}");
+    }
+}
+
+#[test]
+fn even_out_discards_pins_for_good() {
+    let map = pinned(&seeded(Distribution::round_robin, 3, 1, 12, 3), 0, 1..=12);
+    let (plan, four) = change(&change(&map, &even_out()).1, &scale([3], []));
+    assert_eq!((leaders(&four, None), plan.warnings), (vec![3; 4], Vec::new()));
+}
+
+#[test]
+fn a_pin_does_not_hide_the_ranking_of_another_partition() {
+    let map = ranked(&[[1, 0, 2], [1, 2, 0], [2, 0, 1], [0, 2, 1], [1, 0, 2], [2, 1, 0]]);
+    let map = pinned(&map, 2, [3]);
+    assert_order_is_kept(&map, &change(&map, &scale([3], [])).1);
+}
+
 #[test]
 fn the_planners_own_layouts_are_evened_out() {
     for (brokers, partitions) in [(3, 1), (3, 2), (3, 4), (4, 6), (5, 12)] {

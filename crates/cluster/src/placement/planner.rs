@@ -1,7 +1,7 @@
 //! Turns a request into a plan.
 
 use evenkeel_api::changes::ChangeRequest;
-use evenkeel_protocol::{NodeId, SYSTEM_GROUP};
+use evenkeel_protocol::{NodeId, Priority, SYSTEM_GROUP};
 
 use super::distribution::SYSTEM_REPLICAS_MAX;
 use super::draft::{Draft, Group, brokers_of};
@@ -198,8 +198,19 @@ fn plans_of<'a>(
     map: &'a ClusterMap,
     facts: &'a Facts,
 ) -> impl Iterator<Item = GroupPlan> + 'a {
-    draft.groups.iter().filter(|group| group.now != group.before).filter_map(|group| {
-        let replicas = with_priorities(nodes(draft, &group.now), &members_of(map.group(group.id)?));
+    draft.groups.iter().filter_map(|group| {
+        let (entry, order) = (map.group(group.id)?, nodes(draft, &group.now));
+        // The next change recognises a pin by its number. So the number lasts exactly as long as the ranking is kept.
+        let replicas = match hand_ranked::pin(map, entry).filter(|_| group.id != SYSTEM_GROUP) {
+            Some(_) if !group.is_hand_ranked => with_priorities(order, &[]),
+            _ if group.now == group.before => return None,
+            Some(pin) => {
+                let mut replicas = with_priorities(order, &members_of(entry));
+                replicas[0].priority = pin.max(Priority(group.now.len() as u32 + 1));
+                replicas
+            }
+            None => with_priorities(order, &members_of(entry)),
+        };
         plan_group(map, group.id, replicas, facts)
     })
 }
