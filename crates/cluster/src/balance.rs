@@ -48,6 +48,15 @@ impl Balance {
         self.all_led && self.moves.is_empty()
     }
 
+    /// The most bytes by which a follower may lag in a healthy cluster.
+    ///
+    /// The dashboard and the console call a rebalance safe if the cluster is healthy, so this is the limit of runs. A limit
+    /// below the default counts only while leaders have to move, or ordinary load would degrade a balanced cluster.
+    pub fn healthy_lag_bytes_max(&self) -> u64 {
+        let limit = self.rules.lag_bytes_max;
+        if self.moves.is_empty() { limit.max(REPLICATION_LAG_BYTES_MAX) } else { limit }
+    }
+
     /// The broker that should lead a partition which `leader` leads now. `None` if it has no leader.
     pub fn desired_leader(&self, id: PartitionId, leader: Option<NodeId>) -> Option<NodeId> {
         self.moves.get(&id).copied().or(leader)

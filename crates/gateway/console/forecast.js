@@ -43,7 +43,8 @@ function obstacles({ brokers, partitions, health }, { running, paused }) {
     paused && "Rebalancing is paused.",
     named(down, "is down", "are down"),
     leaderless > 0 && `${plural(leaderless, "partition has", "partitions have")} no leader.`,
-    named(lagging, "is still catching up", "are still catching up"),
+    // Only the gateway knows how much lag its runs allow.
+    !health.healthy && named(lagging, "is still catching up", "are still catching up"),
   ].filter(Boolean);
   return found.length > 0 || health.healthy ? found : [`The cluster is ${health.state}: ${health.problems[0].what}.`];
 }

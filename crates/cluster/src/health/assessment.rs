@@ -31,12 +31,13 @@ pub(super) fn assess_with(
     let partitions = &topology.partitions;
     let leaderless = named(partitions, |partition| partition.leader.is_none());
     let situation = intent.situation(topology);
-    let checks = [broker_problems, replica_problems];
     let mut problems = divergence_problems(topology, &situation);
     // These are often the cause of the others, so they stay first.
     let causes = problems.len();
     problems.extend(availability_problems(topology, &situation, &intent.joint));
-    problems.extend(checks.iter().flat_map(|check| check(topology, &situation)));
+    problems.extend(broker_problems(topology, &situation));
+    let lag_bytes_max = balance.map_or(REPLICATION_LAG_BYTES_MAX, Balance::healthy_lag_bytes_max);
+    problems.extend(replica_problems(topology, &situation, lag_bytes_max));
     problems.extend(
         others
             .into_iter()
@@ -173,7 +174,7 @@ fn broker_problems(topology: &TopologyResponse, situation: &Situation) -> Vec<Fi
         .collect()
 }
 
-fn replica_problems(topology: &TopologyResponse, situation: &Situation) -> Vec<Finding> {
+fn replica_problems(topology: &TopologyResponse, situation: &Situation, lag_bytes_max: u64) -> Vec<Finding> {
     let is_inactive = |(_, health): &(_, ReplicaHealth)| *health == ReplicaHealth::Inactive;
     let recovery = match situation.advice_for(|group| group.replicas.iter().any(is_inactive), Goal::Health) {
         advice if advice.is_empty() => "see the brokers' logs".to_owned(),
@@ -182,12 +183,12 @@ fn replica_problems(topology: &TopologyResponse, situation: &Situation) -> Vec<F
     let checks = [
         (inactive_replicas(topology), "inactive replicas", recovery.as_str()),
         (
-            followers_with(topology, LagVerdict::TooHigh),
+            followers_with(topology, LagVerdict::TooHigh, lag_bytes_max),
             "replicas that lag too far to lead",
             "wait until they have caught up; `evenkeel status --watch` shows their lag",
         ),
         (
-            followers_with(topology, LagVerdict::NotReplicating),
+            followers_with(topology, LagVerdict::NotReplicating, lag_bytes_max),
             "replicas that have not responded to their leader",
             "wait a second; then see the brokers' logs, and check the network between them",
         ),
@@ -230,13 +231,12 @@ fn inactive_replicas(topology: &TopologyResponse) -> Vec<String> {
 }
 
 /// The followers whose lag is judged as `verdict`.
-fn followers_with(topology: &TopologyResponse, verdict: LagVerdict) -> Vec<String> {
+fn followers_with(topology: &TopologyResponse, verdict: LagVerdict, lag_bytes_max: u64) -> Vec<String> {
     let of_partition = |partition: &Partition| {
         // Only a leader knows the lag.
         partition.leader?;
-        let is_so = |replica: &Replica| {
-            judge_lag(replica.lag_entries, replica.lag_bytes, REPLICATION_LAG_BYTES_MAX) == verdict
-        };
+        let is_so =
+            |replica: &Replica| judge_lag(replica.lag_entries, replica.lag_bytes, lag_bytes_max) == verdict;
         let found: Vec<String> = followers(topology, partition)
             .filter(|(_, replica)| is_so(replica))
             .map(|(broker, _)| broker.node_id.to_string())
@@ -269,6 +269,20 @@ mod tests {
     fn judged(topology: &TopologyResponse) -> (State, Vec<String>) {
         let assessment = assess(topology, &Intent::default());
         (assessment.state, assessment.problems.into_iter().map(|problem| problem.what).collect())
+    }
+
+    #[test]
+    fn lag_is_judged_by_the_limit_of_runs() {
+        for (second_leader, limit_mib, lag_mib, is_healthy) in
+            [(0, 1, 7, false), (0, 64, 16, true), (1, 1, 7, true), (1, 1, 9, false), (1, 64, 16, true)]
+        {
+            let mut view = topology(&[Some(0), Some(second_leader), Some(2)]);
+            view.brokers[1].replicas[0].lag_bytes = Some(lag_mib << 20);
+            let mut balance = balance_by_priority(&view).unwrap();
+            balance.rules.lag_bytes_max = limit_mib << 20;
+            let found = assess_with(&view, &Intent::default(), Some(&balance), Vec::new());
+            assert_eq!(found.healthy, is_healthy, "{lag_mib} of {limit_mib} MiB: {}", found.verdict);
+        }
     }
 
     #[test]
