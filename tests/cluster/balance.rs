@@ -27,6 +27,8 @@ async fn without_priority_election_the_advice_evens_out_the_leaders() {
     until_printed(&cluster, "check", &format!("EVENKEEL WARNING - {uneven}")).await;
     until_printed(&cluster, "status --output json", r#""balanced":false"#).await;
     until_exported(&cluster, 4, 2.0).await;
+    let (_, listed) = command(&cluster, "partitions list --misplaced --output json").await;
+    assert_eq!(listed.matches("quorumMargin").count(), 4, "{listed}");
 
     let advised = text.split('`').nth(1).unwrap().strip_prefix("evenkeel ").unwrap();
     let (code, text) = command(&cluster, advised).await;

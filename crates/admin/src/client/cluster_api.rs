@@ -2,6 +2,7 @@
 //!
 //! An error response becomes a [`Failure`] with the gateway's message and the matching exit code.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
@@ -12,7 +13,9 @@ use evenkeel_api::brokers::{Broker, BrokerList, Drained, Undrained};
 use evenkeel_api::health::ISOLATED_HEADER;
 use evenkeel_api::ownership::{Ownership, Paused};
 use evenkeel_api::partitions::{Partition, PartitionList};
-use evenkeel_api::rebalance::{Cancelled, PartitionResult, RebalanceRequest, Run, RunSummary};
+use evenkeel_api::rebalance::{
+    Cancelled, PartitionBalance, PartitionResult, PartitionState, RebalanceRequest, Run, RunSummary,
+};
 use evenkeel_api::restart_risk::RestartRisk;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -178,6 +181,15 @@ impl ClusterApi {
             None => field(&url, &response, "lastCompletedRebalance")?,
         };
         found.map(|raw| Ok((without_untouched(from_value(&url, raw.clone())?), raw))).transpose()
+    }
+
+    /// The partitions that do not have the leader that the gateway's policy wants.
+    pub async fn unbalanced_partitions(&self) -> Result<BTreeSet<u32>, Failure> {
+        let (url, response) = self.get(REBALANCE_PATH).await?;
+        let partitions: Vec<PartitionBalance> =
+            from_value(&url, field(&url, &response, "partitions")?.unwrap_or_default())?;
+        let unbalanced = partitions.iter().filter(|partition| partition.state != PartitionState::Balanced);
+        Ok(unbalanced.map(|partition| partition.partition_id).collect())
     }
 
     /// The run history, newest first, with its original JSON.

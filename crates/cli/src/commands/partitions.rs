@@ -1,5 +1,7 @@
 //! `evenkeel partitions`: lists and describes partitions, and transfers one's leadership.
 
+use std::collections::BTreeSet;
+
 use clap::{Args, Subcommand};
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
@@ -8,7 +10,8 @@ use evenkeel_admin::output::tables::{Table, right_align, table};
 use evenkeel_api::health::FindingKind;
 use evenkeel_api::rebalance::RebalanceRequest;
 use evenkeel_cluster::health::queries::{
-    Lead, active_replicas, health_name, lead, max_lag, quorum_margin, replicas, role_name,
+    Lead, active_replicas, balance_by_priority, health_name, lead, max_lag, quorum_margin, replicas,
+    role_name,
 };
 use evenkeel_protocol::v1::{Partition, TopologyResponse};
 use serde_json::{Value, json};
@@ -36,7 +39,7 @@ enum Action {
 
 #[derive(Args, Debug)]
 struct ListArgs {
-    /// Only partitions without a leader, or not led by the preferred one
+    /// Only partitions without a leader, or whose leader the rebalance policy would move
     #[arg(long)]
     misplaced: bool,
     /// Output format
@@ -72,16 +75,28 @@ struct TransferArgs {
 
 pub async fn run(args: PartitionsArgs, connection: &Connection) -> Result<(), Failure> {
     match args.action {
-        Action::List(args) => list(&args, &fetch_view(connection).await?),
-        Action::Describe(args) => describe(&args, &fetch_view(connection).await?),
+        Action::List(args) => list(&args, connection).await,
+        Action::Describe(args) => describe(&args, connection).await,
         Action::Transfer(args) => transfer(&args, connection).await,
     }
 }
 
-fn list(args: &ListArgs, view: &ClusterView) -> Result<(), Failure> {
+/// The partitions that a policy other than `primary` would move. The topology does not show those.
+async fn moved_by_policy(view: &ClusterView, connection: &Connection) -> Result<BTreeSet<u32>, Failure> {
+    if view.health.misplaced == 0 || balance_by_priority(&view.topology).is_some() {
+        return Ok(BTreeSet::new());
+    }
+    connection.cluster_api()?.unbalanced_partitions().await
+}
+
+async fn list(args: &ListArgs, connection: &Connection) -> Result<(), Failure> {
+    let view = &fetch_view(connection).await?;
     let topology = &view.topology;
+    let moved = if args.misplaced { moved_by_policy(view, connection).await? } else { BTreeSet::new() };
     let wanted = |partition: &&Partition| {
-        !args.misplaced || matches!(lead(topology, partition), Lead::NotPrimary | Lead::Nobody)
+        !args.misplaced
+            || moved.contains(&partition.partition_id)
+            || matches!(lead(topology, partition), Lead::NotPrimary | Lead::Nobody)
     };
     let partitions: Vec<&Partition> = topology.partitions.iter().filter(wanted).collect();
     args.output.show(
@@ -131,7 +146,8 @@ fn to_json(ClusterView { topology, intent, .. }: &ClusterView, partition: &Parti
     json
 }
 
-fn describe(args: &DescribeArgs, view: &ClusterView) -> Result<(), Failure> {
+async fn describe(args: &DescribeArgs, connection: &Connection) -> Result<(), Failure> {
+    let view = &fetch_view(connection).await?;
     let topology = &view.topology;
     let Some(partition) = topology.partitions.iter().find(|found| found.partition_id == args.partition)
     else {
@@ -170,13 +186,15 @@ fn description(ClusterView { topology, intent, health }: &ClusterView, partition
         margin => format!("{margin} can be lost"),
     };
     let unbalanced = health.warnings.iter().find(|warning| warning.kind == FindingKind::Unbalanced);
-    let next = unbalanced.filter(|_| lead(topology, partition) == Lead::NotPrimary).map_or_else(
-        String::new,
-        |found| {
+    let next = match (unbalanced, lead(topology, partition)) {
+        (Some(found), Lead::NotPrimary) => {
             let this = format!("`evenkeel rebalance --partition {id}`");
             format!("\nto move it back: {}", found.fix.replace("`evenkeel rebalance`", &this))
-        },
-    );
+        }
+        // Such a policy judges all leaders together.
+        (Some(found), Lead::Any) => format!("\n{}: {}", found.what, found.fix),
+        _ => String::new(),
+    };
     format!(
         "partition  {id}\nleader     {} ({})\npreferred  {}\nterm       {}\nquorum     {active} of {all} replicas active, \
          {spare}\n{rows}{next}",
