@@ -110,8 +110,11 @@ impl Draft {
 
     /// Writes Zeebe's defaults where ours would change the cluster's shape, or not fit a converted value.
     fn add_defaults(&mut self) {
-        let mut defaults =
-            vec![("cluster.partitions", Value::from(1)), ("cluster.replication_factor", 1.into())];
+        let mut defaults = vec![
+            ("cluster.partitions", Value::from(1)),
+            ("cluster.replication_factor", 1.into()),
+            ("gateway.enable", true.into()),
+        ];
         if ["raft.heartbeat_interval", "raft.lease"].iter().any(|key| self.values.contains_key(key)) {
             defaults.extend([("raft.heartbeat_interval", "250ms".into()), ("raft.lease", "2500ms".into())]);
             self.assume(

@@ -45,6 +45,8 @@ ZEEBE_BROKER_EXPERIMENTAL_PARTITIONING_FIXED_0_NODES_0_PRIORITY=9
         brokers = ["0=zeebe-0.zeebe:26501", "1=zeebe-1.zeebe:26501"]
         partitions = 1
         replication_factor = 2
+        [gateway]
+        enable = true
         [raft]
         heartbeat_interval = "250ms"
         lease = "3000ms"
@@ -71,6 +73,8 @@ fn variables_override_the_file_and_fill_its_placeholders() {
         brokers = ["0=broker-0:26501", "1=broker-1:26501"]
         partitions = 1
         replication_factor = 1
+        [gateway]
+        enable = true
     };
     assert_eq!((&conversion.settings, conversion.left_out.len()), (&expected, 0));
     assert!(conversion.to_toml().contains("# Check: brokers without a contact point"));
@@ -133,7 +137,7 @@ camunda.cluster.raft.rebalance:
     };
     let gateway = convert(yaml, &env, Server::Gateway).unwrap();
     assert_eq!((gateway.settings["rebalance"].as_table(), gateway.left_out.len()), (Some(&expected), 0));
-    for (more, needs_a_gateway) in [("", true), ("zeebe.broker.gateway.enable: true", false)] {
+    for (more, needs_a_gateway) in [("", false), ("zeebe.broker.gateway.enable: false", true)] {
         let broker = convert(&format!("{yaml}{more}"), &env, Server::Broker).unwrap();
         assert_eq!(broker.settings["gateway"]["rebalance"].as_table(), Some(&expected));
         assert_eq!(broker.to_toml().contains("needs gateway.enable"), needs_a_gateway);
