@@ -78,7 +78,7 @@ pub fn convert(text: &str, env: &[(String, String)], server: Server) -> Result<C
     given.sort_by_key(|(name, _)| names::is_camundas(name));
     for (name, value) in given {
         match resolved(value, env) {
-            Some(value) => draft.take(name, value),
+            Some(value) => draft.take(name, &value),
             None => draft.leave_out(name, "its placeholder cannot be resolved; write the value itself"),
         }
     }
@@ -96,15 +96,16 @@ fn has_assignments(text: &str) -> bool {
     first.and_then(|line| line.matches(['=', ':']).next()) == Some("=")
 }
 
-/// Resolves a value that is one of Spring's placeholders, `${NAME}` or `${NAME:default}`.
-fn resolved<'a>(value: &'a str, env: &'a [(String, String)]) -> Option<&'a str> {
-    let value = match value.strip_prefix("${").and_then(|rest| rest.strip_suffix('}')) {
-        Some(inner) => {
-            let (name, default) =
-                inner.split_once(':').map_or((inner, None), |(name, rest)| (name, Some(rest)));
-            env.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str()).or(default)?
-        }
-        None => value,
-    };
-    (!value.contains("${")).then(|| value.trim())
+/// Resolves Spring's placeholders in a value, `${NAME}` and `${NAME:default}`. `None` if one is unknown or nested.
+fn resolved(mut rest: &str, env: &[(String, String)]) -> Option<String> {
+    let mut value = String::new();
+    while let Some((before, opened)) = rest.split_once("${") {
+        let (inner, after) = opened.split_once('}').filter(|(inner, _)| !inner.contains("${"))?;
+        let (name, default) = inner.split_once(':').map_or((inner, None), |(name, rest)| (name, Some(rest)));
+        let variable = env.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str());
+        value.extend([before, variable.or(default)?]);
+        rest = after;
+    }
+    value.push_str(rest);
+    (!value.contains("${")).then(|| value.trim().to_owned())
 }

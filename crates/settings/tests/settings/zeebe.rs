@@ -63,12 +63,12 @@ ZEEBE_BROKER_EXPERIMENTAL_PARTITIONING_FIXED_0_NODES_0_PRIORITY=9
 
 #[test]
 fn variables_override_the_file_and_fill_its_placeholders() {
-    let yaml = "zeebe.broker.cluster:\n  nodeId: 0\n  clusterName: ${NAME}\n  clusterSize: ${SIZE:2}\n";
+    let yaml = "zeebe.broker.cluster:\n  nodeId: 0\n  clusterName: eu-${NAME}-${STAGE:prod}\n  clusterSize: ${SIZE:2}\n";
     let env = [("ZEEBE_BROKER_CLUSTER_NODEID", "1"), ("NAME", "orders"), ("ZEEBE_SERVICE_HOST", "a")];
     let conversion = converted(yaml, &env);
     let expected = toml! {
         [cluster]
-        id = "orders"
+        id = "eu-orders-prod"
         node_id = 1
         brokers = ["0=broker-0:26501", "1=broker-1:26501"]
         partitions = 1
