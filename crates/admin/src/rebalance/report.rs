@@ -334,7 +334,7 @@ pub fn remedy(partition: &RunPartition) -> &'static str {
             "it did not catch up in time; run it again under a lower write load"
         }
         Some(PartitionResult::Unreachable) => {
-            "the target broker is unreachable; `evenkeel health` names the remedy"
+            "the target is unreachable; follow `evenkeel health`, or if that finds no cause, let its lag fall"
         }
         Some(PartitionResult::NoResponse) => {
             "its leader did not respond; see that broker's log, then run it again"
