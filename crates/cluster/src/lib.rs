@@ -12,6 +12,7 @@ pub mod chain;
 mod freeze;
 mod group_health;
 pub mod health;
+pub mod history;
 mod lag;
 mod lead;
 mod load;

@@ -128,7 +128,7 @@ pub(crate) enum Refusal {
         "changes of partition {partition} are kept from position {first_available_position} on; list the \
          records again and watch from there"
     )]
-    OutOfRange { partition: PartitionId, first_available_position: u64 },
+    OutOfRange { partition: PartitionId, first_available_position: u64, survived_position: Option<u64> },
     #[error(
         "partition {partition} has never been at position {after}, which is from another cluster, or from before its disks were restored; \
          list the records again and watch from there"
@@ -377,7 +377,14 @@ impl Refusal {
             Self::TooLarge { actual, limit, .. } => {
                 vec![("actual", actual.to_string()), ("limit", limit.to_string())]
             }
-            Self::OutOfRange { partition, first_available_position }
+            Self::OutOfRange { partition, first_available_position, survived_position: Some(survived) } => {
+                vec![
+                    ("partition_id", partition.to_string()),
+                    ("first_available_position", first_available_position.to_string()),
+                    ("survived_position", survived.to_string()),
+                ]
+            }
+            Self::OutOfRange { partition, first_available_position, .. }
             | Self::BeyondEnd { partition, first_available_position, .. } => vec![
                 ("partition_id", partition.to_string()),
                 ("first_available_position", first_available_position.to_string()),

@@ -4,12 +4,11 @@
 //! ones were used again, a resumed watch would miss changes, and a receiver would take new ones for duplicates. So the
 //! replica that is left continues far beyond them, as if it had installed a snapshot there.
 
+use evenkeel_cluster::history::SKIP_STEP as INDEX_STEP;
 use evenkeel_cluster::map::Refounding;
 use evenkeel_protocol::{NodeId, PartitionId};
 use evenkeel_raft_storage::type_config::raft::{CommittedLeaderId, LogId, Vote};
 
-/// A month of entries at 100,000 a second. It fits 256 times into the step of an accepted loss.
-const INDEX_STEP: u64 = 1 << 38;
 const TERM_STEP: u64 = 1 << 20;
 
 /// A recovering replica asks the survivor to skip, unless that has voted again since it reported `vote`.

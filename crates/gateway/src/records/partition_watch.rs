@@ -158,7 +158,9 @@ impl PartitionWatch {
                     open.served = true;
                     return Ok(Report::Split(self.partition, Box::new(state)));
                 }
-                Some(R::OutOfRange(range)) => return Err(self.not_available(range.first_available_position)),
+                Some(R::OutOfRange(range)) => {
+                    return Err(self.not_available(range.first_available_position, range.survived_position));
+                }
                 Some(R::NotLeader(not)) => {
                     RetryReason::NotLeader { hint: not.leader.map(NodeId), term: not.term }
                 }
@@ -261,14 +263,14 @@ impl PartitionWatch {
     }
 
     /// Why there are no changes from the requested position on.
-    fn not_available(&self, first_available_position: u64) -> Refusal {
+    fn not_available(&self, first_available_position: u64, survived_position: Option<u64>) -> Refusal {
         let partition = self.partition;
         match self.after {
             // Changes after this position would have been kept, so it must be beyond the last one.
             Some(after) if after >= first_available_position => {
                 Refusal::BeyondEnd { partition, after, first_available_position }
             }
-            _ => Refusal::OutOfRange { partition, first_available_position },
+            _ => Refusal::OutOfRange { partition, first_available_position, survived_position },
         }
     }
 

@@ -282,11 +282,21 @@ impl PartitionReader {
     /// The position of the last change, unless a release that did not note it has applied that, and the index of the
     /// last applied entry. No read has shown a later change. Takes as long as [`Self::get`].
     pub fn last_change(&self) -> io::Result<(Option<u64>, u64)> {
+        let row = self.current_row()?;
+        Ok((row.changes_last, row.position()))
+    }
+
+    /// Where the log ended before each of its last skips over lost positions, oldest first. Takes as long as
+    /// [`Self::get`].
+    pub fn survived_positions(&self) -> io::Result<Vec<u64>> {
+        Ok(self.current_row()?.survived_positions)
+    }
+
+    fn current_row(&self) -> io::Result<PartitionRow> {
         let partition = self.shared.partition;
         let row = self.store.database.get(&row_key(partition))?;
         self.shared.incarnation.check(partition)?;
-        let row = row.map_or(Ok(PartitionRow::empty(0)), |row| PartitionRow::parse(partition, &row))?;
-        Ok((row.changes_last, row.position()))
+        row.map_or(Ok(PartitionRow::empty(0)), |row| PartitionRow::parse(partition, &row))
     }
 
     /// The running checksum, with the entry that it belongs to.

@@ -53,6 +53,9 @@ pub(crate) struct SnapshotHeader {
     /// As in `PartitionRow`. Releases before 0.5.0 neither send nor read it.
     #[prost(message, optional, tag = "12")]
     pub torn_batch: Option<internal::TornBatch>,
+    /// As in `PartitionRow`. Releases before 0.6.0 neither send nor read it.
+    #[prost(uint64, repeated, tag = "15")]
+    pub survived_positions: Vec<u64>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

@@ -202,3 +202,15 @@ async fn invalid_history_is_refused_and_leaves_nothing() {
     let lost = install(&store, 9, &[of_rows(&[at(&[3]), (FRAME_CHANGES_LOST, Vec::new())])]).await;
     assert_eq!(lost.reader.first_available_position(), Position(6));
 }
+
+#[tokio::test]
+async fn a_snapshot_says_where_the_log_ended_before_its_skips() {
+    let ((_a, here), (_b, there)) = (open_store(small()), open_store(small()));
+    let mut survivor = Partition::open(&here, 1);
+    survivor.apply(&["put a x"]).await;
+    let end = *survivor.reader.applied().borrow();
+    for index in [1_000, 2_000] {
+        survivor.machine.begin_with(raft::Entry::new(log_id(index), EntryPayload::Blank)).await.unwrap();
+    }
+    assert_eq!(moved(&mut survivor, &there, 1).await.reader.survived_positions().unwrap(), [end, 1_000]);
+}
