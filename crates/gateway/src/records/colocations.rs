@@ -48,6 +48,16 @@ struct Stored {
     pending: bool,
 }
 
+/// Whom a [`Survey`] asks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Asked {
+    AllLeaders,
+    /// The partitions that have a leader now.
+    AvailableLeaders,
+    /// Any replica of each partition.
+    AnyReplicas,
+}
+
 /// What the partitions hold.
 #[derive(Default)]
 struct Survey {
@@ -72,7 +82,7 @@ impl Colocations {
         // Each round loses only to another declaration, or to a record that came and went.
         for _ in 0..RULES_MAX {
             // A prefix that is in use must not be sealed even for a moment.
-            let survey = self.survey(&rule.prefix, false).await?;
+            let survey = self.survey(&rule.prefix, Asked::AllLeaders).await?;
             self.repair(&survey).await?;
             let routing = self.settle().await?;
             if routing.rules.contains(&rule) {
@@ -94,9 +104,10 @@ impl Colocations {
         Err(Refused::Busy.into())
     }
 
-    /// As the partitions hold it, so a backup needs no system group.
+    /// As the partitions hold it, so a backup needs no system group. Every partition has the rules, so those without a
+    /// leader are left out: the others can be saved while some are lost.
     pub(crate) async fn describe(&self) -> Result<Keyspace, Refusal> {
-        let survey = self.survey("", false).await?;
+        let survey = self.survey("", Asked::AvailableLeaders).await?;
         Ok(Keyspace { colocations: survey.newest.rules, last_token: survey.last_token })
     }
 
@@ -120,7 +131,7 @@ impl Colocations {
             if losses != repaired
                 && has_system_leader
                 && are_all_led
-                && let Ok(survey) = self.survey("", true).await
+                && let Ok(survey) = self.survey("", Asked::AnyReplicas).await
                 && self.repair(&survey).await.is_ok()
             {
                 repaired = losses;
@@ -156,7 +167,7 @@ impl Colocations {
     pub(super) async fn agreed_rules(&self) -> Result<Routing, Refusal> {
         self.check_version().await?;
         self.check_no_doubling()?;
-        self.repair(&self.survey("", false).await?).await?;
+        self.repair(&self.survey("", Asked::AllLeaders).await?).await?;
         self.settle().await
     }
 
@@ -282,7 +293,7 @@ impl Colocations {
                     .await?;
             }
             if let Some(rule) = routing.sealed.take() {
-                if self.survey(&rule.prefix, false).await?.key.is_none() {
+                if self.survey(&rule.prefix, Asked::AllLeaders).await?.key.is_none() {
                     routing.rules.push(rule);
                 }
                 self.advance(routing).await?;
@@ -324,23 +335,23 @@ impl Colocations {
         changed.await.map(drop).map_err(unavailable)
     }
 
-    async fn survey(&self, prefix: &str, stale: bool) -> Result<Survey, Refusal> {
+    async fn survey(&self, prefix: &str, asked: Asked) -> Result<Survey, Refusal> {
         let deadline = Instant::now() + TIMEOUT;
         loop {
             self.router.partitions_count(deadline).await?;
             let owners = self.router.owners();
-            match self.survey_by(&owners, prefix, stale).await {
+            match self.survey_by(&owners, prefix, asked).await {
                 Err(Refusal::Misrouted) => self.router.after_misrouted(&owners, deadline).await?,
                 survey => return survey,
             }
         }
     }
 
-    async fn survey_by(&self, owners: &Owners, prefix: &str, stale: bool) -> Result<Survey, Refusal> {
+    async fn survey_by(&self, owners: &Owners, prefix: &str, asked: Asked) -> Result<Survey, Refusal> {
         let ask = BrokerListRequest {
             prefix: prefix.to_owned().into(),
             limit: 1,
-            stale,
+            stale: asked == Asked::AnyReplicas,
             ..BrokerListRequest::default()
         };
         let read = |id: PartitionId| {
@@ -350,7 +361,17 @@ impl Colocations {
                 Instant::now() + TIMEOUT,
             ))
         };
-        let serving: Vec<_> = owners.serving().collect();
+        let mut serving: Vec<_> = owners.serving().collect();
+        if asked == Asked::AvailableLeaders {
+            let view = self.router.topology.borrow();
+            let led = view.partitions.iter().filter(|of| of.leader.is_some()).map(|of| of.id);
+            let led: Vec<_> = led.filter(|id| serving.binary_search(id).is_ok()).collect();
+            drop(view);
+            // A partition that has begun again may not have the rules yet.
+            if led.iter().any(|id| self.is_refounded(*id) == Some(false)) {
+                serving = led;
+            }
+        }
         let mut pages = stream::iter(serving).map(read).buffer_unordered(IN_FLIGHT_MAX);
         let mut survey = Survey::default();
         while let Some(page) = pages.try_next().await? {
