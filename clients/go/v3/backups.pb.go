@@ -27,7 +27,7 @@ type BeginRestoreRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Random, and not 0.
 	RestoreId uint64 `protobuf:"varint,1,opt,name=restore_id,json=restoreId,proto3" json:"restore_id,omitempty"`
-	// Identifies what is being restored, in at most 256 bytes. The cluster only stores it.
+	// Identifies what is being restored, in at most 4,096 bytes (256 before 0.6.0).
 	Source        string `protobuf:"bytes,2,opt,name=source,proto3" json:"source,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -404,7 +404,8 @@ type FollowerReport struct {
 	ClusterUuid string                 `protobuf:"bytes,1,opt,name=cluster_uuid,json=clusterUuid,proto3" json:"cluster_uuid,omitempty"`
 	// 1 to 256 bytes, the same after a restart. A cluster has at most 16 names.
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	// The time between its cuts.
+	// The time between its cuts. 0 stores nothing, and fails with the reason UNKNOWN_CUT unless the cut below was
+	// reported lately. Releases before 0.6.0 refuse 0 with BAD_FOLLOWER.
 	EveryMs uint64 `protobuf:"varint,3,opt,name=every_ms,json=everyMs,proto3" json:"every_ms,omitempty"`
 	// From evenkeel.v2.CutResponse, of the newest cut that is safely stored. 0 if there is none yet.
 	CutAtUnixMs   uint64 `protobuf:"varint,4,opt,name=cut_at_unix_ms,json=cutAtUnixMs,proto3" json:"cut_at_unix_ms,omitempty"`

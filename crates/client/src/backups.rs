@@ -118,10 +118,11 @@ impl Client {
         found.map_err(ClientError::explaining_gateway_before_0_5)
     }
 
-    /// Tells the cluster how far a following backup has come, so that it warns when that falls behind.
+    /// Tells the cluster how far a continuous backup has come, so that it warns when that falls behind. A report
+    /// without an interval only asks whether the cluster remembers its cut.
     ///
     /// # Errors
-    /// As [`Client::record_backup`]; `Refused` with the reason `TOO_MANY_FOLLOWERS`.
+    /// As [`Client::record_backup`]; `Refused` with the reason `TOO_MANY_FOLLOWERS` or `UNKNOWN_CUT`.
     pub async fn report_follower(&self, report: FollowerReport) -> Result<(), ClientError> {
         let send = |link: Link, request| async move {
             BackupsClient::new(link.channel).report_follower(request).await
@@ -130,7 +131,7 @@ impl Client {
         reported.map(drop).map_err(ClientError::explaining_gateway_before_0_5)
     }
 
-    /// Ends the warnings about a following backup that was removed. Needs the role `operate`.
+    /// Ends the warnings about a continuous backup that was removed. Needs the role `operate`.
     ///
     /// # Errors
     /// `Refused` with the reason `UNKNOWN_FOLLOWER`.

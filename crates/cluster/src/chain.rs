@@ -72,9 +72,11 @@ pub fn was_lost(partition: u32, earlier: &Positions, later: &Positions) -> bool 
 /// Whoever goes on opens a new watch after [`Self::positions`].
 #[derive(Clone, Debug)]
 pub struct Cutter {
+    /// Every change up to these positions was admitted, and no later one. They never fall.
     positions: Positions,
     /// The position of the last change that was admitted.
     last_changes: Positions,
+    /// Set at most once, and never before an admitted change.
     cut: Option<Positions>,
     /// Partitions of which a change was dropped. Their positions no longer move.
     closed: BTreeSet<u32>,
@@ -114,6 +116,10 @@ impl Cutter {
         }
         let known = self.positions.entry(partition).or_default();
         *known = reached.max(*known);
+        assert!(
+            self.last_changes.get(&partition) <= Some(&*known),
+            "a position covers every admitted change"
+        );
     }
 
     /// From now on, admits changes only up to these positions.

@@ -23,6 +23,7 @@ pub mod placement;
 mod quorum;
 mod replica_set;
 mod restart_risk;
+pub mod restore_source;
 pub mod roster;
 pub mod topology;
 pub mod words;

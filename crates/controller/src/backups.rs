@@ -1,4 +1,4 @@
-//! The cluster's record of its last successful backup, the metrics that show it, and the backups that follow it.
+//! The cluster's record of its last successful backup, the metrics that show it, and its continuous backups.
 //!
 //! Backups are taken and stored by a client, which reports them. Every gateway polls the record: an alert about
 //! its age must not depend on the gateway that wrote it.
@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use evenkeel_cluster::health::Follower;
+use evenkeel_cluster::health::ContinuousBackup;
 use evenkeel_cluster::topology::{SharedTopology, Topology};
 use evenkeel_protocol::v1::RecordBackupRequest;
 use evenkeel_protocol::v3::FollowerReport;
@@ -23,10 +23,12 @@ use crate::system_store::{Expect, SystemStore, SystemStoreError};
 const LAST_KEY: &str = "backup/last";
 /// Holds the Unix time of the last backup that may have lost TTLs or rules. Earlier releases ignore it.
 const LOSSY_KEY: &str = "backup/lossy";
-/// Holds [`Followers`]. Releases before 0.5.0 ignore it.
-const FOLLOWERS_KEY: &str = "backup/followers";
-const FOLLOWERS_MAX: usize = 16;
-const FOLLOWER_NAME_BYTES_MAX: usize = 256;
+/// Holds [`Reports`]. Releases before 0.5.0 ignore it.
+const REPORTS_KEY: &str = "backup/followers";
+const NAMES_MAX: usize = 16;
+const NAME_BYTES_MAX: usize = 256;
+/// More than one, because a report may be stored although its sender has seen it fail.
+const REPORTED_CUTS_MAX: usize = 4;
 const POLL_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Stored, so the field names are fixed.
@@ -37,18 +39,21 @@ struct Backup {
     records: u64,
 }
 
-/// By name.
-type Followers = BTreeMap<String, Progress>;
+/// The continuous backups by name: `HOST:DIRECTORY#ID`, or only the directory for those of release 0.5.0.
+type Reports = BTreeMap<String, Progress>;
 
 /// Stored, so the field names are fixed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct Progress {
     every_ms: u64,
+    /// The time of its newest cut. It never falls, and is never in the future.
     cut_at_unix_ms: u64,
+    /// The times of its last cuts exactly as they were reported, newest first. Release 0.5.0 drops them.
+    reported_cuts: Vec<u64>,
 }
 
-/// Why a backup was not recorded, or a follower not forgotten.
+/// Why a backup was not recorded, or a continuous backup not forgotten.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotRecorded {
     #[error(
@@ -61,16 +66,20 @@ pub enum NotRecorded {
     #[error("another backup is waiting for the system group to record it; retry later")]
     Busy,
     #[error(
-        "a follower needs an interval, and a name of 1 to {FOLLOWER_NAME_BYTES_MAX} bytes without control characters; \
+        "a continuous backup needs an interval, and a name of 1 to {NAME_BYTES_MAX} bytes without control characters; \
          choose another directory"
     )]
     BadFollower,
     #[error(
-        "the cluster knows {FOLLOWERS_MAX} followers already; remove one with `evenkeel backup forget`: {known:?}"
+        "the cluster knows {NAMES_MAX} continuous backups already; remove one with `evenkeel backup forget`: {known:?}"
     )]
     TooManyFollowers { known: Vec<String> },
-    #[error("no follower has this name; the cluster knows {known:?}")]
+    #[error("no continuous backup has this name; the cluster knows {known:?}")]
     UnknownFollower { known: Vec<String> },
+    #[error("several continuous backups write to a directory of this name; give one of {known:?}")]
+    AmbiguousName { known: Vec<String> },
+    #[error("the cluster has no recent report of this cut; begin a new chain")]
+    UnknownCut,
     #[error(transparent)]
     Store(#[from] SystemStoreError),
 }
@@ -81,7 +90,8 @@ impl NotRecorded {
         match self {
             Self::ClusterVersionTooLow { .. } => (Code::Unimplemented, "CLUSTER_VERSION_TOO_LOW"),
             Self::OtherCluster { .. } => (Code::InvalidArgument, "BACKUP_OF_OTHER_CLUSTER"),
-            Self::BadFollower => (Code::InvalidArgument, "BAD_FOLLOWER"),
+            Self::UnknownCut => (Code::NotFound, "UNKNOWN_CUT"),
+            Self::BadFollower | Self::AmbiguousName { .. } => (Code::InvalidArgument, "BAD_FOLLOWER"),
             Self::TooManyFollowers { .. } => (Code::FailedPrecondition, "TOO_MANY_FOLLOWERS"),
             Self::UnknownFollower { .. } => (Code::NotFound, "UNKNOWN_FOLLOWER"),
             Self::Busy | Self::Store(_) => (Code::Unavailable, "SYSTEM_GROUP_UNAVAILABLE"),
@@ -116,8 +126,8 @@ fn check_cluster(topology: &Topology, cluster_uuid: &str) -> Result<(), NotRecor
     Ok(())
 }
 
-/// Records how far a following backup has come.
-pub async fn record_follower(
+/// Records how far a continuous backup has come.
+pub async fn record_progress(
     store: &SystemStore,
     topology: &Topology,
     report: &FollowerReport,
@@ -125,29 +135,52 @@ pub async fn record_follower(
 ) -> Result<(), NotRecorded> {
     check_cluster(topology, &report.cluster_uuid)?;
     let name = &report.name;
-    if !(1..=FOLLOWER_NAME_BYTES_MAX).contains(&name.len())
-        || name.contains(char::is_control)
-        || report.every_ms == 0
+    if !(1..=NAME_BYTES_MAX).contains(&name.len()) || name.contains(char::is_control) || report.every_ms == 0
     {
         return Err(NotRecorded::BadFollower);
     }
     let now = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
-    let with_report = |stored: Option<&Followers>| {
-        let mut followers = stored.cloned().unwrap_or_default();
-        let cut_at_unix_ms =
-            newest_cut(followers.get(name).map(|known| known.cut_at_unix_ms), report.cut_at_unix_ms, now);
-        followers.insert(name.clone(), Progress { every_ms: report.every_ms, cut_at_unix_ms });
-        (followers.len() <= FOLLOWERS_MAX).then_some(followers)
+    let with_report = |stored: Option<&Reports>| {
+        let mut reports = stored.cloned().unwrap_or_default();
+        // After an upgrade it takes the place of its old name, which would otherwise be behind for ever.
+        let known = reports.remove(name).or_else(|| reports.remove(directory_of(name)?));
+        let stored_cut = known.as_ref().map(|known| known.cut_at_unix_ms);
+        let mut reported_cuts = known.unwrap_or_default().reported_cuts;
+        if report.cut_at_unix_ms > 0 && !reported_cuts.contains(&report.cut_at_unix_ms) {
+            reported_cuts.insert(0, report.cut_at_unix_ms);
+            reported_cuts.truncate(REPORTED_CUTS_MAX);
+        }
+        let cut_at_unix_ms = newest_cut(stored_cut, report.cut_at_unix_ms, now);
+        reports.insert(name.clone(), Progress { every_ms: report.every_ms, cut_at_unix_ms, reported_cuts });
+        (reports.len() <= NAMES_MAX).then_some(reports)
     };
-    let followers = store.change(FOLLOWERS_KEY, with_report).await?.unwrap_or_default();
-    if followers.contains_key(name) {
+    let reports = store.change(REPORTS_KEY, with_report).await?.unwrap_or_default();
+    if reports.contains_key(name) {
         Ok(())
     } else {
-        Err(NotRecorded::TooManyFollowers { known: followers.into_keys().collect() })
+        Err(NotRecorded::TooManyFollowers { known: reports.into_keys().collect() })
     }
 }
 
-/// A restart without a cut renews nothing, or a follower that keeps crashing would never be behind.
+/// Fails unless a continuous backup has lately reported this cut. A cluster whose disks were put back to a snapshot
+/// from before the cut has lost that report too.
+pub async fn confirm_cut(
+    store: &SystemStore,
+    topology: &Topology,
+    report: &FollowerReport,
+) -> Result<(), NotRecorded> {
+    check_cluster(topology, &report.cluster_uuid)?;
+    let cut = report.cut_at_unix_ms;
+    let has_cut = |known: &Progress| known.cut_at_unix_ms == cut || known.reported_cuts.contains(&cut);
+    if reports(store).await?.values().any(has_cut) { Ok(()) } else { Err(NotRecorded::UnknownCut) }
+}
+
+/// The directory in a name of the form `HOST:DIRECTORY#ID`.
+fn directory_of(name: &str) -> Option<&str> {
+    Some(name.split_once(':')?.1.rsplit_once('#')?.0)
+}
+
+/// A restart without a cut renews nothing, or a continuous backup that keeps crashing would never be behind.
 fn newest_cut(stored: Option<u64>, reported: u64, now: u64) -> u64 {
     match (stored, reported) {
         (None, 0) => now,
@@ -155,27 +188,38 @@ fn newest_cut(stored: Option<u64>, reported: u64, now: u64) -> u64 {
     }
 }
 
-/// Forgets a following backup, until it reports again.
-pub async fn forget_follower(store: &SystemStore, name: &str) -> Result<(), NotRecorded> {
-    let known = followers(store).await?;
-    if !known.contains_key(name) {
-        return Err(NotRecorded::UnknownFollower { known: known.into_keys().collect() });
-    }
-    let without = |stored: Option<&Followers>| {
-        let mut followers = stored?.clone();
-        followers.remove(name).map(|_| followers)
+/// Forgets a continuous backup, until it reports again. Its directory stands for its name, unless others share that.
+pub async fn forget(store: &SystemStore, name: &str) -> Result<(), NotRecorded> {
+    let known = reports(store).await?;
+    let in_directory: Vec<String> =
+        known.keys().filter(|known| directory_of(known) == Some(name)).cloned().collect();
+    let name = match &in_directory[..] {
+        _ if known.contains_key(name) => name,
+        [only] => only,
+        [] => return Err(NotRecorded::UnknownFollower { known: known.into_keys().collect() }),
+        _ => return Err(NotRecorded::AmbiguousName { known: in_directory }),
     };
-    store.change(FOLLOWERS_KEY, without).await?;
+    let without = |stored: Option<&Reports>| {
+        let mut reports = stored?.clone();
+        reports.remove(name).map(|_| reports)
+    };
+    store.change(REPORTS_KEY, without).await?;
     Ok(())
 }
 
-pub(crate) async fn followers(store: &SystemStore) -> Result<BTreeMap<String, Follower>, SystemStoreError> {
-    let stored = store.get::<Followers>(FOLLOWERS_KEY).await?.map(|stored| stored.value).unwrap_or_default();
-    let followers = stored.into_iter().map(|(name, Progress { every_ms, cut_at_unix_ms })| {
-        let cut_at = UNIX_EPOCH + Duration::from_millis(cut_at_unix_ms);
-        (name, Follower { every: Duration::from_millis(every_ms), cut_at })
-    });
-    Ok(followers.collect())
+async fn reports(store: &SystemStore) -> Result<Reports, SystemStoreError> {
+    Ok(store.get(REPORTS_KEY).await?.map(|stored| stored.value).unwrap_or_default())
+}
+
+pub(crate) async fn continuous_backups(
+    store: &SystemStore,
+) -> Result<BTreeMap<String, ContinuousBackup>, SystemStoreError> {
+    let backups =
+        reports(store).await?.into_iter().map(|(name, Progress { every_ms, cut_at_unix_ms, .. })| {
+            let cut_at = UNIX_EPOCH + Duration::from_millis(cut_at_unix_ms);
+            (name, ContinuousBackup { every: Duration::from_millis(every_ms), cut_at })
+        });
+    Ok(backups.collect())
 }
 
 /// What to store, if anything. A time in the future would silence the alert until then, so none is stored or kept.
@@ -231,7 +275,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_newer_cut_renews_a_follower() {
+    fn only_a_newer_cut_renews_a_continuous_backup() {
         let table = [
             ("it starts", None, 0, 100),
             ("it restarts without a cut", Some(40), 0, 40),

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use evenkeel_api::rebalance::{PartitionResult, Run};
 use evenkeel_cluster::health::Operations;
+use evenkeel_cluster::restore_source::RestoreSource;
 use evenkeel_cluster::topology::Topology;
 use evenkeel_protocol::{ClusterVersion, PartitionId};
 use parking_lot::Mutex;
@@ -72,14 +73,15 @@ impl OperationsReader {
             found.lossy_backup_at = backups::last_lossy_at(&self.store).await.ok()?;
             Some(())
         };
-        let followers = async {
+        let continuous_backups = async {
             has_changes.then_some(())?;
-            found.followers = backups::followers(&self.store).await.ok()?;
+            found.continuous_backups = backups::continuous_backups(&self.store).await.ok()?;
             Some(())
         };
         let restore = async {
             (topology.cluster_version >= ClusterVersion::V0_5).then_some(())?;
-            found.restoring_since = self.pools.unfinished_restore().await.ok()?.map(|restore| restore.since);
+            let restore = self.pools.unfinished_restore().await.ok()?;
+            found.restoring = restore.map(|restore| (restore.since, RestoreSource::parse(&restore.source)));
             Some(())
         };
         let change = async {
@@ -105,7 +107,7 @@ impl OperationsReader {
             Some(())
         };
         found.unowned_pools = self.pools.with_unowned_shards();
-        tokio::join!(ownership, backup, followers, restore, change, runs);
+        tokio::join!(ownership, backup, continuous_backups, restore, change, runs);
     }
 
     /// The running rebalance and the last one. A run has an entry for each partition, so none is read without a reason.

@@ -1,4 +1,4 @@
-//! The gRPC service `evenkeel.v3.Backups`: the mark of a restore, the owners of keys, and the reports of following backups.
+//! The gRPC service `evenkeel.v3.Backups`: the mark of a restore, the owners of keys, and the reports of continuous backups.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -22,7 +22,7 @@ use tonic::{Extensions, Request, Response, Status};
 use crate::records::router::Router;
 use crate::refusals::Refusal;
 
-const SOURCE_BYTES_MAX: usize = 256;
+const SOURCE_BYTES_MAX: usize = 4096;
 
 pub(crate) struct BackupsService {
     pub(crate) router: Arc<Router>,
@@ -122,8 +122,12 @@ impl Backups for BackupsService {
             return Err(Refusal::NoTopology.into());
         }
         let _permit = self.reporting.try_acquire().map_err(|_| Refusal::from(NotRecorded::Busy))?;
-        let recorded =
-            backups::record_follower(&self.store, &topology, request.get_ref(), SystemTime::now()).await;
+        let report = request.get_ref();
+        let recorded = if report.every_ms == 0 && report.cut_at_unix_ms > 0 {
+            backups::confirm_cut(&self.store, &topology, report).await
+        } else {
+            backups::record_progress(&self.store, &topology, report, SystemTime::now()).await
+        };
         recorded.map_err(Refusal::from)?;
         Ok(Response::new(ReportFollowerResponse {}))
     }
@@ -134,7 +138,7 @@ impl Backups for BackupsService {
     ) -> Result<Response<ForgetFollowerResponse>, Status> {
         let _permit = self.router.admit()?;
         let (_, caller, ForgetFollowerRequest { name }) = request.into_parts();
-        backups::forget_follower(&self.store, &name).await.map_err(Refusal::from)?;
+        backups::forget(&self.store, &name).await.map_err(Refusal::from)?;
         self.record(&caller, "backup-forget", Some(name), "done").await;
         Ok(Response::new(ForgetFollowerResponse {}))
     }

@@ -761,7 +761,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c, namespace: "n" }
             exp_annotations:
-              summary: A backup that follows cluster c has fallen behind.
+              summary: A continuous backup of cluster c has fallen behind.
               description: If the cluster's disks are lost now, so is every write since its last cut.
               runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelBackupBehind.md
       - eval_time: 12m
@@ -776,7 +776,7 @@ tests:
           - exp_labels: { severity: critical, cluster: c, namespace: "n" }
             exp_annotations:
               summary: A restore of cluster c has not finished after 30 minutes.
-              description: The cluster grants no shard or lock. If the restore was interrupted, run it again.
+              description: The cluster grants no shard or lock. If the restore was interrupted, evenkeel health prints the command that continues it.
               runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelRestoreUnfinished.md
       - eval_time: 42m
         alertname: EvenkeelRestoreUnfinished

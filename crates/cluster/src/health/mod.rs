@@ -27,7 +27,7 @@ use evenkeel_protocol::internal::v1::Vitals;
 use evenkeel_protocol::{NodeId, PartitionId};
 
 pub use self::history::{History, Trends};
-pub use self::operations::{Follower, Operations};
+pub use self::operations::{ContinuousBackup, Operations};
 pub use self::processes::why_unable_to_return;
 pub use self::splits::Ownership;
 use self::summary::Intent;

@@ -10,19 +10,20 @@ use super::splits;
 use super::summary::Intent;
 use crate::Balance;
 use crate::placement::zone_risks;
+use crate::restore_source::RestoreSource;
 use crate::topology::Topology;
 use crate::words::{self, PARTITIONS_NAMED_MAX, shortened};
 
 /// These limits are those of the alerts.
 const BACKUP_AGE_MAX: Duration = Duration::from_secs(26 * 3600);
 const RUN_IDLE_MAX: Duration = Duration::from_secs(600);
-/// A following backup is behind once its newest cut is so many intervals old, and older than any failover explains.
+/// A continuous backup is behind once its newest cut is so many intervals old, and older than any failover explains.
 const CUT_AGE_INTERVALS_MAX: u32 = 3;
 const CUT_AGE_ALLOWED: Duration = Duration::from_secs(60);
 
-/// A backup that follows the cluster.
+/// How far an `evenkeel backup --follow` has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Follower {
+pub struct ContinuousBackup {
     /// The time between its cuts.
     pub every: Duration,
     /// Of its newest stored cut or, without one, of its first report.
@@ -48,9 +49,9 @@ pub struct Operations {
     /// When a program last read TTLs or co-located keys as the backup of release 0.3.0 does.
     pub lossy_backup_at: Option<SystemTime>,
     /// By name.
-    pub followers: BTreeMap<String, Follower>,
-    /// When a restore of the whole cluster began that has not finished, in RFC 3339.
-    pub restoring_since: Option<String>,
+    pub continuous_backups: BTreeMap<String, ContinuousBackup>,
+    /// When a restore of the whole cluster began that has not finished, in RFC 3339, and what it restores.
+    pub restoring: Option<(String, RestoreSource)>,
 }
 
 impl Operations {
@@ -76,7 +77,7 @@ impl Operations {
         if let Some((id, why)) = &self.stalled_change {
             warn(FindingKind::ChangeStalled, format!("change {id} of the cluster is stalled"), why);
         }
-        if !self.unowned_pools.is_empty() && self.restoring_since.is_none() {
+        if !self.unowned_pools.is_empty() && self.restoring.is_none() {
             let pools = shortened(&self.unowned_pools, PARTITIONS_NAMED_MAX);
             warn(
                 FindingKind::ShardsUnowned,
@@ -107,30 +108,33 @@ impl Operations {
         if topology.map.as_ref().map(|map| map.head.version) == self.no_change_after {
             found.extend(splits::unfinished(topology));
         }
-        found.extend(self.followers.iter().filter_map(|(name, follower)| follower.finding(name, now)));
-        found.extend(self.restoring_since.as_ref().map(|since| {
+        found.extend(self.continuous_backups.iter().filter_map(|(name, backup)| backup.finding(name, now)));
+        found.extend(self.restoring.as_ref().map(|(since, source)| {
             Finding::new(
                 FindingKind::Restoring,
                 State::Unhealthy,
                 format!("a restore began at {since} and has not finished; no shard or lock is granted"),
-                "wait for it; if it was interrupted, run `evenkeel restore` again with --overwrite, or accept the \
-                 records as they are with `evenkeel restore --abandon`",
+                format!(
+                    "wait for it; if it was interrupted, continue it with `{}`, or accept the records as they are \
+                     with `evenkeel restore --abandon`",
+                    source.command()
+                ),
             )
         }));
         found
     }
 }
 
-impl Follower {
+impl ContinuousBackup {
     fn finding(&self, name: &str, now: SystemTime) -> Option<Finding> {
         let age = now.duration_since(self.cut_at).ok()?;
         (age > self.every.saturating_mul(CUT_AGE_INTERVALS_MAX).max(CUT_AGE_ALLOWED)).then(|| {
             let word = name.replace('\'', r"'\''");
             Finding::warning(
                 FindingKind::BackupBehind,
-                format!("the backup that follows into {name} is {} min behind", age.as_secs() / 60),
+                format!("the continuous backup into {name} is {} min behind", age.as_secs() / 60),
                 format!(
-                    "start `evenkeel backup --follow` again, or see its log; if it was removed on purpose, run \
+                    "restart the continuous backup, or see its log; if it was removed on purpose, run \
                      `evenkeel backup forget '{word}'`"
                 ),
             )

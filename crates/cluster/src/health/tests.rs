@@ -108,8 +108,10 @@ fn the_condition_of_every_alert_is_a_finding() {
             }
             "MaintenanceForgotten" => (K::Maintenance, Healthy, |_, o| o.intent.paused = true),
             "BackupTooOld" => (K::BackupOld, Healthy, |_, o| o.no_backup_since = Some(UNIX_EPOCH)),
-            "BackupBehind" => (K::BackupBehind, Healthy, |_, o| o.followers = following(60, 181)),
-            "RestoreUnfinished" => (K::Restoring, Unhealthy, |_, o| o.restoring_since = Some("noon".into())),
+            "BackupBehind" => (K::BackupBehind, Healthy, |_, o| o.continuous_backups = following(60, 181)),
+            "RestoreUnfinished" => {
+                (K::Restoring, Unhealthy, |_, o| o.restoring = Some(("noon".into(), Default::default())))
+            }
             // It is about Prometheus, which a cluster need not have.
             "BrokerNotScraped" => continue,
             // It needs requests, and has its own test.
@@ -120,16 +122,17 @@ fn the_condition_of_every_alert_is_a_finding() {
     }
 }
 
-fn following(every_s: u64, age_s: u64) -> BTreeMap<String, Follower> {
+fn following(every_s: u64, age_s: u64) -> BTreeMap<String, ContinuousBackup> {
     let cut_at = UNIX_EPOCH + Duration::from_secs(NOW - age_s);
-    [("/srv/ann's backups".to_owned(), Follower { every: Duration::from_secs(every_s), cut_at })].into()
+    [("/srv/ann's backups".to_owned(), ContinuousBackup { every: Duration::from_secs(every_s), cut_at })]
+        .into()
 }
 
 #[test]
-fn a_follower_may_miss_two_cuts_or_a_minute() {
-    assert_eq!(judged(|_, o| o.followers = following(60, 180)).findings().count(), 0);
-    assert_eq!(judged(|_, o| o.followers = following(10, 60)).findings().count(), 0);
-    let behind = judged(|_, o| o.followers = following(10, 61));
+fn a_continuous_backup_may_miss_two_cuts_or_a_minute() {
+    assert_eq!(judged(|_, o| o.continuous_backups = following(60, 180)).findings().count(), 0);
+    assert_eq!(judged(|_, o| o.continuous_backups = following(10, 60)).findings().count(), 0);
+    let behind = judged(|_, o| o.continuous_backups = following(10, 61));
     assert!(
         behind.warnings[0].fix.ends_with(r"`evenkeel backup forget '/srv/ann'\''s backups'`"),
         "{behind:?}"

@@ -174,3 +174,38 @@ async fn each_follower_is_behind_until_it_cuts_or_is_forgotten() {
     assert_eq!(report("16", now).await.unwrap_err(), "TOO_MANY_FOLLOWERS");
     harness.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn continuous_backups_with_one_path_are_known_apart_and_their_cuts_confirmed() {
+    let harness = start_current().await;
+    let (cluster_uuid, backups) =
+        (harness.topology().await.cluster_uuid, BackupsClient::new(harness.channel.clone()));
+    let report = async |name: &str, every_ms, cut_at_unix_ms| {
+        let report = FollowerReport {
+            cluster_uuid: cluster_uuid.clone(),
+            name: name.into(),
+            every_ms,
+            cut_at_unix_ms,
+        };
+        backups.clone().report_follower(report).await.map(drop).map_err(|status| error_info(&status).reason)
+    };
+    let forget =
+        async |name: &str| backups.clone().forget_follower(ForgetFollowerRequest { name: name.into() }).await;
+    // The first is the second before its upgrade.
+    for (name, cut) in [("/backup", 10), ("a:/backup#1", 20), ("b:/backup#2", 30)] {
+        report(name, 60_000, cut).await.unwrap();
+    }
+    assert_eq!(findings(&harness, "BACKUP_BEHIND").await.len(), 2);
+    for (cut, is_known) in [(10, true), (20, true), (15, false), (15, false), (40, false)] {
+        assert_eq!(
+            report("a:/backup#1", 0, cut).await.err().as_deref(),
+            (!is_known).then_some("UNKNOWN_CUT"),
+            "{cut}"
+        );
+    }
+    assert!(forget("/backup").await.unwrap_err().message().contains("b:/backup#2"));
+    forget("b:/backup#2").await.unwrap();
+    forget("/backup").await.unwrap();
+    assert!(findings(&harness, "BACKUP_BEHIND").await.is_empty());
+    harness.stop().await;
+}

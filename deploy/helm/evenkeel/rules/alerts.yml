@@ -294,7 +294,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: A backup that follows cluster {{ $labels.cluster }} has fallen behind.
+          summary: A continuous backup of cluster {{ $labels.cluster }} has fallen behind.
           description: If the cluster's disks are lost now, so is every write since its last cut.
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelBackupBehind.md
 
@@ -306,5 +306,5 @@ groups:
           severity: critical
         annotations:
           summary: A restore of cluster {{ $labels.cluster }} has not finished after 30 minutes.
-          description: The cluster grants no shard or lock. If the restore was interrupted, run it again.
+          description: The cluster grants no shard or lock. If the restore was interrupted, evenkeel health prints the command that continues it.
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelRestoreUnfinished.md
