@@ -44,11 +44,13 @@ use tonic::Code;
 use crate::error::Error;
 use crate::feed::{Changes, Cluster, Feed, apart, lost_partition, owners};
 use crate::format::{BackupWriter, Ending, Header, Summary, Time};
+use crate::mark;
+use crate::selection::Only;
 
 /// Stands for all partitions, as in a list.
 const ALL: u32 = 0;
 /// The gateway's page limit.
-const PAGE_RECORDS_MAX: u32 = 1000;
+pub const PAGE_RECORDS_MAX: u32 = 1000;
 /// Attempts per page, each with the call timeout. Together they last as long as a watch waits for a leader.
 const ATTEMPTS_MAX: u32 = 4;
 /// How long to wait for leaders once giving up would lose progress.
@@ -67,40 +69,53 @@ const GETS_IN_FLIGHT_MAX: usize = 16;
 pub const BUFFER_BYTES: usize = 1 << 20;
 
 /// What kind of backup to take.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Wanted {
     /// Asks for no cut.
     pub per_partition: bool,
-    /// The interval of the follower that takes it.
+    /// The interval of the continuous backup that takes it.
     pub every: Option<Duration>,
+    /// Only these partitions, which needs no leader of any other; empty for all. A cut needs all.
+    pub only: BTreeSet<u32>,
 }
 
 /// Writes a backup to `out`, which errors refer to by `name`.
 pub async fn capture(
     client: &Client,
-    wanted: Wanted,
+    wanted: &Wanted,
     out: impl Write,
     name: &str,
     bar: &ProgressBar,
 ) -> Result<Summary, Error> {
     let unwritable = |source| Error::File { name: name.to_owned(), source };
     let mut cluster = Cluster::find(client).await?;
+    mark::refuse_known_unfinished(client).await?;
     let owners = owners(client, cluster.origin.partitions).await?;
     let is_doubling = owners.waiting().next().is_some();
     cluster.origin.partitions = if is_doubling { owners.count() / 2 } else { owners.count() };
+    let only = Only::among(wanted.only.clone(), owners.clone())?;
+    cluster.only = only.serving().collect();
     let cluster = &cluster;
     let Origin { cluster: uuid, partitions: count } = cluster.origin;
     let begun_at = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
-    let header = Header::new(begun_at, cluster.brokers.clone(), count, uuid)
+    let mut header = Header::new(begun_at, cluster.brokers.clone(), count, uuid)
         .with_keyspace(cluster.keyspace().await.map_err(undescribed)?);
     let out = BufWriter::with_capacity(BUFFER_BYTES, out);
-    let lists = if is_doubling { ALL..=ALL } else { 1..=count };
+    let is_whole = wanted.only.is_empty();
+    let lists = if !is_whole {
+        header = header.with_only(only.with_waiting_children(), owners.count());
+        cluster.only.clone()
+    } else if is_doubling {
+        vec![ALL]
+    } else {
+        (1..=count).collect()
+    };
     let mut backup = Backup {
         cluster,
-        per_partition: wanted.per_partition,
+        per_partition: wanted.per_partition || !is_whole,
         routing: Routing { partitions_count: count, rules: header.colocations.clone(), ..Routing::default() },
         misplaced: 0,
-        partitions: lists.map(|id| (id, Partition::default())).collect(),
+        partitions: lists.into_iter().map(|id| (id, Partition::default())).collect(),
         feed: Feed::new(open_watch(cluster, Positions::new(), None).await?),
         file: BackupWriter::begin(out, &header).map_err(unwritable)?,
         unwritable: &unwritable,
@@ -111,6 +126,11 @@ pub async fn capture(
     if ending.colocations != header.colocations {
         return Err(Error::Interrupted("a prefix was co-located during the backup; take it again".into()));
     }
+    if !is_whole && owners != crate::feed::owners(client, count).await? {
+        return Err(Error::Interrupted("a partition was split during the backup; take it again".into()));
+    }
+    // Before the last line, so that not even a pipe gets a complete backup of half a restore.
+    mark::refuse_known_unfinished(client).await?;
     let every_ms = wanted.every.map(|every| every.as_millis() as u64);
     let summary = backup.file.end(Ending { every_ms, ..ending }).map_err(unwritable)?;
     if backup.misplaced > 0 {
@@ -327,7 +347,7 @@ impl<W: Write> Backup<'_, W> {
         let partition = self.cluster.origin.ancestor(changes.partition_id);
         for event in &changes.events {
             if let Some(record) = &event.record
-                && self.listing_of(partition).is_some_and(|listed| listed.has(&record.key))
+                && self.listing_of(changes.partition_id).is_some_and(|listed| listed.has(&record.key))
                 && self.routing.refuses(partition, &record.key).is_none()
             {
                 self.file.change(partition, event.kind(), record).map_err(self.unwritable)?;
@@ -338,6 +358,12 @@ impl<W: Write> Backup<'_, W> {
 
     /// Starts a partition over, with a new watch that has no goal. During a doubling that means all of them.
     async fn start_over(&mut self, partition: u32) -> Result<(), Error> {
+        if !self.cluster.only.is_empty() {
+            return Err(Error::Interrupted(format!(
+                "partition {partition} was split during the backup, or its writes have outrun it; stop the writers, \
+                 and take it again"
+            )));
+        }
         let (cluster, timeout) = (self.cluster, self.leader_timeout());
         let mut watch = Box::pin(open_watch(cluster, Positions::new(), timeout)).await?;
         let has_grown = watch.positions().len() > self.partitions.len();
@@ -382,10 +408,12 @@ pub async fn open_watch(
 ) -> Result<Watch, Error> {
     let cursor = Cursor { cluster: cluster.origin.cluster, positions: after };
     let ask = async || {
-        cluster.client.watch_from(cursor.clone(), WatchQuery::default()).await.map_err(Failure::from)
+        let query = WatchQuery { partition_ids: cluster.only.clone(), ..WatchQuery::default() };
+        cluster.client.watch_from(cursor.clone(), query).await.map_err(Failure::from)
     };
     let awaited = |watch: &Watch| {
-        let mut named = (1..=cluster.origin.partitions).chain(watch.cursor().positions.into_keys());
+        let all = (1..=cluster.origin.partitions).filter(|_| cluster.only.is_empty());
+        let mut named = all.chain(cluster.only.iter().copied()).chain(watch.cursor().positions.into_keys());
         let silent = named.find(|id| !watch.positions().contains_key(id))?;
         Some(leaderless(silent).to_string())
     };
@@ -424,7 +452,7 @@ async fn existing(client: &Client, keys: Vec<Bytes>) -> Result<BTreeSet<Bytes>, 
 }
 
 /// Fetches a page, and waits for it as long as a watch would.
-async fn list(client: &Client, query: ListQuery) -> Result<ListResponse, ClientError> {
+pub async fn list(client: &Client, query: ListQuery) -> Result<ListResponse, ClientError> {
     let mut attempts = 1;
     loop {
         match client.list_with_ttls(query.clone()).await {

@@ -1,4 +1,4 @@
-//! The chains in a directory: the names of their files, and which have expired.
+//! The chains in a directory, and the names of their files.
 //!
 //! A full backup such as `evenkeel-20261226T020000Z-1a2b3c4d.jsonl.zst` has the time of its cut, and the start of its
 //! cluster's UUID. Its segments add their number and their own time. Names only say where to look: checksums link the
@@ -7,9 +7,7 @@
 //! After a disaster the schedule backs up the new, empty cluster. Its backups must neither expire those of the lost
 //! cluster nor be restored in their place, so clusters are never mixed.
 
-use std::collections::BTreeSet;
 use std::io;
-use std::num::NonZeroUsize;
 use std::path::Path;
 use std::time::Duration;
 
@@ -24,7 +22,6 @@ pub const STEM: &str = "evenkeel";
 pub const UUID_DIGITS: usize = 8;
 /// Clocks of different machines may differ by this much.
 pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
-const DAY: Duration = Duration::from_secs(86_400);
 
 /// The name of a full backup or a segment. Ordered by chain, and within it by number.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -106,7 +103,7 @@ pub fn digits(cluster: Option<ClusterUuid>) -> String {
 }
 
 /// Without the colons, which some file systems and `scp` do not take.
-fn compact(time: Time) -> String {
+pub fn compact(time: Time) -> String {
     time.to_string().replace(".000", "").replace(['-', ':'], "")
 }
 
@@ -136,7 +133,11 @@ impl Chain {
         &self.0[self.0.len() - 1]
     }
 
-    /// One file for each number. A copy may have two, if a follower has written a lost one again; the later counts.
+    pub fn files(&self) -> &[Name] {
+        &self.0
+    }
+
+    /// One file for each number. A copy may have two, if a continuous backup has written a lost one again; the later counts.
     pub fn links(&self) -> impl Iterator<Item = &Name> {
         self.0.chunk_by(|one, other| one.number == other.number).filter_map(<[Name]>::last)
     }
@@ -169,7 +170,8 @@ pub fn segments_after(file: &Path) -> usize {
     chains.iter().flat_map(Chain::links).filter(|other| other.number > 0 && other.is_of_chain(&name)).count()
 }
 
-fn chains(mut names: Vec<Name>) -> Vec<Chain> {
+/// Groups names by their chains, in the order of [`list`].
+pub fn chains(mut names: Vec<Name>) -> Vec<Chain> {
     names.sort();
     let mut chains: Vec<Chain> =
         names.chunk_by(Name::is_of_chain).map(|files| Chain(files.to_vec())).collect();
@@ -187,37 +189,6 @@ pub fn free_name(directory: &Path, summary: &Summary, compression: Compression) 
     Ok(name)
 }
 
-/// What to delete, so that `keep` backups of the cluster remain, including that of the file just `written`.
-///
-/// Chains with segments that began on the same day count as one, and none expires within a day of its end. Otherwise
-/// a bulk load or a few gaps would cost all history, and an accepted loss the only copy of its partition.
-///
-/// Those dated in the future count as the oldest. One that went on meanwhile stays, and does not count; nor do segments
-/// without their full backup. A chain is deleted from its end, so that what a crash leaves can be restored.
-pub fn expired<'a>(chains: &'a [Chain], written: &Name, keep: NonZeroUsize, now: Time) -> Vec<&'a Name> {
-    let is_other =
-        |chain: &&Chain| chain.last().cluster == written.cluster && !chain.last().is_of_chain(written);
-    let others = || chains.iter().filter(is_other);
-    let misdated =
-        others().filter(|chain| chain.last().time > written.time && chain.last().is_in_future(now));
-    let older = others().filter(|chain| chain.last().time <= written.time);
-    let day = |name: &Name| name.chain.unix_ms() / DAY.as_millis() as u64;
-    let (mut days, mut without_segments) = (BTreeSet::from([day(written)]), 1);
-    let expired = misdated.chain(older).rev().filter(|chain| {
-        let last = chain.last();
-        let is_of_kept_day = days.len() < keep.get() || days.contains(&day(last));
-        if is_of_kept_day && chain.has_full() {
-            days.insert(day(last));
-        }
-        if last.number > 0 {
-            return !is_of_kept_day && (now.since(last.time) > DAY || last.is_in_future(now));
-        }
-        without_segments += 1;
-        !is_of_kept_day || without_segments > keep.get()
-    });
-    expired.flat_map(|chain| chain.0.iter().rev()).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -225,11 +196,6 @@ mod tests {
     fn name(day: u32, cluster: char) -> Name {
         let digits = cluster.to_string().repeat(UUID_DIGITS);
         Name::parse(&format!("evenkeel-202612{day:02}T020000Z-{digits}.jsonl.zst")).unwrap()
-    }
-
-    fn expired_of(names: &[Name], written: &Name, keep: usize, now: &str) -> Vec<Name> {
-        let (chains, keep) = (chains(names.to_vec()), NonZeroUsize::new(keep).unwrap());
-        expired(&chains, written, keep, now.parse().unwrap()).into_iter().cloned().collect()
     }
 
     #[test]
@@ -270,43 +236,5 @@ mod tests {
         ] {
             assert_eq!(Name::parse(other), None, "{other}");
         }
-    }
-
-    #[test]
-    fn only_older_backups_of_the_same_cluster_expire() {
-        let names = [name(1, 'a'), name(2, 'b'), name(3, 'b'), name(4, 'b'), name(30, 'b')];
-        let expired = |keep, now| expired_of(&names, &names[3], keep, now);
-        let (before_last, after_last) = ("2026-12-04T03:00:00Z", "2026-12-31T00:00:00Z");
-        assert_eq!(expired(1, after_last), [name(3, 'b'), name(2, 'b')]);
-        assert_eq!(expired(2, after_last), [name(2, 'b')]);
-        assert!(expired(3, after_last).is_empty());
-        assert_eq!(expired(2, before_last), [name(2, 'b'), name(30, 'b')]);
-        assert!(expired(4, before_last).is_empty());
-    }
-
-    #[test]
-    fn a_burst_of_chains_keeps_the_earlier_days() {
-        let full = |day: u32, minutes: u64| {
-            let time = name(day, 'a').time.plus(Duration::from_secs(minutes * 60));
-            Name { chain: time, time, ..name(day, 'a') }
-        };
-        let chain = |full: Name| [full.next(full.time.plus(CLOCK_SKEW_MAX), Compression::Zstd), full];
-        let chains = [full(1, 0), full(2, 0), full(3, 0), full(3, 2), full(3, 4)].map(chain).concat();
-        let (written, now) = (full(3, 8), "2026-12-03T02:08:00Z");
-        let names = [&chains[..], &[full(3, 6), full(3, 7), written.clone()]].concat();
-        assert_eq!(expired_of(&names, &written, 2, now), [&[full(3, 6)][..], &chain(full(1, 0))].concat());
-        // Nor does any number end a chain that a follower may still be adding to.
-        let names = [&chain(full(2, 1200))[..], &[full(3, 8)]].concat();
-        assert!(expired_of(&names, &written, 1, now).is_empty());
-    }
-
-    #[test]
-    fn a_chain_is_as_old_as_its_last_segment_and_expires_from_its_end() {
-        let segment = |full: u32, day: u32| name(full, 'a').next(name(day, 'a').time, Compression::Zstd);
-        let written = name(9, 'a');
-        let names = [name(1, 'a'), segment(1, 5), name(2, 'a'), segment(6, 7), written.clone()];
-        let expired = |keep| expired_of(&names, &written, keep, "2026-12-31T00:00:00Z");
-        assert_eq!(expired(2), [name(2, 'a')]);
-        assert_eq!(expired(1), [segment(6, 7), segment(1, 5), name(1, 'a'), name(2, 'a')]);
     }
 }

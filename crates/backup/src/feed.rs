@@ -112,6 +112,8 @@ pub struct Cluster {
     pub origin: Origin,
     /// `host:port` of each.
     pub brokers: Vec<String>,
+    /// The partitions that are watched; empty for all.
+    pub only: Vec<u32>,
     has_keyspace: bool,
 }
 
@@ -124,6 +126,7 @@ impl Cluster {
             client: if has_keyspace { client.requiring_ttls() } else { client.clone() },
             origin: Origin { cluster: ClusterUuid::from_wire(&cluster_uuid), partitions: partitions_count },
             brokers: brokers.iter().map(|broker| format!("{}:{}", broker.host, broker.port)).collect(),
+            only: Vec::new(),
             has_keyspace,
         })
     }

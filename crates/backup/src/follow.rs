@@ -5,9 +5,8 @@
 //! chain goes on. Old chains expire only after the new one has been read back.
 
 use std::cell::Cell;
-use std::fs::{File, TryLockError};
 use std::num::NonZeroUsize;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use evenkeel_admin::client::connection::Connection;
@@ -17,12 +16,10 @@ use evenkeel_admin::output::{note, say};
 use evenkeel_admin::process::signals::stop_requested;
 use evenkeel_client::Client;
 use evenkeel_protocol::ClusterUuid;
-use evenkeel_protocol::v3::FollowerReport;
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
-use tonic::Code;
 
 use crate::capture::Wanted;
 use crate::compression::Compression;
@@ -30,15 +27,18 @@ use crate::directory::{self, Chain, Name, STEM, digits};
 use crate::error::Error;
 use crate::feed::Cluster;
 use crate::format::{Summary, Time};
+use crate::headroom::SparingWriter;
+use crate::lock::DirectoryLock;
 use crate::mark;
 use crate::part::{Part, in_background, shown};
 use crate::partial_file::UnnamedFile;
-use crate::record::record;
-use crate::save::{Save, delete_expired, not_created, unwritable, wait_for_a_free_name};
-use crate::segment::{Retries, Segment, Trouble};
+use crate::record::record_or_warn;
+use crate::reporter::{Confirmation, CutId, Reporter};
+use crate::retention::delete_expired;
+use crate::save::{Save, unwritable, wait_for_a_free_name};
+use crate::segment::{Retries, Segment, SegmentError};
 use crate::source::Walk;
 
-const LOCK_FILE: &str = ".evenkeel-follow.lock";
 const CHAIN_AGE_MAX: Duration = Duration::from_secs(86_400);
 /// Fewer bytes of segments never outgrow a full backup. Otherwise `--keep` would leave a small cluster minutes.
 const OUTGROWN_BYTES_MIN: u64 = 16 << 20;
@@ -48,10 +48,8 @@ const GAP_PAUSE_MAX: Duration = Duration::from_secs(60);
 const SEGMENTS_BETWEEN_CHECKS: u32 = 60;
 /// How long a last segment may take after a signal.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// The cluster hears of a later file if it does not respond within this time.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The longest name of a follower that a cluster takes.
-const NAME_BYTES_MAX: usize = 256;
+const FORGOTTEN: &str =
+    "the cluster has no report of the chain's last cut, so it may have been put back to an earlier state";
 
 /// A continuous backup.
 pub struct Follow {
@@ -67,7 +65,7 @@ pub struct Follow {
 impl Follow {
     /// Runs until SIGINT or SIGTERM.
     pub async fn run(self, connection: &Connection) -> Result<(), Error> {
-        let (signal, _lock) = (stop_requested()?, lock(&self.directory)?);
+        let (signal, lock) = (stop_requested()?, DirectoryLock::acquire(&self.directory)?);
         let (stopping, is_in_segment) = (watch::Sender::new(None), Cell::new(false));
         let stopped = async {
             signal.await;
@@ -79,8 +77,9 @@ impl Follow {
         };
         let followed = Box::pin(async {
             let client = connect(connection).await?;
-            let wanted = Wanted { per_partition: false, every: Some(self.every) };
-            let follower = Follower {
+            let wanted = Wanted { every: Some(self.every), ..Wanted::default() };
+            let writer = ChainWriter {
+                reporter: Reporter::new(client.clone(), lock.name.clone(), self.every),
                 save: Save {
                     client,
                     compression: Some(self.compression),
@@ -92,37 +91,14 @@ impl Follow {
                 is_in_segment: &is_in_segment,
                 has_written: Cell::new(false),
                 was_consistent: Cell::new(true),
-                was_reported: Cell::new(true),
             };
-            follower.run().await
+            writer.run().await
         });
         tokio::select! {
             ended = followed => ended,
             () = stopped => Ok(()),
         }
     }
-}
-
-/// Keeps other followers out of the directory while the file is open.
-fn lock(directory: &Path) -> Result<File, Error> {
-    let file = File::options().write(true).create(true).truncate(false).open(directory.join(LOCK_FILE));
-    let file = file.map_err(not_created(directory, directory))?;
-    let problem = match file.try_lock() {
-        Ok(()) => return Ok(file),
-        Err(TryLockError::WouldBlock) => {
-            format!(
-                "another `evenkeel backup --follow` writes to {}; stop it, or name another directory",
-                shown(directory)
-            )
-        }
-        Err(TryLockError::Error(error)) => {
-            format!(
-                "{} cannot be locked: {error}; name a directory on a file system with locks",
-                shown(directory)
-            )
-        }
-    };
-    Err(Error::Directory(problem))
 }
 
 /// Waits for a cluster that is not up yet.
@@ -138,14 +114,35 @@ async fn connect(connection: &Connection) -> Result<Client, Error> {
 
 /// The end of a chain.
 struct Tip {
+    /// The last file. It is on disk, and so is every file before it.
     name: Name,
     summary: Summary,
+    /// The chain's newest cut that the cluster has stored a report of.
+    reported: Option<CutId>,
+    /// The time of the chain's full backup.
     full_at: Time,
     full_bytes: u64,
+    /// The size of all its segments together.
     segments_bytes: u64,
 }
 
 impl Tip {
+    /// Asserts what makes `segment` the next link of this chain, before it gets its name.
+    fn assert_continued_by(&self, segment: &Summary) {
+        let last = &self.summary;
+        assert_eq!(
+            segment.header.previous.as_ref(),
+            Some(&last.checksum),
+            "a segment names the file before it"
+        );
+        assert_eq!(segment.header.origin(), last.header.origin(), "a chain keeps its cluster and partitions");
+        assert!(segment.at() > last.at(), "each time stands for one cut");
+        for (partition, end) in segment.positions().into_iter().flatten() {
+            let start = last.positions().and_then(|positions| positions.get(partition));
+            assert!(start <= Some(end), "the position of partition {partition} never falls within a chain");
+        }
+    }
+
     /// Whether a new full backup is due: it shortens restores, and lets old changes expire.
     fn is_outgrown(&self) -> bool {
         self.summary.at().since(self.full_at) >= CHAIN_AGE_MAX
@@ -155,28 +152,35 @@ impl Tip {
 
 /// How a chain ends.
 enum End {
+    /// A signal came.
     Stopped,
+    /// No segment can continue it, for this reason.
     Gap(String),
+    /// The next full backup is complete.
     Replaced(Box<Tip>),
 }
 
-struct Follower<'a> {
+struct ChainWriter<'a> {
     options: &'a Follow,
     save: Save,
     /// When a signal came.
     stopping: watch::Receiver<Option<Time>>,
     /// Whether a signal can be answered with a last segment.
     is_in_segment: &'a Cell<bool>,
+    /// Whether this process has completed a file.
     has_written: Cell<bool>,
+    /// Whether the last file ended at a cut.
     was_consistent: Cell<bool>,
-    was_reported: Cell<bool>,
+    reporter: Reporter,
 }
 
-impl Follower<'_> {
+impl ChainWriter<'_> {
     async fn run(&self) -> Result<(), Error> {
         let cluster = self.retrying(async || self.cluster().await).await?;
-        self.report(Some(cluster), 0).await;
-        let mut next = self.resume(cluster).await?;
+        self.reporter.register(cluster).await;
+        // Notes the leaders with which the first file begins.
+        self.retrying(async || Ok(self.reporter.have_all_leaders_changed().await?)).await?;
+        let mut next = self.retrying(async || self.resume(cluster).await).await?;
         loop {
             let began = Instant::now();
             let tip = match next.take() {
@@ -193,7 +197,7 @@ impl Follower<'_> {
                 End::Gap(why) => {
                     note(format_args!("warning: beginning a new chain: {why}"));
                     if self.has_written.get() {
-                        // A follower that cannot keep up must not take full backups without a pause.
+                        // A continuous backup that cannot keep up must not take full backups without a pause.
                         sleep_until(began + self.options.every.min(GAP_PAUSE_MAX)).await;
                     }
                 }
@@ -245,24 +249,44 @@ impl Follower<'_> {
                 match in_background(move || Part::check(last, &mut |_| {})).await? {
                     Err(error) => error.to_string(),
                     Ok(part) => {
-                        let mut sizes =
-                            chain.links().map(|name| path(name).metadata().map_or(0, |it| it.len()));
-                        let full_bytes = sizes.next().unwrap_or_default();
-                        note(format_args!("continuing the chain of {}", shown(&path(&chain.full()))));
-                        let (summary, full_at) = (part.checked.summary, chain.full().time);
-                        return Ok(Some(Tip {
-                            name,
-                            summary,
-                            full_at,
-                            full_bytes,
-                            segments_bytes: sizes.sum(),
-                        }));
+                        let summary = part.checked.summary;
+                        let reported = CutId::of(&summary);
+                        match self.confirm(reported).await? {
+                            Confirmation::Forgotten => FORGOTTEN.to_owned(),
+                            Confirmation::Unknown => "the last file has no cut, or the gateway is older than 0.6.0 and cannot confirm it".to_owned(),
+                            Confirmation::Remembered => {
+                                note(format_args!("continuing the chain of {}", shown(&path(&chain.full()))));
+                                let mut sizes = chain.links().map(|name| path(name).metadata().map_or(0, |it| it.len()));
+                                let (full_at, full_bytes) = (chain.full().time, sizes.next().unwrap_or_default());
+                                return Ok(Some(Tip { name, summary, reported, full_at, full_bytes, segments_bytes: sizes.sum() }));
+                            }
+                        }
                     }
                 }
             }
         };
         note(format_args!("warning: beginning a new chain: {why}"));
         Ok(None)
+    }
+
+    async fn confirm(&self, cut: Option<CutId>) -> Result<Confirmation, Error> {
+        let Some(cut) = cut else { return Ok(Confirmation::Unknown) };
+        Ok(self.reporter.confirm(cut).await?)
+    }
+
+    /// Fails if the cluster may have undone changes that the chain, or the segment after `tip`, has saved.
+    async fn check_history(&self, tip: &Tip) -> Result<(), SegmentError> {
+        if self.confirm(tip.reported).await? == Confirmation::Forgotten {
+            return Err(SegmentError::Gap(FORGOTTEN.to_owned()));
+        }
+        // A snapshot from after the last report has that report. But going back to it restarts all brokers.
+        if !self.reporter.have_all_leaders_changed().await? {
+            Ok(())
+        } else if tip.reported == CutId::of(&tip.summary) {
+            Err(SegmentError::Doubtful)
+        } else {
+            Err(SegmentError::Gap(FORGOTTEN.to_owned()))
+        }
     }
 
     async fn full_backup(&self) -> Result<Tip, Error> {
@@ -273,12 +297,14 @@ impl Follower<'_> {
             mark::refuse_unfinished(&self.save.client).await?;
             wait_for_a_free_name(directory).await.map_err(unwritable(&place))?;
             let file = UnnamedFile::create(directory).map_err(unwritable(&place))?;
-            let summary = self.save.write(file.as_file(), &place, compression).await?;
+            let summary =
+                self.save.write(SparingWriter::new(file.as_file(), directory), &place, compression).await?;
             mark::refuse_unfinished(&self.save.client).await?;
             let name = directory::free_name(directory, &summary, compression).map_err(unwritable(&place))?;
             let full_bytes =
                 file.persist(&directory.join(name.file_name()), STEM).map_err(unwritable(&place))?;
-            Ok::<_, Error>(Tip { full_at: name.time, name, summary, full_bytes, segments_bytes: 0 })
+            let reported = self.reporter.report_file(&summary).await;
+            Ok::<_, Error>(Tip { full_at: name.time, name, summary, reported, full_bytes, segments_bytes: 0 })
         };
         let tip = self.retrying(attempt).await?;
         self.was_consistent.set(tip.summary.is_consistent());
@@ -337,22 +363,17 @@ impl Follower<'_> {
     /// Checks the chain of this file. If it is intact, has the cluster record it, and deletes the expired ones.
     async fn tidy(&self, last: Name) -> Result<(), Error> {
         let parts = self.read_back(&last).await?;
-        for file in
-            self.options.keep.iter().flat_map(|keep| delete_expired(&self.options.directory, &last, *keep))
-        {
+        let (Some(full), Some(end)) = (parts.first(), parts.last()) else { return Ok(()) };
+        let (directory, keep, end) =
+            (self.options.directory.clone(), self.options.keep, end.checked.summary.clone());
+        let deleted = in_background(move || keep.map(|keep| delete_expired(&directory, &last, &end, keep)));
+        for file in deleted.await?.unwrap_or_default() {
             self.show(
                 &format!("deleted {}", shown(&file)),
                 json!({"kind": "deleted", "file": file.to_string_lossy()}),
             );
         }
-        if let Some(full) = parts.first()
-            && let Err(error) = record(&self.save.client, &full.checked.summary).await
-        {
-            note(format_args!(
-                "warning: the backup is complete, but the cluster has not recorded it: {}",
-                Escaped(&error)
-            ));
-        }
+        record_or_warn(&self.save.client, &full.checked.summary).await;
         Ok(())
     }
 
@@ -372,22 +393,21 @@ impl Follower<'_> {
         let mut retries = Retries::default();
         loop {
             outgrown.send_replace(tip.is_outgrown());
-            let ((), written) = tokio::join!(Box::pin(self.report_cut(&tip)), Box::pin(self.segment(&tip)));
-            let error = match written {
+            let error = match Box::pin(self.segment(&tip)).await {
                 Ok(next) => {
                     tip = next;
                     self.announce(&tip);
                     let asked_at = tip.summary.ending.as_ref().map(|ending| ending.asked_at);
                     // The last segment has every write that was acknowledged before the signal.
                     if self.stopping.borrow().is_some_and(|signalled_at| asked_at >= Some(signalled_at)) {
-                        self.report_cut(&tip).await;
                         return Ok(End::Stopped);
                     }
                     continue;
                 }
-                Err(Trouble::Gap(why)) => return Ok(End::Gap(why)),
-                Err(Trouble::Unwritable(error)) => unwritable(&shown(&self.options.directory))(error),
-                Err(Trouble::Failed(error)) => error,
+                Err(SegmentError::Doubtful) => continue,
+                Err(SegmentError::Gap(why)) => return Ok(End::Gap(why)),
+                Err(SegmentError::Unwritable(error)) => unwritable(&shown(&self.options.directory))(error),
+                Err(SegmentError::Failed(error)) => error,
             };
             if self.stopping.borrow().is_some() {
                 note(format_args!("warning: there is no last segment: {}", Escaped(&error)));
@@ -397,22 +417,25 @@ impl Follower<'_> {
         }
     }
 
-    async fn segment(&self, tip: &Tip) -> Result<Tip, Trouble> {
+    async fn segment(&self, tip: &Tip) -> Result<Tip, SegmentError> {
         let Follow { directory, every, compression, .. } = self.options;
         let file = UnnamedFile::create(directory)?;
-        let mut encoder = compression.encoder(file.as_file())?;
+        let mut encoder = compression.encoder(SparingWriter::new(file.as_file(), directory))?;
         let stopping = self.stopping.clone();
         let summary = Segment::begin(&self.save.client, &tip.summary, encoder.as_writer(), *every, stopping)?
             .write()
             .await?;
         encoder.finish()?;
-        self.chain_of(&tip.name).map_err(|error| Trouble::Gap(error.to_string()))?;
+        self.check_history(tip).await?;
+        tip.assert_continued_by(&summary);
+        self.chain_of(&tip.name).map_err(|error| SegmentError::Gap(error.to_string()))?;
         let name = tip.name.next(summary.at(), *compression);
         let segments_bytes = tip.segments_bytes + file.persist(&directory.join(name.file_name()), STEM)?;
         if self.was_consistent.replace(summary.is_consistent()) && !summary.is_consistent() {
             note("warning: segments are not of one instant while a gateway or a broker is older than 0.5.0");
         }
-        Ok(Tip { name, summary, segments_bytes, ..*tip })
+        let reported = self.reporter.report_file(&summary).await.or(tip.reported);
+        Ok(Tip { name, summary, reported, segments_bytes, ..*tip })
     }
 
     fn announce(&self, Tip { name, summary, .. }: &Tip) {
@@ -433,40 +456,5 @@ impl Follower<'_> {
     fn show(&self, text: &str, data: Value) {
         let output = self.options.output;
         let _ = if output.is_human_readable() { say(text) } else { output.print_one_of_many(data) };
-    }
-
-    async fn report_cut(&self, Tip { summary, .. }: &Tip) {
-        if let Some(ending) = summary.ending.as_ref().filter(|ending| ending.consistent) {
-            self.report(summary.header.cluster(), ending.gateway_unix_ms).await;
-        }
-    }
-
-    /// Lets the cluster notice when this follower falls behind. The time is 0 before the first cut.
-    async fn report(&self, cluster: Option<ClusterUuid>, cut_at_unix_ms: u64) {
-        let Follow { directory, every, .. } = self.options;
-        let path = std::path::absolute(directory).unwrap_or_else(|_| directory.clone());
-        let path = shown(&path.components().collect::<PathBuf>());
-        let name =
-            (0..path.len()).find_map(|start| path.get(start..).filter(|end| end.len() <= NAME_BYTES_MAX));
-        let report = FollowerReport {
-            cluster_uuid: ClusterUuid::to_wire(cluster),
-            name: name.unwrap_or_default().to_owned(),
-            every_ms: every.as_millis() as u64,
-            cut_at_unix_ms,
-        };
-        let problem =
-            match tokio::time::timeout(REPORT_TIMEOUT, self.save.client.report_follower(report)).await {
-                Ok(Ok(())) => None,
-                Ok(Err(error)) if error.code() == Some(Code::Unimplemented) => {
-                    Some("it is older than 0.5.0".to_owned())
-                }
-                Ok(Err(error)) => Some(error.to_string()),
-                Err(_) => Some(format!("no response within {REPORT_TIMEOUT:?}")),
-            };
-        if self.was_reported.replace(problem.is_none())
-            && let Some(problem) = problem
-        {
-            note(format_args!("warning: the cluster does not know how far this backup has come: {problem}"));
-        }
     }
 }

@@ -118,10 +118,10 @@ impl Latest {
     }
 }
 
-fn no_space(error: io::Error) -> Error {
+pub(crate) fn no_space(error: io::Error) -> Error {
     let folder = std::env::temp_dir();
     Error::Directory(format!(
-        "cannot sort the changed keys in {}: {error}; set TMPDIR to another folder",
+        "cannot sort keys in {}: {error}; set TMPDIR to another folder",
         folder.display()
     ))
 }

@@ -3,6 +3,8 @@
 //! [`Single`] takes one backup, and [`Follow`] is the continuous backup. `capture` reads a full backup from the cluster,
 //! and `save` puts it in its place; a continuous backup adds a `segment` at each cut. [`Restore`] and [`Verify`] get
 //! their files from `source`. Both sides share the names in a `directory`, and the [`mod@format`].
+//!
+//! No backup is deleted or replaced unless `succession` finds that a newer one makes it redundant.
 
 mod capture;
 mod compression;
@@ -11,18 +13,25 @@ mod error;
 mod feed;
 mod follow;
 pub mod format;
+mod headroom;
+mod key_set;
 pub mod latest;
+mod lock;
 mod mark;
 mod part;
 mod partial_file;
 mod preflight;
 mod progress;
 mod record;
+mod reporter;
 mod restore;
+mod retention;
 mod save;
 mod segment;
+mod selection;
 mod single;
 mod source;
+mod succession;
 #[cfg(test)]
 mod tests;
 mod until;

@@ -8,70 +8,53 @@ use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::note;
 use evenkeel_admin::polling::poll_until;
 use evenkeel_client::{Client, ClientError};
-use serde::{Deserialize, Serialize};
+use evenkeel_cluster::restore_source::RestoreSource;
 use serde_json::json;
 use tonic::Code;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::error::Error;
-use crate::format::{Summary, Time};
 
 const END_TIMEOUT: Duration = Duration::from_secs(60);
+/// A backup matters most when the system group does not respond, so it waits only this long for the mark.
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Stored in the cluster, so the field names are fixed.
-#[derive(Debug, Default, Deserialize, Serialize)]
-#[serde(default)]
-pub struct Mark {
-    /// Of the last file, which names all before it.
-    checksum: String,
-    pub at: Time,
-    /// A hash of `--until` as it was typed. "10m ago" means the same when the command is repeated.
-    until: u64,
+/// `None` also if the cluster has no marks, or does not show them to this caller.
+pub async fn read(client: &Client) -> Result<Option<RestoreSource>, Error> {
+    match client.unfinished_restore().await {
+        Ok(text) => Ok(text.as_deref().map(RestoreSource::parse)),
+        Err(error) if is_unsupported(&error) => Ok(None),
+        Err(error) => Err(error.into()),
+    }
 }
 
-impl Mark {
-    pub fn new(last: &Summary, until: Option<&str>) -> Self {
-        Self { checksum: last.checksum.clone(), at: last.at(), until: hash(until) }
+/// Returns the id for [`clear`], or `None` with a warning if the cluster cannot be marked.
+pub async fn set(client: &Client, source: &RestoreSource) -> Result<Option<u64>, Error> {
+    let mut begun = client.begin_restore(json!(source).to_string()).await;
+    // The paths are too long, which a gateway of release 0.5.0 finds much sooner.
+    if begun.as_ref().is_err_and(|error| error.code() == Some(Code::InvalidArgument)) {
+        let survivors = source.survivors.as_ref().map(|_| String::new());
+        let short = RestoreSource { path: None, survivors, ..source.clone() };
+        begun = client.begin_restore(json!(short).to_string()).await;
     }
-
-    pub fn is_of(&self, last: &Summary) -> bool {
-        self.checksum == last.checksum
-    }
-
-    pub fn has_until(&self, until: Option<&str>) -> bool {
-        self.until == hash(until)
-    }
-
-    /// `None` also if the cluster has no marks, or does not show them to this caller.
-    pub async fn read(client: &Client) -> Result<Option<Self>, Error> {
-        match client.unfinished_restore().await {
-            Ok(text) => Ok(text.map(|text| serde_json::from_str(&text).unwrap_or_default())),
-            Err(error) if is_unsupported(&error) => Ok(None),
-            Err(error) => Err(error.into()),
+    match begun {
+        Ok(id) => Ok(Some(id)),
+        Err(error) if is_unsupported(&error) => {
+            note(
+                "warning: the cluster goes on granting shards and locks, because holding them back needs cluster \
+                 version 0.5 and the role write without prefixes; stop the members of pools until the restore ends",
+            );
+            Ok(None)
         }
-    }
-
-    /// Returns the id for [`clear`], or `None` with a warning if the cluster cannot be marked.
-    pub async fn set(&self, client: &Client) -> Result<Option<u64>, Error> {
-        match client.begin_restore(json!(self).to_string()).await {
-            Ok(id) => Ok(Some(id)),
-            Err(error) if is_unsupported(&error) => {
-                note(
-                    "warning: the cluster goes on granting shards and locks, because holding them back needs cluster \
-                     version 0.5 and the role write without prefixes; stop the members of pools until the restore ends",
-                );
-                Ok(None)
-            }
-            Err(error) => {
-                let remedy =
-                    "run it again, or let the cluster grant shards with `evenkeel restore --abandon`";
-                Err(Error::from(error).context("", format!("; no record was written: {remedy}")))
-            }
+        Err(error) => {
+            let remedy = "run it again, or let the cluster grant shards with `evenkeel restore --abandon`";
+            Err(Error::from(error).context("", format!("; no record was written: {remedy}")))
         }
     }
 }
 
-fn hash(until: Option<&str>) -> u64 {
+/// For [`RestoreSource::until`].
+pub fn hash(until: Option<&str>) -> u64 {
     xxh3_64(until.unwrap_or_default().as_bytes())
 }
 
@@ -105,12 +88,23 @@ pub async fn abandon(client: &Client, output: Output) -> Result<(), Error> {
     Ok(output.show(|| text, || json!({"abandoned": abandoned}))?)
 }
 
-/// Half a restore is no state to go back to.
+/// Fails during a restore: a backup would verify, and lack the records that are not written yet.
 pub async fn refuse_unfinished(client: &Client) -> Result<(), Error> {
-    match Mark::read(client).await? {
-        Some(_) => {
-            Err(Error::Refused("a restore of the cluster is unfinished; see `evenkeel health`".into()))
-        }
-        None => Ok(()),
+    read(client).await?.map_or(Ok(()), |source| Err(unfinished(&source)))
+}
+
+/// As [`refuse_unfinished`], but succeeds if the mark cannot be read.
+pub async fn refuse_known_unfinished(client: &Client) -> Result<(), Error> {
+    match tokio::time::timeout(READ_TIMEOUT, Box::pin(read(client))).await {
+        Ok(Ok(Some(source))) => Err(unfinished(&source)),
+        _ => Ok(()),
     }
+}
+
+fn unfinished(source: &RestoreSource) -> Error {
+    Error::Refused(format!(
+        "a restore of the cluster is unfinished, so a backup would lack records; wait for it, continue it with `{}`, \
+         or give it up with `evenkeel restore --abandon`",
+        source.command()
+    ))
 }

@@ -1,4 +1,4 @@
-//! What a restore asks of a cluster before it changes anything. No call here changes a record or a rule.
+//! What a restore asks of a cluster before it changes anything. Only [`Plan::apply`] changes the cluster.
 
 use std::time::Duration;
 
@@ -31,6 +31,8 @@ pub struct Plan {
     /// The backup's highest fencing token.
     pub token_floor: Option<u64>,
     pub has_ttls: bool,
+    /// Whether the backup is of the cluster that it is restored into.
+    pub is_own: bool,
 }
 
 impl Plan {
@@ -57,14 +59,40 @@ impl Plan {
             if plan.token_floor.is_some() {
                 note("warning: below cluster version 0.4, tokens may repeat those from before the backup");
             }
-            return Ok(Self::default());
+            return Ok(Self { is_own: plan.is_own, ..Self::default() });
         }
-        plan.declared = client.keyspace().await?.colocations;
+        if !needs_rules && plan.missing.is_empty() {
+            return Ok(plan);
+        }
+        plan.declared = match client.keyspace().await {
+            Ok(keyspace) => keyspace.colocations,
+            // A token with prefixes may not read the rules. But a cluster keeps each of its own for good.
+            Err(error) if plan.is_own && !needs_rules && error.code() == Some(Code::PermissionDenied) => {
+                plan.missing.clone()
+            }
+            Err(error) => {
+                return Err(denied(
+                    error,
+                    "comparing the co-located prefixes needs a token without prefixes",
+                ));
+            }
+        };
         plan.missing.retain(|rule| !plan.declared.contains(rule));
         for rule in &plan.missing {
             check_rule(client, rule, &plan.declared).await?;
         }
         Ok(plan)
+    }
+
+    /// Declares the missing rules, and raises the tokens. Safe to repeat.
+    pub async fn apply(&self, client: &Client) -> Result<(), Error> {
+        for rule in &self.missing {
+            client.colocate(&rule.prefix, rule.segments).await?;
+        }
+        if let Some(floor) = self.token_floor {
+            client.raise_tokens(floor).await?;
+        }
+        Ok(())
     }
 
     /// Fails unless the caller may carry out the plan, and write these records.

@@ -2,6 +2,8 @@
 
 use std::time::UNIX_EPOCH;
 
+use evenkeel_admin::failure::Escaped;
+use evenkeel_admin::output::note;
 use evenkeel_client::Client;
 use evenkeel_protocol::v1::RecordBackupRequest;
 use tonic::Code;
@@ -10,6 +12,9 @@ use crate::error::Error;
 use crate::format::Summary;
 
 pub async fn record(client: &Client, Summary { header, counts, .. }: &Summary) -> Result<(), Error> {
+    if !header.only.is_empty() {
+        return Err(Error::Conflict("it has only some partitions, so it cannot restore the cluster".into()));
+    }
     let begun_at = humantime::parse_rfc3339(&header.begun_at).ok();
     let begun_at = begun_at.and_then(|at| at.duration_since(UNIX_EPOCH).ok());
     let (Some(cluster), Some(begun_at)) = (header.cluster(), begun_at) else {
@@ -28,4 +33,15 @@ pub async fn record(client: &Client, Summary { header, counts, .. }: &Summary) -
         }
         _ => error.into(),
     })
+}
+
+/// Returns whether the backup was recorded. It is good either way, and matters most when the cluster is unhealthy.
+pub async fn record_or_warn(client: &Client, summary: &Summary) -> bool {
+    let warn = |error: &Error| {
+        note(format_args!(
+            "warning: the backup is complete, but the cluster has not recorded it: {}",
+            Escaped(error)
+        ));
+    };
+    record(client, summary).await.inspect_err(warn).is_ok()
 }

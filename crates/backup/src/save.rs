@@ -1,14 +1,13 @@
 //! Takes a backup to standard output, to a file or to a directory. One that fails changes no existing file.
 
 use std::io::{self, Write};
-use std::num::NonZeroUsize;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use evenkeel_admin::atomic_file::{AtomicFile, directory_of};
 use evenkeel_admin::output::note;
 use evenkeel_admin::process::signals::stop_requested;
-use evenkeel_client::Client;
+use evenkeel_client::{Client, ListQuery};
 use indicatif::ProgressBar;
 
 use crate::capture::{Wanted, capture};
@@ -16,8 +15,10 @@ use crate::compression::Compression;
 use crate::directory::{self, Name};
 use crate::error::Error;
 use crate::format::{Summary, Time};
-use crate::part::{check, in_background, shown};
+use crate::headroom::SparingWriter;
+use crate::part::{Part, check, in_background, shown};
 use crate::partial_file;
+use crate::succession::supersedes;
 
 pub struct Save {
     pub client: Client,
@@ -28,7 +29,15 @@ pub struct Save {
 }
 
 impl Save {
+    /// What the reader of a pipe replaces is unknown, so it gets no backup of a cluster that may await its restore.
     pub async fn to_standard_output(&self) -> Result<Summary, Error> {
+        if self.wanted.only.is_empty() && Box::pin(is_unused(&self.client)).await {
+            return Err(Error::Conflict(
+                "the cluster is new and has never had a record, and an empty backup in a pipe could replace that of \
+                 a lost cluster; restore or write records first, or name a file"
+                    .into(),
+            ));
+        }
         self.write(io::stdout(), "standard output", self.compression.unwrap_or(Compression::None)).await
     }
 
@@ -50,7 +59,12 @@ impl Save {
         let directory = directory_of(&path);
         let partial =
             partial_file::create(directory, &stem.to_string_lossy()).map_err(not_created(directory, file))?;
-        let summary = unless_stopped(&name, self.write(partial.as_file(), &name, compression)).await?;
+        let summary = unless_stopped(&name, async {
+            let summary = self.write(partial.as_file(), &name, compression).await?;
+            protect(&path, &summary).await?;
+            Ok(summary)
+        });
+        let summary = Box::pin(summary).await?;
         partial.commit(&path).map_err(unwritable(&name))?;
         Ok(summary)
     }
@@ -61,7 +75,7 @@ impl Save {
         let partial = partial_file::create(path, directory::STEM).map_err(not_created(path, path))?;
         wait_for_a_free_name(path).await.map_err(unwritable(&shown))?;
         let summary = unless_stopped(&shown, async {
-            self.write(partial.as_file(), &shown, compression).await?;
+            self.write(SparingWriter::new(partial.as_file(), path), &shown, compression).await?;
             read_back(&partial, &shown).await
         });
         let summary = Box::pin(summary).await?;
@@ -78,7 +92,7 @@ impl Save {
     ) -> Result<Summary, Error> {
         let mut encoder = compression.encoder(out).map_err(unwritable(name))?;
         let summary =
-            Box::pin(capture(&self.client, self.wanted, encoder.as_writer(), name, &self.bar)).await;
+            Box::pin(capture(&self.client, &self.wanted, encoder.as_writer(), name, &self.bar)).await;
         self.bar.finish_and_clear();
         let summary = summary?;
         encoder.finish().map_err(unwritable(name))?;
@@ -95,17 +109,41 @@ pub async fn wait_for_a_free_name(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Deletes the chains that the one just `written` has made expire, and returns their paths. The backup has
-/// succeeded by now, so a problem is only a warning.
-pub fn delete_expired(path: &Path, written: &Name, keep: NonZeroUsize) -> Vec<PathBuf> {
-    let warn = |path: &Path, error: &io::Error| {
-        note(format_args!("warning: {}: {error}; delete old backups yourself", shown(path)));
+/// Makes sure that replacing the file at `path` with the backup `new` loses nothing.
+///
+/// If the file is an intact backup that `new` does not supersede, it is kept under another name. If it also has more
+/// records, the recovery is probably still to come, and will look for it under its own name. So that is refused.
+async fn protect(path: &Path, new: &Summary) -> Result<(), Error> {
+    let (owned, name) = (path.to_owned(), shown(path));
+    let old = match in_background(move || Part::check(owned, &mut |_| {})).await? {
+        Ok(part) if part.checked.lines > 0 => part.checked.summary,
+        _ => return Ok(()),
     };
-    let chains = directory::list(path).inspect_err(|error| warn(path, error)).unwrap_or_default();
-    let files = directory::expired(&chains, written, keep, Time::now())
-        .into_iter()
-        .map(|name| path.join(name.file_name()));
-    files.filter(|file| std::fs::remove_file(file).inspect_err(|error| warn(file, error)).is_ok()).collect()
+    let Err(why) = supersedes(new, &old) else { return Ok(()) };
+    if new.counts.listed < old.counts.listed || !new.header.only.is_empty() {
+        return Err(Error::Conflict(format!(
+            "{name} was not replaced, because {why}. It has {} records as of {}, and the new backup has {}. Restore \
+             from it first, move it away, or name another file",
+            old.counts.listed,
+            old.at(),
+            new.counts.listed
+        )));
+    }
+    let mut kept = path.as_os_str().to_owned();
+    kept.push(format!(".kept-{}-{:.8}", directory::compact(old.at().whole_second()), old.checksum));
+    let kept = Path::new(&kept);
+    std::fs::hard_link(path, kept)
+        .or_else(|_| std::fs::rename(path, kept))
+        .map_err(unwritable(&shown(kept)))?;
+    note(format_args!("the previous backup is kept as {}, because {why}", shown(kept)));
+    Ok(())
+}
+
+/// Whether no record has ever been written to the cluster. False if that is unknown.
+async fn is_unused(client: &Client) -> bool {
+    let page = client.list(ListQuery { page_size: 1, ..ListQuery::default() }).await;
+    page.is_ok_and(|page| page.records.is_empty())
+        && client.cut().await.is_ok_and(|cut| cut.positions.iter().all(|last| last.position == 0))
 }
 
 async fn read_back(partial: &AtomicFile, directory: &str) -> Result<Summary, Error> {

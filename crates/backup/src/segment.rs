@@ -28,34 +28,36 @@ const SILENCE_MAX: Duration = Duration::from_secs(15);
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Why there is no segment.
-pub enum Trouble {
+pub enum SegmentError {
     /// The chain cannot go on.
     Gap(String),
+    /// The changes that were written may have been undone. The segment begins again after the previous file.
+    Doubtful,
     /// The file is unusable.
     Unwritable(io::Error),
     /// Another attempt may succeed.
     Failed(Error),
 }
 
-impl From<Gap> for Trouble {
+impl From<Gap> for SegmentError {
     fn from(gap: Gap) -> Self {
         Self::Gap(gap.to_string())
     }
 }
 
-impl From<io::Error> for Trouble {
+impl From<io::Error> for SegmentError {
     fn from(error: io::Error) -> Self {
         Self::Unwritable(error)
     }
 }
 
-impl From<Error> for Trouble {
+impl From<Error> for SegmentError {
     fn from(error: Error) -> Self {
         Self::Failed(error)
     }
 }
 
-impl From<ClientError> for Trouble {
+impl From<ClientError> for SegmentError {
     fn from(error: ClientError) -> Self {
         Self::Failed(error.into())
     }
@@ -105,9 +107,9 @@ impl<'a, W: Write> Segment<'a, W> {
         out: W,
         every: Duration,
         stopping: watch::Receiver<Option<Time>>,
-    ) -> Result<Self, Trouble> {
+    ) -> Result<Self, SegmentError> {
         let Some(ending) = &previous.ending else {
-            return Err(Trouble::Gap("the last backup is from a release before 0.5.0".to_owned()));
+            return Err(SegmentError::Gap("the last backup is from a release before 0.5.0".to_owned()));
         };
         let (origin, rules) = (previous.header.origin(), ending.colocations.clone());
         Ok(Self {
@@ -125,10 +127,10 @@ impl<'a, W: Write> Segment<'a, W> {
     }
 
     /// Writes changes up to a cut. It outlasts every failure of the cluster, unless it is `stopping`.
-    pub async fn write(mut self) -> Result<Summary, Trouble> {
+    pub async fn write(mut self) -> Result<Summary, SegmentError> {
         let ending = loop {
             match Box::pin(self.attempt()).await {
-                Err(Trouble::Failed(error)) if self.stopping.borrow().is_none() => {
+                Err(SegmentError::Failed(error)) if self.stopping.borrow().is_none() => {
                     self.retries.pause(&error).await;
                     self.due = self.due.max(Instant::now() + CUT_PAUSE);
                 }
@@ -136,7 +138,7 @@ impl<'a, W: Write> Segment<'a, W> {
             }
         };
         if self.previous_at.since(ending.at) > CLOCK_SKEW_MAX {
-            return Err(Trouble::Gap(format!(
+            return Err(SegmentError::Gap(format!(
                 "this machine's clock has gone back from {}",
                 self.previous_at
             )));
@@ -148,7 +150,7 @@ impl<'a, W: Write> Segment<'a, W> {
     }
 
     /// Follows one watch up to one cut.
-    async fn attempt(&mut self) -> Result<Ending, Trouble> {
+    async fn attempt(&mut self) -> Result<Ending, SegmentError> {
         let cluster = Cluster::find(self.client).await?;
         if cluster.origin.cluster.is_none() {
             return Err(Error::Refused("the gateway does not know the cluster's UUID".into()).into());
@@ -157,7 +159,7 @@ impl<'a, W: Write> Segment<'a, W> {
         let cursor = Cursor { cluster: self.origin.cluster, positions: self.positions.clone() };
         let watch = cluster.client.watch_from(cursor, WatchQuery::default()).await;
         let mut feed = Feed::new(watch.map_err(|error| match lost_partition(&error) {
-            Some(partition) => Trouble::from(Gap::Lost { partition }),
+            Some(partition) => SegmentError::from(Gap::Lost { partition }),
             None => error.into(),
         })?);
         let ending = Box::pin(self.follow(&cluster, &mut feed)).await;
@@ -173,7 +175,7 @@ impl<'a, W: Write> Segment<'a, W> {
         Ok(ending)
     }
 
-    async fn follow(&mut self, cluster: &Cluster, feed: &mut Feed) -> Result<Ending, Trouble> {
+    async fn follow(&mut self, cluster: &Cluster, feed: &mut Feed) -> Result<Ending, SegmentError> {
         let ending = loop {
             self.take_until_due(feed).await?;
             match feed.holding(Box::pin(cut(cluster))).await {
@@ -200,7 +202,7 @@ impl<'a, W: Write> Segment<'a, W> {
         Ok(ending)
     }
 
-    async fn take_until_due(&mut self, feed: &mut Feed) -> Result<(), Trouble> {
+    async fn take_until_due(&mut self, feed: &mut Feed) -> Result<(), SegmentError> {
         while feed.has_held() {
             let changes = feed.next().await;
             self.take(feed, changes)?;
@@ -217,7 +219,7 @@ impl<'a, W: Write> Segment<'a, W> {
         }
     }
 
-    fn take(&mut self, feed: &mut Feed, changes: Changes) -> Result<(), Trouble> {
+    fn take(&mut self, feed: &mut Feed, changes: Changes) -> Result<(), SegmentError> {
         let changes = match changes {
             Ok(changes) => changes,
             Err(error) => {

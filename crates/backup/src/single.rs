@@ -1,25 +1,25 @@
 //! `evenkeel backup` without `--follow`: takes one backup, and has the cluster record it.
 
+use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use evenkeel_admin::client::connection::Connection;
-use evenkeel_admin::failure::Escaped;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::{bar, note};
+use evenkeel_client::Client;
+use evenkeel_protocol::PartitionId;
 use serde_json::json;
 
 use crate::capture::Wanted;
 use crate::compression::Compression;
 use crate::error::Error;
-use crate::mark::Mark;
+use crate::feed::owners;
+use crate::format::listed;
 use crate::part::shown;
-use crate::record::record;
-use crate::save::{Save, delete_expired};
-
-/// A backup matters most when the system group does not respond.
-const MARK_TIMEOUT: Duration = Duration::from_secs(3);
+use crate::record::record_or_warn;
+use crate::retention::delete_expired;
+use crate::save::Save;
 
 /// One backup. Without a file or a directory, it goes to standard output.
 pub struct Single {
@@ -31,6 +31,8 @@ pub struct Single {
     pub compression: Option<Compression>,
     /// Captures each partition at its own moment, without a cut.
     pub per_partition: bool,
+    /// Only these partitions; empty for all, which a directory needs.
+    pub partitions: BTreeSet<u32>,
     pub output: Output,
 }
 
@@ -38,45 +40,40 @@ impl Single {
     /// Takes the backup, and prints its summary.
     pub async fn run(self, connection: &Connection) -> Result<(), Error> {
         let bar = bar("{pos} records  {per_sec}  {elapsed}");
-        let wanted = Wanted { per_partition: self.per_partition, every: None };
+        let wanted = Wanted { per_partition: self.per_partition, every: None, only: self.partitions.clone() };
         let save = Save { client: connection.client().await?, compression: self.compression, wanted, bar };
-        if let Ok(Ok(Some(_))) = tokio::time::timeout(MARK_TIMEOUT, Mark::read(&save.client)).await {
-            if self.directory.is_some() {
-                return Err(Error::Refused(
-                    "a restore of the cluster is unfinished, and half of one must not become the newest backup; \
-                     finish it, or run `evenkeel restore --abandon`"
-                        .into(),
-                ));
+        match Box::pin(self.take(&save)).await {
+            Err(error @ Error::Leaderless(_)) => {
+                Err(error.context("", saving_the_others(&save.client).await.unwrap_or_default()))
             }
-            note(
-                "warning: a restore of the cluster is unfinished, so this backup has only a part of its records",
-            );
+            taken => taken,
         }
+    }
+
+    async fn take(self, save: &Save) -> Result<(), Error> {
+        let is_whole = self.partitions.is_empty();
+        assert!(is_whole || self.directory.is_none(), "every backup in a directory has all partitions");
         let (summary, file, deleted) = match (self.file, self.directory) {
             (Some(file), _) => (save.to_file(&file).await?, file, Vec::new()),
             (None, Some(directory)) => {
                 let (name, summary) = save.to_directory(&directory).await?;
-                let deleted = self.keep.map(|keep| delete_expired(&directory, &name, keep));
+                let deleted = self.keep.map(|keep| delete_expired(&directory, &name, &summary, keep));
                 (summary, directory.join(name.file_name()), deleted.unwrap_or_default())
             }
             (None, None) => {
                 // The reader may still fail to store it, so it is no successful backup yet.
                 let summary = save.to_standard_output().await?;
                 note(summary.counts);
-                note(
-                    "once it is stored, have the cluster record it with `evenkeel backup verify FILE --record`",
-                );
+                if is_whole {
+                    note(
+                        "once it is stored, have the cluster record it with `evenkeel backup verify FILE --record`",
+                    );
+                }
                 note(summary.instant());
                 return Ok(());
             }
         };
-        // The file is good, and matters most when the cluster is unwell.
-        let recorded = record(&save.client, &summary).await.inspect_err(|error| {
-            note(format_args!(
-                "warning: the backup is complete, but the cluster has not recorded it: {}",
-                Escaped(error)
-            ));
-        });
+        let recorded = is_whole && record_or_warn(&save.client, &summary).await;
         let counts = summary.counts;
         self.output.show(
             || {
@@ -87,11 +84,25 @@ impl Single {
                 let deleted: Vec<_> = deleted.iter().map(|file| file.to_string_lossy()).collect();
                 json!({
                     "file": file.to_string_lossy(), "records": counts.listed, "changes": counts.changes,
-                    "recorded": recorded.is_ok(), "deleted": deleted,
+                    "recorded": recorded, "deleted": deleted,
                     "consistent": summary.is_consistent(), "at": summary.at(),
                 })
             },
         )?;
         Ok(())
     }
+}
+
+/// The advice for a cluster in which only some partitions have a leader.
+async fn saving_the_others(client: &Client) -> Option<String> {
+    let topology = client.topology().await.ok()?;
+    let owners = owners(client, topology.partitions_count).await.ok()?;
+    let led = topology.partitions.iter().filter(|of| of.leader.is_some()).map(|of| of.partition_id);
+    let led: BTreeSet<u32> = led.filter(|id| !owners.is_waiting(PartitionId(*id))).collect();
+    (1..topology.partitions.len()).contains(&led.len()).then(|| {
+        format!(
+            ". To save the partitions that serve, run `evenkeel backup survivors.jsonl.zst --partition {}`",
+            listed(&led)
+        )
+    })
 }

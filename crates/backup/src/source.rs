@@ -2,18 +2,21 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use evenkeel_cluster::chain::was_lost;
+use evenkeel_cluster::chain::{Positions, was_lost};
+use evenkeel_cluster::history::{has_skipped, losses};
 use evenkeel_cluster::map::Refounding;
+use evenkeel_input::Stream;
 
 use crate::directory::{self, CLOCK_SKEW_MAX, Chain, Name, UUID_DIGITS, digits};
 use crate::error::Error;
-use crate::format::{Ending, Summary, Time};
+use crate::format::{Ending, Header, Summary, Time};
 use crate::part::{OnLine, Part, shown};
 
-/// After this many intervals without a cut, a follower was not following.
+/// After this many intervals without a cut, a continuous backup was not running.
 const INTERVALS_COVERED: u32 = 3;
 const SECOND: Duration = Duration::from_secs(1);
 /// Full backups that end in the same second take the names of the next ones.
@@ -39,7 +42,7 @@ impl Walk {
     /// Checks a chain's files and their links, up to the last cut at or before `until`.
     pub fn of(directory: &Path, chain: &Chain, until: Option<Time>, on_line: OnLine<'_>) -> Self {
         let mut walk = Self::default();
-        walk.problem = walk.extend(directory, chain, until, on_line).err();
+        walk.problem = walk.extend(directory, chain, until, on_line).err().map(|error| error.to_string());
         walk
     }
 
@@ -53,7 +56,7 @@ impl Walk {
         chain: &Chain,
         until: Option<Time>,
         on_line: OnLine<'_>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Error> {
         let is_too_late = |time: Time| until.is_some_and(|until| time > until);
         for (number, name) in (0..).zip(chain.links()) {
             if until.is_some() && self.at() >= until {
@@ -61,25 +64,37 @@ impl Walk {
             }
             let path = directory.join(name.file_name());
             if name.number != number {
-                return Err(missing(directory, name, number));
+                return Err(Error::BrokenChain(missing(directory, name, number)));
             }
             if is_too_late(earliest_cut(name)) {
                 break;
             }
-            let mut part = Part::check(path, on_line).map_err(|error| error.to_string())?;
+            let part = Part::check(path, on_line)?;
             let previous = self.parts.last().map(|part| &part.checked.summary);
             if let Some(problem) = broken_link(chain, previous, &part.checked.summary) {
-                return Err(format!("{}: {problem}", part.name));
+                return Err(Error::BrokenChain(format!("{}: {problem}", part.name)));
             }
             if is_too_late(part.at()) {
                 break;
             }
-            // Only a follower needs them, and a chain has thousands of files.
-            part.checked.summary.ending.iter_mut().for_each(|ending| ending.positions.clear());
+            // Only the last file's positions are needed, and a chain has thousands of files.
+            if let Some(ending) = self.parts.last_mut().and_then(|part| part.checked.summary.ending.as_mut())
+            {
+                ending.positions.clear();
+            }
             self.parts.push(part);
         }
         Ok(())
     }
+}
+
+/// What the last readable file of a chain holds. Fails if it has none.
+pub fn last_summary(directory: &Path, chain: &Chain) -> Result<Summary, Error> {
+    let read = |name: &Name| {
+        Part::check(directory.join(name.file_name()), &mut |_| {}).map(|part| part.checked.summary)
+    };
+    read(chain.last())
+        .or_else(|error| chain.files().iter().rev().skip(1).find_map(|name| read(name).ok()).ok_or(error))
 }
 
 /// The cut of the file with this name is not before this time.
@@ -103,6 +118,8 @@ fn broken_link(chain: &Chain, previous: Option<&Summary>, file: &Summary) -> Opt
     };
     if is_foreign {
         Some("it is of another cluster")
+    } else if !file.header.only.is_empty() {
+        Some("it has only some partitions, under the name of a full backup")
     } else if file.header.previous.as_ref() == previous.map(|previous| &previous.checksum) {
         None
     } else if previous.is_some() {
@@ -199,9 +216,7 @@ impl Directory {
 
     /// Fails if one of these partitions was lost after an earlier chain: the newest one cannot refill it.
     pub fn refuse_after_loss(&self, partitions: &BTreeSet<u32>) -> Result<(), Error> {
-        let ending = |chain: &Chain| {
-            Part::check(self.path.join(chain.last().file_name()), &mut |_| {}).ok()?.checked.summary.ending
-        };
+        let ending = |chain: &Chain| last_summary(&self.path, chain).ok()?.ending;
         let mut endings = self.chains.iter().rev().filter_map(ending);
         let began_later = |newest: &Ending| {
             partitions.iter().any(|id| newest.positions.get(id) >= Some(&Refounding::INDEX_STEP))
@@ -220,6 +235,54 @@ impl Directory {
                 newest.at
             )))
         })
+    }
+
+    /// The newest chain from before a partition lost data on its way to the `later` positions, with its last readable
+    /// file. Fails if a newer chain cannot be read, because that may be the one.
+    pub fn last_before_loss(&self, later: &Positions) -> Result<Option<(&Chain, Summary)>, Error> {
+        if !later.values().any(|position| has_skipped(0, *position)) {
+            return Ok(None);
+        }
+        for chain in self.chains.iter().rev() {
+            let last = last_summary(&self.path, chain)?;
+            if last.positions().is_some_and(|earlier| !losses(earlier, later).is_empty()) {
+                return Ok(Some((chain, last)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The cut of the file that has this time in its name, which lacks the milliseconds.
+    pub fn cut_named(&self, time: Time) -> Option<Time> {
+        let named = self.chains.iter().flat_map(Chain::links).filter(|name| name.time == time);
+        // For a damaged file it is the end of that second, so that the search meets the damage.
+        let cut = |name: &Name| {
+            Part::check(self.path.join(name.file_name()), &mut |_| {})
+                .map_or(time.plus(SECOND - Duration::from_millis(1)), |part| part.at())
+        };
+        named.map(cut).max()
+    }
+
+    /// Fails if a scheduled backup began or ended in the second `until`, and the one before it was `found`. Whoever
+    /// gives that time may mean either, and they may be a day apart.
+    pub fn refuse_ambiguous(&self, until: Time, found: &Summary) -> Result<(), Error> {
+        let is_continuous = found.ending.as_ref().is_some_and(|ending| ending.every_ms.is_some());
+        let next = self.chains.iter().map(Chain::full).filter(|name| name.time >= until).min();
+        let Some(next) = next.filter(|_| !is_continuous && found.at() < until) else { return Ok(()) };
+        let begun_at = || {
+            let input = Stream::new(File::open(self.path.join(next.file_name())).ok()?).ok()?;
+            Header::read(input).ok()?.begun_at.parse::<Time>().ok()
+        };
+        if next.time != until && begun_at() != Some(until) {
+            return Ok(());
+        }
+        Err(self.refusal(&format!(
+            "{} was being taken at {until}, and has later writes; nothing was written. For that backup, give \
+             --until {}. For the one before it, give --until {}",
+            next.file_name(),
+            directory::compact(next.time),
+            found.at()
+        )))
     }
 
     /// The files of the last cut at or before `until`, or else of the very last. It never takes an earlier cut in
@@ -256,7 +319,7 @@ impl Directory {
             (Some(problem), ..) => Err(Error::BrokenChain(format!("{problem}\n{advice}"))),
             (None, Some(until), None) => Err(self.outside(&format!("--until {until} is before the first backup"))),
             (None, Some(until), Some(last)) if !covers(&last.checked.summary, until) => Err(self.refusal(&format!(
-                "no chain reaches --until {until}: the follower did not run then, or its later files are not here\n{advice}"
+                "no chain reaches --until {until}: the continuous backup did not run then, or its later files are not here\n{advice}"
             ))),
             (None, ..) => Ok(best.parts),
         }
@@ -301,25 +364,23 @@ fn covers(summary: &Summary, until: Time) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::fs::File;
-
+pub mod tests {
     use evenkeel_protocol::ClusterUuid;
 
     use super::*;
     use crate::compression::Compression;
-    use crate::format::{BackupWriter, Header};
+    use crate::format::BackupWriter;
 
     /// The minute after which the partition has begun again.
-    const LOST_AT: u64 = 1_000;
+    pub const LOST_AT: u64 = 1_000;
 
     /// Half a second after this minute of some day.
-    fn minute(minute: u64) -> Time {
+    pub fn minute(minute: u64) -> Time {
         "2020-01-05T00:00:00.500Z".parse::<Time>().unwrap().plus(Duration::from_secs(minute * 60))
     }
 
     /// Writes a chain with cuts at these minutes. A single one is a scheduled backup.
-    fn chain(directory: &Path, cluster: ClusterUuid, minutes: &[u64]) -> Vec<PathBuf> {
+    pub fn chain(directory: &Path, cluster: ClusterUuid, minutes: &[u64]) -> Vec<PathBuf> {
         let mut previous: Option<(Name, Summary)> = None;
         let write = |at: Time| {
             let (name, header) = match &previous {

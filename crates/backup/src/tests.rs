@@ -25,7 +25,7 @@ const KEYS: u64 = 60;
 
 async fn backup(gateway: &FakeGateway) -> Result<Vec<u8>, Error> {
     let mut file = Vec::new();
-    capture(&gateway.client().await, Wanted::default(), &mut file, "file", &ProgressBar::hidden()).await?;
+    capture(&gateway.client().await, &Wanted::default(), &mut file, "file", &ProgressBar::hidden()).await?;
     Ok(file)
 }
 
@@ -82,13 +82,13 @@ async fn waits_for_a_leader_only_after_progress() {
     let mut options = Options::new([gateway.serve().await]);
     options.call_timeout = Duration::from_secs(1);
     let client = Client::connect_with(options).await.unwrap();
-    capture(&client, Wanted::default(), io::sink(), "file", &ProgressBar::hidden()).await.unwrap_err();
+    capture(&client, &Wanted::default(), io::sink(), "file", &ProgressBar::hidden()).await.unwrap_err();
     assert_eq!(gateway.leaderless_for.swap(0, Relaxed), 8, "it was asked once");
 
     let leave = |gateway: &FakeGateway| gateway.leaderless_for.store(1, Relaxed);
     *gateway.on_page.lock() = Some(Box::new(leave));
     let mut file = Vec::new();
-    capture(&client, Wanted::default(), &mut file, "file", &ProgressBar::hidden()).await.unwrap();
+    capture(&client, &Wanted::default(), &mut file, "file", &ProgressBar::hidden()).await.unwrap();
     assert_eq!(restored(&file), there(&gateway));
 }
 
@@ -201,4 +201,25 @@ async fn compression_follows_the_extension_and_shows_every_truncation() {
             assert!(!input.is_ok_and(|input| Checked::read(input, |_| {}).is_ok()), "{name}: {length} bytes");
         }
     }
+}
+
+#[tokio::test]
+async fn the_backup_of_another_cluster_is_never_lost() {
+    let directory = tempfile::tempdir().unwrap();
+    let (path, only_copy) =
+        (directory.path().join("backup"), include_bytes!("../../../tests/fixtures/0.5.0/backup.jsonl"));
+    std::fs::write(&path, only_copy).unwrap();
+    let gateway = FakeGateway::default();
+    let refused = save(&gateway, None).await.to_file(&path).await.unwrap_err();
+    assert!(refused.to_string().contains("it is of another cluster"), "{refused}");
+    assert!(std::fs::read(&path).unwrap() == only_copy && names(directory.path()).len() == 1);
+
+    let count = Checked::read(&only_copy[..], |_| {}).unwrap().summary.counts.listed;
+    (0..count).for_each(|number| gateway.change(number.to_string(), Some("restored".into())));
+    for _ in 0..2 {
+        save(&gateway, None).await.to_file(&path).await.unwrap();
+        let [_, kept] = Vec::from_iter(names(directory.path())).try_into().unwrap();
+        assert!(std::fs::read(directory.path().join(kept)).unwrap() == only_copy);
+    }
+    assert_eq!(restored(&std::fs::read(&path).unwrap()), there(&gateway));
 }

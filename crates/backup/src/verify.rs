@@ -7,9 +7,10 @@ use evenkeel_admin::output::format::Output;
 use evenkeel_input::escape;
 use serde_json::{Value, json};
 
+use crate::directory::Chain;
 use crate::error::Error;
 use crate::format::Summary;
-use crate::part::{Part, Unchecked, check};
+use crate::part::{Part, Unchecked, check, shown};
 use crate::progress::Progress;
 use crate::record::record;
 use crate::source::{Directory, Walk, refuse_segment};
@@ -53,7 +54,7 @@ async fn verify_file(options: &Verify, connection: &Connection) -> Result<(), Er
     Ok(())
 }
 
-/// A damaged backup without segments fails the check only if it is the newest, since nothing depends on it.
+/// Fails if any file is damaged or missing, unless it has only expired.
 async fn verify_directory(options: &Verify, connection: &Connection) -> Result<(), Error> {
     let directory = Directory::open(&options.file, options.cluster.as_deref())?;
     directory.refuse_future()?;
@@ -63,7 +64,14 @@ async fn verify_directory(options: &Verify, connection: &Connection) -> Result<(
     let (mut texts, mut chains, mut error) = (Vec::new(), Vec::new(), None);
     let (mut newest, mut times) = (None, Vec::new());
     let progress = Progress::of_lines("checked");
-    for (index, chain) in directory.chains.iter().enumerate() {
+    for chain in &directory.chains {
+        if has_expired(chain, &directory.chains) {
+            let files = shown(&directory.path.join(chain.last().stem()));
+            texts.push(format!(
+                "{files}-*: these segments have outlived their full backup, and can be deleted"
+            ));
+            continue;
+        }
         let walk = Walk::of(&directory.path, chain, None, &mut |_| progress.bar.inc(1));
         let name = directory.shown(&chain.full());
         texts.push(chain_text(&name, &walk));
@@ -71,9 +79,7 @@ async fn verify_directory(options: &Verify, connection: &Connection) -> Result<(
             chains.push(chain_data(&name, &walk));
         }
         times.extend(walk.parts.first().map(Part::at).into_iter().chain(walk.at()));
-        if let Some(problem) = &walk.problem
-            && (chain.last().number > 0 || index + 1 == directory.chains.len())
-        {
+        if let Some(problem) = &walk.problem {
             let works =
                 walk.at().or_else(|| times.iter().copied().filter(|at| *at < chain.last().time).max());
             let advice = works.map(|at| format!("\nthe latest time before it that works is --until {at}"));
@@ -100,6 +106,12 @@ async fn verify_directory(options: &Verify, connection: &Connection) -> Result<(
     error.map_or(Ok(()), Err)
 }
 
+/// Whether this is what pruning by age leaves of a chain: it has no full backup, and all of its cluster's are later.
+fn has_expired(chain: &Chain, all: &[Chain]) -> bool {
+    let whole = all.iter().filter(|other| other.has_full() && other.last().cluster == chain.last().cluster);
+    whole.map(|other| other.full().time).min() > Some(chain.full().time)
+}
+
 async fn record_intact(connection: &Connection, name: &str, summary: &Summary) -> Result<(), Error> {
     let recorded = async { record(&connection.client().await?, summary).await };
     recorded.await.map_err(|error| error.context(format!("{name} is intact, but was not recorded: "), ""))
@@ -107,7 +119,7 @@ async fn record_intact(connection: &Connection, name: &str, summary: &Summary) -
 
 fn origin(Summary { header, .. }: &Summary) -> String {
     let origin = header.cluster().map_or_else(|| header.brokers.join(", "), |uuid| format!("cluster {uuid}"));
-    format!("begun at {} on {}", escape(&header.begun_at), escape(&origin))
+    format!("taken of {}", escape(&origin))
 }
 
 fn data(name: &str, summary: &Summary, recorded: bool) -> Value {
@@ -115,6 +127,7 @@ fn data(name: &str, summary: &Summary, recorded: bool) -> Value {
     json!({
         "file": name, "records": counts.listed, "changes": counts.changes, "begunAt": header.begun_at,
         "clusterUuid": header.cluster(), "brokers": header.brokers, "partitions": header.partitions,
+        "onlyPartitions": (!header.only.is_empty()).then_some(&header.only),
         "recorded": recorded, "consistent": summary.is_consistent(), "at": summary.at(),
     })
 }
@@ -156,4 +169,27 @@ fn chain_data(name: &str, Walk { parts, problem }: &Walk) -> Value {
     };
     let cluster = parts.first().and_then(|full| full.checked.summary.header.cluster());
     json!({"file": name, "clusterUuid": cluster, "problem": problem, "cuts": parts.iter().map(cut).collect::<Vec<_>>()})
+}
+
+#[cfg(test)]
+mod tests {
+    use evenkeel_protocol::ClusterUuid;
+
+    use super::*;
+    use crate::source::tests::chain;
+
+    #[test]
+    fn only_the_oldest_files_can_have_expired() {
+        for (removed, expected) in [(&[0][..], 1), (&[0, 1], 2), (&[1], 0), (&[2], 0), (&[0, 1, 2], 0)] {
+            let (folder, cluster) = (tempfile::tempdir().unwrap(), ClusterUuid::random());
+            let files = [1, 5, 9].map(|at| chain(folder.path(), cluster, &[at, at + 1]));
+            removed.iter().for_each(|index: &usize| std::fs::remove_file(&files[*index][0]).unwrap());
+            let chains = Directory::open(folder.path(), None).unwrap().chains;
+            assert_eq!(
+                chains.iter().filter(|chain| has_expired(chain, &chains)).count(),
+                expected,
+                "{removed:?}"
+            );
+        }
+    }
 }

@@ -11,7 +11,10 @@ use serde::Deserialize;
 use serde_json::Value;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{Ending, Event, FORMAT, FORMAT_OF_SEGMENTS, FORMAT_WITH_RULES, FormatError, Header, hex, seal};
+use super::{
+    Ending, Event, FORMAT, FORMAT_OF_SEGMENTS, FORMAT_OF_SOME_PARTITIONS, FORMAT_WITH_RULES, FormatError,
+    Header, hex, seal,
+};
 
 /// The largest value has 32 MiB, and each of its bytes may take six as JSON.
 const LINE_BYTES_MAX: u64 = 256 << 20;
@@ -186,7 +189,7 @@ fn add_line(checksum: &mut Xxh3, text: &str) {
 fn parse_header(text: &str) -> Result<Header, FormatError> {
     let value: Value = serde_json::from_str(text).map_err(|_| FormatError::NoBackup)?;
     match value["evenkeelBackup"].as_u64().and_then(|format| u32::try_from(format).ok()) {
-        Some(FORMAT | FORMAT_WITH_RULES | FORMAT_OF_SEGMENTS) => {}
+        Some(FORMAT | FORMAT_WITH_RULES | FORMAT_OF_SEGMENTS | FORMAT_OF_SOME_PARTITIONS) => {}
         Some(found) => return Err(FormatError::OtherFormat { found }),
         None => return Err(FormatError::NoBackup),
     }
@@ -194,6 +197,11 @@ fn parse_header(text: &str) -> Result<Header, FormatError> {
     let header: Header = serde_json::from_value(value).map_err(|error| damaged(error.to_string()))?;
     if header.previous.is_some() != (header.evenkeel_backup == FORMAT_OF_SEGMENTS) {
         return Err(damaged("a segment names a previous file, and nothing else does".to_owned()));
+    }
+    if header.only.is_empty() == (header.evenkeel_backup == FORMAT_OF_SOME_PARTITIONS)
+        || header.only.iter().any(|id| !(1..=header.partitions).contains(id))
+    {
+        return Err(damaged("a backup of some partitions names them, and nothing else does".to_owned()));
     }
     if header.partitions == 0 { Err(damaged("partitions is 0".to_owned())) } else { Ok(header) }
 }

@@ -25,13 +25,15 @@ mod tests;
 mod time;
 mod writer;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::io::BufRead;
 
+use evenkeel_cluster::advice::ranges;
 use evenkeel_cluster::chain::{Origin, Positions};
 use evenkeel_input::Error as InputError;
 use evenkeel_protocol::v2::{Colocation, Keyspace};
-use evenkeel_protocol::{ClusterUuid, partition_under};
+use evenkeel_protocol::{ClusterUuid, PartitionId, partition_under};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -44,6 +46,8 @@ const FORMAT: u32 = 1;
 /// The same with `colocations` in the header.
 const FORMAT_WITH_RULES: u32 = 2;
 const FORMAT_OF_SEGMENTS: u32 = 3;
+/// A backup of some partitions, which releases before 0.6.0 would take for a whole one.
+const FORMAT_OF_SOME_PARTITIONS: u32 = 4;
 
 /// The first line: where the records are from.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
@@ -66,9 +70,28 @@ pub struct Header {
     /// In a segment, the checksum of the file that it continues.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous: Option<String>,
+    /// The file has only the keys of these partitions. Empty if it has all.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub only: BTreeSet<u32>,
 }
 
 impl Header {
+    /// Reads only the first line, so nothing confirms it.
+    pub(crate) fn read(input: impl BufRead) -> Result<Self, FormatError> {
+        entries::Entries::begin(input).map(|(header, _)| header)
+    }
+
+    /// Whether the file would have a record with this key, if the cluster had one.
+    pub(crate) fn covers(&self, key: &[u8]) -> bool {
+        self.only.is_empty() || self.only.contains(&self.partition_of(key))
+    }
+
+    /// For a backup of `only` these partitions, out of so many.
+    pub(crate) fn with_only(self, only: BTreeSet<u32>, partitions: u32) -> Self {
+        assert!(!only.is_empty() && self.previous.is_none(), "a chain has all partitions");
+        Self { evenkeel_backup: FORMAT_OF_SOME_PARTITIONS, only, partitions, ..self }
+    }
+
     /// The partition of a line that names none.
     fn partition_of(&self, key: &[u8]) -> u32 {
         partition_under(&self.colocations, key, self.partitions).0
@@ -90,6 +113,7 @@ impl Header {
             colocations: Vec::new(),
             token_floor: None,
             previous: None,
+            only: BTreeSet::new(),
         }
     }
 
@@ -130,7 +154,7 @@ pub struct Ending {
     pub asked_at: Time,
     /// No write that began after this time is included.
     pub at: Time,
-    /// The time of a cut on the gateway's clock, by which the cluster judges a follower.
+    /// The time of a cut on the gateway's clock, by which the cluster judges a continuous backup.
     #[serde(default)]
     pub gateway_unix_ms: u64,
     /// Where the next segment begins.
@@ -139,7 +163,7 @@ pub struct Ending {
     pub colocations: Vec<Colocation>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token_floor: Option<u64>,
-    /// The interval of the follower that wrote the file.
+    /// The interval of the continuous backup that wrote the file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub every_ms: Option<u64>,
 }
@@ -223,11 +247,23 @@ impl Summary {
         self.header.token_floor.max(self.ending.as_ref().and_then(|ending| ending.token_floor))
     }
 
+    /// Where the file ends. `None` before release 0.5.0.
+    pub(crate) fn positions(&self) -> Option<&Positions> {
+        self.ending.as_ref().map(|ending| &ending.positions)
+    }
+
     /// Whether it is of one instant, and of which, for people.
     pub fn instant(&self) -> String {
         let (at, apart) = (self.at(), "consistent: false, each partition as of its own moment");
         match &self.ending {
             Some(Ending { consistent: true, .. }) => format!("consistent: true, as of {at}"),
+            Some(_) if !self.header.only.is_empty() => {
+                format!(
+                    "only partition {} of {}; {apart} before {at}",
+                    listed(&self.header.only),
+                    self.header.partitions
+                )
+            }
             Some(_) => format!("{apart} before {at}"),
             None => format!("{apart} after {at}"),
         }
@@ -244,7 +280,7 @@ pub enum FormatError {
     )]
     NoBackup,
     #[error(
-        "line 1: a backup of format {found}, and this version reads up to format {FORMAT_OF_SEGMENTS}; use the `evenkeel restore` that belongs to it"
+        "line 1: a backup of format {found}, and this version reads up to format {FORMAT_OF_SOME_PARTITIONS}; use the `evenkeel restore` that belongs to it"
     )]
     OtherFormat { found: u32 },
     #[error(
@@ -257,6 +293,11 @@ pub enum FormatError {
     Replaced,
     #[error(transparent)]
     Unreadable(#[from] InputError),
+}
+
+/// Partitions as `--partition` takes them: `1-3,7`.
+pub(crate) fn listed(partitions: &BTreeSet<u32>) -> String {
+    ranges(&partitions.iter().copied().map(PartitionId).collect())
 }
 
 fn hex(checksum: u128) -> String {

@@ -232,7 +232,7 @@ fn any_flipped_bit_is_rejected() {
 fn other_formats_are_named() {
     assert!(problem(b"").starts_with("it is empty"));
     assert!(problem(b"{\"id\":1}\n").contains("`evenkeel import`"));
-    assert!(problem(b"{\"evenkeelBackup\":4,\"new\":true}\n").contains("a backup of format 4"));
+    assert!(problem(b"{\"evenkeelBackup\":5,\"new\":true}\n").contains("a backup of format 5"));
 }
 
 #[test]
@@ -286,4 +286,16 @@ fn similar_short_keys_of_other_partitions_replace_nothing() {
     let mut changed = ChangedKeys::default();
     changed.extend(lines.iter().map(|line| &line.key[..]));
     assert_eq!(Latest::find(lines.into_iter().map(Ok), &changed).unwrap().count(), 12_000);
+}
+
+/// The file was written by a real cluster that had lost partitions 2 and 5. It never changes.
+#[test]
+fn a_stored_backup_of_some_partitions_covers_only_their_keys() {
+    let file = include_bytes!("../../testdata/format-4.jsonl");
+    let (header, records) = (Checked::read(&file[..], |_| {}).unwrap().summary.header, read(file));
+    assert_eq!((listed(&header.only).as_str(), records.len()), ("1,3-4,6", 13));
+    // The cluster had these keys.
+    for key in (0..24).filter(|number| number % 4 != 1).map(|number| format!("key-{number}").into_bytes()) {
+        assert_eq!(header.covers(&key), records.iter().any(|(saved, _)| *saved == key));
+    }
 }

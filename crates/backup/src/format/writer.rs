@@ -35,6 +35,7 @@ impl<W: Write> BackupWriter<W> {
 
     /// Writes a record as it was listed.
     pub fn record(&mut self, record: &Record) -> io::Result<()> {
+        assert!(self.header.previous.is_none(), "a segment has only changes");
         let mut fields = Map::new();
         insert_bytes(&mut fields, "key", &record.key);
         insert_value(&mut fields, record);
@@ -61,6 +62,7 @@ impl<W: Write> BackupWriter<W> {
 
     /// Starts this partition over: none of its lines so far count.
     pub fn restart_partition(&mut self, partition: u32) -> io::Result<()> {
+        assert!(self.header.previous.is_none(), "a gap in the changes ends a chain");
         self.counts.restart(partition);
         self.write(&json!({"event": Event::Anew, "partitionId": partition}))
     }

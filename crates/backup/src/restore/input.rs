@@ -2,27 +2,35 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use evenkeel_admin::output::note;
+use evenkeel_cluster::history::losses;
+use evenkeel_cluster::restore_source::RestoreSource;
 use evenkeel_protocol::v2::Colocation;
 
-use crate::directory::{CLOCK_SKEW_MAX, segments_after};
+use crate::directory::{CLOCK_SKEW_MAX, compact, segments_after};
 use crate::error::Error;
-use crate::format::{Line, Summary, Time};
+use crate::format::{Line, Summary, Time, listed};
 use crate::latest::ChangedKeys;
-use crate::mark::Mark;
-use crate::part::{Part, Unchecked};
+use crate::mark;
+use crate::part::{OnLine, Part, Unchecked};
 use crate::preflight::Plan;
 use crate::progress::Progress;
 use crate::source::{Directory, refuse_segment};
+use crate::succession::{Break, continues};
 use crate::until;
+
+/// A daily schedule explains this much between a time and its backup.
+const AGE_EXPECTED_MAX: Duration = Duration::from_secs(26 * 3600);
 
 /// What a restore knows of the cluster that it writes to.
 #[derive(Clone, Copy)]
-pub enum Target {
+pub enum Target<'a> {
     /// Only a part of it is restored.
     Repaired,
-    HalfRestored,
+    /// It has the mark of this restore.
+    HalfRestored(&'a RestoreSource),
     Empty,
     MayHaveRecords,
 }
@@ -32,6 +40,8 @@ pub struct Input {
     pub files: Files,
     /// As it was typed, and what it means.
     pub until: Option<(String, Time)>,
+    /// A later backup of some partitions.
+    pub survivors: Option<Unchecked>,
 }
 
 pub enum Files {
@@ -55,11 +65,11 @@ impl Input {
                 return Err(Error::Invalid("--cluster chooses within a directory; name one".into()));
             }
         };
-        let Some(text) = until else { return Ok(Self { files, until: None }) };
+        let Some(text) = until else { return Ok(Self { files, until: None, survivors: None }) };
         let now = Time::now();
         let problem = match until::parse(text, now) {
             Ok(time) if time > now.plus(CLOCK_SKEW_MAX) => format!("{time} is in the future; check its zone"),
-            Ok(time) => return Ok(Self { files, until: Some((text.to_owned(), time)) }),
+            Ok(time) => return Ok(Self { files, until: Some((text.to_owned(), time)), survivors: None }),
             Err(problem) => problem,
         };
         let problem = format!("--until {text:?}: {problem}");
@@ -70,16 +80,19 @@ impl Input {
     }
 
     /// Among the backups of several clusters, a part is repaired from the target's own. A cluster that replaces a lost
-    /// one wants the other's, although its own follower may have written there since.
-    pub fn choose_cluster(&mut self, target: &str, state: Target) -> Result<(), Error> {
+    /// one wants the other's, although its own continuous backup may have written there since.
+    pub fn choose_cluster(&mut self, target: &str, state: Target<'_>) -> Result<(), Error> {
         let Files::Directory(directory) = &mut self.files else { return Ok(()) };
         let clusters: Vec<String> = directory.clusters().into_keys().map(str::to_owned).collect();
         let (own, others): (Vec<_>, Vec<_>) = clusters.iter().partition(|cluster| *cluster == target);
         let chosen = match (state, &own[..], &others[..]) {
-            (Target::Repaired, [own], [_, ..]) => Some(own),
-            (Target::HalfRestored, [_], [other]) => Some(other),
+            (Target::Repaired, [own], [_, ..]) => Some(*own),
+            (Target::HalfRestored(RestoreSource { cluster: Some(marked), .. }), ..) => {
+                clusters.iter().find(|cluster| *cluster == marked && clusters.len() > 1)
+            }
+            (Target::HalfRestored(_), [_], [other]) => Some(*other),
             // One that has had records is no replacement.
-            (Target::Empty, [_], [other]) if directory.is_blank(target) => Some(other),
+            (Target::Empty, [_], [other]) if directory.is_blank(target) => Some(*other),
             _ => None,
         };
         if let Some(chosen) = chosen {
@@ -90,47 +103,141 @@ impl Input {
     }
 
     /// The first pass. If the same command has left this mark, it takes the same files, whatever has been added since.
-    pub fn check(self, mark: Option<&Mark>) -> Result<Backup, Error> {
-        let (typed, until) = self.until.unzip();
+    pub fn check(self, mark: Option<&RestoreSource>) -> Result<Backup, Error> {
+        let until = self.until.as_ref().map(|(typed, time)| (typed.trim(), *time));
+        let typed = mark::hash(self.until.as_ref().map(|(typed, _)| typed.as_str()));
         let (progress, mut changed) = (Progress::of_lines("checked"), ChangedKeys::default());
         let on_line = &mut |key: Option<&[u8]>| {
             changed.extend(key);
             progress.bar.inc(1);
         };
-        let parts = match self.files {
+        let (parts, directory) = match self.files {
             Files::Directory(directory) => {
-                let continued = mark.filter(|mark| mark.has_until(typed.as_deref())).and_then(|mark| {
-                    let parts = directory.find(Some(mark.at), on_line).ok()?;
-                    mark.is_of(&parts.last()?.checked.summary).then_some(parts)
+                let continued = mark.filter(|mark| mark.until == typed).and_then(|mark| {
+                    let parts = directory.find(Some(mark.at.parse().ok()?), on_line).ok()?;
+                    mark.checksum.starts_with(&parts.last()?.checked.summary.checksum).then_some(parts)
                 });
-                continued.map_or_else(|| directory.find(until, on_line), Ok)?
+                (continued.map_or_else(|| find(&directory, until, on_line), Ok)?, Some(directory))
             }
-            Files::One(file) => {
-                let part = file.check(on_line)?;
-                refuse_segment(&part.name, &part.checked.summary, "restore")?;
-                if let Some(until) = until.filter(|until| *until < part.at()) {
-                    let (name, at) = (&part.name, part.at());
-                    return Err(Error::Invalid(format!(
-                        "--until {until} is before {name}, which restores only {at}"
-                    )));
-                }
-                vec![part]
-            }
+            Files::One(file) => (vec![check_file(file, until, on_line)?], None),
         };
-        assert!(!parts.is_empty(), "a restore begins with a full backup");
-        Ok(Backup { parts: parts.into(), changed })
+        assert!(
+            parts.first().is_some_and(|full| full.checked.summary.header.previous.is_none()),
+            "a restore begins with a full backup"
+        );
+        let survivors = self.survivors.map(|file| file.check(on_line).map(Arc::new)).transpose()?;
+        let backup = Backup { parts: parts.into(), survivors, changed, directory };
+        backup.check_survivors()?;
+        Ok(backup)
+    }
+}
+
+/// The files that `--until`, as it was typed and parsed, selects in a directory.
+fn find(directory: &Directory, until: Option<(&str, Time)>, on_line: OnLine<'_>) -> Result<Vec<Part>, Error> {
+    let named = until.filter(|(typed, time)| typed.eq_ignore_ascii_case(&compact(*time)));
+    let named = named.and_then(|(_, time)| directory.cut_named(time));
+    let time = named.or(until.map(|(_, time)| time));
+    let parts = directory.find(time, on_line)?;
+    let Some(last) = parts.last() else { return Ok(parts) };
+    if let Some((_, time)) = until.filter(|(typed, _)| typed.contains(':') && !typed.contains('.')) {
+        directory.refuse_ambiguous(time, &last.checked.summary)?;
+    }
+    let age = time.unwrap_or_else(Time::now).since(last.at());
+    if age > AGE_EXPECTED_MAX {
+        note(format_args!(
+            "warning: the last backup here is from {} hours before {}; look for a later one on other machines",
+            age.as_secs() / 3600,
+            time.map_or_else(|| "now".to_owned(), |time| time.to_string())
+        ));
+    }
+    Ok(parts)
+}
+
+fn check_file(file: Unchecked, until: Option<(&str, Time)>, on_line: OnLine<'_>) -> Result<Part, Error> {
+    let part = file.check(on_line)?;
+    let (name, at, summary) = (&part.name, part.at(), &part.checked.summary);
+    refuse_segment(name, summary, "restore")?;
+    // The times in its name and in its first line stand for the file too.
+    let is_its_own = |time: Time| time == at.whole_second() || summary.header.begun_at.parse() == Ok(time);
+    match until {
+        Some((_, until)) if until < at && !is_its_own(until) => {
+            Err(Error::Invalid(format!("--until {until} is before {name}, which restores only {at}")))
+        }
+        _ => Ok(part),
     }
 }
 
 /// An intact full backup, and the segments that follow it.
 pub struct Backup {
+    /// At least one, and each continues the one before it.
     pub parts: Arc<[Part]>,
+    /// A later backup of some partitions. For their keys it takes the place of `parts`, so its deletes count too.
+    pub survivors: Option<Arc<Part>>,
     pub changed: ChangedKeys,
+    /// Where `parts` were found.
+    directory: Option<Directory>,
 }
 
 impl Backup {
+    /// The end of the chain.
     pub fn last(&self) -> &Summary {
         &self.parts[self.parts.len() - 1].checked.summary
+    }
+
+    /// The survivors, or else the end of the chain.
+    pub fn newest(&self) -> &Summary {
+        self.survivors.as_ref().map_or_else(|| self.last(), |part| &part.checked.summary)
+    }
+
+    /// Identifies all files. It begins with the checksum of [`Self::last`].
+    pub fn checksum(&self) -> String {
+        let survivors = self.survivors.as_ref().map_or("", |part| &part.checked.summary.checksum);
+        format!("{}{survivors}", self.last().checksum)
+    }
+
+    fn check_survivors(&self) -> Result<(), Error> {
+        let Some(Part { name, checked, .. }) = self.survivors.as_deref() else { return Ok(()) };
+        if checked.summary.header.only.is_empty() || !self.last().header.only.is_empty() {
+            return Err(Error::Invalid(format!(
+                "--survivors {name}: this flag takes a file from `evenkeel backup FILE --partition LIST`, and adds it \
+                 to a backup of all partitions"
+            )));
+        }
+        continues(&checked.summary, self.last()).map_err(|why| {
+            let remedy = match why {
+                Break::Loss(_) => "either may have writes that the other lacks. If the old cluster still runs, finish its recovery with \
+                     --lost-writes, and back it up again. Otherwise restore the backup alone, and then this file with \
+                     --overwrite",
+                _ => "check both with `evenkeel backup verify FILE`, or leave --survivors out",
+            };
+            Error::Conflict(format!(
+                "{name} does not continue the backup as of {}, because {why}; nothing was written: {remedy}",
+                self.last().at()
+            ))
+        })
+    }
+
+    /// Warns if these files may lack records that the operator expects of a whole restore.
+    pub fn warn_if_incomplete(&self) {
+        let last = self.last();
+        if !last.header.only.is_empty() {
+            note(format_args!(
+                "warning: the file has only partition {}, and this deletes nothing that an older backup has restored; \
+                 `evenkeel restore BACKUP --survivors FILE` combines both exactly, in an empty cluster",
+                listed(&last.header.only)
+            ));
+        }
+        if let Some((directory, later)) = self.directory.as_ref().zip(last.positions())
+            && let Ok(Some((_, before))) = directory.last_before_loss(later)
+            && let Some(earlier) = before.positions()
+        {
+            note(format_args!(
+                "warning: partition {} lost data before this backup. Unless that was restored in time, only the \
+                 backup of --until {} has it",
+                listed(&losses(earlier, later)),
+                before.at()
+            ));
+        }
     }
 
     /// What the keys with this prefix need of an empty cluster.
@@ -138,17 +245,28 @@ impl Backup {
         let applies = |rule: &&Colocation| {
             rule.prefix.as_bytes().starts_with(prefix) || prefix.starts_with(rule.prefix.as_bytes())
         };
+        let parts = || self.parts.iter().chain(self.survivors.as_deref());
         Plan {
-            declared: Vec::new(),
-            missing: self.last().colocations().iter().filter(applies).cloned().collect(),
-            token_floor: self.parts.iter().filter_map(|part| part.checked.summary.token_floor()).max(),
-            has_ttls: self.parts.iter().any(|part| part.checked.has_ttls),
+            missing: self.newest().colocations().iter().filter(applies).cloned().collect(),
+            token_floor: parts().filter_map(|part| part.checked.summary.token_floor()).max(),
+            has_ttls: parts().any(|part| part.checked.has_ttls),
+            ..Plan::default()
         }
     }
 
     /// Begins another pass.
     pub fn lines(&self) -> impl Iterator<Item = Result<Line, Error>> + Send + use<> {
+        let of_survivors = |wanted: bool| {
+            let survivors = self.survivors.clone();
+            move |line: &Result<Line, Error>| match (line, &survivors) {
+                (Ok(line), Some(part)) => part.checked.summary.header.covers(&line.key) == wanted,
+                _ => true,
+            }
+        };
         let parts = Arc::clone(&self.parts);
-        (0..parts.len()).flat_map(move |index| parts[index].lines())
+        let older = (0..parts.len()).flat_map(move |index| parts[index].lines()).filter(of_survivors(false));
+        older.chain(
+            self.survivors.clone().into_iter().flat_map(|part| part.lines()).filter(of_survivors(true)),
+        )
     }
 }

@@ -4,15 +4,18 @@
 //! Before the first write, [`crate::preflight`] checks the cluster and the caller's rights, and the cluster gets a
 //! [`crate::mark`]. [`evenkeel_admin::import::writers`] explains how an interrupted restore is resumed.
 
+mod damage;
 mod input;
+mod lost_writes;
+mod overwrite;
 mod prepared;
-mod selection;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use evenkeel_admin::client::connection::Connection;
@@ -21,22 +24,28 @@ use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::note;
 use evenkeel_admin::output::records::readable;
 use evenkeel_client::{Client, ClusterUuid, ListQuery};
+use evenkeel_cluster::restore_source::RestoreSource;
+use evenkeel_protocol::token_floor;
 use serde_json::json;
 
 use self::input::{Backup, Files, Input, Target};
 use self::prepared::Prepared;
-use self::selection::{Only, Wanted};
 use crate::directory::digits;
 use crate::error::Error;
-use crate::latest::Latest;
-use crate::mark::{self, Mark};
+use crate::mark;
+use crate::part::Unchecked;
 use crate::preflight::{Plan, started_topology};
 use crate::progress::Progress;
+use crate::selection::Only;
 
 /// A restore into a cluster.
 pub struct Restore {
     /// A file, a directory, or `-` for standard input.
     pub file: PathBuf,
+    /// A later backup of some partitions, which takes the place of `file` for their keys.
+    pub survivors: Option<PathBuf>,
+    /// Applies only the writes that the backup's own cluster has lost. No selection of keys goes with it.
+    pub lost_writes: bool,
     /// The time to restore, as it was typed; `None` for the last cut.
     pub until: Option<String>,
     /// In a directory, only this cluster's backups count. It comes from [`crate::parse_cluster`].
@@ -61,7 +70,20 @@ pub struct Restore {
 impl Restore {
     /// Writes the records, and prints how many. The same restore continues after an interruption.
     pub async fn run(self, connection: &Connection) -> Result<(), Error> {
-        let input = Input::open(&self.file, self.cluster.as_deref(), self.until.as_deref())?;
+        let mut input = Input::open(&self.file, self.cluster.as_deref(), self.until.as_deref())?;
+        input.survivors = self.survivors.as_deref().map(Unchecked::open).transpose()?;
+        if self.lost_writes {
+            let client = connection.client_for(self.in_flight).await?;
+            return Box::pin(lost_writes::run(&client, input, self.in_flight, self.dry_run, self.output))
+                .await;
+        }
+        let typed = RestoreSource {
+            until: mark::hash(self.until.as_deref()),
+            path: Some(for_another_shell(&self.file)),
+            survivors: self.survivors.as_deref().map(for_another_shell),
+            overwrite: (self.existing != Existing::Fail).then_some(self.existing != Existing::Keep),
+            ..RestoreSource::default()
+        };
         let tally = Arc::<Tally>::default();
         let mut restore = Restorer {
             existing: self.existing,
@@ -83,19 +105,27 @@ impl Restore {
         if self.dry_run {
             return prepared.show_dry_run(self.output);
         }
-        Box::pin(restore.write(&client, &prepared, self.until.as_deref())).await?;
+        Box::pin(restore.write(&client, &prepared, typed)).await?;
         let ([written, there, updated, ..], last) = (tally.counts(), prepared.backup.last());
         self.output.show(
             || tally.summary(),
             || {
                 json!({
                     "written": written, "alreadyThere": there, "updated": updated,
-                    "consistent": last.is_consistent(), "at": last.at(),
+                    "consistent": prepared.backup.newest().is_consistent(), "at": last.at(),
                 })
             },
         )?;
         Ok(())
     }
+}
+
+/// A path as it works from any working directory. Every kind of pipe is `-`.
+fn for_another_shell(path: &Path) -> String {
+    let found = std::fs::canonicalize(path)
+        .ok()
+        .filter(|found| path != Path::new("-") && (found.is_file() || found.is_dir()));
+    found.map_or_else(|| "-".to_owned(), |found| found.to_string_lossy().into_owned())
 }
 
 /// The passes of a restore.
@@ -118,11 +148,14 @@ impl Restorer<'_> {
         let (target, count) = started_topology(client)
             .await
             .map(|found| (ClusterUuid::from_wire(&found.cluster_uuid), found.partitions_count))?;
-        let mark = if self.is_whole() { Mark::read(client).await? } else { None };
-        let record = if self.existing == Existing::Fail { self.some_record(client).await? } else { None };
+        let mark = if self.is_whole() { mark::read(client).await? } else { None };
+        let record = self.some_record(client).await;
+        let is_empty = matches!(record, Ok(None));
+        // With a flag that accepts records, a token with prefixes need not be able to list them.
+        let record = if self.existing == Existing::Fail { record? } else { None };
         let state = match (&mark, &record) {
             _ if !self.is_whole() => Target::Repaired,
-            (Some(_), _) => Target::HalfRestored,
+            (Some(mark), _) => Target::HalfRestored(mark),
             (None, None) if self.existing == Existing::Fail => Target::Empty,
             (None, _) => Target::MayHaveRecords,
         };
@@ -137,19 +170,20 @@ impl Restorer<'_> {
         if let (Files::Directory(directory), Some(only), None) = (&input.files, &self.only, &input.until) {
             directory.refuse_after_loss(&only.partitions)?;
         }
+        let has_until = input.until.is_some();
         let backup = input.check(mark.as_ref())?;
         match mark {
-            Some(mark) if mark.is_of(backup.last()) => note("continuing the interrupted restore"),
-            Some(Mark { at, .. }) if record.is_some() => {
+            Some(mark) if mark.checksum == backup.checksum() => note("continuing the interrupted restore"),
+            Some(mark) if !is_empty => {
                 return Err(Error::Conflict(format!(
-                    "the cluster has a part of another backup, as of {at}; continue that restore with its files and \
-                         --until {at}. With --overwrite this one is mixed into it"
+                    "the cluster has a part of another backup than this one, which is as of {}; nothing was written. \
+                     Continue that restore with `{}`. For this backup, start with an empty cluster, or mix the two \
+                     after `evenkeel restore --abandon`",
+                    backup.last().at(),
+                    mark.command()
                 )));
             }
-            Some(Mark { at, .. }) => note(format_args!(
-                "warning: a restore of another backup, as of {at}, was interrupted; what only that one has written stays"
-            )),
-            None => {}
+            _ => {}
         }
         let had = backup.last().partitions_at_end();
         if self.is_whole() && (1..had).contains(&count) {
@@ -160,21 +194,29 @@ impl Restorer<'_> {
             ));
         }
         let mut plan = backup.plan(&self.prefix);
-        if !self.prefix.is_empty() && target.is_some() && target == backup.last().header.cluster() {
-            // Its tokens have only risen since, and raising them needs the right to write every key.
+        plan.is_own = target.is_some() && target == backup.last().header.cluster();
+        // Raising tokens needs the right to write every key. A cluster's own have only risen since, and those of any
+        // cluster exceed the wall clock.
+        if !self.prefix.is_empty() && (plan.is_own || plan.token_floor < Some(token_floor(SystemTime::now())))
+        {
             plan.token_floor = None;
         }
-        let prepared = self.select(backup, plan.for_cluster(client, self.only.is_some()).await?)?;
+        let plan = plan.for_cluster(client, self.only.is_some()).await?;
+        let mut prepared = self.select(backup, plan, has_until)?;
         prepared.plan.check_rights(client, prepared.records()).await?;
+        if !is_empty && matches!(self.existing, Existing::Replace | Existing::ReplaceUnlessLocked) {
+            prepared.replaces = Some(Box::pin(overwrite::announce(client, &prepared)).await?);
+        }
         Ok(prepared)
     }
 
     /// The files come first, since the cluster that is about to be replaced may not respond.
     async fn prepare_as_if_empty(&self, input: Input, connection: &Connection) -> Result<Prepared, Error> {
+        let has_until = input.until.is_some();
         let backup = input.check(None)?;
         note(format_args!("{} is intact; checking the rights", backup.parts[0].name));
         let plan = backup.plan(&self.prefix);
-        let prepared = self.select(backup, plan)?;
+        let prepared = self.select(backup, plan, has_until)?;
         prepared.plan.check_rights(&connection.client().await?, prepared.records()).await?;
         Ok(prepared)
     }
@@ -192,29 +234,33 @@ impl Restorer<'_> {
         Ok(None)
     }
 
-    /// The second pass.
-    fn select(&self, backup: Backup, plan: Plan) -> Result<Prepared, Error> {
-        let rules = [&plan.declared[..], &plan.missing[..]].concat();
-        let wanted = Wanted { prefix: self.prefix.clone(), only: self.only.clone(), rules };
-        let progress = Progress::of_lines("sorted");
-        let lines = backup.lines().inspect(|_| progress.bar.inc(1));
-        let latest = Latest::find(wanted.clone().filter(lines), &backup.changed)?;
-        drop(progress);
-        if latest.count() == 0 && !self.is_whole() {
-            let none = match self.only {
-                Some(_) => "no such record was in these partitions".to_owned(),
-                None => format!("no key began with {:?}", readable(&self.prefix)),
-            };
-            let at = backup.last().at();
-            note(format_args!(
-                "warning: as of {at} {none}; give --until a time before they were deleted or lost"
-            ));
+    /// The second pass. Says so if its result is unlikely to be what the operator wants.
+    fn select(&self, backup: Backup, plan: Plan, has_until: bool) -> Result<Prepared, Error> {
+        backup.warn_if_incomplete();
+        let prepared = Prepared::select(backup, plan, self.prefix.clone(), self.only.clone())?;
+        if prepared.latest.count() > 0 {
+            return Ok(prepared);
         }
-        Ok(Prepared { backup, plan, wanted, latest })
+        let (name, at) = (&prepared.backup.parts[0].name, prepared.backup.last().at());
+        let none = match self.only {
+            Some(_) => "no such record was in these partitions".to_owned(),
+            None if !self.is_whole() => format!("no key began with {:?}", readable(&self.prefix)),
+            None if has_until => "the cluster had no record".to_owned(),
+            None => {
+                return Err(Error::Conflict(format!(
+                    "{name} has no record as of {at}, so it may have been taken after the loss; nothing was written. \
+                     Choose an earlier backup, or confirm this one with --until {at}"
+                )));
+            }
+        };
+        note(format_args!(
+            "warning: as of {at} {none}; give --until a time before they were deleted or lost"
+        ));
+        Ok(prepared)
     }
 
-    /// `until` is as it was typed.
-    async fn write(&self, client: &Client, prepared: &Prepared, until: Option<&str>) -> Result<(), Error> {
+    /// `typed` has what the mark remembers of the command line.
+    async fn write(&self, client: &Client, prepared: &Prepared, typed: RestoreSource) -> Result<(), Error> {
         let replaced = match self.existing {
             Existing::Replace | Existing::ReplaceUnlessLocked => {
                 "; records with the same keys are replaced, others stay"
@@ -222,25 +268,32 @@ impl Restorer<'_> {
             Existing::Keep | Existing::Fail => "",
         };
         note(format_args!("restoring {}{replaced}", prepared.description()));
-        let id = match self.is_whole() {
-            true => Mark::new(prepared.backup.last(), until).set(client).await?,
-            false => None,
+        let last = prepared.backup.last();
+        let source = RestoreSource {
+            checksum: prepared.backup.checksum(),
+            at: last.at().to_string(),
+            cluster: Some(digits(last.header.cluster())),
+            ..typed
         };
+        let id = if self.is_whole() { mark::set(client, &source).await? } else { None };
         if let Err(error) = self.write_records(client, prepared).await {
-            let flag = if self.existing == Existing::Keep { "--keep-existing" } else { "--overwrite" };
-            let held = match id {
-                Some(_) => {
-                    ". Until then, or until `evenkeel restore --abandon`, the cluster grants no shard or lock"
-                }
-                None => "",
-            };
-            let so_far = self.tally.summary();
-            return Err(error.context(
-                "",
-                format!(
-                    "; so far: {so_far}. With {flag} it resumes: existing records are not written again{held}"
+            let remedy = match id {
+                Some(_) => format!(
+                    "Continue it with `{}`{}. Until then, or until `evenkeel restore --abandon`, the cluster grants no shard or lock",
+                    source.command(),
+                    if self.existing == Existing::Fail {
+                        ", and add --keep-existing to keep what clients have written meanwhile"
+                    } else {
+                        ""
+                    }
                 ),
-            ));
+                None => format!(
+                    "To continue it, repeat the command with --until {} and {}",
+                    source.at,
+                    if source.overwrite == Some(true) { "--overwrite" } else { "--keep-existing" }
+                ),
+            };
+            return Err(error.context("", format!("; so far: {}. {remedy}", self.tally.summary())));
         }
         let [written, there, updated, ..] = self.tally.counts();
         if !self.is_whole() && written + updated == 0 && there > 0 {
@@ -256,12 +309,7 @@ impl Restorer<'_> {
     }
 
     async fn write_records(&self, client: &Client, prepared: &Prepared) -> Result<(), Error> {
-        for rule in &prepared.plan.missing {
-            client.colocate(&rule.prefix, rule.segments).await?;
-        }
-        if let Some(floor) = prepared.plan.token_floor {
-            client.raise_tokens(floor).await?;
-        }
+        prepared.plan.apply(client).await?;
         let progress = Progress::of_records(prepared.latest.count());
         let (count, existing, tally) = (self.writers, self.existing, Arc::clone(self.tally));
         let writers =

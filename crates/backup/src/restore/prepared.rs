@@ -1,15 +1,17 @@
 //! What a restore will write, and how it is described.
 
+use bytes::Bytes;
 use evenkeel_admin::import::item::Item;
 use evenkeel_admin::output::format::Output;
 use evenkeel_input::escape;
 use serde_json::json;
 
 use super::input::Backup;
-use super::selection::Wanted;
 use crate::error::Error;
 use crate::latest::Latest;
 use crate::preflight::Plan;
+use crate::progress::Progress;
+use crate::selection::{Only, Wanted};
 
 /// A restore that only has to be written.
 pub struct Prepared {
@@ -17,9 +19,20 @@ pub struct Prepared {
     pub plan: Plan,
     pub wanted: Wanted,
     pub latest: Latest,
+    /// How many records of the cluster get another value. `None` unless they were counted for `--overwrite`.
+    pub replaces: Option<u64>,
 }
 
 impl Prepared {
+    /// The second pass, which finds the records with this prefix in these partitions.
+    pub fn select(backup: Backup, plan: Plan, prefix: Bytes, only: Option<Only>) -> Result<Self, Error> {
+        let wanted = Wanted { prefix, only, rules: [&plan.declared[..], &plan.missing[..]].concat() };
+        let progress = Progress::of_lines("sorted");
+        let lines = backup.lines().inspect(|_| progress.bar.inc(1));
+        let latest = Latest::find(wanted.clone().filter(lines), &backup.changed)?;
+        Ok(Self { backup, plan, wanted, latest, replaces: None })
+    }
+
     /// Begins another pass.
     pub fn records(&self) -> impl Iterator<Item = Result<Item, Error>> + Send + use<> {
         self.latest.records(self.wanted.clone().filter(self.backup.lines()))
@@ -33,13 +46,18 @@ impl Prepared {
             1 => " and 1 segment".to_owned(),
             count => format!(" and {count} segments"),
         };
+        let survivors = self
+            .backup
+            .survivors
+            .as_ref()
+            .map(|part| format!("\nand from {}: {}", part.name, part.checked.summary.instant()));
         format!(
-            "{} records from {}{segments}, the backup of {}, begun at {}; {}",
+            "{} records from {}{segments}, the backup of {}; {}{}",
             self.latest.count(),
             full.name,
             escape(&header.brokers.join(", ")),
-            escape(&header.begun_at),
             self.backup.last().instant(),
+            survivors.unwrap_or_default(),
         )
     }
 
@@ -56,7 +74,7 @@ impl Prepared {
             || {
                 json!({
                     "dryRun": true, "file": self.backup.parts[0].name, "records": records, "colocations": rules,
-                    "consistent": last.is_consistent(), "at": last.at(),
+                    "consistent": self.backup.newest().is_consistent(), "at": last.at(), "replaces": self.replaces,
                 })
             },
         )?;

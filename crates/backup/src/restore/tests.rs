@@ -8,7 +8,9 @@ use evenkeel_protocol::v2::Record;
 use tempfile::NamedTempFile;
 
 use super::*;
+use crate::directory::compact;
 use crate::format::{BackupWriter, Ending, Header};
+use crate::source::tests::{chain, minute};
 
 const RECORDS: usize = 200;
 
@@ -43,7 +45,7 @@ async fn restore_prefix(
     let restore = Restorer { existing, prefix: prefix.into(), only: None, writers: 4, tally: &tally };
     let result = Box::pin(async {
         let prepared = restore.prepare(&client, Input::open(file.path(), None, None)?).await?;
-        restore.write(&client, &prepared, None).await
+        restore.write(&client, &prepared, RestoreSource::default()).await
     })
     .await;
     let [written, there, updated, ..] = tally.counts();
@@ -68,7 +70,7 @@ async fn resumed_restore_writes_nothing_twice() {
     let gateway = FakeGateway::default();
     gateway.break_at.store(90, Relaxed);
     let (problem, _) = restore(&gateway, &backup(), false).await;
-    assert!(problem.contains("broken on demand") && problem.contains("With --overwrite"), "{problem}");
+    assert!(problem.contains("broken on demand") && problem.contains("and --keep-existing"), "{problem}");
     let there = gateway.records.lock().len() as u64;
     let (problem, counts) = restore(&gateway, &backup(), true).await;
     assert_eq!((problem.as_str(), counts), ("", [RECORDS as u64 - there, there, 0]));
@@ -114,4 +116,40 @@ async fn damaged_file_writes_nothing() {
     let expected = format!("{}: line {}: the file ends here", file.path().display(), RECORDS + 5);
     assert!(problem.starts_with(&expected), "{problem}");
     assert!(gateway.records.lock().is_empty());
+}
+
+#[test]
+fn the_time_in_a_name_selects_its_file() {
+    let (folder, cluster) = (tempfile::tempdir().unwrap(), ClusterUuid::random());
+    let files = [&[1][..], &[2], &[3, 4, 5]].map(|minutes| chain(folder.path(), cluster, minutes));
+    let found = |path: &Path, until: &str| {
+        let backup = Input::open(path, None, Some(until)).unwrap().check(None);
+        backup.map(|backup| backup.last().at()).map_err(|error| error.to_string())
+    };
+    for at in (1..=5).map(minute) {
+        for printed in [at.to_string(), compact(at.whole_second())] {
+            assert_eq!(found(folder.path(), &printed), Ok(at), "{printed}");
+        }
+    }
+    assert_eq!(found(&files[1][0], "20200105T000200Z"), Ok(minute(2)));
+    assert_eq!(
+        found(folder.path(), "2020-01-05T00:05:00Z"),
+        Ok(minute(4)),
+        "a later write is never included"
+    );
+    let ambiguous = found(folder.path(), "2020-01-05T00:02:00Z").unwrap_err();
+    assert!(
+        ambiguous.contains("--until 20200105T000200Z") && ambiguous.ends_with(&minute(1).to_string()),
+        "{ambiguous}"
+    );
+    std::fs::write(&files[1][0], "damaged").unwrap();
+    found(folder.path(), "20200105T000200Z").unwrap_err();
+}
+
+#[tokio::test]
+async fn an_empty_backup_is_not_restored_unasked() {
+    let (file, header) = (NamedTempFile::new().unwrap(), Header::new("now".into(), Vec::new(), 3, None));
+    BackupWriter::begin(&file, &header).unwrap().end(Ending::default()).unwrap();
+    let (problem, _) = restore(&FakeGateway::default(), &file, false).await;
+    assert!(problem.contains("has no record"), "{problem}");
 }

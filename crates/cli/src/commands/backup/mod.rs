@@ -1,9 +1,11 @@
 //! The flags of `evenkeel backup`, `evenkeel backup verify` and `evenkeel restore`. [`evenkeel_backup`] does the work.
 
+mod file_name;
 pub mod restore;
 
 use std::io::{self, IsTerminal};
 use std::num::NonZeroUsize;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -15,6 +17,7 @@ use evenkeel_backup::{Compression, Follow, Single, Verify, parse_cluster};
 use serde_json::json;
 
 use crate::exit_codes::Exit;
+use crate::partition_range::partitions;
 
 const EVERY_DEFAULT: Duration = Duration::from_secs(60);
 /// Each cut may pause writes.
@@ -47,8 +50,12 @@ pub struct BackupArgs {
     /// earlier one
     #[arg(long)]
     per_partition: bool,
-    /// After a success, delete all but this many of the cluster's full backups in the directory, with their segments; those
-    /// with segments count by the day on which they began
+    /// Save only this partition, while others are lost; may be repeated, or a list such as 1-3,7. `evenkeel restore
+    /// --survivors` adds the file to an older backup
+    #[arg(long, value_name = "N", value_delimiter = ',', value_parser = partitions, conflicts_with_all = ["directory", "follow"])]
+    partition: Vec<RangeInclusive<u32>>,
+    /// After a success, delete all but this many of the cluster's full backups in the directory, with their segments. The
+    /// last one before a loss of data stays
     /// [default: keep all]
     #[arg(long, value_name = "COUNT", requires = "directory", conflicts_with = "file", value_parser = parse_keep)]
     keep: Option<NonZeroUsize>,
@@ -64,9 +71,9 @@ pub struct BackupArgs {
 enum BackupCommand {
     /// Check that a backup is complete and undamaged, without a cluster; exits 1 if not
     Verify(VerifyArgs),
-    /// Stop warning about a `backup --follow` that has been removed
+    /// Stop warning about a continuous backup that has been removed
     Forget {
-        /// Its name in `evenkeel health`: the absolute path of its directory
+        /// Its name in `evenkeel health`, or the absolute path of its directory
         name: String,
         /// Output format
         #[arg(long, value_enum, default_value_t)]
@@ -107,7 +114,7 @@ pub async fn run(args: BackupArgs, connection: &Connection) -> Result<(), Failur
         }
         Some(BackupCommand::Forget { name, output }) => {
             connection.client().await?.forget_follower(name.clone()).await?;
-            output.show(|| format!("forgot the follower {name}"), || json!({"forgotten": name}))
+            output.show(|| format!("forgot the continuous backup {name}"), || json!({"forgotten": name}))
         }
         None if args.follow => Box::pin(follow(args, connection)).await,
         None if args.every.is_some() => Err(Failure::usage(
@@ -138,6 +145,7 @@ async fn follow(args: BackupArgs, connection: &Connection) -> Result<(), Failure
 
 async fn take_one(args: BackupArgs, connection: &Connection) -> Result<(), Failure> {
     let file = args.file.filter(|file| file.as_os_str() != "-");
+    file.as_deref().map(file_name::refuse_command).transpose()?;
     if file.is_none() && args.directory.is_none() && io::stdout().is_terminal() {
         return Err(Failure::usage(
             "standard output is a terminal, which would mix messages into the backup; name a file, as in \
@@ -145,7 +153,8 @@ async fn take_one(args: BackupArgs, connection: &Connection) -> Result<(), Failu
         ));
     }
     let BackupArgs { directory, keep, compression, per_partition, output, .. } = args;
-    Single { file, directory, keep, compression, per_partition, output }
+    let partitions = args.partition.into_iter().flatten().collect();
+    Single { file, directory, keep, compression, per_partition, partitions, output }
         .run(connection)
         .await
         .map_err(Exit::into_failure)

@@ -32,7 +32,8 @@ pub struct RestoreArgs {
     /// In a directory with the backups of several clusters, take those of this one
     #[arg(long, value_name = "UUID", value_parser = parse_cluster)]
     cluster: Option<String>,
-    /// Also restore into a cluster that has records: those with the same keys are replaced, others stay
+    /// Also restore into a cluster that has records: those with the same keys are replaced, others stay. With
+    /// --dry-run it says how many
     #[arg(long)]
     overwrite: bool,
     /// Also restore into a cluster that has records, and replace none of them
@@ -46,6 +47,13 @@ pub struct RestoreArgs {
     /// the named ones since must be named too [default: as in the full backup]
     #[arg(long, value_name = "COUNT", requires = "partition")]
     out_of: Option<u32>,
+    /// After the loss of a majority or of a partition: apply only the writes and deletes that the backup has and the
+    /// cluster has lost. Newer ones stay
+    #[arg(long, conflicts_with_all = ["overwrite", "keep_existing", "prefix", "partition", "survivors", "as_if_empty", "abandon"])]
+    lost_writes: bool,
+    /// Take the partitions in this later file, from `evenkeel backup --partition`, in place of the backup's
+    #[arg(long, value_name = "FILE", conflicts_with = "abandon")]
+    survivors: Option<PathBuf>,
     /// Check the file, the cluster and the caller's rights, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -82,6 +90,8 @@ pub async fn run(args: RestoreArgs, connection: &Connection) -> Result<(), Failu
     let restore = Restore {
         file,
         until: args.until,
+        survivors: args.survivors,
+        lost_writes: args.lost_writes,
         cluster: args.cluster,
         prefix,
         partitions: args.partition.into_iter().flatten().collect(),

@@ -66,7 +66,7 @@ pub async fn run(args: AcceptLossArgs, api: &ClusterApi, connection: &Connection
     }
     if !keyless.is_empty() {
         text += &format!(
-            "\npartition {} owned no key yet, and needs no restore; open watches may end, and a following backup \
+            "\npartition {} owned no key yet, and needs no restore; open watches may end, and a continuous backup \
              may begin a new chain",
             listed(&keyless)
         );

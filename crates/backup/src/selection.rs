@@ -13,7 +13,7 @@ use crate::error::Error;
 use crate::feed::owners;
 use crate::format::Line;
 
-/// Some of the cluster's partitions, with the keys that they had when the restore began.
+/// Some of the cluster's partitions, with the keys that they had when the command began.
 #[derive(Clone, Debug)]
 pub struct Only {
     pub partitions: BTreeSet<u32>,
@@ -33,7 +33,8 @@ impl Only {
         Self::among(partitions, owners(client, partitions_count).await?).map(Some)
     }
 
-    fn among(partitions: BTreeSet<u32>, owners: Owners) -> Result<Self, Error> {
+    /// Fails unless the cluster has these partitions, and they have their keys.
+    pub fn among(partitions: BTreeSet<u32>, owners: Owners) -> Result<Self, Error> {
         let count = owners.count();
         for &id in &partitions {
             if !(1..=count).contains(&id) {
@@ -52,6 +53,19 @@ impl Only {
             }
         }
         Ok(Self { partitions, owners })
+    }
+
+    /// Without the children whose keys are still in their parents.
+    pub fn serving(&self) -> impl Iterator<Item = u32> {
+        self.partitions.iter().copied().filter(|id| !self.owners.is_waiting(PartitionId(*id)))
+    }
+
+    /// With the children whose keys are still in these partitions.
+    pub fn with_waiting_children(&self) -> BTreeSet<u32> {
+        let is_ours = |child: &PartitionId| {
+            self.owners.parent_of(*child).is_some_and(|parent| self.partitions.contains(&parent.0))
+        };
+        self.owners.waiting().filter(is_ours).map(|child| child.0).chain(self.serving()).collect()
     }
 
     /// Fails unless the cluster has had so many partitions.
@@ -102,12 +116,11 @@ pub struct Wanted {
 
 impl Wanted {
     pub fn filter<I: Iterator<Item = Result<Line, Error>>>(self, lines: I) -> impl Iterator<Item = I::Item> {
-        lines.filter(move |line| {
-            line.as_ref().ok().is_none_or(|Line { key, .. }| {
-                key.starts_with(&self.prefix)
-                    && self.only.as_ref().is_none_or(|only| only.has(&self.rules, key))
-            })
-        })
+        lines.filter(move |line| line.as_ref().ok().is_none_or(|line| self.has(&line.key)))
+    }
+
+    pub fn has(&self, key: &[u8]) -> bool {
+        key.starts_with(&self.prefix) && self.only.as_ref().is_none_or(|only| only.has(&self.rules, key))
     }
 }
 
@@ -143,6 +156,7 @@ mod tests {
             |named: &[u32]| Only::among(named.iter().copied().collect(), Owners::new(2, 4, [PartitionId(3)]));
         for (named, expected) in [(&[1][..], &[1, 3][..]), (&[1, 3], &[1, 3]), (&[2], &[2]), (&[4], &[4])] {
             let only = only(named).unwrap();
+            assert!(only.with_waiting_children().iter().eq(expected), "{named:?}");
             for key in (0..50u32).map(u32::to_be_bytes) {
                 assert_eq!(only.has(&[], &key), expected.contains(&partition_of(&key, 4).0), "{named:?}");
             }

@@ -1,0 +1,84 @@
+//! Keeps the backups in a directory from filling a file system that a broker may share.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+use rustix::fs::fstatvfs;
+
+/// Four times the default of `data.free_bytes_min`, so that a broker can still compact.
+const HEADROOM_BYTES_MAX: u64 = 2 << 30;
+const BYTES_BETWEEN_CHECKS: u64 = 1 << 20;
+
+/// Writes a file, and fails as on a full disk before it takes the file system's headroom.
+pub struct SparingWriter<'a> {
+    file: &'a File,
+    /// A directory that is a mount point has its file system to itself, and may fill it.
+    is_shared: bool,
+    /// How much the last check has allowed that is not written yet.
+    allowed_bytes: u64,
+}
+
+impl<'a> SparingWriter<'a> {
+    /// `file` is in `directory`.
+    pub fn new(file: &'a File, directory: &Path) -> Self {
+        let device = |path: &Path| path.metadata().map(|found| found.dev()).ok();
+        Self { file, is_shared: device(directory) == device(&directory.join("..")), allowed_bytes: 0 }
+    }
+}
+
+impl Write for SparingWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let length = bytes.len() as u64;
+        if self.is_shared
+            && length > self.allowed_bytes
+            && let Ok(space) = fstatvfs(self.file)
+        {
+            let [size, free] =
+                [space.f_blocks, space.f_bavail].map(|blocks| blocks.saturating_mul(space.f_frsize));
+            let wanted = length.max(BYTES_BETWEEN_CHECKS);
+            check(size, free.saturating_sub(wanted))?;
+            self.allowed_bytes = wanted;
+        }
+        self.allowed_bytes = self.allowed_bytes.saturating_sub(length);
+        self.file.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}
+
+/// Fails if a file system of `size` bytes would have too few `left`.
+fn check(size: u64, left: u64) -> io::Result<()> {
+    let headroom = (size / 4).min(HEADROOM_BYTES_MAX);
+    if left >= headroom {
+        return Ok(());
+    }
+    let problem = format!(
+        "no space for backups, which leave {} MiB of this file system free for brokers; free space, move old backups \
+         away, or mount a volume on the directory",
+        headroom >> 20
+    );
+    Err(io::Error::new(io::ErrorKind::StorageFull, problem))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_quarter_stays_free_up_to_two_gibibytes() {
+        // Some network file systems report no size.
+        for (size, left, is_allowed) in [
+            (4_000, 1_000, true),
+            (4_000, 999, false),
+            (99_000, 2_048, true),
+            (99_000, 2_047, false),
+            (0, 0, true),
+        ] {
+            assert_eq!(check(size << 20, left << 20).is_ok(), is_allowed, "{left} of {size} MiB");
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! Tells the operator how much `--overwrite` will undo, before it writes anything.
+
+use std::collections::BTreeSet;
+
+use evenkeel_admin::output::note;
+use evenkeel_admin::output::records::readable;
+use evenkeel_client::Client;
+use evenkeel_protocol::v1::Consistency;
+use futures::{TryStreamExt, stream};
+
+use super::damage::{Damage, Present};
+use super::prepared::Prepared;
+use crate::error::Error;
+use crate::format::listed;
+use crate::progress::Progress;
+
+/// Each holds a record of the backup and one of the cluster.
+pub const GETS_IN_FLIGHT_MAX: usize = 64;
+
+/// Compares the backup's records with the cluster's, and returns how many would be replaced.
+///
+/// Fails for partitions that are named after the loss of their majority, unless their survivor was behind the backup.
+/// That is an attempt to get lost writes back, which would undo those that have survived.
+pub async fn announce(client: &Client, prepared: &Prepared) -> Result<u64, Error> {
+    let progress = Progress::of_lines("compared");
+    let gets = stream::iter(prepared.records()).map_ok(|item| async move {
+        let current = client.get_with_ttl(item.key.clone(), Consistency::Linearizable).await?;
+        Ok::<_, Error>((item, current))
+    });
+    let mut gets = Box::pin(gets.try_buffer_unordered(GETS_IN_FLIGHT_MAX));
+    let (mut replaced, mut missing, mut example) = (0_u64, 0_u64, None);
+    while let Some((item, current)) = gets.try_next().await? {
+        progress.bar.inc(1);
+        match current {
+            None => missing += 1,
+            Some(record) if record.value == item.value && record.ttl_ms == item.ttl_ms => {}
+            Some(record) => {
+                replaced += 1;
+                example.get_or_insert_with(|| format!(", such as {:?},", readable(&record.key)));
+            }
+        }
+    }
+    drop(progress);
+    // Only the backup's own cluster can have deleted a record that it lacks.
+    if replaced == 0 && (missing == 0 || !prepared.plan.is_own) {
+        return Ok(0);
+    }
+    let effect = format!(
+        "--overwrite replaces {replaced} records{} with their values as of {}, and writes {missing} that are missing or were deleted",
+        example.unwrap_or_default(),
+        prepared.backup.newest().at()
+    );
+    let spared = Box::pin(spared_partitions(client, prepared)).await?;
+    if !spared.is_empty() {
+        return Err(Error::Conflict(format!(
+            "partition {} has recovered from a survivor that may be newer than this backup, and {effect}; nothing was \
+             written. To add only what the survivor lacks, give --lost-writes instead of --partition and --overwrite. \
+             To go back in time all the same, leave --partition out",
+            listed(&spared)
+        )));
+    }
+    note(format_args!("warning: {effect}"));
+    Ok(replaced)
+}
+
+/// Those of `--partition` that have lost a majority since the backup, and are not known to be behind it.
+async fn spared_partitions(client: &Client, prepared: &Prepared) -> Result<BTreeSet<u32>, Error> {
+    let last = prepared.backup.last();
+    let (Some(only), Some(positions), true) = (&prepared.wanted.only, last.positions(), prepared.plan.is_own)
+    else {
+        return Ok(BTreeSet::new());
+    };
+    let mut damage = Present::read(client, only.serving().collect()).await?.damage_since(positions).await?;
+    damage.retain(|_, damage| !matches!(damage, Damage::Behind { .. }));
+    Ok(damage.into_keys().collect())
+}
