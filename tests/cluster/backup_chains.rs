@@ -1,4 +1,4 @@
-//! Backups of one instant, a backup that follows its cluster, and restores to a time.
+//! Backups of one instant, continuous backups, and restores to a time.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -16,6 +16,7 @@ use super::backup::{fill, records};
 use super::backup_pages::{Terminal, blocks};
 use super::connectivity::near_brokers;
 use super::high_latency::{far_brokers, reaches};
+use super::identity::copy_over;
 
 const PROGRAMS: usize = 4;
 const BACKUPS: usize = 3;
@@ -96,12 +97,12 @@ async fn a_backup_under_load_with_a_distant_broker_is_not_torn() {
 }
 
 /// `evenkeel backup --follow`, which writes to `backup` in the folder.
-pub struct Follower {
+pub struct ContinuousBackup {
     process: Process,
     directory: PathBuf,
 }
 
-impl Follower {
+impl ContinuousBackup {
     pub fn start(folder: &Path, cluster: &Cluster) -> Self {
         let directory = folder.join("backup");
         std::fs::create_dir_all(&directory).unwrap();
@@ -115,10 +116,10 @@ impl Follower {
             "--directory",
             directory.to_str().unwrap(),
         ];
-        Self { process: Process::start("follower", args, &folder.join("follower.log")), directory }
+        Self { process: Process::start("continuous", args, &folder.join("continuous.log")), directory }
     }
 
-    /// The lines of the files that all followers of the folder have written.
+    /// The lines of the files that all continuous backups of the folder have written.
     fn files(&self) -> Vec<Value> {
         self.process.log().lines().filter_map(|line| line.parse::<Value>().ok()).collect()
     }
@@ -166,37 +167,37 @@ async fn a_chain_outlasts_failures_undoes_a_delete_and_replaces_its_cluster() {
     old.wait_for_version("0.5").await;
     let client = old.client();
     put_orders(&client, 0..20, "first").await;
-    let mut follower = Follower::start(folder.path(), &old);
-    let directory = follower.directory.display().to_string();
-    follower.next_cut().await;
+    let mut continuous = ContinuousBackup::start(folder.path(), &old);
+    let directory = continuous.directory.display().to_string();
+    continuous.next_cut().await;
     let (code, refusal) = command(&old, &format!("backup --follow --directory {directory}")).await;
     assert!(code == 1 && refusal.contains("another `evenkeel backup --follow`"), "{refusal}");
 
     old.kill(0);
     put_orders(&client, 10..30, "second").await;
-    follower.process.kill();
+    continuous.process.kill();
     client.delete("orders/0", None).await.unwrap();
-    follower.process.restart();
-    let (before, (_, until)) = (records(&client).await, follower.next_cut().await);
-    let kinds: Vec<Value> = follower.files().iter().map(|file| file["kind"].clone()).collect();
-    assert_eq!(kinds.iter().filter(|kind| *kind == "full").count(), 1, "{}", follower.process.log());
+    continuous.process.restart();
+    let (before, (_, until)) = (records(&client).await, continuous.next_cut().await);
+    let kinds: Vec<Value> = continuous.files().iter().map(|file| file["kind"].clone()).collect();
+    assert_eq!(kinds.iter().filter(|kind| *kind == "full").count(), 1, "{}", continuous.process.log());
 
     must(&old, "delete --prefix orders/ --yes").await;
     client.put("orders/1", "newer", None).await.unwrap();
-    follower.next_cut().await;
+    continuous.next_cut().await;
     let terminal = Terminal::new(folder.path(), &old, "");
     let undo = &blocks("backup.md", "Undo a mistake", "sh")[0];
     terminal.succeeds(&undo.replace("'10m ago'", &until)).await;
     let mut expected = before.clone();
     expected.insert("orders/1".into(), "newer".into());
     assert_eq!(records(&client).await, expected);
-    follower.process.kill();
+    continuous.process.kill();
     drop(old);
 
     // As after `evenkeel deploy`, the new cluster is followed into the same directory at once.
     let new = empty_cluster().await;
-    let mut follower = Follower::start(folder.path(), &new);
-    follower.next_cut().await;
+    let mut continuous = ContinuousBackup::start(folder.path(), &new);
+    continuous.next_cut().await;
     for (time, problem) in [("2027-01-05T14:03:00", "zone"), ("2020-01-01T00:00:00Z", "before")] {
         let (code, refusal) = command(&new, &format!("restore {directory} --until {time}")).await;
         assert!(code == 2 && refusal.contains(problem), "{refusal}");
@@ -204,7 +205,7 @@ async fn a_chain_outlasts_failures_undoes_a_delete_and_replaces_its_cluster() {
     assert!(records(&new.client()).await.is_empty());
     assert!(must(&new, &format!("restore {directory} --until {until}")).await.contains(&until));
     assert_eq!(records(&new.client()).await, before);
-    follower.stop().await;
+    continuous.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -213,13 +214,13 @@ async fn a_shipped_chain_restores_as_far_as_it_has_arrived() {
     require("rclone", "rclone");
     let folder = tempfile::tempdir().unwrap();
     let old = empty_cluster().await;
-    let (client, mut follower) = (old.client(), Follower::start(folder.path(), &old));
+    let (client, mut continuous) = (old.client(), ContinuousBackup::start(folder.path(), &old));
     let mut cuts = Vec::new();
     for round in 0..3 {
         put_orders(&client, round * 5..round * 5 + 10, ["a", "b", "c"][round as usize]).await;
-        cuts.push((records(&client).await, follower.next_cut().await));
+        cuts.push((records(&client).await, continuous.next_cut().await));
     }
-    follower.process.kill();
+    continuous.process.kill();
     let [(first, (_, first_at)), (_, (segment, _)), (last, _)] = &cuts[..] else { unreachable!() };
     let ship = &blocks("backup.md", "Ship the files", "sh")[0];
     let ship = format!("HOME=. {}", ship.replace("remote:evenkeel", "copy"));
@@ -231,7 +232,7 @@ async fn a_shipped_chain_restores_as_far_as_it_has_arrived() {
     let copy = folder.path().join("copy").join(segment.file_name().unwrap());
     let bytes = std::fs::read(&copy).unwrap();
     // The last cut before that segment, which a stall may have put after the first.
-    let files = follower.files();
+    let files = continuous.files();
     let intact = files.iter().take_while(|file| Path::new(file["file"].as_str().unwrap()) != segment);
     let remedy = format!("--until {}", intact.last().unwrap()["at"].as_str().unwrap());
     std::fs::write(&copy, &bytes[..bytes.len() / 2]).unwrap();
@@ -246,9 +247,14 @@ async fn a_shipped_chain_restores_as_far_as_it_has_arrived() {
     terminal.succeeds(&format!("evenkeel restore copy --until {first_at}")).await;
     assert_eq!(records(&client).await, *first);
     terminal
-        .succeeds(&format!("{ship} && evenkeel backup verify copy && evenkeel restore copy --overwrite"))
+        .succeeds(&format!("{ship} && evenkeel backup verify copy && evenkeel restore copy --overwrite 2>&1"))
         .await;
     assert_eq!(records(&client).await, *last);
+
+    // No backup has arrived for a long time, and pruning still leaves the last ones.
+    let prune = blocks("backup.md", "Ship the files", "sh")[1].replace("remote:evenkeel", "copy");
+    let age = "export HOME=. && touch copy/expired && touch -d 2020-01-01 copy/*";
+    terminal.succeeds(&format!("{age} && {prune} && diff -r backup copy")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -260,6 +266,7 @@ async fn an_interrupted_restore_grants_nothing_until_it_is_finished() {
     old.client().put("large", vec![b'x'; 20_000], None).await.unwrap();
     must(&old, &format!("backup {file}")).await;
     let expected = records(&old.client()).await;
+    must(&old, &format!("backup {file}-later")).await;
     drop(old);
 
     // This limit stops the restore at the large record.
@@ -272,12 +279,22 @@ async fn an_interrupted_restore_grants_nothing_until_it_is_finished() {
         cluster.wait_for("all leaders", all_led).await;
         cluster.wait_for_version("0.5").await;
     };
+    let is_refused = async |cluster: &Cluster, line: &str, cause: &str| {
+        let (code, printed) = command(cluster, line).await;
+        assert!(code != 0 && printed.contains(cause), "{line}: {printed}");
+    };
+    is_refused(&new, &format!("backup {file}"), "it is of another cluster").await;
+    is_refused(&new, "backup -", "has never had a record").await;
     restart(&mut new, 10_000).await;
     let (code, printed) = command(&new, &format!("restore {file}")).await;
     assert_ne!(code, 0, "{printed}");
     restart(&mut new, 100_000).await;
     let (code, verdict) = until_printed(&new, "health -o json", "RESTORING").await;
     assert!(code != 0 && verdict.contains(r#""healthy":false"#), "{verdict}");
+    for destination in [&file, "-"] {
+        is_refused(&new, &format!("backup {destination}"), "a restore of the cluster is unfinished").await;
+    }
+    is_refused(&new, &format!("restore {file}-later --overwrite"), "a part of another backup").await;
 
     let client = new.client();
     let mut options = JoinOptions::new("nightly", 1, "test");
@@ -291,9 +308,35 @@ async fn an_interrupted_restore_grants_nothing_until_it_is_finished() {
         let lock = client.lock_key("lock", WAIT_TIMEOUT, Duration::from_secs(2)).await;
         assert!(!matches!(lock, Ok(Some(_))), "a key lock was granted");
         until_printed(&new, "pools describe nightly", "test").await;
-        must(&new, &format!("restore {file}")).await;
+        let continued = verdict.split_once("`evenkeel ").unwrap().1.split('`').next().unwrap();
+        must(&new, continued.split(" --gateway").next().unwrap().split(" --api").next().unwrap()).await;
     };
     tokio::join!(Box::pin(member), Box::pin(operator));
     assert!(client.lock_key("lock", WAIT_TIMEOUT, WAIT_TIMEOUT).await.unwrap().is_some());
     must(&new, "health --wait-healthy").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_chain_ends_when_its_cluster_is_put_back_to_a_snapshot() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut old = empty_cluster().await;
+    let (data, snapshot) = (old.data_directory(0), folder.path().join("snapshot"));
+    for (from, to, numbers) in [(&data, &snapshot, 0..10), (&snapshot, &data, 10..60)] {
+        old.gateways[0].kill();
+        old.kill(0);
+        copy_over(from, to);
+        old.restart(0);
+        old.gateways[0].restart();
+        old.wait_for("all leaders", all_led).await;
+        put_orders(&old.client(), numbers, "").await;
+        let mut continuous = ContinuousBackup::start(folder.path(), &old);
+        continuous.next_cut().await;
+        continuous.stop().await;
+    }
+    let expected = records(&old.client()).await;
+    assert_eq!(expected.len(), 50);
+    drop(old);
+    let new = empty_cluster().await;
+    must(&new, &format!("restore {}/backup", folder.path().display())).await;
+    assert_eq!(records(&new.client()).await, expected);
 }

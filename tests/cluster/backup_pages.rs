@@ -19,6 +19,7 @@ const LAST_RECORDS: &str = "evenkeel_backup_last_success_records";
 
 /// Stand-ins for the other programs in the pipelines. The bucket is the current directory.
 const STAND_INS: &str = r#"
+date() { echo 20270105T020000Z; }
 aws() {
     from=${3#s3://backups/} to=${4#s3://backups/}
     if [ "$2" = mv ]; then mv "$from" "$to"; elif [ "$from" = - ]; then carry > "$to"; else carry < "$from"; fi
@@ -44,7 +45,8 @@ pub fn blocks(page: &str, heading: &str, language: &str) -> Vec<String> {
 /// The steps that recover from a backup, once a cluster has been started over by hand.
 pub fn recovery_steps() -> [String; 5] {
     let steps = blocks("disaster-recovery.md", "Recover from a backup", "sh");
-    let [check, _deploy, restore, compare, back_up, wait] = steps.try_into().expect("other steps");
+    let [_save, check, _deploy, restore, _with_survivors, compare, back_up, wait] =
+        steps.try_into().expect("other steps");
     [check, wait, restore, compare, back_up]
 }
 
@@ -143,12 +145,13 @@ async fn a_lost_cluster_is_recovered_into_one_of_another_size() {
 
     // The nightly backup finds those of a week, and a file that is none of its own.
     let of_day = |day: u32| format!("evenkeel-202001{day:02}T020000Z-{}.jsonl.zst", &uuid[..8]);
-    for name in (1..=7).map(of_day).chain(["before-upgrade.jsonl.zst".to_owned()]) {
-        std::fs::write(backups.join(name), "earlier").unwrap();
+    let terminal = Terminal::new(home, &old, READER);
+    terminal.succeeds("evenkeel backup /backup/before-upgrade.jsonl.zst").await;
+    for name in (1..=7).map(of_day) {
+        std::fs::copy(backups.join("before-upgrade.jsonl.zst"), backups.join(name)).unwrap();
     }
     let crontab = &blocks("backup.md", "Scheduled backups", "text")[0];
     let nightly = crontab.split_once("*  ").unwrap().1.split_once(" --gateway").unwrap().0;
-    let terminal = Terminal::new(home, &old, READER);
     terminal.succeeds(nightly).await;
     let saved = files(&backups);
     assert!(saved.len() == 8 && !saved.contains_key(&of_day(1)), "{:?}", saved.keys());
@@ -164,6 +167,9 @@ async fn a_lost_cluster_is_recovered_into_one_of_another_size() {
     drop(old);
     let checked = terminal.succeeds(check).await;
     assert!(checked.contains("is intact: 301 records") && checked.contains(&uuid), "{checked}");
+    let truncate = format!("cp -r /backup copy && truncate -s 99 copy/{}", of_day(2));
+    let damaged = terminal.fails(&format!("{truncate} && evenkeel backup verify copy")).await;
+    assert!(damaged.contains(&of_day(2)), "{damaged}");
     let new = Cluster::start(spec(4, 5)).await;
     let [reader, writer, operator] = [READER, WRITER, ADMIN].map(|token| Terminal::new(home, &new, token));
     reader.until_succeeds(wait).await;
@@ -189,6 +195,7 @@ async fn a_restore_checks_all_its_rights_first() {
     let (folder, secured) = (tempfile::tempdir().unwrap(), Secured::new().await);
     for (name, roles) in [
         ("operator", "operate"),
+        ("shop", "write --prefix orders/"),
         ("half", "write --prefix a --prefix z"),
         ("all", "write --prefix a --prefix m --prefix z"),
     ] {
@@ -235,12 +242,22 @@ async fn a_restore_checks_all_its_rights_first() {
     assert!(said.contains("warning: the cluster goes on granting shards and locks"), "{said}");
     on_new(ADMIN).succeeds("evenkeel restore rules --overwrite").await;
     assert!(records(&client).await == records(&old.client()).await);
+
+    // Neither a TTL nor a rule keeps a prefix's token from undoing its delete.
+    on_old(ADMIN).succeeds("evenkeel put cart 1 --ttl 1h && evenkeel backup ttls").await;
+    let undo = |key: &str| {
+        format!(
+            "evenkeel delete {key} && evenkeel restore ttls --prefix {key} --keep-existing && evenkeel get {key}"
+        )
+    };
+    on_old("shop").succeeds(&undo("orders/1/total")).await;
+    on_new("half").succeeds(&undo("a")).await;
 }
 
 on_every_shape!(pipelines_fail_with_their_backup_and_keep_the_previous_one);
 async fn pipelines_fail_with_their_backup_and_keep_the_previous_one(Shaped { mut cluster, .. }: Shaped) {
     let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("records.jsonl.zst");
+    let file = folder.path().join("records-20270105T020000Z.jsonl.zst");
     let (client, terminal) = (cluster.client(), Terminal::new(folder.path(), &cluster, READER));
     let script = |carry: &str, block: &str| {
         // This cluster has no tokens.

@@ -16,7 +16,7 @@ use serde_json::json;
 
 use super::advice::follow_health;
 use super::backup::{fill, records};
-use super::backup_chains::Follower;
+use super::backup_chains::ContinuousBackup;
 use super::backup_pages::{Terminal, blocks};
 use super::shapes::{keys, restart_gateway, succeeds, until_recovered, until_succeeds, write};
 
@@ -43,7 +43,7 @@ async fn two_doublings_under_load_go_unnoticed() {
     cluster.wait_for_version("0.5").await;
     until_succeeds(&cluster, "colocate add locks/").await;
     write(&cluster).await;
-    let (client, follower) = (cluster.client(), Follower::start(folder.path(), &cluster));
+    let (client, follower) = (cluster.client(), ContinuousBackup::start(folder.path(), &cluster));
     let session = client.session(TTL);
     for number in 0..SESSION_RECORDS {
         session.put(format!("key-of-session-{number}"), "", None).await.unwrap();

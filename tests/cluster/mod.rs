@@ -71,6 +71,7 @@ mod shapes;
 mod sites;
 mod space;
 mod streaming;
+mod survivors;
 mod upgrading;
 mod vanished_disk;
 mod watch_history;
