@@ -1,13 +1,10 @@
 //! The table of losses that `disaster-recovery.md` has a procedure for.
 //!
-//! They would lose acknowledged writes, so one comes at the end of a round, after the last write and a backup. Then
-//! the procedure must bring back every record.
+//! They would lose acknowledged writes, so one comes at the end of a round, after the workloads and a backup. Then the
+//! commands of the procedure must bring back every write that some disk or backup still held.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use evenkeel_client::{Client, ListQuery};
 use evenkeel_harness::{Process, holders, wait_until};
 use evenkeel_protocol::v1::Consistency;
 use futures::future::{LocalBoxFuture, join_all};
@@ -18,13 +15,15 @@ use tokio::time::sleep;
 
 use super::caller::key_in;
 use super::cluster::Cluster;
+use super::recovery::{FILE, PAGE, Recovery, commands, delete, put, with_value};
 use super::remedies::{self, Losses};
 use super::selection;
 use super::shape::Shape;
-use super::site::Site;
 use super::workloads::ledger;
 
-const BACKUP: &str = "last.jsonl.zst";
+const LOST_MAJORITY: &str = "Recover from the loss of a majority";
+const LOST_PARTITION: &str = "Recover a lost partition";
+const LOST_CLUSTER: &str = "Recover from a backup";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Empty founders that are not pinned bootstrap sooner.
 const LATE: Duration = Duration::from_secs(20);
@@ -37,39 +36,49 @@ struct Disaster {
     name: &'static str,
     suits: fn(&Shape) -> bool,
     /// Causes the loss, and follows the procedure.
-    strike: for<'a> fn(&'a mut Cluster) -> LocalBoxFuture<'a, ()>,
+    strike: for<'a> fn(&'a mut Cluster, &'a mut Recovery) -> LocalBoxFuture<'a, ()>,
 }
 
 static DISASTERS: &[Disaster] = &[
     Disaster {
-        name: "a majority of partition 1 loses its disks",
+        name: "a majority of partition 1 loses its disks, with survivors ahead of the backup",
         suits: Shape::is_redundant,
-        strike: |cluster| Box::pin(lose_majority(cluster)),
+        strike: |cluster, recovery| Box::pin(lose_majority(cluster, recovery)),
     },
     Disaster {
         name: "all replicas of partition 1 are lost",
         suits: |shape| shape.founders > shape.replication_factor,
-        strike: |cluster| Box::pin(lose_partition(cluster)),
+        strike: |cluster, recovery| Box::pin(lose_partition(cluster, recovery)),
     },
     Disaster {
-        name: "all disks are lost",
+        name: "all disks are lost after a mistake, and the restore is interrupted",
         suits: |_| true,
-        strike: |cluster| Box::pin(lose_cluster(cluster)),
+        strike: |cluster, recovery| Box::pin(lose_cluster(cluster, recovery)),
     },
     Disaster {
-        name: "a majority is lost with writes that the survivors lack",
+        name: "a majority is lost with writes that the survivors lack, behind the backup",
         suits: |shape| shape.is_redundant() && !shape.is_small(),
-        strike: |cluster| Box::pin(lose_writes(cluster)),
+        strike: |cluster, recovery| Box::pin(lose_writes(cluster, recovery)),
     },
     Disaster {
         name: "most founders return empty, and the others late",
         suits: |shape| shape.founders == shape.replication_factor && !shape.is_small(),
-        strike: |cluster| Box::pin(return_empty(cluster)),
+        strike: |cluster, _| Box::pin(return_empty(cluster)),
     },
     Disaster {
         name: "a loss is accepted in steps, amid co-located writes",
         suits: |shape| shape.founders > shape.replication_factor,
-        strike: |cluster| Box::pin(lose_amid_writes(cluster)),
+        strike: |cluster, recovery| Box::pin(lose_amid_writes(cluster, recovery)),
+    },
+    Disaster {
+        name: "all disks are lost, and the only backup is a file",
+        suits: |shape| !shape.is_small(),
+        strike: |cluster, recovery| Box::pin(lose_cluster_with_file(cluster, recovery)),
+    },
+    Disaster {
+        name: "the surviving partitions are saved, and the cluster is given up",
+        suits: |shape| shape.replication_factor == 1,
+        strike: |cluster, recovery| Box::pin(give_up_cluster(cluster, recovery)),
     },
 ];
 
@@ -88,29 +97,10 @@ pub async fn strike(cluster: &mut Cluster, seed: u64) -> u32 {
 async fn survive(cluster: &mut Cluster, disaster: &Disaster) {
     println!("          at last, {}", disaster.name);
     let site = cluster.site.clone();
-    let before = wait_until("the records", async || permanent_records(&site).await).await;
-    site.cli(&format!("backup {BACKUP}")).await.output().unwrap();
-    (disaster.strike)(cluster).await;
-    std::fs::remove_file(site.folder.join(BACKUP)).unwrap();
-    let after = wait_until("the records", async || permanent_records(&site).await).await;
-    let differs = before.keys().chain(after.keys()).find(|key| before.get(*key) != after.get(*key));
-    assert_eq!(differs, None, "of {} records before the loss, and {} after it", before.len(), after.len());
+    let mut recovery = Recovery::begin(&site).await;
+    (disaster.strike)(cluster, &mut recovery).await;
+    recovery.check().await;
     wait_until("`evenkeel verify` to pass", async || site.cli("verify").await.output()).await;
-}
-
-/// The value of each listed record without a TTL. A get must find it too.
-async fn permanent_records(site: &Site) -> Result<BTreeMap<Bytes, Bytes>, String> {
-    let (client, mut records) = (site.client(), BTreeMap::new());
-    let listed = site.list_all(ListQuery::default()).await?;
-    let gets = listed.iter().map(|record| client.get_with_ttl(record.key.clone(), Consistency::Linearizable));
-    for (listed, got) in listed.iter().zip(join_all(gets).await) {
-        // One that has expired since the list is missing.
-        if let Some(got) = got.map_err(|error| error.to_string())?.filter(|got| got.ttl_ms == 0) {
-            assert_eq!(got.value, listed.value, "{:?}", listed.key);
-            records.insert(got.key, got.value);
-        }
-    }
-    Ok(records)
 }
 
 async fn lose_replicas(cluster: &mut Cluster, count: usize) {
@@ -122,69 +112,96 @@ async fn lose_replicas(cluster: &mut Cluster, count: usize) {
     cluster.wait_until_healthy().await;
 }
 
-/// The survivors have every record.
-async fn lose_majority(cluster: &mut Cluster) {
+/// The survivors have every write, also those since the backup.
+async fn lose_majority(cluster: &mut Cluster, recovery: &mut Recovery) {
+    recovery.write_everywhere().await;
+    wait_until("every replica to have them", async || cluster.site.cli("verify").await.output()).await;
     lose_replicas(cluster, cluster.shape.replication_factor / 2 + 1).await;
+    recovery.fire_schedules(7).await;
+    recovery.restore_as_in(LOST_MAJORITY).await;
 }
 
-async fn lose_partition(cluster: &mut Cluster) {
+async fn lose_partition(cluster: &mut Cluster, recovery: &Recovery) {
     lose_replicas(cluster, cluster.shape.replication_factor).await;
-    refill(cluster).await;
+    recovery.fire_schedules(1).await;
+    recovery.restore_as_in(LOST_PARTITION).await;
 }
 
-async fn refill(cluster: &mut Cluster) {
-    cluster.site.cli(&format!("restore {BACKUP} --keep-existing")).await.output().unwrap();
-    // The restore has taken its mark back.
-    cluster.wait_until_healthy().await;
-}
-
-/// The founders become a new cluster.
-async fn lose_cluster(cluster: &mut Cluster) {
+/// The founders become a new, empty cluster.
+async fn start_over(cluster: &mut Cluster) {
     cluster.processes.iter_mut().for_each(Process::kill);
+    let id = format!("restored-{}", rand::random::<u32>());
     for founder in 0..cluster.shape.founders {
         cluster.disks[founder].empty();
-        cluster.processes[founder].set("cluster.id", "restored");
+        cluster.processes[founder].set("cluster.id", &id);
         cluster.start_machine(founder);
     }
-    for line in ["health --wait-healthy".to_owned(), format!("restore {BACKUP}")] {
-        cluster.site.cli(&line).await.output().unwrap();
+    cluster.site.cli("health --wait-healthy").await.output().unwrap();
+}
+
+/// The newest backup has a mistake, so the operator asks for the one before it.
+async fn lose_cluster(cluster: &mut Cluster, recovery: &Recovery) {
+    recovery.run("delete --prefix last/ --yes").await;
+    recovery.fire_schedules(7).await;
+    start_over(cluster).await;
+    let restore = commands(PAGE, LOST_CLUSTER, "restore ").remove(0);
+    recovery.fire_schedules(1).await;
+    recovery.interrupt(&format!("{restore} --until {}", recovery.backed_up_at)).await;
+    recovery.fire_schedules(1).await;
+    recovery.continue_restore().await;
+}
+
+async fn lose_cluster_with_file(cluster: &mut Cluster, recovery: &Recovery) {
+    start_over(cluster).await;
+    recovery.fire_schedules(1).await;
+    recovery.run(&with_value(&commands(PAGE, LOST_CLUSTER, "restore ")[0], "restore", FILE)).await;
+}
+
+/// The partitions on other brokers than that of partition 1 are newer than the backup.
+async fn give_up_cluster(cluster: &mut Cluster, recovery: &mut Recovery) {
+    let map = cluster.map().await;
+    let lost = holders(&map, 1);
+    let surviving: Vec<u32> =
+        (1..=cluster.shape.last_partitions()).filter(|id| holders(&map, *id) != lost).collect();
+    recovery.write(surviving.iter().copied()).await;
+    lost.iter().for_each(|broker| cluster.processes[*broker as usize].kill());
+    let named = surviving.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
+    for save in commands(PAGE, LOST_CLUSTER, "backup ").iter().filter(|line| line.contains("--partition")) {
+        recovery.run(&with_value(save, "--partition", &named)).await;
     }
+    start_over(cluster).await;
+    recovery.fire_schedules(1).await;
+    recovery.interrupt(&commands(PAGE, LOST_CLUSTER, "restore ").pop().unwrap()).await;
+    recovery.continue_restore().await;
 }
 
-/// Returns the write's position.
-async fn put(client: &Client, key: &str) -> u64 {
-    let put = async || client.put(key.to_owned(), "0", None).await.map_err(|error| error.to_string());
-    wait_until(key, put).await.position
-}
-
-async fn delete(client: &Client, key: &str) {
-    wait_until(key, async || client.delete(key.to_owned(), None).await.map_err(|error| error.to_string()))
-        .await;
-}
-
-/// Their positions are not used again.
-async fn lose_writes(cluster: &mut Cluster) {
+/// A backup has some of those writes. The positions of the others are not used again.
+async fn lose_writes(cluster: &mut Cluster, recovery: &mut Recovery) {
     let (client, key) = (cluster.site.client(), key_in(1, "lost"));
     let brokers: Vec<usize> = holders(&cluster.map().await, 1).iter().map(|id| *id as usize).collect();
     let (majority, survivors) = brokers.split_at(brokers.len() / 2 + 1);
     survivors.iter().for_each(|broker| cluster.processes[*broker].kill());
+    recovery.write_everywhere().await;
+    recovery.back_up().await;
     let mut lost = 0;
     for _ in 0..LOST_WRITES {
-        lost = put(&client, &key).await;
+        lost = put(&client, &key, "0").await;
     }
     majority.iter().for_each(|broker| cluster.processes[*broker].kill());
     majority.iter().for_each(|broker| cluster.disks[*broker].empty());
     cluster.start_all();
     remedies::follow(cluster, Losses::Accepted).await;
-    let next = put(&client, &key).await;
+    let next = put(&client, &key, "0").await;
     assert!(next > lost, "position {next} is used again: writes up to {lost} were acknowledged");
     delete(&client, &key).await;
+    recovery.fire_schedules(1).await;
+    recovery.restore_as_in(LOST_MAJORITY).await;
 }
 
 /// They must not begin again as an empty cluster.
 async fn return_empty(cluster: &mut Cluster) {
     const KEY: &str = "stored";
-    put(&cluster.site.client(), KEY).await;
+    put(&cluster.site.client(), KEY, "0").await;
     cluster.processes.iter_mut().for_each(Process::kill);
     for founder in 0..=cluster.shape.founders / 2 {
         cluster.disks[founder].empty();
@@ -202,7 +219,7 @@ async fn return_empty(cluster: &mut Cluster) {
 }
 
 /// The gateways restart, so that they too have to learn the rules of co-location again.
-async fn lose_amid_writes(cluster: &mut Cluster) {
+async fn lose_amid_writes(cluster: &mut Cluster, recovery: &Recovery) {
     let (brokers, client) = (holders(&cluster.map().await, 1), cluster.site.client());
     cluster.processes.iter_mut().for_each(Process::kill);
     brokers.iter().for_each(|broker| cluster.disks[*broker as usize].empty());
@@ -223,7 +240,7 @@ async fn lose_amid_writes(cluster: &mut Cluster) {
         () = write => unreachable!(),
     }
     cluster.wait_until_healthy().await;
-    refill(cluster).await;
+    recovery.restore_as_in(LOST_PARTITION).await;
     for key in &acknowledged {
         let get = async || {
             client.get(key.clone(), Consistency::Linearizable).await.map_err(|error| error.to_string())

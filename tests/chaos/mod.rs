@@ -29,6 +29,7 @@ mod nemesis;
 mod network;
 mod operator;
 mod power;
+mod recovery;
 mod remedies;
 mod round;
 mod selection;

@@ -20,13 +20,13 @@ use super::{disasters, drills, selection};
 const SETTLED_SOON: Duration = Duration::from_secs(4);
 
 /// Number of faults.
-const FOLLOWER_KILLED_EVERY: u32 = 3;
+const BACKUP_KILLED_EVERY: u32 = 3;
 
 /// The fields drop in this order, so that nobody calls a cluster that has gone.
 pub struct Round {
     actions: Threads,
     load: Load,
-    follower: Option<Process>,
+    backup: Option<Process>,
     operator: Arc<Operator>,
     pub cluster: Cluster,
     pub findings: Findings,
@@ -65,10 +65,10 @@ impl Round {
     /// Starts the workloads.
     pub async fn begin(cluster: Cluster, seed: u64) -> Self {
         let operator = Operator::new(&cluster.site).await;
-        let follower = selection::includes("cuts").then(|| cuts::start_follower(&cluster.site));
+        let backup = selection::includes("cuts").then(|| cuts::start_continuous_backup(&cluster.site));
         let load = Load::start(&cluster.site).await;
         let (actions, findings, began) = (Threads::new(), Findings::default(), Instant::now());
-        Self { actions, load, follower, operator, cluster, findings, seed, began }
+        Self { actions, load, backup, operator, cluster, findings, seed, began }
     }
 
     pub fn start_operator(&mut self) {
@@ -99,12 +99,12 @@ impl Round {
         self.load.check();
         self.settle().await;
         self.findings.faults += 1;
-        if self.findings.faults.is_multiple_of(FOLLOWER_KILLED_EVERY)
-            && let Some(follower) = &mut self.follower
+        if self.findings.faults.is_multiple_of(BACKUP_KILLED_EVERY)
+            && let Some(backup) = &mut self.backup
         {
-            log(self.began, "kill -9 the backup's follower");
-            follower.kill();
-            follower.restart();
+            log(self.began, "kill -9 the continuous backup");
+            backup.kill();
+            backup.restart();
         }
 
         let Some(category) = fault.category else { return };
@@ -131,8 +131,8 @@ impl Round {
         let written = began.elapsed();
         self.cluster.wait_until_caught_up().await;
         self.actions.check();
-        if let Some(follower) = &mut self.follower {
-            assert!(follower.is_running(), "the follower has ended:\n{}", follower.log_tail());
+        if let Some(backup) = &mut self.backup {
+            assert!(backup.is_running(), "the continuous backup has ended:\n{}", backup.log_tail());
         }
         if began.elapsed() > SETTLED_SOON {
             let [healthy, written, caught_up] =
@@ -147,7 +147,7 @@ impl Round {
     pub async fn conclude(mut self) -> (Cluster, Findings) {
         self.log("the faults end");
         self.settle().await;
-        let Self { actions, load, follower, operator, mut cluster, mut findings, seed, began } = self;
+        let Self { actions, load, backup, operator, mut cluster, mut findings, seed, began } = self;
         findings.changes = operator.finish(actions).await;
         findings.doublings = cluster.shape.doublings;
         log(began, "the operator has finished");
@@ -157,9 +157,9 @@ impl Round {
         balance::check(&mut cluster, seed).await;
         replicas::check(&cluster).await;
         log(began, "leaders are home, and replicas equal");
-        if let Some(follower) = follower {
+        if let Some(backup) = backup {
             cuts::check(&cluster.site, &programs, ended_unix_ms, seed).await;
-            drop(follower);
+            drop(backup);
             log(began, "cuts are states that the cluster had");
         }
         (cluster, findings)

@@ -1,4 +1,4 @@
-//! A backup follows the cluster through the whole round. Restored to any cut, it is a state that the cluster had then.
+//! A continuous backup runs through the whole round. Restored to any cut, it is a state that the cluster had then.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ const RANDOM_CUTS: usize = 3;
 /// In the clients' own network.
 const SCRATCH_GATEWAY: &str = "127.0.0.1:26500";
 
-pub fn start_follower(site: &Site) -> Process {
+pub fn start_continuous_backup(site: &Site) -> Process {
     let directory = site.folder.join(DIRECTORY);
     std::fs::create_dir(&directory).unwrap();
     let token = site.folder.join(CLUSTER).join("backup.token");
@@ -36,10 +36,10 @@ pub fn start_follower(site: &Site) -> Process {
         "--token-file",
         token,
     ];
-    let mut follower = Process::new("follower", args, &site.folder.join("follower.log"));
-    follower.environment.push(("XDG_CONFIG_HOME".into(), site.folder.clone().into()));
-    follower.restart();
-    follower
+    let mut backup = Process::new("backup", args, &site.folder.join("backup.log"));
+    backup.environment.push(("XDG_CONFIG_HOME".into(), site.folder.clone().into()));
+    backup.restart();
+    backup
 }
 
 /// For a healthy cluster whose workloads have ended at this time.
@@ -74,7 +74,7 @@ pub async fn check(site: &Site, programs: &[Vec<Step>], ended_unix_ms: u64, seed
         );
     }
     println!("          restored {} of {} cuts", cuts.len().min(RANDOM_CUTS) + 1, cuts.len() + 1);
-    wait_until("the verdict to know that the follower keeps up", async || {
+    wait_until("the verdict to know that the backup keeps up", async || {
         let warnings = site.healthy_at(0).await?.warnings;
         warnings
             .iter()
