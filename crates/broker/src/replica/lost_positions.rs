@@ -25,6 +25,12 @@ pub fn skip_from(last: u64, term: u64, node: NodeId) -> LogId {
     LogId::new(leader, (last / INDEX_STEP + 2) * INDEX_STEP)
 }
 
+/// Up to where the log on `node` is the group's history. What it has appended as leader beyond `committed` does not
+/// count: a later leader may have committed other entries at those indexes.
+pub fn survived(last: Option<LogId>, committed: u64, node: NodeId) -> u64 {
+    last.filter(|last| last.leader_id.node_id != node.0).map_or(committed, |last| last.index.max(committed))
+}
+
 /// Whether a log that ends at `last` has just skipped. The first entry of an era does not count, because the
 /// positions after it may have been used and lost.
 pub fn has_skipped(last: LogId) -> bool {
@@ -54,6 +60,12 @@ pub fn resume_after(after: u64, first_available: u64, activated_at: u64) -> u64 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_tail_of_a_deposed_leader_has_not_survived() {
+        let last = Some(LogId::new(CommittedLeaderId { term: 3, node_id: 1 }, 40));
+        assert_eq!([1, 2].map(|node| survived(last, 20, NodeId(node))), [20, 40]);
+    }
 
     #[test]
     fn a_skip_leaves_a_whole_step_unused() {

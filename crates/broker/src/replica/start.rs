@@ -103,6 +103,8 @@ impl Stored {
         purge_replaced(&mut self.log, &mut self.state_machine).await?;
         let last = self.log.state().last_log_id.map_or(0, |last| last.index);
         let mut next = self.state_machine.applied_state().await?.0.map_or(0, |applied| applied.index + 1);
+        let committed = self.log.committed().map_or(0, |id| id.index).max(next.saturating_sub(1));
+        let survived = lost_positions::survived(self.log.state().last_log_id, committed, node);
         while next <= last {
             let entries = self.log.limited_get_log_entries(next, last + 1).await?;
             let read = entries.last().map(|entry| entry.log_id.index);
@@ -118,6 +120,7 @@ impl Stored {
             partition = %self.partition(), from = last, to = id.index,
             "writes were lost, so positions continue beyond theirs: watches must start again from a list"
         );
+        self.state_machine.note_survived(survived)?;
         self.begin_with(Entry::new(id, EntryPayload::Blank)).await
     }
 

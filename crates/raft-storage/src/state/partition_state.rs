@@ -155,13 +155,7 @@ impl PartitionState {
 
     /// Makes watches that resume before `position` fail, as if the changes up to there had been trimmed.
     pub(super) fn skip_changes_through(&mut self, position: u64) {
-        const SKIPS_REMEMBERED: usize = 8;
         assert!(self.applied().is_none_or(|applied| applied.index < position), "it skips only forward");
-        if let Some(applied) = self.applied() {
-            let survived = &mut self.row.survived_positions;
-            survived.push(applied.index);
-            survived.drain(..survived.len().saturating_sub(SKIPS_REMEMBERED));
-        }
         (self.row.changes_first, self.row.changes_last) = (position + 1, Some(position));
         (self.row.changes_count, self.row.changes_bytes) = (0, 0);
         self.changes = RetainedChanges::new(&self.store.options, &self.row);

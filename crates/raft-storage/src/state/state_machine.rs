@@ -66,6 +66,19 @@ impl PartitionStateMachine {
         self.store.persist_now().await
     }
 
+    /// Notes up to where this survivor has its group's committed entries. [`Self::begin_with`] must follow, and stores
+    /// that.
+    ///
+    /// # Errors
+    /// When the state database has failed.
+    pub fn note_survived(&mut self, position: u64) -> io::Result<()> {
+        const SKIPS_REMEMBERED: usize = 8;
+        let survived = &mut self.usable()?.row.survived_positions;
+        survived.push(position);
+        survived.drain(..survived.len().saturating_sub(SKIPS_REMEMBERED));
+        Ok(())
+    }
+
     /// Gives an empty partition its keys. [`Self::begin_with`] must follow, and stores them.
     ///
     /// # Errors
