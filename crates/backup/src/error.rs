@@ -68,6 +68,19 @@ impl Error {
         }
     }
 
+    /// Whether a file may be an intact backup, although this process cannot read it.
+    pub(crate) fn is_unreadable(&self) -> bool {
+        match self {
+            Self::File { source, .. } => source.kind() != io::ErrorKind::NotFound,
+            Self::Damaged { source: FormatError::OtherFormat { .. }, .. } => true,
+            // A decompressor's error has no code of the operating system.
+            Self::Damaged { source: FormatError::Unreadable(evenkeel_input::Error::Io(error)), .. } => {
+                error.raw_os_error().is_some()
+            }
+            _ => false,
+        }
+    }
+
     /// Puts text before and after the message, and keeps the kind.
     pub(crate) fn context(self, before: impl Into<String>, after: impl Into<String>) -> Self {
         Self::Context { before: before.into(), cause: Box::new(self), after: after.into() }

@@ -1,4 +1,4 @@
-//! Keeps the backups in a directory from filling a file system that a broker may share.
+//! Keeps backups from filling a file system that a broker may share.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -9,23 +9,35 @@ use rustix::fs::fstatvfs;
 
 /// Four times the default of `data.free_bytes_min`, so that a broker can still compact.
 const HEADROOM_BYTES_MAX: u64 = 2 << 30;
+/// Where an installed broker has its data.
+const BROKER_HOME: &str = "/var/lib/evenkeel";
 const BYTES_BETWEEN_CHECKS: u64 = 1 << 20;
 
 /// Writes a file, and fails as on a full disk before it takes the file system's headroom.
 pub struct SparingWriter<'a> {
     file: &'a File,
-    /// A directory that is a mount point has its file system to itself, and may fill it.
+    /// Whether a broker may share the file system. Otherwise it may be filled.
     is_shared: bool,
     /// How much the last check has allowed that is not written yet.
     allowed_bytes: u64,
 }
 
 impl<'a> SparingWriter<'a> {
-    /// `file` is in `directory`.
+    /// For a `file` in a `directory` of backups, which grows unattended. Only a mount point has a volume to itself.
     pub fn new(file: &'a File, directory: &Path) -> Self {
-        let device = |path: &Path| path.metadata().map(|found| found.dev()).ok();
-        Self { file, is_shared: device(directory) == device(&directory.join("..")), allowed_bytes: 0 }
+        let single = Self::for_single(file);
+        Self { is_shared: single.is_shared || is_beside(file, &directory.join("..")), ..single }
     }
+
+    /// For a `file` that the operator has named. It spares only the disk of an installed broker.
+    pub fn for_single(file: &'a File) -> Self {
+        Self { file, is_shared: is_beside(file, Path::new(BROKER_HOME)), allowed_bytes: 0 }
+    }
+}
+
+/// Whether both are on one file system.
+fn is_beside(file: &File, path: &Path) -> bool {
+    file.metadata().is_ok_and(|file| path.metadata().is_ok_and(|other| file.dev() == other.dev()))
 }
 
 impl Write for SparingWriter<'_> {
@@ -58,7 +70,7 @@ fn check(size: u64, left: u64) -> io::Result<()> {
     }
     let problem = format!(
         "no space for backups, which leave {} MiB of this file system free for brokers; free space, move old backups \
-         away, or mount a volume on the directory",
+         away, or mount another disk on the directory",
         headroom >> 20
     );
     Err(io::Error::new(io::ErrorKind::StorageFull, problem))

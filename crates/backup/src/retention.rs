@@ -20,7 +20,7 @@ const DAY: Duration = Duration::from_secs(86_400);
 /// Deletes the chains that have expired, now that the chain of `written` has been read back, and returns their files.
 /// The backup has succeeded by now, so a problem is only a warning.
 ///
-/// The last intact chain before a loss stays, since no later one supersedes it.
+/// The last intact chain before a loss stays, since no later one supersedes it. So does one that cannot be read.
 pub fn delete_expired(path: &Path, written: &Name, summary: &Summary, keep: NonZeroUsize) -> Vec<PathBuf> {
     let warn = |path: &Path, error: &io::Error| {
         note(format_args!("warning: {}: {error}; delete old backups yourself", shown(path)));
@@ -30,10 +30,14 @@ pub fn delete_expired(path: &Path, written: &Name, summary: &Summary, keep: NonZ
     let mut deleted = Vec::new();
     for chain in expired(&chains, written, keep, Time::now()) {
         assert!(!chain.last().is_of_chain(written), "the chain that was just read back never expires");
-        if let Ok(old) = last_summary(path, chain)
-            && let Err(why) = supersedes(summary, &old)
-            && !has_successor(path, &chains, chain, &old)
-        {
+        let needed = match last_summary(path, chain) {
+            Ok(old) => supersedes(summary, &old)
+                .err()
+                .filter(|_| !has_successor(path, &chains, chain, &old))
+                .map(|why| why.to_string()),
+            Err(error) => error.is_unreadable().then(|| format!("it cannot be checked ({error})")),
+        };
+        if let Some(why) = needed {
             let files = shown(&path.join(chain.last().stem()));
             note(format_args!(
                 "keeping {files}*, because {why}; delete it once you have restored what you need"
@@ -147,7 +151,8 @@ mod tests {
     fn other_clusters_and_the_last_intact_backup_before_a_loss_stay() {
         let (folder, ours) = (tempfile::tempdir().unwrap(), ClusterUuid::random());
         let path = folder.path();
-        let foreign = chain(path, ClusterUuid::random(), &[0]);
+        let (foreign, unreadable) = (chain(path, ClusterUuid::random(), &[0]), chain(path, ours, &[0]));
+        std::fs::write(&unreadable[0], r#"{"evenkeelBackup":99}"#).unwrap();
         let files = [1, 2, 3, LOST_AT + 1, LOST_AT + 2].map(|at| chain(path, ours, &[at]).remove(0));
         std::fs::write(&files[2], "damaged").unwrap();
         let newest = directory::list(path).unwrap().pop().unwrap();
@@ -155,6 +160,6 @@ mod tests {
             delete_expired(path, newest.last(), &last_summary(path, &newest).unwrap(), NonZeroUsize::MIN);
             assert_eq!(files.each_ref().map(|file| file.exists()), [false, true, false, false, true]);
         }
-        assert!(foreign[0].exists());
+        assert!(foreign[0].exists() && unreadable[0].exists());
     }
 }

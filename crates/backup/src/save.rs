@@ -60,7 +60,8 @@ impl Save {
         let partial =
             partial_file::create(directory, &stem.to_string_lossy()).map_err(not_created(directory, file))?;
         let summary = unless_stopped(&name, async {
-            let summary = self.write(partial.as_file(), &name, compression).await?;
+            let summary =
+                self.write(SparingWriter::for_single(partial.as_file()), &name, compression).await?;
             protect(&path, &summary).await?;
             Ok(summary)
         });
@@ -117,6 +118,9 @@ async fn protect(path: &Path, new: &Summary) -> Result<(), Error> {
     let (owned, name) = (path.to_owned(), shown(path));
     let old = match in_background(move || Part::check(owned, &mut |_| {})).await? {
         Ok(part) if part.checked.lines > 0 => part.checked.summary,
+        Err(error) if error.is_unreadable() => {
+            return Err(error.context("", "; it was not replaced, because it may be the only copy of some records. Make it readable, or move it away"));
+        }
         _ => return Ok(()),
     };
     let Err(why) = supersedes(new, &old) else { return Ok(()) };
