@@ -67,6 +67,7 @@ async fn a_survivor_gets_exactly_the_writes_that_it_lacks() {
     model.write(&cluster, 1, "a=2 b= c=2 d=2 e= f=2").await;
     model.write(&cluster, 2, "z=2").await;
     terminal.until_succeeds(SCHEDULE).await;
+    let backed_up = model.0.clone();
     lose_majority(&mut cluster).await;
     model.write(&cluster, 1, "c=3 d= e=3 g=3").await;
     terminal.succeeds(SCHEDULE).await;
@@ -76,7 +77,7 @@ async fn a_survivor_gets_exactly_the_writes_that_it_lacks() {
     assert!(refused.contains("replaces 2 records") && refused.contains("--lost-writes"), "{refused}");
     assert!(terminal.succeeds("evenkeel restore early --lost-writes").await.contains("lacks no write"));
     let planned = terminal.succeeds(&format!("{restore} --dry-run")).await;
-    assert!(planned.contains("2 written, 1 updated, 1 deleted"), "{planned}");
+    assert!(planned.contains("2 written, 1 updated, 1 deleted, 4 kept"), "{planned}");
     assert_eq!(records(&cluster.client()).await, survived);
 
     terminal.succeeds(&restore).await;
@@ -84,6 +85,10 @@ async fn a_survivor_gets_exactly_the_writes_that_it_lacks() {
     model.write(&cluster, 1, "f= b=4").await;
     terminal.succeeds(&restore).await;
     assert_eq!(records(&cluster.client()).await, model.0);
+
+    let told = terminal.succeeds(&format!("{restore} --overwrite 2>&1")).await;
+    assert!(told.contains("undoes the changes of 6 keys"), "{told}");
+    assert_eq!(records(&cluster.client()).await, backed_up);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -112,4 +117,23 @@ async fn surviving_partitions_are_restored_over_an_older_backup() {
     Terminal::new(folder.path(), &new, "").succeeds(&format!("{SCHEDULE} && {restore}")).await;
     assert_eq!(records(&new.client()).await, model.0);
     assert_eq!(new.client().keyspace().await.unwrap().colocations.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_of_two_losses_is_repaired_from_the_backup_before_it() {
+    let (folder, mut model) = (tempfile::tempdir().unwrap(), Model::default());
+    let mut cluster = Cluster::start(relaxed(3, 2).fixed(&[&["1=1"], &["2=1"]])).await;
+    cluster.wait_for_version("0.5").await;
+    let terminal = Terminal::new(folder.path(), &cluster, "");
+    model.write(&cluster, 2, "b=1").await;
+    for partition in [1, 2] {
+        model.write(&cluster, partition, "a=1 b=").await;
+        terminal.until_succeeds(SCHEDULE).await;
+        cluster.lose_disk(partition as usize);
+        cluster.restart(partition as usize);
+        until_succeeds(&cluster, &format!("cluster accept-loss --partition {partition} --yes")).await;
+        until_succeeds(&cluster, "health").await;
+    }
+    terminal.succeeds(&blocks(PAGE, "Recover a lost partition", "sh")[1]).await;
+    assert_eq!(records(&cluster.client()).await, model.0);
 }

@@ -141,6 +141,7 @@ pub fn refuse_segment(name: &str, summary: &Summary, command: &str) -> Result<()
 }
 
 /// A directory with at least one chain.
+#[derive(Clone)]
 pub struct Directory {
     pub path: PathBuf,
     /// Oldest first.

@@ -175,7 +175,7 @@ pub struct Backup {
     pub survivors: Option<Arc<Part>>,
     pub changed: ChangedKeys,
     /// Where `parts` were found.
-    directory: Option<Directory>,
+    pub directory: Option<Directory>,
 }
 
 impl Backup {

@@ -1,124 +1,221 @@
 //! `evenkeel restore --lost-writes`: gives a cluster back the writes that a backup has, and that it has lost since.
 //!
-//! A partition's log and its backup are two prefixes of one history. If the survivor's was the longer, nothing is
-//! written. Otherwise the backup has the later state of every key, except for those that clients have changed since the
-//! recovery. Those have a position beyond the backup's, or a delete among the partition's retained changes.
-//!
-//! Every write is conditional on what was read, and itself gets a later position. So the command can be repeated.
+//! A survivor's committed log and a backup are two prefixes of one history. If the survivor's was the longer, nothing
+//! is written. Otherwise the partition gets a [`Repair`]. A directory may have backups between several losses. Each
+//! loss is then repaired from the last backup before it, beginning with the latest.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::collections::BTreeSet;
 
-use evenkeel_admin::import::item::Item;
+use bytes::Bytes;
+use evenkeel_admin::import::writers::Existing;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::note;
-use evenkeel_client::{Client, Expect, ListQuery, Operation};
+use evenkeel_client::Client;
 use evenkeel_cluster::chain::Positions;
 use evenkeel_cluster::history::losses;
-use evenkeel_protocol::v1::Consistency;
-use evenkeel_protocol::v2::Record;
-use futures::{StreamExt, TryStreamExt, future, stream};
 use serde_json::json;
 
 use super::damage::{Damage, Present, has_recovered_twice};
 use super::input::{Backup, Files, Input, Target};
 use super::overwrite::GETS_IN_FLIGHT_MAX;
 use super::prepared::Prepared;
-use crate::capture::{PAGE_RECORDS_MAX, list};
+use super::repair::{Counts, Repair};
 use crate::directory::digits;
 use crate::error::Error;
-use crate::format::listed;
-use crate::key_set::{KeySet, KeySetBuilder};
-use crate::progress::Progress;
+use crate::format::{Time, listed};
+use crate::key_set::KeySetBuilder;
 use crate::selection::Only;
+use crate::source::Directory;
 
-/// How many records had which outcome, or would have in a dry run.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Counts {
-    written: u64,
-    updated: u64,
-    deleted: u64,
+#[derive(Clone, Copy)]
+pub struct LostWrites<'a> {
+    pub client: &'a Client,
+    /// Only these partitions; empty for all.
+    pub partitions: &'a BTreeSet<u32>,
+    /// `Keep` writes missing records even if they may have been deleted since the recovery. Replacing undoes every
+    /// change since then.
+    pub existing: Existing,
+    pub in_flight: usize,
+    pub dry_run: bool,
 }
 
-pub async fn run(
-    client: &Client,
-    input: Input,
-    in_flight: usize,
-    dry_run: bool,
-    output: Output,
-) -> Result<(), Error> {
-    let present = Present::read(client, Vec::new()).await?;
-    let backup = backup_before_loss(input, &present)?;
-    let at = backup.last().at();
-    let behind = Box::pin(partitions_behind(&backup, &present)).await?;
-    let partitions: BTreeSet<u32> = behind.keys().copied().collect();
-    let mut counts = Counts::default();
-    if !behind.is_empty() {
+/// What one backup has given back.
+struct Repaired {
+    at: Time,
+    /// Those that were behind it.
+    partitions: BTreeSet<u32>,
+    counts: Counts,
+}
+
+impl LostWrites<'_> {
+    pub async fn run(self, mut input: Input, output: Output) -> Result<(), Error> {
+        let present = Present::read(self.client, Vec::new()).await?;
+        Only::among(self.partitions.clone(), present.owners.clone())?;
+        let (ours, has_until) = (present.cluster.origin.cluster, input.until.is_some());
+        input.choose_cluster(&digits(ours), Target::Repaired)?;
+        if let (Files::Directory(directory), false) = (&mut input.files, has_until) {
+            let found = self.go_back(directory, &present.positions);
+            found.map_err(|error| error.context("", "; or choose an earlier backup with --until"))?;
+        }
+        let mut backup = input.check(None)?;
+        if backup.last().header.cluster() != ours {
+            return Err(Error::Conflict(
+                "the backup is of another cluster, and --lost-writes repairs only its own; check the gateway's address, \
+                 or leave the flag out to fill a new cluster"
+                    .into(),
+            ));
+        }
+        let earlier = backup.directory.take().filter(|_| !has_until).zip(backup.last().positions().cloned());
+        let mut done = vec![Box::pin(self.repair(backup, &present, &[])).await?];
+        if let Some((directory, positions)) = earlier {
+            match Box::pin(self.repair_earlier(directory, positions, &present, &mut done)).await {
+                Err(error @ (Error::Damaged { .. } | Error::BrokenChain(_))) => {
+                    note(format_args!(
+                        "warning: earlier losses, if there were any, were not repaired: {error}"
+                    ));
+                }
+                other => other?,
+            }
+        }
+        self.show(&done, output)
+    }
+
+    /// Drops the chains since the last loss before the `later` positions, and returns the partitions of that loss.
+    fn go_back(self, directory: &mut Directory, later: &Positions) -> Result<Option<BTreeSet<u32>>, Error> {
+        let mut later = later.clone();
+        later.retain(|id, _| self.wants(*id));
+        let Some((chain, last)) = directory.last_before_loss(&later)? else { return Ok(None) };
+        let kept = directory.chains.iter().take_while(|other| *other != chain).count() + 1;
+        directory.chains.truncate(kept);
+        Ok(last.positions().map(|earlier| losses(earlier, &later)))
+    }
+
+    fn wants(self, partition: u32) -> bool {
+        self.partitions.is_empty() || self.partitions.contains(&partition)
+    }
+
+    /// Repairs the losses before the directory's last chain, which ends at these positions. They may have been
+    /// repaired long ago, so no flag forces them, and one that cannot be repaired safely gets only a warning.
+    async fn repair_earlier(
+        self,
+        mut directory: Directory,
+        mut later: Positions,
+        present: &Present,
+        done: &mut Vec<Repaired>,
+    ) -> Result<(), Error> {
+        while directory.chains.pop().is_some()
+            && let Some(lost) = self.go_back(&mut directory, &later)?
+        {
+            let backup = Input { files: Files::Directory(directory.clone()), until: None, survivors: None }
+                .check(None)?;
+            later = backup.last().positions().cloned().unwrap_or_default();
+            let (at, unforced) =
+                (backup.last().at(), LostWrites { partitions: &lost, existing: Existing::Fail, ..self });
+            let repaired = Box::pin(unforced.repair(backup, present, done)).await;
+            match repaired {
+                Err(Error::Conflict(why)) => note(format_args!(
+                    "warning: partition {0} had an earlier loss. Unless you have repaired that, repeat this with \
+                     --partition {0} --until {at}, and mind that {why}",
+                    listed(&lost)
+                )),
+                repaired => done.push(repaired?),
+            }
+        }
+        Ok(())
+    }
+
+    /// Repairs one loss. Those that are `done` came after it.
+    async fn repair(self, backup: Backup, present: &Present, done: &[Repaired]) -> Result<Repaired, Error> {
+        let (client, at) = (self.client, backup.last().at());
+        let behind = Box::pin(partitions_behind(&backup, present, |id| self.wants(id))).await?;
+        let partitions: BTreeSet<u32> = behind.keys().copied().collect();
+        if behind.is_empty() {
+            return Ok(Repaired { at, partitions, counts: Counts::default() });
+        }
         let only = Only::among(partitions.clone(), present.owners.clone())?;
         let plan = backup.plan(b"").for_cluster(client, true).await?;
-        let prepared = Prepared::select(backup, plan, Default::default(), Some(only))?;
+        let prepared = Prepared::select(backup, plan, Bytes::new(), Some(only))?;
         prepared.plan.check_rights(client, prepared.records()).await?;
+
+        let mut changed = KeySetBuilder::default();
+        let mut knows_deletes = done.iter().all(|later| later.partitions.is_disjoint(&partitions));
+        for (partition, backed_up) in &behind {
+            knows_deletes &= !has_recovered_twice(*backed_up, present.positions[partition]);
+            knows_deletes &= Box::pin(present.changed_since_recovery(*partition, &mut changed)).await?;
+        }
+        let mut changed = changed.finish()?;
+        let overwrite = matches!(self.existing, Existing::Replace | Existing::ReplaceUnlessLocked);
+        let in_flight = self.in_flight.min(GETS_IN_FLIGHT_MAX);
         let repair = Repair {
             client,
             prepared: &prepared,
             behind: &behind,
-            in_flight: in_flight.min(GETS_IN_FLIGHT_MAX),
-            dry_run,
+            overwrite,
+            in_flight,
+            dry_run: self.dry_run,
         };
-        let repaired = Box::pin(repair.run(&present)).await;
-        counts = repaired.map_err(|error| error.context("", "; the same command continues it"))?;
-    }
-    let Counts { written, updated, deleted } = counts;
-    let text = if behind.is_empty() {
-        format!("the cluster lacks no write of the backup as of {at}; nothing was changed")
-    } else {
-        format!(
-            "{}partition {} was behind the backup as of {at}: {written} written, {updated} updated, {deleted} deleted",
-            if dry_run { "dry run, which has changed nothing: " } else { "" },
-            listed(&partitions)
-        )
-    };
-    let data = json!({
-        "dryRun": dry_run, "partitions": partitions, "at": at,
-        "written": written, "updated": updated, "deleted": deleted,
-    });
-    Ok(output.show(|| text, || data)?)
-}
-
-/// Without `--until`, a directory gives the last backup before the latest loss, whatever has been added since.
-fn backup_before_loss(mut input: Input, present: &Present) -> Result<Backup, Error> {
-    let ours = present.cluster.origin.cluster;
-    input.choose_cluster(&digits(ours), Target::Repaired)?;
-    if let (Files::Directory(directory), None) = (&mut input.files, &input.until) {
-        let found = directory.last_before_loss(&present.positions);
-        let found = found.map_err(|error| error.context("", "; or choose an earlier backup with --until"))?;
-        if let Some((chain, _)) = found {
-            let newest = chain.last().time;
-            directory.chains.retain(|chain| chain.last().time <= newest);
+        if overwrite || !knows_deletes && self.existing == Existing::Fail {
+            let Counts { written, kept, .. } =
+                Repair { overwrite: false, dry_run: true, ..repair }.run(&mut changed).await?;
+            if overwrite {
+                note(format_args!(
+                    "warning: --overwrite undoes the changes of {kept} keys since the recovery"
+                ));
+            } else if written > 0 {
+                return Err(Error::Conflict(format!(
+                    "{written} records of the backup are missing, and the brokers no longer know whether clients have \
+                     deleted them since the recovery; none was written. To write them, add --keep-existing"
+                )));
+            }
         }
+        let counts = repair
+            .run(&mut changed)
+            .await
+            .map_err(|error| error.context("", "; the same command continues it"))?;
+        Ok(Repaired { at, partitions, counts })
     }
-    let backup = input.check(None)?;
-    if backup.last().header.cluster() != ours {
-        return Err(Error::Conflict(
-            "the backup is of another cluster, and --lost-writes repairs only its own; check the gateway's address, or \
-             leave the flag out to fill a new cluster"
-                .into(),
-        ));
+
+    fn show(self, done: &[Repaired], output: Output) -> Result<(), Error> {
+        let sum = |count: fn(&Counts) -> u64| done.iter().map(|of| count(&of.counts)).sum::<u64>();
+        let line = |Repaired { at, partitions, counts }: &Repaired| {
+            if partitions.is_empty() {
+                return format!("the survivor lacks no write of the backup as of {at}; nothing was changed");
+            }
+            let dry_run = if self.dry_run { "dry run, which has changed nothing: " } else { "" };
+            format!("{dry_run}partition {} was behind the backup as of {at}: {counts}", listed(partitions))
+        };
+        let partitions: BTreeSet<u32> = done.iter().flat_map(|of| &of.partitions).copied().collect();
+        let data = json!({
+            "dryRun": self.dry_run, "partitions": partitions, "at": done.first().map(|latest| latest.at),
+            "written": sum(|of| of.written), "updated": sum(|of| of.updated), "deleted": sum(|of| of.deleted),
+            "kept": sum(|of| of.kept),
+        });
+        output.show(|| done.iter().map(line).collect::<Vec<_>>().join("\n"), || data)?;
+        if let kept @ 1.. = sum(|of| of.kept) {
+            note(format_args!(
+                "note: {kept} keys still differ from the backup. That is right if clients have changed them. If a restore \
+                 of an older backup has, add --overwrite, which undoes every change since the recovery in these partitions"
+            ));
+        }
+        Ok(())
     }
-    Ok(backup)
 }
 
 /// The partitions that lack writes of the backup, each with the position that the backup has for its keys.
-async fn partitions_behind(backup: &Backup, present: &Present) -> Result<Positions, Error> {
-    const FALLBACK: &str =
-        "nothing was written. --keep-existing adds the records that are missing, including deleted ones";
+async fn partitions_behind(
+    backup: &Backup,
+    present: &Present,
+    is_wanted: impl Fn(u32) -> bool,
+) -> Result<Positions, Error> {
+    const FALLBACK: &str = "nothing was written. In place of --lost-writes, --keep-existing adds the records that are missing, including deleted ones";
     let last = backup.last();
     let Some(positions) = last.positions().filter(|_| last.header.only.is_empty()) else {
         return Err(Error::Conflict(format!(
             "--lost-writes needs a backup of all partitions, by release 0.5.0 or later; {FALLBACK}"
         )));
     };
-    let damage = present.damage_since(positions).await?;
+    let mut damage = present.damage_since(positions).await?;
+    damage.retain(|id, _| is_wanted(*id));
     let unknown: BTreeSet<u32> =
         damage.iter().filter(|(_, of)| **of == Damage::Unknown).map(|(id, _)| *id).collect();
     if !unknown.is_empty() {
@@ -132,7 +229,9 @@ async fn partitions_behind(backup: &Backup, present: &Present) -> Result<Positio
         let beginning = (1..=present.owners.first_count()).map(|id| (id, 1)).collect();
         let earlier = losses(&beginning, positions);
         let remedy = if earlier.is_empty() {
-            "To undo a delete, or after all disks were put back to a snapshot, give --keep-existing or --overwrite instead".to_owned()
+            "To undo a delete, or after all disks were put back to a snapshot, give --keep-existing or \
+             --overwrite instead, and --until a time before that"
+                .to_owned()
         } else {
             format!("Partition {} had one before it: name an earlier backup", listed(&earlier))
         };
@@ -146,134 +245,4 @@ async fn partitions_behind(backup: &Backup, present: &Present) -> Result<Positio
         Damage::Ahead | Damage::Unknown => None,
     });
     Ok(behind.collect())
-}
-
-#[derive(Clone, Copy)]
-struct Repair<'a> {
-    client: &'a Client,
-    /// The backup's records of the partitions that are `behind`.
-    prepared: &'a Prepared,
-    behind: &'a BTreeMap<u32, u64>,
-    in_flight: usize,
-    dry_run: bool,
-}
-
-impl Repair<'_> {
-    async fn run(self, present: &Present) -> Result<Counts, Error> {
-        let (mut changed, mut knows_deletes) = (KeySetBuilder::default(), true);
-        for (partition, backed_up) in self.behind {
-            knows_deletes &= !has_recovered_twice(*backed_up, present.positions[partition]);
-            knows_deletes &= Box::pin(present.changed_since_recovery(*partition, &mut changed)).await?;
-        }
-        let mut changed = changed.finish()?;
-        if !knows_deletes
-            && let missing @ 1.. = (Self { dry_run: true, ..self }).put_all(&mut changed).await?.written
-        {
-            note(format_args!(
-                "warning: the brokers no longer have all changes since the recovery, so some of the {missing} missing \
-                 records that this writes may have been deleted since"
-            ));
-        }
-        if !self.dry_run {
-            self.prepared.plan.apply(self.client).await?;
-        }
-        let mut counts = self.put_all(&mut changed).await?;
-        let mut backed_up = KeySetBuilder::default();
-        self.prepared.records().try_for_each(|item| backed_up.insert(&item?.key))?;
-        let mut backed_up = backed_up.finish()?;
-        for partition in self.behind.keys() {
-            counts.deleted += Box::pin(self.delete_others(*partition, &mut backed_up)).await?;
-        }
-        Ok(counts)
-    }
-
-    /// Whether the record is from before the loss, so that the backup has its key's later state.
-    fn predates_backup(self, record: &Record) -> bool {
-        self.behind.get(&record.partition_id).is_some_and(|backed_up| record.position <= *backed_up)
-    }
-
-    /// Writes the backup's records that are missing or outdated, except for the `changed` keys.
-    async fn put_all(self, changed: &mut KeySet) -> Result<Counts, Error> {
-        let progress = Progress::of_lines("compared");
-        let unchanged = stream::iter(self.prepared.records()).try_filter_map(|item| {
-            progress.bar.inc(1);
-            future::ready(
-                changed
-                    .contains(&item.key)
-                    .map(|is_changed| (!is_changed).then_some(item))
-                    .map_err(Error::from),
-            )
-        });
-        let mut puts = unchanged.map_ok(|item| Box::pin(self.put(item))).try_buffer_unordered(self.in_flight);
-        let mut counts = Counts::default();
-        while let Some(replaced) = puts.try_next().await? {
-            match replaced {
-                Some(Expect::Absent) => counts.written += 1,
-                Some(_) => counts.updated += 1,
-                None => {}
-            }
-        }
-        Ok(counts)
-    }
-
-    /// Returns what the write has replaced, if there was one.
-    async fn put(self, Item { key, value, ttl_ms, .. }: Item) -> Result<Option<Expect>, Error> {
-        let expect = match self.client.get_with_ttl(key.clone(), Consistency::Linearizable).await? {
-            None => Expect::Absent,
-            Some(record)
-                if self.predates_backup(&record) && (record.value != value || record.ttl_ms != ttl_ms) =>
-            {
-                unchanged(&record)
-            }
-            Some(_) => return Ok(None),
-        };
-        let put = Operation::put(key, value, (ttl_ms > 0).then(|| Duration::from_millis(ttl_ms)));
-        Ok(self.write(put.only_if(expect)).await?.then_some(expect))
-    }
-
-    /// Deletes the records from before the loss that the backup no longer has, and returns how many.
-    async fn delete_others(self, partition_id: u32, backed_up: &mut KeySet) -> Result<u64, Error> {
-        let (mut query, mut deleted) =
-            (ListQuery { partition_id, page_size: PAGE_RECORDS_MAX, ..ListQuery::default() }, 0);
-        loop {
-            let (page, mut deletes) = (list(self.client, query.clone()).await?, Vec::new());
-            for record in page.records.iter().filter(|record| self.predates_backup(record)) {
-                // A misplaced record's key belongs to a partition that may not have been read from the backup.
-                if self.prepared.wanted.has(&record.key) && !backed_up.contains(&record.key)? {
-                    deletes.push(Operation::delete(record.key.clone()).only_if(unchanged(record)));
-                }
-            }
-            let mut deletes =
-                stream::iter(deletes).map(|delete| self.write(delete)).buffer_unordered(self.in_flight);
-            while let Some(is_deleted) = deletes.try_next().await? {
-                deleted += u64::from(is_deleted);
-            }
-            if page.next_page_token.is_empty() {
-                return Ok(deleted);
-            }
-            query.page_token = page.next_page_token;
-        }
-    }
-
-    /// Returns false if a client has changed the key meanwhile, or holds it as a lock.
-    async fn write(self, operation: Operation) -> Result<bool, Error> {
-        if self.dry_run {
-            return Ok(true);
-        }
-        match Box::pin(self.client.write([operation])).await {
-            Ok(_) => Ok(true),
-            Err(error)
-                if error.is_precondition_failed()
-                    || error.refusal().is_some_and(|it| it.reason == "KEY_LOCKED") =>
-            {
-                Ok(false)
-            }
-            Err(error) => Err(error.into()),
-        }
-    }
-}
-
-/// The condition that nobody has written this record since it was read.
-fn unchanged(record: &Record) -> Expect {
-    record.revision.map_or(Expect::Version(record.version), Expect::from)
 }

@@ -9,6 +9,7 @@ mod input;
 mod lost_writes;
 mod overwrite;
 mod prepared;
+mod repair;
 #[cfg(test)]
 mod tests;
 
@@ -29,6 +30,7 @@ use evenkeel_protocol::token_floor;
 use serde_json::json;
 
 use self::input::{Backup, Files, Input, Target};
+use self::lost_writes::LostWrites;
 use self::prepared::Prepared;
 use crate::directory::digits;
 use crate::error::Error;
@@ -44,7 +46,7 @@ pub struct Restore {
     pub file: PathBuf,
     /// A later backup of some partitions, which takes the place of `file` for their keys.
     pub survivors: Option<PathBuf>,
-    /// Applies only the writes that the backup's own cluster has lost. No selection of keys goes with it.
+    /// Applies only the writes that the backup's own cluster has lost. No prefix goes with it.
     pub lost_writes: bool,
     /// The time to restore, as it was typed; `None` for the last cut.
     pub until: Option<String>,
@@ -74,8 +76,10 @@ impl Restore {
         input.survivors = self.survivors.as_deref().map(Unchecked::open).transpose()?;
         if self.lost_writes {
             let client = connection.client_for(self.in_flight).await?;
-            return Box::pin(lost_writes::run(&client, input, self.in_flight, self.dry_run, self.output))
-                .await;
+            let Self { existing, in_flight, dry_run, .. } = self;
+            let lost =
+                LostWrites { client: &client, partitions: &self.partitions, existing, in_flight, dry_run };
+            return Box::pin(lost.run(input, self.output)).await;
         }
         let typed = RestoreSource {
             until: mark::hash(self.until.as_deref()),
@@ -296,7 +300,7 @@ impl Restorer<'_> {
             return Err(error.context("", format!("; so far: {}. {remedy}", self.tally.summary())));
         }
         let [written, there, updated, ..] = self.tally.counts();
-        if !self.is_whole() && written + updated == 0 && there > 0 {
+        if written + updated == 0 && there > 0 {
             note(format_args!(
                 "the cluster already has these records as of {}; for deleted or lost ones, give --until an earlier time",
                 prepared.backup.last().at()

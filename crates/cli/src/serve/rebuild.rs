@@ -20,6 +20,9 @@ use crate::broker_settings::BrokerSettings;
 use crate::partition_range::partitions;
 use crate::{runtime, server_settings};
 
+/// Health knows nothing of backups, so it cannot ask for this step.
+const LOST_WRITES: &str = "once the cluster is healthy, apply the writes that only a backup has with `evenkeel restore BACKUP --lost-writes`";
+
 /// Which replicas, of which broker.
 #[derive(Args, Debug)]
 pub struct RebuildArgs {
@@ -61,8 +64,10 @@ pub fn run(args: RebuildArgs) -> Result<(), Failure> {
         let kept = as_owner(&directory, || evenkeel_broker::keep_copy(options, named))?;
         note(format_args!("keeping the old copy of partitions {}; 0 is the system group", listed(&kept)));
         note("start the broker, and follow `evenkeel health`");
+        note(LOST_WRITES);
         return Ok(());
     }
+    let loses_writes = !args.rely_on.is_empty();
     let others = match args.others_are_whole {
         true => Others::Whole,
         false if args.rely_on.is_empty() => Others::Asked,
@@ -88,6 +93,9 @@ pub fn run(args: RebuildArgs) -> Result<(), Failure> {
         ));
     }
     note(then);
+    if loses_writes {
+        note(LOST_WRITES);
+    }
     Ok(())
 }
 

@@ -48,8 +48,8 @@ pub struct RestoreArgs {
     #[arg(long, value_name = "COUNT", requires = "partition")]
     out_of: Option<u32>,
     /// After the loss of a majority or of a partition: apply only the writes and deletes that the backup has and the
-    /// cluster has lost. Newer ones stay
-    #[arg(long, conflicts_with_all = ["overwrite", "keep_existing", "prefix", "partition", "survivors", "as_if_empty", "abandon"])]
+    /// cluster has lost. Changes since the recovery stay, unless you add --overwrite
+    #[arg(long, conflicts_with_all = ["prefix", "out_of", "survivors", "as_if_empty", "abandon"])]
     lost_writes: bool,
     /// Take the partitions in this later file, from `evenkeel backup --partition`, in place of the backup's
     #[arg(long, value_name = "FILE", conflicts_with = "abandon")]
