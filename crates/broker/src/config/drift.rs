@@ -3,15 +3,19 @@
 use std::collections::BTreeSet;
 
 use evenkeel_cluster::Member;
-use evenkeel_cluster::map::{ClusterMap, GroupEntry};
+use evenkeel_cluster::map::{ClusterMap, GroupEntry, MemberState};
 use evenkeel_protocol::PartitionId;
 
 use super::{ClusterOptions, Options, Scheme, Validated};
 
-/// One sentence for each setting that the map overrules, or that overrules the map.
+/// One sentence for each setting that the map overrules, or that overrules the map. A founder keeps the settings with
+/// which the cluster began, so what ordinary growth has outdated causes no warning.
 pub fn warnings(options: &Options, validated: &Validated, map: &ClusterMap) -> Vec<String> {
     let mut warnings = Vec::new();
     for (node, address) in validated.brokers.iter().filter(|(node, _)| **node != validated.node) {
+        if map.brokers.get(node).is_some_and(|entry| entry.state == MemberState::Left) {
+            continue;
+        }
         match map.brokers.get(node).filter(|entry| entry.state.is_member()) {
             None => warnings.push(format!(
                 "cluster.brokers names broker {node}, which is not a member of the cluster; start a new broker with \
@@ -28,7 +32,9 @@ pub fn warnings(options: &Options, validated: &Validated, map: &ClusterMap) -> V
     let is_set = validated.join.is_empty()
         || given != ClusterOptions::default().replication_factor
         || options.cluster.given.contains("cluster.replication_factor");
-    if is_set && given != stored {
+    // The setting cannot exceed the number of founders.
+    let is_outgrown = given < stored && given as usize == validated.brokers.len();
+    if is_set && given != stored && !is_outgrown {
         warnings.push(format!(
             "cluster.replication_factor = {given} has no effect: the cluster map has {stored}; change that with \
              `evenkeel cluster set-replication-factor`"
@@ -38,7 +44,8 @@ pub fn warnings(options: &Options, validated: &Validated, map: &ClusterMap) -> V
     let is_set = validated.join.is_empty()
         || given != ClusterOptions::default().partitions
         || options.cluster.given.contains("cluster.partitions");
-    if is_set && given != stored {
+    let is_earlier_count = given < stored && map.can_have(given);
+    if is_set && given != stored && !is_earlier_count {
         warnings.push(format!(
             "cluster.partitions = {given} has no effect: the cluster map has {stored}; double that with \
              `evenkeel cluster set-partitions`"

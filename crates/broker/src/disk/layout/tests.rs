@@ -143,7 +143,20 @@ fn a_founder_of_a_grown_cluster_may_have_either_count() {
         call.metadata_mut().insert("user-agent", LayoutFingerprint::of(&seed).to_string().parse().unwrap());
         assert_eq!(LayoutFingerprint::check_count(&map, call).is_err(), is_later, "{count}");
         let warnings = crate::config::drift::warnings(&options, &validated, &map);
-        assert_eq!(warnings.len(), usize::from(count != 4), "{warnings:?}");
+        assert_eq!(warnings.len(), usize::from(count == 6), "{warnings:?}");
         assert!(warnings.iter().all(|warning| warning.contains("the cluster map has 4")), "{warnings:?}");
+    }
+}
+
+#[test]
+fn a_founder_does_not_warn_of_ordinary_growth() {
+    let options = options(2, 2);
+    let validated = options.validate().unwrap();
+    let mut map = seed(&options, &validated).unwrap();
+    map.brokers.values_mut().last().unwrap().state = evenkeel_cluster::map::MemberState::Left;
+    for (factor, expected) in [(3, 0), (1, 1)] {
+        map.head.replication_factor = factor;
+        let warnings = crate::config::drift::warnings(&options, &validated, &map);
+        assert_eq!(warnings.len(), expected, "{warnings:?}");
     }
 }
