@@ -35,7 +35,7 @@ pub struct Connection {
         value_parser = |address: &str| Ok::<_, Infallible>(with_default_port(address))
     )]
     pub gateway: Vec<String>,
-    /// Gateway's HTTP API [default: port 8080 on each gateway's host, with failover]
+    /// Gateway's HTTP API; separate several with commas for failover [default: port 8080 on each gateway's host, with failover]
     #[arg(long, global = true, env = "EVENKEEL_API", value_name = "URL")]
     pub api: Option<String>,
     /// Gateway's monitoring port [default: port 9600 on the first gateway's host]
@@ -133,13 +133,13 @@ impl Connection {
 
     /// The URL of the first gateway's HTTP API.
     pub fn api(&self) -> String {
-        self.api.as_ref().map_or_else(|| self.beside_first(API_PORT), |api| self.url(api))
+        self.api.as_ref().map_or_else(|| self.beside_first(API_PORT), |api| self.first_url(api))
     }
 
-    /// The URLs of all gateways' HTTP APIs, unless one is named.
+    /// The URLs of all gateways' HTTP APIs, or those that are named.
     pub fn apis(&self) -> Vec<String> {
-        if self.api.is_some() {
-            return vec![self.api()];
+        if let Some(named) = &self.api {
+            return named.split(',').map(|api| self.url(api.trim())).collect();
         }
         let mut apis: Vec<String> =
             self.gateway.iter().map(|gateway| self.beside(gateway, API_PORT)).collect();
@@ -149,7 +149,13 @@ impl Connection {
 
     /// The URL of the gateway's monitoring port.
     pub fn monitoring(&self) -> String {
-        self.monitoring.as_ref().map_or_else(|| self.beside_first(MONITORING_PORT), |named| self.url(named))
+        self.monitoring
+            .as_ref()
+            .map_or_else(|| self.beside_first(MONITORING_PORT), |named| self.first_url(named))
+    }
+
+    fn first_url(&self, addresses: &str) -> String {
+        self.url(addresses.split_once(',').map_or(addresses, |(first, _)| first))
     }
 
     fn beside_first(&self, port: u16) -> String {
@@ -291,6 +297,7 @@ mod tests {
         assert_eq!(apis(&["--gateway", "a:1,b:2"]), ["http://a:8080", "http://b:8080"]);
         assert_eq!(apis(&["--gateway", "a:1,a:2"]), ["http://a:8080"]);
         assert_eq!(apis(&["--gateway", "a:1,b:2", "--api", "http://c:3"]), ["http://c:3"]);
+        assert_eq!(apis(&["--api", "c:3,https://d:4"]), ["http://c:3", "https://d:4"]);
     }
 
     #[test]

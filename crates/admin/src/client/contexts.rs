@@ -77,6 +77,16 @@ impl Context {
         }
     }
 
+    /// Picks the addresses of these gateways from a list that has one for each gateway of the context, on its host.
+    fn addresses_beside(&self, list: &str, gateways: &[String]) -> Option<String> {
+        let host = |address: &str| address.rsplit_once(':').map(|(host, _)| host.to_owned());
+        let pick = |gateway: &String| {
+            let (_, address) = self.gateway.iter().zip(list.split(',')).find(|(own, _)| *own == gateway)?;
+            (host(address) == host(gateway)).then_some(address)
+        };
+        Some(gateways.iter().map(pick).collect::<Option<Vec<_>>>()?.join(","))
+    }
+
     /// The connection of a command that is given nothing but this context.
     pub fn connection(&self) -> Connection {
         Connection {
@@ -197,7 +207,10 @@ impl Connection {
         {
             if !is_given(id) {
                 // The gateway that is given may not be the context's.
-                *own = named.clone().filter(|_| !gateway_is_given);
+                *own = match named {
+                    Some(named) if gateway_is_given => context.addresses_beside(named, &self.gateway),
+                    named => named.clone(),
+                };
             }
         }
         if !is_given("tls_server_name") {
@@ -233,6 +246,20 @@ mod tests {
     use rustix::thread::set_thread_uid;
 
     use super::*;
+
+    #[test]
+    fn a_chosen_gateway_keeps_its_api_port() {
+        let context = Context {
+            gateway: vec!["a:1".into(), "b:1".into()],
+            api: Some("a:81,b:82".into()),
+            ..Context::default()
+        };
+        for (gateway, api) in [("b:1", "http://b:82"), ("b:2", "http://b:8080")] {
+            let mut connection = Connection { gateway: vec![gateway.into()], ..Connection::to_api("") };
+            connection.fill_from(&context, true, |id| id == "gateway");
+            assert_eq!(connection.apis(), [api]);
+        }
+    }
 
     #[test]
     fn context_ranks_between_options_and_defaults() {
