@@ -159,16 +159,17 @@ async fn brokers_restart_in_turn(site: &Site) {
     assert_eq!(follow_with_interruptions(site, "Rolling restart").await.matches("for --restart").count(), 3);
     assert!(pids(site, "abc").await.iter().zip(&before).all(|(now, before)| now != before));
 
-    // Valid, but the machine has no such address.
+    // No check foresees a drop-in that keeps the broker from starting.
     let before = pids(site, "ac").await;
+    let drop_in = "/etc/systemd/system/evenkeel-broker.service.d";
+    site.on('b', &format!("printf '[Service]\\nEnvironment=EVENKEEL_RAFT_LEASE=0s\\n' | sudo install -D -m 644 /dev/stdin {drop_in}/own.conf")).await.unwrap();
     site.refuses(
-        &format!("echo 'network.host = \"192.0.2.1\"' > prod/settings-1.toml; {DEPLOY}"),
+        &format!("echo 'transfer.lag_bytes_max = 3000000' > prod/settings-1.toml; {DEPLOY}"),
         "the broker has exited",
     )
     .await;
-    site.on('b', "printf '[transfer]\\nlag_bytes_max = 4000000\\n' | sudo tee -a /etc/evenkeel/broker.toml")
-        .await
-        .unwrap();
+    site.on('b', &format!("sudo rm -r {drop_in}")).await.unwrap();
+    site.on('b', "sudo sed -i s/3000000/4000000/ /etc/evenkeel/broker.toml").await.unwrap();
     let page = page_text(PAGE);
     std::fs::write(
         site.path("prod/settings-1.toml"),
@@ -176,13 +177,16 @@ async fn brokers_restart_in_turn(site: &Site) {
     )
     .unwrap();
     follow(site, "Apply changed").await;
-    let settings = site.on('b', "cat /etc/evenkeel/broker.toml").await.unwrap();
+    let settings = site.on('b', "sudo cat /etc/evenkeel/broker.toml").await.unwrap();
     assert!(settings.contains("\"always\"") && settings.contains("4000000"), "{settings}");
     assert_eq!(pids(site, "ac").await, before);
 
     site.must("rm prod/settings-1.toml; mkdir old new; cp prod/evenkeel-* old/evenkeel; cp old/evenkeel new; echo >> new/evenkeel").await;
     for (words, binary) in [("Upgrade", "new/evenkeel"), ("Roll back", "old/evenkeel")] {
+        site.must("rm -r stale; cp -r prod stale").await;
         assert_eq!(follow(site, words).await.matches("] restart").count(), 3);
+        site.refuses("evenkeel token add stale late --role read && evenkeel deploy stale", "is older than")
+            .await;
         for machine in "abc".chars() {
             site.must(&format!("cmp {binary} {}/local/bin/evenkeel", site.disk(machine).display())).await;
         }
@@ -193,7 +197,7 @@ async fn brokers_restart_in_turn(site: &Site) {
     )
     .await;
     follow(site, "Finalise").await;
-    site.on('c', "! grep version_max /etc/evenkeel/broker.toml").await.unwrap();
+    site.on('c', "sudo grep -c version_max /etc/evenkeel/broker.toml | grep -x 0").await.unwrap();
     site.must("evenkeel health --wait-healthy --balanced --context prod").await;
 }
 
@@ -238,7 +242,7 @@ async fn a_backup_is_restored(site: &Site) {
         .await
         .unwrap();
     site.must(&format!("evenkeel backup verify {}/var/backups/evenkeel", site.disk('c').display())).await;
-    // The first machine was replaced, so this one follows.
+    // The first machine was replaced, so this one runs the continuous backup.
     let chain = format!("{}/var/backups/evenkeel", site.disk('b').display());
     let until = humantime::format_rfc3339_millis(next_cut(site, &chain).await);
     site.must("evenkeel put greeting mistake --context prod").await;
@@ -262,12 +266,13 @@ async fn a_backup_is_restored(site: &Site) {
     site.must(&format!("{} --move-data-aside && {} --until {until}", restore[1], restore[2])).await;
     assert!(site.disk('e').join("var/lib/evenkeel/broker/replaced-1/map.json").exists());
     assert!(site.must("evenkeel get greeting --context prod").await.contains("hello"));
+    assert!(!site.must(&restore[3]).await.contains("untested"));
 }
 
 /// Waits for a cut that was asked for after this call, and returns its time.
 async fn next_cut(site: &Site, chain: &str) -> SystemTime {
     let began = SystemTime::now();
-    wait_until("the follower's next cut", async || {
+    wait_until("the continuous backup's next cut", async || {
         tokio::time::sleep(Duration::from_secs(1)).await;
         let report = site.run(&format!("evenkeel backup verify {chain} -o json 2> /dev/null")).await?;
         let report: Value = report.parse().unwrap();
@@ -290,6 +295,7 @@ async fn uninstalling_keeps_the_data(site: &Site) {
         !exists("etc/systemd/system/evenkeel-broker.service")
             && !exists("etc/systemd/system/evenkeel-backup-follow.service")
     );
-    site.on('b', &format!("{uninstall} --delete-data")).await.unwrap();
+    let listed = site.on('b', &format!("{uninstall} --delete-data")).await.unwrap();
+    assert!(listed.contains("deleting /var/lib/evenkeel/broker/log\n"), "{listed}");
     assert!(!exists("var/lib/evenkeel/broker") && !exists("etc/evenkeel") && exists("var/backups/evenkeel"));
 }

@@ -53,7 +53,7 @@ impl Site {
 
     async fn follow(&mut self, lines: &[String]) {
         for line in lines {
-            let Some((_, install)) = line.split_once(" sudo ") else {
+            let Some((_, install)) = line.split_once(" sudo /usr/local/bin/") else {
                 self.until(line).await;
                 continue;
             };
@@ -118,7 +118,7 @@ async fn five_commands_give_a_cluster_that_survives_each_process() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_the_first_machine_gets_a_following_backup() {
+async fn only_the_first_machine_gets_a_continuous_backup() {
     let site = Site::new();
     let follows = async |node| site.run(&format!("grep -a -q followed prod/broker-{node}.tar")).await.is_ok();
     site.run("evenkeel init prod --host a.example.net,b.example.net --backup follow").await.unwrap();
@@ -264,4 +264,77 @@ async fn only_a_start_over_may_change_the_partitions() {
     }
     let refusal = site.run("evenkeel init one --backup off --partitions 20").await.unwrap_err();
     assert!(refusal.contains("evenkeel cluster set-partitions 20"), "{refusal}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs git"]
+async fn copies_in_git_are_reverted_and_merged() {
+    let site = Site::new();
+    let prelude = r#"git() { command git -c user.name=Ann -c user.email=ann@example.net "$@"; }
+        commit() { git -C $1 add . && git -C $1 commit -qm Change; }
+        clone() { git clone -q $1 $2 && cp -p ann/broker-0.key ann/*.token $2; }
+        deploy() { evenkeel init $1 --refresh && evenkeel install --root m $1/broker-0.tar; }
+        has() { grep -q "$1" m/etc/evenkeel/broker.toml m/etc/evenkeel/tokens; }"#;
+    for line in [
+        "git init -q ann && (cd ann && evenkeel init . --host a.example.net && test -f cluster.toml)",
+        "deploy ann && commit ann && ! git -C ann grep -e 'PRIVATE KEY' -e $(cat ann/backup.token) -e $(cat ann/prometheus.token)",
+        // A revert, in a copy that has never deployed. The copy that it overtakes is refused.
+        "echo 'cluster.zone = \"east\"' >> ann/settings.toml && deploy ann && commit ann && has east",
+        "clone ann bob && git -C bob revert --no-edit HEAD && deploy bob && commit bob && ! has east",
+        "deploy ann 2>&1 | grep 'is older than' && ! has east",
+        // Both change the last lines of `tokens` and `history`, and merge.
+        "git -C ann pull -q --no-rebase ../bob && evenkeel token add ann old --role read && deploy ann && commit ann",
+        "git -C bob pull -q --no-rebase ../ann && evenkeel token add bob new --role read && deploy bob && commit bob",
+        "evenkeel token revoke ann old && commit ann && deploy ann 2>&1 | grep 'is older than'",
+        "git -C ann pull -q --no-rebase --no-edit ../bob && deploy ann && commit ann && has '^new ' && has '^# old ' && ! has '^old '",
+        // A mistake that was deployed and never committed.
+        "echo 'cluster.zone = \"west\"' >> ann/settings.toml && deploy ann && git -C ann checkout . && deploy ann && ! has west",
+        // A pipeline deploys each commit from a new clone, and pushes nothing.
+        "echo 'cluster.zone = \"north\"' >> ann/settings.toml && commit ann && clone ann job-1 && deploy job-1",
+        "sed -i s/north/south/ ann/settings.toml && commit ann && clone ann job-2 && deploy job-2 && has south",
+        // Nothing is left from which the history could be made again.
+        "rm -rf ann/.git ann/history ann/*.tar && evenkeel token add ann last --role read && deploy ann && has '^last '",
+        // The remedy for a lost copy brings no revoked token back.
+        "deploy bob 2>&1 | grep -oE '[0-9a-f]{16}-[0-9]+' > entry && cat entry >> bob/history && deploy bob && ! has south && ! has '^old '",
+    ] {
+        site.run(&format!("{prelude}\n{line}")).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_final_is_inferred() {
+    let site = Site::new();
+    let (install, data) = ("evenkeel install --root m one/broker-0.tar", "m/var/lib/evenkeel/broker");
+    for line in [
+        &format!("evenkeel init one --host a.example.net && {install} && cp one/tokens one/operator.token ."),
+        &format!(
+            ": > one/tokens; {install} 2>&1 | grep 'lacks the token' && cmp operator.token one/operator.token"
+        ),
+        &format!(
+            "grep -v '^app ' tokens > one/tokens && {install} && ! grep 'app write' m/etc/evenkeel/tokens"
+        ),
+        &format!("cp tokens one && {install} && grep '^app ' m/etc/evenkeel/tokens"),
+        "mv one/app.token old.token && evenkeel token add one app --role write",
+        "evenkeel token revoke one app 2> refusal; test $? = 2 && ! grep '^#' one/tokens",
+        "$(grep -m 1 '^ *evenkeel token revoke' refusal) && grep \"^# app .*$(sha256sum < old.token | cut -c -64)\" one/tokens && grep '^app ' one/tokens",
+        &format!("mkdir -p {data}/log {data}/backups {data}/replaced-1"),
+        &format!("evenkeel uninstall --root m --delete-data 2>&1 | grep 'deleting .*{data}/log'"),
+        &format!("test \"$(ls {data} | xargs)\" = 'backups replaced-1'"),
+    ] {
+        site.run(line).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replacement_has_the_zone_and_ports_of_its_predecessor() {
+    let site = Site::new();
+    for line in [
+        "evenkeel init one --host a.example.net,b.example.net",
+        r#"printf 'cluster.zone = "east"\n[network]\nhost = "a.example.net"\nport = 7001\nmonitoring_port = 7002' > one/settings-0.toml"#,
+        "evenkeel init one --replace a.example.net --with c.example.net && tar -xf one/broker-2.tar broker.toml",
+        r#"grep 'zone = "east"' broker.toml && grep '^host = "c.example.net"' broker.toml && grep a.example.net:7001 broker.toml"#,
+        "grep c.example.net:7002 one/prometheus/prometheus.yml && grep c.example.net:7002 evenkeel/contexts.toml",
+    ] {
+        site.run(line).await.unwrap();
+    }
 }

@@ -45,8 +45,8 @@ pub struct BrokerSettings {
 #[serde(default, deny_unknown_fields)]
 pub struct EmbeddedOptions {
     pub enable: bool,
-    port: u16,
-    api_port: u16,
+    pub port: u16,
+    pub api_port: u16,
     #[serde(with = "evenkeel_input::serde_duration")]
     pub leave_delay: Duration,
     trace_sample_ratio: f64,

@@ -41,9 +41,12 @@ impl Exit for DeployError {
             Self::Unreachable(_) => EXIT_UNREACHABLE,
             Self::TimedOut(_) => EXIT_TIMED_OUT,
             Self::Incomplete(_) => EXIT_TRANSFERS_FAILED,
-            Self::File { .. } | Self::Locked(_) | Self::Crypto(_) | Self::Program(_) | Self::Io(_) => {
-                EXIT_FAILED
-            }
+            Self::File { .. }
+            | Self::Locked(_)
+            | Self::Crypto(_)
+            | Self::Program(_)
+            | Self::Differs(_)
+            | Self::Io(_) => EXIT_FAILED,
             Self::Blocked { problems, .. } => {
                 problems.iter().map(Self::exit_code).min().unwrap_or(EXIT_FAILED)
             }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use evenkeel_deploy::broker::{Check, Settings, SettingsReader};
+use evenkeel_deploy::broker::{Check, Listeners, Ports, Settings, SettingsReader};
 
 use crate::broker_settings::BrokerSettings;
 
@@ -28,15 +28,30 @@ impl SettingsReader for OwnRelease {
     }
 }
 
-fn for_deployment(BrokerSettings { cluster, network, data, raft, .. }: &BrokerSettings) -> Settings {
+fn for_deployment(
+    BrokerSettings { cluster, network, data, raft, gateway, exporters, .. }: &BrokerSettings,
+) -> Settings {
     Settings {
         cluster_id: cluster.id.clone(),
         node_id: cluster.node_id,
         founders: cluster.brokers.len(),
         partitions: cluster.partitions,
         replication_factor: cluster.replication_factor,
-        host: network.host.clone(),
-        port: network.port,
+        listeners: Listeners {
+            host: network.host.trim_matches(['[', ']']).to_owned(),
+            ports: Ports {
+                broker: network.port,
+                monitoring: network.monitoring_port,
+                gateway: gateway.port,
+                api: gateway.api_port,
+                has_gateway: gateway.enable,
+            },
+        },
+        export_directories: exporters
+            .iter()
+            .map(|exporter| exporter.directory.clone())
+            .filter(|path| !path.is_empty())
+            .collect(),
         data_directory: data.directory.clone(),
         heartbeat_interval: raft.heartbeat_interval,
         lease: raft.lease,
@@ -45,14 +60,14 @@ fn for_deployment(BrokerSettings { cluster, network, data, raft, .. }: &BrokerSe
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_deploy::broker::{MONITORING_PORT, PARTITIONS, PORT, REPLICATION_FACTOR};
+    use evenkeel_deploy::broker::{PARTITIONS, REPLICATION_FACTOR};
 
     use super::*;
 
     #[test]
     fn deployments_assume_the_brokers_defaults() {
-        let BrokerSettings { cluster, network, .. } = BrokerSettings::default();
-        assert_eq!((network.port, network.monitoring_port), (PORT, MONITORING_PORT));
-        assert_eq!((cluster.partitions, cluster.replication_factor), (PARTITIONS, REPLICATION_FACTOR));
+        let defaults = for_deployment(&BrokerSettings::default());
+        assert_eq!(defaults.listeners.ports, Ports { has_gateway: false, ..Ports::DEFAULT });
+        assert_eq!((defaults.partitions, defaults.replication_factor), (PARTITIONS, REPLICATION_FACTOR));
     }
 }

@@ -4,14 +4,56 @@
 use std::path::Path;
 use std::time::Duration;
 
-/// Default of `network.port`.
-pub const PORT: u16 = 26_501;
-/// Default of `network.monitoring_port`.
-pub const MONITORING_PORT: u16 = 9600;
+use serde::{Deserialize, Serialize};
+
 /// Default of `cluster.partitions`.
 pub const PARTITIONS: u32 = 12;
 /// Default of `cluster.replication_factor`.
 pub const REPLICATION_FACTOR: u32 = 3;
+
+/// The ports on which a broker's process listens.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Ports {
+    pub broker: u16,
+    pub monitoring: u16,
+    pub gateway: u16,
+    pub api: u16,
+    /// Whether the process runs a gateway. Otherwise it opens neither `gateway` nor `api`.
+    pub has_gateway: bool,
+}
+
+impl Ports {
+    /// The ports of an installed broker whose settings change none.
+    pub const DEFAULT: Self =
+        Self { broker: 26_501, monitoring: 9600, gateway: 26_500, api: 8080, has_gateway: true };
+
+    /// The address of the gateway on this host, without the port if that is the default.
+    pub fn gateway_at(&self, host: &str) -> String {
+        if self.gateway == Self::DEFAULT.gateway {
+            host.to_owned()
+        } else {
+            format!("{host}:{}", self.gateway)
+        }
+    }
+
+    /// Each open port, with the key that sets it.
+    pub fn open(&self) -> Vec<(&'static str, u16)> {
+        let mut ports = vec![("network.port", self.broker), ("network.monitoring_port", self.monitoring)];
+        if self.has_gateway {
+            ports.extend([("gateway.port", self.gateway), ("gateway.api_port", self.api)]);
+        }
+        ports
+    }
+}
+
+/// Where a broker's process listens.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Listeners {
+    /// `network.host`, without the brackets of an IPv6 address.
+    pub host: String,
+    pub ports: Ports,
+}
 
 /// The settings on which a deployment decides.
 #[derive(Clone, Debug)]
@@ -22,9 +64,10 @@ pub struct Settings {
     pub founders: usize,
     pub partitions: u32,
     pub replication_factor: u32,
-    pub host: String,
-    pub port: u16,
+    pub listeners: Listeners,
     pub data_directory: String,
+    /// The directories to which exporters write.
+    pub export_directories: Vec<String>,
     pub heartbeat_interval: Duration,
     pub lease: Duration,
 }

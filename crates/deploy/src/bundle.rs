@@ -8,6 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::files::{TEXT_BYTES_MAX, digest};
+use crate::history::Lineage;
 
 pub const SETTINGS: &str = "broker.toml";
 pub const CERTIFICATE: &str = "broker.crt";
@@ -21,9 +22,9 @@ const REQUIRED: [&str; 5] = [CA, CERTIFICATE, KEY, TOKENS, SETTINGS];
 /// Where the settings expect the other files, and the data.
 pub const CONFIG_DIRECTORY: &str = "/etc/evenkeel";
 pub const DATA_DIRECTORY: &str = "/var/lib/evenkeel/broker";
-/// Beside the settings. The broker writes it too.
+/// The file with the cluster's UUID, beside the settings. The broker writes it too.
 pub const PIN: &str = "cluster.pin";
-/// What `backup --every` takes.
+/// The intervals that `backup --every` accepts.
 const EVERY: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(86_400);
 
 #[derive(Clone, Debug)]
@@ -36,9 +37,11 @@ pub struct Bundle {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Manifest {
-    /// A digest of each state that the folder has had. A bundle is newer than another if it continues that one's.
-    pub history: Vec<String>,
+    #[serde(flatten)]
+    pub lineage: Lineage,
+    /// The name under which the others reach this machine.
     pub host: String,
+    /// The cluster's UUID, once the folder knows it. It keeps an emptied machine from bootstrapping another cluster.
     pub uuid: Option<String>,
     /// Rises with each rolling restart.
     pub restarts: u64,
@@ -50,20 +53,23 @@ pub struct Manifest {
     /// The token file with which release 0.4.0 installed the machines.
     pub first_tokens: String,
     pub backup: Option<Backup>,
-    /// All members' hosts, if this machine follows the cluster.
+    /// The addresses of all gateways, if this machine runs the continuous backup.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub followed: Vec<String>,
+    /// The gateways for scheduled backups, if this machine runs none itself.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub gateways: Vec<String>,
 }
 
 /// The section `[backup]`.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Backup {
     /// As systemd's `OnCalendar`.
     pub schedule: String,
     pub keep: u32,
     pub directory: String,
-    /// Whether the first member follows the cluster instead, with a cut `every` so often.
+    /// Whether the first member runs a continuous backup instead, with a cut `every` so often.
     pub follow: bool,
     pub every: String,
 }
@@ -167,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_follower_gets_only_an_interval_that_it_takes() {
+    fn a_continuous_backup_gets_only_an_interval_that_it_takes() {
         for (every, is_valid) in
             [("10s", true), ("1m 30s", true), ("9s", false), ("25h", false), ("60", false), ("1m\n", false)]
         {

@@ -157,6 +157,14 @@ impl<'a> Ca<'a> {
             ))
         };
         let key = KeyPair::from_pem(&key).map_err(|error| unusable(CA_KEY, &error))?;
+        // The key may come from a secret store, and be older or newer than the certificate.
+        let has_key =
+            |der: &[u8]| der.windows(key.public_key_raw().len()).any(|part| part == key.public_key_raw());
+        if CertificateChain::from_file(&self.directory.join(CA_CERTIFICATE))
+            .is_ok_and(|chain| !chain.certificates().any(has_key))
+        {
+            return Err(unusable(CA_KEY, &"is not the key of ca.crt"));
+        }
         Issuer::from_ca_cert_pem(&certificate, key).map_err(|error| unusable(CA_CERTIFICATE, &error))
     }
 

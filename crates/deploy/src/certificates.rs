@@ -42,6 +42,7 @@ pub struct RenewArgs {
 pub fn renew(args: &RenewArgs, reader: Reader) -> Result<(), Error> {
     let mut folder = Folder::open(&args.directory, reader)?;
     folder.check_settings()?;
+    folder.issue_own_tokens()?;
     let word = folder.word();
     let text = match (args.new_ca, args.next_round, folder.inventory.new_ca) {
         (_, true, None) => {
@@ -75,8 +76,9 @@ pub fn renew(args: &RenewArgs, reader: Reader) -> Result<(), Error> {
     Ok(args.shown.output.show(|| text, || data)?)
 }
 
-/// Keeps the names of an earlier certificate.
+/// Issues a broker's certificate. It keeps the names of an earlier one.
 pub(crate) fn issue(folder: &Folder, node: u64, valid_for: Duration) -> Result<(), Error> {
+    folder.read("ca.key")?;
     let (ca, name) = (Ca::open(&folder.path), format!("broker-{node}"));
     let mut hosts = ca.hosts(&name);
     for host in

@@ -32,6 +32,9 @@ pub enum Error {
     /// A change of the cluster was cancelled, or a rebalance has left transfers undone.
     #[error("{0}")]
     Incomplete(String),
+    /// The machines or the cluster differ from the folder after the last step, or would after a dry run's.
+    #[error("{0}")]
+    Differs(String),
     /// The survey has found problems, so no step was run. `effect` says what was changed nevertheless.
     #[error("{}{effect}", lines(.problems))]
     Blocked { problems: Vec<Error>, effect: String },
@@ -68,6 +71,18 @@ impl From<Failure> for Error {
     }
 }
 
+/// One line for each problem. Machines that have the same problem share a line.
 fn lines(problems: &[Error]) -> String {
-    problems.iter().map(|problem| format!("{problem}\n")).collect()
+    let mut lines: Vec<(String, String)> = Vec::new();
+    for problem in problems {
+        let (place, text) = match problem {
+            Error::Context { before, cause, after } => (before.clone(), format!("{cause}{after}")),
+            other => (String::new(), other.to_string()),
+        };
+        match lines.iter_mut().find(|(places, known)| *known == text && !places.is_empty()) {
+            Some((places, _)) => *places = format!("{}, {place}", places.trim_end_matches(": ")),
+            None => lines.push((place, text)),
+        }
+    }
+    lines.iter().map(|(places, text)| format!("{places}{text}\n")).collect()
 }

@@ -47,11 +47,20 @@ pub fn read_if_present(path: &Path) -> Result<Option<String>, Error> {
     }
 }
 
+/// The names in a directory, sorted; none if it cannot be read.
+pub fn names_in(directory: &Path) -> Vec<String> {
+    let entries = directory.read_dir().into_iter().flatten().flatten();
+    let mut names: Vec<String> =
+        entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
+    names.sort_unstable();
+    names
+}
+
 pub fn has_content(path: &Path, content: &[u8]) -> bool {
     File::open(path).and_then(|file| are_equal(file, content)).unwrap_or(false)
 }
 
-/// Leaves a file with this content alone.
+/// Replaces a file atomically, unless it has this content already.
 pub fn write(path: &Path, content: impl AsRef<[u8]>, access: Access) -> Result<(), Error> {
     if has_content(path, content.as_ref()) { Ok(()) } else { replace(path, content.as_ref(), access) }
 }
@@ -79,12 +88,14 @@ pub fn remove(path: &Path) -> Result<(), Error> {
 
 /// Whether both files exist, with the same content.
 pub fn are_same(one: &Path, other: &Path) -> bool {
-    let compare = || -> io::Result<bool> {
-        let (a, b) = (fs::metadata(one)?, fs::metadata(other)?);
-        let is_one_file = (a.dev(), a.ino()) == (b.dev(), b.ino());
-        Ok(is_one_file || a.len() == b.len() && are_equal(File::open(one)?, File::open(other)?)?)
-    };
-    compare().unwrap_or(false)
+    compare(one, other).unwrap_or(false)
+}
+
+/// Whether two files have the same content.
+pub fn compare(one: &Path, other: &Path) -> io::Result<bool> {
+    let (one, other) = (File::open(one)?, File::open(other)?);
+    let (a, b) = (one.metadata()?, other.metadata()?);
+    Ok((a.dev(), a.ino()) == (b.dev(), b.ino()) || a.len() == b.len() && are_equal(one, other)?)
 }
 
 fn are_equal(mut one: impl Read, mut other: impl Read) -> io::Result<bool> {

@@ -6,52 +6,47 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use evenkeel_admin::client::address::with_default_port;
-use evenkeel_admin::client::connection::Connection;
-use evenkeel_admin::client::contexts::{self, Context, Contexts};
-use evenkeel_admin::output::note;
 use evenkeel_admin::prometheus_rules::{ALERTS, RECORDING};
 use evenkeel_input::shell_word;
 use evenkeel_transport::Tokens;
 
-use crate::broker::{Check, Reader};
+use crate::broker::{Check, Ports, Reader, Settings};
 use crate::bundle::{self, Bundle, Manifest};
 use crate::error::Error;
 use crate::files::{self, Access};
+use crate::history::{self, CONTENT_DIGITS, Lineage};
 use crate::inventory::Inventory;
 use crate::settings_file::{self, Keys, MEMBERSHIP};
-use crate::{prometheus, token_file};
+use crate::token_file::{self, Entry};
+use crate::{git, prometheus};
 
 pub(crate) const INVENTORY: &str = "cluster.toml";
 const SETTINGS: &str = "settings.toml";
 const HISTORY: &str = "history";
-const HISTORY_DIGITS: usize = 16;
-const INVENTORY_HEADER: &str =
-    "# Edit [backup] here, and change the rest with `evenkeel init`. A host's position is its node id.\n\n";
+pub(crate) const BINARIES: &str = "binaries.sha256";
+/// The files that belong in git and decide what is deployed.
+const SOURCES: [&str; 5] = [INVENTORY, "settings*.toml", bundle::TOKENS, "*.crt", BINARIES];
+const INVENTORY_HEADER: &str = "# Edit [backup] and `gateways` here, and change the rest with `evenkeel init`. A host's position is its node id.\n\n";
 const SETTINGS_HEADER: &str = "# Settings of all brokers; settings-N.toml adds those of broker N. Apply them with `evenkeel deploy`.\n\
                                # `evenkeel broker --help` lists every key with its default.\n";
-/// The context, the bundles and the scrape configuration rely on these.
-const FIXED_KEYS: [&str; 9] = [
-    "cluster.pin_file",
-    "network.port",
-    "network.monitoring_port",
-    "gateway.port",
-    "gateway.api_port",
-    "tls.certificate_file",
-    "tls.key_file",
-    "tls.ca_file",
-    "auth.tokens_file",
-];
+/// The bundles rely on these.
+const FIXED_KEYS: [&str; 5] =
+    ["cluster.pin_file", "tls.certificate_file", "tls.key_file", "tls.ca_file", "auth.tokens_file"];
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Changes to the fields reach the disk with [`Folder::save`].
 pub struct Folder {
-    /// As the user wrote it.
+    /// The path as the user wrote it, for messages.
     given: PathBuf,
     pub(crate) path: PathBuf,
     pub(crate) inventory: Inventory,
     /// The text of the token file.
     pub tokens: String,
-    /// New tokens, by holder.
+    /// The text of `binaries.sha256`, which names the binaries that the brokers run.
+    pub(crate) binaries: String,
+    /// Every state that this copy has seen. It only grows.
+    history: Vec<String>,
+    /// New tokens that are not in their files yet, by holder.
     issued: BTreeMap<String, String>,
     reader: Reader,
     _lock: File,
@@ -65,10 +60,14 @@ pub fn is_folder(path: &Path) -> bool {
 pub fn read(folder: &Path, name: &str) -> Result<String, Error> {
     let path = folder.join(name);
     files::read_if_present(&path)?.ok_or_else(|| {
-        Error::Invalid(format!(
-            "{}: is missing; name a directory that `evenkeel init` has made",
-            path.display()
-        ))
+        let remedy = if name.ends_with(".key") || name.ends_with(".token") {
+            "copy it from where you keep the folder's secrets"
+        } else if folder.join(INVENTORY).exists() {
+            "restore it from git or another copy of the folder"
+        } else {
+            "name a directory that `evenkeel init` has made"
+        };
+        Error::Invalid(format!("{}: is missing; {remedy}", path.display()))
     })
 }
 
@@ -85,6 +84,8 @@ impl Folder {
             path: std::path::absolute(path)?,
             inventory,
             tokens,
+            binaries: String::new(),
+            history: Vec::new(),
             issued: BTreeMap::new(),
             reader,
             _lock,
@@ -98,14 +99,34 @@ impl Folder {
             Error::Invalid(format!("{}: {problem}; correct it", path.join(name).display()))
         };
         folder.inventory =
-            toml::from_str(&folder.read(INVENTORY)?).map_err(|error| wrong(INVENTORY, error.message()))?;
+            Inventory::parse(&folder.read(INVENTORY)?).map_err(|problem| wrong(INVENTORY, &problem))?;
         if folder.inventory.founders == 0 {
             folder.adopt()?;
         }
-        folder.inventory.check().map_err(|problem| wrong(INVENTORY, &problem))?;
-        folder.tokens = folder.read(bundle::TOKENS)?;
+        folder.tokens = token_file::without_merge_remnants(&folder.read(bundle::TOKENS)?);
         folder.tokens.parse::<Tokens>().map_err(|error| wrong(bundle::TOKENS, &error.to_string()))?;
+        folder.binaries = files::read_if_present(&path.join(BINARIES))?.unwrap_or_default();
+        folder.load_history()?;
         Ok(folder)
+    }
+
+    /// A revert or a checkout takes entries out of the file. Git's log and the bundles, which git ignores, still have them.
+    fn load_history(&mut self) -> Result<(), Error> {
+        let text = files::read_if_present(&self.path.join(HISTORY))?;
+        self.history = history::parse(text.as_deref().unwrap_or_default());
+        history::merge(&mut self.history, history::parse(&git::lines_ever_in(&self.path, HISTORY)));
+        for node in 0..self.inventory.hosts.len() as u64 {
+            if let Ok(bundle) = File::open(self.bundle_file(node)).and_then(Bundle::unpack) {
+                history::merge(&mut self.history, bundle.manifest.lineage.history);
+            }
+        }
+        // The state before this command's changes may be the deployed one. If it is invalid, saving reports that.
+        if text.is_none()
+            && let Ok((_, history)) = self.derive()
+        {
+            self.history = history;
+        }
+        Ok(())
     }
 
     /// Release 0.4.0 recorded the cluster's shape only in the bundles.
@@ -121,6 +142,9 @@ impl Folder {
         let first = File::open(&path).and_then(Bundle::unpack).map_err(|error| unusable(&error))?;
         let settings =
             self.reader.parse(&first.files[bundle::SETTINGS]).map_err(|problem| unusable(&problem))?;
+        if !(1..=self.inventory.hosts.len()).contains(&settings.founders) {
+            return Err(unusable(&"names other founders than the hosts"));
+        }
         self.inventory.founders = settings.founders;
         self.inventory.partitions = settings.partitions;
         self.inventory.replication_factor = settings.replication_factor;
@@ -163,22 +187,73 @@ impl Folder {
         }
     }
 
-    /// Replaces the tokens of `deploy` and of backups if they are missing or revoked. Returns their holders.
-    pub fn issue_own_tokens(&mut self) -> Result<Vec<&'static str>, Error> {
+    /// The holders and roles of the tokens that `deploy` and the backups use.
+    fn own_holders(&self) -> Vec<(&'static str, &'static str)> {
         let backup = self.inventory.backup.is_some().then_some(("backup", "read"));
-        let mut holders = Vec::new();
-        for (holder, roles) in [("operator", "write,operate")].into_iter().chain(backup) {
-            if !self.token(holder)?.is_some_and(|token| token_file::accepts(&self.tokens, &token)) {
-                let (token, line) = token_file::generate(holder, roles)?;
-                self.add_token(holder, token, &line);
-                holders.push(holder);
+        [("operator", "write,operate")].into_iter().chain(backup).collect()
+    }
+
+    fn issue(&mut self, holder: &str, roles: &str) -> Result<(), Error> {
+        let (token, line) = token_file::generate(holder, roles)?;
+        self.add_token(holder, token, &line);
+        Ok(())
+    }
+
+    /// Revokes tokens, and replaces those among them that the folder itself uses. Returns the holders of the latter.
+    pub fn revoke_tokens(
+        &mut self,
+        is_chosen: impl Fn(&Entry<'_>) -> bool,
+    ) -> Result<Vec<&'static str>, Error> {
+        let revoked = token_file::revoke(&self.tokens, is_chosen);
+        let before = std::mem::replace(&mut self.tokens, revoked);
+        let mut replaced = Vec::new();
+        for (holder, roles) in self.own_holders() {
+            let token = self.token(holder)?.unwrap_or_default();
+            if token_file::accepts(&before, &token) && !token_file::accepts(&self.tokens, &token) {
+                self.issue(holder, roles)?;
+                replaced.push(holder);
             }
         }
-        Ok(holders)
+        replaced.extend(self.issue_own_tokens()?);
+        Ok(replaced)
+    }
+
+    /// Issues the tokens of `deploy` and of backups if there are none, or only revoked ones. Returns their holders.
+    ///
+    /// Any other mismatch between a token's file and `tokens` means that one of the two is wrong, so it is an error.
+    pub(crate) fn issue_own_tokens(&mut self) -> Result<Vec<&'static str>, Error> {
+        let (mut holders, mut problems) = (Vec::new(), Vec::new());
+        for (holder, roles) in self.own_holders() {
+            let token = self.token(holder)?;
+            let has_line =
+                token_file::entries(&self.tokens).any(|entry| entry.name == holder && !entry.is_revoked);
+            let (file, list) = (self.token_path(holder), self.given.join(bundle::TOKENS));
+            match token.as_ref().map(|token| token_file::find(&self.tokens, token)) {
+                Some(Some(entry)) if !entry.is_revoked => {}
+                Some(None) => problems.push(format!(
+                    "{}: lacks the token in {}, so one of the two was overwritten or is out of date; restore it. To give \
+                     that token up, delete {1}",
+                    list.display(),
+                    file.display()
+                )),
+                _ if has_line => problems.push(format!(
+                    "{}: {}; copy the current one from where you keep the folder's secrets. If it is lost, revoke it with # \
+                     before the line of {holder} in {}, and you get a new one",
+                    file.display(),
+                    if token.is_some() { "has a revoked token" } else { "is missing" },
+                    list.display()
+                )),
+                _ => {
+                    self.issue(holder, roles)?;
+                    holders.push(holder);
+                }
+            }
+        }
+        if problems.is_empty() { Ok(holders) } else { Err(Error::Invalid(problems.join("\n"))) }
     }
 
     /// The operator's keys in one file.
-    fn own_settings(&self, name: &str) -> Result<Keys, Error> {
+    pub(crate) fn own_settings(&self, name: &str) -> Result<Keys, Error> {
         let path = self.given.join(name);
         let Some(text) = files::read_if_present(&path)? else { return Ok(Keys::new()) };
         self.reader.load(&path, &[], Check::Keys).map_err(Error::Invalid)?;
@@ -192,24 +267,70 @@ impl Folder {
         }
     }
 
-    fn settings(&self, node: u64) -> Result<String, Error> {
-        let mut keys = self.inventory.settings(node);
-        keys.extend(self.own_settings(SETTINGS)?);
+    /// The operator's keys for one broker.
+    pub(crate) fn settings_of(&self, node: u64) -> Result<Keys, Error> {
+        let mut keys = self.own_settings(SETTINGS)?;
         keys.extend(self.own_settings(&format!("settings-{node}.toml"))?);
-        let (text, trial) = (settings_file::render(&keys), tempfile::NamedTempFile::new()?);
-        std::fs::write(&trial, &text)?;
-        self.reader.load(trial.path(), &[], Check::Values).map_err(Error::Invalid)?;
+        Ok(keys)
+    }
+
+    fn load(&self, text: &str, check: Check) -> Result<Settings, Error> {
+        let trial = tempfile::NamedTempFile::new()?;
+        std::fs::write(&trial, text)?;
+        self.reader.load(trial.path(), &[], check).map_err(Error::Invalid)
+    }
+
+    /// The ports of every host, by node id.
+    pub(crate) fn ports(&self) -> Result<Vec<Ports>, Error> {
+        let of_node = |node| {
+            let mut keys = self.settings_of(node)?;
+            keys.entry("gateway.enable".into()).or_insert(true.into());
+            Ok(self.load(&settings_file::render(&keys), Check::Keys)?.listeners.ports)
+        };
+        (0..self.inventory.hosts.len() as u64).map(of_node).collect()
+    }
+
+    fn settings(&self, node: u64, ports: &[Ports]) -> Result<String, Error> {
+        let mut keys = self.inventory.settings(node, ports);
+        keys.extend(self.settings_of(node)?);
+        let text = settings_file::render(&keys);
+        self.load(&text, Check::Values)?;
         Ok(text)
     }
 
     /// Fails unless the settings of every member are valid.
     pub(crate) fn check_settings(&self) -> Result<(), Error> {
-        self.inventory.members().try_for_each(|(node, _)| self.settings(node).map(drop))
+        let ports = self.ports()?;
+        self.inventory.members().try_for_each(|(node, _)| self.settings(node, &ports).map(drop))
     }
 
     /// The members' bundles, as [`Self::save`] would write them.
     pub(crate) fn bundles(&mut self) -> Result<BTreeMap<u64, Bundle>, Error> {
         self.issue_own_tokens()?;
+        Ok(self.derive()?.0)
+    }
+
+    /// The bundles with what git knows of this copy. That stays out of their files, which each commit would outdate.
+    pub(crate) fn bundles_to_install(&mut self) -> Result<BTreeMap<u64, Bundle>, Error> {
+        let (mut bundles, commits) = (self.bundles()?, git::commits(&self.path, &SOURCES));
+        let commit = commits.first().filter(|_| git::are_committed(&self.path, &SOURCES));
+        for Bundle { manifest, .. } in bundles.values_mut() {
+            (manifest.lineage.commit, manifest.lineage.commits) = (commit.cloned(), commits.clone());
+        }
+        Ok(bundles)
+    }
+
+    /// The gateways through which backups read.
+    fn gateways(&self, ports: &[Ports]) -> Vec<String> {
+        let members = self.inventory.members().map(|(node, host)| (host, ports[node as usize]));
+        let embedded =
+            members.filter(|(_, ports)| ports.has_gateway).map(|(host, ports)| ports.gateway_at(host));
+        embedded.chain(self.inventory.gateways.iter().map(|gateway| with_default_port(gateway))).collect()
+    }
+
+    /// The bundles, and the history that ends with their state.
+    fn derive(&self) -> Result<(BTreeMap<u64, Bundle>, Vec<String>), Error> {
+        let ports = self.ports()?;
         let Inventory { restarts, left, former_ids, former_cas, first_tokens, backup, .. } =
             self.inventory.clone();
         let shared =
@@ -217,7 +338,7 @@ impl Folder {
         let (mut bundles, mut packed) = (BTreeMap::new(), Vec::new());
         for (node, host) in self.inventory.members() {
             let mut files = BTreeMap::from([
-                (bundle::SETTINGS, self.settings(node)?),
+                (bundle::SETTINGS, self.settings(node, &ports)?),
                 (bundle::CA, self.read(bundle::CA)?),
                 (bundle::CERTIFICATE, self.read(&format!("broker-{node}.crt"))?),
                 (bundle::KEY, self.read(&format!("broker-{node}.key"))?),
@@ -227,40 +348,60 @@ impl Folder {
                 files.extend(self.token("backup")?.map(|token| (bundle::BACKUP_TOKEN, token)));
             }
             let mut manifest = Manifest { host: host.to_owned(), ..shared.clone() };
-            if self.inventory.follower() == Some((node, host)) {
-                manifest.followed.extend(self.inventory.members().map(|(_, host)| host.to_owned()));
+            if self.inventory.continuous_backup() == Some((node, host)) {
+                manifest.followed = self.gateways(&ports);
+                if manifest.followed.is_empty() {
+                    manifest.followed.extend(self.inventory.members().map(|(_, host)| host.to_owned()));
+                }
+            } else if !ports[node as usize].has_gateway {
+                manifest.gateways = self.gateways(&ports);
             }
             let bundle = Bundle { files, manifest };
             packed.extend(bundle.pack()?);
             bundles.insert(node, bundle);
         }
-        let state = files::digest(packed)[..HISTORY_DIGITS].to_owned();
-        let recorded = files::read_if_present(&self.path.join(HISTORY))?.unwrap_or_default();
-        let mut history: Vec<String> = recorded.split_whitespace().map(str::to_owned).collect();
-        if history.last() != Some(&state) {
-            history.push(state);
-        }
+        packed.extend(self.binaries.split_whitespace().flat_map(str::bytes));
+        let mut history = self.history.clone();
+        history::advance(&mut history, &files::digest(packed)[..CONTENT_DIGITS]);
         for Bundle { manifest, .. } in bundles.values_mut() {
-            (manifest.history, manifest.uuid) = (history.clone(), self.inventory.uuid.clone());
+            manifest.lineage = Lineage { history: history.clone(), ..Lineage::default() };
+            manifest.uuid.clone_from(&self.inventory.uuid);
         }
-        Ok(bundles)
+        Ok((bundles, history))
+    }
+
+    /// Whether the folder is in git, and has changes that the other copies need.
+    pub(crate) fn needs_commit(&self) -> bool {
+        !git::commits(&self.path, &SOURCES).is_empty()
+            && !git::are_committed(&self.path, &[&SOURCES[..], &[HISTORY]].concat())
     }
 
     /// Writes nothing unless all bundles can be derived.
     pub fn save(&mut self) -> Result<(), Error> {
-        let bundles = self.bundles()?;
+        self.issue_own_tokens()?;
+        let (bundles, history) = self.derive()?;
         let inventory = toml::to_string(&self.inventory).map_err(std::io::Error::other)?;
         for (holder, token) in std::mem::take(&mut self.issued) {
             self.write(&format!("{holder}.token"), token, Access::PRIVATE)?;
         }
         self.write(bundle::TOKENS, &self.tokens, Access::PUBLIC)?;
-        self.write(INVENTORY, format!("{INVENTORY_HEADER}{inventory}"), Access::PUBLIC)?;
-        if !self.path.join(SETTINGS).exists() {
-            self.write(SETTINGS, SETTINGS_HEADER, Access::PUBLIC)?;
+        // An unchanged file keeps its comments.
+        if self.read(INVENTORY).ok().and_then(|text| Inventory::parse(&text).ok()).as_ref()
+            != Some(&self.inventory)
+        {
+            self.write(INVENTORY, format!("{INVENTORY_HEADER}{inventory}"), Access::PUBLIC)?;
         }
-        if let Some(any) = bundles.values().next() {
-            self.write(HISTORY, any.manifest.history.join("\n") + "\n", Access::PUBLIC)?;
+        if !self.binaries.is_empty() {
+            self.write(BINARIES, &self.binaries, Access::PUBLIC)?;
         }
+        for (name, text) in [(SETTINGS, SETTINGS_HEADER), (".gitattributes", git::ATTRIBUTES)] {
+            if !self.path.join(name).exists() {
+                self.write(name, text, Access::PUBLIC)?;
+            }
+        }
+        assert!(history.starts_with(&self.history), "a copy never forgets a state that it has seen");
+        self.write(HISTORY, history.join("\n") + "\n", Access::PUBLIC)?;
+        self.history = history;
         for node in 0..self.inventory.hosts.len() as u64 {
             match bundles.get(&node) {
                 Some(bundle) => self.write(&format!("broker-{node}.tar"), bundle.pack()?, Access::PRIVATE)?,
@@ -271,61 +412,15 @@ impl Folder {
     }
 
     fn save_prometheus(&self) -> Result<(), Error> {
-        self.write("prometheus/prometheus.yml", prometheus::configuration(&self.inventory), Access::PUBLIC)?;
+        self.write(
+            "prometheus/prometheus.yml",
+            prometheus::configuration(&self.inventory, &self.ports()?),
+            Access::PUBLIC,
+        )?;
         self.write("prometheus/alerts.yml", ALERTS, Access::PUBLIC)?;
         self.write("prometheus/recording.yml", RECORDING, Access::PUBLIC)?;
         self.write("prometheus/ca.crt", self.read(bundle::CA)?, Access::PUBLIC)?;
         self.token("prometheus")?
             .map_or(Ok(()), |token| self.write("prometheus/prometheus.token", token, Access::PRIVATE))
-    }
-
-    /// The user's context for this folder, brought up to its machines. Gateways at other hosts stay, unless they are
-    /// in `gone`. Also returns whether the name is free for it.
-    fn context(&self, contexts: &Contexts, gone: &[String]) -> (Context, bool) {
-        let ca = self.path.join(bundle::CA);
-        let known = contexts.contexts.get(&self.inventory.name);
-        let is_own = |known: &&Context| {
-            known
-                .ca
-                .as_ref()
-                .is_some_and(|its| *its == ca || its.canonicalize().ok() == ca.canonicalize().ok())
-        };
-        let (own, is_free) = (known.filter(is_own), known.is_none_or(|known| is_own(&known)));
-        let token_file = Some(self.path.join("operator.token"));
-        let mut context = own.cloned().unwrap_or_else(|| Context {
-            ca: Some(ca.clone()),
-            token_file,
-            ..Context::default()
-        });
-        let machines: Vec<String> =
-            self.inventory.hosts.iter().chain(gone).map(|host| with_default_port(host)).collect();
-        context.gateway.retain(|gateway| !machines.contains(gateway));
-        context.gateway.extend(self.inventory.members().map(|(_, host)| with_default_port(host)));
-        (context, is_free)
-    }
-
-    pub(crate) fn save_context(&self, gone: &[String]) -> Result<(), Error> {
-        let (file, name) = (contexts::file()?, &self.inventory.name);
-        let before = Contexts::read(&file)?;
-        let (context, is_free) = self.context(&before, gone);
-        if !is_free {
-            note(format_args!("note: the context {name} belongs to another directory, and is left as it is"));
-            return Ok(());
-        }
-        let mut contexts = before.clone();
-        if contexts.contexts.insert(name.clone(), context).is_none() && contexts.contexts.len() == 1 {
-            contexts.current = Some(name.clone());
-            note(format_args!(
-                "note: {name} is now the current context, so commands without --context or --gateway go to that cluster"
-            ));
-            contexts::warn_of_overrides();
-        }
-        if contexts == before { Ok(()) } else { Ok(contexts.write(&file)?) }
-    }
-
-    /// Reaches this folder's cluster, whatever context or variables are in effect.
-    pub(crate) fn connection(&self) -> Result<Connection, Error> {
-        let (context, _) = self.context(&Contexts::read(&contexts::file()?)?, &[]);
-        Ok(Context { token_file: Some(self.path.join("operator.token")), ..context }.connection())
     }
 }

@@ -22,9 +22,11 @@ use crate::error::Error;
 use crate::files::{self, Access};
 use crate::folder::{Folder, INVENTORY};
 use crate::inventory::{Inventory, host};
-use crate::{certificates, token_file};
+use crate::{certificates, context, git, settings_file, ssh_alias, token_file};
 
-/// The folder issues those that it needs itself.
+/// The keys that are about one machine's addresses, and so do not pass to its replacement.
+const ADDRESS_KEYS: [&str; 3] = ["network.host", "network.advertised_address", "network.host_names"];
+/// The holders and roles of a new folder's tokens, besides those that the folder issues for its own use.
 const TOKENS: [(&str, &str); 2] = [("app", "write"), ("prometheus", "read")];
 
 #[derive(Args, Debug)]
@@ -92,48 +94,28 @@ pub async fn run(args: &InitArgs, reader: Reader) -> Result<(), Error> {
     let mut folder = Folder::open(&args.directory, reader)?;
     let hosts_before = folder.inventory.hosts.clone();
     let mut added = None;
-    let mut text = match (
-        args.add.as_ref().or(args.with.as_ref()),
-        args.remove.as_ref().or(args.replace.as_ref()),
-    ) {
-        _ if is_new => {
-            format!("keep {} off the servers: it has the CA's key and the tokens", args.directory.display())
-        }
-        _ if args.start_over => start_over(args, &mut folder).await?,
-        (None, None) => "the bundles are up to date".to_owned(),
-        (Some(new), Some(old)) if new == old => {
-            return Err(Error::Invalid(format!(
-                "{old} cannot replace itself; if it has lost its disk or its system, `evenkeel deploy {}` sets it up again",
-                folder.word()
-            )));
-        }
-        (new, old) => {
-            let mut changes = Vec::new();
-            if let Some(host) = new {
-                let node = add(&mut folder, host).await?;
-                added = Some(node);
-                changes.push(format!("{host} is to be broker {node}"));
+    let mut text =
+        match (args.add.as_ref().or(args.with.as_ref()), args.remove.as_ref().or(args.replace.as_ref())) {
+            _ if is_new => {
+                format!(
+                    "keep {} off the servers: it has the CA's key and the tokens",
+                    args.directory.display()
+                )
             }
-            if let Some(host) = old {
-                folder.inventory.remove(host)?;
-                changes.push(format!("{host} is to leave"));
-                folder
-                    .inventory
-                    .lack_of_machines()
-                    .into_iter()
-                    .for_each(|lack| note(format_args!("warning: {lack}")));
+            _ if args.start_over => start_over(args, &mut folder).await?,
+            (None, None) => "the bundles are up to date".to_owned(),
+            (new, old) => {
+                let (node, text) = change_machines(args, &mut folder, new, old).await?;
+                added = node;
+                text
             }
-            folder.check_settings()?;
-            added.map_or(Ok(()), |node| certificates::issue(&folder, node, args.valid_for))?;
-            changes.join(", and ")
-        }
-    };
+        };
     if let Some(mode) = args.backup {
         if let Some(old) =
             folder.inventory.backup.as_ref().filter(|old| old.follow && mode != BackupMode::Follow)
         {
             note(format_args!(
-                "note: after the deployment, run `evenkeel backup forget {}`, or the cluster warns that its follower is behind",
+                "note: after the deployment, run `evenkeel backup forget {}`, or the cluster warns that its continuous backup is behind",
                 old.directory
             ));
         }
@@ -144,14 +126,14 @@ pub async fn run(args: &InitArgs, reader: Reader) -> Result<(), Error> {
         folder.inventory.backup = (mode != BackupMode::Off).then_some(backup);
     }
     folder.save()?;
-    if let Some((_, host)) = folder.inventory.follower().filter(|_| !args.refresh) {
-        text += &format!("; {host} takes the following backup");
+    if let Some((_, host)) = folder.inventory.continuous_backup().filter(|_| !args.refresh) {
+        text += &format!("; {host} runs the continuous backup");
     }
-    folder.save_context(&hosts_before)?;
+    context::save(&folder, &hosts_before)?;
     text += &format!(". Next:\n  evenkeel deploy {}", folder.word());
     let Inventory { name, .. } = &folder.inventory;
     if args.start_over {
-        text += &format!("\n  evenkeel restore BACKUP --context {name}");
+        text += &format!("\n  evenkeel restore BACKUP --context {name}\n  evenkeel deploy {}", folder.word());
     }
     let listed = folder.inventory.members().filter(|(node, _)| added.is_none_or(|added| added == *node));
     let bundles: Vec<_> = listed
@@ -160,10 +142,113 @@ pub async fn run(args: &InitArgs, reader: Reader) -> Result<(), Error> {
     Ok(args.shown.output.show(|| text, || json!({"context": name, "bundles": bundles}))?)
 }
 
-/// The directory appears whole, or not at all.
+/// Adds `new` and removes `old`. Returns the node id of `new`, and what has changed.
+async fn change_machines(
+    args: &InitArgs,
+    folder: &mut Folder,
+    new: Option<&String>,
+    old: Option<&String>,
+) -> Result<(Option<u64>, String), Error> {
+    // Fails now, and not after a certificate has been written.
+    folder.bundles()?;
+    let new = new.map(|name| enter_host(&mut folder.inventory, name));
+    let replaced = old.map(|host| folder.inventory.node_at(host)).transpose()?;
+    if let Some(host) =
+        new.as_ref().filter(|host| replaced.is_some() && folder.inventory.node_at(host).ok() == replaced)
+    {
+        return Err(Error::Invalid(format!(
+            "{host} cannot replace itself; if it has lost its disk or its system, `evenkeel deploy {}` sets it up again",
+            folder.word()
+        )));
+    }
+    let (mut added, mut changes, known) = (None, Vec::new(), folder.inventory.hosts.clone());
+    if let Some(host) = &new {
+        let node = add(folder, host).await?;
+        added = Some(node);
+        changes.push(format!("{host} is to be broker {node}"));
+    }
+    if let Some(host) = old {
+        folder.inventory.remove(host)?;
+        changes.push(format!("{host} is to leave"));
+        folder
+            .inventory
+            .lack_of_machines()
+            .into_iter()
+            .for_each(|lack| note(format_args!("warning: {lack}")));
+    }
+    folder.check_settings()?;
+    // A machine whose removal is taken back has its certificate and settings already.
+    if let Some(node) = added.filter(|node| *node as usize == known.len()) {
+        certificates::issue(folder, node, args.valid_for)?;
+        let earlier_self = known.iter().rposition(|host| Some(host) == new.as_ref()).map(|node| node as u64);
+        if let Some(predecessor) = earlier_self.or(replaced) {
+            inherit_settings(folder, predecessor, node).await?;
+        }
+    }
+    Ok((added, changes.join(", and ")))
+}
+
+/// The host for a name on the command line. An alias of ssh stays in use for logging in.
+fn enter_host(inventory: &mut Inventory, name: &str) -> String {
+    let behind = inventory.node_at(name).is_err().then(|| ssh_alias::host_behind(name)).flatten();
+    let Some(host) = behind else {
+        return inventory
+            .node_at(name)
+            .map_or_else(|_| name.to_owned(), |node| inventory.hosts[node as usize].clone());
+    };
+    note(format_args!("note: only ssh knows the name {name}, so brokers and clients will connect to {host}"));
+    inventory.ssh.insert(host.clone(), name.to_owned());
+    host
+}
+
+/// Gives a new broker its predecessor's own settings, above all its zone, unless the operator has written others.
+async fn inherit_settings(folder: &Folder, predecessor: u64, node: u64) -> Result<(), Error> {
+    let (name, hosts) = (format!("settings-{node}.toml"), &folder.inventory.hosts);
+    let mut keys = folder.own_settings(&format!("settings-{predecessor}.toml"))?;
+    if hosts[predecessor as usize] != hosts[node as usize] {
+        keys.retain(|key, _| !ADDRESS_KEYS.contains(&key.as_str()));
+    }
+    // The zone may have been set on the machine.
+    if !folder.settings_of(predecessor)?.contains_key("cluster.zone") && folder.inventory.uuid.is_some() {
+        let brokers = ask(folder, async |api| api.map().await).await.unwrap_or_default().brokers;
+        let found =
+            brokers.into_iter().find(|broker| broker.node_id == predecessor && !broker.zone.is_empty());
+        keys.extend(found.map(|broker| ("cluster.zone".to_owned(), broker.zone.into())));
+    }
+    let own = folder.own_settings(&name)?;
+    let inherited: Vec<&str> =
+        keys.keys().map(String::as_str).filter(|key| !own.contains_key(*key)).collect();
+    if inherited.is_empty() {
+        return Ok(());
+    }
+    note(format_args!(
+        "note: {name} takes over {} from broker {predecessor}; edit it if the new machine differs",
+        inherited.join(", ")
+    ));
+    keys.extend(own);
+    folder.write(&name, settings_file::table(&keys).to_string(), Access::PUBLIC)
+}
+
+/// Moves the staged files into place. A directory that exists is kept, since it may be somebody's working directory.
+fn publish(staged: &Path, directory: &Path) -> std::io::Result<()> {
+    if !directory.exists() {
+        return std::fs::rename(staged, directory);
+    }
+    let mut names =
+        staged.read_dir()?.map(|entry| Ok(entry?.file_name())).collect::<std::io::Result<Vec<_>>>()?;
+    names.sort_by_key(|name| name == INVENTORY);
+    // The directory may belong to somebody else. Keys and tokens are private in any case.
+    let _ = std::fs::set_permissions(directory, staged.metadata()?.permissions());
+    names.iter().try_for_each(|name| std::fs::rename(staged.join(name), directory.join(name)))
+}
+
+/// Creates the folder. It is staged first, so bad input leaves nothing behind.
 fn create(args: &InitArgs, directory: &Path, contexts: &Contexts, reader: Reader) -> Result<(), Error> {
     let name = directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    if directory.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
+    if directory
+        .read_dir()
+        .is_ok_and(|mut entries| entries.any(|entry| !entry.is_ok_and(|entry| entry.file_name() == ".git")))
+    {
         return Err(Error::Invalid(format!(
             "{}: is not empty, and nothing is overwritten; name a new directory, or add a machine with --add",
             directory.display()
@@ -181,11 +266,12 @@ fn create(args: &InitArgs, directory: &Path, contexts: &Contexts, reader: Reader
         backup: Some(Backup::default()),
         ..Inventory::default()
     };
-    inventory.found(&args.host)?;
+    let hosts: Vec<String> = args.host.iter().map(|name| enter_host(&mut inventory, name)).collect();
+    inventory.found(&hosts)?;
     let unwritable = |error| {
         Error::Invalid(format!("{}: {error}; name a directory that can be created", directory.display()))
     };
-    let parent = directory.parent().unwrap_or(directory);
+    let parent = directory.parent().filter(|_| !directory.exists()).unwrap_or(directory);
     std::fs::create_dir_all(parent).map_err(unwritable)?;
     let private = std::fs::Permissions::from_mode(0o700);
     let staged = tempfile::Builder::new().permissions(private).tempdir_in(parent).map_err(unwritable)?;
@@ -197,7 +283,8 @@ fn create(args: &InitArgs, directory: &Path, contexts: &Contexts, reader: Reader
     }
     certificates::issue_all(&folder, args.valid_for)?;
     folder.save()?;
-    std::fs::rename(staged.path(), directory).map_err(unwritable)?;
+    folder.write(".gitignore", git::IGNORED, Access::PUBLIC)?;
+    publish(staged.path(), directory).map_err(unwritable)?;
     // A deleted folder of this name may have left its context, with other machines.
     let mut contexts = contexts.clone();
     match contexts.contexts.remove(&folder.inventory.name) {
@@ -208,11 +295,11 @@ fn create(args: &InitArgs, directory: &Path, contexts: &Contexts, reader: Reader
 
 /// `None` if the folder's cluster does not respond.
 async fn ask<T>(folder: &Folder, request: impl AsyncFnOnce(&ClusterApi) -> Result<T, Failure>) -> Option<T> {
-    let api = folder.connection().ok()?.cluster_api().ok()?;
+    let api = context::connection(folder).ok()?.cluster_api().ok()?;
     with_timeout(EXTRAS_TIMEOUT, request(&api)).await.ok()
 }
 
-/// The host is free if its broker has left, also through `evenkeel cluster` or by self-healing.
+/// Adds a host, and returns its node id. A listed host can be added again if its broker has left, also through `evenkeel cluster` or by self-healing.
 async fn add(folder: &mut Folder, host: &str) -> Result<u64, Error> {
     if let Ok(node) = folder.inventory.node_at(host) {
         let map = ask(folder, async |api| api.map().await).await;
@@ -235,7 +322,8 @@ async fn start_over(args: &InitArgs, folder: &mut Folder) -> Result<String, Erro
     }
     let before = folder.inventory.clone();
     let members: Vec<String> = before.members().map(|(_, host)| host.to_owned()).collect();
-    folder.inventory.found(if args.host.is_empty() { &members } else { &args.host })?;
+    let hosts: Vec<String> = args.host.iter().map(|name| enter_host(&mut folder.inventory, name)).collect();
+    folder.inventory.found(if hosts.is_empty() { &members } else { &hosts })?;
     folder.inventory.partitions = args.partitions.unwrap_or(before.partitions);
     folder.inventory.former_ids.push(before.cluster_id());
     // Brokers are numbered anew, so each one's own settings follow its host.
@@ -250,6 +338,7 @@ async fn start_over(args: &InitArgs, folder: &mut Folder) -> Result<String, Erro
     folder.check_settings()?;
     // Fails now, and not after the certificates are gone.
     folder.read("ca.key")?;
+    folder.issue_own_tokens()?;
     let kept = format!("before-{}", folder.inventory.cluster_id());
     let of_node =
         |node| [format!("broker-{node}.crt"), format!("broker-{node}.key"), format!("settings-{node}.toml")];

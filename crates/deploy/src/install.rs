@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use evenkeel_admin::output::format::PrintArgs;
@@ -17,9 +17,11 @@ use crate::bundle::{Bundle, SETTINGS};
 use crate::error::Error;
 use crate::folder::{Folder, is_folder};
 use crate::machine::apply::apply;
+use crate::machine::report::{BackupState, Report};
 use crate::machine::state::Machine;
 use crate::machine::systemd::UNIT;
-use crate::machine::update::{Report, Update};
+use crate::machine::update::Update;
+use crate::probe;
 
 #[derive(Args, Debug)]
 pub struct InstallArgs {
@@ -40,6 +42,12 @@ pub struct InstallArgs {
     /// After `evenkeel init --start-over`: move the old cluster's data into a subdirectory
     #[arg(long)]
     move_data_aside: bool,
+    /// For `deploy`: only have the backup unit take a backup
+    #[arg(long, hide = true, conflicts_with_all = ["root", "dry_run"])]
+    try_backup: bool,
+    /// For `deploy`: only try the ports and connections that standard input names
+    #[arg(long, hide = true)]
+    try_network: bool,
     /// How long the broker may take to start, such as 90s or 10m
     #[arg(long = "for", value_name = "DURATION", default_value = TIMEOUT_DEFAULT, value_parser = parse_timeout)]
     timeout: Duration,
@@ -48,15 +56,29 @@ pub struct InstallArgs {
 }
 
 pub fn run(args: &InstallArgs, reader: Reader) -> Result<(), Error> {
+    if args.try_network {
+        return Ok(probe::serve()?);
+    }
     let bundle = read(&args.bundle, args.dry_run, reader)?;
     let mut machine = Machine::open(args.root.as_deref(), args.timeout, reader)?;
     let update = Update::new(&machine, bundle, args.binary.as_deref(), args.move_data_aside)?;
-    let is_complete = !args.dry_run && apply(&mut machine, &update, !args.no_restart, args.timeout)?;
+    if args.try_backup {
+        update.backup_units.prove(update.report.uuid.as_deref(), args.timeout)?;
+        machine.record.backup_proven_at = Some(SystemTime::now());
+        machine.save_record()?;
+    }
+    let is_complete =
+        !args.dry_run && !args.try_backup && apply(&mut machine, &update, !args.no_restart, args.timeout)?;
 
     let (Report { cluster, node_id, kept, files, restart_for, .. }, config) =
         (&update.report, machine.file(SETTINGS));
     if !kept.is_empty() && args.shown.output.is_human_readable() {
         note(format_args!("note: this machine keeps its own {}", kept.join(", ")));
+    }
+    if let BackupState::Blocked(problem) = &update.report.backup
+        && args.shown.output.is_human_readable()
+    {
+        note(format_args!("warning: this machine cannot take backups: {problem}"));
     }
     let listed = |words: &[String]| if words.is_empty() { "nothing".to_owned() } else { words.join(", ") };
     let outcome = match &args.root {
@@ -88,7 +110,7 @@ fn read(path: &Path, is_dry_run: bool, reader: Reader) -> Result<Bundle, Error> 
         if !is_dry_run {
             folder.save()?;
         }
-        if let Some(bundle) = folder.bundles()?.remove(&node) {
+        if let Some(bundle) = folder.bundles_to_install()?.remove(&node) {
             return Ok(bundle);
         }
     }

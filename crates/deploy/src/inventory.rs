@@ -1,30 +1,37 @@
 //! A folder's `cluster.toml`: the machines, and the jobs that are in progress. Pure.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use evenkeel_admin::client::address::with_default_port;
 use evenkeel_transport::is_loopback;
 use serde::{Deserialize, Serialize};
 use toml::Value;
 
-use crate::broker;
+use crate::broker::{self, Ports};
 use crate::bundle::{self, Backup, CONFIG_DIRECTORY, DATA_DIRECTORY};
 use crate::error::Error;
-use crate::settings_file::Keys;
+use crate::settings_file::{self, Keys};
 
-/// Release 0.4.0 wrote only `name` and `hosts`.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+/// The contents of `cluster.toml`. Release 0.4.0 wrote only `name` and `hosts`.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Inventory {
     pub name: String,
-    /// By node id.
+    /// Every machine that the cluster has had. The index is the node id, so the list only grows.
     pub hosts: Vec<String>,
-    /// The first so many hosts bootstrap the cluster, with these partitions and replicas.
+    /// The first so many hosts bootstrap the cluster, with these partitions and replicas. Later changes of either are
+    /// in the cluster map only.
     pub founders: usize,
     pub partitions: u32,
     pub replication_factor: u32,
+    /// Gateways that run as processes of their own, as `HOST[:PORT]`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub gateways: Vec<String>,
+    /// The brokers to decommission. Each moves to `left` once the cluster map has released it.
     #[serde(skip_serializing_if = "is_default")]
     pub leaving: BTreeSet<u64>,
+    /// The brokers that were decommissioned. Their ids are never used again.
     #[serde(skip_serializing_if = "is_default")]
     pub left: BTreeSet<u64>,
     /// Known once `deploy` has seen the cluster.
@@ -34,22 +41,31 @@ pub struct Inventory {
     pub former_ids: Vec<String>,
     /// Holds the cluster version until an upgrade is finalised.
     pub version_max: Option<String>,
+    /// The number of the last `--restart`. A broker that was started with a lower one still has to restart.
     #[serde(skip_serializing_if = "is_default")]
     pub restarts: u64,
+    /// Whether that restart is unfinished, so that another `--restart` continues it.
     #[serde(skip_serializing_if = "is_default")]
     pub is_restarting: bool,
+    /// Fingerprints of the CAs that were replaced. A machine that still trusts one belongs to this cluster.
     #[serde(skip_serializing_if = "is_default")]
     pub former_cas: BTreeSet<String>,
+    /// The token file with which release 0.4.0 installed the machines. Their own edits are found by comparing with it.
     #[serde(skip_serializing_if = "is_default")]
     pub first_tokens: String,
+    /// The name to give to ssh, for each host that has another one there.
+    #[serde(skip_serializing_if = "is_default")]
+    pub ssh: BTreeMap<String, String>,
     pub new_ca: Option<NewCa>,
     pub backup: Option<Backup>,
 }
 
 /// A replacement of the CA. Machines trust both CAs while it lasts.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct NewCa {
+    /// Whether the brokers' certificates in the folder are from the new CA already.
     pub has_issued: bool,
+    /// The validity of those certificates, in seconds.
     pub valid_for_s: u64,
 }
 
@@ -57,7 +73,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// As it is written before a port.
+/// Parses a host, and returns it as it is written before a port: in lower case, and an IPv6 address in brackets.
 pub fn host(text: &str) -> Result<String, String> {
     let text = text.trim().to_ascii_lowercase();
     let is_name = !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
@@ -69,15 +85,53 @@ pub fn host(text: &str) -> Result<String, String> {
 }
 
 impl Inventory {
-    pub fn check(&self) -> Result<(), String> {
+    /// Reads `cluster.toml`. An error names its line.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let inventory: Self = toml::from_str(text).map_err(|error| settings_file::with_line(text, &error))?;
+        inventory.check().map_err(|problem| {
+            let key = problem.split([' ', ':']).next().unwrap_or_default().trim_start_matches("backup.");
+            let sets_key = |line: &str| {
+                line.split('=').next().unwrap_or_default().trim().trim_matches(['[', ']']) == key
+            };
+            match text.lines().position(sets_key) {
+                Some(index) => format!("line {}: {problem}", index + 1),
+                None => problem,
+            }
+        })?;
+        Ok(inventory)
+    }
+
+    /// Each error begins with the key that it is about.
+    fn check(&self) -> Result<(), String> {
         if let Some(wrong) = self.hosts.iter().find(|text| host(text).as_ref() != Ok(*text)) {
             return Err(format!("hosts: {wrong:?} is no host name or address in lower case"));
         }
         let count = self.hosts.len();
-        if !(1..=count).contains(&self.founders)
+        if count == 0
+            || self.founders > count
             || self.leaving.union(&self.left).any(|node| *node >= count as u64)
         {
-            return Err("founders, leaving and left must refer to hosts, and no host may be deleted".into());
+            return Err(
+                "hosts: lacks a host that founders, leaving or left refer to; no host may be deleted".into(),
+            );
+        }
+        let mut seen = BTreeSet::new();
+        if let Some((_, twice)) = self.present().find(|(_, host)| !seen.insert(*host)) {
+            return Err(format!("hosts: has {twice} twice"));
+        }
+        if self.members().next().is_none() {
+            return Err("leaving: no machine would remain".into());
+        }
+        if let Some(wrong) = self.ssh.values().find(|alias| host(alias).is_err()) {
+            return Err(format!("ssh: {wrong:?} is no host name"));
+        }
+        let is_address = |text: &&String| {
+            with_default_port(text)
+                .rsplit_once(':')
+                .is_some_and(|(name, port)| host(name).is_ok() && port.parse::<u16>().is_ok())
+        };
+        if let Some(wrong) = self.gateways.iter().find(|text| !is_address(text)) {
+            return Err(format!("gateways: {wrong:?} is not HOST or HOST:PORT"));
         }
         self.backup.as_ref().map_or(Ok(()), Backup::check)
     }
@@ -100,16 +154,29 @@ impl Inventory {
         self.present().filter(|(node, _)| !self.leaving.contains(node))
     }
 
-    /// The one member that follows the cluster. Each follower costs the cluster a watch of all its changes.
-    pub fn follower(&self) -> Option<(u64, &str)> {
+    /// The member that runs the continuous backup. There is only one, since each costs the cluster a watch of all its changes.
+    pub fn continuous_backup(&self) -> Option<(u64, &str)> {
         self.members().next().filter(|_| self.backup.as_ref().is_some_and(|backup| backup.follow))
     }
 
+    /// The name under which ssh knows a host.
+    pub fn ssh_name<'a>(&'a self, host: &'a str) -> &'a str {
+        self.ssh.get(host).map_or(host, String::as_str)
+    }
+
+    /// The broker on a host, which may be given by its name for ssh.
     pub fn node_at(&self, host: &str) -> Result<u64, Error> {
-        self.present().find(|(_, known)| *known == host).map(|(node, _)| node).ok_or_else(|| {
-            let known: Vec<&str> = self.present().map(|(_, host)| host).collect();
-            Error::Invalid(format!("{host} is no machine of {}; name one of {}", self.name, known.join(", ")))
-        })
+        self.present()
+            .find(|(_, known)| *known == host || self.ssh_name(known) == host)
+            .map(|(node, _)| node)
+            .ok_or_else(|| {
+                let known: Vec<&str> = self.present().map(|(_, host)| host).collect();
+                Error::Invalid(format!(
+                    "{host} is no machine of {}; name one of {}",
+                    self.name,
+                    known.join(", ")
+                ))
+            })
     }
 
     /// Makes these hosts the founders of a new cluster.
@@ -150,7 +217,7 @@ impl Inventory {
         }
     }
 
-    /// Only the cluster knows whether its replication factor has changed since it was founded.
+    /// Warns if too few machines remain. It is no error, because only the cluster knows its present replication factor.
     pub fn lack_of_machines(&self) -> Option<String> {
         let (count, factor) = (self.members().count(), self.replication_factor);
         (count < factor as usize).then(|| {
@@ -162,13 +229,15 @@ impl Inventory {
     }
 
     pub fn mark_left(&mut self, node: u64) {
+        assert!((node as usize) < self.hosts.len(), "only a listed broker can leave");
         self.leaving.remove(&node);
         self.left.insert(node);
     }
 
-    /// A broker's settings, before the operator's.
-    pub fn settings(&self, node: u64) -> Keys {
-        let (host, port) = (&self.hosts[node as usize], broker::PORT);
+    /// A broker's settings, before the operator's. `ports` has those of every host, by node id.
+    pub fn settings(&self, node: u64, ports: &[Ports]) -> Keys {
+        let host = &self.hosts[node as usize];
+        let address = |node: usize| format!("{}:{}", self.hosts[node], ports[node].broker);
         let everywhere = if host.starts_with('[') { "::" } else { "0.0.0.0" };
         let file = |name: &str| Value::from(format!("{CONFIG_DIRECTORY}/{name}"));
         let mut keys: Vec<(&str, Value)> = vec![
@@ -185,8 +254,8 @@ impl Inventory {
             ("data.directory", DATA_DIRECTORY.into()),
         ];
         if (node as usize) < self.founders {
-            let founders = self.hosts[..self.founders].iter().enumerate();
-            let brokers: Vec<String> = founders.map(|(node, host)| format!("{node}={host}:{port}")).collect();
+            let brokers: Vec<String> =
+                (0..self.founders).map(|node| format!("{node}={}", address(node))).collect();
             keys.push(("cluster.brokers", brokers.into()));
             keys.push(("cluster.partitions", self.partitions.into()));
             keys.push(("cluster.replication_factor", self.replication_factor.into()));
@@ -194,9 +263,9 @@ impl Inventory {
             // Later brokers may not run yet, but the earlier ones may all have left.
             let contacts =
                 self.present().filter(|(other, _)| *other < node || *other > node && !self.left.is_empty());
-            let mut join: Vec<String> = contacts.map(|(_, host)| format!("{host}:{port}")).collect();
+            let mut join: Vec<String> = contacts.map(|(other, _)| address(other as usize)).collect();
             if join.is_empty() {
-                join.push(format!("{}:{port}", self.hosts[0]));
+                join.push(address(0));
             }
             keys.push(("cluster.join", join.into()));
         }
@@ -220,20 +289,35 @@ mod tests {
         assert!(inventory.add("a").is_err());
         inventory.mark_left(0);
         assert_eq!(inventory.add("a").unwrap(), 2);
-        assert_eq!(inventory.settings(2)["cluster.join"], Value::from(vec!["b:26501"]));
+        assert_eq!(inventory.settings(2, &[Ports::DEFAULT; 3])["cluster.join"], Value::from(vec!["b:26501"]));
         inventory.remove("a").unwrap();
         assert!(inventory.remove("b").unwrap_err().to_string().contains("last machine"));
     }
 
     #[test]
-    fn the_next_member_follows_once_the_first_leaves() {
+    fn the_continuous_backup_moves_once_the_first_leaves() {
         let mut inventory = Inventory { backup: Some(Backup::default()), ..Inventory::default() };
         inventory.found(&["a".into(), "b".into()]).unwrap();
-        assert_eq!(inventory.follower(), None);
+        assert_eq!(inventory.continuous_backup(), None);
         inventory.backup = Some(Backup { follow: true, ..Backup::default() });
-        assert_eq!(inventory.follower(), Some((0, "a")));
+        assert_eq!(inventory.continuous_backup(), Some((0, "a")));
         inventory.remove("a").unwrap();
-        assert_eq!(inventory.follower(), Some((1, "b")));
+        assert_eq!(inventory.continuous_backup(), Some((1, "b")));
+    }
+
+    #[test]
+    fn errors_name_their_line() {
+        for (rest, expected) in [
+            ("partitons = 3", "line 3: unknown field"),
+            ("<<<<<<< HEAD", "line 3: "),
+            ("[backup]\nkeep = 0", "line 4: backup.keep"),
+            ("founders = 2", "line 2: hosts"),
+            ("gateways = ['a b']", "line 3: gateways"),
+            ("[ssh]\na = '-oproxycommand'", "line 3: ssh"),
+        ] {
+            let problem = Inventory::parse(&format!("name = 'prod'\nhosts = ['a']\n{rest}")).unwrap_err();
+            assert!(problem.starts_with(expected), "{problem}");
+        }
     }
 
     #[test]

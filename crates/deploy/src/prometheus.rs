@@ -1,12 +1,13 @@
 //! The scrape configuration of a folder's cluster.
 
-use crate::broker;
+use crate::broker::Ports;
 use crate::inventory::Inventory;
 
-/// Prometheus finds relative paths beside the file.
-pub fn configuration(inventory: &Inventory) -> String {
-    let (name, port) = (&inventory.name, broker::MONITORING_PORT);
-    let target = |(node, host)| {
+/// The text of `prometheus.yml`. Its paths are relative, so that its directory can be copied anywhere.
+pub fn configuration(inventory: &Inventory, ports: &[Ports]) -> String {
+    let name = &inventory.name;
+    let target = |(node, host): (u64, &str)| {
+        let port = ports[node as usize].monitoring;
         format!(
             "      - targets: [\"{host}:{port}\"]\n        labels: {{ cluster: \"{name}\", namespace: default, pod: broker-{node} }}\n"
         )

@@ -23,10 +23,19 @@ pub const MEMBERSHIP: [&str; 7] = [
 const HEADER: &str = "# Written by `evenkeel install`, which keeps the keys that you change here.\n\
                       # `evenkeel broker --help` lists every key with its default.\n\n";
 
-/// `origin` is for the error.
+/// The message of an error in `text`, after its line number.
+pub fn with_line(text: &str, error: &toml::de::Error) -> String {
+    match error.span().and_then(|span| text.get(..span.start)) {
+        Some(before) => format!("line {}: {}", 1 + before.matches('\n').count(), error.message()),
+        None => error.message().to_owned(),
+    }
+}
+
+/// Reads TOML. An error names the file `origin`.
 pub fn parse(text: &str, origin: &Path) -> Result<Keys, Error> {
-    let table: Table = toml::from_str(text)
-        .map_err(|error| Error::Invalid(format!("{}: {}; correct it", origin.display(), error.message())))?;
+    let table: Table = toml::from_str(text).map_err(|error| {
+        Error::Invalid(format!("{}: {}; correct it", origin.display(), with_line(text, &error)))
+    })?;
     let mut keys = Keys::new();
     flatten("", table, &mut keys);
     Ok(keys)
@@ -41,10 +50,16 @@ fn flatten(prefix: &str, table: Table, keys: &mut Keys) {
     }
 }
 
+/// The text of a machine's `broker.toml`.
 pub fn render(keys: &Keys) -> String {
+    format!("{HEADER}{}", table(keys))
+}
+
+/// The keys in their sections.
+pub fn table(keys: &Keys) -> Table {
     let mut table = Table::new();
     keys.iter().for_each(|(key, value)| insert(&mut table, key, value));
-    format!("{HEADER}{table}")
+    table
 }
 
 fn insert(table: &mut Table, key: &str, value: &Value) {

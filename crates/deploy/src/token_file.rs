@@ -1,6 +1,6 @@
 //! Makes tokens, and edits and merges the text of a token file. A revoked token's line is commented out, and stays.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use evenkeel_input::needs_escape;
 use evenkeel_transport::{Tokens, hashed};
@@ -10,6 +10,10 @@ use crate::error::Error;
 use crate::files::hex;
 
 pub const TOKEN_BYTES: usize = 32;
+/// A token's id is the start of its hash.
+const ID_DIGITS: usize = 8;
+/// Ends the lines that `evenkeel token revoke` has commented out.
+const REVOKED_MARK: &str = " # revoked";
 
 /// A token's line.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,6 +34,16 @@ impl<'a> Entry<'a> {
         let is_revoked = line.starts_with('#');
         let is_hash = hash.strip_prefix("sha256:").is_some_and(|digits| digits.len() == 64);
         is_hash.then(|| Self { name, roles, hash, prefixes: words.collect(), is_revoked })
+    }
+
+    /// Tells the token from others of the same name.
+    pub fn id(&self) -> &'a str {
+        self.hash.trim_start_matches("sha256:").get(..ID_DIGITS).unwrap_or_default()
+    }
+
+    /// The name and the id, for messages.
+    pub fn label(&self) -> String {
+        format!("{} ({})", self.name, self.id())
     }
 
     fn line(&self) -> String {
@@ -66,30 +80,58 @@ fn by_hash(text: &str) -> BTreeMap<&str, Entry<'_>> {
     revoked.into_iter().chain(live).map(|entry| (entry.hash, entry)).collect()
 }
 
+/// The line that decides whether a server accepts this token.
+pub fn find<'a>(text: &'a str, token: &str) -> Option<Entry<'a>> {
+    by_hash(text).remove(hashed(token.trim()).as_str())
+}
+
 pub fn accepts(text: &str, token: &str) -> bool {
-    by_hash(text).get(hashed(token.trim()).as_str()).is_some_and(|entry| !entry.is_revoked)
+    find(text, token).is_some_and(|entry| !entry.is_revoked)
 }
 
 pub fn append(text: &str, line: &str) -> String {
     text.lines().chain([line]).map(|line| format!("{line}\n")).collect()
 }
 
+/// Comments out the lines of the chosen tokens.
 pub fn revoke(text: &str, is_chosen: impl Fn(&Entry<'_>) -> bool) -> String {
-    let mark = |line| {
-        if Entry::parse(line).is_some_and(|entry| !entry.is_revoked && is_chosen(&entry)) { "# " } else { "" }
+    let edit = |line| match Entry::parse(line) {
+        Some(entry) if !entry.is_revoked && is_chosen(&entry) => format!("# {line}{REVOKED_MARK}\n"),
+        _ => format!("{line}\n"),
     };
-    text.lines().map(|line| format!("{}{line}\n", mark(line))).collect()
+    text.lines().map(edit).collect()
 }
 
-/// Whether `after` refuses a token that `before` accepts.
-pub fn revokes(before: &str, after: &str) -> bool {
-    let after = by_hash(after);
-    entries(before)
-        .any(|entry| !entry.is_revoked && after.get(entry.hash).is_none_or(|later| later.is_revoked))
+/// Cleans up after a merge in git that has kept the lines of both sides. A repeated line would make the file invalid, and
+/// the live line of a revoked token would cancel the revocation.
+pub fn without_merge_remnants(text: &str) -> String {
+    let marked = text.lines().filter(|line| line.ends_with(REVOKED_MARK)).filter_map(Entry::parse);
+    let revoked: BTreeSet<&str> = marked.filter(|entry| entry.is_revoked).map(|entry| entry.hash).collect();
+    let mut seen = BTreeSet::new();
+    let stays = |line: &&str| {
+        Entry::parse(line).is_none_or(|entry| {
+            (entry.is_revoked || !revoked.contains(entry.hash)) && seen.insert(line.trim().to_owned())
+        })
+    };
+    text.split_inclusive('\n').filter(stays).collect()
 }
 
-/// `new`, with what was added, edited and revoked in `local` since both were `base`. A revocation on either side wins,
-/// and a line that `new` has dropped becomes one.
+/// The labels of the tokens that `before` accepts and `after` does not: first those that `after` revokes, and then those
+/// whose lines it merely lacks.
+pub fn withdrawn(before: &str, after: &str) -> (Vec<String>, Vec<String>) {
+    let (after, mut revoked, mut dropped) = (by_hash(after), Vec::new(), Vec::new());
+    for entry in entries(before).filter(|entry| !entry.is_revoked) {
+        match after.get(entry.hash) {
+            Some(later) if later.is_revoked => revoked.push(entry.label()),
+            Some(_) => {}
+            None => dropped.push(entry.label()),
+        }
+    }
+    (revoked, dropped)
+}
+
+/// `new`, with what was added, edited and revoked in `local` since both were `base`. A revocation on either side wins.
+/// A line that `new` has dropped is dropped, and not revoked: a revocation is final, and the cause may be a mistake.
 pub fn merge(base: &str, local: &str, new: &str) -> String {
     let (base, local, known) = (by_hash(base), by_hash(local), by_hash(new));
     let kept = new.lines().map(|line| {
@@ -104,8 +146,7 @@ pub fn merge(base: &str, local: &str, new: &str) -> String {
         }
     });
     let added = local.values().filter(|own| !known.contains_key(own.hash));
-    let added = added
-        .map(|own| Entry { is_revoked: own.is_revoked || base.contains_key(own.hash), ..own.clone() }.line());
+    let added = added.filter(|own| own.is_revoked || !base.contains_key(own.hash)).map(Entry::line);
     kept.chain(added).map(|line| line + "\n").collect()
 }
 
@@ -147,7 +188,9 @@ mod tests {
             ("a", "a b", "a", "a b"),
             ("a b", "a #b", "a b", "a #b"),
             ("a b", "a b", "a #b", "a #b"),
-            ("a b", "a b", "a", "a #b"),
+            ("a b", "a b", "a", "a"),
+            ("a b", "a b", "", ""),
+            ("a #b", "a #b", "a", "a #b"),
             ("a", "a b", "a #b", "a #b"),
             ("a", "A", "a", "A"),
             ("a", "a", "A", "A"),
@@ -163,8 +206,18 @@ mod tests {
     #[test]
     fn a_revoked_token_keeps_its_line() {
         let revoked = revoke(&file("a b #c"), |entry| entry.name != "a");
-        assert_eq!(revoked, file("a #b #c"));
+        assert_eq!(revoked.replace(REVOKED_MARK, ""), file("a #b #c"));
         assert!(accepts(&revoked, "a") && !accepts(&revoked, "b"));
-        assert!(revokes(&file("a b"), &revoked) && !revokes(&revoked, &file("a b")));
+        let (gone, dropped) = withdrawn(&file("a b d"), &revoked);
+        assert!(
+            matches!((&gone[..], &dropped[..]), ([b], [d]) if b.starts_with("b (") && d.starts_with("d ("))
+        );
+    }
+
+    #[test]
+    fn a_revocation_survives_a_union_of_both_sides() {
+        let ours = revoke(&file("a b"), |entry| entry.name == "b");
+        assert_eq!(without_merge_remnants(&format!("{ours}{}", file("a b c"))), ours + &file("c"));
+        assert_eq!(without_merge_remnants(&file("#a A")), file("#a A"), "a change of roles is no revocation");
     }
 }

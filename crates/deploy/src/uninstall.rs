@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use evenkeel_admin::output::format::PrintArgs;
+use evenkeel_admin::output::note;
 use serde_json::json;
 
 use crate::broker::Reader;
@@ -12,8 +13,8 @@ use crate::bundle::{BACKUP_TOKEN, CA, CERTIFICATE, CONFIG_DIRECTORY, KEY, PIN, S
 use crate::error::Error;
 use crate::files;
 use crate::machine::backups::Units;
-use crate::machine::state::{BINARY_CACHE, Data, Machine, RECORD};
-use crate::machine::systemd::{self, UNIT};
+use crate::machine::state::{BINARY_CACHE, Data, Machine, PREVIOUS_SETTINGS, RECORD};
+use crate::machine::systemd::{self, DIRECTORIES_DROP_IN, UNIT};
 
 const LOCK_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -49,43 +50,55 @@ pub fn run(args: &UninstallArgs, reader: Reader) -> Result<(), Error> {
             data.display()
         )));
     }
+    let doomed = to_delete(&machine, args.delete_data.then_some(&data));
+    doomed.iter().for_each(|path| note(format_args!("deleting {}", path.display())));
     if let Some(service) = &machine.service {
         Units::default().remove_obsolete()?;
         if service.program.is_some() {
             systemd::systemctl(&["disable", "--now", UNIT])?;
         }
-        files::remove(&systemd::unit_path(UNIT))?;
-        systemd::systemctl(&["daemon-reload"])?;
-        files::remove(Path::new(BINARY_CACHE))?;
     }
-    [KEY, BACKUP_TOKEN].iter().try_for_each(|name| files::remove(&machine.file(name)))?;
-    if args.delete_data {
-        delete_data(&machine, &data)?;
+    // Listed again, since a broker may write files while it stops.
+    to_delete(&machine, args.delete_data.then_some(&data)).iter().try_for_each(|path| files::remove(path))?;
+    if machine.service.is_some() {
+        systemd::systemctl(&["daemon-reload"])?;
     }
     let config = machine.below_root(CONFIG_DIRECTORY);
-    let rest = match args.delete_data {
-        true => "its data and settings are deleted".to_owned(),
-        false => format!("{} and {} stay, unless you add --delete-data", data.display(), config.display()),
+    let rest = if args.delete_data {
+        for directory in [&data, &config] {
+            // It fails for a mount point, and if anything is left.
+            let _ = std::fs::remove_dir(directory);
+            files::names_in(directory)
+                .iter()
+                .for_each(|name| note(format_args!("keeping {}", directory.join(name).display())));
+        }
+        "its data and settings are deleted".to_owned()
+    } else {
+        format!("{} and {} stay, unless you add --delete-data", data.display(), config.display())
     };
+    let deleted: Vec<_> = doomed.iter().map(|path| path.to_string_lossy()).collect();
     args.shown.output.show(
         || format!("the broker is uninstalled; {rest}"),
-        || json!({"dataDirectory": data.to_string_lossy(), "dataDeleted": args.delete_data}),
+        || json!({"dataDirectory": data.to_string_lossy(), "dataDeleted": args.delete_data, "deleted": deleted}),
     )?;
     Ok(())
 }
 
-/// The data directory may be a mount point, and a separate gateway may have its files beside the settings.
-fn delete_data(machine: &Machine, data: &Path) -> Result<(), Error> {
-    let mut entries: Vec<PathBuf> =
-        data.read_dir().into_iter().flatten().flatten().map(|entry| entry.path()).collect();
-    entries.sort_by_key(|path| path.ends_with("identity.json"));
-    entries.iter().filter(|path| !path.ends_with("lost+found")).try_for_each(|path| files::remove(path))?;
-    let shared = if machine.file("gateway.toml").exists() { &[][..] } else { &[CA, TOKENS] };
-    let own = [CERTIFICATE, PIN, RECORD, "broker.env", "broker.toml.previous", SETTINGS];
-    shared.iter().chain(&own).try_for_each(|name| files::remove(&machine.file(name)))?;
-    for directory in [data, &machine.below_root(CONFIG_DIRECTORY)] {
-        // Fails if anything else is left.
-        let _ = std::fs::remove_dir(directory);
+/// The files and directories to delete; with `data`, also the broker's data and settings. The settings are last, since a
+/// repeated command needs them to find the data.
+fn to_delete(machine: &Machine, data: Option<&Path>) -> Vec<PathBuf> {
+    let mut paths = vec![machine.file(KEY), machine.file(BACKUP_TOKEN)];
+    if machine.service.is_some() {
+        paths.extend(Units::default().obsolete().chain([UNIT, DIRECTORIES_DROP_IN]).map(systemd::unit_path));
+        paths.push(BINARY_CACHE.into());
     }
-    Ok(())
+    if let Some(data) = data {
+        paths.extend(Data::names(data).iter().map(|name| data.join(name)));
+        // A separate gateway on this machine uses these too.
+        let shared = if machine.file("gateway.toml").exists() { &[][..] } else { &[CA, TOKENS] };
+        let own = [CERTIFICATE, PIN, RECORD, "broker.env", PREVIOUS_SETTINGS, SETTINGS];
+        paths.extend(shared.iter().chain(&own).map(|name| machine.file(name)));
+    }
+    paths.retain(|path| path.symlink_metadata().is_ok());
+    paths
 }

@@ -19,9 +19,6 @@ use serde_json::json;
 use crate::exit_codes::Exit;
 use crate::settings_reader::OwnRelease;
 
-/// A token's id is the start of its hash.
-const ID_DIGITS: usize = 8;
-
 #[derive(Args, Debug)]
 #[command(
     args_conflicts_with_subcommands = true,
@@ -83,7 +80,7 @@ enum Action {
         /// Directory of `evenkeel init`
         #[arg(value_name = "DIR")]
         directory: PathBuf,
-        /// A holder, for all its tokens, or the id of one
+        /// The token's holder, or its id if the holder has several
         #[arg(value_name = "NAME|ID")]
         which: String,
         #[command(flatten)]
@@ -167,40 +164,42 @@ fn add(directory: &Path, name: &str, rights: &Rights, shown: PrintArgs) -> Resul
     )
 }
 
-fn id<'a>(entry: &Entry<'a>) -> &'a str {
-    entry.hash.trim_start_matches("sha256:").get(..ID_DIGITS).unwrap_or_default()
-}
-
 fn list(directory: &Path, shown: PrintArgs) -> Result<(), Failure> {
-    let text = folder::read(directory, "tokens").map_err(Exit::into_failure)?;
+    let text =
+        token_file::without_merge_remnants(&folder::read(directory, "tokens").map_err(Exit::into_failure)?);
     let (mut rows, mut data) = (table(["name", "id", "roles", "prefixes", "state"]), Vec::new());
     for entry in token_file::entries(&text) {
         let Entry { name, roles, prefixes, is_revoked, .. } = &entry;
         rows.add_row([
             *name,
-            id(&entry),
+            entry.id(),
             *roles,
             &prefixes.join(" "),
             if *is_revoked { "revoked" } else { "valid" },
         ]);
         let roles: Vec<&str> = roles.split(',').collect();
-        data.push(json!({"name": name, "id": id(&entry), "roles": roles, "prefixes": prefixes, "revoked": is_revoked}));
+        data.push(json!({"name": name, "id": entry.id(), "roles": roles, "prefixes": prefixes, "revoked": is_revoked}));
     }
     shown.output.show(|| rows, || json!(data))
 }
 
 fn revoke(directory: &Path, which: &str, shown: PrintArgs) -> Result<(), Failure> {
     let mut folder = Folder::open(directory, &OwnRelease).map_err(Exit::into_failure)?;
-    let (word, is_chosen) = (folder.word(), |entry: &Entry<'_>| entry.name == which || id(entry) == which);
+    let (word, is_chosen) = (folder.word(), |entry: &Entry<'_>| entry.name == which || entry.id() == which);
+    let (revoked, live): (Vec<_>, Vec<_>) =
+        token_file::entries(&folder.tokens).filter(is_chosen).partition(|entry| entry.is_revoked);
+    if live.len() > 1 {
+        return Err(ambiguous(&folder, which, &live));
+    }
+    let is_repeated = live.is_empty();
     let ids: Vec<String> =
-        token_file::entries(&folder.tokens).filter(is_chosen).map(|entry| id(&entry).to_owned()).collect();
+        if is_repeated { revoked } else { live }.iter().map(|entry| entry.id().to_owned()).collect();
     if ids.is_empty() {
         return Err(Failure::not_found(format!(
             "there is no token {which:?}; see `evenkeel token list {word}`"
         )));
     }
-    folder.tokens = token_file::revoke(&folder.tokens, is_chosen);
-    let replaced = folder.issue_own_tokens().map_err(Exit::into_failure)?;
+    let replaced = folder.revoke_tokens(is_chosen).map_err(Exit::into_failure)?;
     folder.save().map_err(Exit::into_failure)?;
     let news: String = replaced
         .iter()
@@ -210,9 +209,36 @@ fn revoke(directory: &Path, which: &str, shown: PrintArgs) -> Result<(), Failure
         })
         .collect();
     shown.output.show(
-        || format!("the token of {which} works until you run `evenkeel deploy {word}`{news}"),
+        || {
+            let state =
+                if is_repeated { "was revoked in the folder already" } else { "is revoked in the folder" };
+            format!(
+                "the token {} {state}, and ends for good with `evenkeel deploy {word}`{news}",
+                ids.join(", ")
+            )
+        },
         || json!({"revoked": ids, "replaced": replaced}),
     )
+}
+
+/// During a rotation, a name has the old token and the new one. A revocation is final, so the operator has to choose.
+fn ambiguous(folder: &Folder, name: &str, live: &[Entry<'_>]) -> Failure {
+    let file = folder.token_path(name);
+    let in_file =
+        std::fs::read_to_string(&file).ok().and_then(|token| token_file::find(&folder.tokens, &token));
+    let choice = |entry: &Entry<'_>| {
+        let remark = if in_file.as_ref() == Some(entry) {
+            format!("    # the one in {}", file.display())
+        } else {
+            String::new()
+        };
+        format!("\n  evenkeel token revoke {} {}{remark}", folder.word(), entry.id())
+    };
+    let choices: String = live.iter().map(choice).collect();
+    Failure::usage(format!(
+        "{name} has {} valid tokens, and none was revoked; choose by id, oldest first:{choices}",
+        live.len()
+    ))
 }
 
 impl Rights {

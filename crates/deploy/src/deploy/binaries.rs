@@ -1,12 +1,16 @@
 //! The binaries that `deploy` sends: one that installs, and one that the broker runs.
+//!
+//! The folder's `binaries.sha256` decides which binary the brokers run, and only `--binary` changes it. The binaries in the
+//! folder are a cache: git ignores them, so a copy may have none, or those of an earlier deployment.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use crate::error::Error;
 use crate::files::{self, Access};
-use crate::machine::state::BINARY_CACHE;
+use crate::folder::{BINARIES, Folder};
 
 /// ELF's `e_machine`, and what `uname -m` prints.
 const ARCHITECTURES: [(u16, &str); 2] = [(62, "x86_64"), (183, "aarch64")];
@@ -43,67 +47,136 @@ impl Binary {
             architecture,
         })
     }
+}
 
-    pub fn remote_path(&self) -> String {
-        format!("{BINARY_CACHE}/{}", self.digest)
+/// The binary that a broker is to run.
+#[derive(Clone, Debug)]
+pub struct Wanted {
+    pub digest: String,
+    /// `None` if the operator's machine does not have it. The broker's machine may.
+    pub local: Option<Binary>,
+}
+
+impl From<Binary> for Wanted {
+    fn from(binary: Binary) -> Self {
+        Self { digest: binary.digest.clone(), local: Some(binary) }
     }
 }
 
 pub struct Binaries {
     own: Binary,
-    /// The folder's, or those of `--binary`; at most one for each architecture.
-    brokers: Vec<Binary>,
-    is_given: bool,
+    /// By architecture. A machine of any other keeps the binary that it has.
+    wanted: BTreeMap<&'static str, Wanted>,
+    /// The architectures for which `--binary` was given.
+    given: Vec<&'static str>,
+    /// A binary that is wanted only because it lies in the folder, as in one of release 0.5.0.
+    pub unlisted: Option<PathBuf>,
+}
+
+/// The digests in `binaries.sha256`, by architecture.
+fn parse_list(text: &str) -> Result<BTreeMap<&'static str, &str>, String> {
+    let mut listed = BTreeMap::new();
+    for (index, line) in text.lines().enumerate().filter(|(_, line)| !line.trim().is_empty()) {
+        let (digest, name) = line.trim().split_once("  evenkeel-").unwrap_or_default();
+        let is_digest = digest.len() == 64 && digest.bytes().all(|digit| digit.is_ascii_hexdigit());
+        let known = ARCHITECTURES.into_iter().find(|(_, architecture)| *architecture == name && is_digest);
+        if known.is_none_or(|(_, architecture)| listed.insert(architecture, digest).is_some()) {
+            return Err(format!(
+                "line {}: each architecture needs one line of sha256sum; restore the file, or delete it and pass --binary",
+                index + 1
+            ));
+        }
+    }
+    Ok(listed)
 }
 
 impl Binaries {
-    pub fn read(folder: &Path, given: &[PathBuf]) -> Result<Self, Error> {
-        let stored = ARCHITECTURES
-            .into_iter()
-            .map(|(_, architecture)| stored(folder, architecture))
-            .filter(|path| path.exists());
-        let paths = if given.is_empty() { stored.collect() } else { given.to_vec() };
-        let brokers = paths.iter().map(|path| Binary::read(path)).collect::<Result<Vec<_>, _>>()?;
-        if ARCHITECTURES
-            .iter()
-            .any(|(_, name)| brokers.iter().filter(|binary| binary.architecture == *name).count() > 1)
-        {
-            return Err(Error::Invalid("--binary: give one for each architecture".into()));
+    pub fn read(folder: &Folder, given: &[PathBuf]) -> Result<Self, Error> {
+        let listed = parse_list(&folder.binaries).map_err(|problem| {
+            Error::Invalid(format!("{}: {problem}", folder.path.join(BINARIES).display()))
+        })?;
+        let mut this = Self {
+            own: Binary::read(&std::env::current_exe()?)?,
+            wanted: BTreeMap::new(),
+            given: Vec::new(),
+            unlisted: None,
+        };
+        for path in given {
+            let binary = Binary::read(path)?;
+            this.given.push(binary.architecture);
+            if this.wanted.insert(binary.architecture, binary.into()).is_some() {
+                return Err(Error::Invalid("--binary: give one for each architecture".into()));
+            }
         }
-        Ok(Self { own: Binary::read(&std::env::current_exe()?)?, brokers, is_given: !given.is_empty() })
+        for (_, architecture) in ARCHITECTURES.into_iter().filter(|(_, name)| !this.given.contains(name)) {
+            let path = stored(&folder.path, architecture);
+            if let Some(&digest) = listed.get(architecture) {
+                let cached = [path.clone(), previous(&path)].into_iter().flat_map(|path| Binary::read(&path));
+                let local =
+                    std::iter::once(this.own.clone()).chain(cached).find(|binary| binary.digest == digest);
+                this.wanted.insert(architecture, Wanted { digest: digest.to_owned(), local });
+            } else if given.is_empty() && path.exists() {
+                this.wanted.insert(architecture, Binary::read(&path)?.into());
+                this.unlisted = Some(path);
+            }
+        }
+        Ok(this)
+    }
+
+    /// The text of `binaries.sha256`.
+    pub fn list(&self) -> String {
+        self.wanted
+            .iter()
+            .map(|(architecture, wanted)| format!("{}  evenkeel-{architecture}\n", wanted.digest))
+            .collect()
     }
 
     /// The installer, and the broker's binary unless the machine keeps its own. This program installs wherever it can
     /// run, since the broker's may be of an older release.
-    pub fn for_machine(&self, architecture: &str) -> Result<(Binary, Option<Binary>), Error> {
-        let broker = self.brokers.iter().find(|binary| binary.architecture == architecture);
-        let installer = Some(&self.own).filter(|own| own.architecture == architecture).or(broker);
-        match installer.filter(|_| broker.is_some() || !self.is_given) {
-            Some(installer) => Ok((installer.clone(), broker.cloned())),
+    pub fn for_machine(&self, architecture: &str) -> Result<(Wanted, Option<Wanted>), Error> {
+        let broker = self.wanted.get(architecture).cloned();
+        let own = (self.own.architecture == architecture).then(|| self.own.clone().into());
+        match own
+            .or_else(|| broker.clone())
+            .filter(|_| self.given.is_empty() || self.given.contains(&architecture))
+        {
+            Some(installer) => Ok((installer, broker)),
             None => {
-                let other = self.brokers.first().unwrap_or(&self.own);
+                let other = self.given.first().unwrap_or(&self.own.architecture);
                 Err(Error::Invalid(format!(
-                    "is {architecture}, and {} is for {}; give a binary for it with --binary",
-                    other.path.display(),
-                    other.architecture
+                    "is {architecture}, and the binary is for {other}; give a binary for it with --binary"
                 )))
             }
         }
     }
 
-    /// A new cluster runs this program, unless others are given. Returns whether that changed the choice.
+    /// A new cluster runs this program, unless others are wanted. Returns whether that changed the choice.
     pub fn default_to_own(&mut self) -> bool {
-        let has_none = self.brokers.is_empty();
-        self.brokers.extend(has_none.then(|| self.own.clone()));
+        let has_none = self.wanted.is_empty();
+        self.wanted.extend(has_none.then(|| (self.own.architecture, self.own.clone().into())));
         has_none
     }
 
-    /// Later runs keep the machines on these, whichever release the operator then has.
+    /// Caches the wanted binaries in the folder, for machines that are added later. The one before stays, for a revert.
     pub fn store(&self, folder: &Path) -> Result<(), Error> {
-        self.brokers.iter().try_for_each(|binary| {
-            files::copy(&binary.path, &stored(folder, binary.architecture), Access::PROGRAM)
-        })
+        for binary in self.wanted.values().flat_map(|wanted| &wanted.local) {
+            let path = stored(folder, binary.architecture);
+            if !files::are_same(&binary.path, &path) {
+                // The source may be the previous one.
+                let staged = path.with_extension("new");
+                files::copy(&binary.path, &staged, Access::PROGRAM)?;
+                if path.exists() {
+                    std::fs::rename(&path, previous(&path))?;
+                }
+                std::fs::rename(&staged, &path)?;
+            }
+        }
+        Ok(())
     }
+}
+
+fn previous(stored: &Path) -> PathBuf {
+    stored.with_extension("previous")
 }
 
 fn stored(folder: &Path, architecture: &str) -> PathBuf {

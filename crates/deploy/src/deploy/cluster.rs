@@ -1,5 +1,6 @@
 //! The waits and requests of a deployment that go to the cluster's API.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use evenkeel_admin::changes::follow::{Watcher, follow, has_joined, start};
@@ -9,27 +10,42 @@ use evenkeel_admin::client::cluster_api::ClusterApi;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::{EXIT_ALREADY_ACTIVE, EXIT_AUTH, Failure};
 use evenkeel_admin::output::note;
-use evenkeel_admin::polling::{poll_until, with_timeout};
+use evenkeel_admin::polling::{EXTRAS_TIMEOUT, poll_until, with_timeout};
 use evenkeel_admin::rebalance::report::outcome_sentence;
 use evenkeel_admin::rebalance::{self, RunExt};
-use evenkeel_admin::restart_risk::is_permanently_unsafe;
-use evenkeel_api::changes::{Change, ChangeRequest, ChangeStatus, Map};
+use evenkeel_api::changes::{Change, ChangeRequest, ChangeStatus};
 use evenkeel_api::rebalance::RebalanceRequest;
 use evenkeel_api::restart_risk::RestartRisk;
-use evenkeel_protocol::v1::TopologyResponse;
+use evenkeel_client::ListQuery;
+use evenkeel_protocol::ClusterVersion;
+use futures::future::join_all;
+use tokio::sync::watch;
 
+use super::observed::{Reports, RunningChange, View};
+use super::restart::{Clearance, clearance};
+use crate::broker::Ports;
+use crate::context;
 use crate::error::Error;
+use crate::folder::Folder;
 
 /// A broker that has just restarted may refuse leadership for a moment.
 const REBALANCE_ATTEMPTS: usize = 5;
 const REBALANCE_PAUSE: Duration = Duration::from_secs(2);
 /// Copying may take hours, and continues without this command.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(86_400);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A wait says nothing for this long. Just after a restart, the cluster still advises starting the broker that is back,
+/// and counts it as stopping for the 10 s of its reservation.
+const QUIET_FOR: Duration = Duration::from_secs(20);
+/// How long an outage must last before it is told from an election.
+const OUTAGE_CONFIRMED_AFTER: Duration = Duration::from_secs(10);
 
 /// Notes each new state of a change as a line of text, like the other steps.
 #[derive(Default)]
 struct Progress {
     last: String,
+    /// Since when the change is stalled, and why.
+    stall: watch::Sender<Option<(Instant, String)>>,
 }
 
 impl Progress {
@@ -44,6 +60,10 @@ impl Progress {
 impl Watcher for Progress {
     fn polled(&mut self, change: &Change) {
         self.show(progress_sentence(change));
+        self.stall.send_modify(|stall| {
+            let since = stall.as_ref().map_or_else(Instant::now, |(since, _)| *since);
+            *stall = change.stalled.clone().map(|why| (since, why));
+        });
     }
 
     fn interrupted(&mut self, failure: &Failure) {
@@ -54,101 +74,244 @@ impl Watcher for Progress {
 pub struct Cluster {
     connection: Connection,
     pub api: ClusterApi,
+    /// The URL of each serving broker's monitoring port, which reports its restart risk without a gateway.
+    monitoring: BTreeMap<u64, String>,
     timeout: Duration,
 }
 
 impl Cluster {
-    pub fn new(connection: Connection, timeout: Duration) -> Result<Self, Error> {
-        Ok(Self { api: connection.cluster_api()?, connection, timeout })
-    }
-
-    pub async fn topology(&self) -> Result<TopologyResponse, Failure> {
-        Ok(self.connection.client().await?.topology().await?)
-    }
-
-    /// Polls until `awaited` has no objection. A gateway may not know a new token or a new cluster's map yet, so every
-    /// failure is retried.
-    async fn until<T>(
-        &self,
-        ask: impl AsyncFn() -> Result<T, Failure>,
-        awaited: impl Fn(&T) -> Option<String>,
-    ) -> Result<T, Error> {
-        let ask = async || {
-            ask().await.map_err(|failure| {
-                if failure.code == EXIT_AUTH || failure.is_refusal() {
-                    self.api.fail_over();
-                }
-                Failure::unreachable(failure.message)
-            })
+    /// Uses the ports of the folder and those that the brokers have now, since a deployment may change them.
+    pub fn new(folder: &Folder, reports: &Reports, timeout: Duration) -> Result<Self, Error> {
+        let (mut connection, mut monitoring) = (context::connection(folder)?, BTreeMap::new());
+        let mut apis = connection.apis();
+        let include = |list: &mut Vec<String>, address: String| {
+            if !list.contains(&address) {
+                list.push(address);
+            }
         };
-        let found = poll_until(Some(self.timeout), ask, &awaited).await;
-        let problem = match found {
-            Ok(found) => match awaited(&found) {
-                None => return Ok(found),
-                Some(objection) => objection,
-            },
-            Err(failure) => failure.message,
+        for (node, report) in reports {
+            let host = &folder.inventory.hosts[*node as usize];
+            for listeners in report
+                .listeners
+                .iter()
+                .chain(&report.present_listeners)
+                .filter(|listeners| listeners.ports.has_gateway)
+            {
+                include(&mut apis, format!("https://{host}:{}", listeners.ports.api));
+                include(&mut connection.gateway, format!("{host}:{}", listeners.ports.gateway));
+            }
+            let present =
+                report.present_listeners.as_ref().map_or(Ports::DEFAULT, |listeners| listeners.ports);
+            monitoring
+                .extend(report.is_serving.then(|| (*node, format!("https://{host}:{}", present.monitoring))));
+        }
+        Ok(Self { api: ClusterApi::new(connection.http()?, apis), connection, monitoring, timeout })
+    }
+
+    /// The cluster version; `None` if no gateway tells it.
+    pub async fn version(&self) -> Option<ClusterVersion> {
+        let topology = Box::pin(async { Ok(self.connection.client().await?.topology().await?) });
+        with_timeout(EXTRAS_TIMEOUT, topology).await.ok()?.cluster_version.parse().ok()
+    }
+
+    /// Asks once for the health, the map and the running changes.
+    async fn state(&self) -> View {
+        let asked = Box::pin(async {
+            tokio::join!(
+                with_timeout(EXTRAS_TIMEOUT, self.api.health()),
+                with_timeout(EXTRAS_TIMEOUT, self.api.map()),
+                with_timeout(EXTRAS_TIMEOUT, self.api.changes())
+            )
+        });
+        let (health, map, changes) = asked.await;
+        let failure = health.as_ref().err().or(map.as_ref().err()).or(changes.as_ref().err());
+        if failure.is_some() {
+            self.api.fail_over();
+        }
+        let failure =
+            failure.map_or_else(|| "it has no map yet".to_owned(), |failure| failure.message.clone());
+        let running = |changes: Vec<Change>| {
+            changes
+                .into_iter()
+                .filter(is_running)
+                .map(|Change { id, summary, request, .. }| RunningChange { id, summary, request })
+                .collect()
         };
-        Err(Error::TimedOut(format!("after {}: {problem}", humantime::format_duration(self.timeout))))
-    }
-
-    pub async fn map(&self) -> Result<Map, Error> {
-        self.until(
-            async || self.api.map().await,
-            |map| (map.version == 0).then(|| "the cluster has no map yet".into()),
-        )
-        .await
-    }
-
-    pub async fn await_recovery(&self, node: u64) -> Result<(), Error> {
-        let awaited = |risk: &RestartRisk| {
-            (!risk.recovered)
-                .then(|| risk.recovery.clone().unwrap_or_else(|| format!("broker {node} has not recovered")))
-        };
-        self.until(async || Ok(self.api.restart_risk(node).await?.0), awaited).await.map(drop)
-    }
-
-    /// Waits until the restart probe allows it, and reserves the restart.
-    pub async fn await_restart(&self, node: u64, allows_downtime: bool) -> Result<(), Error> {
-        let awaited = |risk: &RestartRisk| {
-            let is_allowed = risk.safe || allows_downtime && is_permanently_unsafe(risk);
-            (!is_allowed).then(|| risk.verdict.clone())
-        };
-        self.until(async || Ok(self.api.reserve_restart(node).await?.0), awaited).await.map(drop)
-    }
-
-    /// Waits for a change that an interrupted deployment, or anybody else, has started.
-    pub async fn await_running_change(&self) -> Result<(), Error> {
-        let changes = self.until(async || self.api.changes().await, |_| None).await?;
-        match changes.iter().find(|change| is_running(change)) {
-            Some(change) => self.follow(change.id).await,
-            None => Ok(()),
+        View {
+            health: health.ok(),
+            map: map.ok().filter(|map| map.version > 0),
+            changes: changes.ok().map(running),
+            failure: Some(failure),
+            ..View::default()
         }
     }
 
-    pub async fn change(&self, add: Vec<u64>, remove: Vec<u64>) -> Result<(), Error> {
-        let missing = |map: &Map| {
-            add.iter()
-                .find(|node| !has_joined(map, **node))
-                .map(|node| format!("broker {node} has not joined yet"))
-        };
-        self.until(async || self.api.map().await, missing).await?;
-        let request = ChangeRequest { add, remove, ..ChangeRequest::default() };
-        let started =
-            poll_until(Some(self.timeout), async || start(&self.api, &request).await, |_| None).await?;
-        if is_running(&started) { self.follow(started.id).await } else { Ok(()) }
+    /// Asks once for all that a plan needs. What the cluster does not tell in time is unknown.
+    pub async fn view(&self) -> View {
+        let risks =
+            join_all(self.monitoring.keys().map(async |node| Some((*node, self.risk(*node).await.ok()?))));
+        let (view, risks) = tokio::join!(self.state(), risks);
+        let first_page = Box::pin(async {
+            Ok(self
+                .connection
+                .client()
+                .await?
+                .list(ListQuery { page_size: 1, ..ListQuery::default() })
+                .await?)
+        });
+        let is_empty = view.outage().is_none()
+            && with_timeout(EXTRAS_TIMEOUT, first_page)
+                .await
+                .is_ok_and(|page| page.records.is_empty() && page.next_page_token.is_empty());
+        View { risks: risks.into_iter().flatten().collect(), is_empty, ..view }
     }
 
-    async fn follow(&self, id: u64) -> Result<(), Error> {
-        let ended = with_timeout(CHANGE_TIMEOUT, follow(&self.api, id, &mut Progress::default())).await?;
-        match ended.status == ChangeStatus::Completed {
-            true => Ok(()),
-            false => Err(Error::Incomplete(progress_sentence(&ended))),
+    /// A broker's restart risk, from a gateway or else from the broker itself.
+    async fn risk(&self, node: u64) -> Result<RestartRisk, Failure> {
+        let ask = Box::pin(async {
+            match (self.api.restart_risk(node).await, self.monitoring.get(&node)) {
+                (Err(failure), Some(url)) => self
+                    .api
+                    .restart_risk_of_broker_at(url)
+                    .await
+                    .ok()
+                    .filter(|risk| risk.node_id == node)
+                    .ok_or(failure),
+                (answer, _) => answer.map(|(risk, _)| risk),
+            }
+        });
+        with_timeout(EXTRAS_TIMEOUT, ask).await
+    }
+
+    /// Repeats an attempt until it succeeds. A gateway may not know a new token or a new cluster's map yet, so every
+    /// failure is retried.
+    async fn until<T>(&self, mut attempt: impl AsyncFnMut() -> Result<T, Failure>) -> Result<T, Error> {
+        let (began, mut progress) = (Instant::now(), Progress::default());
+        loop {
+            let failure = match Box::pin(attempt()).await {
+                Ok(found) => return Ok(found),
+                Err(failure) => failure,
+            };
+            if failure.code == EXIT_AUTH || failure.is_refusal() {
+                self.api.fail_over();
+            }
+            if began.elapsed() >= self.timeout {
+                return Err(Error::TimedOut(format!(
+                    "after {}: {}",
+                    humantime::format_duration(self.timeout),
+                    failure.message
+                )));
+            }
+            if began.elapsed() >= QUIET_FOR {
+                progress.show(format!("{failure}; waiting"));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits until the cluster's state passes a test.
+    async fn await_state(&self, is_reached: fn(&View) -> bool) -> Result<View, Error> {
+        self.until(async || match self.state().await {
+            view if is_reached(&view) => Ok(view),
+            view => Err(Failure::unreachable(view.outage().unwrap_or_default())),
+        })
+        .await
+    }
+
+    /// Waits until the map and the running changes are known.
+    pub async fn await_map(&self) -> Result<View, Error> {
+        self.await_state(|view| view.map.is_some() && view.changes.is_some()).await
+    }
+
+    /// Waits until every partition serves.
+    pub async fn await_service(&self) -> Result<(), Error> {
+        self.await_state(|view| view.outage().is_none()).await.map(drop)
+    }
+
+    pub async fn await_recovery(&self, node: u64) -> Result<(), Error> {
+        self.until(async || match self.risk(node).await? {
+            RestartRisk { recovered: true, .. } => Ok(()),
+            risk => Err(Failure::unreachable(
+                risk.recovery.unwrap_or_else(|| format!("broker {node} has not recovered")),
+            )),
+        })
+        .await
+    }
+
+    /// Waits until the broker may restart, and reserves the restart. A reservation needs a gateway and the system group.
+    /// If those stay away, the risk alone decides. Never returns [`Clearance::Denied`].
+    pub async fn await_restart(&self, node: u64, allows_downtime: bool) -> Result<Clearance, Error> {
+        let mut outage_since = None;
+        self.until(async || {
+            let (asked_at, reserved) =
+                (Instant::now(), with_timeout(EXTRAS_TIMEOUT, self.api.reserve_restart(node)).await);
+            let is_reserved = reserved.is_ok();
+            let risk = match reserved {
+                Ok((risk, _)) => Ok(risk),
+                Err(_) => self.risk(node).await,
+            };
+            match clearance(risk.as_ref().ok(), allows_downtime) {
+                Clearance::Granted if is_reserved => return Ok(Clearance::Granted),
+                Clearance::Denied => outage_since = None,
+                found if outage_since.get_or_insert(asked_at).elapsed() >= OUTAGE_CONFIRMED_AFTER => {
+                    return Ok(found);
+                }
+                _ => {}
+            }
+            Err(Failure::unreachable(risk?.verdict))
+        })
+        .await
+    }
+
+    /// Waits for a change that an interrupted deployment, or anybody else, has started. It may end in any way.
+    pub async fn await_change(&self, id: u64, cancels: bool) -> Result<(), Error> {
+        if cancels {
+            self.until(async || match self.api.change(id).await? {
+                change if change.status == ChangeStatus::Running => self.api.cancel_change(id).await,
+                change => Ok(change),
+            })
+            .await?;
+        }
+        self.follow(id).await.map(drop)
+    }
+
+    pub async fn change(&self, request: &ChangeRequest) -> Result<(), Error> {
+        self.until(async || {
+            let map = self.api.map().await?;
+            let missing = request.add.iter().find(|node| !has_joined(&map, **node));
+            missing
+                .map_or(Ok(()), |node| Err(Failure::unreachable(format!("broker {node} has not joined yet"))))
+        })
+        .await?;
+        let started =
+            poll_until(Some(self.timeout), async || start(&self.api, request).await, |_| None).await?;
+        if !is_running(&started) {
+            return Ok(());
+        }
+        match self.follow(started.id).await? {
+            ended if ended.status == ChangeStatus::Completed => Ok(()),
+            ended => Err(Error::Incomplete(progress_sentence(&ended))),
+        }
+    }
+
+    /// Waits for the end of a change, as long as it makes progress.
+    async fn follow(&self, id: u64) -> Result<Change, Error> {
+        let mut progress = Progress::default();
+        let mut stall = progress.stall.subscribe();
+        let is_late = |stall: &Option<(Instant, String)>| {
+            stall.as_ref().is_some_and(|(since, _)| since.elapsed() >= self.timeout)
+        };
+        tokio::select! {
+            ended = with_timeout(CHANGE_TIMEOUT, follow(&self.api, id, &mut progress)) => Ok(ended?),
+            Ok(stall) = stall.wait_for(is_late) => {
+                let why = stall.as_ref().map_or("", |(_, why)| why);
+                Err(Error::TimedOut(format!("change {id} is stalled: {why}")))
+            }
         }
     }
 
     pub async fn rebalance(&self) -> Result<(), Error> {
-        if self.until(async || self.api.is_paused().await, |_| None).await? {
+        if self.until(async || self.api.is_paused().await).await? {
             note("rebalancing is paused, so the leaders stay where they are");
             return Ok(());
         }

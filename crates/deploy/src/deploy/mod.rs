@@ -1,95 +1,140 @@
 //! `evenkeel deploy`: brings all machines and the cluster up to the folder.
 //!
+//! It surveys, plans, runs the steps, and surveys again: only that second look decides whether it has succeeded.
+//!
 //! It keeps no journal. What is wanted is in the folder before the first step, and each run plans from what the machines
 //! and the cluster report. So a run that was interrupted continues when it is run again.
 
 mod binaries;
+mod checks;
 mod cluster;
+#[cfg(test)]
+mod model_tests;
+mod network;
+mod observed;
 mod options;
 mod plan;
 mod remote;
+mod restart;
 mod steps;
 mod survey;
 
+use std::time::Duration;
+
+use evenkeel_admin::failure::Escaped;
 use evenkeel_admin::output::{note, suggestions};
 use serde_json::json;
 
 use self::binaries::Binaries;
+use self::cluster::Cluster;
 pub use self::options::DeployArgs;
 use self::plan::Step;
 use self::steps::Deployment;
 use self::survey::Survey;
 use crate::broker::Reader;
+use crate::context;
 use crate::error::Error;
 use crate::folder::Folder;
 use crate::inventory::Inventory;
+use crate::machine::report::BackupState;
+
+/// A cluster needs a moment to elect leaders after the last step, so a difference counts once it was seen this often.
+const VERIFY_ATTEMPTS: usize = 3;
+const VERIFY_PAUSE: Duration = Duration::from_secs(2);
+/// Brokers that all run have elected their leaders within this time.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub async fn run(args: &DeployArgs, reader: Reader) -> Result<(), Error> {
     let mut folder = Folder::open(&args.directory, reader)?;
-    let before = folder.inventory.clone();
+    let (before, binaries_before) = (folder.inventory.clone(), folder.binaries.clone());
     suggestions::repeat_flags(suggestions::flag("context", &before.name));
     args.skip.iter().try_for_each(|host| before.node_at(host).map(drop))?;
-    request(args, &mut folder.inventory);
-    let mut binaries = Binaries::read(&folder.path, &args.binary)?;
-    let mut survey = Survey::of_machines(args, &before.hosts, &mut folder, &binaries).await?;
-    if survey.problems.is_empty()
-        && !survey.reports.values().any(|report| report.is_installed)
-        && binaries.default_to_own()
-    {
-        survey = Survey::of_machines(args, &before.hosts, &mut folder, &binaries).await?;
-    }
-    let surveyed = (folder.tokens.clone(), folder.inventory.version_max.clone());
-    let adopted = survey.adopt_tokens(&mut folder);
-    if survey.problems.is_empty() {
-        survey.of_cluster(args, &mut folder).await?;
-    }
-    if surveyed != (folder.tokens.clone(), folder.inventory.version_max.clone()) {
-        survey.ask(args, &mut folder).await?;
-    }
-    let mut deployment = Deployment { args, folder, survey, binaries };
+    let mut binaries = Binaries::read(&folder, &args.binary)?;
+    let (survey, adopted) = Box::pin(survey(args, &before, &mut folder, &mut binaries)).await?;
+    let defers_backups = plan::awaits_restore(&folder.inventory, &survey.reports, &survey.view);
+    let mut deployment = Deployment { args, folder, survey, binaries, defers_backups };
     if !deployment.survey.problems.is_empty() {
-        deployment.folder.inventory = before.clone();
+        (deployment.folder.inventory, deployment.folder.binaries) = (before.clone(), binaries_before);
         return Err(refuse(&mut deployment).await);
     }
-    let Deployment { folder, survey, .. } = &deployment;
-    let steps = plan::steps(&folder.inventory, &survey.reports, survey.map.as_ref());
+    let Deployment { folder, survey: Survey { reports, view, faults, .. }, .. } = &deployment;
+    let steps = plan::steps(&folder.inventory, reports, view);
     let described: Vec<Vec<String>> =
-        steps.iter().map(|step| plan::describe(step, &folder.inventory, &survey.reports)).collect();
-    let mut lines = described.concat();
-    if !adopted.is_empty() {
-        lines.insert(
-            0,
-            format!("take the tokens that were added or revoked on {} into the folder", adopted.join(", ")),
-        );
-    }
-    for (node, report) in survey.reports.iter().filter(|(_, report)| !report.kept.is_empty()) {
-        note(format_args!("note: {} keeps its own {}", survey.remotes[node].host(), report.kept.join(", ")));
+        steps.iter().map(|step| plan::describe(step, &folder.inventory, reports, view)).collect();
+    let adoption = (!adopted.is_empty()).then(|| {
+        format!("take the tokens that were added or revoked on {} into the folder", adopted.join(", "))
+    });
+    let lines: Vec<String> =
+        adoption.into_iter().chain(plan::describe_tokens(reports)).chain(described.concat()).collect();
+    for (node, report) in reports.iter().filter(|(_, report)| !report.kept.is_empty()) {
+        note(format_args!("note: {} keeps its own {}", before.hosts[*node as usize], report.kept.join(", ")));
     }
     let plan = format!(
         "plan for {}:\n  {}",
         before.name,
         if lines.is_empty() { "nothing".into() } else { lines.join("\n  ") }
     );
-    let text = if args.dry_run {
+    let text = if !args.dry_run {
+        note(plan);
+        faults.iter().for_each(|fault| note(format_args!("warning: {}", Escaped(fault))));
+        execute(&mut deployment, &steps, &described).await?;
+        Box::pin(verify(&mut deployment)).await?;
+        outcome(&deployment)
+    } else if faults.is_empty() {
         format!("{plan}\ndry run: nothing was changed")
     } else {
         note(plan);
-        execute(&mut deployment, &steps, &described).await?;
-        outcome(args, &deployment.folder)
+        return Err(Error::Differs(format!(
+            "this plan would not be enough:\n  {}\ndry run: nothing was changed",
+            faults.join("\n  ")
+        )));
     };
-    let held = &deployment.folder.inventory.version_max;
-    let data = json!({"cluster": before.name, "dryRun": args.dry_run, "steps": lines, "skipped": args.skip, "versionHeld": held});
+    let inventory = &deployment.folder.inventory;
+    let data = json!({
+        "cluster": before.name, "dryRun": args.dry_run, "steps": lines, "skipped": args.skip,
+        "versionHeld": inventory.version_max, "backupsDeferred": has_deferred_backups(&deployment),
+    });
     Ok(args.shown.output.show(|| text, || data)?)
 }
 
-/// Enters what the flags ask for. A repeated `--restart` continues an unfinished one.
-fn request(args: &DeployArgs, inventory: &mut Inventory) {
-    if args.restart && !inventory.is_restarting {
-        (inventory.restarts, inventory.is_restarting) = (inventory.restarts + 1, true);
-    }
+/// Surveys the machines and the cluster, and enters into the folder what the flags ask for. Also returns the machines whose
+/// own tokens the folder has taken.
+async fn survey<'a>(
+    args: &'a DeployArgs,
+    machines: &'a Inventory,
+    folder: &mut Folder,
+    binaries: &mut Binaries,
+) -> Result<(Survey<'a>, Vec<&'a str>), Error> {
     if args.finalize {
-        inventory.version_max = None;
+        folder.inventory.version_max = None;
     }
+    let mut survey = Survey::of_machines(args, machines, folder, binaries).await?;
+    if survey.problems.is_empty()
+        && !survey.reports.values().any(|report| report.is_installed)
+        && binaries.default_to_own()
+    {
+        survey = Survey::of_machines(args, machines, folder, binaries).await?;
+    }
+    let adopted = survey.adopt_tokens(folder);
+    // A repeated `--restart` continues an unfinished one.
+    let begins_restart = args.restart && !folder.inventory.is_restarting;
+    if begins_restart {
+        // After a revert, the machines are ahead of the folder.
+        let last =
+            survey.reports.values().map(|report| report.restarts).fold(folder.inventory.restarts, u64::max);
+        (folder.inventory.restarts, folder.inventory.is_restarting) = (last + 1, true);
+    }
+    if begins_restart || !adopted.is_empty() {
+        survey.ask(args, folder).await?;
+    }
+    let held = folder.inventory.version_max.clone();
+    if survey.problems.is_empty() {
+        survey.of_cluster(args, folder).await?;
+    }
+    if held != folder.inventory.version_max {
+        survey.ask(args, folder).await?;
+    }
+    Ok((survey, adopted))
 }
 
 /// Names all problems. If they are only unreachable machines, the others still get a revocation.
@@ -112,7 +157,7 @@ async fn refuse(deployment: &mut Deployment<'_>) -> Error {
     if are_down {
         let folder = deployment.folder.word();
         effect += &format!(
-            "; go on without a machine with --skip HOST, or replace it with `evenkeel init {folder} --replace HOST --with NEW`"
+            "; if a machine is down, go on without it with --skip HOST, or replace it with `evenkeel init {folder} --replace HOST --with NEW`"
         );
     }
     Error::Blocked { problems, effect }
@@ -126,26 +171,84 @@ async fn execute(
     // The hold goes first: without it, a rerun would find the new binary and let the cluster version rise.
     deployment.folder.save()?;
     deployment.binaries.store(&deployment.folder.path)?;
-    deployment.folder.save_context(&[])?;
+    context::save(&deployment.folder, &[])?;
+    let is_down = checks::lasting_outage(&deployment.survey.reports, &deployment.survey.view).is_some();
     let (count, mut number) = (described.iter().filter(|lines| !lines.is_empty()).count(), 0);
     for (step, lines) in steps.iter().zip(described) {
+        // All other steps would wait for the cluster in vain.
+        if is_down && !matches!(step, Step::Update(_)) && !recovers_soon(deployment).await? {
+            return Ok(());
+        }
         if !lines.is_empty() {
             number += 1;
             note(format_args!("[{number}/{count}] {}", lines.join("; ")));
         }
         Box::pin(deployment.perform(step)).await.map_err(|error| {
             let again = format!("evenkeel deploy {}", deployment.folder.word());
-            error.context("", format!("\nstopped there; `{again}` continues"))
+            error.context(
+                "",
+                format!("\nstopped there; `{again}` continues, also after you have corrected the folder"),
+            )
         })?;
-    }
-    if deployment.args.skip.is_empty() {
-        deployment.record_uuid().await?;
     }
     deployment.folder.inventory.is_restarting = false;
     deployment.folder.save()
 }
 
-fn outcome(args: &DeployArgs, folder: &Folder) -> String {
+/// Tells an election, or a start that an interrupted deployment has left, from an outage.
+async fn recovers_soon(Deployment { args, folder, survey, .. }: &Deployment<'_>) -> Result<bool, Error> {
+    Ok(Cluster::new(folder, &survey.reports, args.timeout.min(ELECTION_TIMEOUT))?
+        .await_service()
+        .await
+        .is_ok())
+}
+
+/// Looks at the machines and the cluster again, and fails with whatever differs from the folder.
+async fn verify(deployment: &mut Deployment<'_>) -> Result<(), Error> {
+    let mut attempt = 1;
+    let differences = loop {
+        let Deployment { args, folder, survey, defers_backups, .. } = &mut *deployment;
+        survey.ask(args, folder).await?;
+        survey.view = Cluster::new(folder, &survey.reports, args.timeout)?.view().await;
+        let mut differences: Vec<String> = survey.problems.iter().map(Error::to_string).collect();
+        differences.extend(checks::differences(
+            &folder.inventory,
+            &survey.reports,
+            &survey.view,
+            *defers_backups,
+        ));
+        if differences.is_empty() || attempt == VERIFY_ATTEMPTS {
+            break differences;
+        }
+        attempt += 1;
+        tokio::time::sleep(VERIFY_PAUSE).await;
+    };
+    let Deployment { folder, survey, .. } = deployment;
+    if !differences.is_empty() {
+        return Err(Error::Differs(format!(
+            "{} is not deployed:\n  {}\ncorrect that, and run `evenkeel deploy {}` again",
+            folder.inventory.name,
+            differences.join("\n  "),
+            folder.word()
+        )));
+    }
+    if folder.inventory.uuid.is_none() {
+        folder.inventory.uuid = survey.reports.values().find_map(|report| report.uuid.clone());
+        folder.save()?;
+    }
+    for warning in checks::warnings(&folder.inventory, &survey.view) {
+        note(format_args!("warning: {}", Escaped(warning)));
+    }
+    Ok(())
+}
+
+fn has_deferred_backups(Deployment { folder, survey, defers_backups, .. }: &Deployment<'_>) -> bool {
+    (*defers_backups || plan::awaits_restore(&folder.inventory, &survey.reports, &survey.view))
+        && survey.reports.values().any(|report| report.backup == BackupState::Unproven)
+}
+
+fn outcome(deployment: &Deployment<'_>) -> String {
+    let Deployment { args, folder, .. } = deployment;
     let (Inventory { name, version_max, new_ca, .. }, word) = (&folder.inventory, folder.word());
     let mut text = format!("{name} is deployed");
     if !args.skip.is_empty() {
@@ -157,6 +260,14 @@ fn outcome(args: &DeployArgs, folder: &Folder) -> String {
         text += &format!(
             "\nthe cluster version is held at {version}, so that you can roll back; end that with `evenkeel deploy {word} --finalize`"
         );
+    }
+    if has_deferred_backups(deployment) {
+        text += &format!(
+            "\nits backups are untested, since it seems to wait for a restore; once it has its records, run `evenkeel deploy {word}` again"
+        );
+    }
+    if folder.needs_commit() {
+        text += &format!("\ncommit and push {word}, so that the other copies can build on this deployment");
     }
     text
 }

@@ -8,7 +8,7 @@ use evenkeel_admin::output::format::PrintArgs;
 use evenkeel_admin::polling::{TIMEOUT_DEFAULT, parse_timeout};
 
 use super::remote::Ssh;
-use crate::inventory::host;
+use crate::inventory::{Inventory, host};
 
 const SSH_DEFAULT: &str = "ssh -o BatchMode=yes -o ConnectTimeout=10 -o ServerAliveInterval=15";
 
@@ -32,7 +32,8 @@ pub struct DeployArgs {
     /// Leave out this machine, as when it is down; may be repeated
     #[arg(long, value_name = "HOST", value_delimiter = ',', value_parser = host)]
     pub(super) skip: Vec<String>,
-    /// Restart brokers although partitions with fewer than three replicas are unavailable meanwhile
+    /// Restart brokers although partitions with fewer than three replicas are unavailable meanwhile, or although nothing
+    /// responds that could tell whether it is safe
     #[arg(long)]
     pub(super) allow_downtime: bool,
     /// After `evenkeel init --start-over`: move the old cluster's data into a subdirectory
@@ -49,8 +50,13 @@ pub struct DeployArgs {
 }
 
 impl DeployArgs {
-    pub(super) fn ssh<'a>(&'a self, host: &'a str) -> Ssh<'a> {
-        Ssh { command: &self.ssh, host, timeout: self.timeout }
+    pub(super) fn ssh<'a>(&'a self, inventory: &'a Inventory, node: u64) -> Ssh<'a> {
+        let host = &inventory.hosts[node as usize];
+        Ssh { command: &self.ssh, host, destination: inventory.ssh_name(host), timeout: self.timeout }
+    }
+
+    pub(super) fn skips(&self, inventory: &Inventory, node: u64) -> bool {
+        self.skip.iter().any(|host| inventory.node_at(host).is_ok_and(|skipped| skipped == node))
     }
 
     /// The flags for `install`.

@@ -1,76 +1,158 @@
-//! Decides the steps of a deployment from the folder, the machines' reports and the cluster's map. Pure.
+//! Decides the steps of a deployment from the folder, the machines' reports and the cluster's state. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
-use evenkeel_api::changes::{Map, MapBrokerState};
+use evenkeel_api::changes::{ChangeRequest, MapBrokerState};
 
+use super::observed::{Reports, View};
+use crate::broker::REPLICATION_FACTOR;
 use crate::inventory::Inventory;
-use crate::machine::update::Report;
+use crate::machine::report::{BackupState, Report};
 
-/// Of the members that were reached, by node id.
-pub type Reports = BTreeMap<u64, Report>;
-
-/// In the order in which they run. Credentials go first, so that no restart finds machines in disagreement. Brokers
-/// start and are replaced before any restart, which needs their replicas.
+/// In the order in which they usually run. Credentials go first, so that no restart finds machines in disagreement.
+/// Brokers start and are replaced before a healthy one restarts, since that needs their replicas.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step {
     /// Change the files that need no restart.
     Update(Vec<u64>),
     /// Start the brokers that do not serve, together, since founders wait for each other.
     Start(Vec<u64>),
-    Change {
-        add: Vec<u64>,
-        remove: Vec<u64>,
-    },
+    /// Bring the cluster map up to the folder: cancel or await a running change, and then make the missing one.
+    Change,
     Uninstall(u64),
     Restart(u64),
     ReplaceCa,
     Rebalance,
+    /// Have these machines' backup units take a backup.
+    Backup(Vec<u64>),
 }
 
-pub fn state(map: &Map, node: u64) -> Option<MapBrokerState> {
-    map.brokers.iter().find(|broker| broker.node_id == node).and_then(|broker| broker.state.known())
-}
-
-/// The brokers to add and to remove. Without a map, a broker that has data is taken for a member.
-pub fn membership(inventory: &Inventory, reports: &Reports, map: Option<&Map>) -> (Vec<u64>, Vec<u64>) {
-    let is_in = |node: u64| match map {
-        Some(map) => matches!(state(map, node), Some(MapBrokerState::Active | MapBrokerState::Leaving)),
+/// The change that gives the cluster the folder's members; `None` if it has them. Without a map, a broker that has data
+/// is taken for a member.
+pub fn membership(inventory: &Inventory, reports: &Reports, view: &View) -> Option<ChangeRequest> {
+    let is_member = |node: u64| match view.map {
+        Some(_) => matches!(view.state(node), Some(MapBrokerState::Active | MapBrokerState::Leaving)),
         None => {
             (node as usize) < inventory.founders || reports.get(&node).is_none_or(|report| report.has_data)
         }
     };
-    let add = reports.keys().copied().filter(|node| !is_in(*node)).collect();
-    (add, inventory.leaving.iter().copied().filter(|node| is_in(*node)).collect())
+    let add: Vec<u64> = reports.keys().copied().filter(|node| !is_member(*node)).collect();
+    let remove: Vec<u64> = inventory
+        .leaving
+        .iter()
+        .copied()
+        .filter(|node| is_member(*node) || view.state(*node) == Some(MapBrokerState::Waiting))
+        .collect();
+    // A cluster that had too few machines for the usual factor gets it with the machine that makes it possible. In a
+    // larger cluster, a lower factor is the operator's choice.
+    let before = inventory.present().filter(|(node, _)| is_member(*node)).count();
+    let after = inventory.members().filter(|(node, _)| is_member(*node)).count() + add.len();
+    let factor = view.map.as_ref().map_or(inventory.replication_factor, |map| map.replication_factor);
+    let grows_up =
+        factor < REPLICATION_FACTOR && (before + 1..=after).contains(&(REPLICATION_FACTOR as usize));
+    let request = ChangeRequest {
+        add,
+        remove,
+        replication_factor: grows_up.then_some(REPLICATION_FACTOR),
+        ..ChangeRequest::default()
+    };
+    (request != ChangeRequest::default()).then_some(request)
 }
 
-pub fn steps(inventory: &Inventory, reports: &Reports, map: Option<&Map>) -> Vec<Step> {
+/// Whether a change removes a broker that is to stay, or adds one that is to go. Self-healing may remove a skipped one.
+pub fn contradicts(request: &ChangeRequest, inventory: &Inventory, reports: &Reports) -> bool {
+    request.remove.iter().any(|node| reports.contains_key(node))
+        || request.add.iter().any(|node| inventory.leaving.contains(node))
+}
+
+/// Whether this cluster takes the place of a lost one, and does not have its records yet. A backup of it would be worthless,
+/// and would be the newest in the directory.
+pub fn awaits_restore(inventory: &Inventory, reports: &Reports, view: &View) -> bool {
+    let is_successor =
+        !inventory.former_ids.is_empty() || reports.values().any(|report| report.has_only_foreign_backups);
+    view.is_restoring() || is_successor && (view.is_empty || !reports.values().any(|report| report.has_data))
+}
+
+/// The steps that bring the machines and the cluster up to the folder; none if they are.
+pub fn steps(inventory: &Inventory, reports: &Reports, view: &View) -> Vec<Step> {
+    assert!(
+        reports.keys().all(|node| inventory.members().any(|(member, _)| member == *node)),
+        "only members are surveyed"
+    );
     let nodes = |is_chosen: fn(&Report) -> bool| -> Vec<u64> {
         reports.iter().filter(|(_, report)| is_chosen(report)).map(|(node, _)| *node).collect()
     };
     let updated = nodes(|report| report.is_serving && (!report.is_recorded || !report.files.is_empty()));
     let started = nodes(|report| !report.is_serving);
-    let (add, remove) = membership(inventory, reports, map);
+    // A restart may be the correction of a broker that does not work. All later steps need that broker, so it goes first.
+    let only_restarts_help = view.health.is_none() && !may_recover(reports);
+    let (corrected, rolled): (Vec<u64>, Vec<u64>) = nodes(Report::needs_restart)
+        .into_iter()
+        .partition(|node| only_restarts_help || view.risks.get(node).is_some_and(|risk| !risk.recovered));
+    // If the cluster's state is unknown, the step finds out what is left to do.
+    let changes = view.map.is_none()
+        || view.changes.is_none()
+        || view.membership_change().is_some()
+        || membership(inventory, reports, view).is_some();
+    let moves_leaders = changes || !started.is_empty() || !corrected.is_empty() || !rolled.is_empty();
+    let is_balanced =
+        view.health.as_ref().is_some_and(|health| health.balanced || health.paused == Some(true));
+    let has_recovered = view.risks.values().all(|risk| risk.recovered);
     let is_whole = reports.len() == inventory.members().count();
+    let replaces_ca = inventory.new_ca.is_some() && is_whole;
+    let mut unproven = nodes(|report| report.backup == BackupState::Unproven);
+    // Each round of a new CA changes the unit of the continuous backup.
+    let continuous = inventory.continuous_backup().map(|(node, _)| node);
+    unproven.extend(continuous.filter(|node| replaces_ca && reports[node].backup == BackupState::Proven));
+
     let mut steps = Vec::new();
     steps.extend((!updated.is_empty()).then_some(Step::Update(updated)));
     steps.extend((!started.is_empty()).then_some(Step::Start(started)));
-    // Without a map, the step finds out what is left to do.
-    let may_change = map.is_none() && inventory.hosts.len() > inventory.founders;
-    steps.extend(
-        (may_change || !add.is_empty() || !remove.is_empty()).then_some(Step::Change { add, remove }),
-    );
+    steps.extend(corrected.into_iter().map(Step::Restart));
+    steps.extend(changes.then_some(Step::Change));
     steps.extend(inventory.leaving.iter().copied().map(Step::Uninstall));
+    steps.extend(rolled.into_iter().map(Step::Restart));
+    steps.extend(replaces_ca.then_some(Step::ReplaceCa));
+    steps.extend((is_whole && (moves_leaders || !is_balanced || !has_recovered)).then_some(Step::Rebalance));
     steps.extend(
-        nodes(|report| report.is_serving && !report.restart_for.is_empty()).into_iter().map(Step::Restart),
+        (!unproven.is_empty() && !awaits_restore(inventory, reports, view)).then_some(Step::Backup(unproven)),
     );
-    steps.extend((inventory.new_ca.is_some() && is_whole).then_some(Step::ReplaceCa));
-    steps.extend(is_whole.then_some(Step::Rebalance));
     steps
 }
 
+/// Whether the first steps may end an outage, by starting a broker or giving it new credentials.
+pub fn may_recover(reports: &Reports) -> bool {
+    reports.values().any(|report| !report.is_serving || report.changes_credentials())
+}
+
+fn describe_change(inventory: &Inventory, reports: &Reports, view: &View) -> Vec<String> {
+    let mut lines = Vec::new();
+    if let Some(running) = view.membership_change() {
+        let verb = if contradicts(&running.request, inventory, reports) { "cancel" } else { "wait for" };
+        lines.push(format!("{verb} the running change {} ({})", running.id, running.summary));
+    }
+    let request = membership(inventory, reports, view).unwrap_or_default();
+    lines.extend(request.add.iter().map(|node| format!("add broker {node} to the cluster")));
+    lines.extend(request.remove.iter().map(|node| format!("decommission broker {node}")));
+    lines
+        .extend(request.replication_factor.map(|factor| format!("raise the replication factor to {factor}")));
+    lines
+}
+
+/// A line for each token that stops working.
+pub fn describe_tokens(reports: &Reports) -> BTreeSet<String> {
+    let revoked = reports
+        .values()
+        .flat_map(|report| &report.revoked_tokens)
+        .map(|token| format!("revoke the token {token} for good"));
+    let dropped = reports.values().flat_map(|report| &report.dropped_tokens);
+    revoked
+        .chain(dropped.map(|token| format!("refuse the token {token} until its line is back in `tokens`")))
+        .collect()
+}
+
 /// A line for each machine that the step changes.
-pub fn describe(step: &Step, inventory: &Inventory, reports: &Reports) -> Vec<String> {
+pub fn describe(step: &Step, inventory: &Inventory, reports: &Reports, view: &View) -> Vec<String> {
     let host = |node: &u64| &inventory.hosts[*node as usize];
     match step {
         Step::Update(nodes) => {
@@ -93,106 +175,13 @@ pub fn describe(step: &Step, inventory: &Inventory, reports: &Reports) -> Vec<St
             };
             nodes.iter().map(line).collect()
         }
-        Step::Change { add, remove } => {
-            let added = add.iter().map(|node| format!("add broker {node} to the cluster"));
-            added.chain(remove.iter().map(|node| format!("decommission broker {node}"))).collect()
-        }
+        Step::Change => describe_change(inventory, reports, view),
         Step::Uninstall(node) => vec![format!("uninstall {} if it answers, and keep its data", host(node))],
         Step::Restart(node) => {
             vec![format!("restart {} for {}", host(node), reports[node].restart_for.join("; "))]
         }
         Step::ReplaceCa => vec!["switch to the new CA".into()],
         Step::Rebalance => vec!["rebalance".into()],
-    }
-}
-
-/// Why the machines and the folder do not belong together.
-pub fn objections(inventory: &Inventory, reports: &Reports, map: Option<&Map>, folder: &str) -> Vec<String> {
-    let mut found = Vec::new();
-    let mut uuid = inventory.uuid.as_ref();
-    for (node, host) in inventory.members() {
-        if map.is_some_and(|map| state(map, node) == Some(MapBrokerState::Left)) {
-            found.push(format!(
-                "{host}: broker {node} has left the cluster; run `evenkeel init {folder} --remove {host}`, or take the \
-                 machine back with `evenkeel init {folder} --add {host}`"
-            ));
-        }
-        if let Some(own) = reports.get(&node).and_then(|report| report.uuid.as_ref())
-            && own != *uuid.get_or_insert(own)
-        {
-            found.push(format!(
-                "{host}: has data of cluster {own}, not of {}; see docs/operations/disaster-recovery.md. If that is intended, \
-                 set `uuid` in cluster.toml",
-                uuid.unwrap_or(own)
-            ));
-        }
-    }
-    let is_whole = reports.len() == inventory.members().count();
-    if inventory.uuid.is_some()
-        && is_whole
-        && !reports.values().any(|report| report.has_data)
-        && inventory.leaving.is_empty()
-    {
-        found.push(format!(
-            "no machine has the cluster's data; mount the disks, or if they are lost, run `evenkeel init {folder} --start-over`"
-        ));
-    }
-    found
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn cluster() -> (Inventory, Reports) {
-        let mut inventory = Inventory::default();
-        inventory.found(&["a", "b", "c"].map(str::to_owned)).unwrap();
-        let current = Report {
-            is_installed: true,
-            is_recorded: true,
-            is_serving: true,
-            has_data: true,
-            ..Report::default()
-        };
-        (inventory, (0..3).map(|node| (node, current.clone())).collect())
-    }
-
-    #[test]
-    fn only_what_must_restart_does() {
-        let (inventory, mut reports) = cluster();
-        assert_eq!(steps(&inventory, &reports, None), [Step::Rebalance]);
-        reports.get_mut(&0).unwrap().files.push("tokens".into());
-        reports.get_mut(&1).unwrap().restart_for.push("raft.lease".into());
-        assert_eq!(
-            steps(&inventory, &reports, None),
-            [Step::Update(vec![0]), Step::Restart(1), Step::Rebalance]
-        );
-    }
-
-    #[test]
-    fn a_dead_machine_is_replaced_before_any_restart() {
-        let (mut inventory, mut reports) = cluster();
-        reports.insert(inventory.add("d").unwrap(), Report::default());
-        inventory.remove("a").unwrap();
-        reports.remove(&0);
-        reports.get_mut(&1).unwrap().restart_for.push("--restart".into());
-        let change = Step::Change { add: vec![3], remove: vec![0] };
-        assert_eq!(
-            steps(&inventory, &reports, None),
-            [Step::Start(vec![3]), change, Step::Uninstall(0), Step::Restart(1), Step::Rebalance]
-        );
-    }
-
-    #[test]
-    fn foreign_or_missing_data_is_named() {
-        let (mut inventory, mut reports) = cluster();
-        inventory.uuid = Some("ours".into());
-        assert_eq!(objections(&inventory, &reports, None, "prod"), [""; 0]);
-        reports.get_mut(&1).unwrap().uuid = Some("theirs".into());
-        assert!(
-            objections(&inventory, &reports, None, "prod")[0].starts_with("b: has data of cluster theirs")
-        );
-        reports.values_mut().for_each(|report| *report = Report::default());
-        assert!(objections(&inventory, &reports, None, "prod")[0].contains("--start-over"));
+        Step::Backup(nodes) => nodes.iter().map(|node| format!("take a backup on {}", host(node))).collect(),
     }
 }

@@ -5,19 +5,28 @@ use std::time::Duration;
 
 use evenkeel_admin::failure::EXIT_USAGE;
 use evenkeel_input::shell_command;
-use tokio::io::{AsyncRead, AsyncReadExt};
-use tokio::process::Command;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader, Lines, Take};
+use tokio::process::{Child, ChildStdout, Command};
 
-use super::binaries::{Binaries, Binary};
+use super::binaries::{Binaries, Wanted};
 use crate::bundle::Bundle;
 use crate::error::Error;
 use crate::files::TEXT_BYTES_MAX;
+use crate::folder::BINARIES;
+use crate::machine::report::Report;
 use crate::machine::state::BINARY_CACHE;
-use crate::machine::update::Report;
+use crate::machine::systemd::{LOCAL_PROGRAM, PACKAGED_PROGRAM};
+use crate::probe;
 
-/// ssh's own failures.
+/// The exit code of ssh's own failures.
 const EXIT_SSH: i32 = 255;
-const SUDO_REFUSALS: [&str; 4] = ["password is required", "sudoers", "sudo: not found", "must have a tty"];
+const SUDO_REFUSALS: [&str; 5] =
+    ["sudo: command not found", "password is required", "sudoers", "sudo: not found", "must have a tty"];
+const LOGIN_REFUSALS: [&str; 2] = ["Permission denied (", "Too many authentication failures"];
+const OTHER_LOGIN: &str =
+    "choose the user and the key in your ssh configuration, or with --ssh 'ssh -l USER -i KEY'";
 const AS_ROOT: &str = r#"if [ "$(id -u)" = 0 ]; then exec "$@"; else exec sudo -n "$@"; fi"#;
 const INSPECT: &str = r#"echo "architecture $(uname -m)"; if [ -d /run/systemd/system ]; then echo systemd; fi; ls "$1" 2>/dev/null; true"#;
 /// Takes the directory, the digest of standard input, and that of another binary to keep.
@@ -32,17 +41,48 @@ pub struct Ssh<'a> {
     /// A shell command that takes a host and a command.
     pub command: &'a str,
     pub host: &'a str,
+    /// The name under which ssh knows the host.
+    pub destination: &'a str,
     pub timeout: Duration,
 }
 
 /// A machine that has the binaries.
 pub struct Remote<'a> {
+    pub ssh: Ssh<'a>,
+    /// Their paths on the machine. Without `broker`, the service keeps the binary that it has.
+    installer: String,
+    broker: Option<String>,
+    /// Whether the broker's binary is neither here nor there. The machine can still be surveyed.
+    pub lacks_binary: bool,
+}
+
+/// A running trial of the network on one machine; see [`probe`].
+pub struct Probe<'a> {
     ssh: Ssh<'a>,
-    installer: Binary,
-    broker: Option<Binary>,
+    child: Child,
+    lines: Lines<BufReader<Take<ChildStdout>>>,
 }
 
 impl Ssh<'_> {
+    /// Starts the words as root.
+    fn spawn(&self, words: &[&str]) -> Result<Child, Error> {
+        let remote = shell_command(["sh", "-c", AS_ROOT, "sh"].iter().chain(words));
+        let mut command = Command::new("sh");
+        command.args([
+            "-c",
+            &format!("exec {} \"$@\"", self.command),
+            "ssh",
+            self.destination.trim_matches(['[', ']']),
+            &remote,
+        ]);
+        Ok(command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()?)
+    }
+
     /// Runs the words as root, and returns standard output and standard error.
     async fn run(
         &self,
@@ -50,21 +90,7 @@ impl Ssh<'_> {
         mut input: impl AsyncRead + Unpin,
         timeout: Duration,
     ) -> Result<(String, String), Error> {
-        let remote = shell_command(["sh", "-c", AS_ROOT, "sh"].iter().chain(words));
-        let mut command = Command::new("sh");
-        command.args([
-            "-c",
-            &format!("exec {} \"$@\"", self.command),
-            "ssh",
-            self.host.trim_matches(['[', ']']),
-            &remote,
-        ]);
-        let mut child = command
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .kill_on_drop(true)
-            .spawn()?;
+        let mut child = self.spawn(words)?;
         let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
         let send = async {
             if let Some(mut stdin) = stdin {
@@ -76,23 +102,72 @@ impl Ssh<'_> {
         let late =
             |_| Error::Unreachable(format!("no answer within {}", humantime::format_duration(timeout)));
         let ((), stdout, stderr, status) = tokio::time::timeout(timeout, ended).await.map_err(late)?;
-        let problem = stderr.trim().replace("error: ", "");
         match status?.code() {
             Some(0) => Ok((stdout, stderr)),
-            Some(EXIT_SSH) | None => Err(Error::Unreachable(format!("cannot be reached: {problem}"))),
-            _ if SUDO_REFUSALS.iter().any(|refusal| problem.contains(refusal)) => {
-                Err(Error::Invalid(format!(
-                    "{problem}; allow sudo without a password, or log in as root with --ssh 'ssh -l root'"
-                )))
-            }
-            Some(code) if code == i32::from(EXIT_USAGE) => Err(Error::Invalid(problem)),
-            Some(_) => Err(Error::Program(problem)),
+            code => Err(failure(code, &stdout, &stderr)),
         }
     }
 
-    fn named(&self, error: Error) -> Error {
+    /// The path of a binary on the machine, which gets it unless it is cached. `None` if neither side has it. Sending
+    /// empties the cache, except for the binary `kept`.
+    async fn provide(
+        &self,
+        wanted: &Wanted,
+        is_cached: bool,
+        kept: &Wanted,
+    ) -> Result<Option<String>, Error> {
+        match &wanted.local {
+            _ if is_cached => {}
+            Some(binary) => {
+                let words = ["sh", "-c", RECEIVE, "sh", BINARY_CACHE, &wanted.digest, &kept.digest];
+                let file = BufReader::with_capacity(1 << 20, tokio::fs::File::open(&binary.path).await?);
+                self.run(&words, file, self.timeout + MARGIN).await?;
+            }
+            None => {
+                let words = ["sh", "-c", r#"sha256sum "$@"; true"#, "sh", LOCAL_PROGRAM, PACKAGED_PROGRAM];
+                let (sums, _) = self.run(&words, tokio::io::empty(), INSPECT_TIMEOUT).await?;
+                return Ok(sums
+                    .lines()
+                    .find_map(|line| Some(line.strip_prefix(&wanted.digest)?.trim().to_owned())));
+            }
+        }
+        Ok(Some(format!("{BINARY_CACHE}/{}", wanted.digest)))
+    }
+
+    pub fn named(&self, error: Error) -> Error {
         error.context(format!("{}: ", self.host), "")
     }
+}
+
+/// Classifies a command that has failed. A server that refuses a login may say why on either output.
+fn failure(code: Option<i32>, stdout: &str, stderr: &str) -> Error {
+    let said =
+        format!("{}\n{}", stdout.trim(), stderr.trim()).trim().replace("error: ", "").replace('\r', "");
+    let mentions = |refusals: &[&str]| refusals.iter().any(|refusal| said.contains(refusal));
+    match code {
+        Some(EXIT_SSH) if mentions(&LOGIN_REFUSALS) => {
+            Error::Unreachable(format!("refuses the login: {said}\n  {OTHER_LOGIN}"))
+        }
+        Some(EXIT_SSH) if mentions(&["Host key verification failed"]) => Error::Unreachable(format!(
+            "cannot be reached: {said}\n  log in once with ssh, and check the host's key"
+        )),
+        Some(EXIT_SSH) | None => Error::Unreachable(format!("cannot be reached: {said}")),
+        _ if mentions(&SUDO_REFUSALS) => Error::Invalid(format!(
+            "{said}; allow sudo without a password, or log in as root with --ssh 'ssh -l root'"
+        )),
+        Some(code) if said.is_empty() => {
+            Error::Program(format!("exited with code {code}, and printed nothing"))
+        }
+        Some(code) if code == i32::from(EXIT_USAGE) => Error::Invalid(said),
+        Some(_) => Error::Program(said),
+    }
+}
+
+/// The error for a machine that needs a binary which nobody has at hand.
+pub fn missing_binary() -> Error {
+    Error::Invalid(format!(
+        "needs the binary that {BINARIES} names, and this copy of the folder does not have it; give it with --binary FILE"
+    ))
 }
 
 async fn text(output: Option<impl AsyncRead + Unpin>) -> String {
@@ -108,14 +183,20 @@ impl<'a> Remote<'a> {
     /// Checks the machine, and sends it the binaries that it lacks. They only go into a cache.
     pub async fn connect(ssh: Ssh<'a>, binaries: &Binaries) -> Result<Self, Error> {
         let connect = async {
-            let (found, _) = ssh
+            let inspected = ssh
                 .run(&["sh", "-c", INSPECT, "sh", BINARY_CACHE], tokio::io::empty(), INSPECT_TIMEOUT)
-                .await?;
+                .await;
+            // The script cannot fail, so the login has not run it.
+            let (found, notes) = inspected.map_err(|error| match error {
+                Error::Program(said) => Error::Program(format!("refuses the login: {said}\n  {OTHER_LOGIN}")),
+                other => other,
+            })?;
             let has = |wanted: &str| found.lines().any(|line| line == wanted);
             let Some(architecture) = found.lines().find_map(|line| line.strip_prefix("architecture ")) else {
-                return Err(Error::Invalid(
-                    "ran no command; --ssh must take a host and a command, as ssh does".into(),
-                ));
+                return Err(Error::Invalid(format!(
+                    "ran no command, and printed `{}`; {OTHER_LOGIN}. That command must take a host and a command, as ssh does",
+                    format!("{found}{notes}").trim()
+                )));
             };
             if !has("systemd") {
                 return Err(Error::Invalid(
@@ -123,21 +204,16 @@ impl<'a> Remote<'a> {
                 ));
             }
             let (installer, broker) = binaries.for_machine(architecture)?;
-            let other = broker.as_ref().unwrap_or(&installer);
-            for (binary, kept) in [(&installer, other), (other, &installer)]
-                .into_iter()
-                .take(1 + usize::from(other.digest != installer.digest))
-            {
-                if !has(&binary.digest) {
-                    let words = ["sh", "-c", RECEIVE, "sh", BINARY_CACHE, &binary.digest, &kept.digest];
-                    let file = tokio::io::BufReader::with_capacity(
-                        1 << 20,
-                        tokio::fs::File::open(&binary.path).await?,
-                    );
-                    ssh.run(&words, file, ssh.timeout + MARGIN).await?;
-                }
-            }
-            Ok(Self { ssh, installer, broker })
+            let provided =
+                ssh.provide(&installer, has(&installer.digest), broker.as_ref().unwrap_or(&installer));
+            let installer_path = provided.await?.ok_or_else(missing_binary)?;
+            let broker_path = match &broker {
+                Some(broker) if broker.digest == installer.digest => Some(installer_path.clone()),
+                Some(broker) => ssh.provide(broker, has(&broker.digest), &installer).await?,
+                None => None,
+            };
+            let lacks_binary = broker.is_some() && broker_path.is_none();
+            Ok(Self { ssh, installer: installer_path, broker: broker_path, lacks_binary })
         };
         connect.await.map_err(|error| ssh.named(error))
     }
@@ -146,12 +222,11 @@ impl<'a> Remote<'a> {
         self.ssh.host
     }
 
-    /// Returns the report, and what `install` has noted.
+    /// Runs `install`. Returns the report, and what `install` has noted.
     pub async fn install(&self, bundle: &Bundle, flags: &[&str]) -> Result<(Report, String), Error> {
-        let (installer, broker) =
-            (self.installer.remote_path(), self.broker.as_ref().map(Binary::remote_path));
+        let Self { installer, broker, .. } = self;
         let timeout = format!("{}ms", self.ssh.timeout.as_millis());
-        let mut words = vec![&*installer, "install", "-", "--output", "json", "--for", &timeout];
+        let mut words = vec![installer.as_str(), "install", "-", "--output", "json", "--for", &timeout];
         words.extend(broker.iter().flat_map(|path| ["--binary", path]).chain(flags.iter().copied()));
         let ran = self.ssh.run(&words, &bundle.pack()?[..], self.ssh.timeout * 2 + MARGIN).await;
         let (printed, notes) = ran.map_err(|error| self.ssh.named(error))?;
@@ -162,13 +237,65 @@ impl<'a> Remote<'a> {
         Ok((report, notes))
     }
 
-    /// Keeps the data, and refuses any other broker than this one.
+    pub fn probe(&self) -> Result<Probe<'a>, Error> {
+        let mut child = self.ssh.spawn(&[&self.installer, "install", "-", "--try-network"])?;
+        let output =
+            child.stdout.take().ok_or_else(|| std::io::Error::other("ssh has no standard output"))?;
+        Ok(Probe { ssh: self.ssh, child, lines: BufReader::new(output.take(TEXT_BYTES_MAX)).lines() })
+    }
+
+    /// Runs `uninstall`, which keeps the data, and refuses if the machine has another broker than this one.
     pub async fn uninstall(&self, cluster: &str, node: u64) -> Result<(), Error> {
-        let words = [&*self.installer.remote_path(), "uninstall", "--only", &format!("{cluster}/{node}")];
+        let words = [self.installer.as_str(), "uninstall", "--only", &format!("{cluster}/{node}")];
         self.ssh
             .run(&words, tokio::io::empty(), self.ssh.timeout + MARGIN)
             .await
             .map(drop)
             .map_err(|error| self.ssh.named(error))
+    }
+}
+
+impl Probe<'_> {
+    /// Sends one request, and reads its response.
+    pub async fn ask<T: DeserializeOwned>(&mut self, request: &impl Serialize) -> Result<T, Error> {
+        let exchange = async {
+            if let Some(input) = &mut self.child.stdin {
+                input.write_all((serde_json::to_string(request)? + "\n").as_bytes()).await?;
+            }
+            while let Some(line) = self.lines.next_line().await? {
+                if let Some(json) = line.strip_prefix(probe::RESPONSE_PREFIX) {
+                    return Ok(serde_json::from_str(json)?);
+                }
+            }
+            Err(std::io::Error::other(text(self.child.stderr.take()).await))
+        };
+        let ended =
+            tokio::time::timeout(probe::IDLE_TIMEOUT, exchange).await.unwrap_or_else(|late| Err(late.into()));
+        ended.map_err(|error| {
+            self.ssh.named(Error::Unreachable(format!("did not finish the trial of its ports: {error}")))
+        })
+    }
+
+    /// Ends the input, and waits until the machine has closed the ports.
+    pub async fn close(mut self) {
+        // After this time the machine has closed them by itself.
+        let _ = tokio::time::timeout(probe::IDLE_TIMEOUT, self.child.wait()).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_has_the_servers_words() {
+        for (code, stdout, stderr) in [
+            (142, "Please login as the user \"debian\" rather than the user \"root\".", ""),
+            (1, "This account is currently not available.", "Warning: Permanently added"),
+            (255, "", "admin@a: Permission denied (publickey)."),
+        ] {
+            let shown = failure(Some(code), stdout, stderr).to_string();
+            assert!(shown.contains(stdout) && shown.contains(stderr), "{shown}");
+        }
     }
 }

@@ -13,40 +13,46 @@ use super::cluster::Cluster;
 use super::options::DeployArgs;
 use super::plan::{self, Step};
 use super::remote::Remote;
+use super::restart::Clearance;
 use super::survey::Survey;
+use crate::broker::Ports;
 use crate::certificates;
 use crate::error::Error;
 use crate::folder::Folder;
 
 /// Processes reload their credentials within three seconds.
 const RELOAD_TIME: Duration = Duration::from_secs(4);
-const GATEWAY_PORT: u16 = 26_500;
 
 pub struct Deployment<'a> {
     pub args: &'a DeployArgs,
     pub folder: Folder,
     pub survey: Survey<'a>,
     pub binaries: Binaries,
+    /// Whether the cluster waits for a restore, so that its backups are not tried. It never turns false during a run.
+    pub defers_backups: bool,
 }
 
 impl Deployment<'_> {
-    /// Anew each time, since the CA and the operator's token may have changed.
+    /// Connects anew each time, since the CA and the operator's token may have changed.
     pub fn cluster(&self) -> Result<Cluster, Error> {
-        Cluster::new(self.folder.connection()?, self.args.timeout)
+        Cluster::new(&self.folder, &self.survey.reports, self.args.timeout)
     }
 
     pub async fn perform(&mut self, step: &Step) -> Result<(), Error> {
         match step {
             Step::Update(nodes) => self.update(nodes).await,
-            Step::Start(nodes) => self.start(nodes).await,
-            Step::Change { .. } => self.change().await,
+            Step::Start(nodes) => self.install(nodes, None).await,
+            Step::Change => self.change().await,
             Step::Uninstall(node) => self.uninstall(*node).await,
             Step::Restart(node) => {
                 let cluster = self.cluster()?;
-                cluster.await_restart(*node, self.args.allow_downtime).await?;
+                let clearance = cluster.await_restart(*node, self.args.allow_downtime).await?;
+                assert_ne!(clearance, Clearance::Denied, "a broker restarts only with a clearance");
                 self.install(&[*node], None).await?;
-                cluster.await_recovery(*node).await
+                // During an outage, it cannot recover before the others have the correction too.
+                if clearance == Clearance::Outage { Ok(()) } else { cluster.await_recovery(*node).await }
             }
+            Step::Backup(nodes) => self.try_backups(nodes).await,
             Step::ReplaceCa => self.replace_ca().await,
             Step::Rebalance => {
                 let cluster = self.cluster()?;
@@ -58,9 +64,9 @@ impl Deployment<'_> {
         }
     }
 
-    /// On all these machines at once.
+    /// Runs `install` on all these machines at once.
     async fn install(&mut self, nodes: &[u64], mode: Option<&'static str>) -> Result<(), Error> {
-        let (bundles, flags) = (self.folder.bundles()?, self.args.flags(mode));
+        let (bundles, flags) = (self.folder.bundles_to_install()?, self.args.flags(mode));
         let remotes = &self.survey.remotes;
         let answers = join_all(nodes.iter().map(|node| remotes[node].install(&bundles[node], &flags))).await;
         for (node, answer) in nodes.iter().zip(&answers) {
@@ -72,21 +78,27 @@ impl Deployment<'_> {
 
     pub async fn update(&mut self, nodes: &[u64]) -> Result<(), Error> {
         self.install(nodes, Some("--no-restart")).await?;
-        if nodes.iter().any(|node| !self.survey.reports[node].files.is_empty()) {
+        if nodes.iter().any(|node| self.survey.reports[node].changes_credentials()) {
             self.await_reload(nodes).await?;
         }
         Ok(())
     }
 
+    /// Waits until the brokers use their new credentials.
     /// A broker that this machine cannot connect to is judged by the time alone.
     async fn await_reload(&self, nodes: &[u64]) -> Result<(), Error> {
         tokio::time::sleep(RELOAD_TIME).await;
         for node in nodes {
             let host = self.survey.remotes[node].host();
+            let ports = self.survey.reports[node]
+                .listeners
+                .as_ref()
+                .map_or(Ports::DEFAULT, |listeners| listeners.ports);
+            let port = if ports.has_gateway { ports.gateway } else { ports.monitoring };
             let file = CertificateChain::from_file(&self.folder.path.join(format!("broker-{node}.crt")));
             let wanted = file.map_err(|error| Error::Invalid(error.to_string()))?;
             let is_old = async || {
-                let served = CertificateChain::from_server(host.trim_matches(['[', ']']), GATEWAY_PORT).await;
+                let served = CertificateChain::from_server(host.trim_matches(['[', ']']), port).await;
                 Ok(served.is_ok_and(|served| served.certificates().next() != wanted.certificates().next()))
             };
             let problem = format!("{host} still presents another certificate");
@@ -97,53 +109,87 @@ impl Deployment<'_> {
         Ok(())
     }
 
-    async fn start(&mut self, nodes: &[u64]) -> Result<(), Error> {
-        self.install(nodes, None).await?;
-        self.record_uuid().await
+    /// One machine after the other, so that they do not all read the cluster at once. A failure does not stop the rest.
+    async fn try_backups(&mut self, nodes: &[u64]) -> Result<(), Error> {
+        let cluster = self.cluster()?;
+        cluster.await_service().await?;
+        self.defers_backups |=
+            plan::awaits_restore(&self.folder.inventory, &self.survey.reports, &cluster.view().await);
+        if self.defers_backups {
+            return Ok(());
+        }
+        let mut problems = Vec::new();
+        for node in nodes {
+            problems.extend(self.install(&[*node], Some("--try-backup")).await.err());
+        }
+        if problems.is_empty() {
+            Ok(())
+        } else {
+            Err(Error::Blocked {
+                problems,
+                effect: "the cluster serves, but these machines have taken no backup".into(),
+            })
+        }
     }
 
-    /// From then on, a machine that has lost everything gets its pin from the folder.
-    pub async fn record_uuid(&mut self) -> Result<(), Error> {
+    /// Enters the cluster's UUID into the folder. From then on, a machine that has lost everything gets its pin from there.
+    async fn record_uuid(&mut self) -> Result<(), Error> {
         let first = self.survey.remotes.iter().next();
         let Some((node, remote)) = first.filter(|_| self.folder.inventory.uuid.is_none()) else {
             return Ok(());
         };
-        self.cluster()?.map().await?;
         // Not from a gateway: a separate one may still know the cluster from before a start over.
-        let bundles = self.folder.bundles()?;
+        let bundles = self.folder.bundles_to_install()?;
         let (report, _) = remote.install(&bundles[node], &self.args.flags(Some("--dry-run"))).await?;
         self.folder.inventory.uuid = report.uuid;
         self.folder.save()
     }
 
-    async fn change(&self) -> Result<(), Error> {
+    async fn change(&mut self) -> Result<(), Error> {
         let cluster = self.cluster()?;
-        cluster.await_running_change().await?;
-        let map = cluster.map().await?;
-        let (add, remove) = plan::membership(&self.folder.inventory, &self.survey.reports, Some(&map));
-        if add.is_empty() && remove.is_empty() { Ok(()) } else { cluster.change(add, remove).await }
+        let view = cluster.await_map().await?;
+        self.record_uuid().await?;
+        let (inventory, reports) = (&self.folder.inventory, &self.survey.reports);
+        if view.membership_change().is_none() && plan::membership(inventory, reports, &view).is_none() {
+            return Ok(());
+        }
+        for running in view.changes.iter().flatten() {
+            cluster.await_change(running.id, plan::contradicts(&running.request, inventory, reports)).await?;
+        }
+        match plan::membership(inventory, reports, &cluster.await_map().await?) {
+            Some(request) => cluster.change(&request).await,
+            None => Ok(()),
+        }
     }
 
     async fn uninstall(&mut self, node: u64) -> Result<(), Error> {
         let inventory = &self.folder.inventory;
         let host = inventory.hosts[node as usize].clone();
         let attempt = async {
-            if self.args.skip.contains(&host) {
+            if self.args.skips(inventory, node) {
                 return Err(Error::Invalid(format!("{host}: is skipped")));
             }
-            Remote::connect(self.args.ssh(&host), &self.binaries)
+            Remote::connect(self.args.ssh(inventory, node), &self.binaries)
                 .await?
                 .uninstall(&inventory.cluster_id(), node)
                 .await
         };
         if let Err(error) = attempt.await {
             note(format_args!(
-                "note: {}\n  Broker {node} has left. If it still exists, run `evenkeel uninstall` there.",
+                "note: {}\n  Broker {node} has left. If it still exists, run `sudo \"$(command -v evenkeel)\" uninstall` there.",
                 Escaped(error)
             ));
         }
+        if let Some((_, successor)) = inventory.continuous_backup().filter(|(next, _)| node < *next) {
+            note(format_args!(
+                "note: {successor} now runs the continuous backup. If `evenkeel health` warns that the one of {host} is behind, \
+                 run the command that it prints"
+            ));
+        }
         self.folder.inventory.mark_left(node);
-        self.folder.save()
+        self.folder.save()?;
+        // The members no longer try to join through it, and refuse copies of the folder in which it has not left.
+        self.install(&self.survey.reports.keys().copied().collect::<Vec<_>>(), Some("--no-restart")).await
     }
 
     async fn replace_ca(&mut self) -> Result<(), Error> {

@@ -4,44 +4,47 @@
 use std::collections::BTreeMap;
 
 use evenkeel_admin::output::note;
-use evenkeel_admin::polling::{EXTRAS_TIMEOUT, with_timeout};
-use evenkeel_admin::restart_risk::is_permanently_unsafe;
-use evenkeel_api::changes::{ChangeRequest, Map};
 use evenkeel_protocol::ClusterVersion;
 use futures::future::join_all;
 
 use super::binaries::Binaries;
 use super::cluster::Cluster;
+use super::observed::{Reports, View};
 use super::options::DeployArgs;
-use super::plan::{self, Reports};
-use super::remote::Remote;
+use super::remote::{Remote, missing_binary};
+use super::{checks, network, plan};
 use crate::error::Error;
 use crate::folder::Folder;
-use crate::token_file;
+use crate::inventory::Inventory;
+use crate::{context, token_file};
 
 #[derive(Default)]
 pub struct Survey<'a> {
+    /// Has the same keys as `reports`: the members that have answered without a problem.
     pub remotes: BTreeMap<u64, Remote<'a>>,
     pub reports: Reports,
-    /// `None` if no gateway answers.
-    pub map: Option<Map>,
+    pub view: View,
+    /// What forbids the deployment.
     pub problems: Vec<Error>,
+    /// What is broken already, and no step repairs. A dry run fails for it. A deployment does what it can, since it may
+    /// be urgent, and is judged by its result.
+    pub faults: Vec<String>,
 }
 
 impl<'a> Survey<'a> {
-    /// `hosts` are the folder's.
+    /// Connects to the members, and gets their reports. `machines` is a copy of the folder's inventory.
     pub async fn of_machines(
         args: &'a DeployArgs,
-        hosts: &'a [String],
+        machines: &'a Inventory,
         folder: &mut Folder,
         binaries: &Binaries,
     ) -> Result<Self, Error> {
         let mut survey = Self::default();
-        folder.check_settings()?;
-        let members =
-            folder.inventory.members().filter(|(_, host)| !args.skip.iter().any(|skipped| skipped == host));
-        let connect =
-            async |node: u64| (node, Remote::connect(args.ssh(&hosts[node as usize]), binaries).await);
+        folder.binaries = binaries.list();
+        // Names what is wrong with the folder before any machine is contacted.
+        folder.bundles()?;
+        let members = machines.members().filter(|(node, _)| !args.skips(machines, *node));
+        let connect = async |node: u64| (node, Remote::connect(args.ssh(machines, node), binaries).await);
         for (node, connected) in join_all(members.map(|(node, _)| connect(node))).await {
             match connected {
                 Ok(remote) => drop(survey.remotes.insert(node, remote)),
@@ -49,12 +52,25 @@ impl<'a> Survey<'a> {
             }
         }
         survey.ask(args, folder).await?;
+        let lacking = survey.remotes.values().filter(|remote| remote.lacks_binary);
+        survey.problems.extend(lacking.map(|remote| remote.ssh.named(missing_binary())));
+        let mut installed =
+            survey.reports.values().filter(|report| report.installed_version.is_some()).peekable();
+        if let Some(path) = &binaries.unlisted
+            && installed.peek().is_some()
+            && installed.all(|report| report.changes_binary)
+        {
+            survey.problems.push(Error::Invalid(format!(
+                "{}: no machine runs this binary, so it may be from before an upgrade; name the one that they are to run with --binary FILE",
+                path.display()
+            )));
+        }
         Ok(survey)
     }
 
     /// Gets reports for the folder as it is now.
     pub async fn ask(&mut self, args: &DeployArgs, folder: &mut Folder) -> Result<(), Error> {
-        let (bundles, flags) = (folder.bundles()?, args.flags(Some("--dry-run")));
+        let (bundles, flags) = (folder.bundles_to_install()?, args.flags(Some("--dry-run")));
         let asked = self
             .remotes
             .iter()
@@ -82,47 +98,64 @@ impl<'a> Survey<'a> {
         hosts
     }
 
-    /// Reads the map, and checks that the cluster allows the plan. Holds the cluster version for an upgrade.
+    /// Looks at the cluster and the network, and checks that they allow the plan. Holds the cluster version for an upgrade.
     pub async fn of_cluster(&mut self, args: &DeployArgs, folder: &mut Folder) -> Result<(), Error> {
-        if self.reports.values().any(|report| report.is_serving) {
-            let cluster = Cluster::new(folder.connection()?, args.timeout)?;
-            self.map = with_timeout(EXTRAS_TIMEOUT, cluster.api.map()).await.ok();
-            self.check_versions(&cluster, folder, !args.binary.is_empty()).await?;
-            if self.map.is_some() {
-                self.check_plan(&cluster, args, folder).await;
-            }
+        // A new token of the operator is not in its file yet, and no gateway knows it.
+        let cluster = folder
+            .token_path("operator")
+            .exists()
+            .then(|| Cluster::new(folder, &self.reports, args.timeout))
+            .transpose()?;
+        let cluster = cluster.filter(|_| self.reports.values().any(|report| report.is_serving));
+        if let Some(cluster) = &cluster {
+            self.view = cluster.view().await;
         }
-        if self.map.is_none() && !folder.inventory.leaving.is_empty() {
-            folder
-                .inventory
-                .lack_of_machines()
-                .into_iter()
-                .for_each(|lack| note(format_args!("warning: {lack}")));
+        self.check_versions(cluster.as_ref(), folder).await?;
+        let (inventory, word) = (&folder.inventory, folder.word());
+        let mut objections =
+            checks::objections(inventory, &self.reports, &self.view, &word, args.allow_downtime);
+        if let Some(cluster) = cluster.as_ref().filter(|_| objections.is_empty()) {
+            objections.extend(self.refused_removal(cluster, folder).await);
         }
-        let objections =
-            plan::objections(&folder.inventory, &self.reports, self.map.as_ref(), &folder.word());
+        if self.view.map.is_none() && !inventory.leaving.is_empty() {
+            inventory.lack_of_machines().into_iter().for_each(|lack| note(format_args!("warning: {lack}")));
+        }
+        let found = Box::pin(network::try_out(
+            inventory,
+            &self.remotes,
+            &self.reports,
+            &context::connection(folder)?,
+        ))
+        .await?;
+        found.warnings.iter().for_each(|warning| note(format_args!("warning: {warning}")));
+        // Starting a member as it was makes nothing worse.
+        if self.reports.values().all(|report| report.has_data && report.listeners == report.present_listeners)
+        {
+            self.faults = found.broken;
+        } else {
+            objections.extend(found.broken);
+        }
+        self.faults.extend(checks::lasting_outage(&self.reports, &self.view));
+        self.faults.extend(checks::blocked_backups(inventory, &self.reports));
         self.problems.extend(objections.into_iter().map(Error::Invalid));
         Ok(())
     }
 
-    async fn check_versions(
-        &self,
-        cluster: &Cluster,
-        folder: &mut Folder,
-        is_given: bool,
-    ) -> Result<(), Error> {
-        if !is_given && !self.reports.values().any(|report| report.changes_binary) {
+    /// Refuses a release that is too old for the cluster, and holds the cluster version if a new one would raise it.
+    async fn check_versions(&self, cluster: Option<&Cluster>, folder: &mut Folder) -> Result<(), Error> {
+        let changing: Vec<_> = self.reports.values().filter(|report| report.changes_binary).collect();
+        if changing.is_empty() {
             return Ok(());
         }
-        let unknown = |problem: &str| {
-            Error::Unreachable(format!("a new binary needs the cluster version, which is unknown: {problem}"))
+        let reported = match cluster.filter(|_| self.view.health.is_some()) {
+            Some(cluster) => cluster.version().await,
+            None => None,
         };
-        let topology = cluster.topology().await.map_err(|failure| unknown(&failure.message))?;
-        let current: ClusterVersion =
-            topology.cluster_version.parse().map_err(|problem: String| unknown(&problem))?;
-        for report in self.reports.values().filter(|report| report.changes_binary || !report.is_serving) {
-            // A release after 0.x is newer than any of those.
-            let release = report.version.split('-').next().unwrap_or_default().parse::<ClusterVersion>().ok();
+        let Some(current) = reported.or_else(|| version_at_most(&folder.inventory, &self.reports)) else {
+            return Ok(());
+        };
+        for report in changing {
+            let release = release_of(&report.version);
             if release.is_some_and(|release| release < current) {
                 return Err(Error::Invalid(format!(
                     "release {} cannot run at cluster version {current}, and nothing was changed; to go back after an \
@@ -137,37 +170,36 @@ impl<'a> Survey<'a> {
         Ok(())
     }
 
-    async fn check_plan(&mut self, cluster: &Cluster, args: &DeployArgs, folder: &Folder) {
-        let (add, remove) = plan::membership(&folder.inventory, &self.reports, self.map.as_ref());
-        // The cluster can plan only with brokers that have joined.
-        if add.is_empty()
-            && let Some(first) = remove.first().map(|node| &folder.inventory.hosts[*node as usize])
-            && let Err(failure) = cluster
-                .api
-                .plan_change(&ChangeRequest { remove: remove.clone(), ..ChangeRequest::default() })
-                .await
-            && cluster
-                .api
-                .changes()
-                .await
-                .is_ok_and(|changes| !changes.iter().any(evenkeel_admin::changes::is_running))
+    /// Has the cluster plan a removal. It can plan only with brokers that have joined and run, and while no change does.
+    async fn refused_removal(&self, cluster: &Cluster, folder: &Folder) -> Option<String> {
+        let request = plan::membership(&folder.inventory, &self.reports, &self.view)?;
+        let first = &folder.inventory.hosts[*request.remove.first()? as usize];
+        if !request.add.is_empty()
+            || !self.view.changes.as_ref()?.is_empty()
+            || self.reports.values().any(|report| !report.is_serving)
         {
-            let undo = format!("evenkeel init {} --add {first}", folder.word());
-            self.problems
-                .push(Error::Invalid(format!("{}; to keep the machine, run `{undo}`", failure.message)));
+            return None;
         }
-        let restarted =
-            self.reports.iter().filter(|(_, report)| report.is_serving && !report.restart_for.is_empty());
-        for (node, _) in restarted.filter(|_| !args.allow_downtime) {
-            if let Some((risk, _)) =
-                cluster.api.restart_risk(*node).await.ok().filter(|(risk, _)| is_permanently_unsafe(risk))
-            {
-                self.problems
-                    .push(Error::Invalid(format!("{}; accept that with --allow-downtime", risk.verdict)));
-                break;
-            }
-        }
+        let failure = cluster.api.plan_change(&request).await.err()?;
+        Some(format!(
+            "{}; to keep the machine, run `evenkeel init {} --add {first}`",
+            failure.message,
+            folder.word()
+        ))
     }
+}
+
+/// `None` for a release after 0.x, which is newer than any of those.
+fn release_of(version: &str) -> Option<ClusterVersion> {
+    version.split('-').next()?.parse().ok()
+}
+
+/// The highest version that a cluster which does not respond can have: it passes neither its hold nor its oldest member.
+fn version_at_most(inventory: &Inventory, reports: &Reports) -> Option<ClusterVersion> {
+    let installed =
+        reports.values().filter(|report| report.has_data).flat_map(|report| &report.installed_version);
+    let lowest = installed.chain(&inventory.version_max).filter_map(|version| release_of(version)).min()?;
+    Some(lowest.min(ClusterVersion::NEWEST))
 }
 
 /// Whether brokers of `release` may raise the cluster version above `current`, which would end the way back.

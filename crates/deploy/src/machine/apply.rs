@@ -6,13 +6,17 @@ use std::time::Duration;
 
 use evenkeel_admin::output::note;
 
-use super::state::{Data, Machine};
-use super::systemd::{self, Service, UNIT};
+use super::directories;
+use super::state::{Data, Machine, PREVIOUS_SETTINGS};
+use super::systemd::{self, DIRECTORIES_DROP_IN, Service, UNIT};
 use super::update::Update;
+use super::user::User;
 use crate::bundle::{BACKUP_TOKEN, CA, CERTIFICATE, CONFIG_DIRECTORY, KEY, PIN, SETTINGS, TOKENS};
 use crate::error::Error;
 use crate::files::{self, Access};
 
+/// Writes the files, and starts or restarts the broker if it must.
+///
 /// Without `may_restart`, settings and program that need a restart are not written either: after a crash, the broker
 /// would start with them out of turn. Returns whether the machine is up to the bundle.
 pub fn apply(
@@ -25,8 +29,8 @@ pub fn apply(
     if !may_restart && !report.is_installed {
         return Ok(false);
     }
-    let owner = machine.service.is_some().then(systemd::user).transpose()?;
-    let was_running = machine.service.as_ref().is_some_and(Service::is_running);
+    let owner = machine.service.is_some().then(User::create).transpose()?;
+    let was_running = machine.service.as_ref().is_some_and(Service::is_up);
     if report.replaces.is_some() {
         if machine.service.as_ref().is_some_and(|service| service.program.is_some()) {
             systemd::systemctl(&["stop", UNIT])?;
@@ -44,6 +48,9 @@ pub fn apply(
             ));
         }
     }
+    if update.changes_backups || !report.has_data {
+        machine.record.backup_proven_at = None;
+    }
     write_credentials(machine, update, owner)?;
     let needs_start = machine.service.is_some()
         && (!was_running || report.replaces.is_some() || !report.restart_for.is_empty());
@@ -55,13 +62,11 @@ pub fn apply(
         started.settings.clear();
         machine.save_record()?;
     }
-    write_settings(machine, update)?;
+    write_settings(machine, update, owner)?;
     let Some(owner) = owner else { return Ok(true) };
     write_service(machine, update, owner)?;
-    if needs_start && was_running {
-        systemd::systemctl(&["stop", UNIT])?;
-    }
     if needs_start {
+        systemd::systemctl(&["stop", UNIT])?;
         std::thread::sleep(update.pause);
     }
     if needs_start || may_restart {
@@ -72,8 +77,13 @@ pub fn apply(
     Ok(true)
 }
 
-fn write_credentials(machine: &mut Machine, update: &Update, owner: Option<(u32, u32)>) -> Result<(), Error> {
-    let (user, group) = owner.unzip();
+/// Only root and the services may read a secret.
+fn secret(owner: Option<User>) -> Access {
+    owner.map_or(Access::PRIVATE, |owner| Access { mode: 0o640, user: None, group: Some(owner.group) })
+}
+
+fn write_credentials(machine: &mut Machine, update: &Update, owner: Option<User>) -> Result<(), Error> {
+    let (user, group) = owner.map(|owner| (owner.id, owner.group)).unzip();
     let directory = machine.below_root(CONFIG_DIRECTORY);
     let prepare = || {
         fs::create_dir_all(&directory)?;
@@ -87,7 +97,8 @@ fn write_credentials(machine: &mut Machine, update: &Update, owner: Option<(u32,
         Ok::<_, std::io::Error>(())
     };
     prepare().map_err(|error| files::failed(&directory, error))?;
-    let secret = if group.is_some() { Access { mode: 0o640, user: None, group } } else { Access::PRIVATE };
+    let secret = secret(owner);
+    machine.exposed_settings().into_iter().try_for_each(|name| set_owner(machine, name, secret))?;
     // A broker that reloads between the key and the certificate keeps its old pair.
     for (name, access) in [
         (CA, Access::PUBLIC),
@@ -104,14 +115,13 @@ fn write_credentials(machine: &mut Machine, update: &Update, owner: Option<(u32,
     let pin = Access { user, ..Access::PUBLIC };
     update.pin.as_ref().map_or(Ok(()), |text| files::write(&machine.file(PIN), text, pin))?;
     set_owner(machine, PIN, pin)?;
-    let (record, history) = (&mut machine.record, &update.manifest.history);
-    record.origin = history.first().cloned().unwrap_or_default();
-    (record.generation, record.state) = (history.len(), history.last().cloned().unwrap_or_default());
+    let record = &mut machine.record;
+    record.installed = record.installed.after(&update.manifest.lineage);
     (record.tokens, record.started) = (Some(update.bundle_tokens.clone()), Some(update.started.clone()));
     machine.save_record()
 }
 
-/// Also for a file that has not changed, as after `--root /`.
+/// Gives a file to the service, also if its content has not changed, as after `--root /`.
 fn set_owner(machine: &Machine, name: &str, Access { mode, user, group }: Access) -> Result<(), Error> {
     if user.or(group).is_none() {
         return Ok(());
@@ -122,23 +132,24 @@ fn set_owner(machine: &Machine, name: &str, Access { mode, user, group }: Access
     changed.map_err(|error| files::failed(&path, error))
 }
 
-fn write_settings(machine: &mut Machine, update: &Update) -> Result<(), Error> {
+fn write_settings(machine: &mut Machine, update: &Update, owner: Option<User>) -> Result<(), Error> {
     let path = machine.file(SETTINGS);
-    // It may have secrets of exporters, and comments.
-    let access = Access::of(&path).unwrap_or(Access::PUBLIC);
+    // It may have the passwords of exporters.
+    let access = secret(owner);
     if let Some(before) = machine
         .read(SETTINGS)?
         .filter(|before| *before != update.settings_text && *before != machine.record.settings)
     {
-        files::write(&machine.file("broker.toml.previous"), before, access)?;
+        files::write(&machine.file(PREVIOUS_SETTINGS), before, access)?;
     }
     files::write(&path, &update.settings_text, access)?;
+    set_owner(machine, SETTINGS, access)?;
     machine.record.settings.clone_from(&update.bundle_settings);
     machine.save_record()
 }
 
-/// A changed unit takes effect at the broker's next start.
-fn write_service(machine: &mut Machine, update: &Update, owner: (u32, u32)) -> Result<(), Error> {
+/// Writes the program, the units and their directories. A changed unit takes effect at the broker's next start.
+fn write_service(machine: &mut Machine, update: &Update, owner: User) -> Result<(), Error> {
     let program = &update.program;
     if program.is_managed {
         files::copy(&program.source, &program.path, Access::PROGRAM)?;
@@ -148,16 +159,23 @@ fn write_service(machine: &mut Machine, update: &Update, owner: (u32, u32)) -> R
         machine.record.unit = systemd::own_unit(&program.path);
         machine.save_record()?;
     }
+    let (extra, drop_in) = (&update.extra_directories, systemd::unit_path(DIRECTORIES_DROP_IN));
+    extra.iter().try_for_each(|directory| directories::prepare(directory, owner, 0o700))?;
+    if extra.is_empty() {
+        files::remove(&drop_in)?;
+    } else {
+        files::write(&drop_in, directories::drop_in(extra), Access::PUBLIC)?;
+    }
+    systemd::systemctl(&["enable", "--no-reload", UNIT])?;
     systemd::systemctl(&["daemon-reload"])?;
-    update.backup_units.as_ref().map_or(Ok(()), |units| units.install(owner))
+    if update.changes_backups { update.backup_units.install(owner) } else { Ok(()) }
 }
 
 fn start(update: &Update, timeout: Duration) -> Result<(), Error> {
-    let settings = &update.settings;
-    let waits_at =
-        (!update.report.has_data).then_some((settings.host.trim_matches(['[', ']']), settings.port));
+    let listeners = &update.settings.listeners;
+    let waits_at = (!update.report.has_data).then_some((listeners.host.as_str(), listeners.ports.broker));
     let (service, program) = (systemd::start(waits_at, timeout)?, &update.program);
-    if program.is_managed && !service.runs(&program.path) {
+    if program.is_managed && service.runs_other_than(&program.path) {
         return Err(Error::Program(format!(
             "the broker does not run {}; remove the ExecStart that overrides it",
             program.path.display()

@@ -1,23 +1,59 @@
-//! The units that take a machine's backups: a timer, or a service that follows the cluster.
+//! The units that take a machine's backups: a timer, or the service of a continuous backup.
 
-use std::os::unix::fs::chown;
-use std::path::Path;
+use std::net::{IpAddr, TcpListener, ToSocketAddrs};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant, SystemTime};
 
-use super::systemd::{PACKAGED_PROGRAM, execute, systemctl, unit_path};
+use super::directories;
+use super::systemd::{self, PACKAGED_PROGRAM, POLL_INTERVAL, execute, systemctl, unit_path};
+use super::user::User;
+use crate::broker::Listeners;
 use crate::bundle::Backup;
 use crate::error::Error;
 use crate::files::{self, Access};
 
 const SERVICE: &str = "evenkeel-backup.service";
 const TIMER: &str = "evenkeel-backup.timer";
-const FOLLOWER: &str = "evenkeel-backup-follow.service";
+const CONTINUOUS: &str = "evenkeel-backup-follow.service";
+
+/// A continuous backup that resumes its chain writes nothing until its next cut, which may be hours away. It also writes a
+/// segment when it stops, so a trial restarts it after each of these times.
+const RESTART_AFTER: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(15)];
+/// How many digits of the cluster's UUID are in the name of a backup.
+const UUID_DIGITS: usize = 8;
 
 /// How a machine takes backups.
 pub enum Role<'a> {
-    /// Through its own gateway.
-    Scheduled { host: &'a str },
-    /// Through any of these, so that it outlasts its own broker. A change of `inputs` restarts it.
-    Follower { gateways: &'a [String], inputs: &'a str },
+    Scheduled,
+    /// The service reads its credentials only at its start, so a change of the digest `inputs` restarts it.
+    Continuous {
+        inputs: &'a str,
+    },
+}
+
+/// The value of `EVENKEEL_GATEWAY` with which a unit reaches the gateway on its own machine.
+///
+/// The machine's name may not lead there: Debian resolves it to 127.0.1.1, and behind NAT it is another machine's
+/// address. The unit then connects to the listener, and a second variable has the name that the certificate must have.
+pub fn own_gateway(name: &str, Listeners { host, ports }: &Listeners) -> String {
+    let bare_name = name.trim_matches(['[', ']']);
+    let Ok(listener) = host.parse::<IpAddr>() else { return ports.gateway_at(name) };
+    let is_served = |address: IpAddr| {
+        address == listener
+            || listener.is_unspecified()
+                && (address.is_ipv4() || listener.is_ipv6())
+                && TcpListener::bind((address, 0)).is_ok()
+    };
+    if (bare_name, 0).to_socket_addrs().is_ok_and(|mut found| found.any(|found| is_served(found.ip()))) {
+        return ports.gateway_at(name);
+    }
+    let address = match listener {
+        IpAddr::V4(ip) if ip.is_unspecified() => "127.0.0.1".to_owned(),
+        IpAddr::V6(ip) if ip.is_unspecified() => "[::1]".to_owned(),
+        IpAddr::V4(ip) => ip.to_string(),
+        IpAddr::V6(ip) => format!("[{ip}]"),
+    };
+    format!("{} EVENKEEL_CLI_TLS_SERVER_NAME={bare_name}", ports.gateway_at(&address))
 }
 
 /// The units that a machine should have; by default none.
@@ -25,55 +61,122 @@ pub enum Role<'a> {
 pub struct Units {
     /// Names and texts. The last is the one to start.
     files: Vec<(&'static str, String)>,
-    directory: String,
+    pub directory: PathBuf,
 }
 
 impl Units {
-    pub fn new(backup: &Backup, role: &Role<'_>, program: &Path) -> Self {
+    pub fn new(backup: &Backup, role: &Role<'_>, gateways: &str, program: &Path) -> Self {
         let fill = |template: &str| {
             template
                 .replace(PACKAGED_PROGRAM, &program.to_string_lossy())
                 .replace("@SCHEDULE@", &backup.schedule)
                 .replace("@EVERY@", &backup.every.replace(' ', ""))
+                .replace("@GATEWAYS@", gateways)
                 .replace("@KEEP@", &backup.keep.to_string())
                 .replace("@DIRECTORY@", &backup.directory)
         };
         let files = match role {
-            Role::Scheduled { host } => vec![
-                (
-                    SERVICE,
-                    fill(include_str!("../../../../deploy/evenkeel-backup.service")).replace("@HOST@", host),
-                ),
+            Role::Scheduled => vec![
+                (SERVICE, fill(include_str!("../../../../deploy/evenkeel-backup.service"))),
                 (TIMER, fill(include_str!("../../../../deploy/evenkeel-backup.timer"))),
             ],
-            Role::Follower { gateways, inputs } => {
+            Role::Continuous { inputs } => {
                 let text = fill(include_str!("../../../../deploy/evenkeel-backup-follow.service"));
-                vec![(FOLLOWER, text.replace("@GATEWAYS@", &gateways.join(",")).replace("@INPUTS@", inputs))]
+                vec![(CONTINUOUS, text.replace("@INPUTS@", inputs))]
             }
         };
-        Self { files, directory: backup.directory.clone() }
+        Self { files, directory: backup.directory.clone().into() }
     }
 
     fn started(&self) -> Option<&'static str> {
         self.files.last().map(|(name, _)| *name)
     }
 
-    /// Those of an earlier installation.
-    fn obsolete(&self) -> impl Iterator<Item = &'static str> {
+    /// The units of an earlier installation that the machine should no longer have.
+    pub fn obsolete(&self) -> impl Iterator<Item = &'static str> {
         let is_wanted = |name: &str| self.files.iter().any(|(wanted, _)| *wanted == name);
-        [FOLLOWER, TIMER, SERVICE].into_iter().filter(move |name| !is_wanted(name) && is_generated(name))
+        [CONTINUOUS, TIMER, SERVICE].into_iter().filter(move |name| !is_wanted(name) && is_generated(name))
     }
 
-    /// The unit to name in a plan; `None` if the machine has these already.
+    /// Whether the machine has these texts already.
+    pub fn are_written(&self) -> bool {
+        self.files.iter().all(|(name, text)| files::has_content(&unit_path(name), text.as_bytes()))
+    }
+
+    /// The unit to name in a plan; `None` if the machine has these already, and they are started. One that keeps failing
+    /// is started: that shows in [`Self::has_worked`].
     pub fn change(&self) -> Option<&'static str> {
-        let is_written =
-            |(name, text): &(&str, String)| files::has_content(&unit_path(name), text.as_bytes());
-        let is_current =
-            |name: &&str| self.files.iter().all(is_written) && systemctl(&["is-active", name]).is_ok();
-        self.started().filter(|name| !is_current(name)).or_else(|| self.obsolete().next())
+        let is_started =
+            |name| systemd::property(name, "ActiveState").is_ok_and(|state| state.starts_with("activ"));
+        self.started()
+            .filter(|name| !self.are_written() || !is_started(name) || !systemd::is_enabled(name))
+            .or_else(|| self.obsolete().next())
     }
 
-    /// One of them that the operator has written.
+    /// The complete backup files in the directory: those of this cluster, and the others.
+    pub fn backups(&self, uuid: Option<&str>) -> (Vec<String>, Vec<String>) {
+        let own = uuid.and_then(|uuid| uuid.get(..UUID_DIGITS));
+        let names = files::names_in(&self.directory).into_iter();
+        let backups = names.filter(|name| name.starts_with("evenkeel-2") && !name.ends_with(".partial"));
+        backups.partition(|name| own.is_some_and(|own| name.contains(&format!("Z-{own}"))))
+    }
+
+    /// Whether the service has succeeded since it or its drop-ins were changed, and has not failed since. The evidence is
+    /// a backup in the directory, or the time of the last trial.
+    pub fn has_worked(&self, uuid: Option<&str>, proven_at: Option<SystemTime>) -> bool {
+        let Some((service, _)) = self.files.first() else { return false };
+        let modified = |path: PathBuf| path.metadata().and_then(|found| found.modified()).ok();
+        let drop_ins = systemd::property(service, "DropInPaths").unwrap_or_default();
+        let changed_at = drop_ins
+            .split_whitespace()
+            .map(PathBuf::from)
+            .chain([unit_path(service)])
+            .filter_map(modified)
+            .max();
+        let written_at =
+            self.backups(uuid).0.into_iter().filter_map(|name| modified(self.directory.join(name))).max();
+        uuid.is_some() && written_at.max(proven_at) > changed_at && !has_failed(service)
+    }
+
+    /// Has the service take a backup now, and waits for its result.
+    pub fn prove(&self, uuid: Option<&str>, timeout: Duration) -> Result<(), Error> {
+        let Some(&(service, _)) = self.files.first() else { return Ok(()) };
+        let (before, began) = (self.backups(uuid).0, Instant::now());
+        let mut restarts =
+            RESTART_AFTER.into_iter().filter(|_| service == CONTINUOUS && !before.is_empty()).peekable();
+        systemctl(&["daemon-reload"])?;
+        if has_failed(service) {
+            systemctl(&["stop", service])?;
+            // It lifts the limit on starts, and fails only if systemd has forgotten the unit already.
+            let _ = systemctl(&["reset-failed", service]);
+        }
+        systemctl(&["start", "--no-block", service])?;
+        let problem = loop {
+            if !systemd::has_job(service)? {
+                if has_failed(service) {
+                    break "has failed".to_owned();
+                }
+                if service == SERVICE
+                    || self.backups(uuid).0.iter().any(|name| before.binary_search(name).is_err())
+                {
+                    return Ok(());
+                }
+                if restarts.next_if(|after| began.elapsed() >= *after).is_some() {
+                    systemctl(&["restart", "--no-block", service])?;
+                }
+            }
+            if began.elapsed() >= timeout {
+                break format!(
+                    "is still running after {}, and --for waits longer",
+                    humantime::format_duration(timeout)
+                );
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        };
+        Err(Error::Program(format!("the backup {problem}; {}", systemd::end_of_log(service))))
+    }
+
+    /// A unit of the same name that the operator has written.
     pub fn foreign(&self) -> Option<&'static str> {
         self.files.iter().map(|(name, _)| *name).find(|name| unit_path(name).exists() && !is_generated(name))
     }
@@ -90,17 +193,10 @@ impl Units {
         Ok(())
     }
 
-    pub fn install(&self, (user, group): (u32, u32)) -> Result<(), Error> {
+    pub fn install(&self, user: User) -> Result<(), Error> {
         self.remove_obsolete()?;
         let Some(started) = self.started() else { return Ok(()) };
-        let directory = Path::new(&self.directory);
-        // One that is in use for something else keeps its owner.
-        let prepare = || {
-            std::fs::create_dir_all(directory)?;
-            let is_empty = directory.read_dir()?.flatten().all(|entry| entry.file_name() == "lost+found");
-            if is_empty { chown(directory, Some(user), Some(group)) } else { Ok(()) }
-        };
-        prepare().map_err(|error| files::failed(directory, error))?;
+        directories::prepare(&self.directory, user, 0o755)?;
         // Before the files change, so that an interruption does not leave the old unit running under the new text.
         if is_generated(started) {
             systemctl(&["stop", started])?;
@@ -112,6 +208,10 @@ impl Units {
         // It is ordered after the broker, which may be waiting for its peers.
         systemctl(&["start", "--no-block", started])
     }
+}
+
+fn has_failed(service: &str) -> bool {
+    !systemd::property(service, "Result").is_ok_and(|result| result == "success")
 }
 
 /// Whether `install` has written this unit. Operators may have their own under the same name.
@@ -131,17 +231,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_follower_replaces_the_timer() {
+    fn a_unit_connects_to_the_listener_if_the_name_leads_elsewhere() {
+        let at = |host: &str| {
+            own_gateway("127.0.1.1", &Listeners { host: host.into(), ports: crate::broker::Ports::DEFAULT })
+        };
+        assert_eq!(at("0.0.0.0"), "127.0.1.1");
+        assert_eq!(at("127.0.0.7"), "127.0.0.7 EVENKEEL_CLI_TLS_SERVER_NAME=127.0.1.1");
+    }
+
+    #[test]
+    fn a_continuous_backup_replaces_the_timer() {
         let (backup, program) =
             (Backup { every: "1m 30s".into(), ..Backup::default() }, Path::new("/opt/evenkeel"));
-        let scheduled = Units::new(&backup, &Role::Scheduled { host: "a" }, program);
-        let gateways = ["a".to_owned(), "[::2]".to_owned()];
-        let follower = Units::new(&backup, &Role::Follower { gateways: &gateways, inputs: "1f" }, program);
-        assert_eq!((scheduled.started(), follower.started()), (Some(TIMER), Some(FOLLOWER)));
-        let [(_, text)] = &follower.files[..] else { panic!("{follower:?}") };
+        let scheduled = Units::new(&backup, &Role::Scheduled, "a", program);
+        let continuous = Units::new(&backup, &Role::Continuous { inputs: "1f" }, "a,[::2]", program);
+        assert_eq!((scheduled.started(), continuous.started()), (Some(TIMER), Some(CONTINUOUS)));
+        let [(_, text)] = &continuous.files[..] else { panic!("{continuous:?}") };
         let command =
             "=/opt/evenkeel backup --directory /var/backups/evenkeel --follow --every 1m30s --keep 7\n";
         assert!(text.contains(command) && text.contains("EVENKEEL_GATEWAY=a,[::2] "), "{text}");
-        assert!(scheduled.files.iter().chain(&follower.files).all(|(_, text)| !text.contains('@')));
+        assert!(scheduled.files.iter().chain(&continuous.files).all(|(_, text)| !text.contains('@')));
     }
 }

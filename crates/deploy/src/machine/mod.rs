@@ -3,7 +3,11 @@
 
 pub mod apply;
 pub mod backups;
+mod directories;
+mod ports;
 mod program;
+pub mod report;
 pub mod state;
 pub mod systemd;
 pub mod update;
+mod user;

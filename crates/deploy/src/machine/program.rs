@@ -49,7 +49,21 @@ impl Program {
         Ok(Self { path: path.into(), version: version(&source)?, source, is_managed: true })
     }
 
-    /// That release has neither `cluster.pin_file` nor `backup --follow`.
+    /// The release of the program that the service has now.
+    pub fn installed_version(&self, service: &Service) -> Option<String> {
+        match service.program.as_ref().filter(|_| self.is_managed)? {
+            installed if *installed == self.source => Some(self.version.clone()),
+            installed => version(installed).ok(),
+        }
+    }
+
+    /// Whether the service has, or still runs, another binary.
+    pub fn is_new_to(&self, service: &Service) -> bool {
+        let has_other = service.program.as_ref().is_some_and(|installed| *installed != self.source);
+        self.is_managed && (has_other || service.runs_other_than(&self.source))
+    }
+
+    /// Release 0.4 has neither `cluster.pin_file` nor `backup --follow`.
     pub fn is_of_0_4(&self) -> bool {
         self.version.starts_with("0.4.")
     }

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -12,32 +12,56 @@ use crate::broker::{Check, Reader, Settings};
 use crate::bundle::{CONFIG_DIRECTORY, DATA_DIRECTORY, SETTINGS};
 use crate::error::Error;
 use crate::files::{self, Access};
+use crate::history::Installed;
 use crate::settings_file;
 
+/// The settings before `install` rewrote a file that the operator had edited.
+pub const PREVIOUS_SETTINGS: &str = "broker.toml.previous";
 pub const RECORD: &str = "installed.json";
 /// Where `deploy` keeps the binaries that it has sent, named by their SHA-256.
 pub const BINARY_CACHE: &str = "/usr/local/lib/evenkeel";
 const IDENTITY: &str = "identity.json";
+/// The names in a data directory, up to their first dot.
+const DATA_STEMS: [&str; 16] = [
+    "identity",
+    "layout",
+    "map",
+    "map-copy",
+    "replicas",
+    "rebuilding",
+    "watermarks",
+    "revoked-tokens",
+    "rebuild-unfinished",
+    "drained",
+    "exporting-paused",
+    "exporting-soft-paused",
+    "reserve",
+    "lock",
+    "log",
+    "state",
+];
 const LOCK: &str = "/run/evenkeel-install.lock";
 
 /// What the last bundle had. The operator has made whatever differs from that. Release 0.4.0 left no record.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Record {
-    /// The length of its history, and the first and the last entry.
-    pub generation: usize,
-    pub origin: String,
-    pub state: String,
+    #[serde(flatten)]
+    pub installed: Installed,
+    /// The bundle's settings and tokens, without the machine's edits: the base of the next three-way merge.
     pub settings: String,
     pub tokens: Option<String>,
+    /// The broker's unit as it was written. One that differs from it is the operator's, and stays.
     pub unit: String,
     pub started: Option<Started>,
+    /// When `deploy` last saw the backup unit succeed. Its files may have been shipped away since.
+    pub backup_proven_at: Option<SystemTime>,
 }
 
 /// What the running broker was started with.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Started {
-    /// A digest of the settings and variables.
+    /// A digest of the settings and variables. Empty during a restart, when it is unknown which ones the broker has.
     pub settings: String,
     pub restarts: u64,
 }
@@ -62,12 +86,14 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Waits for an installation that an interrupted `deploy` has left running.
+    /// Locks the machine, and reads its state. That waits for an installation that an interrupted `deploy` has left running.
     pub fn open(root: Option<&Path>, timeout: Duration, reader: Reader) -> Result<Self, Error> {
         let (service, _lock) = match root {
             Some(_) => (None, None),
             None => {
                 systemd::check()?;
+                // With the login's umask, the services might be unable to enter the directories that are created here.
+                rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
                 files::write(Path::new(LOCK), "", Access::PRIVATE)?;
                 let lock = files::lock(Path::new(LOCK), timeout)?;
                 (Some(Service::query()?), Some(lock))
@@ -109,12 +135,19 @@ impl Machine {
         self.reader.load(file, &self.variables, check).map_err(Error::Invalid)
     }
 
-    /// A service's working directory is the root.
+    /// The data directory of these settings. A relative one begins at the root, a service's working directory.
     pub fn data_directory(&self, settings: Option<&Settings>) -> PathBuf {
         settings.map_or_else(
             || self.below_root(DATA_DIRECTORY),
             |settings| self.root.join(&settings.data_directory),
         )
+    }
+
+    /// The settings files that every user may read, although they may have the passwords of exporters.
+    pub fn exposed_settings(&self) -> Vec<&'static str> {
+        let is_exposed =
+            |name: &&str| Access::of(&self.file(name)).is_some_and(|access| access.mode & 0o004 != 0);
+        [SETTINGS, PREVIOUS_SETTINGS].into_iter().filter(is_exposed).collect()
     }
 
     pub fn save_record(&self) -> Result<(), Error> {
@@ -135,6 +168,18 @@ impl Data {
         })
     }
 
+    /// The entries that a broker has made in its data directory. Others, such as backups, may share its disk. The
+    /// identity is last, so that an interrupted move or deletion can be repeated.
+    pub fn names(directory: &Path) -> Vec<String> {
+        let mut names = files::names_in(directory);
+        names.retain(|name| {
+            let (stem, rest) = name.split_once('.').unwrap_or((name, ""));
+            DATA_STEMS.contains(&stem) && !rest.contains("jsonl")
+        });
+        names.sort_by_key(|name| name == IDENTITY);
+        names
+    }
+
     /// Moves all data into a new subdirectory, since the directory may be a mount point. Returns that.
     pub fn move_aside(directory: &Path) -> Result<PathBuf, Error> {
         // One that an interrupted move has left lacks the identity, which goes last.
@@ -142,17 +187,32 @@ impl Data {
         let aside = candidates.find(|path| !path.join(IDENTITY).exists()).unwrap_or_default();
         let attempt = || -> std::io::Result<()> {
             std::fs::create_dir_all(&aside)?;
-            let mut names = directory
-                .read_dir()?
-                .map(|entry| entry.map(|entry| entry.file_name()))
-                .collect::<Result<Vec<_>, _>>()?;
-            names.retain(|name| name != "lost+found" && !name.as_encoded_bytes().starts_with(b"replaced-"));
-            names.sort_by_key(|name| name == IDENTITY);
+            let names = Self::names(directory);
             names.iter().try_for_each(|name| std::fs::rename(directory.join(name), aside.join(name)))?;
             File::open(&aside)?.sync_all()?;
             File::open(directory)?.sync_all()
         };
         attempt().map_err(|error| files::failed(directory, error))?;
         Ok(aside)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_of_a_brokers_files_and_no_others_are_its_data() {
+        let page = include_str!("../../../../docs/internals/storage.md");
+        let table =
+            page.split_once("## Data directory").unwrap().1.trim_start().split("\n\n").next().unwrap();
+        let paths =
+            table.lines().flat_map(|row| row.split('|').nth(1).unwrap().split('`').skip(1).step_by(2));
+        let (directory, others) =
+            (tempfile::tempdir().unwrap(), ["backups", "lost+found", "state.jsonl.zst"]);
+        paths.chain(others).for_each(|path| std::fs::create_dir_all(directory.path().join(path)).unwrap());
+        assert_eq!(Data::names(directory.path()).last().unwrap(), IDENTITY);
+        files::remove(&Data::move_aside(directory.path()).unwrap()).unwrap();
+        assert_eq!(files::names_in(directory.path()), others);
     }
 }

@@ -1,4 +1,4 @@
-//! The broker's service and its user.
+//! The broker's service, and the calls to systemd.
 
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
@@ -12,12 +12,13 @@ use crate::shipped::BROKER_UNIT;
 pub const UNIT: &str = "evenkeel-broker.service";
 pub const PACKAGED_PROGRAM: &str = "/usr/bin/evenkeel";
 pub const LOCAL_PROGRAM: &str = "/usr/local/bin/evenkeel";
-const USER: &str = "evenkeel";
+/// The drop-in for directories outside `/var/lib/evenkeel`.
+pub const DIRECTORIES_DROP_IN: &str = "evenkeel-broker.service.d/evenkeel-directories.conf";
 const UNITS: &str = "/etc/systemd/system";
 const PACKAGED_UNITS: &str = "/usr/lib/systemd/system";
 /// The unit of release 0.4.0 differs only by this line.
 const PIN_LINE: &str = "ReadWritePaths=-/etc/evenkeel/cluster.pin\n";
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A broker that waits for its peers must have listened for this long. Another process may have the port.
 const LISTENS_FOR: Duration = Duration::from_secs(2);
 
@@ -26,20 +27,26 @@ const LISTENS_FOR: Duration = Duration::from_secs(2);
 pub struct Service {
     active_state: String,
     sub_state: String,
-    pid: u32,
-    /// Of `ExecStart`; `None` without a unit.
+    /// 0 without a process.
+    pub pid: u32,
+    /// Whether systemd has restarted the process since the service was started.
+    has_crashed: bool,
+    /// The program of `ExecStart`; `None` without a unit.
     pub program: Option<PathBuf>,
 }
 
 impl Service {
     pub fn query() -> Result<Self, Error> {
-        let shown =
-            execute("systemctl", &["show", "--property=ActiveState,SubState,MainPID,ExecStart", UNIT])?;
+        let shown = execute(
+            "systemctl",
+            &["show", "--property=ActiveState,SubState,MainPID,NRestarts,ExecStart", UNIT],
+        )?;
         let value = |key: &str| shown.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default();
         Ok(Self {
             active_state: value("ActiveState=").into(),
             sub_state: value("SubState=").into(),
             pid: value("MainPID=").parse().unwrap_or(0),
+            has_crashed: value("NRestarts=").parse().is_ok_and(|count: u64| count > 0),
             program: value("ExecStart={ path=").split_once(" ;").map(|(path, _)| path.into()),
         })
     }
@@ -48,13 +55,23 @@ impl Service {
         self.active_state == "active"
     }
 
-    /// Also while it replays its WAL or waits for its peers.
+    /// Whether it has a process, also while that replays its WAL or waits for its peers.
     pub fn is_running(&self) -> bool {
         self.is_serving() || self.sub_state == "start"
     }
 
-    pub fn runs(&self, program: &Path) -> bool {
-        files::are_same(Path::new(&format!("/proc/{}/exe", self.pid)), program)
+    /// Whether the process serves, or is on its first attempt to. One that keeps exiting counts as stopped, so that
+    /// the answer does not depend on the moment.
+    pub fn is_up(&self) -> bool {
+        self.is_serving() || self.is_running() && !self.has_crashed
+    }
+
+    /// Whether the process is known to run another program. Until it serves, it may still be systemd's own child, and
+    /// it may exit at any time.
+    pub fn runs_other_than(&self, program: &Path) -> bool {
+        self.is_serving()
+            && files::compare(Path::new(&format!("/proc/{}/exe", self.pid)), program)
+                .is_ok_and(|is_same| !is_same)
     }
 }
 
@@ -72,25 +89,6 @@ pub fn check() -> Result<(), Error> {
         ));
     }
     Ok(())
-}
-
-/// Creates the service's user if it is missing. Returns the user and group ids.
-pub fn user() -> Result<(u32, u32), Error> {
-    if execute("id", &[USER]).is_err() {
-        execute(
-            "useradd",
-            &["--system", "--user-group", "--no-create-home", "--shell", "/usr/sbin/nologin", USER],
-        )?;
-    }
-    let id = |database: &str| {
-        let entry = execute("getent", &[database, USER])?;
-        entry
-            .split(':')
-            .nth(2)
-            .and_then(|id| id.parse().ok())
-            .ok_or_else(|| Error::Program(format!("getent {database} {USER}: no id")))
-    };
-    Ok((id("passwd")?, id("group")?))
 }
 
 pub fn unit_path(name: &str) -> PathBuf {
@@ -121,14 +119,10 @@ pub fn unit(program: &Path, written: &str) -> Result<Option<String>, Error> {
 /// Starts the broker, and waits until it serves. One that `waits_at` an address need only listen there: without data
 /// it waits for peers, which may be installed later.
 pub fn start(waits_at: Option<(&str, u16)>, timeout: Duration) -> Result<Service, Error> {
-    systemctl(&["enable", UNIT])?;
-    if Service::query()?.sub_state == "auto-restart" {
-        systemctl(&["stop", UNIT])?;
-    }
     systemctl(&["start", "--no-block", UNIT])?;
     let (began, mut listens_since, mut first_pid) = (Instant::now(), None, 0);
     let problem = loop {
-        let is_queued = !execute("systemctl", &["list-jobs", "--no-legend", UNIT])?.trim().is_empty();
+        let is_queued = has_job(UNIT)?;
         let service = Service::query()?;
         if first_pid == 0 {
             first_pid = service.pid;
@@ -147,12 +141,29 @@ pub fn start(waits_at: Option<(&str, u16)>, timeout: Duration) -> Result<Service
         }
         std::thread::sleep(POLL_INTERVAL);
     };
-    let log = execute("journalctl", &["--unit", UNIT, "--lines=8", "--output=cat", "--no-pager"])
+    Err(Error::Program(format!("the broker {problem}; {}", end_of_log(UNIT))))
+}
+
+/// The last lines of a unit's log, for an error.
+pub fn end_of_log(unit: &str) -> String {
+    let log = execute("journalctl", &["--unit", unit, "--lines=8", "--output=cat", "--no-pager"])
         .unwrap_or_default();
-    Err(Error::Program(format!(
-        "the broker {problem}; `journalctl --unit {UNIT}` ends with:\n{}",
-        log.trim_end()
-    )))
+    format!("`journalctl --unit {unit}` ends with:\n{}", log.trim_end())
+}
+
+/// The value of one property of a unit.
+pub fn property(unit: &str, name: &str) -> Result<String, Error> {
+    Ok(execute("systemctl", &["show", "--value", "--property", name, unit])?.trim().to_owned())
+}
+
+/// Whether the unit starts at boot.
+pub fn is_enabled(unit: &str) -> bool {
+    systemctl(&["is-enabled", unit]).is_ok()
+}
+
+/// Whether a start or a stop of the unit is queued or running.
+pub fn has_job(unit: &str) -> Result<bool, Error> {
+    Ok(!execute("systemctl", &["list-jobs", "--no-legend", unit])?.trim().is_empty())
 }
 
 pub fn systemctl(arguments: &[&str]) -> Result<(), Error> {

@@ -6,12 +6,15 @@ use std::time::Duration;
 
 use evenkeel_admin::atomic_file::{self, Mode};
 use evenkeel_transport::{Certificate, CertificateChain, Tokens};
-use serde::{Deserialize, Serialize};
 
 use super::backups::{self, Role, Units};
+use super::directories::{self, Found};
+use super::ports;
 use super::program::Program;
+use super::report::{BackupState, Report};
 use super::state::{Data, Machine, RECORD, Started};
-use super::systemd::Service;
+use super::systemd::{self, Service, UNIT};
+use super::user::User;
 use crate::broker::{Check, Settings};
 use crate::bundle::{
     self, BACKUP_TOKEN, Bundle, CA, CERTIFICATE, CONFIG_DIRECTORY, DATA_DIRECTORY, KEY, Manifest, PIN,
@@ -21,52 +24,30 @@ use crate::error::Error;
 use crate::settings_file::{self, Keys, MEMBERSHIP};
 use crate::{files, token_file};
 
-/// A running broker has no use for these.
+/// A broker reads these only while it has no data, so a change needs no restart.
 const START_ONLY_KEYS: [&str; 2] = ["cluster.join", "cluster.pin_file"];
 
-/// What `install` finds and would do. `deploy` plans with it.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub struct Report {
-    pub cluster: String,
-    pub node_id: u64,
-    /// The release that the broker is to run.
-    pub version: String,
-    pub is_installed: bool,
-    /// Whether the record has this bundle already.
-    pub is_recorded: bool,
-    pub is_serving: bool,
-    pub has_data: bool,
-    pub uuid: Option<String>,
-    /// The files that change without a restart.
-    pub files: Vec<String>,
-    /// Why the broker must restart.
-    pub restart_for: Vec<String>,
-    pub changes_binary: bool,
-    /// Whether a token stops working.
-    pub revokes: bool,
-    /// Where the machine's own edits override the bundle.
-    pub kept: Vec<String>,
-    /// The earlier broker whose place this one takes.
-    pub replaces: Option<String>,
-    /// The bundle's token file with this machine's edits, if there are any.
-    pub edited_tokens: Option<String>,
-}
-
+/// All that `apply` needs to bring the machine up to a bundle. It has passed every check.
 pub struct Update {
     pub report: Report,
     pub manifest: Manifest,
     /// Certificates, key and tokens, which a running broker reloads.
     pub credentials: BTreeMap<&'static str, String>,
+    /// The tokens and settings as the bundle has them, for the record.
     pub bundle_tokens: String,
     pub bundle_settings: String,
-    /// With the machine's own keys.
+    /// The bundle's settings, merged with the machine's own keys.
     pub settings_text: String,
     pub settings: Settings,
+    /// The new text of the pin file; `None` leaves it as it is.
     pub pin: Option<String>,
     pub program: Program,
     pub data_directory: PathBuf,
-    pub backup_units: Option<Units>,
+    /// The broker's directories that its unit does not provide.
+    pub extra_directories: Vec<PathBuf>,
+    /// The backup units that the machine should have, and whether they or their directory have to be set up.
+    pub backup_units: Units,
+    pub changes_backups: bool,
     /// What the broker runs with, and what it should.
     pub started: Started,
     pub wanted: Started,
@@ -86,7 +67,7 @@ impl Update {
         let new = bundle_settings(machine, &bundle, &program)?;
         let current = machine.settings()?;
         // A bundle from before a new CA would otherwise look like another cluster's.
-        if bundle.manifest.history.first() == Some(&machine.record.origin) {
+        if bundle.manifest.lineage.history.contains(&machine.record.installed.origin) {
             check_age(machine, &bundle.manifest)?;
         }
         let mut report = identify(machine, &bundle, &new, current.as_ref(), may_move_data)?;
@@ -124,7 +105,9 @@ impl Update {
             || Started { settings: fingerprint(local.as_ref().unwrap_or(&merged), machine), restarts: 0 };
         let mut update = Self {
             pin: pin(machine, &manifest, &report)?,
-            backup_units: backup_units(machine, &manifest, &credentials, &program, &mut report)?,
+            backup_units: Units::default(),
+            changes_backups: false,
+            extra_directories: Vec::new(),
             bundle_tokens: files.remove(TOKENS).unwrap_or_default(),
             bundle_settings: settings_file::render(&new),
             started: machine.record.started.clone().unwrap_or_else(adopted),
@@ -138,19 +121,126 @@ impl Update {
             wanted,
             pause,
         };
-        if let Some(service) = machine.service.as_ref().filter(|service| service.is_running()) {
+        update.report.listeners = Some(update.settings.listeners.clone());
+        update.report.present_listeners = current.map(|current| current.listeners);
+        update.report.restarts = update.started.restarts;
+        let Some(service) = &machine.service else { return Ok(update) };
+        update.report.installed_version = update.program.installed_version(service);
+        update.report.changes_binary = update.program.is_new_to(service);
+        update
+            .report
+            .files
+            .extend(machine.exposed_settings().iter().map(|name| format!("the permissions of {name}")));
+        if service.is_up() {
             update.find_restart_reasons(
                 service,
                 &settings_file::differences(local.as_ref().unwrap_or(&merged), &merged),
             );
         }
-        Ok(update)
+        let user = User::for_checks();
+        let mut problems = update.plan_start(machine, user);
+        problems.extend(update.plan_backups(machine, user).err().map(|error| error.to_string()));
+        if problems.is_empty() { Ok(update) } else { Err(Error::Invalid(problems.join("\n  "))) }
+    }
+
+    /// Finds the broker's directories, and tries what it will need at its next start. Returns the problems.
+    fn plan_start(&mut self, machine: &Machine, user: User) -> Vec<String> {
+        let exports = self
+            .settings
+            .export_directories
+            .iter()
+            .map(|path| ("exporters.directory", machine.below_root(path)));
+        let all: Vec<_> =
+            [("data.directory", self.data_directory.clone())].into_iter().chain(exports).collect();
+        self.extra_directories =
+            all.iter().map(|(_, path)| path.clone()).filter(|path| !directories::is_provided(path)).collect();
+        if self.report.is_serving && !systemd::is_enabled(UNIT) {
+            self.report.files.push(format!("{UNIT} (to start at boot)"));
+        }
+        if self.report.is_serving && !self.report.needs_restart() {
+            return Vec::new();
+        }
+        let mut problems =
+            ports::problems(&self.settings.listeners, self.report.node_id, &self.manifest.host);
+        if systemd::property(UNIT, "LoadState").is_ok_and(|state| state == "masked") {
+            problems.push(format!("{UNIT} is masked; run `systemctl unmask {UNIT}` there"));
+        }
+        for (key, path) in all {
+            let checked = if !directories::is_provided(&path) {
+                directories::check(&path, user).map(drop)
+            } else if self.report.has_data {
+                // A broker with data starts even on a full disk.
+                Ok(())
+            } else {
+                directories::check_file_system(&path)
+            };
+            problems.extend(checked.err().map(|problem| format!("{key} = {path:?}: {problem}")));
+        }
+        problems
+    }
+
+    fn wanted_backup_units(&mut self) -> Units {
+        let Self { manifest, credentials, program, report, settings, .. } = self;
+        let Some(backup) = &manifest.backup else { return Units::default() };
+        let inputs = [Some(&program.version), credentials.get(CA), credentials.get(BACKUP_TOKEN)];
+        let inputs = files::digest(inputs.into_iter().flatten().map(String::as_str).collect::<String>());
+        let (role, gateways) = if manifest.followed.is_empty() {
+            (Role::Scheduled, &manifest.gateways)
+        } else if program.is_of_0_4() {
+            report
+                .kept
+                .push(format!("scheduled backups, since release {} has no continuous ones", program.version));
+            (Role::Scheduled, &manifest.gateways)
+        } else {
+            (Role::Continuous { inputs: &inputs }, &manifest.followed)
+        };
+        let is_local = gateways.is_empty() || gateways.len() == 1 && settings.listeners.ports.has_gateway;
+        let gateways = if is_local {
+            backups::own_gateway(&manifest.host, &settings.listeners)
+        } else {
+            gateways.join(",")
+        };
+        Units::new(backup, &role, &gateways, &program.path)
+    }
+
+    /// Refuses new backup units that cannot work. Trouble with those that the machine has is only reported, so that it
+    /// holds up no repair of the broker.
+    fn plan_backups(&mut self, machine: &Machine, user: User) -> Result<(), Error> {
+        let (units, report) = (self.wanted_backup_units(), &mut self.report);
+        if let Some(name) = units.foreign() {
+            report.kept.push(name.to_owned());
+            return Ok(());
+        }
+        let mut change = units.change().map(str::to_owned);
+        if let Some(backup) = &self.manifest.backup {
+            let found = directories::check(&units.directory, user)
+                .map_err(|problem| format!("backup.directory = {:?}: {problem}", backup.directory));
+            if !units.are_written() {
+                backups::check_schedule(backup)?;
+                found.clone().map_err(Error::Invalid)?;
+            }
+            if found == Ok(Found::Unprepared) {
+                change.get_or_insert_with(|| format!("the directory {}", backup.directory));
+            }
+            let uuid = report.uuid.as_deref();
+            let (own, foreign) = units.backups(uuid);
+            report.has_only_foreign_backups = own.is_empty() && !foreign.is_empty();
+            report.backup = match found {
+                Err(problem) => BackupState::Blocked(problem),
+                Ok(_) if change.is_none() && units.has_worked(uuid, machine.record.backup_proven_at) => {
+                    BackupState::Proven
+                }
+                Ok(_) => BackupState::Unproven,
+            };
+        }
+        (self.backup_units, self.changes_backups) = (units, change.is_some());
+        report.files.extend(change);
+        Ok(())
     }
 
     fn find_restart_reasons(&mut self, service: &Service, changed: &BTreeSet<&str>) {
         let Self { report, program, started, wanted, .. } = self;
         report.is_serving = service.is_serving() && report.replaces.is_none();
-        report.changes_binary = program.is_managed && !service.runs(&program.source);
         if report.changes_binary {
             report.restart_for.push(format!("a binary of release {}", program.version));
         }
@@ -159,13 +249,13 @@ impl Update {
                 changed.iter().copied().filter(|key| !START_ONLY_KEYS.contains(key)).collect();
             report.restart_for.push(if keys.is_empty() { "its settings".into() } else { keys.join(", ") });
         }
-        if started.restarts != wanted.restarts {
+        if started.restarts < wanted.restarts {
             report.restart_for.push("--restart".into());
         }
     }
 }
 
-/// With paths below the machine's root.
+/// The bundle's settings, with their paths below the machine's root.
 fn bundle_settings(machine: &Machine, bundle: &Bundle, program: &Program) -> Result<Keys, Error> {
     let mut keys = settings_file::parse(&bundle.files[SETTINGS], Path::new("the bundle's broker.toml"))?;
     for value in keys.values_mut() {
@@ -190,7 +280,14 @@ fn identify(
 ) -> Result<Report, Error> {
     let cluster = new.get("cluster.id").and_then(toml::Value::as_str).unwrap_or_default().to_owned();
     let node_id = new.get("cluster.node_id").and_then(toml::Value::as_integer).unwrap_or_default() as u64;
-    let (manifest, directory) = (&bundle.manifest, machine.data_directory(current));
+    let (manifest, present) = (&bundle.manifest, machine.data_directory(current));
+    // The operator may have moved the data to the new directory, or reinstalled the system around it.
+    let wanted = new.get("data.directory").and_then(toml::Value::as_str).map(PathBuf::from);
+    let directory = wanted
+        .filter(|wanted| {
+            wanted.is_absolute() && Data::read(&present).is_none() && Data::read(wanted).is_some()
+        })
+        .unwrap_or(present);
     let refuse = |path: &Path, whose: &str| {
         Err(Error::Invalid(format!(
             "{} belongs to {whose}, and nothing was changed; use that one's folder or bundle, or stop it and move {} and {} away",
@@ -240,7 +337,7 @@ fn identify(
     })
 }
 
-/// Fingerprints and texts. A file that the broker cannot use has none, so that it is replaced.
+/// The fingerprints and texts of the CAs that the machine trusts. A file that the broker cannot use has none, so that it is replaced.
 fn trusted_cas(machine: &Machine) -> Vec<(String, String)> {
     let is_usable = CertificateChain::from_file(&machine.file(CA))
         .is_ok_and(|chain| chain.certificates().all(|der| Certificate::parse(der).is_ok()));
@@ -255,18 +352,16 @@ fn known_cas(bundle: &Bundle) -> BTreeSet<String> {
         .collect()
 }
 
-/// Refuses a bundle that does not continue the installed one. Returns whether it is that one.
-fn check_age(machine: &Machine, Manifest { history, .. }: &Manifest) -> Result<bool, Error> {
-    let generation = machine.record.generation;
-    if generation == 0 || history.get(generation - 1) == Some(&machine.record.state) {
-        return Ok(history.len() == generation);
+/// Refuses a bundle from a copy of the folder that has missed the installed state. Returns whether the record stays as it is.
+fn check_age(machine: &Machine, Manifest { lineage, .. }: &Manifest) -> Result<bool, Error> {
+    let installed = &machine.record.installed;
+    if installed.admits(lineage) {
+        return Ok(installed.after(lineage) == *installed);
     }
-    let problem =
-        if history.len() < generation { "is older than" } else { "is from another copy of the folder than" };
     Err(Error::Invalid(format!(
-        "this bundle {problem} the installed one, and could bring back revoked tokens or old certificates; use the folder \
-         that was deployed last. If that is lost, delete {}",
-        machine.file(RECORD).display()
+        "this copy of the folder is older than the installed one, or has diverged from it, and would undo what was deployed \
+         since. Have whoever deployed last commit and push the folder, and pull it. To deploy this copy regardless, add the line {} to its file `history`",
+        installed.state
     )))
 }
 
@@ -289,8 +384,18 @@ fn merged_settings(
     base.retain(|key, _| !derived.contains(&key.as_str()));
     base.extend(local.clone().into_iter().filter(|(key, _)| derived.contains(&key.as_str())));
     let merged = settings_file::merge(&base, local, new);
+    let own = settings_file::differences(&merged, new).into_iter();
+    report.kept.extend(own.map(str::to_owned));
+    let overrides = |name: &&String| {
+        new.keys().any(|key| **name == format!("EVENKEEL_{}", key.replace('.', "_").to_uppercase()))
+    };
     report.kept.extend(
-        new.iter().filter(|(key, value)| merged.get(*key) != Some(value)).map(|(key, _)| key.clone()),
+        machine
+            .variables
+            .iter()
+            .map(|(name, _)| name)
+            .filter(overrides)
+            .map(|name| format!("{name} in broker.env")),
     );
     Ok(merged)
 }
@@ -307,7 +412,7 @@ fn credentials(
         trusted_cas(machine).into_iter().filter(|(found, _)| !known.contains(found)).map(|(_, text)| text);
     texts.insert(CA, bundle::certificates(&bundle.files[CA]).map(|(_, text)| text).chain(own_cas).collect());
     // A bundle of release 0.4.0 may be older than a renewal.
-    for name in [CERTIFICATE, KEY].into_iter().filter(|_| bundle.manifest.history.is_empty()) {
+    for name in [CERTIFICATE, KEY].into_iter().filter(|_| bundle.manifest.lineage.history.is_empty()) {
         texts.extend(machine.read(name)?.map(|text| (name, text)));
     }
     if let Some(local) =
@@ -319,7 +424,8 @@ fn credentials(
         let (text, deleted) = token_file::without_deleted(base, &local, &merged);
         let lacking = |name| format!("tokens without {name} (revoke that token, or put its line back there)");
         report.kept.extend(deleted.iter().map(lacking));
-        report.revokes = token_file::revokes(&local, &text);
+        (report.revoked_tokens, report.dropped_tokens) = token_file::withdrawn(&local, &text);
+        report.revokes = !report.revoked_tokens.is_empty() || !report.dropped_tokens.is_empty();
         report.edited_tokens = (!token_file::are_equivalent(&merged, new)).then_some(merged);
         texts.insert(
             TOKENS,
@@ -352,7 +458,7 @@ fn validate(
         }
     }
     let file = trial.path().join(SETTINGS);
-    std::fs::write(&file, settings_file::render(&keys))?;
+    atomic_file::replace(&file, settings_file::render(&keys).as_bytes(), Mode::PRIVATE)?;
     let checked = machine
         .load_settings(&file, Check::Files)
         .and_then(|loaded| program.validate(&file, &machine.variables).map(|()| loaded));
@@ -377,6 +483,14 @@ fn check_change(
             "data.directory: {} has none of the data in {}; stop the broker and move that first",
             to.display(),
             from.display()
+        )));
+    }
+    let port = old.listeners.ports.broker;
+    if report.has_data && new.listeners.ports.broker != port {
+        return Err(Error::Invalid(format!(
+            "network.port: the other brokers know this one at port {port}, and would lose it during the change; keep that \
+             port in settings-{}.toml. Only a new machine can get another",
+            report.node_id
         )));
     }
     if new.lease >= old.lease || !report.has_data {
@@ -410,37 +524,4 @@ fn pin(machine: &Machine, manifest: &Manifest, report: &Report) -> Result<Option
         Some(text) if report.replaces.is_none() => line.filter(|_| text.trim().is_empty()),
         _ => Some(line.unwrap_or_default()),
     })
-}
-
-/// `None` if they stay as they are.
-fn backup_units(
-    machine: &Machine,
-    manifest: &Manifest,
-    credentials: &BTreeMap<&str, String>,
-    program: &Program,
-    report: &mut Report,
-) -> Result<Option<Units>, Error> {
-    if machine.service.is_none() {
-        return Ok(None);
-    }
-    let inputs = [Some(&program.version), credentials.get(CA), credentials.get(BACKUP_TOKEN)];
-    let inputs = files::digest(inputs.into_iter().flatten().map(String::as_str).collect::<String>());
-    let role = match &manifest.followed[..] {
-        [] => Role::Scheduled { host: &manifest.host },
-        _ if program.is_of_0_4() => {
-            report.kept.push(format!("scheduled backups, since release {} cannot follow", program.version));
-            Role::Scheduled { host: &manifest.host }
-        }
-        gateways => Role::Follower { gateways, inputs: &inputs },
-    };
-    let units =
-        manifest.backup.as_ref().map(|backup| Units::new(backup, &role, &program.path)).unwrap_or_default();
-    let Some(changed) = units.change() else { return Ok(None) };
-    if let Some(name) = units.foreign() {
-        report.kept.push(name.to_owned());
-        return Ok(None);
-    }
-    manifest.backup.as_ref().map_or(Ok(()), backups::check_schedule)?;
-    report.files.push(changed.to_owned());
-    Ok(Some(units))
 }

@@ -1,0 +1,89 @@
+//! The user's context for a folder's cluster: the addresses of its gateways, its CA and the operator's token.
+
+use evenkeel_admin::client::address::with_default_port;
+use evenkeel_admin::client::connection::Connection;
+use evenkeel_admin::client::contexts::{self, Context, Contexts};
+use evenkeel_admin::output::note;
+
+use crate::broker::Ports;
+use crate::bundle;
+use crate::error::Error;
+use crate::folder::Folder;
+
+fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host)
+}
+
+/// The context, brought up to the folder's machines. Gateways that the user has added at other hosts stay, unless those
+/// are in `gone`. Also returns whether the context's name is free for this folder.
+fn derive(folder: &Folder, contexts: &Contexts, gone: &[String]) -> Result<(Context, bool), Error> {
+    let (inventory, ports, ca) = (&folder.inventory, folder.ports()?, folder.path.join(bundle::CA));
+    let known = contexts.contexts.get(&inventory.name);
+    let is_own = |known: &&Context| {
+        known.ca.as_ref().is_some_and(|its| *its == ca || its.canonicalize().ok() == ca.canonicalize().ok())
+    };
+    let (own, is_free) = (known.filter(is_own), known.is_none_or(|known| is_own(&known)));
+    let token_file = Some(folder.path.join("operator.token"));
+    let mut context =
+        own.cloned().unwrap_or_else(|| Context { ca: Some(ca.clone()), token_file, ..Context::default() });
+    let hosts_before: Vec<&str> =
+        own.iter().flat_map(|own| &own.gateway).map(|gateway| host_of(gateway)).collect();
+
+    let separate: Vec<String> = inventory.gateways.iter().map(|gateway| with_default_port(gateway)).collect();
+    let is_derived = |gateway: &String| {
+        separate.contains(gateway) || inventory.hosts.iter().chain(gone).any(|host| host == host_of(gateway))
+    };
+    let added = context.gateway.iter().filter(|gateway| !is_derived(gateway));
+    let mut gateways: Vec<(String, Ports)> =
+        added.chain(&separate).map(|gateway| (gateway.clone(), Ports::DEFAULT)).collect();
+    for (node, host) in inventory.members() {
+        let ports = ports[node as usize];
+        // While the folder lists no separate gateways, one may run in the place of the broker's own.
+        if ports.has_gateway || separate.is_empty() {
+            gateways.push((format!("{host}:{}", ports.gateway), ports));
+        }
+    }
+    let update = |list: &mut Option<String>, port: fn(&Ports) -> u16| {
+        // A list with an address for each gateway is from here. Any other is the user's.
+        if list.as_ref().is_none_or(|list| list.split(',').map(host_of).eq(hosts_before.iter().copied())) {
+            let addresses: Vec<String> = gateways
+                .iter()
+                .map(|(gateway, ports)| format!("{}:{}", host_of(gateway), port(ports)))
+                .collect();
+            *list = gateways
+                .iter()
+                .any(|(_, ports)| port(ports) != port(&Ports::DEFAULT))
+                .then(|| addresses.join(","));
+        }
+    };
+    update(&mut context.api, |ports| ports.api);
+    update(&mut context.monitoring, |ports| ports.monitoring);
+    context.gateway = gateways.into_iter().map(|(gateway, _)| gateway).collect();
+    Ok((context, is_free))
+}
+
+/// Writes the context. `gone` are hosts that the folder no longer lists.
+pub fn save(folder: &Folder, gone: &[String]) -> Result<(), Error> {
+    let (file, name) = (contexts::file()?, &folder.inventory.name);
+    let before = Contexts::read(&file)?;
+    let (context, is_free) = derive(folder, &before, gone)?;
+    if !is_free {
+        note(format_args!("note: the context {name} belongs to another directory, and is left as it is"));
+        return Ok(());
+    }
+    let mut contexts = before.clone();
+    if contexts.contexts.insert(name.clone(), context).is_none() && contexts.contexts.len() == 1 {
+        contexts.current = Some(name.clone());
+        note(format_args!(
+            "note: {name} is now the current context, so commands without --context or --gateway go to that cluster"
+        ));
+        contexts::warn_of_overrides();
+    }
+    if contexts == before { Ok(()) } else { Ok(contexts.write(&file)?) }
+}
+
+/// Reaches the folder's cluster, whatever context or variables are in effect.
+pub fn connection(folder: &Folder) -> Result<Connection, Error> {
+    let (context, _) = derive(folder, &Contexts::read(&contexts::file()?)?, &[])?;
+    Ok(Context { token_file: Some(folder.path.join("operator.token")), ..context }.connection())
+}

@@ -1,0 +1,52 @@
+//! What git knows about a folder's past. It only reads. Without git or a repository, every answer is empty.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+/// The `.gitignore` of a new folder.
+pub const IGNORED: &str = "# Secrets: keep them in your secret store.\n*.key\n*.token\n\
+                           # Derived. The bundles have secrets too.\n/broker-*.tar\n/prometheus/\n\
+                           # Binaries, which binaries.sha256 names.\n/evenkeel-*\n";
+/// The folder's `.gitattributes`.
+pub const ATTRIBUTES: &str =
+    "# A merge keeps the lines of both sides.\n/history merge=union\n/tokens merge=union\n";
+/// Bounds the output. A machine's state is almost always among the last few commits.
+const COMMITS_MAX: &str = "--max-count=1000";
+
+fn output(folder: &Path, arguments: &[&str]) -> Option<String> {
+    let mut git = Command::new("git");
+    git.arg("--no-optional-locks").args(arguments).current_dir(folder).stdin(Stdio::null());
+    let ended = git.output().ok().filter(|ended| ended.status.success())?;
+    Some(String::from_utf8_lossy(&ended.stdout).into_owned())
+}
+
+/// Every line that the commits up to `HEAD` have added to a file, oldest first, also if it was reverted since.
+pub fn lines_ever_in(folder: &Path, file: &str) -> String {
+    let log = [
+        "log",
+        COMMITS_MAX,
+        "--full-history",
+        "--reverse",
+        "-m",
+        "--format=",
+        "--unified=0",
+        "--no-color",
+        "--no-ext-diff",
+        "--",
+        file,
+    ];
+    let patches = output(folder, &log).unwrap_or_default();
+    patches.split_inclusive('\n').filter_map(|line| line.strip_prefix('+')).collect()
+}
+
+/// The commits up to `HEAD` that have changed files with these patterns, newest first.
+pub fn commits(folder: &Path, patterns: &[&str]) -> Vec<String> {
+    let list = ["--glob-pathspecs", "rev-list", COMMITS_MAX, "--full-history", "--topo-order", "HEAD", "--"];
+    output(folder, &[&list, patterns].concat()).unwrap_or_default().lines().map(str::to_owned).collect()
+}
+
+/// Whether all files with these patterns are committed as they are.
+pub fn are_committed(folder: &Path, patterns: &[&str]) -> bool {
+    let status = ["--glob-pathspecs", "status", "--porcelain", "--ignored", "--untracked-files=all", "--"];
+    output(folder, &[&status, patterns].concat()).is_some_and(|changes| changes.is_empty())
+}
