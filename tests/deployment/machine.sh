@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# Boots a test machine: systemd and sshd in namespaces of their own, on a loopback address. It sees this machine's
+# Boots a test machine: systemd and sshd in namespaces of their own, on the given address. It sees this machine's
 # programs, and keeps what it writes below FOLDER. It powers off when standard input closes.
 #
 #   machine.sh FOLDER ADDRESS PORT PUBLIC_KEY_FILE
 #
-# The user `admin` may use sudo, and `guest` needs a password for it.
+# The user `admin` may use sudo, and `guest` needs a password for it. As on a hardened Red Hat, sudo sets the umask 027
+# and does not search /usr/local/bin, and there is no /var/backups.
 set -euo pipefail
 folder="$1" address="$2" port="$3" key="$4"
 
@@ -26,16 +27,17 @@ if [ "$$" -ne 1 ]; then
 fi
 
 root="$folder/root"
-mkdir -p "$root" "$folder"/{etc,work,var/lib,var/tmp,var/log,local/bin}
+mkdir -p "$root" "$folder"/{etc,work,var/lib,var/tmp,var/log,local/bin,srv}
 mount -t tmpfs -o mode=755 root "$root"
 cd "$root"
-mkdir usr etc var run tmp proc sys dev old
+mkdir usr etc var run tmp proc sys dev srv old
 mount --bind -o ro /usr usr
 for link in /bin /sbin /lib /lib64; do
     [ ! -L "$link" ] || cp --no-dereference "$link" .
 done
 mount --bind "$folder/local" usr/local
 mount --bind "$folder/var" var
+mount --bind "$folder/srv" srv
 mount -t overlay -o "lowerdir=/etc,upperdir=$folder/etc,workdir=$folder/work" etc etc
 mount -t tmpfs -o mode=755 run run
 mount -t proc proc proc
@@ -60,7 +62,7 @@ if [ ! -e /etc/ssh/test_key ]; then
     for user in admin guest; do
         useradd --no-user-group --no-log-init --home-dir / --password '*' --shell /bin/sh "$user"
     done
-    printf 'Defaults !fqdn, !use_pty\nadmin ALL=(ALL) NOPASSWD: ALL\nguest ALL=(ALL) ALL\n' > /etc/sudoers
+    printf 'Defaults !fqdn, !use_pty, umask=0027, secure_path=/sbin:/bin:/usr/sbin:/usr/bin\nadmin ALL=(ALL) NOPASSWD: ALL\nguest ALL=(ALL) ALL\n' > /etc/sudoers
 fi
 hostname localhost
 

@@ -1,4 +1,4 @@
-//! Machines with systemd and sshd on loopback addresses, and an operator's shell that reaches them.
+//! Machines with systemd and sshd, and an operator's shell that reaches them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -10,6 +10,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
+use super::bridge::Bridge;
 use super::tools::{at_root, command, run};
 
 /// A deployment has several waits.
@@ -17,12 +18,14 @@ const COMMAND_TIMEOUT: Duration = WAIT_TIMEOUT.saturating_mul(3);
 /// How long a step may run before it is interrupted.
 const INTERRUPT_AFTER_MS_MAX: u64 = 1_200;
 
-/// The machines are `a.example.net` to `e.example.net`.
+/// The machines are `a.example.net` to `e.example.net`. On a network of their own, ssh also knows the second as `db1`.
 pub struct Site {
     folder: TempDir,
     network: [u8; 2],
     port: u16,
     running: BTreeMap<char, Child>,
+    /// Without it, the machines are on loopback addresses of this one, where the test itself reaches them.
+    bridge: Option<Bridge>,
 }
 
 impl Site {
@@ -34,14 +37,37 @@ impl Site {
             "this test needs sshd: install Debian's package `openssh-server`"
         );
         let ([port], network) = (reserve_ports(), [rand::random_range(1..255), rand::random()]);
-        let site = Self { folder: tempfile::tempdir().unwrap(), network, port, running: BTreeMap::new() };
+        let site = Self {
+            folder: tempfile::tempdir().unwrap(),
+            network,
+            port,
+            running: BTreeMap::new(),
+            bridge: None,
+        };
         run(command("ssh-keygen", ["-q", "-t", "ed25519", "-N", "", "-f"])
             .arg(site.folder.path().join("key")));
         std::fs::create_dir(site.path("")).unwrap();
+        // ssh finds its configuration by the user's entry in /etc/passwd, so only a wrapper can give it another.
+        let (wrapper, config) = (site.folder.path().join("ssh"), site.folder.path().join("ssh_config"));
+        std::fs::write(&config, "Host db1\nHostName b.test\n").unwrap();
+        std::fs::write(&wrapper, format!("#!/bin/sh\nexec /usr/bin/ssh -F {} \"$@\"\n", config.display()))
+            .unwrap();
+        run(command("chmod", ["+x"]).arg(wrapper));
+        site
+    }
+
+    /// Machines `a` to `c` and the operator, each with a network interface of its own. The machines have names.
+    pub fn with_own_network() -> Self {
+        let (mut site, bridge) = (Self::new(), Bridge::new(&["a.test", "b.test", "c.test", "operator"]));
+        std::fs::write(site.path("hosts"), format!("127.0.0.1 localhost\n{}", bridge.hosts_file())).unwrap();
+        site.bridge = Some(bridge);
         site
     }
 
     pub fn host(&self, machine: char) -> String {
+        if self.bridge.is_some() {
+            return format!("{machine}.test");
+        }
         format!("127.{}.{}.{}", self.network[0], self.network[1], machine as u8 - b'a' + 1)
     }
 
@@ -56,8 +82,26 @@ impl Site {
 
     pub async fn boot(&mut self, machines: &str) {
         for machine in machines.chars() {
-            let mut boot = command(at_root("tests/deployment/machine.sh"), [self.disk(machine)]);
-            boot.args([self.host(machine), self.port.to_string()]).arg(self.folder.path().join("key.pub"));
+            let (script, host) = (at_root("tests/deployment/machine.sh"), self.host(machine));
+            let mut boot = command("env", [""; 0]);
+            if let Some(bridge) = &self.bridge {
+                // As on Debian, a machine's own name leads to a loopback address.
+                let others: String =
+                    bridge.hosts_file().split_inclusive('\n').filter(|line| !line.contains(&host)).collect();
+                std::fs::create_dir_all(self.disk(machine).join("etc")).unwrap();
+                std::fs::write(
+                    self.disk(machine).join("etc/hosts"),
+                    format!("127.0.0.1 localhost\n127.0.1.1 {host}\n{others}"),
+                )
+                .unwrap();
+                boot.args(["nsenter", &format!("--net={}", bridge.namespace_path(&host).display())]);
+            }
+            boot.arg(script).arg(self.disk(machine)).arg(if self.bridge.is_some() {
+                "0.0.0.0"
+            } else {
+                &host
+            });
+            boot.arg(self.port.to_string()).arg(self.folder.path().join("key.pub"));
             self.running.insert(machine, boot.stdin(Stdio::piped()).spawn().unwrap());
         }
         for machine in machines.chars() {
@@ -73,7 +117,7 @@ impl Site {
     }
 
     pub fn ssh(&self, user: &str) -> String {
-        let options = "-F /dev/null -o BatchMode=yes -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -o LogLevel=error \
+        let options = "-o BatchMode=yes -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null -o LogLevel=error \
                        -o KexAlgorithms=curve25519-sha256";
         format!("ssh {options} -i {} -p {} -l {user}", self.folder.path().join("key").display(), self.port)
     }
@@ -82,6 +126,15 @@ impl Site {
         let line = ('a'..='e').fold(line.to_owned(), |line, name| {
             line.replace(&format!("{name}.example.net"), &self.host(name))
         });
+        let mut line = format!("PATH={}:$PATH; {line}", self.folder.path().display());
+        if let Some(bridge) = &self.bridge {
+            let inner = format!("mount --bind hosts /etc/hosts || exit; {line}");
+            line = format!(
+                "exec nsenter --net={} unshare --mount sh -c {}",
+                bridge.namespace_path("operator").display(),
+                shlex::try_quote(&inner).unwrap()
+            );
+        }
         let mut command = shell(&line);
         command
             .current_dir(self.path(""))
@@ -109,6 +162,7 @@ impl Site {
 
     pub async fn refuses(&self, line: &str, expected: &str) {
         let printed = self.run(line).await.unwrap_err();
+        println!("{printed}");
         assert!(printed.contains(expected), "{printed}");
     }
 

@@ -12,6 +12,7 @@ mod containers;
 mod image;
 mod jobs;
 mod machines;
+mod ordinary_machines;
 mod package;
 mod probes;
 mod release;

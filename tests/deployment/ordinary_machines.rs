@@ -1,0 +1,114 @@
+//! `evenkeel deploy` on machines with the traits that real ones have, and with the folder in git. Each claim of the command is
+//! checked by other means.
+
+use evenkeel_harness::{RELAXED_LEASE, require, slot};
+use serde_json::Value;
+
+use super::machines::Site;
+
+const DEPLOY: &str = "evenkeel deploy prod";
+const DRY_RUN: &str = "evenkeel deploy prod --dry-run";
+const GIT: &str = "git -C prod -c user.name=Ann -c user.email=ann@example.net";
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, systemd, sshd, sudo, iproute2, nftables and git"]
+async fn deployed_is_true_on_ordinary_machines() {
+    require("nft", "nftables");
+    let _slot = slot().await;
+    let mut site = Site::with_own_network();
+    site.boot("abc").await;
+    Box::pin(a_dry_run_finds_what_would_fail(&site)).await;
+    Box::pin(one_machine_grows_to_three(&site)).await;
+    Box::pin(backups_have_worked(&site)).await;
+    Box::pin(a_clone_needs_only_the_secrets(&site)).await;
+    Box::pin(a_cluster_without_gateways_is_corrected(&site)).await;
+    site.power_off('b');
+    site.power_off('c');
+    site.refuses(&format!("{DEPLOY} --skip db1,c.test --for 1s"), "prod is not deployed").await;
+}
+
+async fn as_root(site: &Site, machine: char, line: &str) -> String {
+    site.on(machine, &format!("sudo sh -ec {}", shlex::try_quote(line).unwrap())).await.unwrap()
+}
+
+async fn close_ports(site: &Site, machine: char) {
+    let rules = "add table inet f; add chain inet f i { type filter hook input priority 0; }; \
+                 add rule inet f i iif eth0 tcp dport { 8080, 8081, 9600, 26500, 26501 } drop";
+    as_root(site, machine, &format!("nft '{rules}'")).await;
+}
+
+async fn a_dry_run_finds_what_would_fail(site: &Site) {
+    as_root(site, 'a', "groupadd --system evenkeel || getent group evenkeel; chmod 700 /srv").await;
+    as_root(site, 'a', "systemd-run /usr/sbin/sshd -D -f /dev/null -h /etc/ssh/test_key -p 8080").await;
+    close_ports(site, 'a').await;
+    site.must("evenkeel init prod --host a.test --partitions 2").await;
+    let settings = format!("raft.lease = '{RELAXED_LEASE}'\ndata.directory = '/srv/evenkeel/data'\n");
+    std::fs::write(site.path("prod/settings.toml"), settings).unwrap();
+    let refusal = site.run(DRY_RUN).await.unwrap_err();
+    assert!(refusal.contains("port 8080 is in use") && refusal.contains("`chmod o+x /srv`"), "{refusal}");
+    as_root(site, 'a', "chmod o+x /srv").await;
+    site.must("echo 'gateway.api_port = 8081' > prod/settings-0.toml").await;
+    site.refuses(DEPLOY, "open port 8081 in the firewall of a.test").await;
+    as_root(site, 'a', "test ! -e /etc/evenkeel; nft delete table inet f").await;
+    site.must(&format!("{DRY_RUN} && {DEPLOY} && evenkeel put greeting hello && evenkeel cluster status"))
+        .await;
+    assert!(site.disk('a').join("srv/evenkeel/data/map.json").exists());
+    site.on('a', "test -e /etc/evenkeel/broker.toml && test ! -r /etc/evenkeel/broker.toml").await.unwrap();
+}
+
+async fn one_machine_grows_to_three(site: &Site) {
+    site.must("evenkeel init prod --add db1 && evenkeel init prod --add c.test").await;
+    site.must("echo 'network.host = \"10.0.0.3\"' > prod/settings-2.toml").await;
+    close_ports(site, 'c').await;
+    site.refuses(DRY_RUN, "a.test, b.test cannot reach c.test:26501").await;
+    as_root(site, 'c', "nft delete table inet f").await;
+    site.must(DEPLOY).await;
+    let health: Value =
+        site.must("evenkeel health --wait-healthy -o json 2> /dev/null").await.parse().unwrap();
+    assert_eq!(health["quorumMarginMin"], 1, "{health}");
+}
+
+async fn backups_have_worked(site: &Site) {
+    as_root(site, 'b', "mount -t tmpfs -o ro,mode=755 storage /var/backups/evenkeel").await;
+    site.refuses(DRY_RUN, "b.test cannot take backups").await;
+    as_root(site, 'b', "mount -o remount,rw /var/backups/evenkeel").await;
+    let drop_in = "/etc/systemd/system/evenkeel-backup.service.d";
+    as_root(site, 'a', &format!("mkdir {drop_in}; printf '[Service]\\nExecStartPre=false\\n' > {drop_in}/own.conf; systemctl daemon-reload")).await;
+    site.refuses(DEPLOY, "a.test: the backup has failed").await;
+    as_root(site, 'a', &format!("rm -r {drop_in}")).await;
+    site.must(DEPLOY).await;
+    for machine in "abc".chars() {
+        as_root(site, machine, "/usr/local/bin/evenkeel backup verify /var/backups/evenkeel").await;
+    }
+}
+
+async fn a_clone_needs_only_the_secrets(site: &Site) {
+    site.must(&format!("{GIT} init -q && {GIT} add . && {GIT} commit -qm Deploy && git clone -q prod clone"))
+        .await;
+    site.refuses("evenkeel deploy clone", "operator.token: is missing").await;
+    // The colleague has another build of the program, and must not bring it to the brokers.
+    site.must("cp -p prod/broker-*.key prod/*.token clone; cp prod/evenkeel-* other; echo >> other").await;
+    let plan: Value = site.must("./other deploy clone --dry-run -o json 2> /dev/null").await.parse().unwrap();
+    // A busy machine may have moved a leader.
+    assert!(plan["steps"].as_array().unwrap().iter().all(|step| step == "rebalance"), "{plan}");
+}
+
+async fn a_cluster_without_gateways_is_corrected(site: &Site) {
+    site.must("echo 'gateway.enable = false' >> prod/settings.toml").await;
+    site.refuses(DEPLOY, "would leave the cluster without a gateway").await;
+    // `install` knows only its own machine, and takes it.
+    site.must(&format!("evenkeel init prod --refresh && {GIT} commit -qam Mistake")).await;
+    for (node, machine) in "abc".chars().enumerate() {
+        let ssh = site.ssh("admin");
+        site.must(&format!(
+            "{ssh} {machine}.test sudo /usr/local/bin/evenkeel install - < prod/broker-{node}.tar"
+        ))
+        .await;
+    }
+    site.must(&format!("{GIT} revert --no-edit HEAD && {DEPLOY}")).await;
+    for machine in "abc".chars() {
+        assert!(
+            site.must(&format!("evenkeel get greeting --gateway {machine}.test")).await.contains("hello")
+        );
+    }
+}
