@@ -1,24 +1,25 @@
 //! Works out what a bundle changes on this machine, and refuses one that does not belong here.
 
+mod identity;
+mod services;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use evenkeel_admin::atomic_file::{self, Mode};
-use evenkeel_transport::{Certificate, CertificateChain, Tokens};
+use evenkeel_transport::Tokens;
 
-use super::backups::{self, Role, Units};
-use super::directories::{self, Found};
-use super::ports;
+use self::identity::{check_age, identify, known_cas, trusted_cas};
+use super::backups::Units;
 use super::program::Program;
-use super::report::{BackupState, Report};
+use super::report::Report;
 use super::state::{Data, Machine, RECORD, Started};
-use super::systemd::{self, Service, UNIT};
+use super::systemd::Service;
 use super::user::User;
 use crate::broker::{Check, Settings};
 use crate::bundle::{
-    self, BACKUP_TOKEN, Bundle, CA, CERTIFICATE, CONFIG_DIRECTORY, DATA_DIRECTORY, KEY, Manifest, PIN,
-    SETTINGS, TOKENS,
+    self, Bundle, CA, CERTIFICATE, CONFIG_DIRECTORY, DATA_DIRECTORY, KEY, Manifest, PIN, SETTINGS, TOKENS,
 };
 use crate::error::Error;
 use crate::settings_file::{self, Keys, MEMBERSHIP};
@@ -143,101 +144,6 @@ impl Update {
         if problems.is_empty() { Ok(update) } else { Err(Error::Invalid(problems.join("\n  "))) }
     }
 
-    /// Finds the broker's directories, and tries what it will need at its next start. Returns the problems.
-    fn plan_start(&mut self, machine: &Machine, user: User) -> Vec<String> {
-        let exports = self
-            .settings
-            .export_directories
-            .iter()
-            .map(|path| ("exporters.directory", machine.below_root(path)));
-        let all: Vec<_> =
-            [("data.directory", self.data_directory.clone())].into_iter().chain(exports).collect();
-        self.extra_directories =
-            all.iter().map(|(_, path)| path.clone()).filter(|path| !directories::is_provided(path)).collect();
-        if self.report.is_serving && !systemd::is_enabled(UNIT) {
-            self.report.files.push(format!("{UNIT} (to start at boot)"));
-        }
-        if self.report.is_serving && !self.report.needs_restart() {
-            return Vec::new();
-        }
-        let mut problems =
-            ports::problems(&self.settings.listeners, self.report.node_id, &self.manifest.host);
-        if systemd::property(UNIT, "LoadState").is_ok_and(|state| state == "masked") {
-            problems.push(format!("{UNIT} is masked; run `systemctl unmask {UNIT}` there"));
-        }
-        for (key, path) in all {
-            let checked = if !directories::is_provided(&path) {
-                directories::check(&path, user).map(drop)
-            } else if self.report.has_data {
-                // A broker with data starts even on a full disk.
-                Ok(())
-            } else {
-                directories::check_file_system(&path)
-            };
-            problems.extend(checked.err().map(|problem| format!("{key} = {path:?}: {problem}")));
-        }
-        problems
-    }
-
-    fn wanted_backup_units(&mut self) -> Units {
-        let Self { manifest, credentials, program, report, settings, .. } = self;
-        let Some(backup) = &manifest.backup else { return Units::default() };
-        let inputs = [Some(&program.version), credentials.get(CA), credentials.get(BACKUP_TOKEN)];
-        let inputs = files::digest(inputs.into_iter().flatten().map(String::as_str).collect::<String>());
-        let (role, gateways) = if manifest.followed.is_empty() {
-            (Role::Scheduled, &manifest.gateways)
-        } else if program.is_of_0_4() {
-            report
-                .kept
-                .push(format!("scheduled backups, since release {} has no continuous ones", program.version));
-            (Role::Scheduled, &manifest.gateways)
-        } else {
-            (Role::Continuous { inputs: &inputs }, &manifest.followed)
-        };
-        let is_local = gateways.is_empty() || gateways.len() == 1 && settings.listeners.ports.has_gateway;
-        let gateways = if is_local {
-            backups::own_gateway(&manifest.host, &settings.listeners)
-        } else {
-            gateways.join(",")
-        };
-        Units::new(backup, &role, &gateways, &program.path)
-    }
-
-    /// Refuses new backup units that cannot work. Trouble with those that the machine has is only reported, so that it
-    /// holds up no repair of the broker.
-    fn plan_backups(&mut self, machine: &Machine, user: User) -> Result<(), Error> {
-        let (units, report) = (self.wanted_backup_units(), &mut self.report);
-        if let Some(name) = units.foreign() {
-            report.kept.push(name.to_owned());
-            return Ok(());
-        }
-        let mut change = units.change().map(str::to_owned);
-        if let Some(backup) = &self.manifest.backup {
-            let found = directories::check(&units.directory, user)
-                .map_err(|problem| format!("backup.directory = {:?}: {problem}", backup.directory));
-            if !units.are_written() {
-                backups::check_schedule(backup)?;
-                found.clone().map_err(Error::Invalid)?;
-            }
-            if found == Ok(Found::Unprepared) {
-                change.get_or_insert_with(|| format!("the directory {}", backup.directory));
-            }
-            let uuid = report.uuid.as_deref();
-            let (own, foreign) = units.backups(uuid);
-            report.has_only_foreign_backups = own.is_empty() && !foreign.is_empty();
-            report.backup = match found {
-                Err(problem) => BackupState::Blocked(problem),
-                Ok(_) if change.is_none() && units.has_worked(uuid, machine.record.backup_proven_at) => {
-                    BackupState::Proven
-                }
-                Ok(_) => BackupState::Unproven,
-            };
-        }
-        (self.backup_units, self.changes_backups) = (units, change.is_some());
-        report.files.extend(change);
-        Ok(())
-    }
-
     fn find_restart_reasons(&mut self, service: &Service, changed: &BTreeSet<&str>) {
         let Self { report, program, started, wanted, .. } = self;
         report.is_serving = service.is_serving() && report.replaces.is_none();
@@ -268,101 +174,6 @@ fn bundle_settings(machine: &Machine, bundle: &Bundle, program: &Program) -> Res
     }
     keys.retain(|key, _| key != "cluster.pin_file" || !program.is_of_0_4());
     Ok(keys)
-}
-
-/// Finds out whose machine this is. It may be that of a broker which the folder has given up.
-fn identify(
-    machine: &Machine,
-    bundle: &Bundle,
-    new: &Keys,
-    current: Option<&Settings>,
-    may_move_data: bool,
-) -> Result<Report, Error> {
-    let cluster = new.get("cluster.id").and_then(toml::Value::as_str).unwrap_or_default().to_owned();
-    let node_id = new.get("cluster.node_id").and_then(toml::Value::as_integer).unwrap_or_default() as u64;
-    let (manifest, present) = (&bundle.manifest, machine.data_directory(current));
-    // The operator may have moved the data to the new directory, or reinstalled the system around it.
-    let wanted = new.get("data.directory").and_then(toml::Value::as_str).map(PathBuf::from);
-    let directory = wanted
-        .filter(|wanted| {
-            wanted.is_absolute() && Data::read(&present).is_none() && Data::read(wanted).is_some()
-        })
-        .unwrap_or(present);
-    let refuse = |path: &Path, whose: &str| {
-        Err(Error::Invalid(format!(
-            "{} belongs to {whose}, and nothing was changed; use that one's folder or bundle, or stop it and move {} and {} away",
-            path.display(),
-            machine.below_root(CONFIG_DIRECTORY).display(),
-            directory.display()
-        )))
-    };
-    let data = Data::read(&directory);
-    let configured = current.map(|found| (machine.file(SETTINGS), &found.cluster_id, found.node_id));
-    let mut replaces = None;
-    for (path, its_cluster, its_node) in
-        configured.into_iter().chain(data.iter().map(|data| (directory.clone(), &data.cluster, data.node)))
-    {
-        let whose = format!("broker {its_node} of cluster {its_cluster:?}");
-        match (*its_cluster == cluster, its_node == node_id) {
-            (true, true) => {}
-            (true, false) if manifest.left.contains(&its_node) => replaces = Some(whose),
-            (false, _) if manifest.former_ids.contains(its_cluster) => replaces = Some(whose),
-            _ => return refuse(&path, &whose),
-        }
-    }
-    let known = known_cas(bundle);
-    let trusted = trusted_cas(machine);
-    if !trusted.is_empty() && !trusted.iter().any(|(found, _)| known.contains(found)) {
-        return refuse(&machine.file(CA), "a cluster with another CA");
-    }
-    let data = data.filter(|data| data.has_map);
-    if let Some(data) = data.as_ref().filter(|data| data.cluster != cluster && !may_move_data) {
-        return Err(Error::Invalid(format!(
-            "{} still has data of cluster {:?}, which may be newer than any backup; recover from it, or keep it in a \
-             subdirectory with --move-data-aside",
-            directory.display(),
-            data.cluster
-        )));
-    }
-    let data = data.filter(|data| (&data.cluster, data.node) == (&cluster, node_id));
-    let (is_installed, has_data) = (current.is_some() && replaces.is_none(), data.is_some());
-    Ok(Report {
-        cluster,
-        node_id,
-        is_installed,
-        has_data,
-        uuid: data.and_then(|data| data.uuid),
-        replaces,
-        ..Report::default()
-    })
-}
-
-/// The fingerprints and texts of the CAs that the machine trusts. A file that the broker cannot use has none, so that it is replaced.
-fn trusted_cas(machine: &Machine) -> Vec<(String, String)> {
-    let is_usable = CertificateChain::from_file(&machine.file(CA))
-        .is_ok_and(|chain| chain.certificates().all(|der| Certificate::parse(der).is_ok()));
-    let text = machine.read(CA).ok().flatten().filter(|_| is_usable);
-    bundle::certificates(&text.unwrap_or_default()).collect()
-}
-
-fn known_cas(bundle: &Bundle) -> BTreeSet<String> {
-    bundle::certificates(&bundle.files[CA])
-        .map(|(fingerprint, _)| fingerprint)
-        .chain(bundle.manifest.former_cas.clone())
-        .collect()
-}
-
-/// Refuses a bundle from a copy of the folder that has missed the installed state. Returns whether the record stays as it is.
-fn check_age(machine: &Machine, Manifest { lineage, .. }: &Manifest) -> Result<bool, Error> {
-    let installed = &machine.record.installed;
-    if installed.admits(lineage) {
-        return Ok(installed.after(lineage) == *installed);
-    }
-    Err(Error::Invalid(format!(
-        "this copy of the folder is older than the installed one, or has diverged from it, and would undo what was deployed \
-         since. Have whoever deployed last commit and push the folder, and pull it. To deploy this copy regardless, add the line {} to its file `history`",
-        installed.state
-    )))
 }
 
 fn merged_settings(

@@ -1,5 +1,8 @@
 //! The folder of `evenkeel init`, which describes a cluster. Saving it rewrites all that is derived from it.
 
+mod settings;
+mod tokens;
+
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -10,15 +13,13 @@ use evenkeel_admin::prometheus_rules::{ALERTS, RECORDING};
 use evenkeel_input::shell_word;
 use evenkeel_transport::Tokens;
 
-use crate::broker::{Check, Ports, Reader, Settings};
+use crate::broker::{Ports, Reader};
 use crate::bundle::{self, Bundle, Manifest};
 use crate::error::Error;
 use crate::files::{self, Access};
 use crate::history::{self, CONTENT_DIGITS, Lineage};
 use crate::inventory::Inventory;
-use crate::settings_file::{self, Keys, MEMBERSHIP};
-use crate::token_file::{self, Entry};
-use crate::{git, prometheus};
+use crate::{git, prometheus, token_file};
 
 pub(crate) const INVENTORY: &str = "cluster.toml";
 const SETTINGS: &str = "settings.toml";
@@ -29,9 +30,6 @@ const SOURCES: [&str; 5] = [INVENTORY, "settings*.toml", bundle::TOKENS, "*.crt"
 const INVENTORY_HEADER: &str = "# Edit [backup] and `gateways` here, and change the rest with `evenkeel init`. A host's position is its node id.\n\n";
 const SETTINGS_HEADER: &str = "# Settings of all brokers; settings-N.toml adds those of broker N. Apply them with `evenkeel deploy`.\n\
                                # `evenkeel broker --help` lists every key with its default.\n";
-/// The bundles rely on these.
-const FIXED_KEYS: [&str; 5] =
-    ["cluster.pin_file", "tls.certificate_file", "tls.key_file", "tls.ca_file", "auth.tokens_file"];
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Changes to the fields reach the disk with [`Folder::save`].
@@ -173,135 +171,6 @@ impl Folder {
     pub(crate) fn write(&self, name: &str, content: impl AsRef<[u8]>, access: Access) -> Result<(), Error> {
         let owner = Access::of(&self.path).filter(|_| rustix::process::geteuid().is_root());
         files::write(&self.path.join(name), content, Access { mode: access.mode, ..owner.unwrap_or(access) })
-    }
-
-    pub fn add_token(&mut self, holder: &str, token: String, line: &str) {
-        self.tokens = token_file::append(&self.tokens, line);
-        self.issued.insert(holder.to_owned(), token);
-    }
-
-    fn token(&self, holder: &str) -> Result<Option<String>, Error> {
-        match self.issued.get(holder) {
-            Some(token) => Ok(Some(token.clone())),
-            None => files::read_if_present(&self.token_path(holder)),
-        }
-    }
-
-    /// The holders and roles of the tokens that `deploy` and the backups use.
-    fn own_holders(&self) -> Vec<(&'static str, &'static str)> {
-        let backup = self.inventory.backup.is_some().then_some(("backup", "read"));
-        [("operator", "write,operate")].into_iter().chain(backup).collect()
-    }
-
-    fn issue(&mut self, holder: &str, roles: &str) -> Result<(), Error> {
-        let (token, line) = token_file::generate(holder, roles)?;
-        self.add_token(holder, token, &line);
-        Ok(())
-    }
-
-    /// Revokes tokens, and replaces those among them that the folder itself uses. Returns the holders of the latter.
-    pub fn revoke_tokens(
-        &mut self,
-        is_chosen: impl Fn(&Entry<'_>) -> bool,
-    ) -> Result<Vec<&'static str>, Error> {
-        let revoked = token_file::revoke(&self.tokens, is_chosen);
-        let before = std::mem::replace(&mut self.tokens, revoked);
-        let mut replaced = Vec::new();
-        for (holder, roles) in self.own_holders() {
-            let token = self.token(holder)?.unwrap_or_default();
-            if token_file::accepts(&before, &token) && !token_file::accepts(&self.tokens, &token) {
-                self.issue(holder, roles)?;
-                replaced.push(holder);
-            }
-        }
-        replaced.extend(self.issue_own_tokens()?);
-        Ok(replaced)
-    }
-
-    /// Issues the tokens of `deploy` and of backups if there are none, or only revoked ones. Returns their holders.
-    ///
-    /// Any other mismatch between a token's file and `tokens` means that one of the two is wrong, so it is an error.
-    pub(crate) fn issue_own_tokens(&mut self) -> Result<Vec<&'static str>, Error> {
-        let (mut holders, mut problems) = (Vec::new(), Vec::new());
-        for (holder, roles) in self.own_holders() {
-            let token = self.token(holder)?;
-            let has_line =
-                token_file::entries(&self.tokens).any(|entry| entry.name == holder && !entry.is_revoked);
-            let (file, list) = (self.token_path(holder), self.given.join(bundle::TOKENS));
-            match token.as_ref().map(|token| token_file::find(&self.tokens, token)) {
-                Some(Some(entry)) if !entry.is_revoked => {}
-                Some(None) => problems.push(format!(
-                    "{}: lacks the token in {}, so one of the two was overwritten or is out of date; restore it. To give \
-                     that token up, delete {1}",
-                    list.display(),
-                    file.display()
-                )),
-                _ if has_line => problems.push(format!(
-                    "{}: {}; copy the current one from where you keep the folder's secrets. If it is lost, revoke it with # \
-                     before the line of {holder} in {}, and you get a new one",
-                    file.display(),
-                    if token.is_some() { "has a revoked token" } else { "is missing" },
-                    list.display()
-                )),
-                _ => {
-                    self.issue(holder, roles)?;
-                    holders.push(holder);
-                }
-            }
-        }
-        if problems.is_empty() { Ok(holders) } else { Err(Error::Invalid(problems.join("\n"))) }
-    }
-
-    /// The operator's keys in one file.
-    pub(crate) fn own_settings(&self, name: &str) -> Result<Keys, Error> {
-        let path = self.given.join(name);
-        let Some(text) = files::read_if_present(&path)? else { return Ok(Keys::new()) };
-        self.reader.load(&path, &[], Check::Keys).map_err(Error::Invalid)?;
-        let keys = settings_file::parse(&text, &path)?;
-        match MEMBERSHIP.into_iter().chain(FIXED_KEYS).find(|key| keys.contains_key(*key)) {
-            Some(key) => Err(Error::Invalid(format!(
-                "{}: {key} follows from {INVENTORY} and the installation, and cannot be set here; remove it",
-                path.display()
-            ))),
-            None => Ok(keys),
-        }
-    }
-
-    /// The operator's keys for one broker.
-    pub(crate) fn settings_of(&self, node: u64) -> Result<Keys, Error> {
-        let mut keys = self.own_settings(SETTINGS)?;
-        keys.extend(self.own_settings(&format!("settings-{node}.toml"))?);
-        Ok(keys)
-    }
-
-    fn load(&self, text: &str, check: Check) -> Result<Settings, Error> {
-        let trial = tempfile::NamedTempFile::new()?;
-        std::fs::write(&trial, text)?;
-        self.reader.load(trial.path(), &[], check).map_err(Error::Invalid)
-    }
-
-    /// The ports of every host, by node id.
-    pub(crate) fn ports(&self) -> Result<Vec<Ports>, Error> {
-        let of_node = |node| {
-            let mut keys = self.settings_of(node)?;
-            keys.entry("gateway.enable".into()).or_insert(true.into());
-            Ok(self.load(&settings_file::render(&keys), Check::Keys)?.listeners.ports)
-        };
-        (0..self.inventory.hosts.len() as u64).map(of_node).collect()
-    }
-
-    fn settings(&self, node: u64, ports: &[Ports]) -> Result<String, Error> {
-        let mut keys = self.inventory.settings(node, ports);
-        keys.extend(self.settings_of(node)?);
-        let text = settings_file::render(&keys);
-        self.load(&text, Check::Values)?;
-        Ok(text)
-    }
-
-    /// Fails unless the settings of every member are valid.
-    pub(crate) fn check_settings(&self) -> Result<(), Error> {
-        let ports = self.ports()?;
-        self.inventory.members().try_for_each(|(node, _)| self.settings(node, &ports).map(drop))
     }
 
     /// The members' bundles, as [`Self::save`] would write them.

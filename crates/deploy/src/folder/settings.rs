@@ -1,0 +1,65 @@
+//! The settings of a folder's brokers: those that follow from `cluster.toml`, with the operator's over them.
+
+use super::{Folder, INVENTORY, SETTINGS};
+use crate::broker::{Check, Ports, Settings};
+use crate::error::Error;
+use crate::files;
+use crate::settings_file::{self, Keys, MEMBERSHIP};
+
+/// The bundles rely on these.
+const FIXED_KEYS: [&str; 5] =
+    ["cluster.pin_file", "tls.certificate_file", "tls.key_file", "tls.ca_file", "auth.tokens_file"];
+
+impl Folder {
+    /// The operator's keys in one file.
+    pub(crate) fn own_settings(&self, name: &str) -> Result<Keys, Error> {
+        let path = self.given.join(name);
+        let Some(text) = files::read_if_present(&path)? else { return Ok(Keys::new()) };
+        self.reader.load(&path, &[], Check::Keys).map_err(Error::Invalid)?;
+        let keys = settings_file::parse(&text, &path)?;
+        match MEMBERSHIP.into_iter().chain(FIXED_KEYS).find(|key| keys.contains_key(*key)) {
+            Some(key) => Err(Error::Invalid(format!(
+                "{}: {key} follows from {INVENTORY} and the installation, and cannot be set here; remove it",
+                path.display()
+            ))),
+            None => Ok(keys),
+        }
+    }
+
+    /// The operator's keys for one broker.
+    pub(crate) fn settings_of(&self, node: u64) -> Result<Keys, Error> {
+        let mut keys = self.own_settings(SETTINGS)?;
+        keys.extend(self.own_settings(&format!("settings-{node}.toml"))?);
+        Ok(keys)
+    }
+
+    fn load(&self, text: &str, check: Check) -> Result<Settings, Error> {
+        let trial = tempfile::NamedTempFile::new()?;
+        std::fs::write(&trial, text)?;
+        self.reader.load(trial.path(), &[], check).map_err(Error::Invalid)
+    }
+
+    /// The ports of every host, by node id.
+    pub(crate) fn ports(&self) -> Result<Vec<Ports>, Error> {
+        let of_node = |node| {
+            let mut keys = self.settings_of(node)?;
+            keys.entry("gateway.enable".into()).or_insert(true.into());
+            Ok(self.load(&settings_file::render(&keys), Check::Keys)?.listeners.ports)
+        };
+        (0..self.inventory.hosts.len() as u64).map(of_node).collect()
+    }
+
+    pub(super) fn settings(&self, node: u64, ports: &[Ports]) -> Result<String, Error> {
+        let mut keys = self.inventory.settings(node, ports);
+        keys.extend(self.settings_of(node)?);
+        let text = settings_file::render(&keys);
+        self.load(&text, Check::Values)?;
+        Ok(text)
+    }
+
+    /// Fails unless the settings of every member are valid.
+    pub(crate) fn check_settings(&self) -> Result<(), Error> {
+        let ports = self.ports()?;
+        self.inventory.members().try_for_each(|(node, _)| self.settings(node, &ports).map(drop))
+    }
+}

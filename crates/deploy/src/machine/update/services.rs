@@ -1,0 +1,110 @@
+//! The part of an update that needs systemd: what the broker and the backups require of the machine.
+
+use super::Update;
+use crate::bundle::{BACKUP_TOKEN, CA};
+use crate::error::Error;
+use crate::files;
+use crate::machine::backups::{self, Role, Units};
+use crate::machine::directories::{self, Found};
+use crate::machine::ports;
+use crate::machine::report::BackupState;
+use crate::machine::state::Machine;
+use crate::machine::systemd::{self, UNIT};
+use crate::machine::user::User;
+
+impl Update {
+    /// Finds the broker's directories, and tries what it will need at its next start. Returns the problems.
+    pub(super) fn plan_start(&mut self, machine: &Machine, user: User) -> Vec<String> {
+        let exports = self
+            .settings
+            .export_directories
+            .iter()
+            .map(|path| ("exporters.directory", machine.below_root(path)));
+        let all: Vec<_> =
+            [("data.directory", self.data_directory.clone())].into_iter().chain(exports).collect();
+        self.extra_directories =
+            all.iter().map(|(_, path)| path.clone()).filter(|path| !directories::is_provided(path)).collect();
+        if self.report.is_serving && !systemd::is_enabled(UNIT) {
+            self.report.files.push(format!("{UNIT} (to start at boot)"));
+        }
+        if self.report.is_serving && !self.report.needs_restart() {
+            return Vec::new();
+        }
+        let mut problems =
+            ports::problems(&self.settings.listeners, self.report.node_id, &self.manifest.host);
+        if systemd::property(UNIT, "LoadState").is_ok_and(|state| state == "masked") {
+            problems.push(format!("{UNIT} is masked; run `systemctl unmask {UNIT}` there"));
+        }
+        for (key, path) in all {
+            let checked = if !directories::is_provided(&path) {
+                directories::check(&path, user).map(drop)
+            } else if self.report.has_data {
+                // A broker with data starts even on a full disk.
+                Ok(())
+            } else {
+                directories::check_file_system(&path)
+            };
+            problems.extend(checked.err().map(|problem| format!("{key} = {path:?}: {problem}")));
+        }
+        problems
+    }
+
+    fn wanted_backup_units(&mut self) -> Units {
+        let Self { manifest, credentials, program, report, settings, .. } = self;
+        let Some(backup) = &manifest.backup else { return Units::default() };
+        let inputs = [Some(&program.version), credentials.get(CA), credentials.get(BACKUP_TOKEN)];
+        let inputs = files::digest(inputs.into_iter().flatten().map(String::as_str).collect::<String>());
+        let (role, gateways) = if manifest.followed.is_empty() {
+            (Role::Scheduled, &manifest.gateways)
+        } else if program.is_of_0_4() {
+            report
+                .kept
+                .push(format!("scheduled backups, since release {} has no continuous ones", program.version));
+            (Role::Scheduled, &manifest.gateways)
+        } else {
+            (Role::Continuous { inputs: &inputs }, &manifest.followed)
+        };
+        let is_local = gateways.is_empty() || gateways.len() == 1 && settings.listeners.ports.has_gateway;
+        let gateways = if is_local {
+            backups::own_gateway(&manifest.host, &settings.listeners)
+        } else {
+            gateways.join(",")
+        };
+        Units::new(backup, &role, &gateways, &program.path)
+    }
+
+    /// Refuses new backup units that cannot work. Trouble with those that the machine has is only reported, so that it
+    /// holds up no repair of the broker.
+    pub(super) fn plan_backups(&mut self, machine: &Machine, user: User) -> Result<(), Error> {
+        let (units, report) = (self.wanted_backup_units(), &mut self.report);
+        if let Some(name) = units.foreign() {
+            report.kept.push(name.to_owned());
+            return Ok(());
+        }
+        let mut change = units.change().map(str::to_owned);
+        if let Some(backup) = &self.manifest.backup {
+            let found = directories::check(&units.directory, user)
+                .map_err(|problem| format!("backup.directory = {:?}: {problem}", backup.directory));
+            if !units.are_written() {
+                backups::check_schedule(backup)?;
+                found.clone().map_err(Error::Invalid)?;
+            }
+            if found == Ok(Found::Unprepared) {
+                change.get_or_insert_with(|| format!("the directory {}", backup.directory));
+            }
+            let uuid = report.uuid.as_deref();
+            let (own, foreign) = units.backups(uuid);
+            report.has_only_foreign_backups = own.is_empty() && !foreign.is_empty();
+            report.backup = match found {
+                Err(problem) => BackupState::Blocked(problem),
+                Ok(_) if change.is_none() && units.has_worked(uuid, machine.record.backup_proven_at) => {
+                    BackupState::Proven
+                }
+                Ok(_) => BackupState::Unproven,
+            };
+        }
+        (self.backup_units, self.changes_backups) = (units, change.is_some());
+        report.files.extend(change);
+        Ok(())
+    }
+}
