@@ -38,15 +38,18 @@ async fn close_ports(site: &Site, machine: char) {
 }
 
 async fn a_dry_run_finds_what_would_fail(site: &Site) {
-    as_root(site, 'a', "groupadd --system evenkeel || getent group evenkeel; chmod 700 /srv").await;
+    as_root(site, 'a', "groupadd --system evenkeel || getent group evenkeel").await;
     as_root(site, 'a', "systemd-run /usr/sbin/sshd -D -f /dev/null -h /etc/ssh/test_key -p 8080").await;
     close_ports(site, 'a').await;
     site.must("evenkeel init prod --host a.test --partitions 2").await;
     let settings = format!("raft.lease = '{RELAXED_LEASE}'\ndata.directory = '/srv/evenkeel/data'\n");
     std::fs::write(site.path("prod/settings.toml"), settings).unwrap();
+    site.must("echo 'data.free_bytes_min = 100000000' > prod/settings-0.toml").await;
+    as_root(site, 'a', "mount -t tmpfs -o size=50m,mode=700 small /srv").await;
     let refusal = site.run(DRY_RUN).await.unwrap_err();
     assert!(refusal.contains("port 8080 is in use") && refusal.contains("`chmod o+x /srv`"), "{refusal}");
-    as_root(site, 'a', "chmod o+x /srv").await;
+    assert!(refusal.contains("has 50 MiB free"), "{refusal}");
+    as_root(site, 'a', "umount /srv").await;
     site.must("echo 'gateway.api_port = 8081' > prod/settings-0.toml").await;
     site.refuses(DEPLOY, "open port 8081 in the firewall of a.test").await;
     as_root(site, 'a', "test ! -e /etc/evenkeel; nft delete table inet f").await;

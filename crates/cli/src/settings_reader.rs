@@ -53,6 +53,7 @@ fn for_deployment(
             .filter(|path| !path.is_empty())
             .collect(),
         data_directory: data.directory.clone(),
+        free_bytes_min: data.free_bytes_min,
         heartbeat_interval: raft.heartbeat_interval,
         lease: raft.lease,
     }

@@ -66,6 +66,7 @@ pub struct Settings {
     pub replication_factor: u32,
     pub listeners: Listeners,
     pub data_directory: String,
+    pub free_bytes_min: u64,
     /// The directories to which exporters write.
     pub export_directories: Vec<String>,
     pub heartbeat_interval: Duration,

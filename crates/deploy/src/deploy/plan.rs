@@ -133,7 +133,12 @@ fn describe_change(inventory: &Inventory, reports: &Reports, view: &View) -> Vec
     }
     let request = membership(inventory, reports, view).unwrap_or_default();
     lines.extend(request.add.iter().map(|node| format!("add broker {node} to the cluster")));
-    lines.extend(request.remove.iter().map(|node| format!("decommission broker {node}")));
+    lines.extend(
+        request
+            .remove
+            .iter()
+            .map(|node| format!("decommission broker {node}, whose replicas move to the others")),
+    );
     lines
         .extend(request.replication_factor.map(|factor| format!("raise the replication factor to {factor}")));
     lines
@@ -176,12 +181,20 @@ pub fn describe(step: &Step, inventory: &Inventory, reports: &Reports, view: &Vi
             nodes.iter().map(line).collect()
         }
         Step::Change => describe_change(inventory, reports, view),
-        Step::Uninstall(node) => vec![format!("uninstall {} if it answers, and keep its data", host(node))],
+        Step::Uninstall(node) => {
+            vec![format!("uninstall {} if it answers; its settings and backups stay", host(node))]
+        }
         Step::Restart(node) => {
             vec![format!("restart {} for {}", host(node), reports[node].restart_for.join("; "))]
         }
         Step::ReplaceCa => vec!["switch to the new CA".into()],
         Step::Rebalance => vec!["rebalance".into()],
-        Step::Backup(nodes) => nodes.iter().map(|node| format!("take a backup on {}", host(node))).collect(),
+        Step::Backup(nodes) => {
+            let keep = inventory.backup.as_ref().map_or(0, |backup| backup.keep);
+            nodes
+                .iter()
+                .map(|node| format!("take a backup on {}, which keeps the newest {keep}", host(node)))
+                .collect()
+        }
     }
 }

@@ -30,7 +30,7 @@ const OTHER_LOGIN: &str =
 const AS_ROOT: &str = r#"if [ "$(id -u)" = 0 ]; then exec "$@"; else exec sudo -n "$@"; fi"#;
 const INSPECT: &str = r#"echo "architecture $(uname -m)"; if [ -d /run/systemd/system ]; then echo systemd; fi; ls "$1" 2>/dev/null; true"#;
 /// Takes the directory, the digest of standard input, and that of another binary to keep.
-const RECEIVE: &str = r#"set -e; mkdir -p "$1"; cd "$1"; for old in * .new.*; do case $old in "$2"|"$3") ;; *) rm -f "./$old";; esac; done; new=$(mktemp .new.XXXXXX); cat > "$new"; echo "$2  $new" | sha256sum -c >&2; chmod 755 "$new"; sync "$new"; mv "$new" "$2""#;
+const RECEIVE: &str = r#"set -e; umask 022; mkdir -p "$1"; cd "$1"; for old in * .new.*; do case $old in "$2"|"$3") ;; *) rm -f "./$old";; esac; done; new=$(mktemp .new.XXXXXX); cat > "$new"; echo "$2  $new" | sha256sum -c >&2; chmod 755 "$new"; sync "$new"; mv "$new" "$2""#;
 /// A machine that takes longer to answer at all counts as unreachable.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Beyond a command's own waits: for the connection, and for the broker to stop.
@@ -245,12 +245,13 @@ impl<'a> Remote<'a> {
     }
 
     /// Runs `uninstall`, which keeps the data, and refuses if the machine has another broker than this one.
-    pub async fn uninstall(&self, cluster: &str, node: u64) -> Result<(), Error> {
+    /// Returns its list of what it has deleted.
+    pub async fn uninstall(&self, cluster: &str, node: u64) -> Result<String, Error> {
         let words = [self.installer.as_str(), "uninstall", "--only", &format!("{cluster}/{node}")];
         self.ssh
             .run(&words, tokio::io::empty(), self.ssh.timeout + MARGIN)
             .await
-            .map(drop)
+            .map(|(_, notes)| notes)
             .map_err(|error| self.ssh.named(error))
     }
 }

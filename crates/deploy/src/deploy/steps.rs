@@ -174,7 +174,9 @@ impl Deployment<'_> {
                 .uninstall(&inventory.cluster_id(), node)
                 .await
         };
-        if let Err(error) = attempt.await {
+        let listed =
+            attempt.await.map(|notes| notes.lines().for_each(|line| note(format_args!("{host}: {line}"))));
+        if let Err(error) = listed {
             note(format_args!(
                 "note: {}\n  Broker {node} has left. If it still exists, run `sudo \"$(command -v evenkeel)\" uninstall` there.",
                 Escaped(error)

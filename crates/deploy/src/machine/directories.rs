@@ -48,6 +48,12 @@ pub fn check_file_system(directory: &Path) -> Result<(), String> {
     )
 }
 
+/// The free bytes of the file system that has the directory, or will have it.
+pub fn free_bytes(directory: &Path) -> Option<u64> {
+    let found = directory.ancestors().find_map(|path| rustix::fs::statvfs(path).ok())?;
+    Some(found.f_bavail.saturating_mul(found.f_frsize))
+}
+
 /// Tries the directory as the user. An error has the cause and the remedy.
 pub fn check(directory: &Path, user: User) -> Result<Found, String> {
     let word = |path: &Path| shell_word(path.as_os_str().as_encoded_bytes());

@@ -35,6 +35,15 @@ impl Update {
         if systemd::property(UNIT, "LoadState").is_ok_and(|state| state == "masked") {
             problems.push(format!("{UNIT} is masked; run `systemctl unmask {UNIT}` there"));
         }
+        let needed = self.settings.free_bytes_min;
+        if let Some(free) = directories::free_bytes(&self.data_directory)
+            .filter(|free| *free < needed && !self.report.has_data)
+        {
+            problems.push(format!(
+                "data.directory = {:?}: has {} MiB free, and the broker refuses writes below {} MiB; use a larger disk, or lower data.free_bytes_min",
+                self.data_directory, free >> 20, needed >> 20
+            ));
+        }
         for (key, path) in all {
             let checked = if !directories::is_provided(&path) {
                 directories::check(&path, user).map(drop)
