@@ -21,6 +21,7 @@ async fn deployed_is_true_on_ordinary_machines() {
     Box::pin(one_machine_grows_to_three(&site)).await;
     Box::pin(backups_have_worked(&site)).await;
     Box::pin(a_clone_needs_only_the_secrets(&site)).await;
+    Box::pin(a_start_by_hand_is_noticed(&site)).await;
     Box::pin(a_cluster_without_gateways_is_corrected(&site)).await;
     site.power_off('b');
     site.power_off('c');
@@ -94,6 +95,12 @@ async fn a_clone_needs_only_the_secrets(site: &Site) {
     let plan: Value = site.must("./other deploy clone --dry-run -o json 2> /dev/null").await.parse().unwrap();
     // A busy machine may have moved a leader.
     assert!(plan["steps"].as_array().unwrap().iter().all(|step| step == "rebalance"), "{plan}");
+    site.refuses("rm clone/binaries.sha256; evenkeel deploy clone", "name one with --binary").await;
+}
+
+async fn a_start_by_hand_is_noticed(site: &Site) {
+    as_root(site, 'c', "cd /etc/evenkeel; echo EVENKEEL_LOG=warn > broker.env; systemctl restart evenkeel-broker; : > broker.env").await;
+    assert!(site.must(DRY_RUN).await.contains("restart c.test for its settings"));
 }
 
 async fn a_cluster_without_gateways_is_corrected(site: &Site) {

@@ -227,13 +227,14 @@ async fn a_folder_and_a_machine_of_0_4_are_adopted() {
         "sed -i '/pin_file/d; /^backup /d' t/broker.toml t/tokens one/tokens",
         "tar -cf old.tar -C t ca.crt broker.crt broker.key tokens broker.toml && cp old.tar one/broker-0.tar",
         "printf 'name = \"one\"\\nhosts = [\"x\", \"y\", \"z\"]\\n' > one/cluster.toml",
-        "rm -r one/history one/settings.toml one/backup.token one/prometheus",
+        "rm -r one/history one/settings.toml one/backup.token one/prometheus one/.git*",
         "evenkeel install --root m old.tar && rm m/etc/evenkeel/installed.json m/etc/evenkeel/cluster.pin",
         // What its operator did.
         "cd m/etc/evenkeel && printf '[raft]\\nlease = \"3s\"\\n' >> broker.toml && sed -i 's/^app /# &/' tokens",
         "evenkeel token own --role read --out own.token >> m/etc/evenkeel/tokens",
         "echo 'cluster.zone = \"east\"' > one/settings.toml && evenkeel token add one new --role read",
         "evenkeel install --root m - < one/broker-0.tar",
+        "grep -Fx '*.key' one/.gitignore",
         "tar -xOf one/broker-2.tar broker.toml | grep '^join = '",
     ] {
         site.run(line).await.unwrap();
@@ -286,7 +287,9 @@ async fn copies_in_git_are_reverted_and_merged() {
         "git -C ann pull -q --no-rebase ../bob && evenkeel token add ann old --role read && deploy ann && commit ann",
         "git -C bob pull -q --no-rebase ../ann && evenkeel token add bob new --role read && deploy bob && commit bob",
         "evenkeel token revoke ann old && commit ann && deploy ann 2>&1 | grep 'is older than'",
-        "git -C ann pull -q --no-rebase --no-edit ../bob && deploy ann && commit ann && has '^new ' && has '^# old ' && ! has '^old '",
+        "! git -C ann pull -q --no-rebase ../bob && test $(git -C ann diff --name-only --diff-filter=U) = tokens",
+        "sed -i '/^[<=>]/d' ann/tokens && deploy ann 2>&1 | grep 'both with # and without'",
+        "sed -i '/^old /d' ann/tokens && deploy ann && commit ann && has '^new ' && has '^# old ' && ! has '^old '",
         // A mistake that was deployed and never committed.
         "echo 'cluster.zone = \"west\"' >> ann/settings.toml && deploy ann && git -C ann checkout . && deploy ann && ! has west",
         // A pipeline deploys each commit from a new clone, and pushes nothing.
@@ -294,6 +297,7 @@ async fn copies_in_git_are_reverted_and_merged() {
         "sed -i s/north/south/ ann/settings.toml && commit ann && clone ann job-2 && deploy job-2 && has south",
         // Nothing is left from which the history could be made again.
         "rm -rf ann/.git ann/history ann/*.tar && evenkeel token add ann last --role read && deploy ann && has '^last '",
+        "evenkeel tls renew ann && cp ann/broker-0.key job-2 && deploy job-2 2>&1 | grep 'is not the key of broker-0.crt'",
         // The remedy for a lost copy brings no revoked token back.
         "deploy bob 2>&1 | grep -oE '[0-9a-f]{16}-[0-9]+' > entry && cat entry >> bob/history && deploy bob && ! has south && ! has '^old '",
     ] {

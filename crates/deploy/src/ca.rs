@@ -156,15 +156,10 @@ impl<'a> Ca<'a> {
                 self.directory.join(file).display()
             ))
         };
-        let key = KeyPair::from_pem(&key).map_err(|error| unusable(CA_KEY, &error))?;
-        // The key may come from a secret store, and be older or newer than the certificate.
-        let has_key =
-            |der: &[u8]| der.windows(key.public_key_raw().len()).any(|part| part == key.public_key_raw());
-        if CertificateChain::from_file(&self.directory.join(CA_CERTIFICATE))
-            .is_ok_and(|chain| !chain.certificates().any(has_key))
-        {
+        if is_foreign_key(&key, &self.directory.join(CA_CERTIFICATE)) {
             return Err(unusable(CA_KEY, &"is not the key of ca.crt"));
         }
+        let key = KeyPair::from_pem(&key).map_err(|error| unusable(CA_KEY, &error))?;
         Issuer::from_ca_cert_pem(&certificate, key).map_err(|error| unusable(CA_CERTIFICATE, &error))
     }
 
@@ -178,6 +173,16 @@ impl<'a> Ca<'a> {
     fn failed(&self, path: &Path, error: &std::io::Error) -> Error {
         Error::Invalid(format!("{}: {error}; name a directory that can be written", path.display()))
     }
+}
+
+/// Whether a key, in PEM, is known to belong to no certificate in the file. That happens when keys and certificates are
+/// kept in different places.
+pub(crate) fn is_foreign_key(key: &str, certificates: &Path) -> bool {
+    let (Ok(key), Ok(chain)) = (KeyPair::from_pem(key), CertificateChain::from_file(certificates)) else {
+        return false;
+    };
+    let public = key.public_key_raw();
+    !chain.certificates().any(|der| der.windows(public.len()).any(|part| part == public))
 }
 
 /// Parses how long a certificate is to be valid.

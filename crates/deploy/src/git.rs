@@ -3,13 +3,12 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// The `.gitignore` of a new folder.
+/// The `.gitignore` of a folder.
 pub const IGNORED: &str = "# Secrets: keep them in your secret store.\n*.key\n*.token\n\
                            # Derived. The bundles have secrets too.\n/broker-*.tar\n/prometheus/\n\
                            # Binaries, which binaries.sha256 names.\n/evenkeel-*\n";
-/// The folder's `.gitattributes`.
-pub const ATTRIBUTES: &str =
-    "# A merge keeps the lines of both sides.\n/history merge=union\n/tokens merge=union\n";
+/// The folder's `.gitattributes`. A union would be wrong for `tokens`: it keeps a line that one side has revoked or reverted.
+pub const ATTRIBUTES: &str = "# A merge keeps the lines of both sides.\n/history merge=union\n";
 /// Bounds the output. A machine's state is almost always among the last few commits.
 const COMMITS_MAX: &str = "--max-count=1000";
 
@@ -43,6 +42,11 @@ pub fn lines_ever_in(folder: &Path, file: &str) -> String {
 pub fn commits(folder: &Path, patterns: &[&str]) -> Vec<String> {
     let list = ["--glob-pathspecs", "rev-list", COMMITS_MAX, "--full-history", "--topo-order", "HEAD", "--"];
     output(folder, &[&list, patterns].concat()).unwrap_or_default().lines().map(str::to_owned).collect()
+}
+
+/// Whether git tracks any file with this pattern.
+pub fn tracks(folder: &Path, pattern: &str) -> bool {
+    output(folder, &["ls-files", "--", pattern]).is_some_and(|files| !files.is_empty())
 }
 
 /// Whether all files with these patterns are committed as they are.

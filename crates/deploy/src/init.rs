@@ -22,7 +22,7 @@ use crate::error::Error;
 use crate::files::{self, Access};
 use crate::folder::{Folder, INVENTORY};
 use crate::inventory::{Inventory, host};
-use crate::{certificates, context, git, settings_file, ssh_alias, token_file};
+use crate::{certificates, context, settings_file, ssh_alias, token_file};
 
 /// The keys that are about one machine's addresses, and so do not pass to its replacement.
 const ADDRESS_KEYS: [&str; 3] = ["network.host", "network.advertised_address", "network.host_names"];
@@ -283,7 +283,6 @@ fn create(args: &InitArgs, directory: &Path, contexts: &Contexts, reader: Reader
     }
     certificates::issue_all(&folder, args.valid_for)?;
     folder.save()?;
-    folder.write(".gitignore", git::IGNORED, Access::PUBLIC)?;
     publish(staged.path(), directory).map_err(unwritable)?;
     // A deleted folder of this name may have left its context, with other machines.
     let mut contexts = contexts.clone();

@@ -1,6 +1,6 @@
 //! Makes tokens, and edits and merges the text of a token file. A revoked token's line is commented out, and stays.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use evenkeel_input::needs_escape;
 use evenkeel_transport::{Tokens, hashed};
@@ -12,8 +12,6 @@ use crate::files::hex;
 pub const TOKEN_BYTES: usize = 32;
 /// A token's id is the start of its hash.
 const ID_DIGITS: usize = 8;
-/// Ends the lines that `evenkeel token revoke` has commented out.
-const REVOKED_MARK: &str = " # revoked";
 
 /// A token's line.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -96,24 +94,32 @@ pub fn append(text: &str, line: &str) -> String {
 /// Comments out the lines of the chosen tokens.
 pub fn revoke(text: &str, is_chosen: impl Fn(&Entry<'_>) -> bool) -> String {
     let edit = |line| match Entry::parse(line) {
-        Some(entry) if !entry.is_revoked && is_chosen(&entry) => format!("# {line}{REVOKED_MARK}\n"),
+        Some(entry) if !entry.is_revoked && is_chosen(&entry) => format!("# {line}\n"),
         _ => format!("{line}\n"),
     };
     text.lines().map(edit).collect()
 }
 
-/// Cleans up after a merge in git that has kept the lines of both sides. A repeated line would make the file invalid, and
-/// the live line of a revoked token would cancel the revocation.
-pub fn without_merge_remnants(text: &str) -> String {
-    let marked = text.lines().filter(|line| line.ends_with(REVOKED_MARK)).filter_map(Entry::parse);
-    let revoked: BTreeSet<&str> = marked.filter(|entry| entry.is_revoked).map(|entry| entry.hash).collect();
-    let mut seen = BTreeSet::new();
-    let stays = |line: &&str| {
-        Entry::parse(line).is_none_or(|entry| {
-            (entry.is_revoked || !revoked.contains(entry.hash)) && seen.insert(line.trim().to_owned())
-        })
-    };
-    text.split_inclusive('\n').filter(stays).collect()
+/// Fails unless servers accept the text, and it is clear what it means. A merge that keeps both sides can leave a line both
+/// with `#` and without, and servers would then ignore the revocation.
+pub fn check(text: &str) -> Result<(), String> {
+    if let Some(index) = text.lines().position(|line| line.starts_with("<<<<<<<")) {
+        return Err(format!(
+            "line {}: has a merge conflict; keep one line for each token that you want, with # if either side has revoked it",
+            index + 1
+        ));
+    }
+    text.parse::<Tokens>().map_err(|error| error.to_string())?;
+    let live = by_hash(text);
+    match entries(text)
+        .find(|entry| entry.is_revoked && live[entry.hash] == Entry { is_revoked: false, ..entry.clone() })
+    {
+        Some(entry) => Err(format!(
+            "has the token {} both with # and without; delete the line without # to revoke it, or the other to keep it",
+            entry.label()
+        )),
+        None => Ok(()),
+    }
 }
 
 /// The labels of the tokens that `before` accepts and `after` does not: first those that `after` revokes, and then those
@@ -206,7 +212,7 @@ mod tests {
     #[test]
     fn a_revoked_token_keeps_its_line() {
         let revoked = revoke(&file("a b #c"), |entry| entry.name != "a");
-        assert_eq!(revoked.replace(REVOKED_MARK, ""), file("a #b #c"));
+        assert_eq!(revoked, file("a #b #c"));
         assert!(accepts(&revoked, "a") && !accepts(&revoked, "b"));
         let (gone, dropped) = withdrawn(&file("a b d"), &revoked);
         assert!(
@@ -215,9 +221,11 @@ mod tests {
     }
 
     #[test]
-    fn a_revocation_survives_a_union_of_both_sides() {
-        let ours = revoke(&file("a b"), |entry| entry.name == "b");
-        assert_eq!(without_merge_remnants(&format!("{ours}{}", file("a b c"))), ours + &file("c"));
-        assert_eq!(without_merge_remnants(&file("#a A")), file("#a A"), "a change of roles is no revocation");
+    fn a_merge_cannot_cancel_a_revocation() {
+        assert!(check(&file("a #b b c")).unwrap_err().contains("both with # and without"));
+        assert!(
+            check(&(file("a") + "<<<<<<< HEAD")).unwrap_err().starts_with("line 2: has a merge conflict")
+        );
+        assert_eq!(check(&file("#a A #b")), Ok(()), "a change of roles is no revocation");
     }
 }

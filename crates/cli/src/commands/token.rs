@@ -165,8 +165,7 @@ fn add(directory: &Path, name: &str, rights: &Rights, shown: PrintArgs) -> Resul
 }
 
 fn list(directory: &Path, shown: PrintArgs) -> Result<(), Failure> {
-    let text =
-        token_file::without_merge_remnants(&folder::read(directory, "tokens").map_err(Exit::into_failure)?);
+    let text = folder::read(directory, "tokens").map_err(Exit::into_failure)?;
     let (mut rows, mut data) = (table(["name", "id", "roles", "prefixes", "state"]), Vec::new());
     for entry in token_file::entries(&text) {
         let Entry { name, roles, prefixes, is_revoked, .. } = &entry;

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use crate::error::Error;
 use crate::files::{self, Access};
 use crate::folder::{BINARIES, Folder};
+use crate::git;
 
 /// ELF's `e_machine`, and what `uname -m` prints.
 const ARCHITECTURES: [(u16, &str); 2] = [(62, "x86_64"), (183, "aarch64")];
@@ -95,6 +96,17 @@ impl Binaries {
         let listed = parse_list(&folder.binaries).map_err(|problem| {
             Error::Invalid(format!("{}: {problem}", folder.path.join(BINARIES).display()))
         })?;
+        let was_listed = || {
+            ARCHITECTURES.iter().any(|(_, name)| previous(&stored(&folder.path, name)).exists())
+                || !git::commits(&folder.path, &[BINARIES]).is_empty()
+        };
+        if listed.is_empty() && given.is_empty() && was_listed() {
+            return Err(Error::Invalid(format!(
+                "{}: is gone, as after a revert of the commit that made it, so it is unknown which binary the machines are to run; \
+                 restore the file to keep theirs, or name one with --binary FILE",
+                folder.path.join(BINARIES).display()
+            )));
+        }
         let mut this = Self {
             own: Binary::read(&std::env::current_exe()?)?,
             wanted: BTreeMap::new(),

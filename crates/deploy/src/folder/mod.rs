@@ -11,7 +11,6 @@ use std::time::Duration;
 use evenkeel_admin::client::address::with_default_port;
 use evenkeel_admin::prometheus_rules::{ALERTS, RECORDING};
 use evenkeel_input::shell_word;
-use evenkeel_transport::Tokens;
 
 use crate::broker::{Ports, Reader};
 use crate::bundle::{self, Bundle, Manifest};
@@ -19,7 +18,7 @@ use crate::error::Error;
 use crate::files::{self, Access};
 use crate::history::{self, CONTENT_DIGITS, Lineage};
 use crate::inventory::Inventory;
-use crate::{git, prometheus, token_file};
+use crate::{ca, git, prometheus, token_file};
 
 pub(crate) const INVENTORY: &str = "cluster.toml";
 const SETTINGS: &str = "settings.toml";
@@ -101,8 +100,10 @@ impl Folder {
         if folder.inventory.founders == 0 {
             folder.adopt()?;
         }
-        folder.tokens = token_file::without_merge_remnants(&folder.read(bundle::TOKENS)?);
-        folder.tokens.parse::<Tokens>().map_err(|error| wrong(bundle::TOKENS, &error.to_string()))?;
+        folder.tokens = folder.read(bundle::TOKENS)?;
+        token_file::check(&folder.tokens).map_err(|problem| {
+            Error::Invalid(format!("{}: {problem}", path.join(bundle::TOKENS).display()))
+        })?;
         folder.binaries = files::read_if_present(&path.join(BINARIES))?.unwrap_or_default();
         folder.load_history()?;
         Ok(folder)
@@ -213,6 +214,14 @@ impl Folder {
                 (bundle::KEY, self.read(&format!("broker-{node}.key"))?),
                 (bundle::TOKENS, self.tokens.clone()),
             ]);
+            if ca::is_foreign_key(&files[bundle::KEY], &self.path.join(format!("broker-{node}.crt"))) {
+                return Err(Error::Invalid(format!(
+                    "{}: is not the key of broker-{node}.crt, so one of the two is out of date; fetch the current secrets and \
+                     certificates, or make new ones with `evenkeel tls renew {}`",
+                    self.given.join(format!("broker-{node}.key")).display(),
+                    self.word()
+                )));
+            }
             if shared.backup.is_some() {
                 files.extend(self.token("backup")?.map(|token| (bundle::BACKUP_TOKEN, token)));
             }
@@ -262,6 +271,10 @@ impl Folder {
         }
         if !self.binaries.is_empty() {
             self.write(BINARIES, &self.binaries, Access::PUBLIC)?;
+        }
+        // A team that commits its keys, perhaps encrypted, must not lose the next ones.
+        if !self.path.join(".gitignore").exists() && !git::tracks(&self.path, "*.key") {
+            self.write(".gitignore", git::IGNORED, Access::PUBLIC)?;
         }
         for (name, text) in [(SETTINGS, SETTINGS_HEADER), (".gitattributes", git::ATTRIBUTES)] {
             if !self.path.join(name).exists() {

@@ -61,7 +61,7 @@ pub struct Record {
 /// What the running broker was started with.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Started {
-    /// A digest of the settings and variables. Empty during a restart, when it is unknown which ones the broker has.
+    /// A digest of the settings and variables. Empty if they are unknown, as during a restart.
     pub settings: String,
     pub restarts: u64,
 }
@@ -108,7 +108,20 @@ impl Machine {
             })?;
         }
         machine.variables = settings_file::variables(&machine.read("broker.env")?.unwrap_or_default());
+        if machine.has_unrecorded_start()
+            && let Some(started) = &mut machine.record.started
+        {
+            started.settings.clear();
+        }
         Ok(machine)
+    }
+
+    /// Whether somebody else has started the broker since the last installation, and its settings were edited after that.
+    /// Neither the record nor the files then tell what it runs with.
+    fn has_unrecorded_start(&self) -> bool {
+        let modified = |name| self.file(name).metadata().and_then(|found| found.modified()).ok();
+        let started_at = self.service.as_ref().and_then(|service| service.started_at);
+        modified(RECORD) < started_at && started_at < modified(SETTINGS).max(modified("broker.env"))
     }
 
     pub fn below_root(&self, path: &str) -> PathBuf {

@@ -3,7 +3,9 @@
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
+
+use rustix::time::{ClockId, clock_gettime};
 
 use crate::error::Error;
 use crate::files;
@@ -31,6 +33,8 @@ pub struct Service {
     pub pid: u32,
     /// Whether systemd has restarted the process since the service was started.
     has_crashed: bool,
+    /// When the present or last process was started.
+    pub started_at: Option<SystemTime>,
     /// The program of `ExecStart`; `None` without a unit.
     pub program: Option<PathBuf>,
 }
@@ -39,7 +43,11 @@ impl Service {
     pub fn query() -> Result<Self, Error> {
         let shown = execute(
             "systemctl",
-            &["show", "--property=ActiveState,SubState,MainPID,NRestarts,ExecStart", UNIT],
+            &[
+                "show",
+                "--property=ActiveState,SubState,MainPID,NRestarts,ExecMainStartTimestampMonotonic,ExecStart",
+                UNIT,
+            ],
         )?;
         let value = |key: &str| shown.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default();
         Ok(Self {
@@ -47,6 +55,7 @@ impl Service {
             sub_state: value("SubState=").into(),
             pid: value("MainPID=").parse().unwrap_or(0),
             has_crashed: value("NRestarts=").parse().is_ok_and(|count: u64| count > 0),
+            started_at: value("ExecMainStartTimestampMonotonic=").parse().ok().and_then(wall_time),
             program: value("ExecStart={ path=").split_once(" ;").map(|(path, _)| path.into()),
         })
     }
@@ -73,6 +82,11 @@ impl Service {
             && files::compare(Path::new(&format!("/proc/{}/exe", self.pid)), program)
                 .is_ok_and(|is_same| !is_same)
     }
+}
+
+fn wall_time(monotonic_us: u64) -> Option<SystemTime> {
+    let now = Duration::try_from(clock_gettime(ClockId::Monotonic)).ok()?;
+    SystemTime::now().checked_sub(now.checked_sub(Duration::from_micros(monotonic_us))?)
 }
 
 /// Fails unless this is root on a machine with systemd.

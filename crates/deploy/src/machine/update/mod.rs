@@ -275,9 +275,14 @@ fn validate(
         .and_then(|loaded| program.validate(&file, &machine.variables).map(|()| loaded));
     let directory = machine.below_root(CONFIG_DIRECTORY);
     checked.map_err(|error| {
-        Error::Invalid(
-            error.to_string().replace(&*trial.path().to_string_lossy(), &directory.to_string_lossy()),
-        )
+        let problem =
+            error.to_string().replace(&*trial.path().to_string_lossy(), &directory.to_string_lossy());
+        let origin = if problem.contains("tls.") {
+            "\n  the certificates come from the folder, where `evenkeel tls renew DIR` makes new ones"
+        } else {
+            ""
+        };
+        Error::Invalid(problem + origin)
     })
 }
 
