@@ -95,6 +95,9 @@ async fn a_clone_needs_only_the_secrets(site: &Site) {
     let plan: Value = site.must("./other deploy clone --dry-run -o json 2> /dev/null").await.parse().unwrap();
     // A busy machine may have moved a leader.
     assert!(plan["steps"].as_array().unwrap().iter().all(|step| step == "rebalance"), "{plan}");
+    // The checks against the cluster also work while no gateway knows the operator's token.
+    site.must("evenkeel token revoke clone operator && sed -i 's/^partitions = 2/partitions = 4/' clone/cluster.toml").await;
+    site.refuses("evenkeel deploy clone --dry-run", "only applies to a new cluster").await;
     site.refuses("rm clone/binaries.sha256; evenkeel deploy clone", "name one with --binary").await;
 }
 

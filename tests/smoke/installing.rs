@@ -106,6 +106,14 @@ async fn five_commands_give_a_cluster_that_survives_each_process() {
         assert_eq!(families.windows(2).find(|pair| pair[0] == pair[1]), None);
     }
     site.follow(&page[5..8]).await;
+    // The cluster remembers a revocation that its files have forgotten, and `install` writes it down again.
+    let tokens = "machine-1/etc/evenkeel/tokens";
+    site.run(&format!("sed -i 's/^prometheus /# &/' {tokens}")).await.unwrap();
+    site.until("grep -E '[0-9a-f]{64}' machine-1/var/lib/evenkeel/broker/revoked-tokens.json").await;
+    let install = "evenkeel install --root machine-1 prod/broker-1.tar";
+    site.run(&format!("cp prod/tokens {tokens} && {install} && grep '^# prometheus ' {tokens}"))
+        .await
+        .unwrap();
     assert_eq!(site.until("evenkeel get greeting --gateway d.example.net").await.trim(), "hello");
     site.brokers[0].signal(Signal::TERM);
     assert!(site.brokers[0].ended().await.success());
@@ -290,6 +298,8 @@ async fn copies_in_git_are_reverted_and_merged() {
         "! git -C ann pull -q --no-rebase ../bob && test $(git -C ann diff --name-only --diff-filter=U) = tokens",
         "sed -i '/^[<=>]/d' ann/tokens && deploy ann 2>&1 | grep 'both with # and without'",
         "sed -i '/^old /d' ann/tokens && deploy ann && commit ann && has '^new ' && has '^# old ' && ! has '^old '",
+        // A branch from before the last deployment, in the copy that has made it.
+        "git -C ann checkout -qb idea HEAD~2 && deploy ann 2>&1 | grep 'is older than' && git -C ann checkout -qf -",
         // A mistake that was deployed and never committed.
         "echo 'cluster.zone = \"west\"' >> ann/settings.toml && deploy ann && git -C ann checkout . && deploy ann && ! has west",
         // A pipeline deploys each commit from a new clone, and pushes nothing.

@@ -19,8 +19,8 @@ fn output(folder: &Path, arguments: &[&str]) -> Option<String> {
     Some(String::from_utf8_lossy(&ended.stdout).into_owned())
 }
 
-/// Every line that the commits up to `HEAD` have added to a file, oldest first, also if it was reverted since.
-pub fn lines_ever_in(folder: &Path, file: &str) -> String {
+/// Every line that the commits up to these revisions have added to a file, oldest first, also if it was reverted since.
+pub fn lines_ever_in(folder: &Path, file: &str, revisions: &[&str]) -> String {
     let log = [
         "log",
         COMMITS_MAX,
@@ -31,10 +31,8 @@ pub fn lines_ever_in(folder: &Path, file: &str) -> String {
         "--unified=0",
         "--no-color",
         "--no-ext-diff",
-        "--",
-        file,
     ];
-    let patches = output(folder, &log).unwrap_or_default();
+    let patches = output(folder, &[&log, revisions, &["--", file]].concat()).unwrap_or_default();
     patches.split_inclusive('\n').filter_map(|line| line.strip_prefix('+')).collect()
 }
 

@@ -35,7 +35,11 @@ pub struct UninstallArgs {
 
 pub fn run(args: &UninstallArgs, reader: Reader) -> Result<(), Error> {
     let machine = Machine::open(args.root.as_deref(), LOCK_TIMEOUT, reader)?;
-    let settings = machine.settings()?;
+    let settings = match machine.settings() {
+        // Only these need to know which broker this is, and where its data is.
+        Err(error) if args.delete_data || args.only.is_some() => return Err(error),
+        settings => settings.unwrap_or_default(),
+    };
     let found = settings.as_ref().map(|settings| format!("{}/{}", settings.cluster_id, settings.node_id));
     if let Some(only) = args.only.as_ref().filter(|_| args.only != found) {
         return Err(Error::Invalid(format!(
@@ -74,7 +78,8 @@ pub fn run(args: &UninstallArgs, reader: Reader) -> Result<(), Error> {
         }
         "its data and settings are deleted".to_owned()
     } else {
-        format!("{} and {} stay, unless you add --delete-data", data.display(), config.display())
+        let data = if settings.is_some() { data.to_string_lossy() } else { "its data".into() };
+        format!("{data} and {} stay, unless you add --delete-data", config.display())
     };
     let deleted: Vec<_> = doomed.iter().map(|path| path.to_string_lossy()).collect();
     args.shown.output.show(

@@ -200,6 +200,12 @@ fn revoke(directory: &Path, which: &str, shown: PrintArgs) -> Result<(), Failure
     }
     let replaced = folder.revoke_tokens(is_chosen).map_err(Exit::into_failure)?;
     folder.save().map_err(Exit::into_failure)?;
+    let scrapes_with = std::fs::read_to_string(folder.token_path("prometheus")).unwrap_or_default();
+    if token_file::find(&folder.tokens, &scrapes_with).is_some_and(|entry| is_chosen(&entry)) {
+        note(format_args!(
+            "note: Prometheus needs a new token; run `evenkeel token add {word} prometheus --role read`, and copy its directory again"
+        ));
+    }
     let news: String = replaced
         .iter()
         .map(|holder| {

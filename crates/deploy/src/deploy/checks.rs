@@ -64,7 +64,12 @@ fn foreign_machines(inventory: &Inventory, reports: &Reports, view: &View, folde
 }
 
 /// Where a revert, a merge or an edit has made the folder contradict the cluster map in a way that no step resolves.
-fn conflicts_with_map(inventory: &Inventory, reports: &Reports, view: &View, folder: &str) -> Vec<String> {
+pub fn conflicts_with_map(
+    inventory: &Inventory,
+    reports: &Reports,
+    view: &View,
+    folder: &str,
+) -> Vec<String> {
     let (Some(map), mut found) = (&view.map, Vec::new()) else { return Vec::new() };
     let host_of = |address: &str| address.rsplit_once(':').map_or(address, |(host, _)| host).to_owned();
     if let Some(next) =

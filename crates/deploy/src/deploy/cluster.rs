@@ -82,7 +82,19 @@ pub struct Cluster {
 impl Cluster {
     /// Uses the ports of the folder and those that the brokers have now, since a deployment may change them.
     pub fn new(folder: &Folder, reports: &Reports, timeout: Duration) -> Result<Self, Error> {
-        let (mut connection, mut monitoring) = (context::connection(folder)?, BTreeMap::new());
+        Self::with_token_of("operator", folder, reports, timeout)
+    }
+
+    /// The same with another token of the folder. The role `read` is enough for [`Self::view`].
+    pub fn with_token_of(
+        holder: &str,
+        folder: &Folder,
+        reports: &Reports,
+        timeout: Duration,
+    ) -> Result<Self, Error> {
+        let mut connection =
+            Connection { token_file: Some(folder.token_path(holder)), ..context::connection(folder)? };
+        let mut monitoring = BTreeMap::new();
         let mut apis = connection.apis();
         let include = |list: &mut Vec<String>, address: String| {
             if !list.contains(&address) {
@@ -128,6 +140,7 @@ impl Cluster {
         if failure.is_some() {
             self.api.fail_over();
         }
+        let rejects_token = failure.is_some_and(|failure| failure.code == EXIT_AUTH);
         let failure =
             failure.map_or_else(|| "it has no map yet".to_owned(), |failure| failure.message.clone());
         let running = |changes: Vec<Change>| {
@@ -142,6 +155,7 @@ impl Cluster {
             map: map.ok().filter(|map| map.version > 0),
             changes: changes.ok().map(running),
             failure: Some(failure),
+            rejects_token,
             ..View::default()
         }
     }

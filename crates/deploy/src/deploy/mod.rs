@@ -144,7 +144,10 @@ async fn refuse(deployment: &mut Deployment<'_>) -> Error {
     let nodes: Vec<u64> =
         reports.iter().filter(|(_, report)| report.is_serving).map(|(node, _)| *node).collect();
     let mut effect = "nothing was changed".to_owned();
-    if are_down && !deployment.args.dry_run && nodes.iter().any(|node| reports[node].revokes) {
+    let revokes = !deployment.args.dry_run && nodes.iter().any(|node| reports[node].revokes);
+    if revokes && !are_down {
+        effect += ", so the tokens that you have withdrawn STILL WORK; correct the problem, or leave its machine out with --skip HOST";
+    } else if revokes {
         let revoked = async {
             deployment.folder.save()?;
             deployment.update(&nodes).await

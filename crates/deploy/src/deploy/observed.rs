@@ -32,6 +32,8 @@ pub struct View {
     pub is_empty: bool,
     /// Why health, map or changes are unknown.
     pub failure: Option<String>,
+    /// Whether that is because the gateway does not accept the credentials.
+    pub rejects_token: bool,
 }
 
 impl View {

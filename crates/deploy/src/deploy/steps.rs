@@ -9,6 +9,7 @@ use evenkeel_transport::CertificateChain;
 use futures::future::join_all;
 
 use super::binaries::Binaries;
+use super::checks;
 use super::cluster::Cluster;
 use super::options::DeployArgs;
 use super::plan::{self, Step};
@@ -150,6 +151,11 @@ impl Deployment<'_> {
         let view = cluster.await_map().await?;
         self.record_uuid().await?;
         let (inventory, reports) = (&self.folder.inventory, &self.survey.reports);
+        // The survey could not check this if the cluster did not respond then.
+        let conflicts = checks::conflicts_with_map(inventory, reports, &view, &self.folder.word());
+        if !conflicts.is_empty() {
+            return Err(Error::Invalid(conflicts.join("\n")));
+        }
         if view.membership_change().is_none() && plan::membership(inventory, reports, &view).is_none() {
             return Ok(());
         }

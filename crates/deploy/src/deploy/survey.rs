@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use evenkeel_admin::failure::EXIT_AUTH;
 use evenkeel_admin::output::note;
 use evenkeel_protocol::ClusterVersion;
 use futures::future::join_all;
@@ -100,22 +101,18 @@ impl<'a> Survey<'a> {
 
     /// Looks at the cluster and the network, and checks that they allow the plan. Holds the cluster version for an upgrade.
     pub async fn of_cluster(&mut self, args: &DeployArgs, folder: &mut Folder) -> Result<(), Error> {
-        // A new token of the operator is not in its file yet, and no gateway knows it.
-        let cluster = folder
-            .token_path("operator")
-            .exists()
-            .then(|| Cluster::new(folder, &self.reports, args.timeout))
-            .transpose()?;
-        let cluster = cluster.filter(|_| self.reports.values().any(|report| report.is_serving));
-        if let Some(cluster) = &cluster {
-            self.view = cluster.view().await;
-        }
+        let cluster = self.observe(args, folder).await?;
         self.check_versions(cluster.as_ref(), folder).await?;
         let (inventory, word) = (&folder.inventory, folder.word());
         let mut objections =
             checks::objections(inventory, &self.reports, &self.view, &word, args.allow_downtime);
         if let Some(cluster) = cluster.as_ref().filter(|_| objections.is_empty()) {
             objections.extend(self.refused_removal(cluster, folder).await);
+        }
+        if self.view.map.is_none() && self.reports.values().any(|report| report.has_data) {
+            note(
+                "note: the cluster does not report its members, so the plan could not be checked against them",
+            );
         }
         if self.view.map.is_none() && !inventory.leaving.is_empty() {
             inventory.lack_of_machines().into_iter().for_each(|lack| note(format_args!("warning: {lack}")));
@@ -139,6 +136,25 @@ impl<'a> Survey<'a> {
         self.faults.extend(checks::blocked_backups(inventory, &self.reports));
         self.problems.extend(objections.into_iter().map(Error::Invalid));
         Ok(())
+    }
+
+    /// Gets the cluster's view of itself. No gateway knows a new token of the operator yet, so others may have to do.
+    async fn observe(&mut self, args: &DeployArgs, folder: &Folder) -> Result<Option<Cluster>, Error> {
+        for holder in ["operator", "backup", "prometheus"]
+            .into_iter()
+            .filter(|holder| folder.token_path(holder).exists())
+        {
+            // This also finds a token file that cannot be used.
+            let cluster = Cluster::with_token_of(holder, folder, &self.reports, args.timeout)?;
+            if !self.reports.values().any(|report| report.is_serving) {
+                break;
+            }
+            self.view = cluster.view().await;
+            if !self.view.rejects_token {
+                return Ok(Some(cluster));
+            }
+        }
+        Ok(None)
     }
 
     /// Refuses a release that is too old for the cluster, and holds the cluster version if a new one would raise it.
@@ -180,7 +196,8 @@ impl<'a> Survey<'a> {
         {
             return None;
         }
-        let failure = cluster.api.plan_change(&request).await.err()?;
+        let failure =
+            cluster.api.plan_change(&request).await.err().filter(|failure| failure.code != EXIT_AUTH)?;
         Some(format!(
             "{}; to keep the machine, run `evenkeel init {} --add {first}`",
             failure.message,

@@ -113,10 +113,18 @@ impl Folder {
     fn load_history(&mut self) -> Result<(), Error> {
         let text = files::read_if_present(&self.path.join(HISTORY))?;
         self.history = history::parse(text.as_deref().unwrap_or_default());
-        history::merge(&mut self.history, history::parse(&git::lines_ever_in(&self.path, HISTORY)));
+        let committed = |revisions| history::parse(&git::lines_ever_in(&self.path, HISTORY, revisions));
+        history::merge(&mut self.history, committed(&["HEAD"]));
+        let mut on_other_branches = committed(&["--branches", "--remotes", "^HEAD"]);
+        on_other_branches.retain(|entry| !self.history.contains(entry));
         for node in 0..self.inventory.hosts.len() as u64 {
-            if let Ok(bundle) = File::open(self.bundle_file(node)).and_then(Bundle::unpack) {
-                history::merge(&mut self.history, bundle.manifest.lineage.history);
+            let Ok(Bundle { manifest, .. }) = File::open(self.bundle_file(node)).and_then(Bundle::unpack)
+            else {
+                continue;
+            };
+            // Bundles that another branch has left say nothing about what this one has seen.
+            if !manifest.lineage.history.iter().any(|entry| on_other_branches.contains(entry)) {
+                history::merge(&mut self.history, manifest.lineage.history);
             }
         }
         // The state before this command's changes may be the deployed one. If it is invalid, saving reports that.

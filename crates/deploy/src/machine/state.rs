@@ -1,5 +1,6 @@
 //! What is on a machine: the operator's files, the broker's data, and the record of the last installation.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -179,6 +180,16 @@ impl Data {
             uuid: identity["cluster"]["uuid"].as_str().map(str::to_owned),
             has_map: directory.join("map.json").exists(),
         })
+    }
+
+    /// The hashes of the tokens that the broker knows to be revoked, whatever its token file says now.
+    pub fn revoked_tokens(directory: &Path) -> BTreeSet<String> {
+        let read = || {
+            let stored: Value =
+                files::read_if_present(&directory.join("revoked-tokens.json")).ok()??.parse().ok()?;
+            serde_json::from_value(stored["revoked"].clone()).ok()
+        };
+        read().unwrap_or_default()
     }
 
     /// The entries that a broker has made in its data directory. Others, such as backups, may share its disk. The

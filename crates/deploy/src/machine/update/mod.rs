@@ -85,7 +85,8 @@ impl Update {
         let settings_text = local_text
             .filter(|_| local.as_ref() == Some(&merged))
             .unwrap_or_else(|| settings_file::render(&merged));
-        let credentials = credentials(machine, &bundle, &mut report)?;
+        let revoked = Data::revoked_tokens(&machine.data_directory(current.as_ref()));
+        let credentials = credentials(machine, &bundle, &revoked, &mut report)?;
         let settings = validate(machine, &merged, &credentials, &program)?;
         let data_directory = machine.data_directory(Some(&settings));
         let pause = match &current {
@@ -211,9 +212,11 @@ fn merged_settings(
     Ok(merged)
 }
 
+/// The bundle's credentials, with the machine's own CAs and tokens. `revoked` are the hashes that the broker refuses for good.
 fn credentials(
     machine: &Machine,
     bundle: &Bundle,
+    revoked: &BTreeSet<String>,
     report: &mut Report,
 ) -> Result<BTreeMap<&'static str, String>, Error> {
     let mut texts = bundle.files.clone();
@@ -231,7 +234,8 @@ fn credentials(
     {
         let (base, new) =
             (machine.record.tokens.as_ref().unwrap_or(&bundle.manifest.first_tokens), &bundle.files[TOKENS]);
-        let merged = token_file::merge(base, &local, new);
+        let merged =
+            token_file::revoke(&token_file::merge(base, &local, new), |entry| revoked.contains(entry.hash));
         let (text, deleted) = token_file::without_deleted(base, &local, &merged);
         let lacking = |name| format!("tokens without {name} (revoke that token, or put its line back there)");
         report.kept.extend(deleted.iter().map(lacking));
