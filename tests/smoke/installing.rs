@@ -204,7 +204,7 @@ async fn bundles_follow_the_folder() {
     let site = Site::new();
     let install = "evenkeel install --root m - < one/broker-0.tar";
     for line in [
-        "evenkeel init one --host x,y && cp one/broker-0.tar old.tar",
+        "evenkeel init one --host x,y && cp one/broker-0.tar old.tar && cp -r one reverted",
         install,
         "evenkeel tls issue one broker-0 --role broker --replace && evenkeel token revoke one app",
         &format!(
@@ -220,6 +220,7 @@ async fn bundles_follow_the_folder() {
         "evenkeel tls issue one gateway --role gateway --replace && evenkeel tls renew one --continue",
         &format!("{install} && cmp one/ca.crt m/etc/evenkeel/ca.crt && test $(grep -c BEGIN one/ca.crt) = 1"),
         "evenkeel install --root m old.tar 2>&1 | grep 'is older than'",
+        "cp one/history reverted && evenkeel install --root m reverted/broker-0.tar 2>&1 | grep 'undo that revert'",
         "evenkeel token list --role read --out list.token | grep '^list read'",
     ] {
         site.run(line).await.unwrap();

@@ -157,7 +157,10 @@ impl<'a> Ca<'a> {
             ))
         };
         if is_foreign_key(&key, &self.directory.join(CA_CERTIFICATE)) {
-            return Err(unusable(CA_KEY, &"is not the key of ca.crt"));
+            return Err(Error::Invalid(format!(
+                "{}: is not the key of ca.crt, so one of the two is from before a new CA; fetch the current key, or undo the revert of ca.crt",
+                self.directory.join(CA_KEY).display()
+            )));
         }
         let key = KeyPair::from_pem(&key).map_err(|error| unusable(CA_KEY, &error))?;
         Issuer::from_ca_cert_pem(&certificate, key).map_err(|error| unusable(CA_CERTIFICATE, &error))

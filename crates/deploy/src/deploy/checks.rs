@@ -25,8 +25,21 @@ pub fn objections(
     found.extend(denied_restart(inventory, reports, view, allows_downtime));
     if reports.is_empty() {
         found.push("--skip leaves no machine; name only those that are down".into());
+    } else if found.is_empty() && cannot_form(inventory, reports, view) {
+        found.push(format!(
+            "no cluster responds, these machines have none of its data, and they cannot found it without the others; start those. If \
+             the cluster was never deployed, or is lost, run `evenkeel init {folder} --start-over`"
+        ));
     }
     found
+}
+
+/// Whether the machines would wait for ever: there is no cluster to join, and bootstrapping one needs most founders.
+fn cannot_form(inventory: &Inventory, reports: &Reports, view: &View) -> bool {
+    let founders = reports.range(..inventory.founders as u64).count();
+    view.map.is_none()
+        && !reports.values().any(|report| report.has_data)
+        && founders * 2 <= inventory.founders
 }
 
 /// Why the machines and the folder do not belong together.

@@ -483,3 +483,12 @@ fn a_folder_that_does_not_fit_the_machines_is_refused() {
     );
     assert!(objection(|inventory, _| inventory.leaving.extend([0, 1])).contains("too few machines"));
 }
+
+#[test]
+fn a_replacement_cannot_join_a_cluster_that_never_was() {
+    let mut folder = Folder::default();
+    folder.inventory.found(&["typo".into()]).unwrap();
+    folder.inventory.add("h1").unwrap();
+    folder.inventory.remove("typo").unwrap();
+    assert_eq!(World::default().deploy(&mut folder, usize::MAX), Ending::Refused);
+}

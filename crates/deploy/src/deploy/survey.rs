@@ -146,7 +146,8 @@ impl<'a> Survey<'a> {
         {
             // This also finds a token file that cannot be used.
             let cluster = Cluster::with_token_of(holder, folder, &self.reports, args.timeout)?;
-            if !self.reports.values().any(|report| report.is_serving) {
+            let knows_all = self.reports.len() == folder.inventory.present().count();
+            if knows_all && !self.reports.values().any(|report| report.is_serving) {
                 break;
             }
             self.view = cluster.view().await;

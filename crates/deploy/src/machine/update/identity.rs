@@ -55,6 +55,12 @@ pub(super) fn identify(
     let known = known_cas(bundle);
     let trusted = trusted_cas(machine);
     if !trusted.is_empty() && !trusted.iter().any(|(found, _)| known.contains(found)) {
+        if manifest.lineage.history.contains(&machine.record.installed.origin) {
+            return Err(Error::Invalid(
+                "trusts no CA of the folder, as after a revert of a new CA, which cannot be taken back; undo that revert, so that the \
+                 folder has the certificates, the keys and the cluster.toml that were deployed last".into(),
+            ));
+        }
         return refuse(&machine.file(CA), "a cluster with another CA");
     }
     let data = data.filter(|data| data.has_map);
