@@ -7,7 +7,7 @@ use evenkeel_api::restart_risk::RiskReason;
 
 use super::observed::{Reports, View};
 use super::plan::{self, Step};
-use super::restart::{Clearance, clearance};
+use super::restart::{Clearance, repair_clearance};
 use crate::broker::REPLICATION_FACTOR;
 use crate::inventory::Inventory;
 use crate::machine::report::{BackupState, Report};
@@ -165,8 +165,8 @@ fn denied_restart(
         || view.risks.values().any(|risk| !risk.recovered);
     let restarted = reports.iter().filter(|(_, report)| report.needs_restart());
     let mut denied = restarted
-        .map(|(node, _)| view.risks.get(node))
-        .filter(|risk| clearance(*risk, allows_downtime) == Clearance::Denied);
+        .filter(|(node, _)| repair_clearance(view, **node, allows_downtime) == Clearance::Denied)
+        .map(|(node, _)| view.risks.get(node));
     denied.find_map(|risk| match risk {
         None => view.outage().filter(|_| view.risks.is_empty() && !plan::may_recover(reports)).map(|outage| {
             format!("{outage}\n  so it is unknown whether a restart is safe; restart regardless with --allow-downtime")
@@ -174,7 +174,11 @@ fn denied_restart(
         Some(risk) if is_permanently_unsafe(risk) => (!gains_replicas).then(|| format!("{}; accept that with --allow-downtime", risk.verdict)),
         Some(risk) => {
             let lacks_majority = risk.partitions.iter().any(|group| group.reason == Some(RiskReason::NoMajority.into()));
-            (lacks_majority && !may_gain_majority).then(|| format!("{}\n  bring the skipped machine back, or replace it, before a change that needs a restart", risk.verdict))
+            let remedy = match view.health {
+                Some(_) => "bring the skipped machine back, or replace it, before a change that needs a restart",
+                None => "no gateway responds anyway, so accept that with --allow-downtime",
+            };
+            (lacks_majority && !may_gain_majority).then(|| format!("{}\n  {remedy}", risk.verdict))
         }
     })
 }

@@ -22,7 +22,7 @@ use futures::future::join_all;
 use tokio::sync::watch;
 
 use super::observed::{Reports, RunningChange, View};
-use super::restart::{Clearance, clearance};
+use super::restart::{Clearance, clearance, repair_clearance};
 use crate::broker::Ports;
 use crate::context;
 use crate::error::Error;
@@ -273,6 +273,39 @@ impl Cluster {
                 _ => {}
             }
             Err(Failure::unreachable(risk?.verdict))
+        })
+        .await
+    }
+
+    /// Waits until a broker has needed a repair, and was cleared for it, for longer than an election takes. `None` as soon
+    /// as it needs none.
+    pub async fn await_repair(&self, node: u64, allows_downtime: bool) -> Result<Option<Clearance>, Error> {
+        let mut cleared_since = None;
+        self.until(async || {
+            let (asked_at, view) = (Instant::now(), self.view().await);
+            match repair_clearance(&view, node, allows_downtime) {
+                _ if !view.needs_repair(node) => return Ok(None),
+                Clearance::Denied => cleared_since = None,
+                found
+                    if asked_at - *cleared_since.get_or_insert(asked_at)
+                        >= OUTAGE_CONFIRMED_AFTER.min(self.timeout / 2) =>
+                {
+                    return Ok(Some(found));
+                }
+                _ => {}
+            }
+            let why = view
+                .risks
+                .get(&node)
+                .map(|risk| risk.verdict.clone())
+                .or_else(|| view.outage())
+                .unwrap_or_default();
+            let remedy = if view.health.is_none() && !allows_downtime {
+                "; restart regardless with --allow-downtime"
+            } else {
+                ""
+            };
+            Err(Failure::unreachable(why + remedy))
         })
         .await
     }

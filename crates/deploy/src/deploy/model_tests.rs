@@ -17,7 +17,7 @@ use rand::{Rng, SeedableRng};
 use super::checks;
 use super::observed::{Reports, RunningChange, View};
 use super::plan::{self, Step};
-use super::restart::{Clearance, clearance};
+use super::restart::{Clearance, clearance, repair_clearance};
 use crate::history::{self, CONTENT_DIGITS, Installed, Lineage};
 use crate::inventory::Inventory;
 use crate::machine::report::{BackupState, Report};
@@ -110,8 +110,14 @@ impl World {
         self.machines.values().any(|machine| machine.running.is_some_and(|setting| setting != NO_GATEWAY))
     }
 
+    /// The operator passes the flag only where `deploy` asks for it.
+    fn allows_downtime(&self) -> bool {
+        self.factor < 3 || !self.has_gateway()
+    }
+
     fn risk(&self, node: u64) -> RestartRisk {
-        let (members, recovered) = (self.members(), self.works(node) && self.serves());
+        let members = self.members();
+        let recovered = !members.contains(&node) || self.works(node) && self.serves();
         let reason = match self.factor {
             _ if !members.contains(&node) => None,
             3 => members
@@ -221,7 +227,7 @@ impl World {
 
     /// Stops a broker for the deployment, which must never cost a quorum that could be kept.
     fn stop(&mut self, node: u64) {
-        let served = self.serves();
+        let served = self.serves() && self.has_gateway();
         self.machine(node).running = None;
         assert!(self.serves() || !served || self.factor < 3, "stopping broker {node} has cost the quorum");
     }
@@ -287,8 +293,13 @@ impl World {
                 folder.inventory.mark_left(*node);
                 reports.keys().for_each(|node| self.install(*node, folder, false));
             }
-            Step::Restart(node) => {
-                let cleared = clearance(Some(&self.risk(*node)), self.factor < 3);
+            Step::Repair(node) if !self.view(reports).needs_repair(*node) => {}
+            Step::Restart(node) if self.machines[node].running == Some(folder.setting) => {}
+            Step::Repair(node) | Step::Restart(node) => {
+                let cleared = match step {
+                    Step::Repair(_) => repair_clearance(&self.view(reports), *node, self.allows_downtime()),
+                    _ => clearance(Some(&self.risk(*node)), self.allows_downtime()),
+                };
                 (cleared != Clearance::Denied).then_some(())?;
                 self.stop(*node);
                 tick()?;
@@ -312,7 +323,8 @@ impl World {
             folder.tokens = token_file::merge(&base, edited, &folder.tokens);
         }
         let Some((reports, view)) = self.survey(folder) else { return Ending::Stale };
-        if !checks::objections(&folder.inventory, &reports, &view, "prod", self.factor < 3).is_empty() {
+        if !checks::objections(&folder.inventory, &reports, &view, "prod", self.allows_downtime()).is_empty()
+        {
             return Ending::Refused;
         }
         let steps = plan::steps(&folder.inventory, &reports, &view);

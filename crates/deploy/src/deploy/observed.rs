@@ -53,6 +53,13 @@ impl View {
             .find(|change| !change.request.add.is_empty() || !change.request.remove.is_empty())
     }
 
+    /// Whether a running broker does not do its part, or no gateway responds.
+    pub fn needs_repair(&self, node: u64) -> bool {
+        self.health.is_none()
+            || self.risks.get(&node).is_some_and(|risk| !risk.recovered)
+            || self.broker(node).is_some_and(|broker| !broker.reachable)
+    }
+
     pub fn is_restoring(&self) -> bool {
         self.health.iter().flat_map(Assessment::findings).any(|found| found.kind == FindingKind::Restoring)
     }

@@ -32,8 +32,8 @@ pub struct DeployArgs {
     /// Leave out this machine, as when it is down; may be repeated
     #[arg(long, value_name = "HOST", value_delimiter = ',', value_parser = host)]
     pub(super) skip: Vec<String>,
-    /// Restart brokers although partitions with fewer than three replicas are unavailable meanwhile, or although nothing
-    /// responds that could tell whether it is safe
+    /// Restart brokers although partitions with fewer than three replicas are unavailable meanwhile, or although no
+    /// gateway responds and a restart is not known to be safe
     #[arg(long)]
     pub(super) allow_downtime: bool,
     /// After `evenkeel init --start-over`: move the old cluster's data into a subdirectory

@@ -9,7 +9,7 @@ use crate::broker::REPLICATION_FACTOR;
 use crate::inventory::Inventory;
 use crate::machine::report::{BackupState, Report};
 
-/// In the order in which they usually run. Credentials go first, so that no restart finds machines in disagreement.
+/// In the order in which they run. Credentials go first, so that no restart finds machines in disagreement.
 /// Brokers start and are replaced before a healthy one restarts, since that needs their replicas.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step {
@@ -17,9 +17,13 @@ pub enum Step {
     Update(Vec<u64>),
     /// Start the brokers that do not serve, together, since founders wait for each other.
     Start(Vec<u64>),
+    /// Restart this broker ahead of its turn if it still [needs that](View::needs_repair) then. The restart may be the
+    /// correction that all later steps depend on.
+    Repair(u64),
     /// Bring the cluster map up to the folder: cancel or await a running change, and then make the missing one.
     Change,
     Uninstall(u64),
+    /// Restart this broker, unless it was repaired.
     Restart(u64),
     ReplaceCa,
     Rebalance,
@@ -84,17 +88,16 @@ pub fn steps(inventory: &Inventory, reports: &Reports, view: &View) -> Vec<Step>
     };
     let updated = nodes(|report| report.is_serving && (!report.is_recorded || !report.files.is_empty()));
     let started = nodes(|report| !report.is_serving);
-    // A restart may be the correction of a broker that does not work. All later steps need that broker, so it goes first.
-    let only_restarts_help = view.health.is_none() && !may_recover(reports);
-    let (corrected, rolled): (Vec<u64>, Vec<u64>) = nodes(Report::needs_restart)
-        .into_iter()
-        .partition(|node| only_restarts_help || view.risks.get(node).is_some_and(|risk| !risk.recovered));
+    let restarted = nodes(Report::needs_restart);
+    let mut repaired: Vec<u64> = restarted.iter().copied().filter(|node| view.needs_repair(*node)).collect();
+    // The quorum may depend on those that work, until the others are back.
+    repaired.sort_by_key(|node| view.risks.get(node).is_some_and(|risk| risk.recovered));
     // If the cluster's state is unknown, the step finds out what is left to do.
     let changes = view.map.is_none()
         || view.changes.is_none()
         || view.membership_change().is_some()
         || membership(inventory, reports, view).is_some();
-    let moves_leaders = changes || !started.is_empty() || !corrected.is_empty() || !rolled.is_empty();
+    let moves_leaders = changes || !started.is_empty() || !restarted.is_empty();
     let is_balanced =
         view.health.as_ref().is_some_and(|health| health.balanced || health.paused == Some(true));
     let has_recovered = view.risks.values().all(|risk| risk.recovered);
@@ -108,10 +111,10 @@ pub fn steps(inventory: &Inventory, reports: &Reports, view: &View) -> Vec<Step>
     let mut steps = Vec::new();
     steps.extend((!updated.is_empty()).then_some(Step::Update(updated)));
     steps.extend((!started.is_empty()).then_some(Step::Start(started)));
-    steps.extend(corrected.into_iter().map(Step::Restart));
+    steps.extend(repaired.into_iter().map(Step::Repair));
     steps.extend(changes.then_some(Step::Change));
     steps.extend(inventory.leaving.iter().copied().map(Step::Uninstall));
-    steps.extend(rolled.into_iter().map(Step::Restart));
+    steps.extend(restarted.into_iter().map(Step::Restart));
     steps.extend(replaces_ca.then_some(Step::ReplaceCa));
     steps.extend((is_whole && (moves_leaders || !is_balanced || !has_recovered)).then_some(Step::Rebalance));
     steps.extend(
@@ -180,6 +183,8 @@ pub fn describe(step: &Step, inventory: &Inventory, reports: &Reports, view: &Vi
             };
             nodes.iter().map(line).collect()
         }
+        // Its restart has the line.
+        Step::Repair(_) => Vec::new(),
         Step::Change => describe_change(inventory, reports, view),
         Step::Uninstall(node) => {
             vec![format!("uninstall {} if it answers; its settings and backups stay", host(node))]

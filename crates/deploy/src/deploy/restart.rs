@@ -3,6 +3,8 @@
 use evenkeel_admin::restart_risk::is_permanently_unsafe;
 use evenkeel_api::restart_risk::{GroupRisk, RestartRisk, RiskReason};
 
+use super::observed::View;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Clearance {
     /// Every partition keeps its quorum, or has too few replicas for that and the operator accepts the downtime.
@@ -32,6 +34,14 @@ pub fn clearance(risk: Option<&RestartRisk>, allows_downtime: bool) -> Clearance
         Clearance::Granted
     } else {
         Clearance::Denied
+    }
+}
+
+/// The clearance for a repair. While no gateway responds, the operator may also give up a quorum that no client reaches.
+pub fn repair_clearance(view: &View, node: u64, allows_downtime: bool) -> Clearance {
+    match clearance(view.risks.get(&node), allows_downtime) {
+        Clearance::Denied if view.health.is_none() && allows_downtime => Clearance::Outage,
+        found => found,
     }
 }
 

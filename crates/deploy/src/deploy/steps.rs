@@ -45,13 +45,21 @@ impl Deployment<'_> {
             Step::Start(nodes) => self.install(nodes, None).await,
             Step::Change => self.change().await,
             Step::Uninstall(node) => self.uninstall(*node).await,
+            Step::Repair(node) => {
+                let Some(clearance) = self.cluster()?.await_repair(*node, self.args.allow_downtime).await?
+                else {
+                    return Ok(());
+                };
+                note(format_args!(
+                    "restarting {} first, since it does not serve clients",
+                    self.survey.remotes[node].host()
+                ));
+                self.restart(*node, clearance).await
+            }
+            Step::Restart(node) if !self.survey.reports[node].needs_restart() => Ok(()),
             Step::Restart(node) => {
-                let cluster = self.cluster()?;
-                let clearance = cluster.await_restart(*node, self.args.allow_downtime).await?;
-                assert_ne!(clearance, Clearance::Denied, "a broker restarts only with a clearance");
-                self.install(&[*node], None).await?;
-                // During an outage, it cannot recover before the others have the correction too.
-                if clearance == Clearance::Outage { Ok(()) } else { cluster.await_recovery(*node).await }
+                let clearance = self.cluster()?.await_restart(*node, self.args.allow_downtime).await?;
+                self.restart(*node, clearance).await
             }
             Step::Backup(nodes) => self.try_backups(nodes).await,
             Step::ReplaceCa => self.replace_ca().await,
@@ -63,6 +71,14 @@ impl Deployment<'_> {
                 cluster.rebalance().await
             }
         }
+    }
+
+    async fn restart(&mut self, node: u64, clearance: Clearance) -> Result<(), Error> {
+        assert_ne!(clearance, Clearance::Denied, "a broker restarts only with a clearance");
+        self.install(&[node], None).await?;
+        self.survey.reports.entry(node).and_modify(|report| report.restart_for.clear());
+        // During an outage, it cannot recover before the others have the correction too.
+        if clearance == Clearance::Outage { Ok(()) } else { self.cluster()?.await_recovery(node).await }
     }
 
     /// Runs `install` on all these machines at once.
