@@ -64,7 +64,13 @@ async fn one_machine_grows_to_three(site: &Site) {
     site.must("evenkeel init prod --add db1 && evenkeel init prod --add c.test").await;
     site.must("echo 'network.host = \"10.0.0.3\"' > prod/settings-2.toml").await;
     close_ports(site, 'c').await;
-    site.refuses(DRY_RUN, "a.test, b.test cannot reach c.test:26501").await;
+    let refusal = site.run(DRY_RUN).await.unwrap_err();
+    assert!(
+        refusal.contains("a.test, b.test cannot reach c.test:26501")
+            && refusal.contains("leads to 127.0.1.1"),
+        "{refusal}"
+    );
+    site.must("rm prod/settings-2.toml").await;
     as_root(site, 'c', "nft delete table inet f").await;
     site.must(DEPLOY).await;
     let health: Value =

@@ -4,7 +4,7 @@
 //! addresses to connect to. The ports stay open until standard input ends, so all machines listen while any connects.
 
 use std::io::{self, BufRead, ErrorKind, Read, Write};
-use std::net::{TcpListener, TcpStream, ToSocketAddrs};
+use std::net::{IpAddr, TcpListener, TcpStream, ToSocketAddrs};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
@@ -25,7 +25,8 @@ const TOTAL_TIMEOUT: Duration = Duration::from_secs(8);
 /// The result of one attempt to connect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    Connected,
+    /// Something listens at this address.
+    Connected(IpAddr),
     /// The name has no address.
     Unresolved,
     /// Nothing listens at this address, or a firewall rejects the connection.
@@ -38,7 +39,7 @@ fn connect(address: &str) -> Outcome {
     let mut outcome = Outcome::Unresolved;
     for found in address.to_socket_addrs().into_iter().flatten() {
         outcome = match TcpStream::connect_timeout(&found, CONNECT_TIMEOUT) {
-            Ok(_) => return Outcome::Connected,
+            Ok(_) => return Outcome::Connected(found.ip()),
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => Outcome::Refused(found.to_string()),
             Err(error) => Outcome::Failed(error.kind().to_string()),
         };

@@ -2,6 +2,7 @@
 //! here to a gateway.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use evenkeel_admin::client::connection::Connection;
 use futures::future::{join_all, try_join_all};
@@ -18,7 +19,7 @@ use crate::probe::{Outcome, connect_all};
 pub struct Findings {
     /// Connections without which the deployment cannot succeed.
     pub broken: Vec<String>,
-    /// Gateways that this machine does not reach, although it reaches another.
+    /// Connections for which there is another way.
     pub warnings: Vec<String>,
 }
 
@@ -40,9 +41,16 @@ impl Target<'_> {
     fn judge(&self, port: u16, outcome: &Outcome) -> Option<String> {
         let firewall = format!("open port {port} in the firewall of {}", self.host);
         match outcome {
-            Outcome::Connected => None,
+            // The running broker has answered, on an address that it is about to give up.
+            Outcome::Connected(found) if found.is_loopback() && self.listeners.host.parse().is_ok_and(|own: IpAddr| !own.is_unspecified() && own != *found) => {
+                Some(format!("the name leads to {found}, which is not network.host; correct one of the two"))
+            }
+            Outcome::Connected(_) => None,
             // The broker that held the port may have exited since, or may still listen on its old address.
             Outcome::Refused(_) if !self.opened.contains(&port) && !self.report.listens_as_wanted() => None,
+            Outcome::Refused(address) if address.starts_with("127.") => {
+                Some(format!("the name leads to {address} there; give it the machine's address in that /etc/hosts, or remove network.host"))
+            }
             Outcome::Refused(address) if address.starts_with('[') && self.listeners.host == "0.0.0.0" => {
                 Some(format!("{address} refuses the connection; for IPv6, set network.host = \"::\" in settings.toml"))
             }
@@ -79,19 +87,28 @@ pub async fn try_out(
         try_join_all(probes.iter_mut().zip(&targets).map(|(probe, target)| probe.ask(target.listeners)))
             .await?;
     targets.iter_mut().zip(opened).for_each(|(target, opened)| target.opened = opened);
-    let (between, findings) =
-        tokio::join!(between_brokers(&mut probes, &targets), to_gateways(inventory, &targets, connection));
+    let (between, findings) = tokio::join!(
+        between_brokers(inventory, &mut probes, &targets),
+        to_gateways(inventory, &targets, connection)
+    );
     join_all(probes.into_iter().map(Probe::close)).await;
     let mut findings = findings?;
-    findings.broken.extend(between?);
+    let Findings { broken, warnings } = between?;
+    findings.broken.extend(broken);
+    findings.warnings.extend(warnings);
     Ok(findings)
 }
 
-/// Tries each link with at least one end that starts, or listens elsewhere than before.
-async fn between_brokers(probes: &mut [Probe<'_>], targets: &[Target<'_>]) -> Result<Vec<String>, Error> {
+/// Tries each link with at least one end that starts, or listens elsewhere than before. That includes the link from a
+/// gateway to its own broker, which also goes by the machine's name.
+async fn between_brokers(
+    inventory: &Inventory,
+    probes: &mut [Probe<'_>],
+    targets: &[Target<'_>],
+) -> Result<Findings, Error> {
     let tried = probes.iter_mut().zip(targets).map(async |(probe, source)| {
         let is_new_link = |peer: &&Target<'_>| {
-            peer.host != source.host
+            (peer.host != source.host || source.listeners.ports.has_gateway)
                 && !(peer.report.listens_as_wanted() && source.report.listens_as_wanted())
         };
         let peers: Vec<&Target<'_>> = targets.iter().filter(is_new_link).collect();
@@ -99,13 +116,28 @@ async fn between_brokers(probes: &mut [Probe<'_>], targets: &[Target<'_>]) -> Re
             peers.iter().map(|peer| peer.address(peer.listeners.ports.broker)).collect();
         let outcomes: Vec<Outcome> = probe.ask(&addresses).await?;
         let judged = peers.iter().zip(addresses).zip(outcomes).filter_map(|((peer, address), outcome)| {
-            Some((source.host, format!("{address}: {}", peer.judge(peer.listeners.ports.broker, &outcome)?)))
+            // A founder's gateway knows the other founders, which relay its calls.
+            let founders = || inventory.members().filter(|(node, _)| (*node as usize) < inventory.founders);
+            let is_relayed = peer.host == source.host
+                && founders().count() > 1
+                && founders().any(|(_, host)| host == source.host);
+            Some((
+                source.host,
+                is_relayed,
+                format!("{address}: {}", peer.judge(peer.listeners.ports.broker, &outcome)?),
+            ))
         });
         Ok::<Vec<_>, Error>(judged.collect())
     });
     let mut sources = BTreeMap::<String, Vec<&str>>::new();
-    for (source, problem) in try_join_all(tried).await?.into_iter().flatten() {
-        sources.entry(problem).or_default().push(source);
+    let mut warnings = Vec::new();
+    for (source, is_relayed, problem) in try_join_all(tried).await?.into_iter().flatten() {
+        if is_relayed {
+            warnings
+                .push(format!("the gateway on {source} needs another broker to reach its own at {problem}"));
+        } else {
+            sources.entry(problem).or_default().push(source);
+        }
     }
     // These ports were free a moment ago, so another probe has them.
     let doubled = targets.iter().filter(|target| {
@@ -117,11 +149,9 @@ async fn between_brokers(probes: &mut [Probe<'_>], targets: &[Target<'_>]) -> Re
             target.host
         )
     });
-    Ok(sources
-        .iter()
-        .map(|(problem, sources)| format!("{} cannot reach {problem}", sources.join(", ")))
-        .chain(doubled)
-        .collect())
+    let cut =
+        sources.iter().map(|(problem, sources)| format!("{} cannot reach {problem}", sources.join(", ")));
+    Ok(Findings { broken: cut.chain(doubled).collect(), warnings })
 }
 
 /// `deploy` needs the API of one gateway that will run afterwards.
@@ -149,7 +179,8 @@ async fn to_gateways(
     let outcomes =
         tokio::task::spawn_blocking(move || connect_all(&addresses)).await.map_err(std::io::Error::other)?;
 
-    let (mut has_api, mut problems) = (outcomes[ports.len()..].contains(&Outcome::Connected), Vec::new());
+    let (mut has_api, mut problems) =
+        (outcomes[ports.len()..].iter().any(|outcome| matches!(outcome, Outcome::Connected(_))), Vec::new());
     for ((target, port), outcome) in ports.iter().zip(&outcomes) {
         match target.judge(*port, outcome) {
             Some(problem) => {
