@@ -49,8 +49,10 @@ pub struct Folder {
     _lock: File,
 }
 
+/// Whether this is a folder with its secrets. A copy need not have the CA's key.
 pub fn is_folder(path: &Path) -> bool {
-    [INVENTORY, bundle::TOKENS, "ca.key"].iter().all(|name| path.join(name).exists())
+    let has = |name| path.join(name).exists();
+    has(INVENTORY) && has(bundle::TOKENS) && (has("ca.key") || has("operator.token"))
 }
 
 /// Reads a file that every folder has.
