@@ -172,7 +172,8 @@ async fn a_batch_that_the_second_doubling_parts_is_found_and_colocated() {
     Terminal::new(folder.path(), &cluster, "")
         .succeeds(&blocks("scaling.md", "Double the partitions", "sh")[1])
         .await;
-    until_succeeds(&cluster, "cluster set-partitions 4 --yes").await;
+    until_printed(&cluster, "cluster set-partitions 4 --dry-run", "co-located now").await;
+    until_succeeds(&cluster, "cluster set-partitions 4 --yes --break-batches").await;
     assert_eq!(records(&client).await, expected);
     client.write(batch()).await.unwrap();
 }

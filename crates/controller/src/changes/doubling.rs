@@ -6,7 +6,7 @@ use evenkeel_cluster::placement::Doubling;
 use evenkeel_cluster::topology::{PartitionView, Topology};
 use evenkeel_cluster::words;
 use evenkeel_input::escape;
-use evenkeel_protocol::internal::v1::Routing;
+use evenkeel_protocol::internal::v1::{Routing, TornBatch};
 use evenkeel_protocol::v2::Colocation;
 use evenkeel_protocol::{ClusterVersion, PartitionId};
 use serde::Deserialize;
@@ -60,17 +60,18 @@ impl Changes {
         // Poll the leaders, because the topology may not show the batches of the last second.
         let reports = Box::pin(poll_leaders(&*self.cluster, Poll::Leaders)).await;
         let torn = torn_batch(doubling, &reports.applied_to(topology), &routing.rules);
-        if let Some(torn) = torn.as_ref().filter(|_| !request.break_batches) {
+        let torn = torn.map(|batch| (batch.is_colocated(&routing.rules), batch));
+        let warning = torn.as_ref().map(|(is_colocated, batch)| describe(batch, *is_colocated, count));
+        if let Some(warning) = warning.as_ref().filter(|_| !request.break_batches) {
             // No prefix can be co-located until the doubling is finished.
-            let is_new = count > map.partitions_count();
-            let colocate = if is_new {
+            let colocate = if count > map.partitions_count() && matches!(torn, Some((false, _))) {
                 "`evenkeel colocate` keeps keys together but takes only an empty prefix, so follow \"Co-locate existing \
                  keys\" in docs/operations/scaling.md, or "
             } else {
                 ""
             };
             return Err(ChangeError::Refused(format!(
-                "{torn}; {colocate}accept that with `evenkeel cluster set-partitions {count} --break-batches` \
+                "{warning}; {colocate}accept that with `evenkeel cluster set-partitions {count} --break-batches` \
                  (breakBatches in the API)"
             )));
         }
@@ -86,7 +87,7 @@ impl Changes {
         Ok(Splits {
             count,
             break_batches: request.break_batches,
-            warnings: torn.into_iter().chain(NOTICES.map(str::to_owned)).chain(cost).collect(),
+            warnings: warning.into_iter().chain(NOTICES.map(str::to_owned)).chain(cost).collect(),
             pairs: doubling.children.iter().map(split).collect(),
         })
     }
@@ -132,16 +133,25 @@ fn unready_parent(doubling: &Doubling, map: &ClusterMap, topology: &Topology) ->
     })
 }
 
-fn torn_batch(doubling: &Doubling, topology: &Topology, rules: &[Colocation]) -> Option<String> {
-    let mut batches = parents(doubling).filter_map(|id| topology.partition(id)?.torn_batch.as_deref());
-    let batch = batches.find(|batch| {
-        batch.shared_bits == (doubling.count / 2).trailing_zeros() && !batch.is_colocated(rules)
-    })?;
+/// A recent batch that this doubling would have parted. One whose keys have been co-located since is the last choice.
+fn torn_batch(doubling: &Doubling, topology: &Topology, rules: &[Colocation]) -> Option<TornBatch> {
+    let batches = parents(doubling).filter_map(|id| topology.partition(id)?.torn_batch.as_deref());
+    let parted = batches.filter(|batch| batch.shared_bits == (doubling.count / 2).trailing_zeros());
+    parted.min_by_key(|batch| batch.is_colocated(rules)).cloned()
+}
+
+fn describe(batch: &TornBatch, is_colocated: bool, count: u32) -> String {
     let keys: Vec<String> = batch.keys.iter().map(|key| format!("\"{}\"", key.escape_ascii())).collect();
-    Some(format!(
-        "a recent batch had the keys {}, which share a partition by chance; with {} partitions it fails with \
-         SEVERAL_PARTITIONS",
-        keys.join(" and "),
-        doubling.count
-    ))
+    let keys = keys.join(" and ");
+    if is_colocated {
+        format!(
+            "the keys {keys} of a recent batch are co-located now, and stay together; but a partition remembers only \
+             its last such batch, so earlier ones with other keys may fail with {count} partitions"
+        )
+    } else {
+        format!(
+            "a recent batch had the keys {keys}, which share a partition by chance; with {count} partitions it fails \
+             with SEVERAL_PARTITIONS"
+        )
+    }
 }

@@ -158,7 +158,9 @@ async fn the_remedies_for_a_torn_batch_work() {
     let rules = vec![Colocation { prefix: "o/".into(), segments: 1 }];
     let rules = json!({"routing": Routing { rules, ..Routing::default() }});
     gateway.controller.changes.store().put(COLOCATIONS_KEY, &rules, Expect::Anything).await.unwrap();
-    request(&gateway, DOUBLE, true, None).await.unwrap();
+    let refused = refusal(&gateway, DOUBLE).await;
+    assert!(refused.contains("co-located now") && refused.contains("earlier ones"), "{refused}");
+    request(&gateway, r#"{"partitions":4,"breakBatches":true}"#, true, None).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
