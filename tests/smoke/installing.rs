@@ -269,6 +269,7 @@ async fn only_a_start_over_may_change_the_partitions() {
         "evenkeel init one --host a.example.net --partitions 5",
         "evenkeel init one --start-over --partitions 10 | grep 'with 10 partitions'",
         "tar -xOf one/broker-0.tar broker.toml | grep 'partitions = 10'",
+        "evenkeel init one --start-over | grep 'return to cluster one before.* before-one-2 '",
     ] {
         site.run(line).await.unwrap();
     }
@@ -311,6 +312,9 @@ async fn copies_in_git_are_reverted_and_merged() {
         "evenkeel tls renew ann && cp ann/broker-0.key job-2 && deploy job-2 2>&1 | grep 'is not the key of broker-0.crt'",
         // The remedy for a lost copy brings no revoked token back.
         "deploy bob 2>&1 | grep -oE '[0-9a-f]{16}-[0-9]+' > entry && cat entry >> bob/history && deploy bob && ! has south && ! has '^old '",
+        // A new file that `commit -a` has left out.
+        "echo 'cluster.zone = \"up\"' > bob/settings-0.toml && deploy bob && git -C bob commit -qam Zone",
+        "clone bob job-3 && deploy job-3 2>&1 | grep 'settings-0.toml: is in use'",
     ] {
         site.run(&format!("{prelude}\n{line}")).await.unwrap();
     }
@@ -328,6 +332,9 @@ async fn nothing_final_is_inferred() {
         &format!(
             "grep -v '^app ' tokens > one/tokens && {install} && ! grep 'app write' m/etc/evenkeel/tokens"
         ),
+        "evenkeel token add one app --role read 2>&1 | grep 'may still be needed'",
+        "sed -i 's/^keep = 7/keep = 90/' one/cluster.toml && evenkeel init one --backup off",
+        "evenkeel init one --backup scheduled && grep -A 2 -Fx '[backup]' one/cluster.toml | grep 'keep = 90'",
         &format!("cp tokens one && {install} && grep '^app ' m/etc/evenkeel/tokens"),
         "mv one/app.token old.token && evenkeel token add one app --role write",
         "evenkeel token revoke one app 2> refusal; test $? = 2 && ! grep '^#' one/tokens",

@@ -47,6 +47,15 @@ pub fn tracks(folder: &Path, pattern: &str) -> bool {
     output(folder, &["ls-files", "--", pattern]).is_some_and(|files| !files.is_empty())
 }
 
+/// The files with this pattern that git does not track, whether they are ignored or new.
+pub fn untracked(folder: &Path, pattern: &str) -> Vec<String> {
+    output(folder, &["--glob-pathspecs", "ls-files", "--others", "--", pattern])
+        .unwrap_or_default()
+        .lines()
+        .map(str::to_owned)
+        .collect()
+}
+
 /// Whether all files with these patterns are committed as they are.
 pub fn are_committed(folder: &Path, patterns: &[&str]) -> bool {
     let status = ["--glob-pathspecs", "status", "--porcelain", "--ignored", "--untracked-files=all", "--"];

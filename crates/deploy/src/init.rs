@@ -119,11 +119,17 @@ pub async fn run(args: &InitArgs, reader: Reader) -> Result<(), Error> {
                 old.directory
             ));
         }
-        let backup = Backup {
+        let Inventory { backup, disabled_backup, .. } = &mut folder.inventory;
+        let section = Backup {
             follow: mode == BackupMode::Follow,
-            ..folder.inventory.backup.take().unwrap_or_default()
+            ..backup.take().or(disabled_backup.take()).unwrap_or_default()
         };
-        folder.inventory.backup = (mode != BackupMode::Off).then_some(backup);
+        match mode {
+            BackupMode::Off => {
+                *disabled_backup = Some(section).filter(|section| *section != Backup::default())
+            }
+            _ => *backup = Some(section),
+        }
     }
     folder.save()?;
     if let Some((_, host)) = folder.inventory.continuous_backup().filter(|_| !args.refresh) {
@@ -355,10 +361,28 @@ async fn start_over(args: &InitArgs, folder: &mut Folder) -> Result<String, Erro
         .iter()
         .try_for_each(|(node, text)| folder.write(&format!("settings-{node}.toml"), text, Access::PUBLIC))?;
     certificates::issue_all(folder, args.valid_for)?;
+    // If this command is repeated before a deployment, the way back leads to the cluster that has existed.
+    let was_deployed = |directory: &String| {
+        folder
+            .read(&format!("{directory}/{INVENTORY}"))
+            .is_ok_and(|text| Inventory::parse(&text).is_ok_and(|found| found.uuid.is_some()))
+    };
+    let mut earlier = folder
+        .inventory
+        .former_ids
+        .iter()
+        .skip(1)
+        .map(|id| format!("before-{id}"))
+        .chain([kept.clone()])
+        .filter(|directory| folder.path.join(directory).join(INVENTORY).exists());
+    let first = earlier.clone().next().unwrap_or(kept);
+    let kept = earlier.rfind(was_deployed).unwrap_or(first);
+    let former =
+        Inventory::parse(&folder.read(&format!("{kept}/{INVENTORY}"))?).map_err(Error::Invalid)?.cluster_id();
     let hint =
         if args.partitions.is_none() { " (if they were doubled, repeat this with --partitions)" } else { "" };
     Ok(format!(
-        "{} now describes the empty cluster {} with {} partitions{hint}; to take that back before you deploy, \
+        "{} now describes the empty cluster {} with {} partitions{hint}; to return to cluster {former} before you deploy, \
          copy the files of its {kept} into it",
         args.directory.display(),
         folder.inventory.cluster_id(),

@@ -53,11 +53,16 @@ pub struct Inventory {
     /// The token file with which release 0.4.0 installed the machines. Their own edits are found by comparing with it.
     #[serde(skip_serializing_if = "is_default")]
     pub first_tokens: String,
+    /// The settings files that git did not track when they were first used. A clone must not take their absence for an edit.
+    #[serde(skip_serializing_if = "is_default")]
+    pub untracked_settings: BTreeSet<String>,
     /// The name to give to ssh, for each host that has another one there.
     #[serde(skip_serializing_if = "is_default")]
     pub ssh: BTreeMap<String, String>,
     pub new_ca: Option<NewCa>,
     pub backup: Option<Backup>,
+    /// The section `[backup]` while backups are off, unless it had only defaults.
+    pub disabled_backup: Option<Backup>,
 }
 
 /// A replacement of the CA. Machines trust both CAs while it lasts.

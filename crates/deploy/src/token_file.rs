@@ -156,6 +156,15 @@ pub fn merge(base: &str, local: &str, new: &str) -> String {
     kept.chain(added).map(|line| line + "\n").collect()
 }
 
+/// A machine's file as it is, if servers accept it. Otherwise `base`, with what the intact lines add, edit and revoke.
+pub fn repaired(base: &str, local: String) -> String {
+    if local.parse::<Tokens>().is_ok() {
+        return local;
+    }
+    let intact: String = local.split_inclusive('\n').filter(|line| line.parse::<Tokens>().is_ok()).collect();
+    merge(base, &intact, base)
+}
+
 /// `merged` without the tokens whose lines were deleted from `local`, and their names. They are not revoked: that
 /// is final, and the cause may be an old copy of the file.
 pub fn without_deleted(base: &str, local: &str, merged: &str) -> (String, Vec<String>) {
@@ -185,6 +194,11 @@ mod tests {
             format!("{}{name} {role} {}\n", if token.starts_with('#') { "# " } else { "" }, hashed(&name))
         };
         tokens.split_whitespace().map(line).collect()
+    }
+
+    #[test]
+    fn a_bad_line_costs_no_other_edit() {
+        assert_eq!(repaired(&file("a b"), file("#a c") + "b wrte\n"), file("#a b c"));
     }
 
     #[test]

@@ -156,6 +156,15 @@ fn add(directory: &Path, name: &str, rights: &Rights, shown: PrintArgs) -> Resul
             shell_word(name)
         )));
     }
+    // A token without a line is not revoked, and works again when the line returns.
+    if std::fs::read_to_string(&file)
+        .is_ok_and(|known| !known.trim().is_empty() && token_file::find(&folder.tokens, &known).is_none())
+    {
+        return Err(Failure::usage(format!(
+            "{}: has a token that is not listed, but may still be needed; restore its line in `tokens`, or move that file away",
+            file.display()
+        )));
+    }
     folder.add_token(name, token, &line);
     folder.save().map_err(Exit::into_failure)?;
     shown.output.show(

@@ -107,6 +107,7 @@ impl Folder {
             Error::Invalid(format!("{}: {problem}", path.join(bundle::TOKENS).display()))
         })?;
         folder.binaries = files::read_if_present(&path.join(BINARIES))?.unwrap_or_default();
+        folder.check_untracked_settings()?;
         folder.load_history()?;
         Ok(folder)
     }
@@ -268,6 +269,7 @@ impl Folder {
     pub fn save(&mut self) -> Result<(), Error> {
         self.issue_own_tokens()?;
         let (bundles, history) = self.derive()?;
+        self.list_untracked_settings();
         let inventory = toml::to_string(&self.inventory).map_err(std::io::Error::other)?;
         for (holder, token) in std::mem::take(&mut self.issued) {
             self.write(&format!("{holder}.token"), token, Access::PRIVATE)?;

@@ -3,8 +3,8 @@
 use super::{Folder, INVENTORY, SETTINGS};
 use crate::broker::{Check, Ports, Settings};
 use crate::error::Error;
-use crate::files;
 use crate::settings_file::{self, Keys, MEMBERSHIP};
+use crate::{files, git};
 
 /// The bundles rely on these.
 const FIXED_KEYS: [&str; 5] =
@@ -55,6 +55,30 @@ impl Folder {
         let text = settings_file::render(&keys);
         self.load(&text, Check::Values)?;
         Ok(text)
+    }
+
+    /// Enters the settings files that other copies will not get through git into `cluster.toml`.
+    pub(super) fn list_untracked_settings(&mut self) {
+        let (path, listed) = (&self.path, &mut self.inventory.untracked_settings);
+        listed.retain(|name| path.join(name).exists());
+        let mut untracked = git::untracked(path, "settings*.toml");
+        // Before the folder's first commit, nothing is tracked.
+        untracked.retain(|_| git::tracks(path, INVENTORY));
+        listed.extend(untracked);
+    }
+
+    /// Fails if the committed folder needs a settings file that is neither here nor was ever in git.
+    pub(super) fn check_untracked_settings(&self) -> Result<(), Error> {
+        let is_missing =
+            |name: &&String| !self.path.join(name).exists() && git::commits(&self.path, &[name]).is_empty();
+        match self.inventory.untracked_settings.iter().find(is_missing) {
+            Some(name) if git::are_committed(&self.path, &[INVENTORY]) => Err(Error::Invalid(format!(
+                "{}: is in use, but is not in git and not here; get it from whoever wrote it, or from where you keep the folder's \
+                 secrets. To drop its settings, create it empty",
+                self.given.join(name).display()
+            ))),
+            _ => Ok(()),
+        }
     }
 
     /// Fails unless the settings of every member are valid.

@@ -8,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use evenkeel_admin::atomic_file::{self, Mode};
-use evenkeel_transport::Tokens;
 
 use self::identity::{check_age, identify, known_cas, trusted_cas};
 use super::backups::Units;
@@ -229,11 +228,10 @@ fn credentials(
     for name in [CERTIFICATE, KEY].into_iter().filter(|_| bundle.manifest.lineage.history.is_empty()) {
         texts.extend(machine.read(name)?.map(|text| (name, text)));
     }
-    if let Some(local) =
-        machine.read(TOKENS)?.filter(|text| !text.trim().is_empty() && text.parse::<Tokens>().is_ok())
-    {
+    if let Some(local) = machine.read(TOKENS)?.filter(|text| !text.trim().is_empty()) {
         let (base, new) =
             (machine.record.tokens.as_ref().unwrap_or(&bundle.manifest.first_tokens), &bundle.files[TOKENS]);
+        let local = token_file::repaired(base, local);
         let merged =
             token_file::revoke(&token_file::merge(base, &local, new), |entry| revoked.contains(entry.hash));
         let (text, deleted) = token_file::without_deleted(base, &local, &merged);
