@@ -2,7 +2,7 @@
 
 use evenkeel_api::changes::ChangeRequest;
 use evenkeel_cluster::map::ClusterMap;
-use evenkeel_cluster::placement::Doubling;
+use evenkeel_cluster::placement::{Doubling, RefusalKind, plan_doubling};
 use evenkeel_cluster::topology::{PartitionView, Topology};
 use evenkeel_cluster::words;
 use evenkeel_input::escape;
@@ -12,7 +12,7 @@ use evenkeel_protocol::{ClusterVersion, PartitionId};
 use serde::Deserialize;
 
 use super::model::{Split, Splits};
-use super::refusals::too_old;
+use super::refusals::{facts, too_old};
 use super::{ChangeError, Changes};
 use crate::leader_poll::{Poll, poll_leaders};
 use crate::moves::leaderless;
@@ -53,7 +53,8 @@ impl Changes {
         let refusal = too_old(topology, ClusterVersion::V0_5)
             .or_else(|| old_gateways(topology))
             .or_else(|| sealed_prefix(&routing))
-            .or_else(|| unready_parent(doubling, map, topology));
+            .or_else(|| unready_parent(doubling, map, topology))
+            .or_else(|| no_space_for_groups(&routing, request, map, topology));
         if let Some(because) = refusal {
             return Err(ChangeError::Refused(because));
         }
@@ -131,6 +132,24 @@ fn unready_parent(doubling: &Doubling, map: &ClusterMap, topology: &Topology) ->
             format!("partition {id} has not finished the last doubling; retry, and if that lasts, follow `evenkeel health`")
         }),
     })
+}
+
+/// A group of co-located keys moves whole, and no broker knows the sizes of groups. So all records may be copied.
+fn no_space_for_groups(
+    routing: &Routing,
+    request: &ChangeRequest,
+    map: &ClusterMap,
+    topology: &Topology,
+) -> Option<String> {
+    if routing.rules.is_empty() {
+        return None;
+    }
+    let mut worst_case = facts(topology);
+    worst_case.group_bytes.values_mut().for_each(|bytes| *bytes = bytes.saturating_mul(2));
+    let only_doubles = ChangeRequest { partitions: request.partitions, ..ChangeRequest::default() };
+    let refusal = plan_doubling(map, &only_doubles, &worst_case).err()?;
+    (refusal.kind == RefusalKind::TooLittleDisk)
+        .then(|| format!("co-located keys may all move together, so each record counts twice: {refusal}"))
 }
 
 /// A recent batch that this doubling would have parted. One whose keys have been co-located since is the last choice.

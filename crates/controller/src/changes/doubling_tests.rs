@@ -164,6 +164,22 @@ async fn the_remedies_for_a_torn_batch_work() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn colocated_records_must_all_fit() {
+    let (cluster, gateway) = cluster(3, 2, 3, 0).await;
+    let planned = request(&gateway, DOUBLE, true, None).await.unwrap();
+    let half: u64 = planned.splits.iter().map(|split| split.bytes).sum();
+    cluster.world().broker(1).disk_free_bytes = Some(half * 3 / 2);
+    sleep(3 * TICK).await;
+    request(&gateway, DOUBLE, true, None).await.unwrap();
+
+    let rules = vec![Colocation { prefix: "o/".into(), segments: 0 }];
+    let rules = json!({"routing": Routing { rules, ..Routing::default() }});
+    gateway.controller.changes.store().put(COLOCATIONS_KEY, &rules, Expect::Anything).await.unwrap();
+    let refused = refusal(&gateway, DOUBLE).await;
+    assert!(refused.contains("may all move together") && refused.contains("broker 1"), "{refused}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn healing_does_not_wait_for_it() {
     let (cluster, gateway, id) = stalled_doubling(4).await;
     assert_eq!(request(&gateway, r#"{"remove":[2]}"#, false, None).await, Err(ChangeError::Active { id }));

@@ -28,6 +28,7 @@ const DUPLICATE_TICKS: u64 = 7;
 pub(crate) struct Broker {
     pub(crate) is_up: bool,
     pub(crate) disk_full: bool,
+    pub(crate) disk_free_bytes: Option<u64>,
     pub(crate) seed: ClusterMap,
     pub(crate) map: Option<ClusterMap>,
     /// Each copy's `since`, and how many bytes it has.
@@ -148,7 +149,14 @@ impl World {
         let copies = self.seed.placed_on(NodeId(node)).map(|(id, _)| (id, (0, GROUP_BYTES))).collect();
         self.brokers.insert(
             node,
-            Broker { is_up: true, disk_full: false, seed: self.seed.clone(), map: None, copies },
+            Broker {
+                is_up: true,
+                disk_full: false,
+                disk_free_bytes: None,
+                seed: self.seed.clone(),
+                map: None,
+                copies,
+            },
         );
     }
 
@@ -429,6 +437,7 @@ impl World {
             ..BrokerView::reachable(node.0)
         };
         view.facts.disk_full = broker.disk_full;
+        view.facts.disk_free_bytes = broker.disk_free_bytes;
         view.vitals.old_gateways.clone_from(&self.old_gateways);
         view
     }
