@@ -66,6 +66,9 @@ impl LostWrites<'_> {
             ));
         }
         let earlier = backup.directory.take().filter(|_| !has_until).zip(backup.last().positions().cloned());
+        if let Some((directory, positions)) = &earlier {
+            self.refuse_undoing_a_repair(directory, positions, backup.last().at())?;
+        }
         let mut done = vec![Box::pin(self.repair(backup, &present, &[])).await?];
         if let Some((directory, positions)) = earlier {
             match Box::pin(self.repair_earlier(directory, positions, &present, &mut done)).await {
@@ -88,6 +91,29 @@ impl LostWrites<'_> {
         let kept = directory.chains.iter().take_while(|other| *other != chain).count() + 1;
         directory.chains.truncate(kept);
         Ok(last.positions().map(|earlier| losses(earlier, &later)))
+    }
+
+    /// A backup between two losses may lack what the repair of the first has given back. Overwriting would undo that.
+    fn refuse_undoing_a_repair(
+        self,
+        directory: &Directory,
+        positions: &Positions,
+        at: Time,
+    ) -> Result<(), Error> {
+        if !self.overwrites() {
+            return Ok(());
+        }
+        self.go_back(&mut directory.clone(), positions)?.map_or(Ok(()), |lost| {
+            Err(Error::Conflict(format!(
+                "partition {} had lost data before the backup as of {at}, and --overwrite may undo the repair of \
+                 that; nothing was written. To go back to this backup all the same, add --until {at}",
+                listed(&lost)
+            )))
+        })
+    }
+
+    fn overwrites(self) -> bool {
+        matches!(self.existing, Existing::Replace | Existing::ReplaceUnlessLocked)
     }
 
     fn wants(self, partition: u32) -> bool {
@@ -144,7 +170,7 @@ impl LostWrites<'_> {
             knows_deletes &= Box::pin(present.changed_since_recovery(*partition, &mut changed)).await?;
         }
         let mut changed = changed.finish()?;
-        let overwrite = matches!(self.existing, Existing::Replace | Existing::ReplaceUnlessLocked);
+        let overwrite = self.overwrites();
         let in_flight = self.in_flight.min(GETS_IN_FLIGHT_MAX);
         let repair = Repair {
             client,
@@ -191,7 +217,8 @@ impl LostWrites<'_> {
             "kept": sum(|of| of.kept),
         });
         output.show(|| done.iter().map(line).collect::<Vec<_>>().join("\n"), || data)?;
-        if let kept @ 1.. = sum(|of| of.kept) {
+        // A backup before an earlier loss always differs in what was written between the two.
+        if let [Repaired { counts: Counts { kept: kept @ 1.., .. }, .. }] = done {
             note(format_args!(
                 "note: {kept} keys still differ from the backup. That is right if clients have changed them. If a restore \
                  of an older backup has, add --overwrite, which undoes every change since the recovery in these partitions"
@@ -245,4 +272,30 @@ async fn partitions_behind(
         Damage::Ahead | Damage::Unknown => None,
     });
     Ok(behind.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use evenkeel_admin::testing::FakeGateway;
+    use evenkeel_protocol::ClusterUuid;
+
+    use super::*;
+    use crate::source::last_summary;
+    use crate::source::tests::{LOST_AT, chain};
+
+    #[tokio::test]
+    async fn a_backup_after_an_earlier_loss_overwrites_nothing_unasked() {
+        let (folder, cluster) = (tempfile::tempdir().unwrap(), ClusterUuid::random());
+        let (client, partitions) = (&FakeGateway::default().client().await, &BTreeSet::new());
+        for (minute, is_refused) in [(1, false), (LOST_AT + 1, true)] {
+            chain(folder.path(), cluster, &[minute]);
+            let directory = Directory::open(folder.path(), None).unwrap();
+            let last = last_summary(folder.path(), directory.chains.last().unwrap()).unwrap();
+            let refused = [Existing::Fail, Existing::ReplaceUnlessLocked].map(|existing| {
+                let lost = LostWrites { client, partitions, existing, in_flight: 1, dry_run: false };
+                lost.refuse_undoing_a_repair(&directory, last.positions().unwrap(), last.at()).is_err()
+            });
+            assert_eq!(refused, [false, is_refused]);
+        }
+    }
 }
