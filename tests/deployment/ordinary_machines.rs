@@ -108,8 +108,12 @@ async fn a_clone_needs_only_the_secrets(site: &Site) {
 }
 
 async fn a_start_by_hand_is_noticed(site: &Site) {
-    as_root(site, 'c', "cd /etc/evenkeel; echo EVENKEEL_LOG=warn > broker.env; systemctl restart evenkeel-broker; : > broker.env").await;
-    assert!(site.must(DRY_RUN).await.contains("restart c.test for its settings"));
+    as_root(site, 'c', "cd /etc/evenkeel; echo EVENKEEL_LOG=warn > broker.env; systemctl restart evenkeel-broker; rm broker.env /var/backups/evenkeel/*").await;
+    let plan = site.must(DRY_RUN).await;
+    assert!(
+        plan.contains("restart c.test for its settings") && plan.contains("take a backup on c.test"),
+        "{plan}"
+    );
 }
 
 async fn a_cluster_without_gateways_is_corrected(site: &Site) {

@@ -330,6 +330,9 @@ async fn nothing_final_is_inferred() {
             ": > one/tokens; {install} 2>&1 | grep 'lacks the token' && cmp operator.token one/operator.token"
         ),
         &format!(
+            "sed 's|^backup .*|& read=app/|' tokens > one/tokens; {install} 2>&1 | grep 'too few rights'"
+        ),
+        &format!(
             "grep -v '^app ' tokens > one/tokens && {install} && ! grep 'app write' m/etc/evenkeel/tokens"
         ),
         "evenkeel token add one app --role read 2>&1 | grep 'may still be needed'",

@@ -16,7 +16,7 @@ use crate::broker::Reader;
 use crate::bundle::{Bundle, SETTINGS};
 use crate::error::Error;
 use crate::folder::{Folder, is_folder};
-use crate::machine::apply::apply;
+use crate::machine::apply::{apply, apply_credentials};
 use crate::machine::report::{BackupState, Report};
 use crate::machine::state::Machine;
 use crate::machine::systemd::UNIT;
@@ -45,6 +45,9 @@ pub struct InstallArgs {
     /// For `deploy`: only have the backup unit take a backup
     #[arg(long, hide = true, conflicts_with_all = ["root", "dry_run"])]
     try_backup: bool,
+    /// For `deploy`: only write tokens and certificates
+    #[arg(long, hide = true, conflicts_with_all = ["dry_run", "try_backup"])]
+    credentials_only: bool,
     /// For `deploy`: only try the ports and connections that standard input names
     #[arg(long, hide = true)]
     try_network: bool,
@@ -64,11 +67,17 @@ pub fn run(args: &InstallArgs, reader: Reader) -> Result<(), Error> {
     let update = Update::new(&machine, bundle, args.binary.as_deref(), args.move_data_aside)?;
     if args.try_backup {
         update.backup_units.prove(update.report.uuid.as_deref(), args.timeout)?;
-        machine.record.backup_proven_at = Some(SystemTime::now());
+        let has_file = update.backup_units.has_worked(update.report.uuid.as_deref(), None);
+        machine.record.backup_proven_at = (!has_file).then(SystemTime::now);
         machine.save_record()?;
     }
-    let is_complete =
-        !args.dry_run && !args.try_backup && apply(&mut machine, &update, !args.no_restart, args.timeout)?;
+    if args.credentials_only {
+        apply_credentials(&mut machine, &update)?;
+    }
+    let is_complete = !args.dry_run
+        && !args.try_backup
+        && !args.credentials_only
+        && apply(&mut machine, &update, !args.no_restart, args.timeout)?;
 
     let (Report { cluster, node_id, kept, files, restart_for, .. }, config) =
         (&update.report, machine.file(SETTINGS));

@@ -64,8 +64,14 @@ pub async fn run(args: &DeployArgs, reader: Reader) -> Result<(), Error> {
     let adoption = (!adopted.is_empty()).then(|| {
         format!("take the tokens that were added or revoked on {} into the folder", adopted.join(", "))
     });
-    let lines: Vec<String> =
-        adoption.into_iter().chain(plan::describe_tokens(reports)).chain(described.concat()).collect();
+    let issued =
+        folder.unsaved_tokens().into_iter().map(|file| format!("write a new token to {}", file.display()));
+    let lines: Vec<String> = adoption
+        .into_iter()
+        .chain(issued)
+        .chain(plan::describe_tokens(reports))
+        .chain(described.concat())
+        .collect();
     for (node, report) in reports.iter().filter(|(_, report)| !report.kept.is_empty()) {
         note(format_args!("note: {} keeps its own {}", before.hosts[*node as usize], report.kept.join(", ")));
     }
@@ -142,18 +148,27 @@ async fn refuse(deployment: &mut Deployment<'_>) -> Error {
     let problems = std::mem::take(&mut deployment.survey.problems);
     let (reports, are_down) = (&deployment.survey.reports, problems.iter().all(Error::is_unreachable));
     let nodes: Vec<u64> =
-        reports.iter().filter(|(_, report)| report.is_serving).map(|(node, _)| *node).collect();
+        reports.iter().filter(|(_, report)| report.is_installed).map(|(node, _)| *node).collect();
     let mut effect = "nothing was changed".to_owned();
     let revokes = !deployment.args.dry_run && nodes.iter().any(|node| reports[node].revokes);
     if revokes && !are_down {
         effect += ", so the tokens that you have withdrawn STILL WORK; correct the problem, or leave its machine out with --skip HOST";
     } else if revokes {
+        // An installer of release 0.5.0, which reports no listeners, has no narrower mode.
+        let mode = if reports.values().all(|report| report.listeners.is_some()) {
+            "--credentials-only"
+        } else {
+            "--no-restart"
+        };
         let revoked = async {
             deployment.folder.save()?;
-            deployment.update(&nodes).await
+            deployment.update(&nodes, mode).await
         };
         effect = match revoked.await {
-            Ok(()) => "the other machines have the revocation, and nothing was restarted".into(),
+            Ok(()) => {
+                "the other machines have the revocation, and only their tokens and certificates were changed"
+                    .into()
+            }
             Err(error) => format!("the revocation has failed too: {error}"),
         };
     }

@@ -41,7 +41,7 @@ impl Deployment<'_> {
 
     pub async fn perform(&mut self, step: &Step) -> Result<(), Error> {
         match step {
-            Step::Update(nodes) => self.update(nodes).await,
+            Step::Update(nodes) => self.update(nodes, "--no-restart").await,
             Step::Start(nodes) => self.install(nodes, None).await,
             Step::Change => self.change().await,
             Step::Uninstall(node) => self.uninstall(*node).await,
@@ -93,8 +93,9 @@ impl Deployment<'_> {
         answers.into_iter().try_for_each(|answer| answer.map(drop))
     }
 
-    pub async fn update(&mut self, nodes: &[u64]) -> Result<(), Error> {
-        self.install(nodes, Some("--no-restart")).await?;
+    /// Runs `install` in a mode that restarts nothing, and waits until new credentials are in use.
+    pub async fn update(&mut self, nodes: &[u64], mode: &'static str) -> Result<(), Error> {
+        self.install(nodes, Some(mode)).await?;
         if nodes.iter().any(|node| self.survey.reports[node].changes_credentials()) {
             self.await_reload(nodes).await?;
         }

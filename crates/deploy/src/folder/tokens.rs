@@ -1,5 +1,7 @@
 //! The token files of a folder, above all those that `deploy` and the backups use.
 
+use std::path::PathBuf;
+
 use super::Folder;
 use crate::error::Error;
 use crate::token_file::{self, Entry};
@@ -16,6 +18,11 @@ impl Folder {
             Some(token) => Ok(Some(token.clone())),
             None => files::read_if_present(&self.token_path(holder)),
         }
+    }
+
+    /// The files that get a new token when the folder is saved.
+    pub(crate) fn unsaved_tokens(&self) -> Vec<PathBuf> {
+        self.issued.keys().map(|holder| self.token_path(holder)).collect()
     }
 
     /// The holders and roles of the tokens that `deploy` and the backups use.
@@ -60,6 +67,9 @@ impl Folder {
                 token_file::entries(&self.tokens).any(|entry| entry.name == holder && !entry.is_revoked);
             let (file, list) = (self.token_path(holder), self.given.join(bundle::TOKENS));
             match token.as_ref().map(|token| token_file::find(&self.tokens, token)) {
+                Some(Some(entry)) if !entry.is_revoked && (!entry.prefixes.is_empty() || holder == "operator" && !entry.roles.contains("operate")) => {
+                    problems.push(format!("{}: the token {} has too few rights for its job; give it {roles}, and no prefixes", list.display(), entry.label()));
+                }
                 Some(Some(entry)) if !entry.is_revoked => {}
                 Some(None) => problems.push(format!(
                     "{}: lacks the token in {}, so one of the two was overwritten or is out of date; restore it. To give \

@@ -77,6 +77,12 @@ pub fn apply(
     Ok(true)
 }
 
+/// Writes only the tokens and certificates.
+pub fn apply_credentials(machine: &mut Machine, update: &Update) -> Result<(), Error> {
+    let owner = machine.service.is_some().then(User::create).transpose()?;
+    write_credentials(machine, update, owner)
+}
+
 /// Only root and the services may read a secret.
 fn secret(owner: Option<User>) -> Access {
     owner.map_or(Access::PRIVATE, |owner| Access { mode: 0o640, user: None, group: Some(owner.group) })

@@ -221,9 +221,14 @@ fn is_generated(name: &str) -> bool {
 }
 
 pub fn check_schedule(backup: &Backup) -> Result<(), Error> {
-    execute("systemd-analyze", &["calendar", "--", &backup.schedule])
-        .map(drop)
-        .map_err(|error| Error::Invalid(format!("backup.schedule in cluster.toml: {error}")))
+    let problem = match execute("systemd-analyze", &["calendar", "--", &backup.schedule]) {
+        Ok(shown) if shown.contains("Next elapse: never") => {
+            format!("{:?} never comes; write a time that recurs", backup.schedule)
+        }
+        Ok(_) => return Ok(()),
+        Err(error) => error.to_string(),
+    };
+    Err(Error::Invalid(format!("backup.schedule in cluster.toml: {problem}")))
 }
 
 #[cfg(test)]

@@ -55,7 +55,7 @@ pub struct Record {
     /// The broker's unit as it was written. One that differs from it is the operator's, and stays.
     pub unit: String,
     pub started: Option<Started>,
-    /// When `deploy` last saw the backup unit succeed. Its files may have been shipped away since.
+    /// When `deploy` last saw the backup unit succeed without leaving a file, as when a drop-in ships it away.
     pub backup_proven_at: Option<SystemTime>,
 }
 
@@ -122,7 +122,10 @@ impl Machine {
     fn has_unrecorded_start(&self) -> bool {
         let modified = |name| self.file(name).metadata().and_then(|found| found.modified()).ok();
         let started_at = self.service.as_ref().and_then(|service| service.started_at);
-        modified(RECORD) < started_at && started_at < modified(SETTINGS).max(modified("broker.env"))
+        // A deleted `broker.env` shows only in its directory's time, and in the variables that the process still has.
+        let has_variables = self.service.as_ref().is_some_and(Service::has_variables);
+        let variables_at = modified("broker.env").or_else(|| modified(".").filter(|_| has_variables));
+        modified(RECORD) < started_at && started_at < modified(SETTINGS).max(variables_at)
     }
 
     pub fn below_root(&self, path: &str) -> PathBuf {

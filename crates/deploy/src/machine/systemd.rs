@@ -75,6 +75,12 @@ impl Service {
         self.is_serving() || self.is_running() && !self.has_crashed
     }
 
+    /// Whether the process was started with any of Evenkeel's variables.
+    pub fn has_variables(&self) -> bool {
+        let environment = std::fs::read(format!("/proc/{}/environ", self.pid)).unwrap_or_default();
+        environment.split(|byte| *byte == 0).any(|variable| variable.starts_with(b"EVENKEEL_"))
+    }
+
     /// Whether the process is known to run another program. Until it serves, it may still be systemd's own child, and
     /// it may exit at any time.
     pub fn runs_other_than(&self, program: &Path) -> bool {
