@@ -125,7 +125,16 @@ class Operations:
 
     async def join(on, pool, shards, ttl_ms):
         loaded = set()
-        load, unload = (lambda grant, f=f: f((grant.shard, grant.token)) for f in (loaded.add, loaded.remove))
+
+        def load(grant):
+            loaded.add((grant.shard, grant.token))
+
+        def unload(grant):
+            if grant.may_decline:
+                grant.lost.set()
+            assert grant.lost.is_set()
+            loaded.remove((grant.shard, grant.token))
+
         member = await call(on.join, pool, shards=shards, load=load, unload=unload, timeout=seconds(ttl_ms))
         member.loaded = loaded
         return member

@@ -32,3 +32,19 @@ async def a_member_that_is_cut_off_unloads_in_time_and_joins_again(stage):
     await second.close()
     await proxy.up()
     assert (await owns(first, 1))[0][1] > token
+
+
+@scenario
+async def a_rebalance_ends_the_grants_that_it_moves(stage):
+    client = await stage.client()
+    first = await client.join(pool=stage.name, shards=4, ttl_ms=LONG_TTL_MS)
+    await owns(first, 4)
+    second = await client.join(pool=stage.name, shards=4, ttl_ms=LONG_TTL_MS)
+
+    # On a busy machine, the second member may miss the offer's 3 s. The set-up is then repeated.
+    async def rebalance():
+        await stage.cluster.http("PUT", f"/v1/pools/{stage.name}/rebalance")
+        return await second.owned()
+
+    moved, kept = await until(rebalance, lambda owned: len(owned) == 2), await owns(first, 2)
+    assert sorted(shard for shard, _ in moved + kept) == [0, 1, 2, 3]

@@ -276,6 +276,7 @@ func join(ctx context.Context, r request, client *evenkeel.Client) (m *member, e
 			return nil
 		},
 		Unload: func(_ context.Context, g *evenkeel.Grant) {
+			<-g.Context().Done()
 			m.mu.Lock()
 			defer m.mu.Unlock()
 			delete(m.loaded, g.Shard())

@@ -23,7 +23,8 @@ class Grant(Scope):
         self.pool, self.shard, self.token = pool, shard, token
         # Whether `unload` may return `False`. It may not once the lease has ended, or the member is leaving.
         self.may_decline = False
-        # Set once the shard has to go. A long `load` should look at it.
+        # Set once the shard has to go. A long `load` should look at it. An `unload` that may decline has yet to
+        # decide that, so it sets this itself before it waits for work that runs until then.
         self.lost = Lost()
 
     def __repr__(self) -> str:

@@ -131,6 +131,8 @@ class Member:
                     continue
                 if task.load:
                     self._grants[task.grant] = Grant(self._gateways, self._lease.pool, *task.grant)
+                elif not task.may_decline:
+                    self._grants[task.grant].lost.set()
                 self._running.add(task)
                 spawn(self._lease.pool, self._work, task, self._grants[task.grant])
         self._over.set()

@@ -74,7 +74,7 @@ class LoopLost(asyncio.Event):
         source.listen(forward)
 
     def is_set(self) -> bool:
-        return self._source.is_set()
+        return super().is_set() or self._source.is_set()
 
 
 async def in_thread(work: Callable[[], T], abandon: Callable[[], object]) -> T:

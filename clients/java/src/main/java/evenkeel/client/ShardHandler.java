@@ -11,8 +11,9 @@ public interface ShardHandler {
   void load(Grant grant) throws Exception;
 
   /**
-   * Stops the work on a shard, which passes on once this returns. If it throws, a shard that was
-   * only asked for stays. Otherwise the member stops, and {@link Member#await} throws.
+   * Stops the work on a shard, which passes on once this returns. {@link Grant#isLost} is true by
+   * now, so this may wait for work that runs until then. If it throws, a shard that was only asked
+   * for stays, and is loaded again. Otherwise the member stops, and {@link Member#await} throws.
    */
   void unload(Grant grant) throws Exception;
 

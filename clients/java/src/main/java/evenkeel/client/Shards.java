@@ -36,6 +36,9 @@ final class Shards {
   /** Loaded as far as it went, and to be unloaded. */
   final Set<Token> failed = new HashSet<>();
 
+  /** Their unload has failed in a rebalance. They stay, and their work has to start again. */
+  final Set<Token> interrupted = new HashSet<>();
+
   /** These two are sent with heartbeats. */
   final Set<Token> released = new HashSet<>();
 
@@ -102,15 +105,17 @@ final class Shards {
 
   /** Begins a task, whose end goes to {@link #finish}. */
   @Nullable Task next(boolean mayLoad, boolean mayUnload) {
-    Task task = mayUnload ? next(due) : null;
-    return task == null && (mayLoad || mustUnload) ? next(loads) : task;
+    Task task = mayUnload ? next(due, mayLoad) : null;
+    return task == null && (mayLoad || mustUnload) ? next(loads, true) : task;
   }
 
-  private @Nullable Task next(Deque<Token> queue) {
+  private @Nullable Task next(Deque<Token> queue, boolean mayLoad) {
     while (!queue.isEmpty()) {
       Token grant = queue.remove();
       Task task = busy.contains(grant.shard) || released.contains(grant) ? null : taskFor(grant);
-      if (task != null) {
+      if (task != null && task.loads && !mayLoad) {
+        loads.add(grant);
+      } else if (task != null) {
         busy.add(grant.shard);
         return task;
       }
@@ -125,12 +130,14 @@ final class Shards {
     }
     if (task.loads) {
       loaded.add(grant);
+      interrupted.remove(grant);
       occupied.add(grant.shard);
     } else if (isDeclined) {
       declined.add(grant);
     } else {
       loaded.remove(grant);
       failed.remove(grant);
+      interrupted.remove(grant);
       occupied.remove(grant.shard);
       if (isGranted(grant)) {
         released.add(grant);
@@ -145,6 +152,9 @@ final class Shards {
     if (loaded.contains(grant)) {
       if (mustUnload || failed.contains(grant) || !isGranted(grant)) {
         return new Task(grant, false, false);
+      }
+      if (interrupted.contains(grant)) {
+        return new Task(grant, true, false);
       }
       return asked.contains(grant) && !declined.contains(grant)
           ? new Task(grant, false, true)

@@ -12,6 +12,7 @@ import java.util.List;
 import java.util.Map;
 import java.util.Optional;
 import java.util.Set;
+import java.util.concurrent.Callable;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentSkipListMap;
 import org.jspecify.annotations.Nullable;
@@ -243,25 +244,46 @@ final class Worker implements Loop.Resource {
             task.grant(), new Grant(gateways, options.poolName(), task.grant(), membership.expiry));
       }
       running.add(task);
-      Grant grant = grant(task);
-      if (!task.loads() && !task.mayDecline()) {
-        grant.end();
-      }
-      loop.callBack(() -> run(task, grant));
+      begin(task, grant(task));
     }
   }
 
-  /** The only method that does not run on the loop. */
-  private void run(Task task, Grant grant) {
+  private void begin(Task task, Grant grant) {
+    if (task.loads()) {
+      run(
+          task,
+          () -> {
+            handler.load(grant);
+            return () -> finish(task, false);
+          });
+    } else if (task.mayDecline()) {
+      run(task, () -> handler.mayUnload(grant) ? () -> unload(task) : () -> finish(task, true));
+    } else {
+      unload(task);
+    }
+  }
+
+  /** The grant ends first, because the handler may wait for work that runs until then. */
+  private void unload(Task task) {
+    Grant grant = grant(task);
+    grant.end();
+    run(
+        task,
+        () -> {
+          handler.unload(grant);
+          return () -> finish(task, false);
+        });
+  }
+
+  /** Runs a callback on a thread of its own, and then on the loop the step that it returns. */
+  private void run(Task task, Callable<Runnable> callback) {
+    loop.callBack(() -> runHere(task, callback));
+  }
+
+  private void runHere(Task task, Callable<Runnable> callback) {
     CALLING.set(this);
     try {
-      boolean isDeclined = task.mayDecline() && !handler.mayUnload(grant);
-      if (task.loads()) {
-        handler.load(grant);
-      } else if (!isDeclined) {
-        handler.unload(grant);
-      }
-      loop.execute(() -> finish(task, isDeclined));
+      loop.execute(callback.call());
     } catch (Throwable thrown) {
       loop.execute(() -> threw(task, thrown));
     } finally {
@@ -274,6 +296,8 @@ final class Worker implements Loop.Resource {
     String what = grant + " could not be " + (task.loads() ? "loaded" : "unloaded");
     if (task.loads()) {
       shards.failed.add(task.grant());
+    } else if (task.mayDecline() && grant.isLost()) {
+      shards.interrupted.add(task.grant());
     }
     if (task.loads() && !grant.isLost()) {
       loop.warn(what + ", and is handed on", thrown);

@@ -16,6 +16,7 @@ class Loaded implements ShardHandler {
 
   @Override
   public void unload(Grant grant) throws Exception {
+    grant.whenLost().get();
     tokens.remove(grant.shard());
   }
 }

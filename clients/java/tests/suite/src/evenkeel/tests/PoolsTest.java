@@ -25,7 +25,9 @@ import java.time.Duration;
 import java.util.List;
 import java.util.Optional;
 import java.util.concurrent.CancellationException;
+import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.atomic.AtomicInteger;
 import org.junit.jupiter.api.Test;
 
 /** A member's callbacks, and rebalances. */
@@ -92,6 +94,41 @@ class PoolsTest {
       asked.await();
       assertEquals(2, first.owned().size());
       assertEquals(2, keeping.tokens.size());
+    }
+  }
+
+  @Test
+  void aShardWhoseUnloadFailsInARebalanceIsLoadedAgain() throws Exception {
+    var asked = new CompletableFuture<Grant>();
+    var loads = new AtomicInteger();
+    var failingOnce =
+        new Loaded() {
+          @Override
+          public void load(Grant grant) {
+            loads.incrementAndGet();
+          }
+
+          @Override
+          public boolean mayUnload(Grant grant) {
+            return !asked.isDone();
+          }
+
+          @Override
+          public void unload(Grant grant) throws IOException {
+            if (asked.complete(grant)) {
+              throw new IOException("no disk");
+            }
+          }
+        };
+    try (Client client = Cluster.shared().client().build()) {
+      Member first = client.join(options("reloading", 2), failingOnce);
+      Cluster.until(() -> first.owned().size() == 2);
+      client.join(options("reloading", 2).withAutomaticRebalancing(), new Loaded());
+      Grant ended = asked.get();
+      assertTrue(ended.isLost());
+      Cluster.until(() -> first.owned().size() == 2);
+      assertEquals(3, loads.get());
+      assertEquals(ended.token(), first.owned().get(ended.shard()).token());
     }
   }
 
