@@ -119,7 +119,7 @@ func (s *Session) contend(ctx context.Context, take Op, wait bool, seenHeld *boo
 			return nil, fmt.Errorf("%w: the lock %q ran out as it was acquired: try again, or raise its TTL", ErrUnavailable, take.key)
 		}
 		lock := &KeyLock{Store: *s.store, session: s, token: result.Token}
-		lock.guard = &guard{take.key, result.Revision, applied.kind == opLock}
+		lock.guard = &guard{take.key, result.Revision, applied.kind == opLock, s.lease}
 		return lock, nil
 	}
 }
@@ -149,6 +149,12 @@ type guard struct {
 	revision Revision
 	// isLock means that the cluster knows the record as a lock, so its revision outlasts an update.
 	isLock bool
+	// lease may end before the record does, as after an outage.
+	lease context.Context
+}
+
+func lockEnded(name string) error {
+	return refusef("FENCED", "the lock %q has expired or passed on", name)
 }
 
 // A gateway names an operation only at the start of a message. What follows may quote keys.
@@ -156,6 +162,9 @@ var namedOperation = regexp.MustCompile(`^((?:precondition of )?operation |opera
 
 // batch numbers results and errors as the caller does, who knows nothing of the check.
 func (g *guard) batch(ctx context.Context, s *Store, ops []Op) ([]Result, error) {
+	if g.lease.Err() != nil {
+		return nil, lockEnded(g.key)
+	}
 	guarded := append([]Op{OpCheck(g.key, IfRevision(g.revision))}, ops...)
 	for i, op := range guarded {
 		// No write through a lock takes away its TTL.
@@ -183,7 +192,7 @@ func (g *guard) batch(ctx context.Context, s *Store, ops []Op) ([]Result, error)
 	}
 	if index, ok := failedOperation(err); ok {
 		if index == 0 {
-			return nil, refusef("FENCED", "the lock %q has expired or passed on", g.key)
+			return nil, lockEnded(g.key)
 		}
 		refused.Metadata["operation"] = strconv.Itoa(index - 1)
 	}

@@ -26,7 +26,7 @@ type Store struct {
 
 func (s *Store) checkHeld() error {
 	if s.held != nil && s.held.Err() != nil {
-		return refusef("FENCED", "the lock %q has expired or passed on", s.fence.Pool)
+		return lockEnded(s.fence.Pool)
 	}
 	return nil
 }

@@ -105,7 +105,8 @@ impl Client {
                     continue;
                 }
                 let (revision, token) = (kept.revision.into(), kept.token);
-                let client = self.holding(key.clone(), revision);
+                let mut client = self.holding(key.clone(), revision);
+                client.scope = client.scope.with_session(session.of_lock());
                 return Ok(Some(KeyLock { client, session, key, revision, token }));
             }
             let left = wait.saturating_sub(began.elapsed());

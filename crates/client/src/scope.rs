@@ -29,11 +29,18 @@ pub(crate) struct Scope {
     /// Set if the grant is a pool's lock.
     lease: Option<Arc<dyn Lease>>,
     locks: Vec<Held>,
+    /// For those of the key locks that this process holds.
+    sessions: Vec<Arc<dyn LockSession>>,
 }
 
 /// The lease of a pool's lock. Partitions learn of its end only from the next holder.
 pub(crate) trait Lease: std::fmt::Debug + Send + Sync {
     fn has_ended(&self, grant: v1::Grant) -> bool;
+}
+
+/// The session of a key lock. Its record may outlast it, as after an outage.
+pub(crate) trait LockSession: std::fmt::Debug + Send + Sync {
+    fn has_ended(&self) -> bool;
 }
 
 #[derive(Debug)]
@@ -54,8 +61,17 @@ impl Scope {
         Self { lease: Some(lease), ..self }
     }
 
-    /// Refuses a new write through a pool's lock that has ended. A write in doubt must still be repeated.
+    pub(crate) fn with_session(mut self, session: Arc<dyn LockSession>) -> Self {
+        self.sessions.push(session);
+        assert!(self.sessions.len() <= self.locks.len(), "a session belongs to a key lock");
+        self
+    }
+
+    /// Refuses a new write through a lock that has ended. A write in doubt must still be repeated.
     pub(crate) fn check_lease(&self, call: &'static str) -> Result<(), ClientError> {
+        if self.sessions.iter().any(|session| session.has_ended()) {
+            return Err(ClientError::fenced(call, LOCK_ENDED));
+        }
         let (Some(grant), Some(lease)) = (&self.grant, &self.lease) else { return Ok(()) };
         let Fence { shard, token, .. } = grant.fence;
         if lease.has_ended(v1::Grant { shard, token }) {

@@ -19,13 +19,14 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Status;
 
-use crate::call::{Cleanup, Core};
+use crate::call::Cleanup;
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::expect::Expect;
 use crate::lanes::LaneGuard;
 use crate::operation::Operation;
 use crate::renewals::{self, Action, Located};
+use crate::scope::LockSession;
 
 const RECORDS_MAX: usize = 10_000;
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -41,15 +42,16 @@ pub struct Session {
 /// Tells the keeper when the session is closed or dropped.
 #[derive(Debug)]
 struct Open {
-    core: Arc<Core>,
+    shared: Arc<Shared>,
     closed: Option<oneshot::Sender<Cleanup>>,
 }
 
 impl Drop for Open {
     fn drop(&mut self) {
+        self.shared.lost.send_replace(true);
         if let Some(closed) = self.closed.take() {
             // The keeper may have ended with its runtime.
-            let _ = closed.send(self.core.cleanups.subscribe());
+            let _ = closed.send(self.shared.client.core.cleanups.subscribe());
         }
     }
 }
@@ -116,7 +118,8 @@ impl Client {
             };
             session.release_all().await
         });
-        Session { shared, keeper, open: Open { core: Arc::clone(&self.core), closed: Some(closed) } }
+        let open = Open { shared: Arc::clone(&shared), closed: Some(closed) };
+        Session { shared, keeper, open }
     }
 }
 
@@ -158,6 +161,10 @@ impl Session {
         let (lane, (report, outcome)) = (core.lane("put", deadline).await?, oneshot::channel());
         tokio::spawn(turn.write(lane, deadline, operation, report));
         outcome.await.unwrap_or_else(|_| Err(ClientError::runtime_stopped("put", core.options.call_timeout)))
+    }
+
+    pub(crate) fn of_lock(&self) -> Arc<dyn LockSession> {
+        Arc::<Shared>::clone(&self.shared)
     }
 
     /// Waits until no write of this key is in doubt, and returns the session's record.
@@ -255,6 +262,12 @@ impl Turn {
         kept.renewed =
             records.get(&self.key).map_or(kept.renewed, |earlier| earlier.renewed.max(kept.renewed));
         records.insert(self.key.clone(), kept);
+    }
+}
+
+impl LockSession for Shared {
+    fn has_ended(&self) -> bool {
+        self.lease_left().is_zero()
     }
 }
 

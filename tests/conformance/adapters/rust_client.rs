@@ -66,7 +66,7 @@ enum Thing {
 struct Handle {
     /// The handle of the client that it was made from.
     root: String,
-    /// Outlives a lock's release, so that the cluster is the one to refuse late writes.
+    /// Outlives a lock's release, so that scenarios can attempt late writes.
     client: Client,
     key: String,
     /// `None` once it is closed.

@@ -74,6 +74,18 @@ async def a_pool_lock_that_has_ended_is_fenced_without_a_next_holder(stage):
     assert await stage.cluster.get(stage.name) is None
 
 
+@scenario_for(**RECORD_LOCKS)
+async def a_lost_lock_is_fenced_while_its_record_lasts(stage, take):
+    client, proxy = await stage.proxied_client(stateful=True)
+    lock = await take(client, stage.name, TTL_MS)
+    # The renewals are applied, but the holder does not learn of that.
+    fault = proxy.inject("Records/Renew", HOLD)
+    await until(lock.lost)
+    fault.end()
+    await lock.put(key=stage.name, value="late").fails("refused", reason="FENCED")
+    assert await stage.cluster.get(stage.name) != "late"
+
+
 @scenario
 async def a_waiter_that_is_fenced_as_it_acquires_waits_on(stage):
     client, proxy = await stage.proxied_client()

@@ -148,11 +148,10 @@ class Operations:
     def __init__(self, calls: Calls, fence: pools_pb2.Fence | None = None) -> None:
         self.calls, self.fence = calls, fence
         self._guard: Guard | None = None
-        # Set for a pool's lock. Partitions learn of its end only from the next holder.
-        self.is_held: Callable[[], bool] | None = None
-
+        # For each lock, whether it is held. Partitions may learn of its end later than its holder.
+        self.leases: tuple[Callable[[], bool], ...] = ()
     def check_held(self) -> None:
-        if self.is_held and not self.is_held():
+        if not all(is_held() for is_held in self.leases):
             raise errors.Fenced(_LOCK_ENDED, "FENCED")
 
     def guarded(self, guard: Guard) -> "Operations":

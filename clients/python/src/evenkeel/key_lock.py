@@ -32,6 +32,8 @@ class KeyLock(Store):
     def __init__(self, session: Session, guard: Guard, token: int) -> None:
         super().__init__(session._gateways, session._operations.guarded(guard))
         self._session, self.lost, self.key, self.token = session, session.lost, guard.key, token
+        # A forked child knows nothing of the lease, and relies on the guard.
+        self._operations.leases += (lambda: not session._home.is_here or session._left() > 0,)
 
     @property
     def is_held(self) -> bool:

@@ -78,7 +78,7 @@ class Lock(Grant):
             super().__init__(self._gateways, grant.pool, grant.shard, grant.token)
             self.lost = grant.lost
             # A forked child knows nothing of the lease, and relies on the fence.
-            self._operations.is_held = lambda: self.is_held or not self._member._home.is_here
+            self._operations.leases = (lambda: self.is_held or not self._member._home.is_here,)
             if fence:
                 try:
                     self._gateways.run(self._operations.raise_fence(timeout=wait.for_call()))

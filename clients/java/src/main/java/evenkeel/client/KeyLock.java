@@ -10,7 +10,7 @@ public sealed class KeyLock extends Store implements Lease, Handle permits Leade
   private final Keeper.Taken taken;
 
   KeyLock(RecordCalls records, Keeper.Taken taken) {
-    super(records.guardedBy(taken.guard()));
+    super(records.guardedBy(taken.guard()).endingWith(taken.keeper().expiry::isOver));
     this.taken = taken;
   }
 

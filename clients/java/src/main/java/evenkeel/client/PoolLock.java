@@ -11,7 +11,7 @@ public final class PoolLock extends Scope implements Lease, Handle {
   private final Grant grant;
 
   PoolLock(Worker worker, Grant grant) {
-    super(grant.records.endingWith(grant));
+    super(grant.records.endingWith(grant::isLost));
     this.worker = worker;
     this.grant = grant;
   }

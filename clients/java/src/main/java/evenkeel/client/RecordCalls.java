@@ -17,6 +17,7 @@ import java.util.Map;
 import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
+import java.util.function.BooleanSupplier;
 import java.util.function.Function;
 import java.util.function.LongFunction;
 import java.util.stream.Collectors;
@@ -38,11 +39,11 @@ final class RecordCalls {
   private final @Nullable Raised raised;
   private final @Nullable Guard guard;
 
-  /** A pool's lock. Partitions learn of its end only from the next holder. */
-  private final @Nullable Lease lease;
+  /** Whether a lock has ended. Partitions may learn of that later than its holder. */
+  private final BooleanSupplier hasEnded;
 
   RecordCalls(Gateways gateways, @Nullable Fence fence) {
-    this(gateways, fence, null, null, null);
+    this(gateways, fence, null, null, () -> false);
   }
 
   private RecordCalls(
@@ -50,28 +51,29 @@ final class RecordCalls {
       @Nullable Fence fence,
       @Nullable Raised raised,
       @Nullable Guard guard,
-      @Nullable Lease lease) {
+      BooleanSupplier hasEnded) {
     this.gateways = gateways;
     this.fence = fence;
     this.raised = raised;
     this.guard = guard;
-    this.lease = lease;
+    this.hasEnded = hasEnded;
   }
 
   static RecordCalls ofOwner(Gateways gateways, Fence fence) {
-    return new RecordCalls(gateways, fence, new Raised(), null, null);
+    return new RecordCalls(gateways, fence, new Raised(), null, () -> false);
   }
 
   RecordCalls guardedBy(Guard lock) {
-    return new RecordCalls(gateways, fence, raised, lock, lease);
+    return new RecordCalls(gateways, fence, raised, lock, hasEnded);
   }
 
-  RecordCalls endingWith(Lease lock) {
-    return new RecordCalls(gateways, fence, raised, guard, lock);
+  RecordCalls endingWith(BooleanSupplier isLost) {
+    return new RecordCalls(
+        gateways, fence, raised, guard, () -> hasEnded.getAsBoolean() || isLost.getAsBoolean());
   }
 
   void checkHeld() {
-    if (lease != null && lease.isLost()) {
+    if (hasEnded.getAsBoolean()) {
       throw Guard.ended();
     }
   }
