@@ -1,5 +1,4 @@
 import threading
-from contextlib import suppress
 
 import pytest
 
@@ -89,16 +88,9 @@ def test_a_callback_may_close_the_client(client, name, until):
     until(lambda: not client.pool(name).members)
 
 
-def test_the_fence_of_a_job_comes_from_its_variable(client, name, monkeypatch, until):
-    def is_taken():
-        # On a busy machine, so short a wait may end without a response.
-        with suppress(evenkeel.Unavailable):
-            assert client.try_lock(name) is None
-            return True
-        return False
-
+def test_the_fence_of_a_job_comes_from_its_variable(client, name, monkeypatch):
     with client.lock(name, timeout=300) as first:
-        until(is_taken)
+        assert client.try_lock(name) is None
         assert first.is_held
         monkeypatch.setenv("EVENKEEL_FENCE", f"{name}/0/{first.token}")
     with client.lock(name), pytest.raises(evenkeel.Fenced):

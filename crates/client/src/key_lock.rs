@@ -45,6 +45,7 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::write`]; `DeadlineExceeded` at most 2 s after `wait` if the cluster does not respond.
+    /// With a `wait` of zero, it gets the timeout of a call.
     pub async fn lock_key(
         &self,
         key: impl Into<Bytes>,
@@ -66,7 +67,12 @@ impl Client {
         ttl: Duration,
         wait: Duration,
     ) -> Result<Option<KeyLock>, ClientError> {
-        bounded(wait, Box::pin(self.acquire_key(key.into(), value.into(), ttl, wait))).await
+        bounded(
+            wait,
+            self.core.options.call_timeout,
+            Box::pin(self.acquire_key(key.into(), value.into(), ttl, wait)),
+        )
+        .await
     }
 
     /// A client whose writes are refused with the reason `FENCED` once this key lock has passed on. Their keys must

@@ -163,6 +163,16 @@ async def a_wait_ends_behind_a_silent_gateway(stage, take):
 
 
 @scenario_for(**LOCKS)
+async def a_single_try_gets_as_long_as_any_call(stage, take):
+    client, proxy = await stage.proxied_client()
+    fault = proxy.inject(stage.name, HOLD)
+    attempt = take(client, stage.name, wait_ms=0)
+    assert await attempt.is_pending_after(3.5)
+    fault.end()
+    assert not await (await attempt).lost()
+
+
+@scenario_for(**LOCKS)
 async def a_lock_is_acquired_although_the_response_is_lost(stage, take):
     client, proxy = await stage.proxied_client()
     proxy.inject(stage.name, DISCONNECT, times=2)

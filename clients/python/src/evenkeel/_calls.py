@@ -50,6 +50,9 @@ class Wait:
         return min(max(self._until - now(), 0), seconds)
 
     def for_call(self) -> float:
+        """A single try sets no time limit, so its calls get the client's timeout."""
+        if self._seconds == 0:
+            return math.inf
         return max(self._until + _RESPONSE_SECONDS_MIN - now(), 0.001)
 
     def timed_out(self, lock: object) -> errors.LockTimeout:

@@ -113,7 +113,7 @@ class Client(Scope):
         return Lock(self._gateways, join_request(name, 1, holder, timeout))._acquire(Wait(wait), fence)
 
     def try_lock(self, name: str, *, timeout: float = 10, holder: str | None = None, fence: bool = True) -> Lock | None:
-        """Takes the lock if it is free, as `flock -n` does."""
+        """Takes the lock if it is free, as `flock -n` does. The cluster gets the client's timeout to respond."""
         try:
             return self.lock(name, wait=0, timeout=timeout, holder=holder, fence=fence)
         except errors.LockTimeout:

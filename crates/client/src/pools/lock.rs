@@ -73,12 +73,18 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::join`]; `DeadlineExceeded` at most 2 s after `wait` if the cluster does not respond.
+    /// With a `wait` of zero, it gets the timeout of a call.
     pub async fn lock_within(
         &self,
         options: JoinOptions,
         wait: Duration,
     ) -> Result<Option<Lock>, ClientError> {
-        bounded(wait, Box::pin(self.acquire(options, Instant::now().checked_add(wait)))).await
+        bounded(
+            wait,
+            self.core.options.call_timeout,
+            Box::pin(self.acquire(options, Instant::now().checked_add(wait))),
+        )
+        .await
     }
 
     async fn acquire(

@@ -54,8 +54,11 @@ abstract class Acquisition<T> implements Loop.Resource {
     return Math.max(deadline - Time.now(), 0);
   }
 
+  /** A single try sets no time limit, so its calls get as long as any other. */
   final long callTimeout() {
-    return Math.min(deadline + RESPONSE_MILLIS_MIN - Time.now(), loop.timeout);
+    return options.maxWait == 0
+        ? loop.timeout
+        : Math.min(deadline + RESPONSE_MILLIS_MIN - Time.now(), loop.timeout);
   }
 
   final LockTimeoutException timedOut() {

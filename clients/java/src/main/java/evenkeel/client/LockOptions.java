@@ -36,7 +36,7 @@ public final class LockOptions {
 
   /**
    * Gives up with {@link LockTimeoutException} after this long, or in an outage 2 seconds later.
-   * Zero tries once.
+   * Zero tries once, with the client's timeout.
    */
   public LockOptions withMaxWait(Duration maxWait) {
     return new LockOptions(ttl, Time.millis(maxWait), holder, raisesFence);

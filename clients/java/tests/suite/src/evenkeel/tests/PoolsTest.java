@@ -19,7 +19,6 @@ import evenkeel.client.MemberOptions;
 import evenkeel.client.PoolLock;
 import evenkeel.client.Rebalance;
 import evenkeel.client.RefusedException;
-import evenkeel.client.UnavailableException;
 import java.io.IOException;
 import java.time.Duration;
 import java.util.List;
@@ -137,7 +136,7 @@ class PoolsTest {
     try (Client client = Cluster.shared().client().build()) {
       LockOptions options = ThreadsTest.LONG.withoutRaisingFence();
       PoolLock first = client.lock("reading", options);
-      Cluster.until(() -> isHeld(client, "reading"));
+      assertEquals(Optional.empty(), client.tryLock("reading"));
       first.close();
       PoolLock second = client.lock("reading", options);
       try (Client job = Cluster.shared().client().fence(first.fence()).build()) {
@@ -196,15 +195,6 @@ class PoolsTest {
     var lost = lease.whenLost();
     lease.close();
     assertThrows(CancellationException.class, lost::join);
-  }
-
-  private static boolean isHeld(Client client, String lock) {
-    try {
-      assertEquals(Optional.empty(), client.tryLock(lock));
-      return true;
-    } catch (UnavailableException busyMachine) {
-      return false;
-    }
   }
 
   private static MemberOptions options(String pool, int shards) {
