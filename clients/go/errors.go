@@ -20,7 +20,7 @@ var (
 	ErrOutcomeUnknown = errors.New("evenkeel: outcome unknown")
 	// ErrClosed means that the client or the mirror was closed. Nothing was written.
 	ErrClosed = errors.New("evenkeel: closed")
-	// ErrLocked means that somebody else holds the lock.
+	// ErrLocked means that the lock is held, perhaps by this client: locks are not reentrant.
 	ErrLocked = errors.New("evenkeel: the lock is held")
 )
 

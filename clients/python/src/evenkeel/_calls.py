@@ -56,7 +56,9 @@ class Wait:
         return max(self._until + _RESPONSE_SECONDS_MIN - now(), 0.001)
 
     def timed_out(self, lock: object) -> errors.LockTimeout:
-        return errors.LockTimeout(f"somebody else held the lock {lock} for {self._seconds} s; wait longer")
+        return errors.LockTimeout(
+            f"the lock {lock} is still held after {self._seconds} s; wait longer, or release it if this program holds it"
+        )
 
 
 @dataclass

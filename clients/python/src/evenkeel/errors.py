@@ -20,7 +20,7 @@ class Closed(EvenkeelError):
 
 
 class LockTimeout(EvenkeelError):
-    """Somebody else held the lock for the whole timeout."""
+    """The lock was held for the whole wait, perhaps by this client: locks are not reentrant."""
 
 
 class Refused(EvenkeelError):

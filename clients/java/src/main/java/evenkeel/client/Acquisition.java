@@ -2,6 +2,7 @@ package evenkeel.client;
 
 import static java.util.concurrent.CompletableFuture.completedFuture;
 
+import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 
 /**
@@ -18,13 +19,15 @@ abstract class Acquisition<T> implements Loop.Resource {
   /** The caller of the steps. */
   final Caller self = new Caller();
 
-  private final String name;
+  private final Map<Object, Expiry> locks;
+  private final Object name;
   private final long deadline;
   private final CompletableFuture<T> result = new CompletableFuture<>();
   private int failures;
 
-  Acquisition(Loop loop, String name, LockOptions options) {
-    this.loop = loop;
+  Acquisition(Gateways gateways, Object name, LockOptions options) {
+    loop = gateways.loop;
+    locks = gateways.locks;
     this.name = name;
     this.options = options;
     deadline = Time.now() + options.maxWait;
@@ -61,9 +64,17 @@ abstract class Acquisition<T> implements Loop.Resource {
         : Math.min(deadline + RESPONSE_MILLIS_MIN - Time.now(), loop.timeout);
   }
 
+  final void holdUntil(Expiry expiry) {
+    locks.put(name, expiry);
+    Futures.after(expiry.ended, () -> locks.remove(name, expiry));
+  }
+
   final LockTimeoutException timedOut() {
+    String held = "the lock '" + name + "' is still held after " + options.maxWait + " ms, by ";
     return new LockTimeoutException(
-        "somebody else held the lock '" + name + "' for " + options.maxWait + " ms; wait longer");
+        locks.containsKey(name)
+            ? held + "this client; locks are not reentrant, so close it first"
+            : held + "another client; wait longer");
   }
 
   private void round() {

@@ -86,11 +86,12 @@ public final class Client extends Scope implements AutoCloseable {
 
   /** Takes the lock if it is free. */
   public Optional<PoolLock> tryLock(String name) {
-    try {
-      return Optional.of(lock(name, LockOptions.defaults().withMaxWait(Duration.ZERO)));
-    } catch (LockTimeoutException held) {
-      return Optional.empty();
-    }
+    return tryLock(name, LockOptions.defaults());
+  }
+
+  /** It does not wait for a holder, whatever the options' maximum wait is. */
+  public Optional<PoolLock> tryLock(String name, LockOptions options) {
+    return ifFree(options, once -> lock(name, once));
   }
 
   /**

@@ -27,6 +27,9 @@ final class Gateways {
   final Rotation rotation;
   final Admission admission;
   final long attemptTimeout;
+
+  /** The locks that this client holds: a pool's by its name, and a key lock by its bytes. */
+  final Map<Object, Expiry> locks = new HashMap<>();
   private final Map<Address, Connection> connections = new HashMap<>();
   private final Map<Address, WriteStream> streams = new HashMap<>();
 

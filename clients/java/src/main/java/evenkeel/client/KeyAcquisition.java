@@ -20,7 +20,7 @@ final class KeyAcquisition extends Acquisition<Keeper.Taken> {
   private @Nullable Keeper keeper;
 
   KeyAcquisition(RecordCalls records, Bytes key, Bytes value, LockOptions options) {
-    super(records.gateways.loop, key.toString(), options);
+    super(records.gateways, key, options);
     this.records = records;
     this.key = key;
     this.value = value;
@@ -48,6 +48,7 @@ final class KeyAcquisition extends Acquisition<Keeper.Taken> {
             taken.completeExceptionally(
                 new UnavailableException("the lock ran out as it was acquired; raise its TTL"));
           } else {
+            holdUntil(current.expiry);
             taken.complete(lock);
           }
         },

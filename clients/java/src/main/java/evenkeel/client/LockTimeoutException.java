@@ -1,6 +1,6 @@
 package evenkeel.client;
 
-/** Somebody else held the lock for the whole wait. */
+/** The lock was held for the whole wait, perhaps by this client: locks are not reentrant. */
 public final class LockTimeoutException extends EvenkeelException {
   private static final long serialVersionUID = 1;
 

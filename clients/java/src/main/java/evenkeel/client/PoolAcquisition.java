@@ -27,7 +27,7 @@ final class PoolAcquisition extends Acquisition<PoolLock> {
   private @Nullable Worker worker;
 
   PoolAcquisition(Gateways gateways, MemberOptions join, LockOptions options) {
-    super(gateways.loop, join.poolName(), options);
+    super(gateways, join.poolName(), options);
     this.gateways = gateways;
     this.join = join;
   }
@@ -54,6 +54,7 @@ final class PoolAcquisition extends Acquisition<PoolLock> {
                     } else if (error != null) {
                       throw Futures.cause(error);
                     }
+                    holdUntil(grant.expiry);
                     return new PoolLock(current, grant);
                   });
             });

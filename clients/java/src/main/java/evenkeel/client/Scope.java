@@ -4,8 +4,10 @@ import static java.util.Objects.requireNonNull;
 import static java.util.concurrent.CompletableFuture.completedFuture;
 
 import java.time.Duration;
+import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.BiFunction;
+import java.util.function.Function;
 
 /** What clients, grants and pools' locks can open. All of it writes with their fence. */
 public abstract sealed class Scope extends Store permits Client, Grant, PoolLock {
@@ -43,6 +45,20 @@ public abstract sealed class Scope extends Store permits Client, Grant, PoolLock
     return loop.submit(taking(key, Bytes.of(options.holder()), options, KeyLock::new));
   }
 
+  /** Takes the lock that is the record {@code key} if it is free. */
+  public final Optional<KeyLock> tryLockKey(String key) {
+    return tryLockKey(key, LockOptions.defaults());
+  }
+
+  /** It does not wait for a holder, whatever the options' maximum wait is. */
+  public final Optional<KeyLock> tryLockKey(String key, LockOptions options) {
+    return tryLockKey(Bytes.of(key), options);
+  }
+
+  public final Optional<KeyLock> tryLockKey(Bytes key, LockOptions options) {
+    return ifFree(options, once -> lockKey(key, once));
+  }
+
   /**
    * Waits until this process leads an election: it holds that key lock, whose record has {@code
    * value}.
@@ -58,6 +74,14 @@ public abstract sealed class Scope extends Store permits Client, Grant, PoolLock
   public final CompletableFuture<Leadership> campaignAsync(
       String key, Bytes value, LockOptions options) {
     return loop.submit(taking(Bytes.of(key), value, options, Leadership::new));
+  }
+
+  static <L> Optional<L> ifFree(LockOptions options, Function<LockOptions, L> lock) {
+    try {
+      return Optional.of(lock.apply(options.withMaxWait(Duration.ZERO)));
+    } catch (LockTimeoutException held) {
+      return Optional.empty();
+    }
   }
 
   private <L> Loop.Action<L> taking(

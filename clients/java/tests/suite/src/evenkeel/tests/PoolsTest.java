@@ -14,6 +14,7 @@ import evenkeel.client.Grant;
 import evenkeel.client.Handle;
 import evenkeel.client.Lease;
 import evenkeel.client.LockOptions;
+import evenkeel.client.LockTimeoutException;
 import evenkeel.client.Member;
 import evenkeel.client.MemberOptions;
 import evenkeel.client.PoolLock;
@@ -148,6 +149,25 @@ class PoolsTest {
   }
 
   @Test
+  void aTryTakesOptionsAndATimeoutNamesTheHolder() throws Exception {
+    LockOptions options = ThreadsTest.LONG.withHolder("job");
+    LockOptions once = options.withMaxWait(Duration.ZERO);
+    try (Client client = Cluster.shared().client().build();
+        Client other = Cluster.shared().client().build()) {
+      assertTrue(client.tryLock("tried", options).isPresent());
+      assertTrue(other.tryLockKey("tried", options).isPresent());
+      assertEquals("job", client.pool("tried").owner(0).orElseThrow().name());
+      assertEquals(Bytes.of("job"), client.get("tried").orElseThrow().value());
+      assertEquals(Optional.empty(), other.tryLock("tried", options));
+      assertEquals(Optional.empty(), client.tryLockKey("tried"));
+      assertHeldBy("this client", () -> client.lock("tried", once));
+      assertHeldBy("this client", () -> other.lockKey("tried", once));
+      assertHeldBy("another client", () -> other.lock("tried", once));
+      assertHeldBy("another client", () -> client.lockKey("tried", once));
+    }
+  }
+
+  @Test
   void onlyALossCompletesWhenLost() throws Exception {
     try (Client client = Cluster.shared().client().build()) {
       assertClosingIsNoLoss(client.session(Duration.ofMinutes(5)));
@@ -195,6 +215,11 @@ class PoolsTest {
     var lost = lease.whenLost();
     lease.close();
     assertThrows(CancellationException.class, lost::join);
+  }
+
+  private static void assertHeldBy(String holder, Runnable lock) {
+    String message = assertThrows(LockTimeoutException.class, lock::run).getMessage();
+    assertTrue(message.contains(holder), message);
   }
 
   private static MemberOptions options(String pool, int shards) {
