@@ -2,6 +2,10 @@ package evenkeel
 
 import (
 	"encoding/binary"
+	"encoding/hex"
+	"fmt"
+	"strconv"
+	"strings"
 	"time"
 
 	v1 "evenkeel/v1"
@@ -41,6 +45,20 @@ type Revision struct {
 	Cluster  [16]byte
 	Position uint64
 }
+
+// ParseRevision reads the text of [Revision.String].
+func ParseRevision(text string) (Revision, error) {
+	before, after, _ := strings.Cut(text, "-")
+	cluster, badCluster := hex.DecodeString(before)
+	position, badPosition := strconv.ParseUint(after, 10, 64)
+	if badCluster != nil || badPosition != nil || len(cluster) != len(Revision{}.Cluster) {
+		return Revision{}, invalidf("BAD_PRECONDITION", "%q is not a revision: pass the one that a record has", text)
+	}
+	return Revision{[16]byte(cluster), position}, nil
+}
+
+// String returns the same text as the CLI and the HTTP API.
+func (r Revision) String() string { return fmt.Sprintf("%x-%d", r.Cluster, r.Position) }
 
 func revisionOf(m *v1.Revision) Revision {
 	r := Revision{Position: m.GetPosition()}

@@ -153,3 +153,20 @@ func TestTheREADMEShowsTheExamples(t *testing.T) {
 		}
 	}
 }
+
+func TestARevisionHasTheTextOfTheCLI(t *testing.T) {
+	t.Parallel()
+	client, ctx := connect(t)
+	written, err := client.Put(ctx, t.Name(), nil)
+	ok(t, err)
+	shown, err := cli("get", t.Name(), "--output=json").Output()
+	ok(t, err)
+	text := written.Revision.String()
+	parsed, err := evenkeel.ParseRevision(text)
+	if ok(t, err); parsed != written.Revision || !strings.Contains(string(shown), `"`+text+`"`) {
+		t.Errorf("%s is read as %v, and the CLI shows %s", text, parsed, shown)
+	}
+	for _, bad := range []string{"", "7", text[2:], "00" + text, text[:33], text + "-1", "x" + text[1:]} {
+		is(t, errOf(evenkeel.ParseRevision(bad)), evenkeel.ErrInvalidArgument)
+	}
+}
