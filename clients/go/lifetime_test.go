@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"math/rand/v2"
 	"sync"
 	"testing"
@@ -181,4 +182,35 @@ func TestALostLeaseEndsItsContext(t *testing.T) {
 		is(t, context.Cause(derived), evenkeel.ErrLost)
 		cancel()
 	}
+}
+
+func TestALoopEndsWithItsContextAndLosesNothing(t *testing.T) {
+	t.Parallel()
+	client, ctx := connect(t)
+	watch, err := client.WatchKey(ctx, t.Name())
+	ok(t, err)
+	put := evenkeel.OpPut(t.Name(), nil)
+	ok(t, errOf(client.Batch(ctx, put, put, put)))
+	for version := uint64(1); version <= 3; version++ {
+		if change := cancelAfterFirst(t, ctx, watch.Changes); change.Version != version {
+			t.Fatalf("got version %d, want %d", change.Version, version)
+		}
+	}
+	ok(t, errOf(client.Put(ctx, t.Name()+"/second", nil)))
+	cancelAfterFirst(t, ctx, func(ctx context.Context) iter.Seq2[evenkeel.Record, error] { return client.List(ctx, t.Name()) })
+}
+
+// cancelAfterFirst returns a loop's first item, and checks that only the cancellation follows.
+func cancelAfterFirst[T any](t *testing.T, ctx context.Context, loop func(context.Context) iter.Seq2[T, error]) T {
+	t.Helper()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	next, stop := iter.Pull2(loop(ctx))
+	defer stop()
+	first, err, _ := next()
+	ok(t, err)
+	cancel()
+	_, err, _ = next()
+	is(t, err, context.Canceled)
+	return first
 }

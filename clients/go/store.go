@@ -133,6 +133,10 @@ func (s *Store) List(ctx context.Context, prefix string, opts ...ListOption) ite
 				return
 			}
 			for _, record := range page.Records {
+				if err := s.cluster.ended(ctx); err != nil {
+					yield(Record{}, gaveUp("List", new(doubt), nil, "", err))
+					return
+				}
 				if !yield(record, nil) {
 					return
 				}

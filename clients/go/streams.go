@@ -52,6 +52,11 @@ func subscribe[M any, P message[M]](ctx context.Context, c *cluster, s subscript
 			f := c.onLink(a, func(l *link) *failure {
 				return receive(ctx, l, a, s, func(response P) bool {
 					failures, judge.tooOld, last = 0, 0, nil
+					// gRPC still delivers what it has buffered.
+					if err := c.ended(ctx); err != nil {
+						yield(nil, err)
+						return false
+					}
 					return yield(response, nil)
 				})
 			})

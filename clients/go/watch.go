@@ -84,6 +84,11 @@ func (w *Watch) Changes(ctx context.Context) iter.Seq2[Change, error] {
 				if !yield(change, nil) {
 					return
 				}
+				// This comes before the cursor moves past the next change.
+				if err := w.cluster.ended(ctx); err != nil {
+					yield(Change{}, err)
+					return
+				}
 			}
 		}
 	}

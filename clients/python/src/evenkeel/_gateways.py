@@ -103,7 +103,7 @@ class Stream(Generic[T]):
 
     def __next__(self) -> T:
         self._home.check()
-        while not self._feed.pending:
+        while self._closed.is_set() or not self._feed.pending:
             if self._closed.is_set():
                 raise StopIteration
             result = self._receive()

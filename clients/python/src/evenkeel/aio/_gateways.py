@@ -102,7 +102,7 @@ class Stream(Handle, Generic[T]):
 
     async def __anext__(self) -> T:
         self._home.check()
-        while not self._feed.pending:
+        while self._is_closed or not self._feed.pending:
             if self._is_closed:
                 raise StopAsyncIteration
             if self._gateways._closed:
