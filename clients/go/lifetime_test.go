@@ -214,3 +214,22 @@ func cancelAfterFirst[T any](t *testing.T, ctx context.Context, loop func(contex
 	is(t, err, context.Canceled)
 	return first
 }
+
+func TestALockIsReleasedWithItsOwnContext(t *testing.T) {
+	t.Parallel()
+	client, ctx := connect(t)
+	derived := func(ctx context.Context) context.Context {
+		ctx, cancel := context.WithTimeout(ctx, patience)
+		t.Cleanup(cancel)
+		return ctx
+	}
+	for _, own := range []func(context.Context) context.Context{func(ctx context.Context) context.Context { return ctx }, derived} {
+		lock, err := client.TryLock(ctx, t.Name(), longTTL)
+		ok(t, err)
+		ok(t, lock.Unlock(own(lock.Context())))
+		keyLock, err := client.TryLockKey(ctx, t.Name(), longTTL)
+		ok(t, err)
+		ok(t, keyLock.Unlock(own(keyLock.Context())))
+		is(t, errOf(client.Get(ctx, t.Name())), evenkeel.ErrNotFound)
+	}
+}
