@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack
 import scenarios  # noqa: F401  # registers them
 from adapter import Adapter, Unsupported
 from cluster import Cluster
-from stage import SCENARIOS, Stage
+from stage import HEAVY, SCENARIOS, Stage
 
 SCENARIO_SECONDS_MAX = 180
 # Scenarios work as they start, and mostly wait afterwards.
@@ -70,7 +70,9 @@ async def main(arguments):
                 return await run_scenario(name, cluster, adapter)
 
         # The last modules have the longest scenarios.
-        outcomes = await asyncio.gather(*(run_in_turn(*one) for one in enumerate(reversed(names))))
+        light = [name for name in reversed(names) if name not in HEAVY]
+        outcomes = [*await asyncio.gather(*(run_in_turn(*one) for one in enumerate(light)))]
+        outcomes += [await run_scenario(name, cluster, adapter) for name in names if name in HEAVY]
     passed, failed, skipped = map(outcomes.count, ("ok", "FAILED", "skipped"))
     print(f"{passed} passed, {failed} failed, {skipped} skipped of at most {arguments.may_skip}")
     return int(passed == 0 or failed > 0 or skipped > arguments.may_skip)

@@ -18,11 +18,19 @@ TTL_MS = 18_000
 LONG_TTL_MS = 280_000
 
 SCENARIOS = {}
+# The names of those that would take the CPU from the leases of others.
+HEAVY = set()
 
 
 def scenario(function):
     SCENARIOS[function.__name__] = function
     return function
+
+
+def heavy_scenario(function):
+    """Registers a scenario that runs alone, after the others."""
+    HEAVY.add(function.__name__)
+    return scenario(function)
 
 
 def scenario_for(**variants):

@@ -19,7 +19,7 @@ KINDS = {
     "LockTimeout": "timeout",
     "Closed": "closed",
 }
-THREADS = ThreadPoolExecutor(1000)
+THREADS = ThreadPoolExecutor(2000)
 handles, calls, cancelled = {}, {}, set()
 
 

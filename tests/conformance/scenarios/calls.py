@@ -5,7 +5,7 @@ import time
 
 from processes import until
 from proxy import DISCONNECT, HOLD, grpc_status, http_status, overloaded
-from stage import SHORT_TIMEOUT_MS, persist, scenario, scenario_for
+from stage import SHORT_TIMEOUT_MS, heavy_scenario, persist, scenario, scenario_for
 
 # A bare 12, UNIMPLEMENTED, is how older gateways refuse a method.
 LOSSES = {
@@ -126,3 +126,15 @@ async def a_refused_retry_leaves_the_first_attempt_unknown(stage):
     proxy.disconnect()
     fault.end()
     await write.fails("unknown")
+
+
+@heavy_scenario
+async def calls_that_wait_hold_up_no_other(stage):
+    client, proxy = await stage.proxied_client(timeout_ms=600_000, stateful=True)
+    await client.put(key=stage.name, value="v")
+    # As for a partition without a leader. These are more calls than Java starts at once.
+    fault = proxy.inject("leaderless", HOLD)
+    waiting = [client.get(key="leaderless") for _ in range(1_100)]
+    assert (await client.get(key=stage.name))["value"] == "v"
+    fault.end()
+    assert await asyncio.gather(*waiting) == [None] * len(waiting)

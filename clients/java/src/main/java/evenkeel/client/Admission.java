@@ -1,5 +1,6 @@
 package evenkeel.client;
 
+import java.util.HashMap;
 import java.util.LinkedHashSet;
 import java.util.Map;
 import java.util.Set;
@@ -9,18 +10,40 @@ import java.util.function.LongFunction;
 /**
  * Limits the application's calls in flight, so that a burst neither times itself out nor delays a
  * renewal.
+ *
+ * <p>A call that takes much longer than the successful ones waits for something other than this
+ * client's load, such as a leader. It goes on, but passes its slot to the next call.
  */
 final class Admission {
-  private static final int IN_FLIGHT_MAX = 1_024;
+  private static final int SLOTS = 1_024;
+
+  /** Leaves some of a connection's 16,384 streams to renewals and watches. */
+  private static final int IN_FLIGHT_MAX = 15_000;
+
   private static final int WAITING_MAX = 100_000;
 
-  private final long timeout;
+  /** A call keeps its slot for so many times the usual latency, within the two bounds below. */
+  private static final int SLOT_LATENCIES = 4;
+
+  private static final long SLOT_MILLIS_MIN = 250;
+  private static final long SLOT_MILLIS_MAX = 2_000;
+  private static final long REVIEW_MILLIS = 20;
+
+  private final Loop loop;
   private final Set<Runnable> waiting = new LinkedHashSet<>();
+
+  /** When each call with a slot began. */
+  private final Map<Object, Long> slots = new HashMap<>();
+
+  /** A moving average over the successful calls. It starts high, since the first ones connect. */
+  private long latency = SLOT_MILLIS_MAX / SLOT_LATENCIES;
+
+  private boolean isReviewDue;
   private int inFlight;
   private boolean isAdmitting;
 
-  Admission(long timeout) {
-    this.timeout = timeout;
+  Admission(Loop loop) {
+    this.loop = loop;
   }
 
   /**
@@ -32,22 +55,29 @@ final class Admission {
       String message = WAITING_MAX + " calls of this client are waiting; await some futures first";
       throw new OverloadedException(message, "TOO_MANY_IN_FLIGHT", Map.of());
     }
-    long deadline = Time.now() + timeout;
+    long deadline = Time.now() + loop.timeout;
     var result = new CompletableFuture<T>();
     Runnable start =
         () -> {
-          long left = deadline - Time.now();
+          long began = Time.now();
+          long left = deadline - began;
           if (left <= 0) {
             result.completeExceptionally(
                 new UnavailableException("the call waited behind others for all of its timeout"));
             return;
           }
           inFlight++;
+          var slot = new Object();
+          slots.put(slot, began);
           Futures.forward(Futures.start(() -> call.apply(left)), result);
           Futures.after(
               result,
               () -> {
                 inFlight--;
+                slots.remove(slot);
+                if (!result.isCompletedExceptionally()) {
+                  latency += (Time.now() - began - latency) / 8;
+                }
                 admit();
               });
         };
@@ -66,12 +96,24 @@ final class Admission {
     // Calls that end at once must not recurse.
     if (!isAdmitting) {
       isAdmitting = true;
-      while (inFlight < IN_FLIGHT_MAX && !waiting.isEmpty()) {
+      while (slots.size() < SLOTS && inFlight < IN_FLIGHT_MAX && !waiting.isEmpty()) {
         Runnable start = waiting.iterator().next();
         waiting.remove(start);
         start.run();
       }
       isAdmitting = false;
     }
+    if (!isReviewDue && slots.size() == SLOTS) {
+      isReviewDue = true;
+      loop.schedule(REVIEW_MILLIS, this::freeSlotsOfSlowCalls);
+    }
+  }
+
+  private void freeSlotsOfSlowCalls() {
+    long limit = Math.max(SLOT_MILLIS_MIN, Math.min(SLOT_LATENCIES * latency, SLOT_MILLIS_MAX));
+    long now = Time.now();
+    slots.values().removeIf(began -> now - began >= limit);
+    isReviewDue = false;
+    admit();
   }
 }

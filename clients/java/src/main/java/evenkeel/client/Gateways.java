@@ -47,7 +47,7 @@ final class Gateways {
     this.loop = loop;
     this.credentials = credentials;
     this.rotation = new Rotation(addresses);
-    this.admission = new Admission(loop.timeout);
+    this.admission = new Admission(loop);
     this.attemptTimeout = attemptTimeout;
   }
 
