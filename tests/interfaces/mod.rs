@@ -15,5 +15,6 @@ mod java;
 mod openapi;
 mod python;
 mod python_client;
+mod rust_client;
 mod traces;
 mod zeebe_client;

@@ -10,7 +10,7 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Protocol, TypeVar
 
 from evenkeel import errors
@@ -100,14 +100,21 @@ class Lost(threading.Event):
 
     def set(self) -> None:
         super().set()
-        for listener in self._listeners:
-            listener()
+        self._call_listeners()
+
+    def _call_listeners(self) -> None:
+        with suppress(IndexError):
+            while True:
+                self._listeners.pop()()
 
     def listen(self, listener: Callable[[], object]) -> None:
-        """Calls it at least once when this is set."""
-        self._listeners.append(listener)
+        """Calls it once when this is set."""
         if self.is_set():
             listener()
+            return
+        self._listeners.append(listener)
+        if self.is_set():
+            self._call_listeners()
 
 
 class Holding(Protocol):

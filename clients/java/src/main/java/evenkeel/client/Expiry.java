@@ -11,12 +11,14 @@ final class Expiry {
   final CompletableFuture<Void> ended = new CompletableFuture<>();
 
   private final Loop loop;
+  private final Notices notices;
   private long deadline = Time.NEVER;
   private Loop.Timer timer = Loop.Timer.NONE;
   private volatile boolean isReleased;
 
   Expiry(Loop loop) {
     this.loop = loop;
+    notices = new Notices(loop, ended, this::settle);
   }
 
   synchronized long left() {
@@ -54,10 +56,14 @@ final class Expiry {
 
   /** Implements {@link Lease#whenLost}. */
   CompletableFuture<Void> whenOver() {
-    var over = new CompletableFuture<Void>();
-    Futures.after(
-        ended,
-        () -> loop.callBack(isReleased ? () -> over.cancel(false) : () -> over.complete(null)));
-    return over;
+    return notices.next();
+  }
+
+  private void settle(CompletableFuture<Void> notice) {
+    if (isReleased) {
+      notice.cancel(false);
+    } else {
+      notice.complete(null);
+    }
   }
 }

@@ -103,14 +103,12 @@ final class Keeper implements Loop.Resource {
           review();
           var deleted = new CompletableFuture<Void>();
           Futures.forward(deleteAll(List.of(kept)), deleted);
-          Futures.after(
-              loop.sleep(left, caller),
-              () ->
-                  deleted.completeExceptionally(
-                      new OutcomeUnknownException(
-                          "the delete of '"
-                              + key
-                              + "' has no outcome yet, and continues in the background")));
+          String unknown =
+              "the delete of '" + key + "' has no outcome yet, and continues in the background";
+          Runnable giveUp =
+              () -> deleted.completeExceptionally(new OutcomeUnknownException(unknown));
+          Futures.after(deleted, loop.schedule(left, giveUp)::cancel);
+          caller.onCancel(cause -> giveUp.run());
           return deleted;
         });
   }

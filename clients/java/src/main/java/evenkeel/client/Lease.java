@@ -10,6 +10,9 @@ public interface Lease {
    */
   boolean isLost();
 
-  /** Completes when it is lost. If it or its client is closed first, the future is cancelled. */
+  /**
+   * Completes when it is lost. If it or its client is closed first, the future is cancelled. While
+   * 1,024 of these futures are pending, further calls share one that callers cannot cancel.
+   */
   CompletableFuture<Void> whenLost();
 }

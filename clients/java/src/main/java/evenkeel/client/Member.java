@@ -13,9 +13,11 @@ import java.util.concurrent.ExecutionException;
  */
 public final class Member implements Handle {
   private final Worker worker;
+  private final Notices stops;
 
   Member(Worker worker) {
     this.worker = worker;
+    stops = new Notices(worker.loop, worker.stopped, stop -> Futures.forward(worker.stopped, stop));
   }
 
   /** It is a new one after a lease has ended. */
@@ -46,10 +48,7 @@ public final class Member implements Handle {
 
   /** As {@link #await}. */
   public CompletableFuture<Void> whenStopped() {
-    var stopped = new CompletableFuture<Void>();
-    Futures.after(
-        worker.stopped, () -> worker.loop.callBack(() -> Futures.forward(worker.stopped, stopped)));
-    return stopped;
+    return stops.next();
   }
 
   @Override

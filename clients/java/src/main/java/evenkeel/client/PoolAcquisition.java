@@ -67,7 +67,7 @@ final class PoolAcquisition extends Acquisition<PoolLock> {
       return completedFuture(null);
     }
     CompletableFuture<Void> left = worker.release().copy();
-    loop.schedule(loop.timeout, () -> left.complete(null));
+    Futures.after(left, loop.schedule(loop.timeout, () -> left.complete(null))::cancel);
     return left;
   }
 
