@@ -39,7 +39,7 @@ type TLS struct {
 	ServerName string
 }
 
-// WithGateways names the gateways as HOST or HOST:PORT. The default is EVENKEEL_GATEWAY, or else this machine.
+// WithGateways names the gateways as HOST[:PORT] or URLs. The default is EVENKEEL_GATEWAY, or else this machine.
 func WithGateways(addresses ...string) Option {
 	return func(c *config) { c.gateways = append([]string{}, addresses...) }
 }

@@ -24,14 +24,14 @@ class Unsupported(Exception):
 
 
 class Adapter:
-    def __init__(self, command, binary):
-        self._command, self._binary = command, binary
+    def __init__(self, command, binary, **variables):
+        self.command, self._environment = command, environment(EVENKEEL_BINARY=binary, **variables)
         self._ids, self._pending = itertools.count(1), {}
 
     async def __aenter__(self):
         pipe = asyncio.subprocess.PIPE
         self._process = await asyncio.create_subprocess_exec(
-            *self._command, stdin=pipe, stdout=pipe, env=environment(EVENKEEL_BINARY=self._binary), limit=64 << 20
+            *self.command, stdin=pipe, stdout=pipe, env=self._environment, limit=64 << 20
         )
         self._reader = asyncio.create_task(self._read())
         return self

@@ -4,7 +4,7 @@ import asyncio
 import hashlib
 from contextlib import suppress
 
-from adapter import Failure, Handle, Unsupported
+from adapter import Adapter, Failure, Handle, Unsupported
 from cluster import Cluster
 from processes import reserve_port, until
 from proxy import Proxy
@@ -78,17 +78,19 @@ class Stage:
         self.cleanup.callback(proxy.down)
         return proxy
 
-    async def client(self, *gateways, timeout_ms=60_000, token_file=None, fence=None, stateful=None):
+    async def client(self, *gateways, timeout_ms=60_000, **fields):
         """A client of these addresses, or else of the gateway itself."""
         self.cleanup.push_async_callback(self._close_handles)
-        return await self._root.connect(
-            gateways=gateways or [f"127.0.0.1:{self.cluster.port}"],
-            token_file=str(token_file or self.cluster.token_file),
-            ca_file=self.cluster.ca_file,
-            timeout_ms=timeout_ms,
-            fence=fence,
-            stateful=stateful,
-        )
+        fields = {"ca_file": self.cluster.ca_file, **fields}
+        fields["token_file"] = str(fields.get("token_file", self.cluster.token_file))
+        gateways = gateways or [f"127.0.0.1:{self.cluster.port}"]
+        return await self._root.connect(gateways=gateways, timeout_ms=timeout_ms, **fields)
+
+    async def client_of_variables(self, **variables):
+        """A client without settings, in a process of its own."""
+        variables["XDG_CONFIG_HOME"] = str(self.cluster.folder)
+        adapter = Adapter(self._root.adapter.command, self.cluster.binary, **variables)
+        return await Handle(await self.cleanup.enter_async_context(adapter)).connect(timeout_ms=60_000)
 
     async def proxied_client(self, **options):
         proxy = await self.proxy()

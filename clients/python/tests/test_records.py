@@ -51,7 +51,7 @@ def test_bad_input_gets_a_typed_error(client):
         with pytest.raises(evenkeel.InvalidArgument) as refused:
             client.put(key, value)
         assert refused.value.reason == reason
-    for gateways in ([], "", "http://localhost:1", "::1"):
+    for gateways in ([], "", "https://localhost:1", "::1"):
         with pytest.raises(ValueError):
             Client(gateways)
     with pytest.raises(ValueError):

@@ -313,6 +313,7 @@ impl Gateways {
 fn endpoint(address: &str, has_tls: bool, sends_token: bool) -> Result<Endpoint, ClientError> {
     let bad =
         |detail: &str| ClientError::BadAddress { address: address.to_owned(), detail: detail.to_owned() };
+    let address = address.trim();
     let (scheme, host_and_port) = match address.split_once("://") {
         Some((scheme @ ("http" | "https"), rest)) => (scheme, rest),
         Some(_) => return Err(bad("only http:// and https:// are supported")),

@@ -260,10 +260,9 @@ async def perform(request, handles, calls):
     if op == "connect":
         if request.get("stateful"):
             raise Failure("unsupported", "each call is a process of its own")
-        connection = [
-            f"--gateway={','.join(request['gateways'])}",
-            *flags(request, token_file="--token-file", ca_file="--ca"),
-        ]
+        connection = flags(request, token_file="--token-file", ca_file="--ca")
+        if "gateways" in request:
+            connection.append(f"--gateway={','.join(request['gateways'])}")
         handles[request["as"]] = Handle(None, connection, flags(request, fence="--fence"))
         return None
     if not hasattr(Handle, op):

@@ -53,7 +53,7 @@ def given(**options):
 class Operations:
     """Those that open a handle return it."""
 
-    async def connect(_, gateways, token_file, timeout_ms, ca_file=None, fence=None, **_hints):
+    async def connect(_, timeout_ms, gateways=None, token_file=None, ca_file=None, fence=None, **_hints):
         client = evenkeel.aio.Client if IS_ASYNC else evenkeel.Client
         tls = ca_file and evenkeel.Tls(ca_file)
         return client(gateways, tls=tls, token_file=token_file, fence=fence, timeout=seconds(timeout_ms))
@@ -156,7 +156,7 @@ def describe(error):
     names = [kind.__name__ for kind in type(error).__mro__]
     kind = next((KINDS[name] for name in names if name in KINDS), "other")
     kind = "unsupported" if isinstance(error, Unsupported) else kind
-    return {"kind": kind, "reason": getattr(error, "reason", ""), "message": repr(error)}
+    return {"kind": kind, "reason": getattr(error, "reason", ""), "message": f"{names[0]}: {error}"}
 
 
 async def serve(number, request):

@@ -76,6 +76,7 @@ struct Handle {
 enum Failure {
     Client(ClientError),
     Kind(&'static str),
+    File(String),
 }
 
 impl From<ClientError> for Failure {
@@ -114,6 +115,7 @@ fn response(request: &Request, outcome: Result<Value, Failure>) -> Value {
     let error = match outcome {
         Ok(value) => return json!({"id": request.id, "ok": value}),
         Err(Failure::Kind(kind)) => json!({"kind": kind}),
+        Err(Failure::File(message)) => json!({"kind": "other", "message": message}),
         Err(Failure::Client(error)) => {
             let is_read =
                 ["get", "list", "watch", "mirror", "observe", "next"].contains(&request.op.as_str());
@@ -192,10 +194,18 @@ impl Adapter {
     }
 }
 
-fn connect(request: &Request) -> Result<Client, ClientError> {
+fn connect(request: &Request) -> Result<Client, Failure> {
+    if request.gateways.is_empty() {
+        return Err(Failure::Kind("unsupported"));
+    }
     let client = Client::new(Options {
-        token: Some(Token::from_file(&request.token_file).unwrap()),
-        tls: request.ca_file.as_ref().map(|file| ClientTls::load(file, None).unwrap()),
+        token: Some(Token::from_file(&request.token_file).map_err(|error| Failure::File(error.to_string()))?),
+        tls: request
+            .ca_file
+            .as_ref()
+            .map(|file| ClientTls::load(file, None))
+            .transpose()
+            .map_err(|error| Failure::File(error.to_string()))?,
         call_timeout: Duration::from_millis(request.timeout_ms),
         ..Options::new(&request.gateways)
     })?;

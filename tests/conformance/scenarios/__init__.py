@@ -1,6 +1,18 @@
 """One module for each part of the contract."""
 
-from . import calls, closing, credentials, elections, locks, pools, records, reverse_proxies, sessions, watches
+from . import (
+    calls,
+    closing,
+    credentials,
+    elections,
+    locks,
+    pools,
+    records,
+    reverse_proxies,
+    sessions,
+    settings,
+    watches,
+)
 
 __all__ = [
     "calls",
@@ -12,5 +24,6 @@ __all__ = [
     "records",
     "reverse_proxies",
     "sessions",
+    "settings",
     "watches",
 ]

@@ -64,6 +64,9 @@ func perform(ctx context.Context, r request, on any) (any, error) {
 }
 
 func connect(r request) (any, error) {
+	if r.Gateways == nil {
+		return evenkeel.New(evenkeel.WithTimeout(r.Timeout.duration()))
+	}
 	opts := []evenkeel.Option{
 		evenkeel.WithGateways(r.Gateways...),
 		evenkeel.WithTokenFile(r.TokenFile),

@@ -4,6 +4,7 @@ import ipaddress
 import logging
 import math
 import os
+import re
 import ssl
 import time
 from collections.abc import Sequence
@@ -18,6 +19,7 @@ Pem = tuple[bytes | None, ...]
 
 _log = logging.getLogger("evenkeel")
 _DEFAULT_PORT = 26500
+_ADDRESS = re.compile(r"(?:(https?)://)?(\[[^\]/]+\]|[\w.-]+)(?::([0-9]{1,5}))?/?")
 _RELOAD_SECONDS = 1
 # Gateways may learn of a new token this much later than the client.
 _PROPAGATION_SECONDS = 5
@@ -60,9 +62,9 @@ class Settings:
             raise ValueError("name at least one gateway, as HOST:PORT")
         if token is not None and token_file:
             raise ValueError("give token or token_file, not both")
-        self.addresses = [_with_port(address.strip()) for address in addresses]
         inherited = Tls(*map(_variable, ("CA", "CERT", "CERT_KEY", "CLI_TLS_SERVER_NAME")))
         self._tls = tls or (inherited if inherited != Tls() else None)
+        self.addresses = [_host_and_port(address, self._tls) for address in addresses]
         self._token = token
         self._token_file = (token_file or _variable("TOKEN_FILE")) if token is None else None
         self._directory = Path.cwd() if self._tls or self._token_file else Path()
@@ -103,7 +105,7 @@ class Settings:
     def _read(self) -> None:
         self._read_at = time.monotonic()
         token = (self._directory / self._token_file).read_text("utf-8") if self._token_file else self._token
-        self.metadata = _authorization(token, [] if self._tls else self.addresses)
+        self.metadata = _authorization(token, self._token_file, [] if self._tls else self.addresses)
         if not (tls := self._tls):
             return
         if (tls.cert_file is None) != (tls.key_file is None):
@@ -112,6 +114,8 @@ class Settings:
             self._directory / file if file else None for file in (tls.ca_file, tls.key_file, tls.cert_file)
         )
         pem = tuple(file.read_bytes().removeprefix(b"\xef\xbb\xbf") if file else None for file in (ca, key, cert))
+        if pem[0] is not None and b"CERTIFICATE-----" not in pem[0]:
+            raise ValueError(f"{ca} holds no certificate; name the CA's PEM file")
         if self.pem and pem != self.pem:
             check = ssl.create_default_context(cafile=ca)
             if cert:
@@ -123,10 +127,13 @@ def _variable(name: str) -> str | None:
     return os.environ.get(f"EVENKEEL_{name}") or None
 
 
-def _with_port(address: str) -> str:
-    if not address or "/" in address or (address.count(":") > 1 and not address.startswith("[")):
+def _host_and_port(address: str, tls: Tls | None) -> str:
+    parts = _ADDRESS.fullmatch(address.strip())
+    if not parts or not 0 < (port := int(parts[3] or _DEFAULT_PORT)) < 65536:
         raise ValueError(f"gateway {address!r}: write HOST:PORT, with an IPv6 address in brackets")
-    return f"{address}:{_DEFAULT_PORT}" if ":" not in address or address.endswith("]") else address
+    if parts[1] not in (None, "https" if tls else "http"):
+        raise ValueError(f"gateway {address!r}: write https:// only with tls or EVENKEEL_CA, and http:// only without")
+    return f"{parts[2]}:{port}"
 
 
 def _is_loopback(address: str) -> bool:
@@ -137,12 +144,13 @@ def _is_loopback(address: str) -> bool:
         return host == "localhost"
 
 
-def _authorization(token: str | None, unencrypted: Sequence[str]) -> tuple[tuple[str, str], ...]:
+def _authorization(token: str | None, file: File | None, unencrypted: Sequence[str]) -> tuple[tuple[str, str], ...]:
     if token is None:
         return ()
     token = token.removeprefix("\ufeff").strip()
     if not (token and token.isascii() and token.isprintable()):
-        raise ValueError("the token must be one line of ASCII, as `evenkeel token` prints it")
+        where = f" in {file}" if file else ""
+        raise ValueError(f"the token{where} must be one line of ASCII, as `evenkeel token` prints it")
     for address in unencrypted:
         if not _is_loopback(address):
             raise ValueError(f"the token would travel to {address!r} unencrypted; pass tls=Tls(ca_file=...)")

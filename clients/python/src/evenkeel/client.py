@@ -22,7 +22,7 @@ from evenkeel.records import Colocation
 class Client(Scope):
     """A client of one cluster. Threads may share it, and it keeps working on both sides of a fork.
 
-    `gateways` are `HOST:PORT`, as a list or separated by commas; by default `EVENKEEL_GATEWAY`, or this machine.
+    `gateways` are `HOST:PORT` or URLs, as a list or with commas; by default `EVENKEEL_GATEWAY`, or this machine.
     A call tries them in turn for `timeout` seconds, and gives a silent one `attempt_timeout` at first. A write is
     applied at most once, however often it is tried.
 

@@ -12,6 +12,7 @@ import java.util.List;
 import java.util.Objects;
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
+import java.util.function.Supplier;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 import java.util.stream.Stream;
@@ -28,12 +29,12 @@ import org.jspecify.annotations.Nullable;
  */
 public final class Client extends Scope implements AutoCloseable {
   private final Gateways gateways;
-  private final Rebalancer rebalancer;
+  private final Supplier<Rotation> apis;
 
-  private Client(Gateways gateways, @Nullable Fence fence, Rebalancer rebalancer) {
+  private Client(Gateways gateways, @Nullable Fence fence, Supplier<Rotation> apis) {
     super(new RecordCalls(gateways, fence));
     this.gateways = gateways;
-    this.rebalancer = rebalancer;
+    this.apis = apis;
   }
 
   public static Builder builder() {
@@ -176,6 +177,7 @@ public final class Client extends Scope implements AutoCloseable {
 
   private Loop.Action<Rebalance> rebalancing(Rebalance.Policy policy) {
     requireNonNull(policy, "policy");
+    var rebalancer = new Rebalancer(loop, gateways.credentials, apis.get());
     return caller -> rebalancer.run(policy, caller);
   }
 
@@ -204,8 +206,8 @@ public final class Client extends Scope implements AutoCloseable {
     private Builder() {}
 
     /**
-     * Each is {@code HOST[:PORT]}, or several with commas. The default is {@code EVENKEEL_GATEWAY},
-     * or this machine.
+     * Each is {@code HOST[:PORT]} or such a URL, or several with commas. The default is {@code
+     * EVENKEEL_GATEWAY}, or this machine.
      */
     public Builder gateways(String... addresses) {
       return gateways(List.of(addresses));
@@ -302,42 +304,53 @@ public final class Client extends Scope implements AutoCloseable {
             "EVENKEEL_CERT and EVENKEEL_CERT_KEY go together; set both or neither");
       }
       boolean isSecure = usesTls || ca != null || certificate != null || serverName != null;
-      List<Address> grpc = gateways.stream().map(text -> Address.parse(text, 26_500)).toList();
-      List<Address> http =
-          api == null
-              ? grpc.stream().map(address -> new Address(address.host(), 8080)).distinct().toList()
-              : split(api).stream().map(url -> parseUrl(url, isSecure)).toList();
-      for (Address address : Stream.concat(grpc.stream(), http.stream()).toList()) {
-        if (!isSecure && (token != null || tokenFile != null) && !address.isLoopback()) {
-          throw new IllegalArgumentException(
-              "the token would travel to " + address + " unencrypted; name the CA's file");
-        }
-      }
+      List<Address> grpc =
+          gateways.stream().map(text -> address(text, isSecure, 26_500, 26_500)).toList();
+      Supplier<Rotation> http = apis(grpc, isSecure);
       Fence parsed = parseFence(fence);
       var tls = new Tls.Sources(ca, certificate, key, serverName);
       var credentials = new Credentials(token, tokenFile, isSecure ? tls : null);
       // Nothing throws from here on, since it would leave a thread behind.
       var loop = new Loop(timeout);
       credentials.watchFiles(loop);
-      return new Client(
-          new Gateways(loop, credentials, grpc, attemptTimeout),
-          parsed,
-          new Rebalancer(loop, credentials, http));
+      return new Client(new Gateways(loop, credentials, grpc, attemptTimeout), parsed, http);
     }
 
-    private static Address parseUrl(String url, boolean isSecure) {
-      String scheme = isSecure ? "https" : "http";
-      Matcher parts = URL.matcher(url.strip());
-      if (!parts.matches() || (parts.group(1) != null && !parts.group(1).equals(scheme))) {
-        throw new IllegalArgumentException(
-            "the API's URL is '"
-                + url
-                + "'; write "
-                + scheme
-                + "://HOST:PORT, since this client "
-                + (isSecure ? "uses TLS" : "has no CA"));
+    /** An unusable {@code EVENKEEL_API} concerns only a program that rebalances. */
+    private Supplier<Rotation> apis(List<Address> grpc, boolean isSecure) {
+      try {
+        Stream<Address> named =
+            api == null
+                ? grpc.stream().map(address -> new Address(address.host(), 8080)).distinct()
+                : split(api).stream().map(url -> address(url, isSecure, 8080, isSecure ? 443 : 80));
+        var rotation = new Rotation(named.toList());
+        return () -> rotation;
+      } catch (IllegalArgumentException unusable) {
+        if (!Objects.equals(api, variable("API"))) {
+          throw unusable;
+        }
+        return () -> {
+          throw new IllegalStateException("EVENKEEL_API: " + unusable.getMessage(), unusable);
+        };
       }
-      return Address.parse(parts.group(2), parts.group(1) == null ? 8080 : isSecure ? 443 : 80);
+    }
+
+    private Address address(String text, boolean isSecure, int defaultPort, int portOfUrl) {
+      String scheme = isSecure ? "https" : "http";
+      Matcher url = URL.matcher(text.strip());
+      boolean hasScheme = url.matches() && url.group(1) != null;
+      if (hasScheme && !url.group(1).equals(scheme)) {
+        throw new IllegalArgumentException(
+            "'%s' does not suit a client that %s; write %s://HOST:PORT, or change EVENKEEL_CA"
+                .formatted(text, isSecure ? "uses TLS" : "has no CA", scheme));
+      }
+      Address address =
+          Address.parse(url.matches() ? url.group(2) : text, hasScheme ? portOfUrl : defaultPort);
+      if (!isSecure && (token != null || tokenFile != null) && !address.isLoopback()) {
+        throw new IllegalArgumentException(
+            "the token would travel to " + address + " unencrypted; name the CA's file");
+      }
+      return address;
     }
 
     private static @Nullable Fence parseFence(String text) {

@@ -22,10 +22,10 @@ final class Rebalancer {
   private final Credentials credentials;
   private final Rotation rotation;
 
-  Rebalancer(Loop loop, Credentials credentials, List<Address> addresses) {
+  Rebalancer(Loop loop, Credentials credentials, Rotation rotation) {
     this.loop = loop;
     this.credentials = credentials;
-    rotation = new Rotation(addresses);
+    this.rotation = rotation;
   }
 
   CompletableFuture<Rebalance> run(Rebalance.Policy policy, Caller caller) {

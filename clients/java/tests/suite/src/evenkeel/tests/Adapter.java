@@ -75,7 +75,9 @@ public final class Adapter {
 
   public static void main(String[] args) throws IOException {
     Logger.getLogger("").setLevel(Level.SEVERE);
-    loadClasses();
+    if (System.getenv("EVENKEEL_GATEWAY") == null) {
+      loadClasses();
+    }
     var in = new BufferedReader(new InputStreamReader(System.in, UTF_8));
     for (String line = in.readLine(); line != null; line = in.readLine()) {
       new Adapter(JsonParser.parseString(line).getAsJsonObject()).serve();
@@ -230,6 +232,9 @@ public final class Adapter {
   }
 
   private Client connect() {
+    if (!request.has("gateways")) {
+      return Client.builder().timeout(millis("timeout_ms")).build();
+    }
     Client.Builder builder =
         Client.builder()
             .gateways(

@@ -28,7 +28,7 @@ class InputTest {
   void unusableSettingsAreNamed() {
     Map<String, UnaryOperator<Client.Builder>> cases =
         Map.of(
-            "HOST:PORT", builder -> builder.gateways("http://localhost:26500"),
+            "HOST:PORT", builder -> builder.gateways("http://localhost:26500/path"),
             "brackets", builder -> builder.gateways("::1"),
             "'localhost:99999'", builder -> builder.gateways("localhost:99999"),
             "'' is not an address", builder -> builder.gateways(List.of()),

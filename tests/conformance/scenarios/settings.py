@@ -1,0 +1,77 @@
+"""Addresses, files and variables, which mean the same to every client."""
+
+from adapter import Failure
+from processes import reserve_port
+from stage import heavy_scenario
+
+WORKS = None
+
+# Whether the gateway has TLS, its address, and what the error says.
+ADDRESSES = [
+    (False, "localhost:{port}", WORKS),
+    (False, " 127.0.0.1:{port} ", WORKS),
+    (False, "http://127.0.0.1:{port}", WORKS),
+    (False, "http://localhost:{port}/", WORKS),
+    (True, "localhost:{port}", WORKS),
+    (True, "https://localhost:{port}/", WORKS),
+    (False, "https://localhost:{port}", "CA"),
+    (False, "grpc://localhost:{port}", "grpc://localhost"),
+    (False, "http://localhost:{port}/path", "/path"),
+    (False, "localhost:0", "localhost:0"),
+    (False, "localhost:70000", "localhost:70000"),
+    (False, "localhost:port", "localhost:port"),
+]
+
+# What has happened to the CA's or the token's file, and whether it still works. If not, the error names it.
+FILES = {
+    "from-windows": (lambda text: "\ufeff" + text.replace("\n", "\r\n"), True),
+    "without-line-end": (str.strip, True),
+    "with-blank-lines": (lambda text: f"\n{text}\n\n", True),
+    "empty": (lambda _: "", False),
+    "other-text": (lambda _: "two\nlines\n", False),
+    "missing": (None, False),
+}
+
+
+async def check(stage, address, expected, **settings):
+    """Writes through a new client. The timeout is longer than a scenario, so an error must come without it."""
+    row = f"{address} {settings}"
+    try:
+        client = await stage.client(address.format(port=stage.cluster.port), timeout_ms=600_000, **settings)
+        await client.put(key=stage.name, value=row)
+    except Failure as failure:
+        assert expected and expected in failure.message and failure.kind != "unknown", f"{row}: {failure}"
+    assert (await stage.cluster.get(stage.name) == row) == (expected is WORKS), row
+
+
+@heavy_scenario
+async def settings_name_addresses_and_files(stage):
+    plain = stage.cluster
+    await stage.own_cluster(tls=True)
+    secured = stage.cluster
+    for field, original in (("ca_file", secured.folder / "ca/ca.crt"), ("token_file", secured.token_file)):
+        for name, (change, works) in FILES.items():
+            file = secured.folder / f"{field}-{name}"
+            if change:
+                file.touch(0o600)
+                file.write_bytes(change(original.read_text()).encode())
+            await check(stage, "localhost:{port}", WORKS if works else file.name, **{field: str(file)})
+    for has_tls, address, expected in ADDRESSES:
+        stage.cluster = secured if has_tls else plain
+        await check(stage, address, expected)
+
+
+@heavy_scenario
+async def settings_come_from_the_variables_of_the_command_line(stage):
+    await stage.own_cluster(tls=True)
+    dead = f"127.0.0.1:{reserve_port(stage.cleanup)}"
+    client = await stage.client_of_variables(
+        EVENKEEL_GATEWAY=f"{dead}, https://LOCALHOST:{stage.cluster.port}",
+        EVENKEEL_CA=stage.cluster.ca_file,
+        EVENKEEL_CLI_TLS_SERVER_NAME="localhost",
+        EVENKEEL_TOKEN_FILE=str(stage.cluster.token_file),
+        # No call on records needs it.
+        EVENKEEL_API=f"http://{dead}/path",
+    )
+    await client.put(key=stage.name, value="v")
+    assert await stage.cluster.get(stage.name) == "v"
