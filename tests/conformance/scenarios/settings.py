@@ -66,12 +66,14 @@ async def settings_come_from_the_variables_of_the_command_line(stage):
     await stage.own_cluster(tls=True)
     dead = f"127.0.0.1:{reserve_port(stage.cleanup)}"
     client = await stage.client_of_variables(
+        # Go would bypass a proxy for "localhost" in small letters.
         EVENKEEL_GATEWAY=f"{dead}, https://LOCALHOST:{stage.cluster.port}",
         EVENKEEL_CA=stage.cluster.ca_file,
         EVENKEEL_CLI_TLS_SERVER_NAME="localhost",
         EVENKEEL_TOKEN_FILE=str(stage.cluster.token_file),
         # No call on records needs it.
         EVENKEEL_API=f"http://{dead}/path",
+        **dict.fromkeys(("HTTPS_PROXY", "https_proxy", "http_proxy", "grpc_proxy"), f"http://{dead}"),
     )
     await client.put(key=stage.name, value="v")
     assert await stage.cluster.get(stage.name) == "v"
