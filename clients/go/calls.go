@@ -25,6 +25,8 @@ const bytesPerSecondMin = 512 << 10
 type ring struct {
 	addresses []string
 	preferred atomic.Int32
+	// hasServed is set by the first call that succeeds.
+	hasServed atomic.Bool
 }
 
 // newRing gives each client its own order, so that those of a failed gateway spread over the others.
@@ -197,9 +199,10 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 	d := cmp.Or(call.doubt, new(doubt))
 	judge := judge{cluster: c, ring: r, method: call.method, needsOperate: call.needsOperate}
 	var (
-		silence time.Duration
-		last    *failure
-		lastAt  string
+		silence     time.Duration
+		last        *failure
+		lastAt      string
+		tlsFailures int
 	)
 	for index, failures := r.preferred.Load(), 1; ; index, failures = r.failed(index), failures+1 {
 		if err := c.ended(ctx); err != nil {
@@ -216,13 +219,25 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 			d.note(f, sent)
 		}
 		if f == nil {
+			if !r.hasServed.Load() {
+				r.hasServed.Store(true)
+			}
 			return nil
+		}
+		if f.explainTLS(a); f.isAboutTLS {
+			tlsFailures++
+		} else {
+			tlsFailures = 0
+		}
+		// A client that has worked before may be in the middle of a rotation.
+		if tlsFailures >= len(r.addresses) && d.since == 0 && !r.hasServed.Load() {
+			return fmt.Errorf("%w: cannot connect to %s: %s", ErrUnavailable, a.address, f)
 		}
 		if f.isSilence() {
 			silence += a.timeout
 		}
-		// An attempt that the deadline has cut short says less than the one before.
-		if last == nil || !f.isSilence() || a.timeout >= patience {
+		// An attempt that the deadline has cut short says less than the one before, and a dead gateway less than TLS.
+		if last == nil || (!f.isSilence() || a.timeout >= patience) && (f.sent || !last.isAboutTLS) {
 			last, lastAt = f, a.address
 		}
 		if err := judge.refusal(a, f); err != nil && (d.since == 0 || d.hasFallback && errors.Is(err, ErrTooOld)) {

@@ -18,6 +18,8 @@ type failure struct {
 	// linkWasSilent means that no other call on its connection got a response meanwhile.
 	linkWasSilent bool
 
+	// isAboutTLS means that message is that of tlsProblem.
+	isAboutTLS bool
 	// The remaining fields are set only if Evenkeel responded, rather than a proxy or the connection.
 	fromEvenkeel bool
 	reason       string
@@ -55,6 +57,12 @@ func (f *failure) String() string {
 		return f.code.String()
 	}
 	return f.message
+}
+
+func (f *failure) explainTLS(a attempt) {
+	if problem := tlsProblem(f, a.identity.tls != nil); problem != "" {
+		f.message, f.isAboutTLS = problem, true
+	}
 }
 
 // isTransient reports whether the same request may succeed later.

@@ -70,6 +70,7 @@ func subscribe[M any, P message[M]](ctx context.Context, c *cluster, s subscript
 				yield(nil, err)
 				return
 			}
+			f.explainTLS(a)
 			if last = f; failures == 0 {
 				brokenAt = time.Now()
 			}

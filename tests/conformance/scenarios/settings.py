@@ -56,6 +56,9 @@ async def settings_name_addresses_and_files(stage):
                 file.touch(0o600)
                 file.write_bytes(change(original.read_text()).encode())
             await check(stage, "localhost:{port}", WORKS if works else file.name, **{field: str(file)})
+    await secured.run("tls", "init", secured.folder / "other", "--broker", "127.0.0.1", "--gateway-host", "localhost")
+    await check(stage, "localhost:{port}", "not from a trusted CA", ca_file=str(secured.folder / "other/ca.crt"))
+    await check(stage, "localhost:{port}", "accepts only TLS", ca_file=None)
     for has_tls, address, expected in ADDRESSES:
         stage.cluster = secured if has_tls else plain
         await check(stage, address, expected)

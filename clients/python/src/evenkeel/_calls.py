@@ -10,7 +10,7 @@ from typing import Any, TypeAlias, TypeVar
 import grpc
 from google.protobuf.message import Message
 
-from evenkeel import errors
+from evenkeel import _tls_problem, errors
 from evenkeel._settings import Settings
 from evenkeel._status import CLOSED, Status
 
@@ -83,8 +83,16 @@ class Doubt:
     has_fallback: bool = False
 
 
-# Yields attempts to make, and seconds to sleep.
-Steps: TypeAlias = Generator[Attempt | float, Any, T]
+@dataclass
+class Probe:
+    """Its result is whether a gateway accepts only TLS."""
+
+    address: str
+    timeout: float
+
+
+# Yields attempts and probes to make, and seconds to sleep.
+Steps: TypeAlias = Generator[Attempt | Probe | float, Any, T]
 
 
 class Calls:
@@ -127,6 +135,7 @@ class Calls:
         first_wait = max(attempt_timeout, min(len(encoded) / _BYTES_PER_SECOND_MIN, timeout / 2))
         gateway, failures, silence, too_old = self.preferred, 0, 0.0, 0
         writes, doubt = doubt is not None, doubt or Doubt()
+        tls_problems: dict[int, str] = {}
         while True:
             sent, earlier = now(), doubt.since
             # Under load responses are late, and a retry adds to the load. So attempts get longer.
@@ -155,12 +164,27 @@ class Calls:
                 is_final = not is_too_old or too_old >= len(self.settings.addresses)
                 if is_final and (doubt.since is None or (is_too_old and doubt.has_fallback)):
                     raise refusal
+            if problem := (yield from self._tls_problem(status, address, min(attempt_timeout, deadline - now()))):
+                tls_problems[gateway] = f"cannot connect to {address}: {problem}"
+                # A client that has worked before may be in the middle of a rotation.
+                if len(tls_problems) == len(self._order) and not self._responded_at and doubt.since is None:
+                    raise errors.Unavailable(tls_problems[gateway])
             failures, gateway = failures + 1, self.failed(gateway)
             untried = failures < len(self.settings.addresses) and not status.is_overload
             pause = 0 if untried else max(backoff(failures), status.retry_after or 0)
             if now() + pause >= deadline:
-                raise _given_up(status, doubt, f"{method} failed for {timeout:g} s, last at {address}")
+                causes = [*tls_problems.values(), f"{method} failed for {timeout:g} s, last at {address}"]
+                raise _given_up(status, doubt, "; ".join(causes))
             yield pause
+
+    def _tls_problem(self, status: Status, address: str, timeout: float) -> Steps[str | None]:
+        if status.reason or not status.did_nothing:
+            return None
+        if self.settings.pem:
+            return _tls_problem.explain(status.message)
+        if self._responded_at or "Socket closed" not in status.message or timeout <= 0:
+            return None
+        return _tls_problem.ONLY_TLS if (yield Probe(address, timeout)) else None
 
     def _await(self, attempt: Attempt, sent: float) -> Steps[bytes | Status]:
         try:

@@ -8,11 +8,12 @@ from typing import Any, Generic, cast
 import grpc
 from typing_extensions import Self
 
-from evenkeel._calls import Attempt, Calls, Steps, T
+from evenkeel._calls import Attempt, Calls, Probe, Steps, T
 from evenkeel._process import FORK_GATE, Holdings, Home
 from evenkeel._settings import Pem
 from evenkeel._status import CLOSED, DISCONNECTED, Status
 from evenkeel._streams import ENDED, Feed
+from evenkeel._tls_problem import accepts_only_tls
 
 
 class Gateways:
@@ -33,7 +34,7 @@ class Gateways:
                 self._channels.popitem()[1].close()
 
     def run(self, steps: Steps[T]) -> T:
-        result: bytes | Status | None = None
+        result: bytes | Status | bool | None = None
         with closing(steps):
             while True:
                 try:
@@ -42,6 +43,8 @@ class Gateways:
                     return cast("T", done.value)
                 if isinstance(step, Attempt):
                     result = self._send(step)
+                elif isinstance(step, Probe):
+                    result = accepts_only_tls(step.address, step.timeout)
                 else:
                     time.sleep(step)
 

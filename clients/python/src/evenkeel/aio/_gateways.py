@@ -9,11 +9,12 @@ import grpc
 from typing_extensions import Self
 
 from evenkeel import errors
-from evenkeel._calls import Attempt, Calls, Steps, T, now
+from evenkeel._calls import Attempt, Calls, Probe, Steps, T, now
 from evenkeel._process import Home
 from evenkeel._settings import Pem
 from evenkeel._status import CLOSED, DISCONNECTED, Status
 from evenkeel._streams import ENDED, Feed
+from evenkeel._tls_problem import accepts_only_tls
 from evenkeel.aio._handles import Handle
 
 
@@ -47,14 +48,17 @@ class Gateways:
             await self._channels.popitem()[1][2].close()
 
     async def run(self, steps: Steps[T]) -> T:
-        result: bytes | Status | None = None
+        result: bytes | Status | bool | None = None
         with closing(steps):
             while True:
                 try:
                     step = steps.send(result)
                 except StopIteration as done:
                     return cast("T", done.value)
-                result = await (self._send(step) if isinstance(step, Attempt) else asyncio.sleep(step))
+                if isinstance(step, Probe):
+                    result = await asyncio.to_thread(accepts_only_tls, step.address, step.timeout)
+                else:
+                    result = await (self._send(step) if isinstance(step, Attempt) else asyncio.sleep(step))
 
     async def _send(self, attempt: Attempt) -> bytes | Status:
         if self._closed:

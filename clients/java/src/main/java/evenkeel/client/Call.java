@@ -3,6 +3,8 @@ package evenkeel.client;
 import static java.util.Objects.requireNonNull;
 
 import io.grpc.Status;
+import java.util.HashMap;
+import java.util.Map;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.Consumer;
 import org.jspecify.annotations.Nullable;
@@ -39,6 +41,10 @@ final class Call<T> {
   private Loop.Timer pause = Loop.Timer.NONE;
   private int failures;
   private int tooOld;
+
+  /** Where TLS has failed, and why. */
+  private Map<Address, String> tlsProblems = Map.of();
+
   private long silence;
   private boolean wasSent;
 
@@ -167,6 +173,15 @@ final class Call<T> {
 
   private void retry(Failure failure, Address address) {
     target = rotation.failed(target);
+    if (failure.isAboutTls()) {
+      tlsProblems = new HashMap<>(tlsProblems);
+      tlsProblems.put(address, failure.message());
+      // A client that has worked before may be in the middle of a rotation.
+      if (rotation.respondedAt < 0 && tlsProblems.keySet().containsAll(rotation.addresses)) {
+        giveUp(new UnavailableException("cannot connect to " + address + ": " + failure.message()));
+        return;
+      }
+    }
     boolean isUntried = ++failures < rotation.addresses.size() && !failure.isOverload();
     long delay = isUntried ? 0 : Math.max(Time.backoff(failures), failure.retryAfter());
     if (Time.now() + delay + ATTEMPT_MILLIS_MIN < deadline) {
@@ -174,6 +189,10 @@ final class Call<T> {
     } else {
       String message =
           name + " failed for " + timeout + " ms, last at " + address + ": " + failure.message();
+      if (!failure.isAboutTls() && !tlsProblems.isEmpty()) {
+        var earlier = tlsProblems.entrySet().iterator().next();
+        message += "; at " + earlier.getKey() + ": " + earlier.getValue();
+      }
       giveUp(failure.isOverload() ? failure.refusal() : new UnavailableException(message));
     }
   }

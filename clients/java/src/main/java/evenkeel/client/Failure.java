@@ -9,6 +9,7 @@ import io.grpc.Status;
 import java.time.Duration;
 import java.util.Map;
 import java.util.Objects;
+import java.util.Optional;
 import java.util.Set;
 import org.jspecify.annotations.Nullable;
 
@@ -17,13 +18,15 @@ import org.jspecify.annotations.Nullable;
  *
  * @param reason empty unless Evenkeel sent it
  * @param retryAfter 0 unless Evenkeel asked for a retry
+ * @param isAboutTls whether the message is a {@link TlsProblem}
  */
 record Failure(
     Status.Code code,
     String message,
     String reason,
     Map<String, String> metadata,
-    long retryAfter) {
+    long retryAfter,
+    boolean isAboutTls) {
   private static final Metadata.Key<byte[]> DETAILS =
       Metadata.Key.of("grpc-status-details-bin", Metadata.BINARY_BYTE_MARSHALLER);
   private static final Set<Status.Code> TRANSIENT =
@@ -36,8 +39,26 @@ record Failure(
   static final Failure SILENCE =
       new Failure(Status.Code.DEADLINE_EXCEEDED, "no response", "", Map.of(), 0);
 
+  Failure(
+      Status.Code code,
+      String message,
+      String reason,
+      Map<String, String> metadata,
+      long retryAfter) {
+    this(code, message, reason, metadata, retryAfter, false);
+  }
+
   static Failure broken(String message) {
     return new Failure(Status.Code.UNAVAILABLE, message, "", Map.of(), 0);
+  }
+
+  /** The connection could not be made. */
+  static Failure unconnected(Throwable cause) {
+    return TlsProblem.of(cause).map(Failure::ofTls).orElseGet(() -> broken(cause.toString()));
+  }
+
+  private static Failure ofTls(String problem) {
+    return new Failure(Status.Code.UNAVAILABLE, problem, "", Map.of(), 0, true);
   }
 
   static Failure of(WriteError error) {
@@ -50,6 +71,10 @@ record Failure(
   static Failure of(Status status, Metadata trailers, MethodDescriptor<?, ?> method) {
     if (status.isOk()) {
       return broken("the gateway ended the call without a response");
+    }
+    Optional<String> problem = TlsProblem.of(status.getCause());
+    if (problem.isPresent()) {
+      return ofTls(problem.get());
     }
     String message = Objects.requireNonNullElse(status.getDescription(), "");
     Failure failure = withDetails(status.getCode(), message, trailers.get(DETAILS));

@@ -76,7 +76,7 @@ final class HttpExchange extends SimpleChannelInboundHandler<FullHttpResponse> {
               } else if (addresses.hasNext()) {
                 connect(addresses);
               } else {
-                fail(Failure.broken(String.valueOf(done.cause())));
+                fail(Failure.unconnected(done.cause()));
               }
             });
   }
@@ -98,7 +98,7 @@ final class HttpExchange extends SimpleChannelInboundHandler<FullHttpResponse> {
                   if (done.isSuccess()) {
                     write(connected);
                   } else {
-                    fail(Failure.broken(String.valueOf(done.cause())));
+                    fail(Failure.unconnected(done.cause()));
                   }
                 });
   }
