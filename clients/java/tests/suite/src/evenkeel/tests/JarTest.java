@@ -79,21 +79,13 @@ class JarTest {
             .results()
             .map(block -> block.group(1))
             .toList();
-    Path source =
-        Files.writeString(
-            folder.resolve("Manual.java"),
-            """
-            import evenkeel.client.*;
-            import java.time.Duration;
-            import java.util.Optional;
-            public class Manual {
-              public static void main(String[] args) {
-                %s
-                try (var client = Client.builder().timeout(Duration.ofMinutes(2)).build()) { %s }
-              }
-            }
-            """
-                .formatted(blocks.get(0), String.join("", blocks.subList(1, blocks.size()))));
+    String program =
+        blocks
+            .get(0)
+            .replace(".build()", ".timeout(Duration.ofMinutes(2)).build()")
+            .replace(
+                "// The examples below go here.", String.join("", blocks.subList(1, blocks.size())));
+    Path source = Files.writeString(folder.resolve("Hits.java"), program);
     assertEquals(
         0,
         ToolProvider.getSystemJavaCompiler()
@@ -120,7 +112,7 @@ class JarTest {
           "-XX:+UseSerialGC",
           "-cp",
           fat.toString(),
-          "Manual");
+          "Hits");
       assertEquals(Bytes.of("done"), client.get("nightly/result").orElseThrow().value());
     }
   }
