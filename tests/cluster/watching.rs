@@ -100,12 +100,15 @@ async fn a_new_watch_replays_nothing_after_a_restart() {
     let resumed = vec![PartitionPosition { partition_id: 1, position: last }];
     let watch = async |after: Vec<PartitionPosition>| {
         let request = WatchRequest { after, ..Default::default() };
-        cluster.records().watch(request).await.map_err(|error| error.to_string())
+        let first = async { cluster.records().watch(request).await?.into_inner().message().await };
+        match first.await {
+            // A request that a recovering cluster refuses: the gateway is isolated until its broker is back.
+            Err(status) if status.code() == Code::Unavailable => Err(status.to_string()),
+            first => Ok(first.unwrap().unwrap()),
+        }
     };
-    let (fresh, resumed) =
-        wait_until("watches", async || Ok((watch(Vec::new()).await?, watch(resumed.clone()).await?))).await;
-    for mut changes in [fresh.into_inner(), resumed.into_inner()] {
-        let first = changes.message().await.unwrap().unwrap();
+    let both = async || tokio::try_join!(watch(Vec::new()), watch(resumed.clone()));
+    for first in <[_; 2]>::from(wait_until("watches", both).await) {
         assert!(first.events.is_empty() && first.position >= last, "{last}: {first:?}");
     }
 }

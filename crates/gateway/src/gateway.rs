@@ -255,7 +255,13 @@ impl Gateway {
         let routes = grpc_server::routes(&wired, &health, options.message_bytes_max(), &stopping)?;
         let connections =
             Connections::new(grpc, bound(options.limits.connections_max)).http2(security.grpc());
-        let grpc = grpc_server::serve(routes, connections, security.clone(), stopping.clone());
+        let grpc = grpc_server::serve(
+            routes,
+            connections,
+            security.clone(),
+            wired.router.isolation.clone(),
+            stopping.clone(),
+        );
         let http = |listener, routes, until: &CancellationToken| {
             let (names, security, until) = (names.clone(), security.clone(), until.clone().cancelled_owned());
             evenkeel_server::http::serve(

@@ -13,7 +13,7 @@ use evenkeel_protocol::{FILE_DESCRIPTOR_SET, MESSAGE_BYTES_MAX, v2, v3};
 use evenkeel_server::http::MemoryPermit;
 use evenkeel_server::traces::TraceLayer;
 use evenkeel_transport::{GrpcGuard, Security};
-use futures::Stream;
+use futures::{Stream, StreamExt};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -30,11 +30,12 @@ use crate::admission::budget::Budget;
 use crate::admission::request_bodies::BodyLimiter;
 use crate::health::{self, HEALTH_NAMES, PublicHealth};
 use crate::http::trace_names;
+use crate::isolation::Isolation;
 use crate::memory::{STREAM_WINDOW_BYTES, WRITE_STREAMS_MAX};
 use crate::records::service::RecordsService;
 use crate::topology::service::TopologyService;
 use crate::wiring::Wired;
-use crate::{access, grpc_errors};
+use crate::{access, grpc_errors, reconnects};
 
 /// Most reflection streams open at once. The rest of a stream is not read while its client reads no
 /// responses.
@@ -74,6 +75,7 @@ pub(crate) fn routes(
             wired.http.store.clone(),
             records.responses.clone(),
             watchers.clone(),
+            router.isolation.clone(),
             stopping.clone(),
         )
     };
@@ -128,9 +130,12 @@ pub(crate) async fn serve<IO: AsyncRead + AsyncWrite + Connected + Unpin + Send 
     routes: Routes,
     connections: impl Stream<Item = io::Result<IO>>,
     security: Security,
+    isolation: Isolation,
     stopping: CancellationToken,
 ) -> Result<(), tonic::transport::Error> {
-    Server::builder()
+    let connections = connections.take_until(stopping.cancelled_owned());
+    let routes = routes.prepare();
+    let server = Server::builder()
         .max_concurrent_streams(Some(STREAMS_PER_CONNECTION_MAX))
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -139,9 +144,12 @@ pub(crate) async fn serve<IO: AsyncRead + AsyncWrite + Connected + Unpin + Send 
         .http2_max_pending_accept_reset_streams(Some(RESET_STREAMS_MAX))
         .layer(MapResponseLayer::new(grpc_errors::finish))
         .layer(GrpcGuard::new(security.guard(), access::grpc_need).with_admissions(access::stays_open))
-        .layer(TraceLayer::new(trace_names::grpc))
-        .serve_with_incoming_shutdown(routes.prepare(), connections, stopping.cancelled_owned())
-        .await
+        .layer(TraceLayer::new(trace_names::grpc));
+    // Only a server with a signal closes its connections gracefully when it gets no more.
+    let serve = move |accepted| {
+        server.clone().serve_with_incoming_shutdown(routes.clone(), accepted, std::future::pending())
+    };
+    reconnects::in_generations(connections, isolation, serve).await
 }
 
 /// Health checks are bounded per connection only: anonymous callers could exhaust any budget that they

@@ -80,7 +80,13 @@ impl InProcess {
         wired.background.spawn(report_health(health.clone(), topology, leaving.clone(), stopping.clone()));
         let routes = grpc_server::routes(&wired, &health, message_bytes_max, &stopping)?;
         let mut serving = JoinSet::new();
-        serving.spawn(grpc_server::serve(routes, connections, security, stopping.clone()));
+        serving.spawn(grpc_server::serve(
+            routes,
+            connections,
+            security,
+            wired.router.isolation.clone(),
+            stopping.clone(),
+        ));
         shutdown.await;
         leaving.cancel();
         Ok(Servers::without_monitoring(serving, stopping).stop(&wired).await?)

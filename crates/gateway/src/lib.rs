@@ -13,6 +13,7 @@
 //! | `activity` | The last hour, for the console |
 //! | `backups`, `pools`, `records`, `topology` | The gRPC services, routing and replay |
 //! | `links` | Connections and streams to brokers |
+//! | `reconnects`, `isolation` | Send clients away while the gateway is cut off |
 //! | `admission` | Budgets and request limits |
 //! | `options`, `memory`, `refusals` | Settings, the sizes of the budgets, errors |
 
@@ -33,6 +34,7 @@ mod grpc_server;
 mod health;
 mod http;
 mod in_process;
+mod isolation;
 mod json_body;
 mod latency;
 mod links;
@@ -41,6 +43,7 @@ mod metric_definitions;
 mod options;
 mod outcomes;
 mod pools;
+mod reconnects;
 mod records;
 mod records_json;
 mod refusals;

@@ -2,18 +2,22 @@
 //! out fenced writes.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use evenkeel_api::pools as api;
+use evenkeel_cluster::topology::SharedTopology;
 use evenkeel_controller::pools::{Pools, Refused};
 use evenkeel_protocol::v1::{
     Assignment, AwaitAssignmentRequest, BatchRequest, BatchResponse, Fence, FencedWrite, Grant,
     HeartbeatRequest, JoinRequest, Pool, PoolMember, RaiseFenceRequest, RaiseFenceResponse, WatchPoolRequest,
     pools_server,
 };
-use evenkeel_protocol::{CONFIRMS_OFFERS, NotAFence, v2, v3};
+use evenkeel_protocol::{CONFIRMS_OFFERS, NotAFence, SYSTEM_GROUP, v2, v3};
 use evenkeel_transport::{Connection, Role};
 use futures::stream::{self, BoxStream, StreamExt};
 use prost::Message;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 
 use crate::admission::responses::{connection_of, with_permit};
@@ -22,6 +26,10 @@ use crate::metric_definitions::MethodMetrics;
 use crate::records::service::{RecordsService, WriteMethod, observe};
 use crate::refusals::Refusal;
 use crate::rights::Rights;
+
+/// How often a watch checks that the system group has a leader, and how long it then waits for one.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const LEADERLESS_MAX: Duration = Duration::from_secs(3);
 
 pub(crate) struct PoolsService {
     pub(crate) pools: Pools,
@@ -100,20 +108,27 @@ impl PoolsService {
         observe(&self.watch, async {
             rights.check_pool(Role::Read, &request.get_ref().pool)?;
             let watcher = self.watchers.admit()?;
+            let (isolation, topology) =
+                (&self.records.router.isolation, self.records.router.topology.clone());
+            isolation.admit().await?;
             let changes = self.pools.watch(&request.get_ref().pool).await?;
             // A message is charged until the connection asks for the next one.
             let pools = stream::try_unfold((changes, watcher, None), move |(mut changes, watcher, sent)| {
                 drop(sent);
                 let (connection, responses) = (connection.clone(), responses.clone());
-                let mut rights = rights.clone();
+                let (mut rights, topology) = (rights.clone(), topology.clone());
                 async move {
-                    let pool = or_refusal(changes.next()).await?;
+                    let pool = tokio::select! {
+                        biased;
+                        pool = or_refusal(changes.next()) => pool?,
+                        refusal = without_system_leader(topology) => return Err(refusal.into()),
+                    };
                     rights.recheck_pool(&pool.name)?;
                     let unsent = responses.try_acquire(to_v1(pool.clone()).encoded_len(), connection)?;
                     Ok::<_, Status>(Some((pool, (changes, watcher, unsent))))
                 }
             });
-            Ok(pools.boxed())
+            Ok(isolation.ending(pools.boxed()).boxed())
         })
         .await
     }
@@ -126,6 +141,16 @@ impl PoolsService {
     ) -> Result<Response<Assignment>, Status> {
         let permit = self.records.responses.try_acquire(response.get_ref().encoded_len(), connection)?;
         Ok(with_permit(response, permit))
+    }
+}
+
+/// Returns once the gateway's copy of the pools may be outdated. It may still reach the leaders of some partitions.
+async fn without_system_leader(mut topology: watch::Receiver<SharedTopology>) -> Refusal {
+    loop {
+        sleep(LEADER_CHECK_INTERVAL).await;
+        if timeout(LEADERLESS_MAX, topology.wait_for(|view| view.has_system_leader())).await.is_err() {
+            return Refusal::Unavailable { partition: SYSTEM_GROUP, last: "no_leader" };
+        }
     }
 }
 

@@ -216,6 +216,11 @@ pub(crate) enum Refusal {
     Backup(#[from] NotRecorded),
     #[error("the gateway is stopping; connect to another one or wait for it to return")]
     Stopping,
+    #[error(
+        "this gateway reaches no majority of the brokers and no leader; connect to another one, or wait for the \
+         brokers to return"
+    )]
+    Isolated,
     #[error("invalid response from a broker: {detail}")]
     BrokerMisbehaved { detail: String },
 }
@@ -274,7 +279,7 @@ impl Refusal {
             Self::ParkedFull { .. } => (Code::ResourceExhausted, "PARKED_FULL"),
             Self::DiskFull { .. } => (Code::ResourceExhausted, "DISK_FULL"),
             Self::NoTopology | Self::VersionPending => (Code::Unavailable, "NO_TOPOLOGY"),
-            Self::Unavailable { .. } => (Code::Unavailable, "NO_LEADER"),
+            Self::Isolated | Self::Unavailable { .. } => (Code::Unavailable, "NO_LEADER"),
             Self::ReadTimedOut { .. } => (Code::Unavailable, "NO_ANSWER"),
             // With the client's own id a retry is safe. With ours, a client that retries blindly writes
             // twice.
@@ -407,6 +412,7 @@ impl Refusal {
             | Self::ResponsesUnread { .. }
             | Self::Invalid { .. }
             | Self::Stopping
+            | Self::Isolated
             | Self::BrokerMisbehaved { .. } => Vec::new(),
         };
         pairs.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
@@ -433,6 +439,7 @@ impl Refusal {
             | Self::Unavailable { .. }
             | Self::ReadTimedOut { .. }
             | Self::OutcomeUnknown { id_given: true, .. }
+            | Self::Isolated
             | Self::Stopping => Some(RETRY_WHEN_LEADERLESS),
             Self::Misrouted => Some(Duration::ZERO),
             Self::RoutingUnknown => Some(Duration::from_millis(100)),

@@ -37,6 +37,7 @@ mod pools;
 mod pools_json;
 mod query;
 mod rebalance;
+mod reconnects;
 mod records;
 mod restart_risk;
 mod routes;

@@ -117,7 +117,11 @@ fn documents() -> Vec<Operation> {
 
 /// The router of the API port.
 pub(crate) fn api_routes(state: HttpState) -> Router {
+    let isolation = state.router.isolation.clone();
     router(Port::Api, state, |status, uri, detail| in_format_of_path(status, uri, detail, Cause::default()))
+        .layer(from_fn(move |request, next| {
+            super::reconnects::close_if_isolated(isolation.clone(), request, next)
+        }))
 }
 
 /// The router of the monitoring port.

@@ -23,6 +23,7 @@ use super::request_ids::Lanes;
 use crate::admission::budget::{Budget, Permit};
 use crate::admission::large_changes::LargeChanges;
 use crate::admission::stream_shares::{ALWAYS_FREE_SHARE, StreamedWritesPool};
+use crate::isolation::Isolation;
 use crate::links::broker_links::BrokerLinks;
 use crate::memory::Memory;
 use crate::metric_definitions;
@@ -49,6 +50,7 @@ pub(crate) struct Router {
     pub(super) leader_changes: watch::Receiver<()>,
     pub(crate) links: BrokerLinks,
     pub(crate) outcomes: Arc<Outcomes>,
+    pub(crate) isolation: Isolation,
     pub(super) lanes: Lanes,
     /// Commands of calls in flight, parked or not, and of abandoned calls that are still queued for a broker.
     pub(super) call_bytes: Budget,
@@ -102,6 +104,7 @@ impl Router {
         let parked_bytes_max = bound(options.routing.parked_bytes_max).min(memory.calls);
         Self {
             memory,
+            isolation: Isolation::default(),
             outcomes: Arc::new(Outcomes::new(topology.clone())),
             leader_changes: super::leader_changes::signal(topology.clone()),
             topology,

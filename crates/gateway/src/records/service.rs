@@ -61,7 +61,7 @@ pub(crate) enum WriteMethod {
 
 pub(crate) struct RecordsService {
     pub(crate) old_backups: Arc<OldBackups>,
-    pub(super) router: Arc<Router>,
+    pub(crate) router: Arc<Router>,
     pub(crate) authentication: Authentication,
     pub(super) fences: Box<dyn FenceChecker>,
     pub(super) limits: Limits,
@@ -341,6 +341,7 @@ impl RecordsService {
             let open =
                 self.write_streams.try_acquire(1).ok_or(Refusal::TooManyWriteStreams { streams_max })?;
             self.router.partitions_count(deadline).await?;
+            self.router.isolation.admit().await?;
             Ok::<_, Refusal>(open)
         };
         // Its writes are counted, not the stream.
@@ -485,14 +486,16 @@ impl RecordsService {
         // An HTTP/1 connection has only one watch at a time, so it shares its count with no other.
         let connection = connection.unwrap_or_else(|| Arc::new(Connection::new(None, None)));
         let permit = self.watchers.admit()?;
+        Box::pin(self.router.isolation.admit()).await?;
         let checked = Box::pin(watch_request::check(&self.router, request, narrows_new, deadline)).await?;
         let watch = watch::Watch::open(&self.router, connection, &watched, checked, &self.watchers)?;
         let partitions = watch.partitions();
         // Released with the changes, even if the watcher was cut off and does not read even that.
-        let held = watch.changes(self.stopping.clone()).map(move |item| {
-            let _ = &permit;
-            rights.recheck(&watched).and(item)
-        });
+        let held =
+            self.router.isolation.ending(watch.changes(self.stopping.clone()).boxed()).map(move |item| {
+                let _ = &permit;
+                rights.recheck(&watched).and(item)
+            });
         Ok((partitions, held.boxed()))
     }
 }

@@ -113,7 +113,9 @@ pub(crate) struct StreamedWriteResults<S> {
     results: Vec<StreamedResult>,
     scan: Pin<Box<Sleep>>,
     stopping: Pin<Box<WaitForCancellationFutureOwned>>,
-    is_stopping: bool,
+    isolated: BoxFuture<'static, ()>,
+    /// Why the stream takes no more writes.
+    ending: Option<fn() -> Refusal>,
     failure: Option<Status>,
     /// What the client was admitted with. Checked again for each message.
     rights: Rights,
@@ -135,6 +137,7 @@ where
     ) -> Self {
         let (completions_tx, completions) = mpsc::unbounded_channel();
         Self {
+            isolated: Box::pin(router.isolation.clone().begun()),
             load: StreamLoad::new(&router.streamed, router.stream_bytes.clone()),
             router,
             limits,
@@ -152,7 +155,7 @@ where
             results: Vec::new(),
             scan: Box::pin(tokio::time::sleep(SCAN_INTERVAL)),
             stopping: Box::pin(stopping.cancelled_owned()),
-            is_stopping: false,
+            ending: None,
             failure: None,
             rights,
             _open: open,
@@ -174,7 +177,11 @@ where
             given => FAILOVER_WAIT_MAX.min(Duration::from_millis(given.into()) * 2 / 3),
         };
         let is_over = now >= self.replays_since + wait_max;
-        if is_over || self.is_stopping || topology.partitions_count == 0 || !self.load.is_full_of_waiting() {
+        if is_over
+            || self.ending.is_some()
+            || topology.partitions_count == 0
+            || !self.load.is_full_of_waiting()
+        {
             return false;
         }
         let first = next.operations.first().cloned().map(v3::BatchOperation::from);
@@ -257,8 +264,8 @@ where
         if self.load.must_refuse(|| write.encoded_len()) {
             return Err(Refusal::BytesInFlightFull { bytes_max: self.router.stream_bytes.capacity() });
         }
-        if self.is_stopping {
-            return Err(Refusal::Stopping);
+        if let Some(ending) = self.ending {
+            return Err(ending());
         }
         // There are none for a moment when a new cluster is found at the old addresses.
         if topology.partitions_count == 0 {
@@ -470,11 +477,15 @@ where
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
         // Reads on until every write has its result: a client that is refused tries another gateway at once.
-        if !this.is_stopping && this.stopping.as_mut().poll(cx).is_ready() {
-            this.is_stopping = true;
+        if this.ending.is_none() {
+            if this.stopping.as_mut().poll(cx).is_ready() {
+                this.ending = Some(|| Refusal::Stopping);
+            } else if this.isolated.as_mut().poll(cx).is_ready() {
+                this.ending = Some(|| Refusal::Isolated);
+            }
             // A client that sends nothing more has lost nothing.
-            if this.inbound.is_some() {
-                this.failure = Some(Refusal::Stopping.into());
+            if let Some(ending) = this.ending.filter(|_| this.inbound.is_some()) {
+                this.failure = Some(ending().into());
             }
         }
         this.collect_completions(cx);
@@ -488,7 +499,7 @@ where
             let results = std::mem::take(&mut this.results);
             return Poll::Ready(Some(Ok(StreamedResults { results })));
         }
-        if (this.inbound.is_none() || this.is_stopping) && this.load.is_idle() && this.read.len() == 0 {
+        if (this.inbound.is_none() || this.ending.is_some()) && this.load.is_idle() && this.read.len() == 0 {
             debug_assert!(this.in_flight.is_empty() && this.replays.is_empty(), "every write gets a result");
             return Poll::Ready(this.failure.take().map(Err));
         }

@@ -19,6 +19,7 @@ use super::formats;
 use super::watcher::{self, QUEUE_EVENTS_MAX};
 use crate::admission::responses::{ResponseBudget, connection_of, with_permit};
 use crate::admission::watchers::Watchers;
+use crate::isolation::Isolation;
 use crate::metric_definitions::MethodMetrics;
 use crate::refusals::Refusal;
 
@@ -30,6 +31,7 @@ pub(crate) struct TopologyService {
     recording: Semaphore,
     responses: ResponseBudget,
     watchers: Watchers,
+    isolation: Isolation,
     stopping: CancellationToken,
     metrics: MethodMetrics,
     watch_metrics: MethodMetrics,
@@ -43,6 +45,7 @@ impl TopologyService {
         store: SystemStore,
         responses: ResponseBudget,
         watchers: Watchers,
+        isolation: Isolation,
         stopping: CancellationToken,
     ) -> Self {
         let [metrics, watch_metrics, backup_metrics] =
@@ -54,6 +57,7 @@ impl TopologyService {
             recording,
             responses,
             watchers,
+            isolation,
             stopping,
             metrics,
             watch_metrics,
@@ -101,7 +105,11 @@ impl Cluster for TopologyService {
         _request: Request<v1::WatchTopologyRequest>,
     ) -> Result<Response<Self::WatchTopologyStream>, Status> {
         let started = Instant::now();
-        let admitted = self.watchers.admit().map_err(Status::from);
+        let admitted = async {
+            let permit = self.watchers.admit()?;
+            self.isolation.admit().await.map(|()| permit)
+        };
+        let admitted = admitted.await.map_err(Status::from);
         let code = admitted.as_ref().map_or_else(Status::code, |_| Code::Ok);
         self.watch_metrics.record(code, started.elapsed());
         let permit = admitted?;
@@ -111,7 +119,7 @@ impl Cluster for TopologyService {
             let event = events_rx.recv().await?;
             Some((event.map_err(Status::from), (events_rx, permit)))
         });
-        Ok(Response::new(events.boxed()))
+        Ok(Response::new(self.isolation.ending(events.boxed()).boxed()))
     }
 
     async fn record_backup(

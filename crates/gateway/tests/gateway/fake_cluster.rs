@@ -693,7 +693,8 @@ fn apply(partition: &mut Partition, id: u32, operations: &[v3::BatchOperation]) 
             None => true,
             Some(precondition::Condition::MustNotExist(_)) => version == 0,
             Some(precondition::Condition::VersionEquals(wanted)) => version == *wanted,
-            Some(precondition::Condition::RevisionEquals(_) | precondition::Condition::MustExist(_)) => false,
+            Some(precondition::Condition::MustExist(_)) => version > 0,
+            Some(precondition::Condition::RevisionEquals(_)) => false,
         };
         if !holds {
             return outcome::Outcome::PreconditionFailed(outcome::PreconditionFailed {

@@ -1,6 +1,8 @@
 //! A gateway in this process, in front of a fake cluster, and clients for its ports.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,7 +11,7 @@ use evenkeel_protocol::partition_of;
 use evenkeel_protocol::v1::cluster_client::ClusterClient;
 use evenkeel_protocol::v1::records_client::RecordsClient;
 use evenkeel_protocol::v1::{PutRequest, TopologyRequest, TopologyResponse};
-use futures::FutureExt;
+use futures::{FutureExt, StreamExt};
 use http_body_util::BodyExt;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -27,6 +29,8 @@ pub struct Harness {
     pub cluster: FakeCluster,
     pub addresses: Addresses,
     pub channel: Channel,
+    /// How many gRPC connections it has accepted in memory.
+    pub accepted: Arc<AtomicUsize>,
     stop: Option<oneshot::Sender<()>>,
     running: JoinHandle<Result<(), GatewayError>>,
 }
@@ -47,11 +51,16 @@ impl Harness {
         change(&mut options);
         let gateway = in_process(&options);
         let (grpc, connections) = Network::Memory.listen().await;
+        let accepted = Arc::new(AtomicUsize::new(0));
+        let count = Arc::clone(&accepted);
+        let connections = connections.inspect(move |_| {
+            count.fetch_add(1, Relaxed);
+        });
         let api = network::serve_http(gateway.api()).await;
         let monitoring = network::serve_http(gateway.monitoring()).await;
         let (stop, stopped) = oneshot::channel();
         let running = tokio::spawn(gateway.serve_grpc(connections, stopped.map(drop)));
-        Self::connect(cluster, Addresses { grpc, api, monitoring }, stop, running).await
+        Self { accepted, ..Self::connect(cluster, Addresses { grpc, api, monitoring }, stop, running).await }
     }
 
     /// In front of a cluster that can be doubled: it is at version 0.5, and its brokers have a map.
@@ -79,7 +88,8 @@ impl Harness {
         running: JoinHandle<Result<(), GatewayError>>,
     ) -> Self {
         let channel = network::channel(addresses.grpc, |endpoint| endpoint);
-        let harness = Self { cluster, addresses, channel, stop: Some(stop), running };
+        let harness =
+            Self { cluster, addresses, channel, accepted: Arc::default(), stop: Some(stop), running };
         harness
             .until_topology(|view| view.brokers.iter().filter(|b| b.reachable).count() == BROKERS as usize)
             .await;

@@ -20,6 +20,7 @@ mod following;
 mod grpc_tools;
 mod harness;
 mod http_ports;
+mod isolation;
 mod network;
 mod reading;
 mod repairing;
