@@ -56,7 +56,6 @@ func TestStreamsLeaveASilentConnection(t *testing.T) {
 	direct, _ := connect(t)
 	proxy := newProxy(t, "127.0.0.1:0")
 	client, ctx := connect(t, proxy.option())
-	// Between changes, only pings show whether the stream of a pool is alive.
 	join := func() { ok(t, errOf(direct.Join(ctx, t.Name(), 1, evenkeel.Callbacks{Load: loadNothing}, longTTL))) }
 	join()
 	frozen := false

@@ -15,7 +15,7 @@ import (
 const (
 	resumeTimeout = time.Minute
 	// A gateway sends something on a watch at least every 6 s.
-	silenceMax = 9 * time.Second
+	silenceMax = 8 * time.Second
 )
 
 // A subscription is a stream of responses that is opened again when it breaks.
@@ -25,7 +25,7 @@ type subscription struct {
 	request func() proto.Message
 	// resumeTimeout is how long the stream may stay broken, or 0 for no limit.
 	resumeTimeout time.Duration
-	// quiet means that the gateway sends nothing while nothing changes.
+	// quiet means that the gateway shows progress with empty messages, or not at all if it is older.
 	quiet bool
 }
 
@@ -94,7 +94,7 @@ var errSilent = errors.New("the gateway is silent")
 
 // receive makes one attempt. It returns nil if handle has returned false.
 func receive[M any, P message[M]](ctx context.Context, l *link, a attempt, s subscription, handle func(P) bool) *failure {
-	ctx, cancel := context.WithCancelCause(outgoing(ctx, a.identity))
+	ctx, cancel := context.WithCancelCause(outgoing(ctx, a.identity, "evenkeel-progress", "true"))
 	defer cancel(nil)
 	watchdog := time.AfterFunc(a.timeout, func() { cancel(errSilent) })
 	defer watchdog.Stop()
@@ -103,17 +103,19 @@ func receive[M any, P message[M]](ctx context.Context, l *link, a attempt, s sub
 	if err == nil {
 		err = stream.SendMsg(s.request())
 	}
-	for err == nil {
+	for showsProgress := !s.quiet; err == nil; {
 		response := P(new(M))
 		if err = stream.RecvMsg(response); err != nil {
 			break
 		}
 		watchdog.Stop()
 		l.responses.Add(1)
-		if !handle(response) {
+		if s.quiet && proto.Size(response) == 0 {
+			showsProgress = true
+		} else if !handle(response) {
 			return nil
 		}
-		if !s.quiet {
+		if showsProgress {
 			watchdog.Reset(silenceMax)
 		}
 	}

@@ -8,7 +8,7 @@ from contextlib import suppress
 from processes import environment, stop
 
 # These operations create a handle.
-OPENING = {"connect", "watch", "mirror", "session", "lock_key", "lock", "join", "campaign", "observe"}
+OPENING = {"connect", "watch", "mirror", "session", "lock_key", "lock", "join", "campaign", "observe", "watch_pool"}
 
 
 class Failure(Exception):

@@ -63,6 +63,14 @@ class Cluster:
     async def kill(self, role):
         await stop(self._processes[role])
 
+    async def replace_gateway(self):
+        """Moves the broker to a port that only a new gateway knows. The old one runs on, isolated."""
+        await self.kill("broker")
+        self.port, self.api_port, *self._ports = (reserve_port(self._cleanup) for _ in range(5))
+        await self.start("broker")
+        await self.start("gateway")
+        await self.wait_until_ready()
+
     async def wait_until_ready(self):
         async def probe():
             for role, process in self._processes.items():

@@ -113,6 +113,11 @@ class Proxy:
         self.faults.append(Fault(marker.encode(), effect, times))
         return self.faults[-1]
 
+    def silence_open_streams(self):
+        """Their connections still pass pings and new calls."""
+        for exchange in self.exchanges:
+            exchange.fault = Fault(b"", HOLD, 0)
+
     async def _serve(self, reader, writer):
         with suppress(OSError):
             far_reader, far_writer = await asyncio.open_connection("127.0.0.1", self.upstream)

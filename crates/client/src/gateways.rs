@@ -15,7 +15,7 @@ use rand::seq::SliceRandom;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::error::{ClientError, connection_broke, has_expired};
+use crate::error::{ClientError, Retry, connection_broke, has_expired, is_exhausted, retry_advice};
 use crate::shared_writes::SharedWrites;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -217,6 +217,17 @@ impl Gateways {
         let gateway = self.preferred_from(self.successors[route.gateway]);
         self.switch(route.gateway, gateway);
         Route { gateway, connection: route.connection }
+    }
+
+    /// Where to resume a stream that has ended. Another gateway may reach a leader that this one does not.
+    pub(crate) fn after_stream(&self, route: Route, status: &Status) -> Route {
+        // A gateway that cuts off a client that does not read has not failed, nor has one whose response any other
+        // would give too.
+        if is_exhausted(status) || retry_advice(status) == Retry::Never {
+            return route;
+        }
+        self.failed(route);
+        self.leave(route)
     }
 
     /// Of many calls that leave a gateway together, only the first moves the client.

@@ -50,6 +50,7 @@ mod rpc;
 mod scope;
 mod session;
 mod shared_writes;
+mod silence;
 mod waits;
 mod watch;
 mod watch_topology;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use evenkeel_protocol::v1::Revision;
 use evenkeel_protocol::v3::{ObserveRequest, ObserveResponse};
-use tokio::time::{Instant, timeout_at};
-use tonic::{Status, Streaming};
+use tokio::time::timeout_at;
+use tonic::Streaming;
 
 use crate::call::Core;
 use crate::client::Client;
@@ -15,10 +15,9 @@ use crate::error::ClientError;
 use crate::gateways::{Link, Route};
 use crate::resumption::Resumption;
 use crate::rpc::{elections, without_deadline};
+use crate::silence::Silence;
 
 const CALL: &str = "observe";
-/// A gateway sends something every 6 s.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// The leader of an election, or the holder of a key lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,8 +36,7 @@ pub struct Observer {
     request: ObserveRequest,
     route: Route,
     stream: Option<Streaming<ObserveResponse>>,
-    /// When the stream was opened or last delivered.
-    heard: Instant,
+    silence: Silence,
     /// What was returned last: the leader's revision, or that there was no leader.
     reported: Option<Option<Revision>>,
 }
@@ -68,7 +66,7 @@ impl Client {
     pub(crate) async fn observer(&self, request: ObserveRequest) -> Result<Observer, ClientError> {
         let (core, route) = (Arc::clone(&self.core), self.core.gateways.first());
         let mut observer =
-            Observer { core, request, route, stream: None, heard: Instant::now(), reported: None };
+            Observer { core, request, route, stream: None, silence: Silence::default(), reported: None };
         observer.open().await?;
         Ok(observer)
     }
@@ -90,19 +88,16 @@ impl Observer {
                 }
                 continue;
             };
-            let status = match timeout_at(self.heard + SILENCE_MAX, stream.message()).await {
-                Ok(Ok(Some(ObserveResponse { leader, unchanged, token }))) => {
+            let status = match self.silence.next(stream.message()).await {
+                Ok(ObserveResponse { leader, unchanged, token }) => {
                     resumption.delivered();
-                    self.heard = Instant::now();
                     let revision = leader.as_ref().map(|leader| leader.revision.unwrap_or_default());
                     if !unchanged && self.reported.replace(revision) != Some(revision) {
                         return Ok(leader.map(|leader| Leader { value: leader.value, token }));
                     }
                     continue;
                 }
-                Ok(Ok(None)) => Status::unavailable("the gateway ended the stream"),
-                Ok(Err(status)) => status,
-                Err(_) => Status::deadline_exceeded("the gateway is silent"),
+                Err(status) => status,
             };
             self.stream = None;
             self.core.gateways.failed(self.route);
@@ -119,7 +114,6 @@ impl Observer {
         let opened =
             Box::pin(self.core.call_until(&mut self.route, self.core.deadline(), 0, CALL, request, send));
         self.stream = Some(opened.await.map_err(ClientError::explaining_gateway_before_0_5)?);
-        self.heard = Instant::now();
         Ok(())
     }
 }

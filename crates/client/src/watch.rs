@@ -15,10 +15,11 @@ use tonic::{Code, Request, Status, Streaming};
 
 use crate::call::Core;
 use crate::change_cursor::ChangeCursor;
-use crate::error::{ClientError, Retry, is_exhausted, lacks_method, retry_advice};
+use crate::error::{ClientError, lacks_method};
 use crate::gateways::{Link, Route};
 use crate::resumption::Resumption;
 use crate::rpc::{like, records, records_v2, records_v3, without_deadline};
+use crate::silence::Silence;
 
 const CALL: &str = "watch";
 /// Stands for the partition of the watched key, which only the gateway knows.
@@ -48,6 +49,7 @@ pub struct Watch {
     /// Where the stream is open, or will be opened next.
     route: Route,
     stream: Option<Changes>,
+    silence: Silence,
     requires_ttls: bool,
     /// The partition of all keys with the prefix, if the gateway has said that they are co-located.
     only_partition: Option<u32>,
@@ -90,6 +92,7 @@ impl Watch {
             requires_ttls,
             only_partition,
             first_count: None,
+            silence: Silence::default(),
             not_begun,
             unread,
             inside,
@@ -312,26 +315,19 @@ impl Watch {
                     }
                     Err(error) => resumption.not_opened(error)?,
                 },
-                Some(stream) => match stream.message().await {
-                    Ok(Some(mut response)) => {
+                Some(stream) => match self.silence.next(stream.message()).await {
+                    Ok(mut response) => {
                         resumption.delivered();
                         if self.accept(&mut response) {
                             return Ok(response);
                         }
                         continue;
                     }
-                    Ok(None) => Status::unavailable("the gateway ended the stream"),
                     Err(status) => status,
                 },
             };
-            // A gateway that cuts off a client that does not read has not failed, nor has one whose response
-            // any other would give too.
-            let has_failed = !is_exhausted(&status) && retry_advice(&status) != Retry::Never;
-            if self.stream.take().is_some() && has_failed {
-                // Another gateway may reach a leader that this one does not.
-                let gateways = &self.core.gateways;
-                gateways.failed(self.route);
-                self.route = gateways.leave(self.route);
+            if self.stream.take().is_some() {
+                self.route = self.core.gateways.after_stream(self.route, &status);
             }
             resumption.pause_after(&status).await?;
         }

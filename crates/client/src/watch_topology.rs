@@ -5,24 +5,29 @@ use std::sync::Arc;
 
 use evenkeel_protocol::v1::topology_event::Event;
 use evenkeel_protocol::v1::{TopologyEvent, WatchTopologyRequest};
-use tonic::{Status, Streaming};
+use tonic::Streaming;
 
 use crate::call::Core;
 use crate::error::ClientError;
+use crate::gateways::Route;
 use crate::resumption::Resumption;
 use crate::rpc::{cluster, without_deadline};
+use crate::silence::{Silence, with_progress};
 
 /// An open watch of the topology; see [`Client::watch_topology`](crate::Client::watch_topology).
 #[derive(Debug)]
 pub struct TopologyWatch {
     core: Arc<Core>,
+    route: Route,
+    silence: Silence,
     stream: Option<Streaming<TopologyEvent>>,
 }
 
 impl TopologyWatch {
     pub(crate) async fn open(core: Arc<Core>) -> Result<Self, ClientError> {
-        let stream = open_stream(&core).await?;
-        Ok(Self { core, stream: Some(stream) })
+        let mut route = core.gateways.first();
+        let stream = open_stream(&core, &mut route).await?;
+        Ok(Self { core, route, silence: Silence::default(), stream: Some(stream) })
     }
 
     /// The next event. If the stream breaks, it starts over with a snapshot.
@@ -34,30 +39,31 @@ impl TopologyWatch {
         let mut resumption = Resumption::new("watch_topology", timeout);
         loop {
             let status = match &mut self.stream {
-                None => match open_stream(&self.core).await {
+                None => match open_stream(&self.core, &mut self.route).await {
                     Ok(stream) => {
                         self.stream = Some(stream);
                         continue;
                     }
                     Err(error) => resumption.not_opened(error)?,
                 },
-                Some(stream) => match stream.message().await {
+                Some(stream) => match self.silence.next_or_progress(stream.message()).await {
                     // An event that this client does not know yet arrives without contents.
-                    Ok(Some(TopologyEvent { event: None })) => continue,
+                    Ok(None | Some(TopologyEvent { event: None })) => continue,
                     Ok(Some(TopologyEvent { event: Some(event) })) => return Ok(event),
-                    Ok(None) => Status::unavailable("the gateway ended the stream"),
                     Err(status) => status,
                 },
             };
-            self.stream = None;
+            if self.stream.take().is_some() {
+                self.route = self.core.gateways.after_stream(self.route, &status);
+            }
             resumption.pause_after(&status).await?;
         }
     }
 }
 
-async fn open_stream(core: &Core) -> Result<Streaming<TopologyEvent>, ClientError> {
-    core.call("watch_topology", WatchTopologyRequest {}, |link, request| {
-        let request = without_deadline(request);
+async fn open_stream(core: &Core, route: &mut Route) -> Result<Streaming<TopologyEvent>, ClientError> {
+    core.call_until(route, core.deadline(), 0, "watch_topology", WatchTopologyRequest {}, |link, request| {
+        let request = with_progress(without_deadline(request));
         async move { cluster(link.channel).watch_topology(request).await }
     })
     .await

@@ -43,6 +43,7 @@ mod metric_definitions;
 mod options;
 mod outcomes;
 mod pools;
+mod progress;
 mod reconnects;
 mod records;
 mod records_json;

@@ -23,6 +23,7 @@ use tonic::{Request, Response, Status};
 use crate::admission::responses::{connection_of, with_permit};
 use crate::admission::watchers::Watchers;
 use crate::metric_definitions::MethodMetrics;
+use crate::progress::Notifications;
 use crate::records::service::{RecordsService, WriteMethod, observe};
 use crate::refusals::Refusal;
 use crate::rights::Rights;
@@ -194,8 +195,9 @@ impl pools_server::Pools for PoolsService {
         &self,
         request: Request<WatchPoolRequest>,
     ) -> Result<Response<Self::WatchPoolStream>, Status> {
+        let notifications = Notifications::of(&request);
         let pools = self.follow(self.records.rights(&request)?, request).await?;
-        Ok(pools.map(|pools| pools.map(|pool| pool.map(to_v1)).boxed()))
+        Ok(pools.map(|pools| notifications.add_to(pools.map(|pool| pool.map(to_v1)).boxed())))
     }
 
     async fn write(&self, request: Request<FencedWrite>) -> Result<Response<BatchResponse>, Status> {

@@ -100,6 +100,8 @@ class Operations:
         item = await call(anext if IS_ASYNC else next, on, "ended")
         if item == "ended":
             raise evenkeel.Closed("the stream has ended")
+        if isinstance(item, evenkeel.Pool):
+            return len(item.members)
         if not isinstance(item, evenkeel.Change):
             return item and {"value": item.value.decode(), "token": item.token}
         key, value = item.record.key.decode(), item.record.value.decode()
@@ -138,6 +140,9 @@ class Operations:
         member = await call(on.join, pool, shards=shards, load=load, unload=unload, timeout=seconds(ttl_ms))
         member.loaded = loaded
         return member
+
+    async def watch_pool(on, pool):
+        return await call(on.watch_pool, pool)
 
     async def owned(on):
         return sorted(on.loaded)

@@ -10,8 +10,8 @@ use evenkeel_client::v1::{Consistency, watch_event};
 use evenkeel_client::v2::Record;
 use evenkeel_client::{
     Batch, ChangeCursor, Client, ClientError, ClientTls, Expect, FencedClient, JoinOptions, KeyLock,
-    ListQuery, Lock, Member, Mirror, Observer, Operation, Options, RangeQuery, Session, Token, Watch,
-    WatchQuery,
+    ListQuery, Lock, Member, Mirror, Observer, Operation, Options, PoolWatch, RangeQuery, Session, Token,
+    Watch, WatchQuery,
 };
 use futures::FutureExt;
 use parking_lot::Mutex;
@@ -55,6 +55,7 @@ enum Thing {
     Client,
     Watch(tokio::sync::Mutex<Watch>),
     Observer(tokio::sync::Mutex<Observer>),
+    Pools(tokio::sync::Mutex<PoolWatch>),
     Mirror(Mutex<Mirror>),
     Session(Session),
     Lock(Lock),
@@ -233,6 +234,7 @@ async fn open(client: &Client, request: &Request) -> Result<Thing, Failure> {
             Thing::Watch(watch.into())
         }
         "observe" => Thing::Observer(client.observe(key).await?.into()),
+        "watch_pool" => Thing::Pools(client.watch_pool(key).await?.into()),
         "mirror" => Thing::Mirror(client.mirror(request.prefix.clone()).await?.into()),
         "session" => Thing::Session(client.session(ttl)),
         "lock" => Thing::Lock(client.lock_within(options, wait).await?.ok_or(late)?),
@@ -268,6 +270,7 @@ async fn call(handle: &Handle, request: &Request) -> Result<Value, Failure> {
         ("proclaim", Some(Thing::KeyLock(lock))) => json!(lock.proclaim(value).await?),
         ("proclaim", None) => json!(handle.client.update(handle.key.clone(), value).await.map(drop)?),
         ("owned", Some(Thing::Member(_, owned))) => json!(owned.lock().iter().collect::<Vec<_>>()),
+        ("next", Some(Thing::Pools(pools))) => json!(pools.lock().await.next().await?.members.len()),
         ("next", None) => return Err(Failure::Kind("closed")),
         ("next", Some(Thing::Observer(observer))) => {
             json!(

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"maps"
 	"slices"
 	"sync"
@@ -126,7 +127,9 @@ func onClient(ctx context.Context, r request, client *evenkeel.Client) (any, err
 	case r.Op == "mirror":
 		return client.Mirror(ctx, r.Prefix)
 	case r.Op == "observe":
-		return observe(client, r.Key), nil
+		return observe(client.Observe, r.Key, leader), nil
+	case r.Op == "watch_pool":
+		return observe(client.WatchPool, r.Pool, func(pool evenkeel.Pool) any { return len(pool.Members) }), nil
 	case r.Op == "join":
 		return join(ctx, r, client)
 	}
@@ -226,22 +229,29 @@ func list(ctx context.Context, r request, store *evenkeel.Store) (any, error) {
 
 // An observer hands the items of one loop to many requests.
 type observer struct {
-	leaders chan observed
-	cancel  context.CancelFunc
+	items  chan observed
+	cancel context.CancelFunc
 }
 
 type observed struct {
-	leader *evenkeel.Leader
-	err    error
+	item any
+	err  error
 }
 
-func observe(client *evenkeel.Client, key string) *observer {
+func leader(l *evenkeel.Leader) any {
+	if l == nil {
+		return nil
+	}
+	return object{"value": string(l.Value), "token": l.Token}
+}
+
+func observe[T any](loop func(context.Context, string) iter.Seq2[T, error], name string, encode func(T) any) *observer {
 	ctx, cancel := context.WithCancel(context.Background())
 	o := &observer{make(chan observed), cancel}
 	go func() {
-		for leader, err := range client.Observe(ctx, key) {
+		for item, err := range loop(ctx, name) {
 			select {
-			case o.leaders <- observed{leader, err}:
+			case o.items <- observed{encode(item), err}:
 			case <-ctx.Done():
 			}
 		}
@@ -253,11 +263,8 @@ func (o *observer) Close() { o.cancel() }
 
 func (o *observer) next(ctx context.Context) (any, error) {
 	select {
-	case next := <-o.leaders:
-		if next.leader == nil {
-			return nil, next.err
-		}
-		return object{"value": string(next.leader.Value), "token": next.leader.Token}, nil
+	case next := <-o.items:
+		return next.item, next.err
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}

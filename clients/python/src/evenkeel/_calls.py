@@ -25,6 +25,10 @@ _RESPONSE_SECONDS_MIN = 2
 _UPGRADE_INTERVAL = 30
 # Their responses in `evenkeel.v1` decode as those of `evenkeel.v2`.
 _ALSO_IN_V1 = ("v2.Records/Get", "v2.Records/List", "v2.Records/Watch")
+_HEADERS = {
+    "v1.Pools/Join": (("evenkeel-confirms-offers", "true"),),
+    "v1.Pools/WatchPool": (("evenkeel-progress", "true"),),
+}
 
 
 def now() -> float:
@@ -201,8 +205,8 @@ class Calls:
         identity = self.settings.identity
         if method in _ALSO_IN_V1 and now() < self._old_until.get(gateway, 0):
             method = method.replace("v2.", "v1.")
-        offers = (("evenkeel-confirms-offers", "true"),) if method == "v1.Pools/Join" else ()
-        return Attempt(gateway, f"/evenkeel.{method}", request, timeout, self.settings.metadata + offers, identity)
+        metadata = self.settings.metadata + _HEADERS.get(method, ())
+        return Attempt(gateway, f"/evenkeel.{method}", request, timeout, metadata, identity)
 
     def may_pass(self, attempt: Attempt, status: Status) -> bool:
         if status.code == grpc.StatusCode.UNAUTHENTICATED and self.settings.is_rotating(attempt.identity):

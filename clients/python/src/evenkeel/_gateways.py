@@ -14,6 +14,7 @@ from evenkeel._settings import Pem
 from evenkeel._status import CLOSED, DISCONNECTED, Status
 from evenkeel._streams import ENDED, Feed
 from evenkeel._tls_problem import accepts_only_tls
+from evenkeel._watchdog import Watchdog
 
 
 class Gateways:
@@ -87,7 +88,7 @@ class Stream(Generic[T]):
         self._gateways, self._feed = gateways, feed
         self._call: Any = None
         self._closed = threading.Event()
-        self._home = Home("watch")
+        self._home, self._watchdog = Home("watch"), Watchdog()
 
     def close(self) -> None:
         if self._home.is_here:
@@ -129,7 +130,8 @@ class Stream(Generic[T]):
                     # `close` may have come before there was a call to cancel.
                     if self._closed.is_set():
                         self._call.cancel()
-                return next(self._call, ENDED)
+                with self._watchdog.limit(self._feed.expect(), self._call.cancel):
+                    return next(self._call, ENDED)
             except grpc.RpcError as error:
                 return Status.of(error)
             except ValueError:

@@ -20,6 +20,9 @@ from evenkeel.v3 import elections_pb2
 from evenkeel.v3 import records_pb2 as v3
 
 ENDED = Status(grpc.StatusCode.UNAVAILABLE, "the gateway ended the stream")
+_SILENT = Status(grpc.StatusCode.DEADLINE_EXCEEDED, "the gateway is silent")
+# A gateway sends something at least every 6 s.
+_SILENCE_SECONDS = 8.0
 
 
 class Feed(ABC, Generic[T]):
@@ -32,8 +35,20 @@ class Feed(ABC, Generic[T]):
         self._calls, self._method, self._timeout = calls, method, timeout
         self.pending: deque[T] = deque()
         self._failures, self._too_old, self._broken_at = 0, 0, now()
+        self._responses, self._silences, self._silent_at = 0, 0, math.inf
+
+    def expect(self) -> float | None:
+        """Begins a wait. Returns the seconds after which to give the stream up, unless it may be silent."""
+        # A large response may need longer on a slow link.
+        limit = _SILENCE_SECONDS * (1 << min(self._silences, 4)) if self._shows_progress() else None
+        self._silent_at = now() + (limit or math.inf)
+        return limit
+
+    def _shows_progress(self) -> bool:
+        return True
 
     def open(self) -> Attempt:
+        self._responses = 0
         timeout = self._timeout and self._timeout / 2
         self._attempt = self._calls.attempt(
             self._calls.preferred, self._method, self._request().SerializeToString(), timeout
@@ -42,6 +57,8 @@ class Feed(ABC, Generic[T]):
 
     def received(self, encoded: bytes) -> None:
         self._failures = self._too_old = 0
+        self._silences = 0 if self._responses else self._silences
+        self._responses += 1
         self._decode(encoded)
 
     def take(self) -> T:
@@ -51,6 +68,8 @@ class Feed(ABC, Generic[T]):
         """Returns how long to wait before the next `open`, or raises."""
         if status is CLOSED:
             raise errors.Closed(status.message)
+        if status.code in (grpc.StatusCode.CANCELLED, grpc.StatusCode.UNAVAILABLE) and now() >= self._silent_at:
+            status, self._silences = _SILENT, self._silences + 1
         if self._calls.falls_back(self._attempt, status):
             return 0
         if not self._calls.may_pass(self._attempt, status):
@@ -77,13 +96,21 @@ class Feed(ABC, Generic[T]):
 class PoolFeed(Feed[Pool]):
     def __init__(self, calls: Calls, pool: str, timeout: float | None = None) -> None:
         super().__init__(calls, "v1.Pools/WatchPool", timeout)
-        self._pool = pool
+        self._pool, self._was_notified = pool, False
+
+    def _shows_progress(self) -> bool:
+        """An older gateway sends no empty messages."""
+        return self._was_notified or not self._responses
 
     def _request(self) -> Message:
+        self._was_notified = False
         return pools_pb2.WatchPoolRequest(pool=self._pool)
 
     def _decode(self, encoded: bytes) -> None:
-        self.pending.append(Pool._of(pools_pb2.Pool.FromString(encoded)))
+        if encoded:
+            self.pending.append(Pool._of(pools_pb2.Pool.FromString(encoded)))
+        else:
+            self._was_notified = True
 
 
 class LeaderFeed(Feed[Leader | None]):

@@ -3,13 +3,15 @@
 use std::sync::Arc;
 
 use evenkeel_protocol::v1::{Pool, WatchPoolRequest};
-use tonic::{Status, Streaming};
+use tonic::Streaming;
 
 use crate::call::Core;
 use crate::client::Client;
 use crate::error::ClientError;
+use crate::gateways::Route;
 use crate::resumption::Resumption;
 use crate::rpc::{pools, without_deadline};
+use crate::silence::{Silence, with_progress};
 
 const CALL: &str = "watch_pool";
 
@@ -18,6 +20,8 @@ const CALL: &str = "watch_pool";
 pub struct PoolWatch {
     core: Arc<Core>,
     pool: String,
+    route: Route,
+    silence: Silence,
     stream: Option<Streaming<Pool>>,
 }
 
@@ -28,8 +32,9 @@ impl Client {
     /// `Refused` with the reason `UNKNOWN_POOL` if nobody has joined it yet.
     pub async fn watch_pool(&self, pool: impl Into<String>) -> Result<PoolWatch, ClientError> {
         let pool = pool.into();
-        let stream = Some(open_stream(&self.core, &pool).await?);
-        Ok(PoolWatch { core: Arc::clone(&self.core), pool, stream })
+        let mut route = self.core.gateways.first();
+        let stream = Some(open_stream(&self.core, &mut route, &pool).await?);
+        Ok(PoolWatch { core: Arc::clone(&self.core), pool, route, silence: Silence::default(), stream })
     }
 }
 
@@ -43,29 +48,38 @@ impl PoolWatch {
         let mut resumption = Resumption::new(CALL, self.core.options.watch_timeout);
         loop {
             let status = match &mut self.stream {
-                None => match open_stream(&self.core, &self.pool).await {
+                None => match open_stream(&self.core, &mut self.route, &self.pool).await {
                     Ok(stream) => {
                         self.stream = Some(stream);
                         continue;
                     }
                     Err(error) => resumption.not_opened(error)?,
                 },
-                Some(stream) => match stream.message().await {
+                Some(stream) => match self.silence.next_or_progress(stream.message()).await {
                     Ok(Some(pool)) => return Ok(pool),
-                    Ok(None) => Status::unavailable("the gateway ended the stream"),
+                    Ok(None) => continue,
                     Err(status) => status,
                 },
             };
-            self.stream = None;
+            if self.stream.take().is_some() {
+                self.route = self.core.gateways.after_stream(self.route, &status);
+            }
             resumption.pause_after(&status).await?;
         }
     }
 }
 
-async fn open_stream(core: &Core, pool: &str) -> Result<Streaming<Pool>, ClientError> {
-    core.call(CALL, WatchPoolRequest { pool: pool.to_owned() }, |link, request| {
-        let request = without_deadline(request);
-        async move { pools(link.channel).watch_pool(request).await }
-    })
+async fn open_stream(core: &Core, route: &mut Route, pool: &str) -> Result<Streaming<Pool>, ClientError> {
+    core.call_until(
+        route,
+        core.deadline(),
+        0,
+        CALL,
+        WatchPoolRequest { pool: pool.to_owned() },
+        |link, request| {
+            let request = with_progress(without_deadline(request));
+            async move { pools(link.channel).watch_pool(request).await }
+        },
+    )
     .await
 }

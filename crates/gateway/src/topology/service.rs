@@ -21,6 +21,7 @@ use crate::admission::responses::{ResponseBudget, connection_of, with_permit};
 use crate::admission::watchers::Watchers;
 use crate::isolation::Isolation;
 use crate::metric_definitions::MethodMetrics;
+use crate::progress::Notifications;
 use crate::refusals::Refusal;
 
 /// Serves the published topology, without ever waiting, and records backups.
@@ -102,7 +103,7 @@ impl Cluster for TopologyService {
 
     async fn watch_topology(
         &self,
-        _request: Request<v1::WatchTopologyRequest>,
+        request: Request<v1::WatchTopologyRequest>,
     ) -> Result<Response<Self::WatchTopologyStream>, Status> {
         let started = Instant::now();
         let admitted = async {
@@ -119,7 +120,7 @@ impl Cluster for TopologyService {
             let event = events_rx.recv().await?;
             Some((event.map_err(Status::from), (events_rx, permit)))
         });
-        Ok(Response::new(self.isolation.ending(events.boxed()).boxed()))
+        Ok(Response::new(Notifications::of(&request).add_to(self.isolation.ending(events.boxed()).boxed())))
     }
 
     async fn record_backup(

@@ -94,3 +94,21 @@ async fn a_stopping_gateway_ends_topology_watches_so_that_clients_go_elsewhere()
     assert_eq!((status.code(), &*error_info(&status).reason), (Code::Unavailable, "STOPPING"));
     tokio::time::timeout(PATIENCE, stopping).await.unwrap().unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_a_watch_that_asks_gets_progress_notifications() {
+    let harness = Harness::start(1).await;
+    let mut request = tonic::Request::new(WatchTopologyRequest {});
+    request.metadata_mut().insert("evenkeel-progress", "true".parse().unwrap());
+    let mut asking =
+        ClusterClient::new(harness.new_channel()).watch_topology(request).await.unwrap().into_inner();
+    first_snapshot(&mut asking).await;
+    for seconds in [1, 6, 6] {
+        let next = tokio::time::timeout(std::time::Duration::from_secs(seconds), asking.message()).await;
+        assert_eq!(next.unwrap().unwrap(), Some(TopologyEvent::default()));
+    }
+    let mut other = watch(&harness).await;
+    first_snapshot(&mut other).await;
+    assert!(tokio::time::timeout(PATIENCE, other.message()).await.is_err());
+    harness.stop().await;
+}

@@ -128,7 +128,11 @@ class Stream(Handle, Generic[T]):
             attempt = self._feed.open()
             start: Any = self._gateways.channel(attempt.gateway).unary_stream(attempt.path)
             self._call = start(attempt.request, timeout=attempt.timeout, metadata=attempt.metadata)
-        return _receive(self._call.read())
+        reading = _receive(self._call.read())
+        if limit := self._feed.expect():
+            watchdog = asyncio.get_running_loop().call_later(limit, self._call.cancel)
+            reading.add_done_callback(lambda _: watchdog.cancel())
+        return reading
 
     def _handle(self, result: bytes | Status) -> None:
         if not isinstance(result, Status):

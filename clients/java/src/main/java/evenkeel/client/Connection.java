@@ -28,6 +28,8 @@ final class Connection {
       Metadata.Key.of("authorization", Metadata.ASCII_STRING_MARSHALLER);
   private static final Metadata.Key<String> CONFIRMS_OFFERS =
       Metadata.Key.of("evenkeel-confirms-offers", Metadata.ASCII_STRING_MARSHALLER);
+  private static final Metadata.Key<String> PROGRESS =
+      Metadata.Key.of("evenkeel-progress", Metadata.ASCII_STRING_MARSHALLER);
   private static final int MESSAGE_BYTES_MAX = 64 << 20;
   private static final int CONNECT_MILLIS = 2_000;
 
@@ -98,6 +100,8 @@ final class Connection {
     }
     if (method.equals(Methods.JOIN)) {
       headers.put(CONFIRMS_OFFERS, "true");
+    } else if (method.equals(Methods.WATCH_POOL)) {
+      headers.put(PROGRESS, "true");
     }
     ClientCall<MessageLite, T> call = channel.newCall(method, options);
     call.start(listener, headers);

@@ -46,19 +46,27 @@ abstract class Source<M, T> {
 
   static Source<?, Pool> pools(String name) {
     return new Source<PoolsOuterClass.Pool, Pool>(Methods.WATCH_POOL) {
+      /** An older gateway sends no empty messages. */
+      private boolean showsProgress;
+
       @Override
       MessageLite request() {
+        showsProgress = false;
         return WatchPoolRequest.newBuilder().setPool(name).build();
       }
 
       @Override
       void decode(PoolsOuterClass.Pool response) {
-        pending.add(Pool.of(response));
+        if (response.getName().isEmpty()) {
+          showsProgress = true;
+        } else {
+          pending.add(Pool.of(response));
+        }
       }
 
       @Override
       boolean hasHeartbeats() {
-        return false;
+        return showsProgress;
       }
     };
   }

@@ -28,6 +28,7 @@ import evenkeel.client.MemberOptions;
 import evenkeel.client.Mirror;
 import evenkeel.client.Operation;
 import evenkeel.client.OutcomeUnknownException;
+import evenkeel.client.Pool;
 import evenkeel.client.PoolLock;
 import evenkeel.client.Query;
 import evenkeel.client.RefusedException;
@@ -170,6 +171,7 @@ public final class Adapter {
       case "lost" -> completedFuture(((Lease) on).isLost());
       case "proclaim" -> ((Leadership) on).proclaimAsync(bytes("value"));
       case "observe" -> completedFuture(client().observe(text("key")));
+      case "watch_pool" -> completedFuture(client().watchPool(text("pool")));
       case "join" -> join();
       case "owned" ->
           completedFuture(
@@ -193,6 +195,8 @@ public final class Adapter {
       return list.stream().map(this::encode).toList();
     } else if (result instanceof Result done) {
       return encode(done.entry());
+    } else if (result instanceof Pool pool) {
+      return pool.members().size();
     } else if (result instanceof Leader leader) {
       return Map.of("value", leader.value().toString(), "token", leader.token());
     } else if (result instanceof Change change) {

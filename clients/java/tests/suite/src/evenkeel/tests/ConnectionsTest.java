@@ -52,7 +52,6 @@ class ConnectionsTest {
     }
   }
 
-  /** Watches notice silence by their heartbeats, and a pool's feed by pings. */
   @Test
   void streamsLeaveASilentConnection() throws Exception {
     Cluster cluster = Cluster.shared();

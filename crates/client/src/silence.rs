@@ -1,0 +1,89 @@
+//! Gives up a stream on which a gateway has stopped sending progress notifications.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, timeout_at};
+use tonic::metadata::MetadataValue;
+use tonic::{Request, Status};
+
+/// A gateway sends something at least every 6 s.
+const SILENCE_MAX: Duration = Duration::from_secs(8);
+/// A large message may need longer on a slow link, so each silence in a row doubles the limit, this often at most.
+const DOUBLINGS_MAX: u32 = 4;
+
+/// Watches the successive streams of one handle.
+#[derive(Debug, Default)]
+pub(crate) struct Silence {
+    /// Outlasts a wait that is cancelled.
+    waiting_since: Option<Instant>,
+    doublings: u32,
+    has_delivered: bool,
+    /// Whether the present stream has sent an empty message.
+    shows_progress: bool,
+}
+
+impl Silence {
+    /// The stream's next message, or the status with which it counts as ended.
+    pub(crate) async fn next<T>(
+        &mut self,
+        message: impl Future<Output = Result<Option<T>, Status>>,
+    ) -> Result<T, Status> {
+        let since = *self.waiting_since.get_or_insert_with(Instant::now);
+        let received = timeout_at(since + SILENCE_MAX * (1 << self.doublings), message).await;
+        if received.is_err() {
+            self.doublings = DOUBLINGS_MAX.min(self.doublings + 1);
+        } else if self.has_delivered && since.elapsed() < SILENCE_MAX {
+            self.doublings = 0;
+        }
+        self.note(received.unwrap_or_else(|_| Err(Status::deadline_exceeded("the gateway is silent"))))
+    }
+
+    /// The same for a stream that was opened [`with_progress`]. Returns `None` for a notification. An older gateway
+    /// sends none, and may be silent after its first message.
+    pub(crate) async fn next_or_progress<T: Default + PartialEq>(
+        &mut self,
+        message: impl Future<Output = Result<Option<T>, Status>>,
+    ) -> Result<Option<T>, Status> {
+        let may_be_silent = self.has_delivered && !self.shows_progress;
+        let next = if may_be_silent { self.note(message.await) } else { self.next(message).await }?;
+        let is_progress = next == T::default();
+        self.shows_progress |= is_progress;
+        Ok((!is_progress).then_some(next))
+    }
+
+    fn note<T>(&mut self, received: Result<Option<T>, Status>) -> Result<T, Status> {
+        self.waiting_since = None;
+        self.has_delivered = matches!(received, Ok(Some(_)));
+        self.shows_progress &= self.has_delivered;
+        received?.ok_or_else(|| Status::unavailable("the gateway ended the stream"))
+    }
+}
+
+/// Asks for empty messages while a pool or the topology does not change.
+pub(crate) fn with_progress<M>(mut request: Request<M>) -> Request<M> {
+    request.metadata_mut().insert("evenkeel-progress", MetadataValue::from_static("true"));
+    request
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_stream_that_has_shown_progress_is_given_up() {
+        for (messages, expected) in [(&[7_u8, 0][..], true), (&[7], false), (&[], true)] {
+            let mut silence = Silence::default();
+            for message in messages {
+                silence.next_or_progress(ready(Ok(Some(*message)))).await.unwrap();
+            }
+            // Neither wait is long enough alone.
+            let wait = SILENCE_MAX * 2 / 3;
+            assert!(timeout(wait, silence.next_or_progress::<u8>(pending())).await.is_err());
+            assert_eq!(timeout(wait, silence.next_or_progress::<u8>(pending())).await.is_ok(), expected);
+        }
+    }
+}

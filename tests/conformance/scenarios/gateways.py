@@ -1,0 +1,60 @@
+"""Gateways that stay connected, and no longer serve."""
+
+import asyncio
+
+from adapter import Unsupported
+from processes import until
+from stage import LONG_TTL_MS, scenario
+
+
+async def follow_everything(stage, client):
+    """Opens each kind of stream that the client has. Returns a function that makes changes, and awaits them there."""
+    name = stage.name
+    await client.join(pool=name, shards=1, ttl_ms=LONG_TTL_MS)
+    watch, observer = await client.watch(prefix=name), await client.observe(key=name)
+    assert await observer.next() is None
+    waits = [
+        until(watch.next, lambda change: change["value"] == "new"),
+        until(observer.next, lambda leader: leader and leader["value"] == "new"),
+    ]
+    try:
+        pools, mirror = await client.watch_pool(pool=name), await client.mirror(prefix=name)
+    except Unsupported:
+        mirror = None
+    else:
+        assert await pools.next() == 1
+        waits.append(until(pools.next, lambda members: members != 1))
+    waits = asyncio.gather(*waits)
+    # Lets the streams open and show progress. A notification must not pass for a change.
+    assert not (await asyncio.wait([waits], timeout=7))[0], waits.result()
+
+    async def change():
+        other = await stage.client()
+        await other.campaign(key=name, value="new", ttl_ms=LONG_TTL_MS)
+        await other.join(pool=name, shards=1, ttl_ms=LONG_TTL_MS)
+        found = await waits
+        if mirror:
+            assert found[-1] == 2
+            await until(mirror.contents, lambda contents: contents == {name: "new"})
+
+    return change
+
+
+@scenario
+async def silent_streams_are_opened_again(stage):
+    client, proxy = await stage.proxied_client()
+    change = await follow_everything(stage, client)
+    proxy.silence_open_streams()
+    await change()
+
+
+@scenario
+async def a_client_with_one_address_leaves_an_isolated_gateway(stage):
+    await stage.own_cluster()
+    client, proxy = await stage.proxied_client()
+    change = await follow_everything(stage, client)
+    await stage.cluster.replace_gateway()
+    # As a Kubernetes Service does, it leaves open connections alone.
+    proxy.upstream = stage.cluster.port
+    assert await client.increment(key="count") == 1
+    await change()
