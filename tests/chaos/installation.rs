@@ -45,7 +45,10 @@ pub async fn install(shape: &Shape, folder: &Path) {
     lines
         .extend((0..shape.brokers()).map(|n| format!("install {CLUSTER}/broker-{n}.tar --root machine-{n}")));
     if shape.separate_gateway {
-        lines.push(format!("tls issue {CLUSTER} gateway --role gateway --host {}", host(shape.brokers())));
+        lines.push(format!(
+            "tls issue {CLUSTER} gateway --role gateway --host {},localhost",
+            host(shape.brokers())
+        ));
         std::fs::write(folder.join(GATEWAY_CONFIG), gateway_config(shape, folder).to_string()).unwrap();
     }
     for line in lines {

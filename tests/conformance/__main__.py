@@ -25,6 +25,7 @@ def parse_arguments():
     parser.add_argument("--without", action="append", default=[], help="leave out those whose names contain this")
     parser.add_argument("--may-skip", type=int, default=0, help="how many scenarios the adapter may not support")
     parser.add_argument("--jobs", type=int, default=len(SCENARIOS), help="run fewer at once, on a busy machine")
+    parser.add_argument("--balanced", action="store_true", help="put two gateways behind one address")
     parser.add_argument("adapter", nargs="+", help="the command that starts the adapter")
     arguments = parser.parse_args()
     if arguments.jobs < 1:
@@ -62,6 +63,8 @@ async def main(arguments):
         Cluster(arguments.binary, partitions=12) as cluster,
         Adapter(arguments.adapter, cluster.binary) as adapter,
     ):
+        if arguments.balanced:
+            await cluster.balance()
         jobs = asyncio.Semaphore(arguments.jobs)
 
         async def run_in_turn(place, name):

@@ -6,10 +6,12 @@ import ssl
 import tempfile
 import uuid
 from contextlib import AsyncExitStack, closing
+from functools import partial
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from pathlib import Path
 from urllib.parse import quote
 
+from balancer import balance
 from processes import WAIT_SECONDS, environment, reserve_port, start, stop, until
 
 
@@ -19,6 +21,7 @@ class Cluster:
         self.binary, self._partitions, self._tls, self._data = str(Path(binary).resolve()), partitions, tls, data
         self._cleanup, self._tokens, self._processes = AsyncExitStack(), {}, {}
         self._colocating = asyncio.Lock()
+        self._other_api_ports = []
 
     async def __aenter__(self):
         async with AsyncExitStack() as unless_started:
@@ -62,6 +65,16 @@ class Cluster:
 
     async def kill(self, role):
         await stop(self._processes[role])
+
+    async def balance(self):
+        """Starts a second gateway, and makes `port` lead to both."""
+        first = self.port
+        self._other_api_ports.append(self.api_port)
+        self.port, self.api_port, self._ports[2], shared = (reserve_port(self._cleanup) for _ in range(4))
+        await self.start("gateway")
+        await self.wait_until_ready()
+        self._cleanup.callback((await balance(shared, [first, self.port])).close)
+        self.port = shared
 
     async def replace_gateway(self):
         """Moves the broker to a port that only a new gateway knows. The old one runs on, isolated."""
@@ -196,4 +209,6 @@ class Cluster:
         (self.folder / "tokens.new").replace(self.folder / "tokens")
 
     async def _await_status(self, token, status):
-        await until(lambda: self.http("GET", "/cluster/v2/caller", token=token), lambda response: response[0] == status)
+        for port in (self.api_port, *self._other_api_ports):
+            ask = partial(self.http, "GET", "/cluster/v2/caller", token=token, port=port)
+            await until(ask, lambda response: response[0] == status)

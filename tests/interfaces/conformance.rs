@@ -16,9 +16,13 @@ const CANCELLING: usize = 10;
 const BEYOND_THE_COMMAND_LINE: usize = 15;
 
 /// The suite's options for every client but Rust's. The scenarios behind nginx and haproxy mostly test the proxies'
-/// configurations, so only the campaign repeats them for each client.
+/// configurations, so only the campaign repeats them for each client. It also puts two gateways behind one address.
 pub fn options_of_a_repeat() -> &'static [&'static str] {
-    if std::env::var_os("CONFORMANCE_PROXIES").is_some() { &[] } else { &["--without", "reverse_proxy"] }
+    if std::env::var_os("CONFORMANCE_PROXIES").is_some() {
+        &["--balanced"]
+    } else {
+        &["--without", "reverse_proxy"]
+    }
 }
 
 /// `adapter` is a command. It may report `may_skip` scenarios as unsupported.

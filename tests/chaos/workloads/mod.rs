@@ -8,6 +8,7 @@ pub mod ledger;
 mod locks;
 mod mirrors;
 mod old_clients;
+mod one_address;
 mod pools;
 pub mod registers;
 mod rights;
@@ -43,6 +44,7 @@ static WORKLOADS: &[Workload] = &[
     Workload { name: "mirrors", run: |caller| Box::pin(mirrors::run(caller)) },
     Workload { name: "counter over gRPC", run: |caller| Box::pin(counters::over_grpc(caller)) },
     Workload { name: "counter over HTTP", run: |caller| Box::pin(counters::over_http(caller)) },
+    Workload { name: "one address", run: |caller| Box::pin(one_address::run(caller)) },
     Workload { name: "co-located ledger", run: |caller| Box::pin(ledger::run(caller)) },
     Workload { name: "steps", run: |caller| Box::pin(steps::run(caller)) },
     Workload { name: "expiry", run: |caller| Box::pin(expiry::run(caller)) },
