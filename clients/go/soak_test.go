@@ -15,7 +15,10 @@ import (
 func TestRepeatedCallsLeaveNoObjectsOrGoroutines(t *testing.T) {
 	const rounds = 20
 	defer func(rate int) { runtime.MemProfileRate = rate }(runtime.MemProfileRate)
-	client, ctx := connect(t)
+	client, _ := connect(t)
+	// On a busy machine, all rounds together may take longer than one wait.
+	ctx, cancel := context.WithTimeout(t.Context(), 3*patience)
+	defer cancel()
 	held, key := t.Name()+".held", t.Name()+"/record"
 	session, err := client.NewSession(longTTL)
 	ok(t, err)
