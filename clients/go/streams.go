@@ -15,7 +15,7 @@ import (
 const (
 	resumeTimeout = time.Minute
 	// A gateway sends something on a watch at least every 6 s.
-	silenceMax = 8 * time.Second
+	silenceMax = 9 * time.Second
 )
 
 // A subscription is a stream of responses that is opened again when it breaks.
