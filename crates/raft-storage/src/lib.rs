@@ -39,9 +39,9 @@ pub use offload::Offload;
 pub use rebuild::{Rebuild, RebuildError, Wiped};
 pub use state::{
     CHUNK_BYTES_MAX, CLIENTS_MAX, ChangeTail, Changes, ChangesError, ChangesPage, Checksum,
-    DEADLINE_MARGIN_MS, Deadline, EXPORTER_NAME_BYTES_MAX, EXPORTERS_MAX, ListPage, MarkerWait, MovingKeys,
-    OpenPartitionError, OpenStoreError, PartitionReader, PartitionStateMachine, RecordsHasher, Scan,
-    Snapshot, SnapshotBuilder, SnapshotChunks, SnapshotReceiver, SplitSource, StateStore, Trim,
+    DEADLINE_MARGIN_MS, Deadline, EXPORTER_NAME_BYTES_MAX, EXPORTERS_MAX, ListPage, MarkerWait, MergedPage,
+    MovingKeys, OpenPartitionError, OpenStoreError, PartitionReader, PartitionStateMachine, RecordsHasher,
+    Scan, Snapshot, SnapshotBuilder, SnapshotChunks, SnapshotReceiver, SplitSource, StateStore, Trim,
     entry_checksum, forget_replica,
 };
 pub use store_options::StoreOptions;

@@ -89,20 +89,6 @@ pub struct ListPage {
     pub split: SplitState,
 }
 
-/// Which records a page has. Each of the keys may be empty, for no bound.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Scan<'a> {
-    pub prefix: &'a [u8],
-    /// This key and greater ones.
-    pub first_key: &'a [u8],
-    /// Only greater keys.
-    pub after_key: &'a [u8],
-    /// Only smaller keys.
-    pub before_key: &'a [u8],
-    /// Leaves the values out.
-    pub keys_only: bool,
-}
-
 /// When a record is due by its partition's clock, and its key.
 pub type Deadline = (u64, Bytes);
 
@@ -171,58 +157,6 @@ impl PartitionReader {
                 return Ok(ListPage { more: true, ..ListPage::at(&row) });
             }
             let stored = renewals::record(scope, &key, stored, |row| view.get(row))?;
-            page.records.push(self.record(key, stored));
-        }
-        Ok(page)
-    }
-
-    /// [`Self::scan`] for the most common bounds.
-    pub fn list_page(
-        &self,
-        prefix: &[u8],
-        after_key: &[u8],
-        before_key: &[u8],
-        limit: usize,
-        bytes_max: usize,
-    ) -> io::Result<ListPage> {
-        self.scan(Scan { prefix, after_key, before_key, ..Scan::default() }, limit, bytes_max)
-    }
-
-    /// Records in key order. Stops at `limit` records or about `bytes_max` bytes of keys and values, but returns at
-    /// least one.
-    pub fn scan(&self, scan: Scan<'_>, limit: usize, bytes_max: usize) -> io::Result<ListPage> {
-        let (view, scope, row) = self.view()?;
-        let mut page = ListPage::at(&row);
-        let mut from = scope.key(Kind::Record, scan.prefix.max(scan.first_key));
-        if !scan.after_key.is_empty() {
-            from = from.max([&scope.key(Kind::Record, scan.after_key)[..], &[0]].concat());
-        }
-        // The range ends with the prefix: finding the first record beyond it may pass any number of tombstones.
-        let mut end = successor(scope.key(Kind::Record, scan.prefix));
-        if !scan.before_key.is_empty() {
-            end = end.min(scope.key(Kind::Record, scan.before_key));
-        }
-        if from >= end || page.split.is_waiting() {
-            return Ok(page);
-        }
-        let is_hidden = row.hidden_keys(scope.partition, &*view)?;
-        let mut bytes = 0;
-        for item in view.range(&from, &end) {
-            let (key, stored) = item?;
-            let key = Bytes::from(key).slice(Scope::PREFIX_BYTES..);
-            debug_assert!(key.starts_with(scan.prefix), "the range has no other keys");
-            if is_hidden(&key) {
-                continue;
-            }
-            if page.records.len() >= limit || (bytes >= bytes_max && !page.records.is_empty()) {
-                page.more = true;
-                break;
-            }
-            let mut stored = renewals::record(scope, &key, stored, |row| view.get(row))?;
-            if scan.keys_only {
-                stored.value = Bytes::new();
-            }
-            bytes += key.len() + stored.head().bytes as usize;
             page.records.push(self.record(key, stored));
         }
         Ok(page)
@@ -420,10 +354,17 @@ impl PartitionReader {
 
     /// A view of everything committed, with the partition's scope and row in that view.
     pub(super) fn view(&self) -> io::Result<(Box<dyn StateView>, Scope, PartitionRow)> {
-        let (view, partition) = (self.store.database.view()?, self.shared.partition);
+        let view = self.store.database.view()?;
+        let (scope, row) = self.row_in(&*view)?;
+        Ok((view, scope, row))
+    }
+
+    /// The partition's scope and row in a view.
+    pub(super) fn row_in(&self, view: &dyn StateView) -> io::Result<(Scope, PartitionRow)> {
+        let partition = self.shared.partition;
         self.shared.incarnation.check(partition)?;
-        let row = PartitionRow::of_view(&*view, partition)?;
-        Ok((view, Scope { partition, generation: row.generation }, row))
+        let row = PartitionRow::of_view(view, partition)?;
+        Ok((Scope { partition, generation: row.generation }, row))
     }
 
     /// Reads from the live generation. If that is still live after the read, dropping it cannot have begun
@@ -443,7 +384,7 @@ impl PartitionReader {
         ))
     }
 
-    fn record(&self, key: Bytes, stored: StoredRecord) -> Record {
+    pub(super) fn record(&self, key: Bytes, stored: StoredRecord) -> Record {
         let clock_ms = self.clock_ms().max(self.shared.leader_clock_ms.load(Ordering::Relaxed));
         Record {
             expires_in_ms: stored.expires_in_ms(clock_ms),
@@ -452,18 +393,9 @@ impl PartitionReader {
     }
 }
 
-/// The first key after all that begin with this one, whose first byte is a [`Kind`].
-fn successor(mut key: Vec<u8>) -> Vec<u8> {
-    while key.pop_if(|last| *last == u8::MAX).is_some() {}
-    if let Some(last) = key.last_mut() {
-        *last += 1;
-    }
-    key
-}
-
 impl ListPage {
     /// An empty page of the state that has this row.
-    fn at(row: &PartitionRow) -> Self {
+    pub(super) fn at(row: &PartitionRow) -> Self {
         let split = row.split.clone().unwrap_or_default();
         Self { records: Vec::new(), more: false, position: row.position(), last_token: row.last_token, split }
     }

@@ -8,6 +8,7 @@ mod fences;
 mod forget;
 mod key_locks;
 mod markers;
+mod merged_scans;
 mod model;
 mod sizes;
 mod snapshot_history;
