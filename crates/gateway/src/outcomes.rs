@@ -77,6 +77,11 @@ pub(crate) struct PendingOutcome<'a> {
 }
 
 impl PendingOutcome<'_> {
+    /// Records nothing.
+    pub(crate) fn withdraw(self) {
+        std::mem::forget(self);
+    }
+
     pub(crate) fn end<T>(self, result: &Result<T, Refusal>) {
         let Request { partition, bytes, began } = self.request;
         self.outcomes.record(partition, bytes, began.into(), result);

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::internal::v1::broker_server;
 use evenkeel_protocol::internal::v1::refused::Reason;
-use evenkeel_protocol::{NodeId, has_bug};
-use evenkeel_raft_storage::{ExportingPhase, ListPage, PartitionReader, Scan};
+use evenkeel_raft_storage::{ExportingPhase, ListPage};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use tokio::sync::OwnedSemaphorePermit;
@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::admission::{InFlightLimits, readable, routing_unknown, unknown_partition};
 use super::cuts::Cuts;
 use super::writes::Writer;
-use super::{gets, watch_stream, watches};
+use super::{gets, lists, watch_stream, watches};
 use crate::change_feed::ChangeFeeds;
 use crate::disk::flow_control::FlowControl;
 use crate::disk::free_space::FreeSpace;
@@ -28,9 +28,6 @@ use crate::replica::rounds::Rounds;
 use crate::replica::{ReadRefusal, Replica, refused};
 use crate::status::{OldGateways, Published, StatusHub};
 use crate::transfer::step_down::{Purpose, Transfers};
-
-const LIST_RECORDS_MAX: u32 = 1_000;
-const LIST_BYTES_MAX: u64 = 4 << 20;
 
 pub struct BrokerService {
     pub registry: Registry,
@@ -51,6 +48,7 @@ pub struct BrokerService {
 impl broker_server::Broker for BrokerService {
     type WriteStream = BoxStream<'static, Result<pb::WriteResultFrame, Status>>;
     type GetsStream = BoxStream<'static, Result<pb::GetResponseFrame, Status>>;
+    type ListsStream = BoxStream<'static, Result<pb::MergedPage, Status>>;
     type WatchStream = BoxStream<'static, Result<pb::BrokerWatchResponse, Status>>;
     type WatchesStream = BoxStream<'static, Result<pb::TaggedWatchResponse, Status>>;
     type WatchStatusStream = BoxStream<'static, Result<pb::BrokerStatus, Status>>;
@@ -109,7 +107,7 @@ impl broker_server::Broker for BrokerService {
             Ok((replica, _)) if !request.keys.is_empty() && replica.awaits_routing() => {
                 R::Refused(routing_unknown())
             }
-            Ok((replica, _permit)) => match list(&replica, request).await {
+            Ok((replica, _permit)) => match lists::of_partition(&replica, request).await {
                 Ok(ListPage { records, more, position, last_token, .. }) => {
                     let routing = replica.reader().routing().as_deref().cloned();
                     R::Page(counted(
@@ -122,6 +120,13 @@ impl broker_server::Broker for BrokerService {
             },
         };
         Ok(Response::new(pb::BrokerListResponse { result: Some(result) }))
+    }
+
+    async fn lists(
+        &self,
+        request: Request<Streaming<pb::ListFrame>>,
+    ) -> Result<Response<Self::ListsStream>, Status> {
+        Ok(Response::new(lists::serve(self.registry.clone(), self.limits.clone(), request.into_inner())))
     }
 
     async fn watch(
@@ -244,35 +249,4 @@ fn counted<T: prost::Message>(replica: &Replica, stale: bool, response: T) -> T 
 /// table.
 async fn get(replica: &Arc<Replica>, key: bytes::Bytes) -> std::io::Result<pb::broker_get_response::Result> {
     replica.reader().off_runtime(move |reader| super::gets::read_one(reader, &key)).await
-}
-
-async fn list(replica: &Arc<Replica>, request: pb::BrokerListRequest) -> Result<ListPage, pb::Refused> {
-    let limit = request.limit.clamp(1, LIST_RECORDS_MAX) as usize;
-    let bytes_max = request.bytes_max.clamp(1, LIST_BYTES_MAX) as usize;
-    let unreadable = |error: std::io::Error| refused(Reason::Storage, error.to_string());
-    let read = move |reader: &PartitionReader| {
-        let pb::BrokerListRequest { prefix, first_key, after_key, before_key, keys_only, keys, .. } = request;
-        if !keys.is_empty() {
-            let check = || keys.iter().find_map(|key| gets::misrouted(reader, key)).map_or(Ok(()), Err);
-            check()?;
-            let page = reader.get_many(keys.clone(), bytes_max).map_err(unreadable)?;
-            return check().map(|()| page);
-        }
-        let scan = Scan {
-            prefix: &prefix,
-            first_key: &first_key,
-            after_key: &after_key,
-            before_key: &before_key,
-            keys_only,
-        };
-        // Check before the scan as well as after it, because a scan that will be refused may read many hidden rows.
-        let check = |split: &pb::SplitState| {
-            let serves = split.serves(request.doublings) || has_bug!(ListIgnoresModuli);
-            if serves { Ok(()) } else { Err(gets::not_served(pb::Misrouted::default())) }
-        };
-        check(&reader.split())?;
-        let page = reader.scan(scan, limit, bytes_max).map_err(unreadable)?;
-        check(&page.split).map(|()| page)
-    };
-    replica.reader().off_runtime(read).await.map_err(unreadable)?
 }

@@ -16,6 +16,7 @@ mod get_responses;
 mod gets;
 pub mod grpc;
 pub mod integrity;
+mod lists;
 pub mod membership;
 pub mod monitoring;
 mod newest_streams;

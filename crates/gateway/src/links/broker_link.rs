@@ -1,5 +1,5 @@
-//! The gateway's connections to one broker. One carries the subscription to its status, a stream for all
-//! writes, a stream for all gets, and lists; watches have others. Each is reopened after a capped, jittered
+//! The gateway's connections to one broker. One carries the subscription to its status, and a stream each for
+//! writes, gets and lists; watches have others. Each is reopened after a capped, jittered
 //! back-off, and all go through another broker while [`super::relay`] says so.
 //!
 //! Watches have their own connections because slow watchers fill HTTP/2's flow-control window, which all
@@ -17,8 +17,8 @@ use evenkeel_protocol::internal::v1::integrity_client::IntegrityClient;
 use evenkeel_protocol::internal::v1::membership_client::MembershipClient;
 use evenkeel_protocol::internal::v1::refused::Reason;
 use evenkeel_protocol::internal::v1::{
-    BrokerGetRequest, BrokerListRequest, Found, GetMapRequest, NotLeader, Page, Refused, WatchStatusRequest,
-    Write, broker_get_response, broker_list_response,
+    BrokerGetRequest, BrokerListRequest, Found, GetMapRequest, MergedList, MergedPage, NotLeader, Page,
+    Refused, WatchStatusRequest, Write, broker_get_response, broker_list_response,
 };
 use evenkeel_protocol::{
     AgentPrefix, Backoff, Dialer, MESSAGE_BYTES_MAX, NodeId, PartitionId, PrefixedChannel, is_refusal,
@@ -32,6 +32,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::get_stream::{GetStream, Gets};
+use super::list_stream::{ListStream, Lists};
 use super::tagged_stream::{self, Completion, Rpc, TaggedStream, Wait};
 use super::watch_stream::WatchStream;
 use super::write_stream::{Outstanding, Reply, WriteStream, Writes};
@@ -110,6 +111,7 @@ pub(crate) struct BrokerLink {
     /// Present while the streams are open.
     writes: RwLock<Option<Arc<WriteStream>>>,
     gets: RwLock<Option<Arc<GetStream>>>,
+    lists: RwLock<Option<Arc<ListStream>>>,
 }
 
 impl BrokerLink {
@@ -159,6 +161,7 @@ impl BrokerLink {
             relay: watch::Sender::new(None),
             writes: RwLock::new(None),
             gets: RwLock::new(None),
+            lists: RwLock::new(None),
         })
     }
 
@@ -329,7 +332,14 @@ impl BrokerLink {
         }
     }
 
-    /// Gets a page of records.
+    /// Gets one page of several partitions. `None` if the stream is not open or has broken. A broker before release
+    /// 0.6.0 never opens it.
+    pub(crate) async fn list_merged(&self, list: MergedList, until: Instant) -> Option<MergedPage> {
+        let outstanding = self.lists.read().as_ref()?.send(list, until)?;
+        if let Completion::Responded(page) = outstanding.await { Some(page) } else { None }
+    }
+
+    /// Gets a page of one partition.
     pub(crate) async fn list(&self, request: BrokerListRequest) -> Result<ReadResponse<Page>, Status> {
         use broker_list_response::Result as R;
         match self.client().list(traced(request)).await?.into_inner().result {
@@ -439,6 +449,14 @@ impl BrokerLink {
             async move { client.write(frames).await }
         };
         keep_open::<Writes, _>(&self.writes, self.relay.subscribe(), open).await;
+    }
+
+    pub(super) async fn keep_listing(self: Arc<Self>) {
+        let open = |frames| {
+            let mut client = self.client();
+            async move { client.lists(frames).await }
+        };
+        keep_open::<Lists, _>(&self.lists, self.relay.subscribe(), open).await;
     }
 
     pub(super) async fn keep_getting(self: Arc<Self>) {

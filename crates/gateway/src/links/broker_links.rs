@@ -28,7 +28,7 @@ struct Open {
     link: Arc<BrokerLink>,
     contact: Contact,
     _status: JoinSet<()>,
-    /// The streams for writes and gets. Only a member has them.
+    /// The streams for writes, gets and lists. Only a member has them.
     streams: Option<JoinSet<()>>,
 }
 
@@ -41,6 +41,7 @@ impl Open {
             let streams = self.streams.insert(JoinSet::new());
             streams.spawn(Arc::clone(&self.link).keep_writing());
             streams.spawn(Arc::clone(&self.link).keep_getting());
+            streams.spawn(Arc::clone(&self.link).keep_listing());
         }
     }
 }

@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::cluster_identity::settled_version;
-use super::list::read_part;
+use super::list_parts::read_part;
 use super::router::{KnownRules, Router};
 use super::{exemptions, routing_source};
 use crate::refusals::Refusal;

@@ -1,5 +1,5 @@
-//! Pages of records in key order over all partitions: asks every partition for its share and a little more,
-//! and merges. Within one co-located group, it asks only that group's partition.
+//! Pages of records in key order over all partitions: [`super::list_parts`] reads and merges them. Within one
+//! co-located group, only that group's partition is read.
 //!
 //! A page ends before the first key that some partition might still precede, so no key is ever skipped. Pages
 //! are not one snapshot: a write between two pages may show up in the later one.
@@ -13,8 +13,6 @@
 //! Building a page takes several times its final size, here and in the brokers' connections, so only a few
 //! are built at once.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
 use std::pin::pin;
 
 use bytes::Bytes;
@@ -22,16 +20,15 @@ use evenkeel_cluster::Owners;
 use evenkeel_cluster::topology::Topology;
 use evenkeel_protocol::internal::v1::{BrokerListRequest, Page};
 use evenkeel_protocol::v1::{Consistency, PartitionPosition};
-use evenkeel_protocol::v2::{ListResponse, Record};
+use evenkeel_protocol::v2::ListResponse;
 use evenkeel_protocol::v3::ListRequest;
 use evenkeel_protocol::{ClusterUuid, PartitionId};
-use futures::stream::FuturesUnordered;
-use futures::{FutureExt, TryFutureExt, TryStreamExt};
-use prost::Message;
+use futures::FutureExt;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout_at};
 
 use super::cluster_identity::{check_cluster, set_revision, uuid_to_issue};
+use super::list_parts::{FAN_OUT_MAX, Parts, Reading};
 use super::list_scope::{ListScope, has_positions};
 use super::page_token::PageToken;
 use super::reads::is_readable;
@@ -42,12 +39,6 @@ use crate::refusals::Refusal;
 
 const PAGE_SIZE_DEFAULT: usize = 100;
 const PAGE_SIZE_MAX: usize = 1_000;
-/// Keeps a page below the 4 MiB that clients accept by default. One larger record still passes alone.
-const PAGE_BYTES_MAX: usize = 2 << 20;
-/// Has each partition return a useful number of records, even if there are many partitions.
-const PARTITION_BYTES_MIN: usize = 64 << 10;
-/// How many pages are merged at once, and how many partitions are asked at once if values are small.
-const FAN_OUT_MAX: usize = 32;
 
 /// A checked request.
 struct Query {
@@ -139,14 +130,9 @@ async fn page_by(
     let stale = ask.stale;
     let _permit = acquire_permit(router, pages, &scope.read, stale, deadline).await?;
     let cluster = token.cluster.or_else(|| router.cluster_uuid());
-    let ask = BrokerListRequest {
-        limit: u32::try_from(part_of_page(page_size, scope.read.len())).unwrap_or(u32::MAX),
-        bytes_max: (PAGE_BYTES_MAX / scope.read.len()).max(PARTITION_BYTES_MIN) as u64,
-        stale,
-        ..if scope.is_empty { empty_range() } else { ask.clone() }
-    };
-    let (merged, read_at, is_extended) =
-        read_parts(router, &scope, &ask, page_size, fan_out, deadline).await?;
+    let ask = if scope.is_empty { &BrokerListRequest { stale, ..empty_range() } } else { ask };
+    let reading = Reading { router, scope: &scope, ask, page_size, fan_out, deadline };
+    let Parts { merged, read_at, is_extended } = reading.read().await?;
     if let Some(theirs) = cluster {
         // Another cluster may have taken over the brokers' addresses while a partition had no leader.
         check_cluster(&router.topology, theirs, deadline).await?;
@@ -174,91 +160,6 @@ pub(super) fn common_prefix(ListRequest { prefix, start, end, .. }: &ListRequest
         && start.get(shared).is_some_and(|byte| byte.checked_add(1) == Some(end[shared]));
     let shared = shared + usize::from(is_successor);
     if shared > prefix.len() { &start[..shared] } else { prefix }
-}
-
-/// Asks each partition once, `fan_out` at a time. Returns the merged page, and the position of each partition
-/// whose broker gave one.
-async fn read_parts(
-    router: &Router,
-    scope: &ListScope,
-    ask: &BrokerListRequest,
-    page_size: usize,
-    fan_out: usize,
-    deadline: Instant,
-) -> Result<(Page, BTreeMap<u32, u64>, bool), Refusal> {
-    let (mut partitions, mut asked) = (scope.read.iter().copied(), FuturesUnordered::new());
-    let mut read_at = BTreeMap::new();
-    let mut is_extended = false;
-    let (mut merged, mut fresh, mut fresh_bytes) = (Page::default(), Vec::new(), 0);
-    loop {
-        // Once the page has to end with its last record, only what precedes that can still get into it.
-        let last = merged.records.last().filter(|_| merged.more);
-        let before_key = last.map_or(&ask.before_key, |last| &last.key).clone();
-        asked.extend(partitions.by_ref().take(fan_out - asked.len()).map(|partition| {
-            let (before_key, doublings) = (before_key.clone(), scope.owners.doublings(partition));
-            let ask = BrokerListRequest { partition_id: partition.0, before_key, doublings, ..ask.clone() };
-            read_part(router, ask, deadline).map_ok(move |page| (partition, page))
-        }));
-        let Some((partition, page)) = asked.try_next().await? else { break };
-        read_at.extend(page.position.map(|position| (partition.0, position)));
-        is_extended |=
-            page.last_token > 0 || page.routing.as_ref().is_some_and(|routing| !routing.rules.is_empty());
-        fresh_bytes += page.encoded_len();
-        fresh.push(page);
-        // All of them together may hold far more than a page, but each merge goes through a whole one.
-        if fresh.len() == FAN_OUT_MAX || fresh_bytes >= PAGE_BYTES_MAX {
-            merged = merge(merged, std::mem::take(&mut fresh), page_size, PAGE_BYTES_MAX);
-            fresh_bytes = 0;
-        }
-    }
-    Ok((merge(merged, fresh, page_size, PAGE_BYTES_MAX), read_at, is_extended))
-}
-
-/// A page of whichever keys a partition serves now, and the owners that it has confirmed. `None` for a waiting child.
-pub(super) async fn read_served(
-    router: &Router,
-    ask: BrokerListRequest,
-    deadline: Instant,
-) -> Result<Option<(Page, Owners)>, Refusal> {
-    let partition = PartitionId(ask.partition_id);
-    loop {
-        let owners = router.owners();
-        if owners.is_waiting(partition) {
-            return Ok(None);
-        }
-        let ask = BrokerListRequest { doublings: owners.doublings(partition), ..ask.clone() };
-        match read_part(router, ask, deadline).await {
-            Err(Refusal::Misrouted) => router.after_misrouted(&owners, deadline).await?,
-            page => return Ok(Some((page?, owners))),
-        }
-    }
-}
-
-/// What one partition has for a page.
-pub(crate) async fn read_part(
-    router: &Router,
-    ask: BrokerListRequest,
-    deadline: Instant,
-) -> Result<Page, Refusal> {
-    let partition = PartitionId(ask.partition_id);
-    let call = router.read(partition, ask.stale, false, deadline, |broker, _| {
-        let ask = ask.clone();
-        async move { broker.list(ask).await }
-    });
-    let page = call.await?;
-    if page.more && page.records.is_empty() {
-        let detail = format!("partition {partition} has more records but returned none");
-        return Err(Refusal::BrokerMisbehaved { detail });
-    }
-    Ok(page)
-}
-
-/// How many records to ask of each of this many partitions. Keys are spread evenly at random, so a partition
-/// hardly ever has more of a page than its share plus four times the usual deviation. If one does, the page
-/// ends there.
-fn part_of_page(page_size: usize, partitions: usize) -> usize {
-    let part = page_size.div_ceil(partitions);
-    page_size.min(part + 4 * (part.isqrt() + 1))
 }
 
 /// Waits until every partition has a broker that can be asked, and only then for one of the few permits: a
@@ -289,48 +190,6 @@ pub(super) async fn acquire_permit<'a>(
     timeout_at(deadline, acquiring).await.unwrap_or_else(|_| Err(timed_out()))
 }
 
-/// Merges pages into what earlier ones gave, all in key order. Returns the longest page that certainly has no
-/// gap.
-fn merge(merged: Page, fresh: Vec<Page>, page_size: usize, bytes_max: usize) -> Page {
-    // Records share the memory of the message in which they came: those that stay must not keep the others.
-    let detached = |record: Record| Record {
-        key: Bytes::copy_from_slice(&record.key),
-        value: Bytes::copy_from_slice(&record.value),
-        ..record
-    };
-    // What earlier pages gave comes first.
-    let pages = std::iter::once(merged).chain(fresh);
-    let mut pages: Vec<_> = pages.map(|page| (page.records.into_iter().peekable(), page.more)).collect();
-    // The next key of each page, the smallest on top.
-    let mut next_keys = BinaryHeap::with_capacity(pages.len());
-    let mut unseen: Vec<usize> = (0..pages.len()).collect();
-    let mut records: Vec<Record> = Vec::new();
-    let mut bytes = 0;
-    loop {
-        for at in unseen.drain(..) {
-            let (rest, more) = &mut pages[at];
-            match rest.peek() {
-                Some(next) => next_keys.push(Reverse((next.key.clone(), at))),
-                // The next record of its partition may precede everything that the others have.
-                None if *more => {
-                    return Page { records, more: true, position: None, last_token: 0, routing: None };
-                }
-                None => {}
-            }
-        }
-        let next = next_keys.pop().and_then(|Reverse((_, at))| Some((at, pages[at].0.next()?)));
-        let Some((at, next)) = next else {
-            return Page { records, more: false, position: None, last_token: 0, routing: None };
-        };
-        bytes += next.key.len() + next.value.len();
-        if records.len() == page_size || (!records.is_empty() && bytes > bytes_max) {
-            return Page { records, more: true, position: None, last_token: 0, routing: None };
-        }
-        records.push(if at == 0 { next } else { detached(next) });
-        unseen.push(at);
-    }
-}
-
 fn response(
     Page { mut records, more, .. }: Page,
     positions: Vec<PartitionPosition>,
@@ -352,11 +211,12 @@ mod tests {
     use std::time::Duration;
 
     use evenkeel_protocol::internal::v1::Routing;
-    use evenkeel_protocol::v2::Colocation;
+    use evenkeel_protocol::v2::{Colocation, Record};
     use proptest::prelude::*;
     use tokio::sync::watch;
 
     use super::*;
+    use crate::records::list_parts::merge;
     use crate::records::reads::tests::{contacts, led_by};
 
     fn record(key: &str, value_bytes: usize) -> Record {

@@ -18,6 +18,7 @@ pub(crate) mod grpc_v2;
 mod grpc_v3;
 mod leader_changes;
 mod list;
+mod list_parts;
 mod list_scope;
 pub(crate) mod misplaced;
 mod old_backups;

@@ -21,7 +21,7 @@ use crate::refusals::Refusal;
 
 /// Any replica can serve a stale read, so one that has not responded within this time is skipped for another.
 /// Only the leader can serve other reads, and asking it again would just add to its load.
-const STALE_ATTEMPT_MAX: Duration = Duration::from_secs(1);
+pub(super) const STALE_ATTEMPT_MAX: Duration = Duration::from_secs(1);
 
 impl Router {
     /// Reads one key, and follows it to another partition.
@@ -195,7 +195,7 @@ pub(crate) fn is_readable(topology: &Topology, partition: PartitionId, stale: bo
 }
 
 /// The voters that hold their data, in random order, so that stale reads are spread.
-fn reachable_replicas(topology: &Topology, partition: PartitionId) -> Vec<NodeId> {
+pub(super) fn reachable_replicas(topology: &Topology, partition: PartitionId) -> Vec<NodeId> {
     let mut nodes: Vec<NodeId> = topology.partition(partition).map_or_else(Vec::new, |view| {
         let serves = |broker: &BrokerView| {
             broker.reachable && !broker.replica(partition).is_some_and(|replica| replica.recovering)

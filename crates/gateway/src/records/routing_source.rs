@@ -10,7 +10,8 @@ use evenkeel_protocol::internal::v1::{BrokerListRequest, Page, Routing};
 use evenkeel_protocol::{ClusterVersion, PartitionId};
 use tokio::time::Instant;
 
-use super::list::{empty_range, read_served};
+use super::list::empty_range;
+use super::list_parts::read_served;
 use super::router::Router;
 use crate::refusals::Refusal;
 

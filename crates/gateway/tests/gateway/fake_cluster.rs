@@ -109,6 +109,7 @@ struct State {
     /// Every watch of a partition that was opened.
     watched: Vec<pb::BrokerWatchRequest>,
     knows_get_streams: bool,
+    merged_lists: crate::fake_lists::Asked,
     hears_of_drains: bool,
     /// Each request, with the broker that received it.
     step_downs: Vec<(u64, pb::StepDownRequest)>,
@@ -195,6 +196,7 @@ impl FakeCluster {
             listed: 0,
             watched: Vec::new(),
             knows_get_streams: true,
+            merged_lists: Arc::default(),
             hears_of_drains: true,
             step_downs: Vec::new(),
             step_down_hold: None,
@@ -449,6 +451,11 @@ impl FakeCluster {
 
     pub fn listed(&self) -> u64 {
         self.state.lock().listed
+    }
+
+    /// The partitions of each list that came on a stream since the last call.
+    pub fn take_merged_lists(&self) -> Vec<Vec<u32>> {
+        std::mem::take(&mut self.state.lock().merged_lists.lock())
     }
 
     pub fn watched(&self) -> Vec<pb::BrokerWatchRequest> {
@@ -763,6 +770,7 @@ fn breakable<T: Send + 'static>(
 #[tonic::async_trait]
 impl Broker for FakeBroker {
     type WriteStream = ServerStream<pb::WriteResultFrame>;
+    type ListsStream = ServerStream<pb::MergedPage>;
     type GetsStream = ServerStream<pb::GetResponseFrame>;
     type WatchStream = ServerStream<pb::BrokerWatchResponse>;
     type WatchesStream = ServerStream<pb::TaggedWatchResponse>;
@@ -814,6 +822,19 @@ impl Broker for FakeBroker {
             Ok(pb::GetResponseFrame { responses: frame?.gets.into_iter().map(respond).collect() })
         });
         Ok(Response::new(breakable(responses, self.cluster.streams(self.node))))
+    }
+
+    async fn lists(
+        &self,
+        request: Request<Streaming<pb::ListFrame>>,
+    ) -> Result<Response<Self::ListsStream>, Status> {
+        self.cluster.check_alive(self.node)?;
+        if self.cluster.state.lock().cluster_version < 5 {
+            return Err(Status::unimplemented("Lists"));
+        }
+        let broker = Self { node: self.node, cluster: self.cluster.clone() };
+        let count = self.cluster.state.lock().merged_lists.clone();
+        Ok(Response::new(crate::fake_lists::serve(broker, request.into_inner(), count)))
     }
 
     async fn list(

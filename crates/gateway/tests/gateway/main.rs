@@ -16,6 +16,7 @@ mod draining;
 mod esc;
 mod event_source;
 mod fake_cluster;
+mod fake_lists;
 mod following;
 mod grpc_tools;
 mod harness;

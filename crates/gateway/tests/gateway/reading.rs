@@ -275,3 +275,25 @@ async fn existing_zeebe_clients_read_the_topology() {
     assert_eq!(leaders, [(0, vec![1, 4]), (1, vec![2]), (2, vec![3])]);
     harness.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_page_asks_each_broker_once_and_follows_a_leader_that_has_moved() {
+    let harness = Harness::start(6).await;
+    harness.cluster.set_cluster_version(5);
+    (1..=6).for_each(|partition| harness.cluster.put(partition, partition.to_string(), "v"));
+    let list = async || {
+        let page = harness.records().list(ListRequest::default()).await.unwrap().into_inner();
+        let keys: Vec<_> = page.records.into_iter().map(|record| record.key).collect();
+        assert_eq!((keys.concat(), page.positions.len()), (b"123456".to_vec(), 6));
+        let mut asked = harness.cluster.take_merged_lists();
+        asked.sort();
+        asked
+    };
+    until("the streams to open", async || list().await == [[1, 4], [2, 5], [3, 6]]).await;
+    let before = harness.cluster.listed();
+    list().await;
+    assert_eq!(harness.cluster.listed() - before, 6, "no partition is read twice");
+    harness.cluster.set_leader(4, Some(1));
+    until("the new leader", async || list().await == [vec![1], vec![2, 4, 5], vec![3, 6]]).await;
+    harness.stop().await;
+}
