@@ -110,7 +110,11 @@ impl StorageMonitor {
         };
         *throttled_total += throttled;
         metric::storage(backlog, *throttled_total, disk_use);
+        let of_others = others.iter().filter_map(|other| other.sync_us.map(Duration::from_micros));
+        let longest_sync = of_others.chain(syncs.reported()).max().unwrap_or_default();
         pb::Vitals {
+            // Rounded, so that the status of a broker with a fast disk does not change every second.
+            longest_sync_ms: (longest_sync.as_millis() / 10 * 10) as u32,
             slow_sync_ms: syncs.slow().map_or(0, |time| time.as_millis() as u32),
             storage_lags: lags.holds,
             throttles: throttles.holds,
