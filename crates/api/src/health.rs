@@ -108,6 +108,8 @@ pub enum FindingKind {
     SplitUnfinished,
     /// A split has left keys with no partition that serves them, or with two.
     SplitStuck,
+    /// The gateway keeps refusing requests, because clients send more than the cluster can take.
+    Overloaded,
 }
 
 /// The body of `/cluster/v2/status`, as in Camunda 8.10.

@@ -22,6 +22,7 @@ use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
 use crate::links::broker_link::BrokerLink;
+use crate::links::limiter::Origin;
 use crate::records::router::Router;
 use crate::records::watch::system_changes;
 use crate::refusals::Refusal;
@@ -124,7 +125,7 @@ impl SystemGroup for ControllerAdapter {
         let request = BrokerGetRequest { partition_id: SYSTEM_GROUP.0, key, stale: false };
         let found = self.router.read(SYSTEM_GROUP, false, true, deadline, |broker, until| {
             let request = request.clone();
-            async move { broker.get(request, until).await }
+            async move { broker.get(request, Origin::Exempt, until).await }
         });
         Ok(found.await.map_err(|refusal| self.unavailable(refusal))?.record)
     }
@@ -150,6 +151,7 @@ impl SystemGroup for ControllerAdapter {
                     operations: operations.into_iter().map(Into::into).collect(),
                     request_id: None,
                     fence: None,
+                    origin: Origin::Exempt,
                     deadline,
                 },
             )

@@ -24,6 +24,8 @@ evenkeel_protocol::metric_table! {
     gauge MEMORY_BUDGET = "evenkeel_gateway_memory_budget_bytes",
         "Size of each of the gateway's memory budgets, in bytes";
     counter REPLAYS = "evenkeel_gateway_replays_total", "Attempts that failed and were retried, by reason";
+    counter SHED = "evenkeel_gateway_shed_requests_total",
+        "Requests that were refused because the gateway or a broker was overloaded";
     counter FENCED_WRITES = "evenkeel_fenced_writes_total",
         "Writes that were refused because their shard had passed to another owner";
     gauge PARTITION_BALANCED = "evenkeel_partition_balanced",
@@ -83,6 +85,7 @@ fn install() -> Result<PrometheusHandle, metrics_exporter_prometheus::BuildError
     // Created at the start, so that a rate over it begins at 0.
     gauge!(PARKED).set(0.0);
     fenced_writes().absolute(0);
+    shed().absolute(0);
     Ok(handle)
 }
 
@@ -128,6 +131,7 @@ pub(crate) fn verdict(before: &Assessment, now: &Assessment) {
     let always = [
         FindingKind::LinkCut,
         FindingKind::RequestsFailing,
+        FindingKind::Overloaded,
         FindingKind::BackupBehind,
         FindingKind::Restoring,
     ]
@@ -147,6 +151,10 @@ pub(crate) fn memory_budget(part: &'static str, bytes: u64) {
 
 pub(crate) fn replays(reason: &'static str) -> Counter {
     counter!(REPLAYS, "reason" => reason)
+}
+
+pub(crate) fn shed() -> Counter {
+    counter!(SHED)
 }
 
 pub(crate) fn fenced_writes() -> Counter {

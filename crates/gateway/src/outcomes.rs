@@ -1,9 +1,10 @@
 //! Records the outcomes of requests to partitions. Timeouts feed the health check, and make the gateway try a
-//! relay.
+//! relay. Refusals for overload feed the health check too.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use evenkeel_cluster::health::outcomes::{Request, Timeouts};
+use evenkeel_cluster::health::overload::Shedding;
 use evenkeel_cluster::topology::SharedTopology;
 use evenkeel_protocol::{PartitionId, SYSTEM_GROUP};
 use parking_lot::{Mutex, MutexGuard};
@@ -18,11 +19,31 @@ pub(crate) struct Outcomes {
     timeouts: Mutex<Timeouts>,
     /// Set whenever `timeouts` is not empty, so that successful requests can usually skip the lock.
     has_timeouts: AtomicBool,
+    shedding: Mutex<Shedding>,
+    shed: metrics::Counter,
 }
 
 impl Outcomes {
     pub(crate) fn new(topology: watch::Receiver<SharedTopology>) -> Self {
-        Self { topology, timeouts: Mutex::default(), has_timeouts: AtomicBool::new(false) }
+        Self {
+            topology,
+            timeouts: Mutex::default(),
+            has_timeouts: AtomicBool::new(false),
+            shedding: Mutex::default(),
+            shed: crate::metric_definitions::shed(),
+        }
+    }
+
+    /// Called once for each refusal that a client gets.
+    pub(crate) fn refused(&self, refusal: &Refusal) {
+        if refusal.is_overload() {
+            self.shed.increment(1);
+            self.shedding.lock().refused(clock::now());
+        }
+    }
+
+    pub(crate) fn is_shedding(&self) -> bool {
+        self.shedding.lock().is_lasting(clock::now())
     }
 
     /// `bytes` is the size of a write, and 0 for a read. Other refusals than timeouts count for nothing.

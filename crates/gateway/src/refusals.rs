@@ -14,6 +14,9 @@ use tonic_types::{ErrorDetails, StatusExt};
 
 /// When a client should retry after an exhausted budget.
 const RETRY_WHEN_FULL: Duration = Duration::from_millis(200);
+/// When a client should retry at the earliest after its request was shed. A sooner attempt would meet the same queue,
+/// with less time left.
+pub(crate) const RETRY_WHEN_OVERLOADED: Duration = Duration::from_secs(1);
 /// When a client should retry after a full disk: an operator has to free space first.
 const RETRY_WHEN_DISK_FULL: Duration = Duration::from_secs(5);
 /// When a client whose partition had no leader should try again.
@@ -44,7 +47,14 @@ pub(crate) enum Refusal {
         "the broker that leads partition {partition} can take no more requests now, or the network to it cannot carry them; \
          retry later"
     )]
-    BrokerOverloaded { partition: PartitionId },
+    BrokerOverloaded { partition: PartitionId, pause: Duration },
+    #[error(
+        "the gateway is overloaded, and this connection has used its share of the {in_flight_max} requests in flight; \
+         retry later, and send fewer at once"
+    )]
+    ShareOfCallsUsed { in_flight_max: usize },
+    #[error("the gateway is overloaded with lists, and this one would not finish in time; retry later")]
+    TooManyLists,
     #[error(
         "the watcher read nothing for {} while changes were waiting; read faster, and resume after the last position \
          received", humantime::format_duration(*.timeout)
@@ -254,6 +264,18 @@ impl Refusal {
         }
     }
 
+    /// Whether clients send more requests than the cluster can take.
+    pub(crate) fn is_overload(&self) -> bool {
+        matches!(
+            self,
+            Self::TooManyInFlight { .. }
+                | Self::ShareOfCallsUsed { .. }
+                | Self::TooManyLists
+                | Self::BytesInFlightFull { .. }
+                | Self::BrokerOverloaded { .. }
+        )
+    }
+
     /// Whether a condition on a revision did not hold.
     pub(crate) fn is_lost_revision(&self) -> bool {
         matches!(
@@ -264,7 +286,9 @@ impl Refusal {
 
     fn code_and_reason(&self) -> (Code, &'static str) {
         match self {
-            Self::TooManyInFlight { .. } => (Code::ResourceExhausted, "TOO_MANY_IN_FLIGHT"),
+            Self::TooManyInFlight { .. } | Self::ShareOfCallsUsed { .. } | Self::TooManyLists => {
+                (Code::ResourceExhausted, "TOO_MANY_IN_FLIGHT")
+            }
             Self::BytesInFlightFull { .. } => (Code::ResourceExhausted, "BYTES_IN_FLIGHT_FULL"),
             Self::RequestBytesFull { .. } => (Code::ResourceExhausted, "REQUEST_BYTES_FULL"),
             Self::ResponseBytesFull { .. } => (Code::ResourceExhausted, "ANSWER_BYTES_FULL"),
@@ -326,6 +350,7 @@ impl Refusal {
     fn metadata(&self) -> HashMap<String, String> {
         let pairs: Vec<(&str, String)> = match self {
             Self::TooManyInFlight { in_flight_max: limit }
+            | Self::ShareOfCallsUsed { in_flight_max: limit }
             | Self::BytesInFlightFull { bytes_max: limit }
             | Self::RequestBytesFull { bytes_max: limit }
             | Self::ResponseBytesFull { bytes_max: limit }
@@ -346,7 +371,7 @@ impl Refusal {
             | Self::ListedPartitionSplit { partition }
             | Self::KeyElsewhere { partition }
             | Self::KeysMoved { partition, .. }
-            | Self::BrokerOverloaded { partition } => {
+            | Self::BrokerOverloaded { partition, .. } => {
                 vec![("partition_id", partition.to_string())]
             }
             Self::OutcomeUnknown { partition, id, .. } => vec![
@@ -413,6 +438,7 @@ impl Refusal {
             | Self::Invalid { .. }
             | Self::Stopping
             | Self::Isolated
+            | Self::TooManyLists
             | Self::BrokerMisbehaved { .. } => Vec::new(),
         };
         pairs.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
@@ -425,12 +451,13 @@ impl Refusal {
             | Self::BytesInFlightFull { .. }
             | Self::RequestBytesFull { .. }
             | Self::ResponseBytesFull { .. }
-            | Self::BrokerOverloaded { .. }
             | Self::ResponsesUnread { .. }
             | Self::TooManyWatchers { .. }
             | Self::TooManyWatchedPartitions { .. }
             | Self::TooManyWriteStreams { .. }
             | Self::ParkedFull { .. } => Some(RETRY_WHEN_FULL),
+            Self::BrokerOverloaded { pause, .. } => Some(RETRY_WHEN_FULL.max(*pause)),
+            Self::ShareOfCallsUsed { .. } | Self::TooManyLists => Some(RETRY_WHEN_OVERLOADED),
             Self::DiskFull { .. } => Some(RETRY_WHEN_DISK_FULL),
             Self::NoTopology
             | Self::VersionPending

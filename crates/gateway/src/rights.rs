@@ -5,9 +5,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use evenkeel_protocol::v3::BatchOperation;
 use evenkeel_protocol::v3::batch_operation::Operation;
-use evenkeel_transport::{Admission, Caller, Denied, Prefixes, Role, Security};
+use evenkeel_transport::{Admission, Caller, Connection, Denied, Prefixes, Role, Security};
 use tonic::Extensions;
 
+use crate::links::limiter::Origin;
 use crate::refusals::Refusal;
 
 /// How much of a key an error repeats.
@@ -40,7 +41,7 @@ impl Authentication {
 
     /// The rights of the caller that the guard has put among a request's extensions.
     pub(crate) fn rights(&self, extensions: &Extensions) -> Result<Rights, Denied> {
-        Ok(Rights(match self {
+        let principal = match self {
             Self::Off => Principal::AuthenticationOff,
             Self::On { awaits_revocations } => Principal::Known {
                 unconfirmed: awaits_revocations
@@ -49,13 +50,18 @@ impl Authentication {
                 caller: extensions.get().cloned().ok_or(NO_CALLER)?,
                 admission: extensions.get().cloned(),
             },
-        }))
+        };
+        Ok(Rights { principal, connection: extensions.get().cloned() })
     }
 }
 
 /// What a caller may do. Services take it as an argument, and only [`Authentication::rights`] makes one.
 #[derive(Clone)]
-pub(crate) struct Rights(Principal);
+pub(crate) struct Rights {
+    principal: Principal,
+    /// Where the caller is connected. Under overload, each connection has a right to a fair share.
+    pub(crate) connection: Option<Arc<Connection>>,
+}
 
 #[derive(Clone)]
 enum Principal {
@@ -72,11 +78,15 @@ enum Principal {
 impl Rights {
     #[cfg(test)]
     pub(crate) fn without_authentication() -> Self {
-        Self(Principal::AuthenticationOff)
+        Self { principal: Principal::AuthenticationOff, connection: None }
+    }
+
+    pub(crate) fn origin(&self) -> Origin {
+        Origin::Connection(self.connection.as_ref().map_or(0, |connection| connection.id))
     }
 
     pub(crate) fn has_role(&self, role: Role) -> bool {
-        match &self.0 {
+        match &self.principal {
             Principal::AuthenticationOff => true,
             Principal::Known { caller, .. } => caller.roles.include(role),
         }
@@ -84,7 +94,7 @@ impl Rights {
 
     /// For a call whose role depends on its request.
     pub(crate) fn require(&self, needs: Role) -> Result<(), Refusal> {
-        match &self.0 {
+        match &self.principal {
             Principal::Known { caller, .. } if !self.has_role(needs) => {
                 Err(Denied::Forbidden { name: caller.name.clone(), has: caller.roles, needs }.into())
             }
@@ -94,7 +104,7 @@ impl Rights {
 
     /// For a call that stays open: its token may have been revoked or changed.
     pub(crate) fn refresh(&mut self) -> Result<(), Denied> {
-        if let Principal::Known { caller, admission: Some(admission), unconfirmed } = &mut self.0 {
+        if let Principal::Known { caller, admission: Some(admission), unconfirmed } = &mut self.principal {
             unconfirmed.take_if(|awaits| !awaits.load(Ordering::Acquire));
             *caller = admission.check()?.ok_or(NO_CALLER)?;
         }
@@ -120,7 +130,7 @@ impl Rights {
         allow: impl Fn(&Prefixes) -> bool,
         what: impl Fn() -> String,
     ) -> Result<(), Refusal> {
-        match &self.0 {
+        match &self.principal {
             Principal::AuthenticationOff => Ok(()),
             Principal::Known { caller, .. } if !allow(&caller.prefixes) => {
                 Err(caller.beyond_prefixes(what()).into())
@@ -132,7 +142,7 @@ impl Rights {
 
     /// As in the token's line.
     pub(crate) fn prefixes(&self) -> Vec<String> {
-        match &self.0 {
+        match &self.principal {
             Principal::AuthenticationOff => Vec::new(),
             Principal::Known { caller, .. } => caller.prefixes.words(),
         }

@@ -75,7 +75,8 @@ impl Verdicts {
         };
         let failing = self.outcomes.timeouts().lasting();
         let trends = self.history.lock().observe(topology, clock::now());
-        judge(topology, balance, operations, &Observations { vitals, trends, failing }, SystemTime::now())
+        let observed = Observations { vitals, trends, failing, is_shedding: self.outcomes.is_shedding() };
+        judge(topology, balance, operations, &observed, SystemTime::now())
     }
 
     /// Never returns.

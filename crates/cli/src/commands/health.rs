@@ -69,6 +69,11 @@ async fn assess(connection: &Connection) -> Result<Assessment, Failure> {
 
 /// The cluster is only degraded, since another gateway serves.
 fn add_failing_requests(found: &mut Assessment, gateway: &str, theirs: Assessment) {
+    let is_overload = |warning: &Finding| warning.kind == FindingKind::Overloaded;
+    if !found.warnings.iter().any(is_overload) {
+        let named = |warning: Finding| Finding { what: format!("{gateway}: {}", warning.what), ..warning };
+        found.warnings.extend(theirs.warnings.into_iter().find(is_overload).map(named));
+    }
     for failing in theirs.problems.into_iter().filter(|problem| problem.kind == FindingKind::RequestsFailing)
     {
         let what = format!("{gateway}: {}", failing.what);

@@ -12,6 +12,7 @@ mod intent;
 mod links;
 mod operations;
 pub mod outcomes;
+pub mod overload;
 mod processes;
 pub mod queries;
 mod splits;
@@ -44,6 +45,8 @@ pub struct Observations {
     pub trends: Trends,
     /// The partitions whose requests keep timing out, and their leaders.
     pub failing: BTreeMap<PartitionId, NodeId>,
+    /// Whether it keeps refusing requests for overload.
+    pub is_shedding: bool,
 }
 
 /// Judges the cluster as one gateway sees it. A brief change of leader is no problem if nothing else is wrong.
@@ -83,6 +86,7 @@ fn judge_instant(
     others.extend(links::cut(topology, &gateway.trends.cut_links).into_iter().chain(links::slow(topology)));
     others.extend(credentials::findings(topology));
     others.extend(outcomes::finding(&gateway.failing));
+    others.extend(gateway.is_shedding.then(overload::finding));
     others.extend(operations.findings(topology, balance, now));
     others.extend(splits::stuck(topology, &gateway.trends.stuck_splits));
     let founding = &gateway.trends.founding;

@@ -114,8 +114,8 @@ fn the_condition_of_every_alert_is_a_finding() {
             }
             // It is about Prometheus, which a cluster need not have.
             "BrokerNotScraped" => continue,
-            // It needs requests, and has its own test.
-            "RequestsFailing" => continue,
+            // These need requests, and have their own tests.
+            "RequestsFailing" | "Overloaded" => continue,
             _ => panic!("the alert {alert} has no finding"),
         };
         assert_found(kind, state, fault);

@@ -15,7 +15,6 @@ use evenkeel_protocol::internal::v1::broker_client::BrokerClient;
 use evenkeel_protocol::internal::v1::credentials_client::CredentialsClient;
 use evenkeel_protocol::internal::v1::integrity_client::IntegrityClient;
 use evenkeel_protocol::internal::v1::membership_client::MembershipClient;
-use evenkeel_protocol::internal::v1::refused::Reason;
 use evenkeel_protocol::internal::v1::{
     BrokerGetRequest, BrokerListRequest, Found, GetMapRequest, MergedList, MergedPage, NotLeader, Page,
     Refused, WatchStatusRequest, Write, broker_get_response, broker_list_response,
@@ -32,8 +31,9 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::get_stream::{GetStream, Gets};
+use super::limiter::{BrokerProfile, Origin, Wait};
 use super::list_stream::{ListStream, Lists};
-use super::tagged_stream::{self, Completion, Rpc, TaggedStream, Wait};
+use super::tagged_stream::{self, Completion, Rpc, TaggedStream};
 use super::watch_stream::WatchStream;
 use super::write_stream::{Outstanding, Reply, WriteStream, Writes};
 use crate::options::OptionsError;
@@ -85,6 +85,8 @@ pub(crate) enum ReadResponse<T> {
     Value(T),
     NotLeader(NotLeader),
     Refused(Refused),
+    /// It was not sent, because the broker is overloaded. A retry should wait at least this long.
+    Shed(Duration),
 }
 
 /// The connections to one broker.
@@ -274,12 +276,14 @@ impl BrokerLink {
         &self,
         partition: PartitionId,
         command: Bytes,
+        origin: Origin,
         until: Instant,
     ) -> Option<Outstanding> {
-        self.writes
-            .read()
-            .as_ref()?
-            .send(Write { tag: 0, partition_id: partition.0, command, bulk: false }, until)
+        self.writes.read().as_ref()?.send(
+            Write { tag: 0, partition_id: partition.0, command, bulk: false },
+            origin,
+            until,
+        )
     }
 
     /// The same, but the outcome goes to `reply`. If this returns false, nothing was sent and nothing is
@@ -303,21 +307,18 @@ impl BrokerLink {
     pub(crate) async fn get(
         &self,
         request: BrokerGetRequest,
+        origin: Origin,
         until: Instant,
     ) -> Result<ReadResponse<Found>, Status> {
         use broker_get_response::Result as R;
         let streamed = match evenkeel_server::traces::current() {
-            None => self.gets.read().as_ref().and_then(|stream| stream.send(request.clone(), until)),
+            None => self.gets.read().as_ref().and_then(|stream| stream.send(request.clone(), origin, until)),
             Some(_) => None,
         };
         let result = match streamed {
             Some(outstanding) => match outstanding.await {
                 Completion::Responded(result) => Some(result),
-                Completion::Overdue => Some(R::Refused(Refused {
-                    reason: Reason::Overloaded.into(),
-                    detail: "requests to the broker exceed what its connection carries".into(),
-                    misrouted: None,
-                })),
+                Completion::Overdue(pause) => return Ok(ReadResponse::Shed(pause)),
                 Completion::NotSent | Completion::Unknown => {
                     return Err(Status::unavailable("the connection to the broker broke"));
                 }
@@ -335,7 +336,8 @@ impl BrokerLink {
     /// Gets one page of several partitions. `None` if the stream is not open or has broken. A broker before release
     /// 0.6.0 never opens it.
     pub(crate) async fn list_merged(&self, list: MergedList, until: Instant) -> Option<MergedPage> {
-        let outstanding = self.lists.read().as_ref()?.send(list, until)?;
+        // The permits for pages bound these already.
+        let outstanding = self.lists.read().as_ref()?.send(list, Origin::Exempt, until)?;
         if let Completion::Responded(page) = outstanding.await { Some(page) } else { None }
     }
 
@@ -427,6 +429,9 @@ impl BrokerLink {
                         reported.clear();
                     }
                     status_so_far.update(status);
+                    let profile = profile_of(&status_so_far);
+                    self.writes.read().iter().for_each(|stream| stream.set_profile(profile));
+                    self.gets.read().iter().for_each(|stream| stream.set_profile(profile));
                     if events.send(Event::Status(Box::new(status_so_far.clone()))).await.is_err() {
                         return Status::unavailable("the gateway stops");
                     }
@@ -466,6 +471,15 @@ impl BrokerLink {
         };
         keep_open::<Gets, _>(&self.gets, self.relay.subscribe(), open).await;
     }
+}
+
+fn profile_of(status: &ReportedStatus) -> BrokerProfile {
+    let base_ms = status.head.vitals.as_ref().map_or(0, |vitals| {
+        let round_trip_ms = vitals.peers.iter().map(|peer| peer.round_trip_ms).max().unwrap_or(0);
+        // Brokers before release 0.6.0 report only their own syncs, and only if they are slow.
+        round_trip_ms.saturating_add(vitals.longest_sync_ms.max(vitals.slow_sync_ms))
+    });
+    BrokerProfile { base_latency: Duration::from_millis(base_ms.into()), replicas: status.replicas.len() }
 }
 
 fn broker_client(channel: Channel, prefix: &AgentPrefix) -> BrokerClient<PrefixedChannel> {

@@ -5,6 +5,7 @@ pub(crate) mod broker_link;
 pub(crate) mod broker_links;
 pub(crate) mod broker_watch;
 mod get_stream;
+pub(crate) mod limiter;
 mod list_stream;
 pub(crate) mod relay;
 pub(crate) mod tagged_stream;

@@ -1,5 +1,5 @@
 //! One bidirectional stream to a broker: frames of requests go out, frames of responses come back, matched by
-//! tag. Writes and gets have one each.
+//! tag. Writes, gets and lists have one each.
 //!
 //! A frame carries whatever is waiting when the connection is ready for more, up to a bound. There is no
 //! timer, so a lone request leaves at once and a busy stream batches by itself. The HTTP/2 connection polls
@@ -8,32 +8,29 @@
 //! Every request ends in exactly one way: with the broker's response, as *not sent* or *overdue* (it never
 //! left this process), or as *unknown* (its frame was handed to the connection and no response came).
 //!
-//! If more is sent than the connection carries, each request would leave just before its deadline, and the
-//! connection would be full of abandoned requests. So requests that did not fit into a frame are shed once
-//! they have used up some of their time.
+//! If there are more requests than the broker or the connection can take, the [`Limiter`] decides which leave.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use foldhash::fast::FixedState;
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep};
 
-/// Most requests that may wait for one broker's connection.
+use super::limiter::{BrokerProfile, Limiter, Origin, Queued, SWEEP_INTERVAL, Wait};
+
+/// Most requests that may wait for one broker's connection, and again for its window.
 const QUEUE_MAX: usize = 16_384;
 /// A frame is closed when it holds this many requests…
 const FRAME_REQUESTS_MAX: usize = 512;
 /// …or this many bytes. The last request may exceed it, so that a single large one passes.
 const FRAME_BYTES_MAX: usize = 512 << 10;
-/// A request may spend one part in this many of its time waiting for a frame. Earlier frames are still in
-/// flight, and take some of the rest.
-const QUEUE_SHARE: u32 = 4;
 
 /// The request and response types of a stream.
 pub(crate) trait Rpc {
@@ -57,8 +54,9 @@ pub(crate) enum Completion<A> {
     Responded(A),
     /// It never left this process.
     NotSent,
-    /// It was shed before it left this process: the connection is overloaded.
-    Overdue,
+    /// It was shed before it left this process: the broker or the connection is overloaded. A retry should wait
+    /// at least this long.
+    Overdue(Duration),
     /// It was in flight when the stream broke.
     Unknown,
 }
@@ -89,41 +87,8 @@ impl<A> Reply<A> {
     }
 }
 
-/// The time during which a response is awaited.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Wait {
-    pub(crate) from: Instant,
-    pub(crate) until: Instant,
-}
-
-impl Wait {
-    fn is_overdue(&self, now: Instant) -> bool {
-        let whole = self.until.saturating_duration_since(self.from);
-        now.saturating_duration_since(self.from) > whole / QUEUE_SHARE
-    }
-}
-
-struct Queued<X: Rpc> {
-    tag: u64,
-    request: X::Request,
-    wait: Wait,
-    reply: Unsent<X::Response>,
-}
-
-impl<X: Rpc> Queued<X> {
-    /// Whether it is still worth sending after it did not fit into an earlier frame. If not, reports it as
-    /// overdue.
-    fn is_still_of_use(&mut self, now: Instant) -> bool {
-        if self.reply.is_closed() {
-            return false;
-        }
-        let is_overdue = self.wait.is_overdue(now);
-        if is_overdue && let Some(reply) = self.reply.0.take() {
-            reply.send(Completion::Overdue);
-        }
-        !is_overdue
-    }
-}
+/// A request, and where to report its outcome.
+type Addressed<X> = (<X as Rpc>::Request, Unsent<<X as Rpc>::Response>);
 
 /// Where to report the outcome of a request that has not left yet. If this is dropped, it reports that
 /// nothing was sent. That covers a request that is being queued while the connection breaks, too, which
@@ -154,39 +119,56 @@ struct Waiting<A> {
     /// order.
     replies: HashMap<u64, Reply<A>, FixedState>,
     closed: bool,
+    /// The responses that the limiter has yet to learn of. Nothing more is sent until it has.
+    responded: Vec<(u64, Instant)>,
+    /// Set while requests wait for the window, which a response opens.
+    sender: Option<Waker>,
+    profile: BrokerProfile,
 }
 
 /// The sending side. Lives as long as its connection.
 pub(crate) struct TaggedStream<X: Rpc> {
-    queue: mpsc::Sender<Queued<X>>,
+    queue: mpsc::Sender<Queued<Addressed<X>>>,
     waiting: Arc<Mutex<Waiting<X::Response>>>,
     next_tag: AtomicU64,
 }
 
 /// The frames, for the connection to poll.
 pub(crate) struct Frames<X: Rpc> {
-    queue: mpsc::Receiver<Queued<X>>,
+    queue: mpsc::Receiver<Queued<Addressed<X>>>,
     /// Buffer to receive into; empty between polls.
-    received: Vec<Queued<X>>,
-    /// Taken from the queue, but too many bytes for the last frame.
-    taken: VecDeque<Queued<X>>,
+    received: Vec<Queued<Addressed<X>>>,
+    limiter: Limiter<Addressed<X>>,
+    /// Ends when the next sweep is due. It is polled only while requests wait for the window.
+    sweep: Pin<Box<Sleep>>,
     waiting: Arc<Mutex<Waiting<X::Response>>>,
 }
 
 /// A stream that is not connected yet.
 pub(crate) fn open<X: Rpc>() -> (TaggedStream<X>, Frames<X>) {
     let (sender, receiver) = mpsc::channel(QUEUE_MAX);
-    let waiting = Arc::new(Mutex::new(Waiting { replies: HashMap::default(), closed: false }));
+    let (replies, responded, profile) = Default::default();
+    let waiting = Arc::new(Mutex::new(Waiting { replies, closed: false, responded, sender: None, profile }));
     let stream = TaggedStream { queue: sender, waiting: Arc::clone(&waiting), next_tag: AtomicU64::new(1) };
-    (stream, Frames { queue: receiver, received: Vec::new(), taken: VecDeque::new(), waiting })
+    let (limiter, sweep) = (Limiter::new(Instant::now()), Box::pin(tokio::time::sleep(SWEEP_INTERVAL)));
+    (stream, Frames { queue: receiver, received: Vec::new(), limiter, sweep, waiting })
 }
 
 impl<X: Rpc> TaggedStream<X> {
+    pub(crate) fn set_profile(&self, profile: BrokerProfile) {
+        self.waiting.lock().profile = profile;
+    }
+
     /// Queues a request whose response is awaited until `until`. `None` if the stream is closed or its queue
     /// is full.
-    pub(crate) fn send(&self, request: X::Request, until: Instant) -> Option<Outstanding<X::Response>> {
+    pub(crate) fn send(
+        &self,
+        request: X::Request,
+        origin: Origin,
+        until: Instant,
+    ) -> Option<Outstanding<X::Response>> {
         let (reply, response) = oneshot::channel();
-        let tag = self.queue(request, Wait { from: Instant::now(), until }, Reply::One(reply))?;
+        let tag = self.queue(request, Wait { origin, from: Instant::now(), until }, Reply::One(reply))?;
         Some(Outstanding { response, tag, waiting: Arc::clone(&self.waiting), ended: false })
     }
 
@@ -194,10 +176,10 @@ impl<X: Rpc> TaggedStream<X> {
     /// its queue is full; then nothing is reported.
     pub(crate) fn queue(&self, request: X::Request, wait: Wait, reply: Reply<X::Response>) -> Option<u64> {
         let tag = self.next_tag.fetch_add(1, Ordering::Relaxed);
-        match self.queue.try_send(Queued { tag, request, wait, reply: Unsent(Some(reply)) }) {
+        match self.queue.try_send(Queued { tag, wait, request: (request, Unsent(Some(reply))) }) {
             Ok(()) => Some(tag),
             Err(refused) => {
-                refused.into_inner().reply.take();
+                refused.into_inner().request.1.take();
                 None
             }
         }
@@ -221,16 +203,20 @@ impl<X: Rpc> TaggedStream<X> {
 
     fn settle(&self, frame: X::ResponseFrame) {
         let mut waiting = self.waiting.lock();
+        let now = Instant::now();
         for (tag, response) in X::responses(frame) {
+            waiting.responded.push((tag, now));
             let Some(reply) = waiting.replies.remove(&tag) else { continue };
             reply.send(response.map_or(Completion::Unknown, Completion::Responded));
         }
+        waiting.sender.take().into_iter().for_each(Waker::wake);
     }
 
     /// Refuses new requests, and ends those in flight as unknown.
     pub(crate) fn close(&self) {
         let mut waiting = self.waiting.lock();
         waiting.closed = true;
+        waiting.sender.take().into_iter().for_each(Waker::wake);
         for (_, reply) in waiting.replies.drain() {
             reply.send(Completion::Unknown);
         }
@@ -240,51 +226,74 @@ impl<X: Rpc> TaggedStream<X> {
 // Nothing inside is pinned.
 impl<X: Rpc> Unpin for Frames<X> {}
 
+impl<X: Rpc> Frames<X> {
+    fn sweep_if_due(&mut self, now: Instant) {
+        if now >= self.sweep.deadline() {
+            let shed = |(_, unsent): &mut Addressed<X>, pause| {
+                if let Some(reply) = unsent.0.take() {
+                    reply.send(Completion::Overdue(pause));
+                }
+            };
+            self.limiter.sweep(|(_, unsent)| unsent.is_closed(), shed);
+            self.sweep.as_mut().reset(now + SWEEP_INTERVAL);
+        }
+    }
+
+    /// Moves new requests into the limiter. Returns `false` if none can come any more.
+    fn receive(&mut self, cx: &mut Context<'_>) -> bool {
+        while self.limiter.queued() < QUEUE_MAX {
+            match self.queue.poll_recv_many(cx, &mut self.received, QUEUE_MAX - self.limiter.queued()) {
+                Poll::Ready(0) => return false,
+                Poll::Ready(_) => self.received.drain(..).for_each(|queued| self.limiter.push(queued)),
+                Poll::Pending => break,
+            }
+        }
+        true
+    }
+}
+
 impl<X: Rpc> Stream for Frames<X> {
     type Item = X::Frame;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<X::Frame>> {
         let this = &mut *self;
-        if !this.taken.is_empty() {
-            let now = Instant::now();
-            this.taken.retain_mut(|queued| queued.is_still_of_use(now));
+        let shared = Arc::clone(&this.waiting);
+        // `give_up` reports under this lock whether a request has left, so requests leave under it too.
+        let waiting = &mut *shared.lock();
+        for (tag, at) in waiting.responded.drain(..) {
+            this.limiter.advance(at, waiting.profile);
+            this.limiter.responded(tag);
         }
-        while this.taken.is_empty() {
-            if ready!(this.queue.poll_recv_many(cx, &mut this.received, FRAME_REQUESTS_MAX)) == 0 {
-                return Poll::Ready(None);
-            }
-            // If the requester has given up, not sending is the best outcome. If more is waiting than leaves,
-            // what is late is not worth sending either.
-            let (now, is_behind) = (Instant::now(), this.received.len() == FRAME_REQUESTS_MAX);
-            let is_of_use = |queued: &mut Queued<X>| match is_behind {
-                true => queued.is_still_of_use(now),
-                false => !queued.reply.is_closed(),
-            };
-            this.taken.extend(
-                this.received.drain(..).filter_map(|mut queued| is_of_use(&mut queued).then_some(queued)),
-            );
-        }
-        let mut waiting = this.waiting.lock();
-        if waiting.closed {
-            drop(waiting);
-            this.taken.clear();
+        let now = Instant::now();
+        this.limiter.advance(now, waiting.profile);
+        this.sweep_if_due(now);
+        if waiting.closed || !this.receive(cx) {
+            // Whatever it holds is reported as not sent.
+            this.limiter = Limiter::new(now);
             return Poll::Ready(None);
         }
-        // `give_up` has reported, under this lock, that these were not sent. An empty frame does no harm.
-        this.taken.retain(|queued| !queued.reply.is_closed());
-        let now = Instant::now();
-        let mut bytes = 0;
-        let fits = |queued: &Queued<X>| {
-            let begun = bytes < FRAME_BYTES_MAX;
-            bytes += X::bytes(&queued.request);
-            begun
-        };
-        let count = this.taken.iter().map(fits).take_while(|fits| *fits).count();
-        let sent = this.taken.drain(..count).map(|Queued { tag, request, wait, reply }| {
-            waiting.replies.extend(reply.take().map(|reply| (tag, reply)));
-            (tag, request, wait.until.saturating_duration_since(now))
-        });
-        Poll::Ready(Some(X::frame(sent)))
+        let had_queued = this.limiter.queued() > 0;
+        let (mut frame, mut bytes) = (Vec::new(), 0);
+        while frame.len() < FRAME_REQUESTS_MAX
+            && bytes < FRAME_BYTES_MAX
+            && let Some(next) = this.limiter.pop(|(_, unsent)| unsent.is_closed())
+        {
+            let Queued { tag, wait, request: (request, unsent) } = next;
+            bytes += X::bytes(&request);
+            waiting.replies.extend(unsent.take().map(|reply| (tag, reply)));
+            frame.push((tag, request, wait.until.saturating_duration_since(now)));
+        }
+        if !frame.is_empty() {
+            return Poll::Ready(Some(X::frame(frame.into_iter())));
+        }
+        // Also if all of them were abandoned: a limiter that was full has not polled the queue.
+        if had_queued {
+            waiting.sender = Some(cx.waker().clone());
+            if this.sweep.as_mut().poll(cx).is_ready() {
+                cx.waker().wake_by_ref();
+            }
+        }
+        Poll::Pending
     }
 }
 
@@ -339,6 +348,8 @@ mod tests {
     use crate::admission::budget::Budget;
     use crate::links::write_stream::Writes;
 
+    const CLIENT: Origin = Origin::Connection(1);
+
     fn write(partition_id: u32, length: usize) -> Write {
         Write { partition_id, command: vec![b'x'; length].into(), ..Write::default() }
     }
@@ -358,8 +369,8 @@ mod tests {
     #[tokio::test]
     async fn queued_requests_share_a_frame_and_match_by_tag() {
         let (stream, mut frames) = open::<Writes>();
-        let first = stream.send(write(1, 10), soon()).unwrap();
-        let second = stream.send(write(2, 10), soon()).unwrap();
+        let first = stream.send(write(1, 10), CLIENT, soon()).unwrap();
+        let second = stream.send(write(2, 10), CLIENT, soon()).unwrap();
         let frame = frames.next().await.unwrap();
         let tags: Vec<u64> = frame.writes.iter().map(|write| write.tag).collect();
         assert_eq!(tags.len(), 2);
@@ -376,7 +387,7 @@ mod tests {
     async fn a_frame_is_bounded_by_bytes() {
         let (stream, mut frames) = open::<Writes>();
         let outstanding: Vec<_> =
-            (0..4).map(|_| stream.send(write(1, FRAME_BYTES_MAX / 2), soon()).unwrap()).collect();
+            (0..4).map(|_| stream.send(write(1, FRAME_BYTES_MAX / 2), CLIENT, soon()).unwrap()).collect();
         assert_eq!(frames.next().await.unwrap().writes.len(), 2);
         assert_eq!(frames.next().await.unwrap().writes.len(), 2);
         drop(outstanding);
@@ -385,14 +396,14 @@ mod tests {
     #[tokio::test]
     async fn a_broken_stream_distinguishes_sent_from_unsent() {
         let (stream, mut frames) = open::<Writes>();
-        let sent = stream.send(write(1, 1), soon()).unwrap();
+        let sent = stream.send(write(1, 1), CLIENT, soon()).unwrap();
         frames.next().await.unwrap();
-        let queued = stream.send(write(1, 1), soon()).unwrap();
+        let queued = stream.send(write(1, 1), CLIENT, soon()).unwrap();
         stream.close();
         drop(frames);
         assert!(matches!(sent.await, Completion::Unknown));
         assert!(matches!(queued.await, Completion::NotSent));
-        assert!(stream.send(write(1, 1), soon()).is_none());
+        assert!(stream.send(write(1, 1), CLIENT, soon()).is_none());
     }
 
     #[tokio::test]
@@ -402,8 +413,8 @@ mod tests {
         let place = stream.queue.try_reserve().unwrap();
         drop(frames);
         let reply = Unsent(Some(Reply::Numbered(completions_tx, 7)));
-        let wait = Wait { from: Instant::now(), until: soon() };
-        place.send(Queued { tag: 1, request: write(1, 1), wait, reply });
+        let wait = Wait { origin: CLIENT, from: Instant::now(), until: soon() };
+        place.send(Queued { tag: 1, wait, request: (write(1, 1), reply) });
         drop(stream);
         assert!(matches!(completions.recv().await, Some((7, Completion::NotSent))));
     }
@@ -411,10 +422,10 @@ mod tests {
     #[tokio::test]
     async fn giving_up_leaves_nothing_behind() {
         let (stream, mut frames) = open::<Writes>();
-        let sent = stream.send(write(1, 1), soon()).unwrap();
+        let sent = stream.send(write(1, 1), CLIENT, soon()).unwrap();
         frames.next().await.unwrap();
         drop(sent);
-        drop(stream.send(write(1, 1), soon()).unwrap());
+        drop(stream.send(write(1, 1), CLIENT, soon()).unwrap());
         assert!(frames.next().now_or_never().is_none(), "an abandoned write must not be sent");
         assert!(stream.waiting.lock().replies.is_empty());
     }
@@ -422,7 +433,7 @@ mod tests {
     #[tokio::test]
     async fn giving_up_reports_whether_it_was_sent() {
         let (stream, mut frames) = open::<Writes>();
-        let next = || stream.send(write(1, 1), soon()).unwrap();
+        let next = || stream.send(write(1, 1), CLIENT, soon()).unwrap();
         let (responded, sent) = (next(), next());
         let tag = frames.next().await.unwrap().writes[0].tag;
         let queued = next();
@@ -439,12 +450,12 @@ mod tests {
         let (stream, mut frames) = open::<Writes>();
         let budget = Budget::new(20 * FRAME_BYTES_MAX);
         let large = || Write { command: budget.try_charge(vec![0; FRAME_BYTES_MAX]).unwrap(), ..write(1, 0) };
-        let mut given_up: Vec<_> = (0..20).map(|_| stream.send(large(), soon()).unwrap()).collect();
+        let mut given_up: Vec<_> = (0..20).map(|_| stream.send(large(), CLIENT, soon()).unwrap()).collect();
         let first = given_up.remove(0);
         assert_eq!(frames.next().await.unwrap().writes.len(), 1);
         drop(given_up);
         assert!(budget.try_acquire(2 * FRAME_BYTES_MAX).is_none(), "they are still in memory");
-        let last = stream.send(large(), soon()).unwrap();
+        let last = stream.send(large(), CLIENT, soon()).unwrap();
         let next = frames.next().await.unwrap();
         assert_eq!(next.writes.iter().map(|write| write.tag).collect::<Vec<_>>(), [last.tag]);
         drop(next);
@@ -459,15 +470,17 @@ mod tests {
         // How long a request is in flight.
         const WAY: Duration = Duration::from_secs(1);
         let (stream, mut frames) = open::<Writes>();
+        let stream = Arc::new(stream);
+        let broker = Arc::downgrade(&stream);
         let began = Instant::now();
         let offered = tokio::spawn(async move {
             let (mut waiting, mut overdue) = (Vec::new(), 0);
             for tag in 1..=SECONDS * 100 {
                 sleep_until(began + Duration::from_millis(10) * tag as u32).await;
-                waiting.push((soon(), stream.send(write(1, 1 << 20), soon()).unwrap()));
+                waiting.push((soon(), stream.send(write(1, 1 << 20), CLIENT, soon()).unwrap()));
                 waiting.retain_mut(|(until, outstanding)| {
                     let ended = outstanding.now_or_never();
-                    overdue += u64::from(matches!(ended, Some(Completion::Overdue)));
+                    overdue += u64::from(matches!(ended, Some(Completion::Overdue(_))));
                     ended.is_none() && *until > Instant::now()
                 });
             }
@@ -478,6 +491,9 @@ mod tests {
             for sent in frame.writes {
                 sleep(Duration::from_secs(1) / CARRIED_PER_S as u32).await;
                 let until = began + Duration::from_millis(10) * sent.tag as u32 + Duration::from_secs(2);
+                broker
+                    .upgrade()
+                    .inspect(|stream| stream.settle(WriteResultFrame { results: vec![response(sent.tag)] }));
                 in_time += u64::from(Instant::now() + WAY <= until);
             }
         }

@@ -1,5 +1,7 @@
 //! Interprets a broker's response to one attempt of a write.
 
+use std::time::Duration;
+
 use evenkeel_cluster::topology::SeenLeader;
 use evenkeel_protocol::internal::v1::refused::Reason;
 use evenkeel_protocol::internal::v1::{Misrouted, outcome, write_result};
@@ -93,7 +95,7 @@ impl From<Completion> for Attempt {
     fn from(ended: Completion) -> Self {
         match ended {
             Completion::NotSent => Self::Retry(RetryReason::NotSent),
-            Completion::Overdue => Self::Retry(RetryReason::Overloaded),
+            Completion::Overdue(pause) => Self::Retry(RetryReason::Overloaded(pause)),
             Completion::Unknown => Self::Retry(RetryReason::Disconnected),
             Completion::Responded(result) => Self::from(result),
         }
@@ -114,7 +116,7 @@ impl From<write_result::Result> for Attempt {
                 Self::Retry(RetryReason::NotLeader { hint: not.leader.map(NodeId), term: not.term })
             }
             write_result::Result::Refused(refused) => match refused.reason() {
-                Reason::Overloaded => Self::Retry(RetryReason::Overloaded),
+                Reason::Overloaded => Self::Retry(RetryReason::Overloaded(Duration::ZERO)),
                 Reason::DiskFull => Self::DiskFull(refused.detail),
                 Reason::Stopped | Reason::UnknownPartition => Self::Retry(RetryReason::Stopped),
                 Reason::TooLarge => {

@@ -8,7 +8,6 @@ use evenkeel_protocol::v1::Fence;
 use evenkeel_protocol::v2::BatchKey;
 use evenkeel_protocol::v3::batch_operation::Operation;
 use evenkeel_protocol::v3::{BatchOperation, OperationResult, WriteResponse};
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::cluster_identity::set_revision;
@@ -30,7 +29,7 @@ pub(crate) fn is_read(operations: &[BatchOperation]) -> bool {
 /// Reads a checked batch under a permit of `pages`. A fence is raised first.
 pub(super) async fn read(
     router: &Router,
-    pages: &Semaphore,
+    pages: list::Pages<'_>,
     operations: Vec<BatchOperation>,
     fence: Option<Fence>,
     deadline: Instant,
@@ -68,7 +67,7 @@ pub(super) async fn read(
 
 async fn read_in(
     router: &Router,
-    pages: &Semaphore,
+    pages: list::Pages<'_>,
     partition: PartitionId,
     keys: &[Bytes],
     fence: Option<&Fence>,

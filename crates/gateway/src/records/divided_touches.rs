@@ -27,8 +27,12 @@ type Written = Result<(PartitionId, Applied), Refusal>;
 
 /// Whether a batch consists of two or more touches and nothing else.
 pub(super) fn is_divisible(operations: &[BatchOperation]) -> bool {
-    operations.len() > 1
-        && operations.iter().all(|given| matches!(given.operation, Some(Operation::Touch(_))))
+    operations.len() > 1 && is_renewal(operations)
+}
+
+/// Whether a batch only restarts TTLs.
+pub(super) fn is_renewal(operations: &[BatchOperation]) -> bool {
+    operations.iter().all(|given| matches!(given.operation, Some(Operation::Touch(_))))
 }
 
 /// As [`Router::write`]. A divided batch reports the partition and position of its first operation.
@@ -76,7 +80,13 @@ fn is_parted(written: &Written) -> bool {
 
 fn part(batch: &Write, indexes: &[usize], request_id: Option<RequestId>) -> Write {
     let operations = indexes.iter().map(|at| batch.operations[*at].clone()).collect();
-    Write { operations, request_id, fence: batch.fence.clone(), deadline: batch.deadline }
+    Write {
+        operations,
+        request_id,
+        fence: batch.fence.clone(),
+        origin: batch.origin,
+        deadline: batch.deadline,
+    }
 }
 
 /// Sends these operations of the batch to their owners.

@@ -25,6 +25,7 @@ use super::router::Router;
 use super::service::{Messages, RecordsService, time_allowed};
 use super::sessions::{Action, still_held};
 use crate::admission::responses::{ResponseBudget, connection_of};
+use crate::links::limiter::Origin;
 use crate::refusals::Refusal;
 use crate::rights::Rights;
 
@@ -59,8 +60,11 @@ impl RecordsService {
                 sleep_until(wait_until.min(Instant::now() + RESTORE_POLL_INTERVAL)).await;
                 continue;
             }
-            let attempt =
-                self.run_unary(&self.batch, self.try_lock(rights, candidate.clone(), request_id, deadline));
+            let attempt = self.run_unary(
+                &self.batch,
+                rights.connection.as_ref(),
+                self.try_lock(rights, candidate.clone(), request_id, deadline),
+            );
             if let Some(WriteResponse { revision, token, .. }) = attempt.await?.into_inner() {
                 let lock = Some(Held { key: candidate.key, revision });
                 return Ok(Response::new(CampaignResponse { lock, token, waited_ms }));
@@ -160,14 +164,14 @@ impl RecordsService {
         let deadline = self.deadline(request.metadata());
         let ProclaimRequest { lock, value, request_id } = request.into_inner();
         let lock = lock.unwrap_or_default();
-        self.run_unary(&self.batch, async {
+        self.run_unary(&self.batch, rights.connection.as_ref(), async {
             let update = BatchUpdate { key: lock.key.clone(), value, precondition: still_held(&lock) };
             let update = BatchOperation::from(Operation::Update(update));
             self.limits.check_operation(&update, "")?;
             rights.check(Role::Write, &lock.key)?;
             self.router.require_v0_5(deadline).await?;
             // An ordinary record would get a new revision, and its holder would lose it.
-            let (_, found) = self.router.get(&lock.key, false, deadline).await?;
+            let (_, found) = self.router.get(&lock.key, false, rights.origin(), deadline).await?;
             if found.lock_token == 0 && found.record.is_some_and(|record| record.revision == lock.revision) {
                 let problem = "the record was not taken by a campaign at cluster version 0.5, and nothing was written; \
                                resign, and campaign again";
@@ -200,7 +204,7 @@ impl RecordsService {
         rights: &Rights,
         key: Bytes,
     ) -> Result<Response<ObserveResponse>, Status> {
-        self.run_unary(&self.get, async {
+        self.run_unary(&self.get, rights.connection.as_ref(), async {
             self.limits.check_key(&key, "key")?;
             rights.check(Role::Read, &key)?;
             self.router.require_v0_5(Instant::now() + self.router.park_timeout).await?;
@@ -252,7 +256,8 @@ impl RecordsService {
 
 /// A restore brings a lock back as an ordinary record, which nobody holds.
 async fn read_leader(router: &Router, request: &ObserveRequest) -> Result<ObserveResponse, Refusal> {
-    let (_, found) = router.get(&request.key, false, Instant::now() + router.park_timeout).await?;
+    let (_, found) =
+        router.get(&request.key, false, Origin::Exempt, Instant::now() + router.park_timeout).await?;
     let leader = found.record.filter(|_| found.lock_token != 0 || request.any_record);
     Ok(ObserveResponse { leader, token: found.lock_token, unchanged: false })
 }

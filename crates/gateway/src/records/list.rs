@@ -23,7 +23,9 @@ use evenkeel_protocol::v1::{Consistency, PartitionPosition};
 use evenkeel_protocol::v2::ListResponse;
 use evenkeel_protocol::v3::ListRequest;
 use evenkeel_protocol::{ClusterUuid, PartitionId};
+use evenkeel_transport::Connection;
 use futures::FutureExt;
+use futures::future::OptionFuture;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout_at};
 
@@ -40,6 +42,25 @@ use crate::refusals::Refusal;
 const PAGE_SIZE_DEFAULT: usize = 100;
 const PAGE_SIZE_MAX: usize = 1_000;
 
+/// The permits for pages, as one caller gets them.
+#[derive(Clone, Copy)]
+pub(crate) struct Pages<'a> {
+    pub(crate) permits: &'a Semaphore,
+    pub(crate) connection: Option<&'a Connection>,
+}
+
+impl<'a> Pages<'a> {
+    /// Connections take turns. A page that has spent most of its time in the queue is refused, because it would take a
+    /// permit from one that can still succeed.
+    async fn acquire(self, deadline: Instant) -> Result<SemaphorePermit<'a>, Refusal> {
+        let began = Instant::now();
+        let _turn = OptionFuture::from(self.connection.map(|connection| connection.list_turn.lock())).await;
+        let permit = self.permits.acquire().await.map_err(|_| Refusal::Stopping)?;
+        let is_late = began < deadline && began.elapsed() > (deadline - began) * 2 / 3;
+        if is_late { Err(Refusal::TooManyLists) } else { Ok(permit) }
+    }
+}
+
 /// A checked request.
 struct Query {
     /// What all partitions are asked.
@@ -55,7 +76,7 @@ struct Query {
 /// Builds one page, under a permit of `pages`. Also says whether its partitions have had TTLs or rules.
 pub(crate) async fn page(
     router: &Router,
-    pages: &Semaphore,
+    pages: Pages<'_>,
     request: ListRequest,
     value_bytes_max: usize,
     deadline: Instant,
@@ -114,7 +135,7 @@ pub(crate) async fn page(
 /// Fails with [`Refusal::Misrouted`] unless these are the owners.
 async fn page_by(
     router: &Router,
-    pages: &Semaphore,
+    pages: Pages<'_>,
     query: &Query,
     owners: Owners,
 ) -> Result<(ListResponse, bool), Refusal> {
@@ -166,7 +187,7 @@ pub(super) fn common_prefix(ListRequest { prefix, start, end, .. }: &ListRequest
 /// partition without a leader keeps no permit from others.
 pub(super) async fn acquire_permit<'a>(
     router: &Router,
-    pages: &'a Semaphore,
+    pages: Pages<'a>,
     partitions: &[PartitionId],
     stale: bool,
     deadline: Instant,
@@ -177,7 +198,7 @@ pub(super) async fn acquire_permit<'a>(
     let mut acquiring = pin!(async {
         // This fails only if the gateway stops.
         let _ = topology.wait_for(|view| unreadable(view).is_none()).await;
-        pages.acquire().await.map_err(|_| Refusal::Stopping)
+        pages.acquire(deadline).await
     });
     if let Some(permit) = acquiring.as_mut().now_or_never() {
         return permit;
@@ -186,7 +207,10 @@ pub(super) async fn acquire_permit<'a>(
         Some(partition) => Refusal::Unavailable { partition, last: RetryReason::NoLeader.label() },
         None => Refusal::ReadTimedOut { partition: partitions[0] },
     };
-    let _waiting = router.admit_waiter(partitions[0]).map_err(|_| timed_out())?;
+    // The limit on calls bounds those that wait only for a permit.
+    let leaderless = unreadable(&router.topology.borrow());
+    let _waiting =
+        leaderless.map(|partition| router.admit_waiter(partition)).transpose().map_err(|_| timed_out())?;
     timeout_at(deadline, acquiring).await.unwrap_or_else(|_| Err(timed_out()))
 }
 
@@ -289,7 +313,13 @@ mod tests {
         let partition = PartitionId(1);
         let next = || {
             let deadline = Instant::now() + Duration::from_secs(10);
-            acquire_permit(&router, &pages, &[PartitionId(1)], false, deadline)
+            acquire_permit(
+                &router,
+                Pages { permits: &pages, connection: None },
+                &[PartitionId(1)],
+                false,
+                deadline,
+            )
         };
         let first = next().await.unwrap();
         assert_eq!(next().await.err(), Some(Refusal::ReadTimedOut { partition }));

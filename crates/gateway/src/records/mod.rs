@@ -34,6 +34,7 @@ pub(crate) mod service;
 pub(crate) mod sessions;
 mod stream_load;
 mod streamed_writes;
+mod unread_backlog;
 pub(crate) mod watch;
 pub(crate) mod watch_delivery;
 mod watch_order;

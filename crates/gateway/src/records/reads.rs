@@ -16,6 +16,7 @@ use super::cluster_identity::set_revision;
 use super::replay::{Next, Replay, RetryReason};
 use super::router::{Router, sheds};
 use crate::links::broker_link::{BrokerLink, ReadResponse};
+use crate::links::limiter::Origin;
 use crate::metric_definitions;
 use crate::refusals::Refusal;
 
@@ -29,6 +30,7 @@ impl Router {
         &self,
         key: &Bytes,
         stale: bool,
+        origin: Origin,
         deadline: Instant,
     ) -> Result<(PartitionId, Found), Refusal> {
         self.partitions_count(deadline).await?;
@@ -36,7 +38,7 @@ impl Router {
             let partition = self.partition_of(key);
             let found = self.read(partition, stale, true, deadline, |broker, until| {
                 let ask = BrokerGetRequest { partition_id: partition.0, key: key.clone(), stale };
-                async move { broker.get(ask, until).await }
+                async move { broker.get(ask, origin, until).await }
             });
             match found.await {
                 Err(Refusal::Misrouted) => self.after_misrouted_key(key, partition, deadline).await?,
@@ -110,8 +112,10 @@ impl Router {
                     }
                 }
             };
-            if sheds(reason, partition) && candidates.is_empty() {
-                break Err(Refusal::BrokerOverloaded { partition });
+            if let Some(refusal) = sheds(reason, partition)
+                && candidates.is_empty()
+            {
+                break Err(refusal);
             }
             if Instant::now() >= deadline {
                 break Err(gave_up(partition, reason));
@@ -156,11 +160,12 @@ fn retry_reason<T>(response: Result<ReadResponse<T>, Status>) -> Result<RetryRea
         }
         Ok(ReadResponse::Refused(refused)) => match refused.reason() {
             Reason::Malformed | Reason::TooLarge => Err(Refusal::BrokerMisbehaved { detail: refused.detail }),
-            Reason::Overloaded => Ok(RetryReason::Overloaded),
+            Reason::Overloaded => Ok(RetryReason::Overloaded(Duration::ZERO)),
             Reason::DiskFull => Ok(RetryReason::DiskFull),
             Reason::Stopped | Reason::UnknownPartition => Ok(RetryReason::Stopped),
             Reason::UnknownOutcome | Reason::Storage | Reason::Unspecified => Ok(RetryReason::NoResponse),
         },
+        Ok(ReadResponse::Shed(pause)) => Ok(RetryReason::Overloaded(pause)),
         Ok(ReadResponse::Value(_)) => Ok(RetryReason::NoResponse),
         Err(status) => retry_reason_of_status(&status),
     }

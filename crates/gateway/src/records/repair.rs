@@ -20,6 +20,7 @@ use super::colocations::Colocations;
 use super::misplaced::{Misplaced, Scan, TIMEOUT};
 use super::router::Router;
 use super::writes::Write;
+use crate::links::limiter::Origin;
 use crate::refusals::Refusal;
 
 /// A step that has found nothing for this long returns, so that its caller sees progress.
@@ -101,12 +102,15 @@ async fn copy_home(router: &Router, Misplaced { record, home }: &Misplaced) -> R
     };
     let operations = vec![BatchOperation { operation: Some(Operation::Put(put)) }];
     let deadline = Instant::now() + TIMEOUT;
-    match router.write(*home, Write { operations, request_id: None, fence: None, deadline }).await {
+    match router
+        .write(*home, Write { operations, request_id: None, fence: None, origin: Origin::Exempt, deadline })
+        .await
+    {
         Err(Refusal::PreconditionFailed { .. }) => {}
         written => return written.map(|_| true),
     }
     // An interrupted repair may have copied it.
-    let (read_in, found) = router.get(&record.key, false, Instant::now() + TIMEOUT).await?;
+    let (read_in, found) = router.get(&record.key, false, Origin::Exempt, Instant::now() + TIMEOUT).await?;
     Ok(read_in == *home && found.record.is_some_and(|at_home| is_copy(&at_home, record)))
 }
 

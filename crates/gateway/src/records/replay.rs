@@ -22,8 +22,9 @@ pub(crate) enum RetryReason {
     NoLeader,
     /// The broker does not lead it, or no longer does. It may know who does, and in which term.
     NotLeader { hint: Option<NodeId>, term: u64 },
-    /// The broker or the connection to it is overloaded. Nothing was written.
-    Overloaded,
+    /// The broker or the connection to it is overloaded. Nothing was written, and the client should pause at least this
+    /// long.
+    Overloaded(Duration),
     /// The broker's disk is full. Nothing was written, and another broker may take over as leader.
     DiskFull,
     /// The broker is stopping, or no longer has the partition. Nothing was written.
@@ -51,7 +52,7 @@ impl RetryReason {
         match self {
             Self::NoLeader => "no_leader",
             Self::NotLeader { .. } => "not_leader",
-            Self::Overloaded => "overloaded",
+            Self::Overloaded(_) => "overloaded",
             Self::DiskFull => "disk_full",
             Self::Stopped => "stopped",
             Self::Misrouted => MISROUTED,
@@ -190,7 +191,7 @@ mod tests {
         let table = [
             (RetryReason::NoLeader, false),
             (not_leader(None, 1), false),
-            (RetryReason::Overloaded, false),
+            (RetryReason::Overloaded(Duration::ZERO), false),
             (RetryReason::DiskFull, false),
             (RetryReason::Stopped, false),
             (RetryReason::Misrouted, false),

@@ -370,10 +370,11 @@ pub(super) fn is_bounded(partition: PartitionId) -> bool {
     partition != SYSTEM_GROUP
 }
 
-/// Whether a request goes back to its client at once: asking an overloaded broker again from here would keep
-/// it overloaded.
-pub(crate) fn sheds(reason: RetryReason, partition: PartitionId) -> bool {
-    reason == RetryReason::Overloaded && is_bounded(partition)
+/// The refusal with which a request goes back to its client at once, if it does: asking an overloaded broker again from
+/// here would keep it overloaded.
+pub(crate) fn sheds(reason: RetryReason, partition: PartitionId) -> Option<Refusal> {
+    let RetryReason::Overloaded(pause) = reason else { return None };
+    is_bounded(partition).then_some(Refusal::BrokerOverloaded { partition, pause })
 }
 
 #[cfg(test)]

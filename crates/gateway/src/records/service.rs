@@ -13,8 +13,8 @@ use evenkeel_protocol::v3::batch_operation::Operation;
 use evenkeel_protocol::v3::{ListRequest, OperationResult, WatchRequest, WriteRequest, WriteResponse};
 use evenkeel_server::http::{LargeMessage, MemoryPermit, with_permits};
 use evenkeel_transport::{Connection, Role};
-use futures::StreamExt;
 use futures::stream::BoxStream;
+use futures::{StreamExt, TryFutureExt};
 use prost::Message;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -36,11 +36,13 @@ use super::{
 use crate::access;
 use crate::admission::arrivals::Arrivals;
 use crate::admission::budget::{Budget, Permit};
+use crate::admission::calls;
 use crate::admission::limits::{SEVERAL_PARTITIONS, check_request_id};
 use crate::admission::request_bodies::Gatekeeper;
 use crate::admission::responses::{ResponseBudget, connection_of, with_permit};
 use crate::admission::unread_streams::DropIfUnread;
 use crate::admission::watchers::Watchers;
+use crate::links::limiter::Origin;
 use crate::metric_definitions::MethodMetrics;
 use crate::options::{Limits, Options};
 use crate::refusals::Refusal;
@@ -137,6 +139,7 @@ impl RecordsService {
                 .admit()
                 .map(drop)
                 .and_then(arrive)
+                .inspect_err(|refusal| router.outcomes.refused(refusal))
                 .inspect_err(|_| metrics.record(Code::ResourceExhausted, Duration::ZERO))
         })
     }
@@ -179,24 +182,29 @@ impl RecordsService {
         fences::raise(&self.router, fence, partition_ids, keys, deadline).await
     }
 
+    fn pages_for<'a>(&'a self, rights: &'a Rights) -> list::Pages<'a> {
+        list::Pages { permits: &self.pages, connection: rights.connection.as_deref() }
+    }
+
     pub(crate) fn deadline(&self, metadata: &MetadataMap) -> Instant {
         Instant::now() + time_allowed(metadata, self.router.park_timeout)
     }
 
-    /// Runs a unary request under a permit, and records its metrics.
+    /// Runs a unary request under a permit, and records its metrics. It counts towards the share of `connection`.
     pub(super) fn run_unary<T>(
         &self,
         metrics: &MethodMetrics,
+        connection: Option<&Arc<Connection>>,
         work: impl Future<Output = Result<T, Refusal>>,
     ) -> impl Future<Output = Result<Response<T>, Status>> {
         // Boxed before the future below takes it: it is large, and would be part of each future around it.
         let work = Box::pin(work);
         async move {
             let admitted = async {
-                let _permit = self.router.admit()?;
+                let _permit = calls::for_connection(self.router.admit()?, connection)?;
                 work.await
             };
-            observe(metrics, admitted).await
+            observe(metrics, admitted.inspect_err(|refusal| self.router.outcomes.refused(refusal))).await
         }
     }
 }
@@ -231,7 +239,9 @@ impl RecordsService {
             WriteMethod::Delete => &self.delete,
             WriteMethod::Batch => &self.batch,
         };
-        let written = self.run_unary(metrics, async {
+        let connection =
+            rights.connection.as_ref().filter(|_| !divided_touches::is_renewal(&request.operations));
+        let written = self.run_unary(metrics, connection, async {
             if method != WriteMethod::Batch {
                 request.operations.iter().try_for_each(|only| self.limits.check_operation(only, ""))?;
             }
@@ -280,7 +290,14 @@ impl RecordsService {
             checked => checked?,
         };
         if batch_reads::is_read(&operations) {
-            return Box::pin(batch_reads::read(&self.router, &self.pages, operations, fence, deadline)).await;
+            return Box::pin(batch_reads::read(
+                &self.router,
+                self.pages_for(rights),
+                operations,
+                fence,
+                deadline,
+            ))
+            .await;
         }
         if operations.iter().any(|operation| matches!(operation.operation, Some(Operation::Lock(_)))) {
             self.fences.check_lock(deadline).await?;
@@ -291,7 +308,8 @@ impl RecordsService {
         };
         let increments = indexes(|operation| matches!(operation, Operation::Increment(_)));
         let mut gets = indexes(|operation| matches!(operation, Operation::Get(_)));
-        let write = Write { operations, request_id, fence, deadline };
+        let origin = if divided_touches::is_renewal(&operations) { Origin::Exempt } else { rights.origin() };
+        let write = Write { operations, request_id, fence, origin, deadline };
         let (partition, mut applied) = if is_divisible {
             Box::pin(divided_touches::write(&self.router, partition, write)).await?
         } else {
@@ -367,13 +385,13 @@ impl RecordsService {
         let connection = connection_of(&request);
         let request = request.into_inner();
         let mut permit = None;
-        self.run_unary(&self.get, async {
+        self.run_unary(&self.get, rights.connection.as_ref(), async {
             self.limits.check_key(&request.key, "key")?;
             let stale = request.consistency() == Consistency::Stale;
             // A slice would keep the whole message in memory while the partition has no leader.
             let key = Bytes::copy_from_slice(&request.key);
             drop(request);
-            let (partition, found) = self.router.get(&key, stale, deadline).await?;
+            let (partition, found) = self.router.get(&key, stale, rights.origin(), deadline).await?;
             let record = found.record;
             let bytes = record.as_ref().map_or(0, |record| record.value.len());
             permit = self.responses.try_acquire(bytes, connection)?;
@@ -394,7 +412,7 @@ impl RecordsService {
         let connection = connection_of(&request);
         let request = request.into_inner();
         let mut permit = None;
-        self.run_unary(&self.list, async {
+        self.run_unary(&self.list, rights.connection.as_ref(), async {
             for (key, field) in
                 [(&request.prefix, "prefix"), (&request.start, "start"), (&request.end, "end")]
             {
@@ -403,7 +421,7 @@ impl RecordsService {
             let (request, _) = self.router.partitions_count_for(request, deadline).await?;
             let value_bytes_max = self.limits.value_bytes_max;
             let (page, is_extended) =
-                list::page(&self.router, &self.pages, request, value_bytes_max, deadline).await?;
+                list::page(&self.router, self.pages_for(rights), request, value_bytes_max, deadline).await?;
             if may_be_old_backup {
                 self.old_backups.note_page(is_extended);
             }

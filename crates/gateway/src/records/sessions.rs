@@ -16,6 +16,7 @@ use super::router::Router;
 use super::service::RecordsService;
 use super::writes::Write;
 use crate::admission::limits::SEVERAL_PARTITIONS;
+use crate::links::limiter::Origin;
 use crate::refusals::Refusal;
 use crate::rights::Rights;
 
@@ -62,7 +63,7 @@ impl RecordsService {
         self.check_fence(rights, request.get_ref().fence.as_ref()).await?;
         let deadline = self.deadline(request.metadata());
         let request = request.into_inner();
-        self.run_unary(&self.batch, async {
+        self.run_unary(&self.batch, None, async {
             let count = request.records.len();
             if count > RECORDS_MAX {
                 let problem = format!(
@@ -133,8 +134,13 @@ impl Sender<'_> {
     }
 
     async fn write(&self, partition: PartitionId, operations: Vec<BatchOperation>) -> Result<(), Refusal> {
-        let write =
-            Write { operations, request_id: None, fence: self.fence.clone(), deadline: self.deadline };
+        let write = Write {
+            operations,
+            request_id: None,
+            fence: self.fence.clone(),
+            origin: Origin::Exempt,
+            deadline: self.deadline,
+        };
         Box::pin(self.router.write(partition, write)).await.map(drop).map_err(Refusal::repeatable)
     }
 }

@@ -36,10 +36,11 @@ use super::batch_routes;
 use super::replay::{Replay, RetryReason};
 use super::router::{KnownRules, RESPONSE_GRACE, RESPONSE_USUAL_MAX, Router, less_margin};
 use super::stream_load::StreamLoad;
+use super::unread_backlog::UnreadBacklog;
 use super::writes::{Delivery, EncodedCommand, Source, Write};
 use crate::admission::budget::Permit;
 use crate::admission::limits::{SEVERAL_PARTITIONS, check_request_id};
-use crate::links::tagged_stream::Wait;
+use crate::links::limiter::Wait;
 use crate::links::write_stream::{Completion, Reply};
 use crate::metric_definitions::MethodMetrics;
 use crate::options::Limits;
@@ -99,6 +100,7 @@ pub(crate) struct StreamedWriteResults<S> {
     /// Read, but not started yet.
     read: std::vec::IntoIter<StreamedWrite>,
     read_at: Instant,
+    backlog: UnreadBacklog,
     /// By number. Numbers only grow.
     in_flight: BTreeMap<u64, InFlight>,
     next_number: u64,
@@ -145,6 +147,7 @@ where
             inbound: Some(inbound),
             read: Vec::new().into_iter(),
             read_at: Instant::now(),
+            backlog: UnreadBacklog::default(),
             in_flight: BTreeMap::new(),
             next_number: 0,
             completions,
@@ -221,17 +224,26 @@ where
         loop {
             let now = Instant::now();
             let topology = Arc::clone(&self.router.topology.borrow());
+            let sheds = self.replays.is_empty() && self.backlog.is_overdue(now);
             while self.results.len() < MESSAGE_RESULTS_MAX
-                && !self.is_full()
+                && (sheds || !self.is_full())
                 && !self.awaits_failover(&topology, now)
             {
+                let is_shed = sheds && self.is_full();
                 let Some(write) = self.read.next() else { break };
-                let (tag, started) = (write.tag, self.start(write, &topology, now));
+                self.backlog.set_timeout(Duration::from_millis(write.timeout_ms.into()));
+                let tag = write.tag;
+                let started = if is_shed {
+                    Err(Refusal::ShareOfCallsUsed { in_flight_max: self.router.in_flight_max() })
+                } else {
+                    self.start(write, &topology, now)
+                };
                 if let Err(refusal) = started {
                     self.push_result(tag, Duration::ZERO, Err(refusal));
                 }
             }
-            if self.read.len() > 0 || self.results.len() >= MESSAGE_RESULTS_MAX || self.is_full() {
+            if self.read.len() > 0 || self.results.len() >= MESSAGE_RESULTS_MAX || !sheds && self.is_full() {
+                self.backlog.fell_behind(now);
                 return;
             }
             let Some(inbound) = &mut self.inbound else { return };
@@ -254,7 +266,7 @@ where
                     self.inbound = None;
                     return;
                 }
-                Poll::Pending => return,
+                Poll::Pending => return self.backlog.caught_up(),
             }
         }
     }
@@ -290,7 +302,7 @@ where
             return Err(Refusal::Unavailable { partition, last: RetryReason::Misrouted.label() });
         }
         if is_late {
-            return Err(Refusal::BrokerOverloaded { partition });
+            return Err(Refusal::BrokerOverloaded { partition, pause: Duration::ZERO });
         }
         Ok(Route { operations, partition, leader, seen, deadline })
     }
@@ -326,8 +338,9 @@ where
         let mut span = begin(|| "evenkeel.v1.Records/WriteStream write".to_owned(), Kind::Server, None);
         span.set("evenkeel.partition", partition.0);
         let trace = evenkeel_server::traces::command::field(span.context()).into();
-        let command = Write { operations, request_id, fence: None, deadline }.into_command(id, trace);
-        let command = self.router.encoded(partition, command, Source::Stream).inspect_err(|_| {
+        let origin = self.rights.origin();
+        let command = Write { operations, request_id, fence: None, origin, deadline }.into_command(id, trace);
+        let command = self.router.encoded(partition, command, Source::Stream, origin).inspect_err(|_| {
             if request_id.is_none() {
                 self.router.lanes.settle(id);
             }
@@ -352,7 +365,7 @@ where
         let number = self.next_number;
         self.next_number += 1;
         let reply = Reply::Numbered(self.completions_tx.clone(), number);
-        let wait = Wait { from: now, until: sent.deadline };
+        let wait = Wait { origin, from: now, until: sent.deadline };
         let is_bulk = self.in_flight.len() >= BULK_WRITES_MIN || self.load.bytes() >= BULK_BYTES_MIN;
         let queued = (self.router.links.get(target)).is_some_and(|link| {
             link.queue_write(partition, sent.command.bytes.clone(), is_bulk, wait, reply)
@@ -398,8 +411,15 @@ where
                     continue;
                 };
                 match Attempt::from(end) {
-                    Attempt::Known(outcome) => self.end(sent, Ok(outcome), now),
+                    Attempt::Known(outcome) => {
+                        self.backlog.completed(now);
+                        self.end(sent, Ok(outcome), now);
+                    }
                     Attempt::Refused(refusal) => self.end(sent, Err(refusal), now),
+                    Attempt::Retry(RetryReason::Overloaded(pause)) => {
+                        let refusal = Refusal::BrokerOverloaded { partition: sent.partition, pause };
+                        self.end(sent, Err(refusal), now);
+                    }
                     attempt => self.replay(sent, Some(Attempted { target: Some(target), seen, attempt })),
                 }
             }
@@ -462,7 +482,10 @@ where
         self.metrics.record(code, took);
         let result = match written {
             Ok(written) => streamed_result::Result::Written(written),
-            Err(refusal) => streamed_result::Result::Error(refusal.into()),
+            Err(refusal) => {
+                self.router.outcomes.refused(&refusal);
+                streamed_result::Result::Error(refusal.into())
+            }
         };
         self.results.push(StreamedResult { tag, result: Some(result) });
     }

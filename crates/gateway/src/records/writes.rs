@@ -24,6 +24,7 @@ use super::conditions::Requirements;
 use super::replay::{Next, Replay, RetryReason};
 use super::router::{Router, is_bounded, sheds};
 use crate::admission::budget::Permit;
+use crate::links::limiter::Origin;
 use crate::links::write_stream::Completion;
 use crate::metric_definitions;
 use crate::outcomes::PendingOutcome;
@@ -45,6 +46,7 @@ pub(crate) struct Write {
     pub(crate) request_id: Option<RequestId>,
     /// The write is refused if its partition has seen a higher token.
     pub(crate) fence: Option<Fence>,
+    pub(crate) origin: Origin,
     pub(crate) deadline: Instant,
 }
 
@@ -69,6 +71,7 @@ impl Write {
 pub(crate) struct EncodedCommand {
     pub(crate) bytes: Bytes,
     pub(crate) requirements: Requirements,
+    pub(crate) origin: Origin,
 }
 
 /// The state of one command across all of its attempts.
@@ -144,12 +147,13 @@ impl Router {
         partition: PartitionId,
         command: Command,
         source: Source,
+        origin: Origin,
     ) -> Result<EncodedCommand, Refusal> {
         let requirements = Requirements::of(&command.operations).fenced(command.fence.is_some());
         let encoded = command.encode_to_vec();
         drop(command);
         if !is_bounded(partition) {
-            return Ok(EncodedCommand { bytes: encoded.into(), requirements });
+            return Ok(EncodedCommand { bytes: encoded.into(), requirements, origin });
         }
         let budget = match source {
             Source::Call => &self.call_bytes,
@@ -157,7 +161,7 @@ impl Router {
         };
         let bytes =
             budget.try_charge(encoded).ok_or(Refusal::BytesInFlightFull { bytes_max: budget.capacity() })?;
-        Ok(EncodedCommand { bytes, requirements })
+        Ok(EncodedCommand { bytes, requirements, origin })
     }
 
     /// Carries out a write at most once. Returns the outcome, and the partition: another one, if `partition` has
@@ -167,7 +171,7 @@ impl Router {
         mut partition: PartitionId,
         write: Write,
     ) -> Result<(PartitionId, outcome::Applied), Refusal> {
-        let Write { request_id, deadline, .. } = write;
+        let Write { request_id, origin, deadline, .. } = write;
         let (id, lane) = match request_id {
             Some(id) => (id, None),
             None => {
@@ -178,7 +182,7 @@ impl Router {
         let trace = evenkeel_server::traces::command::field(evenkeel_server::traces::current()).into();
         evenkeel_server::traces::note("evenkeel.partition", partition.0);
         let command = write.into_command(id, trace);
-        let result = match self.encoded(partition, command, Source::Call) {
+        let result = match self.encoded(partition, command, Source::Call, origin) {
             Ok(command) => {
                 let pending = self.outcomes.begin(partition, command.bytes.len());
                 let first = self.attempt_at_leader(&Replay::default(), partition, &command, deadline).await;
@@ -230,7 +234,7 @@ impl Router {
         command: Command,
         deadline: Instant,
     ) -> Result<(), Refusal> {
-        let command = self.encoded(partition, command, Source::Call)?;
+        let command = self.encoded(partition, command, Source::Call, Origin::Exempt)?;
         let mut delivery = Delivery::new(partition, &command, deadline, Source::Call);
         let pending = self.outcomes.begin(partition, command.bytes.len());
         let mut outcome = self.deliver(&mut delivery, Addressee::Partition, None).await;
@@ -338,8 +342,10 @@ impl Router {
             };
             let next = delivery.replay.after(reason, target, rand::random());
             let is_in_doubt = delivery.replay.outcome_unknown();
-            if sheds(reason, partition) && !is_in_doubt {
-                break Refusal::BrokerOverloaded { partition };
+            if let Some(refusal) = sheds(reason, partition)
+                && !is_in_doubt
+            {
+                break refusal;
             }
             let unavailable = Refusal::Unavailable { partition, last: reason.label() };
             if Instant::now() >= deadline {
@@ -442,7 +448,7 @@ impl Router {
         let (target, seen) = self.target(replay, partition);
         let attempt = match target {
             Some(node) => match self.check_requirements(&command.requirements, deadline).await {
-                Ok(()) => self.attempt(node, seen, partition, &command.bytes, deadline).await,
+                Ok(()) => self.attempt(node, seen, partition, command, deadline).await,
                 Err(refusal) => Attempt::Refused(refusal),
             },
             None => Attempt::Retry(RetryReason::NoLeader),
@@ -469,11 +475,13 @@ impl Router {
         node: NodeId,
         seen: SeenLeader,
         partition: PartitionId,
-        command: &Bytes,
+        command: &EncodedCommand,
         deadline: Instant,
     ) -> Attempt {
-        let outstanding =
-            self.links.get(node).and_then(|link| link.write(partition, command.clone(), deadline));
+        let outstanding = self
+            .links
+            .get(node)
+            .and_then(|link| link.write(partition, command.bytes.clone(), command.origin, deadline));
         let Some(mut outstanding) = outstanding else { return Attempt::Retry(RetryReason::NotSent) };
         tokio::select! {
             biased;
@@ -498,7 +506,11 @@ mod tests {
     use super::*;
 
     fn command_of(bytes: usize) -> EncodedCommand {
-        EncodedCommand { bytes: vec![0; bytes].into(), requirements: Requirements::default() }
+        EncodedCommand {
+            bytes: vec![0; bytes].into(),
+            requirements: Requirements::default(),
+            origin: Origin::Exempt,
+        }
     }
 
     #[tokio::test]
@@ -545,7 +557,16 @@ mod tests {
         // `None` for a write that waits for a leader.
         let written = |partition| {
             router
-                .write(partition, Write { operations: Vec::new(), request_id: None, fence: None, deadline })
+                .write(
+                    partition,
+                    Write {
+                        operations: Vec::new(),
+                        request_id: None,
+                        fence: None,
+                        origin: Origin::Exempt,
+                        deadline,
+                    },
+                )
                 .now_or_never()
         };
         let _streams = router.stream_bytes.try_acquire(router.memory.streams).unwrap();
@@ -579,9 +600,10 @@ mod tests {
         let delete = BatchDelete { key: "k".into(), precondition: Some(Precondition { condition }) };
         let operations = vec![BatchOperation { operation: Some(batch_operation::Operation::Delete(delete)) }];
         let deadline = Instant::now() + router.park_timeout;
-        let mut write = Box::pin(
-            router.write(PartitionId(1), Write { operations, request_id: None, fence: None, deadline }),
-        );
+        let mut write = Box::pin(router.write(
+            PartitionId(1),
+            Write { operations, request_id: None, fence: None, origin: Origin::Exempt, deadline },
+        ));
         assert!(futures::poll!(&mut write).is_pending());
         publish.send_replace(view(ours));
         assert_eq!(write.await, Err(Refusal::ForeignRevision { operation: 0, theirs, ours }));

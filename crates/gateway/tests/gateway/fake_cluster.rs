@@ -109,6 +109,7 @@ struct State {
     /// Every watch of a partition that was opened.
     watched: Vec<pb::BrokerWatchRequest>,
     knows_get_streams: bool,
+    write_time: Duration,
     merged_lists: crate::fake_lists::Asked,
     hears_of_drains: bool,
     /// Each request, with the broker that received it.
@@ -196,6 +197,7 @@ impl FakeCluster {
             listed: 0,
             watched: Vec::new(),
             knows_get_streams: true,
+            write_time: Duration::ZERO,
             merged_lists: Arc::default(),
             hears_of_drains: true,
             step_downs: Vec::new(),
@@ -234,6 +236,11 @@ impl FakeCluster {
 
     pub fn set_manner(&self, node: u64, manner: Manner) {
         self.state.lock().nodes[node as usize].manner = manner;
+    }
+
+    /// Makes each broker take this long for a write, one after the other.
+    pub fn set_write_time(&self, time: Duration) {
+        self.state.lock().write_time = time;
     }
 
     pub fn with_cuts<T>(&self, access: impl FnOnce(&mut Cuts) -> T) -> T {
@@ -793,6 +800,18 @@ impl Broker for FakeBroker {
                 })
                 .collect();
             async move { (!results.is_empty()).then_some(Ok(pb::WriteResultFrame { results })) }
+        });
+        let cluster = self.cluster.clone();
+        let results = results.flat_map(move |frame: Result<pb::WriteResultFrame, Status>| {
+            let time = cluster.state.lock().write_time;
+            if time.is_zero() {
+                return futures::stream::iter([frame]).boxed();
+            }
+            let late = move |result| async move {
+                tokio::time::sleep(time).await;
+                Ok(pb::WriteResultFrame { results: vec![result] })
+            };
+            futures::stream::iter(frame.unwrap().results).then(late).boxed()
         });
         Ok(Response::new(breakable(results, self.cluster.streams(self.node))))
     }

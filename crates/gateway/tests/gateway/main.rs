@@ -23,6 +23,7 @@ mod harness;
 mod http_ports;
 mod isolation;
 mod network;
+mod overload;
 mod reading;
 mod repairing;
 mod rerouting;

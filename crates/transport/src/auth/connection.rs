@@ -3,7 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use http::HeaderValue;
 use parking_lot::Mutex;
@@ -23,12 +23,18 @@ pub(crate) const ERRORS_MAX: usize = 1_024;
 /// What is known about the peer of a connection.
 #[derive(Debug)]
 pub struct Connection {
+    /// Unique within the process.
+    pub id: u64,
     /// Its address. `None` only in tests.
     pub source: Option<SocketAddr>,
     /// Its verified certificate.
     pub certificate: Option<Certificate>,
     /// Permits for anonymous requests, [`ANONYMOUS_REQUESTS_MAX`] of them.
     pub anonymous_requests: Arc<Semaphore>,
+    /// Calls in flight, as counted by the services.
+    pub calls: AtomicUsize,
+    /// Held by the one list of this connection that is queued for memory, so that connections take turns.
+    pub list_turn: tokio::sync::Mutex<()>,
     /// Bytes of responses that the peer has not read yet, as counted by the services.
     pub unsent_bytes: AtomicUsize,
     /// The same for large watch events, including those that wait for memory.
@@ -60,11 +66,15 @@ impl Connection {
     /// A connection on which nothing has arrived yet.
     #[must_use]
     pub fn new(source: Option<SocketAddr>, certificate: Option<Certificate>) -> Self {
+        static NEXT_ID: AtomicU64 = AtomicU64::new(1);
         let anonymous_requests = Arc::new(Semaphore::new(ANONYMOUS_REQUESTS_MAX));
         Self {
+            id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
             source,
             certificate,
             anonymous_requests,
+            calls: AtomicUsize::new(0),
+            list_turn: tokio::sync::Mutex::default(),
             unsent_bytes: AtomicUsize::new(0),
             changes_bytes: AtomicUsize::new(0),
             errors: AtomicUsize::new(0),

@@ -1,0 +1,195 @@
+//! The limiter in front of a model of a broker, in steps of a millisecond. The model knows the true capacity.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use super::*;
+
+/// Requests a second that the broker completes.
+const CAPACITY: u64 = 2_000;
+/// As in the clients, for one attempt.
+const ATTEMPT_MS: u64 = 1_750;
+
+/// Starts calls on schedule, and retries them when it is told to.
+#[derive(Clone)]
+struct Client {
+    origin: Origin,
+    gateway: usize,
+    per_s: u64,
+    during: Range<u64>,
+    timeout_ms: u64,
+    attempt_ms: u64,
+}
+
+fn client(id: u64, per_s: u64, timeout_ms: u64) -> Client {
+    Client {
+        origin: Origin::Connection(id),
+        gateway: 0,
+        per_s,
+        during: 0..20_000,
+        timeout_ms,
+        attempt_ms: ATTEMPT_MS,
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Tally {
+    calls: u64,
+    attempts: u64,
+    in_time: u64,
+    /// Served after the attempt's deadline, so the client does not know the outcome.
+    late: u64,
+    refusals: u64,
+    longest_ms: u64,
+}
+
+#[derive(Clone, Copy)]
+struct Call {
+    client: usize,
+    began: u64,
+}
+
+/// `ready` gets the time at which the broker has worked on a request, and its tag. It says when the response arrives.
+fn run(clients: &[Client], base_ms: u64, ready: impl Fn(u64, u64) -> u64) -> Vec<Tally> {
+    let start = Instant::now();
+    let at = |ms| start + Duration::from_millis(ms);
+    let profile = BrokerProfile { base_latency: Duration::from_millis(base_ms), replicas: 12 };
+    let mut gateways: [Limiter<Call>; 3] = std::array::from_fn(|_| Limiter::new(start));
+    let mut tallies = vec![Tally::default(); clients.len()];
+    let (mut broker, mut tags) = (VecDeque::<Queued<Call>>::new(), 0..);
+    let mut responses = BTreeMap::<u64, Vec<Queued<Call>>>::new();
+    let mut retries = BTreeMap::<u64, Vec<Call>>::new();
+    for ms in 0..clients.iter().map(|client| client.during.end + client.timeout_ms).max().unwrap() + 2_000 {
+        gateways.iter_mut().for_each(|gateway| gateway.advance(at(ms), profile));
+        for served in broker.drain(..broker.len().min(CAPACITY as usize / 1_000)) {
+            responses.entry(ready(ms, served.tag)).or_default().push(served);
+        }
+        for Queued { tag, wait, request: call } in responses.remove(&ms).unwrap_or_default() {
+            gateways[clients[call.client].gateway].responded(tag);
+            let tally = &mut tallies[call.client];
+            *(if at(ms) <= wait.until { &mut tally.in_time } else { &mut tally.late }) += 1;
+            tally.longest_ms = tally.longest_ms.max(ms - call.began);
+        }
+        let mut due = retries.remove(&ms).unwrap_or_default();
+        for (index, client) in clients.iter().enumerate().filter(|(_, client)| client.during.contains(&ms)) {
+            let count = client.per_s * (ms + 1) / 1_000 - client.per_s * ms / 1_000;
+            tallies[index].calls += count;
+            due.extend((0..count).map(|_| Call { client: index, began: ms }));
+        }
+        for (call, tag) in due.into_iter().zip(&mut tags) {
+            let Client { origin, gateway, timeout_ms, attempt_ms, .. } = clients[call.client];
+            let wait =
+                Wait { origin, from: at(ms), until: at((call.began + timeout_ms).min(ms + attempt_ms)) };
+            tallies[call.client].attempts += 1;
+            gateways[gateway].push(Queued { tag, wait, request: call });
+        }
+        for gateway in &mut gateways {
+            broker.extend(std::iter::from_fn(|| gateway.pop(|_| false)));
+            if ms % SWEEP_INTERVAL.as_millis() as u64 == 0 {
+                let refuse = |call: &mut Call, pause: Duration| {
+                    tallies[call.client].refusals += 1;
+                    let retry_at = ms + pause.as_millis() as u64;
+                    if retry_at < call.began + clients[call.client].timeout_ms {
+                        retries.entry(retry_at).or_default().push(*call);
+                    }
+                };
+                gateway.sweep(|_| false, refuse);
+            }
+        }
+    }
+    for gateway in gateways {
+        assert!(
+            gateway.queued == 0 && gateway.flows.is_empty() && gateway.turns.is_empty(),
+            "nothing is left"
+        );
+    }
+    for tally in &tallies {
+        assert_eq!(
+            tally.attempts,
+            tally.in_time + tally.late + tally.refusals,
+            "sent or refused, never both"
+        );
+    }
+    tallies
+}
+
+fn run_nearby(clients: &[Client]) -> Vec<Tally> {
+    run(clients, 0, |ms, _| ms + 5)
+}
+
+#[track_caller]
+fn assert_undisturbed(tally: Tally) {
+    assert!(tally.calls > 0 && tally.in_time == tally.calls && tally.refusals == 0, "{tally:?}");
+}
+
+#[test]
+fn a_flood_gets_the_capacity_and_others_are_served() {
+    for (times, connections) in [(2, 1), (2, 3), (2, 50), (5, 1)] {
+        let renewals = Client { origin: Origin::Exempt, ..client(0, 20, 850) };
+        let mut clients = vec![client(100, 10, 850), Client { gateway: 2, ..client(101, 10, 850) }, renewals];
+        let flood =
+            |id| Client { gateway: id as usize % 3, ..client(id, times * CAPACITY / connections, 850) };
+        clients.extend((0..connections).map(flood));
+        let tallies = run_nearby(&clients);
+        tallies[..3].iter().copied().for_each(assert_undisturbed);
+        let sum = |part: fn(&Tally) -> u64| tallies.iter().map(part).sum::<u64>();
+        assert!(sum(|tally| tally.in_time) >= 19 * CAPACITY, "{times} {connections}: {tallies:?}");
+        assert_eq!(sum(|tally| tally.late), 0, "{times} {connections}");
+    }
+}
+
+#[test]
+fn a_connection_below_its_fair_share_is_not_refused() {
+    assert_undisturbed(run_nearby(&[client(1, CAPACITY / 3, 850), client(2, 2 * CAPACITY, 850)])[0]);
+}
+
+#[test]
+fn retries_do_not_multiply_a_flood() {
+    let flood = run_nearby(&[Client { during: 0..60_000, ..client(1, 2 * CAPACITY, 15_000) }])[0];
+    assert!(flood.attempts < flood.calls * 5 / 4 && flood.in_time >= 59 * CAPACITY, "{flood:?}");
+}
+
+#[test]
+fn a_burst_is_spread_over_its_deadline() {
+    let burst = run_nearby(&[Client { during: 0..100, ..client(1, 80 * CAPACITY, 15_000) }])[0];
+    assert_eq!(burst.in_time, burst.calls, "{burst:?}");
+}
+
+#[test]
+fn a_bulk_load_waits_beside_a_flood() {
+    let import = Client { during: 5_000..5_100, attempt_ms: 10_000, ..client(1, 40_960, 10_000) };
+    assert_undisturbed(run_nearby(&[import, client(2, 2 * CAPACITY, 850)])[0]);
+}
+
+#[test]
+fn service_is_normal_a_second_after_a_flood() {
+    let after = Client { during: 21_000..23_000, ..client(1, CAPACITY / 2, 850) };
+    let after = run_nearby(&[after, client(1, 2 * CAPACITY, 850)])[0];
+    assert_undisturbed(after);
+    assert!(after.longest_ms < 10, "{after:?}");
+}
+
+#[test]
+fn distance_and_slow_disks_are_no_overload() {
+    for latency in [70, 150, 300, 600, 1_200] {
+        // Between brokers, which report it, and between the gateway and the broker.
+        for reported in [latency / 2, latency, 0] {
+            let tally = run(&[client(1, CAPACITY * 9 / 10, 15_000)], reported, |ms, _| ms + latency)[0];
+            assert!(tally.refusals == 0 && tally.late == 0, "{latency} ms, {reported} reported: {tally:?}");
+        }
+    }
+}
+
+#[test]
+fn a_pause_is_no_overload() {
+    for pause in [100, 300, 500, 1_000, 1_500] {
+        // Of the whole broker, and of one partition in two or four.
+        for part in [1, 2, 4] {
+            let paused = 5_000..5_000 + pause;
+            let ready = |ms, tag: u64| {
+                if paused.contains(&ms) && tag.is_multiple_of(part) { paused.end } else { ms + 5 }
+            };
+            assert_undisturbed(run(&[client(1, CAPACITY * 7 / 10, 15_000)], 0, ready)[0]);
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! How many requests may be in flight at one broker. Pure.
+//!
+//! By Little's law, a broker that completes `r` requests a second and holds `r × t` of them delays each by `t`. So the
+//! limit is what the broker has completed within the allowed latency, plus a floor. While responses are quicker than
+//! that, each raises the limit, which doubles with every round trip as in TCP's slow start.
+//!
+//! Latency that is no queue must not lower the limit:
+//! - The allowed latency grows with distance and with slow disks. Brokers report those, because a gateway cannot tell
+//!   them from the queue that another gateway causes.
+//! - A request that takes far longer than the others, as for a partition in a transfer, gives up its slot.
+//! - A broker that responds to nothing has no limit. It has failed or paused, and requests wait for it as they would
+//!   without a window.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// The latency that is allowed on a fast network with fast disks. Less would shrink Raft's batches, and the rate with
+/// them. More would not leave a request with a deadline of a second the time to succeed.
+const ALLOWED_MIN: Duration = Duration::from_millis(200);
+/// A write may wait for an earlier batch in the leader's batcher and in each WAL, before it takes its own time.
+const ALLOWED_PER_BASE: u32 = 4;
+/// After so many times the allowed latency without any response, the broker is silent.
+const SILENT_AFTER: u32 = 2;
+/// After so many times the allowed latency, a request gives up its slot.
+const STUCK_AFTER: u32 = 3;
+const FLOOR_MIN: usize = 32;
+
+/// What a broker has reported about itself.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct BrokerProfile {
+    /// What a write takes without any queue: a sync and a round trip between brokers.
+    pub(crate) base_latency: Duration,
+    /// Raft batches for each partition, so more of them need more requests in flight.
+    pub(crate) replicas: usize,
+}
+
+/// `O` says who has sent a request.
+pub(super) struct Window<O> {
+    pub(super) profile: BrokerProfile,
+    /// The quickest response so far, which shows the distance from the gateway.
+    quickest: Option<Duration>,
+    /// The responses within the allowed latency before `now`, as a count that decays exponentially.
+    recent: f64,
+    now: Instant,
+    /// When each request that holds a slot was sent, by tag.
+    slots: BTreeMap<u64, (Instant, O)>,
+    /// Since when a response has been owed and none has come.
+    silent_since: Option<Instant>,
+}
+
+impl<O> Window<O> {
+    pub(super) fn new(now: Instant) -> Self {
+        let (profile, slots) = Default::default();
+        Self { profile, quickest: None, recent: 0.0, now, slots, silent_since: None }
+    }
+
+    pub(super) fn now(&self) -> Instant {
+        self.now
+    }
+
+    /// Moves the clock on. It never goes back.
+    pub(super) fn advance(&mut self, now: Instant) {
+        if now > self.now {
+            self.recent *= (-(now - self.now).div_duration_f64(self.allowed())).exp();
+            self.now = now;
+        }
+    }
+
+    fn allowed(&self) -> Duration {
+        let base = self.profile.base_latency.max(self.quickest.unwrap_or_default());
+        ALLOWED_MIN.max(base * ALLOWED_PER_BASE)
+    }
+
+    /// A request that is sent now should have its response well within this time.
+    pub(super) fn latency_max(&self) -> Duration {
+        self.allowed() * STUCK_AFTER
+    }
+
+    fn limit(&self) -> usize {
+        FLOOR_MIN + self.profile.replicas / 2 + self.recent as usize
+    }
+
+    /// About how much of the broker's time one request takes.
+    pub(super) fn time_per_request(&self) -> Duration {
+        self.allowed().div_f64(self.limit() as f64)
+    }
+
+    /// Whether a request may be sent that is allowed to exceed the limit by `extra`.
+    pub(super) fn has_slot(&self, extra: usize) -> bool {
+        self.slots.len() < self.limit() + extra
+            || self.silent_since.is_some_and(|since| self.now >= since + self.allowed() * SILENT_AFTER)
+    }
+
+    pub(super) fn sent(&mut self, tag: u64, origin: O) {
+        let earlier = self.slots.insert(tag, (self.now, origin));
+        debug_assert!(earlier.is_none(), "a tag is sent once");
+        self.silent_since.get_or_insert(self.now);
+    }
+
+    /// Returns who sent the request, if it still held a slot.
+    pub(super) fn responded(&mut self, tag: u64) -> Option<O> {
+        self.recent += 1.0;
+        let slot = self.slots.remove(&tag);
+        self.silent_since = (!self.slots.is_empty()).then_some(self.now);
+        let (sent_at, origin) = slot?;
+        self.quickest = Some(self.quickest.unwrap_or(Duration::MAX).min(self.now - sent_at));
+        Some(origin)
+    }
+
+    /// Frees the slots of stuck requests, and names who sent each.
+    pub(super) fn free_stuck(&mut self, mut freed: impl FnMut(&O)) {
+        let Some(sent_before) = self.now.checked_sub(self.latency_max()) else { return };
+        self.slots.retain(|_, (sent_at, origin)| {
+            let is_stuck = *sent_at <= sent_before;
+            if is_stuck {
+                freed(origin);
+            }
+            !is_stuck
+        });
+    }
+}
