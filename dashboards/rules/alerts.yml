@@ -39,6 +39,18 @@ groups:
             names them.
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelRequestsFailing.md
 
+      - alert: EvenkeelOverloaded
+        expr: max by (cluster, namespace) (evenkeel_health_findings{kind="OVERLOADED"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The cluster is overloaded, and refuses requests.
+          description: >-
+            For five minutes a gateway has refused some requests of its busiest clients, because they send more than the
+            cluster can take.
+          runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelOverloaded.md
+
       - alert: EvenkeelQuorumMarginZero
         expr: >-
           count by (cluster, namespace) (

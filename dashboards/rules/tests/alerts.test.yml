@@ -211,6 +211,26 @@ tests:
                 names them.
               runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelRequestsFailing.md
 
+  - name: a gateway sheds requests briefly, and then for long
+    interval: 30s
+    input_series:
+      - series: evenkeel_health_findings{cluster="c", namespace="n", pod="g0", kind="OVERLOADED"}
+        values: 1x5 0 1x20
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: EvenkeelOverloaded
+        exp_alerts: []
+      - eval_time: 11m
+        alertname: EvenkeelOverloaded
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: c, namespace: "n" }
+            exp_annotations:
+              summary: The cluster is overloaded, and refuses requests.
+              description: >-
+                For five minutes a gateway has refused some requests of its busiest clients, because they send more than the
+                cluster can take.
+              runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelOverloaded.md
+
   # ---- leaders
   - name: a partition without leader, as two gateways see it
     interval: 30s
