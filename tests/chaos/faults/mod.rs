@@ -1,6 +1,7 @@
 //! The table of faults.
 
 mod disks;
+mod flood;
 mod packets;
 mod processes;
 
@@ -97,6 +98,13 @@ pub static FAULTS: &[Fault] = &[
         lasts_ms: BRIEF,
         category: Some(Category::GatewayPausedOrCutOff),
         inject: |cluster, draw| Box::pin(processes::pause(cluster, cluster.shape.brokers(), draw)),
+    },
+    Fault {
+        name: "a program floods the cluster",
+        suits: |_| true,
+        lasts_ms: BRIEF,
+        category: None,
+        inject: |cluster, draw| Box::pin(flood::flood(cluster, draw)),
     },
     Fault {
         name: "one machine after another is restarted",
