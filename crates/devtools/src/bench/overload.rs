@@ -51,6 +51,8 @@ const IN_FLIGHT_MAX: usize = 100_000;
 /// Different keys that are written.
 const KEYS: u64 = 10_000;
 const MEMORY_INTERVAL: Duration = Duration::from_millis(500);
+/// Each write of the open loop has this deadline. A later response is of no use to its caller, and counts as late.
+const DEADLINE: Duration = Duration::from_secs(1);
 /// A write without a response by then has failed.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Longest latency that the histogram distinguishes, in microseconds.
@@ -111,6 +113,8 @@ pub async fn run(args: OverloadBenchArgs) -> Result<(), Failure> {
 struct Phase {
     acknowledged_per_s: f64,
     refused_per_s: f64,
+    /// Writes whose callers did not learn the outcome within the deadline.
+    late_per_s: f64,
     offered_per_s: f64,
     failed: u64,
     last_failure: Option<String>,
@@ -165,11 +169,12 @@ impl Measured {
     fn to_text(&self) -> String {
         let line = |(name, phase): (&str, &Phase)| {
             format!(
-                "{name:11}  offered {:7.0}/s   acknowledged {:7.0}/s   refused {:7.0}/s   p50 {:6.1} ms   p99 {:6.1} ms   gateway \
-                 {:4.0} MiB   broker {:4.0} MiB   cores: cluster {:4.2}, loader {:4.2}",
+                "{name:11}  offered {:7.0}/s   acknowledged {:7.0}/s   refused {:7.0}/s   late {:7.0}/s   p50 {:6.1} ms   \
+                 p99 {:6.1} ms   gateway {:4.0} MiB   broker {:4.0} MiB   cores: cluster {:4.2}, loader {:4.2}",
                 phase.offered_per_s,
                 phase.acknowledged_per_s,
                 phase.refused_per_s,
+                phase.late_per_s,
                 phase.p50_ms,
                 phase.p99_ms,
                 phase.gateway_bytes / 1048576.0,
@@ -205,7 +210,7 @@ impl Measured {
                 "refused_per_s": phase.refused_per_s, "failed": phase.failed, "p50_ms": phase.p50_ms,
                 "p99_ms": phase.p99_ms, "gateway_memory_bytes": phase.gateway_bytes,
                 "broker_memory_bytes": phase.broker_bytes, "cluster_cores": phase.cluster_cores,
-                "loader_cores": phase.own_cores,
+                "loader_cores": phase.own_cores, "late_per_s": phase.late_per_s,
             })
         };
         json!({
@@ -259,6 +264,7 @@ struct Shared {
 struct Counts {
     acknowledged: u64,
     refused: u64,
+    late: u64,
     failed: u64,
     last_failure: Option<String>,
     latencies: Histogram<u64>,
@@ -267,7 +273,7 @@ struct Counts {
 impl Counts {
     fn new() -> Result<Self, Failure> {
         let latencies = Histogram::new_with_bounds(1, LATENCY_US_MAX, 3).map_err(|error| anyhow!(error))?;
-        Ok(Self { acknowledged: 0, refused: 0, failed: 0, last_failure: None, latencies })
+        Ok(Self { acknowledged: 0, refused: 0, late: 0, failed: 0, last_failure: None, latencies })
     }
 }
 
@@ -290,7 +296,7 @@ async fn phase(
     let (mut after, mut watched) = (before.clone(), Duration::ZERO);
     let is_silent = || {
         let counts = shared.counts.lock();
-        counts.acknowledged + counts.refused + counts.failed == 0
+        counts.acknowledged + counts.refused + counts.late + counts.failed == 0
     };
     // Disks may stall for as long as that.
     while began.elapsed() < length || is_silent() {
@@ -312,15 +318,16 @@ async fn phase(
     phase.cluster_cores = (cpu_seconds(&after) - cpu_seconds(&before)) / watched.as_secs_f64();
     phase.own_cores = (own_cpu_seconds()? - own) / seconds;
     phase.offered_per_s = (shared.sent.load(Relaxed) - sent) as f64 / seconds;
-    let (acknowledged, refused) = {
+    let (acknowledged, refused, late) = {
         let counts = shared.counts.lock();
-        (counts.acknowledged, counts.refused)
+        (counts.acknowledged, counts.refused, counts.late)
     };
     phase.acknowledged_per_s = acknowledged as f64 / seconds;
     phase.refused_per_s = refused as f64 / seconds;
+    phase.late_per_s = late as f64 / seconds;
     let phase = finish_phase(phase, shared, clients).await;
-    if acknowledged == 0 {
-        let why = phase.last_failure.as_deref().unwrap_or("all were refused, or acknowledged too late");
+    if acknowledged + late == 0 {
+        let why = phase.last_failure.as_deref().unwrap_or("all were refused");
         return Err(anyhow!("no write was acknowledged ({why})").into());
     }
     Ok(phase)
@@ -371,7 +378,7 @@ fn own_cpu_seconds() -> Result<f64, Failure> {
 async fn closed_loop(shared: Arc<Shared>) {
     while !shared.is_over.load(Relaxed) {
         let number = shared.sent.fetch_add(1, Relaxed);
-        put(&shared, number).await;
+        put(&shared, number, None).await;
     }
 }
 
@@ -393,24 +400,34 @@ async fn open_loop(shared: Arc<Shared>, pace: Pace) {
                 continue;
             }
             let shared = Arc::clone(&shared);
-            in_flight.spawn(async move { put(&shared, number).await });
+            in_flight.spawn(async move { put(&shared, number, Some(DEADLINE)).await });
         }
     }
     while in_flight.join_next().await.is_some() {}
 }
 
 /// Sends one write once, and counts its outcome.
-async fn put(shared: &Shared, number: u64) {
+async fn put(shared: &Shared, number: u64, deadline: Option<Duration>) {
     let request = PutRequest {
         key: Bytes::from(format!("overload-{}", number % KEYS)),
         value: random_value(shared.value_bytes),
         ..Default::default()
     };
+    let mut request = tonic::Request::new(request);
+    deadline.inspect(|deadline| request.set_timeout(*deadline));
     let mut client = shared.channels[number as usize % CONNECTIONS].clone();
     let sent_at = Instant::now();
     let response = tokio::time::timeout(RESPONSE_TIMEOUT, client.put(request)).await;
     let mut counts = shared.counts.lock();
     match response {
+        Ok(_) if deadline.is_some_and(|deadline| sent_at.elapsed() >= deadline) => counts.late += 1,
+        // The gateway gives up shortly before the deadline.
+        Ok(Err(status))
+            if deadline.is_some()
+                && status.get_details_error_info().is_some_and(|info| info.reason == "OUTCOME_UNKNOWN") =>
+        {
+            counts.late += 1
+        }
         Ok(Ok(_)) => {
             counts.acknowledged += 1;
             let us = u64::try_from(sent_at.elapsed().as_micros()).unwrap_or(u64::MAX);
@@ -438,18 +455,30 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
-    async fn writes_without_a_response_count_as_failed() {
+    async fn with_hanging_writes(count: u64) -> Arc<Shared> {
         let gateway = FakeGateway::default();
-        gateway.hang_for.store(3, Relaxed);
+        gateway.hang_for.store(count, Relaxed);
         let endpoint = Endpoint::from_shared(format!("http://{}", gateway.serve().await)).unwrap();
-        let shared = Arc::new(Shared {
+        Arc::new(Shared {
             channels: vec![RecordsClient::new(endpoint.connect_lazy()); CONNECTIONS],
             value_bytes: 1,
             counts: Mutex::new(Counts::new().unwrap()),
             sent: AtomicU64::new(0),
             is_over: AtomicBool::new(false),
-        });
+        })
+    }
+
+    #[tokio::test]
+    async fn a_write_that_misses_its_deadline_is_late() {
+        let shared = with_hanging_writes(1).await;
+        put(&shared, 0, Some(Duration::from_millis(50))).await;
+        let counts = shared.counts.lock();
+        assert_eq!((counts.late, counts.acknowledged, counts.failed), (1, 0, 0));
+    }
+
+    #[tokio::test]
+    async fn writes_without_a_response_count_as_failed() {
+        let shared = with_hanging_writes(3).await;
         let clients = (0..4).map(|_| closed_loop(Arc::clone(&shared))).collect();
         while shared.counts.lock().acknowledged < 20 {
             tokio::task::yield_now().await;
