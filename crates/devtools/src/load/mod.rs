@@ -1,5 +1,5 @@
 //! Write load. Each client has one write in flight, and sends the next when that completes and, if paced, is
-//! due. Or it has many writes in flight on a stream ([`streamed`]).
+//! due. Or it has many writes in flight on a stream ([`streamed`]), or as an open load ([`open_loop`]).
 //!
 //! Every client writes keys of its own, so that afterwards it knows exactly what each must hold (`ledger`).
 //! The loader shares a machine with what it measures, so it keeps a few connections,
@@ -7,6 +7,7 @@
 
 mod ack_gap;
 mod keys;
+mod open_loop;
 pub mod pacing;
 pub mod skew;
 mod streamed;
@@ -51,8 +52,8 @@ pub struct LoadPlan {
     pub skew: Option<f64>,
     /// Total writes per second; `None` for as fast as the cluster responds.
     pub per_second: Option<f64>,
-    /// Writes that each client has in flight on a stream of its own; `None` for one call after the other.
-    /// Paced or streamed, not both.
+    /// How many writes each client may have in flight: as calls if it is paced, and otherwise on a stream of its own.
+    /// `None` for one call after the other.
     pub in_flight: Option<usize>,
 }
 
@@ -196,6 +197,15 @@ struct ClientReport {
 }
 
 impl ClientReport {
+    fn note(&mut self, keys: &KeySource, key: Bytes, is_acknowledged: bool) {
+        // A ledger of new keys would grow without bound.
+        if matches!(keys, KeySource::Hot(_)) {
+            let entry = self.ledger.entry(key).or_default();
+            entry.acknowledged += u64::from(is_acknowledged);
+            entry.unknown += u64::from(!is_acknowledged);
+        }
+    }
+
     fn new() -> anyhow::Result<Self> {
         Ok(Self {
             latencies: new_histogram()?,
@@ -235,21 +245,25 @@ impl Load {
                 anyhow!("{per_second} writes/s of {} clients is no load; give more of both", plan.clients)
             })?),
         };
-        if pace.is_some() && plan.in_flight.is_some() {
-            return Err(anyhow!("a streamed load cannot be paced; choose one"));
-        }
         let mut tasks = Vec::with_capacity(plan.clients);
         for number in 0..plan.clients {
             let keys = KeySource::new(plan.keys, &plan.key_prefix, number, plan.partitions);
             let (client, shared) = (client.clone(), Arc::clone(&shared));
-            if let Some(in_flight) = plan.in_flight {
-                let pipeline = client.pipeline(in_flight);
-                let writing = streamed::write_streamed(pipeline, shared, keys, plan.value_bytes, in_flight);
-                tasks.push(tokio::spawn(writing));
-                continue;
-            }
             let schedule = pace.map(|pace| Schedule { pace, client: number, next: 0 });
-            tasks.push(tokio::spawn(write_in_a_loop(client, shared, keys, plan.value_bytes, schedule)));
+            let bytes = plan.value_bytes;
+            tasks.push(match (plan.in_flight, schedule) {
+                (Some(in_flight), None) => tokio::spawn(streamed::write_streamed(
+                    client.pipeline(in_flight),
+                    shared,
+                    keys,
+                    bytes,
+                    in_flight,
+                )),
+                (Some(in_flight), Some(schedule)) => tokio::spawn(open_loop::write_on_schedule(
+                    client, shared, keys, bytes, schedule, in_flight,
+                )),
+                (None, schedule) => tokio::spawn(write_in_a_loop(client, shared, keys, bytes, schedule)),
+            });
         }
         Ok(Self { shared, tasks })
     }
@@ -366,12 +380,7 @@ async fn write_in_a_loop(
         sent.at_us = due_us.unwrap_or(sent.at_us);
         let result = client.put(key.clone(), random_value(value_bytes), None).await;
         let is_acknowledged = shared.completed(&sent, result, shared.now_us(), &mut report);
-        // A ledger of new keys would grow without bound.
-        if matches!(keys, KeySource::Hot(_)) {
-            let entry = report.ledger.entry(key).or_default();
-            entry.acknowledged += u64::from(is_acknowledged);
-            entry.unknown += u64::from(!is_acknowledged);
-        }
+        report.note(&keys, key, is_acknowledged);
         if !is_acknowledged {
             tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
         }
@@ -446,7 +455,19 @@ mod tests {
         assert_eq!(gateway.puts.load(Relaxed), report.acknowledged);
         assert_eq!(gateway.records.lock().values().map(|r| r.version).sum::<u64>(), report.acknowledged);
         assert!(report.latencies.len() <= report.acknowledged);
-        assert!(Load::start(&gateway.client().await, &LoadPlan { per_second: Some(9.0), ..plan }).is_err());
+    }
+
+    #[tokio::test]
+    async fn an_open_load_goes_on_beside_writes_that_hang() {
+        let gateway = FakeGateway::default();
+        gateway.hang_for.store(1, Relaxed);
+        let plan = LoadPlan { clients: 1, in_flight: Some(4), ..plan(Some(200.0)) };
+        let mut options = evenkeel_client::Options::new([gateway.serve().await]);
+        (options.attempt_timeout, options.call_timeout) =
+            (Duration::from_secs(600), Duration::from_secs(600));
+        let load = Load::start(&Client::new(options).unwrap(), &plan).unwrap();
+        until_acknowledged(&load, 20).await;
+        assert_eq!(gateway.hang_for.load(Relaxed), 0, "one write has no response");
     }
 
     #[tokio::test]

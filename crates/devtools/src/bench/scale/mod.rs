@@ -42,6 +42,8 @@ use crate::local_cluster::{LocalCluster, Plan};
 
 const WARM_UP: Duration = Duration::from_secs(1);
 const REBUILD_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// Bounds the open load, at the client's own limit.
+const IN_FLIGHT_MAX: usize = 4_096;
 const LOAD_PREFIX: &str = "bench-scale-";
 /// The exporter's directory, below the cluster's.
 const EXPORTS: &str = "exports";
@@ -295,6 +297,7 @@ async fn under_load(
     let offered_writes_per_s =
         (full_writes_per_s.min(grown_writes_per_s) * f64::from(args.load_percent) / 100.0).max(1.0);
     loads.plan.per_second = Some(offered_writes_per_s);
+    loads.plan.in_flight = Some(IN_FLIGHT_MAX.div_ceil(loads.plan.clients));
     let grow = loads.resize(cluster, &founders, &all).await?;
     let shrink = loads.resize(cluster, &all, &founders).await?;
     let doubling = Box::pin(loads.double(cluster)).await?;
