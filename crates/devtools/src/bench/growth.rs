@@ -17,7 +17,7 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::bench::own_cluster::{
-    LoadedCluster, balance_leaders, fill, filled_key, on_own_cluster, resident_bytes,
+    LoadedCluster, balance_leaders, brokers_cpu_seconds, fill, filled_key, on_own_cluster, resident_bytes,
 };
 use crate::bench::sampler::{Sampled, sample};
 use crate::bench::settling::{bytes_in, settle};
@@ -54,6 +54,8 @@ struct Step {
     settled_after_s: f64,
     settled_reads: Sampled,
     settled_overwrites: Sampled,
+    /// The CPU time of all brokers for each of those. It tells a higher cost from a mere wait for the disk.
+    settled_overwrite_cpu_us: f64,
     /// Of broker 0, as are the next.
     resident_bytes: u64,
     wal_bytes: u64,
@@ -86,9 +88,10 @@ async fn measure(args: &GrowthBenchArgs, cluster: &LocalCluster) -> Result<Vec<S
         let streamed_writes_per_s = (records - filled) as f64 / began.elapsed().as_secs_f64();
         filled = records;
 
-        let (reads, overwrites) = read_and_overwrite(args, &client, records).await?;
+        let (reads, overwrites, _) = read_and_overwrite(args, cluster, &client, records).await?;
         let settled_after_s = settle(cluster).await?.as_secs_f64();
-        let (settled_reads, settled_overwrites) = read_and_overwrite(args, &client, records).await?;
+        let (settled_reads, settled_overwrites, settled_overwrite_cpu_us) =
+            read_and_overwrite(args, cluster, &client, records).await?;
 
         let directory = cluster.plan.broker_directory(0);
         steps.push(Step {
@@ -101,6 +104,7 @@ async fn measure(args: &GrowthBenchArgs, cluster: &LocalCluster) -> Result<Vec<S
             settled_after_s,
             settled_reads,
             settled_overwrites,
+            settled_overwrite_cpu_us,
             resident_bytes: resident_bytes(cluster).await?,
             wal_bytes: bytes_in(&directory.join("log")),
             state_bytes: bytes_in(&directory.join("state")),
@@ -109,11 +113,13 @@ async fn measure(args: &GrowthBenchArgs, cluster: &LocalCluster) -> Result<Vec<S
     Ok(steps)
 }
 
+/// Also returns the brokers' CPU time for each overwrite, in microseconds.
 async fn read_and_overwrite(
     args: &GrowthBenchArgs,
+    cluster: &LocalCluster,
     client: &Client,
     records: u64,
-) -> Result<(Sampled, Sampled), Failure> {
+) -> Result<(Sampled, Sampled, f64), Failure> {
     let (callers, duration) = (args.on.clients as usize, Duration::from_secs(args.seconds));
     let (any_key, value_bytes) = (move || filled_key(rand::random_range(0..records)), args.on.value_bytes);
     let reads = sample(client, callers, duration, move |client| async move {
@@ -122,12 +128,15 @@ async fn read_and_overwrite(
         found.map(drop).ok_or_else(|| "a record that was written is missing".to_owned())
     })
     .await?;
+    let (began, cpu_before) = (Instant::now(), brokers_cpu_seconds(cluster).await?);
     let overwrites = sample(client, callers, duration, move |client| async move {
         let put = client.put(any_key(), random_value(value_bytes), None).await;
         put.map(drop).map_err(|error| error.to_string())
     })
     .await?;
-    Ok((reads, overwrites))
+    let cores = (brokers_cpu_seconds(cluster).await? - cpu_before) / began.elapsed().as_secs_f64();
+    let cpu_us = cores * 1e6 / overwrites.per_s.max(1) as f64;
+    Ok((reads, overwrites, cpu_us))
 }
 
 fn to_text(steps: &[Step]) -> String {
@@ -143,6 +152,7 @@ fn to_text(steps: &[Step]) -> String {
         "SETTLED AFTER",
         "READS/S",
         "OVERWRITES/S",
+        "CPU µS",
         "MEMORY",
         "WAL",
         "STATE",
@@ -160,14 +170,15 @@ fn to_text(steps: &[Step]) -> String {
             format!("{:.0} s", step.settled_after_s),
             step.settled_reads.per_s.to_string(),
             step.settled_overwrites.per_s.to_string(),
+            format!("{:.0}", step.settled_overwrite_cpu_us),
             ByteSize(step.resident_bytes).to_string(),
             ByteSize(step.wal_bytes).to_string(),
             ByteSize(step.state_bytes).to_string(),
         ]);
     }
-    right_align(&mut table, &[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13]);
+    right_align(&mut table, &[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14]);
     format!(
-        "{}\nThe worst 5 s are compared with the minute around them. Reads and overwrites are measured right after the fill,\nand again once compactions have settled. Memory, WAL and state are those of one broker.",
+        "{}\nThe worst 5 s are compared with the minute around them. Reads and overwrites are measured right after the fill,\nand again once compactions have settled. The CPU time is that of all brokers for one overwrite.\nMemory, WAL and state are those of one broker.",
         table.unwrapped()
     )
 }

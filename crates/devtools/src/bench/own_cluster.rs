@@ -212,8 +212,18 @@ pub async fn resident_bytes(cluster: &LocalCluster) -> Result<u64, Failure> {
 
 /// Of the process with this monitoring port.
 pub async fn resident_bytes_at(monitoring: u16) -> Result<u64, Failure> {
-    const METRIC: &str = "process_resident_memory_bytes";
+    Ok(metric_at(monitoring, "process_resident_memory_bytes").await? as u64)
+}
+
+/// The CPU time that all brokers have used so far.
+pub async fn brokers_cpu_seconds(cluster: &LocalCluster) -> Result<f64, Failure> {
+    let each =
+        cluster.plan.ports.brokers.iter().map(|(_, port)| metric_at(*port, "process_cpu_seconds_total"));
+    Ok(futures::future::try_join_all(each).await?.iter().sum())
+}
+
+async fn metric_at(monitoring: u16, name: &str) -> Result<f64, Failure> {
     let response = Http::default().get(&format!("http://127.0.0.1:{monitoring}/metrics")).await?;
-    let resident = samples(&response.text(), METRIC).first().map(|sample| sample.value as u64);
-    resident.ok_or_else(|| Failure::new(1, format!("port {monitoring} does not report {METRIC}")))
+    let value = samples(&response.text(), name).first().map(|sample| sample.value);
+    value.ok_or_else(|| Failure::new(1, format!("port {monitoring} does not report {name}")))
 }
