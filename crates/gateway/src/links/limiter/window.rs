@@ -79,7 +79,9 @@ impl<O> Window<O> {
     }
 
     fn limit(&self) -> usize {
-        FLOOR_MIN + self.profile.replicas / 2 + self.recent as usize
+        // Doubling takes too long if round trips are slow, so each further millisecond adds a request to the floor.
+        let for_latency = (self.allowed() - ALLOWED_MIN).as_millis() as usize;
+        FLOOR_MIN + self.profile.replicas / 2 + for_latency + self.recent as usize
     }
 
     /// About how much of the broker's time one request takes.
@@ -102,6 +104,8 @@ impl<O> Window<O> {
     /// Returns who sent the request, if it still held a slot.
     pub(super) fn responded(&mut self, tag: u64) -> Option<O> {
         self.recent += 1.0;
+        // The first response may take so long that its request has lost its slot.
+        self.quickest = self.quickest.or(self.silent_since.map(|since| self.now - since));
         let slot = self.slots.remove(&tag);
         self.silent_since = (!self.slots.is_empty()).then_some(self.now);
         let (sent_at, origin) = slot?;
