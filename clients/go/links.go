@@ -108,7 +108,6 @@ func dial(address string, config *tls.Config) (*grpc.ClientConn, error) {
 	return grpc.NewClient(target.String(),
 		grpc.WithTransportCredentials(security),
 		grpc.WithDisableRetry(),
-		grpc.WithNoProxy(),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(responseBytesMax)),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
 		grpc.WithConnectParams(grpc.ConnectParams{

@@ -120,7 +120,7 @@ func (c *cluster) callAPI(ctx context.Context, path string, body []byte, respons
 		if a.identity.token != "" {
 			request.Header.Set("Authorization", "Bearer "+a.identity.token)
 		}
-		transport := &http.Transport{TLSClientConfig: a.identity.tls.Clone(), DisableKeepAlives: true}
+		transport := &http.Transport{Proxy: http.ProxyFromEnvironment, TLSClientConfig: a.identity.tls.Clone(), DisableKeepAlives: true}
 		defer transport.CloseIdleConnections()
 		received, err := transport.RoundTrip(request)
 		if err == nil {

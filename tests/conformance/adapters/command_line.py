@@ -257,6 +257,8 @@ async def perform(request, handles, calls):
         if call := calls.get(request["call"]):
             call.cancel()
         return None
+    if op == "language":
+        return "cli"
     if op == "connect":
         if request.get("stateful"):
             raise Failure("unsupported", "each call is a process of its own")

@@ -58,6 +58,9 @@ class Operations:
         tls = ca_file and evenkeel.Tls(ca_file)
         return client(gateways, tls=tls, token_file=token_file, fence=fence, timeout=seconds(timeout_ms))
 
+    async def language(_):
+        return "python"
+
     async def close(on):
         await call(next(getattr(on, name) for name in ("resign", "release", "leave", "close") if hasattr(on, name)))
 

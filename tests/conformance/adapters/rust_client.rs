@@ -149,6 +149,9 @@ impl Adapter {
             self.calls.lock().remove(&request.call);
             return Ok(Value::Null);
         }
+        if op == "language" {
+            return Ok(json!("rust"));
+        }
         if op == "connect" {
             let (root, thing) = (request.creates.clone(), Some(Arc::new(Thing::Client)));
             let client = connect(request)?;

@@ -1,6 +1,7 @@
 """Addresses, files and variables, which mean the same to every client."""
 
 from adapter import Failure
+from balancer import tunnel
 from processes import reserve_port
 from stage import heavy_scenario
 
@@ -31,6 +32,16 @@ FILES = {
     "other-text": (lambda _: "two\nlines\n", False),
     "missing": (None, False),
 }
+
+# A variable that names a proxy, one that exempts the gateway, and the clients that then use the proxy.
+PROXIES = [
+    ("HTTPS_PROXY", None, {"go"}),
+    ("https_proxy", None, {"go", "python"}),
+    ("http_proxy", None, {"python"}),
+    ("grpc_proxy", None, {"python"}),
+    ("https_proxy", "NO_PROXY", {"python"}),
+    ("https_proxy", "no_proxy", set()),
+]
 
 
 async def check(stage, address, expected, **settings):
@@ -69,14 +80,33 @@ async def settings_come_from_the_variables_of_the_command_line(stage):
     await stage.own_cluster(tls=True)
     dead = f"127.0.0.1:{reserve_port(stage.cleanup)}"
     client = await stage.client_of_variables(
-        # Go would bypass a proxy for "localhost" in small letters.
-        EVENKEEL_GATEWAY=f"{dead}, https://LOCALHOST:{stage.cluster.port}",
+        EVENKEEL_GATEWAY=f"{dead}, https://localhost:{stage.cluster.port}",
         EVENKEEL_CA=stage.cluster.ca_file,
         EVENKEEL_CLI_TLS_SERVER_NAME="localhost",
         EVENKEEL_TOKEN_FILE=str(stage.cluster.token_file),
         # No call on records needs it.
         EVENKEEL_API=f"http://{dead}/path",
-        **dict.fromkeys(("HTTPS_PROXY", "https_proxy", "http_proxy", "grpc_proxy"), f"http://{dead}"),
     )
     await client.put(key=stage.name, value="v")
     assert await stage.cluster.get(stage.name) == "v"
+
+
+@heavy_scenario
+async def settings_for_a_proxy_count_in_go_and_python(stage):
+    await stage.own_cluster(tls=True)
+    port, asked = reserve_port(stage.cleanup), []
+    stage.cleanup.callback((await tunnel(port, stage.cluster.port, asked)).close)
+    language = await stage.language()
+    # Go would bypass a proxy for "localhost" in small letters.
+    host = "LOCALHOST"
+    # Starting a client takes long, so one that obeys none gets them all at once.
+    rows = [([variable], exemption, language in users) for variable, exemption, users in PROXIES]
+    if not any(is_used for *_, is_used in rows):
+        rows = [([variable for variable, *_ in PROXIES], None, False)]
+    for names, exemption, is_used in rows:
+        asked.clear()
+        variables = dict.fromkeys(names, f"http://127.0.0.1:{port}") | ({exemption: host} if exemption else {})
+        settings = {"ca_file": stage.cluster.ca_file, "token_file": str(stage.cluster.token_file)}
+        client = await stage.client_of_variables({"gateways": [f"{host}:{stage.cluster.port}"], **settings}, **variables)
+        await client.put(key=stage.name, value="v")
+        assert bool(asked) == is_used, f"{variables}: {asked}"

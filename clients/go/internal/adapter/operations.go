@@ -16,6 +16,8 @@ func perform(ctx context.Context, r request, on any) (any, error) {
 	switch r.Op {
 	case "connect":
 		return connect(r)
+	case "language":
+		return "go", nil
 	case "cancel":
 		if cancel, ok := calls.Load(r.Call); ok {
 			cancel.(context.CancelFunc)()

@@ -35,7 +35,6 @@ _CHANNEL_OPTIONS: list[tuple[str, int | str]] = [
     ("grpc.http2.ping_timeout_ms", 5000),
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.use_local_subchannel_pool", 1),
-    ("grpc.enable_http_proxy", 0),
 ]
 
 
@@ -75,6 +74,9 @@ class Settings:
         self.options = list(_CHANNEL_OPTIONS)
         if self._tls and self._tls.server_name:
             self.options.append(("grpc.ssl_target_name_override", self._tls.server_name))
+        if self.metadata and not self._tls:
+            # grpcio would send even a loopback connection through `http_proxy`.
+            self.options.append(("grpc.enable_http_proxy", 0))
 
     def credentials(self) -> grpc.ChannelCredentials | None:
         return grpc.ssl_channel_credentials(*self.pem) if self._tls else None

@@ -124,6 +124,7 @@ public final class Adapter {
   private CompletableFuture<?> start() {
     return switch (text("op")) {
       case "connect" -> completedFuture(connect());
+      case "language" -> completedFuture("java");
       case "close" ->
           on instanceof Client client ? inThread(client::close) : ((Handle) on).closeAsync();
       case "cancel" ->
