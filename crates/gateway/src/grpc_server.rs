@@ -12,11 +12,13 @@ use evenkeel_protocol::v1::records_server::RecordsServer;
 use evenkeel_protocol::{FILE_DESCRIPTOR_SET, MESSAGE_BYTES_MAX, v2, v3};
 use evenkeel_server::http::MemoryPermit;
 use evenkeel_server::traces::TraceLayer;
-use evenkeel_transport::{GrpcGuard, Security};
-use futures::{Stream, StreamExt};
+use evenkeel_transport::{Connection, GrpcGuard, Security};
+use futures::{Stream, StreamExt, TryFutureExt, stream};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use tonic::body::Body;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
@@ -25,6 +27,7 @@ use tonic::{Request, Status};
 use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::HealthReporter;
 use tower::util::MapResponseLayer;
+use tower::{Service, service_fn};
 
 use crate::admission::budget::Budget;
 use crate::admission::request_bodies::BodyLimiter;
@@ -32,10 +35,12 @@ use crate::health::{self, HEALTH_NAMES, PublicHealth};
 use crate::http::trace_names;
 use crate::isolation::Isolation;
 use crate::memory::{STREAM_WINDOW_BYTES, WRITE_STREAMS_MAX};
+use crate::reconnects::Reconnects;
 use crate::records::service::RecordsService;
 use crate::topology::service::TopologyService;
+use crate::tracked_io::TrackedIo;
 use crate::wiring::Wired;
-use crate::{access, grpc_errors, reconnects};
+use crate::{access, grpc_errors};
 
 /// Most reflection streams open at once. The rest of a stream is not read while its client reads no
 /// responses.
@@ -126,14 +131,17 @@ pub(crate) fn routes(
 }
 
 /// Serves until `stopping`, and then until the calls in flight have ended.
-pub(crate) async fn serve<IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static>(
+pub(crate) async fn serve<IO>(
     routes: Routes,
     connections: impl Stream<Item = io::Result<IO>>,
     security: Security,
     isolation: Isolation,
     stopping: CancellationToken,
-) -> Result<(), tonic::transport::Error> {
-    let connections = connections.take_until(stopping.cancelled_owned());
+) -> Result<(), tonic::transport::Error>
+where
+    IO: AsyncRead + AsyncWrite + Connected<ConnectInfo = Arc<Connection>> + Unpin + Send + 'static,
+{
+    let mut connections = Box::pin(connections.take_until(stopping.clone().cancelled_owned()));
     let routes = routes.prepare();
     let server = Server::builder()
         .max_concurrent_streams(Some(STREAMS_PER_CONNECTION_MAX))
@@ -145,11 +153,28 @@ pub(crate) async fn serve<IO: AsyncRead + AsyncWrite + Connected + Unpin + Send 
         .layer(MapResponseLayer::new(grpc_errors::finish))
         .layer(GrpcGuard::new(security.guard(), access::grpc_need).with_admissions(access::stays_open))
         .layer(TraceLayer::new(trace_names::grpc));
-    // Only a server with a signal closes its connections gracefully when it gets no more.
-    let serve = move |accepted| {
-        server.clone().serve_with_incoming_shutdown(routes.clone(), accepted, std::future::pending())
-    };
-    reconnects::in_generations(connections, isolation, serve).await
+    let (reconnects, mut servers) = (Reconnects::new(isolation), JoinSet::new());
+    // tonic sends GOAWAY only to all connections of a server at once, so each connection gets its own.
+    while let Some(accepted) = connections.next().await {
+        while let Some(ended) = servers.try_join_next() {
+            ended.unwrap_or(Ok(()))?;
+        }
+        let Ok(io) = accepted else { continue };
+        let (peer, over) = (reconnects.accept(io.connect_info()), stopping.child_token());
+        let only = stream::iter([io::Result::Ok(TrackedIo::new(io, over.clone()))]).chain(stream::pending());
+        let (caller, mut routes) = (Arc::clone(&peer), routes.clone());
+        let service = service_fn(move |request: http::Request<Body>| {
+            let call = caller.begin_call(request.headers());
+            routes.call(request).inspect_ok(|response| call.end(response.headers()))
+        });
+        let go_away = async move {
+            over.run_until_cancelled(peer.sent_away()).await;
+        };
+        servers.spawn(server.clone().serve_with_incoming_shutdown(service, only, go_away));
+    }
+    // The listener closes before the calls have finished.
+    drop(connections);
+    servers.join_all().await.into_iter().collect()
 }
 
 /// Health checks are bounded per connection only: anonymous callers could exhaust any budget that they

@@ -2,14 +2,17 @@
 //!
 //! It cannot tell whether it is cut off or the cluster is down, so it does the same in both cases.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use evenkeel_cluster::topology::SharedTopology;
+use evenkeel_transport::Connection;
 use futures::{Stream, StreamExt, stream};
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::refusals::Refusal;
+use crate::stale_readers::StaleReaders;
 
 /// A gateway that was paused finds all brokers silent, until it has read what they have sent meanwhile.
 const GRACE: Duration = Duration::from_secs(1);
@@ -19,24 +22,34 @@ const GRACE_AT_START: Duration = Duration::from_secs(15);
 const ADMISSION_WAIT: Duration = Duration::from_millis(250);
 
 /// Whether the gateway has been isolated for longer than the grace period. Clones share the state.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Isolation(watch::Sender<bool>);
+#[derive(Clone, Debug)]
+pub(crate) struct Isolation {
+    /// When the grace period ended.
+    since: watch::Sender<Option<Instant>>,
+    topology: watch::Receiver<SharedTopology>,
+    pub(crate) stale_readers: Arc<StaleReaders>,
+}
 
 impl Isolation {
+    pub(crate) fn new(topology: watch::Receiver<SharedTopology>) -> Self {
+        Self { since: watch::Sender::new(None), topology, stale_readers: Arc::default() }
+    }
+
     /// Runs for as long as the topology is published.
-    pub(crate) async fn follow(self, mut topology: watch::Receiver<SharedTopology>) {
+    pub(crate) async fn follow(self) {
+        let mut topology = self.topology;
         let mut grace = GRACE_AT_START;
         loop {
             if timeout(grace, becomes(&mut topology, false)).await.is_err() {
                 tracing::warn!(
                     "this gateway reaches no majority and no leader: it asks its clients to reconnect"
                 );
-                self.0.send_replace(true);
+                self.since.send_replace(Some(Instant::now()));
                 if !becomes(&mut topology, false).await {
                     return;
                 }
                 tracing::info!("this gateway reaches the cluster again");
-                self.0.send_replace(false);
+                self.since.send_replace(None);
             }
             if topology.has_changed().is_err() || !becomes(&mut topology, true).await {
                 return;
@@ -45,20 +58,27 @@ impl Isolation {
         }
     }
 
-    pub(crate) fn lasts(&self) -> bool {
-        *self.0.borrow()
+    pub(crate) fn since(&self) -> Option<Instant> {
+        *self.since.borrow()
+    }
+
+    /// Whether to close a connection on which a request has failed. If the majority is lost, its client may get no
+    /// other, because a load balancer has no ready gateway then. So one that still gets stale reads stays open.
+    pub(crate) fn sends_away(&self, connection: &Arc<Connection>) -> bool {
+        self.since().is_some()
+            && !(self.stale_readers.contains(connection) && self.topology.borrow().is_reachable())
     }
 
     /// Returns once the gateway is isolated, which may be at once.
     pub(crate) async fn begun(self) {
         // This holds a sender, so the channel stays open.
-        let _ = self.0.subscribe().wait_for(|is_isolated| *is_isolated).await;
+        let _ = self.since.subscribe().wait_for(Option::is_some).await;
     }
 
     /// Refuses a new stream while the gateway is isolated.
     pub(crate) async fn admit(&self) -> Result<(), Refusal> {
-        let mut state = self.0.subscribe();
-        let ended = timeout(ADMISSION_WAIT, state.wait_for(|is_isolated| !is_isolated)).await;
+        let mut state = self.since.subscribe();
+        let ended = timeout(ADMISSION_WAIT, state.wait_for(Option::is_none)).await;
         ended.map(drop).map_err(|_| Refusal::Isolated)
     }
 

@@ -13,7 +13,7 @@
 //! | `activity` | The last hour, for the console |
 //! | `backups`, `pools`, `records`, `topology` | The gRPC services, routing and replay |
 //! | `links` | Connections and streams to brokers |
-//! | `reconnects`, `isolation` | Send clients away while the gateway is cut off |
+//! | `reconnects`, `isolation`, `stale_readers` | Send clients away while the gateway is cut off |
 //! | `admission` | Budgets and request limits |
 //! | `options`, `memory`, `refusals` | Settings, the sizes of the budgets, errors |
 
@@ -49,7 +49,9 @@ mod records;
 mod records_json;
 mod refusals;
 mod rights;
+mod stale_readers;
 mod topology;
+mod tracked_io;
 mod verdict;
 mod verify;
 mod wiring;

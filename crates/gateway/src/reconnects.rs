@@ -1,71 +1,96 @@
-//! Makes the gRPC clients of an isolated gateway connect again, so that a load balancer can send them elsewhere.
+//! Decides when a gRPC connection of an isolated gateway gets GOAWAY, so that a load balancer can send its client
+//! elsewhere.
 //!
-//! tonic sends GOAWAY only to all connections of a server, when that gets no more connections. So the port has
-//! *generations* of servers. Only the newest gets connections, and the others finish their calls.
+//! GOAWAY cannot be taken back, and the client may get no other connection. So it follows only a call that has failed.
+//! Clients that look for another gateway themselves, and keep this one meanwhile, say so in their metadata.
 
-use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures::channel::mpsc;
-use futures::{SinkExt, Stream, StreamExt};
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until};
+use evenkeel_transport::Connection;
+use http::HeaderMap;
+use tokio::sync::{Mutex, Notify};
+use tokio::time::{Instant, sleep, sleep_until};
+use tonic::{Code, Status};
 
 use crate::isolation::Isolation;
 
-/// A client that comes back, because its load balancer has not noticed yet, is asked again this much later.
-const INTERVAL_MIN: Duration = Duration::from_secs(4);
-/// If no gateway is better off, all clients come back. This keeps them to 100 connections a second on average.
-const INTERVAL_PER_CONNECTION: Duration = Duration::from_millis(10);
+const RECONNECTS_ITSELF: &str = "evenkeel-reconnects";
+/// A client that comes back keeps its connection for half as long as the isolation has lasted, within these bounds. At
+/// first its load balancer may not have noticed yet. Later it is likely that no gateway is better off.
+const STAY_MIN: Duration = Duration::from_millis(500);
+const STAY_MAX: Duration = Duration::from_secs(4);
+/// All clients that come back open at most 100 connections a second together.
+const INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long a generation lasts at least, if so many clients have connected to it during the isolation.
-fn interval(returned: u32) -> Duration {
-    INTERVAL_MIN.max(INTERVAL_PER_CONNECTION * returned)
+/// What the connections of a port share.
+pub(crate) struct Reconnects {
+    isolation: Isolation,
+    /// Held for [`INTERVAL`] before a client that has come back is sent away again.
+    pace: Mutex<()>,
 }
 
-/// Serves until the connections end, and then until all servers have.
-pub(crate) async fn in_generations<C, E, F>(
-    connections: impl Stream<Item = C>,
-    isolation: Isolation,
-    serve: impl Fn(mpsc::Receiver<C>) -> F,
-) -> Result<(), E>
-where
-    F: Future<Output = Result<(), E>> + Send + 'static,
-    E: Send + 'static,
-{
-    let mut servers = JoinSet::new();
-    // The listener closes at the end of this block, before the calls have finished.
-    {
-        let mut connections = pin!(connections);
-        'accepting: loop {
-            let (mut newest, accepted) = mpsc::channel(0);
-            servers.spawn(serve(accepted));
-            let (began, mut returned) = (Instant::now(), 0_u32);
-            loop {
-                let (earliest, isolated) = (began + interval(returned), isolation.clone().begun());
-                tokio::select! {
-                    connection = connections.next() => {
-                        let Some(connection) = connection else { break 'accepting };
-                        returned = returned.saturating_add(isolation.lasts().into());
-                        if newest.send(connection).await.is_err() {
-                            break 'accepting;
-                        }
-                    }
-                    Some(ended) = servers.join_next() => ended.unwrap_or(Ok(()))?,
-                    () = async { sleep_until(earliest).await; isolated.await } => break,
-                }
+impl Reconnects {
+    pub(crate) fn new(isolation: Isolation) -> Arc<Self> {
+        Arc::new(Self { isolation, pace: Mutex::default() })
+    }
+
+    pub(crate) fn accept(self: &Arc<Self>, connection: Arc<Connection>) -> Arc<Peer> {
+        Arc::new(Peer { port: Arc::clone(self), connection, opened: Instant::now(), failed: Notify::new() })
+    }
+}
+
+/// The client of one connection.
+pub(crate) struct Peer {
+    port: Arc<Reconnects>,
+    connection: Arc<Connection>,
+    opened: Instant,
+    failed: Notify,
+}
+
+impl Peer {
+    pub(crate) fn begin_call(self: &Arc<Self>, request: &HeaderMap) -> Call {
+        let reconnects_itself = request.get(RECONNECTS_ITSELF).is_some_and(|value| value == "true");
+        Call((!reconnects_itself).then(|| Arc::clone(self)))
+    }
+
+    /// Returns when the connection is to get GOAWAY.
+    pub(crate) async fn sent_away(&self) {
+        let Reconnects { isolation, pace } = &*self.port;
+        loop {
+            self.failed.notified().await;
+            if let Some(lasted) =
+                isolation.since().and_then(|since| self.opened.checked_duration_since(since))
+            {
+                sleep_until(self.opened + (lasted / 2).clamp(STAY_MIN, STAY_MAX)).await;
+                let _held = pace.lock().await;
+                sleep(INTERVAL).await;
+            }
+            if isolation.sends_away(&self.connection) {
+                return;
             }
         }
     }
-    servers.join_all().await.into_iter().collect()
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Counts as failed if it is dropped without a response, as when its client gives up.
+pub(crate) struct Call(Option<Arc<Peer>>);
 
-    #[test]
-    fn many_clients_are_asked_less_often() {
-        assert_eq!([0, 400, 1_000, 10_000].map(|returned| interval(returned).as_secs()), [4, 4, 10, 100]);
+impl Call {
+    pub(crate) fn end(mut self, response: &HeaderMap) {
+        let code = response.get(Status::GRPC_STATUS).map(|code| Code::from_bytes(code.as_bytes()));
+        if !matches!(code, Some(Code::Unavailable | Code::DeadlineExceeded | Code::ResourceExhausted)) {
+            self.0 = None;
+        }
+    }
+}
+
+impl Drop for Call {
+    fn drop(&mut self) {
+        if let Some(peer) = &self.0
+            && peer.port.isolation.sends_away(&peer.connection)
+        {
+            peer.failed.notify_one();
+        }
     }
 }

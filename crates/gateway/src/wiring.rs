@@ -68,7 +68,7 @@ impl Wired {
         let state = ClusterState::new(&contacts).pinned_to(options.pinned_cluster()?);
         background.spawn(feed::run(state, received, publish, links.clone(), progress.clone()));
         let router = Arc::new(Router::new(options, memory, topology.clone(), links));
-        background.spawn(router.isolation.clone().follow(topology.clone()));
+        background.spawn(router.isolation.clone().follow());
         if options.routing.relay {
             background.spawn(crate::links::relay::run(
                 router.links.clone(),

@@ -104,7 +104,7 @@ impl Router {
         let parked_bytes_max = bound(options.routing.parked_bytes_max).min(memory.calls);
         Self {
             memory,
-            isolation: Isolation::default(),
+            isolation: Isolation::new(topology.clone()),
             outcomes: Arc::new(Outcomes::new(topology.clone())),
             leader_changes: super::leader_changes::signal(topology.clone()),
             topology,

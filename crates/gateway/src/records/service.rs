@@ -392,6 +392,7 @@ impl RecordsService {
             let key = Bytes::copy_from_slice(&request.key);
             drop(request);
             let (partition, found) = self.router.get(&key, stale, rights.origin(), deadline).await?;
+            self.note_read(stale, connection.as_ref());
             let record = found.record;
             let bytes = record.as_ref().map_or(0, |record| record.value.len());
             permit = self.responses.try_acquire(bytes, connection)?;
@@ -411,6 +412,7 @@ impl RecordsService {
         let deadline = self.deadline(request.metadata());
         let connection = connection_of(&request);
         let request = request.into_inner();
+        let stale = request.consistency() == Consistency::Stale;
         let mut permit = None;
         self.run_unary(&self.list, rights.connection.as_ref(), async {
             for (key, field) in
@@ -425,11 +427,18 @@ impl RecordsService {
             if may_be_old_backup {
                 self.old_backups.note_page(is_extended);
             }
+            self.note_read(stale, connection.as_ref());
             permit = self.responses.try_acquire(page.encoded_len(), connection)?;
             Ok(page)
         })
         .await
         .map(|page| with_permit(page, permit))
+    }
+
+    fn note_read(&self, stale: bool, connection: Option<&Arc<Connection>>) {
+        if stale && let Some(connection) = connection {
+            self.router.isolation.stale_readers.note(connection);
+        }
     }
 
     /// Its headers tell a client which partitions to wait for.

@@ -13,12 +13,14 @@ use evenkeel_protocol::v3::ObserveRequest;
 use evenkeel_protocol::v3::elections_client::ElectionsClient;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
-use tokio::time::{sleep, timeout};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Response, Status, Streaming};
 use tonic_types::StatusExt;
 
 use crate::fake_cluster::{FakeCluster, Manner};
 use crate::harness::{Harness, error_info, http, put, until};
+use crate::network::connect_in_memory;
 
 const AIM: Duration = Duration::from_secs(10);
 
@@ -89,24 +91,88 @@ async fn old_and_new_streams_end_until_the_majority_returns() {
     harness.stop().await;
 }
 
-#[tokio::test(start_paused = true)]
-async fn clients_reconnect_without_a_storm_and_stale_reads_go_on() {
+/// How many connections the gateway accepts while a client repeats these calls for 40 s.
+async fn connections_during(harness: &Harness, calls: impl AsyncFn()) -> usize {
+    let (before, began) = (harness.accepted.load(Relaxed), Instant::now());
+    while began.elapsed() < Duration::from_secs(40) {
+        calls().await;
+        sleep(Duration::from_millis(101)).await;
+    }
+    harness.accepted.load(Relaxed) - before
+}
+
+async fn isolated_with_record() -> Harness {
     let harness = Harness::start(1).await;
-    let key = harness.key(1, 1);
-    harness.records().put(put(&key, "v")).await.unwrap();
-    let connections_in_40_s = async || {
-        let before = harness.accepted.load(Relaxed);
-        for _ in 0..100 {
-            let stale = GetRequest { key: key.clone(), consistency: Consistency::Stale.into() };
-            assert_eq!(harness.records().get(stale).await.unwrap().into_inner().record.unwrap().value, "v");
-            sleep(Duration::from_millis(401)).await;
-        }
-        harness.accepted.load(Relaxed) - before
-    };
-    assert_eq!(connections_in_40_s().await, 0);
+    harness.records().put(put(&harness.key(1, 1), "v")).await.unwrap();
     isolate(&harness);
-    let connections = connections_in_40_s().await;
-    assert!((8..=11).contains(&connections), "{connections}");
+    sleep(AIM).await;
+    harness
+}
+
+async fn read_stale(harness: &Harness) {
+    let stale = GetRequest { key: harness.key(1, 1), consistency: Consistency::Stale.into() };
+    assert_eq!(harness.records().get(stale).await.unwrap().into_inner().record.unwrap().value, "v");
+}
+
+async fn fail_to_watch(harness: &Harness) {
+    harness.records().watch(WatchRequest::default()).await.unwrap_err();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_whose_calls_fail_reconnects_without_a_storm() {
+    let harness = isolated_with_record().await;
+    let refused = connections_during(&harness, async || fail_to_watch(&harness).await).await;
+    let give_up = async || {
+        let _ =
+            timeout(Duration::from_millis(200), harness.records().put(put(&harness.key(1, 1), "w"))).await;
+    };
+    let abandoned = connections_during(&harness, give_up).await;
+    assert!((8..=12).contains(&refused) && (8..=12).contains(&abandoned), "{refused}, {abandoned}");
+    harness.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_connection_stays_for_as_long_as_it_gets_stale_reads() {
+    let harness = isolated_with_record().await;
+    let watch = async || fail_to_watch(&harness).await;
+    let both = async || {
+        read_stale(&harness).await;
+        watch().await;
+    };
+    assert_eq!(connections_during(&harness, both).await, 0);
+    assert_eq!(connections_during(&harness, watch).await, 0);
+    assert!(connections_during(&harness, watch).await > 0, "the last stale read was a minute ago");
+    read_stale(&harness).await;
+    harness.cluster.kill(0);
+    assert!(connections_during(&harness, watch).await > 0, "no broker serves stale reads");
+    harness.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_that_reconnects_itself_keeps_its_connection() {
+    let harness = isolated_with_record().await;
+    let watch = async || {
+        let mut request = tonic::Request::new(WatchRequest::default());
+        request.metadata_mut().insert("evenkeel-reconnects", "true".parse().unwrap());
+        assert_retried(&harness.records().watch(request).await.unwrap_err());
+    };
+    assert_eq!(connections_during(&harness, watch).await, 0);
+    harness.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_http_connection_with_stale_reads_outlasts_a_failure() {
+    let harness = isolated_with_record().await;
+    let (api, stale) = (harness.addresses.api, "/v2/records/k?consistency=stale");
+    let mut connection = connect_in_memory(api).unwrap();
+    for (path, wish) in [(stale, "keep-alive"), ("/v2/records/k", "keep-alive"), (stale, "close")] {
+        let request = format!("GET {path} HTTP/1.1\r\nhost: {api}\r\nconnection: {wish}\r\n\r\n");
+        connection.write_all(request.as_bytes()).await.unwrap();
+    }
+    let mut responses = String::new();
+    connection.read_to_string(&mut responses).await.unwrap();
+    let statuses: Vec<_> = responses.split("HTTP/1.1 ").skip(1).map(|response| &response[..3]).collect();
+    assert_eq!(statuses, ["404", "503", "404"]);
     harness.stop().await;
 }
 

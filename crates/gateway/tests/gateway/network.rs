@@ -67,7 +67,7 @@ impl Network {
 }
 
 /// `None` if nobody listens there.
-fn connect_in_memory(to: SocketAddr) -> Option<DuplexStream> {
+pub fn connect_in_memory(to: SocketAddr) -> Option<DuplexStream> {
     let index = to.port().checked_sub(1).filter(|_| to.ip() == MEMORY_HOST)?;
     let (client, server) = tokio::io::duplex(BUFFER_BYTES);
     LISTENERS.lock().get(usize::from(index))?.send(server).ok()?;
