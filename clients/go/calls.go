@@ -171,6 +171,9 @@ func (c *cluster) onLink(a attempt, send func(*link) *failure) (f *failure) {
 		}
 		if f != nil {
 			f.linkWasSilent = l.responses.Load() == before
+			if f.isTransient() {
+				c.search(l)
+			}
 		}
 		c.links.release(l, f != nil && f.isSilence() && a.timeout >= time.Second && f.linkWasSilent)
 	}()

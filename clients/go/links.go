@@ -31,6 +31,8 @@ type link struct {
 	// responses shows whether the gateway is silent, or only one call is slow.
 	responses atomic.Uint64
 	writes    sharedWrites
+	// isIsolated is the result of the last check of a search. Calls may then time out although the connection works.
+	isSearching, isIsolated atomic.Bool
 	// users is guarded by links.mu.
 	users int
 }
@@ -70,11 +72,24 @@ func (ls *links) acquire(address string, config *tls.Config) (*link, error) {
 func (ls *links) release(l *link, silent bool) {
 	ls.mu.Lock()
 	defer ls.mu.Unlock()
-	if silent && ls.current[l.address] == l && time.Since(l.opened) >= linkAgeMin {
+	if silent && !l.isIsolated.Load() && ls.current[l.address] == l && time.Since(l.opened) >= linkAgeMin {
 		delete(ls.current, l.address)
 	}
 	l.users--
 	ls.closeIfUnused(l)
+}
+
+// replace gives later calls another connection, unless the old link has been replaced or closed already.
+func (ls *links) replace(old *link, conn *grpc.ClientConn) bool {
+	ls.mu.Lock()
+	defer ls.mu.Unlock()
+	if ls.open == nil || ls.current[old.address] != old {
+		return false
+	}
+	l := &link{conn: conn, address: old.address, tls: old.tls, opened: time.Now()}
+	ls.current[l.address], ls.open[l] = l, struct{}{}
+	ls.closeIfUnused(old)
+	return true
 }
 
 func (ls *links) closeIfUnused(l *link) {
@@ -120,6 +135,7 @@ func dial(address string, config *tls.Config) (*grpc.ClientConn, error) {
 // outgoing replaces any metadata of the caller's, which is meant for other servers.
 func outgoing(ctx context.Context, id *identity, pairs ...string) context.Context {
 	md := metadata.Pairs(pairs...)
+	md.Set("evenkeel-reconnects", "true")
 	if id.token != "" {
 		md.Set("authorization", "Bearer "+id.token)
 	}

@@ -16,26 +16,27 @@ from processes import WAIT_SECONDS, environment, reserve_port, start, stop, unti
 
 
 class Cluster:
-    def __init__(self, binary, partitions=1, tls=False, data=""):
-        """`data` has settings for the broker's section of that name."""
+    def __init__(self, binary, partitions=1, tls=False, data="", brokers=1):
+        """`data` has settings for the broker's section of that name. Further brokers have roles such as `broker1`."""
         self.binary, self._partitions, self._tls, self._data = str(Path(binary).resolve()), partitions, tls, data
         self._cleanup, self._tokens, self._processes = AsyncExitStack(), {}, {}
         self._colocating = asyncio.Lock()
-        self._other_api_ports = []
+        self._other_api_ports, self._brokers = [], ["broker", *(f"broker{node}" for node in range(1, brokers))]
 
     async def __aenter__(self):
         async with AsyncExitStack() as unless_started:
             unless_started.push_async_exit(self._cleanup)
             self.folder = Path(self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="evenkeel-conformance-")))
             self.port, self.api_port, *self._ports = (reserve_port(self._cleanup) for _ in range(5))
+            self._further_ports = [[reserve_port(self._cleanup) for _ in range(2)] for _ in self._brokers[1:]]
             self.ca_file = str(self.folder / "ca/ca.crt") if self._tls else None
             if self._tls:
                 await self.run(
                     "tls", "init", self.folder / "ca", "--broker", "127.0.0.1", "--gateway-host", "localhost"
                 )
             self.token_file = await self._issue("suite", "write,operate")
-            await self.start("broker")
-            await self.start("gateway")
+            for role in (*self._brokers, "gateway"):
+                await self.start(role)
             await self.wait_until_ready()
             unless_started.pop_all()
         return self
@@ -44,11 +45,14 @@ class Cluster:
         await self._cleanup.aclose()
 
     async def start(self, role):
-        broker_port, broker_monitoring, gateway_monitoring = self._ports
-        settings = [f'cluster.brokers = ["0=127.0.0.1:{broker_port}"]', f'auth.tokens_file = "{self.folder}/tokens"']
-        if role == "broker":
-            settings += ["cluster.node_id = 0", f"cluster.partitions = {self._partitions}"]
-            settings += ["cluster.replication_factor = 1", f'data.directory = "{self.folder}/data"']
+        ports, gateway_monitoring = [self._ports[:2], *self._further_ports], self._ports[2]
+        brokers = [f"{node}=127.0.0.1:{port}" for node, (port, _) in enumerate(ports)]
+        settings = [f"cluster.brokers = {json.dumps(brokers)}", f'auth.tokens_file = "{self.folder}/tokens"']
+        if role in self._brokers:
+            node = self._brokers.index(role)
+            (broker_port, broker_monitoring), data = ports[node], self.folder / f"data{node or ''}"
+            settings += [f"cluster.node_id = {node}", f"cluster.partitions = {self._partitions}"]
+            settings += [f"cluster.replication_factor = {len(brokers)}", f'data.directory = "{data}"']
             settings += [f"network.port = {broker_port}", f"network.monitoring_port = {broker_monitoring}"]
             settings += [f"data.{line}" for line in self._data.splitlines()]
         else:
@@ -60,7 +64,7 @@ class Cluster:
             settings += [f'tls.key_file = "{own}.key"']
         file = self.folder / f"{role}.toml"
         file.write_text("\n".join([*settings, "limits.threads = 1"]))
-        command = [self.binary, role, "--config", file]
+        command = [self.binary, "broker" if role in self._brokers else role, "--config", file]
         self._processes[role] = await start(command, self.folder / f"{role}.log", self._cleanup)
 
     async def kill(self, role):

@@ -93,6 +93,7 @@ class Proxy:
         # Seconds, each way.
         self.latency = 0
         self.is_silent = False
+        self.accepted = 0
         # Responds to newer methods as a gateway of release 0.4.0 does.
         self.is_old = False
         self.exchanges, self.faults, self._connections, self._server = [], [], set(), None
@@ -104,6 +105,10 @@ class Proxy:
         """Refuses connections, and breaks those that are open."""
         self._server.close()
         self.disconnect()
+
+    def refuse_connections(self):
+        """Leaves the open ones alone, as a Kubernetes Service without ready pods does."""
+        self._server.close()
 
     def disconnect(self):
         for connection in list(self._connections):
@@ -119,6 +124,7 @@ class Proxy:
             exchange.fault = Fault(b"", HOLD, 0)
 
     async def _serve(self, reader, writer):
+        self.accepted += 1
         with suppress(OSError):
             far_reader, far_writer = await asyncio.open_connection("127.0.0.1", self.upstream)
             connection = Connection(self, Pipe(self, writer), Pipe(self, far_writer))

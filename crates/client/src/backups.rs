@@ -15,8 +15,8 @@ use tonic::Code;
 
 use crate::call::CARRIED_BYTES_PER_S_MIN;
 use crate::client::Client;
+use crate::connection::Link;
 use crate::error::ClientError;
-use crate::gateways::Link;
 use crate::rpc::records_v2;
 
 /// A cut takes many round trips and may wait for its turn, so an attempt gets as long as a response of this size.

@@ -17,11 +17,12 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::{Code, Request, Response, Status};
 
 use crate::attempts::{Attempts, GivenUp};
+use crate::connection::Link;
 use crate::error::{ClientError, Retry, did_nothing, is_exhausted, is_rejected_unread, retry_advice};
-use crate::gateways::{Gateways, Link, Route};
+use crate::gateways::{Gateways, Route};
 use crate::lanes::{LANES_MAX, LaneGuard, Lanes};
 use crate::options::Options;
-use crate::rpc::{AttemptTimeout, cluster, records};
+use crate::rpc::{AttemptTimeout, cluster, new_request, records};
 
 /// With less time than this left, a call makes no further attempt.
 const ATTEMPT_MIN: Duration = Duration::from_millis(1);
@@ -215,7 +216,7 @@ impl Core {
     }
 
     pub(crate) fn request<M>(&self, message: M, timeout: Duration) -> Request<M> {
-        let mut request = Request::new(message);
+        let mut request = new_request(message);
         request.set_timeout(timeout);
         request.extensions_mut().insert(AttemptTimeout(timeout));
         if let Some(token) = &self.options.token {

@@ -13,9 +13,9 @@ use evenkeel_protocol::v1::{
 
 use crate::call::Core;
 use crate::change_cursor::ChangeCursor;
+use crate::connection::Link;
 use crate::error::ClientError;
 use crate::expect::{Condition, Expect};
-use crate::gateways::Link;
 use crate::options::Options;
 use crate::pipeline::Pipeline;
 use crate::rpc::{cluster, records};

@@ -7,22 +7,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use evenkeel_transport::{ClientTls, Dialer, is_loopback, tls_problem};
+use evenkeel_transport::{ClientTls, is_loopback, tls_problem};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use parking_lot::RwLock;
 use rand::seq::SliceRandom;
 use tonic::Status;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
+use crate::connection::{Connection, Leave, Link};
 use crate::error::{ClientError, Retry, connection_broke, has_expired, is_exhausted, retry_advice};
-use crate::shared_writes::SharedWrites;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// For this long, a gateway that timed out, disconnected or reached no leader is tried only after all others.
-/// If there is only one address, its connection is replaced instead, at most once in this time.
 const AVOID_FOR: Duration = Duration::from_secs(5);
 /// Calls that find out within this time that their connection has outlived its certificate get one new
 /// connection together.
@@ -37,9 +35,8 @@ const CONNECTION_WINDOW_BYTES: u32 = 64 * STREAM_WINDOW_BYTES;
 #[derive(Debug)]
 pub(crate) struct Gateways {
     addresses: Vec<String>,
-    endpoints: Vec<Endpoint>,
     /// `connections[gateway][i]`.
-    connections: Vec<Vec<Connection>>,
+    connections: Vec<Vec<Arc<Connection>>>,
     /// The gateway at which calls begin.
     current: AtomicUsize,
     /// The gateway that is tried after each. They form one cycle.
@@ -49,26 +46,6 @@ pub(crate) struct Gateways {
     /// Until when each gateway is avoided, in milliseconds since `began`.
     avoided_until_ms: Vec<AtomicU64>,
     began: Instant,
-}
-
-/// A connection that reconnects by itself when it breaks. One that falls silent without breaking is replaced:
-/// after a network outage, TCP waits before it sends again, up to as long as the outage lasted.
-#[derive(Debug)]
-struct Connection {
-    /// Not shared, since it remembers whether the peer accepted our certificate.
-    dialer: Dialer,
-    link: RwLock<Link>,
-    /// When it last carried a response, or was created, in milliseconds since `began`.
-    last_response_ms: AtomicU64,
-    /// Until when it stays even if its gateway fails, in milliseconds since `began`.
-    kept_until_ms: AtomicU64,
-}
-
-/// What calls are sent through.
-#[derive(Clone, Debug)]
-pub(crate) struct Link {
-    pub(crate) channel: Channel,
-    pub(crate) writes: Arc<SharedWrites>,
 }
 
 /// Where a call is sent. It keeps its connection until an attempt fails, then moves on to the next gateway.
@@ -94,7 +71,9 @@ impl Pending<'_> {
 
 impl Drop for Pending<'_> {
     fn drop(&mut self) {
-        if self.gateways.connection(self.route).last_response_ms.load(Relaxed) < self.sent_ms {
+        let connection = self.gateways.connection(self.route);
+        connection.search(Leave::IfIsolated);
+        if connection.last_response_ms.load(Relaxed) < self.sent_ms {
             self.gateways.leave(self.route);
         }
     }
@@ -116,17 +95,9 @@ impl Gateways {
         }
         let endpoints = addresses.iter().map(|address| endpoint(address, tls.is_some(), sends_token));
         let endpoints = endpoints.collect::<Result<Vec<_>, _>>()?;
-        let connect = |endpoint| {
-            let connection = |_| {
-                let dialer = tls.map(ClientTls::grpc).unwrap_or_default();
-                let link = Link { channel: dialer.channel(endpoint), writes: Arc::default() };
-                Connection {
-                    dialer,
-                    link: RwLock::new(link),
-                    last_response_ms: AtomicU64::new(0),
-                    kept_until_ms: AtomicU64::new(0),
-                }
-            };
+        let connect = |endpoint: &Endpoint| {
+            let connection =
+                |_| Connection::new(tls.map(ClientTls::grpc).unwrap_or_default(), endpoint.clone());
             (0..connections_per_gateway.max(1)).map(connection).collect()
         };
         let connections = endpoints.iter().map(connect).collect();
@@ -137,7 +108,6 @@ impl Gateways {
         order.windows(2).for_each(|pair| successors[pair[0]] = pair[1]);
         Ok(Self {
             addresses: addresses.to_vec(),
-            endpoints,
             connections,
             current: AtomicUsize::new(order[0]),
             successors,
@@ -151,11 +121,10 @@ impl Gateways {
     /// Returns once any gateway accepts a connection, or says why none does.
     pub(crate) async fn probe(&self) -> Result<(), ClientError> {
         let mut attempts: FuturesUnordered<_> = self
-            .endpoints
+            .connections
             .iter()
-            .zip(&self.connections)
-            .map(|(endpoint, connections)| async move {
-                let connected = connections[0].dialer.connected(endpoint).await;
+            .map(|connections| async move {
+                let connected = connections[0].dialer.connected(&connections[0].endpoint).await;
                 connected.map_err(|error| self.not_connected(&error))
             })
             .collect();
@@ -256,19 +225,9 @@ impl Gateways {
     /// Avoids a gateway that did not do what it was asked: another one might. A single address may belong to
     /// several gateways, as behind a load balancer. Only a new connection can lead to another of them.
     pub(crate) fn failed(&self, route: Route) {
-        let now_ms = self.now_ms();
-        let until_ms = now_ms + AVOID_FOR.as_millis() as u64;
+        let until_ms = self.now_ms() + AVOID_FOR.as_millis() as u64;
         self.avoided_until_ms[route.gateway % self.connections.len()].store(until_ms, Relaxed);
-        let connection = self.connection(route);
-        let kept_until_ms = connection.kept_until_ms.load(Relaxed);
-        // Of many calls that failed together, only one replaces it.
-        if self.count() == 1
-            && kept_until_ms <= now_ms
-            && connection.kept_until_ms.compare_exchange(kept_until_ms, until_ms, Relaxed, Relaxed).is_ok()
-        {
-            connection.last_response_ms.store(now_ms, Relaxed);
-            self.replace(route);
-        }
+        self.connection(route).search(if self.count() == 1 { Leave::Anyway } else { Leave::IfIsolated });
     }
 
     /// Records that a gateway answered.
@@ -294,24 +253,15 @@ impl Gateways {
                 .compare_exchange(last_response_ms, now_ms, Relaxed, Relaxed)
                 .is_ok()
         {
-            self.replace(route);
+            connection.replace_silent();
         }
     }
 
-    /// Gives later calls a new connection. Those in flight stay on the old one.
-    fn replace(&self, route: Route) {
-        let connection = self.connection(route);
-        let endpoint = &self.endpoints[route.gateway % self.endpoints.len()];
-        let mut link = connection.link.write();
-        link.channel = connection.dialer.channel(endpoint);
-        link.writes.leave_stream();
-    }
-
     pub(crate) fn link(&self, route: Route) -> Link {
-        self.connection(route).link.read().clone()
+        self.connection(route).link()
     }
 
-    fn connection(&self, route: Route) -> &Connection {
+    fn connection(&self, route: Route) -> &Arc<Connection> {
         let connections = &self.connections[route.gateway % self.connections.len()];
         &connections[route.connection % connections.len()]
     }

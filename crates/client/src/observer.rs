@@ -11,8 +11,9 @@ use tonic::Streaming;
 
 use crate::call::Core;
 use crate::client::Client;
+use crate::connection::Link;
 use crate::error::ClientError;
-use crate::gateways::{Link, Route};
+use crate::gateways::Route;
 use crate::resumption::Resumption;
 use crate::rpc::{elections, without_deadline};
 use crate::silence::Silence;

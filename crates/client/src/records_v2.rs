@@ -11,8 +11,8 @@ use evenkeel_protocol::v2::{
 use tonic::Status;
 
 use crate::client::{Client, ListQuery, PAGE_BYTES_MAX};
+use crate::connection::Link;
 use crate::error::ClientError;
-use crate::gateways::Link;
 use crate::operation::Operation;
 use crate::rpc::records_v2;
 

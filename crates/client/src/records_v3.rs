@@ -10,8 +10,8 @@ use evenkeel_protocol::v3::{ListRequest, WriteResponse};
 use crate::batch::Batch;
 use crate::change_cursor::ChangeCursor;
 use crate::client::{Client, ListQuery, PAGE_BYTES_MAX};
+use crate::connection::Link;
 use crate::error::ClientError;
-use crate::gateways::Link;
 use crate::rpc::records_v3;
 use crate::watch::{Watch, WatchQuery};
 

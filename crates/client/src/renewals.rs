@@ -8,8 +8,8 @@ use futures::{StreamExt, stream};
 use tonic::Response;
 
 use crate::call::Core;
+use crate::connection::Link;
 use crate::error::{ClientError, lacks_method};
-use crate::gateways::Link;
 use crate::operation::Operation;
 use crate::rpc::records_v3;
 use crate::scope::Scope;

@@ -8,6 +8,7 @@ use evenkeel_protocol::v1::records_client::RecordsClient;
 use evenkeel_protocol::v1::{BatchOperation, StreamedWrite, StreamedWrites, batch_operation};
 use evenkeel_protocol::{v2, v3};
 use tonic::Request;
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 
 /// Largest response that is accepted. A page of 1,000 small records fits many times over; gateways cut a page
@@ -59,6 +60,13 @@ pub(crate) fn bytes_of(operation: &BatchOperation) -> usize {
         None => 0,
     };
     payload + OPERATION_BYTES
+}
+
+/// Tells an isolated gateway to leave the connection open: this client looks for a better one itself.
+pub(crate) fn new_request<M>(message: M) -> Request<M> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("evenkeel-reconnects", MetadataValue::from_static("true"));
+    request
 }
 
 /// Removes the deadline: only opening a stream has one, not the stream as a whole.

@@ -14,9 +14,9 @@ use tokio::time::Instant;
 use tonic::{Code, Request};
 
 use crate::call::Core;
+use crate::connection::Link;
 use crate::error::{ClientError, is_from_gateway, lacks_method};
 use crate::expect::Expect;
-use crate::gateways::Link;
 use crate::operation::Operation;
 use crate::rpc::{like, pools, records_v2, records_v3};
 

@@ -29,7 +29,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use crate::error::{is_exhausted, is_from_gateway, status_of_write};
-use crate::rpc::{AttemptTimeout, UNARY_FALLBACK, bytes_of, pack, records};
+use crate::rpc::{AttemptTimeout, UNARY_FALLBACK, bytes_of, new_request, pack, records};
 
 /// Occasional writers keep no streams open. It takes this many writes in flight…
 const CALLS_MAX: usize = 8;
@@ -171,7 +171,7 @@ impl SharedWrites {
             return Some(Arc::clone(open));
         }
         let stream = Arc::new(Shared { token: token.cloned(), ..Shared::default() });
-        let mut request = Request::new(Outgoing(Arc::clone(&stream)));
+        let mut request = new_request(Outgoing(Arc::clone(&stream)));
         // The deadline is not copied: it belongs to one call.
         if let Some(token) = token {
             request.metadata_mut().insert("authorization", token.clone());

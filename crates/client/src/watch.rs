@@ -15,8 +15,9 @@ use tonic::{Code, Request, Status, Streaming};
 
 use crate::call::Core;
 use crate::change_cursor::ChangeCursor;
+use crate::connection::Link;
 use crate::error::{ClientError, lacks_method};
-use crate::gateways::{Link, Route};
+use crate::gateways::Route;
 use crate::resumption::Resumption;
 use crate::rpc::{like, records, records_v2, records_v3, without_deadline};
 use crate::silence::Silence;

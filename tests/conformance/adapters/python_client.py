@@ -75,8 +75,8 @@ class Operations:
         options = given(ttl=seconds(ttl_ms), expect=evenkeel.ABSENT if if_absent else None)
         await call(on.update if keep_ttl else on.put, key, value, **options)
 
-    async def get(on, key):
-        return record(await call(on.get, key))
+    async def get(on, key, stale=False):
+        return record(await call(on.get, key, stale=stale))
 
     async def delete(on, key):
         await call(on.delete, key)

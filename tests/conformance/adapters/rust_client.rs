@@ -45,6 +45,7 @@ struct Request {
     start: String,
     end: String,
     keys_only: bool,
+    stale: bool,
     page_size: u32,
     after: String,
     shards: u32,
@@ -315,7 +316,10 @@ async fn call_on_records(client: &Client, request: &Request) -> Result<Value, Fa
         "touch" if ttl.is_some() => drop(client.set_ttl(key, ttl).await?),
         "touch" => client.touch(key).await?,
         "increment" => return Ok(json!(client.increment(key, 1, None).await?)),
-        "get" => return Ok(json!(client.get_with_ttl(key, Consistency::Linearizable).await?.map(record))),
+        "get" => {
+            let consistency = if request.stale { Consistency::Stale } else { Consistency::Linearizable };
+            return Ok(json!(client.get_with_ttl(key, consistency).await?.map(record)));
+        }
         "batch" => {
             let batch = request.operations.iter().flatten().fold(Batch::new(), |batch, (kind, given)| {
                 let (key, value) = (given.key.clone(), given.value.clone());

@@ -1,10 +1,11 @@
 """Gateways that stay connected, and no longer serve."""
 
 import asyncio
+import time
 
 from adapter import Unsupported
 from processes import until
-from stage import LONG_TTL_MS, scenario
+from stage import LONG_TTL_MS, OUTAGE_SECONDS, scenario
 
 
 async def follow_everything(stage, client):
@@ -58,3 +59,30 @@ async def a_client_with_one_address_leaves_an_isolated_gateway(stage):
     proxy.upstream = stage.cluster.port
     assert await client.increment(key="count") == 1
     await change()
+
+
+@scenario
+async def stale_reads_outlast_the_majority_without_a_new_connection(stage):
+    # Skips before a cluster is started.
+    await stage.client(stateful=True)
+    await stage.own_cluster(brokers=2)
+    client, proxy = await stage.proxied_client(timeout_ms=120_000)
+    # The second write tells the follower that the first is committed.
+    for key in ("kept", "later"):
+        await client.put(key=key, value="v")
+    change = (await client.watch(key="count")).next()
+    await stage.cluster.kill("broker1")
+    write, lock = client.increment(key="count"), client.lock(name="lock", ttl_ms=LONG_TTL_MS)
+
+    before, began = proxy.accepted, time.monotonic()
+    assert await write.is_pending_after(OUTAGE_SECONDS)
+    assert proxy.accepted - before <= 8 + (time.monotonic() - began) / 3, "a storm of connections"
+    proxy.refuse_connections()
+    assert await write.is_pending_after(OUTAGE_SECONDS)
+    # It is this client's first, so the gateway had no reason to expect one.
+    assert (await client.get(key="kept", stale=True))["value"] == "v"
+
+    await proxy.up()
+    await stage.cluster.start("broker1")
+    assert (await write, (await change)["value"]) == (1, "1")
+    await lock

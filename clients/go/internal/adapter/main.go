@@ -25,6 +25,7 @@ type request struct {
 	Key, Value, Name, Pool string
 	Prefix, Start, End     string
 	After                  evenkeel.Cursor
+	Stale                  bool
 	Shards                 int
 	Operations             []map[string]struct{ Key, Value string }
 	KeepTTL                bool    `json:"keep_ttl"`

@@ -155,7 +155,11 @@ func onStore(ctx context.Context, r request, store *evenkeel.Store) (any, error)
 	case "delete":
 		return done(store.Delete(ctx, r.Key))
 	case "get":
-		found, err := store.Get(ctx, r.Key)
+		var opts []evenkeel.ReadOption
+		if r.Stale {
+			opts = append(opts, evenkeel.Stale())
+		}
+		found, err := store.Get(ctx, r.Key, opts...)
 		if errors.Is(err, evenkeel.ErrNotFound) {
 			return nil, nil
 		}

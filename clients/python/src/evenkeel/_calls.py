@@ -10,7 +10,7 @@ from typing import Any, TypeAlias, TypeVar
 import grpc
 from google.protobuf.message import Message
 
-from evenkeel import _tls_problem, errors
+from evenkeel import _search, _tls_problem, errors
 from evenkeel._settings import Settings
 from evenkeel._status import CLOSED, Status
 
@@ -205,7 +205,7 @@ class Calls:
         identity = self.settings.identity
         if method in _ALSO_IN_V1 and now() < self._old_until.get(gateway, 0):
             method = method.replace("v2.", "v1.")
-        metadata = self.settings.metadata + _HEADERS.get(method, ())
+        metadata = self.settings.metadata + _search.HEADERS + _HEADERS.get(method, ())
         return Attempt(gateway, f"/evenkeel.{method}", request, timeout, metadata, identity)
 
     def may_pass(self, attempt: Attempt, status: Status) -> bool:

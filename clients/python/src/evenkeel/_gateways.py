@@ -8,8 +8,9 @@ from typing import Any, Generic, cast
 import grpc
 from typing_extensions import Self
 
-from evenkeel._calls import Attempt, Calls, Probe, Steps, T
-from evenkeel._process import FORK_GATE, Holdings, Home
+from evenkeel import _search
+from evenkeel._calls import Attempt, Calls, Probe, Steps, T, now
+from evenkeel._process import FORK_GATE, Holdings, Home, spawn
 from evenkeel._settings import Pem
 from evenkeel._status import CLOSED, DISCONNECTED, Status
 from evenkeel._streams import ENDED, Feed
@@ -21,6 +22,10 @@ class Gateways:
     def __init__(self, calls: Calls) -> None:
         self.calls, self.holdings = calls, Holdings()
         self._channels: dict[tuple[int, Pem], grpc.Channel] = {}
+        # By gateway: when the last search began and its thread, and the new connection that it is checking.
+        self._searches: dict[int, tuple[float, threading.Thread]] = {}
+        self._candidates: dict[int, grpc.Channel] = {}
+        self._searching = threading.Lock()
         self._closed = False
 
     def close(self) -> None:
@@ -30,9 +35,10 @@ class Gateways:
         self.disconnect()
 
     def disconnect(self) -> None:
-        with suppress(KeyError):
-            while True:
-                self._channels.popitem()[1].close()
+        for channels in (self._candidates, self._channels):
+            with suppress(KeyError):
+                while True:
+                    channels.popitem()[1].close()
 
     def run(self, steps: Steps[T]) -> T:
         result: bytes | Status | bool | None = None
@@ -59,26 +65,66 @@ class Gateways:
                 )
                 return send(attempt.request, timeout=attempt.timeout, metadata=attempt.metadata)
             except grpc.RpcError as error:
-                return Status.of(error)
+                return self.failed(attempt.gateway, error)
             except ValueError:
                 return DISCONNECTED
 
     def channel(self, gateway: int) -> grpc.Channel:
-        settings = self.calls.settings
-        key, address = (gateway, settings.pem), settings.addresses[gateway]
+        key = (gateway, self.calls.settings.pem)
         if channel := self._channels.get(key):
             return channel
         for outdated in [known for known in list(self._channels) if known[0] == gateway and known != key]:
             with suppress(KeyError):
                 self._channels.pop(outdated).close()
-        if credentials := settings.credentials():
-            channel = self._channels.setdefault(key, grpc.secure_channel(address, credentials, settings.options))
-        else:
-            channel = self._channels.setdefault(key, grpc.insecure_channel(address, settings.options))
+        channel = self._channels.setdefault(key, self._connect(gateway))
         # `close` may have come before there was a channel to close.
         if self._closed:
             self.disconnect()
         return channel
+
+    def _connect(self, gateway: int) -> grpc.Channel:
+        settings = self.calls.settings
+        if credentials := settings.credentials():
+            return grpc.secure_channel(settings.addresses[gateway], credentials, settings.options)
+        return grpc.insecure_channel(settings.addresses[gateway], settings.options)
+
+    def failed(self, gateway: int, error: grpc.RpcError) -> Status:
+        """Starts a search if one is due. The caller is inside the fork gate, so no child inherits a held lock."""
+        status, key = Status.of(error), (gateway, self.calls.settings.pem)
+        if status.may_pass and key in self._channels:
+            with self._searching:
+                last = self._searches.get(gateway)
+                if not last or (now() >= last[0] + _search.INTERVAL_SECONDS and not last[1].is_alive()):
+                    # An interpreter that is exiting starts no threads.
+                    with suppress(RuntimeError):
+                        self._searches[gateway] = (now(), spawn("search", self._search, key))
+        return status
+
+    def _search(self, key: tuple[int, Pem]) -> None:
+        gateway = key[0]
+        for pause in _search.pauses():
+            with FORK_GATE.passage(self):
+                old = self._channels.get(key)
+                if not old or _check(old) != _search.NOT_SERVING:
+                    return
+                new = self._candidates[gateway] = self._connect(gateway)
+                is_better = _check(new) == _search.SERVING
+                if self._candidates.pop(gateway, None) and is_better and self._channels.get(key) is old:
+                    self._channels[key] = new
+                    old.close()
+                    if self._closed:
+                        self.disconnect()
+                    return
+                new.close()
+            time.sleep(pause)
+
+
+def _check(channel: grpc.Channel) -> bytes | None:
+    try:
+        check: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(_search.CHECK)
+        return check(b"", timeout=_search.CHECK_SECONDS, metadata=_search.HEADERS)
+    except (grpc.RpcError, ValueError):
+        return None
 
 
 class Stream(Generic[T]):
@@ -133,6 +179,6 @@ class Stream(Generic[T]):
                 with self._watchdog.limit(self._feed.expect(), self._call.cancel):
                     return next(self._call, ENDED)
             except grpc.RpcError as error:
-                return Status.of(error)
+                return Status.of(error) if self._closed.is_set() else self._gateways.failed(self._feed.gateway, error)
             except ValueError:
                 return DISCONNECTED

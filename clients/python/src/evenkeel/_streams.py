@@ -55,6 +55,11 @@ class Feed(ABC, Generic[T]):
         )
         return self._attempt
 
+    @property
+    def gateway(self) -> int:
+        """Where it was last opened."""
+        return self._attempt.gateway
+
     def received(self, encoded: bytes) -> None:
         self._failures = self._too_old = 0
         self._silences = 0 if self._responses else self._silences

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use tokio::time::Instant;
+use tonic::Status;
 use tonic::metadata::{Ascii, MetadataValue};
-use tonic::{Request, Status};
 
 use super::shared::{CALL, Outgoing, Retries, Shared, TICK_INTERVAL};
 use super::unary::{self, Fallback};
@@ -17,7 +17,7 @@ use crate::call::{Core, transfer_time};
 use crate::credentials::Token;
 use crate::error::{ClientError, did_nothing, is_exhausted};
 use crate::gateways::Route;
-use crate::rpc::records;
+use crate::rpc::{new_request, records};
 
 /// How a stream ended, and how far it had got.
 struct Ended {
@@ -126,7 +126,7 @@ impl Driver {
         let mut responses = if is_unary {
             unary::send(core, channel, writes)
         } else {
-            let (mut client, mut request) = (records(channel), Request::new(writes));
+            let (mut client, mut request) = (records(channel), new_request(writes));
             if let Some(token) = token {
                 request.metadata_mut().insert("authorization", token);
             }

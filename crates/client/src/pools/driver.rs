@@ -25,8 +25,8 @@ use super::membership::{Action, Heartbeat, Membership, Unload};
 use super::shared::{Shared, State};
 use crate::call::Core;
 use crate::client::Client;
+use crate::connection::Link;
 use crate::error::ClientError;
-use crate::gateways::Link;
 use crate::rpc::{pools, without_deadline};
 
 /// How long one request waits for a new assignment.

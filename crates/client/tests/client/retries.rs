@@ -57,7 +57,7 @@ async fn failover_works_behind_a_load_balancer() {
     let gateways = [Some(cut_off.serve().await), Some(Gateway::default().serve().await)];
     let client = Client::new(Options::new([proxy::leading(gateways).await])).unwrap();
     client.put("k", "v", None).await.unwrap();
-    assert_eq!(client.retries(), 1);
+    assert!(client.retries() >= 1 && !cut_off.failures.lock().is_empty());
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@ from typing import Any, Generic, cast
 import grpc
 from typing_extensions import Self
 
-from evenkeel import errors
+from evenkeel import _search, errors
 from evenkeel._calls import Attempt, Calls, Probe, Steps, T, now
 from evenkeel._process import Home
 from evenkeel._settings import Pem
@@ -40,12 +40,19 @@ class Gateways:
     def __init__(self, calls: Calls) -> None:
         self.calls = calls
         self._channels: dict[int, tuple[asyncio.AbstractEventLoop, Pem, grpc.aio.Channel]] = {}
+        # By gateway: when the last search began, and its task.
+        self._searches: dict[int, tuple[float, asyncio.Task[None]]] = {}
+        # Where a call was cancelled. A caller with a short timeout of its own never sees a failure.
+        self._abandoned: set[int] = set()
         self._closed = False
 
     async def close(self) -> None:
         self._closed = True
+        searches = [task for _, task in self._own_searches().values() if task.cancel()]
         while self._channels and self._home and self._home.is_here:
             await self._channels.popitem()[1][2].close()
+        if searches:
+            await asyncio.wait(searches)
 
     async def run(self, steps: Steps[T]) -> T:
         result: bytes | Status | bool | None = None
@@ -64,25 +71,70 @@ class Gateways:
         if self._closed:
             return CLOSED
         send: Any = self.channel(attempt.gateway).unary_unary(attempt.path)
+        if attempt.gateway in self._abandoned:
+            self._abandoned.remove(attempt.gateway)
+            self.failed(attempt.gateway)
         call = send(attempt.request, timeout=attempt.timeout, metadata=attempt.metadata)
         try:
-            return await asyncio.shield(_receive(call))
+            result = await asyncio.shield(_receive(call))
+        except asyncio.CancelledError:
+            # The loop may be ending, and would not wait for a new task. So the next call starts the search.
+            self._abandoned.add(attempt.gateway)
+            raise
         finally:
             call.cancel()
+        if isinstance(result, Status) and result.may_pass:
+            self.failed(attempt.gateway)
+        return result
 
     def channel(self, gateway: int) -> grpc.aio.Channel:
         """Connects on first use, so a client may be made before a fork, or before there is a loop."""
         Gateways._home = Gateways._home or Home("client")
         if not Gateways._home.is_here:
             raise errors.EvenkeelError("grpc.aio does not survive a fork; before one, use only the blocking client")
-        settings = self.calls.settings
-        wanted, address = (asyncio.get_running_loop(), settings.pem), settings.addresses[gateway]
+        wanted = (asyncio.get_running_loop(), self.calls.settings.pem)
         if gateway not in self._channels or self._channels[gateway][:2] != wanted:
-            if credentials := settings.credentials():
-                self._channels[gateway] = (*wanted, grpc.aio.secure_channel(address, credentials, settings.options))
-            else:
-                self._channels[gateway] = (*wanted, grpc.aio.insecure_channel(address, settings.options))
+            self._channels[gateway] = (*wanted, self._connect(gateway))
         return self._channels[gateway][2]
+
+    def _connect(self, gateway: int) -> grpc.aio.Channel:
+        settings = self.calls.settings
+        if credentials := settings.credentials():
+            return grpc.aio.secure_channel(settings.addresses[gateway], credentials, settings.options)
+        return grpc.aio.insecure_channel(settings.addresses[gateway], settings.options)
+
+    def failed(self, gateway: int) -> None:
+        """Starts a search if one is due."""
+        last = self._own_searches().get(gateway)
+        if not self._closed and (not last or (now() >= last[0] + _search.INTERVAL_SECONDS and last[1].done())):
+            self._searches[gateway] = (now(), asyncio.create_task(self._search(gateway)))
+
+    def _own_searches(self) -> dict[int, tuple[float, asyncio.Task[None]]]:
+        """Leaves out those of an earlier loop."""
+        loop = asyncio.get_running_loop()
+        return {gateway: last for gateway, last in self._searches.items() if last[1].get_loop() is loop}
+
+    async def _search(self, gateway: int) -> None:
+        for pause in _search.pauses():
+            old = self._channels.get(gateway)
+            if not old or await _check(old[2]) != _search.NOT_SERVING:
+                return
+            new = self._connect(gateway)
+            try:
+                if await _check(new) == _search.SERVING and self._channels.get(gateway) is old:
+                    self._channels[gateway], new = (*old[:2], new), old[2]
+                    return
+            finally:
+                await new.close()
+            await asyncio.sleep(pause)
+
+
+async def _check(channel: grpc.aio.Channel) -> object:
+    check: Any = channel.unary_unary(_search.CHECK)
+    try:
+        return await check(b"", timeout=_search.CHECK_SECONDS, metadata=_search.HEADERS)
+    except grpc.RpcError:
+        return None
 
 
 class Stream(Handle, Generic[T]):
@@ -139,4 +191,5 @@ class Stream(Handle, Generic[T]):
             self._feed.received(result)
         elif not self._is_closed:
             self._call = None
+            self._gateways.failed(self._feed.gateway)
             self._reopen_at = now() + self._feed.broke(result)

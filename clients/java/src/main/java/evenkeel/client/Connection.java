@@ -3,12 +3,14 @@ package evenkeel.client;
 import static java.util.concurrent.TimeUnit.MILLISECONDS;
 import static java.util.concurrent.TimeUnit.SECONDS;
 
+import com.google.protobuf.Int32Value;
 import com.google.protobuf.MessageLite;
 import io.grpc.Attributes;
 import io.grpc.CallOptions;
 import io.grpc.ClientCall;
 import io.grpc.ClientStreamTracer;
 import io.grpc.ConnectivityState;
+import io.grpc.ForwardingClientCallListener.SimpleForwardingClientCallListener;
 import io.grpc.InsecureChannelCredentials;
 import io.grpc.ManagedChannel;
 import io.grpc.Metadata;
@@ -17,6 +19,7 @@ import io.grpc.Status;
 import io.netty.channel.ChannelOption;
 import io.netty.channel.socket.nio.NioSocketChannel;
 import java.util.Objects;
+import java.util.function.IntConsumer;
 import org.jspecify.annotations.Nullable;
 
 /**
@@ -30,6 +33,8 @@ final class Connection {
       Metadata.Key.of("evenkeel-confirms-offers", Metadata.ASCII_STRING_MARSHALLER);
   private static final Metadata.Key<String> PROGRESS =
       Metadata.Key.of("evenkeel-progress", Metadata.ASCII_STRING_MARSHALLER);
+  private static final Metadata.Key<String> RECONNECTS =
+      Metadata.Key.of("evenkeel-reconnects", Metadata.ASCII_STRING_MARSHALLER);
   private static final int MESSAGE_BYTES_MAX = 64 << 20;
   private static final int CONNECT_MILLIS = 2_000;
 
@@ -45,12 +50,17 @@ final class Connection {
   private static final long SILENT_AGE_MIN = 5_000;
 
   final ManagedChannel channel;
+  final Search search;
+  private final Loop loop;
+  private final Address address;
   private final @Nullable Tls tls;
   private final long created = Time.now();
   private long lastHeard = -1;
   private boolean isSilent;
 
   Connection(Loop loop, Address address, @Nullable Tls tls) {
+    this.loop = loop;
+    this.address = address;
     this.tls = tls;
     channel =
         Resolver.channelTo(
@@ -66,6 +76,44 @@ final class Connection {
             .keepAliveTimeout(PING_SECONDS / 2, SECONDS)
             .disableRetry()
             .build();
+    search = new Search(loop, this);
+  }
+
+  Connection another() {
+    return new Connection(loop, address, tls);
+  }
+
+  /** Reports the gateway's status in gRPC's health service, or 0 if it does not respond. */
+  void check(IntConsumer report) {
+    ClientCall<MessageLite, Int32Value> call =
+        channel.newCall(
+            Methods.CHECK_HEALTH,
+            CallOptions.DEFAULT.withDeadlineAfter(CONNECT_MILLIS, MILLISECONDS));
+    call.start(
+        new ClientCall.Listener<>() {
+          private int health;
+
+          @Override
+          public void onMessage(Int32Value response) {
+            health = response.getValue();
+          }
+
+          @Override
+          public void onClose(Status status, Metadata trailers) {
+            report.accept(health);
+          }
+        },
+        headers());
+    call.request(2);
+    call.sendMessage(Int32Value.getDefaultInstance());
+    call.halfClose();
+  }
+
+  /** They tell an isolated gateway to leave the connection open. */
+  private static Metadata headers() {
+    var headers = new Metadata();
+    headers.put(RECONNECTS, "true");
+    return headers;
   }
 
   boolean serves(Credentials.Identity identity) {
@@ -73,7 +121,15 @@ final class Connection {
     boolean hasFailed = channel.getState(false) == ConnectivityState.TRANSIENT_FAILURE;
     return Objects.equals(tls, identity.tls())
         && !(hasFailed && age > FAILED_AGE_MIN)
-        && !(isSilent && age > SILENT_AGE_MIN);
+        && !(isSilent && age > SILENT_AGE_MIN && !search.isIsolated());
+  }
+
+  /** A caller with a short timeout of its own sees no other failure than its cancellation. */
+  void failed(Status.Code code) {
+    switch (code) {
+      case UNAVAILABLE, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, CANCELLED -> search.start();
+      default -> {}
+    }
   }
 
   void heard() {
@@ -94,7 +150,7 @@ final class Connection {
       CallOptions options,
       Credentials.Identity identity,
       ClientCall.Listener<T> listener) {
-    var headers = new Metadata();
+    Metadata headers = headers();
     if (identity.authorization() != null) {
       headers.put(AUTHORIZATION, identity.authorization());
     }
@@ -104,7 +160,15 @@ final class Connection {
       headers.put(PROGRESS, "true");
     }
     ClientCall<MessageLite, T> call = channel.newCall(method, options);
-    call.start(listener, headers);
+    call.start(
+        new SimpleForwardingClientCallListener<T>(listener) {
+          @Override
+          public void onClose(Status status, Metadata trailers) {
+            failed(status.getCode());
+            super.onClose(status, trailers);
+          }
+        },
+        headers);
     return call;
   }
 

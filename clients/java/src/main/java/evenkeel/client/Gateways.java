@@ -80,13 +80,21 @@ final class Gateways {
 
   Connection connection(Address address) {
     Connection connection = connections.get(address);
-    if (connection == null || !connection.serves(credentials.current)) {
-      if (connection != null) {
-        retired.removeIf(ManagedChannel::isTerminated);
-        retired.add(connection.channel.shutdown());
-      }
-      connection = new Connection(loop, address, credentials.current.tls());
-      connections.put(address, connection);
+    Connection better = connection == null ? null : connection.search.takeFound();
+    if (better != null) {
+      connection = use(address, better);
+    }
+    return connection != null && connection.serves(credentials.current)
+        ? connection
+        : use(address, new Connection(loop, address, credentials.current.tls()));
+  }
+
+  private Connection use(Address address, Connection connection) {
+    Connection old = connections.put(address, connection);
+    if (old != null) {
+      old.search.dropCandidate();
+      retired.removeIf(ManagedChannel::isTerminated);
+      retired.add(old.channel.shutdown());
     }
     return connection;
   }
@@ -108,7 +116,10 @@ final class Gateways {
   }
 
   void disconnect() {
-    connections.values().forEach(connection -> connection.channel.shutdownNow());
+    for (Connection connection : connections.values()) {
+      connection.channel.shutdownNow();
+      connection.search.dropCandidate();
+    }
     retired.forEach(ManagedChannel::shutdownNow);
   }
 

@@ -1,5 +1,6 @@
 package evenkeel.client;
 
+import com.google.protobuf.Int32Value;
 import com.google.protobuf.MessageLite;
 import evenkeel.v1.PoolsOuterClass;
 import evenkeel.v1.PoolsOuterClass.Assignment;
@@ -62,6 +63,12 @@ final class Methods {
           MethodDescriptor.MethodType.BIDI_STREAMING,
           "v1.Records/WriteStream",
           StreamedResults.getDefaultInstance());
+
+  /** Its response has the form of an {@code Int32Value}, and its request that of an empty one. */
+  static final MethodDescriptor<MessageLite, Int32Value> CHECK_HEALTH =
+      unary("", Int32Value.getDefaultInstance()).toBuilder()
+          .setFullMethodName("grpc.health.v1.Health/Check")
+          .build();
 
   private Methods() {}
 

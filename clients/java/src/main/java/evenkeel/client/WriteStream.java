@@ -129,7 +129,9 @@ final class WriteStream extends ClientCall.Listener<StreamedResults> {
       if (write != null && result.hasWritten()) {
         write.attempt.succeed(decode(result.getWritten()));
       } else if (write != null) {
-        write.attempt.fail(Failure.of(result.getError()));
+        Failure failure = Failure.of(result.getError());
+        connection.failed(failure.code());
+        write.attempt.fail(failure);
       }
     }
     call.request(1);

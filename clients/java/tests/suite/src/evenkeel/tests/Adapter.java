@@ -13,6 +13,7 @@ import evenkeel.client.Bytes;
 import evenkeel.client.Change;
 import evenkeel.client.Client;
 import evenkeel.client.ClosedException;
+import evenkeel.client.Consistency;
 import evenkeel.client.Cursor;
 import evenkeel.client.Entry;
 import evenkeel.client.Feed;
@@ -138,7 +139,10 @@ public final class Adapter {
           on instanceof Session session
               ? session.deleteAsync(bytes("key"))
               : store().deleteAsync(text("key"));
-      case "get" -> store().getAsync(text("key"));
+      case "get" ->
+          request.has("stale")
+              ? store().getAsync(Bytes.of(text("key")), Consistency.STALE)
+              : store().getAsync(text("key"));
       case "increment" -> store().incrementAsync(text("key"), 1);
       case "touch" ->
           store()

@@ -1,0 +1,58 @@
+package evenkeel
+
+import (
+	"context"
+	"math/rand/v2"
+	"time"
+
+	"google.golang.org/grpc"
+	health "google.golang.org/grpc/health/grpc_health_v1"
+)
+
+const (
+	checkTimeout = 2 * time.Second
+	// Failed calls start at most one search in this time.
+	searchInterval = time.Second
+	// The pause between two new connections doubles from the first to the second.
+	searchPauseMin, searchPauseMax = 250 * time.Millisecond, 4 * time.Second
+)
+
+// search looks for another gateway behind the link's address, for as long as its own is isolated. The link stays until
+// one is found: without a majority, a load balancer may accept no new connections, and stale reads need this one.
+func (c *cluster) search(l *link) {
+	if !l.isSearching.CompareAndSwap(false, true) {
+		return
+	}
+	c.spawn(func() {
+		for pause := searchPauseMin; c.tryAnother(l); pause = min(2*pause, searchPauseMax) {
+			c.sleep(c.ctx, pause*3/4+rand.N(pause/2))
+		}
+		c.sleep(c.ctx, searchInterval)
+		l.isSearching.Store(false)
+	})
+}
+
+// tryAnother opens one new connection if necessary, and reports whether the search must go on.
+func (c *cluster) tryAnother(l *link) bool {
+	l.isIsolated.Store(c.check(l.conn) == health.HealthCheckResponse_NOT_SERVING)
+	if !l.isIsolated.Load() {
+		return false
+	}
+	conn, err := dial(l.address, l.tls)
+	if err != nil {
+		return true
+	}
+	isBetter := c.check(conn) == health.HealthCheckResponse_SERVING
+	if !isBetter || !c.links.replace(l, conn) {
+		conn.Close()
+	}
+	return !isBetter
+}
+
+// check returns UNKNOWN if the gateway does not respond, or if the client has closed.
+func (c *cluster) check(conn *grpc.ClientConn) health.HealthCheckResponse_ServingStatus {
+	ctx, cancel := context.WithTimeout(outgoing(c.ctx, new(identity)), checkTimeout)
+	defer cancel()
+	response, _ := health.NewHealthClient(conn).Check(ctx, &health.HealthCheckRequest{})
+	return response.GetStatus()
+}

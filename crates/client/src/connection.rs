@@ -1,0 +1,144 @@
+//! A connection to one address, and the search for a better gateway behind that address.
+//!
+//! The old connection stays until a new one leads to a gateway that serves. If the cluster has lost its majority, a load
+//! balancer may accept no new connections, and stale reads need the old one.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use evenkeel_transport::Dialer;
+use parking_lot::{Mutex, RwLock};
+use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
+use tonic::transport::{Channel, Endpoint};
+
+use crate::health::{self, Health};
+use crate::shared_writes::SharedWrites;
+
+/// Failed calls start at most one search in this time.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause between two new connections doubles from the first to the second.
+const PAUSE_MIN: Duration = Duration::from_millis(250);
+const PAUSE_MAX: Duration = Duration::from_secs(4);
+/// A gateway that is not isolated is left at most once in this time.
+const KEPT_FOR: Duration = Duration::from_secs(5);
+
+/// A connection that reconnects by itself when it breaks. One that falls silent without breaking is replaced:
+/// after a network outage, TCP waits before it sends again, up to as long as the outage lasted.
+#[derive(Debug)]
+pub(crate) struct Connection {
+    /// Not shared, since it remembers whether the peer accepted our certificate.
+    pub(crate) dialer: Dialer,
+    pub(crate) endpoint: Endpoint,
+    link: RwLock<Link>,
+    /// When it last carried a response, or was created, in milliseconds since the client was.
+    pub(crate) last_response_ms: AtomicU64,
+    /// Whether the gateway has answered the last check with "not serving".
+    is_isolated: AtomicBool,
+    searches: Mutex<Searches>,
+}
+
+#[derive(Debug, Default)]
+struct Searches {
+    last: Option<JoinHandle<()>>,
+    /// When the last one with [`Leave::Anyway`] began.
+    forced_at: Option<Instant>,
+}
+
+/// Which gateway a search leaves.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Leave {
+    IfIsolated,
+    /// Also one that serves, since another may reach a leader that it does not.
+    Anyway,
+}
+
+/// What calls are sent through.
+#[derive(Clone, Debug)]
+pub(crate) struct Link {
+    pub(crate) channel: Channel,
+    pub(crate) writes: Arc<SharedWrites>,
+}
+
+impl Connection {
+    pub(crate) fn new(dialer: Dialer, endpoint: Endpoint) -> Arc<Self> {
+        Arc::new(Self {
+            link: RwLock::new(Link { channel: dialer.channel(&endpoint), writes: Arc::default() }),
+            dialer,
+            endpoint,
+            last_response_ms: AtomicU64::new(0),
+            is_isolated: AtomicBool::new(false),
+            searches: Mutex::default(),
+        })
+    }
+
+    pub(crate) fn link(&self) -> Link {
+        self.link.read().clone()
+    }
+
+    /// Calls may time out at an isolated gateway although its connection works, so that one stays.
+    pub(crate) fn replace_silent(&self) {
+        if !self.is_isolated.load(Relaxed) {
+            if let Some(search) = &self.searches.lock().last {
+                search.abort();
+            }
+            self.replace(self.dialer.channel(&self.endpoint));
+        }
+    }
+
+    /// Calls in flight stay on the old channel.
+    fn replace(&self, channel: Channel) {
+        let mut link = self.link.write();
+        link.channel = channel;
+        link.writes.leave_stream();
+        self.is_isolated.store(false, Relaxed);
+    }
+
+    /// Starts a search in the background, unless one is running.
+    pub(crate) fn search(self: &Arc<Self>, mut leave: Leave) {
+        // A call may be dropped outside a runtime.
+        let Ok(runtime) = Handle::try_current() else { return };
+        let mut searches = self.searches.lock();
+        if searches.last.as_ref().is_some_and(|search| !search.is_finished()) {
+            return;
+        }
+        if searches.forced_at.is_some_and(|at| at.elapsed() < KEPT_FOR) {
+            leave = Leave::IfIsolated;
+        } else if leave == Leave::Anyway {
+            searches.forced_at = Some(Instant::now());
+        }
+        searches.last = Some(runtime.spawn(search(Arc::downgrade(self), leave)));
+    }
+
+    /// Tries one new connection if necessary. Returns whether the search must go on.
+    async fn try_another(&self, leave: Leave) -> bool {
+        if leave == Leave::IfIsolated {
+            let is_isolated = health::check(self.link().channel).await == Health::NotServing;
+            self.is_isolated.store(is_isolated, Relaxed);
+            if !is_isolated {
+                return false;
+            }
+        }
+        let candidate = self.dialer.channel(&self.endpoint);
+        let is_better = health::check(candidate.clone()).await == Health::Serving;
+        if is_better {
+            self.replace(candidate);
+        }
+        !is_better
+    }
+}
+
+async fn search(connection: Weak<Connection>, mut leave: Leave) {
+    let mut pause = PAUSE_MIN;
+    while let Some(connection) = connection.upgrade()
+        && connection.try_another(leave).await
+    {
+        drop(connection);
+        sleep(pause.mul_f64(rand::random_range(0.75..1.25))).await;
+        pause = PAUSE_MAX.min(pause * 2);
+        leave = Leave::IfIsolated;
+    }
+    sleep(SEARCH_INTERVAL).await;
+}
