@@ -99,6 +99,18 @@ def test_tls_and_tokens(name):
         Client(gateway, tls=evenkeel.Tls(), timeout=1).put(name, "w")
 
 
+def test_unusable_credentials_are_named_at_once(tmp_path):
+    ca, bad = Path(os.environ["SECURED_FOLDER"]) / "ca.crt", tmp_path / "unusable"
+    for content, settings in [
+        (ca.read_bytes().replace(b"\n", b" "), {"tls": evenkeel.Tls(bad)}),
+        (b"no key", {"tls": evenkeel.Tls(ca, ca, bad)}),
+        ("token".encode("utf-16"), {"token_file": bad}),
+    ]:
+        bad.write_bytes(content)
+        with pytest.raises(ValueError, match=str(bad)):
+            Client(**settings)
+
+
 def test_credentials_come_from_variables_and_are_reloaded(name, tmp_path, monkeypatch, proxy, until):
     folder, token = Path(os.environ["SECURED_FOLDER"]), tmp_path / "token"
     token.write_text((folder / "reader.token").read_text())

@@ -67,6 +67,9 @@ async def settings_name_addresses_and_files(stage):
                 file.touch(0o600)
                 file.write_bytes(change(original.read_text()).encode())
             await check(stage, "localhost:{port}", WORKS if works else file.name, **{field: str(file)})
+    cut = secured.folder / "cut.crt"
+    cut.write_text((secured.folder / "ca/ca.crt").read_text()[:200])
+    await check(stage, "localhost:{port}", cut.name, ca_file=str(cut))
     await secured.run("tls", "init", secured.folder / "other", "--broker", "127.0.0.1", "--gateway-host", "localhost")
     await check(stage, "localhost:{port}", "not from a trusted CA", ca_file=str(secured.folder / "other/ca.crt"))
     await check(stage, "localhost:{port}", "accepts only TLS", ca_file=None)

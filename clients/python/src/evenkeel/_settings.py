@@ -104,7 +104,8 @@ class Settings:
 
     def _read(self) -> None:
         self._read_at = time.monotonic()
-        token = (self._directory / self._token_file).read_text("utf-8") if self._token_file else self._token
+        file = self._token_file
+        token = (self._directory / file).read_text("utf-8", "replace") if file else self._token
         self.metadata = _authorization(token, self._token_file, [] if self._tls else self.addresses)
         if not (tls := self._tls):
             return
@@ -114,13 +115,24 @@ class Settings:
             self._directory / file if file else None for file in (tls.ca_file, tls.key_file, tls.cert_file)
         )
         pem = tuple(file.read_bytes().removeprefix(b"\xef\xbb\xbf") if file else None for file in (ca, key, cert))
-        if pem[0] is not None and b"CERTIFICATE-----" not in pem[0]:
-            raise ValueError(f"{ca} holds no certificate; name the CA's PEM file")
-        if self.pem and pem != self.pem:
-            check = ssl.create_default_context(cafile=ca)
-            if cert:
-                check.load_cert_chain(cert, key, password="")
+        if pem != self.pem:
+            _check_tls_files(ca, pem[0], cert, key)
         self.pem = pem
+
+
+def _check_tls_files(ca: Path | None, authorities: bytes | None, cert: Path | None, key: Path | None) -> None:
+    """grpcio would take anything, and later fail to connect without naming the file."""
+    check = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    try:
+        if authorities is not None:
+            check.load_verify_locations(cadata=authorities.decode("ascii", "ignore"))
+    except (ssl.SSLError, ValueError) as error:
+        raise ValueError(f"{ca} holds no certificate, or a damaged one; name the CA's whole PEM file") from error
+    try:
+        if cert:
+            check.load_cert_chain(cert, key, password="")
+    except ssl.SSLError as error:
+        raise ValueError(f"{key} is no key of a certificate in {cert}; name two PEM files without a password") from error
 
 
 def _variable(name: str) -> str | None:
