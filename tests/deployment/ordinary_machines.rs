@@ -47,10 +47,12 @@ async fn a_dry_run_finds_what_would_fail(site: &Site) {
     std::fs::write(site.path("prod/settings.toml"), settings).unwrap();
     site.must("echo 'data.free_bytes_min = 100000000' > prod/settings-0.toml").await;
     as_root(site, 'a', "mount -t tmpfs -o size=50m,mode=700 small /srv").await;
+    as_root(site, 'a', "mkdir /var/backups; mount -t tmpfs -o size=8m small /var/backups; fallocate -l 7M /var/backups/other").await;
     let refusal = site.run(DRY_RUN).await.unwrap_err();
     assert!(refusal.contains("port 8080 is in use") && refusal.contains("`chmod o+x /srv`"), "{refusal}");
     assert!(refusal.contains("has 50 MiB free"), "{refusal}");
-    as_root(site, 'a', "umount /srv").await;
+    assert!(refusal.contains("no space for backups, which leave 2 MiB"), "{refusal}");
+    as_root(site, 'a', "umount /srv /var/backups; rmdir /var/backups").await;
     site.must("echo 'gateway.api_port = 8081' > prod/settings-0.toml").await;
     site.refuses(DEPLOY, "open port 8081 in the firewall of a.test").await;
     as_root(site, 'a', "test ! -e /etc/evenkeel; nft delete table inet f").await;
@@ -79,9 +81,13 @@ async fn one_machine_grows_to_three(site: &Site) {
 }
 
 async fn backups_have_worked(site: &Site) {
-    as_root(site, 'b', "mount -t tmpfs -o ro,mode=755 storage /var/backups/evenkeel").await;
+    as_root(site, 'b', "mount -t tmpfs -o ro,size=8m,mode=755 storage /var/backups/evenkeel").await;
+    // It is no refusal of the whole deployment, even if the unit is of another release and has to be rewritten.
+    as_root(site, 'b', "sed -i /^Nice/d /etc/systemd/system/evenkeel-backup.service").await;
     site.refuses(DRY_RUN, "b.test cannot take backups").await;
     as_root(site, 'b', "mount -o remount,rw /var/backups/evenkeel").await;
+    // The same disk that was too full to share with a broker is enough as the backups' own.
+    as_root(site, 'b', "cd /var/backups/evenkeel; mkdir lost+found; fallocate -l 7M lost+found/other").await;
     let drop_in = "/etc/systemd/system/evenkeel-backup.service.d";
     as_root(site, 'a', &format!("mkdir {drop_in}; printf '[Service]\\nExecStartPre=false\\n' > {drop_in}/own.conf; systemctl daemon-reload")).await;
     site.refuses(DEPLOY, "a.test: the backup has failed").await;

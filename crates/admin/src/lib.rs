@@ -5,6 +5,7 @@
 //! ends a command with its exit code. [`polling`] waits for a cluster, and [`atomic_file`] replaces a file.
 
 pub mod atomic_file;
+pub mod backup_headroom;
 pub mod changes;
 pub mod client;
 pub mod failure;

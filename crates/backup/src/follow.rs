@@ -9,6 +9,7 @@ use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use evenkeel_admin::backup_headroom::SparingWriter;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Escaped;
 use evenkeel_admin::output::format::Output;
@@ -27,7 +28,6 @@ use crate::directory::{self, Chain, Name, STEM, digits};
 use crate::error::Error;
 use crate::feed::Cluster;
 use crate::format::{Summary, Time};
-use crate::headroom::SparingWriter;
 use crate::lock::DirectoryLock;
 use crate::mark;
 use crate::part::{Part, in_background, shown};

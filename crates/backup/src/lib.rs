@@ -13,7 +13,6 @@ mod error;
 mod feed;
 mod follow;
 pub mod format;
-mod headroom;
 mod key_set;
 pub mod latest;
 mod lock;

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use evenkeel_admin::atomic_file::{AtomicFile, directory_of};
+use evenkeel_admin::backup_headroom::SparingWriter;
 use evenkeel_admin::output::note;
 use evenkeel_admin::process::signals::stop_requested;
 use evenkeel_client::{Client, ListQuery};
@@ -15,7 +16,6 @@ use crate::compression::Compression;
 use crate::directory::{self, Name};
 use crate::error::Error;
 use crate::format::{Summary, Time};
-use crate::headroom::SparingWriter;
 use crate::part::{Part, check, in_background, shown};
 use crate::partial_file;
 use crate::succession::supersedes;

@@ -103,6 +103,15 @@ impl Units {
         self.files.iter().all(|(name, text)| files::has_content(&unit_path(name), text.as_bytes()))
     }
 
+    /// Whether none of the machine's present units writes to this directory.
+    pub fn has_new_directory(&self) -> bool {
+        let line = format!("\nReadWritePaths={}\n", self.directory.display());
+        let mut texts = [SERVICE, CONTINUOUS]
+            .into_iter()
+            .filter_map(|name| files::read_if_present(&unit_path(name)).ok()?);
+        !texts.any(|text| text.contains(&line))
+    }
+
     /// The unit to name in a plan; `None` if the machine has these already, and they are started. One that keeps failing
     /// is started: that shows in [`Self::has_worked`].
     pub fn change(&self) -> Option<&'static str> {

@@ -1,5 +1,7 @@
 //! The part of an update that needs systemd: what the broker and the backups require of the machine.
 
+use evenkeel_admin::backup_headroom;
+
 use super::Update;
 use crate::bundle::{BACKUP_TOKEN, CA};
 use crate::error::Error;
@@ -82,8 +84,8 @@ impl Update {
         Units::new(backup, &role, &gateways, &program.path)
     }
 
-    /// Refuses new backup units that cannot work. Trouble with those that the machine has is only reported, so that it
-    /// holds up no repair of the broker.
+    /// Refuses a new schedule or directory that cannot work. Trouble with the directory that the machine already uses is
+    /// only reported, so that it holds up no revocation and no repair of the broker.
     pub(super) fn plan_backups(&mut self, machine: &Machine, user: User) -> Result<(), Error> {
         let (units, report) = (self.wanted_backup_units(), &mut self.report);
         if let Some(name) = units.foreign() {
@@ -93,9 +95,16 @@ impl Update {
         let mut change = units.change().map(str::to_owned);
         if let Some(backup) = &self.manifest.backup {
             let found = directories::check(&units.directory, user)
+                .and_then(|found| {
+                    backup_headroom::check_directory(&units.directory)
+                        .map(|()| found)
+                        .map_err(|error| error.to_string())
+                })
                 .map_err(|problem| format!("backup.directory = {:?}: {problem}", backup.directory));
             if !units.are_written() {
                 backups::check_schedule(backup)?;
+            }
+            if units.has_new_directory() {
                 found.clone().map_err(Error::Invalid)?;
             }
             if found == Ok(Found::Unprepared) {

@@ -1,4 +1,4 @@
-//! Keeps backups from filling a file system that a broker may share.
+//! Keeps backups from filling a file system that a broker may share. `deploy` checks a machine by the same rule.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -35,6 +35,33 @@ impl<'a> SparingWriter<'a> {
     }
 }
 
+/// Fails if a backup could not even begin in this directory for lack of space. Neither the directory nor the broker has to
+/// exist yet. A file system that does not report its space passes.
+pub fn check_directory(directory: &Path) -> io::Result<()> {
+    let Ok(opened) = File::open(nearest_existing(directory)) else { return Ok(()) };
+    let Some([size, free]) = size_and_free_bytes(&opened) else { return Ok(()) };
+    let neighbours = [&directory.join(".."), Path::new(BROKER_HOME)];
+    if neighbours.iter().any(|path| is_beside(&opened, nearest_existing(path))) {
+        return check(size, free.saturating_sub(BYTES_BETWEEN_CHECKS));
+    }
+    if size > 0 && free == 0 {
+        return Err(io::Error::new(
+            io::ErrorKind::StorageFull,
+            "its file system is full; enlarge it, or move old backups away",
+        ));
+    }
+    Ok(())
+}
+
+fn nearest_existing(path: &Path) -> &Path {
+    path.ancestors().find(|path| path.exists()).unwrap_or(path)
+}
+
+fn size_and_free_bytes(file: &File) -> Option<[u64; 2]> {
+    let space = fstatvfs(file).ok()?;
+    Some([space.f_blocks, space.f_bavail].map(|blocks| blocks.saturating_mul(space.f_frsize)))
+}
+
 /// Whether both are on one file system.
 fn is_beside(file: &File, path: &Path) -> bool {
     file.metadata().is_ok_and(|file| path.metadata().is_ok_and(|other| file.dev() == other.dev()))
@@ -45,10 +72,8 @@ impl Write for SparingWriter<'_> {
         let length = bytes.len() as u64;
         if self.is_shared
             && length > self.allowed_bytes
-            && let Ok(space) = fstatvfs(self.file)
+            && let Some([size, free]) = size_and_free_bytes(self.file)
         {
-            let [size, free] =
-                [space.f_blocks, space.f_bavail].map(|blocks| blocks.saturating_mul(space.f_frsize));
             let wanted = length.max(BYTES_BETWEEN_CHECKS);
             check(size, free.saturating_sub(wanted))?;
             self.allowed_bytes = wanted;
