@@ -21,6 +21,7 @@ async fn deployed_is_true_on_ordinary_machines() {
     Box::pin(one_machine_grows_to_three(&site)).await;
     Box::pin(backups_have_worked(&site)).await;
     Box::pin(a_clone_needs_only_the_secrets(&site)).await;
+    Box::pin(a_failed_backup_is_remembered(&mut site)).await;
     Box::pin(a_start_by_hand_is_noticed(&site)).await;
     Box::pin(a_cluster_without_gateways_is_corrected(&site)).await;
     site.power_off('b');
@@ -111,6 +112,18 @@ async fn a_clone_needs_only_the_secrets(site: &Site) {
     site.must("evenkeel token revoke clone operator && sed -i 's/^partitions = 2/partitions = 4/' clone/cluster.toml").await;
     site.refuses("evenkeel deploy clone --dry-run", "only applies to a new cluster").await;
     site.refuses("rm clone/binaries.sha256; evenkeel deploy clone", "name one with --binary").await;
+}
+
+async fn a_failed_backup_is_remembered(site: &mut Site) {
+    as_root(site, 'c', "systemctl start evenkeel-backup").await;
+    as_root(site, 'a', "cd /var/backups; chmod u-w evenkeel; systemctl start evenkeel-backup || chmod u+w evenkeel; systemctl is-failed evenkeel-backup").await;
+    site.power_off('a');
+    site.boot("a").await;
+    // This waits for the start that the boot has begun.
+    as_root(site, 'a', "systemctl start evenkeel-broker").await;
+    site.must("evenkeel health --wait-healthy").await;
+    let plan = site.must(DRY_RUN).await;
+    assert!(plan.contains("take a backup on a.test") && !plan.contains("take a backup on c.test"), "{plan}");
 }
 
 async fn a_start_by_hand_is_noticed(site: &Site) {

@@ -12,7 +12,7 @@ use crate::broker::Reader;
 use crate::bundle::{BACKUP_TOKEN, CA, CERTIFICATE, CONFIG_DIRECTORY, KEY, PIN, SETTINGS, TOKENS};
 use crate::error::Error;
 use crate::files;
-use crate::machine::backups::Units;
+use crate::machine::backups::{STATUS_DIRECTORY, Units};
 use crate::machine::state::{BINARY_CACHE, Data, Machine, PREVIOUS_SETTINGS, RECORD};
 use crate::machine::systemd::{self, DIRECTORIES_DROP_IN, UNIT};
 
@@ -95,7 +95,7 @@ fn to_delete(machine: &Machine, data: Option<&Path>) -> Vec<PathBuf> {
     let mut paths = vec![machine.file(KEY), machine.file(BACKUP_TOKEN)];
     if machine.service.is_some() {
         paths.extend(Units::default().obsolete().chain([UNIT, DIRECTORIES_DROP_IN]).map(systemd::unit_path));
-        paths.push(BINARY_CACHE.into());
+        paths.extend([BINARY_CACHE, STATUS_DIRECTORY].map(PathBuf::from));
     }
     if let Some(data) = data {
         paths.extend(Data::names(data).iter().map(|name| data.join(name)));

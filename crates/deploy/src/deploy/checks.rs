@@ -226,7 +226,12 @@ pub fn warnings(inventory: &Inventory, view: &View) -> Vec<String> {
     let lasting = health.warnings.iter().filter(|found| {
         matches!(
             found.kind.known(),
-            Some(FindingKind::Layout | FindingKind::Certificate | FindingKind::DiskFilling)
+            Some(
+                FindingKind::Layout
+                    | FindingKind::Certificate
+                    | FindingKind::DiskFilling
+                    | FindingKind::BackupBehind
+            )
         )
     });
     let mut found: Vec<String> =

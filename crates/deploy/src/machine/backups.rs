@@ -15,6 +15,8 @@ use crate::files::{self, Access};
 const SERVICE: &str = "evenkeel-backup.service";
 const TIMER: &str = "evenkeel-backup.timer";
 const CONTINUOUS: &str = "evenkeel-backup-follow.service";
+/// Where [`SERVICE`] records how its last run has ended. A continuous backup needs no record: it runs again at each boot.
+pub const STATUS_DIRECTORY: &str = "/var/lib/evenkeel-backup-status";
 
 /// A continuous backup that resumes its chain writes nothing until its next cut, which may be hours away. It also writes a
 /// segment when it stops, so a trial restarts it after each of these times.
@@ -144,7 +146,10 @@ impl Units {
             .max();
         let written_at =
             self.backups(uuid).0.into_iter().filter_map(|name| modified(self.directory.join(name))).max();
-        uuid.is_some() && written_at.max(proven_at) > changed_at && !has_failed(service)
+        uuid.is_some()
+            && written_at.max(proven_at) > changed_at
+            && !has_failed(service)
+            && !(*service == SERVICE && has_recorded_failure())
     }
 
     /// Has the service take a backup now, and waits for its result.
@@ -168,7 +173,8 @@ impl Units {
                 if service == SERVICE
                     || self.backups(uuid).0.iter().any(|name| before.binary_search(name).is_err())
                 {
-                    return Ok(());
+                    // The unit may have been unable to overwrite an earlier failure, as on a full disk.
+                    return files::remove(&result_file());
                 }
                 if restarts.next_if(|after| began.elapsed() >= *after).is_some() {
                     systemctl(&["restart", "--no-block", service])?;
@@ -219,6 +225,15 @@ impl Units {
     }
 }
 
+fn result_file() -> PathBuf {
+    Path::new(STATUS_DIRECTORY).join("result")
+}
+
+fn has_recorded_failure() -> bool {
+    result_file().exists() && !files::has_content(&result_file(), b"success\n")
+}
+
+/// Whether the last run since the boot has failed.
 fn has_failed(service: &str) -> bool {
     !systemd::property(service, "Result").is_ok_and(|result| result == "success")
 }
