@@ -27,6 +27,7 @@ async fn deployed_is_true_on_ordinary_machines() {
     site.power_off('b');
     site.power_off('c');
     site.refuses(&format!("{DEPLOY} --skip db1,c.test --for 1s"), "prod is not deployed").await;
+    Box::pin(only_a_revocation_passes_a_refusal(&site)).await;
 }
 
 async fn as_root(site: &Site, machine: char, line: &str) -> String {
@@ -82,6 +83,8 @@ async fn one_machine_grows_to_three(site: &Site) {
 }
 
 async fn backups_have_worked(site: &Site) {
+    site.refuses(&format!("sed -i s/daily/2020-01-01/ prod/cluster.toml; {DRY_RUN}"), "never comes").await;
+    site.must("sed -i s/2020-01-01/daily/ prod/cluster.toml").await;
     as_root(site, 'b', "mount -t tmpfs -o ro,size=8m,mode=755 storage /var/backups/evenkeel").await;
     // It is no refusal of the whole deployment, even if the unit is of another release and has to be rewritten.
     as_root(site, 'b', "sed -i /^Nice/d /etc/systemd/system/evenkeel-backup.service").await;
@@ -147,10 +150,19 @@ async fn a_cluster_without_gateways_is_corrected(site: &Site) {
         ))
         .await;
     }
-    site.must(&format!("{GIT} revert --no-edit HEAD && {DEPLOY}")).await;
+    as_root(site, 'b', "sed -i 's/^backup /# &/' /etc/evenkeel/tokens").await;
+    let plan = site.must(&format!("{GIT} revert --no-edit HEAD && {DEPLOY}")).await;
+    assert!(plan.contains("write a new token to prod/backup.token"), "{plan}");
     for machine in "abc".chars() {
         assert!(
             site.must(&format!("evenkeel get greeting --gateway {machine}.test")).await.contains("hello")
         );
     }
+}
+
+async fn only_a_revocation_passes_a_refusal(site: &Site) {
+    site.must("evenkeel token revoke prod app && evenkeel init prod --backup off").await;
+    site.refuses(DEPLOY, "the other machines have the revocation").await;
+    as_root(site, 'a', "grep '^# app ' /etc/evenkeel/tokens; systemctl is-active evenkeel-backup.timer")
+        .await;
 }

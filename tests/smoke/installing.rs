@@ -363,3 +363,19 @@ async fn a_replacement_has_the_zone_and_ports_of_its_predecessor() {
         site.run(line).await.unwrap();
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn edits_are_installed_without_the_key_of_the_ca() {
+    let site = Site::new();
+    let install = "evenkeel install --root m one/broker-0.tar";
+    for line in [
+        &format!("evenkeel init one --host a.example.net && rm one/ca.key && {install}"),
+        "echo 'cluster.zone = \"east\"' >> one/settings.toml",
+        // A bad line beside a revocation on the machine.
+        "sed -i 's/^app /# &/; s/^prometheus read/prometheus raed/' m/etc/evenkeel/tokens",
+        install,
+        "cd m/etc/evenkeel && grep east broker.toml && grep '^# app ' tokens && grep '^prometheus read' tokens",
+    ] {
+        site.run(line).await.unwrap();
+    }
+}
