@@ -379,3 +379,18 @@ async fn edits_are_installed_without_the_key_of_the_ca() {
         site.run(line).await.unwrap();
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_copy_takes_a_setting_back_once_that_is_confirmed() {
+    let site = Site::new();
+    let install = "evenkeel install --root m one/broker-0.tar";
+    let has_setting = "grep east m/etc/evenkeel/broker.toml";
+    for line in [
+        format!("evenkeel init one --host a.example.net && {install} && cp -a one old"),
+        format!("echo 'cluster.zone = \"east\"' >> one/settings.toml && {install}"),
+        format!("rm -r one && mv old one && ! {install} 2> refusal && {has_setting}"),
+        format!("grep -oE '[0-9a-f]{{16}}-[0-9]+' refusal >> one/history && {install} && ! {has_setting}"),
+    ] {
+        site.run(&line).await.unwrap();
+    }
+}

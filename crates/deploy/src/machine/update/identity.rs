@@ -108,7 +108,8 @@ pub(super) fn check_age(machine: &Machine, Manifest { lineage, .. }: &Manifest) 
     }
     Err(Error::Invalid(format!(
         "this copy of the folder is older than the installed one, or has diverged from it, and would undo what was deployed \
-         since. Have whoever deployed last commit and push the folder, and pull it. To deploy this copy regardless, add the line {} to its file `history`",
+         since. Have whoever deployed last commit and push the folder, and pull it. If you mean to go back to this copy, or the newer one is lost, \
+         add the line {} to its file `history`",
         installed.state
     )))
 }
