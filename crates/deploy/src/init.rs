@@ -232,7 +232,8 @@ async fn inherit_settings(folder: &Folder, predecessor: u64, node: u64) -> Resul
         inherited.join(", ")
     ));
     keys.extend(own);
-    folder.write(&name, settings_file::table(&keys).to_string(), Access::PUBLIC)
+    // Settings may have the passwords of exporters.
+    folder.write(&name, settings_file::table(&keys).to_string(), Access::PRIVATE)
 }
 
 /// Moves the staged files into place. A directory that exists is kept, since it may be somebody's working directory.
@@ -359,7 +360,7 @@ async fn start_over(args: &InitArgs, folder: &mut Folder) -> Result<String, Erro
     names.into_iter().chain(bundles).try_for_each(|name| files::remove(&folder.path.join(name)))?;
     own_settings
         .iter()
-        .try_for_each(|(node, text)| folder.write(&format!("settings-{node}.toml"), text, Access::PUBLIC))?;
+        .try_for_each(|(node, text)| folder.write(&format!("settings-{node}.toml"), text, Access::PRIVATE))?;
     certificates::issue_all(folder, args.valid_for)?;
     // If this command is repeated before a deployment, the way back leads to the cluster that has existed.
     let was_deployed = |directory: &String| {
