@@ -66,9 +66,9 @@ enum Command {
     Demo(demo::DemoArgs),
     /// Describe a secured cluster in a directory, or change its machines
     Init(init::InitArgs),
-    /// Bring all machines up to such a directory over ssh; restarts only what must, one broker at a time
+    /// Install or change the cluster of such a directory over ssh; restarts only what must, one broker at a time
     Deploy(deploy::DeployArgs),
-    /// Bring this machine up to a bundle, and run its broker with systemd
+    /// Install one broker on this machine, and run it with systemd
     Install(install::InstallArgs),
     /// Stop this machine's broker and remove its service; the data stays
     Uninstall(uninstall::UninstallArgs),

@@ -1,7 +1,10 @@
-//! Completes `--help`: the commands grouped by task, and examples for each.
+//! Completes `--help`: the common commands first, all commands grouped by task, and examples for each.
 
 use clap::Command;
 
+/// What a newcomer needs. The help begins with these, and the short help describes no others.
+const COMMON: [&str; 10] =
+    ["dev", "put", "get", "list", "watch", "status", "health", "rebalance", "init", "deploy"];
 /// The commands for each task, in the order of the help.
 const GROUPS: [(&str, &[&str]); 11] = [
     ("Try it", &["dev", "demo", "bench"]),
@@ -19,22 +22,8 @@ const GROUPS: [(&str, &[&str]); 11] = [
     ("Grow and shrink", &["cluster"]),
     ("Run and restart servers", &["broker", "gateway", "config", "probe", "pre-stop"]),
     ("Connect and secure", &["context", "tls", "token"]),
-    (
-        "Install",
-        &[
-            "init",
-            "deploy",
-            "install",
-            "uninstall",
-            "dashboards",
-            "alerts",
-            "systemd",
-            "kubernetes",
-            "completion",
-            "man",
-        ],
-    ),
-    ("About this program", &["version"]),
+    ("Install", &["init", "deploy", "install", "uninstall", "kubernetes"]),
+    ("Print what this release ships", &["dashboards", "alerts", "systemd", "completion", "man", "version"]),
 ];
 /// Pairs of lines: a comment and a command. A command's help shows those that run it.
 const EXAMPLES: &str = include_str!("examples.txt");
@@ -45,15 +34,18 @@ const FIRST_STEPS: [&str; 3] = ["evenkeel dev", "evenkeel put order-1 paid", "ev
 pub fn with_help(mut root: Command, ending: &str) -> Command {
     let first_steps = examples(&root, |line| FIRST_STEPS.contains(&line));
     let template = format!(
-        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{}\n{}\n\n{}\n{{options}}{{after-help}}",
-        heading(&root, "Commands"),
-        grouped(&root),
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{}\n{}\n\n{{before-help}}{}\n{{options}}{{after-help}}",
+        heading(&root, "Start here"),
+        described(&root, &COMMON),
         heading(&root, "Options"),
     );
+    let short = grouped(&root, |task, names| format!("  {task}: {}", names.join(", ")));
+    let long =
+        grouped(&root, |task, names| format!(" {}\n{}", heading(&root, task), described(&root, names)));
     let more = "`evenkeel COMMAND --help` shows a command's flags and examples.";
     root = root
-        .help_template(template)
-        .after_help(format!("{first_steps}\n\n{more}\n`evenkeel --help` lists exit codes and variables too."))
+        .help_template(template).before_help(short).before_long_help(long)
+        .after_help(format!("{first_steps}\n\n{more}\n`evenkeel --help` describes all commands, the exit codes and the variables."))
         .after_long_help(format!("{first_steps}\n\n{more}\n\n{ending}"));
     with_examples_below(root, "evenkeel")
 }
@@ -63,23 +55,24 @@ fn heading(command: &Command, text: &str) -> String {
     format!("{style}{text}:{style:#}")
 }
 
-/// One line for each command, under the heading of its group.
-fn grouped(root: &Command) -> String {
+/// The section with all commands. `show` renders one task with its commands.
+fn grouped(root: &Command, show: impl Fn(&str, &[&str]) -> String) -> String {
+    format!("{}\n{}", heading(root, "Commands"), GROUPS.map(|(task, names)| show(task, names)).join("\n"))
+}
+
+/// One line for each of these commands.
+fn described(root: &Command, names: &[&str]) -> String {
     let literal = root.get_styles().get_literal();
     let width = root.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
-    let mut lines = Vec::new();
-    for (task, names) in GROUPS {
-        lines.push(format!(" {}", heading(root, task)));
-        for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
-            // What follows a semicolon is for the command's own help.
-            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-            let summary = about.split(';').next().unwrap_or_default();
-            let aliases = command.get_visible_aliases().collect::<Vec<_>>().join(", ");
-            let aliases = if aliases.is_empty() { aliases } else { format!(" (also {aliases})") };
-            lines.push(format!("  {literal}{:width$}{literal:#}  {summary}{aliases}", command.get_name()));
-        }
-    }
-    lines.join("\n")
+    let line = |command: &Command| {
+        // What follows a semicolon is for the command's own help.
+        let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+        let summary = about.split(';').next().unwrap_or_default();
+        let aliases = command.get_visible_aliases().collect::<Vec<_>>().join(", ");
+        let aliases = if aliases.is_empty() { aliases } else { format!(" (also {aliases})") };
+        format!("  {literal}{:width$}{literal:#}  {summary}{aliases}", command.get_name())
+    };
+    names.iter().filter_map(|name| root.find_subcommand(name)).map(line).collect::<Vec<_>>().join("\n")
 }
 
 fn with_examples_below(command: Command, path: &str) -> Command {
@@ -128,10 +121,21 @@ mod tests {
 
     #[test]
     fn the_main_help_fits_and_shows_groups() {
-        let help = crate::command_line().term_width(100).render_help().to_string();
+        let help = crate::command_line().term_width(100).render_long_help().to_string();
         assert!(help.contains("\n Read and write records:\n  put  "), "{help}");
         assert!(help.contains("(also del, rm)") && help.contains("--gateway"), "{help}");
         assert!(help.lines().all(|line| line.chars().count() <= 100), "{help}");
+    }
+
+    #[test]
+    fn the_common_commands_come_first() {
+        let mut root = crate::command_line().term_width(100);
+        let short = root.render_help().to_string();
+        for help in [&short, &root.render_long_help().to_string()] {
+            let first = help.split_once("\n\nCommands:\n").unwrap().0.split_once("Start here:\n").unwrap().1;
+            assert!(first.lines().filter_map(|line| line.split_whitespace().next()).eq(COMMON), "{help}");
+        }
+        assert!(short.contains("\n  Share out work: lock, elect, pools\n"), "{short}");
     }
 
     #[test]
