@@ -1,6 +1,6 @@
 //! The user's context for a folder's cluster: the addresses of its gateways, its CA and the operator's token.
 
-use evenkeel_admin::client::address::with_default_port;
+use evenkeel_admin::client::address::{host_of, with_default_port};
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::client::contexts::{self, Context, Contexts};
 use evenkeel_admin::output::note;
@@ -9,10 +9,6 @@ use crate::broker::Ports;
 use crate::bundle;
 use crate::error::Error;
 use crate::folder::Folder;
-
-fn host_of(address: &str) -> &str {
-    address.rsplit_once(':').map_or(address, |(host, _)| host)
-}
 
 /// The context, brought up to the folder's machines. Gateways that the user has added at other hosts stay, unless those
 /// are in `gone`. Also returns whether the context's name is free for this folder.

@@ -19,6 +19,11 @@ pub fn with_default_port(address: &str) -> String {
     }
 }
 
+/// The host of a `HOST:PORT`. An IPv6 address keeps its brackets.
+pub fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

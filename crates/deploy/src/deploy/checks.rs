@@ -1,5 +1,7 @@
 //! Judges a deployment: what forbids it beforehand, and what differs from the folder afterwards. Pure.
 
+use evenkeel_admin::changes::partition_count;
+use evenkeel_admin::client::address::host_of;
 use evenkeel_admin::restart_risk::is_permanently_unsafe;
 use evenkeel_api::changes::MapBrokerState;
 use evenkeel_api::health::FindingKind;
@@ -84,7 +86,6 @@ pub fn conflicts_with_map(
     folder: &str,
 ) -> Vec<String> {
     let (Some(map), mut found) = (&view.map, Vec::new()) else { return Vec::new() };
-    let host_of = |address: &str| address.rsplit_once(':').map_or(address, |(host, _)| host).to_owned();
     if let Some(next) =
         view.broker(inventory.hosts.len() as u64).filter(|broker| broker.state != MapBrokerState::Left)
     {
@@ -98,7 +99,7 @@ pub fn conflicts_with_map(
     for (node, _) in reports.iter().filter(|(_, report)| !report.is_installed) {
         let host = &inventory.hosts[*node as usize];
         if let Some(other) =
-            view.broker(*node).filter(|broker| broker.reachable && host_of(&broker.address) != *host)
+            view.broker(*node).filter(|broker| broker.reachable && host_of(&broker.address) != host)
         {
             found.push(format!(
                 "{host}: broker {node} runs at {}; put that host back into cluster.toml, and use `evenkeel init {folder} --add` or `--replace`",
@@ -112,7 +113,7 @@ pub fn conflicts_with_map(
             .flat_map(|report| &report.restart_for)
             .any(|keys| keys.contains(&format!("cluster.{key}")))
     };
-    let count = map.partitions.len().saturating_sub(1) as u32;
+    let count = partition_count(map);
     for (key, value, is_true) in [
         (
             "partitions",

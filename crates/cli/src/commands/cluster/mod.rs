@@ -12,9 +12,9 @@ mod set_partitions;
 
 use clap::{Args, Subcommand};
 use evenkeel_admin::changes::follow::{follow, has_joined, start};
-use evenkeel_admin::changes::is_running;
 use evenkeel_admin::changes::progress::Progress;
 use evenkeel_admin::changes::report::{change_text, history_table, map_text, progress_sentence, warnings};
+use evenkeel_admin::changes::{is_running, partition_count};
 use evenkeel_admin::client::cluster_api::ClusterApi;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::{EXIT_TRANSFERS_FAILED, EXIT_USAGE, Failure};
@@ -153,7 +153,7 @@ async fn status(api: &ClusterApi, output: Output) -> Result<(), Failure> {
         Ok(None) if !map.unfinished_splits.is_empty() => format!(
             "{}\nno change is running, and the doubling is unfinished; continue it with `evenkeel cluster set-partitions {}`",
             map_text(&map, &[], output),
-            map.partitions.len().saturating_sub(1)
+            partition_count(&map)
         ),
         Ok(None) => format!("{}\nno change is running", map_text(&map, &[], output)),
         Err(_) => map_text(&map, &[], output),

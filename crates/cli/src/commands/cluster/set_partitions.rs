@@ -3,6 +3,7 @@
 use std::io::IsTerminal;
 
 use clap::Args;
+use evenkeel_admin::changes::partition_count;
 use evenkeel_admin::changes::report::{preferred_leaders, warnings};
 use evenkeel_admin::client::cluster_api::ClusterApi;
 use evenkeel_admin::client::connection::Connection;
@@ -33,10 +34,7 @@ pub struct SetPartitionsArgs {
 impl SetPartitionsArgs {
     pub async fn request(&self, api: &ClusterApi) -> Result<ChangeRequest, Failure> {
         let Ok(count) = self.count.trim().parse() else {
-            let twice = api
-                .map()
-                .await
-                .map(|map| format!(", so ask for {}", 2 * map.partitions.len().saturating_sub(1)));
+            let twice = api.map().await.map(|map| format!(", so ask for {}", 2 * partition_count(&map)));
             return Err(Failure::usage(format!(
                 "{:?} is no number of partitions; they can only double{}",
                 self.count,

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use clap::Args;
+use evenkeel_admin::client::address::host_of;
 use evenkeel_admin::client::cluster_api::ClusterApi;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::client::http::join;
@@ -124,10 +125,6 @@ pub async fn run(args: DoctorArgs, connection: &Connection) -> Result<(), Failur
             ),
         )),
     }
-}
-
-fn host_of(address: &str) -> &str {
-    address.rsplit_once(':').map_or(address, |(host, _)| host)
 }
 
 /// Whether the cluster had a broker on this gateway's host, and has none now.

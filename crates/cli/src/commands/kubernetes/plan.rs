@@ -1,5 +1,6 @@
 //! What to ask of the cluster so that its members are the pods of a StatefulSet. Pure.
 
+use evenkeel_admin::changes::partition_count;
 use evenkeel_api::changes::{ChangeRequest, Map, MapBroker, MapBrokerState};
 
 /// A broker that joins tries this many others.
@@ -52,7 +53,7 @@ pub fn next(map: &Map, size: Size) -> Next {
 
 /// The doubling that leads to `wanted` partitions. Fewer than there are, as after a rollback, change nothing.
 pub fn doubling(map: &Map, wanted: u32) -> Option<ChangeRequest> {
-    let present = map.partitions.len().saturating_sub(1) as u32;
+    let present = partition_count(map);
     let continues = wanted >= present && !map.unfinished_splits.is_empty();
     let partitions = Some(if continues { present } else { wanted });
     (continues || wanted > present).then(|| ChangeRequest { partitions, ..ChangeRequest::default() })
