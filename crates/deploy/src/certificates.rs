@@ -116,8 +116,10 @@ fn cas(folder: &Folder) -> Result<(String, String), Error> {
     Ok((old, new))
 }
 
-/// Saves the folder, and says what has changed.
+/// Begins the second or the third round, saves the folder, and says what has changed. Every machine must have the round
+/// before, or its peers would no longer trust it.
 pub(crate) fn next_round(folder: &mut Folder) -> Result<&'static str, Error> {
+    assert!(folder.inventory.new_ca.is_some(), "a round follows `begin`");
     let (old, new) = cas(folder)?;
     if let Some(round @ NewCa { has_issued: false, .. }) = folder.inventory.new_ca {
         // The first CA in the file issues.

@@ -153,7 +153,14 @@ pub fn merge(base: &str, local: &str, new: &str) -> String {
     });
     let added = local.values().filter(|own| !known.contains_key(own.hash));
     let added = added.filter(|own| own.is_revoked || !base.contains_key(own.hash)).map(Entry::line);
-    kept.chain(added).map(|line| line + "\n").collect()
+    let merged: String = kept.chain(added).map(|line| line + "\n").collect();
+    let result = by_hash(&merged);
+    let mut revocations = local.values().chain(known.values()).filter(|entry| entry.is_revoked);
+    assert!(
+        revocations.all(|entry| result.get(entry.hash).is_some_and(|found| found.is_revoked)),
+        "a merge keeps every revocation"
+    );
+    merged
 }
 
 /// A machine's file as it is, if servers accept it. Otherwise `base`, with what the intact lines add, edit and revoke.

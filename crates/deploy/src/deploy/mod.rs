@@ -28,6 +28,7 @@ use serde_json::json;
 use self::binaries::Binaries;
 use self::cluster::Cluster;
 pub use self::options::DeployArgs;
+use self::options::InstallMode;
 use self::plan::Step;
 use self::steps::Deployment;
 use self::survey::Survey;
@@ -156,9 +157,9 @@ async fn refuse(deployment: &mut Deployment<'_>) -> Error {
     } else if revokes {
         // An installer of release 0.5.0, which reports no listeners, has no narrower mode.
         let mode = if reports.values().all(|report| report.listeners.is_some()) {
-            "--credentials-only"
+            InstallMode::CredentialsOnly
         } else {
-            "--no-restart"
+            InstallMode::NoRestart
         };
         let revoked = async {
             deployment.folder.save()?;

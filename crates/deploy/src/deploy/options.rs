@@ -12,6 +12,21 @@ use crate::inventory::{Inventory, host};
 
 const SSH_DEFAULT: &str = "ssh -o BatchMode=yes -o ConnectTimeout=10 -o ServerAliveInterval=15";
 
+/// How much of its work `install` does on a machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InstallMode {
+    /// Only reports what differs.
+    DryRun,
+    /// Writes only tokens and certificates.
+    CredentialsOnly,
+    /// Writes whatever needs no start or restart.
+    NoRestart,
+    /// Also starts or restarts the broker. The caller has made sure that this is safe.
+    Full,
+    /// Only has the backup unit take a backup.
+    TryBackup,
+}
+
 #[derive(Args, Debug)]
 pub struct DeployArgs {
     /// Directory of `evenkeel init`
@@ -60,7 +75,14 @@ impl DeployArgs {
     }
 
     /// The flags for `install`.
-    pub(super) fn flags(&self, mode: Option<&'static str>) -> Vec<&'static str> {
-        mode.into_iter().chain(self.move_data_aside.then_some("--move-data-aside")).collect()
+    pub(super) fn flags(&self, mode: InstallMode) -> Vec<&'static str> {
+        let flag = match mode {
+            InstallMode::DryRun => Some("--dry-run"),
+            InstallMode::CredentialsOnly => Some("--credentials-only"),
+            InstallMode::NoRestart => Some("--no-restart"),
+            InstallMode::Full => None,
+            InstallMode::TryBackup => Some("--try-backup"),
+        };
+        flag.into_iter().chain(self.move_data_aside.then_some("--move-data-aside")).collect()
     }
 }

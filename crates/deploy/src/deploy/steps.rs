@@ -11,7 +11,7 @@ use futures::future::join_all;
 use super::binaries::Binaries;
 use super::checks;
 use super::cluster::Cluster;
-use super::options::DeployArgs;
+use super::options::{DeployArgs, InstallMode};
 use super::plan::{self, Step};
 use super::remote::Remote;
 use super::restart::Clearance;
@@ -41,8 +41,8 @@ impl Deployment<'_> {
 
     pub async fn perform(&mut self, step: &Step) -> Result<(), Error> {
         match step {
-            Step::Update(nodes) => self.update(nodes, "--no-restart").await,
-            Step::Start(nodes) => self.install(nodes, None).await,
+            Step::Update(nodes) => self.update(nodes, InstallMode::NoRestart).await,
+            Step::Start(nodes) => self.install(nodes, InstallMode::Full).await,
             Step::Change => self.change().await,
             Step::Uninstall(node) => self.uninstall(*node).await,
             Step::Repair(node) => {
@@ -75,14 +75,14 @@ impl Deployment<'_> {
 
     async fn restart(&mut self, node: u64, clearance: Clearance) -> Result<(), Error> {
         assert_ne!(clearance, Clearance::Denied, "a broker restarts only with a clearance");
-        self.install(&[node], None).await?;
+        self.install(&[node], InstallMode::Full).await?;
         self.survey.reports.entry(node).and_modify(|report| report.restart_for.clear());
         // During an outage, it cannot recover before the others have the correction too.
         if clearance == Clearance::Outage { Ok(()) } else { self.cluster()?.await_recovery(node).await }
     }
 
     /// Runs `install` on all these machines at once.
-    async fn install(&mut self, nodes: &[u64], mode: Option<&'static str>) -> Result<(), Error> {
+    async fn install(&mut self, nodes: &[u64], mode: InstallMode) -> Result<(), Error> {
         let (bundles, flags) = (self.folder.bundles_to_install()?, self.args.flags(mode));
         let remotes = &self.survey.remotes;
         let answers = join_all(nodes.iter().map(|node| remotes[node].install(&bundles[node], &flags))).await;
@@ -94,8 +94,9 @@ impl Deployment<'_> {
     }
 
     /// Runs `install` in a mode that restarts nothing, and waits until new credentials are in use.
-    pub async fn update(&mut self, nodes: &[u64], mode: &'static str) -> Result<(), Error> {
-        self.install(nodes, Some(mode)).await?;
+    pub async fn update(&mut self, nodes: &[u64], mode: InstallMode) -> Result<(), Error> {
+        assert_ne!(mode, InstallMode::Full, "an update has no clearance for a restart");
+        self.install(nodes, mode).await?;
         if nodes.iter().any(|node| self.survey.reports[node].changes_credentials()) {
             self.await_reload(nodes).await?;
         }
@@ -138,7 +139,7 @@ impl Deployment<'_> {
         }
         let mut problems = Vec::new();
         for node in nodes {
-            problems.extend(self.install(&[*node], Some("--try-backup")).await.err());
+            problems.extend(self.install(&[*node], InstallMode::TryBackup).await.err());
         }
         if problems.is_empty() {
             Ok(())
@@ -158,7 +159,7 @@ impl Deployment<'_> {
         };
         // Not from a gateway: a separate one may still know the cluster from before a start over.
         let bundles = self.folder.bundles_to_install()?;
-        let (report, _) = remote.install(&bundles[node], &self.args.flags(Some("--dry-run"))).await?;
+        let (report, _) = remote.install(&bundles[node], &self.args.flags(InstallMode::DryRun)).await?;
         self.folder.inventory.uuid = report.uuid;
         self.folder.save()
     }
@@ -187,6 +188,7 @@ impl Deployment<'_> {
 
     async fn uninstall(&mut self, node: u64) -> Result<(), Error> {
         let inventory = &self.folder.inventory;
+        assert!(inventory.leaving.contains(&node), "only a broker that the folder gives up is uninstalled");
         let host = inventory.hosts[node as usize].clone();
         let attempt = async {
             if self.args.skips(inventory, node) {
@@ -214,7 +216,7 @@ impl Deployment<'_> {
         self.folder.inventory.mark_left(node);
         self.folder.save()?;
         // The members no longer try to join through it, and refuse copies of the folder in which it has not left.
-        self.install(&self.survey.reports.keys().copied().collect::<Vec<_>>(), Some("--no-restart")).await
+        self.install(&self.survey.reports.keys().copied().collect::<Vec<_>>(), InstallMode::NoRestart).await
     }
 
     async fn replace_ca(&mut self) -> Result<(), Error> {
@@ -223,7 +225,7 @@ impl Deployment<'_> {
         self.await_reload(&nodes).await?;
         while self.folder.inventory.new_ca.is_some() {
             let round = certificates::next_round(&mut self.folder)?;
-            self.install(&nodes, Some("--no-restart")).await?;
+            self.install(&nodes, InstallMode::NoRestart).await?;
             self.await_reload(&nodes).await?;
             note(round);
         }

@@ -11,7 +11,7 @@ use futures::future::join_all;
 use super::binaries::Binaries;
 use super::cluster::Cluster;
 use super::observed::{Reports, View};
-use super::options::DeployArgs;
+use super::options::{DeployArgs, InstallMode};
 use super::remote::{Remote, missing_binary};
 use super::{checks, network, plan};
 use crate::error::Error;
@@ -71,7 +71,7 @@ impl<'a> Survey<'a> {
 
     /// Gets reports for the folder as it is now.
     pub async fn ask(&mut self, args: &DeployArgs, folder: &mut Folder) -> Result<(), Error> {
-        let (bundles, flags) = (folder.bundles_to_install()?, args.flags(Some("--dry-run")));
+        let (bundles, flags) = (folder.bundles_to_install()?, args.flags(InstallMode::DryRun));
         let asked = self
             .remotes
             .iter()
