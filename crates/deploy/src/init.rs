@@ -111,25 +111,7 @@ pub async fn run(args: &InitArgs, reader: Reader) -> Result<(), Error> {
             }
         };
     if let Some(mode) = args.backup {
-        if let Some(old) =
-            folder.inventory.backup.as_ref().filter(|old| old.follow && mode != BackupMode::Follow)
-        {
-            note(format_args!(
-                "note: after the deployment, run `evenkeel backup forget {}`, or the cluster warns that its continuous backup is behind",
-                old.directory
-            ));
-        }
-        let Inventory { backup, disabled_backup, .. } = &mut folder.inventory;
-        let section = Backup {
-            follow: mode == BackupMode::Follow,
-            ..backup.take().or(disabled_backup.take()).unwrap_or_default()
-        };
-        match mode {
-            BackupMode::Off => {
-                *disabled_backup = Some(section).filter(|section| *section != Backup::default())
-            }
-            _ => *backup = Some(section),
-        }
+        set_backup_mode(&mut folder.inventory, mode);
     }
     folder.save()?;
     if let Some((_, host)) = folder.inventory.continuous_backup().filter(|_| !args.refresh) {
@@ -146,6 +128,25 @@ pub async fn run(args: &InitArgs, reader: Reader) -> Result<(), Error> {
         .map(|(node, host)| json!({"nodeId": node, "host": host, "file": folder.bundle_file(node).to_string_lossy()}))
         .collect();
     Ok(args.shown.output.show(|| text, || json!({"context": name, "bundles": bundles}))?)
+}
+
+/// Switches the backups, and keeps their other settings, also while they are off.
+fn set_backup_mode(inventory: &mut Inventory, mode: BackupMode) {
+    if let Some(old) = inventory.backup.as_ref().filter(|old| old.follow && mode != BackupMode::Follow) {
+        note(format_args!(
+            "note: after the deployment, run `evenkeel backup forget {}`, or the cluster warns that its continuous backup is behind",
+            old.directory
+        ));
+    }
+    let Inventory { backup, disabled_backup, .. } = inventory;
+    let section = Backup {
+        follow: mode == BackupMode::Follow,
+        ..backup.take().or(disabled_backup.take()).unwrap_or_default()
+    };
+    match mode {
+        BackupMode::Off => *disabled_backup = Some(section).filter(|section| *section != Backup::default()),
+        _ => *backup = Some(section),
+    }
 }
 
 /// Adds `new` and removes `old`. Returns the node id of `new`, and what has changed.
@@ -318,6 +319,7 @@ async fn add(folder: &mut Folder, host: &str) -> Result<u64, Error> {
     folder.inventory.add(host)
 }
 
+/// Makes the folder describe a new, empty cluster. Returns the message, which says how to take that back.
 async fn start_over(args: &InitArgs, folder: &mut Folder) -> Result<String, Error> {
     let health = ask(folder, async |api| api.health().await).await;
     if health.is_some_and(|health| health.partitions > 0 && health.leaderless == 0) {
@@ -345,39 +347,12 @@ async fn start_over(args: &InitArgs, folder: &mut Folder) -> Result<String, Erro
     // Fails now, and not after the certificates are gone.
     folder.read("ca.key")?;
     folder.issue_own_tokens()?;
-    let kept = format!("before-{}", folder.inventory.cluster_id());
-    let of_node =
-        |node| [format!("broker-{node}.crt"), format!("broker-{node}.key"), format!("settings-{node}.toml")];
-    let names: Vec<String> = (0..before.hosts.len()).flat_map(of_node).collect();
-    for name in names.iter().map(String::as_str).chain([INVENTORY]) {
-        if let Some(text) = files::read_if_present(&folder.path.join(name))?
-            .filter(|_| !folder.path.join(&kept).join(name).exists())
-        {
-            folder.write(&format!("{kept}/{name}"), text, Access::PRIVATE)?;
-        }
-    }
-    let bundles = (0..before.hosts.len()).map(|node| format!("broker-{node}.tar"));
-    names.into_iter().chain(bundles).try_for_each(|name| files::remove(&folder.path.join(name)))?;
+    archive(folder, before.hosts.len())?;
     own_settings
         .iter()
         .try_for_each(|(node, text)| folder.write(&format!("settings-{node}.toml"), text, Access::PRIVATE))?;
     certificates::issue_all(folder, args.valid_for)?;
-    // If this command is repeated before a deployment, the way back leads to the cluster that has existed.
-    let was_deployed = |directory: &String| {
-        folder
-            .read(&format!("{directory}/{INVENTORY}"))
-            .is_ok_and(|text| Inventory::parse(&text).is_ok_and(|found| found.uuid.is_some()))
-    };
-    let mut earlier = folder
-        .inventory
-        .former_ids
-        .iter()
-        .skip(1)
-        .map(|id| format!("before-{id}"))
-        .chain([kept.clone()])
-        .filter(|directory| folder.path.join(directory).join(INVENTORY).exists());
-    let first = earlier.clone().next().unwrap_or(kept);
-    let kept = earlier.rfind(was_deployed).unwrap_or(first);
+    let kept = archive_to_return_to(folder);
     let former =
         Inventory::parse(&folder.read(&format!("{kept}/{INVENTORY}"))?).map_err(Error::Invalid)?.cluster_id();
     let hint =
@@ -389,4 +364,48 @@ async fn start_over(args: &InitArgs, folder: &mut Folder) -> Result<String, Erro
         folder.inventory.cluster_id(),
         folder.inventory.partitions
     ))
+}
+
+/// The subdirectory with the files that the folder had before it got this cluster id.
+fn archive_name(cluster_id: &str) -> String {
+    format!("before-{cluster_id}")
+}
+
+/// Moves the files of the former cluster's brokers into a subdirectory, with a copy of `cluster.toml`. What an interrupted
+/// attempt has put there stays.
+fn archive(folder: &Folder, brokers: usize) -> Result<(), Error> {
+    let kept = archive_name(&folder.inventory.cluster_id());
+    let of_node =
+        |node| [format!("broker-{node}.crt"), format!("broker-{node}.key"), format!("settings-{node}.toml")];
+    let names: Vec<String> = (0..brokers).flat_map(of_node).collect();
+    for name in names.iter().map(String::as_str).chain([INVENTORY]) {
+        if let Some(text) = files::read_if_present(&folder.path.join(name))?
+            .filter(|_| !folder.path.join(&kept).join(name).exists())
+        {
+            folder.write(&format!("{kept}/{name}"), text, Access::PRIVATE)?;
+        }
+    }
+    let bundles = (0..brokers).map(|node| format!("broker-{node}.tar"));
+    names.into_iter().chain(bundles).try_for_each(|name| files::remove(&folder.path.join(name)))
+}
+
+/// The archive of the last cluster that was deployed, or else the oldest. A start over that is repeated before a deployment
+/// archives a cluster that has never existed.
+fn archive_to_return_to(folder: &Folder) -> String {
+    let newest = archive_name(&folder.inventory.cluster_id());
+    let was_deployed = |directory: &String| {
+        folder
+            .read(&format!("{directory}/{INVENTORY}"))
+            .is_ok_and(|text| Inventory::parse(&text).is_ok_and(|found| found.uuid.is_some()))
+    };
+    let mut earlier = folder
+        .inventory
+        .former_ids
+        .iter()
+        .skip(1)
+        .map(|id| archive_name(id))
+        .chain([newest.clone()])
+        .filter(|directory| folder.path.join(directory).join(INVENTORY).exists());
+    let first = earlier.clone().next().unwrap_or(newest);
+    earlier.rfind(was_deployed).unwrap_or(first)
 }
