@@ -12,7 +12,7 @@ use evenkeel_admin::failure::Failure;
 use evenkeel_settings::THREADS_MAX;
 use tokio::runtime::{Builder, Runtime};
 
-/// How many this process may use.
+/// The number of processors that this process may use.
 pub fn processors() -> usize {
     available_parallelism().map_or(1, NonZero::get)
 }

@@ -189,7 +189,7 @@ pub(crate) fn is_foreign_key(key: &str, certificates: &Path) -> bool {
 }
 
 /// Parses how long a certificate is to be valid.
-pub fn validity(text: &str) -> Result<Duration, String> {
+pub fn parse_validity(text: &str) -> Result<Duration, String> {
     let given = evenkeel_input::parse_duration(text).map_err(|error| error.to_string())?;
     match (Duration::from_secs(1)..=CA_VALID_FOR).contains(&given) {
         true => Ok(given),

@@ -33,7 +33,7 @@ pub struct RenewArgs {
     #[arg(long = "continue", conflicts_with = "new_ca")]
     next_round: bool,
     /// Validity of the certificates, such as 90d
-    #[arg(long, default_value = "397d", value_name = "DURATION", value_parser = ca::validity)]
+    #[arg(long, default_value = "397d", value_name = "DURATION", value_parser = ca::parse_validity)]
     valid_for: Duration,
     #[command(flatten)]
     shown: PrintArgs,
@@ -95,6 +95,7 @@ pub(crate) fn issue_all(folder: &Folder, valid_for: Duration) -> Result<(), Erro
     folder.inventory.present().try_for_each(|(node, _)| issue(folder, node, valid_for))
 }
 
+/// The first round: creates the new CA, and adds it to those that machines trust.
 fn begin(folder: &mut Folder, valid_for: Duration) -> Result<(), Error> {
     let directory = folder.path.join(NEXT_CA);
     if !directory.join(CA).exists() {
@@ -130,21 +131,21 @@ pub(crate) fn next_round(folder: &mut Folder) -> Result<&'static str, Error> {
         folder.inventory.new_ca = Some(NewCa { has_issued: true, ..round });
         return folder.save().map(|()| "the certificates are from the new CA");
     }
-    refuse_stranded(folder)?;
+    check_all_reissued(folder)?;
     folder.write(CA, new, Access::PUBLIC)?;
     folder.inventory.new_ca = None;
     folder.save()?;
     files::remove(&folder.path.join(NEXT_CA)).map(|()| "only the new CA is trusted")
 }
 
-/// Separate gateways and clients with a certificate of the old CA would be locked out.
-fn refuse_stranded(folder: &Folder) -> Result<(), Error> {
+/// Fails while the folder has a valid certificate of the old CA. The last round would lock its holder out.
+fn check_all_reissued(folder: &Folder) -> Result<(), Error> {
     let first =
         |file: &Path| Certificate::parse(CertificateChain::from_file(file).ok()?.certificates().next()?).ok();
     let new = first(&folder.path.join(CA)).map(|ca| ca.subject);
     let has_left = |name: &str| folder.inventory.left.iter().any(|node| name == format!("broker-{node}"));
     let paths = folder.path.read_dir()?.filter_map(|entry| Some(entry.ok()?.path()));
-    let stranded: Vec<String> = paths
+    let not_reissued: Vec<String> = paths
         .filter(|path| path.extension().is_some_and(|extension| extension == "crt"))
         .filter_map(|path| first(&path))
         .filter(|found| {
@@ -153,13 +154,13 @@ fn refuse_stranded(folder: &Folder) -> Result<(), Error> {
         .map(|found| found.name)
         .filter(|name| !has_left(name))
         .collect();
-    if stranded.is_empty() {
+    if not_reissued.is_empty() {
         return Ok(());
     }
     Err(Error::Invalid(format!(
         "the old CA stays trusted, since it has issued the certificates of {}; delete their files, or renew each with \
          `evenkeel tls issue {} NAME --role ROLE --replace` and hand it out. Then run this again",
-        stranded.join(", "),
+        not_reissued.join(", "),
         folder.word()
     )))
 }

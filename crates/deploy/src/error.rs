@@ -35,7 +35,8 @@ pub enum Error {
     /// The machines or the cluster differ from the folder after the last step, or would after a dry run's.
     #[error("{0}")]
     Differs(String),
-    /// The survey has found problems, so no step was run. `effect` says what was changed nevertheless.
+    /// The problems of several machines or checks, reported together. `effect` says in what state that leaves the
+    /// cluster.
     #[error("{}{effect}", lines(.problems))]
     Blocked { problems: Vec<Error>, effect: String },
     #[error(transparent)]

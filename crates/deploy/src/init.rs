@@ -64,7 +64,7 @@ pub struct InitArgs {
     #[arg(long, value_enum, value_name = "MODE")]
     backup: Option<BackupMode>,
     /// Validity of the certificates, such as 90d
-    #[arg(long, default_value = "397d", value_name = "DURATION", value_parser = ca::validity)]
+    #[arg(long, default_value = "397d", value_name = "DURATION", value_parser = ca::parse_validity)]
     valid_for: Duration,
     #[command(flatten)]
     shown: PrintArgs,
@@ -275,7 +275,7 @@ fn create(args: &InitArgs, directory: &Path, contexts: &Contexts, reader: Reader
         ..Inventory::default()
     };
     let hosts: Vec<String> = args.host.iter().map(|name| enter_host(&mut inventory, name)).collect();
-    inventory.found(&hosts)?;
+    inventory.set_founders(&hosts)?;
     let unwritable = |error| {
         Error::Invalid(format!("{}: {error}; name a directory that can be created", directory.display()))
     };
@@ -331,7 +331,7 @@ async fn start_over(args: &InitArgs, folder: &mut Folder) -> Result<String, Erro
     let before = folder.inventory.clone();
     let members: Vec<String> = before.members().map(|(_, host)| host.to_owned()).collect();
     let hosts: Vec<String> = args.host.iter().map(|name| enter_host(&mut folder.inventory, name)).collect();
-    folder.inventory.found(if hosts.is_empty() { &members } else { &hosts })?;
+    folder.inventory.set_founders(if hosts.is_empty() { &members } else { &hosts })?;
     folder.inventory.partitions = args.partitions.unwrap_or(before.partitions);
     folder.inventory.former_ids.push(before.cluster_id());
     // Brokers are numbered anew, so each one's own settings follow its host.

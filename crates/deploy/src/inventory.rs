@@ -185,7 +185,7 @@ impl Inventory {
     }
 
     /// Makes these hosts the founders of a new cluster.
-    pub fn found(&mut self, hosts: &[String]) -> Result<(), Error> {
+    pub fn set_founders(&mut self, hosts: &[String]) -> Result<(), Error> {
         (self.hosts, self.leaving, self.left) = Default::default();
         (self.uuid, self.version_max, self.founders) = (None, None, hosts.len());
         self.replication_factor =
@@ -212,6 +212,7 @@ impl Inventory {
         Ok(self.hosts.len() as u64 - 1)
     }
 
+    /// Marks a machine as leaving. After an error, the inventory is invalid and must not be saved.
     pub fn remove(&mut self, host: &str) -> Result<(), Error> {
         self.leaving.insert(self.node_at(host)?);
         match self.members().next() {
@@ -233,6 +234,7 @@ impl Inventory {
         })
     }
 
+    /// Records that the cluster map has released this broker.
     pub fn mark_left(&mut self, node: u64) {
         assert!((node as usize) < self.hosts.len(), "only a listed broker can leave");
         self.leaving.remove(&node);
@@ -286,7 +288,7 @@ mod tests {
     #[test]
     fn a_host_is_free_once_its_broker_has_left() {
         let mut inventory = Inventory::default();
-        inventory.found(&["a".into(), "b".into()]).unwrap();
+        inventory.set_founders(&["a".into(), "b".into()]).unwrap();
         assert_eq!(inventory.lack_of_machines(), None);
         inventory.remove("a").unwrap();
         assert!(inventory.lack_of_machines().unwrap().contains("cannot hold 2 replicas"));
@@ -302,7 +304,7 @@ mod tests {
     #[test]
     fn the_continuous_backup_moves_once_the_first_leaves() {
         let mut inventory = Inventory { backup: Some(Backup::default()), ..Inventory::default() };
-        inventory.found(&["a".into(), "b".into()]).unwrap();
+        inventory.set_founders(&["a".into(), "b".into()]).unwrap();
         assert_eq!(inventory.continuous_backup(), None);
         inventory.backup = Some(Backup { follow: true, ..Backup::default() });
         assert_eq!(inventory.continuous_backup(), Some((0, "a")));

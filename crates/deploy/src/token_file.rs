@@ -72,7 +72,7 @@ pub fn entries(text: &str) -> impl Iterator<Item = Entry<'_>> {
     text.lines().filter_map(Entry::parse)
 }
 
-/// A live line cancels a comment with the same hash.
+/// The line that decides for each token. As on the servers, a live line wins over a comment with the same hash.
 fn by_hash(text: &str) -> BTreeMap<&str, Entry<'_>> {
     let (revoked, live): (Vec<_>, Vec<_>) = entries(text).partition(|entry| entry.is_revoked);
     revoked.into_iter().chain(live).map(|entry| (entry.hash, entry)).collect()

@@ -54,8 +54,8 @@ pub fn run(args: &UninstallArgs, reader: Reader) -> Result<(), Error> {
             data.display()
         )));
     }
-    let doomed = to_delete(&machine, args.delete_data.then_some(&data));
-    doomed.iter().for_each(|path| note(format_args!("deleting {}", path.display())));
+    let listed = to_delete(&machine, args.delete_data.then_some(&data));
+    listed.iter().for_each(|path| note(format_args!("deleting {}", path.display())));
     if let Some(service) = &machine.service {
         Units::default().remove_obsolete()?;
         if service.program.is_some() {
@@ -81,7 +81,7 @@ pub fn run(args: &UninstallArgs, reader: Reader) -> Result<(), Error> {
         let data = if settings.is_some() { data.to_string_lossy() } else { "its data".into() };
         format!("{data} and {} stay, unless you add --delete-data", config.display())
     };
-    let deleted: Vec<_> = doomed.iter().map(|path| path.to_string_lossy()).collect();
+    let deleted: Vec<_> = listed.iter().map(|path| path.to_string_lossy()).collect();
     args.shown.output.show(
         || format!("the broker is uninstalled; {rest}"),
         || json!({"dataDirectory": data.to_string_lossy(), "dataDeleted": args.delete_data, "deleted": deleted}),

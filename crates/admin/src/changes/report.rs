@@ -16,7 +16,8 @@ use crate::output::tables::{Table, right_align, table};
 /// Only `--output wide` shows more rows of a change.
 const ROWS_MAX: usize = 50;
 
-/// The brokers, with `--output wide` the replicas, and what needs attention. A running change is `adding` some.
+/// The brokers, with `--output wide` the replicas, and what needs attention. `adding` are the brokers that a running
+/// change adds, so the text does not advise adding them.
 pub fn map_text(map: &Map, adding: &[u64], output: Output) -> String {
     let mut lines = vec![brokers_table(map).to_string()];
     if output == Output::Wide {

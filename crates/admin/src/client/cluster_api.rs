@@ -24,7 +24,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::client::errors::{accepted, from_gateway, lacks_route};
+use crate::client::errors::{accepted, lacks_route, reject_proxy_error};
 use crate::client::http::{Http, HttpResponse, join};
 use crate::failure::{EXIT_AUTH, Failure};
 
@@ -117,7 +117,7 @@ impl ClusterApi {
         body: Option<&Value>,
     ) -> Result<(String, HttpResponse), Failure> {
         let url = self.url(self.responsive_gateway().await?, path);
-        let response = from_gateway(&method, &url, self.http.send(&method, &url, body).await?)?;
+        let response = reject_proxy_error(&method, &url, self.http.send(&method, &url, body).await?)?;
         accepted(&url, response).map(|response| (url, response))
     }
 
@@ -129,7 +129,7 @@ impl ClusterApi {
         body: Option<&Value>,
     ) -> Result<T, Failure> {
         let url = self.url(self.responsive_gateway().await?, path);
-        let response = from_gateway(&method, &url, self.http.send(&method, &url, body).await?)?;
+        let response = reject_proxy_error(&method, &url, self.http.send(&method, &url, body).await?)?;
         if lacks_route(&response) {
             return Err(Failure::refused(format!(
                 "there is no {url}; if that is a gateway's API port, upgrade it to {}",

@@ -32,7 +32,7 @@ pub fn accepted(url: &str, response: HttpResponse) -> Result<HttpResponse, Failu
     } else if let Ok(EscError { error }) = serde_json::from_slice(&response.body) {
         error.error_message
     } else {
-        not_from_gateway(url, &response)
+        describe_foreign_error(url, &response)
     };
     // It may quote the request.
     let message = escape(&message);
@@ -48,7 +48,7 @@ pub fn accepted(url: &str, response: HttpResponse) -> Result<HttpResponse, Failu
 }
 
 /// Describes an error that no gateway has written.
-pub fn not_from_gateway(url: &str, response: &HttpResponse) -> String {
+pub fn describe_foreign_error(url: &str, response: &HttpResponse) -> String {
     let cause = match response.status.as_u16() {
         502..=504 => "a proxy gets no response from its gateways",
         _ => "is that a gateway's API port?",
@@ -57,7 +57,11 @@ pub fn not_from_gateway(url: &str, response: &HttpResponse) -> String {
 }
 
 /// Fails if a change got an error page from a proxy, which may have passed the request on.
-pub fn from_gateway(method: &Method, url: &str, response: HttpResponse) -> Result<HttpResponse, Failure> {
+pub fn reject_proxy_error(
+    method: &Method,
+    url: &str,
+    response: HttpResponse,
+) -> Result<HttpResponse, Failure> {
     let is_gateways = || {
         serde_json::from_slice::<Problem>(&response.body).is_ok()
             || serde_json::from_slice::<EscError>(&response.body).is_ok()
@@ -132,7 +136,7 @@ mod tests {
     #[test]
     fn a_proxys_error_is_no_wrong_port() {
         for (status, cause) in [(504, "a proxy"), (404, "API port")] {
-            assert!(not_from_gateway("http://a:1", &response(status, "<html>")).contains(cause));
+            assert!(describe_foreign_error("http://a:1", &response(status, "<html>")).contains(cause));
         }
     }
 
@@ -143,7 +147,7 @@ mod tests {
             (Method::GET, "<html>", None),
             (Method::PUT, r#"{"detail":"x"}"#, None),
         ] {
-            let judged = from_gateway(&method, "http://a:1", response(503, body));
+            let judged = reject_proxy_error(&method, "http://a:1", response(503, body));
             assert_eq!(judged.err().map(|failure| failure.code), code, "{method} {body}");
         }
     }

@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::client::cluster_api::PARTITIONS_PATH;
-use crate::client::errors::not_from_gateway;
+use crate::client::errors::describe_foreign_error;
 use crate::client::http::{Http, HttpResponse, join};
 use crate::failure::{EXIT_AUTH, Failure};
 
@@ -110,7 +110,7 @@ impl VerifyApi {
         self.repair(partition, "move", json!(MoveMisplacedRequest { page_token })).await
     }
 
-    /// Deletes the superseded records of one such step.
+    /// Deletes the misplaced records that [`Self::move_misplaced`] has reported as superseded.
     pub async fn drop_misplaced(
         &self,
         partition: u32,
@@ -155,6 +155,6 @@ fn refusal(url: &str, response: &HttpResponse) -> Failure {
     match (response.status.as_u16(), problem.map(|problem| problem.detail)) {
         (401 | 403, Some(detail)) => Failure::new(EXIT_AUTH, detail),
         (_, Some(detail)) => Failure::refused(detail),
-        (_, None) => Failure::unreachable(not_from_gateway(url, response)),
+        (_, None) => Failure::unreachable(describe_foreign_error(url, response)),
     }
 }

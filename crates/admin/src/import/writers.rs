@@ -90,9 +90,9 @@ impl Tally {
 /// What happens if the cluster has a record with the same key and another value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Existing {
-    /// A key lock that is held ends the work.
+    /// It is overwritten. If it is a key lock that somebody holds, the import fails.
     Replace,
-    /// A key lock that is held stays, and counts as already there.
+    /// It is overwritten, except that a key lock that somebody holds stays and counts as already there.
     ReplaceUnlessLocked,
     /// It stays, and counts as already there.
     Keep,

@@ -67,7 +67,8 @@ async fn assess(connection: &Connection) -> Result<Assessment, Failure> {
     Ok(found)
 }
 
-/// The cluster is only degraded, since another gateway serves.
+/// Adds another gateway's failing requests to a healthy verdict. The result is degraded and not unhealthy, because
+/// the first gateway serves.
 fn add_failing_requests(found: &mut Assessment, gateway: &str, theirs: Assessment) {
     let is_overload = |warning: &Finding| warning.kind == FindingKind::Overloaded;
     if !found.warnings.iter().any(is_overload) {

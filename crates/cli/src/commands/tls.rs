@@ -8,7 +8,7 @@ use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::{EXIT_UNHEALTHY, Failure};
 use evenkeel_admin::output::format::{Output, PrintArgs};
 use evenkeel_admin::output::{note, say};
-use evenkeel_deploy::ca::{Ca, CertificateSpec, validity};
+use evenkeel_deploy::ca::{Ca, CertificateSpec, parse_validity};
 use evenkeel_deploy::certificates::{RenewArgs, renew};
 use evenkeel_deploy::folder::{Folder, is_folder};
 use evenkeel_input::{escape, shell_word};
@@ -53,7 +53,7 @@ struct InitArgs {
     #[arg(long = "gateway-host", value_name = "HOST,…", default_values = [LOCAL_HOSTS])]
     gateways: Vec<String>,
     /// Validity of the certificates, such as 90d; the CA is valid for ten years
-    #[arg(long, default_value = "397d", value_name = "DURATION", value_parser = validity)]
+    #[arg(long, default_value = "397d", value_name = "DURATION", value_parser = parse_validity)]
     valid_for: Duration,
     #[command(flatten)]
     shown: PrintArgs,
@@ -74,7 +74,7 @@ struct IssueArgs {
     #[arg(long = "host", value_delimiter = ',', value_name = "HOST")]
     hosts: Vec<String>,
     /// Validity, such as 90d
-    #[arg(long, default_value = "397d", value_name = "DURATION", value_parser = validity)]
+    #[arg(long, default_value = "397d", value_name = "DURATION", value_parser = parse_validity)]
     valid_for: Duration,
     /// Replace an existing certificate of this name; processes reload it automatically
     #[arg(long)]

@@ -65,9 +65,9 @@ fn foreign_machines(inventory: &Inventory, reports: &Reports, view: &View, folde
             ));
         }
     }
-    let is_whole = reports.len() == inventory.members().count();
+    let has_all_members = reports.len() == inventory.members().count();
     if inventory.uuid.is_some()
-        && is_whole
+        && has_all_members
         && !reports.values().any(|report| report.has_data)
         && inventory.leaving.is_empty()
     {
@@ -114,7 +114,7 @@ pub fn conflicts_with_map(
             .any(|keys| keys.contains(&format!("cluster.{key}")))
     };
     let count = partition_count(map);
-    for (key, value, is_true) in [
+    for (key, value, matches_map) in [
         (
             "partitions",
             inventory.partitions,
@@ -126,7 +126,7 @@ pub fn conflicts_with_map(
             inventory.replication_factor == map.replication_factor,
         ),
     ] {
-        if is_edited(key) && !is_true {
+        if is_edited(key) && !matches_map {
             found.push(format!(
                 "cluster.toml: {key} = {value} only applies to a new cluster; take that edit back, and run `evenkeel cluster set-{} {value}`",
                 key.replace('_', "-")

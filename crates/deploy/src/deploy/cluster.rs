@@ -36,8 +36,8 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(86_400);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A wait says nothing for this long. Just after a restart, the cluster still advises starting the broker that is back,
 /// and counts it as stopping for the 10 s of its reservation.
-const QUIET_FOR: Duration = Duration::from_secs(20);
-/// How long an outage must last before it is told from an election.
+const REPORT_WAIT_AFTER: Duration = Duration::from_secs(20);
+/// An election looks like an outage for a moment, so only one that lasts this long clears a restart.
 const OUTAGE_CONFIRMED_AFTER: Duration = Duration::from_secs(10);
 
 /// Notes each new state of a change as a line of text, like the other steps.
@@ -71,6 +71,8 @@ impl Watcher for Progress {
     }
 }
 
+/// A connection to the folder's cluster. Each wait ends after `timeout`, except that for a change which makes
+/// progress.
 pub struct Cluster {
     connection: Connection,
     pub api: ClusterApi,
@@ -216,7 +218,7 @@ impl Cluster {
                     failure.message
                 )));
             }
-            if began.elapsed() >= QUIET_FOR {
+            if began.elapsed() >= REPORT_WAIT_AFTER {
                 progress.show(format!("{failure}; waiting"));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -242,6 +244,7 @@ impl Cluster {
         self.await_state(|view| view.outage().is_none()).await.map(drop)
     }
 
+    /// Waits until the broker's replicas have caught up, so that the next broker may restart.
     pub async fn await_recovery(&self, node: u64) -> Result<(), Error> {
         self.until(async || match self.risk(node).await? {
             RestartRisk { recovered: true, .. } => Ok(()),
@@ -322,6 +325,7 @@ impl Cluster {
         self.follow(id).await.map(drop)
     }
 
+    /// Waits until the new brokers have joined, and then runs the membership change to its end.
     pub async fn change(&self, request: &ChangeRequest) -> Result<(), Error> {
         self.until(async || {
             let map = self.api.map().await?;
@@ -357,6 +361,7 @@ impl Cluster {
         }
     }
 
+    /// Moves the leaders to where the gateway's policy wants them, unless rebalancing is paused.
     pub async fn rebalance(&self) -> Result<(), Error> {
         if self.until(async || self.api.is_paused().await).await? {
             note("rebalancing is paused, so the leaders stay where they are");

@@ -58,7 +58,7 @@ pub async fn run(args: &DeployArgs, reader: Reader) -> Result<(), Error> {
         (deployment.folder.inventory, deployment.folder.binaries) = (before.clone(), binaries_before);
         return Err(refuse(&mut deployment).await);
     }
-    let Deployment { folder, survey: Survey { reports, view, faults, .. }, .. } = &deployment;
+    let Deployment { folder, survey: Survey { reports, view, lasting_faults, .. }, .. } = &deployment;
     let steps = plan::steps(&folder.inventory, reports, view);
     let described: Vec<Vec<String>> =
         steps.iter().map(|step| plan::describe(step, &folder.inventory, reports, view)).collect();
@@ -83,17 +83,17 @@ pub async fn run(args: &DeployArgs, reader: Reader) -> Result<(), Error> {
     );
     let text = if !args.dry_run {
         note(plan);
-        faults.iter().for_each(|fault| note(format_args!("warning: {}", Escaped(fault))));
+        lasting_faults.iter().for_each(|fault| note(format_args!("warning: {}", Escaped(fault))));
         execute(&mut deployment, &steps, &described).await?;
         Box::pin(verify(&mut deployment)).await?;
         outcome(&deployment)
-    } else if faults.is_empty() {
+    } else if lasting_faults.is_empty() {
         format!("{plan}\ndry run: nothing was changed")
     } else {
         note(plan);
         return Err(Error::Differs(format!(
             "this plan would not be enough:\n  {}\ndry run: nothing was changed",
-            faults.join("\n  ")
+            lasting_faults.join("\n  ")
         )));
     };
     let inventory = &deployment.folder.inventory;
@@ -132,14 +132,14 @@ async fn survey<'a>(
         (folder.inventory.restarts, folder.inventory.is_restarting) = (last + 1, true);
     }
     if begins_restart || !adopted.is_empty() {
-        survey.ask(args, folder).await?;
+        survey.refresh_reports(args, folder).await?;
     }
     let held = folder.inventory.version_max.clone();
     if survey.problems.is_empty() {
         survey.of_cluster(args, folder).await?;
     }
     if held != folder.inventory.version_max {
-        survey.ask(args, folder).await?;
+        survey.refresh_reports(args, folder).await?;
     }
     Ok((survey, adopted))
 }
@@ -182,6 +182,8 @@ async fn refuse(deployment: &mut Deployment<'_>) -> Error {
     Error::Blocked { problems, effect }
 }
 
+/// Saves the folder and runs the steps. During an outage that no step can end, it stops early and leaves the verdict
+/// to [`verify`].
 async fn execute(
     deployment: &mut Deployment<'_>,
     steps: &[Step],
@@ -227,7 +229,7 @@ async fn verify(deployment: &mut Deployment<'_>) -> Result<(), Error> {
     let mut attempt = 1;
     let differences = loop {
         let Deployment { args, folder, survey, defers_backups, .. } = &mut *deployment;
-        survey.ask(args, folder).await?;
+        survey.refresh_reports(args, folder).await?;
         survey.view = Cluster::new(folder, &survey.reports, args.timeout)?.view().await;
         let mut differences: Vec<String> = survey.problems.iter().map(Error::to_string).collect();
         differences.extend(checks::differences(
@@ -266,6 +268,7 @@ fn has_deferred_backups(Deployment { folder, survey, defers_backups, .. }: &Depl
         && survey.reports.values().any(|report| report.backup == BackupState::Unproven)
 }
 
+/// The message of a verified deployment, with what the operator still has to do.
 fn outcome(deployment: &Deployment<'_>) -> String {
     let Deployment { args, folder, .. } = deployment;
     let (Inventory { name, version_max, new_ca, .. }, word) = (&folder.inventory, folder.word());

@@ -83,7 +83,10 @@ struct World {
 impl World {
     fn founded(count: u64) -> (Self, Folder) {
         let mut folder = Folder::default();
-        folder.inventory.found(&(0..count).map(|node| format!("h{node}")).collect::<Vec<_>>()).unwrap();
+        folder
+            .inventory
+            .set_founders(&(0..count).map(|node| format!("h{node}")).collect::<Vec<_>>())
+            .unwrap();
         let map = (0..count).map(|node| (node, Active)).collect();
         let mut world = Self { map, factor: folder.inventory.replication_factor, ..Self::default() };
         assert_eq!(world.deploy(&mut folder, usize::MAX), Ending::Deployed);
@@ -499,7 +502,7 @@ fn a_folder_that_does_not_fit_the_machines_is_refused() {
 #[test]
 fn a_replacement_cannot_join_a_cluster_that_never_was() {
     let mut folder = Folder::default();
-    folder.inventory.found(&["typo".into()]).unwrap();
+    folder.inventory.set_founders(&["typo".into()]).unwrap();
     folder.inventory.add("h1").unwrap();
     folder.inventory.remove("typo").unwrap();
     assert_eq!(World::default().deploy(&mut folder, usize::MAX), Ending::Refused);

@@ -61,8 +61,9 @@ impl Target<'_> {
     }
 }
 
-/// Does nothing if every broker already listens where it should.
-pub async fn try_out(
+/// Has all machines listen and connect as their brokers will. Does nothing if every broker already listens where it
+/// should.
+pub async fn check(
     inventory: &Inventory,
     remotes: &BTreeMap<u64, Remote<'_>>,
     reports: &Reports,

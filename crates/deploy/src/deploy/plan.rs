@@ -22,10 +22,13 @@ pub enum Step {
     Repair(u64),
     /// Bring the cluster map up to the folder: cancel or await a running change, and then make the missing one.
     Change,
+    /// Remove the service of a broker that [`Self::Change`] has decommissioned.
     Uninstall(u64),
     /// Restart this broker, unless it was repaired.
     Restart(u64),
+    /// Finish the replacement of the CA. It needs all members, since one that misses a round is locked out.
     ReplaceCa,
+    /// Wait until all brokers have caught up, and move the leaders back.
     Rebalance,
     /// Have these machines' backup units take a backup.
     Backup(Vec<u64>),
@@ -52,12 +55,12 @@ pub fn membership(inventory: &Inventory, reports: &Reports, view: &View) -> Opti
     let before = inventory.present().filter(|(node, _)| is_member(*node)).count();
     let after = inventory.members().filter(|(node, _)| is_member(*node)).count() + add.len();
     let factor = view.map.as_ref().map_or(inventory.replication_factor, |map| map.replication_factor);
-    let grows_up =
+    let raises_factor =
         factor < REPLICATION_FACTOR && (before + 1..=after).contains(&(REPLICATION_FACTOR as usize));
     let request = ChangeRequest {
         add,
         remove,
-        replication_factor: grows_up.then_some(REPLICATION_FACTOR),
+        replication_factor: raises_factor.then_some(REPLICATION_FACTOR),
         ..ChangeRequest::default()
     };
     (request != ChangeRequest::default()).then_some(request)
@@ -101,8 +104,8 @@ pub fn steps(inventory: &Inventory, reports: &Reports, view: &View) -> Vec<Step>
     let is_balanced =
         view.health.as_ref().is_some_and(|health| health.balanced || health.paused == Some(true));
     let has_recovered = view.risks.values().all(|risk| risk.recovered);
-    let is_whole = reports.len() == inventory.members().count();
-    let replaces_ca = inventory.new_ca.is_some() && is_whole;
+    let has_all_members = reports.len() == inventory.members().count();
+    let replaces_ca = inventory.new_ca.is_some() && has_all_members;
     let mut unproven = nodes(|report| report.backup == BackupState::Unproven);
     // Each round of a new CA changes the unit of the continuous backup.
     let continuous = inventory.continuous_backup().map(|(node, _)| node);
@@ -116,7 +119,9 @@ pub fn steps(inventory: &Inventory, reports: &Reports, view: &View) -> Vec<Step>
     steps.extend(inventory.leaving.iter().copied().map(Step::Uninstall));
     steps.extend(restarted.into_iter().map(Step::Restart));
     steps.extend(replaces_ca.then_some(Step::ReplaceCa));
-    steps.extend((is_whole && (moves_leaders || !is_balanced || !has_recovered)).then_some(Step::Rebalance));
+    steps.extend(
+        (has_all_members && (moves_leaders || !is_balanced || !has_recovered)).then_some(Step::Rebalance),
+    );
     steps.extend(
         (!unproven.is_empty() && !awaits_restore(inventory, reports, view)).then_some(Step::Backup(unproven)),
     );

@@ -5,6 +5,7 @@ use evenkeel_api::restart_risk::{GroupRisk, RestartRisk, RiskReason};
 
 use super::observed::View;
 
+/// Whether a broker may restart now, and on what grounds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Clearance {
     /// Every partition keeps its quorum, or has too few replicas for that and the operator accepts the downtime.
@@ -12,6 +13,7 @@ pub enum Clearance {
     /// The restart takes nothing away that is known to work, and may be the correction that ends the outage. An election
     /// looks the same for a moment, so this counts only if it lasts.
     Outage,
+    /// The restart would stop a partition that serves, or that is unknown.
     Denied,
 }
 

@@ -24,6 +24,8 @@ use crate::folder::Folder;
 /// Processes reload their credentials within three seconds.
 const RELOAD_TIME: Duration = Duration::from_secs(4);
 
+/// The state of one run. The folder is saved before any machine gets a bundle from it, so no machine is ever ahead of
+/// it.
 pub struct Deployment<'a> {
     pub args: &'a DeployArgs,
     pub folder: Folder,
@@ -164,6 +166,8 @@ impl Deployment<'_> {
         self.folder.save()
     }
 
+    /// Performs [`Step::Change`]. It plans from the present map, since earlier steps may have changed it or made it
+    /// known.
     async fn change(&mut self) -> Result<(), Error> {
         let cluster = self.cluster()?;
         let view = cluster.await_map().await?;
@@ -186,6 +190,7 @@ impl Deployment<'_> {
         }
     }
 
+    /// Uninstalls a decommissioned broker if its machine responds, and records in any case that it has left.
     async fn uninstall(&mut self, node: u64) -> Result<(), Error> {
         let inventory = &self.folder.inventory;
         assert!(inventory.leaving.contains(&node), "only a broker that the folder gives up is uninstalled");
@@ -219,6 +224,7 @@ impl Deployment<'_> {
         self.install(&self.survey.reports.keys().copied().collect::<Vec<_>>(), InstallMode::NoRestart).await
     }
 
+    /// Runs the remaining rounds of a new CA. All brokers have reloaded one round before the next begins.
     async fn replace_ca(&mut self) -> Result<(), Error> {
         let nodes: Vec<u64> = self.survey.reports.keys().copied().collect();
         // An interrupted deployment may only just have delivered this round.

@@ -19,6 +19,7 @@ use crate::folder::Folder;
 use crate::inventory::Inventory;
 use crate::{context, token_file};
 
+/// What the machines and the cluster have reported, and what stands in the way of a deployment.
 #[derive(Default)]
 pub struct Survey<'a> {
     /// Has the same keys as `reports`: the members that have answered without a problem.
@@ -29,7 +30,7 @@ pub struct Survey<'a> {
     pub problems: Vec<Error>,
     /// What is broken already, and no step repairs. A dry run fails for it. A deployment does what it can, since it may
     /// be urgent, and is judged by its result.
-    pub faults: Vec<String>,
+    pub lasting_faults: Vec<String>,
 }
 
 impl<'a> Survey<'a> {
@@ -52,7 +53,7 @@ impl<'a> Survey<'a> {
                 Err(error) => survey.problems.push(error),
             }
         }
-        survey.ask(args, folder).await?;
+        survey.refresh_reports(args, folder).await?;
         let lacking = survey.remotes.values().filter(|remote| remote.lacks_binary);
         survey.problems.extend(lacking.map(|remote| remote.ssh.named(missing_binary())));
         let mut installed =
@@ -70,7 +71,7 @@ impl<'a> Survey<'a> {
     }
 
     /// Gets reports for the folder as it is now.
-    pub async fn ask(&mut self, args: &DeployArgs, folder: &mut Folder) -> Result<(), Error> {
+    pub async fn refresh_reports(&mut self, args: &DeployArgs, folder: &mut Folder) -> Result<(), Error> {
         let (bundles, flags) = (folder.bundles_to_install()?, args.flags(InstallMode::DryRun));
         let asked = self
             .remotes
@@ -117,23 +118,19 @@ impl<'a> Survey<'a> {
         if self.view.map.is_none() && !inventory.leaving.is_empty() {
             inventory.lack_of_machines().into_iter().for_each(|lack| note(format_args!("warning: {lack}")));
         }
-        let found = Box::pin(network::try_out(
-            inventory,
-            &self.remotes,
-            &self.reports,
-            &context::connection(folder)?,
-        ))
-        .await?;
+        let found =
+            Box::pin(network::check(inventory, &self.remotes, &self.reports, &context::connection(folder)?))
+                .await?;
         found.warnings.iter().for_each(|warning| note(format_args!("warning: {warning}")));
         // Starting a member as it was makes nothing worse.
         if self.reports.values().all(|report| report.has_data && report.listeners == report.present_listeners)
         {
-            self.faults = found.broken;
+            self.lasting_faults = found.broken;
         } else {
             objections.extend(found.broken);
         }
-        self.faults.extend(checks::lasting_outage(&self.reports, &self.view));
-        self.faults.extend(checks::blocked_backups(inventory, &self.reports));
+        self.lasting_faults.extend(checks::lasting_outage(&self.reports, &self.view));
+        self.lasting_faults.extend(checks::blocked_backups(inventory, &self.reports));
         self.problems.extend(objections.into_iter().map(Error::Invalid));
         Ok(())
     }

@@ -90,6 +90,7 @@ impl Units {
         Self { files, directory: backup.directory.clone().into() }
     }
 
+    /// The unit that is enabled and started: the timer, or the continuous service.
     fn started(&self) -> Option<&'static str> {
         self.files.last().map(|(name, _)| *name)
     }
@@ -114,8 +115,8 @@ impl Units {
         !texts.any(|text| text.contains(&line))
     }
 
-    /// The unit to name in a plan; `None` if the machine has these already, and they are started. One that keeps failing
-    /// is started: that shows in [`Self::has_worked`].
+    /// The unit that [`Self::install`] would write, start or remove; `None` if there is nothing to do. A unit that
+    /// keeps failing counts as started here, and [`Self::has_worked`] reports it.
     pub fn change(&self) -> Option<&'static str> {
         let is_started =
             |name| systemd::property(name, "ActiveState").is_ok_and(|state| state.starts_with("activ"));

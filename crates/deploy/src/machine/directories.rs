@@ -13,14 +13,14 @@ use crate::files;
 
 /// The broker's unit has systemd create these, and give them to the user.
 const STATE_DIRECTORIES: [&str; 2] = [DATA_DIRECTORY, "/var/lib/evenkeel/exports"];
-/// Each service has its own empty ones in their place.
+/// The sandbox gives each service its own empty copy of these directories.
 const PRIVATE: [&str; 3] = ["/tmp", "/var/tmp", "/dev"];
 /// The broker's unit hides these.
 const HOMES: [&str; 2] = ["/home", "/root"];
 
-/// How a usable directory is found.
+/// Whether a directory that passes [`check`] can be used as it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum Readiness {
     Writable,
     /// It is missing, or is empty and belongs to somebody else, as a new mount does. [`prepare`] makes it writable.
     Unprepared,
@@ -55,7 +55,7 @@ pub fn free_bytes(directory: &Path) -> Option<u64> {
 }
 
 /// Tries the directory as the user. An error has the cause and the remedy.
-pub fn check(directory: &Path, user: User) -> Result<Found, String> {
+pub fn check(directory: &Path, user: User) -> Result<Readiness, String> {
     let word = |path: &Path| shell_word(path.as_os_str().as_encoded_bytes());
     if let Some(private) = PRIVATE.iter().find(|private| directory.starts_with(private)) {
         return Err(format!("a service does not see the machine's {private}; choose another directory"));
@@ -66,7 +66,7 @@ pub fn check(directory: &Path, user: User) -> Result<Found, String> {
         );
     }
     if directory.is_dir() && user.passes("-w", &directory.join(".")) {
-        return Ok(Found::Writable);
+        return Ok(Readiness::Writable);
     }
     check_file_system(directory)?;
     if let Some(closed) =
@@ -86,12 +86,12 @@ pub fn check(directory: &Path, user: User) -> Result<Found, String> {
             word(directory)
         ));
     }
-    Ok(Found::Unprepared)
+    Ok(Readiness::Unprepared)
 }
 
 /// Creates the directory and gives it to the user, if [`check`] finds that necessary and harmless.
 pub fn prepare(directory: &Path, user: User, mode: u32) -> Result<(), Error> {
-    if check(directory, user) != Ok(Found::Unprepared) {
+    if check(directory, user) != Ok(Readiness::Unprepared) {
         return Ok(());
     }
     let attempt = || {

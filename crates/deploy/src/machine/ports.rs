@@ -32,7 +32,7 @@ pub fn problems(Listeners { host, ports }: &Listeners, node: u64, name: &str) ->
     let first_allowed = std::fs::read_to_string("/proc/sys/net/ipv4/ip_unprivileged_port_start");
     let first_allowed = first_allowed.ok().and_then(|text| text.trim().parse().ok()).unwrap_or(1024);
     let problem = |(key, port)| {
-        if port < first_allowed && !is_brokers(port) {
+        if port < first_allowed && !is_held_by_broker(port) {
             return Some(format!(
                 "{key} = {port}: the broker does not run as root; choose a port from {first_allowed}"
             ));
@@ -50,12 +50,12 @@ fn is_taken(host: &str, port: u16) -> bool {
             std::thread::sleep(PAUSE);
         }
         TcpListener::bind((host, port)).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
-            && !is_brokers(port)
+            && !is_held_by_broker(port)
     })
 }
 
 /// Whether the service's present process listens on the port.
-fn is_brokers(port: u16) -> bool {
+fn is_held_by_broker(port: u16) -> bool {
     let Ok(Service { pid, .. }) = Service::query() else { return false };
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"]
         .map(|path| std::fs::read_to_string(path).unwrap_or_default())

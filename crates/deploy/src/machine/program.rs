@@ -9,10 +9,11 @@ use crate::files;
 
 const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
 
+/// The binary that the broker and the backups are to run.
 pub struct Program {
-    /// Where the service finds it.
+    /// The path in the units' `ExecStart`.
     pub path: PathBuf,
-    /// Where it is now.
+    /// The file to copy to `path`. The two are equal if the binary is installed already.
     pub source: PathBuf,
     pub version: String,
     /// False if the operator's own `ExecStart` runs something else, such as a wrapper.
@@ -20,6 +21,7 @@ pub struct Program {
 }
 
 impl Program {
+    /// This process's binary, for an installation without systemd.
     pub fn own() -> Result<Self, Error> {
         let own = std::env::current_exe()?;
         Ok(Self { path: own.clone(), source: own, version: OWN_VERSION.into(), is_managed: false })

@@ -54,6 +54,8 @@ pub struct Record {
     pub tokens: Option<String>,
     /// The broker's unit as it was written. One that differs from it is the operator's, and stays.
     pub unit: String,
+    /// `None` until the first installation that keeps a record. The broker is then assumed to run with its present
+    /// files.
     pub started: Option<Started>,
     /// When `deploy` last saw the backup unit succeed without leaving a file, as when a drop-in ships it away.
     pub backup_proven_at: Option<SystemTime>,
@@ -64,10 +66,11 @@ pub struct Record {
 pub struct Started {
     /// A digest of the settings and variables. Empty if they are unknown, as during a restart.
     pub settings: String,
+    /// The number of the last `--restart` that this start satisfies.
     pub restarts: u64,
 }
 
-/// Whose data a directory has.
+/// The identity that a broker has stored in its data directory.
 pub struct Data {
     pub cluster: String,
     pub node: u64,
@@ -76,11 +79,15 @@ pub struct Data {
     pub has_map: bool,
 }
 
+/// The machine on which this runs. Unless `--root` is given, no other `install` or `uninstall` runs while this value
+/// lives.
 pub struct Machine {
     root: PathBuf,
-    /// `None` with `--root`.
+    /// The broker's service as it was when the machine was opened; `None` with `--root`.
     pub service: Option<Service>,
+    /// Changes reach the disk with [`Self::save_record`].
     pub record: Record,
+    /// The contents of `broker.env`, which override the settings.
     pub variables: Vec<(String, String)>,
     reader: Reader,
     _lock: Option<File>,

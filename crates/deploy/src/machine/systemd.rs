@@ -21,7 +21,8 @@ const PACKAGED_UNITS: &str = "/usr/lib/systemd/system";
 /// The unit of release 0.4.0 differs only by this line.
 const PIN_LINE: &str = "ReadWritePaths=-/etc/evenkeel/cluster.pin\n";
 pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// A broker that waits for its peers must have listened for this long. Another process may have the port.
+/// How long the port of a broker that waits for its peers must accept connections before the start counts. If another
+/// process has the port, the broker exits within this time.
 const LISTENS_FOR: Duration = Duration::from_secs(2);
 
 /// The broker's service, as systemd reports it.
@@ -60,6 +61,7 @@ impl Service {
         })
     }
 
+    /// Whether the broker has told systemd that it is ready.
     pub fn is_serving(&self) -> bool {
         self.active_state == "active"
     }
@@ -190,6 +192,7 @@ pub fn systemctl(arguments: &[&str]) -> Result<(), Error> {
     execute("systemctl", arguments).map(drop)
 }
 
+/// Runs a program to its end, and returns its standard output. An error has its standard error.
 pub fn execute(program: &str, arguments: &[&str]) -> Result<String, Error> {
     // sudo may pass on a user's PATH.
     let path = format!(

@@ -81,7 +81,7 @@ fn find_header<'a>(rows: &'a [Header], key: &str, value: Option<&str>) -> Option
     Some(header)
 }
 
-/// Whether `first` is rather a title than the header of `next`. Both have a cell with the key's name.
+/// Whether `next` is the table's header, and `first` only a title above it. Both have a cell with the key's name.
 fn is_better(next: &Header, first: &Header, rows: &[Header], key: &str, value: Option<&str>) -> bool {
     let between = || rows.iter().filter(|row| (first.line + 1..next.line).contains(&row.line));
     let subtitles = between().filter(|row| row.separator == first.separator).count();

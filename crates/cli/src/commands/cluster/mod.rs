@@ -203,7 +203,8 @@ async fn change(
     }
 }
 
-/// A broker that was started just now needs a moment to join.
+/// Starts the change. If the gateway does not know a new broker yet, it waits a moment for that to join. Only the
+/// message tells this refusal from other invalid requests.
 async fn start_once_joined(api: &ClusterApi, request: &ChangeRequest) -> Result<Change, Failure> {
     let refusal = match start(api, request).await {
         Err(failure) if failure.code == EXIT_USAGE && failure.message.contains("has not joined") => failure,

@@ -96,7 +96,7 @@ impl Finding {
 }
 
 pub async fn run(args: DoctorArgs, connection: &Connection) -> Result<(), Failure> {
-    let former = former_machines(connection).await;
+    let former = decommissioned_gateways(connection).await;
     let mut connection = connection.clone();
     connection.gateway.retain(|address| !former.contains(address));
     let connection = &connection;
@@ -134,8 +134,9 @@ fn has_left(map: &Map, gateway: &str) -> bool {
     there.peek().is_some() && there.all(|broker| broker.state == MapBrokerState::Left)
 }
 
-/// The gateways that have gone with their brokers. No context learns of `evenkeel cluster replace` or of self-healing.
-async fn former_machines(connection: &Connection) -> Vec<String> {
+/// The gateways that are down, and whose brokers have left the cluster. A context still lists them after `evenkeel
+/// cluster replace` or self-healing.
+async fn decommissioned_gateways(connection: &Connection) -> Vec<String> {
     if connection.gateway.len() < 2 {
         return Vec::new();
     }

@@ -224,7 +224,8 @@ async fn double(kubernetes: &Kubernetes, api: &ClusterApi, name: &str) -> Result
     let Ok(wanted) = number(&config, "partitions") else { return Ok(None) };
     let Some(request) = plan::doubling(&stored_map(api).await?, wanted) else { return Ok(None) };
     match begin(api, &request).await {
-        // This code fails the Job. A retry would double without consent, once the batch is forgotten.
+        // The gateway refuses because a recent batch would span two partitions, and only its message says so. This exit
+        // code fails the Job for good: a retry would double without consent, once the cluster has forgotten the batch.
         Err(failure) if failure.message.contains("--break-batches") => {
             Err(Failure::new(EXIT_TRANSFERS_FAILED, failure.message))
         }

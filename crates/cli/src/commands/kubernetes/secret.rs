@@ -14,7 +14,7 @@ use clap::Args;
 use evenkeel_admin::failure::{EXIT_AUTH, Failure};
 use evenkeel_admin::output::note;
 use evenkeel_admin::polling::poll_until;
-use evenkeel_deploy::ca::{Ca, CertificateSpec, validity};
+use evenkeel_deploy::ca::{Ca, CertificateSpec, parse_validity};
 use evenkeel_deploy::token_file;
 use evenkeel_transport::{Certificate, CertificateChain};
 use serde_json::{Value, json};
@@ -28,7 +28,8 @@ const TOKENS: [(&str, &str); 4] =
     [("operator", "operate"), ("app", "write"), ("prometheus", "read"), ("restore_job", "write,operate")];
 /// `kubectl apply --prune` deletes only objects with this annotation.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
-/// More than a certificate is backdated.
+/// A new certificate is backdated, so it is valid for slightly longer than was asked. This much more is no reason to
+/// renew it.
 const VALIDITY_SLACK: Duration = Duration::from_secs(3_600);
 
 #[derive(Args, Debug)]
@@ -43,7 +44,7 @@ pub struct SecretArgs {
     gateway_hosts: Vec<String>,
     /// Validity of the certificates. One is replaced if it has less than half of this left, or more than this
     // The default is for charts that run nothing between upgrades.
-    #[arg(long, default_value = "3650d", value_name = "DURATION", value_parser = validity)]
+    #[arg(long, default_value = "3650d", value_name = "DURATION", value_parser = parse_validity)]
     valid_for: Duration,
     /// The brokers' StatefulSet. If their cluster has data and the Secret no CA, fail instead of creating one
     #[arg(long, value_name = "NAME")]
@@ -85,7 +86,7 @@ async fn update(args: &SecretArgs, kubernetes: &Kubernetes) -> Result<String, Fa
         _ => None,
     };
     if copied.as_ref().unwrap_or(&found)["data"]["ca.crt"].is_null() {
-        permit_new_ca(args, kubernetes).await?;
+        check_new_ca_is_allowed(args, kubernetes).await?;
     }
     if found.is_null() {
         found = kubernetes.get_or_create(object, Value::Array(Vec::new())).await?;
@@ -112,7 +113,8 @@ async fn update(args: &SecretArgs, kubernetes: &Kubernetes) -> Result<String, Fa
     Ok(added.into_keys().collect::<Vec<_>>().join(", "))
 }
 
-/// A tool that replaces objects empties a rendered Secret, and keeps its UID. Whoever deletes it means to.
+/// Whether `copy` was made from this very Secret. A tool that empties the Secret by accident keeps its UID. One that
+/// was deleted and created again has another, and is meant to start empty.
 fn is_copy_of(copy: &Value, secret: &Value) -> bool {
     copy["metadata"]["ownerReferences"][0]["uid"] == secret["metadata"]["uid"] && !copy["data"].is_null()
 }
@@ -137,8 +139,8 @@ fn unless_forbidden<T: Default>(result: Result<T, Failure>) -> Result<T, Failure
     }
 }
 
-/// A new CA would lock out every client of an existing cluster.
-async fn permit_new_ca(args: &SecretArgs, kubernetes: &Kubernetes) -> Result<(), Failure> {
+/// Fails if a new CA would lock out the clients of an existing cluster, unless the operator has asked for one.
+async fn check_new_ca_is_allowed(args: &SecretArgs, kubernetes: &Kubernetes) -> Result<(), Failure> {
     let is_refused = match &args.stateful_set {
         _ if args.renew_only => true,
         Some(set) if !args.new_ca => has_data(kubernetes, set).await?,
@@ -200,7 +202,7 @@ fn missing_certificates(present: &Files, args: &SecretArgs, now: SystemTime) -> 
         let mut hosts = ca.hosts(role);
         let lacking: Vec<String> = wanted.iter().filter(|host| !hosts.contains(host)).cloned().collect();
         if lacking.is_empty() && present.contains_key(&format!("{role}.key")) {
-            let Some(due) = certificate(role).filter(|own| is_due(own, args.valid_for, now)) else {
+            let Some(due) = certificate(role).filter(|own| needs_renewal(own, args.valid_for, now)) else {
                 continue;
             };
             if issuer.as_ref() != Some(&due.issuer) {
@@ -227,8 +229,8 @@ fn first_certificate(file: &Path) -> Option<Certificate> {
     Certificate::parse(chain.certificates().next()?).ok()
 }
 
-/// Whether it expires soon, or was issued for longer than clients accept.
-fn is_due(certificate: &Certificate, valid_for: Duration, now: SystemTime) -> bool {
+/// Whether less than half of `valid_for` is left, or the certificate was issued for longer than that whole time.
+fn needs_renewal(certificate: &Certificate, valid_for: Duration, now: SystemTime) -> bool {
     certificate.not_after < now + valid_for / 2
         || certificate.not_after > certificate.not_before + valid_for + VALIDITY_SLACK
 }

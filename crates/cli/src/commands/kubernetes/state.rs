@@ -49,7 +49,7 @@ pub async fn record(kubernetes: &Kubernetes, name: &str, key: &str, value: &str)
     Ok(config)
 }
 
-/// Makes Helm's ConfigMap and the present claims of so many brokers its owners.
+/// Makes Helm's ConfigMap and the volume claims of the first `brokers` brokers the owners of the state.
 pub async fn tie_to_claims(kubernetes: &Kubernetes, name: &str, brokers: u64) -> Result<(), Failure> {
     let mut owners = vec![reference("ConfigMap", name, &kubernetes.get(Object::ConfigMap(name)).await?)];
     for claim in (0..brokers).map(|node| format!("data-{name}-{node}")) {

@@ -18,7 +18,7 @@ use serde_json::{Map, json};
 
 use super::lock::run_under_key;
 use super::member::{Launcher, MemberArgs, duration, timeout};
-use super::waiting::{WaitArgs, acquire, on_key};
+use super::waiting::{WaitArgs, acquire, warn_if_permanent};
 use crate::commands::records::fence::{FenceArgs, HeldLock};
 
 #[derive(Args, Debug)]
@@ -90,7 +90,7 @@ async fn campaign(args: ElectArgs, value: Bytes, connection: &Connection) -> Res
         .transpose()?;
     let (client, wait) = (fence.on(waiting.client(connection).await?), waiting.limit());
     let (mut stop, waiting) = (pin!(stopped_early()?), format!("campaigning in {key:?}"));
-    let attempt = on_key(&client, &key, client.campaign(key.clone(), value, timeout, wait));
+    let attempt = warn_if_permanent(&client, &key, client.campaign(key.clone(), value, timeout, wait));
     let lock = acquire(&client, attempt, &waiting, &mut stop).await?;
     let late = format!("the election {key:?} has another leader; `evenkeel elect KEY` shows it");
     let lock = lock.ok_or_else(|| Failure::timed_out(late))?;

@@ -14,7 +14,7 @@ use evenkeel_client::{ClientError, KeyLock};
 
 use super::guard::Ending;
 use super::member::TOKEN_VARIABLE;
-use super::waiting::{WaitArgs, acquire, on_key};
+use super::waiting::{WaitArgs, acquire, warn_if_permanent};
 use crate::commands::pools::member::{Launcher, MemberArgs};
 use crate::commands::pools::pool_name;
 use crate::commands::records::fence::{FenceArgs, HeldLock};
@@ -46,7 +46,7 @@ pub async fn run(args: LockArgs, connection: &Connection) -> Result<(), Failure>
     let Some(name) = name else {
         let (key, ttl) = (key.unwrap_or_default(), launcher.join_options("", 1).timeout);
         let waiting = format!("waiting for the lock {key:?}");
-        let attempt = on_key(&client, &key, client.lock_key(key.clone(), ttl, wait));
+        let attempt = warn_if_permanent(&client, &key, client.lock_key(key.clone(), ttl, wait));
         let lock = acquire(&client, attempt, &waiting, &mut stop).await?;
         let lock = lock.ok_or_else(|| Failure::timed_out(format!("the lock {key:?} is held")))?;
         return run_under_key(&launcher, key, lock, stop).await;
@@ -116,7 +116,7 @@ async fn hold(
     }
 }
 
-/// As in a shell.
+/// The command's exit code, or 128 plus the signal that ended it, as in a shell.
 fn exit_code(status: ExitStatus) -> u8 {
     let code = status.code().or(status.signal().map(|signal| 128 + signal));
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(1)

@@ -46,7 +46,7 @@ impl WaitArgs {
 }
 
 /// Runs an attempt to lock `key`. If that takes long because of a permanent record, it says so.
-pub async fn on_key<T>(client: &Client, key: &str, attempt: impl Future<Output = T>) -> T {
+pub async fn warn_if_permanent<T>(client: &Client, key: &str, attempt: impl Future<Output = T>) -> T {
     let warned = async {
         sleep(WAIT_EXPECTED).await;
         let found = Box::pin(client.get_with_ttl(key.to_owned(), Consistency::Linearizable)).await;

@@ -21,7 +21,7 @@ pub struct FenceArgs {
 }
 
 impl FenceArgs {
-    /// A client whose writes carry these.
+    /// A client whose writes succeed only while this fence and this lock are held.
     pub fn on(&self, mut client: Client) -> Client {
         if let Some(fence) = &self.fence {
             client = Client::clone(&client.fenced(fence.clone()));

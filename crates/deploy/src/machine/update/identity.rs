@@ -93,6 +93,7 @@ pub(super) fn trusted_cas(machine: &Machine) -> Vec<(String, String)> {
     bundle::certificates(&text.unwrap_or_default()).collect()
 }
 
+/// The fingerprints of all CAs that the folder has or has had.
 pub(super) fn known_cas(bundle: &Bundle) -> BTreeSet<String> {
     bundle::certificates(&bundle.files[CA])
         .map(|(fingerprint, _)| fingerprint)
@@ -101,7 +102,7 @@ pub(super) fn known_cas(bundle: &Bundle) -> BTreeSet<String> {
 }
 
 /// Refuses a bundle from a copy of the folder that has missed the installed state. Returns whether the record stays as it is.
-pub(super) fn check_age(machine: &Machine, Manifest { lineage, .. }: &Manifest) -> Result<bool, Error> {
+pub(super) fn check_lineage(machine: &Machine, Manifest { lineage, .. }: &Manifest) -> Result<bool, Error> {
     let installed = &machine.record.installed;
     if installed.admits(lineage) {
         return Ok(installed.after(lineage) == *installed);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use evenkeel_admin::atomic_file::{self, Mode};
 
-use self::identity::{check_age, identify, known_cas, trusted_cas};
+use self::identity::{check_lineage, identify, known_cas, trusted_cas};
 use super::backups::Units;
 use super::program::Program;
 use super::report::Report;
@@ -51,11 +51,14 @@ pub struct Update {
     /// What the broker runs with, and what it should.
     pub started: Started,
     pub wanted: Started,
-    /// How long it must stay down in a restart.
+    /// How long the broker must stay down in a restart, so that the leases that it has granted under its old settings
+    /// expire.
     pub pause: Duration,
 }
 
 impl Update {
+    /// Compares the bundle with the machine, and writes nothing. Fails if the bundle does not belong here, or could
+    /// not work.
     pub fn new(
         machine: &Machine,
         bundle: Bundle,
@@ -68,11 +71,11 @@ impl Update {
         let current = machine.settings()?;
         // A bundle from before a new CA would otherwise look like another cluster's.
         if bundle.manifest.lineage.history.contains(&machine.record.installed.origin) {
-            check_age(machine, &bundle.manifest)?;
+            check_lineage(machine, &bundle.manifest)?;
         }
         let mut report = identify(machine, &bundle, &new, current.as_ref(), may_move_data)?;
         report.version.clone_from(&program.version);
-        report.is_recorded = check_age(machine, &bundle.manifest)?;
+        report.is_recorded = check_lineage(machine, &bundle.manifest)?;
 
         let local_text = machine.read(SETTINGS)?;
         let local = local_text
@@ -176,6 +179,8 @@ fn bundle_settings(machine: &Machine, bundle: &Bundle, program: &Program) -> Res
     Ok(keys)
 }
 
+/// The bundle's settings with the keys that were edited on this machine: a three-way merge, whose base is the last
+/// bundle.
 fn merged_settings(
     machine: &Machine,
     local: Option<&Keys>,
@@ -184,7 +189,7 @@ fn merged_settings(
 ) -> Result<Keys, Error> {
     let Some(local) = local else { return Ok(new.clone()) };
     let mut base = settings_file::parse(&machine.record.settings, &machine.file(RECORD))?;
-    // Whatever these are here, they do not count as the operator's.
+    // These keys follow the bundle even if they differ from the base: a predecessor or release 0.4.0 has written them.
     let derived = if report.replaces.is_some() {
         &MEMBERSHIP[..]
     } else if base.is_empty() {
@@ -323,6 +328,7 @@ fn check_change(
     Ok(old.lease)
 }
 
+/// A digest of all that the broker reads only when it starts. If it changes, the broker needs a restart.
 fn fingerprint(settings: &Keys, machine: &Machine) -> String {
     let lines = settings
         .iter()

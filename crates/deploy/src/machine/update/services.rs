@@ -7,7 +7,7 @@ use crate::bundle::{BACKUP_TOKEN, CA};
 use crate::error::Error;
 use crate::files;
 use crate::machine::backups::{self, Role, Units};
-use crate::machine::directories::{self, Found};
+use crate::machine::directories::{self, Readiness};
 use crate::machine::ports;
 use crate::machine::report::BackupState;
 use crate::machine::state::Machine;
@@ -107,7 +107,7 @@ impl Update {
             if units.has_new_directory() {
                 found.clone().map_err(Error::Invalid)?;
             }
-            if found == Ok(Found::Unprepared) {
+            if found == Ok(Readiness::Unprepared) {
                 change.get_or_insert_with(|| format!("the directory {}", backup.directory));
             }
             let uuid = report.uuid.as_deref();
