@@ -125,7 +125,8 @@ impl Bundle {
         let mut files = BTreeMap::new();
         for entry in tar::Archive::new(input.take(TEXT_BYTES_MAX)).entries()? {
             let entry = entry.map_err(|_| io::Error::other("it is no tar archive, or was cut short"))?;
-            let (path, size) = (entry.path()?.into_owned(), entry.size());
+            let path = entry.path()?.into_owned();
+            let size = entry.size();
             let mut names = REQUIRED.into_iter().chain([MANIFEST, BACKUP_TOKEN]);
             let known = names.find(|name| path.as_os_str() == *name && entry.header().entry_type().is_file());
             let name =

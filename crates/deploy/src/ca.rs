@@ -51,8 +51,8 @@ impl<'a> Ca<'a> {
         std::fs::create_dir_all(directory).map_err(|error| this.failed(directory, &error))?;
         for file in [CA_CERTIFICATE, CA_KEY] {
             if directory.join(file).exists() {
-                let (file, directory) =
-                    (directory.join(file), shell_word(directory.as_os_str().as_encoded_bytes()));
+                let file = directory.join(file);
+                let directory = shell_word(directory.as_os_str().as_encoded_bytes());
                 return Err(Error::Invalid(format!(
                     "{}: there is a CA already; issue certificates from it with `evenkeel tls issue {directory}`, or \
                      name another directory",
@@ -149,7 +149,8 @@ impl<'a> Ca<'a> {
                 ))
             })
         };
-        let (certificate, key) = (read(CA_CERTIFICATE)?, read(CA_KEY)?);
+        let certificate = read(CA_CERTIFICATE)?;
+        let key = read(CA_KEY)?;
         let unusable = |file: &str, error: &dyn std::fmt::Display| {
             Error::Invalid(format!(
                 "{}: {error}; restore it from a copy",

@@ -79,7 +79,8 @@ pub fn renew(args: &RenewArgs, reader: Reader) -> Result<(), Error> {
 /// Issues a broker's certificate. It keeps the names of an earlier one.
 pub(crate) fn issue(folder: &Folder, node: u64, valid_for: Duration) -> Result<(), Error> {
     folder.read("ca.key")?;
-    let (ca, name) = (Ca::open(&folder.path), format!("broker-{node}"));
+    let ca = Ca::open(&folder.path);
+    let name = format!("broker-{node}");
     let mut hosts = ca.hosts(&name);
     for host in
         [folder.inventory.hosts[node as usize].trim_matches(['[', ']']), "localhost", "127.0.0.1", "::1"]

@@ -13,12 +13,15 @@ use crate::folder::Folder;
 /// The context, brought up to the folder's machines. Gateways that the user has added at other hosts stay, unless those
 /// are in `gone`. Also returns whether the context's name is free for this folder.
 fn derive(folder: &Folder, contexts: &Contexts, gone: &[String]) -> Result<(Context, bool), Error> {
-    let (inventory, ports, ca) = (&folder.inventory, folder.ports()?, folder.path.join(bundle::CA));
+    let inventory = &folder.inventory;
+    let ports = folder.ports()?;
+    let ca = folder.path.join(bundle::CA);
     let known = contexts.contexts.get(&inventory.name);
     let is_own = |known: &&Context| {
         known.ca.as_ref().is_some_and(|its| *its == ca || its.canonicalize().ok() == ca.canonicalize().ok())
     };
-    let (own, is_free) = (known.filter(is_own), known.is_none_or(|known| is_own(&known)));
+    let own = known.filter(is_own);
+    let is_free = known.is_none_or(|known| is_own(&known));
     let token_file = Some(folder.path.join("operator.token"));
     let mut context =
         own.cloned().unwrap_or_else(|| Context { ca: Some(ca.clone()), token_file, ..Context::default() });
@@ -60,7 +63,8 @@ fn derive(folder: &Folder, contexts: &Contexts, gone: &[String]) -> Result<(Cont
 
 /// Writes the context. `gone` are hosts that the folder no longer lists.
 pub fn save(folder: &Folder, gone: &[String]) -> Result<(), Error> {
-    let (file, name) = (contexts::file()?, &folder.inventory.name);
+    let file = contexts::file()?;
+    let name = &folder.inventory.name;
     let before = Contexts::read(&file)?;
     let (context, is_free) = derive(folder, &before, gone)?;
     if !is_free {

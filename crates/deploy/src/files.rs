@@ -41,10 +41,10 @@ pub fn failed(path: &Path, error: impl std::fmt::Display) -> Error {
 
 /// `None` if there is no such file.
 pub fn read_if_present(path: &Path) -> Result<Option<String>, Error> {
-    match path.try_exists().map_err(|error| failed(path, error))? {
-        true => read_text(path, TEXT_BYTES_MAX).map(Some).map_err(|error| failed(path, error)),
-        false => Ok(None),
+    if !path.try_exists().map_err(|error| failed(path, error))? {
+        return Ok(None);
     }
+    read_text(path, TEXT_BYTES_MAX).map(Some).map_err(|error| failed(path, error))
 }
 
 /// The names in a directory, sorted; none if it cannot be read.
@@ -93,14 +93,17 @@ pub fn are_same(one: &Path, other: &Path) -> bool {
 
 /// Whether two files have the same content.
 pub fn compare(one: &Path, other: &Path) -> io::Result<bool> {
-    let (one, other) = (File::open(one)?, File::open(other)?);
-    let (a, b) = (one.metadata()?, other.metadata()?);
+    let one = File::open(one)?;
+    let other = File::open(other)?;
+    let a = one.metadata()?;
+    let b = other.metadata()?;
     Ok((a.dev(), a.ino()) == (b.dev(), b.ino()) || a.len() == b.len() && are_equal(one, other)?)
 }
 
 fn are_equal(mut one: impl Read, mut other: impl Read) -> io::Result<bool> {
     loop {
-        let (a, b) = (next_chunk(&mut one)?, next_chunk(&mut other)?);
+        let a = next_chunk(&mut one)?;
+        let b = next_chunk(&mut other)?;
         if a != b || a.is_empty() {
             return Ok(a == b);
         }
@@ -118,7 +121,8 @@ pub fn digest(content: impl AsRef<[u8]>) -> String {
 }
 
 pub fn digest_of_file(path: &Path) -> io::Result<String> {
-    let (mut file, mut context) = (File::open(path)?, Context::new(&SHA256));
+    let mut file = File::open(path)?;
+    let mut context = Context::new(&SHA256);
     loop {
         match next_chunk(&mut file)? {
             chunk if chunk.is_empty() => return Ok(hex(context.finish().as_ref())),
@@ -133,7 +137,8 @@ pub fn hex(bytes: &[u8]) -> String {
 
 /// Locks a file or directory until the result is dropped.
 pub fn lock(path: &Path, timeout: Duration) -> Result<File, Error> {
-    let (file, began) = (File::open(path).map_err(|error| failed(path, error))?, Instant::now());
+    let file = File::open(path).map_err(|error| failed(path, error))?;
+    let began = Instant::now();
     loop {
         match file.try_lock() {
             Ok(()) => return Ok(file),

@@ -168,7 +168,9 @@ async fn change_machines(
             folder.word()
         )));
     }
-    let (mut added, mut changes, known) = (None, Vec::new(), folder.inventory.hosts.clone());
+    let mut added = None;
+    let mut changes = Vec::new();
+    let known = folder.inventory.hosts.clone();
     if let Some(host) = &new {
         let node = add(folder, host).await?;
         added = Some(node);
@@ -210,7 +212,8 @@ fn enter_host(inventory: &mut Inventory, name: &str) -> String {
 
 /// Gives a new broker its predecessor's own settings, above all its zone, unless the operator has written others.
 async fn inherit_settings(folder: &Folder, predecessor: u64, node: u64) -> Result<(), Error> {
-    let (name, hosts) = (format!("settings-{node}.toml"), &folder.inventory.hosts);
+    let name = format!("settings-{node}.toml");
+    let hosts = &folder.inventory.hosts;
     let mut keys = folder.own_settings(&format!("settings-{predecessor}.toml"))?;
     if hosts[predecessor as usize] != hosts[node as usize] {
         keys.retain(|key, _| !ADDRESS_KEYS.contains(&key.as_str()));

@@ -79,8 +79,8 @@ pub fn run(args: &InstallArgs, reader: Reader) -> Result<(), Error> {
         && !args.credentials_only
         && apply(&mut machine, &update, !args.no_restart, args.timeout)?;
 
-    let (Report { cluster, node_id, kept, files, restart_for, .. }, config) =
-        (&update.report, machine.file(SETTINGS));
+    let Report { cluster, node_id, kept, files, restart_for, .. } = &update.report;
+    let config = machine.file(SETTINGS);
     if !kept.is_empty() && args.shown.output.is_human_readable() {
         note(format_args!("note: this machine keeps its own {}", kept.join(", ")));
     }

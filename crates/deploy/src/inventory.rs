@@ -196,12 +196,10 @@ impl Inventory {
     /// Returns the node id. A machine that is still leaving stays instead.
     pub fn add(&mut self, host: &str) -> Result<u64, Error> {
         if let Ok(node) = self.node_at(host) {
-            return match self.leaving.remove(&node) {
-                true => Ok(node),
-                false => {
-                    Err(Error::Invalid(format!("{host} is broker {node} already; name each machine once")))
-                }
-            };
+            if self.leaving.remove(&node) {
+                return Ok(node);
+            }
+            return Err(Error::Invalid(format!("{host} is broker {node} already; name each machine once")));
         }
         if let Some(first) = self.hosts.first().filter(|first| is_loopback(first) != is_loopback(host)) {
             return Err(Error::Invalid(format!(
@@ -225,7 +223,8 @@ impl Inventory {
 
     /// Warns if too few machines remain. It is no error, because only the cluster knows its present replication factor.
     pub fn lack_of_machines(&self) -> Option<String> {
-        let (count, factor) = (self.members().count(), self.replication_factor);
+        let count = self.members().count();
+        let factor = self.replication_factor;
         (count < factor as usize).then(|| {
             format!(
                 "the {count} remaining machines cannot hold {factor} replicas of each partition; the cluster refuses \

@@ -49,7 +49,8 @@ fn connect(address: &str) -> Outcome {
 
 /// Connects to each `HOST:PORT` at the same time.
 pub fn connect_all(addresses: &[String]) -> Vec<Outcome> {
-    let (deadline, (sender, results)) = (Instant::now() + TOTAL_TIMEOUT, mpsc::sync_channel(addresses.len()));
+    let deadline = Instant::now() + TOTAL_TIMEOUT;
+    let (sender, results) = mpsc::sync_channel(addresses.len());
     for (index, address) in addresses.iter().cloned().enumerate() {
         let sender = sender.clone();
         std::thread::spawn(move || sender.send((index, connect(&address))));

@@ -28,7 +28,9 @@ impl<'a> Entry<'a> {
         let line = line.trim();
         let mut words =
             line.trim_start_matches('#').split_whitespace().take_while(|word| !word.starts_with('#'));
-        let (name, roles, hash) = (words.next()?, words.next()?, words.next()?);
+        let name = words.next()?;
+        let roles = words.next()?;
+        let hash = words.next()?;
         let is_revoked = line.starts_with('#');
         let is_hash = hash.strip_prefix("sha256:").is_some_and(|digits| digits.len() == 64);
         is_hash.then(|| Self { name, roles, hash, prefixes: words.collect(), is_revoked })
@@ -125,7 +127,9 @@ pub fn check(text: &str) -> Result<(), String> {
 /// The labels of the tokens that `before` accepts and `after` does not: first those that `after` revokes, and then those
 /// whose lines it merely lacks.
 pub fn withdrawn(before: &str, after: &str) -> (Vec<String>, Vec<String>) {
-    let (after, mut revoked, mut dropped) = (by_hash(after), Vec::new(), Vec::new());
+    let after = by_hash(after);
+    let mut revoked = Vec::new();
+    let mut dropped = Vec::new();
     for entry in entries(before).filter(|entry| !entry.is_revoked) {
         match after.get(entry.hash) {
             Some(later) if later.is_revoked => revoked.push(entry.label()),
@@ -139,7 +143,9 @@ pub fn withdrawn(before: &str, after: &str) -> (Vec<String>, Vec<String>) {
 /// `new`, with what was added, edited and revoked in `local` since both were `base`. A revocation on either side wins.
 /// A line that `new` has dropped is dropped, and not revoked: a revocation is final, and the cause may be a mistake.
 pub fn merge(base: &str, local: &str, new: &str) -> String {
-    let (base, local, known) = (by_hash(base), by_hash(local), by_hash(new));
+    let base = by_hash(base);
+    let local = by_hash(local);
+    let known = by_hash(new);
     let kept = new.lines().map(|line| {
         let Some(entry) = Entry::parse(line).filter(|entry| !entry.is_revoked) else {
             return line.to_owned();
@@ -175,7 +181,8 @@ pub fn repaired(base: &str, local: String) -> String {
 /// `merged` without the tokens whose lines were deleted from `local`, and their names. They are not revoked: that
 /// is final, and the cause may be an old copy of the file.
 pub fn without_deleted(base: &str, local: &str, merged: &str) -> (String, Vec<String>) {
-    let (base, local) = (by_hash(base), by_hash(local));
+    let base = by_hash(base);
+    let local = by_hash(local);
     let is_deleted = |entry: &Entry<'_>| {
         !entry.is_revoked && base.contains_key(entry.hash) && !local.contains_key(entry.hash)
     };

@@ -139,7 +139,8 @@ fn splits_table(change: &Change, rows_max: usize) -> Table {
     }
     let mut rows = table(HEADER.into_iter().take(columns));
     for split in splits.into_iter().take(rows_max) {
-        let (done, size) = (ByteSize(split.bytes_done), ByteSize(split.bytes));
+        let done = ByteSize(split.bytes_done);
+        let size = ByteSize(split.bytes);
         let row = [
             split.partition_id.to_string(),
             split.child_id.to_string(),
@@ -195,11 +196,13 @@ fn moves_table(change: &Change, rows_max: usize) -> Table {
 
 /// Where a change stands, in one line.
 pub fn progress_sentence(change: &Change) -> String {
-    let (id, summary) = (change.id, escape(&change.summary));
-    let (splits, bytes) = (count(change.splits.len(), "split", "splits"), ByteSize(change.bytes));
+    let id = change.id;
+    let summary = escape(&change.summary);
+    let splits = count(change.splits.len(), "split", "splits");
+    let bytes = ByteSize(change.bytes);
     let copies = count(change.copies, "copy", "copies");
-    let (split, copied) =
-        (format!("{} of {splits}", splits_done(change)), format!("{} of {copies}", change.copies_done));
+    let split = format!("{} of {splits}", splits_done(change));
+    let copied = format!("{} of {copies}", change.copies_done);
     let (work, done) = match (change.splits.len(), change.copies) {
         (0, _) => (copies, copied),
         (_, 0) => (splits, split),

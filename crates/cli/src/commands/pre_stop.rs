@@ -83,7 +83,8 @@ impl Target {
                 .map_err(|error| Failure::usage(error.to_string()))?;
         let (options, validated, gateway) = settings.validate()?;
         let own_ca = Some(options.tls.ca_file).filter(|file| !file.is_empty());
-        let (scheme, host) = (if own_ca.is_some() { "https" } else { "http" }, validated.address.host);
+        let scheme = if own_ca.is_some() { "https" } else { "http" };
+        let host = validated.address.host;
         connection.ca = connection.ca.or(own_ca.map(PathBuf::from));
         if connection.api.is_none() && connection.gateway == [GATEWAY_DEFAULT] {
             connection.api = gateway.map(|gateway| format!("{scheme}://{host}:{}", gateway.network.api_port));

@@ -148,7 +148,8 @@ fn add(directory: &Path, name: &str, rights: &Rights, shown: PrintArgs) -> Resul
         )));
     }
     let mut folder = Folder::open(directory, &OwnRelease).map_err(Exit::into_failure)?;
-    let (file, word) = (folder.token_path(name), folder.word());
+    let file = folder.token_path(name);
+    let word = folder.word();
     if std::fs::read_to_string(&file).is_ok_and(|known| token_file::accepts(&folder.tokens, &known)) {
         return Err(Failure::usage(format!(
             "{}: has a valid token; move that file away to have both for a while, or run `evenkeel token revoke {word} {}`",
@@ -175,7 +176,8 @@ fn add(directory: &Path, name: &str, rights: &Rights, shown: PrintArgs) -> Resul
 
 fn list(directory: &Path, shown: PrintArgs) -> Result<(), Failure> {
     let text = folder::read(directory, "tokens").map_err(Exit::into_failure)?;
-    let (mut rows, mut data) = (table(["name", "id", "roles", "prefixes", "state"]), Vec::new());
+    let mut rows = table(["name", "id", "roles", "prefixes", "state"]);
+    let mut data = Vec::new();
     for entry in token_file::entries(&text) {
         let Entry { name, roles, prefixes, is_revoked, .. } = &entry;
         rows.add_row([
@@ -193,7 +195,8 @@ fn list(directory: &Path, shown: PrintArgs) -> Result<(), Failure> {
 
 fn revoke(directory: &Path, which: &str, shown: PrintArgs) -> Result<(), Failure> {
     let mut folder = Folder::open(directory, &OwnRelease).map_err(Exit::into_failure)?;
-    let (word, is_chosen) = (folder.word(), |entry: &Entry<'_>| entry.name == which || entry.id() == which);
+    let word = folder.word();
+    let is_chosen = |entry: &Entry<'_>| entry.name == which || entry.id() == which;
     let (revoked, live): (Vec<_>, Vec<_>) =
         token_file::entries(&folder.tokens).filter(is_chosen).partition(|entry| entry.is_revoked);
     if live.len() > 1 {

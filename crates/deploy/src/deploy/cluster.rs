@@ -202,7 +202,8 @@ impl Cluster {
     /// Repeats an attempt until it succeeds. A gateway may not know a new token or a new cluster's map yet, so every
     /// failure is retried.
     async fn until<T>(&self, mut attempt: impl AsyncFnMut() -> Result<T, Failure>) -> Result<T, Error> {
-        let (began, mut progress) = (Instant::now(), Progress::default());
+        let began = Instant::now();
+        let mut progress = Progress::default();
         loop {
             let failure = match Box::pin(attempt()).await {
                 Ok(found) => return Ok(found),
@@ -260,8 +261,8 @@ impl Cluster {
     pub async fn await_restart(&self, node: u64, allows_downtime: bool) -> Result<Clearance, Error> {
         let mut outage_since = None;
         self.until(async || {
-            let (asked_at, reserved) =
-                (Instant::now(), with_timeout(EXTRAS_TIMEOUT, self.api.reserve_restart(node)).await);
+            let asked_at = Instant::now();
+            let reserved = with_timeout(EXTRAS_TIMEOUT, self.api.reserve_restart(node)).await;
             let is_reserved = reserved.is_ok();
             let risk = match reserved {
                 Ok((risk, _)) => Ok(risk),
@@ -285,7 +286,8 @@ impl Cluster {
     pub async fn await_repair(&self, node: u64, allows_downtime: bool) -> Result<Option<Clearance>, Error> {
         let mut cleared_since = None;
         self.until(async || {
-            let (asked_at, view) = (Instant::now(), self.view().await);
+            let asked_at = Instant::now();
+            let view = self.view().await;
             match repair_clearance(&view, node, allows_downtime) {
                 _ if !view.needs_repair(node) => return Ok(None),
                 Clearance::Denied => cleared_since = None,
@@ -375,7 +377,8 @@ impl Cluster {
             Err(failure) if failure.code == EXIT_ALREADY_ACTIVE => Err(Failure::unreachable(failure.message)),
             started => started,
         };
-        let (mut outcome, began) = (String::new(), Instant::now());
+        let mut outcome = String::new();
+        let began = Instant::now();
         for attempt in 1..=REBALANCE_ATTEMPTS {
             let Some(id) = poll_until(Some(self.timeout), &start, |_| None).await? else { return Ok(()) };
             let (run, _) =

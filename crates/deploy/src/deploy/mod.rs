@@ -47,7 +47,8 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub async fn run(args: &DeployArgs, reader: Reader) -> Result<(), Error> {
     let mut folder = Folder::open(&args.directory, reader)?;
-    let (before, binaries_before) = (folder.inventory.clone(), folder.binaries.clone());
+    let before = folder.inventory.clone();
+    let binaries_before = folder.binaries.clone();
     suggestions::repeat_flags(suggestions::flag("context", &before.name));
     args.skip.iter().try_for_each(|host| before.node_at(host).map(drop))?;
     let mut binaries = Binaries::read(&folder, &args.binary)?;
@@ -147,7 +148,8 @@ async fn survey<'a>(
 /// Names all problems. If they are only unreachable machines, the others still get a revocation.
 async fn refuse(deployment: &mut Deployment<'_>) -> Error {
     let problems = std::mem::take(&mut deployment.survey.problems);
-    let (reports, are_down) = (&deployment.survey.reports, problems.iter().all(Error::is_unreachable));
+    let reports = &deployment.survey.reports;
+    let are_down = problems.iter().all(Error::is_unreachable);
     let nodes: Vec<u64> =
         reports.iter().filter(|(_, report)| report.is_installed).map(|(node, _)| *node).collect();
     let mut effect = "nothing was changed".to_owned();
@@ -194,7 +196,8 @@ async fn execute(
     deployment.binaries.store(&deployment.folder.path)?;
     context::save(&deployment.folder, &[])?;
     let is_down = checks::lasting_outage(&deployment.survey.reports, &deployment.survey.view).is_some();
-    let (count, mut number) = (described.iter().filter(|lines| !lines.is_empty()).count(), 0);
+    let count = described.iter().filter(|lines| !lines.is_empty()).count();
+    let mut number = 0;
     for (step, lines) in steps.iter().zip(described) {
         // All other steps would wait for the cluster in vain.
         if is_down && !matches!(step, Step::Update(_)) && !recovers_soon(deployment).await? {
@@ -271,7 +274,8 @@ fn has_deferred_backups(Deployment { folder, survey, defers_backups, .. }: &Depl
 /// The message of a verified deployment, with what the operator still has to do.
 fn outcome(deployment: &Deployment<'_>) -> String {
     let Deployment { args, folder, .. } = deployment;
-    let (Inventory { name, version_max, new_ca, .. }, word) = (&folder.inventory, folder.word());
+    let Inventory { name, version_max, new_ca, .. } = &folder.inventory;
+    let word = folder.word();
     let mut text = format!("{name} is deployed");
     if !args.skip.is_empty() {
         let waiting =

@@ -180,8 +180,8 @@ async fn to_gateways(
     let outcomes =
         tokio::task::spawn_blocking(move || connect_all(&addresses)).await.map_err(std::io::Error::other)?;
 
-    let (mut has_api, mut problems) =
-        (outcomes[ports.len()..].iter().any(|outcome| matches!(outcome, Outcome::Connected(_))), Vec::new());
+    let mut has_api = outcomes[ports.len()..].iter().any(|outcome| matches!(outcome, Outcome::Connected(_)));
+    let mut problems = Vec::new();
     for ((target, port), outcome) in ports.iter().zip(&outcomes) {
         match target.judge(*port, outcome) {
             Some(problem) => {

@@ -91,7 +91,9 @@ impl Ssh<'_> {
         timeout: Duration,
     ) -> Result<(String, String), Error> {
         let mut child = self.spawn(words)?;
-        let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+        let stdin = child.stdin.take();
+        let stdout = child.stdout.take();
+        let stderr = child.stderr.take();
         let send = async {
             if let Some(mut stdin) = stdin {
                 // A command that stops reading says why.

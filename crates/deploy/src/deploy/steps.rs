@@ -85,7 +85,8 @@ impl Deployment<'_> {
 
     /// Runs `install` on all these machines at once.
     async fn install(&mut self, nodes: &[u64], mode: InstallMode) -> Result<(), Error> {
-        let (bundles, flags) = (self.folder.bundles_to_install()?, self.args.flags(mode));
+        let bundles = self.folder.bundles_to_install()?;
+        let flags = self.args.flags(mode);
         let remotes = &self.survey.remotes;
         let answers = join_all(nodes.iter().map(|node| remotes[node].install(&bundles[node], &flags))).await;
         for (node, answer) in nodes.iter().zip(&answers) {
@@ -172,7 +173,8 @@ impl Deployment<'_> {
         let cluster = self.cluster()?;
         let view = cluster.await_map().await?;
         self.record_uuid().await?;
-        let (inventory, reports) = (&self.folder.inventory, &self.survey.reports);
+        let inventory = &self.folder.inventory;
+        let reports = &self.survey.reports;
         // The survey could not check this if the cluster did not respond then.
         let conflicts = checks::conflicts_with_map(inventory, reports, &view, &self.folder.word());
         if !conflicts.is_empty() {

@@ -72,7 +72,8 @@ impl<'a> Survey<'a> {
 
     /// Gets reports for the folder as it is now.
     pub async fn refresh_reports(&mut self, args: &DeployArgs, folder: &mut Folder) -> Result<(), Error> {
-        let (bundles, flags) = (folder.bundles_to_install()?, args.flags(InstallMode::DryRun));
+        let bundles = folder.bundles_to_install()?;
+        let flags = args.flags(InstallMode::DryRun);
         let asked = self
             .remotes
             .iter()
@@ -90,7 +91,8 @@ impl<'a> Survey<'a> {
 
     /// Takes tokens that were added or revoked on machines into the folder. Returns those machines.
     pub fn adopt_tokens(&self, folder: &mut Folder) -> Vec<&'a str> {
-        let (base, mut hosts) = (folder.tokens.clone(), Vec::new());
+        let base = folder.tokens.clone();
+        let mut hosts = Vec::new();
         for (node, report) in &self.reports {
             if let Some(edited) = &report.edited_tokens {
                 folder.tokens = token_file::merge(&base, edited, &folder.tokens);
@@ -104,7 +106,8 @@ impl<'a> Survey<'a> {
     pub async fn of_cluster(&mut self, args: &DeployArgs, folder: &mut Folder) -> Result<(), Error> {
         let cluster = self.observe(args, folder).await?;
         self.check_versions(cluster.as_ref(), folder).await?;
-        let (inventory, word) = (&folder.inventory, folder.word());
+        let inventory = &folder.inventory;
+        let word = folder.word();
         let mut objections =
             checks::objections(inventory, &self.reports, &self.view, &word, args.allow_downtime);
         if let Some(cluster) = cluster.as_ref().filter(|_| objections.is_empty()) {

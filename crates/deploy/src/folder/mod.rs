@@ -193,7 +193,8 @@ impl Folder {
 
     /// The bundles with what git knows of this copy. That stays out of their files, which each commit would outdate.
     pub(crate) fn bundles_to_install(&mut self) -> Result<BTreeMap<u64, Bundle>, Error> {
-        let (mut bundles, commits) = (self.bundles()?, git::commits(&self.path, &SOURCES));
+        let mut bundles = self.bundles()?;
+        let commits = git::commits(&self.path, &SOURCES);
         let commit = commits.first().filter(|_| git::are_committed(&self.path, &SOURCES));
         for Bundle { manifest, .. } in bundles.values_mut() {
             (manifest.lineage.commit, manifest.lineage.commits) = (commit.cloned(), commits.clone());
@@ -216,7 +217,8 @@ impl Folder {
             self.inventory.clone();
         let shared =
             Manifest { restarts, left, former_ids, former_cas, first_tokens, backup, ..Manifest::default() };
-        let (mut bundles, mut packed) = (BTreeMap::new(), Vec::new());
+        let mut bundles = BTreeMap::new();
+        let mut packed = Vec::new();
         for (node, host) in self.inventory.members() {
             let mut files = BTreeMap::from([
                 (bundle::SETTINGS, self.settings(node, &ports)?),

@@ -59,7 +59,8 @@ impl Folder {
 
     /// Enters the settings files that other copies will not get through git into `cluster.toml`.
     pub(super) fn list_untracked_settings(&mut self) {
-        let (path, listed) = (&self.path, &mut self.inventory.untracked_settings);
+        let path = &self.path;
+        let listed = &mut self.inventory.untracked_settings;
         listed.retain(|name| path.join(name).exists());
         let mut untracked = git::untracked(path, "settings*.toml");
         // Before the folder's first commit, nothing is tracked.

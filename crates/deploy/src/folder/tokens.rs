@@ -60,12 +60,14 @@ impl Folder {
     ///
     /// Any other mismatch between a token's file and `tokens` means that one of the two is wrong, so it is an error.
     pub(crate) fn issue_own_tokens(&mut self) -> Result<Vec<&'static str>, Error> {
-        let (mut holders, mut problems) = (Vec::new(), Vec::new());
+        let mut holders = Vec::new();
+        let mut problems = Vec::new();
         for (holder, roles) in self.own_holders() {
             let token = self.token(holder)?;
             let has_line =
                 token_file::entries(&self.tokens).any(|entry| entry.name == holder && !entry.is_revoked);
-            let (file, list) = (self.token_path(holder), self.given.join(bundle::TOKENS));
+            let file = self.token_path(holder);
+            let list = self.given.join(bundle::TOKENS);
             match token.as_ref().map(|token| token_file::find(&self.tokens, token)) {
                 Some(Some(entry)) if !entry.is_revoked && (!entry.prefixes.is_empty() || holder == "operator" && !entry.roles.contains("operate")) => {
                     problems.push(format!("{}: the token {} has too few rights for its job; give it {roles}, and no prefixes", list.display(), entry.label()));

@@ -165,7 +165,8 @@ fn write_service(machine: &mut Machine, update: &Update, owner: User) -> Result<
         machine.record.unit = systemd::own_unit(&program.path);
         machine.save_record()?;
     }
-    let (extra, drop_in) = (&update.extra_directories, systemd::unit_path(DIRECTORIES_DROP_IN));
+    let extra = &update.extra_directories;
+    let drop_in = systemd::unit_path(DIRECTORIES_DROP_IN);
     extra.iter().try_for_each(|directory| directories::prepare(directory, owner, 0o700))?;
     if extra.is_empty() {
         files::remove(&drop_in)?;
@@ -180,7 +181,8 @@ fn write_service(machine: &mut Machine, update: &Update, owner: User) -> Result<
 fn start(update: &Update, timeout: Duration) -> Result<(), Error> {
     let listeners = &update.settings.listeners;
     let waits_at = (!update.report.has_data).then_some((listeners.host.as_str(), listeners.ports.broker));
-    let (service, program) = (systemd::start(waits_at, timeout)?, &update.program);
+    let service = systemd::start(waits_at, timeout)?;
+    let program = &update.program;
     if program.is_managed && service.runs_other_than(&program.path) {
         return Err(Error::Program(format!(
             "the broker does not run {}; remove the ExecStart that overrides it",

@@ -156,7 +156,8 @@ impl Units {
     /// Has the service take a backup now, and waits for its result.
     pub fn prove(&self, uuid: Option<&str>, timeout: Duration) -> Result<(), Error> {
         let Some(&(service, _)) = self.files.first() else { return Ok(()) };
-        let (before, began) = (self.backups(uuid).0, Instant::now());
+        let before = self.backups(uuid).0;
+        let began = Instant::now();
         let mut restarts =
             RESTART_AFTER.into_iter().filter(|_| service == CONTINUOUS && !before.is_empty()).peekable();
         systemctl(&["daemon-reload"])?;

@@ -30,7 +30,8 @@ impl Program {
     /// The `given` one, or else the service's, or else this one. The service cannot see home or temporary directories,
     /// so a program that is elsewhere is copied. The package's is never overwritten.
     pub fn choose(service: &Service, given: Option<&Path>) -> Result<Self, Error> {
-        let (own, usual) = (std::env::current_exe()?, [PACKAGED_PROGRAM, LOCAL_PROGRAM].map(Path::new));
+        let own = std::env::current_exe()?;
+        let usual = [PACKAGED_PROGRAM, LOCAL_PROGRAM].map(Path::new);
         let default = if own == usual[0] { usual[0] } else { usual[1] };
         let current = service.program.as_deref().unwrap_or(default);
         if !usual.contains(&current) {
@@ -98,10 +99,8 @@ fn version(program: &Path) -> Result<String, Error> {
 
 fn output(command: &mut Command) -> Result<String, String> {
     let ended = command.stdin(Stdio::null()).output().map_err(|error| error.to_string())?;
-    match ended.status.success() {
-        true => Ok(String::from_utf8_lossy(&ended.stdout).into_owned()),
-        false => {
-            Err(String::from_utf8_lossy(ended.stderr.trim_ascii()).trim_start_matches("error: ").to_owned())
-        }
+    if ended.status.success() {
+        return Ok(String::from_utf8_lossy(&ended.stdout).into_owned());
     }
+    Err(String::from_utf8_lossy(ended.stderr.trim_ascii()).trim_start_matches("error: ").to_owned())
 }

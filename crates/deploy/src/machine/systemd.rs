@@ -142,7 +142,9 @@ pub fn unit(program: &Path, written: &str) -> Result<Option<String>, Error> {
 /// it waits for peers, which may be installed later.
 pub fn start(waits_at: Option<(&str, u16)>, timeout: Duration) -> Result<Service, Error> {
     systemctl(&["start", "--no-block", UNIT])?;
-    let (began, mut listens_since, mut first_pid) = (Instant::now(), None, 0);
+    let began = Instant::now();
+    let mut listens_since = None;
+    let mut first_pid = 0;
     let problem = loop {
         let is_queued = has_job(UNIT)?;
         let service = Service::query()?;

@@ -89,8 +89,8 @@ fn is_better(next: &Header, first: &Header, rows: &[Header], key: &str, value: O
     if has_rows || subtitles > SUBTITLES_MAX || next.names == first.names {
         return false;
     }
-    let (is_wider, follows_gap) =
-        (next.width() > first.width(), subtitles == 0 && next.line > first.line + 1);
+    let is_wider = next.width() > first.width();
+    let follows_gap = subtitles == 0 && next.line > first.line + 1;
     // A row that is too wide for the first, or is set apart from it, may have any names.
     if is_wider && (next.width() > first.names.len() || first.width() == 1 || follows_gap) {
         return true;

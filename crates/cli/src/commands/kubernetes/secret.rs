@@ -120,7 +120,8 @@ fn is_copy_of(copy: &Value, secret: &Value) -> bool {
 }
 
 async fn write_copy(kubernetes: &Kubernetes, object: Object<'_>, secret: &Value) -> Result<(), Failure> {
-    let (name, uid) = (&secret["metadata"]["name"], &secret["metadata"]["uid"]);
+    let name = &secret["metadata"]["name"];
+    let uid = &secret["metadata"]["uid"];
     let owners = json!([{"apiVersion": "v1", "kind": "Secret", "name": name, "uid": uid}]);
     let found = kubernetes.get_or_create(object, owners.clone()).await?;
     let mut copy = found.clone();

@@ -30,10 +30,12 @@ pub async fn has_formed(kubernetes: &Kubernetes, name: &str, config: &Value) -> 
 
 /// Sets one key, and returns Helm's ConfigMap.
 pub async fn record(kubernetes: &Kubernetes, name: &str, key: &str, value: &str) -> Result<Value, Failure> {
-    let (config, state_name) = (kubernetes.get(Object::ConfigMap(name)).await?, state_name(name));
+    let config = kubernetes.get(Object::ConfigMap(name)).await?;
+    let state_name = state_name(name);
     let owners = json!([reference("ConfigMap", name, &config)]);
     let state = kubernetes.get_or_create(Object::ConfigMap(&state_name), owners).await?;
-    let (mut next_state, mut next_config) = (state.clone(), config.clone());
+    let mut next_state = state.clone();
+    let mut next_config = config.clone();
     // Release 0.3.0 keeps both in Helm's.
     for (old, new) in [("join", JOIN), ("zones", "zones")] {
         if let Some(kept) = next_config["data"].as_object_mut().and_then(|data| data.remove(old)) {
@@ -56,7 +58,8 @@ pub async fn tie_to_claims(kubernetes: &Kubernetes, name: &str, brokers: u64) ->
         let found = kubernetes.find(Object::Claim(&claim)).await?;
         owners.extend(found.map(|found| reference("PersistentVolumeClaim", &claim, &found)));
     }
-    let (state_name, owners) = (state_name(name), Value::Array(owners));
+    let state_name = state_name(name);
+    let owners = Value::Array(owners);
     let mut state = kubernetes.get(Object::ConfigMap(&state_name)).await?;
     if state["metadata"]["ownerReferences"] == owners {
         return Ok(());

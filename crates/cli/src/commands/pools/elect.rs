@@ -53,7 +53,8 @@ pub struct ElectArgs {
 
 pub async fn run(args: ElectArgs, connection: &Connection) -> Result<(), Failure> {
     let value = args.value.as_ref().map(|value| Bytes::copy_from_slice(value.as_encoded_bytes()));
-    let (key, output) = (&args.key, args.shown.output);
+    let key = &args.key;
+    let output = args.shown.output;
     match (value, &args.proclaim) {
         (Some(_), Some(lock)) if lock.key != *key => {
             Err(Failure::usage(format!("--proclaim names a leader of {:?}, not of {key:?}", lock.key)))
@@ -88,8 +89,10 @@ async fn campaign(args: ElectArgs, value: Bytes, connection: &Connection) -> Res
     let launcher = (!command.is_empty())
         .then(|| Launcher::new(MemberArgs::without_pool(timeout, grace, command), connection))
         .transpose()?;
-    let (client, wait) = (fence.on(waiting.client(connection).await?), waiting.limit());
-    let (mut stop, waiting) = (pin!(stopped_early()?), format!("campaigning in {key:?}"));
+    let client = fence.on(waiting.client(connection).await?);
+    let wait = waiting.limit();
+    let mut stop = pin!(stopped_early()?);
+    let waiting = format!("campaigning in {key:?}");
     let attempt = warn_if_permanent(&client, &key, client.campaign(key.clone(), value, timeout, wait));
     let lock = acquire(&client, attempt, &waiting, &mut stop).await?;
     let late = format!("the election {key:?} has another leader; `evenkeel elect KEY` shows it");
@@ -97,7 +100,8 @@ async fn campaign(args: ElectArgs, value: Bytes, connection: &Connection) -> Res
     if let Some(launcher) = launcher {
         return run_under_key(&launcher, key, lock, stop).await;
     }
-    let (token, held) = (lock.token(), HeldLock { key, revision: lock.revision() }.to_string());
+    let token = lock.token();
+    let held = HeldLock { key, revision: lock.revision() }.to_string();
     let announced = if shown.output.is_human_readable() {
         print(format_args!("elected with token {token}, lock {}", readable(held.as_bytes())))
     } else {

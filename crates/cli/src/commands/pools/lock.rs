@@ -41,10 +41,12 @@ pub struct LockArgs {
 pub async fn run(args: LockArgs, connection: &Connection) -> Result<(), Failure> {
     let LockArgs { name, key, wait, fence, member } = args;
     let launcher = Launcher::new(member, connection)?;
-    let (client, wait) = (fence.on(wait.client(connection).await?), wait.limit());
+    let client = fence.on(wait.client(connection).await?);
+    let wait = wait.limit();
     let mut stop = pin!(stopped_early()?);
     let Some(name) = name else {
-        let (key, ttl) = (key.unwrap_or_default(), launcher.join_options("", 1).timeout);
+        let key = key.unwrap_or_default();
+        let ttl = launcher.join_options("", 1).timeout;
         let waiting = format!("waiting for the lock {key:?}");
         let attempt = warn_if_permanent(&client, &key, client.lock_key(key.clone(), ttl, wait));
         let lock = acquire(&client, attempt, &waiting, &mut stop).await?;
@@ -70,8 +72,8 @@ pub(super) async fn run_under_key(
     lock: KeyLock,
     stop: impl Future<Output = Failure>,
 ) -> Result<(), Failure> {
-    let (shown, unload_time) =
-        (format!("{key:?}"), launcher.join_options("", 1).unload_time.unwrap_or_default());
+    let shown = format!("{key:?}");
+    let unload_time = launcher.join_options("", 1).unload_time.unwrap_or_default();
     let held = HeldLock { key, revision: lock.revision() };
     let variables = [(TOKEN_VARIABLE, lock.token().to_string()), (LOCK_VARIABLE, held.to_string())];
     let ended =

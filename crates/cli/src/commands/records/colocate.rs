@@ -42,7 +42,8 @@ enum Part {
 pub async fn run(args: ColocateArgs, connection: &Connection) -> Result<(), Failure> {
     let (rules, shown) = match args.part {
         Part::Add { prefix, segments, dry_run, yes, shown } => {
-            let (effect, warning) = (effect(&prefix, segments), warning(&prefix, segments));
+            let effect = effect(&prefix, segments);
+            let warning = warning(&prefix, segments);
             warning.iter().for_each(|warning| note(format_args!("warning: {}", escape(warning))));
             if dry_run {
                 return shown.output.show(

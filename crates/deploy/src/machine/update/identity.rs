@@ -22,7 +22,8 @@ pub(super) fn identify(
 ) -> Result<Report, Error> {
     let cluster = new.get("cluster.id").and_then(toml::Value::as_str).unwrap_or_default().to_owned();
     let node_id = new.get("cluster.node_id").and_then(toml::Value::as_integer).unwrap_or_default() as u64;
-    let (manifest, present) = (&bundle.manifest, machine.data_directory(current));
+    let manifest = &bundle.manifest;
+    let present = machine.data_directory(current);
     // The operator may have moved the data to the new directory, or reinstalled the system around it.
     let wanted = new.get("data.directory").and_then(toml::Value::as_str).map(PathBuf::from);
     let directory = wanted
@@ -73,7 +74,8 @@ pub(super) fn identify(
         )));
     }
     let data = data.filter(|data| (&data.cluster, data.node) == (&cluster, node_id));
-    let (is_installed, has_data) = (current.is_some() && replaces.is_none(), data.is_some());
+    let is_installed = current.is_some() && replaces.is_none();
+    let has_data = data.is_some();
     Ok(Report {
         cluster,
         node_id,

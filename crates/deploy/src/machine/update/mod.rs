@@ -234,8 +234,8 @@ fn credentials(
         texts.extend(machine.read(name)?.map(|text| (name, text)));
     }
     if let Some(local) = machine.read(TOKENS)?.filter(|text| !text.trim().is_empty()) {
-        let (base, new) =
-            (machine.record.tokens.as_ref().unwrap_or(&bundle.manifest.first_tokens), &bundle.files[TOKENS]);
+        let base = machine.record.tokens.as_ref().unwrap_or(&bundle.manifest.first_tokens);
+        let new = &bundle.files[TOKENS];
         let local = token_file::repaired(base, local);
         let merged =
             token_file::revoke(&token_file::merge(base, &local, new), |entry| revoked.contains(entry.hash));
@@ -267,9 +267,11 @@ fn validate(
     credentials: &BTreeMap<&str, String>,
     program: &Program,
 ) -> Result<Settings, Error> {
-    let (trial, mut keys) = (tempfile::tempdir()?, settings.clone());
+    let trial = tempfile::tempdir()?;
+    let mut keys = settings.clone();
     for (name, text) in credentials {
-        let (path, copy) = (machine.file(name), trial.path().join(name));
+        let path = machine.file(name);
+        let copy = trial.path().join(name);
         atomic_file::replace(&copy, text.as_bytes(), Mode::PRIVATE)?;
         for value in keys.values_mut().filter(|value| value.as_str() == path.to_str()) {
             *value = copy.to_string_lossy().into_owned().into();
@@ -300,7 +302,8 @@ fn check_change(
     new: &Settings,
     report: &Report,
 ) -> Result<Duration, Error> {
-    let (from, to) = (machine.data_directory(Some(old)), machine.data_directory(Some(new)));
+    let from = machine.data_directory(Some(old));
+    let to = machine.data_directory(Some(new));
     if report.has_data && Data::read(&to).is_none() {
         return Err(Error::Invalid(format!(
             "data.directory: {} has none of the data in {}; stop the broker and move that first",

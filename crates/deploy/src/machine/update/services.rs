@@ -87,7 +87,8 @@ impl Update {
     /// Refuses a new schedule or directory that cannot work. Trouble with the directory that the machine already uses is
     /// only reported, so that it holds up no revocation and no repair of the broker.
     pub(super) fn plan_backups(&mut self, machine: &Machine, user: User) -> Result<(), Error> {
-        let (units, report) = (self.wanted_backup_units(), &mut self.report);
+        let units = self.wanted_backup_units();
+        let report = &mut self.report;
         if let Some(name) = units.foreign() {
             report.kept.push(name.to_owned());
             return Ok(());
