@@ -358,6 +358,8 @@ async fn a_replacement_has_the_zone_and_ports_of_its_predecessor() {
         r#"printf 'cluster.zone = "east"\n[network]\nhost = "a.example.net"\nport = 7001\nmonitoring_port = 7002' > one/settings-0.toml"#,
         "evenkeel init one --replace a.example.net --with c.example.net && tar -xf one/broker-2.tar broker.toml",
         r#"grep 'zone = "east"' broker.toml && grep '^host = "c.example.net"' broker.toml && grep a.example.net:7001 broker.toml"#,
+        "touch one/settings-c.toml; evenkeel deploy one --ssh false 2>&1 | grep 'applies to no machine' > notes",
+        "test $(wc -l < notes) = 1 && grep 'settings-c.toml.* 2 for c.example.net' notes",
         "stat -c %a one/settings-2.toml | grep -x 600",
         "grep c.example.net:7002 one/prometheus/prometheus.yml && grep c.example.net:7002 evenkeel/contexts.toml",
     ] {

@@ -51,6 +51,7 @@ pub async fn run(args: &DeployArgs, reader: Reader) -> Result<(), Error> {
     let binaries_before = folder.binaries.clone();
     suggestions::repeat_flags(suggestions::flag("context", &before.name));
     args.skip.iter().try_for_each(|host| before.node_at(host).map(drop))?;
+    folder.unused_settings().iter().for_each(|unused| note(format_args!("note: {}", Escaped(unused))));
     let mut binaries = Binaries::read(&folder, &args.binary)?;
     let (survey, adopted) = Box::pin(survey(args, &before, &mut folder, &mut binaries)).await?;
     let defers_backups = plan::awaits_restore(&folder.inventory, &survey.reports, &survey.view);

@@ -82,6 +82,28 @@ impl Folder {
         }
     }
 
+    /// A note for each file that is named like settings, but that no broker gets.
+    pub(crate) fn unused_settings(&self) -> Vec<String> {
+        let is_used = |name: &str| {
+            name == SETTINGS
+                || self.inventory.present().any(|(node, _)| name == format!("settings-{node}.toml"))
+        };
+        let members: Vec<String> =
+            self.inventory.members().map(|(node, host)| format!("{node} for {host}")).collect();
+        let describe = |name| {
+            format!(
+                "{} applies to no machine; delete it, or move its keys to settings-N.toml, where N is {}",
+                self.given.join(name).display(),
+                members.join(", ")
+            )
+        };
+        let names = files::names_in(&self.path).into_iter();
+        names
+            .filter(|name| name.starts_with("settings") && name.ends_with(".toml") && !is_used(name))
+            .map(describe)
+            .collect()
+    }
+
     /// Fails unless the settings of every member are valid.
     pub(crate) fn check_settings(&self) -> Result<(), Error> {
         let ports = self.ports()?;
