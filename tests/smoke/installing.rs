@@ -288,6 +288,7 @@ async fn copies_in_git_are_reverted_and_merged() {
         has() { grep -q "$1" m/etc/evenkeel/broker.toml m/etc/evenkeel/tokens; }"#;
     for line in [
         "git init -q ann && (cd ann && evenkeel init . --host a.example.net && test -f cluster.toml)",
+        "cp ann/backup.token ann/backup.token.old && cp ann/ca.key ann/ca.key~",
         "deploy ann && commit ann && ! git -C ann grep -e 'PRIVATE KEY' -e $(cat ann/backup.token) -e $(cat ann/prometheus.token)",
         // A revert, in a copy that has never deployed. The copy that it overtakes is refused.
         "echo 'cluster.zone = \"east\"' >> ann/settings.toml && deploy ann && commit ann && has east",

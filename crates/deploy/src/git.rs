@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 /// The `.gitignore` of a folder.
-pub const IGNORED: &str = "# Secrets: keep them in your secret store.\n*.key\n*.token\n\
+pub const IGNORED: &str = "# Secrets: keep them in your secret store.\n*.key\n*.key?*\n*.token\n*.token?*\n\
                            # Derived. The bundles have secrets too.\n/broker-*.tar\n/prometheus/\n\
                            # Binaries, which binaries.sha256 names.\n/evenkeel-*\n";
 /// The folder's `.gitattributes`. A union would be wrong for `tokens`: it keeps a line that one side has revoked or reverted.
