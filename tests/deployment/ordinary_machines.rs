@@ -18,6 +18,7 @@ async fn deployed_is_true_on_ordinary_machines() {
     let mut site = Site::with_own_network();
     site.boot("abc").await;
     Box::pin(a_dry_run_finds_what_would_fail(&site)).await;
+    Box::pin(another_cluster_of_this_name_is_spared(&site)).await;
     Box::pin(one_machine_grows_to_three(&site)).await;
     Box::pin(backups_have_worked(&site)).await;
     Box::pin(a_clone_needs_only_the_secrets(&site)).await;
@@ -64,9 +65,20 @@ async fn a_dry_run_finds_what_would_fail(site: &Site) {
     site.on('a', "test -e /etc/evenkeel/broker.toml && test ! -r /etc/evenkeel/broker.toml").await.unwrap();
 }
 
+/// Machine b has the files of another `prod`'s broker 1, and is added to this one by mistake.
+async fn another_cluster_of_this_name_is_spared(site: &Site) {
+    site.must("XDG_CONFIG_HOME=$PWD/eu evenkeel init eu/prod --host c.test,b.test").await;
+    let unpack = "'sudo mkdir /etc/evenkeel && sudo tar -x -C /etc/evenkeel'";
+    site.must(&format!("{} b.test {unpack} < eu/prod/broker-1.tar", site.ssh("admin"))).await;
+    site.must("evenkeel init prod --add b.test && evenkeel init prod --remove b.test").await;
+    let said = site.must(DEPLOY).await;
+    assert!(said.contains("does not have broker prod/1") && !said.contains("uninstall` there"), "{said}");
+    as_root(site, 'b', "test -s /etc/evenkeel/broker.key; rm -r /etc/evenkeel").await;
+}
+
 async fn one_machine_grows_to_three(site: &Site) {
     site.must("evenkeel init prod --add db1 && evenkeel init prod --add c.test").await;
-    site.must("echo 'network.host = \"10.0.0.3\"' > prod/settings-2.toml").await;
+    site.must("echo 'network.host = \"10.0.0.3\"' > prod/settings-3.toml").await;
     close_ports(site, 'c').await;
     let refusal = site.run(DRY_RUN).await.unwrap_err();
     assert!(
@@ -74,7 +86,7 @@ async fn one_machine_grows_to_three(site: &Site) {
             && refusal.contains("leads to 127.0.1.1"),
         "{refusal}"
     );
-    site.must("rm prod/settings-2.toml").await;
+    site.must("rm prod/settings-3.toml").await;
     as_root(site, 'c', "nft delete table inet f").await;
     site.must(DEPLOY).await;
     let health: Value =
@@ -143,7 +155,7 @@ async fn a_cluster_without_gateways_is_corrected(site: &Site) {
     site.refuses(DEPLOY, "would leave the cluster without a gateway").await;
     // `install` knows only its own machine, and takes it.
     site.must(&format!("evenkeel init prod --refresh && {GIT} commit -qam Mistake")).await;
-    for (node, machine) in "abc".chars().enumerate() {
+    for (node, machine) in [(0, 'a'), (2, 'b'), (3, 'c')] {
         let ssh = site.ssh("admin");
         site.must(&format!(
             "{ssh} {machine}.test sudo /usr/local/bin/evenkeel install - < prod/broker-{node}.tar"

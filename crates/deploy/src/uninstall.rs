@@ -9,7 +9,7 @@ use evenkeel_admin::output::note;
 use serde_json::json;
 
 use crate::broker::Reader;
-use crate::bundle::{BACKUP_TOKEN, CA, CERTIFICATE, CONFIG_DIRECTORY, KEY, PIN, SETTINGS, TOKENS};
+use crate::bundle::{self, BACKUP_TOKEN, CA, CERTIFICATE, CONFIG_DIRECTORY, KEY, PIN, SETTINGS, TOKENS};
 use crate::error::Error;
 use crate::files;
 use crate::machine::backups::{STATUS_DIRECTORY, Units};
@@ -17,6 +17,8 @@ use crate::machine::state::{BINARY_CACHE, Data, Machine, PREVIOUS_SETTINGS, RECO
 use crate::machine::systemd::{self, DIRECTORIES_DROP_IN, UNIT};
 
 const LOCK_TIMEOUT: Duration = Duration::from_secs(300);
+/// In the refusal of `--only`. Over ssh, only these words tell it from other failures.
+pub(crate) const OTHER_BROKER: &str = "this machine does not have broker";
 
 #[derive(Args, Debug)]
 pub struct UninstallArgs {
@@ -29,6 +31,9 @@ pub struct UninstallArgs {
     /// Refuse unless this machine has this broker
     #[arg(long, value_name = "CLUSTER/NODE_ID", hide = true)]
     only: Option<String>,
+    /// Also refuse unless it trusts one of the CAs with these fingerprints, since two clusters may have the same name
+    #[arg(long, value_name = "SHA256", value_delimiter = ',', requires = "only", hide = true)]
+    only_ca: Vec<String>,
     #[command(flatten)]
     shown: PrintArgs,
 }
@@ -41,10 +46,11 @@ pub fn run(args: &UninstallArgs, reader: Reader) -> Result<(), Error> {
         settings => settings.unwrap_or_default(),
     };
     let found = settings.as_ref().map(|settings| format!("{}/{}", settings.cluster_id, settings.node_id));
-    if let Some(only) = args.only.as_ref().filter(|_| args.only != found) {
-        return Err(Error::Invalid(format!(
-            "this machine does not have broker {only}, and nothing was changed"
-        )));
+    let trusts_ca = args.only_ca.is_empty()
+        || bundle::certificates(&machine.read(CA)?.unwrap_or_default())
+            .any(|(found, _)| args.only_ca.contains(&found));
+    if let Some(only) = args.only.as_ref().filter(|_| args.only != found || !trusts_ca) {
+        return Err(Error::Invalid(format!("{OTHER_BROKER} {only} of this folder, and nothing was changed")));
     }
     let data = machine.data_directory(settings.as_ref());
     let is_brokers = Data::read(&data).is_some() || data == machine.data_directory(None) || !data.exists();

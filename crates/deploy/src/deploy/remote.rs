@@ -247,9 +247,16 @@ impl<'a> Remote<'a> {
     }
 
     /// Runs `uninstall`, which keeps the data, and refuses if the machine has another broker than this one.
-    /// Returns its list of what it has deleted.
-    pub async fn uninstall(&self, cluster: &str, node: u64) -> Result<String, Error> {
-        let words = [self.installer.as_str(), "uninstall", "--only", &format!("{cluster}/{node}")];
+    /// `cas` are the fingerprints of the cluster's CAs. Returns its list of what it has deleted.
+    pub async fn uninstall(&self, cluster: &str, node: u64, cas: &[String]) -> Result<String, Error> {
+        let words = [
+            self.installer.as_str(),
+            "uninstall",
+            "--only",
+            &format!("{cluster}/{node}"),
+            "--only-ca",
+            &cas.join(","),
+        ];
         self.ssh
             .run(&words, tokio::io::empty(), self.ssh.timeout + MARGIN)
             .await

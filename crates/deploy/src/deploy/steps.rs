@@ -17,9 +17,11 @@ use super::remote::Remote;
 use super::restart::Clearance;
 use super::survey::Survey;
 use crate::broker::Ports;
+use crate::bundle::{self, CA};
 use crate::certificates;
 use crate::error::Error;
 use crate::folder::Folder;
+use crate::uninstall::OTHER_BROKER;
 
 /// Processes reload their credentials within three seconds.
 const RELOAD_TIME: Duration = Duration::from_secs(4);
@@ -197,22 +199,28 @@ impl Deployment<'_> {
         let inventory = &self.folder.inventory;
         assert!(inventory.leaving.contains(&node), "only a broker that the folder gives up is uninstalled");
         let host = inventory.hosts[node as usize].clone();
+        let cas: Vec<String> = bundle::certificates(&self.folder.read(CA)?)
+            .map(|(fingerprint, _)| fingerprint)
+            .chain(inventory.former_cas.clone())
+            .collect();
         let attempt = async {
             if self.args.skips(inventory, node) {
                 return Err(Error::Invalid(format!("{host}: is skipped")));
             }
             Remote::connect(self.args.ssh(inventory, node), &self.binaries)
                 .await?
-                .uninstall(&inventory.cluster_id(), node)
+                .uninstall(&inventory.cluster_id(), node, &cas)
                 .await
         };
-        let listed =
-            attempt.await.map(|notes| notes.lines().for_each(|line| note(format_args!("{host}: {line}"))));
-        if let Err(error) = listed {
-            note(format_args!(
+        match attempt.await {
+            Ok(notes) => notes.lines().for_each(|line| note(format_args!("{host}: {line}"))),
+            Err(error) if error.to_string().contains(OTHER_BROKER) => {
+                note(format_args!("note: {}", Escaped(error)))
+            }
+            Err(error) => note(format_args!(
                 "note: {}\n  Broker {node} has left. If it still exists, run `sudo \"$(command -v evenkeel)\" uninstall` there.",
                 Escaped(error)
-            ));
+            )),
         }
         if let Some((_, successor)) = inventory.continuous_backup().filter(|(next, _)| node < *next) {
             note(format_args!(
