@@ -123,6 +123,8 @@ async fn a_clone_needs_only_the_secrets(site: &Site) {
     let plan: Value = site.must("./other deploy clone --dry-run -o json 2> /dev/null").await.parse().unwrap();
     // A busy machine may have moved a leader.
     assert!(plan["steps"].as_array().unwrap().iter().all(|step| step == "rebalance"), "{plan}");
+    site.must("cp -a prod renewed && evenkeel tls issue renewed edge --role gateway --host g.test && evenkeel tls renew renewed --new-ca").await;
+    site.refuses("evenkeel deploy renewed --dry-run", "renew the certificates of edge\n").await;
     // The checks against the cluster also work while no gateway knows the operator's token.
     site.must("evenkeel token revoke clone operator && sed -i 's/^partitions = 2/partitions = 4/' clone/cluster.toml").await;
     site.refuses("evenkeel deploy clone --dry-run", "only applies to a new cluster").await;

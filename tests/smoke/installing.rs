@@ -398,3 +398,21 @@ async fn an_old_copy_takes_a_setting_back_once_that_is_confirmed() {
         site.run(&line).await.unwrap();
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_ca_whose_key_is_lost_is_taken_back() {
+    let site = Site::new();
+    let install = "evenkeel install --root m one/broker-0.tar";
+    for line in [
+        "evenkeel init one --host a.example.net && cp one/ca.crt one/cluster.toml .",
+        "evenkeel tls renew one --new-ca | grep one/next-ca/ca.key && rm one/next-ca/ca.key",
+        install,
+        "evenkeel deploy one --dry-run --ssh false 2>&1 | grep 'next-ca/ca.key: is missing'",
+        "evenkeel init own --host b.example.net && cat own/ca.crt >> m/etc/evenkeel/ca.crt",
+        "cp ca.crt cluster.toml one",
+        install,
+        "cat ca.crt own/ca.crt | cmp - m/etc/evenkeel/ca.crt",
+    ] {
+        site.run(line).await.unwrap();
+    }
+}

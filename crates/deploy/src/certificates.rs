@@ -60,8 +60,9 @@ pub fn renew(args: &RenewArgs, reader: Reader) -> Result<(), Error> {
             begin(&mut folder, args.valid_for)?;
             format!(
                 "{} now has the old CA and a new one. Give it to all applications and separate gateways first: they need it \
-                 once you run `evenkeel deploy {word}`",
-                args.directory.join(CA).display()
+                 once you run `evenkeel deploy {word}`. Whoever runs that needs the new secret {}",
+                args.directory.join(CA).display(),
+                args.directory.join(NEXT_CA).join("ca.key").display()
             )
         }
         (false, ..) => {
@@ -122,6 +123,7 @@ fn cas(folder: &Folder) -> Result<(String, String), Error> {
 /// before, or its peers would no longer trust it.
 pub(crate) fn next_round(folder: &mut Folder) -> Result<&'static str, Error> {
     assert!(folder.inventory.new_ca.is_some(), "a round follows `begin`");
+    check_new_key(folder)?;
     let (old, new) = cas(folder)?;
     if let Some(round @ NewCa { has_issued: false, .. }) = folder.inventory.new_ca {
         // The first CA in the file issues.
@@ -139,22 +141,54 @@ pub(crate) fn next_round(folder: &mut Folder) -> Result<&'static str, Error> {
     files::remove(&folder.path.join(NEXT_CA)).map(|()| "only the new CA is trusted")
 }
 
-/// Fails while the folder has a valid certificate of the old CA. The last round would lock its holder out.
-fn check_all_reissued(folder: &Folder) -> Result<(), Error> {
+/// Fails if a round is still to come that needs the new CA's key, and this copy of the folder lacks it.
+pub(crate) fn check_new_key(folder: &Folder) -> Result<(), Error> {
+    let Some(NewCa { has_issued: false, .. }) = folder.inventory.new_ca else { return Ok(()) };
+    cas(folder)?;
+    let directory = folder.path.join(NEXT_CA);
+    let key = files::read_if_present(&directory.join("ca.key"))?;
+    if key.is_some_and(|key| !ca::is_foreign_key(&key, &directory.join(CA))) {
+        return Ok(());
+    }
+    Err(Error::Invalid(format!(
+        "{}: is missing or is not the new CA's key; get it from whoever ran `tls renew --new-ca`. If it is lost, revert that \
+         change of the folder, and deploy",
+        directory.join("ca.key").display()
+    )))
+}
+
+/// Why a deployment will stop before the last round of a new CA, if it will.
+pub(crate) fn expected_stop(folder: &Folder) -> Option<String> {
+    folder.inventory.new_ca?;
+    let holders = holders_of_old_ca(folder).ok().filter(|holders| !holders.is_empty())?;
+    Some(format!(
+        "the deployment stops before it drops the old CA, and then asks you to renew the certificates of {}",
+        holders.join(", ")
+    ))
+}
+
+/// The names of the valid certificates that are not from the new CA, except the brokers', which the second round renews.
+fn holders_of_old_ca(folder: &Folder) -> Result<Vec<String>, Error> {
     let first =
         |file: &Path| Certificate::parse(CertificateChain::from_file(file).ok()?.certificates().next()?).ok();
-    let new = first(&folder.path.join(CA)).map(|ca| ca.subject);
-    let has_left = |name: &str| folder.inventory.left.iter().any(|node| name == format!("broker-{node}"));
+    let new = first(&folder.path.join(NEXT_CA).join(CA)).map(|ca| ca.subject);
+    let is_broker =
+        |name: &str| (0..folder.inventory.hosts.len()).any(|node| name == format!("broker-{node}"));
     let paths = folder.path.read_dir()?.filter_map(|entry| Some(entry.ok()?.path()));
-    let not_reissued: Vec<String> = paths
+    Ok(paths
         .filter(|path| path.extension().is_some_and(|extension| extension == "crt"))
         .filter_map(|path| first(&path))
         .filter(|found| {
             !found.is_ca && found.not_after > SystemTime::now() && Some(&found.issuer) != new.as_ref()
         })
         .map(|found| found.name)
-        .filter(|name| !has_left(name))
-        .collect();
+        .filter(|name| !is_broker(name))
+        .collect())
+}
+
+/// Fails while the folder has a valid certificate of the old CA. The last round would lock its holder out.
+fn check_all_reissued(folder: &Folder) -> Result<(), Error> {
+    let not_reissued = holders_of_old_ca(folder)?;
     if not_reissued.is_empty() {
         return Ok(());
     }

@@ -17,7 +17,7 @@ use super::{checks, network, plan};
 use crate::error::Error;
 use crate::folder::Folder;
 use crate::inventory::Inventory;
-use crate::{context, token_file};
+use crate::{certificates, context, token_file};
 
 /// What the machines and the cluster have reported, and what stands in the way of a deployment.
 #[derive(Default)]
@@ -54,6 +54,8 @@ impl<'a> Survey<'a> {
             }
         }
         survey.refresh_reports(args, folder).await?;
+        // With `--skip`, a new CA waits for a later run.
+        survey.problems.extend(certificates::check_new_key(folder).err().filter(|_| args.skip.is_empty()));
         let lacking = survey.remotes.values().filter(|remote| remote.lacks_binary);
         survey.problems.extend(lacking.map(|remote| remote.ssh.named(missing_binary())));
         let mut installed =
@@ -134,6 +136,7 @@ impl<'a> Survey<'a> {
         }
         self.lasting_faults.extend(checks::lasting_outage(&self.reports, &self.view));
         self.lasting_faults.extend(checks::blocked_backups(inventory, &self.reports));
+        self.lasting_faults.extend(certificates::expected_stop(folder).filter(|_| args.skip.is_empty()));
         self.problems.extend(objections.into_iter().map(Error::Invalid));
         Ok(())
     }

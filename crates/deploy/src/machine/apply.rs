@@ -123,7 +123,9 @@ fn write_credentials(machine: &mut Machine, update: &Update, owner: Option<User>
     set_owner(machine, PIN, pin)?;
     let record = &mut machine.record;
     record.installed = record.installed.after(&update.manifest.lineage);
-    (record.tokens, record.started) = (Some(update.bundle_tokens.clone()), Some(update.started.clone()));
+    record.cas.clone_from(&update.bundle_cas);
+    record.tokens = Some(update.bundle_tokens.clone());
+    record.started = Some(update.started.clone());
     machine.save_record()
 }
 

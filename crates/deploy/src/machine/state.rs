@@ -52,6 +52,8 @@ pub struct Record {
     /// The bundle's settings and tokens, without the machine's edits: the base of the next three-way merge.
     pub settings: String,
     pub tokens: Option<String>,
+    /// The fingerprints of the bundle's CAs. Any other that the machine trusts is the operator's, and stays.
+    pub cas: BTreeSet<String>,
     /// The broker's unit as it was written. One that differs from it is the operator's, and stays.
     pub unit: String,
     /// `None` until the first installation that keeps a record. The broker is then assumed to run with its present

@@ -33,7 +33,8 @@ pub struct Update {
     pub manifest: Manifest,
     /// Certificates, key and tokens, which a running broker reloads.
     pub credentials: BTreeMap<&'static str, String>,
-    /// The tokens and settings as the bundle has them, for the record.
+    /// The CAs, tokens and settings as the bundle has them, for the record.
+    pub bundle_cas: BTreeSet<String>,
     pub bundle_tokens: String,
     pub bundle_settings: String,
     /// The bundle's settings, merged with the machine's own keys.
@@ -112,6 +113,7 @@ impl Update {
             backup_units: Units::default(),
             changes_backups: false,
             extra_directories: Vec::new(),
+            bundle_cas: bundle::certificates(&files[CA]).map(|(fingerprint, _)| fingerprint).collect(),
             bundle_tokens: files.remove(TOKENS).unwrap_or_default(),
             bundle_settings: settings_file::render(&new),
             started: machine.record.started.clone().unwrap_or_else(adopted),
@@ -225,7 +227,7 @@ fn credentials(
 ) -> Result<BTreeMap<&'static str, String>, Error> {
     let mut texts = bundle.files.clone();
     texts.remove(SETTINGS);
-    let known = known_cas(bundle);
+    let known = &known_cas(bundle) | &machine.record.cas;
     let own_cas =
         trusted_cas(machine).into_iter().filter(|(found, _)| !known.contains(found)).map(|(_, text)| text);
     texts.insert(CA, bundle::certificates(&bundle.files[CA]).map(|(_, text)| text).chain(own_cas).collect());
