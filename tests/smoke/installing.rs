@@ -416,3 +416,15 @@ async fn a_new_ca_whose_key_is_lost_is_taken_back() {
         site.run(line).await.unwrap();
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reverted_host_leaves_the_context() {
+    let site = Site::new();
+    for line in [
+        "evenkeel init one --host a.example.net && cp one/cluster.toml .",
+        "evenkeel init one --add b.example.net && grep -F b.example.net evenkeel/contexts.toml",
+        "cp cluster.toml one && evenkeel init one --refresh && ! grep -F b.example.net evenkeel/contexts.toml",
+    ] {
+        site.run(line).await.unwrap();
+    }
+}

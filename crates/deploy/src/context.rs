@@ -30,7 +30,13 @@ fn derive(folder: &Folder, contexts: &Contexts, gone: &[String]) -> Result<(Cont
 
     let separate: Vec<String> = inventory.gateways.iter().map(|gateway| with_default_port(gateway)).collect();
     let is_derived = |gateway: &String| {
-        separate.contains(gateway) || inventory.hosts.iter().chain(gone).any(|host| host == host_of(gateway))
+        separate.contains(gateway)
+            || inventory
+                .hosts
+                .iter()
+                .chain(gone)
+                .chain(&folder.bundled_hosts)
+                .any(|host| host == host_of(gateway))
     };
     let added = context.gateway.iter().filter(|gateway| !is_derived(gateway));
     let mut gateways: Vec<(String, Ports)> =

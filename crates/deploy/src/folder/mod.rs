@@ -43,6 +43,9 @@ pub struct Folder {
     pub(crate) binaries: String,
     /// Every state that this copy has seen. It only grows.
     history: Vec<String>,
+    /// The hosts of the bundles that were in the folder when it was opened. Git ignores bundles, so these include a host
+    /// that a revert has taken out of `cluster.toml`.
+    pub(crate) bundled_hosts: Vec<String>,
     /// New tokens that are not in their files yet, by holder.
     issued: BTreeMap<String, String>,
     reader: Reader,
@@ -85,6 +88,7 @@ impl Folder {
             tokens,
             binaries: String::new(),
             history: Vec::new(),
+            bundled_hosts: Vec::new(),
             issued: BTreeMap::new(),
             reader,
             _lock,
@@ -109,6 +113,13 @@ impl Folder {
         folder.binaries = files::read_if_present(&path.join(BINARIES))?.unwrap_or_default();
         folder.check_untracked_settings()?;
         folder.load_history()?;
+        let bundles = files::names_in(path)
+            .into_iter()
+            .filter(|name| name.starts_with("broker-") && name.ends_with(".tar"));
+        folder.bundled_hosts = bundles
+            .flat_map(|name| File::open(path.join(name)).and_then(Bundle::unpack))
+            .map(|bundle| bundle.manifest.host)
+            .collect();
         Ok(folder)
     }
 
