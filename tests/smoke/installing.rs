@@ -316,6 +316,10 @@ async fn copies_in_git_are_reverted_and_merged() {
         // A new file that `commit -a` has left out.
         "echo 'cluster.zone = \"up\"' > bob/settings-0.toml && deploy bob && git -C bob commit -qam Zone",
         "clone bob job-3 && deploy job-3 2>&1 | grep 'settings-0.toml: is in use'",
+        // Once git has it, the next change forgets that, and even a shallow clone accepts its deletion.
+        "commit bob && deploy bob && git -C bob diff --exit-code cluster.toml",
+        "echo '# A change' >> bob/settings.toml && deploy bob && rm bob/settings-0.toml && commit bob",
+        "git clone -q --depth 1 file://$PWD/bob job-4 && cp -p bob/*.key bob/*.token job-4 && deploy job-4 && ! has zone",
     ] {
         site.run(&format!("{prelude}\n{line}")).await.unwrap();
     }

@@ -1,6 +1,6 @@
 //! The settings of a folder's brokers: those that follow from `cluster.toml`, with the operator's over them.
 
-use super::{Folder, INVENTORY, SETTINGS};
+use super::{Folder, INVENTORY, SETTINGS, SOURCES};
 use crate::broker::{Check, Ports, Settings};
 use crate::error::Error;
 use crate::settings_file::{self, Keys, MEMBERSHIP};
@@ -61,7 +61,10 @@ impl Folder {
     pub(super) fn list_untracked_settings(&mut self) {
         let path = &self.path;
         let listed = &mut self.inventory.untracked_settings;
-        listed.retain(|name| path.join(name).exists());
+        // Tidying up must not change a clean checkout: the machines then could not record its commit.
+        if !listed.is_empty() && !git::are_committed(path, &SOURCES) {
+            listed.retain(|name| path.join(name).exists() && !git::tracks(path, name));
+        }
         let mut untracked = git::untracked(path, "settings*.toml");
         // Before the folder's first commit, nothing is tracked.
         untracked.retain(|_| git::tracks(path, INVENTORY));
@@ -75,7 +78,7 @@ impl Folder {
         match self.inventory.untracked_settings.iter().find(is_missing) {
             Some(name) if git::are_committed(&self.path, &[INVENTORY]) => Err(Error::Invalid(format!(
                 "{}: is in use, but is not in git and not here; get it from whoever wrote it, or from where you keep the folder's \
-                 secrets. To drop its settings, create it empty",
+                 secrets. To drop its settings, create it empty. If a commit has deleted it, run `git fetch --unshallow`",
                 self.given.join(name).display()
             ))),
             _ => Ok(()),
