@@ -3,7 +3,7 @@
 use evenkeel_admin::changes::partition_count;
 use evenkeel_admin::client::address::host_of;
 use evenkeel_admin::restart_risk::is_permanently_unsafe;
-use evenkeel_api::changes::MapBrokerState;
+use evenkeel_api::changes::{MapBroker, MapBrokerState};
 use evenkeel_api::health::FindingKind;
 use evenkeel_api::restart_risk::RiskReason;
 
@@ -49,7 +49,8 @@ fn foreign_machines(inventory: &Inventory, reports: &Reports, view: &View, folde
     let mut found = Vec::new();
     let mut uuid = inventory.uuid.as_ref();
     for (node, host) in inventory.members() {
-        if view.state(node) == Some(MapBrokerState::Left) {
+        // An unlisted broker has to be listed first, or this remedy would give its id to another machine.
+        if view.state(node) == Some(MapBrokerState::Left) && next_unlisted(inventory, view).is_none() {
             found.push(format!(
                 "{host}: broker {node} has left the cluster; run `evenkeel init {folder} --remove {host}`, or take the \
                  machine back with `evenkeel init {folder} --add {host}`"
@@ -78,6 +79,11 @@ fn foreign_machines(inventory: &Inventory, reports: &Reports, view: &View, folde
     found
 }
 
+/// The cluster's broker with the id that the folder would give to its next machine, as after a revert of an addition.
+fn next_unlisted<'a>(inventory: &Inventory, view: &'a View) -> Option<&'a MapBroker> {
+    view.broker(inventory.hosts.len() as u64).filter(|broker| broker.state != MapBrokerState::Left)
+}
+
 /// Where a revert, a merge or an edit has made the folder contradict the cluster map in a way that no step resolves.
 pub fn conflicts_with_map(
     inventory: &Inventory,
@@ -86,9 +92,7 @@ pub fn conflicts_with_map(
     folder: &str,
 ) -> Vec<String> {
     let (Some(map), mut found) = (&view.map, Vec::new()) else { return Vec::new() };
-    if let Some(next) =
-        view.broker(inventory.hosts.len() as u64).filter(|broker| broker.state != MapBrokerState::Left)
-    {
+    if let Some(next) = next_unlisted(inventory, view) {
         let host = host_of(&next.address);
         found.push(format!(
             "the cluster has broker {} on {host}, and cluster.toml does not; list it again with `evenkeel init {folder} --add {host}`. \

@@ -507,3 +507,26 @@ fn a_replacement_cannot_join_a_cluster_that_never_was() {
     folder.inventory.remove("typo").unwrap();
     assert_eq!(World::default().deploy(&mut folder, usize::MAX), Ending::Refused);
 }
+
+#[test]
+fn the_remedies_for_a_reverted_replacement_work_in_their_order() {
+    let (mut world, mut folder) = World::founded(3);
+    let before = folder.inventory.clone();
+    folder.inventory.add("h3").unwrap();
+    folder.inventory.remove("h1").unwrap();
+    assert_eq!(world.deploy(&mut folder, usize::MAX), Ending::Deployed);
+    folder.inventory = before;
+    let mut advice = |folder: &Folder| {
+        let (reports, view) = world.survey(folder).unwrap();
+        checks::objections(&folder.inventory, &reports, &view, "prod", false).concat()
+    };
+    let first = advice(&folder);
+    assert!(first.contains("--add h3") && !first.contains("--add h1"), "{first}");
+    assert_eq!(folder.inventory.add("h3").unwrap(), 3);
+    folder.inventory.remove("h3").unwrap();
+    assert!(advice(&folder).contains("--add h1"));
+    folder.inventory.mark_left(1);
+    folder.inventory.add("h1").unwrap();
+    assert_eq!(world.deploy(&mut folder, usize::MAX), Ending::Deployed);
+    assert_eq!(world.members(), [0, 2, 4]);
+}
