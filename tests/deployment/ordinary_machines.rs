@@ -25,6 +25,7 @@ async fn deployed_is_true_on_ordinary_machines() {
     Box::pin(a_failed_backup_is_remembered(&mut site)).await;
     Box::pin(a_start_by_hand_is_noticed(&site)).await;
     Box::pin(a_cluster_without_gateways_is_corrected(&site)).await;
+    Box::pin(an_edited_backup_unit_stays(&site)).await;
     site.power_off('b');
     site.power_off('c');
     site.refuses(&format!("{DEPLOY} --skip db1,c.test --for 1s"), "prod is not deployed").await;
@@ -99,7 +100,7 @@ async fn backups_have_worked(site: &Site) {
     site.must("sed -i s/2020-01-01/daily/ prod/cluster.toml").await;
     as_root(site, 'b', "mount -t tmpfs -o ro,size=8m,mode=755 storage /var/backups/evenkeel").await;
     // It is no refusal of the whole deployment, even if the unit is of another release and has to be rewritten.
-    as_root(site, 'b', "sed -i /^Nice/d /etc/systemd/system/evenkeel-backup.service").await;
+    as_root(site, 'b', "sed -i /Checksum/d /etc/systemd/system/evenkeel-backup.service").await;
     site.refuses(DRY_RUN, "b.test cannot take backups").await;
     as_root(site, 'b', "mount -o remount,rw /var/backups/evenkeel").await;
     // The same disk that was too full to share with a broker is enough as the backups' own.
@@ -172,6 +173,13 @@ async fn a_cluster_without_gateways_is_corrected(site: &Site) {
             site.must(&format!("evenkeel get greeting --gateway {machine}.test")).await.contains("hello")
         );
     }
+}
+
+async fn an_edited_backup_unit_stays(site: &Site) {
+    let unit = "/etc/systemd/system/evenkeel-backup.service";
+    as_root(site, 'c', &format!("sed -i 's/--keep 7/--keep 30/' {unit}; systemctl daemon-reload")).await;
+    assert!(site.must(DEPLOY).await.contains("c.test keeps its own evenkeel-backup.service"));
+    as_root(site, 'c', &format!("grep -e '--keep 30' {unit}")).await;
 }
 
 async fn only_a_revocation_passes_a_refusal(site: &Site) {

@@ -77,6 +77,11 @@ pub async fn run(args: &DeployArgs, reader: Reader) -> Result<(), Error> {
         .collect();
     for (node, report) in reports.iter().filter(|(_, report)| !report.kept.is_empty()) {
         note(format_args!("note: {} keeps its own {}", before.hosts[*node as usize], report.kept.join(", ")));
+        if let Some(path) = &report.own_backup_unit {
+            note(format_args!(
+                "  so [backup] does not apply there, and its backups are not tested; to change that, delete {path}"
+            ));
+        }
     }
     let plan = format!(
         "plan for {}:\n  {}",

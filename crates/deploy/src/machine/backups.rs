@@ -6,6 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use super::directories;
 use super::systemd::{self, PACKAGED_PROGRAM, POLL_INTERVAL, execute, systemctl, unit_path};
+use super::unit_edits::{is_edited, with_checksum};
 use super::user::User;
 use crate::broker::Listeners;
 use crate::bundle::Backup;
@@ -87,6 +88,7 @@ impl Units {
                 vec![(CONTINUOUS, text.replace("@INPUTS@", inputs))]
             }
         };
+        let files = files.into_iter().map(|(name, text)| (name, with_checksum(&text))).collect();
         Self { files, directory: backup.directory.clone().into() }
     }
 
@@ -109,20 +111,18 @@ impl Units {
     /// Whether none of the machine's present units writes to this directory.
     pub fn has_new_directory(&self) -> bool {
         let line = format!("\nReadWritePaths={}\n", self.directory.display());
-        let mut texts = [SERVICE, CONTINUOUS]
-            .into_iter()
-            .filter_map(|name| files::read_if_present(&unit_path(name)).ok()?);
-        !texts.any(|text| text.contains(&line))
+        ![SERVICE, CONTINUOUS].into_iter().filter_map(generated_text).any(|text| text.contains(&line))
     }
 
     /// The unit that [`Self::install`] would write, start or remove; `None` if there is nothing to do. A unit that
     /// keeps failing counts as started here, and [`Self::has_worked`] reports it.
-    pub fn change(&self) -> Option<&'static str> {
+    pub fn change(&self) -> Option<String> {
         let is_started =
             |name| systemd::property(name, "ActiveState").is_ok_and(|state| state.starts_with("activ"));
         self.started()
             .filter(|name| !self.are_written() || !is_started(name) || !systemd::is_enabled(name))
-            .or_else(|| self.obsolete().next())
+            .map(str::to_owned)
+            .or_else(|| Some(format!("{} (to end its backups)", self.obsolete().next()?)))
     }
 
     /// The complete backup files in the directory: those of this cluster, and the others.
@@ -147,10 +147,7 @@ impl Units {
             .max();
         let written_at =
             self.backups(uuid).0.into_iter().filter_map(|name| modified(self.directory.join(name))).max();
-        uuid.is_some()
-            && written_at.max(proven_at) > changed_at
-            && !has_failed(service)
-            && !(*service == SERVICE && has_recorded_failure())
+        uuid.is_some() && written_at.max(proven_at) > changed_at && self.failed_service().is_none()
     }
 
     /// Has the service take a backup now, and waits for its result.
@@ -193,9 +190,18 @@ impl Units {
         Err(Error::Program(format!("the backup {problem}; {}", systemd::end_of_log(service))))
     }
 
-    /// A unit of the same name that the operator has written.
-    pub fn foreign(&self) -> Option<&'static str> {
-        self.files.iter().map(|(name, _)| *name).find(|name| unit_path(name).exists() && !is_generated(name))
+    /// A unit that is in the way of these, because the operator has written, edited or masked it. `keep` is the folder's.
+    pub fn foreign(&self, keep: u32) -> Option<&'static str> {
+        [SERVICE, TIMER, CONTINUOUS].into_iter().find(|name| match generated_text(name) {
+            Some(text) => is_edited(&text, keep),
+            None => unit_path(name).exists() && self.files.iter().any(|(wanted, _)| wanted == name),
+        })
+    }
+
+    /// The service, if the machine has it and its last run has failed.
+    pub fn failed_service(&self) -> Option<&'static str> {
+        let (service, _) = *self.files.first()?;
+        (has_failed(service) || service == SERVICE && has_recorded_failure()).then_some(service)
     }
 
     pub fn remove_obsolete(&self) -> Result<(), Error> {
@@ -242,8 +248,13 @@ fn has_failed(service: &str) -> bool {
 
 /// Whether `install` has written this unit. Operators may have their own under the same name.
 fn is_generated(name: &str) -> bool {
+    generated_text(name).is_some()
+}
+
+fn generated_text(name: &str) -> Option<String> {
     files::read_if_present(&unit_path(name))
-        .is_ok_and(|text| text.is_some_and(|text| text.starts_with("# Written by `evenkeel install`")))
+        .ok()?
+        .filter(|text| text.starts_with("# Written by `evenkeel install`"))
 }
 
 pub fn check_schedule(backup: &Backup) -> Result<(), Error> {

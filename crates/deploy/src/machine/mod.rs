@@ -9,5 +9,6 @@ mod program;
 pub mod report;
 pub mod state;
 pub mod systemd;
+mod unit_edits;
 pub mod update;
 mod user;

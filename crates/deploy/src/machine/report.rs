@@ -50,6 +50,8 @@ pub struct Report {
     /// Where it listens by its present settings.
     pub present_listeners: Option<Listeners>,
     pub backup: BackupState,
+    /// The path of a backup unit that the operator has written or edited. While there is one, all backup units stay as they are.
+    pub own_backup_unit: Option<String>,
     /// Whether the backup directory has backups of another cluster, and none of this one.
     pub has_only_foreign_backups: bool,
 }

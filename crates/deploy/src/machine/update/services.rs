@@ -89,11 +89,17 @@ impl Update {
     pub(super) fn plan_backups(&mut self, machine: &Machine, user: User) -> Result<(), Error> {
         let units = self.wanted_backup_units();
         let report = &mut self.report;
-        if let Some(name) = units.foreign() {
+        if let Some(name) = self.manifest.backup.as_ref().and_then(|backup| units.foreign(backup.keep)) {
             report.kept.push(name.to_owned());
+            report.own_backup_unit = Some(systemd::unit_path(name).display().to_string());
+            if let Some(service) = units.failed_service() {
+                report.backup = BackupState::Blocked(format!(
+                    "its own {service} has failed; correct it, and start it again"
+                ));
+            }
             return Ok(());
         }
-        let mut change = units.change().map(str::to_owned);
+        let mut change = units.change();
         if let Some(backup) = &self.manifest.backup {
             let found = directories::check(&units.directory, user)
                 .and_then(|found| {
