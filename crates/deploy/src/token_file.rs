@@ -124,20 +124,14 @@ pub fn check(text: &str) -> Result<(), String> {
     }
 }
 
-/// The labels of the tokens that `before` accepts and `after` does not: first those that `after` revokes, and then those
-/// whose lines it merely lacks.
+/// The labels of the tokens that `after` newly revokes, and of those that `before` accepts and `after` merely lacks.
 pub fn withdrawn(before: &str, after: &str) -> (Vec<String>, Vec<String>) {
-    let after = by_hash(after);
-    let mut revoked = Vec::new();
-    let mut dropped = Vec::new();
-    for entry in entries(before).filter(|entry| !entry.is_revoked) {
-        match after.get(entry.hash) {
-            Some(later) if later.is_revoked => revoked.push(entry.label()),
-            Some(_) => {}
-            None => dropped.push(entry.label()),
-        }
-    }
-    (revoked, dropped)
+    let [before, after] = [before, after].map(by_hash);
+    let revoked = after
+        .values()
+        .filter(|entry| entry.is_revoked && before.get(entry.hash).is_none_or(|known| !known.is_revoked));
+    let dropped = before.values().filter(|entry| !entry.is_revoked && !after.contains_key(entry.hash));
+    (revoked.map(Entry::label).collect(), dropped.map(Entry::label).collect())
 }
 
 /// `new`, with what was added, edited and revoked in `local` since both were `base`. A revocation on either side wins.
@@ -242,7 +236,8 @@ mod tests {
         let revoked = revoke(&file("a b #c"), |entry| entry.name != "a");
         assert_eq!(revoked, file("a #b #c"));
         assert!(accepts(&revoked, "a") && !accepts(&revoked, "b"));
-        let (gone, dropped) = withdrawn(&file("a b d"), &revoked);
+        let (gone, dropped) = withdrawn(&file("a b #c d"), &revoked);
+        assert_eq!(withdrawn(&file("a #c"), &revoked).0, gone, "also if its line was deleted before");
         assert!(
             matches!((&gone[..], &dropped[..]), ([b], [d]) if b.starts_with("b (") && d.starts_with("d ("))
         );
