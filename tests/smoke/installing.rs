@@ -191,6 +191,7 @@ async fn nothing_is_overwritten() {
         ("evenkeel tls renew one --continue", "begin with --new-ca"),
         ("evenkeel install --root 'a b' one/broker-1.tar", "belongs to broker 0"),
         ("head -c 3000 one/broker-1.tar | evenkeel install --root two -", "give a broker-N.tar"),
+        (&format!("sed -i '/^name/s/one/uno/' one/cluster.toml && {install}"), "cannot be renamed"),
     ] {
         let refused = site.run(line).await.unwrap_err();
         assert!(refused.contains(expected), "{refused}");

@@ -50,6 +50,12 @@ pub(super) fn identify(
             (true, true) => {}
             (true, false) if manifest.left.contains(&its_node) => replaces = Some(whose),
             (false, _) if manifest.former_ids.contains(its_cluster) => replaces = Some(whose),
+            (false, _) if manifest.lineage.history.contains(&machine.record.installed.origin) => {
+                return Err(Error::Invalid(format!(
+                    "this folder has installed cluster {its_cluster:?} here, and now describes {cluster:?}; a cluster cannot be renamed, so \
+                     restore the `name` and the `former_ids` that cluster.toml had"
+                )));
+            }
             _ => return refuse(&path, &whose),
         }
     }
