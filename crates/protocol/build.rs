@@ -40,6 +40,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // The system group holds these as JSON.
         .type_attribute(".evenkeel.internal.v1.Routing", serde)
         .type_attribute(".evenkeel.v2.Colocation", serde)
+        // Backups hold this as JSON.
+        .type_attribute(".evenkeel.internal.v1.Recovery", serde)
+        .type_attribute(".evenkeel.internal.v1.Recovery", r#"#[serde(rename_all = "camelCase")]"#)
         // Rare, and the messages around them are moved for every write.
         .boxed(".evenkeel.internal.v1.Misrouted.routing")
         .boxed(".evenkeel.internal.v1.Command.routing")

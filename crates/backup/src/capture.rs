@@ -33,6 +33,8 @@ use evenkeel_admin::output::note;
 use evenkeel_admin::polling::poll_until;
 use evenkeel_client::{Client, ClientError, Cursor, ListQuery, Watch, WatchQuery};
 use evenkeel_cluster::chain::{Gap, Origin, Positions};
+use evenkeel_cluster::history::SKIP_STEP;
+use evenkeel_cluster::map::Refounding;
 use evenkeel_protocol::internal::v1::Routing;
 use evenkeel_protocol::v1::Consistency;
 use evenkeel_protocol::v2::{ListResponse, Record};
@@ -44,6 +46,7 @@ use tonic::Code;
 use crate::error::Error;
 use crate::feed::{Changes, Cluster, Feed, apart, lost_partition, owners};
 use crate::format::{BackupWriter, Ending, Header, Summary, Time};
+use crate::lineage::{Recoveries, ever_lost};
 use crate::mark;
 use crate::selection::Only;
 
@@ -129,10 +132,11 @@ pub async fn capture(
     if !is_whole && owners != crate::feed::owners(client, count).await? {
         return Err(Error::Interrupted("a partition was split during the backup; take it again".into()));
     }
+    let recoveries = Box::pin(read_recoveries(cluster, &ending.positions, owners.first_count())).await?;
     // Before the last line, so that not even a pipe gets a complete backup of half a restore.
     mark::refuse_known_unfinished(client).await?;
     let every_ms = wanted.every.map(|every| every.as_millis() as u64);
-    let summary = backup.file.end(Ending { every_ms, ..ending }).map_err(unwritable)?;
+    let summary = backup.file.end(Ending { every_ms, recoveries, ..ending }).map_err(unwritable)?;
     if backup.misplaced > 0 {
         note(format_args!(
             "warning: misplaced records: {}. The backup lacks those whose keys exist in their own partitions too; run \
@@ -233,9 +237,10 @@ impl<W: Write> Backup<'_, W> {
         let goal = match goal {
             Some(cut) => cut,
             None => {
+                let epochs = self.feed.holding(Box::pin(cluster.epochs())).await?;
                 let asked_at = Time::now();
                 let opened = Box::pin(open_watch(cluster, Positions::new(), self.leader_timeout()));
-                apart(asked_at, self.feed.holding(opened).await?.positions().clone())
+                Ending { epochs, ..apart(asked_at, self.feed.holding(opened).await?.positions().clone()) }
             }
         };
         if goal.positions.keys().any(|id| self.listing_of(*id).is_none()) {
@@ -422,6 +427,38 @@ pub async fn open_watch(
         Some(message) => Err(Error::Leaderless(message)),
         None => Ok(watch),
     }
+}
+
+/// The recoveries that have led to these positions. A partition names them when it refuses a watch beyond its log.
+pub async fn read_recoveries(
+    cluster: &Cluster,
+    positions: &Positions,
+    first_count: u32,
+) -> Result<Recoveries, Error> {
+    let mut found = Recoveries::new();
+    // A child that waits for its keys would not respond.
+    let serves = |id: &u32| !positions[id].is_multiple_of(Refounding::INDEX_STEP);
+    for partition in ever_lost(positions, first_count).into_iter().filter(serves) {
+        let refused = async {
+            let mut watch = match cluster.watch(partition, positions[&partition] + SKIP_STEP).await {
+                Ok(watch) => watch,
+                Err(error) => return error,
+            };
+            loop {
+                if let Err(error) = watch.next_with_ttls().await {
+                    return error;
+                }
+            }
+        };
+        let refused = timeout_at(Instant::now() + LEADER_TIMEOUT, Box::pin(refused));
+        let error = refused.await.map_err(|_| leaderless(partition))?;
+        if lost_partition(&error).is_none() {
+            return Err(error.into());
+        }
+        let named = error.refusal().and_then(|refusal| refusal.metadata.get("recoveries"));
+        found.extend(named.and_then(|json| Some((partition, serde_json::from_str(json).ok()?))));
+    }
+    Ok(found)
 }
 
 fn taken_again(gap: Gap) -> Error {

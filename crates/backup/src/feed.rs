@@ -1,6 +1,6 @@
 //! The changes of all partitions, as far as they belong into a file.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
 
 use evenkeel_client::{Client, ClientError, ClusterUuid, Cursor, Watch, WatchQuery};
@@ -135,8 +135,22 @@ impl Cluster {
         if self.has_keyspace { self.client.keyspace().await } else { Ok(Keyspace::default()) }
     }
 
+    /// For [`Ending::epochs`].
+    pub async fn epochs(&self) -> Result<BTreeMap<u32, (u64, u64)>, ClientError> {
+        let partitions = self.client.topology().await?.partitions;
+        Ok(partitions.iter().filter_map(|of| Some((of.partition_id, (of.epoch?.term, of.leader?)))).collect())
+    }
+
+    /// Watches one partition.
+    pub async fn watch(&self, partition: u32, after: u64) -> Result<Watch, ClientError> {
+        let cursor = Cursor { cluster: self.origin.cluster, positions: [(partition, after)].into() };
+        let query = WatchQuery { partition_ids: vec![partition], ..WatchQuery::default() };
+        Box::pin(self.client.watch_from(cursor, query)).await
+    }
+
     /// Asks for a cut once. Returns it with its origin, which is another if the gateway's cluster has changed.
     pub async fn cut(&self) -> Result<(Origin, Ending), ClientError> {
+        let epochs = self.epochs().await?;
         let asked_at = Time::now();
         let cut = self.client.cut().await?;
         let positions: Positions = cut.positions.iter().map(|at| (at.partition_id, at.position)).collect();
@@ -144,7 +158,12 @@ impl Cluster {
             Origin { cluster: ClusterUuid::from_wire(&cut.cluster_uuid), partitions: positions.len() as u32 };
         Ok((
             origin,
-            Ending { consistent: true, gateway_unix_ms: cut.at_unix_ms, ..apart(asked_at, positions) },
+            Ending {
+                consistent: true,
+                gateway_unix_ms: cut.at_unix_ms,
+                epochs,
+                ..apart(asked_at, positions)
+            },
         ))
     }
 }

@@ -15,6 +15,7 @@ mod follow;
 pub mod format;
 mod key_set;
 pub mod latest;
+mod lineage;
 mod lock;
 mod mark;
 mod part;

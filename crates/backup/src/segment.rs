@@ -18,6 +18,7 @@ use crate::directory::CLOCK_SKEW_MAX;
 use crate::error::Error;
 use crate::feed::{Changes, Cluster, Feed, apart, lost_partition};
 use crate::format::{BackupWriter, Ending, Header, Summary, Time};
+use crate::lineage::Recoveries;
 use crate::mark;
 
 /// How long changes are written after a failed attempt at a cut.
@@ -92,6 +93,8 @@ pub struct Segment<'a, W: Write> {
     previous_at: Time,
     /// The file has exactly the changes up to these.
     positions: Positions,
+    /// Those of the full backup, because a recovery ends the chain.
+    recoveries: Recoveries,
     every: Duration,
     /// When to ask for a cut.
     due: Instant,
@@ -119,6 +122,7 @@ impl<'a, W: Write> Segment<'a, W> {
             routing: Routing { partitions_count: origin.partitions, rules, ..Routing::default() },
             previous_at: ending.at,
             positions: ending.positions.clone(),
+            recoveries: ending.recoveries.clone(),
             every,
             due: Instant::now() + every.saturating_sub(Time::now().since(ending.asked_at)),
             stopping,
@@ -146,7 +150,13 @@ impl<'a, W: Write> Segment<'a, W> {
         // Each time stands for one cut.
         let at = ending.at.max(self.previous_at.plus(Duration::from_millis(1)));
         let every_ms = Some(self.every.as_millis() as u64);
-        Ok(self.file.end(Ending { at, every_ms, positions: self.positions, ..ending })?)
+        Ok(self.file.end(Ending {
+            at,
+            every_ms,
+            positions: self.positions,
+            recoveries: self.recoveries,
+            ..ending
+        })?)
     }
 
     /// Follows one watch up to one cut.

@@ -6,14 +6,15 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use evenkeel_cluster::chain::{Positions, was_lost};
-use evenkeel_cluster::history::{has_skipped, losses};
+use evenkeel_cluster::chain::was_lost;
+use evenkeel_cluster::history::has_skipped;
 use evenkeel_cluster::map::Refounding;
 use evenkeel_input::Stream;
 
 use crate::directory::{self, CLOCK_SKEW_MAX, Chain, Name, UUID_DIGITS, digits};
 use crate::error::Error;
 use crate::format::{Ending, Header, Summary, Time};
+use crate::lineage::Lineage;
 use crate::part::{OnLine, Part, shown};
 
 /// After this many intervals without a cut, a continuous backup was not running.
@@ -81,6 +82,8 @@ impl Walk {
             if let Some(ending) = self.parts.last_mut().and_then(|part| part.checked.summary.ending.as_mut())
             {
                 ending.positions.clear();
+                ending.recoveries.clear();
+                ending.epochs.clear();
             }
             self.parts.push(part);
         }
@@ -238,15 +241,15 @@ impl Directory {
         })
     }
 
-    /// The newest chain from before a partition lost data on its way to the `later` positions, with its last readable
+    /// The newest chain from before a partition lost data on its way to the `later` state, with its last readable
     /// file. Fails if a newer chain cannot be read, because that may be the one.
-    pub fn last_before_loss(&self, later: &Positions) -> Result<Option<(&Chain, Summary)>, Error> {
-        if !later.values().any(|position| has_skipped(0, *position)) {
+    pub fn last_before_loss(&self, later: &Lineage) -> Result<Option<(&Chain, Summary)>, Error> {
+        if !later.positions.values().any(|position| has_skipped(0, *position)) {
             return Ok(None);
         }
         for chain in self.chains.iter().rev() {
             let last = last_summary(&self.path, chain)?;
-            if last.positions().is_some_and(|earlier| !losses(earlier, later).is_empty()) {
+            if last.lineage().is_some_and(|earlier| !later.losses_since(&earlier).is_empty()) {
                 return Ok(Some((chain, last)));
             }
         }

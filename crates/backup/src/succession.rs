@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use evenkeel_cluster::history::{has_skipped, losses};
+use evenkeel_cluster::history::has_skipped;
 
 use crate::format::{Summary, listed};
 
@@ -36,14 +36,19 @@ pub fn continues(newer: &Summary, older: &Summary) -> Result<(), Break> {
     if newer.header.cluster() != older.header.cluster() {
         return Err(Break::OtherCluster);
     }
-    let (Some(new), Some(old)) = (newer.positions(), older.positions()) else { return Ok(()) };
+    let (Some(new), Some(old)) = (newer.lineage(), older.lineage()) else { return Ok(()) };
     let those = |holds: fn(u64, u64) -> bool| -> BTreeSet<u32> {
-        old.iter()
-            .filter(|(id, then)| new.get(id).is_some_and(|now| holds(**then, *now)))
+        old.positions
+            .iter()
+            .filter(|(id, then)| new.positions.get(id).is_some_and(|now| holds(**then, *now)))
             .map(|(id, _)| *id)
             .collect()
     };
-    let lost = if older.header.only.is_empty() { losses(old, new) } else { those(has_skipped) };
+    let lost = if older.header.only.is_empty() {
+        new.losses_since(&old)
+    } else {
+        new.recovered_since(&old).chain(those(has_skipped)).collect()
+    };
     if !lost.is_empty() {
         return Err(Break::Loss(lost));
     }

@@ -5,11 +5,13 @@
 
 use std::collections::BTreeSet;
 
+use evenkeel_protocol::internal::v1::Recovery;
+
 use crate::chain::{Positions, was_lost};
 use crate::map::Refounding;
 
-/// A log skips to the second multiple of this after its end. It is a month of entries at 100,000 a second, and fits 256
-/// times into an era.
+/// A log skips into the second step of this size after its end. It is a month of entries at 100,000 a second, and fits
+/// 256 times into an era.
 pub const SKIP_STEP: u64 = 1 << 38;
 
 /// Whether a log has skipped, or begun an era, between these positions.
@@ -17,11 +19,10 @@ pub fn has_skipped(earlier: u64, later: u64) -> bool {
     later / SKIP_STEP >= earlier / SKIP_STEP + 2
 }
 
-/// Where the log ended before its first skip beyond `position`, given where it ended before each skip that is
-/// remembered. `None` if that skip is not among them.
-pub fn survived_position(before_skips: &[u64], position: u64) -> Option<u64> {
-    let first = before_skips.iter().copied().find(|end| !has_skipped(*end, position))?;
-    (!has_skipped(position, first)).then_some(first)
+/// Where a log that has reached `position` continued after its `last` recovery. Release 0.5.0 records none, and
+/// continues at the start of a step.
+pub fn continued_at(position: u64, last: Option<Recovery>) -> u64 {
+    last.map_or(0, |last| last.position).clamp(position - position % SKIP_STEP, position)
 }
 
 /// The partitions that may lack writes at the `later` positions which they had at the `earlier` ones: they have lost a
@@ -43,20 +44,6 @@ mod tests {
     use super::*;
 
     const ERA: u64 = Refounding::INDEX_STEP;
-
-    #[test]
-    fn a_position_finds_the_first_skip_beyond_it() {
-        let ends = [50, 2 * SKIP_STEP + 9];
-        for (ends, position, expected) in [
-            (&ends[..], 40, Some(50)),
-            (&ends, 60, Some(50)),
-            (&ends, 2 * SKIP_STEP + 1, Some(2 * SKIP_STEP + 9)),
-            (&ends, 4 * SKIP_STEP, None),
-            (&ends[1..], 40, None),
-        ] {
-            assert_eq!(survived_position(ends, position), expected, "{ends:?} {position}");
-        }
-    }
 
     #[test]
     fn skips_and_eras_are_losses_but_splits_are_not() {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use evenkeel_controller::backups::NotRecorded;
 use evenkeel_controller::pools::Refused;
+use evenkeel_protocol::internal::v1::Recovery;
 use evenkeel_protocol::v1::{RequestId, WriteError};
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, ERROR_DOMAIN, NodeId, PartitionId, Revision};
 use evenkeel_transport::Denied;
@@ -138,12 +139,12 @@ pub(crate) enum Refusal {
         "changes of partition {partition} are kept from position {first_available_position} on; list the \
          records again and watch from there"
     )]
-    OutOfRange { partition: PartitionId, first_available_position: u64, survived_position: Option<u64> },
+    OutOfRange { partition: PartitionId, first_available_position: u64 },
     #[error(
         "partition {partition} has never been at position {after}, which is from another cluster, or from before its disks were restored; \
          list the records again and watch from there"
     )]
-    BeyondEnd { partition: PartitionId, after: u64, first_available_position: u64 },
+    BeyondEnd { partition: PartitionId, after: u64, first_available_position: u64, recoveries: Vec<Recovery> },
     #[error(
         "the watch had not begun in partition {partition}, which had no leader, and would miss changes; list the records again and watch from there"
     )]
@@ -407,14 +408,16 @@ impl Refusal {
             Self::TooLarge { actual, limit, .. } => {
                 vec![("actual", actual.to_string()), ("limit", limit.to_string())]
             }
-            Self::OutOfRange { partition, first_available_position, survived_position: Some(survived) } => {
+            Self::BeyondEnd { partition, first_available_position, recoveries, .. }
+                if !recoveries.is_empty() =>
+            {
                 vec![
                     ("partition_id", partition.to_string()),
                     ("first_available_position", first_available_position.to_string()),
-                    ("survived_position", survived.to_string()),
+                    ("recoveries", serde_json::json!(recoveries).to_string()),
                 ]
             }
-            Self::OutOfRange { partition, first_available_position, .. }
+            Self::OutOfRange { partition, first_available_position }
             | Self::BeyondEnd { partition, first_available_position, .. } => vec![
                 ("partition_id", partition.to_string()),
                 ("first_available_position", first_available_position.to_string()),

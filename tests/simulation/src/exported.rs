@@ -20,7 +20,7 @@ const ROLE_DELAY_MARGIN: Duration = Duration::from_secs(3);
 /// How long the gateway may show another leader than the brokers export. It waits 3 s for a status, and the last one may
 /// have been held up for as long.
 const LEADER_DELAY: Duration = Duration::from_secs(7);
-/// A log begins, or continues after a loss, at a multiple of this. The indexes in between are no entries.
+/// A log begins at a multiple of this, and skips more than this after a loss. The indexes in between are no entries.
 const INDEX_STEP: u64 = 1 << 38;
 
 /// What is remembered of one broker's replica.
@@ -200,7 +200,9 @@ fn check_lag(
     let first = leader.appended - leader.appended % INDEX_STEP;
     let (least, most) = log.positions().into_inner();
     let position = leader.appended.saturating_sub(lag.entries as u64).max(first);
-    if !(least..=most.max(first)).contains(&position) {
+    // For a follower from before a skip, the lag counts from the skip, which the leader has purged.
+    let is_across_skip = leader.appended.saturating_sub(least) >= INDEX_STEP && position < leader.purged;
+    if !is_across_skip && !(least..=most.max(first)).contains(&position) {
         return Err(format!(
             "it exports a lag of {} entries at {}, and that log has lately ended between {least} and {most}",
             lag.entries, leader.appended

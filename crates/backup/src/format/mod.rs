@@ -40,6 +40,7 @@ use xxhash_rust::xxh3::xxh3_128;
 pub use self::checked::{Checked, Line};
 pub use self::time::Time;
 pub use self::writer::BackupWriter;
+use crate::lineage::{Lineage, Recoveries};
 
 /// Format of this version's backups. Another number means that older versions would misread them.
 const FORMAT: u32 = 1;
@@ -159,6 +160,12 @@ pub struct Ending {
     pub gateway_unix_ms: u64,
     /// Where the next segment begins.
     pub positions: Positions,
+    /// The recoveries that have led to these positions.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub recoveries: Recoveries,
+    /// The term and the id of each partition's leader just before the cut. The file has every write of earlier leaders.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub epochs: BTreeMap<u32, (u64, u64)>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub colocations: Vec<Colocation>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -169,6 +176,10 @@ pub struct Ending {
 }
 
 impl Ending {
+    pub(crate) fn lineage(&self) -> Lineage {
+        Lineage { positions: self.positions.clone(), recoveries: self.recoveries.clone() }
+    }
+
     pub fn with_keyspace(self, Keyspace { colocations, last_token }: Keyspace) -> Self {
         Self { colocations, token_floor: (last_token > 0).then_some(last_token), ..self }
     }
@@ -250,6 +261,11 @@ impl Summary {
     /// Where the file ends. `None` before release 0.5.0.
     pub(crate) fn positions(&self) -> Option<&Positions> {
         self.ending.as_ref().map(|ending| &ending.positions)
+    }
+
+    /// Where the file ends, and how the cluster got there. `None` before release 0.5.0.
+    pub(crate) fn lineage(&self) -> Option<Lineage> {
+        self.ending.as_ref().map(Ending::lineage)
     }
 
     /// Whether it is of one instant, and of which, for people.

@@ -3,18 +3,21 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use evenkeel_client::{Client, ClientError, Cursor, Watch, WatchQuery};
+use evenkeel_client::{Client, ClientError};
 use evenkeel_cluster::Owners;
 use evenkeel_cluster::chain::{Positions, was_lost};
-use evenkeel_cluster::history::{SKIP_STEP, has_skipped};
+use evenkeel_cluster::history::{SKIP_STEP, continued_at, has_skipped};
 use evenkeel_cluster::map::Refounding;
 use evenkeel_protocol::PartitionId;
+use evenkeel_protocol::internal::v1::Recovery;
 use tokio::time::timeout;
 
-use crate::capture::{leaderless, open_watch};
+use crate::capture::{leaderless, open_watch, read_recoveries};
 use crate::error::Error;
 use crate::feed::{Cluster, lost_partition, owners};
+use crate::format::Ending;
 use crate::key_set::KeySetBuilder;
+use crate::lineage::Lineage;
 
 /// A partition that sends nothing for this long has no leader.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
@@ -34,7 +37,7 @@ pub enum Damage {
 pub struct Present {
     pub cluster: Cluster,
     pub owners: Owners,
-    pub positions: Positions,
+    pub lineage: Lineage,
 }
 
 impl Present {
@@ -44,46 +47,36 @@ impl Present {
         cluster.only = only;
         let owners = owners(client, cluster.origin.partitions).await?;
         let positions = Box::pin(open_watch(&cluster, Positions::new(), None)).await?.positions().clone();
-        Ok(Self { cluster, owners, positions })
+        let recoveries = Box::pin(read_recoveries(&cluster, &positions, owners.first_count())).await?;
+        Ok(Self { cluster, owners, lineage: Lineage { positions, recoveries } })
     }
 
-    /// The partitions that have had a loss since a backup that ends at these positions.
-    pub async fn damage_since(&self, backup: &Positions) -> Result<BTreeMap<u32, Damage>, Error> {
-        let mut found = BTreeMap::new();
-        for id in self.owners.serving().filter(|id| self.positions.contains_key(&id.0)) {
-            let Some((holder, backed_up)) = holder_in(backup, id, &self.owners) else { continue };
-            let now = self.positions.get(&holder).copied().unwrap_or(backed_up);
-            if was_lost(id.0, backup, &self.positions) {
-                found.insert(id.0, Damage::Behind { backed_up });
-            } else if has_skipped(backed_up, now) && !was_lost(holder, backup, &self.positions) {
-                let damage = match self.survived_position(holder, backed_up).await? {
-                    Some(survived) if survived < backed_up => Damage::Behind { backed_up },
-                    Some(_) => Damage::Ahead,
-                    None => Damage::Unknown,
-                };
-                found.insert(id.0, damage);
-            } else if holder != id.0 && has_skipped(0, self.positions[&id.0] % Refounding::INDEX_STEP) {
-                // It got its keys after the backup, so any survivor was later.
-                found.insert(id.0, Damage::Ahead);
+    /// The partitions that have had a loss since the backup with this ending.
+    pub fn damage_since(&self, backup: &Ending) -> BTreeMap<u32, Damage> {
+        let (earlier, positions) = (backup.lineage(), &self.lineage.positions);
+        let damage = |id: PartitionId| {
+            let own_position = *positions.get(&id.0)?;
+            let (holder, backed_up) = holder_in(&backup.positions, id, &self.owners)?;
+            if was_lost(id.0, &backup.positions, positions) {
+                return Some(Damage::Behind { backed_up });
             }
-        }
-        Ok(found)
+            if !was_lost(holder, &backup.positions, positions) {
+                if let Some(recovery) = self.lineage.first_recovery_since(&earlier, holder) {
+                    return Some(compare(recovery, backed_up, backup.epochs.get(&holder).copied()));
+                }
+                if positions.get(&holder).is_some_and(|now| has_skipped(backed_up, *now)) {
+                    return Some(Damage::Unknown);
+                }
+            }
+            // It got its keys after the backup, so any survivor was later.
+            (holder != id.0 && has_skipped(0, own_position % Refounding::INDEX_STEP)).then_some(Damage::Ahead)
+        };
+        self.owners.serving().filter_map(|id| Some((id.0, damage(id)?))).collect()
     }
 
-    /// Where the survivor's log ended. A partition says that when it refuses a watch from before its loss.
-    async fn survived_position(&self, partition: u32, before_loss: u64) -> Result<Option<u64>, Error> {
-        let refused = async {
-            let mut watch = self.watch(partition, before_loss).await?;
-            while watch.next_with_ttls().await?.position <= before_loss {}
-            Ok::<_, ClientError>(())
-        };
-        match timeout(SILENCE_MAX, Box::pin(refused)).await.map_err(|_| leaderless(partition))? {
-            Err(error) if lost_partition(&error).is_none() => Err(error.into()),
-            Err(error) => Ok(error
-                .refusal()
-                .and_then(|refusal| refusal.metadata.get("survived_position")?.parse().ok())),
-            Ok(()) => Ok(None),
-        }
+    /// How many recoveries the partition remembers beyond this position.
+    pub fn recoveries_after(&self, partition: u32, position: u64) -> usize {
+        self.lineage.recoveries_of(partition).iter().filter(|recovery| recovery.position > position).count()
     }
 
     /// Adds the keys that were written or deleted since the partition recovered. Returns false if it no longer has
@@ -93,11 +86,11 @@ impl Present {
         partition: u32,
         keys: &mut KeySetBuilder,
     ) -> Result<bool, Error> {
-        let now = self.positions.get(&partition).copied().unwrap_or_default();
-        let mut reached = now - now % SKIP_STEP;
+        let now = self.lineage.positions.get(&partition).copied().unwrap_or_default();
+        let mut reached = continued_at(now, self.lineage.recoveries_of(partition).last().copied());
         let unless_dropped =
             |error: ClientError| lost_partition(&error).map(|_| false).ok_or_else(|| error.into());
-        let mut watch = match self.watch(partition, reached).await {
+        let mut watch = match self.cluster.watch(partition, reached).await {
             Ok(watch) => watch,
             Err(error) => return unless_dropped(error),
         };
@@ -117,11 +110,22 @@ impl Present {
         }
         Ok(true)
     }
+}
 
-    async fn watch(&self, partition: u32, after: u64) -> Result<Watch, ClientError> {
-        let cursor = Cursor { cluster: self.cluster.origin.cluster, positions: [(partition, after)].into() };
-        let query = WatchQuery { partition_ids: vec![partition], ..WatchQuery::default() };
-        Box::pin(self.cluster.client.watch_from(cursor, query)).await
+/// Compares a recovery's survivor with a backup that ends at the position `backed_up`, and was taken under `epoch` or a
+/// later leader.
+fn compare(recovery: Recovery, backed_up: u64, epoch: Option<(u64, u64)>) -> Damage {
+    let before_recovery = recovery.position.saturating_sub(1);
+    if has_skipped(backed_up, recovery.survived_position) {
+        // The recovery that followed the backup is forgotten.
+        Damage::Unknown
+    } else if epoch > Some((recovery.survived_term, recovery.survived_leader)) {
+        // The survivor followed a deposed leader. However long its log is, what the backup lacks was never committed.
+        Damage::Behind { backed_up: before_recovery }
+    } else if recovery.survived_position < backed_up {
+        Damage::Behind { backed_up: backed_up.min(before_recovery) }
+    } else {
+        Damage::Ahead
     }
 }
 
@@ -145,6 +149,26 @@ fn holder_in(backup: &Positions, id: PartitionId, owners: &Owners) -> Option<(u3
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_survivor_is_judged_by_its_leader_and_then_by_its_position() {
+        let position = 2 * SKIP_STEP + 500;
+        let recovery =
+            Recovery { id: 1, position, survived_position: 40, survived_term: 3, survived_leader: 1 };
+        for (case, backed_up, epoch, expected) in [
+            ("the same leader", 30, Some((3, 1)), Damage::Ahead),
+            ("a backup of release 0.5.0", 40, None, Damage::Ahead),
+            ("it lagged", 41, Some((3, 1)), Damage::Behind { backed_up: 41 }),
+            ("the tail of a deposed leader", 30, Some((4, 0)), Damage::Behind { backed_up: position - 1 }),
+            ("an abandoned recovery", position + 900, None, Damage::Behind { backed_up: position - 1 }),
+        ] {
+            assert_eq!(compare(recovery, backed_up, epoch), expected, "{case}");
+        }
+        assert_eq!(
+            compare(Recovery { survived_position: 2 * SKIP_STEP, ..recovery }, 30, None),
+            Damage::Unknown
+        );
+    }
 
     #[test]
     fn a_second_skip_is_noticed() {

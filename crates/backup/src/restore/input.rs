@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use evenkeel_admin::output::note;
-use evenkeel_cluster::history::losses;
 use evenkeel_cluster::restore_source::RestoreSource;
 use evenkeel_protocol::v2::Colocation;
 
@@ -227,14 +226,14 @@ impl Backup {
                 listed(&last.header.only)
             ));
         }
-        if let Some((directory, later)) = self.directory.as_ref().zip(last.positions())
-            && let Ok(Some((_, before))) = directory.last_before_loss(later)
-            && let Some(earlier) = before.positions()
+        if let Some((directory, later)) = self.directory.as_ref().zip(last.lineage())
+            && let Ok(Some((_, before))) = directory.last_before_loss(&later)
+            && let Some(earlier) = before.lineage()
         {
             note(format_args!(
                 "warning: partition {} lost data before this backup. Unless that was restored in time, only the \
                  backup of --until {} has it",
-                listed(&losses(earlier, later)),
+                listed(&later.losses_since(&earlier)),
                 before.at()
             ));
         }

@@ -12,7 +12,6 @@ use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::note;
 use evenkeel_client::Client;
 use evenkeel_cluster::chain::Positions;
-use evenkeel_cluster::history::losses;
 use serde_json::json;
 
 use super::damage::{Damage, Present, has_recovered_twice};
@@ -24,6 +23,7 @@ use crate::directory::digits;
 use crate::error::Error;
 use crate::format::{Time, listed};
 use crate::key_set::KeySetBuilder;
+use crate::lineage::{Lineage, ever_lost};
 use crate::selection::Only;
 use crate::source::Directory;
 
@@ -42,9 +42,20 @@ pub struct LostWrites<'a> {
 /// What one backup has given back.
 struct Repaired {
     at: Time,
-    /// Those that were behind it.
-    partitions: BTreeSet<u32>,
+    /// The result of [`partitions_behind`].
+    behind: Positions,
     counts: Counts,
+}
+
+impl Repaired {
+    /// Whether one recovery has put a partition `behind` both this backup and an earlier one. Its old copy then does
+    /// not show which records were written between the two.
+    fn shares_recovery(&self, behind: &Positions, present: &Present) -> bool {
+        behind.iter().any(|(id, earlier)| {
+            let since = |position| present.recoveries_after(*id, position);
+            self.behind.get(id).is_some_and(|later| since(*later) == since(*earlier))
+        })
+    }
 }
 
 impl LostWrites<'_> {
@@ -54,7 +65,7 @@ impl LostWrites<'_> {
         let (ours, has_until) = (present.cluster.origin.cluster, input.until.is_some());
         input.choose_cluster(&digits(ours), Target::Repaired)?;
         if let (Files::Directory(directory), false) = (&mut input.files, has_until) {
-            let found = self.go_back(directory, &present.positions);
+            let found = self.go_back(directory, &present.lineage);
             found.map_err(|error| error.context("", "; or choose an earlier backup with --until"))?;
         }
         let mut backup = input.check(None)?;
@@ -65,13 +76,13 @@ impl LostWrites<'_> {
                     .into(),
             ));
         }
-        let earlier = backup.directory.take().filter(|_| !has_until).zip(backup.last().positions().cloned());
-        if let Some((directory, positions)) = &earlier {
-            self.refuse_undoing_a_repair(directory, positions, backup.last().at())?;
+        let earlier = backup.directory.take().filter(|_| !has_until).zip(backup.last().lineage());
+        if let Some((directory, lineage)) = &earlier {
+            self.refuse_undoing_a_repair(directory, lineage, backup.last().at())?;
         }
         let mut done = vec![Box::pin(self.repair(backup, &present, &[])).await?];
-        if let Some((directory, positions)) = earlier {
-            match Box::pin(self.repair_earlier(directory, positions, &present, &mut done)).await {
+        if let Some((directory, lineage)) = earlier {
+            match Box::pin(self.repair_earlier(directory, lineage, &present, &mut done)).await {
                 Err(error @ (Error::Damaged { .. } | Error::BrokenChain(_))) => {
                     note(format_args!(
                         "warning: earlier losses, if there were any, were not repaired: {error}"
@@ -83,27 +94,27 @@ impl LostWrites<'_> {
         self.show(&done, output)
     }
 
-    /// Drops the chains since the last loss before the `later` positions, and returns the partitions of that loss.
-    fn go_back(self, directory: &mut Directory, later: &Positions) -> Result<Option<BTreeSet<u32>>, Error> {
+    /// Drops the chains since the last loss before the `later` state, and returns the partitions of that loss.
+    fn go_back(self, directory: &mut Directory, later: &Lineage) -> Result<Option<BTreeSet<u32>>, Error> {
         let mut later = later.clone();
-        later.retain(|id, _| self.wants(*id));
+        later.positions.retain(|id, _| self.wants(*id));
         let Some((chain, last)) = directory.last_before_loss(&later)? else { return Ok(None) };
         let kept = directory.chains.iter().take_while(|other| *other != chain).count() + 1;
         directory.chains.truncate(kept);
-        Ok(last.positions().map(|earlier| losses(earlier, &later)))
+        Ok(last.lineage().map(|earlier| later.losses_since(&earlier)))
     }
 
     /// A backup between two losses may lack what the repair of the first has given back. Overwriting would undo that.
     fn refuse_undoing_a_repair(
         self,
         directory: &Directory,
-        positions: &Positions,
+        lineage: &Lineage,
         at: Time,
     ) -> Result<(), Error> {
         if !self.overwrites() {
             return Ok(());
         }
-        self.go_back(&mut directory.clone(), positions)?.map_or(Ok(()), |lost| {
+        self.go_back(&mut directory.clone(), lineage)?.map_or(Ok(()), |lost| {
             Err(Error::Conflict(format!(
                 "partition {} had lost data before the backup as of {at}, and --overwrite may undo the repair of \
                  that; nothing was written. To go back to this backup all the same, add --until {at}",
@@ -120,12 +131,12 @@ impl LostWrites<'_> {
         self.partitions.is_empty() || self.partitions.contains(&partition)
     }
 
-    /// Repairs the losses before the directory's last chain, which ends at these positions. They may have been
+    /// Repairs the losses before the directory's last chain, which ends in the `later` state. They may have been
     /// repaired long ago, so no flag forces them, and one that cannot be repaired safely gets only a warning.
     async fn repair_earlier(
         self,
         mut directory: Directory,
-        mut later: Positions,
+        mut later: Lineage,
         present: &Present,
         done: &mut Vec<Repaired>,
     ) -> Result<(), Error> {
@@ -134,7 +145,7 @@ impl LostWrites<'_> {
         {
             let backup = Input { files: Files::Directory(directory.clone()), until: None, survivors: None }
                 .check(None)?;
-            later = backup.last().positions().cloned().unwrap_or_default();
+            later = backup.last().lineage().unwrap_or_default();
             let (at, unforced) =
                 (backup.last().at(), LostWrites { partitions: &lost, existing: Existing::Fail, ..self });
             let repaired = Box::pin(unforced.repair(backup, present, done)).await;
@@ -153,20 +164,21 @@ impl LostWrites<'_> {
     /// Repairs one loss. Those that are `done` came after it.
     async fn repair(self, backup: Backup, present: &Present, done: &[Repaired]) -> Result<Repaired, Error> {
         let (client, at) = (self.client, backup.last().at());
-        let behind = Box::pin(partitions_behind(&backup, present, |id| self.wants(id))).await?;
-        let partitions: BTreeSet<u32> = behind.keys().copied().collect();
+        let behind = partitions_behind(&backup, present, |id| self.wants(id))?;
         if behind.is_empty() {
-            return Ok(Repaired { at, partitions, counts: Counts::default() });
+            return Ok(Repaired { at, behind, counts: Counts::default() });
         }
-        let only = Only::among(partitions.clone(), present.owners.clone())?;
+        let only = Only::among(behind.keys().copied().collect(), present.owners.clone())?;
         let plan = backup.plan(b"").for_cluster(client, true).await?;
         let prepared = Prepared::select(backup, plan, Bytes::new(), Some(only))?;
         prepared.plan.check_rights(client, prepared.records()).await?;
 
         let mut changed = KeySetBuilder::default();
-        let mut knows_deletes = done.iter().all(|later| later.partitions.is_disjoint(&partitions));
+        let mut knows_deletes =
+            done.iter().all(|later| behind.keys().all(|id| !later.behind.contains_key(id)));
         for (partition, backed_up) in &behind {
-            knows_deletes &= !has_recovered_twice(*backed_up, present.positions[partition]);
+            knows_deletes &= !has_recovered_twice(*backed_up, present.lineage.positions[partition]);
+            knows_deletes &= present.recoveries_after(*partition, *backed_up) < 2;
             knows_deletes &= Box::pin(present.changed_since_recovery(*partition, &mut changed)).await?;
         }
         let mut changed = changed.finish()?;
@@ -181,7 +193,7 @@ impl LostWrites<'_> {
             dry_run: self.dry_run,
         };
         if overwrite || !knows_deletes && self.existing == Existing::Fail {
-            let Counts { written, kept, .. } =
+            let Counts { written, updated, deleted, kept } =
                 Repair { overwrite: false, dry_run: true, ..repair }.run(&mut changed).await?;
             if overwrite {
                 note(format_args!(
@@ -192,25 +204,33 @@ impl LostWrites<'_> {
                     "{written} records of the backup are missing, and the brokers no longer know whether clients have \
                      deleted them since the recovery; none was written. To write them, add --keep-existing"
                 )));
+            } else if updated + deleted > 0
+                && done.iter().any(|later| later.shares_recovery(&behind, present))
+            {
+                return Err(Error::Conflict(format!(
+                    "it changes {} records that clients may have written between the two losses",
+                    updated + deleted
+                )));
             }
         }
         let counts = repair
             .run(&mut changed)
             .await
             .map_err(|error| error.context("", "; the same command continues it"))?;
-        Ok(Repaired { at, partitions, counts })
+        Ok(Repaired { at, behind, counts })
     }
 
     fn show(self, done: &[Repaired], output: Output) -> Result<(), Error> {
         let sum = |count: fn(&Counts) -> u64| done.iter().map(|of| count(&of.counts)).sum::<u64>();
-        let line = |Repaired { at, partitions, counts }: &Repaired| {
+        let line = |Repaired { at, behind, counts }: &Repaired| {
+            let partitions: BTreeSet<u32> = behind.keys().copied().collect();
             if partitions.is_empty() {
                 return format!("the survivor lacks no write of the backup as of {at}; nothing was changed");
             }
             let dry_run = if self.dry_run { "dry run, which has changed nothing: " } else { "" };
-            format!("{dry_run}partition {} was behind the backup as of {at}: {counts}", listed(partitions))
+            format!("{dry_run}partition {} was behind the backup as of {at}: {counts}", listed(&partitions))
         };
-        let partitions: BTreeSet<u32> = done.iter().flat_map(|of| &of.partitions).copied().collect();
+        let partitions: BTreeSet<u32> = done.iter().flat_map(|of| of.behind.keys()).copied().collect();
         let data = json!({
             "dryRun": self.dry_run, "partitions": partitions, "at": done.first().map(|latest| latest.at),
             "written": sum(|of| of.written), "updated": sum(|of| of.updated), "deleted": sum(|of| of.deleted),
@@ -229,19 +249,19 @@ impl LostWrites<'_> {
 }
 
 /// The partitions that lack writes of the backup, each with the position that the backup has for its keys.
-async fn partitions_behind(
+fn partitions_behind(
     backup: &Backup,
     present: &Present,
     is_wanted: impl Fn(u32) -> bool,
 ) -> Result<Positions, Error> {
     const FALLBACK: &str = "nothing was written. In place of --lost-writes, --keep-existing adds the records that are missing, including deleted ones";
     let last = backup.last();
-    let Some(positions) = last.positions().filter(|_| last.header.only.is_empty()) else {
+    let Some(ending) = last.ending.as_ref().filter(|_| last.header.only.is_empty()) else {
         return Err(Error::Conflict(format!(
             "--lost-writes needs a backup of all partitions, by release 0.5.0 or later; {FALLBACK}"
         )));
     };
-    let mut damage = present.damage_since(positions).await?;
+    let mut damage = present.damage_since(ending);
     damage.retain(|id, _| is_wanted(*id));
     let unknown: BTreeSet<u32> =
         damage.iter().filter(|(_, of)| **of == Damage::Unknown).map(|(id, _)| *id).collect();
@@ -253,8 +273,7 @@ async fn partitions_behind(
         )));
     }
     if damage.is_empty() {
-        let beginning = (1..=present.owners.first_count()).map(|id| (id, 1)).collect();
-        let earlier = losses(&beginning, positions);
+        let earlier = ever_lost(&ending.positions, present.owners.first_count());
         let remedy = if earlier.is_empty() {
             "To undo a delete, or after all disks were put back to a snapshot, give --keep-existing or \
              --overwrite instead, and --until a time before that"

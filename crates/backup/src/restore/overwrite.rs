@@ -66,11 +66,10 @@ pub async fn announce(client: &Client, prepared: &Prepared) -> Result<u64, Error
 /// Those of `--partition` that have lost a majority since the backup, and are not known to be behind it.
 async fn spared_partitions(client: &Client, prepared: &Prepared) -> Result<BTreeSet<u32>, Error> {
     let last = prepared.backup.last();
-    let (Some(only), Some(positions), true) = (&prepared.wanted.only, last.positions(), prepared.plan.is_own)
-    else {
+    let (Some(only), Some(ending), true) = (&prepared.wanted.only, &last.ending, prepared.plan.is_own) else {
         return Ok(BTreeSet::new());
     };
-    let mut damage = Present::read(client, only.serving().collect()).await?.damage_since(positions).await?;
+    let mut damage = Present::read(client, only.serving().collect()).await?.damage_since(ending);
     damage.retain(|_, damage| !matches!(damage, Damage::Behind { .. }));
     Ok(damage.into_keys().collect())
 }

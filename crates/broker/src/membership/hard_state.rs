@@ -7,8 +7,8 @@ use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_raft_storage::type_config::raft::Vote;
 use tokio::time::timeout;
 
-use crate::replica::Replica;
 use crate::replica::fence::vote_order;
+use crate::replica::{Replica, lost_positions};
 use crate::replication::peer::Peer;
 use crate::replication::wire;
 
@@ -60,6 +60,8 @@ pub async fn report(replica: &Replica, request: &pb::StandingRequest) -> pb::Sta
         (wire::members_to_wire(members.effective(), members.committed()), log.state().last_log_id)
     });
     let Ok((members, last_log_id)) = read.await else { return none() };
+    let has_skipped =
+        last_log_id.is_some_and(|last| lost_positions::has_skipped(last, replica.reader().last_recovery()));
     let last_log_id = last_log_id.as_ref().map(wire::log_id_to_wire);
     let after = replica.log().given_vote();
     pb::StandingResponse {
@@ -70,6 +72,6 @@ pub async fn report(replica: &Replica, request: &pb::StandingRequest) -> pb::Sta
         last_log_id,
         confirmed,
         caller_since: replica.placement().on(NodeId(request.node_id)).map_or(0, |placed| placed.since),
-        can_skip: true,
+        can_skip: !has_skipped,
     }
 }

@@ -32,7 +32,7 @@ pub struct Report {
     pub is_committed: bool,
     /// It was requested after every election in which the empty replica may have voted had ended.
     pub is_late: bool,
-    /// It runs release 0.5.0 or later, and so can skip lost positions.
+    /// It runs release 0.5.0 or later, and so can skip lost positions. From 0.6.0 on, false once it has done so.
     pub can_skip: bool,
 }
 
@@ -88,7 +88,8 @@ impl Fence {
         // An intact replica beside the survivors shows that the group serves again.
         let is_serving = self.reports.keys().any(|node| !self.relies_on.contains(node));
         let has_lost_nothing = newest.members.quorum().can_recover(self.node, has_reported);
-        let has_skipped = newest.last_log_id.is_some_and(lost_positions::has_skipped);
+        // Only a survivor of release 0.5.0 still offers to skip afterwards.
+        let has_skipped = newest.last_log_id.is_some_and(|last| lost_positions::has_skipped(last, None));
         newest.can_skip && newest.vote.is_some() && !is_serving && !has_lost_nothing && !has_skipped
     }
 
@@ -350,7 +351,7 @@ mod tests {
         assert_eq!(fence.survivor_to_skip(), Some((NodeId(1), leader())));
         assert!(fence.refusal(&leader()).is_some() && !fence.may_elect(&Vote::new(5, 1), entry(12)));
 
-        let skipped = lost_positions::skip_from(12, 4, NodeId(1));
+        let skipped = lost_positions::skip_from(12, 4, NodeId(1), 0);
         let vote = Vote::new(skipped.leader_id.term + 1, 1);
         fence.record(NodeId(1), Report { vote: Some(vote), last_log_id: Some(skipped), ..five });
         assert!(fence.survivor_to_skip().is_none() && fence.may_elect(&vote, Some(skipped)));

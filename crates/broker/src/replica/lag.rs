@@ -63,7 +63,11 @@ impl Replica {
     fn lag_after(&self, metrics: &RaftMetrics, index: u64) -> Lag {
         let is_held = metrics.purged.is_none_or(|purged| purged.index() <= index);
         Lag {
-            entries: lost_positions::entries_between(index, metrics.last_log_index.unwrap_or(0)),
+            entries: lost_positions::entries_between(
+                index,
+                metrics.last_log_index.unwrap_or(0),
+                self.reader.last_recovery(),
+            ),
             bytes: is_held.then(|| self.log.bytes_after(Some(index))),
         }
     }

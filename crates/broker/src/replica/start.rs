@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use evenkeel_cluster::map::{FirstKeys, GroupEntry, Refounding};
-use evenkeel_protocol::internal::v1::{SplitState, split_state::Phase};
+use evenkeel_protocol::internal::v1::{Recovery, SplitState, split_state::Phase};
 use evenkeel_protocol::{NodeId, PartitionId, SYSTEM_GROUP};
 use evenkeel_raft_storage::type_config::raft::{CommittedLeaderId, Entry, LogId, Vote};
 use evenkeel_raft_storage::{GroupLog, PartitionReader, PartitionStateMachine, StateStore, Wal};
@@ -94,6 +94,9 @@ impl Stored {
                 ..Default::default()
             })?;
         }
+        if refounding.is_loss() {
+            self.state_machine.note_recovery(lost_positions::recovery_of(refounding))?;
+        }
         let founders = refounding.founders.keys().copied();
         self.begin_with(founding_entry(refounding.first_term(), refounding.first_index(), founders)).await
     }
@@ -101,10 +104,11 @@ impl Stored {
     /// Applies the whole log, as its next leader would, and durably continues it beyond the [`lost_positions`].
     pub async fn skip_lost_positions(&mut self, node: NodeId) -> std::io::Result<()> {
         purge_replaced(&mut self.log, &mut self.state_machine).await?;
-        let last = self.log.state().last_log_id.map_or(0, |last| last.index);
+        let last_id = self.log.state().last_log_id;
+        let last = last_id.map_or(0, |last| last.index);
         let mut next = self.state_machine.applied_state().await?.0.map_or(0, |applied| applied.index + 1);
         let committed = self.log.committed().map_or(0, |id| id.index).max(next.saturating_sub(1));
-        let survived = lost_positions::survived(self.log.state().last_log_id, committed, node);
+        let survived = lost_positions::survived(last_id, committed, node);
         while next <= last {
             let entries = self.log.limited_get_log_entries(next, last + 1).await?;
             let read = entries.last().map(|entry| entry.log_id.index);
@@ -115,12 +119,19 @@ impl Stored {
                 .await?;
         }
         let term = self.log.vote().map_or(0, |vote| vote.leader_id.term);
-        let id = lost_positions::skip_from(last.max(next), term, node);
+        let recovery_id = rand::random_range(1..=lost_positions::RECOVERY_ID_MAX);
+        let id = lost_positions::skip_from(last.max(next), term, node, recovery_id);
         tracing::warn!(
             partition = %self.partition(), from = last, to = id.index,
             "writes were lost, so positions continue beyond theirs: watches must start again from a list"
         );
-        self.state_machine.note_survived(survived)?;
+        self.state_machine.note_recovery(Recovery {
+            id: recovery_id,
+            position: id.index,
+            survived_position: survived,
+            survived_term: last_id.map_or(0, |last| last.leader_id.term),
+            survived_leader: last_id.map_or(0, |last| last.leader_id.node_id),
+        })?;
         self.begin_with(Entry::new(id, EntryPayload::Blank)).await
     }
 

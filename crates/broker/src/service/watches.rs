@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_cluster::history::{has_skipped, survived_position};
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::internal::v1::broker_watch_response::Result as R;
 use evenkeel_protocol::internal::v1::refused::Reason;
@@ -181,7 +180,7 @@ async fn begins_after(replica: &Replica, request: &pb::BrokerWatchRequest) -> Re
     // until the partition reached it.
     if requested.is_some_and(is_beyond_end) {
         let first_available = replica.reader().first_available_position();
-        return Err(changes_error(replica, request, ChangesError::OutOfRange { first_available }));
+        return Err(changes_error(replica, ChangesError::OutOfRange { first_available }));
     }
     if replica.reader().split().is_waiting() {
         let problem = format!("partition {} waits for its parent's keys; retry", replica.partition());
@@ -205,14 +204,11 @@ fn start_of_term(replica: &Replica, mut low: u64, mut high: u64) -> u64 {
 }
 
 /// The response for changes that cannot be read.
-fn changes_error(replica: &Replica, request: &pb::BrokerWatchRequest, error: ChangesError) -> R {
+fn changes_error(replica: &Replica, error: ChangesError) -> R {
     match error {
         ChangesError::OutOfRange { first_available } => {
-            let survived_position = request
-                .after_position
-                .filter(|after| has_skipped(*after, first_available.0))
-                .and_then(|after| survived_position(&replica.reader().survived_positions().ok()?, after));
-            R::OutOfRange(pb::OutOfRange { first_available_position: first_available.0, survived_position })
+            let recoveries = replica.reader().recoveries();
+            R::OutOfRange(pb::OutOfRange { first_available_position: first_available.0, recoveries })
         }
         ChangesError::Io(error) => R::Refused(refused(Reason::Storage, error.to_string())),
     }
@@ -270,7 +266,7 @@ async fn send_changes(
                 Box::pin(out.send(pb::BrokerWatchResponse { next_bytes, ..position })).await;
                 return None;
             }
-            Err(error) => return Some(changes_error(replica, request, error)),
+            Err(error) => return Some(changes_error(replica, error)),
         };
         let up_to = next.up_to.0.max(*after);
         // A watcher resumes after the last position that it received. That position must still be retained,

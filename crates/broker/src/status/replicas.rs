@@ -100,6 +100,7 @@ impl StatusHub {
             split: (split.first_count > 0).then(|| Box::new((*split).clone())),
             split_progress: replica.splitting().progress.lock().clone().filter(|_| leads).map(Box::new),
             torn_batch: replica.reader().torn_batch().filter(|_| leads).map(Box::new),
+            recovery_id: replica.reader().last_recovery().map_or(0, |last| last.id),
             // Gateways poll the system group, whose status would then change all the time.
             served: replica
                 .served()

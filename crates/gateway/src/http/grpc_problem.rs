@@ -84,7 +84,7 @@ mod tests {
                 false,
             ),
             (
-                Refusal::OutOfRange { partition, first_available_position: 9, survived_position: None },
+                Refusal::OutOfRange { partition, first_available_position: 9 },
                 410,
                 "POSITION_NOT_AVAILABLE",
                 false,

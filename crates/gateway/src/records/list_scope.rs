@@ -94,7 +94,6 @@ impl ListScope {
                 return Err(Refusal::OutOfRange {
                     partition,
                     first_available_position: group.first_index() + 1,
-                    survived_position: None,
                 });
             }
             known.insert(partition.0, group.first_index());

@@ -104,11 +104,7 @@ impl PageToken {
             let partition = PartitionId(at.partition_id);
             let first = map.group(partition).map_or(0, GroupEntry::first_index);
             if at.position < first {
-                return Err(Refusal::OutOfRange {
-                    partition,
-                    first_available_position: first + 1,
-                    survived_position: None,
-                });
+                return Err(Refusal::OutOfRange { partition, first_available_position: first + 1 });
             }
         }
         Ok(())

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_cluster::topology::SeenLeader;
+use evenkeel_protocol::internal::v1::Recovery;
 use evenkeel_protocol::internal::v1::{
     BrokerWatchRequest, BrokerWatchResponse, SplitState, broker_watch_response,
 };
@@ -159,7 +160,7 @@ impl PartitionWatch {
                     return Ok(Report::Split(self.partition, Box::new(state)));
                 }
                 Some(R::OutOfRange(range)) => {
-                    return Err(self.not_available(range.first_available_position, range.survived_position));
+                    return Err(self.not_available(range.first_available_position, range.recoveries));
                 }
                 Some(R::NotLeader(not)) => {
                     RetryReason::NotLeader { hint: not.leader.map(NodeId), term: not.term }
@@ -263,14 +264,14 @@ impl PartitionWatch {
     }
 
     /// Why there are no changes from the requested position on.
-    fn not_available(&self, first_available_position: u64, survived_position: Option<u64>) -> Refusal {
+    fn not_available(&self, first_available_position: u64, recoveries: Vec<Recovery>) -> Refusal {
         let partition = self.partition;
         match self.after {
             // Changes after this position would have been kept, so it must be beyond the last one.
             Some(after) if after >= first_available_position => {
-                Refusal::BeyondEnd { partition, after, first_available_position }
+                Refusal::BeyondEnd { partition, after, first_available_position, recoveries }
             }
-            _ => Refusal::OutOfRange { partition, first_available_position, survived_position },
+            _ => Refusal::OutOfRange { partition, first_available_position },
         }
     }
 

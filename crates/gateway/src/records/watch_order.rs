@@ -51,11 +51,7 @@ impl FirstPosition {
     /// The position that precedes every change that the child ever had.
     fn before_all(self, partition: PartitionId) -> Result<u64, Refusal> {
         if self.is_loss {
-            return Err(Refusal::OutOfRange {
-                partition,
-                first_available_position: self.position + 1,
-                survived_position: None,
-            });
+            return Err(Refusal::OutOfRange { partition, first_available_position: self.position + 1 });
         }
         Ok(self.position)
     }
@@ -458,11 +454,8 @@ mod tests {
 
     #[test]
     fn a_lost_child_is_never_skipped() {
-        let lost = Some(Refusal::OutOfRange {
-            partition: PartitionId(LOST),
-            first_available_position: ERA + 1,
-            survived_position: None,
-        });
+        let lost =
+            Some(Refusal::OutOfRange { partition: PartitionId(LOST), first_available_position: ERA + 1 });
         let starts = [(PartitionId(2), Some(3)), (PartitionId(LOST), None)].into();
         assert_eq!(WatchOrder::begin(Scope::All, &starts, &Owners::new(3, 6, []), first_of).err(), lost);
 

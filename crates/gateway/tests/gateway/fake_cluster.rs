@@ -939,7 +939,7 @@ impl Broker for FakeBroker {
                     } else if from + 1 < partition.first_available {
                         pb::broker_watch_response::Result::OutOfRange(pb::OutOfRange {
                             first_available_position: partition.first_available,
-                            survived_position: None,
+                            recoveries: Vec::new(),
                         })
                     } else {
                         let fresh = partition.events.iter().filter(|event| {

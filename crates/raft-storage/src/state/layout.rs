@@ -299,10 +299,10 @@ pub(crate) struct PartitionRow {
     /// Only a warning depends on it, so replicas may differ: releases before 0.5.0 drop it.
     #[prost(message, optional, tag = "17")]
     pub torn_batch: Option<internal::TornBatch>,
-    /// Where the log ended before each of its last skips over lost positions, oldest first. It tells a restore whether
-    /// a backup has writes that the survivor lacked. Replicas may differ: releases before 0.6.0 drop it.
-    #[prost(uint64, repeated, tag = "20")]
-    pub survived_positions: Vec<u64>,
+    /// The last recoveries, oldest first. They tell a restore whether a backup has writes that the partition lost.
+    /// Replicas may differ: releases before 0.6.0 drop them.
+    #[prost(message, repeated, tag = "21")]
+    pub recoveries: Vec<internal::Recovery>,
 }
 
 impl PartitionRow {

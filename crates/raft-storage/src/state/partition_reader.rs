@@ -11,7 +11,9 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use evenkeel_protocol::Position;
-use evenkeel_protocol::internal::v1::{ExportedPosition, Found, Misrouted, Routing, SplitState, TornBatch};
+use evenkeel_protocol::internal::v1::{
+    ExportedPosition, Found, Misrouted, Recovery, Routing, SplitState, TornBatch,
+};
 use evenkeel_protocol::v2::Record;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -55,6 +57,7 @@ pub(crate) struct PartitionShared {
     /// is refused rather than reported as absent.
     pub split: Mutex<Arc<SplitState>>,
     pub torn_batch: Mutex<Option<TornBatch>>,
+    pub recoveries: Mutex<Vec<Recovery>>,
     /// See [`PartitionReader::split_source`].
     pub delta: Mutex<Weak<Mutex<Delta>>>,
     pub incarnation: Arc<Incarnation>,
@@ -220,10 +223,14 @@ impl PartitionReader {
         Ok((row.changes_last, row.position()))
     }
 
-    /// Where the log ended before each of its last skips over lost positions, oldest first. Takes as long as
-    /// [`Self::get`].
-    pub fn survived_positions(&self) -> io::Result<Vec<u64>> {
-        Ok(self.current_row()?.survived_positions)
+    /// The partition's last recoveries from a loss, oldest first.
+    pub fn recoveries(&self) -> Vec<Recovery> {
+        self.shared.recoveries.lock().clone()
+    }
+
+    /// The last of [`Self::recoveries`].
+    pub fn last_recovery(&self) -> Option<Recovery> {
+        self.shared.recoveries.lock().last().copied()
     }
 
     fn current_row(&self) -> io::Result<PartitionRow> {

@@ -114,6 +114,7 @@ impl PartitionState {
             routing: Mutex::new(routing.clone()),
             split: Mutex::new(Arc::new(row.split.clone().unwrap_or_default())),
             torn_batch: Mutex::new(row.torn_batch.clone()),
+            recoveries: Mutex::new(row.recoveries.clone()),
             delta: Mutex::default(),
             incarnation: store.incarnation(partition),
             exported: Mutex::new(row.exported.clone()),
@@ -447,6 +448,7 @@ impl PartitionState {
 
     /// Publishes to readers what was committed.
     pub(super) fn publish(&mut self) {
+        self.shared.recoveries.lock().clone_from(&self.row.recoveries);
         self.shared.records_count.store(self.row.records_shown(), Ordering::Release);
         self.shared.size_bytes.store(self.row.size_bytes(), Ordering::Relaxed);
         self.shared.changes_bytes.store(self.row.changes_bytes, Ordering::Relaxed);

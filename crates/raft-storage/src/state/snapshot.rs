@@ -241,7 +241,7 @@ impl SnapshotChunks {
             checksum: row.checksum,
             clock_ms: row.clock_ms,
             last_token: row.last_token,
-            survived_positions: row.survived_positions.clone(),
+            recoveries: row.recoveries.clone(),
             split: row.split.clone(),
             torn_batch: row.torn_batch.clone(),
             changes_first: if has_changes { row.changes_first } else { 0 },

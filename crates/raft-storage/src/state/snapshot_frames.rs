@@ -54,8 +54,8 @@ pub(crate) struct SnapshotHeader {
     #[prost(message, optional, tag = "12")]
     pub torn_batch: Option<internal::TornBatch>,
     /// As in `PartitionRow`. Releases before 0.6.0 neither send nor read it.
-    #[prost(uint64, repeated, tag = "15")]
-    pub survived_positions: Vec<u64>,
+    #[prost(message, repeated, tag = "16")]
+    pub recoveries: Vec<internal::Recovery>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

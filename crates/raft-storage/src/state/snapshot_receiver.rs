@@ -289,7 +289,7 @@ fn row_of_header(header: SnapshotHeader, scope: Scope) -> io::Result<PartitionRo
         checksum: header.checksum,
         clock_ms: header.clock_ms,
         last_token: header.last_token,
-        survived_positions: header.survived_positions,
+        recoveries: header.recoveries,
         split: header.split.filter(|_| !evenkeel_protocol::has_bug!(SnapshotDropsPhase)),
         torn_batch: header.torn_batch,
         ..PartitionRow::default()

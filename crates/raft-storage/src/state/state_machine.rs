@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
-use evenkeel_protocol::internal::v1::{Outcome, SplitState};
+use evenkeel_protocol::internal::v1::{Outcome, Recovery, SplitState};
 use futures::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
@@ -66,16 +66,15 @@ impl PartitionStateMachine {
         self.store.persist_now().await
     }
 
-    /// Notes up to where this survivor has its group's committed entries. [`Self::begin_with`] must follow, and stores
-    /// that.
+    /// Notes a recovery from a loss. [`Self::begin_with`] must follow, and stores it.
     ///
     /// # Errors
     /// When the state database has failed.
-    pub fn note_survived(&mut self, position: u64) -> io::Result<()> {
-        const SKIPS_REMEMBERED: usize = 8;
-        let survived = &mut self.usable()?.row.survived_positions;
-        survived.push(position);
-        survived.drain(..survived.len().saturating_sub(SKIPS_REMEMBERED));
+    pub fn note_recovery(&mut self, recovery: Recovery) -> io::Result<()> {
+        const RECOVERIES_MAX: usize = 8;
+        let recoveries = &mut self.usable()?.row.recoveries;
+        recoveries.push(recovery);
+        recoveries.drain(..recoveries.len().saturating_sub(RECOVERIES_MAX));
         Ok(())
     }
 

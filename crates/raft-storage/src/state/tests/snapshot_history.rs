@@ -1,5 +1,6 @@
 //! The change history in snapshots of format 2.
 
+use evenkeel_protocol::internal::v1::Recovery;
 use evenkeel_protocol::v1::watch_event;
 use evenkeel_protocol::v2::WatchEvent;
 use evenkeel_protocol::{ClusterVersion, Position};
@@ -208,9 +209,10 @@ async fn a_snapshot_says_where_the_log_ended_before_its_skips() {
     let ((_a, here), (_b, there)) = (open_store(small()), open_store(small()));
     let mut survivor = Partition::open(&here, 1);
     survivor.apply(&["put a x"]).await;
+    let recovery = |position| Recovery { position, ..Recovery::default() };
     for index in [1_000, 2_000] {
-        survivor.machine.note_survived(index - 999).unwrap();
+        survivor.machine.note_recovery(recovery(index)).unwrap();
         survivor.machine.begin_with(raft::Entry::new(log_id(index), EntryPayload::Blank)).await.unwrap();
     }
-    assert_eq!(moved(&mut survivor, &there, 1).await.reader.survived_positions().unwrap(), [1, 1_001]);
+    assert_eq!(moved(&mut survivor, &there, 1).await.reader.recoveries(), [1_000, 2_000].map(recovery));
 }
