@@ -70,6 +70,7 @@ pub(super) fn assemble(
         leader_caught_up: leader.is_some_and(|(_, status)| !status.catching_up),
         split: furthest.and_then(|status| status.split.clone()).map(Arc::from),
         split_progress: leader.and_then(|(_, status)| status.split_progress.clone()).map(Arc::from),
+        recovery_id: leader.map(|(_, status)| status).or(furthest).map_or(0, |status| status.recovery_id),
         torn_batch: leader.and_then(|(_, status)| status.torn_batch.clone()).map(Arc::from),
     };
     let replica = |(&node, broker): (&NodeId, &BrokerState)| {

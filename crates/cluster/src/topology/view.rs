@@ -232,6 +232,8 @@ pub struct PartitionView {
     pub split_progress: Option<Arc<SplitProgress>>,
     /// The last batch whose keys a doubling would separate, as reported by the leader.
     pub torn_batch: Option<Arc<TornBatch>>,
+    /// Identifies its last recovery from a loss; 0 if it has had none since release 0.6.0.
+    pub recovery_id: u64,
 }
 
 /// The leader and epoch when a request was sent. A request is retried when they change.
@@ -255,6 +257,7 @@ impl PartitionView {
             split: None,
             split_progress: None,
             torn_batch: None,
+            recovery_id: 0,
         }
     }
 

@@ -223,12 +223,13 @@ impl Colocations {
         Some(view.map.as_ref()?.group(group)?.refounding.as_ref().is_some_and(Refounding::is_loss))
     }
 
-    /// Changes whenever a group begins again.
+    /// Changes whenever a group begins again, or continues from a survivor.
     fn losses(&self) -> u64 {
         let view = self.router.topology.borrow();
         let groups = (0..=view.partitions_count).filter_map(|id| view.map.as_ref()?.group(PartitionId(id)));
         let losses = groups.filter_map(|group| group.refounding.as_ref()).filter(|last| last.is_loss());
-        losses.fold(0, |sum, last| sum.wrapping_add(last.first_index()))
+        let recoveries = view.partitions.iter().chain(&view.system).map(|group| group.recovery_id);
+        losses.map(Refounding::first_index).chain(recoveries).fold(0, u64::wrapping_add)
     }
 
     fn check_no_doubling(&self) -> Result<(), Refusal> {
@@ -321,14 +322,17 @@ impl Colocations {
         changed.await.map(drop).map_err(unavailable)
     }
 
-    /// Spreads the newest version that any group has, if another lacks it.
+    /// Spreads the newest version that any group or this gateway has, if a group lacks it. After a recovery from old
+    /// copies, only the gateways may have it, and they route by it.
     async fn repair(&self, survey: &Survey) -> Result<(), Refusal> {
+        let known = match self.router.rules() {
+            KnownRules::Declared(own) if own.version > survey.newest.version => Routing::clone(&own),
+            _ => survey.newest.clone(),
+        };
         let changed = self.store.change(KEY, |stored: Option<&Stored>| {
             let version = stored.map_or(0, |stored| stored.routing.version);
-            let newest = stored
-                .map(|stored| &stored.routing)
-                .filter(|_| version >= survey.newest.version)
-                .unwrap_or(&survey.newest);
+            let newest =
+                stored.map(|stored| &stored.routing).filter(|_| version >= known.version).unwrap_or(&known);
             (version.min(survey.oldest_version?) < newest.version)
                 .then(|| Stored { routing: newest.clone(), pending: true })
         });
