@@ -44,7 +44,7 @@ pub struct Brokers {
     /// For each group, the broker with the newest old copy, if that is ahead of all intact replicas. Such a replica
     /// is inactive, but not empty.
     pub old_copies: BTreeMap<PartitionId, NodeId>,
-    /// The brokers with empty replicas that have yet to learn from their peers whether the groups are new.
+    /// The brokers whose inactive replicas are not known to be lost: they may be new, or are restarting.
     pub undetermined: BTreeSet<NodeId>,
     /// The waiting children among their groups, whose keys the parents still serve.
     pub keyless: BTreeSet<PartitionId>,

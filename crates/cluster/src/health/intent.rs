@@ -22,7 +22,7 @@ pub struct Intent {
     pub joint: JointQuorums,
     /// For each group, the broker with the newest old copy. Only a gateway knows them.
     pub old_copies: BTreeMap<PartitionId, NodeId>,
-    /// The brokers whose empty replicas may be new. Only a gateway knows them.
+    /// The brokers whose inactive replicas may be new, or are restarting. Only a gateway knows them.
     pub undetermined: BTreeSet<NodeId>,
     /// Waiting children, whose keys their parents still serve. Only a gateway knows them.
     pub keyless: BTreeSet<PartitionId>,

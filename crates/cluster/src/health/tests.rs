@@ -122,6 +122,26 @@ fn the_condition_of_every_alert_is_a_finding() {
     }
 }
 
+#[test]
+fn a_survivor_that_restarts_is_not_given_up() {
+    fn lose_all(topology: &mut Topology) {
+        topology.partitions[0].leader = None;
+        for replica in topology.brokers.iter_mut().flat_map(|broker| &mut broker.replicas) {
+            (replica.role, replica.recovering) = (Role::Inactive, true);
+        }
+    }
+    assert!(judged(|t, _| lose_all(t)).verdict.contains("accept-loss"));
+    let found = judged(|t, _| {
+        lose_all(t);
+        let survivor = &mut t.brokers[2].replicas[0];
+        (survivor.recovering, survivor.indices.last_log) = (false, 40);
+    });
+    assert!(
+        found.verdict.contains("wait until broker 2") && !found.verdict.contains("accept-loss"),
+        "{found:?}"
+    );
+}
+
 fn following(every_s: u64, age_s: u64) -> BTreeMap<String, ContinuousBackup> {
     let cut_at = UNIX_EPOCH + Duration::from_secs(NOW - age_s);
     [("/srv/ann's backups".to_owned(), ContinuousBackup { every: Duration::from_secs(every_s), cut_at })]

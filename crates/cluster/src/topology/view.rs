@@ -418,9 +418,24 @@ impl Topology {
         groups.filter_map(|group| Some((group.id, group.joint.clone()?))).collect()
     }
 
-    /// The brokers that have yet to learn whether their empty replicas are new.
+    /// The brokers whose inactive replicas are not known to be lost. They have yet to learn whether their empty replicas
+    /// are new, or are restarting one that has its data, as a survivor does to skip the lost positions.
     pub fn undetermined(&self) -> impl Iterator<Item = NodeId> {
-        self.brokers.iter().filter(|broker| broker.integrity.undetermined).map(|broker| broker.node)
+        let is_restarting = |broker: &BrokerView| {
+            let of_system = self.system_replicas.iter().filter(|(node, _)| *node == broker.node);
+            broker.replicas.iter().chain(of_system.map(|(_, replica)| replica)).any(|replica| {
+                let is_intact =
+                    !replica.recovering && !broker.integrity.quarantined.contains(&replica.partition.0);
+                replica.role == Role::Inactive
+                    && is_intact
+                    && !replica.learner
+                    && replica.indices.last_log > 0
+            })
+        };
+        let is_undetermined = move |broker: &&BrokerView| {
+            broker.integrity.undetermined || broker.reachable && is_restarting(broker)
+        };
+        self.brokers.iter().filter(is_undetermined).map(|broker| broker.node)
     }
 
     /// For each group of which reachable brokers have an old copy, the one whose log is longest. A group is left out
