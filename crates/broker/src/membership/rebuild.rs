@@ -1,12 +1,13 @@
 //! `evenkeel broker rebuild`: empties damaged replicas of a stopped broker, which then recovers them from peers.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use evenkeel_cluster::advice::{Brokers, Goal, Rebuild as Rebuilding, advise, ranges};
 use evenkeel_cluster::map::ClusterMap;
 use evenkeel_cluster::{GroupHealth, LagVerdict, ReplicaHealth, ReplicaSet};
 use evenkeel_protocol::{NodeId, PartitionId};
-use evenkeel_raft_storage::{Affected, DataDirectory, Rebuild, Wiped};
+use evenkeel_raft_storage::{Affected, DataDirectory, Offload, Rebuild, Wiped};
 
 use super::peer_survey::{IntactReplicas, PeerSurvey};
 use crate::config::{Options, Validated};
@@ -42,8 +43,11 @@ pub async fn rebuild(options: Options, named: Affected, others: Others) -> Resul
     }
     let (log, store) = storage_options(&options, &data);
     // The directory may also hold replicas that the map omits. No other broker depends on those.
-    let Inventory { held, deleting, .. } = Inventory::read(&data, &map)?;
-    let groups = held.into_keys().chain(deleting).map(|partition| partition.0);
+    let mut inventory = Inventory::read(&data, &map)?;
+    // An empty broker deletes the replicas of its configuration, and opens the map's. It may have stopped in between.
+    let placed =
+        hosted.iter().map(|(partition, _)| partition).filter(|_| matches!(others, Others::LostBut(_)));
+    let groups = inventory.held.keys().chain(&inventory.deleting).chain(placed).map(|partition| partition.0);
     let rebuild = Rebuild { data: &data, hosted: groups.collect(), log, store };
     let plan = rebuild.plan(&named)?;
     if let Some(partition) = only_replica(&plan, &hosted) {
@@ -60,7 +64,16 @@ pub async fn rebuild(options: Options, named: Affected, others: Others) -> Resul
             hosted_now.iter().filter(|(partition, _)| plan.contains(partition.0)).collect();
         relies_on = check_others(&forgetting, validated.node, &others, &survey.intact_replicas())?;
     }
-    Ok(rebuild.wipe(&plan, &relies_on).await?)
+    let wiped = rebuild.wipe(&plan, &relies_on).await?;
+    // The wipe has finished these deletions. If the broker repeated them, it would forget whom to rely on.
+    let finish_deletions = |inventory: &mut Inventory| {
+        inventory.deleting.retain(|partition| relies_on.iter().all(|(group, _)| *group != partition.0));
+    };
+    inventory
+        .change(&Arc::new(data), Offload::default(), finish_deletions)
+        .await
+        .map_err(BrokerError::WriteMap)?;
+    Ok(wiped)
 }
 
 /// Opens the data directory of a stopped broker, with its cached map.
