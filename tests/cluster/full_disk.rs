@@ -32,7 +32,17 @@ async fn wait_until_full(cluster: &Cluster, node: usize, full: bool) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, to mount a tmpfs"]
 async fn a_doubling_that_would_end_writes_is_refused() {
-    let spec = Spec::new(1, 1).disks_of(2 * DISK_BYTES).broker("data.free_bytes_min", 128 * MIB as i64);
+    assert_doubling_is_refused(128 * MIB, 140 * MIB).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, to mount a tmpfs"]
+async fn a_doubling_that_would_end_compactions_is_refused() {
+    assert_doubling_is_refused(16 * MIB, 56 * MIB).await;
+}
+
+async fn assert_doubling_is_refused(free_bytes_min: u64, free_bytes: u64) {
+    let spec = Spec::new(1, 1).disks_of(2 * DISK_BYTES).broker("data.free_bytes_min", free_bytes_min as i64);
     let cluster = Cluster::start(spec).await;
     cluster.wait_for_version("0.5").await;
     let client = cluster.client();
@@ -41,8 +51,8 @@ async fn a_doubling_that_would_end_writes_is_refused() {
     }
     let plan = "cluster set-partitions 2 --dry-run";
     until_printed(&cluster, plan, "nothing was changed").await;
-    // Half of the records fit into the free space many times, but not into what writes may use of it.
-    cluster.disks[0].fill(140 * MIB);
+    // Half of the records fit into the free space many times, but not into what a copy may use of it.
+    cluster.disks[0].fill(free_bytes);
     until_printed(&cluster, plan, "beside data.free_bytes_min").await;
 }
 

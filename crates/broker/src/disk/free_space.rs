@@ -59,6 +59,14 @@ const TRIM_MARGIN_BYTES_MIN: u64 = 128 << 20;
 const CHANGES_SHARE: u64 = 8;
 const CHANGES_BYTES_MIN: u64 = 16 << 20;
 
+/// Twice what a compaction needs to start. With less, deleting a cancelled copy would free nothing.
+const COPY_RESERVE_BYTES_MIN: u64 = 96 << 20;
+
+/// The free space that splits and moves must leave. It is 0 if `data.free_bytes_min` disables the check. Pure.
+pub fn copy_reserve(free_bytes_min: u64) -> u64 {
+    if free_bytes_min == 0 { 0 } else { free_bytes_min.max(COPY_RESERVE_BYTES_MIN) }
+}
+
 /// How much disk space is left.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Headroom {
@@ -182,6 +190,22 @@ impl FreeSpace {
     pub fn snapshot_refusal(&self) -> Option<String> {
         let is_short = self.free_bytes.load(Ordering::Relaxed) < self.free_bytes_min / SNAPSHOT_SHARE;
         (is_short || self.headroom() == Headroom::Exhausted).then(|| self.refusal())
+    }
+
+    /// Why a split must not copy now; `None` if it may.
+    pub fn copy_refusal(&self) -> Option<String> {
+        if self.headroom() != Headroom::Enough {
+            return Some(self.refusal());
+        }
+        // The headroom covers a larger reserve, and allows for what compactions have borrowed.
+        let needed = copy_reserve(self.free_bytes_min).min(COPY_RESERVE_BYTES_MIN);
+        (self.free_bytes.load(Ordering::Relaxed) < needed).then(|| {
+            format!(
+                "broker {}: a copy must leave {} MiB free for compactions; free up space or enlarge the disk",
+                self.node,
+                needed >> 20
+            )
+        })
     }
 
     /// The WAL's budget in bytes, given that it holds `held`. With `u64::MAX`, the budget shrinks only once

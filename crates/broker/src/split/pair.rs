@@ -14,7 +14,7 @@ use super::decisions::{PairIds, may_copy};
 use super::hook::SplitHook;
 use crate::clock;
 use crate::disk::flow_control::{Admission, FlowControl};
-use crate::disk::free_space::{FreeSpace, Headroom};
+use crate::disk::free_space::FreeSpace;
 use crate::disk::map_cache::MapCache;
 use crate::forward::Forwarder;
 use crate::replica::Replica;
@@ -87,8 +87,8 @@ impl Pair {
 
     /// Checks the preconditions of a copy: the disk has headroom, and the co-location rules are known and stable.
     pub fn check_preconditions(&self) -> Result<(), String> {
-        if self.context.free_space.headroom() != Headroom::Enough {
-            return Err(self.context.free_space.refusal());
+        if let Some(refusal) = self.context.free_space.copy_refusal() {
+            return Err(refusal);
         }
         if self.replica.awaits_routing()
             || self.replica.reader().routing().is_some_and(|rules| rules.is_transient())

@@ -13,6 +13,7 @@ use self::apply_lag::ApplyLag;
 use self::sync_times::SyncTimes;
 use crate::config::Scheme;
 use crate::disk::flow_control::FlowControl;
+use crate::disk::free_space::copy_reserve;
 use crate::election::elector::{Elector, Impediment};
 use crate::metric_definitions as metric;
 use crate::status::StatusHub;
@@ -121,7 +122,7 @@ impl StorageMonitor {
             unapplied: applies.record(indices),
             out_of_descriptors: evenkeel_server::descriptors::are_exhausted(),
             disk_use: Some(disk_use),
-            free_bytes_min: self.free_bytes_min,
+            free_bytes_min: copy_reserve(self.free_bytes_min),
             has_fixed_layout: self.scheme == Scheme::Fixed,
             accepts_any_layout: self.scheme == Scheme::Auto
                 && replicas.iter().all(|replica| replica.is_new()),

@@ -156,7 +156,7 @@ fn check_disks(
     };
     RefusalKind::TooLittleDisk.because(format!(
         "doubling the partitions copies half of the records of broker {node}, which takes about {}, but its disk has \
-         room for {} beside data.free_bytes_min; free space on it, or add brokers first",
+         room for {} beside data.free_bytes_min and compactions; free space on it, or add brokers first",
         words::mebibytes(bytes),
         words::mebibytes(facts.capacity(node).unwrap_or(0))
     ))

@@ -26,7 +26,7 @@ pub struct BrokerFacts {
     pub reachable: bool,
     /// Free space on its disk. `None` if unknown, which sets no limit.
     pub free_bytes: Option<u64>,
-    /// Its `data.free_bytes_min`. It refuses writes once less is free, so no copy may use this space.
+    /// At least its `data.free_bytes_min`. Writes or compactions stop once less is free, so no copy may use this space.
     pub free_bytes_min: u64,
     /// Whether it refuses writes for lack of space.
     pub disk_full: bool,
