@@ -78,12 +78,23 @@ pub async fn clear(client: &Client, id: u64) -> Result<(), Error> {
     }
 }
 
+/// Ends health's warning about lost writes, as the end of any restore does. The mark of another restore stays.
+pub async fn report_lost_writes_restored(client: &Client) {
+    match client.end_restore(rand::random_range(1..=u64::MAX)).await {
+        Err(error) if error.code() != Some(Code::Unimplemented) => note(format_args!(
+            "warning: the cluster does not know that its lost writes are restored ({error}); tell it with \
+             `evenkeel restore --abandon`"
+        )),
+        _ => {}
+    }
+}
+
 /// `evenkeel restore --abandon`.
 pub async fn abandon(client: &Client, output: Output) -> Result<(), Error> {
     let abandoned = client.abandon_restore().await?;
     let text = match abandoned {
         true => "the restore is abandoned: its records stay, and the cluster grants shards and locks again",
-        false => "no restore is unfinished",
+        false => "no restore is unfinished, and the cluster awaits no lost writes",
     };
     Ok(output.show(|| text, || json!({"abandoned": abandoned}))?)
 }

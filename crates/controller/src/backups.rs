@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use evenkeel_cluster::advice::ranges;
 use evenkeel_cluster::health::ContinuousBackup;
 use evenkeel_cluster::topology::{SharedTopology, Topology};
 use evenkeel_protocol::v1::RecordBackupRequest;
@@ -16,8 +17,8 @@ use tokio::sync::watch;
 use tonic::Code;
 
 use crate::clock::ticker;
-use crate::metric_definitions;
 use crate::system_store::{Expect, SystemStore, SystemStoreError};
+use crate::{lost_writes, metric_definitions};
 
 /// Holds a [`Backup`], from cluster version 0.3.
 const LAST_KEY: &str = "backup/last";
@@ -80,6 +81,11 @@ pub enum NotRecorded {
     AmbiguousName { known: Vec<String> },
     #[error("the cluster has no recent report of this cut; begin a new chain")]
     UnknownCut,
+    #[error(
+        "partition {partitions} recovered from a loss, so keep the backup from before that; run `evenkeel restore BACKUP \
+         --lost-writes`, or accept the records as they are with `evenkeel restore --abandon`, and back up again"
+    )]
+    LostWrites { partitions: String },
     #[error(transparent)]
     Store(#[from] SystemStoreError),
 }
@@ -90,6 +96,7 @@ impl NotRecorded {
         match self {
             Self::ClusterVersionTooLow { .. } => (Code::Unimplemented, "CLUSTER_VERSION_TOO_LOW"),
             Self::OtherCluster { .. } => (Code::InvalidArgument, "BACKUP_OF_OTHER_CLUSTER"),
+            Self::LostWrites { .. } => (Code::FailedPrecondition, "LOST_WRITES"),
             Self::UnknownCut => (Code::NotFound, "UNKNOWN_CUT"),
             Self::BadFollower | Self::AmbiguousName { .. } => (Code::InvalidArgument, "BAD_FOLLOWER"),
             Self::TooManyFollowers { .. } => (Code::FailedPrecondition, "TOO_MANY_FOLLOWERS"),
@@ -109,6 +116,11 @@ pub async fn record(
     check_cluster(topology, &request.cluster_uuid)?;
     let now = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let reported = Backup { begun_at_unix_seconds: request.begun_at_unix_seconds, records: request.records };
+    // A script that pipes a backup replaces the previous one once this succeeds.
+    let unrestored = lost_writes::unrestored(store, topology).await?;
+    if !unrestored.is_empty() {
+        return Err(NotRecorded::LostWrites { partitions: ranges(&unrestored.into_iter().collect()) });
+    }
     show(store.change(LAST_KEY, |stored| replacement(stored, reported, now)).await?);
     Ok(())
 }

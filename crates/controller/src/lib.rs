@@ -31,6 +31,7 @@ mod fake_cluster;
 mod jobs;
 mod leader_poll;
 mod leader_reports;
+pub mod lost_writes;
 mod maps;
 mod metric_definitions;
 mod moves;

@@ -15,7 +15,7 @@ use crate::changes::Changes;
 use crate::pools::Pools;
 use crate::runs::Rebalancer;
 use crate::system_store::SystemStore;
-use crate::{backups, balance};
+use crate::{backups, balance, lost_writes};
 
 /// Health is asked for when things are broken, so it must not wait for long.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -84,6 +84,10 @@ impl OperationsReader {
             found.restoring = restore.map(|restore| (restore.since, RestoreSource::parse(&restore.source)));
             Some(())
         };
+        let unrestored = async {
+            found.unrestored = lost_writes::unrestored(&self.store, topology).await.ok()?;
+            Some(())
+        };
         let change = async {
             has_changes.then_some(())?;
             let active = self.changes.active_id().await.ok()?;
@@ -107,7 +111,7 @@ impl OperationsReader {
             Some(())
         };
         found.unowned_pools = self.pools.with_unowned_shards();
-        tokio::join!(ownership, backup, continuous_backups, restore, change, runs);
+        tokio::join!(ownership, backup, continuous_backups, restore, unrestored, change, runs);
     }
 
     /// The running rebalance and the last one. A run has an entry for each partition, so none is read without a reason.

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use evenkeel_controller::audit::{Audit, Entry};
 use evenkeel_controller::backups::{self, NotRecorded};
 use evenkeel_controller::clock::timestamp;
+use evenkeel_controller::lost_writes;
 use evenkeel_controller::pools::{Pools, Refused, Restore};
 use evenkeel_controller::system_store::SystemStore;
 use evenkeel_protocol::v3::backups_server::Backups;
@@ -84,7 +85,11 @@ impl Backups for BackupsService {
         let id = (restore_id != 0).then_some(restore_id);
         let was_marked = self.unfinished_restore().await?.is_some();
         let is_marked = self.pools.end_restore(id).await.map_err(Refusal::from)?;
-        if was_marked && !is_marked {
+        let topology = self.router.topology.borrow().clone();
+        let had_losses = lost_writes::acknowledge(&self.store, &topology)
+            .await
+            .map_err(|error| Refusal::from(Refused::from(error)))?;
+        if was_marked && !is_marked || had_losses {
             self.record(&caller, if id.is_some() { "restore" } else { "restore-abandon" }, None, "done")
                 .await;
         }

@@ -24,6 +24,7 @@ use crate::error::Error;
 use crate::format::{Time, listed};
 use crate::key_set::KeySetBuilder;
 use crate::lineage::{Lineage, ever_lost};
+use crate::mark;
 use crate::selection::Only;
 use crate::source::Directory;
 
@@ -90,6 +91,9 @@ impl LostWrites<'_> {
                 }
                 other => other?,
             }
+        }
+        if !self.dry_run && present.lineage.recoveries.keys().all(|id| self.wants(*id)) {
+            Box::pin(mark::report_lost_writes_restored(self.client)).await;
         }
         self.show(&done, output)
     }
@@ -279,7 +283,10 @@ fn partitions_behind(
              --overwrite instead, and --until a time before that"
                 .to_owned()
         } else {
-            format!("Partition {} had one before it: name an earlier backup", listed(&earlier))
+            format!(
+                "Partition {} had one before it: name an earlier backup. If there is none, accept the records as they are with `evenkeel restore --abandon`",
+                listed(&earlier)
+            )
         };
         return Err(Error::Conflict(format!(
             "no partition has recovered from a loss since the backup as of {}; nothing was written. {remedy}",

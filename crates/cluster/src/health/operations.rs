@@ -52,6 +52,8 @@ pub struct Operations {
     pub continuous_backups: BTreeMap<String, ContinuousBackup>,
     /// When a restore of the whole cluster began that has not finished, in RFC 3339, and what it restores.
     pub restoring: Option<(String, RestoreSource)>,
+    /// The partitions that have recovered from a loss since the last restore ended, or was abandoned.
+    pub unrestored: Vec<PartitionId>,
 }
 
 impl Operations {
@@ -100,6 +102,17 @@ impl Operations {
                 FindingKind::BackupLossy,
                 "a program has listed records as the backup of release 0.3.0 or earlier does, which loses TTLs and co-location".to_owned(),
                 "back up with evenkeel 0.4.0 or later; other programs can send the header evenkeel-knows-ttls. The warning ends after 26 hours",
+            );
+        }
+        if !self.unrestored.is_empty() {
+            warn(
+                FindingKind::LostWrites,
+                format!(
+                    "{} recovered from a loss, and may lack writes that a backup has",
+                    words::groups(&self.unrestored)
+                ),
+                "once every partition has a leader, run `evenkeel restore BACKUP --lost-writes`; without a backup, \
+                 accept the records as they are with `evenkeel restore --abandon`",
             );
         }
         for (what, fix) in topology.map.iter().flat_map(|map| zone_risks(map)) {

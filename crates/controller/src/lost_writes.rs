@@ -1,0 +1,50 @@
+//! Which partitions have recovered from a loss, and still await `evenkeel restore --lost-writes`.
+//!
+//! Each partition reports the id of its last recovery. When a restore ends or is abandoned, the system group stores
+//! those ids. So a recovery needs no write here, at a time when the system group may be lost too.
+
+use std::collections::BTreeMap;
+
+use evenkeel_cluster::topology::Topology;
+use evenkeel_protocol::{ClusterVersion, PartitionId};
+
+use crate::system_store::{SystemStore, SystemStoreError};
+
+/// Holds [`RecoveryIds`]. Releases before 0.6.0 ignore it.
+const KEY: &str = "backup/restored";
+
+type RecoveryIds = BTreeMap<u32, u64>;
+
+fn recovery_ids(topology: &Topology) -> RecoveryIds {
+    let recovered = topology.partitions.iter().filter(|partition| partition.recovery_id != 0);
+    recovered.map(|partition| (partition.id.0, partition.recovery_id)).collect()
+}
+
+/// The partitions that have recovered since the last [`acknowledge`].
+pub(crate) async fn unrestored(
+    store: &SystemStore,
+    topology: &Topology,
+) -> Result<Vec<PartitionId>, SystemStoreError> {
+    let mut current = recovery_ids(topology);
+    // Below that version, no restore reports its end.
+    if current.is_empty() || topology.cluster_version < ClusterVersion::V0_5 {
+        return Ok(Vec::new());
+    }
+    let restored: RecoveryIds = store.get(KEY).await?.map(|stored| stored.value).unwrap_or_default();
+    current.retain(|partition, id| restored.get(partition) != Some(id));
+    let owners = topology.owners();
+    Ok(current.into_keys().map(PartitionId).filter(|id| !owners.is_waiting(*id)).collect())
+}
+
+/// Records that an operator has dealt with all recoveries so far. Returns whether any was waiting for that.
+pub async fn acknowledge(store: &SystemStore, topology: &Topology) -> Result<bool, SystemStoreError> {
+    if unrestored(store, topology).await?.is_empty() {
+        return Ok(false);
+    }
+    let with_current = |stored: Option<&RecoveryIds>| {
+        let mut restored = stored.cloned().unwrap_or_default();
+        restored.extend(recovery_ids(topology));
+        Some(restored)
+    };
+    store.change(KEY, with_current).await.map(|_| true)
+}
