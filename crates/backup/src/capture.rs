@@ -80,6 +80,8 @@ pub struct Wanted {
     pub every: Option<Duration>,
     /// Only these partitions, which needs no leader of any other; empty for all. A cut needs all.
     pub only: BTreeSet<u32>,
+    /// For [`Header::reverts`].
+    pub reverts: u32,
 }
 
 /// Writes a backup to `out`, which errors refer to by `name`.
@@ -103,6 +105,7 @@ pub async fn capture(
     let begun_at = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
     let mut header = Header::new(begun_at, cluster.brokers.clone(), count, uuid)
         .with_keyspace(cluster.keyspace().await.map_err(undescribed)?);
+    header.reverts = wanted.reverts;
     let out = BufWriter::with_capacity(BUFFER_BYTES, out);
     let is_whole = wanted.only.is_empty();
     let lists = if !is_whole {

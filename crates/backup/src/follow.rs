@@ -29,7 +29,6 @@ use crate::error::Error;
 use crate::feed::Cluster;
 use crate::format::{Summary, Time};
 use crate::lock::DirectoryLock;
-use crate::mark;
 use crate::part::{Part, in_background, shown};
 use crate::partial_file::UnnamedFile;
 use crate::record::record_or_warn;
@@ -38,6 +37,7 @@ use crate::retention::delete_expired;
 use crate::save::{Save, unwritable, wait_for_a_free_name};
 use crate::segment::{Retries, Segment, SegmentError};
 use crate::source::Walk;
+use crate::{mark, reverts};
 
 const CHAIN_AGE_MAX: Duration = Duration::from_secs(86_400);
 /// Fewer bytes of segments never outgrow a full backup. Otherwise `--keep` would leave a small cluster minutes.
@@ -91,6 +91,7 @@ impl Follow {
                 is_in_segment: &is_in_segment,
                 has_written: Cell::new(false),
                 was_consistent: Cell::new(true),
+                is_reverted: Cell::new(false),
             };
             writer.run().await
         });
@@ -171,6 +172,8 @@ struct ChainWriter<'a> {
     has_written: Cell<bool>,
     /// Whether the last file ended at a cut.
     was_consistent: Cell<bool>,
+    /// Whether the cluster has forgotten the last chain, and no full backup has counted that yet.
+    is_reverted: Cell<bool>,
     reporter: Reporter,
 }
 
@@ -252,7 +255,10 @@ impl ChainWriter<'_> {
                         let summary = part.checked.summary;
                         let reported = CutId::of(&summary);
                         match self.confirm(reported).await? {
-                            Confirmation::Forgotten => FORGOTTEN.to_owned(),
+                            Confirmation::Forgotten => {
+                                self.is_reverted.set(self.is_from_before_revert(&summary).await);
+                                FORGOTTEN.to_owned()
+                            }
                             Confirmation::Unknown => "the last file has no cut, or the gateway is older than 0.6.0 and cannot confirm it".to_owned(),
                             Confirmation::Remembered => {
                                 note(format_args!("continuing the chain of {}", shown(&path(&chain.full()))));
@@ -267,6 +273,12 @@ impl ChainWriter<'_> {
         };
         note(format_args!("warning: beginning a new chain: {why}"));
         Ok(None)
+    }
+
+    /// For a file whose cut the cluster does not know. That is normal for a scheduled backup, which reports none.
+    async fn is_from_before_revert(&self, file: &Summary) -> bool {
+        file.ending.as_ref().is_some_and(|ending| ending.every_ms.is_some())
+            || reverts::is_forgotten(&self.save.client, &file.header).await
     }
 
     async fn confirm(&self, cut: Option<CutId>) -> Result<Confirmation, Error> {
@@ -293,12 +305,16 @@ impl ChainWriter<'_> {
         let (directory, compression) = (&self.options.directory, self.options.compression);
         let place = shown(directory);
         let attempt = async || {
-            self.cluster().await?;
+            let previous = reverts::newest_header(directory, Some(self.cluster().await?));
+            let reverts =
+                previous.map_or(0, |previous| previous.reverts.saturating_add(self.is_reverted.get().into()));
             mark::refuse_unfinished(&self.save.client).await?;
             wait_for_a_free_name(directory).await.map_err(unwritable(&place))?;
             let file = UnnamedFile::create(directory).map_err(unwritable(&place))?;
-            let summary =
-                self.save.write(SparingWriter::new(file.as_file(), directory), &place, compression).await?;
+            let summary = self
+                .save
+                .write(SparingWriter::new(file.as_file(), directory), &place, compression, reverts)
+                .await?;
             mark::refuse_unfinished(&self.save.client).await?;
             let name = directory::free_name(directory, &summary, compression).map_err(unwritable(&place))?;
             let full_bytes =
@@ -307,6 +323,7 @@ impl ChainWriter<'_> {
             Ok::<_, Error>(Tip { full_at: name.time, name, summary, reported, full_bytes, segments_bytes: 0 })
         };
         let tip = self.retrying(attempt).await?;
+        self.is_reverted.set(false);
         self.was_consistent.set(tip.summary.is_consistent());
         self.announce(&tip);
         Ok(tip)
@@ -405,7 +422,12 @@ impl ChainWriter<'_> {
                     continue;
                 }
                 Err(SegmentError::Doubtful) => continue,
-                Err(SegmentError::Gap(why)) => return Ok(End::Gap(why)),
+                Err(SegmentError::Gap(why)) => {
+                    // A revert may show as any gap, such as a position that a partition has never reached.
+                    self.is_reverted
+                        .set(matches!(self.confirm(tip.reported).await, Ok(Confirmation::Forgotten)));
+                    return Ok(End::Gap(why));
+                }
                 Err(SegmentError::Unwritable(error)) => unwritable(&shown(&self.options.directory))(error),
                 Err(SegmentError::Failed(error)) => error,
             };

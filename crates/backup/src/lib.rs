@@ -26,6 +26,7 @@ mod record;
 mod reporter;
 mod restore;
 mod retention;
+mod reverts;
 mod save;
 mod segment;
 mod selection;

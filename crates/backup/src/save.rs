@@ -15,10 +15,11 @@ use crate::capture::{Wanted, capture};
 use crate::compression::Compression;
 use crate::directory::{self, Name};
 use crate::error::Error;
+use crate::feed::Cluster;
 use crate::format::{Summary, Time};
 use crate::part::{Part, check, in_background, shown};
-use crate::partial_file;
 use crate::succession::supersedes;
+use crate::{partial_file, reverts};
 
 pub struct Save {
     pub client: Client,
@@ -38,7 +39,7 @@ impl Save {
                     .into(),
             ));
         }
-        self.write(io::stdout(), "standard output", self.compression.unwrap_or(Compression::None)).await
+        self.write(io::stdout(), "standard output", self.compression.unwrap_or(Compression::None), 0).await
     }
 
     /// Writes next to the file, and replaces it once the backup is complete and on disk.
@@ -60,8 +61,9 @@ impl Save {
         let partial =
             partial_file::create(directory, &stem.to_string_lossy()).map_err(not_created(directory, file))?;
         let summary = unless_stopped(&name, async {
+            let reverts = reverts::count_after(&self.client, reverts::header_of(&path)).await;
             let summary =
-                self.write(SparingWriter::for_single(partial.as_file()), &name, compression).await?;
+                self.write(SparingWriter::for_single(partial.as_file()), &name, compression, reverts).await?;
             protect(&path, &summary).await?;
             Ok(summary)
         });
@@ -76,7 +78,9 @@ impl Save {
         let partial = partial_file::create(path, directory::STEM).map_err(not_created(path, path))?;
         wait_for_a_free_name(path).await.map_err(unwritable(&shown))?;
         let summary = unless_stopped(&shown, async {
-            self.write(SparingWriter::new(partial.as_file(), path), &shown, compression).await?;
+            let cluster = Cluster::find(&self.client).await?.origin.cluster;
+            let reverts = reverts::count_after(&self.client, reverts::newest_header(path, cluster)).await;
+            self.write(SparingWriter::new(partial.as_file(), path), &shown, compression, reverts).await?;
             read_back(&partial, &shown).await
         });
         let summary = Box::pin(summary).await?;
@@ -90,10 +94,11 @@ impl Save {
         out: impl Write,
         name: &str,
         compression: Compression,
+        reverts: u32,
     ) -> Result<Summary, Error> {
+        let wanted = Wanted { reverts, ..self.wanted.clone() };
         let mut encoder = compression.encoder(out).map_err(unwritable(name))?;
-        let summary =
-            Box::pin(capture(&self.client, &self.wanted, encoder.as_writer(), name, &self.bar)).await;
+        let summary = Box::pin(capture(&self.client, &wanted, encoder.as_writer(), name, &self.bar)).await;
         self.bar.finish_and_clear();
         let summary = summary?;
         encoder.finish().map_err(unwritable(name))?;

@@ -40,7 +40,8 @@ impl Single {
     /// Takes the backup, and prints its summary.
     pub async fn run(self, connection: &Connection) -> Result<(), Error> {
         let bar = bar("{pos} records  {per_sec}  {elapsed}");
-        let wanted = Wanted { per_partition: self.per_partition, every: None, only: self.partitions.clone() };
+        let wanted =
+            Wanted { per_partition: self.per_partition, only: self.partitions.clone(), ..Wanted::default() };
         let save = Save { client: connection.client().await?, compression: self.compression, wanted, bar };
         match Box::pin(self.take(&save)).await {
             Err(error @ Error::Leaderless(_)) => {
@@ -53,12 +54,11 @@ impl Single {
     async fn take(self, save: &Save) -> Result<(), Error> {
         let is_whole = self.partitions.is_empty();
         assert!(is_whole || self.directory.is_none(), "every backup in a directory has all partitions");
-        let (summary, file, deleted) = match (self.file, self.directory) {
-            (Some(file), _) => (save.to_file(&file).await?, file, Vec::new()),
+        let (summary, file, in_directory) = match (self.file, self.directory) {
+            (Some(file), _) => (save.to_file(&file).await?, file, None),
             (None, Some(directory)) => {
                 let (name, summary) = save.to_directory(&directory).await?;
-                let deleted = self.keep.map(|keep| delete_expired(&directory, &name, &summary, keep));
-                (summary, directory.join(name.file_name()), deleted.unwrap_or_default())
+                (summary, directory.join(name.file_name()), Some((directory, name)))
             }
             (None, None) => {
                 // The reader may still fail to store it, so it is no successful backup yet.
@@ -73,7 +73,12 @@ impl Single {
                 return Ok(());
             }
         };
+        // At once, because the next backup takes a file without a record for a sign of a revert.
         let recorded = is_whole && record_or_warn(&save.client, &summary).await;
+        let deleted = in_directory
+            .zip(self.keep)
+            .map(|((directory, name), keep)| delete_expired(&directory, &name, &summary, keep))
+            .unwrap_or_default();
         let counts = summary.counts;
         self.output.show(
             || {

@@ -18,6 +18,8 @@ pub enum Break {
     Loss(BTreeSet<u32>),
     #[error("it has a later state of partition {}", listed(.0))]
     Ahead(BTreeSet<u32>),
+    #[error("the cluster has no record of it, and may have been put back to an earlier state")]
+    Reverted,
     #[error("it has partitions that the new backup leaves out")]
     MorePartitions,
 }
@@ -26,6 +28,9 @@ pub enum Break {
 pub fn supersedes(newer: &Summary, older: &Summary) -> Result<(), Break> {
     continues(newer, older)?;
     let (new, old) = (&newer.header, &older.header);
+    if new.reverts > old.reverts {
+        return Err(Break::Reverted);
+    }
     let has_all = new.only.is_empty()
         || !old.only.is_empty() && new.partitions == old.partitions && new.only.is_superset(&old.only);
     if has_all { Ok(()) } else { Err(Break::MorePartitions) }
@@ -85,6 +90,9 @@ mod tests {
         ] {
             assert_eq!(supersedes(&newer, &older), expected);
         }
+        let mut reverted = backup(ours, &[(1, 9), (2, 9)]);
+        reverted.header.reverts = 1;
+        assert_eq!(supersedes(&reverted, &older), Err(Break::Reverted));
         assert_eq!(supersedes(&older, &backup(ours, &[(2, 4)])), Ok(()));
     }
 }

@@ -3,7 +3,7 @@
 //! Backups are taken and stored by a client, which reports them. Every gateway polls the record: an alert about
 //! its age must not depend on the gateway that wrote it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use evenkeel_cluster::advice::ranges;
@@ -26,6 +26,9 @@ const LAST_KEY: &str = "backup/last";
 const LOSSY_KEY: &str = "backup/lossy";
 /// Holds [`Reports`]. Releases before 0.5.0 ignore it.
 const REPORTS_KEY: &str = "backup/followers";
+/// Holds [`Recent`]. Releases before 0.6.0 ignore it.
+const RECENT_KEY: &str = "backup/recent";
+const RECENT_MAX: usize = 256;
 const NAMES_MAX: usize = 16;
 const NAME_BYTES_MAX: usize = 256;
 /// More than one, because a report may be stored although its sender has seen it fail.
@@ -38,6 +41,41 @@ const POLL_INTERVAL: Duration = Duration::from_secs(15);
 struct Backup {
     begun_at_unix_seconds: u64,
     records: u64,
+}
+
+/// When the last reported backups began, in Unix seconds. A cluster that was put back to a snapshot lacks those since.
+/// Stored, so the field names are fixed.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Recent {
+    begun_at: BTreeSet<u64>,
+    /// Nothing is known about backups up to this time.
+    dropped_through: u64,
+}
+
+impl Recent {
+    /// Releases before 0.6.0 store only the `last` backup.
+    fn of(stored: Option<&Self>, last: Option<Backup>) -> Self {
+        let last = last.map(|last| last.begun_at_unix_seconds);
+        let mut recent =
+            stored.cloned().unwrap_or_else(|| Self { dropped_through: last.unwrap_or(0), ..Self::default() });
+        recent.begun_at.extend(last);
+        recent
+    }
+
+    fn with(mut self, begun_at: u64) -> Self {
+        self.begun_at.insert(begun_at);
+        while self.begun_at.len() > RECENT_MAX
+            && let Some(oldest) = self.begun_at.pop_first()
+        {
+            self.dropped_through = self.dropped_through.max(oldest);
+        }
+        self
+    }
+
+    fn lacks(&self, begun_at: u64) -> bool {
+        begun_at > self.dropped_through && !self.begun_at.contains(&begun_at)
+    }
 }
 
 /// The continuous backups by name: `HOST:DIRECTORY#ID`, or only the directory for those of release 0.5.0.
@@ -116,6 +154,10 @@ pub async fn record(
     check_cluster(topology, &request.cluster_uuid)?;
     let now = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let reported = Backup { begun_at_unix_seconds: request.begun_at_unix_seconds, records: request.records };
+    let last = store.get(LAST_KEY).await?.map(|stored| stored.value);
+    store
+        .change(RECENT_KEY, |stored| Some(Recent::of(stored, last).with(request.begun_at_unix_seconds)))
+        .await?;
     // A script that pipes a backup replaces the previous one once this succeeds.
     let unrestored = lost_writes::unrestored(store, topology).await?;
     if !unrestored.is_empty() {
@@ -175,7 +217,7 @@ pub async fn record_progress(
 }
 
 /// Fails unless a continuous backup has lately reported this cut. A cluster whose disks were put back to a snapshot
-/// from before the cut has lost that report too.
+/// from before the cut has lost that report too. Without a name, it asks about the full backup that began then.
 pub async fn confirm_cut(
     store: &SystemStore,
     topology: &Topology,
@@ -183,6 +225,12 @@ pub async fn confirm_cut(
 ) -> Result<(), NotRecorded> {
     check_cluster(topology, &report.cluster_uuid)?;
     let cut = report.cut_at_unix_ms;
+    if report.name.is_empty() {
+        let last = store.get(LAST_KEY).await?.map(|stored| stored.value);
+        let recent = store.get(RECENT_KEY).await?.map(|stored| stored.value);
+        let is_unknown = Recent::of(recent.as_ref(), last).lacks(cut / 1000);
+        return if is_unknown { Err(NotRecorded::UnknownCut) } else { Ok(()) };
+    }
     let has_cut = |known: &Progress| known.cut_at_unix_ms == cut || known.reported_cuts.contains(&cut);
     if reports(store).await?.values().any(has_cut) { Ok(()) } else { Err(NotRecorded::UnknownCut) }
 }
@@ -285,6 +333,14 @@ fn show(last: Option<Backup>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_later_backup_does_not_vouch_for_a_forgotten_one() {
+        let upgraded = Recent::of(None, Some(Backup { begun_at_unix_seconds: 20, records: 1 })).with(40);
+        assert_eq!([10, 20, 30, 40, 50].map(|at| upgraded.lacks(at)), [false, false, true, false, true]);
+        let busy = (100..1_000).fold(upgraded, Recent::with);
+        assert!(busy.begun_at.len() == RECENT_MAX && !busy.lacks(40) && busy.lacks(1_000));
+    }
 
     #[test]
     fn only_a_newer_cut_renews_a_continuous_backup() {

@@ -74,6 +74,13 @@ pub struct Header {
     /// The file has only the keys of these partitions. Empty if it has all.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub only: BTreeSet<u32>,
+    /// How often the cluster had forgotten the previous backup in this destination, as after a revert to snapshots.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub reverts: u32,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 impl Header {
@@ -115,6 +122,7 @@ impl Header {
             token_floor: None,
             previous: None,
             only: BTreeSet::new(),
+            reverts: 0,
         }
     }
 
@@ -129,6 +137,7 @@ impl Header {
         Self {
             evenkeel_backup: FORMAT_OF_SEGMENTS,
             previous: Some(previous.checksum.clone()),
+            reverts: previous.header.reverts,
             ..Self::new(previous.at().to_string(), Vec::new(), partitions, cluster)
         }
     }
