@@ -3,8 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use evenkeel_harness::{Cluster, leaders, relaxed};
+use evenkeel_harness::{
+    Cluster, all_led, copy_over, evenkeel, http, leaders, relaxed, until_printed, wait_until,
+};
 use evenkeel_protocol::partition_of;
+use http::Method;
 
 use super::advice::follow_health;
 use super::backup::records;
@@ -89,6 +92,112 @@ async fn a_survivor_gets_exactly_the_writes_that_it_lacks() {
     let told = terminal.succeeds(&format!("{restore} --overwrite 2>&1")).await;
     assert!(told.contains("undoes the changes of 6 keys"), "{told}");
     assert_eq!(records(&cluster.client()).await, backed_up);
+}
+
+/// Waits until health asks for `--lost-writes`, or no longer does.
+async fn until_lost_writes_are_owed(cluster: &Cluster, expected: bool) {
+    wait_until("the warning about lost writes", async || {
+        let health = http(Method::GET, &cluster.api("/v1/health")).await?.json().to_string();
+        if health.contains("LOST_WRITES") == expected { Ok(()) } else { Err(health) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_second_recovery_from_one_copy_gets_the_later_backup_and_its_rules() {
+    let (folder, mut model) = (tempfile::tempdir().unwrap(), Model::default());
+    let mut cluster = Cluster::start(relaxed(3, 2)).await;
+    cluster.wait_for_version("0.5").await;
+    let (terminal, copy) = (Terminal::new(folder.path(), &cluster, ""), folder.path().join("copy"));
+    model.write(&cluster, 1, "a=1 b=1 back=1").await;
+    until_succeeds(&cluster, "verify").await;
+    cluster.kill(2);
+    copy_over(&cluster.data_directory(2), &copy);
+    cluster.wait_until_failed_over(2).await;
+    until_succeeds(&cluster, "colocate add orders/").await;
+    for key in (0..8).map(|number| Bytes::from(format!("orders/1/{number}"))) {
+        cluster.client().put(key.clone(), "1", None).await.unwrap();
+        model.0.insert(key, "1".into());
+    }
+    for (round, changes) in ["a=2 b= back=2", "a=3 c=3 back=1"].into_iter().enumerate() {
+        model.write(&cluster, 1, changes).await;
+        terminal.until_succeeds(SCHEDULE).await;
+        cluster.kill(2);
+        copy_over(&copy, &cluster.data_directory(2));
+        lose_majority(&mut cluster).await;
+        model.write(&cluster, 1, &format!("since={round}")).await;
+        until_lost_writes_are_owed(&cluster, true).await;
+        terminal.succeeds(SCHEDULE).await;
+        let refused = terminal.fails("evenkeel backup - | evenkeel backup verify - --record").await;
+        assert!(refused.contains("--lost-writes"), "{refused}");
+        // No partition had the rule, and the gateway routes by it.
+        wait_until("the rule", async || {
+            let rules = cluster.client().keyspace().await.map_err(|error| error.to_string())?.colocations;
+            if rules.len() == 1 { Ok(()) } else { Err(format!("{rules:?}")) }
+        })
+        .await;
+        terminal.succeeds("evenkeel restore /backup --lost-writes").await;
+        assert_eq!(records(&cluster.client()).await, model.0);
+        until_lost_writes_are_owed(&cluster, false).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rebuild_holds_although_the_broker_was_replacing_its_empty_replicas() {
+    let (mut cluster, mut model) = (Cluster::start(relaxed(3, 2)).await, Model::default());
+    cluster.wait_for_version("0.5").await;
+    model.write(&cluster, 1, "a=1").await;
+    until_succeeds(&cluster, "verify").await;
+    let inventory = cluster.data_directory(0).join("replicas.json");
+    (0..2).for_each(|node| cluster.lose_disk(node));
+    (0..2).for_each(|node| cluster.restart(node));
+    until_printed(&cluster, "health", "--partition 0 --partition 1 --partition 2 --rely-on 2").await;
+    cluster.kill(0);
+    // It was deleting the replica of partition 1, and had deleted that of partition 2.
+    std::fs::write(inventory, r#"{"held":{"0":0},"deleting":[1],"exporting":null}"#).unwrap();
+    let rebuild =
+        format!("broker rebuild --config {} --partition 0-2 --rely-on 2", cluster.config_file(0).display());
+    let output = evenkeel(rebuild.split(' ')).await;
+    assert!(output.status.success(), "{output:?}");
+    cluster.restart(0);
+    until_succeeds(&cluster, "health").await;
+    assert_eq!(records(&cluster.client()).await, model.0);
+
+    until_lost_writes_are_owed(&cluster, true).await;
+    until_succeeds(&cluster, "restore --abandon").await;
+    until_lost_writes_are_owed(&cluster, false).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_schedule_keeps_the_last_backup_before_a_revert() {
+    let (folder, mut model) = (tempfile::tempdir().unwrap(), Model::default());
+    let mut cluster = Cluster::start(relaxed(1, 2)).await;
+    cluster.wait_for_version("0.5").await;
+    let terminal = Terminal::new(folder.path(), &cluster, "");
+    let (data, snapshot) = (cluster.data_directory(0), folder.path().join("snapshot"));
+    // So many that the positions pass those of the undone writes.
+    let many = ["b=later"; 30].join(" ");
+    for (from, to, changes) in [(&data, &snapshot, "a=undone"), (&snapshot, &data, &many)] {
+        cluster.gateways[0].kill();
+        cluster.kill(0);
+        copy_over(from, to);
+        cluster.restart(0);
+        cluster.gateways[0].restart();
+        cluster.wait_for("all leaders", all_led).await;
+        for partition in [1, 2] {
+            model.write(&cluster, partition, changes).await;
+        }
+        for _ in 0..2 {
+            // The cluster knows backups by the second in which they began.
+            terminal
+                .succeeds(&format!("sleep 1 && {SCHEDULE} --compression none && evenkeel backup file"))
+                .await;
+        }
+    }
+    for files in ["/backup/*", "file*"] {
+        let counts = terminal.succeeds(&format!("grep -hc undone {files} | sort")).await;
+        assert_eq!(Vec::from_iter(counts.lines()), ["0", "2"], "{files}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -14,7 +14,7 @@
 //! - `steps` are what a run does to one partition.
 //! - [`balance`] asks the planner whether the cluster is balanced.
 //! - [`planner`] is a pure function from the cluster's state and a policy to a plan.
-//! - [`audit`], [`backups`] and [`system_store`] keep records in the system group.
+//! - [`audit`], [`backups`], [`lost_writes`] and [`system_store`] keep records in the system group.
 //! - [`cluster`] has the traits through which all of them reach the brokers.
 //!
 //! `docs/internals/controller.md` gives the safety arguments.

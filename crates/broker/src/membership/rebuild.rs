@@ -70,7 +70,7 @@ pub async fn rebuild(options: Options, named: Affected, others: Others) -> Resul
         inventory.deleting.retain(|partition| relies_on.iter().all(|(group, _)| *group != partition.0));
     };
     inventory
-        .change(&Arc::new(data), Offload::default(), finish_deletions)
+        .change(&Arc::new(data), Offload::InPlace, finish_deletions)
         .await
         .map_err(BrokerError::WriteMap)?;
     Ok(wiped)

@@ -15,9 +15,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_cluster::topology::SeenLeader;
-use evenkeel_protocol::internal::v1::Recovery;
 use evenkeel_protocol::internal::v1::{
-    BrokerWatchRequest, BrokerWatchResponse, SplitState, broker_watch_response,
+    BrokerWatchRequest, BrokerWatchResponse, Recovery, SplitState, broker_watch_response,
 };
 use evenkeel_protocol::v1::watch_event;
 use evenkeel_protocol::v2::WatchResponse;
