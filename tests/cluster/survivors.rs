@@ -73,7 +73,7 @@ async fn a_survivor_gets_exactly_the_writes_that_it_lacks() {
     let backed_up = model.0.clone();
     lose_majority(&mut cluster).await;
     model.write(&cluster, 1, "c=3 d= e=3 g=3").await;
-    terminal.succeeds(SCHEDULE).await;
+    terminal.succeeds(&format!("{SCHEDULE} 2>&1")).await;
 
     let survived = records(&cluster.client()).await;
     let refused = terminal.fails("evenkeel restore early --partition 1-2 --overwrite").await;
@@ -127,7 +127,7 @@ async fn a_second_recovery_from_one_copy_gets_the_later_backup_and_its_rules() {
         lose_majority(&mut cluster).await;
         model.write(&cluster, 1, &format!("since={round}")).await;
         until_lost_writes_are_owed(&cluster, true).await;
-        terminal.succeeds(SCHEDULE).await;
+        terminal.succeeds(&format!("{SCHEDULE} 2>&1")).await;
         let refused = terminal.fails("evenkeel backup - | evenkeel backup verify - --record").await;
         assert!(refused.contains("--lost-writes"), "{refused}");
         // No partition had the rule, and the gateway routes by it.
@@ -136,7 +136,7 @@ async fn a_second_recovery_from_one_copy_gets_the_later_backup_and_its_rules() {
             if rules.len() == 1 { Ok(()) } else { Err(format!("{rules:?}")) }
         })
         .await;
-        terminal.succeeds("evenkeel restore /backup --lost-writes").await;
+        terminal.succeeds("evenkeel restore /backup --lost-writes 2>&1").await;
         assert_eq!(records(&cluster.client()).await, model.0);
         until_lost_writes_are_owed(&cluster, false).await;
     }

@@ -319,7 +319,7 @@ mod tests {
             let last = last_summary(folder.path(), directory.chains.last().unwrap()).unwrap();
             let refused = [Existing::Fail, Existing::ReplaceUnlessLocked].map(|existing| {
                 let lost = LostWrites { client, partitions, existing, in_flight: 1, dry_run: false };
-                lost.refuse_undoing_a_repair(&directory, last.positions().unwrap(), last.at()).is_err()
+                lost.refuse_undoing_a_repair(&directory, &last.lineage().unwrap(), last.at()).is_err()
             });
             assert_eq!(refused, [false, is_refused]);
         }
