@@ -136,7 +136,8 @@ async fn a_second_recovery_from_one_copy_gets_the_later_backup_and_its_rules() {
             if rules.len() == 1 { Ok(()) } else { Err(format!("{rules:?}")) }
         })
         .await;
-        terminal.succeeds("evenkeel restore /backup --lost-writes 2>&1").await;
+        let told = terminal.succeeds("evenkeel restore /backup --lost-writes 2>&1").await;
+        assert_eq!(told.contains("keys differ from that backup"), round == 1, "{told}");
         assert_eq!(records(&cluster.client()).await, model.0);
         until_lost_writes_are_owed(&cluster, false).await;
     }

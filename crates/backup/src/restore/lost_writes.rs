@@ -49,8 +49,8 @@ struct Repaired {
 }
 
 impl Repaired {
-    /// Whether one recovery has put a partition `behind` both this backup and an earlier one. Its old copy then does
-    /// not show which records were written between the two.
+    /// Whether one recovery has put a partition `behind` both this backup and an earlier one. Its records then do
+    /// not show which of them were written between the two.
     fn shares_recovery(&self, behind: &Positions, present: &Present) -> bool {
         behind.iter().any(|(id, earlier)| {
             let since = |position| present.recoveries_after(*id, position);
@@ -203,17 +203,17 @@ impl LostWrites<'_> {
                 note(format_args!(
                     "warning: --overwrite undoes the changes of {kept} keys since the recovery"
                 ));
+            } else if let differing @ 1.. = written + updated + deleted + kept
+                && done.iter().any(|later| later.shares_recovery(&behind, present))
+            {
+                return Err(Error::Conflict(format!(
+                    "{differing} keys differ from that backup, and nothing shows whether they were lost then or \
+                     written since. To go back to it for all of them, also add --overwrite"
+                )));
             } else if written > 0 {
                 return Err(Error::Conflict(format!(
                     "{written} records of the backup are missing, and the brokers no longer know whether clients have \
                      deleted them since the recovery; none was written. To write them, add --keep-existing"
-                )));
-            } else if updated + deleted > 0
-                && done.iter().any(|later| later.shares_recovery(&behind, present))
-            {
-                return Err(Error::Conflict(format!(
-                    "it changes {} records that clients may have written between the two losses",
-                    updated + deleted
                 )));
             }
         }
