@@ -3,15 +3,14 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use evenkeel_harness::{
-    Cluster, all_led, copy_over, evenkeel, http, leaders, relaxed, until_printed, wait_until,
-};
+use evenkeel_harness::{Cluster, all_led, evenkeel, http, leaders, relaxed, until_printed, wait_until};
 use evenkeel_protocol::partition_of;
 use http::Method;
 
 use super::advice::follow_health;
 use super::backup::records;
 use super::backup_pages::{Terminal, blocks};
+use super::identity::copy_over;
 use super::shapes::until_succeeds;
 
 const PAGE: &str = "disaster-recovery.md";
@@ -139,7 +138,8 @@ async fn a_second_recovery_from_one_copy_gets_the_later_backup_and_its_rules() {
         let told = terminal.succeeds("evenkeel restore /backup --lost-writes 2>&1").await;
         assert_eq!(told.contains("keys differ from that backup"), round == 1, "{told}");
         assert_eq!(records(&cluster.client()).await, model.0);
-        until_lost_writes_are_owed(&cluster, false).await;
+        // Only the operator knows that the first loss was repaired.
+        until_lost_writes_are_owed(&cluster, round == 1).await;
     }
 }
 

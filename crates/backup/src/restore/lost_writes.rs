@@ -82,17 +82,23 @@ impl LostWrites<'_> {
             self.refuse_undoing_a_repair(directory, lineage, backup.last().at())?;
         }
         let mut done = vec![Box::pin(self.repair(backup, &present, &[])).await?];
+        let mut is_complete = true;
         if let Some((directory, lineage)) = earlier {
-            match Box::pin(self.repair_earlier(directory, lineage, &present, &mut done)).await {
+            is_complete = match Box::pin(self.repair_earlier(directory, lineage, &present, &mut done)).await {
                 Err(error @ (Error::Damaged { .. } | Error::BrokenChain(_))) => {
                     note(format_args!(
                         "warning: earlier losses, if there were any, were not repaired: {error}"
                     ));
+                    false
                 }
                 other => other?,
-            }
+            };
         }
-        if !self.dry_run && present.lineage.recoveries.keys().all(|id| self.wants(*id)) {
+        if !is_complete || !present.lineage.recoveries.keys().all(|id| self.wants(*id)) {
+            note(
+                "note: once every loss is repaired, end the warning of health with `evenkeel restore --abandon`",
+            );
+        } else if !self.dry_run {
             Box::pin(mark::report_lost_writes_restored(self.client)).await;
         }
         self.show(&done, output)
@@ -136,14 +142,16 @@ impl LostWrites<'_> {
     }
 
     /// Repairs the losses before the directory's last chain, which ends in the `later` state. They may have been
-    /// repaired long ago, so no flag forces them, and one that cannot be repaired safely gets only a warning.
+    /// repaired long ago, so no flag forces them, and one that cannot be repaired safely gets only a warning. Returns
+    /// whether all were repaired.
     async fn repair_earlier(
         self,
         mut directory: Directory,
         mut later: Lineage,
         present: &Present,
         done: &mut Vec<Repaired>,
-    ) -> Result<(), Error> {
+    ) -> Result<bool, Error> {
+        let mut is_complete = true;
         while directory.chains.pop().is_some()
             && let Some(lost) = self.go_back(&mut directory, &later)?
         {
@@ -153,6 +161,7 @@ impl LostWrites<'_> {
             let (at, unforced) =
                 (backup.last().at(), LostWrites { partitions: &lost, existing: Existing::Fail, ..self });
             let repaired = Box::pin(unforced.repair(backup, present, done)).await;
+            is_complete &= repaired.is_ok();
             match repaired {
                 Err(Error::Conflict(why)) => note(format_args!(
                     "warning: partition {0} had an earlier loss. Unless you have repaired that, repeat this with \
@@ -162,7 +171,7 @@ impl LostWrites<'_> {
                 repaired => done.push(repaired?),
             }
         }
-        Ok(())
+        Ok(is_complete)
     }
 
     /// Repairs one loss. Those that are `done` came after it.
