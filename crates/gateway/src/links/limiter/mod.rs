@@ -35,7 +35,7 @@ const LIGHT_EXTRA: usize = 16;
 /// The longest pause before a retry. It exceeds the clients' default timeout.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(30);
 /// A connection is flooding while it is told to pause for longer than this.
-const FLOODING_PAUSE: Duration = Duration::from_millis(1_500);
+const FLOODING_PAUSE: Duration = Duration::from_millis(1_050);
 /// A request of a flooding connection may wait for one part in this many of its time.
 const FLOODING_SHARE: u32 = 8;
 /// A connection's refusals are forgotten when it has had none for this long.
@@ -180,6 +180,7 @@ impl<T> Limiter<T> {
         window.free_stuck(|origin| release(flows, *origin));
         let (now, latency_max) = (window.now(), window.latency_max());
         refusals.retain(|_, refusals| now < refusals.last_at + REFUSALS_KEPT);
+        window.is_shedding = !refusals.is_empty();
         let spacing = window.time_per_request() * turns.len().max(1) as u32;
         let flooding = refusals.iter().filter(|(_, refusals)| refusals.retry_at > now + FLOODING_PAUSE);
         let flooding: BTreeSet<u64> = flooding.map(|(id, _)| *id).collect();

@@ -21,10 +21,15 @@ use tokio::time::Instant;
 const ALLOWED_MIN: Duration = Duration::from_millis(200);
 /// A write may wait for an earlier batch in the leader's batcher and in each WAL, before it takes its own time.
 const ALLOWED_PER_BASE: u32 = 4;
+/// A lack of CPU lengthens syncs and round trips too, by up to about this much.
+const BASE_IGNORED: Duration = Duration::from_millis(75);
 /// After so many times the allowed latency without any response, the broker is silent.
 const SILENT_AFTER: u32 = 2;
 /// After so many times the allowed latency, a request gives up its slot.
 const STUCK_AFTER: u32 = 3;
+/// While requests are being shed, both take so many times as long. An overloaded broker often pauses, and sending it
+/// the whole queue would make every request late.
+const SHEDDING_FACTOR: u32 = 3;
 const FLOOR_MIN: usize = 32;
 
 /// What a broker has reported about itself.
@@ -39,6 +44,7 @@ pub(crate) struct BrokerProfile {
 /// `O` says who has sent a request.
 pub(super) struct Window<O> {
     pub(super) profile: BrokerProfile,
+    pub(super) is_shedding: bool,
     /// The quickest response so far, which shows the distance from the gateway.
     quickest: Option<Duration>,
     /// The responses within the allowed latency before `now`, as a count that decays exponentially.
@@ -53,7 +59,7 @@ pub(super) struct Window<O> {
 impl<O> Window<O> {
     pub(super) fn new(now: Instant) -> Self {
         let (profile, slots) = Default::default();
-        Self { profile, quickest: None, recent: 0.0, now, slots, silent_since: None }
+        Self { profile, is_shedding: false, quickest: None, recent: 0.0, now, slots, silent_since: None }
     }
 
     pub(super) fn now(&self) -> Instant {
@@ -70,12 +76,16 @@ impl<O> Window<O> {
 
     fn allowed(&self) -> Duration {
         let base = self.profile.base_latency.max(self.quickest.unwrap_or_default());
-        ALLOWED_MIN.max(base * ALLOWED_PER_BASE)
+        ALLOWED_MIN + base.saturating_sub(BASE_IGNORED) * ALLOWED_PER_BASE
     }
 
     /// A request that is sent now should have its response well within this time.
     pub(super) fn latency_max(&self) -> Duration {
         self.allowed() * STUCK_AFTER
+    }
+
+    fn timeout(&self, times: u32) -> Duration {
+        self.allowed() * times * if self.is_shedding { SHEDDING_FACTOR } else { 1 }
     }
 
     fn limit(&self) -> usize {
@@ -92,7 +102,7 @@ impl<O> Window<O> {
     /// Whether a request may be sent that is allowed to exceed the limit by `extra`.
     pub(super) fn has_slot(&self, extra: usize) -> bool {
         self.slots.len() < self.limit() + extra
-            || self.silent_since.is_some_and(|since| self.now >= since + self.allowed() * SILENT_AFTER)
+            || self.silent_since.is_some_and(|since| self.now >= since + self.timeout(SILENT_AFTER))
     }
 
     pub(super) fn sent(&mut self, tag: u64, origin: O) {
@@ -115,7 +125,7 @@ impl<O> Window<O> {
 
     /// Frees the slots of stuck requests, and names who sent each.
     pub(super) fn free_stuck(&mut self, mut freed: impl FnMut(&O)) {
-        let Some(sent_before) = self.now.checked_sub(self.latency_max()) else { return };
+        let Some(sent_before) = self.now.checked_sub(self.timeout(STUCK_AFTER)) else { return };
         self.slots.retain(|_, (sent_at, origin)| {
             let is_stuck = *sent_at <= sent_before;
             if is_stuck {
