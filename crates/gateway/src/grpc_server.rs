@@ -30,6 +30,7 @@ use tower::util::MapResponseLayer;
 use tower::{Service, service_fn};
 
 use crate::admission::budget::Budget;
+use crate::admission::ingress::{Ingress, READ_AHEAD_BYTES};
 use crate::admission::request_bodies::BodyLimiter;
 use crate::health::{self, HEALTH_NAMES, PublicHealth};
 use crate::http::trace_names;
@@ -154,16 +155,22 @@ where
         .layer(GrpcGuard::new(security.guard(), access::grpc_need).with_admissions(access::stays_open))
         .layer(TraceLayer::new(trace_names::grpc));
     let (reconnects, mut servers) = (Reconnects::new(isolation), JoinSet::new());
+    let read_ahead = Budget::new(READ_AHEAD_BYTES);
     // tonic sends GOAWAY only to all connections of a server at once, so each connection gets its own.
     while let Some(accepted) = connections.next().await {
         while let Some(ended) = servers.try_join_next() {
             ended.unwrap_or(Ok(()))?;
         }
         let Ok(io) = accepted else { continue };
+        let io = Ingress::new(io, read_ahead.clone());
+        let turn = Arc::clone(&io.turn);
         let (peer, over) = (reconnects.accept(io.connect_info()), stopping.child_token());
         let only = stream::iter([io::Result::Ok(TrackedIo::new(io, over.clone()))]).chain(stream::pending());
         let (caller, mut routes) = (Arc::clone(&peer), routes.clone());
-        let service = service_fn(move |request: http::Request<Body>| {
+        let service = service_fn(move |mut request: http::Request<Body>| {
+            if let Some(waited) = turn.begin_call() {
+                request.extensions_mut().insert(waited);
+            }
             let call = caller.begin_call(request.headers());
             routes.call(request).inspect_ok(|response| call.end(response.headers()))
         });

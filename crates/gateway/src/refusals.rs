@@ -54,8 +54,10 @@ pub(crate) enum Refusal {
          retry later, and send fewer at once"
     )]
     ShareOfCallsUsed { in_flight_max: usize },
-    #[error("the gateway is overloaded with lists, and this one would not finish in time; retry later")]
-    TooManyLists,
+    #[error(
+        "the gateway is overloaded, and this request would not finish in time; retry later, and send fewer at once"
+    )]
+    GatewayOverloaded,
     #[error(
         "the watcher read nothing for {} while changes were waiting; read faster, and resume after the last position \
          received", humantime::format_duration(*.timeout)
@@ -271,7 +273,7 @@ impl Refusal {
             self,
             Self::TooManyInFlight { .. }
                 | Self::ShareOfCallsUsed { .. }
-                | Self::TooManyLists
+                | Self::GatewayOverloaded
                 | Self::BytesInFlightFull { .. }
                 | Self::BrokerOverloaded { .. }
         )
@@ -287,7 +289,7 @@ impl Refusal {
 
     fn code_and_reason(&self) -> (Code, &'static str) {
         match self {
-            Self::TooManyInFlight { .. } | Self::ShareOfCallsUsed { .. } | Self::TooManyLists => {
+            Self::TooManyInFlight { .. } | Self::ShareOfCallsUsed { .. } | Self::GatewayOverloaded => {
                 (Code::ResourceExhausted, "TOO_MANY_IN_FLIGHT")
             }
             Self::BytesInFlightFull { .. } => (Code::ResourceExhausted, "BYTES_IN_FLIGHT_FULL"),
@@ -441,7 +443,7 @@ impl Refusal {
             | Self::Invalid { .. }
             | Self::Stopping
             | Self::Isolated
-            | Self::TooManyLists
+            | Self::GatewayOverloaded
             | Self::BrokerMisbehaved { .. } => Vec::new(),
         };
         pairs.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
@@ -460,7 +462,7 @@ impl Refusal {
             | Self::TooManyWriteStreams { .. }
             | Self::ParkedFull { .. } => Some(RETRY_WHEN_FULL),
             Self::BrokerOverloaded { pause, .. } => Some(RETRY_WHEN_FULL.max(*pause)),
-            Self::ShareOfCallsUsed { .. } | Self::TooManyLists => Some(RETRY_WHEN_OVERLOADED),
+            Self::ShareOfCallsUsed { .. } | Self::GatewayOverloaded => Some(RETRY_WHEN_OVERLOADED),
             Self::DiskFull { .. } => Some(RETRY_WHEN_DISK_FULL),
             Self::NoTopology
             | Self::VersionPending

@@ -9,6 +9,7 @@ pub(crate) mod arrivals;
 pub(crate) mod budget;
 pub(crate) mod calls;
 pub(crate) mod gzip;
+pub(crate) mod ingress;
 pub(crate) mod large_changes;
 pub(crate) mod limits;
 mod message_parts;

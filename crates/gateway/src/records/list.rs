@@ -57,7 +57,7 @@ impl<'a> Pages<'a> {
         let _turn = OptionFuture::from(self.connection.map(|connection| connection.list_turn.lock())).await;
         let permit = self.permits.acquire().await.map_err(|_| Refusal::Stopping)?;
         let is_late = began < deadline && began.elapsed() > (deadline - began) * 2 / 3;
-        if is_late { Err(Refusal::TooManyLists) } else { Ok(permit) }
+        if is_late { Err(Refusal::GatewayOverloaded) } else { Ok(permit) }
     }
 }
 

@@ -37,6 +37,7 @@ use crate::access;
 use crate::admission::arrivals::Arrivals;
 use crate::admission::budget::{Budget, Permit};
 use crate::admission::calls;
+use crate::admission::ingress::Waited;
 use crate::admission::limits::{SEVERAL_PARTITIONS, check_request_id};
 use crate::admission::request_bodies::Gatekeeper;
 use crate::admission::responses::{ResponseBudget, connection_of, with_permit};
@@ -138,6 +139,7 @@ impl RecordsService {
             router
                 .admit()
                 .map(drop)
+                .and_then(|()| check_wait(request, router.park_timeout))
                 .and_then(arrive)
                 .inspect_err(|refusal| router.outcomes.refused(refusal))
                 .inspect_err(|_| metrics.record(Code::ResourceExhausted, Duration::ZERO))
@@ -524,6 +526,20 @@ impl RecordsService {
                 rights.recheck(&watched).and(item)
             });
         Ok((partitions, held.boxed()))
+    }
+}
+
+/// Refuses a call that has spent a quarter of its time behind others of its connection, unless it is a renewal. That
+/// costs far less than serving it, so the connection catches up.
+fn check_wait<B>(request: &http::Request<B>, most: Duration) -> Result<(), Refusal> {
+    let Some(Waited(waited)) = request.extensions().get() else { return Ok(()) };
+    let given =
+        request.headers().get("grpc-timeout").and_then(|value| parse_grpc_timeout(value.to_str().ok()?));
+    let is_late = *waited > given.unwrap_or(most).min(most) / 4;
+    if is_late && !request.uri().path().ends_with("/Renew") {
+        Err(Refusal::GatewayOverloaded)
+    } else {
+        Ok(())
     }
 }
 

@@ -1,0 +1,213 @@
+//! Makes gRPC connections take turns at the gateway's own CPU.
+//!
+//! HTTP/2 starts a task for every call that has arrived. A flood of calls would fill the runtime's queue, and delay
+//! every other connection, the links to brokers, and an embedded broker's Raft groups. So a connection passes on only so
+//! many bytes before the tasks that are ready get to run.
+//!
+//! The rest is read ahead, with the time of its arrival. A call's timeout is relative, so nothing else would show that
+//! its caller has given up by now.
+
+use std::collections::VecDeque;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+use tonic::transport::server::Connected;
+
+use super::budget::Budget;
+
+/// What all connections together may read ahead. One takes at most as much as it leaves.
+pub(crate) const READ_AHEAD_BYTES: usize = 16 << 20;
+const CHUNK_BYTES: usize = 16 << 10;
+/// A usual turn. It takes the requests of a few hundred callers together, so that they share frames to brokers.
+const TURN_BYTES: usize = 64 << 10;
+/// The turn of a connection that is behind by [`BEHIND`], and started [`MANY_CALLS`] in its last turn.
+const SHORT_TURN_BYTES: usize = 8 << 10;
+const BEHIND: Duration = Duration::from_millis(50);
+const MANY_CALLS: usize = 8;
+
+/// For how long a call has waited for its connection's turn. It is among the extensions of a call that was behind.
+#[derive(Clone, Copy)]
+pub(crate) struct Waited(pub(crate) Duration);
+
+/// What a connection shares with its calls.
+#[derive(Default)]
+pub(crate) struct Turn {
+    calls: AtomicUsize,
+    /// For how long the bytes that were passed on last had waited.
+    waited_ms: AtomicU64,
+}
+
+impl Turn {
+    pub(crate) fn begin_call(&self) -> Option<Waited> {
+        self.calls.fetch_add(1, Relaxed);
+        self.waited()
+    }
+
+    fn waited(&self) -> Option<Waited> {
+        Some(Duration::from_millis(self.waited_ms.load(Relaxed)))
+            .filter(|waited| *waited >= BEHIND)
+            .map(Waited)
+    }
+}
+
+pub(crate) struct Ingress<IO> {
+    io: IO,
+    pub(crate) turn: Arc<Turn>,
+    /// How many more bytes this turn may pass on.
+    left: usize,
+    /// An empty task, which ends the wait between two turns. Yielding would not do: HTTP/2 reads again for each call
+    /// that it accepts, without returning to the runtime.
+    barrier: Option<JoinHandle<()>>,
+    /// What was read ahead, and when. It precedes everything in `io`, and `failure`.
+    ahead: VecDeque<(Instant, Bytes)>,
+    ahead_bytes: usize,
+    failure: Option<io::Error>,
+    budget: Budget,
+}
+
+impl<IO: AsyncRead + Unpin> Ingress<IO> {
+    pub(crate) fn new(io: IO, budget: Budget) -> Self {
+        let (turn, ahead) = Default::default();
+        Self { io, turn, left: TURN_BYTES, barrier: None, ahead, ahead_bytes: 0, failure: None, budget }
+    }
+
+    fn read_ahead(&mut self, cx: &mut Context<'_>) {
+        let (now, mut chunk) = (Instant::now(), [0; CHUNK_BYTES]);
+        while self.failure.is_none()
+            && self.ahead_bytes < self.budget.available()
+            && let Some(mut permit) = self.budget.try_acquire(CHUNK_BYTES)
+        {
+            let mut buffer = ReadBuf::new(&mut chunk);
+            let Poll::Ready(read) = Pin::new(&mut self.io).poll_read(cx, &mut buffer) else { return };
+            self.failure = read.err();
+            let read = buffer.filled();
+            if read.is_empty() {
+                return;
+            }
+            permit.shrink_to(read.len());
+            self.ahead_bytes += read.len();
+            self.ahead.push_back((now, super::budget::holding(permit, read.to_vec())));
+        }
+    }
+
+    fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.left == 0 {
+            // The task is cancelled only when the runtime stops.
+            let _ = ready!(Pin::new(self.barrier.get_or_insert_with(|| tokio::spawn(async {}))).poll(cx));
+            self.barrier = None;
+            let has_many_calls = self.turn.calls.swap(0, Relaxed) >= MANY_CALLS;
+            // Streams and large values are spared the copy.
+            if has_many_calls {
+                self.read_ahead(cx);
+            }
+            self.left =
+                if has_many_calls && self.turn.waited().is_some() { SHORT_TURN_BYTES } else { TURN_BYTES };
+        }
+        Poll::Ready(())
+    }
+}
+
+impl<IO: AsyncRead + Unpin> AsyncRead for Ingress<IO> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        ready!(this.poll_turn(cx));
+        let before = buffer.remaining();
+        if let Some((arrived_at, chunk)) = this.ahead.front_mut() {
+            let count = chunk.len().min(before).min(this.left);
+            buffer.put_slice(&chunk.split_to(count));
+            this.ahead_bytes -= count;
+            this.turn.waited_ms.store(arrived_at.elapsed().as_millis() as u64, Relaxed);
+            if chunk.is_empty() {
+                this.ahead.pop_front();
+            }
+        } else if let Some(failure) = this.failure.take() {
+            return Poll::Ready(Err(failure));
+        } else if Pin::new(&mut this.io).poll_read(cx, buffer)?.is_pending() {
+            this.left = TURN_BYTES;
+            return Poll::Pending;
+        } else {
+            this.turn.waited_ms.store(0, Relaxed);
+        }
+        this.left = this.left.saturating_sub(before - buffer.remaining());
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<IO: AsyncWrite + Unpin> AsyncWrite for Ingress<IO> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.io).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.io).poll_write_vectored(cx, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.io.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_shutdown(cx)
+    }
+}
+
+impl<IO: Connected> Connected for Ingress<IO> {
+    type ConnectInfo = IO::ConnectInfo;
+
+    fn connect_info(&self) -> Self::ConnectInfo {
+        self.io.connect_info()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use tokio::io::AsyncReadExt;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_backlog_of_calls_comes_in_short_turns_with_its_age() {
+        let sent: Vec<u8> = (0..100_000u32).flat_map(u32::to_le_bytes).collect();
+        // Less than the backlog, so that it is read ahead several times.
+        let budget = Budget::new(sent.len());
+        let (mut ingress, mut call) = (Ingress::new(&sent[..], budget.clone()), [0; 256]);
+        let (mut received, mut turns) = (Vec::new(), Vec::new());
+        while received.len() < sent.len() {
+            let (before, mut waited) = (received.len(), None);
+            while let Some(Ok(count @ 1..)) = ingress.read(&mut call).now_or_never() {
+                received.extend_from_slice(&call[..count]);
+                waited = ingress.turn.begin_call();
+            }
+            turns.push((received.len() - before, waited.map(|waited| waited.0.as_millis())));
+            assert!(budget.available() >= budget.capacity() / 3);
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        assert_eq!(
+            turns[..4],
+            [(TURN_BYTES, None), (TURN_BYTES, None), (TURN_BYTES, Some(100)), (SHORT_TURN_BYTES, Some(200))]
+        );
+        assert!(received == sent && budget.available() == budget.capacity());
+    }
+}
