@@ -6,7 +6,7 @@ use std::time::Duration;
 use evenkeel_input::{Expected, parse_bool, parse_duration, same_name};
 use toml::{Table, Value};
 
-use super::names::{Counterpart, FixedField, Form, counterpart};
+use super::names::{Connections, Counterpart, FixedField, Form, counterpart};
 use super::{Conversion, Server};
 use crate::error::one_line;
 use crate::keys::set;
@@ -24,6 +24,9 @@ pub(super) struct Draft {
     size: Option<usize>,
     contacts: BTreeMap<usize, String>,
     fixed: BTreeMap<usize, FixedEntry>,
+    tls: BTreeMap<Connections, bool>,
+    /// The settings whose last value could not be read. Neither an overridden value nor Zeebe's default stands in for it.
+    unreadable: Vec<Counterpart>,
     result: Conversion,
 }
 
@@ -52,8 +55,8 @@ impl Draft {
         let reason = match (counterpart(name, self.server), self.server) {
             (Some(Counterpart::Manual(reason)), _) => reason.to_owned(),
             (Some(found), _) => match self.store(found, value) {
-                Ok(()) => return,
-                Err(expected) => expected.to_string(),
+                Ok(()) => return self.unreadable.retain(|other| *other != found),
+                Err(expected) => return self.take_unreadable(name, expected),
             },
             (None, Server::Broker) if counterpart(name, Server::Gateway).is_some() => {
                 "it is a gateway's; convert it with --for gateway".to_owned()
@@ -63,6 +66,12 @@ impl Draft {
             }
             (None, _) => "no counterpart is known".to_owned(),
         };
+        self.leave_out(name, reason);
+    }
+
+    /// Takes a setting whose value is unknown.
+    pub(super) fn take_unreadable(&mut self, name: &str, reason: impl ToString) {
+        self.unreadable.extend(counterpart(name, self.server));
         self.leave_out(name, reason);
     }
 
@@ -86,13 +95,18 @@ impl Draft {
                     FixedField::Priority(node) => entry.nodes.entry(node).or_default().1 = Some(number),
                 }
             }
+            Counterpart::Tls(connections) => drop(self.tls.insert(connections, parse_bool(text)?)),
             Counterpart::Manual(_) => {}
         }
         Ok(())
     }
 
     pub(super) fn finish(mut self) -> Conversion {
-        if self.values.is_empty() && self.size.is_none() && self.contacts.is_empty() && self.fixed.is_empty()
+        if self.values.is_empty()
+            && self.size.is_none()
+            && self.contacts.is_empty()
+            && self.fixed.is_empty()
+            && self.tls.is_empty()
         {
             return self.result;
         }
@@ -102,10 +116,35 @@ impl Draft {
             self.add_fixed();
             self.note_separate_gateways();
         }
+        self.remove_unreadable();
+        self.add_tls();
         for (key, value) in self.values {
             set(&mut self.result.settings, key, value);
         }
         self.result
+    }
+
+    fn remove_unreadable(&mut self) {
+        let keys: BTreeSet<&str> = self.unreadable.iter().flat_map(|found| found.key()).collect();
+        for key in keys {
+            self.values.remove(key);
+            self.assume(format!("set {key} yourself, since a value for it could not be read"));
+        }
+    }
+
+    /// Zeebe's certificates lack the roles that ours need. Naming files that are yet to be made keeps the server from
+    /// starting without TLS.
+    fn add_tls(&mut self) {
+        if !self.tls.values().any(|is_enabled| *is_enabled) {
+            return;
+        }
+        let holder = if self.server == Server::Broker { "broker" } else { "gateway" };
+        self.values.extend([
+            ("tls.certificate_file", format!("/etc/evenkeel/{holder}.crt").into()),
+            ("tls.key_file", format!("/etc/evenkeel/{holder}.key").into()),
+            ("tls.ca_file", "/etc/evenkeel/ca.crt".into()),
+        ]);
+        self.assume("[tls] covers all ports, and all brokers and gateways need it; make its files with `evenkeel tls init`");
     }
 
     /// Writes Zeebe's defaults where ours would change the cluster's shape, or not fit a converted value.
@@ -122,7 +161,7 @@ impl Draft {
             );
         }
         for (key, default) in defaults {
-            if !self.values.contains_key(key) {
+            if !self.values.contains_key(key) && !self.unreadable.iter().any(|found| found.key() == Ok(key)) {
                 self.assume(format!("{key} = {default} is Zeebe's default"));
                 self.values.insert(key, default);
             }

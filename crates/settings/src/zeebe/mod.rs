@@ -72,14 +72,16 @@ pub fn convert(text: &str, env: &[(String, String)], server: Server) -> Result<C
             given.push((name.as_str(), value.as_str()));
         }
     }
-    let variables = env.iter().filter(|(name, _)| is_zeebe_variable(name));
+    let variables = env.iter().filter(|(name, _)| {
+        is_zeebe_variable(name) || name.starts_with("CAMUNDA_") && names::counterpart(name, server).is_some()
+    });
     given.extend(variables.map(|(name, value)| (name.as_str(), value.as_str())));
     given.retain(|(name, value)| !name.is_empty() && !is_service_link(name, value));
     given.sort_by_key(|(name, _)| names::is_camundas(name));
     for (name, value) in given {
         match resolved(value, env) {
             Some(value) => draft.take(name, &value),
-            None => draft.leave_out(name, "its placeholder cannot be resolved; write the value itself"),
+            None => draft.take_unreadable(name, "its placeholder cannot be resolved; write the value itself"),
         }
     }
     Ok(draft.finish())

@@ -13,8 +13,16 @@ pub(crate) enum Counterpart {
     ContactPoints(Option<usize>),
     /// A field of the entry of `partitioning.fixed` with this index.
     Fixed(usize, FixedField),
+    /// The switch for TLS on these connections. Here, one section `[tls]` covers all of them.
+    Tls(Connections),
     /// Nothing is converted, for this reason.
     Manual(&'static str),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Connections {
+    Clients,
+    Cluster,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +50,7 @@ impl Counterpart {
             Self::Key(key, _) => Ok(key),
             Self::ClusterSize | Self::ContactPoints(_) => Ok("cluster.brokers"),
             Self::Fixed(..) => Ok("partitioning.fixed"),
+            Self::Tls(_) => Ok("tls.certificate_file"),
             Self::Manual(reason) => Err(reason),
         }
     }
@@ -49,39 +58,65 @@ impl Counterpart {
 
 const ALWAYS_FLUSHED: Counterpart = Counterpart::Manual("every write is flushed before it is acknowledged");
 
-/// The name up to 8.7 below `zeebe.broker`, the name from 8.8 below `camunda.cluster`, and the counterpart.
-const BROKER: &[(&str, Option<&str>, Counterpart)] = {
-    use Counterpart::{ClusterSize, Key, Manual};
+/// The name up to 8.7 below `zeebe.broker` or `zeebe.gateway`, the name from 8.8 below `camunda`, and the counterpart.
+type Row = (&'static str, Option<&'static str>, Counterpart);
+
+const GATEWAY: &[Row] = &[
+    ("network.port", Some("api.grpc.port"), Counterpart::Key("network.port", Form::Number)),
+    ("security.enabled", Some("api.grpc.ssl.enabled"), Counterpart::Tls(Connections::Clients)),
+    ("cluster.security.enabled", None, Counterpart::Tls(Connections::Cluster)),
+];
+
+const BROKER: &[Row] = {
+    use Counterpart::{ClusterSize, Key, Manual, Tls};
     &[
-        ("cluster.nodeId", Some("node-id"), Key("cluster.node_id", Form::Number)),
-        ("cluster.partitionsCount", Some("partition-count"), Key("cluster.partitions", Form::Number)),
+        ("cluster.nodeId", Some("cluster.node-id"), Key("cluster.node_id", Form::Number)),
+        ("cluster.partitionsCount", Some("cluster.partition-count"), Key("cluster.partitions", Form::Number)),
         (
             "cluster.replicationFactor",
-            Some("replication-factor"),
+            Some("cluster.replication-factor"),
             Key("cluster.replication_factor", Form::Number),
         ),
-        ("cluster.clusterSize", Some("size"), ClusterSize),
-        ("cluster.clusterName", Some("name"), Key("cluster.id", Form::Text)),
-        ("cluster.clusterId", Some("id"), Manual("the cluster generates its UUID")),
+        ("cluster.clusterSize", Some("cluster.size"), ClusterSize),
+        ("cluster.clusterName", Some("cluster.name"), Key("cluster.id", Form::Text)),
+        ("cluster.clusterId", Some("cluster.id"), Manual("the cluster generates its UUID")),
         (
             "cluster.heartbeatInterval",
-            Some("raft.heartbeat-interval"),
+            Some("cluster.raft.heartbeat-interval"),
             Key("raft.heartbeat_interval", Form::Duration),
         ),
-        ("cluster.electionTimeout", Some("raft.election-timeout"), Key("raft.lease", Form::Duration)),
+        ("cluster.electionTimeout", Some("cluster.raft.election-timeout"), Key("raft.lease", Form::Duration)),
         (
             "cluster.raft.enablePriorityElection",
-            Some("raft.priority-election-enabled"),
+            Some("cluster.raft.priority-election-enabled"),
             Key("raft.priority_election", Form::Switch),
         ),
-        ("cluster.raft.flush.enabled", Some("raft.flush-enabled"), ALWAYS_FLUSHED),
-        ("cluster.raft.flush.delayTime", Some("raft.flush-delay"), ALWAYS_FLUSHED),
+        ("cluster.raft.flush.enabled", Some("cluster.raft.flush-enabled"), ALWAYS_FLUSHED),
+        ("cluster.raft.flush.delayTime", Some("cluster.raft.flush-delay"), ALWAYS_FLUSHED),
         (
             "experimental.partitioning.scheme",
-            Some("partitioning.scheme"),
+            Some("cluster.partitioning.scheme"),
             Key("partitioning.scheme", Form::Scheme),
         ),
         ("gateway.enable", None, Key("gateway.enable", Form::Switch)),
+        ("gateway.network.port", Some("api.grpc.port"), Key("gateway.port", Form::Number)),
+        ("gateway.security.enabled", Some("api.grpc.ssl.enabled"), Tls(Connections::Clients)),
+        ("network.security.enabled", None, Tls(Connections::Cluster)),
+        (
+            "network.advertisedHost",
+            Some("cluster.network.advertised-host"),
+            Key("network.advertised_address", Form::Text),
+        ),
+        (
+            "data.disk.freeSpace.processing",
+            Some("data.primary-storage.disk.free-space.processing"),
+            Key("data.free_bytes_min", Form::Size),
+        ),
+        (
+            "data.disk.freeSpace.replication",
+            Some("data.primary-storage.disk.free-space.replication"),
+            Manual("there is one limit, data.free_bytes_min, which takes the value for processing"),
+        ),
         ("network.host", None, Manual("set network.host, together with TLS or network.insecure")),
         (
             "data.directory",
@@ -113,9 +148,9 @@ pub(crate) fn is_camundas(name: &str) -> bool {
 /// The counterpart of a property or an environment variable, if it is known.
 pub(crate) fn counterpart(name: &str, server: Server) -> Option<Counterpart> {
     let name = squashed(name);
-    let own = match server {
-        Server::Broker => "zeebebroker",
-        Server::Gateway => "zeebegateway",
+    let (own, rows) = match server {
+        Server::Broker => ("zeebebroker", BROKER),
+        Server::Gateway => ("zeebegateway", GATEWAY),
     };
     let (old, new) = (name.strip_prefix(own), name.strip_prefix("camundacluster"));
     let below = |old_prefix: &str, new_prefix: &str| {
@@ -130,15 +165,14 @@ pub(crate) fn counterpart(name: &str, server: Server) -> Option<Counterpart> {
         let key = if server == Server::Gateway { key.trim_start_matches("gateway.") } else { key };
         return Some(Counterpart::Key(key, form));
     }
-    if server == Server::Gateway {
-        return None;
-    }
-    if let Some(entry) = below("experimentalpartitioningfixed", "partitioningfixed") {
+    if server == Server::Broker
+        && let Some(entry) = below("experimentalpartitioningfixed", "partitioningfixed")
+    {
         return fixed(entry);
     }
     let is =
         |given: Option<&str>, known: Option<&str>| given.zip(known).is_some_and(|(a, b)| a == squashed(b));
-    BROKER.iter().find(|row| is(old, Some(row.0)) || is(new, row.1)).map(|row| row.2)
+    rows.iter().find(|row| is(old, Some(row.0)) || is(name.strip_prefix("camunda"), row.1)).map(|row| row.2)
 }
 
 /// Parses `0partitionid` or `0nodes1priority`.

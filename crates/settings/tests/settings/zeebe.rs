@@ -164,3 +164,47 @@ fn sizes_are_read_as_spring_reads_them() {
         assert_eq!(conversion.to_toml().contains("expected a size such as 8MB"), bytes.is_none(), "{text}");
     }
 }
+
+#[test]
+fn ports_addresses_free_space_and_tls_are_converted() {
+    let yaml = "
+zeebe.broker:
+  gateway: { network.port: 7000, security.enabled: true }
+  network: { advertisedHost: a.example.net, security.enabled: false }
+  data.disk.freeSpace.processing: 1GB
+";
+    let env = [
+        ("CAMUNDA_API_GRPC_PORT", "7000"),
+        ("CAMUNDA_API_GRPC_SSL_ENABLED", "true"),
+        ("CAMUNDA_CLUSTER_NETWORK_ADVERTISEDHOST", "a.example.net"),
+        ("CAMUNDA_DATA_PRIMARYSTORAGE_DISK_FREESPACE_PROCESSING", "1GB"),
+    ];
+    for Conversion { settings, left_out, .. } in [converted(yaml, &[]), converted("", &env)] {
+        assert_eq!(left_out, []);
+        assert_eq!(settings["gateway"]["port"].as_integer(), Some(7000));
+        assert_eq!(settings["network"]["advertised_address"].as_str(), Some("a.example.net"));
+        assert_eq!(settings["data"]["free_bytes_min"].as_integer(), Some(1 << 30));
+        assert_eq!(settings["tls"]["key_file"].as_str(), Some("/etc/evenkeel/broker.key"));
+    }
+    let plain = "zeebe.gateway: { network.port: 7000, security.enabled: false }";
+    assert_eq!(convert(plain, &[], Server::Gateway).unwrap().settings, toml! { network.port = 7000 });
+}
+
+#[test]
+fn nothing_stands_in_for_an_unreadable_value() {
+    for (in_file, variable, expected) in [
+        ("three", None, None),
+        ("${FACTOR}", None, None),
+        ("1", Some("three"), None),
+        ("three", Some("3"), Some(3)),
+    ] {
+        let yaml = format!("zeebe.broker.cluster:\n  clusterSize: 3\n  replicationFactor: {in_file}");
+        let env = variable.map(|value| ("ZEEBE_BROKER_CLUSTER_REPLICATIONFACTOR", value));
+        let conversion = converted(&yaml, env.as_slice());
+        let text = conversion.to_toml();
+        let factor = conversion.settings["cluster"].get("replication_factor");
+        assert_eq!(factor.and_then(toml::Value::as_integer), expected, "{text}");
+        assert_eq!(text.contains("set cluster.replication_factor yourself"), expected.is_none(), "{text}");
+        assert!(!text.contains("replication_factor = 1"), "{text}");
+    }
+}
