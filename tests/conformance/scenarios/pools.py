@@ -39,9 +39,10 @@ async def a_rebalance_ends_the_grants_that_it_moves(stage):
     client = await stage.client()
     first = await client.join(pool=stage.name, shards=4, ttl_ms=LONG_TTL_MS)
     await owns(first, 4)
-    second = await client.join(pool=stage.name, shards=4, ttl_ms=LONG_TTL_MS)
+    second = await client.join(pool=stage.name, shards=4, ttl_ms=2 * TTL_MS)
 
-    # On a busy machine, the second member may miss the offer's 3 s. The set-up is then repeated.
+    # On a busy machine, the second member may miss the offer's 3 s. The set-up is then repeated, and succeeds after
+    # the member's next heartbeat.
     async def rebalance():
         await stage.cluster.http("PUT", f"/v1/pools/{stage.name}/rebalance")
         return await second.owned()
