@@ -67,6 +67,11 @@ class Cluster:
         command = [self.binary, "broker" if role in self._brokers else role, "--config", file]
         self._processes[role] = await start(command, self.folder / f"{role}.log", self._cleanup)
 
+    @property
+    def gateway_ports(self):
+        """By the default port that each stands for."""
+        return {"26500": self.port, "8080": self.api_port, "9600": self._ports[2]}
+
     async def kill(self, role):
         await stop(self._processes[role])
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from processes import reserve_port, start, until
 from proxy import DISCONNECT
-from stage import TTL_MS, outlast_ttl, scenario_for
+from stage import TTL_MS, heavy_scenario, outlast_ttl, scenario_for
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
 DEFAULTS = {
@@ -40,8 +40,8 @@ async def run(stage, program, configuration, port):
     await until(listens)
 
 
-def shipped(stage, program, port, api_port):
-    """The file in deploy/, with our ports and certificates. Of its three gateways, the first is down."""
+def shipped(stage, program, port, api_port, first=None):
+    """The file in deploy/, with our ports and certificates. Of its three gateways, the first is down, or has these ports."""
     cluster, dead = stage.cluster, reserve_port(stage.cleanup)
     ca = cluster.folder / "ca"
     for source, name in (("gateway-0.crt", "proxy.crt"), ("gateway-0.key", "proxy.crt.key")):
@@ -49,9 +49,8 @@ def shipped(stage, program, port, api_port):
     text = (DEPLOY / {"nginx": "nginx.conf", "haproxy": "haproxy.cfg"}[program]).read_text()
     for pattern, replacement in (
         ("/etc/evenkeel", str(ca)),
-        (r"a\.example\.net:\d+", f"127.0.0.1:{dead}"),
-        (r"[bc]\.example\.net:26500", f"127.0.0.1:{cluster.port}"),
-        (r"[bc]\.example\.net:8080", f"127.0.0.1:{cluster.api_port}"),
+        (r"a\.example\.net:(\d+)", lambda found: f"127.0.0.1:{first[found[1]] if first else dead}"),
+        (r"[bc]\.example\.net:(\d+)", lambda found: f"127.0.0.1:{cluster.gateway_ports[found[1]]}"),
         (r"(listen |bind :)26500", rf"\g<1>{port}"),
         (r"(listen |bind :)8080", rf"\g<1>{api_port}"),
         (r"(listen|bind) :?(?=\d)", r"\1 127.0.0.1:"),
@@ -99,3 +98,20 @@ async def the_shipped_reverse_proxy_passes_everything(stage, program):
     assert (await change)["value"] == "v"
     await until(lambda: cluster.http("GET", "/v2/topology", port=api_port), lambda response: response[0] == 200)
     assert (await cluster.next_event("watched", cursor, api_port))[0] == "v"
+
+
+@heavy_scenario
+async def the_shipped_reverse_proxy_takes_an_isolated_gateway_only_as_the_last(stage):
+    await stage.own_cluster(tls=True)
+    cluster, port, api_port = stage.cluster, reserve_port(stage.cleanup), reserve_port(stage.cleanup)
+    isolated = cluster.gateway_ports
+    await cluster.replace_gateway()
+    await run(stage, "haproxy", shipped(stage, "haproxy", port, api_port, isolated), port)
+
+    async def statuses(path):
+        responses = await asyncio.gather(*(cluster.http("GET", path, port=api_port) for _ in range(6)))
+        return {status for status, _ in responses}
+
+    await until(lambda: statuses("/v2/records/missing"), lambda found: found == {404})
+    await cluster.kill("gateway")
+    await until(lambda: statuses("/v2/topology"), lambda found: found == {200})
