@@ -54,7 +54,7 @@ func (ls *links) acquire(address string, config *tls.Config) (*link, error) {
 	}
 	l := ls.current[address]
 	if l == nil || l.tls != config {
-		conn, err := dial(address, config)
+		conn, err := dial(address, config, false)
 		if err != nil {
 			return nil, err
 		}
@@ -113,14 +113,21 @@ func (ls *links) close() {
 	closing.Wait()
 }
 
-func dial(address string, config *tls.Config) (*grpc.ClientConn, error) {
+// dial tries a name's addresses in the resolver's order, unless they are to be shuffled.
+func dial(address string, config *tls.Config, shuffle bool) (*grpc.ClientConn, error) {
 	security := insecure.NewCredentials()
 	if config != nil {
 		security = grpccredentials.NewTLS(config)
 	}
 	// With passthrough, each attempt to connect resolves the name. gRPC's resolver would keep an answer for 30 s.
 	target := url.URL{Scheme: "passthrough", Path: "/" + address}
+	policy := "{}"
+	if shuffle {
+		target.Scheme, policy = "dns", `{"loadBalancingConfig": [{"pick_first": {"shuffleAddressList": true}}]}`
+	}
 	return grpc.NewClient(target.String(),
+		grpc.WithDisableServiceConfig(),
+		grpc.WithDefaultServiceConfig(policy),
 		grpc.WithTransportCredentials(security),
 		grpc.WithDisableRetry(),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(responseBytesMax)),

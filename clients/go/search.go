@@ -38,7 +38,7 @@ func (c *cluster) tryAnother(l *link) bool {
 	if !l.isIsolated.Load() {
 		return false
 	}
-	conn, err := dial(l.address, l.tls)
+	conn, err := dial(l.address, l.tls, true)
 	if err != nil {
 		return true
 	}

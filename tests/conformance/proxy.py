@@ -88,8 +88,8 @@ class Exchange:
 
 
 class Proxy:
-    def __init__(self, port, upstream):
-        self.port, self.upstream, self.address = port, upstream, f"127.0.0.1:{port}"
+    def __init__(self, port, upstream, host="127.0.0.1"):
+        self.host, self.port, self.upstream, self.address = host, port, upstream, f"{host}:{port}"
         # Seconds, each way.
         self.latency = 0
         self.is_silent = False
@@ -99,7 +99,7 @@ class Proxy:
         self.exchanges, self.faults, self._connections, self._server = [], [], set(), None
 
     async def up(self):
-        self._server = await asyncio.start_server(self._serve, "127.0.0.1", self.port)
+        self._server = await asyncio.start_server(self._serve, self.host, self.port)
 
     def down(self):
         """Refuses connections, and breaks those that are open."""

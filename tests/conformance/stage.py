@@ -86,10 +86,10 @@ class Stage:
         gateways = gateways or [f"127.0.0.1:{self.cluster.port}"]
         return await self._root.connect(gateways=gateways, timeout_ms=timeout_ms, **fields)
 
-    async def client_of_variables(self, fields=None, **variables):
+    async def client_of_variables(self, fields=None, launcher=(), **variables):
         """A client with no other settings than these, in a process of its own."""
         variables["XDG_CONFIG_HOME"] = str(self.cluster.folder)
-        adapter = Adapter(self._root.adapter.command, self.cluster.binary, **variables)
+        adapter = Adapter([*launcher, *self._root.adapter.command], self.cluster.binary, **variables)
         root = Handle(await self.cleanup.enter_async_context(adapter))
         return await root.connect(timeout_ms=60_000, **(fields or {}))
 

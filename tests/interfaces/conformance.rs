@@ -12,8 +12,9 @@ use super::python_client::{python_with_client, repository};
 /// The scenarios that cancel a call, which a blocking client cannot.
 const CANCELLING: usize = 10;
 
-/// The scenarios with a mirror, a session of several puts, or a client that is stateful or closed during a call.
-const BEYOND_THE_COMMAND_LINE: usize = 16;
+/// The scenarios with a mirror, a session of several puts, a name of several addresses, or a client that is stateful or
+/// closed during a call.
+const BEYOND_THE_COMMAND_LINE: usize = 17;
 
 /// The suite's options for every client but Rust's. The scenarios behind nginx and haproxy mostly test the proxies'
 /// configurations, so only the campaign repeats them for each client. It also puts two gateways behind one address.
@@ -60,8 +61,8 @@ async fn the_asyncio_client_conforms() {
 async fn the_rust_client_conforms() {
     let adapter = Path::new(env!("CARGO_BIN_EXE_evenkeel")).with_file_name("examples").join("rust_adapter");
     assert!(adapter.exists(), "run `cargo build --example rust_adapter` first, or `cargo test --workspace`");
-    // A client cannot be closed while a call borrows it, and it reads no variables.
-    conforms(&[adapter.as_os_str()], 2, &[]).await;
+    // A client cannot be closed while a call borrows it, reads no variables, and shuffles no addresses of a name.
+    conforms(&[adapter.as_os_str()], 3, &[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,11 +1,13 @@
 """Gateways that stay connected, and no longer serve."""
 
 import asyncio
+import os
 import time
 
 from adapter import Unsupported
-from processes import until
-from stage import LONG_TTL_MS, OUTAGE_SECONDS, scenario
+from processes import reserve_port, until
+from proxy import Proxy
+from stage import LONG_TTL_MS, OUTAGE_SECONDS, heavy_scenario, scenario
 
 
 async def follow_everything(stage, client):
@@ -86,3 +88,27 @@ async def stale_reads_outlast_the_majority_without_a_new_connection(stage):
     await stage.cluster.start("broker1")
     assert (await write, (await change)["value"]) == (1, "1")
     await lock
+
+
+@heavy_scenario
+async def a_client_tries_the_other_addresses_of_a_name(stage):
+    if await stage.language() in ("rust", "cli"):
+        raise Unsupported("it takes a name's addresses in the resolver's order")
+    await stage.own_cluster()
+    port, hosts = reserve_port(stage.cleanup), stage.cluster.folder / "hosts"
+    proxies = [Proxy(port, stage.cluster.port, f"127.0.0.{last}") for last in range(1, 5)]
+    for proxy in proxies:
+        await proxy.up()
+        stage.cleanup.callback(proxy.down)
+    hosts.write_text("".join(f"{proxy.host} localhost\n" for proxy in proxies))
+    # Only the adapter sees this file.
+    as_root = ["--map-root-user"] if os.geteuid() else []
+    launcher = ["unshare", *as_root, "--mount", "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"', hosts]
+    fields = {"gateways": [f"localhost:{port}"], "token_file": str(stage.cluster.token_file)}
+    client = await stage.client_of_variables(fields, launcher)
+    assert await client.increment(key="count") == 1
+    used = max(proxies, key=lambda proxy: len(proxy.exchanges))
+    await stage.cluster.replace_gateway()
+    for proxy in set(proxies) - {used}:
+        proxy.upstream = stage.cluster.port
+    assert await client.increment(key="count") == 2

@@ -82,11 +82,11 @@ class Gateways:
             self.disconnect()
         return channel
 
-    def _connect(self, gateway: int) -> grpc.Channel:
+    def _connect(self, gateway: int, *options: tuple[str, str]) -> grpc.Channel:
         settings = self.calls.settings
         if credentials := settings.credentials():
-            return grpc.secure_channel(settings.addresses[gateway], credentials, settings.options)
-        return grpc.insecure_channel(settings.addresses[gateway], settings.options)
+            return grpc.secure_channel(settings.addresses[gateway], credentials, [*settings.options, *options])
+        return grpc.insecure_channel(settings.addresses[gateway], [*settings.options, *options])
 
     def failed(self, gateway: int, error: grpc.RpcError) -> Status:
         """Starts a search if one is due. The caller is inside the fork gate, so no child inherits a held lock."""
@@ -107,7 +107,7 @@ class Gateways:
                 old = self._channels.get(key)
                 if not old or _check(old) != _search.NOT_SERVING:
                     return
-                new = self._candidates[gateway] = self._connect(gateway)
+                new = self._candidates[gateway] = self._connect(gateway, _search.SHUFFLE)
                 is_better = _check(new) == _search.SERVING
                 if self._candidates.pop(gateway, None) and is_better and self._channels.get(key) is old:
                     self._channels[key] = new

@@ -15,6 +15,8 @@ SERVING, NOT_SERVING = b"\x08\x01", b"\x08\x02"
 INTERVAL_SECONDS = 1
 # Tells an isolated gateway to leave the connection open.
 HEADERS = (("evenkeel-reconnects", "true"),)
+# A name may have several addresses, of which the first leads to the same gateway again.
+SHUFFLE = ("grpc.service_config", '{"loadBalancingConfig": [{"pick_first": {"shuffleAddressList": true}}]}')
 
 
 def pauses() -> Iterator[float]:

@@ -97,11 +97,11 @@ class Gateways:
             self._channels[gateway] = (*wanted, self._connect(gateway))
         return self._channels[gateway][2]
 
-    def _connect(self, gateway: int) -> grpc.aio.Channel:
+    def _connect(self, gateway: int, *options: tuple[str, str]) -> grpc.aio.Channel:
         settings = self.calls.settings
         if credentials := settings.credentials():
-            return grpc.aio.secure_channel(settings.addresses[gateway], credentials, settings.options)
-        return grpc.aio.insecure_channel(settings.addresses[gateway], settings.options)
+            return grpc.aio.secure_channel(settings.addresses[gateway], credentials, [*settings.options, *options])
+        return grpc.aio.insecure_channel(settings.addresses[gateway], [*settings.options, *options])
 
     def failed(self, gateway: int) -> None:
         """Starts a search if one is due."""
@@ -119,7 +119,7 @@ class Gateways:
             old = self._channels.get(gateway)
             if not old or await _check(old[2]) != _search.NOT_SERVING:
                 return
-            new = self._connect(gateway)
+            new = self._connect(gateway, _search.SHUFFLE)
             try:
                 if await _check(new) == _search.SERVING and self._channels.get(gateway) is old:
                     self._channels[gateway], new = (*old[:2], new), old[2]
