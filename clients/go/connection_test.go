@@ -13,6 +13,7 @@ import (
 	"encoding/pem"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net"
 	"net/url"
 	"os"
@@ -49,6 +50,29 @@ func TestANameIsResolvedAgain(t *testing.T) {
 	if moved.accepted.Load() == 0 {
 		t.Error("the new address was not used")
 	}
+}
+
+type onLog func(line string)
+
+func (f onLog) Write(line []byte) (int, error) {
+	f(string(line))
+	return len(line), nil
+}
+
+func TestAnObserverLogsWhyTLSFails(t *testing.T) {
+	t.Parallel()
+	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	defer cancel()
+	log := slog.New(slog.NewTextHandler(onLog(func(line string) {
+		if strings.Contains(line, "certificate") {
+			cancel()
+		}
+	}), nil))
+	files := evenkeel.TLS{CAFile: clusterFile("ca.crt"), ServerName: "other.test"}
+	client, _ := connect(t, evenkeel.WithTLS(files), evenkeel.WithLogger(log))
+	for range client.Observe(ctx, t.Name()) {
+	}
+	is(t, ctx.Err(), context.Canceled)
 }
 
 func TestStreamsLeaveASilentConnection(t *testing.T) {

@@ -39,11 +39,12 @@ type message[M any] interface {
 func subscribe[M any, P message[M]](ctx context.Context, c *cluster, s subscription) iter.Seq2[P, error] {
 	return func(yield func(P, error) bool) {
 		var (
-			judge    = judge{cluster: c, ring: c.gateways, method: s.method}
-			failures int
-			brokenAt time.Time
-			last     *failure
-			a        attempt
+			judge     = judge{cluster: c, ring: c.gateways, method: s.method}
+			failures  int
+			hasWarned bool
+			brokenAt  time.Time
+			last      *failure
+			a         attempt
 		)
 		err := c.ended(ctx)
 		for err == nil {
@@ -51,7 +52,7 @@ func subscribe[M any, P message[M]](ctx context.Context, c *cluster, s subscript
 			a = attempt{c.gateways.addresses[index], c.credentials.current(), c.attemptTimeout << min(failures, 3)}
 			f := c.onLink(a, func(l *link) *failure {
 				return receive(ctx, l, a, s, func(response P) bool {
-					failures, judge.tooOld, last = 0, 0, nil
+					failures, judge.tooOld, last, hasWarned = 0, 0, nil, false
 					// gRPC still delivers what it has buffered.
 					if err := c.ended(ctx); err != nil {
 						yield(nil, err)
@@ -70,7 +71,10 @@ func subscribe[M any, P message[M]](ctx context.Context, c *cluster, s subscript
 				yield(nil, err)
 				return
 			}
-			f.explainTLS(a)
+			if f.explainTLS(a); f.isAboutTLS && !hasWarned {
+				hasWarned = true
+				c.log.Warn("evenkeel: a stream cannot connect, and keeps trying", "gateway", a.address, "error", f.message)
+			}
 			if last = f; failures == 0 {
 				brokenAt = time.Now()
 			}

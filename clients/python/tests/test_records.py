@@ -2,6 +2,7 @@ import os
 import re
 import subprocess
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
@@ -97,6 +98,15 @@ def test_tls_and_tokens(name):
         Client(gateway, tls=tls).get(name)
     with pytest.raises(evenkeel.Unavailable):
         Client(gateway, tls=evenkeel.Tls(), timeout=1).put(name, "w")
+
+
+def test_streams_name_a_wrong_or_missing_ca(name, caplog, until):
+    gateway = os.environ["SECURED_GATEWAY"]
+    with pytest.raises(evenkeel.Unavailable, match=r"^cannot connect .* not from a trusted CA"):
+        Client(gateway, tls=evenkeel.Tls(), timeout=60).watch(key=name)
+    with Client(gateway) as client, client.observe(name) as observer:
+        threading.Thread(target=list, args=[observer], daemon=True).start()
+        until(lambda: "accepts only TLS" in caplog.text)
 
 
 def test_unusable_credentials_are_named_at_once(tmp_path):

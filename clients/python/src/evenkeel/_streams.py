@@ -1,5 +1,6 @@
 """What watches remember, and when they resume. No I/O."""
 
+import logging
 import math
 from abc import ABC, abstractmethod
 from collections import deque
@@ -8,7 +9,7 @@ from typing import Generic
 import grpc
 from google.protobuf.message import Message
 
-from evenkeel import errors
+from evenkeel import _tls_problem, errors
 from evenkeel._calls import Attempt, Calls, T, backoff, now
 from evenkeel._status import CLOSED, Status
 from evenkeel.pools import Pool
@@ -18,6 +19,8 @@ from evenkeel.v1 import records_pb2 as v1
 from evenkeel.v2 import records_pb2 as v2
 from evenkeel.v3 import elections_pb2
 from evenkeel.v3 import records_pb2 as v3
+
+_log = logging.getLogger("evenkeel")
 
 ENDED = Status(grpc.StatusCode.UNAVAILABLE, "the gateway ended the stream")
 _SILENT = Status(grpc.StatusCode.DEADLINE_EXCEEDED, "the gateway is silent")
@@ -36,6 +39,7 @@ class Feed(ABC, Generic[T]):
         self.pending: deque[T] = deque()
         self._failures, self._too_old, self._broken_at = 0, 0, now()
         self._responses, self._silences, self._silent_at = 0, 0, math.inf
+        self._tls_problems: dict[int, str] = {}
 
     def expect(self) -> float | None:
         """Begins a wait. Returns the seconds after which to give the stream up, unless it may be silent."""
@@ -62,6 +66,7 @@ class Feed(ABC, Generic[T]):
 
     def received(self, encoded: bytes) -> None:
         self._failures = self._too_old = 0
+        self._tls_problems.clear()
         self._silences = 0 if self._responses else self._silences
         self._responses += 1
         self._decode(encoded)
@@ -81,15 +86,30 @@ class Feed(ABC, Generic[T]):
             self._too_old += status.is_unknown_method
             if not status.is_unknown_method or self._too_old >= len(self._calls.settings.addresses):
                 raise self._calls.refusal(self._attempt, status)
+        self._note_tls_problem(status)
         if not self._failures and not self._timeout:
             self._broken_at = now()
         timeout = self._timeout or self._resume_timeout
         if now() >= self._broken_at + timeout:
             self._failures = 0
-            raise errors.Unavailable(f"the watch could not resume for {timeout:g} s: {status.message}")
+            causes = "; ".join([*self._tls_problems.values(), status.message])
+            raise errors.Unavailable(f"the watch could not resume for {timeout:g} s: {causes}")
         self._calls.failed(self._attempt.gateway)
         self._failures += 1
         return max(backoff(self._failures - 1), status.retry_after or 0)
+
+    def _note_tls_problem(self, status: Status) -> None:
+        """Logs it once for each gateway. A stream that stands for a call raises when a call would."""
+        settings, gateway = self._calls.settings, self._attempt.gateway
+        if status.reason or not status.did_nothing or gateway in self._tls_problems:
+            return
+        is_new = not self._calls._responded_at
+        guess = _tls_problem.PERHAPS_ONLY_TLS if is_new and "Socket closed" in status.message else None
+        if problem := _tls_problem.explain(status.message) if settings.pem else guess:
+            cause = self._tls_problems[gateway] = f"cannot connect to {settings.addresses[gateway]}: {problem}"
+            if self._timeout and is_new and settings.pem and len(self._tls_problems) == len(settings.addresses):
+                raise errors.Unavailable(cause)
+            _log.warning("a stream %s", cause)
 
     @abstractmethod
     def _request(self) -> Message: ...

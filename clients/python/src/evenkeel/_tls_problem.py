@@ -3,6 +3,7 @@
 import socket
 
 ONLY_TLS = "this port accepts only TLS; name the cluster's ca.crt, as in EVENKEEL_CA"
+PERHAPS_ONLY_TLS = f"it closed the connection, perhaps because {ONLY_TLS}"
 
 # grpcio passes on only the text of such an error. The first that matches counts.
 _BY_TEXT = {

@@ -32,6 +32,7 @@ final class Subscription<M, T> implements Loop.Resource {
   private Loop.Timer timer = Loop.Timer.NONE;
 
   private @Nullable EvenkeelException end;
+  private String loggedProblem = "";
   private String lastFailure = Failure.SILENCE.message();
   private long brokenSince = Time.NEVER;
   private int failures;
@@ -126,6 +127,10 @@ final class Subscription<M, T> implements Loop.Resource {
             endWith(failure.refusal());
           } else if (end == null) {
             gateways.rotation.failed(broken.target);
+            if (failure.isAboutTls() && !failure.message().equals(loggedProblem)) {
+              loggedProblem = failure.message();
+              loop.warn("a stream cannot connect, and keeps trying: " + failure.message(), null);
+            }
             lastFailure = failure.message();
             brokenSince = Math.min(brokenSince, Time.now());
             timer =
