@@ -175,7 +175,11 @@ func (c *cluster) onLink(a attempt, send func(*link) *failure) (f *failure) {
 				c.search(l)
 			}
 		}
-		c.links.release(l, f != nil && f.isSilence() && a.timeout >= time.Second && f.linkWasSilent)
+		if f != nil && f.isSilence() && a.timeout >= time.Second && f.linkWasSilent && c.links.retire(l) {
+			c.spawn(func() { c.releaseRetired(l) })
+		} else {
+			c.links.release(l)
+		}
 	}()
 	return send(l)
 }

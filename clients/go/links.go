@@ -67,14 +67,30 @@ func (ls *links) acquire(address string, config *tls.Config) (*link, error) {
 	return l, nil
 }
 
-// release gives a link back. A silent one is replaced: after an outage TCP may wait long before it sends again, and
-// the name or the load balancer may lead elsewhere by now. gRPC's pings would take 15 s to notice.
-func (ls *links) release(l *link, silent bool) {
+// retire stops using a silent link, and reports whether it has. After an outage TCP may wait long before it sends again,
+// and the name or the load balancer may lead elsewhere by now. gRPC's pings would take 15 s to notice.
+func (ls *links) retire(l *link) bool {
 	ls.mu.Lock()
 	defer ls.mu.Unlock()
-	if silent && !l.isIsolated.Load() && ls.current[l.address] == l && time.Since(l.opened) >= linkAgeMin {
+	isDue := !l.isIsolated.Load() && ls.current[l.address] == l && time.Since(l.opened) >= linkAgeMin
+	if isDue {
 		delete(ls.current, l.address)
 	}
+	return isDue
+}
+
+// restore undoes retire. The caller has acquired both links.
+func (ls *links) restore(old, successor *link) {
+	ls.mu.Lock()
+	defer ls.mu.Unlock()
+	if ls.current[old.address] == successor {
+		ls.current[old.address] = old
+	}
+}
+
+func (ls *links) release(l *link) {
+	ls.mu.Lock()
+	defer ls.mu.Unlock()
 	l.users--
 	ls.closeIfUnused(l)
 }

@@ -49,6 +49,20 @@ func (c *cluster) tryAnother(l *link) bool {
 	return !isBetter
 }
 
+// releaseRetired goes back to a link that only seemed silent, if no new connection works.
+func (c *cluster) releaseRetired(old *link) {
+	defer c.links.release(old)
+	successor, err := c.links.acquire(old.address, c.credentials.current().tls)
+	if err != nil {
+		return
+	}
+	defer c.links.release(successor)
+	const unknown = health.HealthCheckResponse_UNKNOWN
+	if c.check(successor.conn) == unknown && c.check(old.conn) != unknown {
+		c.links.restore(old, successor)
+	}
+}
+
 // check returns UNKNOWN if the gateway does not respond, or if the client has closed.
 func (c *cluster) check(conn *grpc.ClientConn) health.HealthCheckResponse_ServingStatus {
 	ctx, cancel := context.WithTimeout(outgoing(c.ctx, new(identity)), checkTimeout)

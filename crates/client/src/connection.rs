@@ -78,13 +78,25 @@ impl Connection {
         self.link.read().clone()
     }
 
-    /// Calls may time out at an isolated gateway although its connection works, so that one stays.
-    pub(crate) fn replace_silent(&self) {
-        if !self.is_isolated.load(Relaxed) {
-            if let Some(search) = &self.searches.lock().last {
-                search.abort();
+    /// Calls may time out although their connection works. So that of an isolated gateway stays, and any other is used
+    /// again if no new one works.
+    pub(crate) fn replace_silent(self: &Arc<Self>) {
+        if self.is_isolated.load(Relaxed) {
+            return;
+        }
+        let (old, new) = (self.link().channel, self.dialer.channel(&self.endpoint));
+        self.replace(new.clone());
+        let connection = Arc::clone(self);
+        let review = tokio::spawn(async move {
+            if health::check(new).await == Health::Unknown
+                && health::check(old.clone()).await != Health::Unknown
+            {
+                connection.replace(old);
             }
-            self.replace(self.dialer.channel(&self.endpoint));
+        });
+        let search = self.searches.lock().last.replace(review);
+        if let Some(search) = search {
+            search.abort();
         }
     }
 

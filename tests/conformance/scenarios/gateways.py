@@ -6,7 +6,7 @@ import time
 
 from adapter import Unsupported
 from processes import reserve_port, until
-from proxy import Proxy
+from proxy import HOLD, Proxy
 from stage import LONG_TTL_MS, OUTAGE_SECONDS, heavy_scenario, scenario
 
 
@@ -112,3 +112,15 @@ async def a_client_tries_the_other_addresses_of_a_name(stage):
     for proxy in set(proxies) - {used}:
         proxy.upstream = stage.cluster.port
     assert await client.increment(key="count") == 2
+
+
+@heavy_scenario
+async def a_timeout_does_not_cost_the_only_connection(stage):
+    client, proxy = await stage.proxied_client(stateful=True)
+    await client.put(key=stage.name, value="v")
+    # Clients do not replace a connection that is younger.
+    await asyncio.sleep(5.5)
+    proxy.refuse_connections()
+    fault = proxy.inject(stage.name, HOLD, times=1)
+    assert (await client.get(key=stage.name))["value"] == "v"
+    assert fault.struck.is_set()

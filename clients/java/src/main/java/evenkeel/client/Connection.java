@@ -132,6 +132,16 @@ final class Connection {
     }
   }
 
+  /** Calls in flight finish. */
+  void close() {
+    channel.shutdown();
+    search.dropCandidate();
+  }
+
+  boolean wasHeard() {
+    return lastHeard != -1;
+  }
+
   void heard() {
     lastHeard = Time.now();
     isSilent = false;

@@ -92,11 +92,37 @@ final class Gateways {
   private Connection use(Address address, Connection connection) {
     Connection old = connections.put(address, connection);
     if (old != null) {
-      old.search.dropCandidate();
       retired.removeIf(ManagedChannel::isTerminated);
-      retired.add(old.channel.shutdown());
+      retired.add(old.channel);
+      if (old.wasHeard()) {
+        connection.check(health -> retire(address, old, health != 0));
+      } else {
+        old.close();
+      }
     }
     return connection;
+  }
+
+  /** Goes back to a connection that only seemed silent, if no new one works. */
+  private void retire(Address address, Connection old, boolean hasSuccessor) {
+    if (hasSuccessor) {
+      old.close();
+      return;
+    }
+    old.check(
+        health -> {
+          Connection current = connections.get(address);
+          old.heard();
+          if (health != 0
+              && current != null
+              && !current.wasHeard()
+              && old.serves(credentials.current)) {
+            retired.remove(old.channel);
+            use(address, old);
+          } else {
+            old.close();
+          }
+        });
   }
 
   /** The id for one write and all its attempts. */

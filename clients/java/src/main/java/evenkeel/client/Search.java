@@ -51,6 +51,8 @@ final class Search {
     }
     Connection found = candidate;
     candidate = null;
+    hasFound = false;
+    nextStart = Time.now() + INTERVAL_MILLIS;
     return found;
   }
 
