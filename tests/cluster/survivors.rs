@@ -224,7 +224,10 @@ async fn surviving_partitions_are_restored_over_an_older_backup() {
     let new = Cluster::start(relaxed(1, 3)).await;
     new.wait_for_version("0.5").await;
     let restore = steps.iter().find(|step| step.contains("--survivors")).unwrap();
-    Terminal::new(folder.path(), &new, "").succeeds(&format!("{SCHEDULE} && {restore}")).await;
+    let terminal = Terminal::new(folder.path(), &new, "");
+    terminal.succeeds(&format!("{SCHEDULE} && {restore}")).await;
+    let refused = terminal.fails("evenkeel restore /backup --lost-writes").await;
+    assert!(refused.contains("may be from before a restore"), "{refused}");
     assert_eq!(records(&new.client()).await, model.0);
     assert_eq!(new.client().keyspace().await.unwrap().colocations.len(), 1);
 }

@@ -1,6 +1,6 @@
 //! Which writes of a backup its own cluster has lost since.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use evenkeel_client::{Client, ClientError};
@@ -10,6 +10,7 @@ use evenkeel_cluster::history::{SKIP_STEP, continued_at, has_skipped};
 use evenkeel_cluster::map::Refounding;
 use evenkeel_protocol::PartitionId;
 use evenkeel_protocol::internal::v1::Recovery;
+use evenkeel_protocol::v1::Partition;
 use tokio::time::timeout;
 
 use crate::capture::{leaderless, open_watch, read_recoveries};
@@ -112,6 +113,17 @@ impl Present {
     }
 }
 
+/// The partitions that have recovered from a loss between two topologies. Unlike positions, their terms are known
+/// without a leader, and to every caller.
+pub fn recovered_between(before: &[Partition], after: &[Partition]) -> BTreeSet<u32> {
+    /// Elections never raise a term by this much, and a recovery raises it by about twice as much or more.
+    const TERM_JUMP_MIN: u64 = 1 << 19;
+    let recovered = |(before, after): (&Partition, &Partition)| {
+        (after.epoch?.term.abs_diff(before.epoch?.term) >= TERM_JUMP_MIN).then_some(after.partition_id)
+    };
+    before.iter().zip(after).filter_map(recovered).collect()
+}
+
 /// Compares a recovery's survivor with a backup that ends at the position `backed_up`, and was taken under `epoch` or a
 /// later leader.
 fn compare(recovery: Recovery, backed_up: u64, epoch: Option<(u64, u64)>) -> Damage {
@@ -148,6 +160,8 @@ fn holder_in(backup: &Positions, id: PartitionId, owners: &Owners) -> Option<(u3
 
 #[cfg(test)]
 mod tests {
+    use evenkeel_protocol::v1::Epoch;
+
     use super::*;
 
     #[test]
@@ -168,6 +182,20 @@ mod tests {
             compare(Recovery { survived_position: 2 * SKIP_STEP, ..recovery }, 30, None),
             Damage::Unknown
         );
+    }
+
+    #[test]
+    fn a_recovery_shows_in_the_terms_and_an_election_does_not() {
+        let topology = |terms: [Option<u64>; 4]| -> Vec<Partition> {
+            let epochs = terms.map(|term| term.map(|term| Epoch { term, ..Epoch::default() }));
+            (1..)
+                .zip(epochs)
+                .map(|(partition_id, epoch)| Partition { partition_id, epoch, ..Partition::default() })
+                .collect()
+        };
+        let before = topology([Some(3), Some(3), Some(3), None]);
+        let after = topology([900, 1 << 20, 1 << 32, 1 << 32].map(Some));
+        assert_eq!(recovered_between(&before, &after), [2, 3].into());
     }
 
     #[test]

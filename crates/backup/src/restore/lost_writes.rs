@@ -28,6 +28,8 @@ use crate::mark;
 use crate::selection::Only;
 use crate::source::Directory;
 
+const AFTER_A_RESTORE: &str = "If the loss came soon after a restore, repeat that restore with --keep-existing, and with --cluster for a directory";
+
 #[derive(Clone, Copy)]
 pub struct LostWrites<'a> {
     pub client: &'a Client,
@@ -71,11 +73,17 @@ impl LostWrites<'_> {
         }
         let mut backup = input.check(None)?;
         if backup.last().header.cluster() != ours {
-            return Err(Error::Conflict(
+            return Err(Error::Conflict(format!(
                 "the backup is of another cluster, and --lost-writes repairs only its own; check the gateway's address, \
-                 or leave the flag out to fill a new cluster"
-                    .into(),
-            ));
+                 or leave the flag out to fill a new cluster. {AFTER_A_RESTORE}"
+            )));
+        }
+        if !has_until && backup.parts.iter().all(|part| part.checked.lines == 0) {
+            return Err(Error::Conflict(format!(
+                "the backup as of {0} has no record, so it may be from before a restore; nothing was written. \
+                 {AFTER_A_RESTORE}. Otherwise confirm this backup with --until {0}",
+                backup.last().at()
+            )));
         }
         let earlier = backup.directory.take().filter(|_| !has_until).zip(backup.last().lineage());
         if let Some((directory, lineage)) = &earlier {

@@ -34,6 +34,7 @@ use self::lost_writes::LostWrites;
 use self::prepared::Prepared;
 use crate::directory::digits;
 use crate::error::Error;
+use crate::format::listed;
 use crate::mark;
 use crate::part::Unchecked;
 use crate::preflight::{Plan, started_topology};
@@ -313,11 +314,21 @@ impl Restorer<'_> {
     }
 
     async fn write_records(&self, client: &Client, prepared: &Prepared) -> Result<(), Error> {
+        let before = client.topology().await?.partitions;
         prepared.plan.apply(client).await?;
         let progress = Progress::of_records(prepared.latest.count());
         let (count, existing, tally) = (self.writers, self.existing, Arc::clone(self.tally));
         let writers =
             Writers { count, existing, too_large: TooLarge::Fail, bar: progress.bar.clone(), tally };
-        writers.write(client, prepared.records()).await
+        writers.write(client, prepared.records()).await?;
+        let mut lost = damage::recovered_between(&before, &client.topology().await?.partitions);
+        lost.retain(|id| self.only.as_ref().is_none_or(|only| only.partitions.contains(id)));
+        if lost.is_empty() {
+            return Ok(());
+        }
+        Err(Error::Interrupted(format!(
+            "partition {} lost data during the restore, and may lack records that were written",
+            listed(&lost)
+        )))
     }
 }
