@@ -78,6 +78,8 @@ async fn a_survivor_gets_exactly_the_writes_that_it_lacks() {
     let refused = terminal.fails("evenkeel restore early --partition 1-2 --overwrite").await;
     assert!(refused.contains("replaces 2 records") && refused.contains("--lost-writes"), "{refused}");
     assert!(terminal.succeeds("evenkeel restore early --lost-writes").await.contains("lacks no write"));
+    // The deletes since the recovery stay known across a split.
+    until_succeeds(&cluster, "cluster set-partitions 4 --yes").await;
     let planned = terminal.succeeds(&format!("{restore} --dry-run")).await;
     assert!(planned.contains("2 written, 1 updated, 1 deleted, 4 kept"), "{planned}");
     assert_eq!(records(&cluster.client()).await, survived);

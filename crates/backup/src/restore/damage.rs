@@ -101,6 +101,15 @@ impl Present {
                 .map_err(|_| leaderless(partition))?
             {
                 Ok(changes) => changes,
+                // Every change before the split's seal has arrived, and the seal changes no record.
+                Err(error) if is_split(&error) => {
+                    reached += 1;
+                    watch = match self.cluster.watch(partition, reached).await {
+                        Ok(watch) => watch,
+                        Err(error) => return unless_dropped(error),
+                    };
+                    continue;
+                }
                 Err(error) => return unless_dropped(error),
             };
             // An outdated record may expire although a lost write had replaced it.
@@ -111,6 +120,12 @@ impl Present {
         }
         Ok(true)
     }
+}
+
+/// Whether the watch of one partition has ended because keys have left it, and not because changes were dropped.
+fn is_split(error: &ClientError) -> bool {
+    lost_partition(error).is_some()
+        && error.refusal().is_some_and(|refusal| !refusal.metadata.contains_key("first_available_position"))
 }
 
 /// The partitions that have recovered from a loss between two topologies. Unlike positions, their terms are known
