@@ -30,6 +30,8 @@ pub enum Damage {
     Ahead,
     /// The backup has writes that the partition lost. Its records up to this position are no newer than the backup's.
     Behind { backed_up: u64 },
+    /// Each has writes that the other lacks, because the cluster was put back to snapshots after the backup.
+    Diverged,
     /// A broker or gateway before 0.6.0 does not say how far the survivor had come.
     Unknown,
 }
@@ -149,6 +151,12 @@ fn compare(recovery: Recovery, backed_up: u64, epoch: Option<(u64, u64)>) -> Dam
     } else if epoch > Some((recovery.survived_term, recovery.survived_leader)) {
         // The survivor followed a deposed leader. However long its log is, what the backup lacks was never committed.
         Damage::Behind { backed_up: before_recovery }
+    } else if recovery.survived_position < backed_up
+        && backed_up < recovery.position
+        && epoch.is_some_and(|epoch| epoch < (recovery.survived_term, recovery.survived_leader))
+    {
+        // In one history, a later leader appends only after every write of the backup.
+        Damage::Diverged
     } else if recovery.survived_position < backed_up {
         Damage::Behind { backed_up: backed_up.min(before_recovery) }
     } else {
@@ -189,6 +197,8 @@ mod tests {
             ("a backup of release 0.5.0", 40, None, Damage::Ahead),
             ("it lagged", 41, Some((3, 1)), Damage::Behind { backed_up: 41 }),
             ("the tail of a deposed leader", 30, Some((4, 0)), Damage::Behind { backed_up: position - 1 }),
+            ("a later leader", 30, Some((2, 1)), Damage::Ahead),
+            ("a later leader with a shorter log", 41, Some((2, 1)), Damage::Diverged),
             ("an abandoned recovery", position + 900, None, Damage::Behind { backed_up: position - 1 }),
         ] {
             assert_eq!(compare(recovery, backed_up, epoch), expected, "{case}");

@@ -293,6 +293,13 @@ fn partitions_behind(
             listed(&unknown)
         )));
     }
+    if let Some((id, _)) = damage.iter().find(|(_, of)| **of == Damage::Diverged) {
+        return Err(Error::Conflict(format!(
+            "partition {id} has taken another course than the backup as of {}, as after a revert to snapshots; \
+             {FALLBACK}. To accept the records as they are, run `evenkeel restore --abandon`",
+            last.at()
+        )));
+    }
     if damage.is_empty() {
         let earlier = ever_lost(&ending.positions, present.owners.first_count());
         let remedy = if earlier.is_empty() {
@@ -312,7 +319,7 @@ fn partitions_behind(
     }
     let behind = damage.into_iter().filter_map(|(id, damage)| match damage {
         Damage::Behind { backed_up } => Some((id, backed_up)),
-        Damage::Ahead | Damage::Unknown => None,
+        Damage::Ahead | Damage::Diverged | Damage::Unknown => None,
     });
     Ok(behind.collect())
 }
