@@ -17,11 +17,16 @@ const (
 	streamThreshold = 8
 	// A larger write is a call of its own, since others on the stream would wait for it.
 	streamedBytesMax = 64 << 10
-	// Writes beyond these bounds are calls too.
+	// Further writes are calls too. The gateway stops reading a stream on which too many wait for a leader.
 	streamWritesMax = 2048
-	streamBytesMax  = 4 << 20
-	messageBytesMax = 512 << 10
-	streamIdleMax   = time.Second
+	// That bound is lifted for a while if a write was answered only after so many others had begun. All writes queue
+	// then, and calls would cost an overloaded gateway several times as much.
+	congestedWrites    = 256
+	congestedFor       = time.Second
+	congestedWritesMax = 16384
+	streamBytesMax     = 4 << 20
+	messageBytesMax    = 512 << 10
+	streamIdleMax      = time.Second
 	// After a stream has failed, writes are calls for this long. A proxy may not pass streams at all.
 	streamPause = 5 * time.Second
 )
@@ -42,12 +47,13 @@ type writeStream struct {
 	wake     chan struct{}
 
 	// These are guarded by sharedWrites.mu.
-	queue     []*streamedWrite
-	inFlight  map[uint64]*streamedWrite
-	bytes     int
-	tags      uint64
-	responses uint64
-	wasIdle   bool
+	queue       []*streamedWrite
+	inFlight    map[uint64]*streamedWrite
+	bytes       int
+	tags        uint64
+	responses   uint64
+	wasIdle     bool
+	congestedAt time.Time
 }
 
 type streamedWrite struct {
@@ -124,7 +130,9 @@ func failureOfResult(result *v1.StreamedResult) *failure {
 
 // add returns false if the stream is full.
 func (s *writeStream) add(write *streamedWrite) bool {
-	if max(len(s.inFlight), len(s.queue)) >= streamWritesMax || s.bytes+write.size > streamBytesMax {
+	count := max(len(s.inFlight), len(s.queue))
+	isFull := count >= congestedWritesMax || count >= streamWritesMax && time.Since(s.congestedAt) > congestedFor
+	if isFull || s.bytes+write.size > streamBytesMax {
 		return false
 	}
 	s.tags++
@@ -134,6 +142,17 @@ func (s *writeStream) add(write *streamedWrite) bool {
 	s.bytes += write.size
 	notify(s.wake)
 	return true
+}
+
+func (s *writeStream) noteResponse(results []*v1.StreamedResult) {
+	s.responses++
+	for _, result := range results {
+		hasLeader := result.GetWritten() != nil || codes.Code(result.GetError().GetCode()) == codes.ResourceExhausted
+		if hasLeader && s.tags >= result.Tag+congestedWrites {
+			s.congestedAt = time.Now()
+			return
+		}
+	}
 }
 
 func (s *writeStream) remove(tag uint64) *streamedWrite {
@@ -186,7 +205,7 @@ func (w *sharedWrites) run(c *cluster, l *link, id *identity) {
 			return
 		}
 		w.mu.Lock()
-		s.responses++
+		s.noteResponse(results.Results)
 		for _, result := range results.Results {
 			if write := s.remove(result.Tag); write != nil {
 				write.done <- result
