@@ -61,8 +61,8 @@ async fn the_asyncio_client_conforms() {
 async fn the_rust_client_conforms() {
     let adapter = Path::new(env!("CARGO_BIN_EXE_evenkeel")).with_file_name("examples").join("rust_adapter");
     assert!(adapter.exists(), "run `cargo build --example rust_adapter` first, or `cargo test --workspace`");
-    // A client cannot be closed while a call borrows it, reads no variables, and shuffles no addresses of a name.
-    conforms(&[adapter.as_os_str()], 3, &[]).await;
+    // A client cannot be closed while a call borrows it, and it reads no variables.
+    conforms(&[adapter.as_os_str()], 2, &[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

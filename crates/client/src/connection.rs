@@ -84,7 +84,7 @@ impl Connection {
         if self.is_isolated.load(Relaxed) {
             return;
         }
-        let (old, new) = (self.link().channel, self.dialer.channel(&self.endpoint));
+        let (old, new) = (self.link().channel, self.dialer.channel_to_any_address(&self.endpoint));
         self.replace(new.clone());
         let connection = Arc::clone(self);
         let review = tokio::spawn(async move {
@@ -133,7 +133,7 @@ impl Connection {
                 return false;
             }
         }
-        let candidate = self.dialer.channel(&self.endpoint);
+        let candidate = self.dialer.channel_to_any_address(&self.endpoint);
         let is_better = health::check(candidate.clone()).await == Health::Serving;
         if is_better {
             self.replace(candidate);

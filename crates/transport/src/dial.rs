@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::future::Future;
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -11,13 +12,14 @@ use std::time::Duration;
 use evenkeel_protocol::NotServed;
 use http::Uri;
 use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::dns::{GaiAddrs, GaiResolver};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::{TlsConnector, TlsStream};
 use tonic::transport::{Channel, Endpoint};
-use tower::Service;
+use tower::{Service, ServiceExt};
 
 use crate::link::{Link, Refusal};
 use crate::roles::ClusterRole;
@@ -83,6 +85,15 @@ impl Dialer {
         endpoint.connect_with_connector_lazy(dialer)
     }
 
+    /// Like [`Self::channel`], but tries the addresses of a name in a random order. It is for a client that leaves a
+    /// server, to which the resolver's order would lead it back.
+    #[must_use]
+    pub fn channel_to_any_address(&self, endpoint: &Endpoint) -> Channel {
+        let connect = |uri, connect_timeout| connect_in_order(uri, connect_timeout, Some(RandomState::new()));
+        let (endpoint, dialer) = GrpcDialer::new(self, endpoint, connect);
+        endpoint.connect_with_connector_lazy(dialer)
+    }
+
     /// A channel that is already connected.
     ///
     /// # Errors
@@ -131,7 +142,21 @@ impl Dialer {
 
 /// Opens a TCP connection. `connect_timeout` does not cover the DNS lookup.
 async fn connect_tcp(uri: Uri, connect_timeout: Duration) -> io::Result<TcpStream> {
-    let mut connector = HttpConnector::new();
+    connect_in_order(uri, connect_timeout, None).await
+}
+
+/// Tries the addresses in the order of their hashes by `shuffle`, or else in the resolver's.
+async fn connect_in_order(
+    uri: Uri,
+    connect_timeout: Duration,
+    shuffle: Option<RandomState>,
+) -> io::Result<TcpStream> {
+    let resolver = GaiResolver::new().map_response(move |addresses: GaiAddrs| {
+        let mut addresses: Vec<_> = addresses.collect();
+        addresses.sort_by_key(|address| shuffle.as_ref().map(|shuffle| shuffle.hash_one(address)));
+        addresses.into_iter()
+    });
+    let mut connector = HttpConnector::new_with_resolver(resolver);
     connector.enforce_http(false);
     connector.set_nodelay(true);
     connector.set_connect_timeout(Some(connect_timeout));

@@ -92,8 +92,8 @@ async def stale_reads_outlast_the_majority_without_a_new_connection(stage):
 
 @heavy_scenario
 async def a_client_tries_the_other_addresses_of_a_name(stage):
-    if await stage.language() in ("rust", "cli"):
-        raise Unsupported("it takes a name's addresses in the resolver's order")
+    if await stage.language() == "cli":
+        raise Unsupported("each command has a new client")
     await stage.own_cluster()
     port, hosts = reserve_port(stage.cleanup), stage.cluster.folder / "hosts"
     proxies = [Proxy(port, stage.cluster.port, f"127.0.0.{last}") for last in range(1, 5)]
