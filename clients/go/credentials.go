@@ -158,5 +158,5 @@ func readText(path string) (string, error) {
 	if len(text) > fileBytesMax {
 		return "", fmt.Errorf("%s is larger than %d bytes", path, fileBytesMax)
 	}
-	return string(bytes.TrimPrefix(text, []byte("\ufeff"))), err
+	return string(bytes.ReplaceAll(text, []byte("\ufeff"), nil)), err
 }

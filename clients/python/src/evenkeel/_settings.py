@@ -114,7 +114,7 @@ class Settings:
         ca, key, cert = (
             self._directory / file if file else None for file in (tls.ca_file, tls.key_file, tls.cert_file)
         )
-        pem = tuple(file.read_bytes().removeprefix(b"\xef\xbb\xbf") if file else None for file in (ca, key, cert))
+        pem = tuple(file.read_bytes().replace(b"\xef\xbb\xbf", b"") if file else None for file in (ca, key, cert))
         if pem != self.pem:
             _check_tls_files(ca, pem[0], cert, key)
         self.pem = pem

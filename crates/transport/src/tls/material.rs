@@ -69,6 +69,8 @@ pub(crate) type Chain = Vec<CertificateDer<'static>>;
 pub(crate) fn read_chain(key: &'static str, path: &Path) -> Result<Chain, OptionsError> {
     let remedy = "name a readable PEM file with certificates";
     let text = read_public(path).map_err(|error| refuse(key, path, error.problem, remedy))?;
+    // Files that were joined may each have begun with a byte order mark.
+    let text = text.replace('\u{feff}', "");
     let chain: Result<Chain, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     match chain {
         Ok(chain) if !chain.is_empty() => Ok(chain),
