@@ -190,7 +190,25 @@ fn command_line() -> clap::Command {
         }
         _ => arg,
     });
-    with_help(with_variables(command), &help_end)
+    with_help(with_variables(command).mut_args(without_empty_credential), &help_end)
+}
+
+/// An empty variable for a credential counts as unset, as in the client libraries. Others stay errors: without a fence
+/// or a context, a command would write unguarded or elsewhere.
+fn without_empty_credential(arg: clap::Arg) -> clap::Arg {
+    const CREDENTIALS: [&str; 5] = [
+        "EVENKEEL_CA",
+        "EVENKEEL_CERT",
+        "EVENKEEL_CERT_KEY",
+        "EVENKEEL_TOKEN_FILE",
+        "EVENKEEL_CLI_TLS_SERVER_NAME",
+    ];
+    let name = arg.get_env().filter(|name| CREDENTIALS.iter().any(|credential| name == credential));
+    if name.and_then(std::env::var_os).is_some_and(|value| value.is_empty()) {
+        arg.env(Resettable::Reset)
+    } else {
+        arg
+    }
 }
 
 /// The usage error without the connection variables, whose flags clap would list as if they were required.
