@@ -286,6 +286,10 @@ fn endpoint(address: &str, has_tls: bool, sends_token: bool) -> Result<Endpoint,
     let host_and_port = host_and_port.trim_end_matches('/');
     let host = match host_and_port.rsplit_once(':') {
         Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port != 0) => host,
+        _ if host_and_port.contains('/') => return Err(bad("it has a path")),
+        Some((host, port)) if !host.is_empty() && port.parse::<u64>().is_ok() => {
+            return Err(bad("ports go from 1 to 65535"));
+        }
         _ => return Err(bad("host or port is missing")),
     };
     if sends_token && scheme == "http" && !is_loopback(host) {
