@@ -123,6 +123,11 @@ class Proxy:
         for exchange in self.exchanges:
             exchange.fault = Fault(b"", HOLD, 0)
 
+    def silence_open_connections(self):
+        """As when a machine loses power, and a load balancer sends new connections to another."""
+        for connection in self._connections:
+            connection.fall_silent()
+
     async def _serve(self, reader, writer):
         self.accepted += 1
         with suppress(OSError):
@@ -168,6 +173,9 @@ class Connection:
     def close(self):
         self._to_client.close()
         self._to_gateway.close()
+
+    def fall_silent(self):
+        self._to_client.send = self._to_gateway.send = lambda _: None
 
     async def run(self, from_client, from_gateway):
         with suppress(asyncio.IncompleteReadError):

@@ -124,3 +124,12 @@ async def a_timeout_does_not_cost_the_only_connection(stage):
     fault = proxy.inject(stage.name, HOLD, times=1)
     assert (await client.get(key=stage.name))["value"] == "v"
     assert fault.struck.is_set()
+
+
+@heavy_scenario
+async def a_silent_connection_is_replaced(stage):
+    client, proxy = await stage.proxied_client(stateful=True)
+    assert await client.increment(key=stage.name) == 1
+    await asyncio.sleep(5.5)
+    proxy.silence_open_connections()
+    assert await client.increment(key=stage.name) == 2

@@ -105,10 +105,10 @@ class Gateways:
         for pause in _search.pauses():
             with FORK_GATE.passage(self):
                 old = self._channels.get(key)
-                if not old or _check(old) != _search.NOT_SERVING:
+                if not old or (health := _check(old, _search.SILENCE_SECONDS)) == _search.SERVING:
                     return
                 new = self._candidates[gateway] = self._connect(gateway, _search.SHUFFLE)
-                is_better = _check(new) == _search.SERVING
+                is_better = _check(new) == _search.SERVING and _check(old, _search.SILENCE_SECONDS) != _search.SERVING
                 if self._candidates.pop(gateway, None) and is_better and self._channels.get(key) is old:
                     self._channels[key] = new
                     old.close()
@@ -116,13 +116,15 @@ class Gateways:
                         self.disconnect()
                     return
                 new.close()
+                if (health or _check(old)) != _search.NOT_SERVING:
+                    return
             time.sleep(pause)
 
 
-def _check(channel: grpc.Channel) -> bytes | None:
+def _check(channel: grpc.Channel, seconds: float = _search.CHECK_SECONDS) -> bytes | None:
     try:
         check: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(_search.CHECK)
-        return check(b"", timeout=_search.CHECK_SECONDS, metadata=_search.HEADERS)
+        return check(b"", timeout=seconds, metadata=_search.HEADERS)
     except (grpc.RpcError, ValueError):
         return None
 

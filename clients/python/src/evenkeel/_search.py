@@ -9,6 +9,8 @@ from collections.abc import Iterator
 
 CHECK = "/grpc.health.v1.Health/Check"
 CHECK_SECONDS = 2
+# A connection counts as silent if it leaves two such short checks unanswered, while a new one works.
+SILENCE_SECONDS = 0.4
 # Its responses, encoded.
 SERVING, NOT_SERVING = b"\x08\x01", b"\x08\x02"
 # Failed calls start at most one search in this time.

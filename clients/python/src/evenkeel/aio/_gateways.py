@@ -117,22 +117,28 @@ class Gateways:
     async def _search(self, gateway: int) -> None:
         for pause in _search.pauses():
             old = self._channels.get(gateway)
-            if not old or await _check(old[2]) != _search.NOT_SERVING:
+            if not old or (health := await _check(old[2], _search.SILENCE_SECONDS)) == _search.SERVING:
                 return
             new = self._connect(gateway, _search.SHUFFLE)
             try:
-                if await _check(new) == _search.SERVING and self._channels.get(gateway) is old:
+                if (
+                    await _check(new) == _search.SERVING
+                    and await _check(old[2], _search.SILENCE_SECONDS) != _search.SERVING
+                    and self._channels.get(gateway) is old
+                ):
                     self._channels[gateway], new = (*old[:2], new), old[2]
                     return
             finally:
                 await new.close()
+            if (health or await _check(old[2])) != _search.NOT_SERVING:
+                return
             await asyncio.sleep(pause)
 
 
-async def _check(channel: grpc.aio.Channel) -> object:
+async def _check(channel: grpc.aio.Channel, seconds: float = _search.CHECK_SECONDS) -> object:
     check: Any = channel.unary_unary(_search.CHECK)
     try:
-        return await check(b"", timeout=_search.CHECK_SECONDS, metadata=_search.HEADERS)
+        return await check(b"", timeout=seconds, metadata=_search.HEADERS)
     except grpc.RpcError:
         return None
 
