@@ -72,6 +72,10 @@ async def settings_name_addresses_and_files(stage):
     await check(stage, "localhost:{port}", cut.name, ca_file=str(cut))
     await secured.run("tls", "init", secured.folder / "other", "--broker", "127.0.0.1", "--gateway-host", "localhost")
     await check(stage, "localhost:{port}", "not from a trusted CA", ca_file=str(secured.folder / "other/ca.crt"))
+    joined = secured.folder / "joined.crt"
+    parts = [(secured.folder / ca / "ca.crt").read_text() for ca in ("other", "ca")]
+    joined.write_bytes("".join(f"\ufeff{part}" for part in parts).encode())
+    await check(stage, "localhost:{port}", WORKS, ca_file=str(joined))
     await check(stage, "localhost:{port}", "accepts only TLS", ca_file=None)
     for has_tls, address, expected in ADDRESSES:
         stage.cluster = secured if has_tls else plain
@@ -87,6 +91,8 @@ async def settings_come_from_the_variables_of_the_command_line(stage):
         EVENKEEL_CA=stage.cluster.ca_file,
         EVENKEEL_CLI_TLS_SERVER_NAME="localhost",
         EVENKEEL_TOKEN_FILE=str(stage.cluster.token_file),
+        EVENKEEL_CERT="",
+        EVENKEEL_CERT_KEY="",
         # No call on records needs it.
         EVENKEEL_API=f"http://{dead}/path",
     )
