@@ -102,7 +102,7 @@ func (c *config) inherit() error {
 	if c.gateways == nil {
 		c.gateways = strings.Split(cmp.Or(os.Getenv("EVENKEEL_GATEWAY"), "127.0.0.1"), ",")
 		if api := os.Getenv("EVENKEEL_API"); api != "" && len(c.apis) == 0 {
-			c.apis = []string{api}
+			c.apis = strings.Split(api, ",")
 		}
 	}
 	files := TLS{

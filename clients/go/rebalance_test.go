@@ -36,7 +36,7 @@ func TestRebalanceReportsTheMoves(t *testing.T) {
 	var announced struct{ Gateway struct{ GRPC, API string } }
 	ok(t, json.NewDecoder(output).Decode(&announced))
 	t.Setenv("EVENKEEL_GATEWAY", announced.Gateway.GRPC)
-	t.Setenv("EVENKEEL_API", announced.Gateway.API)
+	t.Setenv("EVENKEEL_API", announced.Gateway.API+","+announced.Gateway.API)
 	client, ctx := connect(t)
 	// Repeats the set-up only if a transfer overran its pause budget, which a busy machine can always cause.
 	until(t, "a rebalance whose transfers are in time", func() bool {
