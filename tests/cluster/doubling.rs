@@ -185,6 +185,13 @@ async fn a_cancelled_copy_is_deleted() {
     let id = api.start(&json!({"partitions": 4})).await;
     until_first_child_holds(&cluster, |bytes| bytes > 0).await;
     api.cancel(id).await;
+    // A broker that is killed before it has cached the cancellation starts with the older map, and may finish the split.
+    let cancelled = api.map().await.version;
+    wait_until("the broker to have the map", async || {
+        let cached = cluster.status_of(0).await?.map_version;
+        if cached >= cancelled { Ok(()) } else { Err(cached.to_string()) }
+    })
+    .await;
     // The next leader has no memory of the copy.
     cluster.kill(0);
     cluster.restart(0);
