@@ -290,7 +290,10 @@ async fn a_gateway_that_misses_one_leader_is_left() {
 #[tokio::test]
 async fn failover_works_behind_a_load_balancer() {
     let other = Gateway::default();
-    let address = proxy::leading([Some(cut_off().serve().await), Some(other.serve().await)]).await;
+    // The client keeps the old connection until it has checked the new one, so it may open several streams there.
+    let first = cut_off();
+    first.behaviours.lock().extend((0..1_000).map(|_| Behaviour::Refuse(usize::MAX, no_leader())));
+    let address = proxy::leading([Some(first.serve().await), Some(other.serve().await)]).await;
     let options = Options { attempt_timeout: Duration::from_millis(50), ..Options::new([address]) };
     let client = Client::new(options).unwrap();
     client.pipeline(1).put("k", "v", None).await.unwrap();
