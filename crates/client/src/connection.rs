@@ -100,6 +100,11 @@ impl Connection {
         }
     }
 
+    /// Leaves the present connection for good, because its certificate has expired.
+    pub(crate) fn reconnect(&self) {
+        self.replace(self.dialer.channel_to_any_address(&self.endpoint));
+    }
+
     /// Calls in flight stay on the old channel.
     fn replace(&self, channel: Channel) {
         let mut link = self.link.write();

@@ -158,8 +158,8 @@ impl Gateways {
     /// sentence; nothing was done then. A certificate that has expired since the connection was opened says
     /// nothing about the next connection.
     pub(crate) fn tls_failure(&self, route: Route, status: &Status) -> Option<String> {
-        if has_expired(status) {
-            self.silent(route, EXPIRED_TOGETHER);
+        if has_expired(status) && self.claim_replacement(route, EXPIRED_TOGETHER) {
+            self.connection(route).reconnect();
         }
         // Only the connection learns why the server rejected it: a call just sees it break.
         let refusal = || self.connection(route).dialer.refusal().filter(|_| connection_broke(status));
@@ -242,19 +242,22 @@ impl Gateways {
     /// Reports that a call had no response for `timeout`. If no other call on that connection had one either,
     /// calls get a new connection from now on.
     pub(crate) fn silent(&self, route: Route, timeout: Duration) {
+        if self.claim_replacement(route, timeout) {
+            self.connection(route).replace_silent();
+        }
+    }
+
+    /// Whether no call on the connection has succeeded for `timeout`. Of many calls that ask together, one gets true.
+    fn claim_replacement(&self, route: Route, timeout: Duration) -> bool {
         let now_ms = self.now_ms();
         let connection = self.connection(route);
         let last_response_ms = connection.last_response_ms.load(Relaxed);
         let is_silent = last_response_ms + timeout.as_millis() as u64 <= now_ms;
-        // Of many calls that gave up together, only one creates it.
-        if is_silent
+        is_silent
             && connection
                 .last_response_ms
                 .compare_exchange(last_response_ms, now_ms, Relaxed, Relaxed)
                 .is_ok()
-        {
-            connection.replace_silent();
-        }
     }
 
     pub(crate) fn link(&self, route: Route) -> Link {
