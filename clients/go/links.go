@@ -20,6 +20,8 @@ const (
 	responseBytesMax = 64 << 20
 	// A silent connection is replaced once it is this old.
 	linkAgeMin = 5 * time.Second
+	// A connection that is silent for this long is closed, even if no other one works.
+	deadAfter = time.Minute
 )
 
 // A link is a connection to one gateway. It reconnects by itself when it breaks.
@@ -68,7 +70,7 @@ func (ls *links) acquire(address string, config *tls.Config) (*link, error) {
 }
 
 // retire stops using a silent link, and reports whether it has. After an outage TCP may wait long before it sends again,
-// and the name or the load balancer may lead elsewhere by now. gRPC's pings would take 15 s to notice.
+// and the name or the load balancer may lead elsewhere by now.
 func (ls *links) retire(l *link) bool {
 	ls.mu.Lock()
 	defer ls.mu.Unlock()
@@ -79,13 +81,14 @@ func (ls *links) retire(l *link) bool {
 	return isDue
 }
 
-// restore undoes retire. The caller has acquired both links.
-func (ls *links) restore(old, successor *link) {
+// restore undoes retire, unless the successor has been replaced. The caller has acquired both links.
+func (ls *links) restore(old, successor *link) bool {
 	ls.mu.Lock()
 	defer ls.mu.Unlock()
 	if ls.current[old.address] == successor {
 		ls.current[old.address] = old
 	}
+	return ls.current[old.address] == old
 }
 
 func (ls *links) release(l *link) {
@@ -147,7 +150,7 @@ func dial(address string, config *tls.Config, shuffle bool) (*grpc.ClientConn, e
 		grpc.WithTransportCredentials(security),
 		grpc.WithDisableRetry(),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(responseBytesMax)),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second}),
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: deadAfter}),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff:           grpcbackoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 2, Jitter: 0.2, MaxDelay: time.Second},
 			MinConnectTimeout: 5 * time.Second,

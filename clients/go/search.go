@@ -49,18 +49,25 @@ func (c *cluster) tryAnother(l *link) bool {
 	return !isBetter
 }
 
-// releaseRetired goes back to a link that only seemed silent, if no new connection works.
+// releaseRetired keeps a silent link in reserve until it or a successor responds.
 func (c *cluster) releaseRetired(old *link) {
 	defer c.links.release(old)
+	until := time.Now().Add(deadAfter)
+	for !c.chooseLink(old) && old.responses.Load() > 0 && time.Now().Before(until) {
+		c.sleep(c.ctx, searchInterval)
+	}
+}
+
+// chooseLink goes back to the old link if only that responds. It reports false if neither does.
+func (c *cluster) chooseLink(old *link) bool {
 	successor, err := c.links.acquire(old.address, c.credentials.current().tls)
 	if err != nil {
-		return
+		return true
 	}
 	defer c.links.release(successor)
 	const unknown = health.HealthCheckResponse_UNKNOWN
-	if c.check(successor.conn) == unknown && c.check(old.conn) != unknown {
-		c.links.restore(old, successor)
-	}
+	return c.check(successor.conn) != unknown || c.ctx.Err() != nil ||
+		c.check(old.conn) != unknown && c.links.restore(old, successor)
 }
 
 // check returns UNKNOWN if the gateway does not respond, or if the client has closed.

@@ -93,6 +93,7 @@ class Proxy:
         # Seconds, each way.
         self.latency = 0
         self.is_silent = False
+        self.stalled_until = 0
         self.accepted = 0
         # Responds to newer methods as a gateway of release 0.4.0 does.
         self.is_old = False
@@ -117,6 +118,10 @@ class Proxy:
     def inject(self, marker, effect, times=math.inf):
         self.faults.append(Fault(marker.encode(), effect, times))
         return self.faults[-1]
+
+    def stall(self, seconds):
+        """Delivers nothing for so long, and then everything."""
+        self.stalled_until = time.monotonic() + seconds
 
     def silence_open_streams(self):
         """Their connections still pass pings and new calls."""
@@ -150,7 +155,7 @@ class Pipe:
 
     def send(self, data):
         if not self._proxy.is_silent:
-            self._queue.put_nowait((time.monotonic() + self._proxy.latency, data))
+            self._queue.put_nowait((max(time.monotonic() + self._proxy.latency, self._proxy.stalled_until), data))
 
     def close(self):
         self._task.cancel()

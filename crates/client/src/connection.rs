@@ -24,6 +24,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(4);
 /// A gateway that is not isolated is left at most once in this time.
 const KEPT_FOR: Duration = Duration::from_secs(5);
+/// A connection that is silent for this long is closed, even if no other one works.
+pub(crate) const DEAD_AFTER: Duration = Duration::from_secs(60);
 
 /// A connection that reconnects by itself when it breaks. One that falls silent without breaking is replaced:
 /// after a network outage, TCP waits before it sends again, up to as long as the outage lasted.
@@ -43,7 +45,9 @@ pub(crate) struct Connection {
 #[derive(Debug, Default)]
 struct Searches {
     last: Option<JoinHandle<()>>,
-    /// When the last one with [`Leave::Anyway`] began.
+    /// The last [`keep_in_reserve`].
+    reserve: Option<JoinHandle<()>>,
+    /// When the last search with [`Leave::Anyway`] began.
     forced_at: Option<Instant>,
 }
 
@@ -78,29 +82,25 @@ impl Connection {
         self.link.read().clone()
     }
 
-    /// Calls may time out although their connection works. So that of an isolated gateway stays, and any other is used
-    /// again if no new one works.
+    /// Calls may time out although their connection works. So that of an isolated gateway stays, and any other is kept
+    /// in reserve until a new one works.
     pub(crate) fn replace_silent(self: &Arc<Self>) {
         if self.is_isolated.load(Relaxed) {
             return;
         }
-        let (old, new) = (self.link().channel, self.dialer.channel_to_any_address(&self.endpoint));
-        self.replace(new.clone());
-        let connection = Arc::clone(self);
-        let review = tokio::spawn(async move {
-            if health::check(new).await == Health::Unknown
-                && health::check(old.clone()).await != Health::Unknown
-            {
-                connection.replace(old);
-            }
-        });
-        let search = self.searches.lock().last.replace(review);
-        if let Some(search) = search {
+        let old = self.link().channel;
+        self.reconnect();
+        let mut searches = self.searches.lock();
+        if let Some(search) = searches.last.take() {
             search.abort();
+        }
+        // Otherwise `old` has never worked, and its predecessor is the reserve.
+        if searches.reserve.as_ref().is_none_or(JoinHandle::is_finished) {
+            searches.reserve = Some(tokio::spawn(keep_in_reserve(Arc::downgrade(self), old)));
         }
     }
 
-    /// Leaves the present connection for good, because its certificate has expired.
+    /// Gives later calls a new connection.
     pub(crate) fn reconnect(&self) {
         self.replace(self.dialer.channel_to_any_address(&self.endpoint));
     }
@@ -144,6 +144,21 @@ impl Connection {
             self.replace(candidate);
         }
         !is_better
+    }
+}
+
+/// Goes back to the `old` channel if it responds before any successor does.
+async fn keep_in_reserve(connection: Weak<Connection>, old: Channel) {
+    let until = Instant::now() + DEAD_AFTER;
+    while Instant::now() < until
+        && let Some(connection) = connection.upgrade()
+        && health::check(connection.link().channel).await == Health::Unknown
+    {
+        if health::check(old.clone()).await != Health::Unknown {
+            return connection.replace(old);
+        }
+        drop(connection);
+        sleep(SEARCH_INTERVAL).await;
     }
 }
 

@@ -14,12 +14,11 @@ use rand::seq::SliceRandom;
 use tonic::Status;
 use tonic::transport::Endpoint;
 
-use crate::connection::{Connection, Leave, Link};
+use crate::connection::{Connection, DEAD_AFTER, Leave, Link};
 use crate::error::{ClientError, Retry, connection_broke, has_expired, is_exhausted, retry_advice};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// For this long, a gateway that timed out, disconnected or reached no leader is tried only after all others.
 const AVOID_FOR: Duration = Duration::from_secs(5);
 /// Calls that find out within this time that their connection has outlived its certificate get one new
@@ -304,7 +303,7 @@ fn endpoint(address: &str, has_tls: bool, sends_token: bool) -> Result<Endpoint,
         .connect_timeout(CONNECT_TIMEOUT)
         .tcp_nodelay(true)
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
-        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+        .keep_alive_timeout(DEAD_AFTER)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES))

@@ -90,6 +90,28 @@ async def stale_reads_outlast_the_majority_without_a_new_connection(stage):
     await lock
 
 
+@scenario
+async def a_stall_does_not_cost_the_only_connection(stage):
+    client, proxy = await stage.proxied_client(stateful=True, timeout_ms=120_000)
+    await client.put(key=stage.name, value="v")
+    proxy.refuse_connections()
+    # Long enough for attempts and health checks to go unanswered, but not for the gateway to give up.
+    proxy.stall(12)
+    assert (await client.get(key=stage.name))["value"] == "v"
+
+
+@scenario
+async def a_watch_alone_replaces_a_silent_connection(stage):
+    client, proxy = await stage.proxied_client()
+    watch, other = await client.watch(key=stage.name), await stage.client()
+    await other.put(key=stage.name, value="before")
+    assert (await watch.next())["value"] == "before"
+    proxy.silence_open_connections()
+    await other.put(key=stage.name, value="after")
+    # Unanswered pings would close the connection only after a minute.
+    assert (await asyncio.wait_for(watch.next(), 55))["value"] == "after"
+
+
 @heavy_scenario
 async def a_client_tries_the_other_addresses_of_a_name(stage):
     if await stage.language() == "cli":

@@ -41,6 +41,9 @@ final class Connection {
   /** The shortest interval that grpc-java allows. Watches notice silence sooner by themselves. */
   private static final int PING_SECONDS = 10;
 
+  /** A connection that is silent for this long is closed, even if no other one works. */
+  static final long DEAD_AFTER_MILLIS = 60_000;
+
   /**
    * How old a channel must be before another is tried in its place, if it has failed or if it is
    * silent.
@@ -73,7 +76,7 @@ final class Connection {
             .withOption(ChannelOption.CONNECT_TIMEOUT_MILLIS, CONNECT_MILLIS)
             .maxInboundMessageSize(MESSAGE_BYTES_MAX)
             .keepAliveTime(PING_SECONDS, SECONDS)
-            .keepAliveTimeout(PING_SECONDS / 2, SECONDS)
+            .keepAliveTimeout(DEAD_AFTER_MILLIS, MILLISECONDS)
             .disableRetry()
             .build();
     search = new Search(loop, this);
@@ -136,6 +139,10 @@ final class Connection {
   void close() {
     channel.shutdown();
     search.dropCandidate();
+  }
+
+  boolean isConnected() {
+    return channel.getState(false) == ConnectivityState.READY;
   }
 
   boolean wasHeard() {

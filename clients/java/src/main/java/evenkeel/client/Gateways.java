@@ -20,6 +20,9 @@ final class Gateways {
   /** Occasional writers keep no stream open. It takes this many writes in flight. */
   private static final int WRITES_FOR_A_STREAM = 8;
 
+  /** The pause between two checks of a silent connection that has no working successor. */
+  private static final long RESERVE_CHECK_MILLIS = 1_000;
+
   private static final SecureRandom RANDOM = new SecureRandom();
 
   final Loop loop;
@@ -95,7 +98,7 @@ final class Gateways {
       retired.removeIf(ManagedChannel::isTerminated);
       retired.add(old.channel);
       if (old.wasHeard()) {
-        connection.check(health -> retire(address, old, health != 0));
+        keepInReserve(address, old, Time.now() + Connection.DEAD_AFTER_MILLIS);
       } else {
         old.close();
       }
@@ -103,20 +106,33 @@ final class Gateways {
     return connection;
   }
 
-  /** Goes back to a connection that only seemed silent, if no new one works. */
-  private void retire(Address address, Connection old, boolean hasSuccessor) {
-    if (hasSuccessor) {
+  /** Keeps a connection that was replaced until it or a successor responds. */
+  private void keepInReserve(Address address, Connection old, long until) {
+    Connection successor = connections.get(address);
+    if (successor == null || !old.isConnected() || Time.now() >= until) {
       old.close();
       return;
     }
+    successor.check(
+        health -> {
+          if (health == 0) {
+            goBackIfItResponds(address, old, until);
+          } else {
+            old.close();
+          }
+        });
+  }
+
+  private void goBackIfItResponds(Address address, Connection old, long until) {
     old.check(
         health -> {
+          if (health == 0) {
+            loop.schedule(RESERVE_CHECK_MILLIS, () -> keepInReserve(address, old, until));
+            return;
+          }
           Connection current = connections.get(address);
           old.heard();
-          if (health != 0
-              && current != null
-              && !current.wasHeard()
-              && old.serves(credentials.current)) {
+          if (current != null && !current.wasHeard() && old.serves(credentials.current)) {
             retired.remove(old.channel);
             use(address, old);
           } else {
