@@ -42,7 +42,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .type_attribute(".evenkeel.v2.Colocation", serde)
         // Backups hold this as JSON.
         .type_attribute(".evenkeel.internal.v1.Recovery", serde)
-        .type_attribute(".evenkeel.internal.v1.Recovery", r#"#[serde(rename_all = "camelCase")]"#)
+        .type_attribute(".evenkeel.internal.v1.Recovery", r#"#[serde(rename_all = "camelCase", default)]"#)
         // Rare, and the messages around them are moved for every write.
         .boxed(".evenkeel.internal.v1.Misrouted.routing")
         .boxed(".evenkeel.internal.v1.Command.routing")

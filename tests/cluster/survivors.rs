@@ -204,6 +204,40 @@ async fn a_schedule_keeps_the_last_backup_before_a_revert() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_backup_of_an_undone_history_replaces_no_later_write() {
+    let (folder, mut model) = (tempfile::tempdir().unwrap(), Model::default());
+    let mut cluster = Cluster::start(relaxed(3, 2)).await;
+    cluster.wait_for_version("0.5").await;
+    let terminal = Terminal::new(folder.path(), &cluster, "");
+    // The survivor's log is the shorter one, as if it had lagged.
+    let undone = ["a=undone"; 30].join(" ");
+    for (is_revert, changes) in [(false, &*undone), (true, "a=later b=later")] {
+        cluster.gateways[0].kill();
+        (0..3).for_each(|node| cluster.kill(node));
+        for node in 0..3 {
+            let (data, snapshot) = (cluster.data_directory(node), folder.path().join(node.to_string()));
+            let (from, to) = if is_revert { (snapshot, data) } else { (data, snapshot) };
+            copy_over(&from, &to);
+            cluster.restart(node);
+        }
+        cluster.gateways[0].restart();
+        cluster.wait_for("all leaders", all_led).await;
+        model.write(&cluster, 1, changes).await;
+        until_succeeds(&cluster, "verify").await;
+        if !is_revert {
+            // A restore allows for clocks that differ by a second.
+            terminal.until_succeeds(&format!("{SCHEDULE} && sleep 1")).await;
+        }
+    }
+    lose_majority(&mut cluster).await;
+    let refused = terminal.fails("evenkeel restore /backup --lost-writes").await;
+    assert!(refused.contains("revert to snapshots"), "{refused}");
+    assert_eq!(records(&cluster.client()).await, model.0);
+    terminal.succeeds("evenkeel restore --abandon").await;
+    until_lost_writes_are_owed(&cluster, false).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn surviving_partitions_are_restored_over_an_older_backup() {
     let (folder, mut model) = (tempfile::tempdir().unwrap(), Model::default());
     let mut spec = relaxed(2, 2);

@@ -22,6 +22,8 @@ use crate::lineage::Lineage;
 
 /// A partition that sends nothing for this long has no leader.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// By how much the clocks of two gateways may differ. No revert to snapshots is that quick.
+const CLOCK_SKEW_MS_MAX: u64 = 1_000;
 
 /// How a partition that has had a loss compares with a backup from before that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +59,8 @@ impl Present {
     /// The partitions that have had a loss since the backup with this ending.
     pub fn damage_since(&self, backup: &Ending) -> BTreeMap<u32, Damage> {
         let (earlier, positions) = (backup.lineage(), &self.lineage.positions);
+        // Only a cut has a time from a gateway's clock.
+        let backed_up_at_ms = if backup.consistent { backup.gateway_unix_ms } else { backup.at.unix_ms() };
         let damage = |id: PartitionId| {
             let own_position = *positions.get(&id.0)?;
             let (holder, backed_up) = holder_in(&backup.positions, id, &self.owners)?;
@@ -65,7 +69,8 @@ impl Present {
             }
             if !was_lost(holder, &backup.positions, positions) {
                 if let Some(recovery) = self.lineage.first_recovery_since(&earlier, holder) {
-                    return Some(compare(recovery, backed_up, backup.epochs.get(&holder).copied()));
+                    let by_logs = compare(recovery, backed_up, backup.epochs.get(&holder).copied());
+                    return Some(unless_written_later(by_logs, recovery, backed_up_at_ms));
                 }
                 if positions.get(&holder).is_some_and(|now| has_skipped(backed_up, *now)) {
                     return Some(Damage::Unknown);
@@ -164,6 +169,13 @@ fn compare(recovery: Recovery, backed_up: u64, epoch: Option<(u64, u64)>) -> Dam
     }
 }
 
+/// A survivor that lagged has no write that was sent after the backup. After a revert to snapshots, only that may tell
+/// the two histories apart, because they use the same terms and positions.
+fn unless_written_later(by_logs: Damage, recovery: Recovery, backed_up_at_ms: u64) -> Damage {
+    let is_later = recovery.last_write_unix_ms.saturating_sub(backed_up_at_ms) > CLOCK_SKEW_MS_MAX;
+    if is_later && matches!(by_logs, Damage::Behind { .. }) { Damage::Diverged } else { by_logs }
+}
+
 /// Whether a log has skipped again since its first recovery after the position `backed_up`. Each skip drops the
 /// retained changes.
 pub fn has_recovered_twice(backed_up: u64, now: u64) -> bool {
@@ -190,8 +202,14 @@ mod tests {
     #[test]
     fn a_survivor_is_judged_by_its_leader_and_then_by_its_position() {
         let position = 2 * SKIP_STEP + 500;
-        let recovery =
-            Recovery { id: 1, position, survived_position: 40, survived_term: 3, survived_leader: 1 };
+        let recovery = Recovery {
+            id: 1,
+            position,
+            survived_position: 40,
+            survived_term: 3,
+            survived_leader: 1,
+            last_write_unix_ms: 0,
+        };
         for (case, backed_up, epoch, expected) in [
             ("the same leader", 30, Some((3, 1)), Damage::Ahead),
             ("a backup of release 0.5.0", 40, None, Damage::Ahead),
@@ -207,6 +225,20 @@ mod tests {
             compare(Recovery { survived_position: 2 * SKIP_STEP, ..recovery }, 30, None),
             Damage::Unknown
         );
+    }
+
+    #[test]
+    fn a_survivor_with_a_later_write_has_not_lagged() {
+        let behind = Damage::Behind { backed_up: 41 };
+        for (by_logs, last_write_unix_ms, expected) in [
+            (behind, 0, behind),
+            (behind, 50_900, behind),
+            (behind, 52_000, Damage::Diverged),
+            (Damage::Ahead, 52_000, Damage::Ahead),
+        ] {
+            let recovery = Recovery { last_write_unix_ms, ..Recovery::default() };
+            assert_eq!(unless_written_later(by_logs, recovery, 50_000), expected, "{last_write_unix_ms}");
+        }
     }
 
     #[test]

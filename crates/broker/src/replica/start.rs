@@ -131,6 +131,7 @@ impl Stored {
             survived_position: survived,
             survived_term: last_id.map_or(0, |last| last.leader_id.term),
             survived_leader: last_id.map_or(0, |last| last.leader_id.node_id),
+            ..Recovery::default()
         })?;
         self.begin_with(Entry::new(id, EntryPayload::Blank)).await
     }

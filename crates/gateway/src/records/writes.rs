@@ -55,10 +55,13 @@ impl Write {
     pub(super) fn into_command(self, id: RequestId, trace: Bytes) -> Command {
         let fence = self.fence.map(|Fence { pool, shard, token }| internal::Fence { pool, shard, token });
         let has_ttl = self.operations.iter().any(|operation| operation.ttl_ms().is_some());
-        let token_floor = if has_ttl { token_floor(SystemTime::now()).max(1) } else { 0 };
+        let now = SystemTime::now();
+        let token_floor = if has_ttl { token_floor(now).max(1) } else { 0 };
         Command {
             request_id: Some(id),
             token_floor,
+            received_at_unix_ms: now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_millis()
+                as u64,
             operations: self.operations,
             fence,
             trace,

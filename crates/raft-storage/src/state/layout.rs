@@ -303,6 +303,10 @@ pub(crate) struct PartitionRow {
     /// Replicas may differ: releases before 0.6.0 drop them.
     #[prost(message, repeated, tag = "21")]
     pub recoveries: Vec<internal::Recovery>,
+    /// When a gateway received the last write, or 0 if that is unknown. Only a recovery reads it, so replicas may
+    /// differ: releases before 0.6.0 drop it.
+    #[prost(uint64, tag = "22")]
+    pub last_write_unix_ms: u64,
 }
 
 impl PartitionRow {

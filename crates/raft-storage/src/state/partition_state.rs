@@ -272,6 +272,9 @@ impl PartitionState {
         if let Some(entry) = command.split {
             return self.stage_split(batch, position, *entry);
         }
+        if command.received_at_unix_ms > 0 {
+            self.row.last_write_unix_ms = command.received_at_unix_ms;
+        }
         let torn_batch = self.torn_batch(batch, position, &command)?;
         let at = Moment {
             token: command.token_floor.max(self.row.last_token.saturating_add(1)),

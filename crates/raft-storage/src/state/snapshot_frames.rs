@@ -56,6 +56,9 @@ pub(crate) struct SnapshotHeader {
     /// As in `PartitionRow`. Releases before 0.6.0 neither send nor read it.
     #[prost(message, repeated, tag = "16")]
     pub recoveries: Vec<internal::Recovery>,
+    /// Likewise.
+    #[prost(uint64, tag = "17")]
+    pub last_write_unix_ms: u64,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
