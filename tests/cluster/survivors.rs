@@ -137,7 +137,8 @@ async fn a_second_recovery_from_one_copy_gets_the_later_backup_and_its_rules() {
             if rules.len() == 1 { Ok(()) } else { Err(format!("{rules:?}")) }
         })
         .await;
-        let told = terminal.succeeds("evenkeel restore /backup --lost-writes 2>&1").await;
+        let told = terminal.succeeds("evenkeel restore /backup --lost-writes 2>&1 || echo incomplete").await;
+        assert_eq!(told.contains("incomplete"), round == 1, "{told}");
         assert_eq!(told.contains("keys differ from that backup"), round == 1, "{told}");
         assert_eq!(records(&cluster.client()).await, model.0);
         // Only the operator knows that the first loss was repaired.

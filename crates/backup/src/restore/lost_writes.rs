@@ -102,7 +102,15 @@ impl LostWrites<'_> {
                 other => other?,
             };
         }
-        if !is_complete || !present.lineage.recoveries.keys().all(|id| self.wants(*id)) {
+        if !is_complete {
+            self.show(&done, output)?;
+            return Err(Error::Conflict(
+                "this covers the last loss, but not an earlier one; follow the warning above. If you have already \
+                 repaired that loss, run `evenkeel restore --abandon`"
+                    .into(),
+            ));
+        }
+        if !present.lineage.recoveries.keys().all(|id| self.wants(*id)) {
             note(
                 "note: once every loss is repaired, end the warning of health with `evenkeel restore --abandon`",
             );
@@ -150,7 +158,7 @@ impl LostWrites<'_> {
     }
 
     /// Repairs the losses before the directory's last chain, which ends in the `later` state. They may have been
-    /// repaired long ago, so no flag forces them, and one that cannot be repaired safely gets only a warning. Returns
+    /// repaired long ago, so no flag forces them, and one that cannot be repaired safely is left with a warning. Returns
     /// whether all were repaired.
     async fn repair_earlier(
         self,
