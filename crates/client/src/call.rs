@@ -26,6 +26,8 @@ use crate::rpc::{AttemptTimeout, cluster, new_request, records};
 
 /// With less time than this left, a call makes no further attempt.
 const ATTEMPT_MIN: Duration = Duration::from_millis(1);
+/// A write that waits for a request id keeps half of its timeout for the attempt, but no more than this.
+const ATTEMPT_RESERVE_MAX: Duration = Duration::from_secs(1);
 /// Lowest throughput expected of the path to a gateway, 4 Mbit/s: a large request that takes longer is
 /// considered lost. Two that share a line of 10 Mbit/s get through, and requests of less than 1 MiB are given
 /// up no later because of this.
@@ -129,9 +131,11 @@ impl Core {
         Instant::now() + self.options.call_timeout
     }
 
-    /// Waits for a free request id.
+    /// Waits for a free request id. Under lasting overload every write waits as long as it may, so it keeps some time
+    /// for its attempt. Otherwise all would be sent too late, and end with an unknown outcome.
     pub(crate) async fn lane(&self, call: &'static str, deadline: Instant) -> Result<LaneGuard, ClientError> {
-        tokio::time::timeout_at(deadline, self.lanes.take()).await.map_err(|_| {
+        let reserve = ATTEMPT_RESERVE_MAX.min(self.options.call_timeout / 2);
+        tokio::time::timeout_at(deadline - reserve, self.lanes.take()).await.map_err(|_| {
             let why = format!(
                 "{} other writes of this client were in flight, the limit; write less at once or raise \
                  concurrent_writes_max",
@@ -307,6 +311,23 @@ mod tests {
         let began = Instant::now();
         client.core.call("get", GetRequest::default(), send).await.unwrap();
         assert!(began.elapsed() >= PAUSE);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_queued_write_keeps_time_for_its_attempt() {
+        for (timeout_ms, queued_ms, is_sent) in
+            [(1_000, 400, true), (1_000, 600, false), (15_000, 13_900, true), (15_000, 14_100, false)]
+        {
+            let call_timeout = Duration::from_millis(timeout_ms);
+            let options = Options { concurrent_writes_max: 1, call_timeout, ..Options::new(["127.0.0.1:1"]) };
+            let core = Core::new(options).unwrap();
+            let other = core.lanes.take().await;
+            let (lane, ()) = tokio::join!(core.lane("put", core.deadline()), async {
+                tokio::time::sleep(Duration::from_millis(queued_ms)).await;
+                drop(other);
+            });
+            assert_eq!(lane.is_ok(), is_sent, "after {queued_ms} of {timeout_ms} ms");
+        }
     }
 
     #[tokio::test]

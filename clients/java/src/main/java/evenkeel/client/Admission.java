@@ -22,6 +22,12 @@ final class Admission {
 
   private static final int WAITING_MAX = 100_000;
 
+  /**
+   * A call needs half of its timeout to start, but no more than this. Otherwise lasting overload
+   * would send every call too late, and leave its outcome unknown.
+   */
+  private static final long RESERVE_MILLIS_MAX = 1_000;
+
   /** A call keeps its slot for so many times the usual latency, within the two bounds below. */
   private static final int SLOT_LATENCIES = 4;
 
@@ -61,9 +67,9 @@ final class Admission {
         () -> {
           long began = Time.now();
           long left = deadline - began;
-          if (left <= 0) {
+          if (left <= Math.min(loop.timeout / 2, RESERVE_MILLIS_MAX)) {
             result.completeExceptionally(
-                new UnavailableException("the call waited behind others for all of its timeout"));
+                new UnavailableException("the call waited behind others for most of its timeout"));
             return;
           }
           inFlight++;
