@@ -43,6 +43,10 @@ const WRITE_BYTES_MAX: usize = 64 << 10;
 /// waits too.
 const IN_FLIGHT_MAX: usize = 2_048;
 const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
+/// [`IN_FLIGHT_MAX`] is lifted for [`CONGESTED_FOR`] if a write got its response only after so many others had begun.
+/// All writes queue then, and calls would cost an overloaded gateway several times as much.
+const CONGESTED_WRITES: u64 = 256;
+const CONGESTED_FOR: Duration = Duration::from_secs(1);
 /// A stream without writes for this long is closed.
 const IDLE_MAX: Duration = Duration::from_secs(1);
 /// A stream without a response for this long is given up as soon as one of its writes is.
@@ -141,7 +145,8 @@ impl SharedWrites {
             tag: 0,
             operations: vec![operation],
             request_id,
-            timeout_ms: u32::try_from(timeout).unwrap_or(u32::MAX),
+            // The gateway should give up first, since only it can tell that nothing was written.
+            timeout_ms: u32::try_from(timeout - timeout / 10).unwrap_or(u32::MAX),
         };
         let mut attempt = stream.begin(self, write)?;
         let outcome = (&mut attempt.outcome).await;
@@ -218,6 +223,7 @@ struct State {
     bytes: usize,
     /// Since when the gateway has owed responses without sending any.
     silent_since: Option<Instant>,
+    congested_at: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -253,9 +259,9 @@ impl Shared {
         let (response, outcome) = oneshot::channel();
         let tag = {
             let mut state = self.state.lock();
-            let is_exhausted =
-                state.in_flight.len() >= IN_FLIGHT_MAX || state.bytes + bytes > IN_FLIGHT_BYTES_MAX;
-            if state.is_over || is_exhausted {
+            let has_too_many = state.in_flight.len() >= IN_FLIGHT_MAX
+                && state.congested_at.is_none_or(|at| at.elapsed() > CONGESTED_FOR);
+            if state.is_over || has_too_many || state.bytes + bytes > IN_FLIGHT_BYTES_MAX {
                 return None;
             }
             let tag = state.begun;
@@ -290,6 +296,9 @@ impl Shared {
     fn apply_results(&self, message: StreamedResults) {
         let settled: Vec<_> = {
             let mut state = self.state.lock();
+            if message.results.iter().any(|result| state.has_queued(result)) {
+                state.congested_at = Some(Instant::now());
+            }
             let results = message.results.into_iter();
             let settled = results
                 .filter_map(|StreamedResult { tag, result }| Some((state.take(tag)?, result)))
@@ -326,6 +335,17 @@ impl Shared {
 }
 
 impl State {
+    /// Whether this write has waited behind many others, and not for a leader.
+    fn has_queued(&self, StreamedResult { tag, result }: &StreamedResult) -> bool {
+        let has_leader = match result {
+            Some(streamed_result::Result::Error(error)) => {
+                i64::from(error.code) == Code::ResourceExhausted as i64
+            }
+            written => written.is_some(),
+        };
+        has_leader && self.begun.saturating_sub(*tag) >= CONGESTED_WRITES
+    }
+
     fn take(&mut self, tag: u64) -> Option<InFlight> {
         let write = self.in_flight.remove(&tag)?;
         self.bytes -= write.bytes;
