@@ -8,6 +8,7 @@
 pub(crate) mod arrivals;
 pub(crate) mod budget;
 pub(crate) mod calls;
+pub(crate) mod deadlines;
 pub(crate) mod gzip;
 pub(crate) mod ingress;
 pub(crate) mod large_changes;

@@ -22,8 +22,9 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::{Request, Response, Status};
 
 use super::router::Router;
-use super::service::{Messages, RecordsService, time_allowed};
+use super::service::{Messages, RecordsService};
 use super::sessions::{Action, still_held};
+use crate::admission::deadlines::time_allowed;
 use crate::admission::responses::{ResponseBudget, connection_of};
 use crate::links::limiter::Origin;
 use crate::refusals::Refusal;

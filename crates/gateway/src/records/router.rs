@@ -39,8 +39,6 @@ pub(super) const RESPONSE_GRACE: Duration = Duration::from_millis(20);
 /// The longest wait for the owners to change before a retry. Lifting a seal does not change them, so it wakes
 /// nobody.
 const OWNERS_PAUSE_MAX: Duration = Duration::from_millis(100);
-/// Reserved from a caller's deadline for the way back, so that it gets our response and not its own timeout.
-const DEADLINE_MARGIN_MAX: Duration = Duration::from_millis(50);
 
 /// Knows each partition's leader and how to reach it. Shared by every request.
 pub(crate) struct Router {
@@ -358,11 +356,6 @@ pub(super) async fn leader_replaced(
     if topology.wait_for(is_replaced).await.is_err() {
         std::future::pending::<()>().await;
     }
-}
-
-/// How much of a caller's timeout a request may use here, for its response to arrive in time.
-pub(super) fn less_margin(given: Duration) -> Duration {
-    given - DEADLINE_MARGIN_MAX.min(given / 10)
 }
 
 /// Whether budgets apply to this partition. The system group stores little, and is never refused.

@@ -7,7 +7,7 @@ use crate::admission::stream_shares::{ALWAYS_FREE_SHARE, StreamShare, StreamedWr
 
 /// Most bytes of commands that one stream has in flight at once. The last one may exceed it.
 pub(super) const STREAM_BYTES_MAX: usize = 16 << 20;
-/// A stream may have this much whatever others have: the budget's reserve is enough forevery stream.
+/// A stream may have this much whatever others have: the budget's reserve is enough for every stream.
 pub(super) const STREAM_BYTES_MIN: usize = 32 << 10;
 
 /// The writes and bytes that one stream has in flight, including those that are being replayed.

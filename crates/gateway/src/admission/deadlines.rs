@@ -1,0 +1,81 @@
+//! How much of a caller's timeout a request may use in the gateway.
+
+use std::time::Duration;
+
+use tonic::metadata::MetadataMap;
+
+use super::ingress::Waited;
+use crate::refusals::Refusal;
+
+/// Reserved from a caller's deadline for the way back, so that it gets our response and not its own timeout.
+const DEADLINE_MARGIN_MAX: Duration = Duration::from_millis(50);
+
+/// How much of a caller's timeout a request may use here, for its response to arrive in time.
+pub(crate) fn less_margin(given: Duration) -> Duration {
+    given - DEADLINE_MARGIN_MAX.min(given / 10)
+}
+
+/// Refuses a call that has spent a quarter of its time behind others of its connection, unless it is a renewal. That
+/// costs far less than serving it, so the connection catches up.
+pub(crate) fn check_wait<B>(request: &http::Request<B>, most: Duration) -> Result<(), Refusal> {
+    let Some(Waited(waited)) = request.extensions().get() else { return Ok(()) };
+    let given =
+        request.headers().get("grpc-timeout").and_then(|value| parse_grpc_timeout(value.to_str().ok()?));
+    let is_late = *waited > given.unwrap_or(most).min(most) / 4;
+    if is_late && !request.uri().path().ends_with("/Renew") {
+        Err(Refusal::GatewayOverloaded)
+    } else {
+        Ok(())
+    }
+}
+
+/// The caller's `grpc-timeout` minus a margin, or `most` if that is shorter.
+pub(crate) fn time_allowed(metadata: &MetadataMap, most: Duration) -> Duration {
+    let given =
+        metadata.get("grpc-timeout").and_then(|value| value.to_str().ok()).and_then(parse_grpc_timeout);
+    given.map_or(most, |given| less_margin(given).min(most))
+}
+
+/// `8S`, `200m`, …: up to eight digits and a unit, as the gRPC protocol over HTTP/2 defines.
+fn parse_grpc_timeout(text: &str) -> Option<Duration> {
+    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    if digits.len() > 8 {
+        return None;
+    }
+    let amount: u64 = digits.parse().ok()?;
+    Some(match unit {
+        "H" => Duration::from_secs(amount * 3600),
+        "M" => Duration::from_secs(amount * 60),
+        "S" => Duration::from_secs(amount),
+        "m" => Duration::from_millis(amount),
+        "u" => Duration::from_micros(amount),
+        "n" => Duration::from_nanos(amount),
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_shorter_of_the_callers_deadline_and_the_park_timeout_counts() {
+        let table = [
+            (None, 10_000),
+            (Some("2S"), 1_950),
+            (Some("100m"), 90),
+            (Some("1H"), 10_000),
+            (Some("soon"), 10_000),
+            (Some("S"), 10_000),
+            (Some(""), 10_000),
+        ];
+        for (header, expected_ms) in table {
+            let mut metadata = MetadataMap::new();
+            if let Some(header) = header {
+                metadata.insert("grpc-timeout", header.parse().unwrap());
+            }
+            let allowed = time_allowed(&metadata, Duration::from_secs(10));
+            assert_eq!(allowed, Duration::from_millis(expected_ms), "{header:?}");
+        }
+    }
+}
