@@ -100,7 +100,7 @@ pub enum FindingKind {
     BackupOld,
     /// A backup by release 0.3.0 or earlier may have left out TTLs or rules of co-location.
     BackupLossy,
-    /// A following backup has stored no cut for too long.
+    /// A continuous backup has stored no cut for too long.
     BackupBehind,
     /// A restore of the whole cluster is running, or was interrupted.
     Restoring,

@@ -64,7 +64,7 @@ evenkeel_protocol::metric_table! {
     gauge REPLICA_REBUILDING = "evenkeel_replica_rebuilding",
         "1 while this broker's replica is recovering from its peers and is not a voter; absent when it never was.";
     gauge REPLICA_DIVERGED = "evenkeel_replica_diverged",
-        "Whether this broker's replica differs from others: 0 no, 1 and no majority decides, 2 it is quarantined.";
+        "Whether this broker's replica differs from others: 0 no, 1 yes and no majority decides, 2 it is quarantined.";
     counter FOLLOWER_LOG_REVERSIONS = "evenkeel_follower_log_reversions_total",
         "Times another replica was found without log entries that it had acknowledged.";
     gauge CLUSTER_VERSION = "evenkeel_cluster_version", "Minor number of the active cluster version: 2 for 0.2.";

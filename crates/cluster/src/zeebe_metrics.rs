@@ -141,7 +141,7 @@ impl<K: Ord> Timers<K> {
         write_gauge(
             out,
             &format!("{name}_max"),
-            "The longest of the last two to three minutes, or 0.",
+            "The longest duration in the last two to three minutes, or 0.",
             longest,
         );
     }
@@ -180,7 +180,7 @@ t_bucket{partition="2",le="1.0"} 0
 t_bucket{partition="2",le="+Inf"} 0
 t_sum{partition="2"} 0
 t_count{partition="2"} 0
-# HELP t_max The longest of the last two to three minutes, or 0.
+# HELP t_max The longest duration in the last two to three minutes, or 0.
 # TYPE t_max gauge
 t_max{partition="1"} 4
 t_max{partition="2"} 0

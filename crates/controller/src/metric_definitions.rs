@@ -13,7 +13,7 @@ evenkeel_protocol::metric_table! {
     histogram REBALANCE_RUN_SECONDS = "evenkeel_rebalance_run_seconds",
         "Duration of rebalance runs, as far as this gateway executed them", &RUN_SECONDS_BUCKETS;
     histogram REBALANCE_GAP_SECONDS = "evenkeel_rebalance_gap_seconds",
-        "How long old leaders froze a partition's writes while it was rebalanced", &GAP_SECONDS_BUCKETS;
+        "How long old leaders paused a partition's writes while it was rebalanced", &GAP_SECONDS_BUCKETS;
     counter AUTOMATIC_ROUNDS = "evenkeel_rebalance_automatic_rounds_total",
         "Rounds of automatic rebalancing by outcome: started, or why nothing was";
     gauge APPEND_RATE = "evenkeel_replicated_bytes_per_second",

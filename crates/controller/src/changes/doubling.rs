@@ -23,7 +23,7 @@ const COSTLY_COUNT: u32 = 256;
 
 /// No broker can tell whether such programs exist, so every plan names them.
 const NOTICES: [&str; 3] = [
-    "a batch or guarded write whose keys share a partition only by chance may then fail with SEVERAL_PARTITIONS; \
+    "a batch, or a write through a key lock, whose keys share a partition only by chance may then fail with SEVERAL_PARTITIONS; \
      co-located keys stay together; this check cannot find batches that only get records, or only delete exact revisions \
      of records with a TTL",
     "a program that lists or watches a fixed set of partitions misses the keys of the new ones; what it has open during \

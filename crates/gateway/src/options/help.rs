@@ -63,7 +63,7 @@ impl Settings for Options {
         ("limits.connections_max", "gRPC connections open at once; more wait to be accepted"),
         (
             "limits.memory_bytes_max",
-            "Memory that this process may use, which bounds what waits in it; 0: what the system allows",
+            "Memory that this process may use, from which it sizes its queues; 0: what the system allows",
         ),
         (
             "limits.threads",

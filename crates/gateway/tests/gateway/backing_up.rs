@@ -1,4 +1,4 @@
-//! Cuts, the mark of a restore, and following backups.
+//! Cuts, the mark of a restore, and continuous backups.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
