@@ -20,7 +20,7 @@ use crate::waits::bounded;
 
 /// A waiter tries again after this long, even if it has seen no change.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// How often it looks where it cannot observe the lock.
+/// How often a waiter polls if it cannot observe the lock.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A lock that was acquired, or a leadership; see [`Client::lock_key`] and [`Client::campaign`]. Dropping it releases

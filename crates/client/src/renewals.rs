@@ -14,7 +14,7 @@ use crate::operation::Operation;
 use crate::rpc::records_v3;
 use crate::scope::Scope;
 
-/// Keys beyond this take another call.
+/// The limit on the keys of one call. Further keys go into another call.
 const CALL_BYTES_MAX: usize = 1 << 20;
 const CALLS_IN_FLIGHT_MAX: usize = 64;
 const BATCH_MAX: usize = 500;

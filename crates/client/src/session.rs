@@ -1,7 +1,7 @@
 //! [`Session`]: records that vanish when their process dies. The cluster stores no session.
 //!
 //! A renewal names each record's revision, so the session must learn the outcome of every put. A put therefore runs in
-//! a task of its own, which repeats it until then, and the writes of one key take turns.
+//! a task of its own, which repeats it until then, and the writes of one key run one at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -39,7 +39,7 @@ pub struct Session {
     open: Open,
 }
 
-/// Tells the keeper when the session is closed or dropped.
+/// Tells the renewing task when the session is closed or dropped.
 #[derive(Debug)]
 struct Open {
     shared: Arc<Shared>,
@@ -50,7 +50,7 @@ impl Drop for Open {
     fn drop(&mut self) {
         self.shared.lost.send_replace(true);
         if let Some(closed) = self.closed.take() {
-            // The keeper may have ended with its runtime.
+            // The renewing task may have ended with its runtime.
             let _ = closed.send(self.shared.client.core.cleanups.subscribe());
         }
     }
@@ -63,7 +63,7 @@ struct Shared {
     records: Mutex<BTreeMap<Bytes, Kept>>,
     /// The keys with a write in flight. Their renewals may fail, since their revisions are about to change.
     writing: watch::Sender<BTreeSet<Bytes>>,
-    /// Its receiver belongs to the keeper, and goes when closing is over.
+    /// Its receiver belongs to the renewing task, which drops it once the session has closed.
     kept: watch::Sender<()>,
     lost: watch::Sender<bool>,
 }
@@ -297,7 +297,7 @@ impl Shared {
         if *self.lost.borrow() { Duration::ZERO } else { left }
     }
 
-    /// Returns once the session is lost. A slow renewal gets company, which goes to another gateway.
+    /// Returns once the session is lost. If a renewal is slow, a second one goes to another gateway (a hedged request).
     async fn keep_alive(&self) {
         let (due_at, mut in_flight) = (self.ttl / 3 * 2, FuturesUnordered::new());
         let gateways = &self.client.core.gateways;
