@@ -34,7 +34,7 @@ use serde_json::{Value, json};
 use tonic::transport::Endpoint;
 
 /// The directories in `tests/fixtures`.
-const RELEASES: [&str; 5] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0"];
+const RELEASES: [&str; 6] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"];
 const BROKERS: usize = 3;
 const ALL_RECORDS: &str = "/v1/records?limit=1000";
 
@@ -328,7 +328,16 @@ async fn data_of_0_4_0_opens_with_its_map_and_fence() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn data_of_0_5_0_opens_doubled_with_its_locks_and_renewals() {
-    let (cluster, fixture) = assert_map_and_fence("0.5.0").await;
+    assert_locks_and_renewals("0.5.0").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn data_of_0_6_0_opens_doubled_with_its_locks_and_renewals() {
+    assert_locks_and_renewals("0.6.0").await;
+}
+
+async fn assert_locks_and_renewals(release: &str) {
+    let (cluster, fixture) = assert_map_and_fence(release).await;
     assert!(
         !fixture.key_locks.is_empty() && !fixture.renewed.is_empty() && !fixture.revoked_tokens.is_empty()
     );
@@ -472,12 +481,17 @@ fn payload_of(PutRequest { key, value, precondition, request_id }: PutRequest) -
 #[tokio::test(flavor = "multi_thread")]
 async fn the_backup_of_every_release_restores() {
     let files = RELEASES.map(|release| (release, "backup.jsonl"));
-    for (release, name) in files.into_iter().chain([("0.5.0", "chain")]) {
+    for (release, name) in files.into_iter().chain([("0.5.0", "chain"), ("0.6.0", "chain")]) {
         let fixture = Fixture::of(release);
         let cluster = Cluster::start(Spec::new(1, 2)).await;
         let gateway = format!("--gateway=127.0.0.1:{}", cluster.ports.gateways[0][0]);
         let backup = fixture.folder.join(name);
-        let output = evenkeel(["restore", backup.to_str().unwrap(), &gateway]).await;
+        let survivors = fixture.folder.join("survivors.jsonl");
+        let mut words = vec!["restore", backup.to_str().unwrap(), &gateway];
+        if name == "chain" && survivors.exists() {
+            words.extend(["--survivors", survivors.to_str().unwrap()]);
+        }
+        let output = evenkeel(words).await;
         assert!(output.status.success(), "{release}: {output:?}");
         let restored = cluster.client().list(ListQuery { page_size: 1000, ..Default::default() }).await;
         let contents = |records: Vec<Record>| -> Vec<(Bytes, Bytes)> {
