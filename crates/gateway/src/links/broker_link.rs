@@ -276,11 +276,12 @@ impl BrokerLink {
         &self,
         partition: PartitionId,
         command: Bytes,
+        cost: usize,
         origin: Origin,
         until: Instant,
     ) -> Option<Outstanding> {
         self.writes.read().as_ref()?.send(
-            Write { tag: 0, partition_id: partition.0, command, bulk: false },
+            (Write { tag: 0, partition_id: partition.0, command, bulk: false }, cost),
             origin,
             until,
         )
@@ -292,13 +293,16 @@ impl BrokerLink {
         &self,
         partition: PartitionId,
         command: Bytes,
+        cost: usize,
         bulk: bool,
         wait: Wait,
         reply: Reply,
     ) -> bool {
         let writes = self.writes.read();
         writes.as_ref().is_some_and(|stream| {
-            stream.queue(Write { tag: 0, partition_id: partition.0, command, bulk }, wait, reply).is_some()
+            stream
+                .queue((Write { tag: 0, partition_id: partition.0, command, bulk }, cost), wait, reply)
+                .is_some()
         })
     }
 

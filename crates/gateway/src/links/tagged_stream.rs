@@ -41,6 +41,10 @@ pub(crate) trait Rpc {
 
     /// How many bytes the request counts for in a frame.
     fn bytes(request: &Self::Request) -> usize;
+    /// How many small requests it counts for in the [`Limiter`].
+    fn cost(_: &Self::Request) -> usize {
+        1
+    }
     /// One frame of requests, each with its tag and how much longer its response is awaited.
     fn frame(requests: impl ExactSizeIterator<Item = (u64, Self::Request, Duration)>) -> Self::Frame;
     /// The responses of a frame by tag; `None` for an empty one.
@@ -176,7 +180,12 @@ impl<X: Rpc> TaggedStream<X> {
     /// its queue is full; then nothing is reported.
     pub(crate) fn queue(&self, request: X::Request, wait: Wait, reply: Reply<X::Response>) -> Option<u64> {
         let tag = self.next_tag.fetch_add(1, Ordering::Relaxed);
-        match self.queue.try_send(Queued { tag, wait, request: (request, Unsent(Some(reply))) }) {
+        match self.queue.try_send(Queued {
+            tag,
+            wait,
+            cost: X::cost(&request),
+            request: (request, Unsent(Some(reply))),
+        }) {
             Ok(()) => Some(tag),
             Err(refused) => {
                 refused.into_inner().request.1.take();
@@ -278,7 +287,7 @@ impl<X: Rpc> Stream for Frames<X> {
             && bytes < FRAME_BYTES_MAX
             && let Some(next) = this.limiter.pop(|(_, unsent)| unsent.is_closed())
         {
-            let Queued { tag, wait, request: (request, unsent) } = next;
+            let Queued { tag, wait, request: (request, unsent), .. } = next;
             bytes += X::bytes(&request);
             waiting.replies.extend(unsent.take().map(|reply| (tag, reply)));
             frame.push((tag, request, wait.until.saturating_duration_since(now)));
@@ -350,8 +359,8 @@ mod tests {
 
     const CLIENT: Origin = Origin::Connection(1);
 
-    fn write(partition_id: u32, length: usize) -> Write {
-        Write { partition_id, command: vec![b'x'; length].into(), ..Write::default() }
+    fn write(partition_id: u32, length: usize) -> (Write, usize) {
+        (Write { partition_id, command: vec![b'x'; length].into(), ..Write::default() }, 1)
     }
 
     /// A deadline for responses.
@@ -414,7 +423,7 @@ mod tests {
         drop(frames);
         let reply = Unsent(Some(Reply::Numbered(completions_tx, 7)));
         let wait = Wait { origin: CLIENT, from: Instant::now(), until: soon() };
-        place.send(Queued { tag: 1, wait, request: (write(1, 1), reply) });
+        place.send(Queued { tag: 1, wait, cost: 1, request: (write(1, 1), reply) });
         drop(stream);
         assert!(matches!(completions.recv().await, Some((7, Completion::NotSent))));
     }
@@ -449,7 +458,8 @@ mod tests {
     async fn abandoned_requests_are_dropped_unsent() {
         let (stream, mut frames) = open::<Writes>();
         let budget = Budget::new(20 * FRAME_BYTES_MAX);
-        let large = || Write { command: budget.try_charge(vec![0; FRAME_BYTES_MAX]).unwrap(), ..write(1, 0) };
+        let large =
+            || (Write { command: budget.try_charge(vec![0; FRAME_BYTES_MAX]).unwrap(), ..write(1, 0).0 }, 1);
         let mut given_up: Vec<_> = (0..20).map(|_| stream.send(large(), CLIENT, soon()).unwrap()).collect();
         let first = given_up.remove(0);
         assert_eq!(frames.next().await.unwrap().writes.len(), 1);

@@ -15,18 +15,22 @@ pub(crate) type Reply = tagged_stream::Reply<write_result::Result>;
 pub(crate) type Outstanding = tagged_stream::Outstanding<write_result::Result>;
 
 impl Rpc for Writes {
-    /// Its tag is set when it is sent.
-    type Request = Write;
+    /// A write, whose tag is set when it is sent, and its cost.
+    type Request = (Write, usize);
     type Frame = WriteFrame;
     type Response = write_result::Result;
     type ResponseFrame = WriteResultFrame;
 
-    fn bytes(write: &Write) -> usize {
+    fn bytes((write, _): &Self::Request) -> usize {
         write.command.len()
     }
 
+    fn cost((_, cost): &Self::Request) -> usize {
+        *cost
+    }
+
     fn frame(requests: impl ExactSizeIterator<Item = (u64, Self::Request, Duration)>) -> WriteFrame {
-        WriteFrame { writes: requests.map(|(tag, write, _)| Write { tag, ..write }).collect() }
+        WriteFrame { writes: requests.map(|(tag, (write, _), _)| Write { tag, ..write }).collect() }
     }
 
     fn responses(frame: WriteResultFrame) -> impl Iterator<Item = (u64, Option<Self::Response>)> {

@@ -369,7 +369,7 @@ where
         let wait = Wait { origin, from: now, until: sent.deadline };
         let is_bulk = self.in_flight.len() >= BULK_WRITES_MIN || self.load.bytes() >= BULK_BYTES_MIN;
         let queued = (self.router.links.get(target)).is_some_and(|link| {
-            link.queue_write(partition, sent.command.bytes.clone(), is_bulk, wait, reply)
+            link.queue_write(partition, sent.command.bytes.clone(), sent.command.cost, is_bulk, wait, reply)
         });
         if queued {
             self.in_flight.insert(number, InFlight { sent, target, seen, overtaken: false });

@@ -24,7 +24,7 @@ use super::conditions::Requirements;
 use super::replay::{Next, Replay, RetryReason};
 use super::router::{Router, is_bounded, sheds};
 use crate::admission::budget::Permit;
-use crate::links::limiter::Origin;
+use crate::links::limiter::{Origin, cost_of_write};
 use crate::links::write_stream::Completion;
 use crate::metric_definitions;
 use crate::outcomes::PendingOutcome;
@@ -74,6 +74,8 @@ impl Write {
 pub(crate) struct EncodedCommand {
     pub(crate) bytes: Bytes,
     pub(crate) requirements: Requirements,
+    /// See [`cost_of_write`].
+    pub(crate) cost: usize,
     pub(crate) origin: Origin,
 }
 
@@ -154,9 +156,10 @@ impl Router {
     ) -> Result<EncodedCommand, Refusal> {
         let requirements = Requirements::of(&command.operations).fenced(command.fence.is_some());
         let encoded = command.encode_to_vec();
+        let cost = cost_of_write(command.operations.len(), encoded.len());
         drop(command);
         if !is_bounded(partition) {
-            return Ok(EncodedCommand { bytes: encoded.into(), requirements, origin });
+            return Ok(EncodedCommand { bytes: encoded.into(), requirements, cost, origin });
         }
         let budget = match source {
             Source::Call => &self.call_bytes,
@@ -164,7 +167,7 @@ impl Router {
         };
         let bytes =
             budget.try_charge(encoded).ok_or(Refusal::BytesInFlightFull { bytes_max: budget.capacity() })?;
-        Ok(EncodedCommand { bytes, requirements, origin })
+        Ok(EncodedCommand { bytes, requirements, cost, origin })
     }
 
     /// Carries out a write at most once. Returns the outcome, and the partition: another one, if `partition` has
@@ -481,10 +484,9 @@ impl Router {
         command: &EncodedCommand,
         deadline: Instant,
     ) -> Attempt {
-        let outstanding = self
-            .links
-            .get(node)
-            .and_then(|link| link.write(partition, command.bytes.clone(), command.origin, deadline));
+        let outstanding = self.links.get(node).and_then(|link| {
+            link.write(partition, command.bytes.clone(), command.cost, command.origin, deadline)
+        });
         let Some(mut outstanding) = outstanding else { return Attempt::Retry(RetryReason::NotSent) };
         tokio::select! {
             biased;
@@ -510,6 +512,7 @@ mod tests {
 
     fn command_of(bytes: usize) -> EncodedCommand {
         EncodedCommand {
+            cost: 1,
             bytes: vec![0; bytes].into(),
             requirements: Requirements::default(),
             origin: Origin::Exempt,

@@ -1,10 +1,10 @@
 //! Keeps the queue of an overloaded broker at the gateway, where it can be fair, and where a request can still be
 //! refused with certainty. Pure: the caller supplies the time.
 //!
-//! The [`window`] says how many requests may be in flight. The others wait here, and leave in this order:
+//! The [`window`] says how much may be in flight. Other requests wait here, and leave in this order:
 //! 1. Exempt requests, such as renewals. They do not wait for the window.
-//! 2. Requests of *light* connections, which have few outstanding. They may exceed the window a little.
-//! 3. One request of each other connection in turn.
+//! 2. Requests of *light* connections, which have little outstanding. They may exceed the window a little.
+//! 3. Requests of the other connections, which take [`turns`].
 //!
 //! A request is shed only when further waiting would leave it too little time. So a burst, or a client with a long
 //! deadline, is slowed and not refused. Each refusal names the time at which the broker would get to the request.
@@ -13,6 +13,7 @@
 
 #[cfg(test)]
 mod tests;
+mod turns;
 mod window;
 
 use std::collections::hash_map::Entry::Occupied;
@@ -22,13 +23,14 @@ use std::time::Duration;
 use foldhash::fast::FixedState;
 use tokio::time::Instant;
 
+use self::turns::Turns;
 pub(crate) use self::window::BrokerProfile;
 use self::window::Window;
 use crate::refusals::RETRY_WHEN_OVERLOADED;
 
 /// How often [`Limiter::sweep`] must be called while requests wait.
 pub(super) const SWEEP_INTERVAL: Duration = Duration::from_millis(20);
-/// A connection is light with up to this many requests outstanding at one broker.
+/// A connection is light with up to this many small requests outstanding at one broker.
 const LIGHT_MAX: usize = 4;
 /// By how many requests light connections together may exceed the window.
 const LIGHT_EXTRA: usize = 16;
@@ -43,6 +45,14 @@ const REFUSALS_KEPT: Duration = Duration::from_secs(2);
 /// A request may wait for one part in this many of its time for a network that cannot carry everything. Earlier frames
 /// are still in transit, and take some of the rest.
 const NETWORK_SHARE: u32 = 4;
+
+/// About how many small requests take as much of a broker's time as this write. It need not be exact, because the
+/// window follows what the broker completes in the same unit.
+pub(crate) fn cost_of_write(operations: usize, bytes: usize) -> usize {
+    const OPERATIONS_PER_UNIT: usize = 3;
+    const BYTES_PER_UNIT: usize = 4 << 10;
+    1 + operations / OPERATIONS_PER_UNIT + bytes / BYTES_PER_UNIT
+}
 
 /// On whose behalf a request is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,13 +75,15 @@ pub(crate) struct Wait {
 pub(super) struct Queued<T> {
     pub(super) tag: u64,
     pub(super) wait: Wait,
+    /// In small requests, and at least 1.
+    pub(super) cost: usize,
     pub(super) request: T,
 }
 
 /// The requests of one connection. It exists only while it has some.
 struct Flow<T> {
     queue: VecDeque<Queued<T>>,
-    /// Those in `queue`, in the queue of light connections, and in the window.
+    /// The cost of those in `queue`, in the queue of light connections, and in the window.
     outstanding: usize,
 }
 
@@ -89,8 +101,8 @@ pub(super) struct Limiter<T> {
     exempt: VecDeque<Queued<T>>,
     light: VecDeque<Queued<T>>,
     flows: HashMap<u64, Flow<T>, FixedState>,
-    /// Exactly the connections whose `queue` is not empty, with the next to be served first.
-    turns: VecDeque<u64>,
+    /// Exactly the connections whose `queue` is not empty.
+    turns: Turns,
     /// The requests in all queues.
     queued: usize,
     refusals: HashMap<u64, Refusals, FixedState>,
@@ -118,12 +130,12 @@ impl<T> Limiter<T> {
         self.queued += 1;
         let Origin::Connection(id) = queued.wait.origin else { return self.exempt.push_back(queued) };
         let flow = self.flows.entry(id).or_insert_with(|| Flow { queue: VecDeque::new(), outstanding: 0 });
-        flow.outstanding += 1;
+        flow.outstanding += queued.cost;
         if flow.queue.is_empty() {
             if flow.outstanding <= LIGHT_MAX {
                 return self.light.push_back(queued);
             }
-            self.turns.push_back(id);
+            self.turns.push(id, queued.cost);
         }
         flow.queue.push_back(queued);
     }
@@ -137,10 +149,10 @@ impl<T> Limiter<T> {
             };
             self.queued -= 1;
             if !is_abandoned(&next.request) {
-                self.window.sent(next.tag, next.wait.origin);
+                self.window.sent(next.tag, next.wait.origin, next.cost);
                 return Some(next);
             }
-            release(&mut self.flows, next.wait.origin);
+            release(&mut self.flows, next.wait.origin, next.cost);
         }
         None
     }
@@ -149,24 +161,24 @@ impl<T> Limiter<T> {
         if !self.exempt.is_empty() {
             return self.exempt.pop_front();
         }
-        if !self.light.is_empty() && self.window.has_slot(LIGHT_EXTRA) {
+        if !self.light.is_empty() && self.window.has_light_slot(LIGHT_EXTRA) {
             return self.light.pop_front();
         }
-        if !self.window.has_slot(0) {
+        if !self.window.has_slot() {
             return None;
         }
-        let id = self.turns.pop_front()?;
+        let id = self.turns.pop()?;
         let queue = &mut self.flows.get_mut(&id)?.queue;
         debug_assert!(!queue.is_empty(), "only a connection that waits has a turn");
-        if queue.len() > 1 {
-            self.turns.push_back(id);
+        if let Some(second) = queue.get(1) {
+            self.turns.push(id, second.cost);
         }
         queue.pop_front()
     }
 
     pub(super) fn responded(&mut self, tag: u64) {
-        if let Some(origin) = self.window.responded(tag) {
-            release(&mut self.flows, origin);
+        if let Some(slot) = self.window.responded(tag) {
+            release(&mut self.flows, slot.origin, slot.cost);
         }
     }
 
@@ -177,15 +189,15 @@ impl<T> Limiter<T> {
         mut shed: impl FnMut(&mut T, Duration),
     ) {
         let Self { window, exempt, light, flows, turns, refusals, held_at, .. } = self;
-        window.free_stuck(|origin| release(flows, *origin));
+        window.free_stuck(|slot| release(flows, slot.origin, slot.cost));
         let (now, latency_max) = (window.now(), window.latency_max());
         refusals.retain(|_, refusals| now < refusals.last_at + REFUSALS_KEPT);
         window.is_shedding = !refusals.is_empty();
-        let spacing = window.time_per_request() * turns.len().max(1) as u32;
+        let connections = turns.count().max(1) as u32;
         let flooding = refusals.iter().filter(|(_, refusals)| refusals.retry_at > now + FLOODING_PAUSE);
         let flooding: BTreeSet<u64> = flooding.map(|(id, _)| *id).collect();
         let mut gone = Vec::new();
-        let mut keeps = |Queued { wait, request, .. }: &mut Queued<T>, is_flooding: bool| {
+        let mut keeps = |Queued { wait, cost, request, .. }: &mut Queued<T>, is_flooding: bool| {
             let (whole, waited) = (wait.until - wait.from, now - wait.from);
             let wait_max = if is_flooding {
                 whole / FLOODING_SHARE
@@ -197,11 +209,11 @@ impl<T> Limiter<T> {
             } else if now - wait.from.max(*held_at) > whole / NETWORK_SHARE && waited <= wait_max {
                 shed(request, Duration::ZERO);
             } else if waited > wait_max {
-                shed(request, next_pause(refusals, wait.origin, now, spacing));
+                shed(request, next_pause(refusals, wait.origin, now, window.time_for(*cost) * connections));
             } else {
                 return true;
             }
-            gone.push(wait.origin);
+            gone.push((wait.origin, *cost));
             false
         };
         exempt.retain_mut(|queued| keeps(queued, false));
@@ -213,7 +225,7 @@ impl<T> Limiter<T> {
             !queue.is_empty()
         });
         self.queued -= gone.len();
-        gone.into_iter().for_each(|origin| release(&mut self.flows, origin));
+        gone.into_iter().for_each(|(origin, cost)| release(&mut self.flows, origin, cost));
     }
 }
 
@@ -232,11 +244,11 @@ fn next_pause(
 }
 
 /// One request is no longer outstanding.
-fn release<T>(flows: &mut HashMap<u64, Flow<T>, FixedState>, origin: Origin) {
+fn release<T>(flows: &mut HashMap<u64, Flow<T>, FixedState>, origin: Origin, cost: usize) {
     if let Origin::Connection(id) = origin
         && let Occupied(mut flow) = flows.entry(id)
     {
-        flow.get_mut().outstanding -= 1;
+        flow.get_mut().outstanding -= cost;
         if flow.get().outstanding == 0 {
             let flow = flow.remove();
             debug_assert!(flow.queue.is_empty(), "a queued request is outstanding");

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use super::*;
 
-/// Requests a second that the broker completes.
+/// Small requests a second that the broker completes.
 const CAPACITY: u64 = 2_000;
 /// As in the clients, for one attempt.
 const ATTEMPT_MS: u64 = 1_750;
@@ -19,6 +19,7 @@ struct Client {
     during: Range<u64>,
     timeout_ms: u64,
     attempt_ms: u64,
+    cost: usize,
 }
 
 fn client(id: u64, per_s: u64, timeout_ms: u64) -> Client {
@@ -29,6 +30,7 @@ fn client(id: u64, per_s: u64, timeout_ms: u64) -> Client {
         during: 0..20_000,
         timeout_ms,
         attempt_ms: ATTEMPT_MS,
+        cost: 1,
     }
 }
 
@@ -61,10 +63,16 @@ fn run(clients: &[Client], base_ms: u64, ready: impl Fn(u64, u64) -> u64) -> Vec
     let mut retries = BTreeMap::<u64, Vec<Call>>::new();
     for ms in 0..clients.iter().map(|client| client.during.end + client.timeout_ms).max().unwrap() + 2_000 {
         gateways.iter_mut().for_each(|gateway| gateway.advance(at(ms), profile));
-        for served in broker.drain(..broker.len().min(CAPACITY as usize / 1_000)) {
-            responses.entry(ready(ms, served.tag)).or_default().push(served);
+        for _ in 0..CAPACITY / 1_000 {
+            let Some(mut served) = broker.pop_front() else { break };
+            served.cost -= 1;
+            if served.cost == 0 {
+                responses.entry(ready(ms, served.tag)).or_default().push(served);
+            } else {
+                broker.push_front(served);
+            }
         }
-        for Queued { tag, wait, request: call } in responses.remove(&ms).unwrap_or_default() {
+        for Queued { tag, wait, request: call, .. } in responses.remove(&ms).unwrap_or_default() {
             gateways[clients[call.client].gateway].responded(tag);
             let tally = &mut tallies[call.client];
             *(if at(ms) <= wait.until { &mut tally.in_time } else { &mut tally.late }) += 1;
@@ -77,11 +85,11 @@ fn run(clients: &[Client], base_ms: u64, ready: impl Fn(u64, u64) -> u64) -> Vec
             due.extend((0..count).map(|_| Call { client: index, began: ms }));
         }
         for (call, tag) in due.into_iter().zip(&mut tags) {
-            let Client { origin, gateway, timeout_ms, attempt_ms, .. } = clients[call.client];
+            let Client { origin, gateway, timeout_ms, attempt_ms, cost, .. } = clients[call.client];
             let wait =
                 Wait { origin, from: at(ms), until: at((call.began + timeout_ms).min(ms + attempt_ms)) };
             tallies[call.client].attempts += 1;
-            gateways[gateway].push(Queued { tag, wait, request: call });
+            gateways[gateway].push(Queued { tag, wait, cost, request: call });
         }
         for gateway in &mut gateways {
             broker.extend(std::iter::from_fn(|| gateway.pop(|_| false)));
@@ -99,7 +107,7 @@ fn run(clients: &[Client], base_ms: u64, ready: impl Fn(u64, u64) -> u64) -> Vec
     }
     for gateway in gateways {
         assert!(
-            gateway.queued == 0 && gateway.flows.is_empty() && gateway.turns.is_empty(),
+            gateway.queued == 0 && gateway.flows.is_empty() && gateway.turns.count() == 0,
             "nothing is left"
         );
     }
@@ -139,6 +147,22 @@ fn a_flood_gets_the_capacity_and_others_are_served() {
 }
 
 #[test]
+fn a_flood_of_large_writes_leaves_others_served() {
+    for cost in [cost_of_write(100, 8 << 10), cost_of_write(1, 1 << 20), cost_of_write(1_000, 80 << 10)] {
+        for connections in [1, 10] {
+            let renewals = Client { origin: Origin::Exempt, ..client(0, 20, 850) };
+            let mut clients = vec![renewals, client(100, 10, 1_500), client(101, CAPACITY / 20, 15_000)];
+            let per_s = (2 * CAPACITY).div_ceil(cost as u64 * connections);
+            clients.extend((0..connections).map(|id| Client { cost, ..client(id, per_s, 15_000) }));
+            let tallies = run_nearby(&clients);
+            tallies[..3].iter().copied().for_each(assert_undisturbed);
+            let done: u64 = tallies[3..].iter().map(|tally| tally.in_time * cost as u64).sum();
+            assert!(done >= 17 * CAPACITY, "{cost} {connections}: {tallies:?}");
+        }
+    }
+}
+
+#[test]
 fn a_connection_below_its_fair_share_is_not_refused() {
     assert_undisturbed(run_nearby(&[client(1, CAPACITY / 3, 850), client(2, 2 * CAPACITY, 850)])[0]);
 }
@@ -152,6 +176,13 @@ fn retries_do_not_multiply_a_flood() {
 #[test]
 fn a_burst_is_spread_over_its_deadline() {
     let burst = run_nearby(&[Client { during: 0..100, ..client(1, 80 * CAPACITY, 15_000) }])[0];
+    assert_eq!(burst.in_time, burst.calls, "{burst:?}");
+}
+
+#[test]
+fn a_burst_of_large_writes_is_spread_over_its_deadline() {
+    let burst = Client { during: 0..100, cost: cost_of_write(1, 1 << 20), ..client(1, 600, 15_000) };
+    let burst = run_nearby(&[burst])[0];
     assert_eq!(burst.in_time, burst.calls, "{burst:?}");
 }
 

@@ -1,4 +1,4 @@
-//! How many requests may be in flight at one broker. Pure.
+//! How much may be in flight at one broker. Pure. A request counts by its [cost](super::cost_of_write).
 //!
 //! By Little's law, a broker that completes `r` requests a second and holds `r × t` of them delays each by `t`. So the
 //! limit is what the broker has completed within the allowed latency, plus a floor. While responses are quicker than
@@ -8,8 +8,8 @@
 //! - The allowed latency grows with distance and with slow disks. Brokers report those, because a gateway cannot tell
 //!   them from the queue that another gateway causes.
 //! - A request that takes far longer than the others, as for a partition in a transfer, gives up its slot.
-//! - A broker that responds to nothing has no limit. It has failed or paused, and requests wait for it as they would
-//!   without a window.
+//! - A broker that responds to nothing has no limit on small requests. It has failed or paused, and they wait for it as
+//!   they would without a window. Large ones stay limited, because they may be the cause of the silence.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,6 +31,8 @@ const STUCK_AFTER: u32 = 3;
 /// the whole queue would make every request late.
 const SHEDDING_FACTOR: u32 = 3;
 const FLOOR_MIN: usize = 32;
+/// By how much large requests may exceed the limit of a silent broker.
+const SILENT_EXTRA: usize = 1_024;
 
 /// What a broker has reported about itself.
 #[derive(Clone, Copy, Debug, Default)]
@@ -41,17 +43,25 @@ pub(crate) struct BrokerProfile {
     pub(crate) replicas: usize,
 }
 
-/// `O` says who has sent a request.
+/// A request in flight. `O` says who has sent it.
+pub(super) struct Slot<O> {
+    pub(super) origin: O,
+    pub(super) cost: usize,
+    sent_at: Instant,
+}
+
 pub(super) struct Window<O> {
     pub(super) profile: BrokerProfile,
     pub(super) is_shedding: bool,
     /// The quickest response so far, which shows the distance from the gateway.
     quickest: Option<Duration>,
-    /// The responses within the allowed latency before `now`, as a count that decays exponentially.
+    /// The cost of what has completed within the allowed latency before `now`, as a sum that decays exponentially.
     recent: f64,
     now: Instant,
-    /// When each request that holds a slot was sent, by tag.
-    slots: BTreeMap<u64, (Instant, O)>,
+    /// By tag.
+    slots: BTreeMap<u64, Slot<O>>,
+    /// The sum of their costs, so at least their number.
+    in_flight: usize,
     /// Since when a response has been owed and none has come.
     silent_since: Option<Instant>,
 }
@@ -59,7 +69,16 @@ pub(super) struct Window<O> {
 impl<O> Window<O> {
     pub(super) fn new(now: Instant) -> Self {
         let (profile, slots) = Default::default();
-        Self { profile, is_shedding: false, quickest: None, recent: 0.0, now, slots, silent_since: None }
+        Self {
+            profile,
+            is_shedding: false,
+            quickest: None,
+            recent: 0.0,
+            now,
+            slots,
+            in_flight: 0,
+            silent_since: None,
+        }
     }
 
     pub(super) fn now(&self) -> Instant {
@@ -94,42 +113,56 @@ impl<O> Window<O> {
         FLOOR_MIN + self.profile.replicas / 2 + for_latency + self.recent as usize
     }
 
-    /// About how much of the broker's time one request takes.
-    pub(super) fn time_per_request(&self) -> Duration {
-        self.allowed().div_f64(self.limit() as f64)
+    /// About how much of the broker's time a request takes. The limit falls to its floor between two responses to large
+    /// requests, and then says nothing about those.
+    pub(super) fn time_for(&self, cost: usize) -> Duration {
+        self.allowed().mul_f64(cost as f64 / (self.limit() + cost) as f64)
     }
 
-    /// Whether a request may be sent that is allowed to exceed the limit by `extra`.
-    pub(super) fn has_slot(&self, extra: usize) -> bool {
-        self.slots.len() < self.limit() + extra
-            || self.silent_since.is_some_and(|since| self.now >= since + self.timeout(SILENT_AFTER))
+    /// Whether one more request may be sent, whatever it costs.
+    pub(super) fn has_slot(&self) -> bool {
+        self.in_flight < self.limit()
+            || self.is_silent() && self.in_flight - self.slots.len() < self.limit() + SILENT_EXTRA
     }
 
-    pub(super) fn sent(&mut self, tag: u64, origin: O) {
-        let earlier = self.slots.insert(tag, (self.now, origin));
-        debug_assert!(earlier.is_none(), "a tag is sent once");
+    /// Whether a small request may be sent that is allowed to exceed the limit by `extra`. It goes by the number of
+    /// requests, because one large request can exceed the limit by far.
+    pub(super) fn has_light_slot(&self, extra: usize) -> bool {
+        self.slots.len() < self.limit() + extra || self.is_silent()
+    }
+
+    fn is_silent(&self) -> bool {
+        self.silent_since.is_some_and(|since| self.now >= since + self.timeout(SILENT_AFTER))
+    }
+
+    pub(super) fn sent(&mut self, tag: u64, origin: O, cost: usize) {
+        let earlier = self.slots.insert(tag, Slot { origin, cost, sent_at: self.now });
+        debug_assert!(earlier.is_none() && cost > 0, "a tag is sent once, and has a cost");
+        self.in_flight += cost;
         self.silent_since.get_or_insert(self.now);
     }
 
-    /// Returns who sent the request, if it still held a slot.
-    pub(super) fn responded(&mut self, tag: u64) -> Option<O> {
-        self.recent += 1.0;
+    /// Returns the request's slot, if it still held one.
+    pub(super) fn responded(&mut self, tag: u64) -> Option<Slot<O>> {
         // The first response may take so long that its request has lost its slot.
         self.quickest = self.quickest.or(self.silent_since.map(|since| self.now - since));
         let slot = self.slots.remove(&tag);
+        self.recent += slot.as_ref().map_or(1, |slot| slot.cost) as f64;
         self.silent_since = (!self.slots.is_empty()).then_some(self.now);
-        let (sent_at, origin) = slot?;
-        self.quickest = Some(self.quickest.unwrap_or(Duration::MAX).min(self.now - sent_at));
-        Some(origin)
+        let slot = slot?;
+        self.in_flight -= slot.cost;
+        self.quickest = Some(self.quickest.unwrap_or(Duration::MAX).min(self.now - slot.sent_at));
+        Some(slot)
     }
 
-    /// Frees the slots of stuck requests, and names who sent each.
-    pub(super) fn free_stuck(&mut self, mut freed: impl FnMut(&O)) {
+    /// Frees the slots of stuck requests.
+    pub(super) fn free_stuck(&mut self, mut freed: impl FnMut(&Slot<O>)) {
         let Some(sent_before) = self.now.checked_sub(self.timeout(STUCK_AFTER)) else { return };
-        self.slots.retain(|_, (sent_at, origin)| {
-            let is_stuck = *sent_at <= sent_before;
+        self.slots.retain(|_, slot| {
+            let is_stuck = slot.sent_at <= sent_before;
             if is_stuck {
-                freed(origin);
+                self.in_flight -= slot.cost;
+                freed(slot);
             }
             !is_stuck
         });
