@@ -27,12 +27,8 @@ type Written = Result<(PartitionId, Applied), Refusal>;
 
 /// Whether a batch consists of two or more touches and nothing else.
 pub(super) fn is_divisible(operations: &[BatchOperation]) -> bool {
-    operations.len() > 1 && is_renewal(operations)
-}
-
-/// Whether a batch only restarts TTLs.
-pub(super) fn is_renewal(operations: &[BatchOperation]) -> bool {
-    operations.iter().all(|given| matches!(given.operation, Some(Operation::Touch(_))))
+    operations.len() > 1
+        && operations.iter().all(|given| matches!(given.operation, Some(Operation::Touch(_))))
 }
 
 /// As [`Router::write`]. A divided batch reports the partition and position of its first operation.

@@ -43,7 +43,6 @@ use crate::admission::request_bodies::Gatekeeper;
 use crate::admission::responses::{ResponseBudget, connection_of, with_permit};
 use crate::admission::unread_streams::DropIfUnread;
 use crate::admission::watchers::Watchers;
-use crate::links::limiter::Origin;
 use crate::metric_definitions::MethodMetrics;
 use crate::options::{Limits, Options};
 use crate::refusals::Refusal;
@@ -241,9 +240,7 @@ impl RecordsService {
             WriteMethod::Delete => &self.delete,
             WriteMethod::Batch => &self.batch,
         };
-        let connection =
-            rights.connection.as_ref().filter(|_| !divided_touches::is_renewal(&request.operations));
-        let written = self.run_unary(metrics, connection, async {
+        let written = self.run_unary(metrics, rights.connection.as_ref(), async {
             if method != WriteMethod::Batch {
                 request.operations.iter().try_for_each(|only| self.limits.check_operation(only, ""))?;
             }
@@ -310,8 +307,7 @@ impl RecordsService {
         };
         let increments = indexes(|operation| matches!(operation, Operation::Increment(_)));
         let mut gets = indexes(|operation| matches!(operation, Operation::Get(_)));
-        let origin = if divided_touches::is_renewal(&operations) { Origin::Exempt } else { rights.origin() };
-        let write = Write { operations, request_id, fence, origin, deadline };
+        let write = Write { operations, request_id, fence, origin: rights.origin(), deadline };
         let (partition, mut applied) = if is_divisible {
             Box::pin(divided_touches::write(&self.router, partition, write)).await?
         } else {
