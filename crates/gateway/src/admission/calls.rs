@@ -10,7 +10,8 @@ use crate::refusals::Refusal;
 
 /// One part in this many of the limit is reserved.
 const RESERVED_SHARE: usize = 16;
-/// A connection with this many calls in flight gets none of the reserve.
+/// A connection with this many calls in flight gets none of the reserve. The number falls as the reserve is used up,
+/// so many busy connections together leave some to the lightest, and those to renewals.
 const FEW_CALLS: usize = 16;
 
 /// Counts one call until it is dropped.
@@ -25,11 +26,10 @@ pub(crate) fn for_connection(
     connection: Option<&Arc<Connection>>,
 ) -> Result<CallPermit<'_>, Refusal> {
     let budget = permit.budget();
-    let (in_flight_max, is_reserved) =
-        (budget.capacity(), budget.available() < budget.capacity() / RESERVED_SHARE);
-    let others = connection.map_or(0, |connection| connection.calls.fetch_add(1, Relaxed));
+    let (in_flight_max, available) = (budget.capacity(), budget.available());
+    let own = connection.map_or(0, |connection| connection.calls.fetch_add(1, Relaxed) + 1);
     let permit = CallPermit { _permit: permit, connection };
-    if is_reserved && others >= FEW_CALLS {
+    if available < in_flight_max / RESERVED_SHARE * own.min(FEW_CALLS) / FEW_CALLS {
         Err(Refusal::ShareOfCallsUsed { in_flight_max })
     } else {
         Ok(permit)
@@ -57,8 +57,18 @@ mod tests {
             std::iter::from_fn(|| for_connection(budget.try_acquire(1)?, connection).ok()).collect()
         };
         let held = [all(Some(&greedy)), all(Some(&light)), all(None)];
-        assert_eq!(held.each_ref().map(Vec::len), [960, 16, 48]);
+        assert_eq!(held.each_ref().map(Vec::len), [960, 12, 52]);
         drop(held);
         assert_eq!((budget.available(), greedy.calls.load(Relaxed)), (1_024, 0));
+    }
+
+    #[test]
+    fn many_busy_connections_leave_calls_to_a_lighter_one() {
+        let budget = Budget::new(4_096);
+        let connections: Vec<_> = (0..=400).map(|_| Arc::new(Connection::new(None, None))).collect();
+        let call = |connection| for_connection(budget.try_acquire(1)?, Some(connection)).ok();
+        let held: Vec<_> = connections[1..].iter().cycle().take(400 * 15).filter_map(call).collect();
+        let light: Vec<_> = std::iter::from_fn(|| call(&connections[0])).collect();
+        assert!(held.len() >= 3_840 && light.len() >= 8, "{} and {}", held.len(), light.len());
     }
 }
