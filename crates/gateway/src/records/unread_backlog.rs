@@ -41,11 +41,11 @@ impl UnreadBacklog {
         self.completed_at.is_none_or(|at| now >= at + self.timeout / 3)
     }
 
-    /// Whether unread writes may have used up half of their time.
+    /// Whether unread writes may have used up a quarter of their time. The limiter may take another half.
     pub(super) fn is_overdue(&self, now: Instant) -> bool {
         !self.timeout.is_zero()
             && !self.is_stalled(now)
-            && self.behind_since.is_some_and(|since| now >= since + self.timeout / 2)
+            && self.behind_since.is_some_and(|since| now >= since + self.timeout / 4)
     }
 }
 
@@ -57,8 +57,8 @@ mod tests {
     fn only_lasting_backpressure_on_writes_with_timeouts_sheds() {
         let start = Instant::now();
         for (timeout_ms, completions, is_overdue) in [
-            (1_000, &[0, 200, 400][..], false),
-            (1_000, &[0, 200, 400, 600], true),
+            (1_000, &[0, 200][..], false),
+            (1_000, &[0, 200, 400], true),
             (0, &[0, 200, 400, 600], false),
             (1_000, &[0, 600], false),
         ] {
