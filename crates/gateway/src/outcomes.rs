@@ -21,11 +21,14 @@ pub(crate) struct Outcomes {
     has_timeouts: AtomicBool,
     shedding: Mutex<Shedding>,
     shed: metrics::Counter,
+    /// Whether every partition has a leader in the topology that this receiver has seen last.
+    all_leaders: Mutex<(watch::Receiver<SharedTopology>, Option<bool>)>,
 }
 
 impl Outcomes {
     pub(crate) fn new(topology: watch::Receiver<SharedTopology>) -> Self {
         Self {
+            all_leaders: Mutex::new((topology.clone(), None)),
             topology,
             timeouts: Mutex::default(),
             has_timeouts: AtomicBool::new(false),
@@ -34,12 +37,24 @@ impl Outcomes {
         }
     }
 
-    /// Called once for each refusal that a client gets.
+    /// Called once for each refusal that a client gets. Requests that wait for a leader fill the gateway's limits too, but
+    /// that is an outage and no overload.
     pub(crate) fn refused(&self, refusal: &Refusal) {
-        if refusal.is_overload() {
+        if refusal.is_overload()
+            && (matches!(refusal, Refusal::BrokerOverloaded { .. }) || self.has_all_leaders())
+        {
             self.shed.increment(1);
             self.shedding.lock().refused(clock::now());
         }
+    }
+
+    fn has_all_leaders(&self) -> bool {
+        let (topology, has_all) = &mut *self.all_leaders.lock();
+        let view = topology.borrow_and_update();
+        if view.has_changed() {
+            *has_all = None;
+        }
+        *has_all.get_or_insert_with(|| view.partitions.iter().all(|partition| partition.leader.is_some()))
     }
 
     pub(crate) fn is_shedding(&self) -> bool {
@@ -125,6 +140,21 @@ mod tests {
     use evenkeel_protocol::{Epoch, NodeId};
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_gateway_that_is_full_during_an_outage_reports_no_overload() {
+        let (publish, topology) = watch::channel(Arc::default());
+        let outcomes = Outcomes::new(topology);
+        for leader in [None, Some(NodeId(0)), None] {
+            let partitions = vec![PartitionView { leader, ..PartitionView::unknown(1) }];
+            publish.send_replace(Arc::new(Topology { partitions, ..Topology::default() }));
+            for _ in 0..4 {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                outcomes.refused(&Refusal::TooManyInFlight { in_flight_max: 1 });
+            }
+            assert_eq!(outcomes.is_shedding(), leader.is_some());
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn callers_that_give_up_after_a_long_wait_count_as_timeouts() {
