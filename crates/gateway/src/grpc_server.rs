@@ -31,6 +31,7 @@ use tower::{Service, service_fn};
 
 use crate::admission::budget::Budget;
 use crate::admission::ingress::{Ingress, READ_AHEAD_BYTES};
+use crate::admission::read_gate::ReadGate;
 use crate::admission::request_bodies::BodyLimiter;
 use crate::health::{self, HEALTH_NAMES, PublicHealth};
 use crate::http::trace_names;
@@ -155,14 +156,14 @@ where
         .layer(GrpcGuard::new(security.guard(), access::grpc_need).with_admissions(access::stays_open))
         .layer(TraceLayer::new(trace_names::grpc));
     let (reconnects, mut servers) = (Reconnects::new(isolation), JoinSet::new());
-    let read_ahead = Budget::new(READ_AHEAD_BYTES);
+    let (read_ahead, gate) = (Budget::new(READ_AHEAD_BYTES), ReadGate::default());
     // tonic sends GOAWAY only to all connections of a server at once, so each connection gets its own.
     while let Some(accepted) = connections.next().await {
         while let Some(ended) = servers.try_join_next() {
             ended.unwrap_or(Ok(()))?;
         }
         let Ok(io) = accepted else { continue };
-        let io = Ingress::new(io, read_ahead.clone());
+        let io = Ingress::new(io, read_ahead.clone(), gate.clone());
         let turn = Arc::clone(&io.turn);
         let (peer, over) = (reconnects.accept(io.connect_info()), stopping.child_token());
         let only = stream::iter([io::Result::Ok(TrackedIo::new(io, over.clone()))]).chain(stream::pending());

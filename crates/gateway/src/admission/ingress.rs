@@ -23,6 +23,7 @@ use tokio::time::Instant;
 use tonic::transport::server::Connected;
 
 use super::budget::Budget;
+use super::read_gate::{CALLS_PER_PASS, ReadGate};
 
 /// What all connections together may read ahead. One takes at most as much as it leaves.
 pub(crate) const READ_AHEAD_BYTES: usize = 16 << 20;
@@ -64,9 +65,12 @@ pub(crate) struct Ingress<IO> {
     pub(crate) turn: Arc<Turn>,
     /// How many more bytes this turn may pass on.
     left: usize,
-    /// An empty task, which ends the wait between two turns. Yielding would not do: HTTP/2 reads again for each call
+    /// The task that ends the wait between two turns. Yielding would not do: HTTP/2 reads again for each call
     /// that it accepts, without returning to the runtime.
     barrier: Option<JoinHandle<()>>,
+    gate: ReadGate,
+    /// Whether everything that has arrived was passed on. The next bytes then begin a new turn.
+    is_drained: bool,
     /// What was read ahead, and when. It precedes everything in `io`, and `failure`.
     ahead: VecDeque<(Instant, Bytes)>,
     ahead_bytes: usize,
@@ -75,9 +79,20 @@ pub(crate) struct Ingress<IO> {
 }
 
 impl<IO: AsyncRead + Unpin> Ingress<IO> {
-    pub(crate) fn new(io: IO, budget: Budget) -> Self {
+    pub(crate) fn new(io: IO, budget: Budget, gate: ReadGate) -> Self {
         let (turn, ahead) = Default::default();
-        Self { io, turn, left: TURN_BYTES, barrier: None, ahead, ahead_bytes: 0, failure: None, budget }
+        Self {
+            io,
+            turn,
+            left: TURN_BYTES,
+            barrier: None,
+            gate,
+            is_drained: true,
+            ahead,
+            ahead_bytes: 0,
+            failure: None,
+            budget,
+        }
     }
 
     fn read_ahead(&mut self, cx: &mut Context<'_>) {
@@ -101,12 +116,22 @@ impl<IO: AsyncRead + Unpin> Ingress<IO> {
 
     fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.left == 0 {
+            let barrier = self.barrier.get_or_insert_with(|| {
+                let (gate, turn) = (self.gate.clone(), Arc::clone(&self.turn));
+                // By the time that it runs, the connection has started all calls of the turn.
+                tokio::spawn(async move { gate.pay_for(turn.calls.load(Relaxed)).await })
+            });
             // The task is cancelled only when the runtime stops.
-            let _ = ready!(Pin::new(self.barrier.get_or_insert_with(|| tokio::spawn(async {}))).poll(cx));
+            if Pin::new(barrier).poll(cx).is_pending() {
+                if self.turn.calls.load(Relaxed) >= CALLS_PER_PASS && self.gate.is_full() {
+                    self.read_ahead(cx);
+                }
+                return Poll::Pending;
+            }
             self.barrier = None;
             let has_many_calls = self.turn.calls.swap(0, Relaxed) >= MANY_CALLS;
             // Streams and large values are spared the copy.
-            if has_many_calls {
+            if has_many_calls && !self.is_drained {
                 self.read_ahead(cx);
             }
             self.left =
@@ -136,10 +161,15 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Ingress<IO> {
         } else if let Some(failure) = this.failure.take() {
             return Poll::Ready(Err(failure));
         } else if Pin::new(&mut this.io).poll_read(cx, buffer)?.is_pending() {
-            this.left = TURN_BYTES;
+            // HTTP/2 starts the calls after it has read them, and then asks for more.
+            this.is_drained = true;
+            this.left = if this.turn.calls.load(Relaxed) < CALLS_PER_PASS { TURN_BYTES } else { 0 };
             return Poll::Pending;
         } else {
             this.turn.waited_ms.store(0, Relaxed);
+        }
+        if std::mem::take(&mut this.is_drained) {
+            this.turn.calls.store(0, Relaxed);
         }
         this.left = this.left.saturating_sub(before - buffer.remaining());
         Poll::Ready(Ok(()))
@@ -192,7 +222,8 @@ mod tests {
         let sent: Vec<u8> = (0..100_000u32).flat_map(u32::to_le_bytes).collect();
         // Less than the backlog, so that it is read ahead several times.
         let budget = Budget::new(sent.len());
-        let (mut ingress, mut call) = (Ingress::new(&sent[..], budget.clone()), [0; 256]);
+        let (mut ingress, mut call) =
+            (Ingress::new(&sent[..], budget.clone(), ReadGate::default()), [0; 256]);
         let (mut received, mut turns) = (Vec::new(), Vec::new());
         while received.len() < sent.len() {
             let (before, mut waited) = (received.len(), None);
