@@ -35,9 +35,10 @@ const (
 // each. A write on it is just one attempt, so whatever happens to the stream, each caller recovers on its own.
 type sharedWrites struct {
 	mu sync.Mutex
-	// stream is nil until the gateway has accepted one. Meanwhile writes are calls.
-	stream    *writeStream
-	running   bool
+	// stream is nil until the gateway has accepted one. Meanwhile writes are calls, unless there are many.
+	stream *writeStream
+	// opening is nil unless a stream is running. It is closed once that is accepted, or has failed.
+	opening   chan struct{}
 	notBefore time.Time
 }
 
@@ -70,12 +71,25 @@ func (w *sharedWrites) write(ctx context.Context, c *cluster, l *link, a attempt
 	request.TimeoutMs = uint32(min(max(a.timeout*9/10, time.Millisecond), time.Hour).Milliseconds())
 	write := &streamedWrite{request: request, size: proto.Size(request), done: make(chan *v1.StreamedResult, 1)}
 
+	timer := time.NewTimer(a.timeout)
+	defer timer.Stop()
 	w.mu.Lock()
-	s := w.stream
-	if !w.running && c.streamable.Load() >= streamThreshold && time.Now().After(w.notBefore) {
-		w.running = true
-		c.spawn(func() { w.run(c, l, a.identity) })
+	if w.opening == nil && c.streamable.Load() >= streamThreshold && time.Now().After(w.notBefore) {
+		opening := make(chan struct{})
+		w.opening = opening
+		c.spawn(func() { w.run(c, l, a.identity, opening) })
 	}
+	// A burst of calls could keep the gateway from ever getting to the stream.
+	if opening := w.opening; w.stream == nil && opening != nil && c.streamable.Load() >= congestedWrites {
+		w.mu.Unlock()
+		select {
+		case <-opening:
+		case <-ctx.Done():
+		case <-time.After(a.timeout / 4):
+		}
+		w.mu.Lock()
+	}
+	s := w.stream
 	if s == nil || s.identity != a.identity || !s.add(write) {
 		w.mu.Unlock()
 		return nil, nil
@@ -83,8 +97,6 @@ func (w *sharedWrites) write(ctx context.Context, c *cluster, l *link, a attempt
 	responses := s.responses
 	w.mu.Unlock()
 
-	timer := time.NewTimer(a.timeout)
-	defer timer.Stop()
 	f := &failure{code: codes.DeadlineExceeded, message: errSilent.Error()}
 	select {
 	case result := <-write.done:
@@ -180,10 +192,12 @@ func (s *writeStream) take() []*v1.StreamedWrite {
 }
 
 // run opens a stream, and reads its results until it ends.
-func (w *sharedWrites) run(c *cluster, l *link, id *identity) {
+func (w *sharedWrites) run(c *cluster, l *link, id *identity, opening chan<- struct{}) {
 	ctx, cancel := context.WithCancel(outgoing(c.ctx, id))
 	defer cancel()
 	s := &writeStream{identity: id, cancel: cancel, wake: make(chan struct{}, 1), inFlight: map[uint64]*streamedWrite{}}
+	opened := sync.OnceFunc(func() { close(opening) })
+	defer opened()
 	defer w.end(s)
 
 	watchdog := time.AfterFunc(silenceMax, cancel)
@@ -196,8 +210,10 @@ func (w *sharedWrites) run(c *cluster, l *link, id *identity) {
 		return
 	}
 	w.mu.Lock()
-	w.stream = s
+	// The burst that has opened it may be large, and no response has shown that yet.
+	w.stream, s.congestedAt = s, time.Now()
 	w.mu.Unlock()
+	opened()
 	c.spawn(func() { w.send(ctx, s, stream) })
 	for {
 		results, err := stream.Recv()
@@ -257,7 +273,7 @@ func (w *sharedWrites) end(s *writeStream) {
 	if !s.wasIdle {
 		w.notBefore = time.Now().Add(streamPause)
 	}
-	w.stream, w.running = nil, false
+	w.stream, w.opening = nil, nil
 	for tag := range s.inFlight {
 		s.remove(tag).done <- nil
 	}
