@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use super::cluster_identity::set_revision;
 use super::router::Router;
 use super::{batch_routes, fences, list};
+use crate::admission::pages::Pages;
 use crate::refusals::Refusal;
 
 /// What clients accept by default. One larger record still passes alone.
@@ -29,7 +30,7 @@ pub(crate) fn is_read(operations: &[BatchOperation]) -> bool {
 /// Reads a checked batch under a permit of `pages`. A fence is raised first.
 pub(super) async fn read(
     router: &Router,
-    pages: list::Pages<'_>,
+    pages: Pages<'_>,
     operations: Vec<BatchOperation>,
     fence: Option<Fence>,
     deadline: Instant,
@@ -67,7 +68,7 @@ pub(super) async fn read(
 
 async fn read_in(
     router: &Router,
-    pages: list::Pages<'_>,
+    pages: Pages<'_>,
     partition: PartitionId,
     keys: &[Bytes],
     fence: Option<&Fence>,

@@ -23,10 +23,8 @@ use evenkeel_protocol::v1::{Consistency, PartitionPosition};
 use evenkeel_protocol::v2::ListResponse;
 use evenkeel_protocol::v3::ListRequest;
 use evenkeel_protocol::{ClusterUuid, PartitionId};
-use evenkeel_transport::Connection;
 use futures::FutureExt;
-use futures::future::OptionFuture;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
 use super::cluster_identity::{check_cluster, set_revision, uuid_to_issue};
@@ -36,30 +34,12 @@ use super::page_token::PageToken;
 use super::reads::is_readable;
 use super::replay::RetryReason;
 use super::router::Router;
+use crate::admission::pages::Pages;
 use crate::memory::PAGE_BYTES;
 use crate::refusals::Refusal;
 
 const PAGE_SIZE_DEFAULT: usize = 100;
 const PAGE_SIZE_MAX: usize = 1_000;
-
-/// The permits for pages, as one caller gets them.
-#[derive(Clone, Copy)]
-pub(crate) struct Pages<'a> {
-    pub(crate) permits: &'a Semaphore,
-    pub(crate) connection: Option<&'a Connection>,
-}
-
-impl<'a> Pages<'a> {
-    /// Connections take turns. A page that has spent most of its time in the queue is refused, because it would take a
-    /// permit from one that can still succeed.
-    async fn acquire(self, deadline: Instant) -> Result<SemaphorePermit<'a>, Refusal> {
-        let began = Instant::now();
-        let _turn = OptionFuture::from(self.connection.map(|connection| connection.list_turn.lock())).await;
-        let permit = self.permits.acquire().await.map_err(|_| Refusal::Stopping)?;
-        let is_late = began < deadline && began.elapsed() > (deadline - began) * 2 / 3;
-        if is_late { Err(Refusal::GatewayOverloaded) } else { Ok(permit) }
-    }
-}
 
 /// A checked request.
 struct Query {
@@ -240,6 +220,7 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
+    use crate::admission::pages::PagePermits;
     use crate::records::list_parts::merge;
     use crate::records::reads::tests::{contacts, led_by};
 
@@ -309,7 +290,7 @@ mod tests {
     async fn leaderless_pages_hold_no_permit() {
         let (publish, topology) = watch::channel(led_by(0));
         let router = Router::unreachable(&contacts(), topology);
-        let pages = Semaphore::new(1);
+        let pages = PagePermits::new(1);
         let partition = PartitionId(1);
         let next = || {
             let deadline = Instant::now() + Duration::from_secs(10);
@@ -331,7 +312,8 @@ mod tests {
         publish.send_replace(Default::default());
         let mut leaderless = pin!(next());
         assert!(futures::poll!(&mut leaderless).is_pending());
-        assert_eq!(pages.available_permits(), 1);
+        let free = Pages { permits: &pages, connection: None }.acquire(Instant::now());
+        assert!(futures::FutureExt::now_or_never(free).is_some());
         let timed_out = Refusal::Unavailable { partition, last: RetryReason::NoLeader.label() };
         assert_eq!(leaderless.await.err(), Some(timed_out));
     }

@@ -16,7 +16,6 @@ use evenkeel_transport::{Connection, Role};
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryFutureExt};
 use prost::Message;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataMap;
@@ -39,6 +38,7 @@ use crate::admission::budget::{Budget, Permit};
 use crate::admission::calls;
 use crate::admission::deadlines::{check_wait, time_allowed};
 use crate::admission::limits::{SEVERAL_PARTITIONS, check_request_id};
+use crate::admission::pages::{PagePermits, Pages};
 use crate::admission::request_bodies::Gatekeeper;
 use crate::admission::responses::{ResponseBudget, connection_of, with_permit};
 use crate::admission::unread_streams::DropIfUnread;
@@ -69,8 +69,7 @@ pub(crate) struct RecordsService {
     pub(super) limits: Limits,
     watchers: Watchers,
     pub(crate) responses: ResponseBudget,
-    /// Pages of lists in flight.
-    pages: Semaphore,
+    pages: PagePermits,
     write_streams: Budget,
     slow_watcher_timeout: Duration,
     stopping: CancellationToken,
@@ -106,7 +105,7 @@ impl RecordsService {
             limits: options.request_limits(),
             watchers,
             responses,
-            pages: Semaphore::new(memory.pages),
+            pages: PagePermits::new(memory.pages),
             write_streams: Budget::new(memory.write_streams),
             slow_watcher_timeout: options.limits.slow_watcher_timeout,
             stopping,
@@ -183,8 +182,8 @@ impl RecordsService {
         fences::raise(&self.router, fence, partition_ids, keys, deadline).await
     }
 
-    fn pages_for<'a>(&'a self, rights: &'a Rights) -> list::Pages<'a> {
-        list::Pages { permits: &self.pages, connection: rights.connection.as_deref() }
+    fn pages_for<'a>(&'a self, rights: &'a Rights) -> Pages<'a> {
+        Pages { permits: &self.pages, connection: rights.connection.as_deref() }
     }
 
     pub(crate) fn deadline(&self, metadata: &MetadataMap) -> Instant {
