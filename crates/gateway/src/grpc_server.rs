@@ -169,9 +169,7 @@ where
         let only = stream::iter([io::Result::Ok(TrackedIo::new(io, over.clone()))]).chain(stream::pending());
         let (caller, mut routes) = (Arc::clone(&peer), routes.clone());
         let service = service_fn(move |mut request: http::Request<Body>| {
-            if let Some(waited) = turn.begin_call() {
-                request.extensions_mut().insert(waited);
-            }
+            request.extensions_mut().insert(turn.begin_call());
             let call = caller.begin_call(request.headers());
             routes.call(request).inspect_ok(|response| call.end(response.headers()))
         });

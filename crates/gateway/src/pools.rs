@@ -91,7 +91,7 @@ impl PoolsService {
         rights: &Rights,
         request: Request<RaiseFenceRequest>,
     ) -> Result<Response<RaiseFenceResponse>, Status> {
-        let deadline = self.records.deadline(request.metadata());
+        let deadline = self.records.deadline(&request);
         let RaiseFenceRequest { fence, partition_ids, keys } = request.into_inner();
         observe(&self.raise, async {
             Box::pin(self.records.raise_fence(rights, required(fence)?, partition_ids, keys, deadline)).await

@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use tokio::time::Instant;
+use tonic::Request;
 use tonic::metadata::MetadataMap;
 
-use super::ingress::Waited;
+use super::ingress::Arrived;
 use crate::refusals::Refusal;
 
 /// Reserved from a caller's deadline for the way back, so that it gets our response and not its own timeout.
@@ -18,7 +20,7 @@ pub(crate) fn less_margin(given: Duration) -> Duration {
 /// Refuses a call that has spent a quarter of its time behind others of its connection, unless it is a renewal. That
 /// costs far less than serving it, so the connection catches up.
 pub(crate) fn check_wait<B>(request: &http::Request<B>, most: Duration) -> Result<(), Refusal> {
-    let Some(Waited(waited)) = request.extensions().get() else { return Ok(()) };
+    let Some(Arrived { waited: Some(waited), .. }) = request.extensions().get() else { return Ok(()) };
     let given =
         request.headers().get("grpc-timeout").and_then(|value| parse_grpc_timeout(value.to_str().ok()?));
     let is_late = *waited > given.unwrap_or(most).min(most) / 4;
@@ -27,6 +29,14 @@ pub(crate) fn check_wait<B>(request: &http::Request<B>, most: Duration) -> Resul
     } else {
         Ok(())
     }
+}
+
+/// When a request must end, and at the latest `most` from now. The caller's timeout counts from the call's header: under
+/// overload, a large body arrives seconds later.
+pub(crate) fn deadline<T>(request: &Request<T>, most: Duration) -> Instant {
+    let now = Instant::now();
+    let spent = request.extensions().get().map_or(Duration::ZERO, |Arrived { at, .. }| now - *at);
+    now + time_allowed(request.metadata(), most + spent).saturating_sub(spent)
 }
 
 /// The caller's `grpc-timeout` minus a margin, or `most` if that is shorter.
@@ -57,6 +67,18 @@ fn parse_grpc_timeout(text: &str) -> Option<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_time_that_a_body_takes_counts_against_the_callers_timeout() {
+        for (header, left_ms) in [("2S", 450), ("1S", 0), ("1H", 10_000)] {
+            let mut request = Request::new(());
+            request.metadata_mut().insert("grpc-timeout", header.parse().unwrap());
+            request.extensions_mut().insert(Arrived { at: Instant::now(), waited: None });
+            tokio::time::advance(Duration::from_millis(1_500)).await;
+            let left = deadline(&request, Duration::from_secs(10)) - Instant::now();
+            assert_eq!(left, Duration::from_millis(left_ms), "{header}");
+        }
+    }
 
     #[test]
     fn the_shorter_of_the_callers_deadline_and_the_park_timeout_counts() {

@@ -35,9 +35,13 @@ const SHORT_TURN_BYTES: usize = 8 << 10;
 const BEHIND: Duration = Duration::from_millis(50);
 const MANY_CALLS: usize = 8;
 
-/// For how long a call has waited for its connection's turn. It is among the extensions of a call that was behind.
+/// When a call's header reached the gateway. It is among the call's extensions.
 #[derive(Clone, Copy)]
-pub(crate) struct Waited(pub(crate) Duration);
+pub(crate) struct Arrived {
+    pub(crate) at: Instant,
+    /// For how long it then waited for its connection's turn, if that was behind.
+    pub(crate) waited: Option<Duration>,
+}
 
 /// What a connection shares with its calls.
 #[derive(Default)]
@@ -48,15 +52,14 @@ pub(crate) struct Turn {
 }
 
 impl Turn {
-    pub(crate) fn begin_call(&self) -> Option<Waited> {
+    pub(crate) fn begin_call(&self) -> Arrived {
         self.calls.fetch_add(1, Relaxed);
-        self.waited()
+        let (now, waited) = (Instant::now(), self.waited());
+        Arrived { at: waited.and_then(|waited| now.checked_sub(waited)).unwrap_or(now), waited }
     }
 
-    fn waited(&self) -> Option<Waited> {
-        Some(Duration::from_millis(self.waited_ms.load(Relaxed)))
-            .filter(|waited| *waited >= BEHIND)
-            .map(Waited)
+    fn waited(&self) -> Option<Duration> {
+        Some(Duration::from_millis(self.waited_ms.load(Relaxed))).filter(|waited| *waited >= BEHIND)
     }
 }
 
@@ -229,9 +232,9 @@ mod tests {
             let (before, mut waited) = (received.len(), None);
             while let Some(Ok(count @ 1..)) = ingress.read(&mut call).now_or_never() {
                 received.extend_from_slice(&call[..count]);
-                waited = ingress.turn.begin_call();
+                waited = ingress.turn.begin_call().waited;
             }
-            turns.push((received.len() - before, waited.map(|waited| waited.0.as_millis())));
+            turns.push((received.len() - before, waited.map(|waited| waited.as_millis())));
             assert!(budget.available() >= budget.capacity() / 3);
             tokio::time::sleep(Duration::from_millis(100)).await;
         }

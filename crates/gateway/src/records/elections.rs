@@ -162,7 +162,7 @@ impl RecordsService {
         rights: &Rights,
         request: Request<ProclaimRequest>,
     ) -> Result<Response<ProclaimResponse>, Status> {
-        let deadline = self.deadline(request.metadata());
+        let deadline = self.deadline(&request);
         let ProclaimRequest { lock, value, request_id } = request.into_inner();
         let lock = lock.unwrap_or_default();
         self.run_unary(&self.batch, rights.connection.as_ref(), async {

@@ -81,7 +81,7 @@ impl Records for RecordsV2 {
     }
 
     async fn cut(&self, request: Request<CutRequest>) -> Result<Response<CutResponse>, Status> {
-        self.records.find_cut(self.records.deadline(request.metadata())).await
+        self.records.find_cut(self.records.deadline(&request)).await
     }
 
     async fn raise_tokens(

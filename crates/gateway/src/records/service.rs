@@ -18,7 +18,6 @@ use futures::{StreamExt, TryFutureExt};
 use prost::Message;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tonic::metadata::MetadataMap;
 use tonic::{Code, Extensions, Request, Response, Status, Streaming};
 
 use super::attempt::batch_response;
@@ -36,7 +35,7 @@ use crate::access;
 use crate::admission::arrivals::Arrivals;
 use crate::admission::budget::{Budget, Permit};
 use crate::admission::calls;
-use crate::admission::deadlines::{check_wait, time_allowed};
+use crate::admission::deadlines::{check_wait, deadline};
 use crate::admission::limits::{SEVERAL_PARTITIONS, check_request_id};
 use crate::admission::pages::{PagePermits, Pages};
 use crate::admission::request_bodies::Gatekeeper;
@@ -186,8 +185,8 @@ impl RecordsService {
         Pages { permits: &self.pages, connection: rights.connection.as_deref() }
     }
 
-    pub(crate) fn deadline(&self, metadata: &MetadataMap) -> Instant {
-        Instant::now() + time_allowed(metadata, self.router.park_timeout)
+    pub(crate) fn deadline<T>(&self, request: &Request<T>) -> Instant {
+        deadline(request, self.router.park_timeout)
     }
 
     /// Runs a unary request under a permit, and records its metrics. It counts towards the share of `connection`.
@@ -232,7 +231,7 @@ impl RecordsService {
             rights.require(Role::Write)?;
         }
         self.check_fence(rights, request.get_ref().fence.as_ref()).await?;
-        let deadline = self.deadline(request.metadata());
+        let deadline = self.deadline(&request);
         let request = request.into_inner();
         let metrics = match method {
             WriteMethod::Put => &self.put,
@@ -378,7 +377,7 @@ impl RecordsService {
         request: Request<GetRequest>,
     ) -> Result<Response<GetResponse>, Status> {
         rights.check(Role::Read, &request.get_ref().key)?;
-        let deadline = self.deadline(request.metadata());
+        let deadline = self.deadline(&request);
         let connection = connection_of(&request);
         let request = request.into_inner();
         let mut permit = None;
@@ -406,7 +405,7 @@ impl RecordsService {
         may_be_old_backup: bool,
     ) -> Result<Response<ListResponse>, Status> {
         rights.check(Role::Read, list::common_prefix(request.get_ref()))?;
-        let deadline = self.deadline(request.metadata());
+        let deadline = self.deadline(&request);
         let connection = connection_of(&request);
         let request = request.into_inner();
         let stale = request.consistency() == Consistency::Stale;

@@ -61,7 +61,7 @@ impl RecordsService {
         request: Request<SessionRequest>,
     ) -> Result<Response<SessionResponse>, Status> {
         self.check_fence(rights, request.get_ref().fence.as_ref()).await?;
-        let deadline = self.deadline(request.metadata());
+        let deadline = self.deadline(&request);
         let request = request.into_inner();
         self.run_unary(&self.batch, None, async {
             let count = request.records.len();
