@@ -30,10 +30,14 @@ pub(crate) const READ_AHEAD_BYTES: usize = 16 << 20;
 const CHUNK_BYTES: usize = 16 << 10;
 /// A usual turn. It takes the requests of a few hundred callers together, so that they share frames to brokers.
 const TURN_BYTES: usize = 64 << 10;
-/// The turn of a connection that is behind by [`BEHIND`], and started [`MANY_CALLS`] in its last turn.
-const SHORT_TURN_BYTES: usize = 8 << 10;
+/// The turn of a connection that is behind by [`BEHIND`] after a turn with [`MANY_CALLS`].
+const SHORT_TURN_BYTES: usize = 4 << 10;
+/// Turns stay short for this long. Clients send headers and bodies in runs, so some turns of a flood start no call.
+const SHORT_FOR: Duration = Duration::from_secs(1);
 const BEHIND: Duration = Duration::from_millis(50);
 const MANY_CALLS: usize = 8;
+/// Turns also become short if one has started so many calls, and the runtime then needs [`BEHIND`] for what is ready.
+const TOO_MANY_CALLS: usize = 320;
 
 /// When a call's header reached the gateway. It is among the call's extensions.
 #[derive(Clone, Copy)]
@@ -68,9 +72,10 @@ pub(crate) struct Ingress<IO> {
     pub(crate) turn: Arc<Turn>,
     /// How many more bytes this turn may pass on.
     left: usize,
-    /// The task that ends the wait between two turns. Yielding would not do: HTTP/2 reads again for each call
-    /// that it accepts, without returning to the runtime.
-    barrier: Option<JoinHandle<()>>,
+    short_until: Option<Instant>,
+    /// Since when it waits for its next turn, and the task that ends the wait. Yielding would not do: HTTP/2 reads
+    /// again for each call that it accepts, without returning to the runtime.
+    barrier: Option<(Instant, JoinHandle<()>)>,
     gate: ReadGate,
     /// Whether everything that has arrived was passed on. The next bytes then begin a new turn.
     is_drained: bool,
@@ -88,6 +93,7 @@ impl<IO: AsyncRead + Unpin> Ingress<IO> {
             io,
             turn,
             left: TURN_BYTES,
+            short_until: None,
             barrier: None,
             gate,
             is_drained: true,
@@ -117,12 +123,17 @@ impl<IO: AsyncRead + Unpin> Ingress<IO> {
         }
     }
 
+    fn turn_bytes(&mut self) -> usize {
+        self.short_until.take_if(|until| *until <= Instant::now());
+        if self.short_until.is_some() { SHORT_TURN_BYTES } else { TURN_BYTES }
+    }
+
     fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.left == 0 {
-            let barrier = self.barrier.get_or_insert_with(|| {
+            let (since, barrier) = self.barrier.get_or_insert_with(|| {
                 let (gate, turn) = (self.gate.clone(), Arc::clone(&self.turn));
                 // By the time that it runs, the connection has started all calls of the turn.
-                tokio::spawn(async move { gate.pay_for(turn.calls.load(Relaxed)).await })
+                (Instant::now(), tokio::spawn(async move { gate.pay_for(turn.calls.load(Relaxed)).await }))
             });
             // The task is cancelled only when the runtime stops.
             if Pin::new(barrier).poll(cx).is_pending() {
@@ -131,14 +142,18 @@ impl<IO: AsyncRead + Unpin> Ingress<IO> {
                 }
                 return Poll::Pending;
             }
+            let calls = self.turn.calls.swap(0, Relaxed);
+            let has_many_calls = calls >= MANY_CALLS;
+            let has_delayed_others = calls >= TOO_MANY_CALLS && since.elapsed() >= BEHIND;
             self.barrier = None;
-            let has_many_calls = self.turn.calls.swap(0, Relaxed) >= MANY_CALLS;
             // Streams and large values are spared the copy.
             if has_many_calls && !self.is_drained {
                 self.read_ahead(cx);
             }
-            self.left =
-                if has_many_calls && self.turn.waited().is_some() { SHORT_TURN_BYTES } else { TURN_BYTES };
+            if has_delayed_others || has_many_calls && self.turn.waited().is_some() {
+                self.short_until = Some(Instant::now() + SHORT_FOR);
+            }
+            self.left = self.turn_bytes();
         }
         Poll::Ready(())
     }
@@ -166,7 +181,7 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Ingress<IO> {
         } else if Pin::new(&mut this.io).poll_read(cx, buffer)?.is_pending() {
             // HTTP/2 starts the calls after it has read them, and then asks for more.
             this.is_drained = true;
-            this.left = if this.turn.calls.load(Relaxed) < CALLS_PER_PASS { TURN_BYTES } else { 0 };
+            this.left = if this.turn.calls.load(Relaxed) < CALLS_PER_PASS { this.turn_bytes() } else { 0 };
             return Poll::Pending;
         } else {
             this.turn.waited_ms.store(0, Relaxed);
