@@ -19,12 +19,12 @@ const (
 	streamedBytesMax = 64 << 10
 	// Further writes are calls too. The gateway stops reading a stream on which too many wait for a leader.
 	streamWritesMax = 2048
-	// That bound is lifted for a while if a write was answered only after so many others had begun. All writes queue
+	streamBytesMax  = 4 << 20
+	// Both bounds are lifted for a while if a write was answered only after so many others had begun. All writes queue
 	// then, and calls would cost an overloaded gateway several times as much.
 	congestedWrites    = 256
 	congestedFor       = time.Second
-	congestedWritesMax = 16384
-	streamBytesMax     = 4 << 20
+	congestedWritesMax = 65536
 	messageBytesMax    = 512 << 10
 	streamIdleMax      = time.Second
 	// After a stream has failed, writes are calls for this long. A proxy may not pass streams at all.
@@ -55,11 +55,14 @@ type writeStream struct {
 	responses   uint64
 	wasIdle     bool
 	congestedAt time.Time
+	window      streamWindow
 }
 
 type streamedWrite struct {
 	request *v1.StreamedWrite
 	size    int
+	began   time.Time
+	timeout time.Duration
 	sent    bool
 	// done receives nil if the stream has ended.
 	done chan *v1.StreamedResult
@@ -67,9 +70,7 @@ type streamedWrite struct {
 
 // write makes one attempt on the stream. If both results are nil, nothing was done, and the write needs a call.
 func (w *sharedWrites) write(ctx context.Context, c *cluster, l *link, a attempt, request *v1.StreamedWrite) (*v1.BatchResponse, *failure) {
-	// The gateway should give up first, since only it can tell that nothing was written.
-	request.TimeoutMs = uint32(min(max(a.timeout*9/10, time.Millisecond), time.Hour).Milliseconds())
-	write := &streamedWrite{request: request, size: proto.Size(request), done: make(chan *v1.StreamedResult, 1)}
+	write := &streamedWrite{request: request, size: proto.Size(request), began: time.Now(), timeout: a.timeout, done: make(chan *v1.StreamedResult, 1)}
 
 	timer := time.NewTimer(a.timeout)
 	defer timer.Stop()
@@ -80,16 +81,23 @@ func (w *sharedWrites) write(ctx context.Context, c *cluster, l *link, a attempt
 		c.spawn(func() { w.run(c, l, a.identity, opening) })
 	}
 	// A burst of calls could keep the gateway from ever getting to the stream.
-	if opening := w.opening; w.stream == nil && opening != nil && c.streamable.Load() >= congestedWrites {
+	if opening := w.opening; w.stream == nil && opening != nil && c.streamable.Load() >= 4*streamThreshold {
 		w.mu.Unlock()
 		select {
 		case <-opening:
 		case <-ctx.Done():
-		case <-time.After(a.timeout / 4):
+		case <-time.After(a.timeout / 2):
 		}
 		w.mu.Lock()
 	}
 	s := w.stream
+	if s != nil && !s.window.admits(write.began, s.tags+1, a.timeout) {
+		w.mu.Unlock()
+		return nil, &failure{
+			code: codes.ResourceExhausted, reason: "TOO_MANY_IN_FLIGHT", fromEvenkeel: true, retryable: true, retryAfter: time.Second,
+			message: "the gateway is too far behind with this client's writes; write less at once, or retry later",
+		}
+	}
 	if s == nil || s.identity != a.identity || !s.add(write) {
 		w.mu.Unlock()
 		return nil, nil
@@ -143,8 +151,8 @@ func failureOfResult(result *v1.StreamedResult) *failure {
 // add returns false if the stream is full.
 func (s *writeStream) add(write *streamedWrite) bool {
 	count := max(len(s.inFlight), len(s.queue))
-	isFull := count >= congestedWritesMax || count >= streamWritesMax && time.Since(s.congestedAt) > congestedFor
-	if isFull || s.bytes+write.size > streamBytesMax {
+	isFull := count >= streamWritesMax || s.bytes+write.size > streamBytesMax
+	if count >= congestedWritesMax || isFull && time.Since(s.congestedAt) > congestedFor {
 		return false
 	}
 	s.tags++
@@ -158,12 +166,17 @@ func (s *writeStream) add(write *streamedWrite) bool {
 
 func (s *writeStream) noteResponse(results []*v1.StreamedResult) {
 	s.responses++
+	now := time.Now()
 	for _, result := range results {
-		hasLeader := result.GetWritten() != nil || codes.Code(result.GetError().GetCode()) == codes.ResourceExhausted
+		wasShed := codes.Code(result.GetError().GetCode()) == codes.ResourceExhausted
+		hasLeader := result.GetWritten() != nil || wasShed
 		if hasLeader && s.tags >= result.Tag+congestedWrites {
-			s.congestedAt = time.Now()
-			return
+			s.congestedAt = now
 		}
+		// If a later write was answered first, the gateway had read this one in time.
+		write := s.inFlight[result.Tag]
+		late := result.Tag > s.window.newestTag && (write == nil || isLate(now.Sub(write.began), write.timeout))
+		s.window.noteResult(now, result.Tag, late && hasLeader && s.tags >= result.Tag+windowBacklogMin, write != nil && !wasShed)
 	}
 }
 
@@ -183,6 +196,9 @@ func (s *writeStream) take() []*v1.StreamedWrite {
 		write := s.queue[0]
 		s.queue[0], s.queue = nil, s.queue[1:]
 		if s.inFlight[write.request.Tag] != nil {
+			// The gateway should give up first, since only it can tell that nothing was written.
+			left := write.timeout*9/10 - time.Since(write.began)
+			write.request.TimeoutMs = uint32(min(max(left, time.Millisecond), time.Hour).Milliseconds())
 			write.sent = true
 			writes = append(writes, write.request)
 			size += write.size
@@ -242,7 +258,7 @@ func (w *sharedWrites) send(ctx context.Context, s *writeStream, stream v1.Recor
 			return
 		case <-idle.C:
 			w.mu.Lock()
-			isIdle := s.tags == tags && len(s.inFlight) == 0
+			isIdle := s.tags == tags && len(s.inFlight) == 0 && !s.window.applies(time.Now())
 			if tags = s.tags; isIdle && w.stream == s {
 				w.stream, s.wasIdle = nil, true
 			}
