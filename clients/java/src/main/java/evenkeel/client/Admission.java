@@ -15,7 +15,12 @@ import java.util.function.LongFunction;
  * client's load, such as a leader. It goes on, but passes its slot to the next call.
  */
 final class Admission {
+  private record Share(long began, int slots) {}
+
   private static final int SLOTS = 1_024;
+
+  /** A call takes another slot for so many bytes. A renewal shares the connection with them. */
+  private static final int BYTES_PER_SLOT = 16 << 10;
 
   /** Leaves some of a connection's 16,384 streams to renewals and watches. */
   private static final int IN_FLIGHT_MAX = 15_000;
@@ -38,8 +43,11 @@ final class Admission {
   private final Loop loop;
   private final Set<Runnable> waiting = new LinkedHashSet<>();
 
-  /** When each call with a slot began. */
-  private final Map<Object, Long> slots = new HashMap<>();
+  /** The calls that have slots. */
+  private final Map<Object, Share> shares = new HashMap<>();
+
+  /** The sum of their slots. The last call may take it beyond the limit. */
+  private int slotsTaken;
 
   /** A moving average over the successful calls. It starts high, since the first ones connect. */
   private long latency = SLOT_MILLIS_MAX / SLOT_LATENCIES;
@@ -52,11 +60,15 @@ final class Admission {
     this.loop = loop;
   }
 
+  <T> CompletableFuture<T> run(Caller caller, LongFunction<CompletableFuture<T>> call) {
+    return run(caller, 0, call);
+  }
+
   /**
    * The call gets what is left of the timeout. No wait is longer, since the calls before it end
    * earlier.
    */
-  <T> CompletableFuture<T> run(Caller caller, LongFunction<CompletableFuture<T>> call) {
+  <T> CompletableFuture<T> run(Caller caller, long bytes, LongFunction<CompletableFuture<T>> call) {
     if (waiting.size() >= WAITING_MAX) {
       String message = WAITING_MAX + " calls of this client are waiting; await some futures first";
       throw new OverloadedException(message, "TOO_MANY_IN_FLIGHT", Map.of());
@@ -74,13 +86,15 @@ final class Admission {
           }
           inFlight++;
           var slot = new Object();
-          slots.put(slot, began);
+          var share = new Share(began, (int) Math.min(1 + bytes / BYTES_PER_SLOT, SLOTS / 4));
+          shares.put(slot, share);
+          slotsTaken += share.slots;
           Futures.forward(Futures.start(() -> call.apply(left)), result);
           Futures.after(
               result,
               () -> {
                 inFlight--;
-                slots.remove(slot);
+                slotsTaken -= shares.remove(slot) == null ? 0 : share.slots;
                 if (!result.isCompletedExceptionally()) {
                   latency += (Time.now() - began - latency) / 8;
                 }
@@ -102,14 +116,14 @@ final class Admission {
     // Calls that end at once must not recurse.
     if (!isAdmitting) {
       isAdmitting = true;
-      while (slots.size() < SLOTS && inFlight < IN_FLIGHT_MAX && !waiting.isEmpty()) {
+      while (slotsTaken < SLOTS && inFlight < IN_FLIGHT_MAX && !waiting.isEmpty()) {
         Runnable start = waiting.iterator().next();
         waiting.remove(start);
         start.run();
       }
       isAdmitting = false;
     }
-    if (!isReviewDue && slots.size() == SLOTS) {
+    if (!isReviewDue && slotsTaken >= SLOTS) {
       isReviewDue = true;
       loop.schedule(REVIEW_MILLIS, this::freeSlotsOfSlowCalls);
     }
@@ -118,7 +132,8 @@ final class Admission {
   private void freeSlotsOfSlowCalls() {
     long limit = Math.max(SLOT_MILLIS_MIN, Math.min(SLOT_LATENCIES * latency, SLOT_MILLIS_MAX));
     long now = Time.now();
-    slots.values().removeIf(began -> now - began >= limit);
+    shares.values().removeIf(share -> now - share.began >= limit);
+    slotsTaken = shares.values().stream().mapToInt(Share::slots).sum();
     isReviewDue = false;
     admit();
   }

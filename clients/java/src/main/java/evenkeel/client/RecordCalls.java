@@ -166,9 +166,10 @@ final class RecordCalls {
           checkHeld();
           return Batch.sendOnce(gateways, fence, operations, timeout, caller);
         };
+    long bytes = operations.stream().mapToLong(Operation::bytes).sum();
     return Batch.onlyReads(operations)
         ? read(call, results -> results.get(0).partition(), caller)
-        : gateways.admission.run(caller, call);
+        : gateways.admission.run(caller, bytes, call);
   }
 
   /**
