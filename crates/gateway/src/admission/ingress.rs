@@ -36,6 +36,8 @@ const SHORT_TURN_BYTES: usize = 4 << 10;
 const SHORT_FOR: Duration = Duration::from_secs(1);
 const BEHIND: Duration = Duration::from_millis(50);
 const MANY_CALLS: usize = 8;
+/// So many bytes take about as much CPU as a call.
+const BYTES_PER_CALL: usize = 4 << 10;
 /// Turns also become short if one has started so many calls, and the runtime then needs [`BEHIND`] for what is ready.
 const TOO_MANY_CALLS: usize = 320;
 
@@ -51,6 +53,7 @@ pub(crate) struct Arrived {
 #[derive(Default)]
 pub(crate) struct Turn {
     calls: AtomicUsize,
+    bytes: AtomicUsize,
     /// For how long the bytes that were passed on last had waited.
     waited_ms: AtomicU64,
 }
@@ -60,6 +63,17 @@ impl Turn {
         self.calls.fetch_add(1, Relaxed);
         let (now, waited) = (Instant::now(), self.waited());
         Arrived { at: waited.and_then(|waited| now.checked_sub(waited)).unwrap_or(now), waited }
+    }
+
+    /// What this turn has caused, in calls. The writes of a stream show only in its bytes.
+    fn work(&self) -> usize {
+        self.calls.load(Relaxed) + self.bytes.load(Relaxed) / BYTES_PER_CALL
+    }
+
+    /// Returns the calls of the turn that has ended.
+    fn restart(&self) -> usize {
+        self.bytes.store(0, Relaxed);
+        self.calls.swap(0, Relaxed)
     }
 
     fn waited(&self) -> Option<Duration> {
@@ -133,7 +147,7 @@ impl<IO: AsyncRead + Unpin> Ingress<IO> {
             let (since, barrier) = self.barrier.get_or_insert_with(|| {
                 let (gate, turn) = (self.gate.clone(), Arc::clone(&self.turn));
                 // By the time that it runs, the connection has started all calls of the turn.
-                (Instant::now(), tokio::spawn(async move { gate.pay_for(turn.calls.load(Relaxed)).await }))
+                (Instant::now(), tokio::spawn(async move { gate.pay_for(turn.work()).await }))
             });
             // The task is cancelled only when the runtime stops.
             if Pin::new(barrier).poll(cx).is_pending() {
@@ -142,7 +156,7 @@ impl<IO: AsyncRead + Unpin> Ingress<IO> {
                 }
                 return Poll::Pending;
             }
-            let calls = self.turn.calls.swap(0, Relaxed);
+            let calls = self.turn.restart();
             let has_many_calls = calls >= MANY_CALLS;
             let has_delayed_others = calls >= TOO_MANY_CALLS && since.elapsed() >= BEHIND;
             self.barrier = None;
@@ -181,14 +195,15 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Ingress<IO> {
         } else if Pin::new(&mut this.io).poll_read(cx, buffer)?.is_pending() {
             // HTTP/2 starts the calls after it has read them, and then asks for more.
             this.is_drained = true;
-            this.left = if this.turn.calls.load(Relaxed) < CALLS_PER_PASS { this.turn_bytes() } else { 0 };
+            this.left = if this.turn.work() < CALLS_PER_PASS { this.turn_bytes() } else { 0 };
             return Poll::Pending;
         } else {
             this.turn.waited_ms.store(0, Relaxed);
         }
         if std::mem::take(&mut this.is_drained) {
-            this.turn.calls.store(0, Relaxed);
+            this.turn.restart();
         }
+        this.turn.bytes.fetch_add(before - buffer.remaining(), Relaxed);
         this.left = this.left.saturating_sub(before - buffer.remaining());
         Poll::Ready(Ok(()))
     }

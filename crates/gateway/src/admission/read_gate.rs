@@ -8,10 +8,11 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::Poll;
 
+use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
-/// How many connections pass at a time.
-const WIDTH: usize = 16;
+/// How many connections pass at a time, for each thread of the runtime.
+const WIDTH: usize = 4;
 /// One pass pays for this many calls. A turn with fewer is free.
 pub(super) const CALLS_PER_PASS: usize = 4;
 /// The connection's renewals and pings wait too.
@@ -23,7 +24,7 @@ pub(crate) struct ReadGate(Arc<Semaphore>);
 
 impl Default for ReadGate {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(WIDTH)))
+        Self(Arc::new(Semaphore::new(WIDTH * Handle::current().metrics().num_workers())))
     }
 }
 
