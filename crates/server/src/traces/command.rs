@@ -40,13 +40,15 @@ pub fn with_span(command: &[u8], span: TraceContext) -> Vec<u8> {
     copy
 }
 
-/// Whether these bytes are complete fields, all of them length-delimited like those of a command.
+/// Whether these bytes are complete fields, all of them varints or length-delimited like those of a write.
 fn is_whole(mut bytes: &[u8]) -> bool {
     while let Some((tag, rest)) = bytes.split_first() {
-        if tag & 0b1000_0111 != 2 {
-            return false;
-        }
-        let Some((length, rest)) = varint(rest) else { return false };
+        let Some((number, rest)) = varint(rest) else { return false };
+        let length = match tag & 0b1000_0111 {
+            0 => 0,
+            2 => number,
+            _ => return false,
+        };
         let Some(rest) = usize::try_from(length).ok().and_then(|length| rest.get(length..)) else {
             return false;
         };
@@ -78,7 +80,8 @@ mod tests {
 
     #[test]
     fn the_trace_of_a_command_is_found_and_its_span_replaced() {
-        let operation = [0x12, 3, b'a', b'b', b'c'];
+        // An operation, and a time in field 12.
+        let operation = [0x12, 3, b'a', b'b', b'c', 0x60, 0x81, 0x01];
         let command = [&operation[..], &tail(SAMPLED)].concat();
         assert_eq!(trace_of(&command), Some(SAMPLED));
         let mine = TraceContext { span_id: [1; 8], ..SAMPLED };
