@@ -56,6 +56,8 @@ type writeStream struct {
 	wasIdle     bool
 	congestedAt time.Time
 	window      streamWindow
+	// timedOutTag is the newest write whose attempt has timed out. Others may have been cancelled.
+	timedOutTag uint64
 }
 
 type streamedWrite struct {
@@ -91,7 +93,10 @@ func (w *sharedWrites) write(ctx context.Context, c *cluster, l *link, a attempt
 		w.mu.Lock()
 	}
 	s := w.stream
-	if s != nil && !s.window.admits(write.began, s.tags+1, a.timeout) {
+	// A call with time for another attempt can find out what became of this one.
+	deadline, hasDeadline := ctx.Deadline()
+	isLastAttempt := hasDeadline && deadline.Sub(write.began) <= a.timeout
+	if s != nil && isLastAttempt && !s.window.admits(write.began, s.tags+1, a.timeout) {
 		w.mu.Unlock()
 		return nil, &failure{
 			code: codes.ResourceExhausted, reason: "TOO_MANY_IN_FLIGHT", fromEvenkeel: true, retryable: true, retryAfter: time.Second,
@@ -124,6 +129,9 @@ func (w *sharedWrites) write(ctx context.Context, c *cluster, l *link, a attempt
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	s.remove(request.Tag)
+	if f.isSilence() {
+		s.timedOutTag = max(s.timedOutTag, request.Tag)
+	}
 	if f.isSilence() && a.timeout >= time.Second && s.responses == responses {
 		s.cancel()
 	}
@@ -175,7 +183,8 @@ func (s *writeStream) noteResponse(results []*v1.StreamedResult) {
 		}
 		// If a later write was answered first, the gateway had read this one in time.
 		write := s.inFlight[result.Tag]
-		late := result.Tag > s.window.newestTag && (write == nil || isLate(now.Sub(write.began), write.timeout))
+		late := result.Tag > s.window.newestTag &&
+			(write == nil && result.Tag <= s.timedOutTag || write != nil && isLate(now.Sub(write.began), write.timeout))
 		s.window.noteResult(now, result.Tag, late && hasLeader && s.tags >= result.Tag+windowBacklogMin, write != nil && !wasShed)
 	}
 }
@@ -189,15 +198,16 @@ func (s *writeStream) remove(tag uint64) *streamedWrite {
 	return write
 }
 
-// take returns the next message's writes. It skips those that nobody waits for any more.
+// take returns the next message's writes. It skips those that nobody waits for any more, or would by the time of
+// their results.
 func (s *writeStream) take() []*v1.StreamedWrite {
 	writes := make([]*v1.StreamedWrite, 0, len(s.queue))
 	for size := 0; len(s.queue) > 0 && size < messageBytesMax; {
 		write := s.queue[0]
 		s.queue[0], s.queue = nil, s.queue[1:]
-		if s.inFlight[write.request.Tag] != nil {
+		if waited := time.Since(write.began); s.inFlight[write.request.Tag] != nil && !isLate(waited, write.timeout) {
 			// The gateway should give up first, since only it can tell that nothing was written.
-			left := write.timeout*9/10 - time.Since(write.began)
+			left := write.timeout*9/10 - waited
 			write.request.TimeoutMs = uint32(min(max(left, time.Millisecond), time.Hour).Milliseconds())
 			write.sent = true
 			writes = append(writes, write.request)
