@@ -1,6 +1,7 @@
 package evenkeel
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -57,6 +58,17 @@ func (b *batch) call(ctx context.Context) ([]Result, error) {
 	if plain = plain && call.size <= streamedBytesMax; plain {
 		c.streamable.Add(1)
 		defer c.streamable.Add(-1)
+	}
+	// A write in doubt must go on until its outcome is known.
+	if call.size > streamedBytesMax && b.doubt.since == 0 {
+		var cancel context.CancelFunc
+		ctx, cancel = c.withTimeout(ctx)
+		defer cancel()
+		free := c.largeWrites.admit(ctx, c.ctx.Done())
+		if free == nil {
+			return nil, gaveUp(call.method, &b.doubt, tooManyWrites(), "", cmp.Or(c.ended(ctx), context.DeadlineExceeded))
+		}
+		defer free()
 	}
 	var results []Result
 	err := c.retry(ctx, call, c.gateways, func(a attempt) *failure {

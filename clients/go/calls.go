@@ -56,7 +56,8 @@ type cluster struct {
 	requestIDs              requestIDs
 	holdings                holdings
 	// streamable counts the writes in flight that could share a stream.
-	streamable atomic.Int32
+	streamable  atomic.Int32
+	largeWrites largeWrites
 
 	mu         sync.Mutex
 	background sync.WaitGroup

@@ -52,6 +52,14 @@ func failureOf(err error, sent bool) *failure {
 	return f
 }
 
+// tooManyWrites is the client's own refusal, in the form of a gateway's.
+func tooManyWrites() *failure {
+	return &failure{
+		code: codes.ResourceExhausted, reason: "TOO_MANY_IN_FLIGHT", fromEvenkeel: true, retryable: true, retryAfter: time.Second,
+		message: "the gateway is too far behind with this client's writes; write less at once, or retry later",
+	}
+}
+
 func (f *failure) String() string {
 	if f.message == "" {
 		return f.code.String()

@@ -98,10 +98,7 @@ func (w *sharedWrites) write(ctx context.Context, c *cluster, l *link, a attempt
 	isLastAttempt := hasDeadline && deadline.Sub(write.began) <= a.timeout
 	if s != nil && isLastAttempt && !s.window.admits(write.began, s.tags+1, a.timeout) {
 		w.mu.Unlock()
-		return nil, &failure{
-			code: codes.ResourceExhausted, reason: "TOO_MANY_IN_FLIGHT", fromEvenkeel: true, retryable: true, retryAfter: time.Second,
-			message: "the gateway is too far behind with this client's writes; write less at once, or retry later",
-		}
+		return nil, tooManyWrites()
 	}
 	if s == nil || s.identity != a.identity || !s.add(write) {
 		w.mu.Unlock()
