@@ -21,6 +21,9 @@ import (
 // A large request gets the time that it takes at this rate.
 const bytesPerSecondMin = 512 << 10
 
+// With so many attempts in flight, a renewal could wait too long behind them.
+const busyAttempts = 16
+
 // A ring is the addresses that a call tries in turn. All calls start at the same one until that fails.
 type ring struct {
 	addresses []string
@@ -55,6 +58,10 @@ type cluster struct {
 	links                   links
 	requestIDs              requestIDs
 	holdings                holdings
+	// attempts counts those of calls that are in flight.
+	attempts atomic.Int32
+	// wasBusy stays set, because writes that have timed out no longer count, and may still fill the connection.
+	wasBusy atomic.Bool
 	// streamable counts the writes in flight that could share a stream.
 	streamable  atomic.Int32
 	largeWrites largeWrites
@@ -138,6 +145,7 @@ type call struct {
 	doubt        *doubt
 	needsOperate bool
 	isLongPoll   bool
+	isRenewal    bool
 	header       []string
 	size         int
 
@@ -147,7 +155,7 @@ type call struct {
 
 // An attempt is one request to one address.
 type attempt struct {
-	address  string
+	route
 	identity *identity
 	timeout  time.Duration
 }
@@ -161,7 +169,7 @@ func (c *cluster) invoke(ctx context.Context, call *call, request, response prot
 }
 
 func (c *cluster) onLink(a attempt, send func(*link) *failure) (f *failure) {
-	l, err := c.links.acquire(a.address, a.identity.tls)
+	l, err := c.links.acquire(a.route, a.identity.tls)
 	if err != nil {
 		return &failure{code: codes.Unavailable, message: err.Error()}
 	}
@@ -216,10 +224,16 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 		if err := c.ended(ctx); err != nil {
 			return gaveUp(call.method, d, last, lastAt, err)
 		}
+		// A new connection may be refused, so every other round of the gateways uses the usual ones.
+		isSpare := call.isRenewal && c.wasBusy.Load() && (failures-1)/len(r.addresses)%2 == 0
 		// Under load responses are late, and a retry adds to the load. So attempts get longer.
-		a := attempt{r.addresses[index], c.credentials.current(), min(max(patience, silence), time.Until(deadline))}
+		a := attempt{route{r.addresses[index], isSpare}, c.credentials.current(), min(max(patience, silence), time.Until(deadline))}
 		sent := now()
+		if c.attempts.Add(1) == busyAttempts {
+			c.wasBusy.Store(true)
+		}
 		f := send(a)
+		c.attempts.Add(-1)
 		if f == nil || f.sent {
 			call.sent = sent
 		}

@@ -50,7 +50,7 @@ func New(opts ...Option) (*Client, error) {
 		attemptTimeout: cfg.attemptTimeout,
 		credentials:    credentials,
 		log:            newLogger(cfg.log),
-		links:          links{current: map[string]*link{}, open: map[*link]struct{}{}},
+		links:          links{current: map[route]*link{}, open: map[*link]struct{}{}},
 		holdings:       holdings{all: map[*holding]struct{}{}},
 	}
 	c.ctx, c.cancel = context.WithCancel(context.Background())

@@ -7,7 +7,7 @@ import (
 )
 
 const (
-	// A connection sends the bodies of its calls in turns. With too many large ones, all arrive late, and renewals too.
+	// A connection sends the bodies of its calls in turns. With too many large ones, all arrive late.
 	largeWritesMax = 64
 	// A slower write may be waiting for a leader. It goes on, but passes its slot to the next one.
 	largeSlotFor = time.Second

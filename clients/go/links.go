@@ -24,12 +24,18 @@ const (
 	deadAfter = time.Minute
 )
 
+// A route names one of the two connections to a gateway. The spare one carries only the renewals of a busy client.
+type route struct {
+	address string
+	isSpare bool
+}
+
 // A link is a connection to one gateway. It reconnects by itself when it breaks.
 type link struct {
-	conn    *grpc.ClientConn
-	address string
-	tls     *tls.Config
-	opened  time.Time
+	route
+	conn   *grpc.ClientConn
+	tls    *tls.Config
+	opened time.Time
 	// responses shows whether the gateway is silent, or only one call is slow.
 	responses atomic.Uint64
 	writes    sharedWrites
@@ -39,30 +45,30 @@ type link struct {
 	users int
 }
 
-// links keeps one current link for each gateway. A link that was replaced stays open until its last call ends.
+// links keeps one current link for each route. A link that was replaced stays open until its last call ends.
 type links struct {
 	mu      sync.Mutex
-	current map[string]*link
+	current map[route]*link
 	// open is nil once the client is closed.
 	open map[*link]struct{}
 }
 
 // acquire returns a link that must be released.
-func (ls *links) acquire(address string, config *tls.Config) (*link, error) {
+func (ls *links) acquire(r route, config *tls.Config) (*link, error) {
 	ls.mu.Lock()
 	defer ls.mu.Unlock()
 	if ls.open == nil {
 		return nil, ErrClosed
 	}
-	l := ls.current[address]
+	l := ls.current[r]
 	if l == nil || l.tls != config {
-		conn, err := dial(address, config, false)
+		conn, err := dial(r.address, config, false)
 		if err != nil {
 			return nil, err
 		}
 		old := l
-		l = &link{conn: conn, address: address, tls: config, opened: time.Now()}
-		ls.current[address], ls.open[l] = l, struct{}{}
+		l = &link{conn: conn, route: r, tls: config, opened: time.Now()}
+		ls.current[r], ls.open[l] = l, struct{}{}
 		ls.closeIfUnused(old)
 	}
 	l.users++
@@ -74,9 +80,9 @@ func (ls *links) acquire(address string, config *tls.Config) (*link, error) {
 func (ls *links) retire(l *link) bool {
 	ls.mu.Lock()
 	defer ls.mu.Unlock()
-	isDue := !l.isIsolated.Load() && ls.current[l.address] == l && time.Since(l.opened) >= linkAgeMin
+	isDue := !l.isIsolated.Load() && ls.current[l.route] == l && time.Since(l.opened) >= linkAgeMin
 	if isDue {
-		delete(ls.current, l.address)
+		delete(ls.current, l.route)
 	}
 	return isDue
 }
@@ -85,10 +91,10 @@ func (ls *links) retire(l *link) bool {
 func (ls *links) restore(old, successor *link) bool {
 	ls.mu.Lock()
 	defer ls.mu.Unlock()
-	if ls.current[old.address] == successor {
-		ls.current[old.address] = old
+	if ls.current[old.route] == successor {
+		ls.current[old.route] = old
 	}
-	return ls.current[old.address] == old
+	return ls.current[old.route] == old
 }
 
 func (ls *links) release(l *link) {
@@ -102,17 +108,17 @@ func (ls *links) release(l *link) {
 func (ls *links) replace(old *link, conn *grpc.ClientConn) bool {
 	ls.mu.Lock()
 	defer ls.mu.Unlock()
-	if ls.open == nil || ls.current[old.address] != old {
+	if ls.open == nil || ls.current[old.route] != old {
 		return false
 	}
-	l := &link{conn: conn, address: old.address, tls: old.tls, opened: time.Now()}
-	ls.current[l.address], ls.open[l] = l, struct{}{}
+	l := &link{conn: conn, route: old.route, tls: old.tls, opened: time.Now()}
+	ls.current[l.route], ls.open[l] = l, struct{}{}
 	ls.closeIfUnused(old)
 	return true
 }
 
 func (ls *links) closeIfUnused(l *link) {
-	if _, open := ls.open[l]; open && l.users == 0 && ls.current[l.address] != l {
+	if _, open := ls.open[l]; open && l.users == 0 && ls.current[l.route] != l {
 		delete(ls.open, l)
 		// Closing a TLS connection may block, and other calls need the mutex.
 		go l.conn.Close()

@@ -86,7 +86,7 @@ func (ms *membership) withdraw(timeout time.Duration) {
 	ms.member.mu.Unlock()
 	for {
 		assignment := new(v1.Assignment)
-		err := ms.member.cluster.invoke(ctx, &call{method: v1.Pools_Heartbeat_FullMethodName}, request, assignment)
+		err := ms.member.cluster.invoke(ctx, &call{method: v1.Pools_Heartbeat_FullMethodName, isRenewal: true}, request, assignment)
 		if request.Released = append(assignment.Keep, assignment.Unload...); err != nil || len(request.Released) == 0 {
 			return
 		}
@@ -139,7 +139,7 @@ func (ms *membership) heartbeat() (left bool, err error) {
 		Leaving:  m.staying.Err() != nil,
 	}
 	m.mu.Unlock()
-	call := &call{method: v1.Pools_Heartbeat_FullMethodName, timeout: m.ttl, attemptTimeout: min(ms.interval, m.cluster.attemptTimeout)}
+	call := &call{method: v1.Pools_Heartbeat_FullMethodName, isRenewal: true, timeout: m.ttl, attemptTimeout: min(ms.interval, m.cluster.attemptTimeout)}
 	if err := m.cluster.invoke(ms.lease, call, request, assignment); err != nil {
 		return false, err
 	}

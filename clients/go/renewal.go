@@ -50,7 +50,7 @@ func (s *Session) inOneCall(ctx context.Context, a action, records []*sessionRec
 	for _, record := range records {
 		request.Records = append(request.Records, &v3.Held{Key: []byte(record.key), Revision: record.revision.message()})
 	}
-	call := &call{method: a.method, timeout: s.ttl, attemptTimeout: min(c.attemptTimeout, s.ttl/3)}
+	call := &call{method: a.method, timeout: s.ttl, attemptTimeout: min(c.attemptTimeout, s.ttl/3), isRenewal: a.method == renewing.method}
 	if err := c.invoke(ctx, call, request, response); err != nil {
 		return err
 	}

@@ -60,7 +60,7 @@ func (c *cluster) releaseRetired(old *link) {
 
 // chooseLink goes back to the old link if only that responds. It reports false if neither does.
 func (c *cluster) chooseLink(old *link) bool {
-	successor, err := c.links.acquire(old.address, c.credentials.current().tls)
+	successor, err := c.links.acquire(old.route, c.credentials.current().tls)
 	if err != nil {
 		return true
 	}

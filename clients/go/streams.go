@@ -49,7 +49,7 @@ func subscribe[M any, P message[M]](ctx context.Context, c *cluster, s subscript
 		err := c.ended(ctx)
 		for err == nil {
 			index := c.gateways.preferred.Load()
-			a = attempt{c.gateways.addresses[index], c.credentials.current(), c.attemptTimeout << min(failures, 3)}
+			a = attempt{route{address: c.gateways.addresses[index]}, c.credentials.current(), c.attemptTimeout << min(failures, 3)}
 			f := c.onLink(a, func(l *link) *failure {
 				return receive(ctx, l, a, s, func(response P) bool {
 					failures, judge.tooOld, last, hasWarned = 0, 0, nil, false

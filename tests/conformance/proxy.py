@@ -82,6 +82,7 @@ class Exchange:
     path: str
     request: bytes = b""
     fault: Fault | None = None
+    connection: object = None
     is_forwarded: bool = True
     has_response: bool = False
     is_replaced: bool = False
@@ -202,7 +203,7 @@ class Connection:
 
     def _request(self, kind, stream, content, encoded):
         if kind == HEADERS and stream not in self._streams:
-            self._streams[stream] = exchange = Exchange(dict(content)[":path"])
+            self._streams[stream] = exchange = Exchange(dict(content)[":path"], connection=self)
             self._proxy.exchanges.append(exchange)
             if self._proxy.is_old and not METHODS_OF_0_4.fullmatch(exchange.path):
                 exchange.is_forwarded = False

@@ -30,12 +30,16 @@ const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 /// window, it ends the connection with all calls on it. A watch that the program does not read must not get
 /// that far.
 const CONNECTION_WINDOW_BYTES: u32 = 64 * STREAM_WINDOW_BYTES;
+/// With so many attempts in flight, a renewal could wait too long behind them.
+const BUSY_ATTEMPTS: usize = 16;
 
 #[derive(Debug)]
 pub(crate) struct Gateways {
     addresses: Vec<String>,
-    /// `connections[gateway][i]`.
+    /// `connections[gateway][i]`. The first of each gateway is its spare connection, which carries only renewals.
     connections: Vec<Vec<Arc<Connection>>>,
+    /// How many attempts are [`Pending`].
+    in_flight: AtomicUsize,
     /// The gateway at which calls begin.
     current: AtomicUsize,
     /// The gateway that is tried after each. They form one cycle.
@@ -52,6 +56,8 @@ pub(crate) struct Gateways {
 pub(crate) struct Route {
     pub(crate) gateway: usize,
     connection: usize,
+    /// Set for the renewal of a busy client: how many of its attempts have failed.
+    renewal_failures: Option<usize>,
 }
 
 /// An attempt without a result. A caller whose own timeout is shorter than the attempt's drops it, and must not be
@@ -64,12 +70,14 @@ pub(crate) struct Pending<'a> {
 
 impl Pending<'_> {
     pub(crate) fn ended(self) {
+        self.gateways.in_flight.fetch_sub(1, Relaxed);
         std::mem::forget(self);
     }
 }
 
 impl Drop for Pending<'_> {
     fn drop(&mut self) {
+        self.gateways.in_flight.fetch_sub(1, Relaxed);
         let connection = self.gateways.connection(self.route);
         connection.search(Leave::IfIsolated);
         if connection.last_response_ms.load(Relaxed) < self.sent_ms {
@@ -97,7 +105,7 @@ impl Gateways {
         let connect = |endpoint: &Endpoint| {
             let connection =
                 |_| Connection::new(tls.map(ClientTls::grpc).unwrap_or_default(), endpoint.clone());
-            (0..connections_per_gateway.max(1)).map(connection).collect()
+            (0..=connections_per_gateway.max(1)).map(connection).collect()
         };
         let connections = endpoints.iter().map(connect).collect();
         let avoided_until_ms = addresses.iter().map(|_| AtomicU64::new(0)).collect();
@@ -108,6 +116,7 @@ impl Gateways {
         Ok(Self {
             addresses: addresses.to_vec(),
             connections,
+            in_flight: AtomicUsize::new(0),
             current: AtomicUsize::new(order[0]),
             successors,
             next_connection: AtomicUsize::new(0),
@@ -123,7 +132,7 @@ impl Gateways {
             .connections
             .iter()
             .map(|connections| async move {
-                let connected = connections[0].dialer.connected(&connections[0].endpoint).await;
+                let connected = connections[1].dialer.connected(&connections[1].endpoint).await;
                 connected.map_err(|error| self.not_connected(&error))
             })
             .collect();
@@ -171,20 +180,26 @@ impl Gateways {
         let current = self.current.load(Relaxed);
         let gateway = self.preferred_from(current);
         self.switch(current, gateway);
-        Route { gateway, connection: self.next_connection.fetch_add(1, Relaxed) }
+        Route { gateway, connection: self.next_connection.fetch_add(1, Relaxed), renewal_failures: None }
+    }
+
+    /// Where the renewal of a lease begins. That of a busy client takes the spare connection.
+    pub(crate) fn for_renewal(&self) -> Route {
+        let is_busy = self.in_flight.load(Relaxed) >= BUSY_ATTEMPTS;
+        Route { renewal_failures: is_busy.then_some(0), ..self.first() }
     }
 
     /// Another gateway each time, for a question that each answers from its own view.
     pub(crate) fn round_robin(&self) -> Route {
         let gateway = self.preferred_from(self.round_robin.fetch_add(1, Relaxed) % self.count());
-        Route { gateway, connection: 0 }
+        Route { gateway, connection: 0, renewal_failures: None }
     }
 
     /// Makes calls begin elsewhere. Returns the route of the next attempt.
     pub(crate) fn leave(&self, route: Route) -> Route {
         let gateway = self.preferred_from(self.successors[route.gateway]);
         self.switch(route.gateway, gateway);
-        Route { gateway, connection: route.connection }
+        Route { gateway, renewal_failures: route.renewal_failures.map(|failures| failures + 1), ..route }
     }
 
     /// Where to resume a stream that has ended. Another gateway may reach a leader that this one does not.
@@ -214,6 +229,7 @@ impl Gateways {
     }
 
     pub(crate) fn pending(&self, route: Route) -> Pending<'_> {
+        self.in_flight.fetch_add(1, Relaxed);
         Pending { gateways: self, route, sent_ms: self.now_ms() }
     }
 
@@ -265,7 +281,10 @@ impl Gateways {
 
     fn connection(&self, route: Route) -> &Arc<Connection> {
         let connections = &self.connections[route.gateway % self.connections.len()];
-        &connections[route.connection % connections.len()]
+        // A new connection may be refused, so every other round of the gateways uses the usual ones.
+        let is_spare =
+            route.renewal_failures.is_some_and(|failures| (failures / self.count()).is_multiple_of(2));
+        &connections[if is_spare { 0 } else { 1 + route.connection % (connections.len() - 1) }]
     }
 
     pub(crate) fn count(&self) -> usize {

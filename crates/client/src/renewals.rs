@@ -64,11 +64,11 @@ async fn call(core: &Core, action: Action<'_>, records: Vec<Located>) -> Result<
             response => Ok(response?.map(Some)),
         }
     };
-    let name = match action {
-        Action::Renew(_) => "renew",
-        Action::Release => "release",
+    let (name, mut route) = match action {
+        Action::Renew(_) => ("renew", core.gateways.for_renewal()),
+        Action::Release => ("release", core.gateways.first()),
     };
-    if let Some(response) = core.call(name, request, attempt).await? {
+    if let Some(response) = core.call_until(&mut route, core.deadline(), 0, name, request, attempt).await? {
         let lost = response.lost.iter().filter_map(|index| records.get(*index as usize));
         return Ok(lost.map(|(held, _)| held.clone()).collect());
     }

@@ -1,6 +1,7 @@
 """One module for each part of the contract."""
 
 from . import (
+    busy_clients,
     calls,
     closing,
     credentials,
@@ -16,6 +17,7 @@ from . import (
 )
 
 __all__ = [
+    "busy_clients",
     "calls",
     "closing",
     "credentials",

@@ -5,7 +5,7 @@ import random
 import time
 from collections.abc import Generator
 from dataclasses import dataclass
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 import grpc
 from google.protobuf.message import Message
@@ -25,6 +25,9 @@ _RESPONSE_SECONDS_MIN = 2
 _UPGRADE_INTERVAL = 30
 # Their responses in `evenkeel.v1` decode as those of `evenkeel.v2`.
 _ALSO_IN_V1 = ("v2.Records/Get", "v2.Records/List", "v2.Records/Watch")
+# With so many attempts in flight, a renewal could wait too long behind them.
+_BUSY_ATTEMPTS = 16
+_RENEWALS = ("v3.Records/Renew", "v1.Pools/Heartbeat")
 _HEADERS = {
     "v1.Pools/Join": (("evenkeel-confirms-offers", "true"),),
     "v1.Pools/WatchPool": (("evenkeel-progress", "true"),),
@@ -65,7 +68,14 @@ class Wait:
         )
 
 
-@dataclass
+class Route(NamedTuple):
+    """One of the two connections to a gateway. The spare one carries only the renewals of a busy client."""
+
+    gateway: int
+    is_spare: bool = False
+
+
+@dataclass(eq=False)
 class Attempt:
     """One request to one gateway. Its result is the encoded response, or a `Status`."""
 
@@ -75,6 +85,11 @@ class Attempt:
     timeout: float | None
     metadata: tuple[tuple[str, str], ...]
     identity: object
+    is_spare: bool = False
+
+    @property
+    def route(self) -> Route:
+        return Route(self.gateway, self.is_spare)
 
 
 @dataclass
@@ -109,6 +124,7 @@ class Calls:
         # The gateway that responded last, and when.
         self.preferred, self._responded_at = self._order[0], 0.0
         self._old_until: dict[int, float] = {}
+        self._in_flight: set[Attempt] = set()
 
     def call(
         self,
@@ -144,6 +160,9 @@ class Calls:
             sent, earlier = now(), doubt.since
             # Under load responses are late, and a retry adds to the load. So attempts get longer.
             attempt = self.attempt(gateway, method, encoded, max(min(max(first_wait, silence), deadline - sent), 0.001))
+            if method in _RENEWALS and len(self._in_flight) >= _BUSY_ATTEMPTS:
+                # A new connection may be refused, so every other round of the gateways uses the usual ones.
+                attempt.is_spare = failures // len(self._order) % 2 == 0
             if writes and earlier is None:
                 doubt.since = sent
             result = yield from self._await(attempt, sent)
@@ -191,6 +210,7 @@ class Calls:
         return _tls_problem.ONLY_TLS if (yield Probe(address, timeout)) else None
 
     def _await(self, attempt: Attempt, sent: float) -> Steps[bytes | Status]:
+        self._in_flight.add(attempt)
         try:
             result: bytes | Status = yield attempt
         except GeneratorExit:
@@ -198,6 +218,8 @@ class Calls:
             if self._responded_at < sent:
                 self.failed(attempt.gateway)
             raise
+        finally:
+            self._in_flight.discard(attempt)
         return result
 
     def attempt(self, gateway: int, method: str, request: bytes, timeout: float | None) -> Attempt:

@@ -9,7 +9,7 @@ import grpc
 from typing_extensions import Self
 
 from evenkeel import _search
-from evenkeel._calls import Attempt, Calls, Probe, Steps, T, now
+from evenkeel._calls import Attempt, Calls, Probe, Route, Steps, T, now
 from evenkeel._process import FORK_GATE, Holdings, Home, spawn
 from evenkeel._settings import Pem
 from evenkeel._status import CLOSED, DISCONNECTED, Status
@@ -21,10 +21,10 @@ from evenkeel._watchdog import Watchdog
 class Gateways:
     def __init__(self, calls: Calls) -> None:
         self.calls, self.holdings = calls, Holdings()
-        self._channels: dict[tuple[int, Pem], grpc.Channel] = {}
-        # By gateway: when the last search began and its thread, and the new connection that it is checking.
-        self._searches: dict[int, tuple[float, threading.Thread]] = {}
-        self._candidates: dict[int, grpc.Channel] = {}
+        self._channels: dict[tuple[Route, Pem], grpc.Channel] = {}
+        # By route: when the last search began and its thread, and the new connection that it is checking.
+        self._searches: dict[Route, tuple[float, threading.Thread]] = {}
+        self._candidates: dict[Route, grpc.Channel] = {}
         self._searching = threading.Lock()
         self._closed = False
 
@@ -60,56 +60,54 @@ class Gateways:
             return CLOSED
         with FORK_GATE.passage(self):
             try:
-                send: grpc.UnaryUnaryMultiCallable[bytes, bytes] = self.channel(attempt.gateway).unary_unary(
-                    attempt.path
-                )
+                send: grpc.UnaryUnaryMultiCallable[bytes, bytes] = self.channel(attempt.route).unary_unary(attempt.path)
                 return send(attempt.request, timeout=attempt.timeout, metadata=attempt.metadata)
             except grpc.RpcError as error:
-                return self.failed(attempt.gateway, error)
+                return self.failed(attempt.route, error)
             except ValueError:
                 return DISCONNECTED
 
-    def channel(self, gateway: int) -> grpc.Channel:
-        key = (gateway, self.calls.settings.pem)
+    def channel(self, route: Route) -> grpc.Channel:
+        key = (route, self.calls.settings.pem)
         if channel := self._channels.get(key):
             return channel
-        for outdated in [known for known in list(self._channels) if known[0] == gateway and known != key]:
+        for outdated in [known for known in list(self._channels) if known[0] == route and known != key]:
             with suppress(KeyError):
                 self._channels.pop(outdated).close()
-        channel = self._channels.setdefault(key, self._connect(gateway))
+        channel = self._channels.setdefault(key, self._connect(route))
         # `close` may have come before there was a channel to close.
         if self._closed:
             self.disconnect()
         return channel
 
-    def _connect(self, gateway: int, *options: tuple[str, str]) -> grpc.Channel:
+    def _connect(self, route: Route, *options: tuple[str, str]) -> grpc.Channel:
         settings = self.calls.settings
         if credentials := settings.credentials():
-            return grpc.secure_channel(settings.addresses[gateway], credentials, [*settings.options, *options])
-        return grpc.insecure_channel(settings.addresses[gateway], [*settings.options, *options])
+            return grpc.secure_channel(settings.addresses[route.gateway], credentials, [*settings.options, *options])
+        return grpc.insecure_channel(settings.addresses[route.gateway], [*settings.options, *options])
 
-    def failed(self, gateway: int, error: grpc.RpcError) -> Status:
+    def failed(self, route: Route, error: grpc.RpcError) -> Status:
         """Starts a search if one is due. The caller is inside the fork gate, so no child inherits a held lock."""
-        status, key = Status.of(error), (gateway, self.calls.settings.pem)
+        status, key = Status.of(error), (route, self.calls.settings.pem)
         if status.may_pass and key in self._channels:
             with self._searching:
-                last = self._searches.get(gateway)
+                last = self._searches.get(route)
                 if not last or (now() >= last[0] + _search.INTERVAL_SECONDS and not last[1].is_alive()):
                     # An interpreter that is exiting starts no threads.
                     with suppress(RuntimeError):
-                        self._searches[gateway] = (now(), spawn("search", self._search, key))
+                        self._searches[route] = (now(), spawn("search", self._search, key))
         return status
 
-    def _search(self, key: tuple[int, Pem]) -> None:
-        gateway = key[0]
+    def _search(self, key: tuple[Route, Pem]) -> None:
+        route = key[0]
         for pause in _search.pauses():
             with FORK_GATE.passage(self):
                 old = self._channels.get(key)
                 if not old or (health := _check(old, _search.SILENCE_SECONDS)) == _search.SERVING:
                     return
-                new = self._candidates[gateway] = self._connect(gateway, _search.SHUFFLE)
+                new = self._candidates[route] = self._connect(route, _search.SHUFFLE)
                 is_better = _check(new) == _search.SERVING and _check(old, _search.SILENCE_SECONDS) != _search.SERVING
-                if self._candidates.pop(gateway, None) and is_better and self._channels.get(key) is old:
+                if self._candidates.pop(route, None) and is_better and self._channels.get(key) is old:
                     self._channels[key] = new
                     old.close()
                     if self._closed:
@@ -173,7 +171,7 @@ class Stream(Generic[T]):
             try:
                 if self._call is None:
                     attempt = self._feed.open()
-                    start: Any = self._gateways.channel(attempt.gateway).unary_stream(attempt.path)
+                    start: Any = self._gateways.channel(attempt.route).unary_stream(attempt.path)
                     self._call = start(attempt.request, timeout=attempt.timeout, metadata=attempt.metadata)
                     # `close` may have come before there was a call to cancel.
                     if self._closed.is_set():
@@ -181,6 +179,7 @@ class Stream(Generic[T]):
                 with self._watchdog.limit(self._feed.expect(), self._call.cancel):
                     return next(self._call, ENDED)
             except grpc.RpcError as error:
-                return Status.of(error) if self._closed.is_set() else self._gateways.failed(self._feed.gateway, error)
+                route = Route(self._feed.gateway)
+                return Status.of(error) if self._closed.is_set() else self._gateways.failed(route, error)
             except ValueError:
                 return DISCONNECTED

@@ -350,7 +350,7 @@ impl Driver {
                 let sent = Instant::now();
                 Ok(pools(link.channel).heartbeat(request).await?.map(|assignment| (sent, assignment)))
             };
-            let route = &mut core.gateways.first();
+            let route = &mut core.gateways.for_renewal();
             core.call_until(route, Instant::now() + allowed, 0, "heartbeat", request, send).await
         })
     }

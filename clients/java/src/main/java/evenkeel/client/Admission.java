@@ -8,8 +8,7 @@ import java.util.concurrent.CompletableFuture;
 import java.util.function.LongFunction;
 
 /**
- * Limits the application's calls in flight, so that a burst neither times itself out nor delays a
- * renewal.
+ * Limits the application's calls in flight, so that a burst does not time itself out.
  *
  * <p>A call that takes much longer than the successful ones waits for something other than this
  * client's load, such as a leader. It goes on, but passes its slot to the next call.
@@ -19,11 +18,14 @@ final class Admission {
 
   private static final int SLOTS = 1_024;
 
-  /** A call takes another slot for so many bytes. A renewal shares the connection with them. */
+  /** A call takes another slot for so many bytes. */
   private static final int BYTES_PER_SLOT = 16 << 10;
 
   /** Leaves some of a connection's 16,384 streams to renewals and watches. */
   private static final int IN_FLIGHT_MAX = 15_000;
+
+  /** With so many calls in flight, a renewal could wait too long behind them. */
+  private static final int BUSY_CALLS = 16;
 
   private static final int WAITING_MAX = 100_000;
 
@@ -110,6 +112,10 @@ final class Admission {
         });
     admit();
     return result;
+  }
+
+  boolean isBusy() {
+    return inFlight >= BUSY_CALLS;
   }
 
   private void admit() {

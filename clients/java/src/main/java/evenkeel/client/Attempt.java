@@ -6,6 +6,10 @@ import java.util.function.BiConsumer;
 final class Attempt<T> {
   final Address address;
   final Credentials.Identity identity;
+
+  /** How often its call has tried all gateways before. */
+  final int round;
+
   final long began = Time.now();
   final long deadline;
 
@@ -22,11 +26,13 @@ final class Attempt<T> {
   Attempt(
       Address address,
       Credentials.Identity identity,
+      int round,
       long timeout,
       BiConsumer<Attempt<T>, T> succeeded,
       BiConsumer<Attempt<T>, Failure> failed) {
     this.address = address;
     this.identity = identity;
+    this.round = round;
     this.deadline = began + timeout;
     this.succeeded = succeeded;
     this.failed = failed;

@@ -121,6 +121,7 @@ final class Call<T> {
           new Attempt<T>(
               rotation.addresses.get(target),
               credentials.current,
+              failures / rotation.addresses.size(),
               limit,
               this::succeeded,
               this::failed);

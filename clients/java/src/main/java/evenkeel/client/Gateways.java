@@ -17,6 +17,9 @@ import java.util.function.Consumer;
 
 /** A client's way to the cluster: its connections, and the calls on them. */
 final class Gateways {
+  /** One of two connections to a gateway. The spare one carries the renewals of a busy client. */
+  private record Route(Address address, boolean isSpare) {}
+
   /** Occasional writers keep no stream open. It takes this many writes in flight. */
   private static final int WRITES_FOR_A_STREAM = 8;
 
@@ -33,7 +36,7 @@ final class Gateways {
 
   /** The locks that this client holds: a pool's by its name, and a key lock by its bytes. */
   final Map<Object, Expiry> locks = new HashMap<>();
-  private final Map<Address, Connection> connections = new HashMap<>();
+  private final Map<Route, Connection> connections = new HashMap<>();
   private final Map<Address, WriteStream> streams = new HashMap<>();
 
   /** Channels that were replaced, and still finish their calls. */
@@ -56,7 +59,9 @@ final class Gateways {
 
   <T> Call<T> call(MethodDescriptor<MessageLite, T> method, MessageLite request) {
     return call(
-        method, request, attempt -> connection(attempt.address).send(method, request, attempt));
+        method,
+        request,
+        attempt -> connection(route(method, attempt)).send(method, request, attempt));
   }
 
   private <T> Call<T> call(
@@ -82,23 +87,27 @@ final class Gateways {
   }
 
   Connection connection(Address address) {
-    Connection connection = connections.get(address);
+    return connection(new Route(address, false));
+  }
+
+  private Connection connection(Route route) {
+    Connection connection = connections.get(route);
     Connection better = connection == null ? null : connection.search.takeFound();
     if (better != null) {
-      connection = use(address, better);
+      connection = use(route, better);
     }
     return connection != null && connection.serves(credentials.current)
         ? connection
-        : use(address, new Connection(loop, address, credentials.current.tls()));
+        : use(route, new Connection(loop, route.address, credentials.current.tls()));
   }
 
-  private Connection use(Address address, Connection connection) {
-    Connection old = connections.put(address, connection);
+  private Connection use(Route route, Connection connection) {
+    Connection old = connections.put(route, connection);
     if (old != null) {
       retired.removeIf(ManagedChannel::isTerminated);
       retired.add(old.channel);
       if (old.wasHeard()) {
-        keepInReserve(address, old, Time.now() + Connection.DEAD_AFTER_MILLIS);
+        keepInReserve(route, old, Time.now() + Connection.DEAD_AFTER_MILLIS);
       } else {
         old.close();
       }
@@ -107,8 +116,8 @@ final class Gateways {
   }
 
   /** Keeps a connection that was replaced until it or a successor responds. */
-  private void keepInReserve(Address address, Connection old, long until) {
-    Connection successor = connections.get(address);
+  private void keepInReserve(Route route, Connection old, long until) {
+    Connection successor = connections.get(route);
     if (successor == null || !old.isConnected() || Time.now() >= until) {
       old.close();
       return;
@@ -116,29 +125,35 @@ final class Gateways {
     successor.check(
         health -> {
           if (health == 0) {
-            goBackIfItResponds(address, old, until);
+            goBackIfItResponds(route, old, until);
           } else {
             old.close();
           }
         });
   }
 
-  private void goBackIfItResponds(Address address, Connection old, long until) {
+  private void goBackIfItResponds(Route route, Connection old, long until) {
     old.check(
         health -> {
           if (health == 0) {
-            loop.schedule(RESERVE_CHECK_MILLIS, () -> keepInReserve(address, old, until));
+            loop.schedule(RESERVE_CHECK_MILLIS, () -> keepInReserve(route, old, until));
             return;
           }
-          Connection current = connections.get(address);
+          Connection current = connections.get(route);
           old.heard();
           if (current != null && !current.wasHeard() && old.serves(credentials.current)) {
             retired.remove(old.channel);
-            use(address, old);
+            use(route, old);
           } else {
             old.close();
           }
         });
+  }
+
+  private Route route(MethodDescriptor<MessageLite, ?> method, Attempt<?> attempt) {
+    boolean isRenewal = method.equals(Methods.RENEW) || method.equals(Methods.HEARTBEAT);
+    // A new connection may be refused, so every other round uses the usual ones.
+    return new Route(attempt.address, isRenewal && admission.isBusy() && attempt.round % 2 == 0);
   }
 
   /** The id for one write and all its attempts. */
