@@ -7,11 +7,13 @@
 //! never completes them shuts nobody out. The shares of n connections add up to at most 1 + ln n limits,
 //! and one call each.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use evenkeel_transport::Connection;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::refusals::Refusal;
 
@@ -25,10 +27,11 @@ pub(crate) struct Arrivals {
 
 #[derive(Default)]
 struct Counts {
-    /// The sum of the counts in `by_connection`.
+    /// The sum of the lengths in `by_connection`.
     total: usize,
-    /// Only connections that have such calls, by [`key`].
-    by_connection: HashMap<usize, usize>,
+    /// Only connections that have such calls, by [`key`], with the times at which those began. Any call that ends takes
+    /// the oldest time with it, so one stalled call does not look like a queue.
+    by_connection: HashMap<usize, VecDeque<Instant>>,
 }
 
 /// Counts one call until it is dropped.
@@ -36,6 +39,8 @@ pub(crate) struct Arrival {
     counts: Arc<Mutex<Counts>>,
     /// Keeps the allocation alive, so that no other connection can get the address that serves as its key.
     connection: Arc<Connection>,
+    /// For how long the bodies of the connection's earlier calls have been arriving.
+    pub(crate) body_time: Duration,
 }
 
 fn key(connection: &Arc<Connection>) -> usize {
@@ -51,12 +56,13 @@ impl Arrivals {
         let Counts { total, by_connection } = &mut *self.counts.lock();
         let connections = by_connection.len();
         let own = by_connection.entry(key(connection)).or_default();
-        if *total >= self.limit && *own * connections >= self.limit {
+        if *total >= self.limit && own.len() * connections >= self.limit {
             return Err(Refusal::TooManyInFlight { in_flight_max: self.limit });
         }
-        *own += 1;
+        own.push_back(Instant::now());
         *total += 1;
-        Ok(Arrival { counts: Arc::clone(&self.counts), connection: Arc::clone(connection) })
+        let body_time = own[own.len() - 1] - own[0];
+        Ok(Arrival { counts: Arc::clone(&self.counts), connection: Arc::clone(connection), body_time })
     }
 }
 
@@ -64,9 +70,9 @@ impl Drop for Arrival {
     fn drop(&mut self) {
         let Counts { total, by_connection } = &mut *self.counts.lock();
         let own = by_connection.entry(key(&self.connection)).or_default();
-        *own -= 1;
+        own.pop_front();
         *total -= 1;
-        if *own == 0 {
+        if own.is_empty() {
             by_connection.remove(&key(&self.connection));
         }
         debug_assert_eq!(*total == 0, by_connection.is_empty(), "every call counts for one connection");

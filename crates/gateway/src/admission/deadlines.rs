@@ -17,13 +17,22 @@ pub(crate) fn less_margin(given: Duration) -> Duration {
     given - DEADLINE_MARGIN_MAX.min(given / 10)
 }
 
-/// Refuses a call that has spent a quarter of its time behind others of its connection, unless it is a renewal. That
-/// costs far less than serving it, so the connection catches up.
-pub(crate) fn check_wait<B>(request: &http::Request<B>, most: Duration) -> Result<(), Refusal> {
-    let Some(Arrived { waited: Some(waited), .. }) = request.extensions().get() else { return Ok(()) };
+/// Refuses a call that would spend a quarter of its time behind others of its connection, unless it is a renewal. That
+/// costs far less than serving it, so the connection catches up. `body_time` is what the bodies of those take to arrive.
+/// It counts only while the gateway is the cause.
+pub(crate) fn check_wait<B>(
+    request: &http::Request<B>,
+    body_time: Duration,
+    most: Duration,
+) -> Result<(), Refusal> {
+    let Some(Arrived { waited, backlog_for, .. }) = request.extensions().get() else { return Ok(()) };
+    let wait = waited.unwrap_or_default() + body_time.min(*backlog_for);
+    if wait.is_zero() {
+        return Ok(());
+    }
     let given =
         request.headers().get("grpc-timeout").and_then(|value| parse_grpc_timeout(value.to_str().ok()?));
-    let is_late = *waited > given.unwrap_or(most).min(most) / 4;
+    let is_late = wait > given.unwrap_or(most).min(most) / 4;
     if is_late && !request.uri().path().ends_with("/Renew") {
         Err(Refusal::GatewayOverloaded)
     } else {
@@ -73,10 +82,34 @@ mod tests {
         for (header, left_ms) in [("2S", 450), ("1S", 0), ("1H", 10_000)] {
             let mut request = Request::new(());
             request.metadata_mut().insert("grpc-timeout", header.parse().unwrap());
-            request.extensions_mut().insert(Arrived { at: Instant::now(), waited: None });
+            request.extensions_mut().insert(Arrived {
+                at: Instant::now(),
+                waited: None,
+                backlog_for: Duration::ZERO,
+            });
             tokio::time::advance(Duration::from_millis(1_500)).await;
             let left = deadline(&request, Duration::from_secs(10)) - Instant::now();
             assert_eq!(left, Duration::from_millis(left_ms), "{header}");
+        }
+    }
+
+    #[test]
+    fn slow_bodies_refuse_a_call_only_behind_a_backlog() {
+        let ms = Duration::from_millis;
+        for (path, body_ms, backlog_ms, is_refused) in [
+            ("/Put", 300, 9_000, false),
+            ("/Put", 450, 9_000, true),
+            ("/Put", 1_900, 0, false),
+            ("/Renew", 450, 9_000, false),
+        ] {
+            let arrived = Arrived { at: Instant::now(), waited: Some(ms(100)), backlog_for: ms(backlog_ms) };
+            let request =
+                http::Request::post(path).header("grpc-timeout", "2S").extension(arrived).body(()).unwrap();
+            assert_eq!(
+                check_wait(&request, ms(body_ms), ms(10_000)).is_err(),
+                is_refused,
+                "{path}, {body_ms} ms"
+            );
         }
     }
 

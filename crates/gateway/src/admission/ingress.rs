@@ -36,6 +36,9 @@ const SHORT_TURN_BYTES: usize = 4 << 10;
 const SHORT_FOR: Duration = Duration::from_secs(1);
 const BEHIND: Duration = Duration::from_millis(50);
 const MANY_CALLS: usize = 8;
+/// A connection has a backlog once it has started so many calls without ever being read to its end. Large requests need
+/// many turns for that.
+const BACKLOG_CALLS: usize = 16;
 /// So many bytes take about as much CPU as a call.
 const BYTES_PER_CALL: usize = 4 << 10;
 /// Turns also become short if one has started so many calls, and the runtime then needs [`BEHIND`] for what is ready.
@@ -47,6 +50,8 @@ pub(crate) struct Arrived {
     pub(crate) at: Instant,
     /// For how long it then waited for its connection's turn, if that was behind.
     pub(crate) waited: Option<Duration>,
+    /// For how long its connection has had a backlog. That of a slow link has none, because the gateway keeps up.
+    pub(crate) backlog_for: Duration,
 }
 
 /// What a connection shares with its calls.
@@ -56,13 +61,15 @@ pub(crate) struct Turn {
     bytes: AtomicUsize,
     /// For how long the bytes that were passed on last had waited.
     waited_ms: AtomicU64,
+    backlog_for_ms: AtomicU64,
 }
 
 impl Turn {
     pub(crate) fn begin_call(&self) -> Arrived {
         self.calls.fetch_add(1, Relaxed);
         let (now, waited) = (Instant::now(), self.waited());
-        Arrived { at: waited.and_then(|waited| now.checked_sub(waited)).unwrap_or(now), waited }
+        let backlog_for = Duration::from_millis(self.backlog_for_ms.load(Relaxed));
+        Arrived { at: waited.and_then(|waited| now.checked_sub(waited)).unwrap_or(now), waited, backlog_for }
     }
 
     /// What this turn has caused, in calls. The writes of a stream show only in its bytes.
@@ -93,6 +100,8 @@ pub(crate) struct Ingress<IO> {
     gate: ReadGate,
     /// Whether everything that has arrived was passed on. The next bytes then begin a new turn.
     is_drained: bool,
+    /// When the first turn ended that left something unread, and the calls since. `None` while it is drained.
+    undrained: Option<(Instant, usize)>,
     /// What was read ahead, and when. It precedes everything in `io`, and `failure`.
     ahead: VecDeque<(Instant, Bytes)>,
     ahead_bytes: usize,
@@ -111,6 +120,7 @@ impl<IO: AsyncRead + Unpin> Ingress<IO> {
             barrier: None,
             gate,
             is_drained: true,
+            undrained: None,
             ahead,
             ahead_bytes: 0,
             failure: None,
@@ -142,6 +152,17 @@ impl<IO: AsyncRead + Unpin> Ingress<IO> {
         if self.short_until.is_some() { SHORT_TURN_BYTES } else { TURN_BYTES }
     }
 
+    /// Counts the calls of a turn that has left something unread. Returns whether there is a backlog.
+    fn note_undrained(&mut self, calls: usize) -> bool {
+        let (since, total) = self.undrained.get_or_insert_with(|| (Instant::now(), 0));
+        *total += calls;
+        let has_backlog = *total >= BACKLOG_CALLS && since.elapsed() >= BEHIND;
+        if has_backlog {
+            self.turn.backlog_for_ms.store(since.elapsed().as_millis() as u64, Relaxed);
+        }
+        has_backlog
+    }
+
     fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.left == 0 {
             let (since, barrier) = self.barrier.get_or_insert_with(|| {
@@ -160,8 +181,8 @@ impl<IO: AsyncRead + Unpin> Ingress<IO> {
             let has_many_calls = calls >= MANY_CALLS;
             let has_delayed_others = calls >= TOO_MANY_CALLS && since.elapsed() >= BEHIND;
             self.barrier = None;
-            // Streams and large values are spared the copy.
-            if has_many_calls && !self.is_drained {
+            // Streams and a few large values are spared the copy.
+            if !self.is_drained && (self.note_undrained(calls) || has_many_calls) {
                 self.read_ahead(cx);
             }
             if has_delayed_others || has_many_calls && self.turn.waited().is_some() {
@@ -194,7 +215,8 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Ingress<IO> {
             return Poll::Ready(Err(failure));
         } else if Pin::new(&mut this.io).poll_read(cx, buffer)?.is_pending() {
             // HTTP/2 starts the calls after it has read them, and then asks for more.
-            this.is_drained = true;
+            (this.is_drained, this.undrained) = (true, None);
+            this.turn.backlog_for_ms.store(0, Relaxed);
             this.left = if this.turn.work() < CALLS_PER_PASS { this.turn_bytes() } else { 0 };
             return Poll::Pending;
         } else {
@@ -246,7 +268,7 @@ impl<IO: Connected> Connected for Ingress<IO> {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
-    use tokio::io::AsyncReadExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
 
@@ -273,5 +295,21 @@ mod tests {
             [(TURN_BYTES, None), (TURN_BYTES, None), (TURN_BYTES, Some(100)), (SHORT_TURN_BYTES, Some(200))]
         );
         assert!(received == sent && budget.available() == budget.capacity());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn large_requests_have_a_backlog_only_if_they_arrive_faster_than_they_are_read() {
+        for (bytes_per_turn, has_backlog) in [(TURN_BYTES / 2, false), (TURN_BYTES * 2, true)] {
+            let (mut client, socket) = tokio::io::duplex(READ_AHEAD_BYTES);
+            let mut ingress = Ingress::new(socket, Budget::new(READ_AHEAD_BYTES), ReadGate::default());
+            for _ in 0..2 * BACKLOG_CALLS {
+                client.write_all(&vec![0; bytes_per_turn]).await.unwrap();
+                while ingress.read(&mut [0; CHUNK_BYTES]).now_or_never().is_some() {}
+                ingress.turn.begin_call();
+                tokio::time::sleep(BEHIND).await;
+            }
+            let Arrived { waited, backlog_for, .. } = ingress.turn.begin_call();
+            assert_eq!((waited.is_some(), !backlog_for.is_zero()), (has_backlog, has_backlog));
+        }
     }
 }
