@@ -170,6 +170,7 @@ where
         let (caller, mut routes) = (Arc::clone(&peer), routes.clone());
         let service = service_fn(move |mut request: http::Request<Body>| {
             request.extensions_mut().insert(turn.begin_call());
+            request.extensions_mut().insert(Arc::clone(&turn));
             let call = caller.begin_call(request.headers());
             routes.call(request).inspect_ok(|response| call.end(response.headers()))
         });

@@ -17,9 +17,14 @@ pub(crate) fn less_margin(given: Duration) -> Duration {
     given - DEADLINE_MARGIN_MAX.min(given / 10)
 }
 
-/// Refuses a call that would spend a quarter of its time behind others of its connection, unless it is a renewal. That
-/// costs far less than serving it, so the connection catches up. `body_time` is what the bodies of those take to arrive.
-/// It counts only while the gateway is the cause.
+/// Whether to refuse a request that spends so long behind others of its connection. That costs far less than serving it,
+/// so the connection catches up.
+pub(crate) fn waits_too_long(wait: Duration, timeout: Duration) -> bool {
+    wait > timeout / 4
+}
+
+/// Refuses a call that [`waits_too_long`], unless it is a renewal. `body_time` is what the bodies of earlier calls take
+/// to arrive. It counts only while the gateway is the cause.
 pub(crate) fn check_wait<B>(
     request: &http::Request<B>,
     body_time: Duration,
@@ -32,7 +37,7 @@ pub(crate) fn check_wait<B>(
     }
     let given =
         request.headers().get("grpc-timeout").and_then(|value| parse_grpc_timeout(value.to_str().ok()?));
-    let is_late = wait > given.unwrap_or(most).min(most) / 4;
+    let is_late = waits_too_long(wait, given.unwrap_or(most).min(most));
     if is_late && !request.uri().path().ends_with("/Renew") {
         Err(Refusal::GatewayOverloaded)
     } else {

@@ -54,7 +54,7 @@ pub(crate) struct Arrived {
     pub(crate) backlog_for: Duration,
 }
 
-/// What a connection shares with its calls.
+/// What a connection shares with its calls. It is among their extensions.
 #[derive(Default)]
 pub(crate) struct Turn {
     calls: AtomicUsize,
@@ -83,7 +83,13 @@ impl Turn {
         self.calls.swap(0, Relaxed)
     }
 
-    fn waited(&self) -> Option<Duration> {
+    #[cfg(test)]
+    pub(crate) fn after_waiting(ms: u64) -> Arc<Self> {
+        Arc::new(Self { waited_ms: ms.into(), ..Self::default() })
+    }
+
+    /// For how long the latest bytes have waited for the connection's turn, if that is behind.
+    pub(crate) fn waited(&self) -> Option<Duration> {
         Some(Duration::from_millis(self.waited_ms.load(Relaxed))).filter(|waited| *waited >= BEHIND)
     }
 }
@@ -172,7 +178,7 @@ impl<IO: AsyncRead + Unpin> Ingress<IO> {
             });
             // The task is cancelled only when the runtime stops.
             if Pin::new(barrier).poll(cx).is_pending() {
-                if self.turn.calls.load(Relaxed) >= CALLS_PER_PASS && self.gate.is_full() {
+                if self.turn.work() >= CALLS_PER_PASS && self.gate.is_full() {
                     self.read_ahead(cx);
                 }
                 return Poll::Pending;

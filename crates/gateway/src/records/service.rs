@@ -369,8 +369,9 @@ impl RecordsService {
             Status::from(refusal)
         })?;
         let (router, limits, stopping) = (Arc::clone(&self.router), self.limits, self.stopping.clone());
+        let turn = request.extensions().get().cloned().unwrap_or_default();
         let inbound = (request.into_inner(), rights);
-        let responses = StreamedWriteResults::new(router, limits, inbound, stopping, open);
+        let responses = StreamedWriteResults::new(router, limits, inbound, turn, stopping, open);
         Ok(Response::new(DropIfUnread::new(responses, self.slow_watcher_timeout)))
     }
 

@@ -39,7 +39,8 @@ use super::stream_load::StreamLoad;
 use super::unread_backlog::UnreadBacklog;
 use super::writes::{Delivery, EncodedCommand, Source, Write};
 use crate::admission::budget::Permit;
-use crate::admission::deadlines::less_margin;
+use crate::admission::deadlines::{less_margin, waits_too_long};
+use crate::admission::ingress::Turn;
 use crate::admission::limits::{SEVERAL_PARTITIONS, check_request_id};
 use crate::links::limiter::Wait;
 use crate::links::write_stream::{Completion, Reply};
@@ -101,6 +102,9 @@ pub(crate) struct StreamedWriteResults<S> {
     /// Read, but not started yet.
     read: std::vec::IntoIter<StreamedWrite>,
     read_at: Instant,
+    /// For how long those had waited for their connection's `turn`.
+    waited: Duration,
+    turn: Arc<Turn>,
     backlog: UnreadBacklog,
     /// By number. Numbers only grow.
     in_flight: BTreeMap<u64, InFlight>,
@@ -135,6 +139,7 @@ where
         router: Arc<Router>,
         limits: Limits,
         (inbound, rights): (S, Rights),
+        turn: Arc<Turn>,
         stopping: CancellationToken,
         open: Permit,
     ) -> Self {
@@ -148,6 +153,8 @@ where
             inbound: Some(inbound),
             read: Vec::new().into_iter(),
             read_at: Instant::now(),
+            waited: Duration::ZERO,
+            turn,
             backlog: UnreadBacklog::default(),
             in_flight: BTreeMap::new(),
             next_number: 0,
@@ -211,12 +218,14 @@ where
             && operations.iter().filter_map(v3::BatchOperation::key).any(|key| moves(key))
     }
 
-    /// The deadline of a write that starts `now`. The client's timeout counts from when the write was read.
+    /// The deadline of a write that starts `now`. The client's timeout counts from when the write arrived.
     fn deadline(&self, timeout_ms: u32, now: Instant) -> Instant {
         let latest = now + self.router.park_timeout;
         match timeout_ms {
             0 => latest,
-            given => latest.min(self.read_at + less_margin(Duration::from_millis(given.into()))),
+            given => latest.min(
+                self.read_at + less_margin(Duration::from_millis(given.into())).saturating_sub(self.waited),
+            ),
         }
     }
 
@@ -232,10 +241,13 @@ where
             {
                 let is_shed = sheds && self.is_full();
                 let Some(write) = self.read.next() else { break };
-                self.backlog.set_timeout(Duration::from_millis(write.timeout_ms.into()));
+                let timeout = Duration::from_millis(write.timeout_ms.into());
+                self.backlog.set_timeout(timeout);
                 let tag = write.tag;
                 let started = if is_shed {
                     Err(Refusal::ShareOfCallsUsed { in_flight_max: self.router.in_flight_max() })
+                } else if !timeout.is_zero() && waits_too_long(self.waited, timeout) {
+                    Err(Refusal::GatewayOverloaded)
                 } else {
                     self.start(write, &topology, now)
                 };
@@ -257,6 +269,7 @@ where
                     }
                     self.read = message.writes.into_iter();
                     self.read_at = Instant::now();
+                    self.waited = self.turn.waited().unwrap_or_default();
                 }
                 Poll::Ready(Some(Err(status))) => {
                     self.inbound = None;
@@ -555,6 +568,7 @@ mod tests {
             Arc::clone(router),
             limits,
             (inbound, Rights::without_authentication()),
+            Arc::default(),
             CancellationToken::new(),
             open,
         )
@@ -631,6 +645,26 @@ mod tests {
         let Some(streamed_result::Result::Error(error)) = received.result else { panic!("{received:?}") };
         assert_eq!(error.reason, "NO_LEADER");
         assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn writes_that_have_waited_too_long_to_be_read_are_refused_at_once() {
+        let Leaderless { client, mut results, _publish, .. } = Leaderless::new();
+        results.turn = Turn::after_waiting(300);
+        let writes = [0, 1_000, 2_000].map(|timeout_ms| StreamedWrite {
+            tag: timeout_ms.into(),
+            operations: vec![delete(1)],
+            timeout_ms,
+            ..Default::default()
+        });
+        client.unbounded_send(Ok(StreamedWrites { writes: writes.into() })).unwrap();
+        let received = results.next().await.unwrap().unwrap().results;
+        let [StreamedResult { tag: 1_000, result: Some(streamed_result::Result::Error(error)) }] =
+            &received[..]
+        else {
+            panic!("{received:?}")
+        };
+        assert_eq!(error.reason, "TOO_MANY_IN_FLIGHT");
     }
 
     #[tokio::test(start_paused = true)]
