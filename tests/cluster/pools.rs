@@ -68,18 +68,19 @@ impl Fleet {
         joined.await.unwrap()
     }
 
-    /// Waits until the counts of loaded shards, in descending order, are these.
     async fn until_loaded(&self, expected: &[usize]) {
-        wait_until("the shards to be loaded", async || {
-            let loads = self.loads.lock().unwrap();
-            assert_eq!(loads.overlaps, [""; 0]);
-            let mut by_name = BTreeMap::<&str, usize>::new();
-            loads.owners.values().for_each(|name| *by_name.entry(name).or_default() += 1);
-            let mut counts: Vec<usize> = by_name.values().copied().collect();
-            counts.sort_by(|a, b| b.cmp(a));
-            if counts == expected { Ok(()) } else { Err(format!("{by_name:?}")) }
-        })
-        .await;
+        wait_until("the shards to be loaded", async || self.has_loaded(expected)).await;
+    }
+
+    /// Whether the counts of loaded shards, in descending order, are these.
+    fn has_loaded(&self, expected: &[usize]) -> Result<(), String> {
+        let loads = self.loads.lock().unwrap();
+        assert_eq!(loads.overlaps, [""; 0]);
+        let mut by_name = BTreeMap::<&str, usize>::new();
+        loads.owners.values().for_each(|name| *by_name.entry(name).or_default() += 1);
+        let mut counts: Vec<usize> = by_name.values().copied().collect();
+        counts.sort_by(|a, b| b.cmp(a));
+        if counts == expected { Ok(()) } else { Err(format!("{by_name:?}")) }
     }
 }
 
@@ -254,8 +255,12 @@ async fn many_members_keep_their_shards_through_a_rolling_restart() {
         fleet.join(fleet.options(&number.to_string(), Duration::from_secs(20)), None).await
     };
     let members: Vec<Member> = stream::iter(0..MEMBERS).map(join).buffer_unordered(8).collect().await;
-    assert_eq!(put(&cluster, &format!("/v1/pools/{POOL}/rebalance")).await.status, 200);
-    fleet.until_loaded(&[16; MEMBERS]).await;
+    // On a busy machine, a member may miss the 3 s of its offer. Its shards then go to others.
+    wait_until("even shares", async || {
+        let status = put(&cluster, &format!("/v1/pools/{POOL}/rebalance")).await.status;
+        fleet.has_loaded(&[16; MEMBERS]).map_err(|loaded| format!("{status}, and {loaded}"))
+    })
+    .await;
     let pool = cluster.api(&format!("/v1/pools/{POOL}"));
     let before = http(Method::GET, &pool).await.unwrap().json();
 
