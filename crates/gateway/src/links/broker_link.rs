@@ -478,12 +478,16 @@ impl BrokerLink {
 }
 
 fn profile_of(status: &ReportedStatus) -> BrokerProfile {
-    let base_ms = status.head.vitals.as_ref().map_or(0, |vitals| {
+    let (round_trip_ms, sync_ms) = status.head.vitals.as_ref().map_or((0, 0), |vitals| {
         let round_trip_ms = vitals.peers.iter().map(|peer| peer.round_trip_ms).max().unwrap_or(0);
         // Brokers before release 0.6.0 report only their own syncs, and only if they are slow.
-        round_trip_ms.saturating_add(vitals.longest_sync_ms.max(vitals.slow_sync_ms))
+        (round_trip_ms, vitals.longest_sync_ms.max(vitals.slow_sync_ms))
     });
-    BrokerProfile { base_latency: Duration::from_millis(base_ms.into()), replicas: status.replicas.len() }
+    BrokerProfile {
+        sync: Duration::from_millis(sync_ms.into()),
+        round_trip: Duration::from_millis(round_trip_ms.into()),
+        replicas: status.replicas.len(),
+    }
 }
 
 fn broker_client(channel: Channel, prefix: &AgentPrefix) -> BrokerClient<PrefixedChannel> {

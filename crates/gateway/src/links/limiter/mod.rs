@@ -122,7 +122,7 @@ impl<T> Limiter<T> {
 
     /// Sets the time of the calls that follow.
     pub(super) fn advance(&mut self, now: Instant, profile: BrokerProfile) {
-        self.window.profile = profile;
+        self.window.set_profile(profile);
         self.window.advance(now);
     }
 

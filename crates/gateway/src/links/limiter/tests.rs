@@ -52,16 +52,22 @@ struct Call {
 }
 
 /// `ready` gets the time at which the broker has worked on a request, and its tag. It says when the response arrives.
-fn run(clients: &[Client], base_ms: u64, ready: impl Fn(u64, u64) -> u64) -> Vec<Tally> {
+/// `round_trip_ms` says what the broker reports at a given time.
+fn run(
+    clients: &[Client],
+    round_trip_ms: impl Fn(u64) -> u64,
+    ready: impl Fn(u64, u64) -> u64,
+) -> Vec<Tally> {
     let start = Instant::now();
     let at = |ms| start + Duration::from_millis(ms);
-    let profile = BrokerProfile { base_latency: Duration::from_millis(base_ms), replicas: 12 };
     let mut gateways: [Limiter<Call>; 3] = std::array::from_fn(|_| Limiter::new(start));
     let mut tallies = vec![Tally::default(); clients.len()];
     let (mut broker, mut tags) = (VecDeque::<Queued<Call>>::new(), 0..);
     let mut responses = BTreeMap::<u64, Vec<Queued<Call>>>::new();
     let mut retries = BTreeMap::<u64, Vec<Call>>::new();
     for ms in 0..clients.iter().map(|client| client.during.end + client.timeout_ms).max().unwrap() + 2_000 {
+        let round_trip = Duration::from_millis(round_trip_ms(ms));
+        let profile = BrokerProfile { sync: Duration::ZERO, round_trip, replicas: 12 };
         gateways.iter_mut().for_each(|gateway| gateway.advance(at(ms), profile));
         for _ in 0..CAPACITY / 1_000 {
             let Some(mut served) = broker.pop_front() else { break };
@@ -122,7 +128,7 @@ fn run(clients: &[Client], base_ms: u64, ready: impl Fn(u64, u64) -> u64) -> Vec
 }
 
 fn run_nearby(clients: &[Client]) -> Vec<Tally> {
-    run(clients, 0, |ms, _| ms + 5)
+    run(clients, |_| 0, |ms, _| ms + 5)
 }
 
 #[track_caller]
@@ -205,10 +211,17 @@ fn distance_and_slow_disks_are_no_overload() {
     for latency in [70, 150, 300, 600, 1_200] {
         // Between brokers, which report it, and between the gateway and the broker.
         for reported in [latency / 2, latency, 0] {
-            let tally = run(&[client(1, CAPACITY * 9 / 10, 15_000)], reported, |ms, _| ms + latency)[0];
+            let tally = run(&[client(1, CAPACITY * 9 / 10, 15_000)], |_| reported, |ms, _| ms + latency)[0];
             assert!(tally.refusals == 0 && tally.late == 0, "{latency} ms, {reported} reported: {tally:?}");
         }
     }
+}
+
+#[test]
+fn round_trips_that_a_flood_lengthens_do_not_delay_others() {
+    let clients = [client(1, 10, 850), client(2, 2 * CAPACITY, 850)];
+    let light = run(&clients, |ms| if ms < 2_000 { 5 } else { 200 }, |ms, _| ms + 5)[0];
+    assert!(light.longest_ms < 300, "{light:?}");
 }
 
 #[test]
@@ -220,7 +233,7 @@ fn a_pause_is_no_overload() {
             let ready = |ms, tag: u64| {
                 if paused.contains(&ms) && tag.is_multiple_of(part) { paused.end } else { ms + 5 }
             };
-            assert_undisturbed(run(&[client(1, CAPACITY * 7 / 10, 15_000)], 0, ready)[0]);
+            assert_undisturbed(run(&[client(1, CAPACITY * 7 / 10, 15_000)], |_| 0, ready)[0]);
         }
     }
 }

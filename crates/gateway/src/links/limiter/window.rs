@@ -23,6 +23,8 @@ const ALLOWED_MIN: Duration = Duration::from_millis(200);
 const ALLOWED_PER_BASE: u32 = 4;
 /// A lack of CPU lengthens syncs and round trips too, by up to about this much.
 const BASE_IGNORED: Duration = Duration::from_millis(75);
+/// Overload lengthens round trips by up to about this much. Allowing for that would let in more load, and so on.
+const ROUND_TRIP_OF_OVERLOAD: Duration = Duration::from_millis(150);
 /// After so many times the allowed latency without any response, the broker is silent.
 const SILENT_AFTER: u32 = 2;
 /// After so many times the allowed latency, a request gives up its slot.
@@ -37,8 +39,9 @@ const SILENT_EXTRA: usize = 1_024;
 /// What a broker has reported about itself.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct BrokerProfile {
-    /// What a write takes without any queue: a sync and a round trip between brokers.
-    pub(crate) base_latency: Duration,
+    /// Without any queue, a write takes a sync and a round trip between brokers.
+    pub(crate) sync: Duration,
+    pub(crate) round_trip: Duration,
     /// Raft batches for each partition, so more of them need more requests in flight.
     pub(crate) replicas: usize,
 }
@@ -51,7 +54,9 @@ pub(super) struct Slot<O> {
 }
 
 pub(super) struct Window<O> {
-    pub(super) profile: BrokerProfile,
+    profile: BrokerProfile,
+    /// The shortest round trip that was reported since nothing was last in flight. At most that of `profile`.
+    unloaded_round_trip: Duration,
     pub(super) is_shedding: bool,
     /// The quickest response so far, which shows the distance from the gateway.
     quickest: Option<Duration>,
@@ -71,6 +76,7 @@ impl<O> Window<O> {
         let (profile, slots) = Default::default();
         Self {
             profile,
+            unloaded_round_trip: Duration::ZERO,
             is_shedding: false,
             quickest: None,
             recent: 0.0,
@@ -93,8 +99,19 @@ impl<O> Window<O> {
         }
     }
 
+    pub(super) fn set_profile(&mut self, profile: BrokerProfile) {
+        self.profile = profile;
+        if self.slots.is_empty() && !self.is_shedding || profile.round_trip < self.unloaded_round_trip {
+            self.unloaded_round_trip = profile.round_trip;
+        }
+    }
+
     fn allowed(&self) -> Duration {
-        let base = self.profile.base_latency.max(self.quickest.unwrap_or_default());
+        let BrokerProfile { sync, mut round_trip, .. } = self.profile;
+        if self.is_shedding {
+            round_trip = round_trip.saturating_sub(ROUND_TRIP_OF_OVERLOAD).max(self.unloaded_round_trip);
+        }
+        let base = (sync + round_trip).max(self.quickest.unwrap_or_default());
         ALLOWED_MIN + base.saturating_sub(BASE_IGNORED) * ALLOWED_PER_BASE
     }
 
