@@ -225,6 +225,15 @@ fn round_trips_that_a_flood_lengthens_do_not_delay_others() {
 }
 
 #[test]
+fn a_flood_gets_the_capacity_of_distant_brokers() {
+    for (round_trip, latency) in [(70, 140), (150, 150), (150, 300), (200, 400), (0, 200)] {
+        let clients = [Client { during: 0..60_000, ..client(1, 2 * CAPACITY, ATTEMPT_MS) }];
+        let flood = run(&clients, |_| round_trip, |ms, _| ms + latency)[0];
+        assert!(flood.refusals > 0 && flood.in_time >= 50 * CAPACITY, "{latency} ms: {flood:?}");
+    }
+}
+
+#[test]
 fn a_pause_is_no_overload() {
     for pause in [100, 300, 500, 1_000, 1_500] {
         // Of the whole broker, and of one partition in two or four.

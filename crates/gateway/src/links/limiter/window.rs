@@ -108,10 +108,13 @@ impl<O> Window<O> {
 
     fn allowed(&self) -> Duration {
         let BrokerProfile { sync, mut round_trip, .. } = self.profile;
+        let mut quickest = self.quickest.unwrap_or_default();
         if self.is_shedding {
             round_trip = round_trip.saturating_sub(ROUND_TRIP_OF_OVERLOAD).max(self.unloaded_round_trip);
+            // It includes the way from the gateway, on which no batch waits for another.
+            quickest = (quickest + BASE_IGNORED) / 2;
         }
-        let base = (sync + round_trip).max(self.quickest.unwrap_or_default());
+        let base = (sync + round_trip).max(quickest);
         ALLOWED_MIN + base.saturating_sub(BASE_IGNORED) * ALLOWED_PER_BASE
     }
 
@@ -126,7 +129,9 @@ impl<O> Window<O> {
 
     fn limit(&self) -> usize {
         // Doubling takes too long if round trips are slow, so each further millisecond adds a request to the floor.
-        let for_latency = (self.allowed() - ALLOWED_MIN).as_millis() as usize;
+        // Under overload, those would only lengthen the broker's queue.
+        let for_latency =
+            if self.is_shedding { 0 } else { (self.allowed() - ALLOWED_MIN).as_millis() as usize };
         FLOOR_MIN + self.profile.replicas / 2 + for_latency + self.recent as usize
     }
 
