@@ -143,13 +143,13 @@ impl<T> Limiter<T> {
     /// The next request that may leave, which then counts as in flight. Drops abandoned ones.
     pub(super) fn pop(&mut self, is_abandoned: impl Fn(&T) -> bool) -> Option<Queued<T>> {
         while self.queued > 0 {
-            let Some(next) = self.take_next() else {
+            let Some((next, is_light)) = self.take_next() else {
                 self.held_at = self.window.now();
                 break;
             };
             self.queued -= 1;
             if !is_abandoned(&next.request) {
-                self.window.sent(next.tag, next.wait.origin, next.cost);
+                self.window.sent(next.tag, next.wait.origin, next.cost, is_light);
                 return Some(next);
             }
             release(&mut self.flows, next.wait.origin, next.cost);
@@ -157,12 +157,13 @@ impl<T> Limiter<T> {
         None
     }
 
-    fn take_next(&mut self) -> Option<Queued<T>> {
+    /// Also returns whether the request is that of a light connection.
+    fn take_next(&mut self) -> Option<(Queued<T>, bool)> {
         if !self.exempt.is_empty() {
-            return self.exempt.pop_front();
+            return Some((self.exempt.pop_front()?, false));
         }
         if !self.light.is_empty() && self.window.has_light_slot(LIGHT_EXTRA) {
-            return self.light.pop_front();
+            return Some((self.light.pop_front()?, true));
         }
         if !self.window.has_slot() {
             return None;
@@ -173,7 +174,7 @@ impl<T> Limiter<T> {
         if let Some(second) = queue.get(1) {
             self.turns.push(id, second.cost);
         }
-        queue.pop_front()
+        Some((queue.pop_front()?, false))
     }
 
     pub(super) fn responded(&mut self, tag: u64) {

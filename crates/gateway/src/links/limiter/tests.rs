@@ -234,6 +234,27 @@ fn a_flood_gets_the_capacity_of_distant_brokers() {
 }
 
 #[test]
+fn light_connections_do_not_wait_between_bursts_of_responses() {
+    let from = Instant::now();
+    let request = |tag, id| {
+        let wait = Wait { origin: Origin::Connection(id), from, until: from + Duration::from_secs(1) };
+        Queued { tag, wait, cost: 1, request: () }
+    };
+    let send = |limiter: &mut Limiter<()>| -> Vec<u64> {
+        std::iter::from_fn(|| Some(limiter.pop(|()| false)?.tag)).collect()
+    };
+    let mut limiter = Limiter::new(from);
+    (0..1_000).for_each(|tag| limiter.push(request(tag, 0)));
+    for _ in 0..3 {
+        send(&mut limiter).into_iter().for_each(|tag| limiter.responded(tag));
+    }
+    assert_eq!(send(&mut limiter).len(), 256);
+    limiter.advance(from + Duration::from_millis(300), BrokerProfile::default());
+    (1_000..1_100).for_each(|tag| limiter.push(request(tag, tag)));
+    assert_eq!(send(&mut limiter), Vec::from_iter((1_000..).take(LIGHT_EXTRA)));
+}
+
+#[test]
 fn a_pause_is_no_overload() {
     for pause in [100, 300, 500, 1_000, 1_500] {
         // Of the whole broker, and of one partition in two or four.

@@ -50,6 +50,7 @@ pub(crate) struct BrokerProfile {
 pub(super) struct Slot<O> {
     pub(super) origin: O,
     pub(super) cost: usize,
+    is_light: bool,
     sent_at: Instant,
 }
 
@@ -67,6 +68,8 @@ pub(super) struct Window<O> {
     slots: BTreeMap<u64, Slot<O>>,
     /// The sum of their costs, so at least their number.
     in_flight: usize,
+    /// How many of them are light.
+    light: usize,
     /// Since when a response has been owed and none has come.
     silent_since: Option<Instant>,
 }
@@ -83,6 +86,7 @@ impl<O> Window<O> {
             now,
             slots,
             in_flight: 0,
+            light: 0,
             silent_since: None,
         }
     }
@@ -148,19 +152,21 @@ impl<O> Window<O> {
     }
 
     /// Whether a small request may be sent that is allowed to exceed the limit by `extra`. It goes by the number of
-    /// requests, because one large request can exceed the limit by far.
+    /// requests, because one large request can exceed the limit by far. The first `extra` always may, because the limit
+    /// falls below what is in flight between two bursts of responses.
     pub(super) fn has_light_slot(&self, extra: usize) -> bool {
-        self.slots.len() < self.limit() + extra || self.is_silent()
+        self.light < extra || self.slots.len() < self.limit() + extra || self.is_silent()
     }
 
     fn is_silent(&self) -> bool {
         self.silent_since.is_some_and(|since| self.now >= since + self.timeout(SILENT_AFTER))
     }
 
-    pub(super) fn sent(&mut self, tag: u64, origin: O, cost: usize) {
-        let earlier = self.slots.insert(tag, Slot { origin, cost, sent_at: self.now });
+    pub(super) fn sent(&mut self, tag: u64, origin: O, cost: usize, is_light: bool) {
+        let earlier = self.slots.insert(tag, Slot { origin, cost, is_light, sent_at: self.now });
         debug_assert!(earlier.is_none() && cost > 0, "a tag is sent once, and has a cost");
         self.in_flight += cost;
+        self.light += usize::from(is_light);
         self.silent_since.get_or_insert(self.now);
     }
 
@@ -173,6 +179,7 @@ impl<O> Window<O> {
         self.silent_since = (!self.slots.is_empty()).then_some(self.now);
         let slot = slot?;
         self.in_flight -= slot.cost;
+        self.light -= usize::from(slot.is_light);
         self.quickest = Some(self.quickest.unwrap_or(Duration::MAX).min(self.now - slot.sent_at));
         Some(slot)
     }
@@ -184,6 +191,7 @@ impl<O> Window<O> {
             let is_stuck = slot.sent_at <= sent_before;
             if is_stuck {
                 self.in_flight -= slot.cost;
+                self.light -= usize::from(slot.is_light);
                 freed(slot);
             }
             !is_stuck
