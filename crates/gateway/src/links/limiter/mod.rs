@@ -42,6 +42,9 @@ const FLOODING_PAUSE: Duration = Duration::from_millis(1_050);
 const FLOODING_SHARE: u32 = 8;
 /// A connection's refusals are forgotten when it has had none for this long.
 const REFUSALS_KEPT: Duration = Duration::from_secs(2);
+/// The broker counts as overloaded for this long after a refusal. A refused client goes on to the next gateway, and its
+/// flood returns once the others have refused it too.
+const SHEDDING_FOR: Duration = Duration::from_secs(10);
 /// A request may wait for one part in this many of its time for a network that cannot carry everything. Earlier frames
 /// are still in transit, and take some of the rest.
 const NETWORK_SHARE: u32 = 4;
@@ -106,6 +109,8 @@ pub(super) struct Limiter<T> {
     /// The requests in all queues.
     queued: usize,
     refusals: HashMap<u64, Refusals, FixedState>,
+    /// Until when the broker counts as overloaded.
+    shedding_until: Instant,
     /// When the window last kept a request from leaving. Whatever has waited since has waited for the network.
     held_at: Instant,
 }
@@ -113,7 +118,17 @@ pub(super) struct Limiter<T> {
 impl<T> Limiter<T> {
     pub(super) fn new(now: Instant) -> Self {
         let (exempt, light, flows, turns, refusals) = Default::default();
-        Self { window: Window::new(now), exempt, light, flows, turns, queued: 0, refusals, held_at: now }
+        Self {
+            window: Window::new(now),
+            exempt,
+            light,
+            flows,
+            turns,
+            queued: 0,
+            refusals,
+            shedding_until: now,
+            held_at: now,
+        }
     }
 
     pub(super) fn queued(&self) -> usize {
@@ -122,6 +137,7 @@ impl<T> Limiter<T> {
 
     /// Sets the time of the calls that follow.
     pub(super) fn advance(&mut self, now: Instant, profile: BrokerProfile) {
+        self.window.is_shedding = now < self.shedding_until;
         self.window.set_profile(profile);
         self.window.advance(now);
     }
@@ -189,11 +205,10 @@ impl<T> Limiter<T> {
         is_abandoned: impl Fn(&T) -> bool,
         mut shed: impl FnMut(&mut T, Duration),
     ) {
-        let Self { window, exempt, light, flows, turns, refusals, held_at, .. } = self;
+        let Self { window, exempt, light, flows, turns, refusals, shedding_until, held_at, .. } = self;
         window.free_stuck(|slot| release(flows, slot.origin, slot.cost));
         let (now, latency_max) = (window.now(), window.latency_max());
         refusals.retain(|_, refusals| now < refusals.last_at + REFUSALS_KEPT);
-        window.is_shedding = !refusals.is_empty();
         let connections = turns.count().max(1) as u32;
         let flooding = refusals.iter().filter(|(_, refusals)| refusals.retry_at > now + FLOODING_PAUSE);
         let flooding: BTreeSet<u64> = flooding.map(|(id, _)| *id).collect();
@@ -210,6 +225,9 @@ impl<T> Limiter<T> {
             } else if now - wait.from.max(*held_at) > whole / NETWORK_SHARE && waited <= wait_max {
                 shed(request, Duration::ZERO);
             } else if waited > wait_max {
+                if wait.origin != Origin::Exempt {
+                    *shedding_until = now + SHEDDING_FOR;
+                }
                 shed(request, next_pause(refusals, wait.origin, now, window.time_for(*cost) * connections));
             } else {
                 return true;

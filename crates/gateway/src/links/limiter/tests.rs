@@ -225,12 +225,31 @@ fn round_trips_that_a_flood_lengthens_do_not_delay_others() {
 }
 
 #[test]
+fn a_flood_that_returns_from_other_gateways_meets_a_short_queue() {
+    let mut clients = vec![Client { during: 7_000..18_000, ..client(1, 10, 850) }];
+    clients.extend((0..9).map(|turn| Client {
+        gateway: turn as usize % 3,
+        during: turn * 2_000..(turn + 1) * 2_000,
+        ..client(2, 2 * CAPACITY, 850)
+    }));
+    let light = run_nearby(&clients)[0];
+    assert!(light.longest_ms < 175, "{light:?}");
+}
+
+#[test]
 fn a_flood_gets_the_capacity_of_distant_brokers() {
     for (round_trip, latency) in [(70, 140), (150, 150), (150, 300), (200, 400), (0, 200)] {
         let clients = [Client { during: 0..60_000, ..client(1, 2 * CAPACITY, ATTEMPT_MS) }];
         let flood = run(&clients, |_| round_trip, |ms, _| ms + latency)[0];
         assert!(flood.refusals > 0 && flood.in_time >= 50 * CAPACITY, "{latency} ms: {flood:?}");
     }
+}
+
+#[test]
+fn a_flood_gets_the_capacity_if_each_write_waits_for_earlier_batches() {
+    let flood =
+        run(&[client(1, 2 * CAPACITY, 850)], |_| 60, |ms, tag| ms + if tag == 0 { 60 } else { 180 })[0];
+    assert!(flood.in_time >= 18 * CAPACITY, "{flood:?}");
 }
 
 #[test]

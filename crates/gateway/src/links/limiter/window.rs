@@ -19,6 +19,9 @@ use tokio::time::Instant;
 /// The latency that is allowed on a fast network with fast disks. Less would shrink Raft's batches, and the rate with
 /// them. More would not leave a request with a deadline of a second the time to succeed.
 const ALLOWED_MIN: Duration = Duration::from_millis(200);
+/// The same while requests are being shed. Light connections wait behind all that is in flight, and a broker that is short
+/// of CPU takes several times the average for some of it.
+const ALLOWED_WHILE_SHEDDING: Duration = Duration::from_millis(100);
 /// A write may wait for an earlier batch in the leader's batcher and in each WAL, before it takes its own time.
 const ALLOWED_PER_BASE: u32 = 4;
 /// A lack of CPU lengthens syncs and round trips too, by up to about this much.
@@ -61,7 +64,7 @@ pub(super) struct Window<O> {
     pub(super) is_shedding: bool,
     /// The quickest response so far, which shows the distance from the gateway.
     quickest: Option<Duration>,
-    /// The cost of what has completed within the allowed latency before `now`, as a sum that decays exponentially.
+    /// The cost of what has completed within the target latency before `now`, as a sum that decays exponentially.
     recent: f64,
     now: Instant,
     /// By tag.
@@ -98,7 +101,7 @@ impl<O> Window<O> {
     /// Moves the clock on. It never goes back.
     pub(super) fn advance(&mut self, now: Instant) {
         if now > self.now {
-            self.recent *= (-(now - self.now).div_duration_f64(self.allowed())).exp();
+            self.recent *= (-(now - self.now).div_duration_f64(self.target())).exp();
             self.now = now;
         }
     }
@@ -122,6 +125,17 @@ impl<O> Window<O> {
         ALLOWED_MIN + base.saturating_sub(BASE_IGNORED) * ALLOWED_PER_BASE
     }
 
+    /// The latency at which the limit aims.
+    fn target(&self) -> Duration {
+        let allowed = self.allowed();
+        if !self.is_shedding {
+            return allowed;
+        }
+        // Aiming below what a write takes without a queue would shrink the limit to its floor.
+        let pipelined = (self.profile.sync + self.unloaded_round_trip) * (ALLOWED_PER_BASE - 1);
+        pipelined.clamp(allowed - ALLOWED_MIN + ALLOWED_WHILE_SHEDDING, allowed)
+    }
+
     /// A request that is sent now should have its response well within this time.
     pub(super) fn latency_max(&self) -> Duration {
         self.allowed() * STUCK_AFTER
@@ -142,7 +156,7 @@ impl<O> Window<O> {
     /// About how much of the broker's time a request takes. The limit falls to its floor between two responses to large
     /// requests, and then says nothing about those.
     pub(super) fn time_for(&self, cost: usize) -> Duration {
-        self.allowed().mul_f64(cost as f64 / (self.limit() + cost) as f64)
+        self.target().mul_f64(cost as f64 / (self.limit() + cost) as f64)
     }
 
     /// Whether one more request may be sent, whatever it costs.
