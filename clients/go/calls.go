@@ -64,7 +64,7 @@ type cluster struct {
 	wasBusy atomic.Bool
 	// streamable counts the writes in flight that could share a stream.
 	streamable  atomic.Int32
-	largeWrites largeWrites
+	largeWrites *largeWrites
 
 	mu         sync.Mutex
 	background sync.WaitGroup
@@ -257,6 +257,9 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 		}
 		if f.isSilence() {
 			silence += a.timeout
+		}
+		if f.isShed() {
+			c.largeWrites.noteShed(time.Now())
 		}
 		// An attempt that the deadline has cut short says less than the one before, and a dead gateway less than TLS.
 		if last == nil || (!f.isSilence() || a.timeout >= patience) && (f.sent || !last.isAboutTLS) {

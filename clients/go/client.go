@@ -43,7 +43,7 @@ func New(opts ...Option) (*Client, error) {
 		return nil, err
 	}
 	c := &cluster{
-		largeWrites:    make(largeWrites, largeWritesMax),
+		largeWrites:    newLargeWrites(largeWritesMax),
 		gateways:       newRing(cfg.gateways),
 		apis:           newRing(cfg.apis),
 		timeout:        cfg.timeout,

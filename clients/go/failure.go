@@ -89,6 +89,11 @@ func (f *failure) isVerdict() bool {
 
 func (f *failure) isOverload() bool { return f.fromEvenkeel && f.code == codes.ResourceExhausted }
 
+// isShed reports whether the request was refused for the load, and not for a full disk or a missing leader.
+func (f *failure) isShed() bool {
+	return f.reason == "BROKER_OVERLOADED" || f.reason == "TOO_MANY_IN_FLIGHT"
+}
+
 // isSilence reports whether the attempt ran out of time without a response.
 func (f *failure) isSilence() bool { return !f.fromEvenkeel && f.code == codes.DeadlineExceeded }
 

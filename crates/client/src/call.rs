@@ -18,9 +18,12 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::attempts::{Attempts, GivenUp};
 use crate::connection::Link;
-use crate::error::{ClientError, Retry, did_nothing, is_exhausted, is_rejected_unread, retry_advice};
+use crate::error::{
+    ClientError, Retry, did_nothing, is_exhausted, is_rejected_unread, is_shed, retry_advice,
+};
 use crate::gateways::{Gateways, Route};
 use crate::lanes::{LANES_MAX, LaneGuard, Lanes};
+use crate::large_writes::LargeWrites;
 use crate::options::Options;
 use crate::rpc::{AttemptTimeout, cluster, new_request, records};
 
@@ -44,6 +47,7 @@ pub(crate) struct Core {
     pub(crate) gateways: Gateways,
     pub(crate) retries: AtomicU64,
     pub(crate) lanes: Arc<Lanes>,
+    large_writes: LargeWrites,
     /// Its receivers are the [`Cleanup`]s.
     pub(crate) cleanups: watch::Sender<()>,
 }
@@ -53,7 +57,14 @@ impl Core {
         let (tls, sends_token) = (options.tls.as_ref(), options.token.is_some());
         let gateways = Gateways::new(&options.gateways, options.connections_per_gateway, tls, sends_token)?;
         let lanes = Lanes::new(options.concurrent_writes_max.clamp(1, LANES_MAX));
-        Ok(Self { options, gateways, retries: AtomicU64::new(0), lanes, cleanups: watch::Sender::new(()) })
+        Ok(Self {
+            options,
+            gateways,
+            retries: AtomicU64::new(0),
+            lanes,
+            large_writes: LargeWrites::new(),
+            cleanups: watch::Sender::new(()),
+        })
     }
 
     pub(crate) async fn batch(&self, operations: Vec<BatchOperation>) -> Result<BatchResponse, ClientError> {
@@ -161,13 +172,23 @@ impl Core {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let attempt_timeout = self.options.attempt_timeout;
-        let bytes = message.encoded_len() + response_bytes;
+        let request_bytes = message.encoded_len();
         let (mut attempts, mut in_doubt) = (Attempts::among(self.gateways.count()), false);
+        let mut slot = None;
         loop {
+            // A write in doubt must go on until its outcome is known.
+            if slot.is_none() && !in_doubt && self.large_writes.needs_slot(request_bytes) {
+                slot = Box::pin(self.large_writes.slot(deadline)).await;
+                if slot.is_none() {
+                    let last = "the cluster is overloaded, and other large writes of this client were ahead; write less at once".into();
+                    let (timeout, attempts) = (self.options.call_timeout, attempts.count);
+                    return Err(ClientError::DeadlineExceeded { call, timeout, attempts, in_doubt, last });
+                }
+            }
             let sent = Instant::now();
             let timeout = timeout_of_attempt(
                 attempt_timeout,
-                bytes,
+                request_bytes + response_bytes,
                 attempts.silence,
                 deadline.saturating_duration_since(sent),
             );
@@ -193,6 +214,8 @@ impl Core {
             let trusts_none = problem.is_some_and(|problem| attempts.distrust(route.gateway, problem));
             if !is_exhausted(&status) {
                 self.gateways.failed(*route);
+            } else if is_shed(&status) {
+                self.large_writes.note_shed();
             }
             // A call with little time left says nothing about the connection.
             if sent.elapsed() >= timeout.max(attempt_timeout) {

@@ -38,6 +38,7 @@ mod gateways;
 mod health;
 mod key_lock;
 mod lanes;
+mod large_writes;
 mod mirror;
 mod observer;
 mod operation;

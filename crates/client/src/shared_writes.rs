@@ -37,7 +37,7 @@ const CALLS_MAX: usize = 8;
 const CALLS_IN_A_ROW_MAX: u32 = 64;
 const GAP_MAX: Duration = Duration::from_millis(250);
 /// A larger write is sent as a call: others on the stream would have to wait for it.
-const WRITE_BYTES_MAX: usize = 64 << 10;
+pub(crate) const WRITE_BYTES_MAX: usize = 64 << 10;
 /// Most writes, and bytes of them, in flight on a stream; the rest are sent as calls. A gateway reads only
 /// some of the writes that wait for a partition without a leader, and everything behind them on the stream
 /// waits too.

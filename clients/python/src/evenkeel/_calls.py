@@ -11,6 +11,7 @@ import grpc
 from google.protobuf.message import Message
 
 from evenkeel import _search, _tls_problem, errors
+from evenkeel._large_writes import LargeWrites
 from evenkeel._settings import Settings
 from evenkeel._status import CLOSED, Status
 
@@ -92,7 +93,7 @@ class Attempt:
         return Route(self.gateway, self.is_spare)
 
 
-@dataclass
+@dataclass(eq=False)
 class Doubt:
     """What the attempts of one write may have done. It outlives a call that is abandoned."""
 
@@ -125,6 +126,7 @@ class Calls:
         self.preferred, self._responded_at = self._order[0], 0.0
         self._old_until: dict[int, float] = {}
         self._in_flight: set[Attempt] = set()
+        self._large_writes = LargeWrites(now)
 
     def call(
         self,
@@ -151,12 +153,24 @@ class Calls:
         doubt: Doubt | None = None,
     ) -> Steps[tuple[Response, float]]:
         """Returns the response, and when the attempt that got it was sent."""
-        encoded, deadline = request.SerializeToString(), now() + timeout
+        try:
+            result, sent = yield from self._retry(method, request.SerializeToString(), timeout, attempt_timeout, doubt)
+        finally:
+            self._large_writes.leave(doubt)
+        return response.FromString(result), sent
+
+    def _retry(
+        self, method: str, encoded: bytes, timeout: float, attempt_timeout: float, doubt: Doubt | None
+    ) -> Steps[tuple[bytes, float]]:
+        deadline = now() + timeout
         first_wait = max(attempt_timeout, min(len(encoded) / _BYTES_PER_SECOND_MIN, timeout / 2))
         gateway, failures, silence, too_old = self.preferred, 0, 0.0, 0
         writes, doubt = doubt is not None, doubt or Doubt()
         tls_problems: dict[int, str] = {}
         while True:
+            # A write in doubt must go on until its outcome is known.
+            if writes and doubt.since is None:
+                yield from self._large_writes.admit(doubt, len(encoded), deadline)
             sent, earlier = now(), doubt.since
             # Under load responses are late, and a retry adds to the load. So attempts get longer.
             attempt = self.attempt(gateway, method, encoded, max(min(max(first_wait, silence), deadline - sent), 0.001))
@@ -168,8 +182,9 @@ class Calls:
             result = yield from self._await(attempt, sent)
             if not isinstance(result, Status):
                 self.preferred, self._responded_at = gateway, now()
-                return response.FromString(result), sent
+                return result, sent
             status, address = result, self.settings.addresses[gateway]
+            self._large_writes.note(status)
             if status is CLOSED or status.did_nothing:
                 # A leader that has the request id gives the outcome of an earlier attempt. Other refusals leave it open.
                 doubt.since = None if status.is_verdict else earlier

@@ -12,14 +12,21 @@ import java.util.function.LongFunction;
  *
  * <p>A call that takes much longer than the successful ones waits for something other than this
  * client's load, such as a leader. It goes on, but passes its slot to the next call.
+ *
+ * <p>Under overload, large writes are throttled: they take more slots, and keep them. A refused
+ * write has still sent its body, so retries of many would fill the connection, and later attempts
+ * would time out with an unknown outcome.
  */
 final class Admission {
-  private record Share(long began, int slots) {}
+  private record Share(long began, int slots, boolean isThrottled) {}
 
   private static final int SLOTS = 1_024;
 
   /** A call takes another slot for so many bytes. */
   private static final int BYTES_PER_SLOT = 16 << 10;
+
+  private static final int LARGE_BYTES = 64 << 10;
+  private static final int THROTTLED_SLOTS_MIN = SLOTS / 32;
 
   /** Leaves some of a connection's 16,384 streams to renewals and watches. */
   private static final int IN_FLIGHT_MAX = 15_000;
@@ -35,6 +42,8 @@ final class Admission {
    */
   private static final long RESERVE_MILLIS_MAX = 1_000;
 
+  private static final long THROTTLED_RESERVE_MILLIS_MAX = 4_000;
+
   /** A call keeps its slot for so many times the usual latency, within the two bounds below. */
   private static final int SLOT_LATENCIES = 4;
 
@@ -43,6 +52,7 @@ final class Admission {
   private static final long REVIEW_MILLIS = 20;
 
   private final Loop loop;
+  private final Rotation rotation;
   private final Set<Runnable> waiting = new LinkedHashSet<>();
 
   /** The calls that have slots. */
@@ -58,8 +68,9 @@ final class Admission {
   private int inFlight;
   private boolean isAdmitting;
 
-  Admission(Loop loop) {
+  Admission(Loop loop, Rotation rotation) {
     this.loop = loop;
+    this.rotation = rotation;
   }
 
   <T> CompletableFuture<T> run(Caller caller, LongFunction<CompletableFuture<T>> call) {
@@ -81,14 +92,17 @@ final class Admission {
         () -> {
           long began = Time.now();
           long left = deadline - began;
-          if (left <= Math.min(loop.timeout / 2, RESERVE_MILLIS_MAX)) {
+          boolean isThrottled = bytes > LARGE_BYTES && rotation.isOverloaded();
+          long reserve = isThrottled ? THROTTLED_RESERVE_MILLIS_MAX : RESERVE_MILLIS_MAX;
+          if (left <= Math.min(loop.timeout / 2, reserve)) {
             result.completeExceptionally(
                 new UnavailableException("the call waited behind others for most of its timeout"));
             return;
           }
           inFlight++;
           var slot = new Object();
-          var share = new Share(began, (int) Math.min(1 + bytes / BYTES_PER_SLOT, SLOTS / 4));
+          long slots = Math.max(1 + bytes / BYTES_PER_SLOT, isThrottled ? THROTTLED_SLOTS_MIN : 0);
+          var share = new Share(began, (int) Math.min(slots, SLOTS / 4), isThrottled);
           shares.put(slot, share);
           slotsTaken += share.slots;
           Futures.forward(Futures.start(() -> call.apply(left)), result);
@@ -138,7 +152,7 @@ final class Admission {
   private void freeSlotsOfSlowCalls() {
     long limit = Math.max(SLOT_MILLIS_MIN, Math.min(SLOT_LATENCIES * latency, SLOT_MILLIS_MAX));
     long now = Time.now();
-    shares.values().removeIf(share -> now - share.began >= limit);
+    shares.values().removeIf(share -> !share.isThrottled && now - share.began >= limit);
     slotsTaken = shares.values().stream().mapToInt(Share::slots).sum();
     isReviewDue = false;
     admit();

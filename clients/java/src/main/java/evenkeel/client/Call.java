@@ -152,6 +152,9 @@ final class Call<T> {
     if (failure.code() == Status.Code.DEADLINE_EXCEEDED) {
       silence += Time.now() - ended.began;
     }
+    if (failure.isShed()) {
+      rotation.noteShed();
+    }
     Futures.on(
         credentials.mayRetry(failure, ended.identity, loop),
         mayRetry -> {

@@ -133,6 +133,11 @@ record Failure(
     return code == Status.Code.RESOURCE_EXHAUSTED && !reason.isEmpty();
   }
 
+  /** Whether the request was refused for the load, and not for a full disk or a missing leader. */
+  boolean isShed() {
+    return reason.equals("BROKER_OVERLOADED") || reason.equals("TOO_MANY_IN_FLIGHT");
+  }
+
   boolean isTooOld() {
     return reason.equals("CLUSTER_VERSION_TOO_LOW");
   }

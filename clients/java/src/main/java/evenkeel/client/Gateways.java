@@ -53,7 +53,7 @@ final class Gateways {
     this.loop = loop;
     this.credentials = credentials;
     this.rotation = new Rotation(addresses);
-    this.admission = new Admission(loop);
+    this.admission = new Admission(loop, rotation);
     this.attemptTimeout = attemptTimeout;
   }
 
