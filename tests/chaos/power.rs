@@ -49,8 +49,11 @@ int fsync(int fd) {
 pub async fn run(mut cluster: Cluster, seed: u64, length: Duration) -> Findings {
     let late_syncs = preloaded(&cluster.site.folder, "late_syncs", LATE_SYNCS);
     for process in &mut cluster.processes {
-        // Takes effect at its next start.
-        process.environment.push(("LD_PRELOAD".into(), late_syncs.clone().into()));
+        // Takes effect at its next start. A drill still needs the library that slows the disk.
+        for (_, libraries) in process.environment.iter_mut().filter(|(name, _)| name == "LD_PRELOAD") {
+            libraries.push(":");
+            libraries.push(&late_syncs);
+        }
     }
     let mut round = Round::begin(cluster, seed).await;
     round.start_operator();
