@@ -1,5 +1,7 @@
 """A rolling upgrade from the first release."""
 
+import re
+
 import inputs
 from release import UPGRADE
 from waiting import equal, eventually
@@ -26,6 +28,13 @@ def renew_for_any_broker(terminal, create_secret):
     terminal.run(f"{create_secret} --dry-run=client -o yaml | kubectl replace -f -")
 
 
+def newest_cluster_version():
+    """As the manual lists it. Not every release adds one."""
+    page = (inputs.CHECKOUT / "docs/reference/compatibility.md").read_text()
+    section = page.split("\n## Cluster version\n")[1].split("\n## ")[0]
+    return re.findall(r"^\| ([\d.]+) \|", section, re.MULTILINE)[-1]
+
+
 def upgrade(release):
     """Upgrades from the chart and binary of 0.1.0 under load, and then grows the cluster."""
     terminal = release.terminal
@@ -47,7 +56,7 @@ def upgrade(release):
     with release.load() as load:
         terminal.follow("--set image.tag")
         eventually(lambda: assert_all_run(inputs.version(new)))
-        cluster_version = inputs.version(new).rpartition(".")[0]
+        cluster_version = newest_cluster_version()
         eventually(lambda: equal(gateway.get("/cluster/v2/brokers")["clusterVersion"], cluster_version))
         eventually(lambda: release.assert_brokers(3))
         equal(release.volumes(), volumes)
