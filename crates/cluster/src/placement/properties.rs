@@ -56,6 +56,19 @@ fn assert_sound(map: &ClusterMap, plan: &Plan, facts: &Facts) {
     }
 }
 
+/// What a cancelled change has done, if each group had time for so many swaps. A group without a finished swap
+/// keeps its priorities, because only the last write of a completed change sets those.
+fn cancelled(plan: &Plan, swaps_done: &[usize]) -> Plan {
+    let mut done = plan.clone();
+    done.groups.retain_mut(|group| {
+        group.swaps.truncate(swaps_done[group.id.0 as usize]);
+        let Some(last) = group.swaps.last() else { return false };
+        group.replicas.clone_from(&last.replicas);
+        true
+    });
+    done
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
@@ -103,17 +116,25 @@ proptest! {
     }
 
     #[test]
-    fn a_growth_that_was_cancelled_halfway_resumes_without_waste(map in clusters(), done: u32) {
+    fn a_growth_that_was_cancelled_halfway_resumes_without_waste(
+        map in clusters(),
+        swaps_done in prop::collection::vec(0usize..=3, 25),
+    ) {
         let first = map.members().count() as u64;
         let request = scale(first..first + 3, []);
         let (whole, _) = change(&map, &request);
-        let mut half = whole.clone();
-        half.groups.retain(|group| done >> group.id.0 & 1 == 1);
+        let half = cancelled(&whole, &swaps_done);
         let halfway = half.applied_to(&map);
         let (rest, after) = change(&halfway, &request);
         assert_sound(&halfway, &rest, &all_up(&map));
         prop_assert!(partition_copies(&half) + partition_copies(&rest) <= partition_copies(&whole));
         prop_assert!(difference(&loads(&after)) <= 1);
+        // Even replicas with uneven leaders look like an operator's ranking. Then the warning's remedy must work.
+        if difference(&leaders(&after, None)) > 1 {
+            prop_assert!(rest.warnings.iter().any(|warning| warning.contains("`evenkeel cluster even-out`")));
+            let (remedy, even) = change(&after, &even_out());
+            prop_assert!(partition_copies(&remedy) == 0 && difference(&leaders(&even, None)) <= 1);
+        }
     }
 
     #[test]
