@@ -49,7 +49,7 @@ install_proxies() {
     command -v haproxy || install_without_services haproxy haproxy
 }
 
-# The tools with which tests/chaos creates its networks.
+# The tools with which tests/e2e/chaos creates its networks.
 install_network_tools() {
     if ! command -v ip || ! command -v nft; then
         install_packages iproute2 nftables
@@ -58,7 +58,7 @@ install_network_tools() {
     nft --version
 }
 
-# The tools with which tests/chaos creates disks and cuts their power.
+# The tools with which tests/e2e/chaos creates disks and cuts their power.
 install_disk_tools() {
     if ! command -v xfs_io || ! command -v mkfs.ext4; then
         install_packages xfsprogs e2fsprogs
@@ -107,7 +107,7 @@ install_helm() {
     helm version --short
 }
 
-# Helm 3, and the API server on which tests/deployment upgrades the chart.
+# Helm 3, and the API server on which tests/e2e/packaging upgrades the chart.
 install_api_server() {
     local helm_3
     install_from_conda_forge kube-apiserver 'kubernetes-server=1.34' 'kubernetes-client=1.34' etcd
@@ -118,7 +118,7 @@ install_api_server() {
     "$EVENKEEL_HELM_3" version --short
 }
 
-# The tools with which tests/deployment runs the image and the compose files without an engine.
+# The tools with which tests/e2e/packaging runs the image and the compose files without an engine.
 install_container_tools() {
     local packages=() compose=(docker compose)
     # Docker brings its own runc, and installing the distribution's would remove the engine.

@@ -1,6 +1,6 @@
 //! The process tests of a plain `cargo test`: rebalancing and failover, and the main path of each other feature.
 //!
-//! Further cases belong in the suites of `tests/main.rs`, so that this run stays short.
+//! Further cases belong in the suites of `tests/e2e/main.rs`, so that this run stays short.
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test that cannot go on has failed")]
 
 mod automatic;

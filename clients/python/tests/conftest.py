@@ -1,6 +1,6 @@
 """Tests of what only the Python client has; tests/conformance has the rules of all clients.
 
-They use the cluster that tests/interfaces/python_client.rs starts, and names in these variables.
+They use the cluster that tests/e2e/interfaces/python_client.rs starts, and names in these variables.
 """
 
 import os

@@ -23,7 +23,7 @@ pub fn page_paths(folder: &str) -> Vec<String> {
     paths
 }
 
-/// The paths of all pages under `docs`, except the runbooks, which `tests/monitoring` checks.
+/// The paths of all pages under `docs`, except the runbooks, which `tests/e2e/monitoring` checks.
 pub fn manual_paths() -> Vec<String> {
     ["docs", "docs/operations", "docs/reference", "docs/internals"].into_iter().flat_map(page_paths).collect()
 }

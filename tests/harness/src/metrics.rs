@@ -44,13 +44,13 @@ impl Scrape {
     }
 
     /// The name, type and help text of each metric.
-    #[allow(dead_code, reason = "for tests/monitoring")]
+    #[allow(dead_code, reason = "for tests/e2e/monitoring")]
     pub fn families(&self) -> impl Iterator<Item = (&str, &str, Option<&String>)> {
         self.types.iter().map(|(name, kind)| (name.as_str(), kind.as_str(), self.help.get(name)))
     }
 
     /// The distinct combinations of a series' name and the names of its labels.
-    #[allow(dead_code, reason = "for tests/monitoring")]
+    #[allow(dead_code, reason = "for tests/e2e/monitoring")]
     pub fn label_names(&self) -> BTreeSet<(&str, BTreeSet<&str>)> {
         self.series.iter().map(|s| (s.name.as_str(), s.labels.keys().map(String::as_str).collect())).collect()
     }

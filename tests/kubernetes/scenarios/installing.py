@@ -8,7 +8,7 @@ from waiting import equal, eventually
 
 
 def assert_console_loads(release):
-    """Makes a browser's requests. tests/console covers what the page then does."""
+    """Makes a browser's requests. tests/e2e/console covers what the page then does."""
     visitor = release.gateway(None, host="localhost")
     page = visitor.call("GET", "/")
     files = re.findall(r'"(/console/[^"]+)"', page)

@@ -4,6 +4,7 @@
 mod chaos;
 mod cluster;
 mod console;
-mod deployment;
 mod interfaces;
+mod machines;
 mod monitoring;
+mod packaging;

@@ -4,19 +4,16 @@
 //! Tests that need other programs run only with `--include-ignored`. Image and package are built from the
 //! static binary that `EVENKEEL_STATIC_BINARY` names, or from the one that `deploy/static-binary.sh` has built.
 
-mod bridge;
+pub mod bridge;
 mod chart;
 mod compose;
 mod container_checks;
 mod containers;
 mod image;
-mod jobs;
-mod machines;
-mod ordinary_machines;
 mod package;
 mod probes;
 mod release;
 mod runc;
 mod supervised;
-mod tools;
+pub mod tools;
 mod units;

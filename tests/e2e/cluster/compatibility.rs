@@ -2,7 +2,7 @@
 //!
 //! The fixtures, and how they were recorded, are in `tests/fixtures`.
 
-#[path = "../fixtures/0.1.0/program.rs"]
+#[path = "../../fixtures/0.1.0/program.rs"]
 mod program_of_0_1_0;
 
 use std::collections::BTreeMap;

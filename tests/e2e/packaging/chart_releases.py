@@ -15,7 +15,7 @@ from pathlib import Path
 
 from api_server import ApiServer, Namespace, output, run, wait_for
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 CHART = "deploy/helm/evenkeel"
 RELEASES = {"0.1.0": "fc40081f", "0.3.0": "b9dc7f99", "0.4.0": "698922fa"}
 SECRET = "evenkeel-security"

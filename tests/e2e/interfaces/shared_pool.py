@@ -14,7 +14,7 @@ from pathlib import Path
 
 from local_processes import Processes, reserve_port, until
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 SHARDS, BROKERS = 24, 3
 # A monitor that is stalled for longer could not unload in time.
 TIMEOUT_SECONDS = 60

@@ -4,7 +4,7 @@
 use evenkeel_harness::{RELAXED_LEASE, require, slot};
 use serde_json::Value;
 
-use super::machines::Site;
+use super::site::Site;
 
 const DEPLOY: &str = "evenkeel deploy prod";
 const DRY_RUN: &str = "evenkeel deploy prod --dry-run";

@@ -7,7 +7,7 @@ use evenkeel_admin::client::contexts::{Context, Contexts};
 use evenkeel_harness::{Load, RELAXED_LEASE, page_text, parts, require, reserve_ports, slot, wait_until};
 use serde_json::Value;
 
-use super::machines::Site;
+use super::site::Site;
 
 const PAGE: &str = "docs/operations/install.md";
 const DEPLOY: &str = "evenkeel deploy prod";

@@ -27,7 +27,7 @@ fn rendered(versions: &[&str]) -> Objects {
         "this test needs helm-python-sdk and kubernetes-validate: install them from PyPI, and name that Python \
          in {PYTHON}"
     );
-    let script: PathBuf = at_root("tests/deployment/chart.py");
+    let script: PathBuf = at_root("tests/e2e/packaging/chart.py");
     let output = run(command(python, [script, at_root("deploy/helm/evenkeel")]).args(versions));
     let cases: Objects = serde_json::from_str(&output).unwrap();
     assert!(!cases.is_empty(), "nothing was rendered");
@@ -41,7 +41,7 @@ async fn upgrades_and_rollbacks_keep_the_ca_and_the_cluster() {
     let _machine = evenkeel_harness::whole_machine().await;
     let helm_3 =
         std::env::var(HELM_3).unwrap_or_else(|_| panic!("this test needs Helm 3: name it in {HELM_3}"));
-    let script = at_root("tests/deployment/chart_releases.py");
+    let script = at_root("tests/e2e/packaging/chart_releases.py");
     run(command("python3", ["-B"]).arg(script).args([env!("CARGO_BIN_EXE_evenkeel"), &helm_3, "helm"]));
 }
 

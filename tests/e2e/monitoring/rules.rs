@@ -15,7 +15,7 @@ const LONG_ALERT_TESTS: &str = "dashboards/rules/tests/alerts-over-a-day.test.ym
 const RECORDING_TESTS: &str = "dashboards/rules/tests/recording.test.yml";
 
 /// Metrics that only processes with certificates export. The pages about their alerts say so, and
-/// tests/cluster checks the metrics.
+/// tests/e2e/cluster checks the metrics.
 pub const EXPORTED_WITH_TLS: [&str; 2] =
     ["evenkeel_certificate_expiry_timestamp_seconds", "evenkeel_security_reloads_total"];
 

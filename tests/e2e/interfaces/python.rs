@@ -55,7 +55,7 @@ pub fn run(command: &mut Command) -> Result<(), String> {
 
 /// A file of this suite.
 pub fn file(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/interfaces").join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/e2e/interfaces").join(name)
 }
 
 /// The interpreter with the packages of `requirements.txt`.

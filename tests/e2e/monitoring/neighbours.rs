@@ -12,7 +12,7 @@ use super::dashboard::queries;
 use super::rules::{ALERTS, RECORDING, alerts, records, succeeds};
 use super::{at_root, read};
 
-const TABLE: &str = "tests/monitoring/neighbours.txt";
+const TABLE: &str = "tests/e2e/monitoring/neighbours.txt";
 /// The table's columns.
 const HEALTHY: usize = 0;
 const TROUBLED: usize = 1;

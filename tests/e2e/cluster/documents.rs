@@ -26,7 +26,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// The partitions of `evenkeel dev`.
 const PARTITIONS: u32 = 12;
 
-/// A watch never ends, so it is not run here. `tests/interfaces` reads such a stream.
+/// A watch never ends, so it is not run here. `tests/e2e/interfaces` reads such a stream.
 const ENDLESS_COMMAND: &str = "curl -sN -H 'Accept: text/event-stream'";
 
 /// A command as a page shows it, and the output shown below it.
@@ -540,11 +540,11 @@ const HOST_COMMANDS: [&str; 15] = [
     "du -sh /var/lib/",
     "kubectl ",
     "helm upgrade ",
-    // tests/cluster/divergence.rs has a replica to rebuild.
+    // tests/e2e/cluster/divergence.rs has a replica to rebuild.
     "evenkeel broker rebuild --config /etc/",
     // Would be remembered for whoever runs the tests.
     "evenkeel context ",
-    // tests/cluster/security.rs has certificates to inspect.
+    // tests/e2e/cluster/security.rs has certificates to inspect.
     "evenkeel tls inspect /etc/",
     "evenkeel tls inspect a.example.net",
     "evenkeel tls inspect c.example.net",

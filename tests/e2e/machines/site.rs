@@ -10,8 +10,8 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
-use super::bridge::Bridge;
-use super::tools::{at_root, command, run};
+use crate::packaging::bridge::Bridge;
+use crate::packaging::tools::{at_root, command, run};
 
 /// A deployment has several waits.
 const COMMAND_TIMEOUT: Duration = WAIT_TIMEOUT.saturating_mul(3);
@@ -82,7 +82,7 @@ impl Site {
 
     pub async fn boot(&mut self, machines: &str) {
         for machine in machines.chars() {
-            let (script, host) = (at_root("tests/deployment/machine.sh"), self.host(machine));
+            let (script, host) = (at_root("tests/e2e/machines/machine.sh"), self.host(machine));
             let mut boot = command("env", [""; 0]);
             if let Some(bridge) = &self.bridge {
                 // As on Debian, a machine's own name leads to a loopback address.

@@ -56,7 +56,7 @@ async fn stop(process: &mut Process) {
 /// The program makes its own checks.
 pub async fn python(caller: Caller) {
     caller.site.colocate("old/locks/").await;
-    let program = repository().join("tests/chaos/workloads/old_client.py").display().to_string();
+    let program = repository().join("tests/e2e/chaos/workloads/old_client.py").display().to_string();
     stop(&mut supervise(&caller, PYTHON, vec![program, PREFIX.to_owned()], "progress").await).await;
 }
 
