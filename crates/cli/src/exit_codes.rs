@@ -2,7 +2,7 @@
 
 use evenkeel_admin::failure::{EXIT_TIMED_OUT, EXIT_TRANSFERS_FAILED, EXIT_UNREACHABLE, EXIT_USAGE, Failure};
 use evenkeel_backup::Error as BackupError;
-use evenkeel_deploy::Error as DeployError;
+use evenkeel_provision::Error as ProvisionError;
 
 /// The exit code of every failure without one of its own.
 const EXIT_FAILED: u8 = 1;
@@ -34,7 +34,7 @@ impl Exit for BackupError {
     }
 }
 
-impl Exit for DeployError {
+impl Exit for ProvisionError {
     fn exit_code(&self) -> u8 {
         match self {
             Self::Invalid(_) => EXIT_USAGE,
@@ -69,8 +69,9 @@ mod tests {
     #[test]
     fn a_blocked_deployment_exits_with_its_lowest_code() {
         let problems =
-            vec![DeployError::Unreachable("a: down".into()), DeployError::Invalid("b: wrong".into())];
-        let failure = DeployError::Blocked { problems, effect: "nothing was changed".into() }.into_failure();
+            vec![ProvisionError::Unreachable("a: down".into()), ProvisionError::Invalid("b: wrong".into())];
+        let failure =
+            ProvisionError::Blocked { problems, effect: "nothing was changed".into() }.into_failure();
         assert_eq!((failure.code, failure.message.as_str()), (2, "a: down\nb: wrong\nnothing was changed"));
     }
 

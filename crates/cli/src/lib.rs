@@ -27,8 +27,8 @@ use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::{EXIT_CODES, Failure};
 use evenkeel_admin::output::format::PrintArgs;
 use evenkeel_admin::output::{note, suggestions};
-use evenkeel_deploy::{deploy, init, install, uninstall};
 use evenkeel_devtools::{bench, demo, dev};
+use evenkeel_provision::{init, install, rollout, uninstall};
 
 use crate::commands::backup::{self, restore};
 use crate::commands::pools::{self, elect, guard, lock};
@@ -67,7 +67,7 @@ enum Command {
     /// Describe a secured cluster in a directory, or change its machines
     Init(init::InitArgs),
     /// Install or change the cluster of such a directory over ssh; restarts only what must, one broker at a time
-    Deploy(deploy::DeployArgs),
+    Deploy(rollout::DeployArgs),
     /// Install one broker on this machine, and run it with systemd
     Install(install::InstallArgs),
     /// Stop this machine's broker and remove its service; the data stays
@@ -315,7 +315,7 @@ async fn run_command(command: Command, connection: &Connection) -> Result<(), Fa
         Command::Dev(args) => dev::run(args, connection).await,
         Command::Demo(args) => demo::run(args).await,
         Command::Init(args) => Box::pin(init::run(&args, &OwnRelease)).await.map_err(Exit::into_failure),
-        Command::Deploy(args) => Box::pin(deploy::run(&args, &OwnRelease)).await.map_err(Exit::into_failure),
+        Command::Deploy(args) => Box::pin(rollout::run(&args, &OwnRelease)).await.map_err(Exit::into_failure),
         Command::Uninstall(args) => uninstall::run(&args, &OwnRelease).map_err(Exit::into_failure),
         Command::Install(args) => install::run(&args, &OwnRelease).map_err(Exit::into_failure),
         Command::Broker(args) => serve::broker(*args).await,

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use evenkeel_deploy::broker::{Check, Listeners, Ports, Settings, SettingsReader};
+use evenkeel_provision::broker::{Check, Listeners, Ports, Settings, SettingsReader};
 
 use crate::broker_settings::BrokerSettings;
 
@@ -61,7 +61,7 @@ fn for_deployment(
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_deploy::broker::{PARTITIONS, REPLICATION_FACTOR};
+    use evenkeel_provision::broker::{PARTITIONS, REPLICATION_FACTOR};
 
     use super::*;
 

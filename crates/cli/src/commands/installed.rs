@@ -4,7 +4,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::write_out;
 use evenkeel_admin::prometheus_rules::{ALERTS, RECORDING};
-use evenkeel_deploy::shipped::BROKER_UNIT;
+use evenkeel_provision::shipped::BROKER_UNIT;
 
 const DASHBOARD: &str = include_str!("../../../../dashboards/evenkeel.json");
 const GATEWAY_UNIT: &str = include_str!("../../../../deploy/evenkeel-gateway.service");

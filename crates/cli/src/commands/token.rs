@@ -10,9 +10,9 @@ use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::PrintArgs;
 use evenkeel_admin::output::note;
 use evenkeel_admin::output::tables::table;
-use evenkeel_deploy::folder::{self, Folder};
-use evenkeel_deploy::token_file::{self, Entry, generate};
 use evenkeel_input::shell_word;
+use evenkeel_provision::folder::{self, Folder};
+use evenkeel_provision::token_file::{self, Entry, generate};
 use evenkeel_transport::{Prefixes, Role, Tokens};
 use serde_json::json;
 
@@ -280,7 +280,7 @@ fn make(name: &str, args: &Rights) -> Result<(String, String), Failure> {
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_deploy::token_file::TOKEN_BYTES;
+    use evenkeel_provision::token_file::TOKEN_BYTES;
 
     use super::*;
 

@@ -14,8 +14,8 @@ use clap::Args;
 use evenkeel_admin::failure::{EXIT_AUTH, Failure};
 use evenkeel_admin::output::note;
 use evenkeel_admin::polling::poll_until;
-use evenkeel_deploy::ca::{Ca, CertificateSpec, parse_validity};
-use evenkeel_deploy::token_file;
+use evenkeel_provision::ca::{Ca, CertificateSpec, parse_validity};
+use evenkeel_provision::token_file;
 use evenkeel_transport::{Certificate, CertificateChain};
 use serde_json::{Value, json};
 

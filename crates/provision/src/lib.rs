@@ -1,7 +1,7 @@
 //! Sets up and changes clusters on machines.
 //!
 //! The [`folder`] of [`init`] describes a cluster, and each machine's `bundle` is derived from it. [`install`] brings a
-//! `machine` up to its bundle, and [`deploy`] does that for all of them over ssh. The [`ca`] and the [`token_file`] also
+//! `machine` up to its bundle, and a [`rollout`], the command `deploy`, does that for all of them over ssh. The [`ca`] and the [`token_file`] also
 //! serve clusters that have no folder.
 
 pub mod broker;
@@ -9,7 +9,6 @@ mod bundle;
 pub mod ca;
 pub mod certificates;
 mod context;
-pub mod deploy;
 mod error;
 mod files;
 pub mod folder;
@@ -21,6 +20,7 @@ mod inventory;
 mod machine;
 mod probe;
 mod prometheus;
+pub mod rollout;
 mod settings_file;
 pub mod shipped;
 mod ssh_alias;
