@@ -1,8 +1,8 @@
 //! Sets up and changes clusters on machines.
 //!
 //! The [`folder`] of [`init`] describes a cluster, and each machine's `bundle` is derived from it. [`install`] brings a
-//! `machine` up to its bundle, and a [`rollout`], the command `deploy`, does that for all of them over ssh. The [`ca`] and the [`token_file`] also
-//! serve clusters that have no folder.
+//! `machine` up to its bundle, and a [`rollout`], the command `deploy`, does that for all of them over ssh. The
+//! [`ca`] and the [`token_file`] also serve clusters that have no folder.
 
 pub mod broker;
 mod bundle;
