@@ -74,7 +74,7 @@ impl Observer {
         self.0.registry().iter().map(|replica| self.0.gauges_of(&replica))
     }
 
-    #[cfg(test)]
+    #[cfg(all(test, feature = "full"))]
     pub(crate) fn registry(&self) -> &crate::registry::Registry {
         self.0.registry()
     }
