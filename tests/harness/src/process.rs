@@ -13,6 +13,12 @@ use serde_json::Value;
 use crate::exits::{Watched, tail, watching};
 use crate::waiting::{WAIT_TIMEOUT, wait_until};
 
+/// How the names of the variables begin that the binary reads.
+const OWN_VARIABLES: [&str; 6] =
+    ["EVENKEEL_", "ZEEBE_", "OTEL_", "TRACEPARENT", "NOTIFY_SOCKET", "WATCHDOG_"];
+/// Does not exist, and not even root can create it. So tests cannot share contexts by accident.
+const NO_CONFIG_HOME: &str = "/proc/self/no-config";
+
 /// The binary under test.
 pub fn binary() -> PathBuf {
     // Older versions of Cargo do not set the variable. Tests are in `deps`, beside the binary.
@@ -25,12 +31,15 @@ fn command() -> Command {
     without_own_settings(Command::new(binary()))
 }
 
+/// Hides the variables that the binary reads, and the user's contexts with their credentials. A test that needs
+/// contexts sets `XDG_CONFIG_HOME` itself.
 fn without_own_settings(mut command: Command) -> Command {
     for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("EVENKEEL_") {
+        if OWN_VARIABLES.iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
             command.env_remove(name);
         }
     }
+    command.env("XDG_CONFIG_HOME", NO_CONFIG_HOME);
     command
 }
 
