@@ -3,7 +3,9 @@
 use std::path::PathBuf;
 
 use evenkeel_admin::client::contexts::Contexts;
-use evenkeel_harness::{Load, Process, RELAXED_LEASE, WAIT_TIMEOUT, shell, shell_commands, slot, wait_until};
+use evenkeel_harness::{
+    Load, Process, RELAXED_LEASE, WAIT_TIMEOUT, reserve_ports, shell, shell_commands, slot, wait_until,
+};
 use http::Method;
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -13,6 +15,8 @@ const PAGE: &str = "docs/operations/install.md";
 struct Site {
     folder: TempDir,
     network: [u8; 2],
+    /// The broker's, monitoring, gRPC and API ports. A program that has a default one on all addresses has it on ours too.
+    ports: [u16; 4],
     brokers: Vec<Process>,
 }
 
@@ -21,6 +25,7 @@ impl Site {
         Self {
             folder: tempfile::tempdir().unwrap(),
             network: [rand::random_range(1..255), rand::random()],
+            ports: reserve_ports(),
             brokers: Vec::new(),
         }
     }
@@ -51,6 +56,25 @@ impl Site {
         wait_until(line, async || self.run(line).await).await
     }
 
+    /// The flags that select one machine's gateway.
+    fn through(&self, node: usize) -> String {
+        let (host, [_, _, gateway, api]) = (self.host(node), self.ports);
+        format!("--gateway {host}:{gateway} --api {host}:{api}")
+    }
+
+    /// Follows the page's first five commands, but with free ports.
+    async fn install(&mut self) {
+        let (page, [broker, monitoring, gateway, api]) = (shell_commands(PAGE), self.ports);
+        self.run(&page[0]).await.unwrap();
+        let ports = format!(
+            "network = {{ port = {broker}, monitoring_port = {monitoring} }}\n\
+             gateway = {{ port = {gateway}, api_port = {api} }}\n"
+        );
+        std::fs::write(self.path("prod/settings.toml"), ports).unwrap();
+        self.run("evenkeel init prod --refresh").await.unwrap();
+        self.follow(&page[1..5]).await;
+    }
+
     async fn follow(&mut self, lines: &[String]) {
         for line in lines {
             let Some((_, install)) = line.split_once(" sudo /usr/local/bin/") else {
@@ -77,7 +101,7 @@ impl Site {
 async fn five_commands_give_a_cluster_that_survives_each_process() {
     let _slot = slot().await;
     let (mut site, page) = (Site::new(), shell_commands(PAGE));
-    site.follow(&page[..5]).await;
+    site.install().await;
     assert_eq!(site.until("evenkeel get greeting").await.trim(), "hello");
     assert!(site.until("evenkeel health --wait-healthy").await.contains("cluster prod, context prod"));
 
@@ -90,7 +114,7 @@ async fn five_commands_give_a_cluster_that_survives_each_process() {
         load.progress(100).await;
         site.brokers[node].restart();
         site.until(&format!("evenkeel probe restart {node} --wait --recovered")).await;
-        let actuator = format!("https://{}:9600/actuator", site.host(node));
+        let actuator = format!("https://{}:{}/actuator", site.host(node), site.ports[1]);
         site.until(&format!("evenkeel probe http {actuator}/health/gateway")).await;
         let posted = http.send(&Method::POST, &format!("{actuator}/rebalance"), None).await.unwrap();
         assert!(posted.status == 200 && posted.header("Rebalance-Status").is_some(), "{}", posted.text());
@@ -114,7 +138,7 @@ async fn five_commands_give_a_cluster_that_survives_each_process() {
     site.run(&format!("cp prod/tokens {tokens} && {install} && grep '^# prometheus ' {tokens}"))
         .await
         .unwrap();
-    assert_eq!(site.until("evenkeel get greeting --gateway d.example.net").await.trim(), "hello");
+    assert_eq!(site.until(&format!("evenkeel get greeting {}", site.through(3))).await.trim(), "hello");
     site.brokers[0].signal(Signal::TERM);
     assert!(site.brokers[0].ended().await.success());
     // The context does not learn of this.
@@ -143,7 +167,7 @@ async fn only_the_first_machine_gets_a_continuous_backup() {
 async fn emptied_machines_wait_for_the_one_with_data() {
     let _slot = slot().await;
     let mut site = Site::new();
-    site.follow(&shell_commands(PAGE)[..5]).await;
+    site.install().await;
     for node in 0..3 {
         site.until(&format!("test -s machine-{node}/etc/evenkeel/cluster.pin")).await;
         let log = site.brokers[node].log();
@@ -161,7 +185,7 @@ async fn emptied_machines_wait_for_the_one_with_data() {
 async fn a_pinned_machine_serves_no_other_cluster() {
     let _slot = slot().await;
     let mut site = Site::new();
-    site.follow(&shell_commands(PAGE)[..5]).await;
+    site.install().await;
     site.until("test -s machine-2/etc/evenkeel/cluster.pin && evenkeel put greeting hello").await;
     site.brokers[2].kill();
     let other = evenkeel_protocol::ClusterUuid::random();
@@ -169,7 +193,7 @@ async fn a_pinned_machine_serves_no_other_cluster() {
         .await
         .unwrap();
     site.brokers[2].restart();
-    site.until(&format!("evenkeel health --gateway c.example.net 2>&1 | grep {other}")).await;
+    site.until(&format!("evenkeel health {} 2>&1 | grep {other}", site.through(2))).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
