@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use evenkeel_harness::{
-    Cluster, HttpResponse, Load, RELAXED_LEASE, Spec, leaders, leads_per_broker, partitions_where, pending,
-    relaxed, run_of, terms, wait_until,
+    Cluster, HttpResponse, Load, Overruns, RELAXED_LEASE, Spec, leaders, leads_per_broker, partitions_where,
+    pending, relaxed, run_of, terms, wait_until,
 };
 use evenkeel_protocol::v1::TopologyResponse;
 use serde_json::{Value, json};
@@ -176,4 +176,16 @@ async fn no_rebalance_without_priority_election() {
     assert!(log.contains("rebalance refused") && log.contains("raft.priority_election"), "{log}");
     cluster.client().put("k", "still served", None).await.unwrap();
     assert_eq!(terms(&cluster.topology().await), before);
+}
+
+#[test]
+#[should_panic(expected = "5 transfers of 2 partitions have overrun")]
+fn transfers_that_usually_overrun_fail_their_test() {
+    let run = |results: [&str; 2]| json!({"partitions": [{"partitionId": 1, "result": results[0]}, {"partitionId": 2, "result": results[1]}]});
+    let mut overruns = Overruns::default();
+    assert!(overruns.count(&run(["PAUSE_FAILED", "LEADER_CHANGED"])));
+    assert!(overruns.count(&run(["TRANSFERRED", "PAUSE_FAILED"])));
+    assert!(!overruns.count(&run(["ALREADY_LEADER", "UNREACHABLE"])));
+    assert!(overruns.count(&run(["ALREADY_LEADER", "REPLICATION_TIMED_OUT"])));
+    overruns.count(&run(["ALREADY_LEADER", "TIMEOUT_NOW_EXHAUSTED"]));
 }

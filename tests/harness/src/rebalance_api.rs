@@ -1,6 +1,6 @@
 //! The rebalance API of one gateway.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use http::Method;
 use serde_json::{Value, json};
@@ -107,10 +107,11 @@ impl RebalanceApi {
     }
 
     /// Waits until a run of the default policy has ended, and returns it. If it [`overran`], further runs
-    /// move what it left. Any other failure is left for the test to find.
+    /// move what it left, within the bound of [`Overruns`]. Any other failure is left for the test to find.
     pub async fn finished_despite_overruns(&self, id: u64) -> Value {
         let first = self.finished(id).await;
-        if overran(&first) {
+        let mut overruns = Overruns::default();
+        if overruns.count(&first) {
             wait_until("further runs to move what overran", async || {
                 let response = self.post(&json!({})).await;
                 if !response.status.is_success() {
@@ -120,7 +121,7 @@ impl RebalanceApi {
                 let run = self.finished(id).await;
                 // After a failed transfer, a run may choose the next best replica first.
                 let moved = partitions_where(&run, |partition| partition["result"] == "TRANSFERRED");
-                if overran(&run) || !moved.is_empty() { Err(run.to_string()) } else { Ok(()) }
+                if overruns.count(&run) || !moved.is_empty() { Err(run.to_string()) } else { Ok(()) }
             })
             .await;
         }
@@ -153,8 +154,41 @@ impl RebalanceApi {
 /// A transfer may pause writes for about 90 ms, and no setting raises that. So no precondition rules this out
 /// on a busy machine, where a process may wait longer for a CPU. The documented remedy is another run.
 pub fn overran(run: &Value) -> bool {
-    let is_overrun = |partition: &Value| OVERRUNS.iter().any(|result| partition["result"] == *result);
     !partitions_where(run, is_overrun).is_empty()
+}
+
+fn is_overrun(partition: &Value) -> bool {
+    OVERRUNS.iter().any(|result| partition["result"] == *result)
+}
+
+/// Counts the transfers that a test repeats because they [`overran`], so that transfers which usually fail cannot pass.
+#[derive(Debug, Default)]
+pub struct Overruns {
+    /// The partitions whose transfer was tried.
+    tried: BTreeSet<u32>,
+    count: usize,
+}
+
+impl Overruns {
+    /// A busy moment may fail each partition's transfer once, and this many more.
+    const SPARE: usize = 2;
+
+    /// Adds a run that has ended, and returns whether it overran. Panics if that has happened too often.
+    #[track_caller]
+    pub fn count(&mut self, run: &Value) -> bool {
+        let overran = partitions_where(run, is_overrun).len();
+        self.tried.extend(partitions_where(run, |of| is_overrun(of) || of["result"] == "TRANSFERRED"));
+        self.count += overran;
+        let (count, partitions) = (self.count, self.tried.len());
+        if overran > 0 {
+            println!("{count} transfers of {partitions} partitions have overrun");
+        }
+        assert!(
+            count <= partitions + Self::SPARE,
+            "{count} transfers of {partitions} partitions have overrun, which is more than a busy machine explains: {run}"
+        );
+        overran > 0
+    }
 }
 
 /// The id of the run that a response's `Location` names.
