@@ -59,6 +59,11 @@ impl PlannedWork {
         }
     }
 
+    /// Whether any action was judged.
+    pub fn has_judged(&self) -> bool {
+        !self.judged.is_empty()
+    }
+
     /// The actions that were tried, and not judged even once.
     pub fn never_judged(&self) -> Vec<&'static str> {
         self.not_judged.keys().copied().filter(|action| !self.judged.contains_key(action)).collect()
@@ -144,8 +149,10 @@ fn an_action_is_judged_if_any_round_judged_it() {
     all.planned_work.count("drain", false);
     all.planned_work.count("rebalance", false);
     assert_eq!(all.planned_work.never_judged(), ["drain", "rebalance"]);
+    assert!(!all.planned_work.has_judged());
     later.planned_work.count("drain", true);
     later.planned_work.count("rebalance", false);
     all.add(later);
     assert_eq!(all.planned_work.never_judged(), ["rebalance"]);
+    assert!(all.planned_work.has_judged());
 }

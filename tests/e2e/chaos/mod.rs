@@ -129,10 +129,10 @@ fn rounds(
         all.faults + all.drills + all.disasters > 0,
         "CHAOS_FAULTS selects nothing that suits these clusters"
     );
-    // One round on a busy machine may judge nothing, and says so. Several rounds must do better.
+    // One round must judge some planned action, and several rounds must judge each.
     let never_judged = all.planned_work.never_judged();
     assert!(
-        rounds == 1 || never_judged.is_empty(),
+        never_judged.is_empty() || rounds == 1 && all.planned_work.has_judged(),
         "the machine was always too busy to judge {never_judged:?}"
     );
 }

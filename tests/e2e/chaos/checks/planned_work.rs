@@ -16,14 +16,21 @@ use crate::chaos::operator::{Action, Operator, Outcome};
 use crate::chaos::site::Site;
 
 const ATTEMPTS: u32 = 4;
+/// How often an action is taken up again after the machine was too busy to judge it.
+const TRIALS: u32 = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Tries each action. Returns which of them it could judge.
 pub async fn check(cluster: &mut Cluster, load: &mut Load, operator: &Operator, seed: u64) -> PlannedWork {
     let (mut random, mut planned_work) = (StdRng::seed_from_u64(seed), PlannedWork::default());
     for action in operator.actions().filter(|action| action.unnoticed) {
-        let was_judged = judge(cluster, load, operator, action, &mut random).await;
-        planned_work.count(action.name, was_judged);
+        for _ in 0..TRIALS {
+            let was_judged = judge(cluster, load, operator, action, &mut random).await;
+            planned_work.count(action.name, was_judged);
+            if was_judged {
+                break;
+            }
+        }
     }
     planned_work
 }
