@@ -151,9 +151,7 @@ impl ClusterApi {
 
     /// Starts a run and returns its id; `None` if there is nothing to do.
     pub async fn start(&self, body: &RebalanceRequest) -> Result<Option<u64>, Failure> {
-        let (_, response) = self.request(Method::POST, REBALANCE_PATH, Some(&json_of(body)?)).await?;
-        let noop = response.header("rebalance-status") == Some("noop");
-        Ok(response.header("location").and_then(run_id).filter(|_| !noop))
+        Ok(started_run(&self.request(Method::POST, REBALANCE_PATH, Some(&json_of(body)?)).await?.1))
     }
 
     /// What a run would do, with its original JSON.
@@ -305,6 +303,12 @@ fn without_untouched(mut run: Run) -> Run {
         partition.result != Some(PartitionResult::AlreadyLeader.into()) || partition.to.is_some()
     });
     run
+}
+
+/// The id of the run that a request for a rebalance has started; `None` if there is nothing to do.
+pub fn started_run(response: &HttpResponse) -> Option<u64> {
+    let noop = response.header("rebalance-status") == Some("noop");
+    response.header("location").and_then(run_id).filter(|_| !noop)
 }
 
 /// The id of the run that a `Location` header points to.

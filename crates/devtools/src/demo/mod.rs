@@ -14,6 +14,7 @@ use anyhow::anyhow;
 use bytes::Bytes;
 use clap::Args;
 use evenkeel_admin::changes::report::{brokers_table, progress_sentence};
+use evenkeel_admin::client::cluster_api::started_run;
 use evenkeel_admin::client::http::Http;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::import::Job;
@@ -25,12 +26,12 @@ use evenkeel_admin::rebalance::follow::follow;
 use evenkeel_admin::rebalance::report::run_table;
 use evenkeel_admin::status_table::status_table;
 use evenkeel_api::changes::ChangeRequest;
-use evenkeel_api::rebalance::RebalanceRequest;
 use evenkeel_client::Client;
 use evenkeel_cluster::health::queries::{all_preferred_lead, lags_are_known};
 use evenkeel_cluster::health::summary::{Intent, summarize};
 use evenkeel_protocol::v1::TopologyResponse;
 use futures::future::LocalBoxFuture;
+use http::Method;
 use indicatif::ProgressBar;
 
 use crate::bench::own_cluster::{balance_leaders, change_cluster, until_replaced};
@@ -42,6 +43,7 @@ use crate::local_cluster::{LocalCluster, Plan, automatic_ports};
 const STEPS: u32 = 11;
 /// Records to import if no file is given.
 const GENERATED_RECORDS: u32 = 1_000;
+const ACTUATOR_PATH: &str = "/actuator/rebalance";
 const LAG_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Writes that the killed broker misses before it is started again, so that there is something to catch up.
@@ -336,25 +338,27 @@ impl Demo {
         client: &Client,
         load: &Load,
     ) -> Result<u64, Failure> {
-        self.step("evenkeel rebalance")?;
+        self.step(format_args!("POST {ACTUATOR_PATH}"))?;
         // The gateway may reconnect to a broker a moment later than the broker's peers do.
         let reachable = |topology: &TopologyResponse| topology.brokers.iter().all(|broker| broker.reachable);
         cluster.wait_for(client, "the gateway to reach every broker", |_| true, reachable).await?;
         let api = cluster.api();
         let began = Instant::now();
-        match api.start(&RebalanceRequest::default()).await? {
+        let posted =
+            Http::default().send(&Method::POST, &(cluster.monitoring_url() + ACTUATOR_PATH), None).await?;
+        match started_run(&posted) {
             Some(id) => {
                 let (run, _) = follow(&api, id, &mut ()).await?;
                 print(run_table(&run))?;
                 let failed = run.failed().count();
                 self.check(failed == 0, format!("{failed} transfers failed"));
             }
-            None => self.check(false, "the rebalance found nothing to move"),
+            None => self.check(false, "the actuator started no rebalance"),
         }
         cluster.wait_for(client, "the preferred leaders", |_| true, all_preferred_lead).await?;
         let took = began.elapsed();
         tokio::time::sleep(QUIET).await;
-        // The lag of a new leader's followers is known once each has responded it.
+        // The lag of a new leader's followers is known once each has responded to it.
         let settled = |topology: &_| all_preferred_lead(topology) && lags_are_known(topology);
         let (topology, _) = cluster.wait_for(client, "the lag of every follower", |_| true, settled).await?;
         let gap_us = load.take_gaps().worst_us();
