@@ -10,7 +10,7 @@ use evenkeel_cluster::topology::{PartitionView, Topology};
 use evenkeel_gateway_controller::planner::{PlanRequest, Policy, plan};
 use evenkeel_protocol::{Epoch, NodeId, PartitionId, partition_of};
 
-#[path = "../tests/planner/world.rs"]
+#[path = "../../crates/controller/tests/planner/world.rs"]
 #[allow(dead_code, clippy::unwrap_used, reason = "shared with the planner's tests, which use all of it")]
 mod world;
 
