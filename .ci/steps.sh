@@ -91,6 +91,12 @@ install_go() {
     go version
 }
 
+# Go's linter, already built: compiling it takes longer than all that it checks.
+install_staticcheck() {
+    install_from_conda_forge staticcheck 'staticcheck=2026.1'
+    staticcheck -version
+}
+
 # A JDK and Maven, for clients/java.
 install_java() {
     local packages=()
@@ -136,4 +142,53 @@ install_container_tools() {
         return 1
     fi
     "${compose[@]}" version
+}
+
+# Debian's Prometheus and promtool, which tests/e2e/monitoring uses.
+install_prometheus() {
+    if ! command -v prometheus || ! command -v promtool; then
+        install_without_services 'prometheus prometheus-node-exporter' prometheus
+    fi
+    promtool --version 2>&1 | head -n 1
+}
+
+# Debian's Chromium, in which tests/e2e/console uses the console, and a font for it.
+install_chromium() {
+    if ! command -v chromium; then
+        install_packages chromium fonts-dejavu-core
+    fi
+    chromium --version
+}
+
+# Python with venv. tests/e2e/interfaces installs its PyPI packages into a virtual environment.
+install_python() {
+    python3 -c 'import ensurepip, venv' || install_packages python3 python3-venv
+    python3 --version
+}
+
+# The tools with which tests/e2e/machines and tests/e2e/packaging run what is installed.
+install_machine_tools() {
+    local packages=()
+    command -v systemd-analyze && command -v systemd-sysusers || packages+=(systemd)
+    command -v sudo || packages+=(sudo)
+    [ -x /usr/sbin/sshd ] || install_without_services ssh openssh-server
+    [ "${#packages[@]}" -eq 0 ] || install_packages "${packages[@]}"
+}
+
+# The programs that the manual's commands use.
+install_manual_tools() {
+    command -v curl || install_packages curl
+    install_from_conda_forge rclone 'rclone=1'
+}
+
+# A Python with which tests/e2e/packaging renders and validates the chart.
+install_helm_python() {
+    local folder
+    folder="$(realpath --canonicalize-missing "${CARGO_TARGET_DIR:-target}/tools/helm-python")"
+    if [ -z "${EVENKEEL_HELM_PYTHON:-}" ]; then
+        export EVENKEEL_HELM_PYTHON="$folder/bin/python"
+        python3 -m venv "$folder"
+        "$EVENKEEL_HELM_PYTHON" -m pip install --quiet 'helm-python-sdk==0.2.*' 'kubernetes-validate>=1.34'
+    fi
+    "$EVENKEEL_HELM_PYTHON" -c 'import helm_python, kubernetes_validate; print("Helm", helm_python.helm_sdk_version())'
 }

@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [simulation, known-bugs, chaos, doubling, upgrade, kubernetes, consumers, benchmarks, proxies, fuzzing]
+        part: [properties, simulation, known-bugs, chaos, doubling, upgrade, kubernetes, consumers, benchmarks, proxies, fuzzing]
     runs-on: ubuntu-24.04
     timeout-minutes: 330
     steps:

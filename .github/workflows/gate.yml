@@ -16,7 +16,7 @@ concurrency:
 jobs:
   gate:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
         with:
@@ -24,7 +24,22 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       # Tests mount disks and create networks.
-      - run: sudo --preserve-env env "HOME=$HOME" "PATH=$PATH" EVENKEEL_REQUIRE_DOCKER=1 .ci/run
+      - run: sudo --preserve-env env "HOME=$HOME" "PATH=$PATH" .ci/run
+
+  suites:
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [recovery, interfaces, console, packaging, machines, lints]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      - run: sudo --preserve-env env "HOME=$HOME" "PATH=$PATH" EVENKEEL_REQUIRE_DOCKER=1 .ci/campaign ${{ matrix.part }}
 
   oldest-rust:
     runs-on: ubuntu-24.04
