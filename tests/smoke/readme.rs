@@ -21,14 +21,15 @@ fn page(path: impl Into<PathBuf>) -> Page {
     Page { text: page_text(&path), path }
 }
 
-/// The manual and the pages at the root of the repository.
+/// The manual, the pages at the root of the repository, and those that describe a suite of tests.
 fn documents() -> Vec<Page> {
-    manual_paths().into_iter().chain(page_paths(".")).map(page).collect()
+    let others = [".", "tests/simulation", "tests/e2e/chaos", "tests/kubernetes"];
+    manual_paths().into_iter().chain(others.into_iter().flat_map(page_paths)).map(page).collect()
 }
 
 fn all_pages() -> impl Iterator<Item = Page> {
-    let others = ["docs/runbooks", "deploy", "dashboards"].into_iter().flat_map(page_paths);
-    documents().into_iter().chain(others.map(page))
+    let others = ["docs/runbooks", "deploy", "dashboards", "tests/conformance", "tests/fixtures"];
+    documents().into_iter().chain(others.into_iter().flat_map(page_paths).map(page))
 }
 
 /// Every command that a page shows, starting with its name: `$ evenkeel put KEY` gives `put`, `KEY`.

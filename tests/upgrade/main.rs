@@ -1,5 +1,6 @@
 //! A rolling upgrade under load from an earlier release, with a rollback on the way. It follows the steps in
-//! docs/operations/restarts.md#upgrade.
+//! docs/operations/restarts.md#upgrade. It upgrades with the cluster version held back, and rolls back, once
+//! through snapshots. It upgrades again, raises the version, and checks that an old broker is then refused.
 //!
 //! The test needs a binary of that release, so `cargo test --workspace` leaves it out.
 //! `.ci/campaign upgrade` builds one of each release, and runs for each:

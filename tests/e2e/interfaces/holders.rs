@@ -1,5 +1,9 @@
 //! Shell, Python and Rust holders append their tokens to one file, under a lock and a pool, amid faults. An overlap
-//! shows as a token that goes back. `SOAK_SEED` and `SOAK_FAULTS` set the schedule and its length.
+//! shows as a token that goes back. `SOAK_SEED` and `SOAK_FAULTS` set the schedule and its length:
+//!
+//! ```sh
+//! SOAK_SEED=2 SOAK_FAULTS=100 cargo full --test e2e holders:: -- --include-ignored --nocapture
+//! ```
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;

@@ -1,6 +1,6 @@
 //! Simulates a cluster. `evenkeel-simulation seeds 0..100` runs whole brokers and a gateway on simulated
 //! disks, network and time, once per seed. `evenkeel-simulation seed 17 --trace` replays one seed. See
-//! docs/testing.md.
+//! README.md.
 
 mod accidents;
 mod backups;
