@@ -25,7 +25,8 @@ pub fn page_paths(folder: &str) -> Vec<String> {
 
 /// The paths of all pages under `docs`, except the runbooks, which `tests/e2e/monitoring` checks.
 pub fn manual_paths() -> Vec<String> {
-    ["docs", "docs/operations", "docs/reference", "docs/internals"].into_iter().flat_map(page_paths).collect()
+    let folders = ["docs", "docs/applications", "docs/operations", "docs/reference", "docs/internals"];
+    folders.into_iter().flat_map(page_paths).collect()
 }
 
 /// A page's prose and its code blocks, in turn. A code block has its language in the first line.
