@@ -23,7 +23,7 @@ fn page(path: impl Into<PathBuf>) -> Page {
 
 /// The manual, the pages at the root of the repository, and those that describe a suite of tests.
 fn documents() -> Vec<Page> {
-    let others = [".", "tests/simulation", "tests/e2e/chaos", "tests/kubernetes"];
+    let others = [".", "tests", "benches", "tests/simulation", "tests/e2e/chaos", "tests/kubernetes"];
     manual_paths().into_iter().chain(others.into_iter().flat_map(page_paths)).map(page).collect()
 }
 
