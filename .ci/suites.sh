@@ -8,6 +8,7 @@ cargo="${CARGO:-cargo}"
 # The tests of the program `e2e` that each part of the campaign runs, as patterns for the start of their names. The gate
 # runs every other test, so a new one cannot be forgotten.
 declare -A suites=(
+    [faults]='faults::'
     [recovery]='recovery::'
     [interfaces]='interfaces::(camunda_sdk|zeebe_client|openapi|examples|holders|exporting|shipped_proxies)::
 interfaces::.*(outside_the_checkout|in_four_languages|in_spring_boot|_installs_|under_every_server)'

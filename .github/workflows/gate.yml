@@ -30,7 +30,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [recovery, interfaces, console, packaging, machines, lints]
+        part: [faults, recovery, interfaces, console, packaging, machines, lints]
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     steps:
