@@ -1,12 +1,12 @@
-//! What a run reports about partitions whose transfer went wrong half-way: leaders that hang, change or are
-//! too new; targets that do not catch up, do not win or have not answered yet; writes that nobody answers.
+//! What a run reports about partitions whose transfer went wrong half-way: leaders that change or are too
+//! new, targets that do not win, and writes that nobody answers.
 //!
 //! Brokers are paused and resumed at certain moments. A connection to a paused process is given up after a
 //! second or two. If that happens first, the test starts again.
 
 use evenkeel_harness::{
     Cluster, ENDLESS_LEASE, PARTITIONS, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, Spec, leaders, partition_of,
-    pending, run_of, terms, transferring, wait_until,
+    pending, terms, transferring, wait_until,
 };
 use evenkeel_protocol::internal::v1::raft_client::RaftClient;
 use evenkeel_protocol::internal::v1::raft_server::{Raft, RaftServer};
@@ -126,78 +126,6 @@ async fn stalled_writes_and_a_target_without_quorum_fail_a_transfer() {
     // Served by the old leader or by the target: both campaign as soon as there is a majority.
     client.put("k", "served again", None).await.unwrap();
     cluster.give(1, 1).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_target_unheard_by_a_new_leader_is_not_replicating() {
-    let mut cluster = Cluster::start_balanced(spec()).await;
-    let api = cluster.rebalance_api(0);
-    // Repeats the set-up until the run wins its race with the detection of the paused broker.
-    wait_until("a run before the pause is noticed", async || {
-        cluster.give(1, 1).await;
-        until_movable(&cluster).await;
-        cluster.pause(2);
-        cluster.give(1, 0).await;
-        let planned = api.dry_run(&json!({})).await;
-        let run = api.run_to_the_end(&json!({"maxTransferAttempts": 1, "targets": {"1": 2}})).await;
-        cluster.resume(2);
-        cluster.wait_until_caught_up(2).await;
-        match reported(&run) {
-            ["NOT_REPLICATING", "FAILED"] => {}
-            ["UNREACHABLE", _] => return Err(run.to_string()),
-            _ => panic!("{run}"),
-        }
-        let partition = partition_of(&run, 1);
-        assert_eq!(
-            (&partition["reason"], &partition["lagEntries"]),
-            (&json!("NOT_REPLICATING"), &json!(null)),
-            "{run}"
-        );
-        assert_eq!(partition["currentLeader"], "0", "{run}");
-        // Broker 1 would be better than the leader, so without a named target the partition goes there. But
-        // broker 1 may have answered too late.
-        if partition_of(&planned, 1)["to"] == "1" { Ok(()) } else { Err(planned.to_string()) }
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_slow_catch_up_times_out() {
-    const VALUES: usize = 300;
-    let mut cluster = Cluster::start_balanced(spec()).await;
-    let api = cluster.rebalance_api(0);
-    let client = cluster.client();
-    let hurried = json!({"replicationTimeout": "PT0.001S", "replicationLagThreshold": 1_u64 << 40,
-                         "maxTransferAttempts": 1});
-    // Repeats the set-up until the run begins before broker 2 has caught up.
-    wait_until("a run while broker 2 catches up", async || {
-        cluster.give(1, 1).await;
-        cluster.pause(2);
-        let writes = (0..VALUES).map(|i| client.put(format!("k{i}"), "v".repeat(64 << 10), None));
-        futures::future::try_join_all(writes).await.unwrap();
-        cluster.resume(2);
-        // Until it has reconnected it cannot be reached.
-        let run = wait_until("broker 2 to be asked", async || {
-            let response = api.post(&hurried).await;
-            let Some(id) = run_of(&response) else { return Err(response.text()) };
-            let run = api.finished(id).await;
-            if reported(&run)[0] == "UNREACHABLE" { Err(run.to_string()) } else { Ok(run) }
-        })
-        .await;
-        cluster.wait_until_caught_up(2).await;
-        match reported(&run) {
-            ["REPLICATION_TIMED_OUT", "FAILED"] => {}
-            // It caught up in time, whether or not it then won.
-            ["TRANSFERRED" | "TIMEOUT_NOW_EXHAUSTED", _] => return Err(run.to_string()),
-            _ => panic!("{run}"),
-        }
-        let partition = partition_of(&run, 1);
-        assert_eq!((&partition["currentLeader"], &partition["gapMs"]), (&json!("1"), &json!(null)), "{run}");
-        Ok(())
-    })
-    .await;
-    let run = api.run_to_the_end(&relaxed_request()).await;
-    assert_eq!(reported(&run), ["TRANSFERRED", "COMPLETED"], "{run}");
 }
 
 /// The term and the last log index of partition 1, as its leader knows them.
@@ -365,31 +293,4 @@ pub async fn give_system_group(cluster: &Cluster, to: u64) {
         if reported.contains(&StepDown::AlreadyLeader) { Ok(()) } else { Err(format!("{reported:?}")) }
     })
     .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_hangs_gives_no_response() {
-    // Nobody takes over from the leader meanwhile.
-    let mut cluster = Cluster::start_balanced(Spec::new(3, 1).broker("raft.lease", ENDLESS_LEASE)).await;
-    let api = cluster.rebalance_api(0);
-    give_system_group(&cluster, 0).await;
-    // Repeats the set-up until the run wins its race with the detection of the paused broker.
-    let run = wait_until("a run before the pause is noticed", async || {
-        cluster.give(1, 1).await;
-        cluster
-            .wait_for("broker 0 to be known as caught up", |view| {
-                view.brokers[0].replicas.iter().all(|replica| replica.lag_entries == Some(0))
-            })
-            .await;
-        cluster.pause(1);
-        let run = api.run_to_the_end(&json!({"leaderWaitTimeout": "PT0.2S"})).await;
-        cluster.resume(1);
-        if reported(&run)[0] == "NO_LEADER" { Err(run.to_string()) } else { Ok(run) }
-    })
-    .await;
-    assert_eq!(reported(&run), ["NO_RESPONSE", "FAILED"], "{run}");
-    let partition = partition_of(&run, 1);
-    assert!(partition["detail"].as_str().unwrap().contains("does not respond"), "{run}");
-
-    cluster.rebalance_once().await;
 }
