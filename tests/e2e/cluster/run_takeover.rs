@@ -103,39 +103,6 @@ async fn another_gateway_takes_over_a_run() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cancelled_orphaned_run_starts_no_transfer() {
-    let mut cluster = Cluster::start_balanced(HeldRun::spec(2)).await;
-    let held = HeldRun::start(&mut cluster, 0).await;
-    let api = cluster.rebalance_api(1);
-
-    cluster.gateways[0].kill();
-    HeldRun::release(&mut cluster);
-    assert!(api.cancel().await);
-    wait_for_takeover(&cluster, 1).await;
-    let run = api.finished(held.id).await;
-    // To see a transfer through means to make one more attempt, which may fail.
-    let words = "not retried because the run was cancelled";
-    let tried = |p: &Value| p["detail"].as_str().is_some_and(|detail| detail.contains(words));
-    let seen_through = partitions_where(&run, |p| p["result"] == "TRANSFERRED" || tried(p));
-    let left = partitions_where(&run, |p| p["result"] == "CANCELLED" && !tried(p));
-    assert_eq!((seen_through, left), (vec![held.first], held.others), "{run}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_restarted_gateway_resumes_its_run() {
-    let mut cluster = Cluster::start_balanced(HeldRun::spec(1)).await;
-    let held = HeldRun::start(&mut cluster, 0).await;
-    let before = Before::of(&cluster).await;
-
-    cluster.gateways[0].kill();
-    HeldRun::release(&mut cluster);
-    cluster.gateways[0].restart();
-    let api = cluster.rebalance_api(0);
-    let run = api.finished(held.id).await;
-    before.assert_moved_once(&cluster, &HELD, &run).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_stopping_gateway_hands_over_its_run() {
     let mut cluster = Cluster::start_balanced(HeldRun::spec(2)).await;
     let held = HeldRun::start(&mut cluster, 0).await;

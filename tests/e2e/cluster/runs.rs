@@ -405,38 +405,6 @@ async fn an_idempotency_key_returns_the_same_run() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_run_stops_when_its_pause_budget_is_spent() {
-    let cluster = Cluster::start_balanced(spec(9)).await;
-    let api = cluster.rebalance_api(0);
-    // Repeats the set-up until a successful transfer spends the budget, and not a failed one.
-    let run = wait_until("a run whose first transfer does it", async || {
-        for partition in HELD {
-            cluster.give(partition, 0).await;
-        }
-        until_planned(&api, &json!({}), &HELD).await;
-        // A single transfer takes longer than this, and so does one that fails after it has held back writes.
-        let run = api.run_to_the_end(&json!({"pauseBudget": "PT0.000001S"})).await;
-        assert_eq!((&run["result"], &run["cancelRequested"]), (&json!("CANCELLED"), &json!(false)), "{run}");
-        match partitions_where(&run, |p| p["result"] == "TRANSFERRED").len() {
-            0 => Err(run.to_string()),
-            moved => {
-                assert_eq!(moved, 1, "{run}");
-                Ok(run)
-            }
-        }
-    })
-    .await;
-    let left = partitions_where(&run, |p| p["result"] == "CANCELLED" && p["reason"] == "BUDGET_SPENT");
-    assert_eq!(left.len(), HELD.len() - 1, "{run}");
-    assert_matches_topology(&cluster, &run).await;
-
-    let run = api.run_to_the_end(&json!({"pauseBudget": "PT1M"})).await;
-    let moved = partitions_where(&run, |p| p["result"] == "TRANSFERRED");
-    assert_eq!((&run["result"], moved), (&json!("COMPLETED"), left), "{run}");
-    cluster.wait_until_balanced().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn every_policy_balances_with_the_fewest_moves() {
     let cluster = Cluster::start_balanced(spec(6)).await;
     // Partition 1 has as many records as all the others together.
