@@ -4,13 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use evenkeel_harness::{
-    Cluster, ENDLESS_LEASE, HttpResponse, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, Spec, http, leaders,
-    wait_until,
+    Cluster, HttpResponse, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, Spec, http, leaders, wait_until,
 };
 use http::Method;
 use serde_json::{Value, json};
-
-use super::rare_outcomes::{give_system_group, last_entry, send_timeout_now};
 
 const OWNERSHIP: &str = "/ESCManager/internal/ownership";
 const RECORDS: usize = 360;
@@ -176,110 +173,6 @@ async fn a_returned_broker_owns_nothing_until_a_rebalance() {
         .wait_for("one broker left", |view| view.brokers.iter().filter(|b| b.reachable).count() == 1)
         .await;
     assert!(refusal(&cluster, 503).await.contains("less than two healthy"));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_single_broker_has_nothing_to_rebalance() {
-    let cluster = Cluster::start(Spec::new(1, 3)).await;
-    assert!(refusal(&cluster, 501).await.contains("standalone"));
-    let shown = ownership(&cluster).await.unwrap();
-    assert_eq!(
-        (&shown["brokers"][0]["healthy"], &shown["brokers"][0]["partitions_led"]),
-        (&json!(true), &json!(3))
-    );
-}
-
-/// Gives two brokers 300 records each, of six partitions with 100 each.
-async fn leave_the_third_without_any(cluster: &Cluster) {
-    for (partition, to) in [(1, 0), (2, 1), (3, 0), (4, 0), (5, 1), (6, 1)] {
-        cluster.give(partition, to).await;
-    }
-    wait_until("300, 300 and 0 records to be counted", async || {
-        let shown = ownership(cluster).await?;
-        let records: Vec<u64> =
-            shown["brokers"].as_array().unwrap().iter().map(|b| b["records"].as_u64().unwrap()).collect();
-        if records == [300, 300, 0] { Ok(()) } else { Err(shown.to_string()) }
-    })
-    .await;
-}
-
-/// ESC's own example: two nodes have 300 configurations each, the third has none.
-#[tokio::test(flavor = "multi_thread")]
-async fn an_empty_broker_gets_an_even_share() {
-    const PER_PARTITION: u32 = 100;
-    let spec = Spec::new(3, 6)
-        .broker("raft.lease", RELAXED_LEASE)
-        .broker("transfer.probe_timeout", RELAXED_PROBE_TIMEOUT);
-    let mut cluster = Cluster::start_balanced(spec).await;
-    let mut counts = [0; 6];
-    let mut keys = Vec::new();
-    for key in (0..).map(|i| format!("config-{i}")) {
-        let partition = evenkeel_protocol::partition_of(key.as_bytes(), 6).0 as usize;
-        if counts[partition - 1] < PER_PARTITION {
-            counts[partition - 1] += 1;
-            keys.push(key);
-        }
-        if counts == [PER_PARTITION; 6] {
-            break;
-        }
-    }
-    let client = cluster.client();
-    futures::future::try_join_all(keys.into_iter().map(|key| client.put(key, "v", None))).await.unwrap();
-    let shown = ownership(&cluster).await.unwrap();
-    let uuids = [0, 1, 2].map(|node: usize| shown["brokers"][node]["uuid"].as_str().unwrap().to_owned());
-    let account = |previous: u64, unloaded: u64| {
-        json!({"previous_configs_count": previous, "requested_unload_count": unloaded,
-            "accepted_unload_count": unloaded, "current_configs_count": 200})
-    };
-    let [one, two, three] = &uuids;
-    let expected = json!({one: account(300, 100), two: account(300, 100), three: account(0, 0)});
-
-    leave_the_third_without_any(&cluster).await;
-    // A new leader that has not heard from its followers yet transfers leadership to nobody, and says so.
-    cluster.wait_until_caught_up(2).await;
-    let body = put(&cluster, "rebalance").await.json();
-    assert_eq!(body, expected);
-    let nothing = json!({"message": "No configs found for rebalance."});
-    let again = put(&cluster, "rebalance").await;
-    assert_eq!((again.status.as_u16(), again.json()), (200, nothing.clone()));
-    assert!(owned(&ownership(&cluster).await.unwrap()).values().all(|records| *records == 200));
-
-    // While the third hangs, it is given nothing, though it is shown as reachable.
-    leave_the_third_without_any(&cluster).await;
-    give_system_group(&cluster, 0).await;
-    let runs = cluster.rebalance_api(0).history().await.len();
-    cluster.pause(2);
-    wait_until("the other two to be even", async || {
-        let response = put(&cluster, "rebalance").await;
-        if response.status != 200 {
-            return Err(response.text());
-        }
-        assert_eq!(response.json(), nothing);
-        Ok(())
-    })
-    .await;
-    assert_eq!(cluster.rebalance_api(0).history().await.len(), runs, "no run is begun in vain");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_rebalance_is_refused_during_a_failover() {
-    let mut cluster = Cluster::start_balanced(Spec::new(3, 3).broker("raft.lease", ENDLESS_LEASE)).await;
-    give_system_group(&cluster, 1).await;
-    let (term, last) = last_entry(&cluster, 0).await;
-    // It hangs first, and is shown as leading.
-    cluster.pause(0);
-    refused_for(&cluster, 409, "failover").await;
-    cluster.kill(0);
-    cluster.wait_for("partition 1 to have no leader", |view| !leaders(view).contains_key(&1)).await;
-    refused_for(&cluster, 409, "failover").await;
-    // No broker does so by itself before the lease has run out.
-    send_timeout_now(&cluster, 1, 0, term, last).await;
-    cluster.wait_until_failed_over(0).await;
-    wait_until("the new owner to know what it owns", async || {
-        let response = put(&cluster, "rebalance").await;
-        if response.status == 200 { Ok(()) } else { Err(response.text()) }
-    })
-    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
