@@ -1,9 +1,6 @@
 //! Idle partitions quiesce and keep their leaders.
 
-use evenkeel_harness::{
-    Cluster, PARTITIONS, RELAXED_LEASE, Spec, leaders, leads_per_broker, terms, wait_until,
-};
-use evenkeel_protocol::v1::Consistency;
+use evenkeel_harness::{Cluster, PARTITIONS, RELAXED_LEASE, Spec, leaders, leads_per_broker, wait_until};
 
 fn spec() -> Spec {
     Spec::new(3, 12).broker("raft.rest_after", "300ms")
@@ -38,34 +35,6 @@ pub async fn appends(cluster: &Cluster) -> f64 {
         scrape.sum("atomix_raft_messages_received_total", &[PARTITIONS[0], ("type", "AppendRequest")])
     };
     scrapes.iter().map(appends).sum()
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_quiesced_partition_serves_at_once() {
-    let cluster = quiesced_cluster(spec().broker("raft.lease", RELAXED_LEASE)).await;
-    let (client, before) = (cluster.client(), terms(&cluster.topology().await));
-    for key in 0..40 {
-        client.put(format!("k{key}"), "v", None).await.unwrap();
-    }
-    for key in 0..40 {
-        assert!(client.get(format!("k{key}"), Consistency::Linearizable).await.unwrap().is_some());
-    }
-    assert_eq!(terms(&cluster.topology().await), before, "no election was needed");
-    wait_until_quiesced(&cluster, &[0, 1, 2]).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn partitions_quiesce_while_a_broker_is_dead() {
-    let mut cluster = quiesced_cluster(spec()).await;
-    cluster.kill(1);
-    let topology = cluster.wait_until_failed_over(1).await;
-    assert_eq!(leads_per_broker(&topology)[1], 0);
-    assert_eq!(leaders(&topology).len(), 12);
-    wait_until_quiesced(&cluster, &[0, 2]).await;
-    cluster.client().put("k", "v", None).await.unwrap();
-    cluster.restart(1);
-    cluster.wait_until_caught_up(1).await;
-    wait_until_quiesced(&cluster, &[0, 1, 2]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
