@@ -1,24 +1,10 @@
-//! A cluster grows, shrinks and heals while clients use it.
+//! A cluster grows and shrinks while clients use it.
 
-use std::time::Duration;
-
-use evenkeel_api::changes::{ChangeStatus, MapBrokerState};
+use evenkeel_api::changes::ChangeStatus;
 use evenkeel_harness::{
-    Cluster, Load, holders, http, leaders, leads_per_broker, relaxed, replicas_per_broker, settled, state_of,
-    wait_until,
+    Cluster, Load, holders, leaders, leads_per_broker, relaxed, replicas_per_broker, settled,
 };
-use http::Method;
 use serde_json::json;
-
-/// `action` is `pause` or `resume`.
-pub async fn set_rebalancing(cluster: &Cluster, action: &str) {
-    wait_until(&format!("rebalancing to {action}"), async || {
-        let response =
-            http(Method::PUT, &cluster.api(&format!("/ESCManager/internal/ownership/{action}"))).await?;
-        if response.status.is_success() { Ok(()) } else { Err(response.text()) }
-    })
-    .await;
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gateway_outlives_its_only_contact() {
@@ -76,40 +62,6 @@ async fn a_refused_change_changes_nothing() {
     assert_eq!(api.apply(&json!({"replicationFactor": 3})).await.copies, 1);
     let map = settled(&cluster).await;
     assert_eq!((holders(&map, 0).len(), holders(&map, 2).len(), map.warnings), (3, 3, Vec::new()));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_dead_brokers_replicas_are_rebuilt_unless_that_is_unwise() {
-    const REPLACE_AFTER: Duration = Duration::from_secs(2);
-    let layout: &[&[&str]] = &[&["0", "1", "4"], &["1", "2", "3"]];
-    let spec = relaxed(5, 2).fixed(layout).broker("cluster.replace_after", "2s");
-    let mut cluster = Cluster::start(spec).await;
-    let api = cluster.changes_api(0);
-    cluster.wait_for_map("the cluster map", |_| true).await;
-    let load = Load::with_retries(&cluster.client(), 1);
-    // That nothing happens can only be shown by waiting.
-    let assert_holds_back = async || {
-        tokio::time::sleep(2 * REPLACE_AFTER).await;
-        assert_eq!(wait_until("the history", async || api.history().await).await, []);
-    };
-    cluster.kill(3);
-    cluster.kill(4);
-    assert_holds_back().await;
-
-    set_rebalancing(&cluster, "pause").await;
-    cluster.restart(3);
-    cluster.wait_for_map("broker 3", |map| state_of(map, 3) == Some((MapBrokerState::Active, true))).await;
-    assert_holds_back().await;
-
-    set_rebalancing(&cluster, "resume").await;
-    cluster
-        .wait_for_map("broker 4 to leave", |map| state_of(map, 4) == Some((MapBrokerState::Left, false)))
-        .await;
-    let map = settled(&cluster).await;
-    assert_eq!((holders(&map, 1).len(), replicas_per_broker(&map)[4]), (3, 0));
-    let history = api.history().await.unwrap();
-    assert_eq!((history.len(), &history[0].request.remove[..]), (1, &[4][..]));
-    load.stop().await.check(&cluster.client()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,12 +1,20 @@
 //! Scaling through the APIs of Zeebe and Cisco ESC.
 
 use evenkeel_harness::{
-    Cluster, HttpResponse, Load, holders, relaxed, replicas_per_broker, send, settled, wait_until,
+    Cluster, HttpResponse, Load, holders, http, relaxed, replicas_per_broker, send, settled, wait_until,
 };
 use http::Method;
 use serde_json::{Value, json};
 
-use super::membership::set_rebalancing;
+/// `action` is `pause` or `resume`.
+async fn set_rebalancing(cluster: &Cluster, action: &str) {
+    wait_until(&format!("rebalancing to {action}"), async || {
+        let response =
+            http(Method::PUT, &cluster.api(&format!("/ESCManager/internal/ownership/{action}"))).await?;
+        if response.status.is_success() { Ok(()) } else { Err(response.text()) }
+    })
+    .await;
+}
 
 async fn call(cluster: &Cluster, method: Method, path: &str, body: &Value) -> Result<HttpResponse, String> {
     let body = if body.is_null() { String::new() } else { body.to_string() };

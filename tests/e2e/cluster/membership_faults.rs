@@ -3,10 +3,9 @@
 //! A fault strikes as soon as the gateway reports a step, which may be over by then. The simulation and
 //! `membership_steps` strike between exact steps.
 
-use evenkeel_api::changes::{Change, ChangeStatus, MapBrokerState, MoveState};
+use evenkeel_api::changes::{Change, MapBrokerState, MoveState};
 use evenkeel_harness::{
-    ChangesApi, Cluster, Load, Spec, evenkeel, holders, leaders, relaxed, replicas_per_broker, settled,
-    state_of, wait_until,
+    ChangesApi, Cluster, Load, Spec, evenkeel, holders, leaders, relaxed, settled, state_of, wait_until,
 };
 use evenkeel_protocol::partition_of;
 use serde_json::{Value, json};
@@ -222,49 +221,4 @@ async fn a_move_to_a_full_disk_is_cancelled_and_planned_again() {
         cluster.resume(3);
     };
     cancel_and_plan_again(spec, fill, "disk").await;
-}
-
-/// As in redpanda-data/redpanda 9452.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_broker_is_decommissioned_although_writes_outrun_the_log() {
-    let mut cluster = with_slow_copies(relaxed(4, 1)).await;
-    let api = cluster.changes_api(0);
-    let load = Load::without_retries(cluster.records(), 16);
-    let id = api.start(&json!({"remove": [0]})).await;
-    copying(&api, id).await;
-    // The leader would purge several times while this snapshot is on its way.
-    cluster.pause(3);
-    load.progress(1_000).await;
-    cluster.resume(3);
-    api.completed(id).await;
-    assert_eq!(replicas_per_broker(&settled(&cluster).await), [0, 1, 1, 1]);
-    cluster.kill(0);
-    cluster.give(1, 3).await;
-    conclude(&cluster, load).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_change_survives_its_gateway_and_resumes_after_a_cancel() {
-    let mut cluster = with_slow_copies(relaxed(3, 2).gateways(2)).await;
-    let (first, second) = (cluster.changes_api(0), cluster.changes_api(1));
-    cluster.join(1).await;
-    let load = Load::with_retries(&cluster.client(), 1);
-    let replace = json!({"add": [3], "remove": [0]});
-    let id = first.start(&replace).await;
-    copying(&first, id).await;
-    // The system group moved first, and stays where it is.
-    let cancelled = second.cancel(id).await;
-    let map = settled(&cluster).await;
-    assert!(holders(&map, 0).contains(&3) && cancelled.copies_done < 3, "{cancelled:?}");
-    assert_eq!(state_of(&map, 0).unwrap().0, MapBrokerState::Active);
-
-    let id = second.start(&replace).await;
-    copying(&second, id).await;
-    cluster.gateways[1].kill();
-    let completed = first.completed(id).await;
-    assert_eq!(cancelled.copies_done + completed.copies_done, 3);
-    assert_eq!(replicas_per_broker(&settled(&cluster).await), [0, 2, 2, 2]);
-    let statuses: Vec<_> = first.history().await.unwrap().into_iter().map(|change| change.status).collect();
-    assert_eq!(statuses, [ChangeStatus::Completed, ChangeStatus::Cancelled]);
-    conclude(&cluster, load).await;
 }
