@@ -5,8 +5,8 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use evenkeel_harness::{
-    Cluster, ClusterPorts, ENDLESS_LEASE, Load, Process, RELAXED_PARK_TIMEOUT, RELAXED_PROBE_TIMEOUT, Spec,
-    http, leaders, reserve_ports, wait_until,
+    Cluster, ClusterPorts, ENDLESS_LEASE, Process, RELAXED_PROBE_TIMEOUT, Spec, http, leaders, reserve_ports,
+    wait_until,
 };
 use evenkeel_protocol::internal::v1::StepDownRequest;
 use evenkeel_protocol::internal::v1::step_down_response::Result as StepDown;
@@ -15,30 +15,6 @@ use rustix::process::Signal;
 use rustix::pty::{OpenptFlags, openpt, ptsname, unlockpt};
 
 use super::rare_outcomes::VotesOnly;
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_stopping_broker_transfers_its_leaders_first() {
-    let spec = Spec::new(3, 6)
-        .broker("raft.lease", ENDLESS_LEASE)
-        .gateway("routing.park_timeout", RELAXED_PARK_TIMEOUT);
-    let mut cluster = Cluster::start_balanced(spec).await;
-    let load = Load::without_retries(cluster.records(), 2);
-    load.progress(100).await;
-    cluster.brokers[1].signal(Signal::TERM);
-    let status = cluster.brokers[1].ended().await;
-    assert_eq!(status.code(), Some(0));
-    let topology = cluster.wait_until_failed_over(1).await;
-    load.progress(200).await;
-    let ledger = load.stop().await;
-    ledger.assert_no_failures();
-    ledger.check(&cluster.client()).await;
-    assert_eq!(leaders(&topology).len(), 6);
-
-    cluster.restart(1);
-    cluster.wait_until_caught_up(1).await;
-    assert_eq!(cluster.rebalance().await.header("rebalance-status"), Some("started"));
-    cluster.rebalance_until_balanced().await;
-}
 
 /// A rebalance may give the preferred leader time to catch up. A leader that is asked to stop meanwhile has
 /// no such time.

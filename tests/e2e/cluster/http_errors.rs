@@ -115,7 +115,7 @@ async fn an_unsupported_dry_run_changes_nothing() {
     assert_eq!(get("/ESCManager/internal/ownership").await["paused"], false);
     assert_eq!(get("/cluster/v2/rebalance/history").await["rebalances"], json!([]));
     assert_eq!(get("/v2/records").await["records"], json!([]));
-    assert_eq!(ask(Method::POST, cluster.api("/cluster/v2/rebalance?dryRun=true"), "").await.status, 202);
+    assert_eq!(ask(Method::POST, cluster.api("/cluster/v2/rebalance?dryRun=True"), "").await.status, 202);
     let real = ask(Method::PUT, cluster.api("/ESCManager/internal/ownership/pause?dryRun=false"), "").await;
     assert_eq!(real.json()["paused"], true);
 }

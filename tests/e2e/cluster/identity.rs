@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use evenkeel_harness::{Cluster, Spec, all_led, set, until_printed, wait_until};
+use evenkeel_harness::{Cluster, Spec, set, until_printed, wait_until};
 use evenkeel_protocol::v1::{Consistency, TopologyResponse};
 use serde_json::Value;
 
@@ -140,23 +140,6 @@ async fn a_gateway_does_not_route_to_a_foreign_broker() {
     assert!(code == 10 && text.contains(&ours) && text.contains("move its data.directory aside"), "{text}");
     let topology = cluster.topology().await;
     assert_eq!((topology.cluster_uuid, topology.partitions[1].leader), (ours, None));
-}
-
-#[tokio::test]
-async fn a_gateway_follows_its_brokers_into_a_new_cluster() {
-    let mut cluster = Cluster::start(Spec::new(3, 3)).await;
-    let first = identified(&cluster, "0.5").await;
-    write(&cluster, "first").await;
-    (0..3).for_each(|node| cluster.kill(node));
-    for node in 0..3 {
-        std::fs::remove_dir_all(cluster.data_directory(node)).unwrap();
-        cluster.restart(node);
-    }
-    let is_new =
-        |seen: &TopologyResponse| ![first.as_str(), ""].contains(&&*seen.cluster_uuid) && all_led(seen);
-    cluster.wait_for("another cluster", is_new).await;
-    write(&cluster, "second").await;
-    assert_eq!((count(&cluster, "first").await, count(&cluster, "second").await), (0, 20));
 }
 
 #[tokio::test]

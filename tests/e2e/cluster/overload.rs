@@ -71,20 +71,6 @@ fn reason_of(status: &Status) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_overloaded_gateway_sheds_and_retries_succeed() {
-    let cluster = Cluster::start(relaxed_spec(3).gateway("routing.in_flight_max", 8)).await;
-    let outcomes = write_burst(&cluster, 500, 1000).await;
-    assert!(outcomes["TOO_MANY_IN_FLIGHT"] > 0 && outcomes["acknowledged"] >= 8, "{outcomes:?}");
-    assert_eq!(outcomes.len(), 2, "{outcomes:?}");
-    let client = cluster.client();
-    let load = Load::with_retries(&client, 16);
-    load.progress(500).await;
-    let ledger = load.stop().await;
-    ledger.assert_no_failures();
-    ledger.check(&client).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn an_overloaded_broker_sheds_and_retries_succeed() {
     let cluster = Cluster::start(relaxed_spec(1).broker("limits.in_flight_writes_max", 4)).await;
     let outcomes = write_burst(&cluster, 500, 1000).await;

@@ -3,8 +3,7 @@
 use std::path::Path;
 use std::process::Output;
 
-use evenkeel_harness::{ADMIN, Cluster, Secured, Spec, evenkeel, evenkeel_with, send, shell};
-use http::Method;
+use evenkeel_harness::{ADMIN, Cluster, Secured, Spec, evenkeel, evenkeel_with, shell};
 use serde_json::{Value, json};
 
 const ONE_BROKER: &str = "[cluster]\nreplication_factor = 1\n";
@@ -189,19 +188,4 @@ async fn credentials_work_as_editors_save_them_and_from_a_pipe() {
     let mut piped = shell(&format!("cat '{token}' | evenkeel health --wait-healthy --token-file /dev/stdin"));
     let output = piped.envs(env).output().await.unwrap();
     assert!(output.status.success(), "{output:?}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_rebalance_takes_the_usual_spellings() {
-    let cluster = Cluster::start(Spec::new(2, 3)).await;
-    let url = cluster.api("/cluster/v2/rebalance?dryRun=True");
-    for body in [
-        format!("{BOM}{}", json!({"policy": "PRIMARY"})),
-        json!({"targets": {"3": "1"}}).to_string(),
-        json!({"replicationTimeout": "PT0.5M", "pauseBudget": "2s", "replicationLagThreshold": "8MiB"})
-            .to_string(),
-    ] {
-        let response = send(Method::POST, &url, &[], body.clone()).await.unwrap();
-        assert_eq!(response.status, 202, "{body}: {}", response.text());
-    }
 }

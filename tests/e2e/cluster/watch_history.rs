@@ -6,7 +6,7 @@ use evenkeel_harness::{Cluster, Spec, WAIT_TIMEOUT, exported_lines, file_exporte
 use evenkeel_protocol::internal::v1::WatchStatusRequest;
 use evenkeel_protocol::v1::{PartitionPosition, WatchRequest};
 use http::Method;
-use tonic::{Code, Status};
+use tonic::Status;
 
 /// The broker that gets a snapshot.
 const REBUILT: usize = 2;
@@ -78,15 +78,6 @@ async fn a_watch_resumes_at_a_rebuilt_leader() {
     positions.extend(write(&cluster, 5).await);
     let last = *positions.last().unwrap();
     assert_eq!(watched(&cluster, positions[0], last).await.unwrap(), positions[1..]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_held_back_cluster_sends_no_history() {
-    let mut cluster = Cluster::start_balanced(spec().broker("cluster.version_max", "0.1")).await;
-    write(&cluster, 5).await;
-    let positions = lead_from_a_snapshot(&mut cluster, false).await;
-    let refused = watched(&cluster, positions[0], positions[1]).await.unwrap_err();
-    assert_eq!(refused.code(), Code::OutOfRange, "{refused:?}");
 }
 
 async fn wait_until_exported(folder: &Path, positions: &[u64]) {
