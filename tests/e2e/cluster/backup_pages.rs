@@ -12,7 +12,7 @@ use evenkeel_harness::{
 use serde_json::Value;
 
 use super::backup::{fill, records};
-use super::shapes::{Shaped, on_every_shape};
+use super::shapes::{Shape, Shaped};
 
 const LAST_SUCCESS: &str = "evenkeel_backup_last_success_timestamp_seconds";
 const LAST_RECORDS: &str = "evenkeel_backup_last_success_records";
@@ -254,8 +254,9 @@ async fn a_restore_checks_all_its_rights_first() {
     on_new("half").succeeds(&undo("a")).await;
 }
 
-on_every_shape!(pipelines_fail_with_their_backup_and_keep_the_previous_one);
-async fn pipelines_fail_with_their_backup_and_keep_the_previous_one(Shaped { mut cluster, .. }: Shaped) {
+#[tokio::test(flavor = "multi_thread")]
+async fn pipelines_fail_with_their_backup_and_keep_the_previous_one() {
+    let Shaped { mut cluster, .. } = Shaped::start(Shape::AsFounded).await;
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("records-20270105T020000Z.jsonl.zst");
     let (client, terminal) = (cluster.client(), Terminal::new(folder.path(), &cluster, READER));

@@ -1,4 +1,4 @@
-//! The procedures of disaster-recovery.md and backup.md, on clusters of every shape.
+//! The procedures of disaster-recovery.md and backup.md, on clusters with different histories.
 
 use evenkeel_harness::{READER, evenkeel, holders, leaders, reserve_ports, until_printed, wait_until};
 use serde_json::json;
@@ -6,13 +6,11 @@ use serde_json::json;
 use super::advice::follow_health;
 use super::backup_pages::{Terminal, blocks, recovery_steps};
 use super::identity::copy_over;
-use super::shapes::{
-    Shape, Shaped, addresses, bootstrap_anew, on_every_shape, restart_gateway, until_succeeds,
-};
+use super::shapes::{Shape, Shaped, addresses, bootstrap_anew, on_shapes, restart_gateway, until_succeeds};
 
 const PAGE: &str = "disaster-recovery.md";
 
-on_every_shape!(replace_a_machine);
+on_shapes!(replace_a_machine: as_founded => AsFounded, founders_replaced => FoundersReplaced);
 async fn replace_a_machine(mut shaped: Shaped) {
     let (cluster, node) = (&mut shaped.cluster, shaped.members[2]);
     cluster.stop(node).await;
@@ -34,7 +32,7 @@ async fn replace_a_machine(mut shaped: Shaped) {
     shaped.until_recovered().await;
 }
 
-on_every_shape!(replace_a_lost_disk);
+on_shapes!(replace_a_lost_disk: grown_from_one => GrownFromOne, founders_replaced => FoundersReplaced);
 async fn replace_a_lost_disk(mut shaped: Shaped) {
     for node in [shaped.members[0], shaped.members[2]] {
         shaped.cluster.lose_disk(node);
@@ -45,8 +43,9 @@ async fn replace_a_lost_disk(mut shaped: Shaped) {
     until_succeeds(&shaped.cluster, "rebalance").await;
 }
 
-on_every_shape!(rebuild_damaged_replicas);
-async fn rebuild_damaged_replicas(mut shaped: Shaped) {
+#[tokio::test(flavor = "multi_thread")]
+async fn rebuild_damaged_replicas() {
+    let mut shaped = Shaped::start(Shape::GrownFromOne).await;
     for (node, which) in [(shaped.members[0], "--partition=2"), (shaped.members[1], "--all")] {
         shaped.cluster.stop(node).await;
         let file = shaped.cluster.config_file(node).display().to_string();
@@ -81,7 +80,10 @@ async fn recover_emptied(shaped: &mut Shaped, emptied: &[usize]) -> Vec<String> 
     followed
 }
 
-on_every_shape!(recover_from_the_loss_of_a_majority);
+on_shapes!(
+    recover_from_the_loss_of_a_majority:
+    grown_from_one => GrownFromOne, founders_replaced => FoundersReplaced
+);
 async fn recover_from_the_loss_of_a_majority(mut shaped: Shaped) {
     let [emptied @ .., survivor] = shaped.members;
     emptied.iter().for_each(|node| shaped.cluster.lose_disk(*node));
@@ -89,8 +91,9 @@ async fn recover_from_the_loss_of_a_majority(mut shaped: Shaped) {
     assert!(followed.iter().any(|remedy| remedy.contains(&format!("--rely-on {survivor}`"))), "{followed:?}");
 }
 
-on_every_shape!(recover_a_lost_partition);
-async fn recover_a_lost_partition(mut shaped: Shaped) {
+#[tokio::test(flavor = "multi_thread")]
+async fn recover_a_lost_partition() {
+    let mut shaped = Shaped::start(Shape::FoundersReplaced).await;
     let (cluster, home) = (&mut shaped.cluster, tempfile::tempdir().unwrap());
     let (api, terminal) = (cluster.changes_api(0), Terminal::new(home.path(), cluster, READER));
     api.apply(&json!({"replicationFactor": 1})).await;
@@ -109,22 +112,21 @@ async fn recover_a_lost_partition(mut shaped: Shaped) {
     shaped.until_recovered().await;
 }
 
-on_every_shape!(recover_from_a_backup);
-async fn recover_from_a_backup(mut shaped: Shaped) {
+#[tokio::test(flavor = "multi_thread")]
+async fn recover_from_a_backup() {
+    let mut shaped = Shaped::start(Shape::FoundersReplaced).await;
     let (cluster, members, home) = (&mut shaped.cluster, shaped.members, tempfile::tempdir().unwrap());
     let terminal = Terminal::new(home.path(), cluster, READER);
     terminal.succeeds("evenkeel backup records.jsonl.zst && evenkeel backup verify records.jsonl.zst").await;
     terminal.succeeds("mkdir -p /backup && evenkeel backup --directory /backup --keep 7").await;
     members.iter().for_each(|node| cluster.lose_disk(*node));
-    if shaped.shape == Shape::FoundersReplaced {
-        members.iter().for_each(|node| cluster.restart(*node));
-        wait_until("health to explain why no cluster forms", async || {
-            let (_, printed) = until_printed(cluster, "health", "the brokers need new settings").await;
-            if printed.contains("start broker") { Err(printed) } else { Ok(()) }
-        })
-        .await;
-        members.iter().for_each(|node| cluster.kill(*node));
-    }
+    members.iter().for_each(|node| cluster.restart(*node));
+    wait_until("health to explain why no cluster forms", async || {
+        let (_, printed) = until_printed(cluster, "health", "the brokers need new settings").await;
+        if printed.contains("start broker") { Err(printed) } else { Ok(()) }
+    })
+    .await;
+    members.iter().for_each(|node| cluster.kill(*node));
     let all = addresses(cluster, members);
     let settings = blocks(PAGE, "Recover from a backup", "ini").remove(0);
     for (id, node) in members.into_iter().enumerate() {
@@ -147,7 +149,10 @@ async fn recover_from_a_backup(mut shaped: Shaped) {
     shaped.until_recovered().await;
 }
 
-on_every_shape!(recover_from_an_accidental_bootstrap);
+on_shapes!(
+    recover_from_an_accidental_bootstrap:
+    as_founded => AsFounded, grown_from_one => GrownFromOne, founders_replaced => FoundersReplaced
+);
 async fn recover_from_an_accidental_bootstrap(mut shaped: Shaped) {
     let cluster = &mut shaped.cluster;
     let (founders, with_data): (&[usize], &[usize]) = match shaped.shape {

@@ -23,30 +23,23 @@ pub struct Shaped {
     pub uuid: String,
 }
 
-/// Declares a test for each [`Shape`], which calls the function of this name.
-macro_rules! on_every_shape {
-    ($test:ident) => {
+/// Declares a test for each [`Shape`] that is named, which calls the function `$test`. Name only shapes that take
+/// different paths through the product.
+macro_rules! on_shapes {
+    ($test:ident: $($name:ident => $shape:ident),+) => {
         mod $test {
             use $crate::cluster::shapes::{Shape, Shaped};
 
-            #[tokio::test(flavor = "multi_thread")]
-            async fn as_founded() {
-                super::$test(Shaped::start(Shape::AsFounded).await).await;
-            }
-
-            #[tokio::test(flavor = "multi_thread")]
-            async fn grown_from_one() {
-                super::$test(Shaped::start(Shape::GrownFromOne).await).await;
-            }
-
-            #[tokio::test(flavor = "multi_thread")]
-            async fn founders_replaced() {
-                super::$test(Shaped::start(Shape::FoundersReplaced).await).await;
-            }
+            $(
+                #[tokio::test(flavor = "multi_thread")]
+                async fn $name() {
+                    super::$test(Shaped::start(Shape::$shape).await).await;
+                }
+            )+
         }
     };
 }
-pub(super) use on_every_shape;
+pub(super) use on_shapes;
 
 impl Shaped {
     pub async fn start(shape: Shape) -> Self {
