@@ -4,7 +4,9 @@
 mod chaos;
 mod cluster;
 mod console;
+mod faults;
 mod interfaces;
 mod machines;
 mod monitoring;
 mod packaging;
+mod recovery;

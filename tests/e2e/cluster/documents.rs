@@ -540,7 +540,7 @@ const HOST_COMMANDS: [&str; 15] = [
     "du -sh /var/lib/",
     "kubectl ",
     "helm upgrade ",
-    // tests/e2e/cluster/divergence.rs has a replica to rebuild.
+    // tests/e2e/recovery/divergence.rs has a replica to rebuild.
     "evenkeel broker rebuild --config /etc/",
     // Would be remembered for whoever runs the tests.
     "evenkeel context ",

@@ -14,7 +14,7 @@ use http::Method;
 use rustix::process::Signal;
 use rustix::pty::{OpenptFlags, openpt, ptsname, unlockpt};
 
-use super::rare_outcomes::VotesOnly;
+use crate::faults::rare_outcomes::VotesOnly;
 
 /// A rebalance may give the preferred leader time to catch up. A leader that is asked to stop meanwhile has
 /// no such time.

@@ -13,7 +13,7 @@ use serde_json::json;
 use toml::{Table, Value};
 
 use super::bad_configuration::{assert_mentions, refusal};
-use super::identity::{configure, copy_over};
+use crate::recovery::identity::{configure, copy_over};
 
 const RECORDS: usize = 20;
 

@@ -1,79 +1,35 @@
-//! Evenkeel as its users see it: real broker and gateway processes, real disks, real signals.
+//! Evenkeel as its users see it every day, on real processes: the commands, the APIs, settings, security,
+//! rebalances, joining, the manual's examples, and what earlier releases stored.
+//!
+//! The gate runs this suite, so a test belongs here if it is quick and an ordinary change is likely to break it.
+//! Slower subjects belong in `recovery` or `faults`.
 //!
 //! Each module covers one topic. The harness starts clusters on their own ports and limits how many run at
 //! once. Every wait is for a condition, with a deadline that reports what was last seen.
 
-mod advice;
-mod backup;
-mod backup_chains;
-mod backup_pages;
+pub mod backup;
 mod bad_configuration;
-mod bad_targets;
 mod balance;
-mod bootstrap;
 mod cluster_commands;
 mod commands;
 mod compatibility;
-mod config_mismatch;
-mod connections;
-mod connectivity;
-mod credentials;
 mod cursors;
-mod damaged_files;
-mod divergence;
 mod documents;
-mod doubling;
-mod dry_runs;
 mod fixed_distribution;
-mod fsync_failures;
-mod full_disk;
 mod graceful_shutdown;
-mod half_failures;
 mod harness;
-mod high_latency;
 mod http_errors;
-mod identity;
 mod import;
 mod joining;
-mod lag;
-mod leadership;
-mod leases;
-mod load_balancing;
-mod lost_data;
-mod membership;
 mod membership_api;
-mod membership_faults;
-mod membership_steps;
 mod metrics;
-mod old_copies;
 mod operator_cli;
-mod overload;
 mod ownership;
-mod pool_commands;
-mod pools;
-mod quiescence;
-mod rare_outcomes;
-mod rebuilding;
-mod recipes;
 mod record_commands;
-mod recovery;
-mod repairing;
-mod request_ids;
-mod restart_risk;
 mod revisions;
-mod run_outcomes;
-mod run_takeover;
 mod runs;
 mod saved_settings;
 mod security;
-mod sessions;
-mod shapes;
-mod sites;
-mod space;
 mod streaming;
-mod survivors;
 mod upgrading;
-mod vanished_disk;
-mod watch_history;
-mod watching;
 mod zeebe_metrics;

@@ -9,10 +9,10 @@ use evenkeel_harness::{
 use http::Method;
 
 use super::connectivity::{narrow_proxy_to, near_brokers, proxy_to};
-use super::fsync_failures::arm;
 use super::high_latency::{reaches, reroute};
 use super::rare_outcomes::give_system_group;
-use super::shapes::restart_gateway;
+use crate::recovery::fsync_failures::arm;
+use crate::recovery::shapes::restart_gateway;
 
 /// Waits until the verdict has this many findings of the kind.
 pub async fn until_found(cluster: &Cluster, kind: FindingKind, count: usize) -> Assessment {

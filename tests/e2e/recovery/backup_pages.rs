@@ -11,8 +11,8 @@ use evenkeel_harness::{
 };
 use serde_json::Value;
 
-use super::backup::{fill, records};
 use super::shapes::{Shape, Shaped};
+use crate::cluster::backup::{fill, records};
 
 const LAST_SUCCESS: &str = "evenkeel_backup_last_success_timestamp_seconds";
 const LAST_RECORDS: &str = "evenkeel_backup_last_success_records";

@@ -129,7 +129,7 @@ async fn stalled_writes_and_a_target_without_quorum_fail_a_transfer() {
 }
 
 /// The term and the last log index of partition 1, as its leader knows them.
-pub async fn last_entry(cluster: &Cluster, leader: usize) -> (u64, u64) {
+async fn last_entry(cluster: &Cluster, leader: usize) -> (u64, u64) {
     let request = WatchStatusRequest::default();
     let statuses = cluster.broker_service(leader).watch_status(request).await.unwrap().into_inner();
     // First comes what was published last, then the current status.
@@ -140,7 +140,7 @@ pub async fn last_entry(cluster: &Cluster, leader: usize) -> (u64, u64) {
 }
 
 /// Makes broker `to` campaign as if `leader` handed over to it.
-pub async fn send_timeout_now(cluster: &Cluster, to: u64, leader: u64, term: u64, last_index: u64) {
+async fn send_timeout_now(cluster: &Cluster, to: u64, leader: u64, term: u64, last_index: u64) {
     let url = format!("http://127.0.0.1:{}", cluster.ports.brokers[usize::try_from(to).unwrap()].0);
     let mut broker = RaftClient::connect(url).await.unwrap();
     let request = TransferLeaderRequest {

@@ -15,10 +15,10 @@ use http::Method;
 use serde_json::json;
 
 use super::advice::follow_health;
-use super::backup::{fill, records};
 use super::backup_chains::ContinuousBackup;
 use super::backup_pages::{Terminal, blocks};
 use super::shapes::{keys, restart_gateway, succeeds, until_recovered, until_succeeds, write};
+use crate::cluster::backup::{fill, records};
 
 /// Renewals come three times as often, and a busy machine may delay them.
 const TTL: Duration = Duration::from_secs(18);

@@ -12,11 +12,11 @@ use futures::future::select_all;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::backup::{fill, records};
 use super::backup_pages::{Terminal, blocks};
-use super::connectivity::near_brokers;
-use super::high_latency::{far_brokers, reaches};
 use super::identity::copy_over;
+use crate::cluster::backup::{fill, records};
+use crate::faults::connectivity::near_brokers;
+use crate::faults::high_latency::{far_brokers, reaches};
 
 const PROGRAMS: usize = 4;
 const BACKUPS: usize = 3;

@@ -28,7 +28,7 @@ pub struct Shaped {
 macro_rules! on_shapes {
     ($test:ident: $($name:ident => $shape:ident),+) => {
         mod $test {
-            use $crate::cluster::shapes::{Shape, Shaped};
+            use $crate::recovery::shapes::{Shape, Shaped};
 
             $(
                 #[tokio::test(flavor = "multi_thread")]

@@ -8,10 +8,10 @@ use evenkeel_protocol::partition_of;
 use http::Method;
 
 use super::advice::follow_health;
-use super::backup::records;
 use super::backup_pages::{Terminal, blocks};
 use super::identity::copy_over;
 use super::shapes::until_succeeds;
+use crate::cluster::backup::records;
 
 const PAGE: &str = "disaster-recovery.md";
 const SCHEDULE: &str = "mkdir -p /backup && evenkeel backup --directory /backup --keep 1";

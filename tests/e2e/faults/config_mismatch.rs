@@ -4,7 +4,7 @@ use evenkeel_harness::{
     Cluster, RELAXED_LEASE, Spec, all_led, command, fixed_partitions, leaders, until_printed, wait_until,
 };
 
-use super::identity::configure;
+use crate::recovery::identity::configure;
 
 #[tokio::test]
 async fn rebalances_converge_while_priorities_differ() {

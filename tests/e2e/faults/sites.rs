@@ -12,7 +12,7 @@ use serde_json::json;
 use super::connectivity::{move_last_away, near_brokers};
 use super::half_failures::until_found;
 use super::high_latency::{brokers_behind, far_brokers, reroute};
-use super::shapes::until_succeeds;
+use crate::recovery::shapes::until_succeeds;
 
 fn relaxed(spec: Spec) -> Spec {
     spec.broker("raft.lease", RELAXED_LEASE)
