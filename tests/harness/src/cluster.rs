@@ -12,7 +12,6 @@ use evenkeel_protocol::v1::{Role, TopologyResponse};
 use flate2::read::GzDecoder;
 use http::Method;
 use rustix::process::Signal;
-use serde_json::json;
 use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
 
@@ -158,24 +157,8 @@ impl Cluster {
         http(Method::POST, &self.monitoring("/actuator/rebalance")).await.unwrap()
     }
 
-    /// Waits until every preferred leader can take over, and checks that one run gives it the leadership,
-    /// unless a transfer [overran](crate::overran). Needs a lease that rules out elections meanwhile.
-    pub async fn rebalance_once(&self) -> TopologyResponse {
-        let partitions = self.wait_for("all brokers and all leaders", all_led).await.partitions;
-        let preferred = partitions.iter().filter_map(|p| Some((p.partition_id, p.primary?))).collect();
-        let api = self.rebalance_api(0);
-        api.wait_until_planned(&preferred).await;
-        // The attempts allow for a target that misses the default probe timeout.
-        let response = api.post(&json!({"maxTransferAttempts": 20})).await;
-        assert!(response.status.is_success(), "{}", response.text());
-        if let Some(id) = run_of(&response) {
-            api.finished_despite_overruns(id).await;
-        }
-        self.wait_until_balanced().await
-    }
-
     /// Asks for rebalances until every preferred leader leads. This brings a cluster into a known state, even
-    /// if elections interfere. To test a run, use [`Cluster::rebalance_once`].
+    /// if elections interfere. It does not test a run.
     pub async fn rebalance_until_balanced(&self) -> TopologyResponse {
         let gateway = self.client_of(0);
         wait_until("the balance to come back on demand", async || {
