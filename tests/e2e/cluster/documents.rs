@@ -10,9 +10,9 @@ use std::ffi::OsString;
 use std::time::{Duration, Instant};
 
 use evenkeel_harness::{
-    Process, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, RELAXED_STAGGER, RebalanceApi, Slot, WAIT_TIMEOUT,
-    announcement, http, manual_paths, overran, page_paths, page_text, parts, require, reserve_ports, shell,
-    shell_commands, slot, wait_until,
+    Overruns, Process, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, RELAXED_STAGGER, RebalanceApi, Slot,
+    WAIT_TIMEOUT, announcement, http, manual_paths, page_paths, page_text, parts, require, reserve_ports,
+    shell, shell_commands, slot, wait_until,
 };
 use evenkeel_protocol::partition_of;
 use http::Method;
@@ -168,31 +168,32 @@ impl DevCluster {
     }
 
     /// Whether a transfer of the latest run overran its pause budget.
-    async fn last_run_overran(&self) -> bool {
+    async fn last_run_overran(&self, overruns: &mut Overruns) -> bool {
         let Some(last) = self.api.history().await.into_iter().next() else { return false };
-        overran(&self.api.run(last["rebalanceId"].as_u64().unwrap()).await)
+        overruns.count(&self.api.run(last["rebalanceId"].as_u64().unwrap()).await)
     }
 
-    /// Repeats a command that moves leaders for as long as its run [`overran`].
+    /// Repeats a command that moves leaders for as long as its run overran, within the bound of [`Overruns`].
     async fn finish_overruns(&self, command: &str) {
+        let (mut overruns, mut counted_runs) = (Overruns::default(), None);
         wait_until(&format!("`{command}` to move what overran"), async || {
-            if !self.last_run_overran().await {
+            let runs = self.api.history().await.len();
+            if counted_runs.replace(runs) != Some(runs) && !self.last_run_overran(&mut overruns).await {
                 return Ok(());
             }
             // A command that finds nothing left to move starts no run.
-            let runs = self.api.history().await.len();
             let (succeeded, printed) = self.run(command).await;
             if succeeded && self.api.history().await.len() == runs { Ok(()) } else { Err(printed) }
         })
         .await;
     }
 
-    /// Runs a command that must succeed at once, unless it starts a run that [`overran`].
+    /// Runs a command that must succeed at once, unless it starts a run that overran.
     async fn prepare_despite_overruns(&self, command: &str) {
         let runs = self.api.history().await.len();
         if let Err(failure) = self.prepare(command).await {
             let has_started_run = self.api.history().await.len() > runs;
-            assert!(has_started_run && self.last_run_overran().await, "{failure}");
+            assert!(has_started_run && self.last_run_overran(&mut Overruns::default()).await, "{failure}");
             self.finish_overruns(command).await;
         }
     }
@@ -412,7 +413,7 @@ async fn readme_quick_start_works() {
     let second_terminal = commands.iter().skip_while(|command| !command.starts_with("export "));
     // What broker 1 leads by its own metrics, each time that the page looks at the status.
     let mut leaderships = Vec::new();
-    for command in second_terminal.take_while(|command| !command.starts_with("cargo ")) {
+    for command in second_terminal {
         cluster.prepare(command).await.unwrap();
         // The page sleeps instead, which a busy machine may outlast.
         if command.starts_with("kill ") {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use evenkeel_harness::{
-    Cluster, ENDLESS_LEASE, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, RELAXED_STAGGER, Spec, all_led, overran,
+    Cluster, ENDLESS_LEASE, Overruns, RELAXED_LEASE, RELAXED_PROBE_TIMEOUT, RELAXED_STAGGER, Spec, all_led,
     require, run_of, shell, wait_until,
 };
 use serde_json::json;
@@ -52,7 +52,7 @@ pub async fn until_planned(page: &Page, part: &str) {
 /// Starts the rebalance of the open dialog, and another only if a transfer overran its pause budget.
 /// Returns what the last one says in the end, and which one that was. `press` uses a button.
 pub async fn rebalance(cluster: &Cluster, page: &Page, press: impl AsyncFn(&str)) -> (String, u32) {
-    let mut run = 1;
+    let (mut run, mut overruns) = (1, Overruns::default());
     loop {
         // A plan that is out of date by then is refused, and a new one is made.
         while page.value("location.hash").await != format!("#/runs/{run}") {
@@ -67,7 +67,7 @@ pub async fn rebalance(cluster: &Cluster, page: &Page, press: impl AsyncFn(&str)
             return (said, run);
         }
         let ended = cluster.rebalance_api(0).run(run.into()).await;
-        assert!(overran(&ended), "{said}: {ended}");
+        assert!(overruns.count(&ended), "{said}: {ended}");
         run += 1;
         page.go(&cluster.api("/")).await;
         page.until_contains("#verdict", "Healthy, but").await;
@@ -288,6 +288,7 @@ async fn the_dialogs_shell_commands_do_the_same() {
     let page = Page::open().await;
     let origin = cluster.api("/");
     for program in ["evenkeel ", "curl "] {
+        let mut overruns = Overruns::default();
         // Repeats the set-up only if the plan was refused as out of date, which a leader that is silent for a
         // moment causes, or if the transfer overran its pause budget.
         wait_until("a command whose plan holds", async || {
@@ -309,7 +310,7 @@ async fn the_dialogs_shell_commands_do_the_same() {
             let history = api.history().await;
             assert_eq!(history.len(), runs_before + 1, "{command}: {output:?}");
             let run = api.finished(history[0]["rebalanceId"].as_u64().unwrap()).await;
-            if overran(&run) {
+            if overruns.count(&run) {
                 return Err(run.to_string());
             }
             assert!(output.status.success() && run["result"] == "COMPLETED", "{command}: {output:?}: {run}");

@@ -1,6 +1,6 @@
 //! Leaders measure their load, and the policy `load` spreads it.
 
-use evenkeel_harness::{Cluster, ENDLESS_LEASE, http, overran, partitions_where, relaxed, wait_until};
+use evenkeel_harness::{Cluster, ENDLESS_LEASE, Overruns, http, partitions_where, relaxed, wait_until};
 use evenkeel_protocol::partition_of;
 use evenkeel_protocol::v1::Consistency;
 use http::Method;
@@ -34,6 +34,7 @@ async fn hot_partitions_on_one_broker_are_spread_once() {
         }
         Ok::<_, String>(())
     };
+    let mut overruns = Overruns::default();
     // Repeats the set-up only if a transfer overran its pause budget.
     let (run, load) = wait_until("a run whose transfers are in time", async || {
         for partition in 1..=PARTITIONS {
@@ -48,7 +49,7 @@ async fn hot_partitions_on_one_broker_are_spread_once() {
         })
         .await;
         let run = api.run_to_the_end(&by_load).await;
-        if overran(&run) { Err(run.to_string()) } else { Ok((run, load)) }
+        if overruns.count(&run) { Err(run.to_string()) } else { Ok((run, load)) }
     })
     .await;
     assert_eq!(partitions_where(&run, |partition| partition["result"] == "TRANSFERRED").len(), 2, "{run}");

@@ -40,7 +40,7 @@ pub use metrics::{PARTITIONS, Scrape};
 pub use ports::reserve_ports;
 pub use prerequisites::require;
 pub use process::{Process, announcement, evenkeel, evenkeel_unread, evenkeel_with, preloaded, shell};
-pub use rebalance_api::{Overruns, RebalanceApi, overran, partition_of, partitions_where, run_of};
+pub use rebalance_api::{Overruns, RebalanceApi, partition_of, partitions_where, run_of};
 pub use secured::{ADMIN, READER, Secured, WRITER};
 pub use slots::{Slot, slot, whole_machine};
 pub use waiting::{WAIT_TIMEOUT, until_gone, wait_until};

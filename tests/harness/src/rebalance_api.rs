@@ -106,7 +106,7 @@ impl RebalanceApi {
         self.wait_for(id, "to end", |run| run["finishedAt"].is_string()).await
     }
 
-    /// Waits until a run of the default policy has ended, and returns it. If it [`overran`], further runs
+    /// Waits until a run of the default policy has ended, and returns it. If it overran, further runs
     /// move what it left, within the bound of [`Overruns`]. Any other failure is left for the test to find.
     pub async fn finished_despite_overruns(&self, id: u64) -> Value {
         let first = self.finished(id).await;
@@ -149,19 +149,15 @@ impl RebalanceApi {
     }
 }
 
-/// Whether a leader abandoned a transfer of this run because it took too long.
-///
-/// A transfer may pause writes for about 90 ms, and no setting raises that. So no precondition rules this out
-/// on a busy machine, where a process may wait longer for a CPU. The documented remedy is another run.
-pub fn overran(run: &Value) -> bool {
-    !partitions_where(run, is_overrun).is_empty()
-}
-
 fn is_overrun(partition: &Value) -> bool {
     OVERRUNS.iter().any(|result| partition["result"] == *result)
 }
 
-/// Counts the transfers that a test repeats because they [`overran`], so that transfers which usually fail cannot pass.
+/// Counts the transfers that *overran*: their leader abandoned them because they took too long.
+///
+/// A transfer may pause writes for about 90 ms, and no setting raises that. So no precondition rules this out
+/// on a busy machine, where a process may wait longer for a CPU. The documented remedy is another run. A test may
+/// need only a few, so that transfers which usually fail cannot pass.
 #[derive(Debug, Default)]
 pub struct Overruns {
     /// The partitions whose transfer was tried.
