@@ -107,7 +107,8 @@ impl Round {
             backup.restart();
         }
 
-        let Some(category) = fault.category else { return };
+        // With fewer than three replicas there is no failover, and writes wait until the broker is back.
+        let Some(category) = fault.category.filter(|_| self.cluster.shape.is_redundant()) else { return };
         let waits = self.load.waits(began, began + draw.lasts);
         let affected = topology.partitions.iter().filter(|partition| {
             category.affects_all_partitions() || partition.leader == Some(draw.broker as u64)
