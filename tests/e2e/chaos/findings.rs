@@ -105,6 +105,12 @@ impl Findings {
         }
     }
 
+    /// The kinds of fault after which writes waited longer than their goal.
+    pub fn missed_goals(&self) -> Vec<&'static str> {
+        let missed = self.waits.iter().filter(|(category, waits)| quantile(waits, 0.99) > category.p99_goal());
+        missed.map(|(category, _)| category.name()).collect()
+    }
+
     /// Writes to standard output itself, because the test runner hides what a passing test prints.
     pub fn print(&self, what: &str) {
         let mut lines = vec![format!(
@@ -126,9 +132,7 @@ impl Findings {
             ));
         }
         for (category, waits) in &self.waits {
-            let mut waits = waits.clone();
-            waits.sort();
-            let at = |share: f64| waits[((waits.len() - 1) as f64 * share).round() as usize].as_millis();
+            let at = |share: f64| quantile(waits, share).as_millis();
             lines.push(format!(
                 "  writes waited after {:32} p50 {:5} ms   p99 {:5} ms   max {:5} ms   (of {}; goal for p99: {} ms)",
                 category.name(),
@@ -141,6 +145,24 @@ impl Findings {
         }
         std::io::stdout().write_all((lines.join("\n") + "\n").as_bytes()).unwrap();
     }
+}
+
+/// Of up to 50 waits, the quantile 0.99 is the longest.
+fn quantile(waits: &[Duration], share: f64) -> Duration {
+    let mut waits = waits.to_vec();
+    waits.sort();
+    waits[((waits.len() - 1) as f64 * share).round() as usize]
+}
+
+#[test]
+fn a_goal_is_missed_by_more_than_one_wait_in_a_hundred() {
+    let waits = |short, long| [vec![Duration::from_millis(220); short], vec![Duration::from_secs(2); long]].concat();
+    let mut findings = Findings::default();
+    findings.waits.insert(Category::BrokerKilled, waits(99, 1));
+    findings.waits.insert(Category::BrokerPaused, waits(0, 9));
+    assert!(findings.missed_goals().is_empty());
+    findings.waits.insert(Category::GatewayKilled, waits(98, 2));
+    assert_eq!(findings.missed_goals(), ["gateway killed (-9)"]);
 }
 
 #[test]

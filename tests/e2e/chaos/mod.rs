@@ -135,6 +135,9 @@ fn rounds(
         never_judged.is_empty() || rounds == 1 && all.planned_work.has_judged(),
         "the machine was always too busy to judge {never_judged:?}"
     );
+    // The goals are for a release build on a machine that does nothing else, as in the campaign.
+    let missed = all.missed_goals();
+    assert!(cfg!(debug_assertions) || missed.is_empty(), "writes waited longer than their goal after {missed:?}");
 }
 
 /// Runs a round on a runtime of its own, at the clients' end of the network. No task of a client outlives it.
