@@ -143,7 +143,9 @@ async fn five_commands_give_a_cluster_that_survives_each_process() {
     assert!(site.brokers[0].ended().await.success());
     // The context does not learn of this.
     site.until("evenkeel cluster decommission 0").await;
-    assert!(site.until("evenkeel doctor -o json").await.contains("evenkeel init DIR --remove"));
+    let (host, [_, monitoring, _, api]) = (site.host(1), site.ports);
+    let doctor = format!("evenkeel doctor -o json --api {host}:{api} --monitoring {host}:{monitoring}");
+    assert!(site.until(&doctor).await.contains("evenkeel init DIR --remove"));
     let ledger = load.stop().await;
     ledger.assert_no_failures();
     ledger.check(&client).await;
