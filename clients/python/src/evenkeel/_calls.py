@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, TypeAlias, TypeVar
 import grpc
 from google.protobuf.message import Message
 
-from evenkeel import _search, _tls_problem, errors
+from evenkeel import _tls_problem, errors
 from evenkeel._large_writes import LargeWrites
 from evenkeel._settings import Settings
 from evenkeel._status import CLOSED, Status
@@ -19,7 +19,7 @@ T = TypeVar("T")
 Response = TypeVar("Response", bound=Message)
 
 # A large request gets the time that it takes at this rate.
-_BYTES_PER_SECOND_MIN = 512 << 10
+BYTES_PER_SECOND_MIN = 512 << 10
 # However short a wait is, the cluster gets this long to say whether a lock is free.
 _RESPONSE_SECONDS_MIN = 2
 # A gateway of release 0.3.0 is asked for `evenkeel.v2` again after this many seconds.
@@ -29,6 +29,8 @@ _ALSO_IN_V1 = ("v2.Records/Get", "v2.Records/List", "v2.Records/Watch")
 # With so many attempts in flight, a renewal could wait too long behind them.
 _BUSY_ATTEMPTS = 16
 _RENEWALS = ("v3.Records/Renew", "v1.Pools/Heartbeat")
+# Tells an isolated gateway to leave the connection open.
+RECONNECTS = (("evenkeel-reconnects", "true"),)
 _HEADERS = {
     "v1.Pools/Join": (("evenkeel-confirms-offers", "true"),),
     "v1.Pools/WatchPool": (("evenkeel-progress", "true"),),
@@ -87,10 +89,16 @@ class Attempt:
     metadata: tuple[tuple[str, str], ...]
     identity: object
     is_spare: bool = False
+    # Whether it ends early if its gateway turns out to be silent.
+    is_watched: bool = False
 
     @property
     def route(self) -> Route:
         return Route(self.gateway, self.is_spare)
+
+    @property
+    def is_long_poll(self) -> bool:
+        return self.path.endswith("AwaitAssignment")
 
 
 @dataclass(eq=False)
@@ -163,7 +171,7 @@ class Calls:
         self, method: str, encoded: bytes, timeout: float, attempt_timeout: float, doubt: Doubt | None
     ) -> Steps[tuple[bytes, float]]:
         deadline = now() + timeout
-        first_wait = max(attempt_timeout, min(len(encoded) / _BYTES_PER_SECOND_MIN, timeout / 2))
+        first_wait = max(attempt_timeout, min(len(encoded) / BYTES_PER_SECOND_MIN, timeout / 2))
         gateway, failures, silence, too_old = self.preferred, 0, 0.0, 0
         writes, doubt = doubt is not None, doubt or Doubt()
         tls_problems: dict[int, str] = {}
@@ -174,6 +182,7 @@ class Calls:
             sent, earlier = now(), doubt.since
             # Under load responses are late, and a retry adds to the load. So attempts get longer.
             attempt = self.attempt(gateway, method, encoded, max(min(max(first_wait, silence), deadline - sent), 0.001))
+            attempt.is_watched = not silence and not attempt.is_long_poll
             if method in _RENEWALS and len(self._in_flight) >= _BUSY_ATTEMPTS:
                 # A new connection may be refused, so every other round of the gateways uses the usual ones.
                 attempt.is_spare = failures // len(self._order) % 2 == 0
@@ -242,7 +251,7 @@ class Calls:
         identity = self.settings.identity
         if method in _ALSO_IN_V1 and now() < self._old_until.get(gateway, 0):
             method = method.replace("v2.", "v1.")
-        metadata = self.settings.metadata + _search.HEADERS + _HEADERS.get(method, ())
+        metadata = self.settings.metadata + RECONNECTS + _HEADERS.get(method, ())
         return Attempt(gateway, f"/evenkeel.{method}", request, timeout, metadata, identity)
 
     def may_pass(self, attempt: Attempt, status: Status) -> bool:
@@ -262,12 +271,14 @@ class Calls:
             self._old_until[attempt.gateway] = now() + _UPGRADE_INTERVAL
         return is_old
 
+    def following(self, gateway: int) -> int:
+        return self._order[(self._order.index(gateway) + 1) % len(self._order)]
+
     def failed(self, gateway: int) -> int:
         """Stops preferring a gateway. Returns the next one."""
-        following = self._order[(self._order.index(gateway) + 1) % len(self._order)]
         if self.preferred == gateway:
-            self.preferred = following
-        return following
+            self.preferred = self.following(gateway)
+        return self.following(gateway)
 
 
 def _given_up(last: Status, doubt: Doubt, what: str) -> errors.EvenkeelError:

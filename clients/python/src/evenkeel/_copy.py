@@ -18,11 +18,13 @@ class Copy(Mapping[Data, Record]):
 
     def __init__(self, prefix: Data, records: dict[bytes, Record]) -> None:
         self._prefix, self._records = prefix, records
-        self._changed, self._home = threading.Condition(), Home("mirror")
+        self._changed = threading.Condition()
         self._failure: errors.EvenkeelError | None = None
         self._failures, self._must_list, self._is_closed = 0, False, False
         # What this thread has last iterated over, so that `dict(mirror)` and `mirror[key]` in a loop find every key.
         self._iterated = threading.local()
+        # Last, because it lets the other threads of a forked child read.
+        self._home = Home("mirror")
 
     def __getitem__(self, key: Data) -> Record:
         if record := self.get(key):

@@ -2,43 +2,110 @@
 
 import threading
 import time
+from collections.abc import Coroutine
 from contextlib import closing, suppress
 from typing import Any, Generic, cast
 
 import grpc
 from typing_extensions import Self
 
-from evenkeel import _search
-from evenkeel._calls import Attempt, Calls, Probe, Route, Steps, T, now
-from evenkeel._process import FORK_GATE, Holdings, Home, spawn
-from evenkeel._settings import Pem
+from evenkeel._calls import Attempt, Calls, Probe, Route, Steps, T
+from evenkeel._connections import Connection, Connections
+from evenkeel._process import Holdings, Home, is_uwsgi_master, need_threads, spawn, this_process
+from evenkeel._settings import Settings
 from evenkeel._status import CLOSED, DISCONNECTED, Status
 from evenkeel._streams import ENDED, Feed
 from evenkeel._tls_problem import accepts_only_tls
 from evenkeel._watchdog import Watchdog
 
 
+def _finish(work: Coroutine[None, None, None]) -> None:
+    """Runs a coroutine that blocks its thread, and so never suspends."""
+    with suppress(StopIteration):
+        work.send(None)
+
+
+class _Connection(Connection):
+    _api = grpc
+
+    def __init__(self, settings: Settings, route: Route, *options: tuple[str, str]) -> None:
+        super().__init__(settings, route, *options)
+        self._entry, self._has_streamed = this_process().entry, False
+        this_process().connections.add(self)
+
+    def call(self, attempt: Attempt) -> bytes | Status:
+        with self._entry:
+            self.uses[attempt] = not attempt.is_long_poll
+        try:
+            send: grpc.UnaryUnaryMultiCallable[bytes, bytes] = self.channel.unary_unary(attempt.path)
+            return send(attempt.request, timeout=attempt.timeout, metadata=attempt.metadata)
+        except grpc.RpcError as error:
+            return Status.of(error)
+        except ValueError:
+            return DISCONNECTED
+        finally:
+            del self.uses[attempt]
+
+    def stream(self, attempt: Attempt) -> Any:
+        """A thread of grpcio waits for its responses until it ends, even while nobody reads them."""
+        with self._entry:
+            start = self.channel.unary_stream(attempt.path)
+            call = start(attempt.request, timeout=attempt.timeout, metadata=attempt.metadata)
+            self.uses[attempt], self._has_streamed = False, True
+            if not call.add_callback(lambda: self.uses.pop(attempt)):
+                del self.uses[attempt]
+            return call
+
+    def vacate(self) -> None:
+        # Only closing waits until the thread of a stream has left grpcio.
+        if self.uses or self._has_streamed:
+            _finish(self.close())
+
+    async def send(self, attempt: Attempt) -> bytes | Status:
+        return self.call(attempt)
+
+    async def close(self) -> None:
+        with self._entry:
+            if not self.is_closed:
+                self.is_closed = True
+                self.channel.close()
+
+
+class _Connections(Connections[_Connection]):
+    _kind = _Connection
+
+    def _start(self, work: Coroutine[None, None, None]) -> None:
+        # An interpreter that is exiting starts no threads.
+        with suppress(RuntimeError):
+            if not is_uwsgi_master():
+                spawn("connection", _finish, work)
+                return
+        work.close()
+
+    async def _sleep(self, seconds: float) -> None:
+        time.sleep(seconds)  # noqa: ASYNC251  # it has a thread of its own
+
+
 class Gateways:
     def __init__(self, calls: Calls) -> None:
         self.calls, self.holdings = calls, Holdings()
-        self._channels: dict[tuple[Route, Pem], grpc.Channel] = {}
-        # By route: when the last search began and its thread, and the new connection that it is checking.
-        self._searches: dict[Route, tuple[float, threading.Thread]] = {}
-        self._candidates: dict[Route, grpc.Channel] = {}
-        self._searching = threading.Lock()
+        self._connections = _Connections(calls)
         self._closed = False
+
+    @property
+    def connections(self) -> _Connections:
+        """A forked child has its own."""
+        if self._connections.process is not (process := this_process()):
+            with process.entry:
+                if self._connections.process is not process:
+                    self._connections = _Connections(self.calls)
+        return self._connections
 
     def close(self) -> None:
         """Releases what the client holds, and then disconnects."""
         self.holdings.release(self.calls.timeout)
         self._closed = True
-        self.disconnect()
-
-    def disconnect(self) -> None:
-        for channels in (self._candidates, self._channels):
-            with suppress(KeyError):
-                while True:
-                    channels.popitem()[1].close()
+        _finish(self.connections.close())
 
     def run(self, steps: Steps[T]) -> T:
         result: bytes | Status | bool | None = None
@@ -49,88 +116,31 @@ class Gateways:
                 except StopIteration as done:
                     return cast("T", done.value)
                 if isinstance(step, Attempt):
-                    result = self._send(step)
+                    result = self.send(step)
                 elif isinstance(step, Probe):
                     result = accepts_only_tls(step.address, step.timeout)
                 else:
                     time.sleep(step)
 
-    def _send(self, attempt: Attempt) -> bytes | Status:
+    def send(self, attempt: Attempt) -> bytes | Status:
+        connections = self.connections
+        connection = connections.to(attempt.route)
+        # Only now, since `close` may have come before there was a connection to close.
         if self._closed:
             return CLOSED
-        with FORK_GATE.passage(self):
-            try:
-                send: grpc.UnaryUnaryMultiCallable[bytes, bytes] = self.channel(attempt.route).unary_unary(attempt.path)
-                return send(attempt.request, timeout=attempt.timeout, metadata=attempt.metadata)
-            except grpc.RpcError as error:
-                return self.failed(attempt.route, error)
-            except ValueError:
-                return DISCONNECTED
-
-    def channel(self, route: Route) -> grpc.Channel:
-        key = (route, self.calls.settings.pem)
-        if channel := self._channels.get(key):
-            return channel
-        for outdated in [known for known in list(self._channels) if known[0] == route and known != key]:
-            with suppress(KeyError):
-                self._channels.pop(outdated).close()
-        channel = self._channels.setdefault(key, self._connect(route))
-        # `close` may have come before there was a channel to close.
-        if self._closed:
-            self.disconnect()
-        return channel
-
-    def _connect(self, route: Route, *options: tuple[str, str]) -> grpc.Channel:
-        settings = self.calls.settings
-        if credentials := settings.credentials():
-            return grpc.secure_channel(settings.addresses[route.gateway], credentials, [*settings.options, *options])
-        return grpc.insecure_channel(settings.addresses[route.gateway], [*settings.options, *options])
-
-    def failed(self, route: Route, error: grpc.RpcError) -> Status:
-        """Starts a search if one is due. The caller is inside the fork gate, so no child inherits a held lock."""
-        status, key = Status.of(error), (route, self.calls.settings.pem)
-        if status.may_pass and key in self._channels:
-            with self._searching:
-                last = self._searches.get(route)
-                if not last or (now() >= last[0] + _search.INTERVAL_SECONDS and not last[1].is_alive()):
-                    # An interpreter that is exiting starts no threads.
-                    with suppress(RuntimeError):
-                        self._searches[route] = (now(), spawn("search", self._search, key))
-        return status
-
-    def _search(self, key: tuple[Route, Pem]) -> None:
-        route = key[0]
-        for pause in _search.pauses():
-            with FORK_GATE.passage(self):
-                old = self._channels.get(key)
-                if not old or (health := _check(old, _search.SILENCE_SECONDS)) == _search.SERVING:
-                    return
-                new = self._candidates[route] = self._connect(route, _search.SHUFFLE)
-                is_better = _check(new) == _search.SERVING and _check(old, _search.SILENCE_SECONDS) != _search.SERVING
-                if self._candidates.pop(route, None) and is_better and self._channels.get(key) is old:
-                    self._channels[key] = new
-                    old.close()
-                    if self._closed:
-                        self.disconnect()
-                    return
-                new.close()
-                if (health or _check(old)) != _search.NOT_SERVING:
-                    return
-            time.sleep(pause)
-
-
-def _check(channel: grpc.Channel, seconds: float = _search.CHECK_SECONDS) -> bytes | None:
-    try:
-        check: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(_search.CHECK)
-        return check(b"", timeout=seconds, metadata=_search.HEADERS)
-    except (grpc.RpcError, ValueError):
-        return None
+        sent = connection.begin(attempt)
+        try:
+            connections.watch(connection)
+            return connections.ended(connection, connection.call(attempt), None if attempt.is_long_poll else sent)
+        finally:
+            connection.watched.pop(attempt, None)
 
 
 class Stream(Generic[T]):
     """Iterates over a feed, across gateways. `close` ends it, from any thread."""
 
     def __init__(self, gateways: Gateways, feed: Feed[T]) -> None:
+        need_threads("watch")
         self._gateways, self._feed = gateways, feed
         self._call: Any = None
         self._closed = threading.Event()
@@ -141,6 +151,7 @@ class Stream(Generic[T]):
             self._closed.set()
             if call := self._call:
                 call.cancel()
+                this_process().settle()
 
     def __enter__(self) -> Self:
         return self
@@ -162,24 +173,32 @@ class Stream(Generic[T]):
             elif not self._closed.is_set():
                 self._call = None
                 self._closed.wait(self._feed.broke(result))
+                # A greenlet lives on in a forked child.
+                self._home.check()
         return self._feed.take()
 
     def _receive(self) -> bytes | Status:
+        connections = self._gateways.connections
+        if self._call is None:
+            attempt = self._feed.open()
+            self._connection = connections.to(attempt.route)
         if self._gateways._closed:
             return CLOSED
-        with FORK_GATE.passage(self._gateways):
-            try:
-                if self._call is None:
-                    attempt = self._feed.open()
-                    start: Any = self._gateways.channel(attempt.route).unary_stream(attempt.path)
-                    self._call = start(attempt.request, timeout=attempt.timeout, metadata=attempt.metadata)
-                    # `close` may have come before there was a call to cancel.
-                    if self._closed.is_set():
-                        self._call.cancel()
-                with self._watchdog.limit(self._feed.expect(), self._call.cancel):
-                    return next(self._call, ENDED)
-            except grpc.RpcError as error:
-                route = Route(self._feed.gateway)
-                return Status.of(error) if self._closed.is_set() else self._gateways.failed(route, error)
-            except ValueError:
-                return DISCONNECTED
+        result: bytes | Status
+        try:
+            if self._call is None:
+                self._call = self._connection.stream(attempt)
+                # A fork waits for the first response, so that forks in a row cannot starve the stream.
+                self._connection.uses[self] = True
+                # `close` may have come before there was a call to cancel.
+                if self._closed.is_set():
+                    self._call.cancel()
+            with self._watchdog.limit(self._feed.expect(), self._call.cancel):
+                result = next(self._call, ENDED)
+        except grpc.RpcError as error:
+            result = Status.of(error)
+        except ValueError:
+            result = DISCONNECTED
+        finally:
+            self._connection.uses.pop(self, None)
+        return result if self._closed.is_set() else connections.ended(self._connection, result)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Generator
 
 from evenkeel._status import Status
 
-_LARGE_BYTES = 64 << 10
+LARGE_BYTES = 64 << 10
 _SLOTS = 32
 # Large writes need a slot for so many seconds after a request was shed. At other times, slow ones may be waiting for a
 # leader, and must not delay the writes to other partitions.
@@ -32,7 +32,7 @@ class LargeWrites:
 
     def admit(self, write: object, size: int, deadline: float) -> Generator[float, None, None]:
         """Yields seconds to sleep until the write may be sent. Raises the last refusal if its deadline comes too near."""
-        if size <= _LARGE_BYTES or not self._shed or self._now() - self._shed[0] >= _OVERLOADED_SECONDS:
+        if size <= LARGE_BYTES or not self._shed or self._now() - self._shed[0] >= _OVERLOADED_SECONDS:
             return
         until = deadline - min((deadline - self._now()) / 2, _RESERVE_SECONDS_MAX)
         self._queue[write] = None

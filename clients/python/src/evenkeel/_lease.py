@@ -4,6 +4,7 @@ import logging
 import os
 import secrets
 import socket
+import sys
 import threading
 from collections.abc import Iterable
 from contextlib import suppress
@@ -14,7 +15,7 @@ from evenkeel import errors
 from evenkeel._calls import backoff, now
 from evenkeel._gateways import Gateways
 from evenkeel._membership import Membership, Token
-from evenkeel._process import spawn
+from evenkeel._process import Home, spawn
 from evenkeel.v1 import pools_pb2 as pb
 from evenkeel.v2 import pools_pb2 as v2
 
@@ -41,6 +42,7 @@ def join_request(pool: str, shards: int, name: str | None, timeout: float) -> pb
 class Lease:
     def __init__(self, gateways: Gateways, join: pb.JoinRequest, unload_time: float) -> None:
         self._gateways, self._request, self.pool = gateways, join, join.pool
+        self.home = Home("member")
         self._length = join.timeout_ms / 1000 - unload_time
         self._interval = self._length / 3
         # Guards the fields below, and is notified when any of them changes.
@@ -92,6 +94,9 @@ class Lease:
                 )
 
     def _call(self, method: str, request: Message, timeout: float, attempt: float) -> tuple[pb.Assignment, float]:
+        if not self.home.is_here:
+            # Under gevent these threads are greenlets, which live on in a forked child. This ends only the thread.
+            sys.exit()
         return self._gateways.run(
             self._gateways.calls.timed(f"v1.Pools/{method}", request, pb.Assignment, timeout, attempt)
         )

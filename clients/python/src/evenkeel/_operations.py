@@ -3,11 +3,13 @@
 import copy
 import os
 import re
+import secrets
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
-from evenkeel import _request_ids, errors
+from evenkeel import errors
 from evenkeel._calls import Calls, Doubt, Steps, T
+from evenkeel._process import this_process
 from evenkeel._streams import ChangeFeed
 from evenkeel.records import (
     ABSENT,
@@ -68,10 +70,18 @@ class Batch:
         self, calls: Calls, fence: pools_pb2.Fence | None, operations: Sequence[Operation | _TakeLock]
     ) -> None:
         self._calls, self._fence, self.operations = calls, fence, operations
-        self._id, self.doubt = _request_ids.borrow(), Doubt()
+        # An attempt to take a lock has a new id. Processes that were restored from one snapshot have the same idle ids,
+        # and even the same process id, so each would take the other's success for its own.
+        self._idle_ids = [] if operations and isinstance(operations[0], _TakeLock) else this_process().idle_ids
+        try:
+            self._id = self._idle_ids.pop()
+        except IndexError:
+            self._id = v1.RequestId(client_id=secrets.randbelow(2**64 - 1) + 1)
+        self._id.sequence += 1
+        self.doubt = Doubt()
 
     def finish(self) -> None:
-        _request_ids.give_back(self._id)
+        self._idle_ids.append(self._id)
 
     def send(self, timeout: float | None) -> Steps[list[Written]]:
         if self.operations and isinstance(lock := self.operations[0], _TakeLock):

@@ -1,7 +1,11 @@
 """Forks and threads.
 
-grpcio survives a fork only while no thread is in a call. So before one, new calls wait and all connections are closed.
-The parent then repeats its calls, with their request ids.
+Whatever a process inherits is checked against its id where it is used, because servers such as uWSGI fork without
+Python's hooks.
+
+grpcio resets itself in a child only if no thread was inside it at the fork. Otherwise the child shares its parent's
+poller, and using it can hang or crash either of them. A child sees that in its copy of the parent's connections, and
+refuses to connect. The one fork hook guarantees nothing. It only makes that refusal rare.
 """
 
 import os
@@ -9,64 +13,101 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
-from typing import Protocol, TypeVar
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any, Protocol, TypeVar
+
+import grpc
 
 from evenkeel import errors
+from evenkeel.v1.records_pb2 import RequestId
 
 Item = TypeVar("Item")
 
-_DRAIN_SECONDS = 2
+# How long a fork waits for responses, and then for the threads whose calls it has ended.
+_RESPONSE_SECONDS, _DRAIN_SECONDS = 0.5, 2
 _PARALLEL_MAX = 64
+_GEVENT_THREADS_MAX = 10_000
 
 
 class Connected(Protocol):
-    def disconnect(self) -> None: ...
+    uses: dict[Any, bool]
+
+    def vacate(self) -> None: ...
 
 
-class ForkGate:
-    def __init__(self) -> None:
-        self._connected: weakref.WeakSet[Connected] = weakref.WeakSet()
-        self._reset()
-        if hasattr(os, "register_at_fork"):
-            os.register_at_fork(before=self._close, after_in_parent=self._open, after_in_child=self._reset)
+class Process:
+    """What all clients of one process share."""
 
-    @contextmanager
-    def passage(self, user: Connected) -> Iterator[None]:
-        """Surrounds every use of grpcio."""
-        with self._changed:
-            self._changed.wait_for(lambda: not self._forks)
-            self._connected.add(user)
-            self._inside += 1
-        try:
-            yield
-        finally:
-            with self._changed:
-                self._inside -= 1
-                self._changed.notify_all()
+    def __init__(self, parent: "Process | None") -> None:
+        self.pid = os.getpid()
+        # Kept, so that no finalizer touches what belongs to the parent.
+        self._inherited = parent and (parent, list(parent.connections))
+        self.children: dict[int, Process] = {}
+        # Request ids that no write is using. A client id has one write in flight, so there are as many as there have
+        # been concurrent writes. `pop` and `append` are atomic.
+        self.idle_ids: list[RequestId] = []
+        # Held to enter grpcio, and during a fork.
+        self.entry = threading.RLock()
+        self.connections: weakref.WeakSet[Connected] = weakref.WeakSet()
+        # A thread of `grpc.aio` stays inside grpcio for as long as one of its objects exists.
+        self.aio_objects: weakref.WeakSet[object] = weakref.WeakSet()
+        self._unused_channel: grpc.Channel | None = None
+        self._is_broken: bool = bool(parent and (parent._is_broken or parent.aio_objects or parent._uses()))
 
-    def _reset(self) -> None:
-        self._changed, self._inside, self._forks = threading.Condition(), 0, 0
+    def prepare_grpcio(self) -> None:
+        """Comes before each new channel."""
+        if self._is_broken:
+            raise errors.EvenkeelError(
+                "grpcio cannot work in this process, which was forked while its parent had a call, watch or lock in "
+                "progress, or had used evenkeel.aio; open those after the fork, run uWSGI with --lazy-apps, "
+                "or start processes with multiprocessing's method spawn"
+            )
+        # grpcio shuts down in the background when its last channel closes, and a fork at that time hangs.
+        self._unused_channel = self._unused_channel or grpc.insecure_channel("localhost")
+        if _is_under_gevent():
+            # Each call that waits occupies a thread of this pool, which has ten. It starts them only on demand.
+            pool = sys.modules["gevent"].get_hub().threadpool
+            pool.maxsize = max(pool.maxsize, _GEVENT_THREADS_MAX)
 
-    def _close(self) -> None:
-        with self._changed:
-            self._forks += 1
-            # A thread that has just passed may yet connect.
-            for _ in range(_DRAIN_SECONDS * 20):
-                for user in list(self._connected):
-                    user.disconnect()
-                if not self._inside:
-                    return
-                self._changed.wait_for(lambda: not self._inside, 0.05)
+    def leave_grpcio(self) -> None:
+        """Lets calls finish, and ends streams and long polls. The parent resumes them after the fork."""
+        self.entry.acquire()
+        _wait_while(lambda: any(self._uses()), _RESPONSE_SECONDS)
+        for connection in list(self.connections):
+            connection.vacate()
+        _wait_while(self._uses, _DRAIN_SECONDS)
 
-    def _open(self) -> None:
-        with self._changed:
-            self._forks -= 1
-            self._changed.notify_all()
+    def settle(self) -> None:
+        """Follows the end of a stream or member. uWSGI may fork at any moment, and no hook would wait for its thread."""
+        if is_uwsgi_master():
+            _wait_while(self._uses, _RESPONSE_SECONDS)
+
+    def _uses(self) -> list[bool]:
+        return [is_brief for connection in self.connections for is_brief in connection.uses.copy().values()]
 
 
-FORK_GATE = ForkGate()
+_process = Process(None)
+
+
+def this_process() -> Process:
+    global _process
+    if (known := _process).pid != os.getpid():
+        # With `setdefault`, all threads of a child agree on one.
+        known = _process = known.children.setdefault(os.getpid(), Process(known))
+    return known
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(
+        before=lambda: this_process().leave_grpcio(), after_in_parent=lambda: this_process().entry.release()
+    )
+
+
+def _wait_while(holds: Callable[[], object], seconds: float) -> None:
+    deadline = time.monotonic() + seconds
+    while holds() and time.monotonic() < deadline:
+        time.sleep(0.001)
 
 
 class Home:
@@ -161,13 +202,28 @@ class Holdings:
         return [holding for holding in holdings if holding and not holding._over.is_set()]
 
 
-def need_threads(what: str) -> None:
-    """Under gevent a thread is a greenlet, and one that waits in grpcio stops all others."""
+def _is_under_gevent() -> bool:
     monkey = sys.modules.get("gevent.monkey")
-    if monkey and monkey.is_module_patched("threading") and "grpc.experimental.gevent" not in sys.modules:
-        raise errors.EvenkeelError(
-            f"a {what} would hang under gevent; call grpc.experimental.gevent.init_gevent() first"
-        )
+    return bool(monkey and monkey.is_module_patched("threading"))
+
+
+def is_uwsgi_master() -> bool:
+    """Whether this process is going to fork without Python's hooks. A thread that runs then can hang the child."""
+    uwsgi: Any = sys.modules.get("uwsgi")
+    return hasattr(uwsgi, "worker_id") and not uwsgi.worker_id() and not uwsgi.mule_id()
+
+
+def need_threads(what: str) -> None:
+    """Under gevent and eventlet a thread is a greenlet, and one that waits in grpcio stops all others."""
+    if _is_under_gevent() and "grpc.experimental.gevent" not in sys.modules:
+        problem = "under gevent; call grpc.experimental.gevent.init_gevent() first"
+    elif (eventlet := sys.modules.get("eventlet.patcher")) and eventlet.is_monkey_patched("thread"):
+        problem = "under eventlet, which grpcio does not support; use threads or gevent"
+    elif not getattr(sys.modules.get("uwsgi"), "has_threads", True):
+        problem = "under uWSGI without threads; pass --enable-threads"
+    else:
+        return
+    raise errors.EvenkeelError(f"a {what} would hang {problem}")
 
 
 def spawn(name: str, target: Callable[..., object], *args: object) -> threading.Thread:

@@ -102,3 +102,4 @@ class Status:
 # The client was closed, and the attempt was not made.
 CLOSED = Status(Code.CANCELLED, "the client is closed")
 DISCONNECTED = Status(Code.UNAVAILABLE, "the connection was closed")
+SILENT = Status(Code.DEADLINE_EXCEEDED, "the gateway is silent")

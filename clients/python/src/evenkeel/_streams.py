@@ -11,7 +11,7 @@ from google.protobuf.message import Message
 
 from evenkeel import _tls_problem, errors
 from evenkeel._calls import Attempt, Calls, T, backoff, now
-from evenkeel._status import CLOSED, Status
+from evenkeel._status import CLOSED, SILENT, Status
 from evenkeel.pools import Pool
 from evenkeel.records import Change, Cursor, Leader, Record
 from evenkeel.v1 import pools_pb2
@@ -23,7 +23,6 @@ from evenkeel.v3 import records_pb2 as v3
 _log = logging.getLogger("evenkeel")
 
 ENDED = Status(grpc.StatusCode.UNAVAILABLE, "the gateway ended the stream")
-_SILENT = Status(grpc.StatusCode.DEADLINE_EXCEEDED, "the gateway is silent")
 # A gateway sends something at least every 6 s.
 _SILENCE_SECONDS = 8.0
 
@@ -59,11 +58,6 @@ class Feed(ABC, Generic[T]):
         )
         return self._attempt
 
-    @property
-    def gateway(self) -> int:
-        """Where it was last opened."""
-        return self._attempt.gateway
-
     def received(self, encoded: bytes) -> None:
         self._failures = self._too_old = 0
         self._tls_problems.clear()
@@ -79,7 +73,7 @@ class Feed(ABC, Generic[T]):
         if status is CLOSED:
             raise errors.Closed(status.message)
         if status.code in (grpc.StatusCode.CANCELLED, grpc.StatusCode.UNAVAILABLE) and now() >= self._silent_at:
-            status, self._silences = _SILENT, self._silences + 1
+            status, self._silences = SILENT, self._silences + 1
         if self._calls.falls_back(self._attempt, status):
             return 0
         if not self._calls.may_pass(self._attempt, status):

@@ -11,7 +11,7 @@ from evenkeel._calls import now
 from evenkeel._gateways import Gateways
 from evenkeel._lease import Lease
 from evenkeel._membership import Task, Token
-from evenkeel._process import Home, Lost, need_threads, spawn
+from evenkeel._process import Lost, need_threads, spawn, this_process
 from evenkeel.grant import Grant
 from evenkeel.v1 import pools_pb2 as pb
 
@@ -47,9 +47,8 @@ class Member:
             raise TypeError(_ASYNC)
         need_threads("member or lock")
         self._gateways, self._load, self._unload, self._workers = gateways, load, unload, workers
-        self._home = Home("member")
         self._lease = Lease(gateways, join, unload_time)
-        self._changed, self._state = self._lease.changed, self._lease.state
+        self._changed, self._state, self._home = self._lease.changed, self._lease.state, self._lease.home
         self._grants: dict[Token, Grant] = {}
         self._running: set[Task] = set()
         self._over = Lost()
@@ -116,7 +115,7 @@ class Member:
         """Gives each callback a thread. It ends the lease on time, even if the thread of the heartbeats hangs."""
         state = self._state
         with self._changed:
-            while not self._lease.stopped:
+            while not self._lease.stopped and self._home.is_here:
                 has_ended, releases = state.has_ended(now()), len(state.released)
                 loads = [task for task in self._running if task.load]
                 if has_ended or state.leaving:
@@ -135,6 +134,7 @@ class Member:
                     self._grants[task.grant].lost.set()
                 self._running.add(task)
                 spawn(self._lease.pool, self._work, task, self._grants[task.grant])
+        this_process().settle()
         self._over.set()
 
     def _work(self, task: Task, grant: Grant) -> None:

@@ -1,5 +1,6 @@
 """A local copy of a prefix that keeps itself up to date."""
 
+import math
 import os
 import threading
 import time
@@ -9,12 +10,16 @@ from typing import Protocol
 from typing_extensions import Self
 
 from evenkeel import errors
+from evenkeel._calls import Wait, now
 from evenkeel._copy import Copy
 from evenkeel._gateways import Gateways
 from evenkeel._operations import Operations
-from evenkeel._process import need_threads, spawn
+from evenkeel._process import Home, is_uwsgi_master, need_threads, spawn
 from evenkeel.records import Data, Record
 from evenkeel.watch import Watch
+
+# uWSGI's master must fork without threads. There, a read lists again once the contents are this old.
+_UNWATCHED_SECONDS = 1
 
 
 class _Source(Protocol):
@@ -30,7 +35,6 @@ class Mirror(Copy):
     """
 
     def __init__(self, store: _Source, prefix: Data) -> None:
-        need_threads("mirror")
         self._store = store
         # By process id.
         self._starting: dict[int, threading.Lock] = {}
@@ -38,9 +42,12 @@ class Mirror(Copy):
 
     def wait_for(self, holds: Callable[["Mirror"], object], timeout: float | None = None) -> bool:
         """Waits until `holds(self)` is true. Returns `False` after `timeout` seconds, or once it is closed."""
-        with self._current():
-            self._changed.wait_for(lambda: self._is_closed or holds(self), timeout)
-            return bool(holds(self))
+        wait = Wait(timeout)
+        while True:
+            with (changed := self._current()):
+                is_over = changed.wait_for(lambda: self._is_closed or holds(self), wait.at_most(_UNWATCHED_SECONDS))
+                if is_over or wait.left() == 0:
+                    return bool(holds(self))
 
     def close(self) -> None:
         self._is_closed = True
@@ -56,27 +63,37 @@ class Mirror(Copy):
         self.close()
 
     def _current(self) -> threading.Condition:
-        if not self._home.is_here and not self._is_closed:
+        if self._is_outdated():
             with self._starting.setdefault(os.getpid(), threading.Lock()):
-                if not self._home.is_here:
+                if self._is_outdated():
                     self._start(self._prefix)
         return super()._current()
 
+    def _is_outdated(self) -> bool:
+        return not self._is_closed and (not self._home.is_here or now() >= self._current_until)
+
     def _start(self, prefix: Data) -> None:
+        need_threads("mirror")
         super().__init__(prefix, self._list(prefix))
-        spawn("mirror", self._follow)
+        if is_uwsgi_master():
+            self._current_until = now() + _UNWATCHED_SECONDS
+        else:
+            self._current_until = math.inf
+            spawn("mirror", self._follow, self._home)
 
     def _list(self, prefix: Data) -> dict[bytes, Record]:
         records, feed = self._store._gateways.run(self._store._operations.copy(prefix))
         self._watch = Watch(self._store._gateways, feed)
         return records
 
-    def _follow(self) -> None:
-        while not self._is_closed:
+    def _follow(self, home: Home) -> None:
+        """Under gevent this is a greenlet, which lives on in a forked child."""
+        while home.is_here and not self._is_closed:
             try:
                 if self._must_list:
                     self._replace(self._list(self._prefix))
                 elif first := next(self._watch, None):
                     self._apply([first, *self._watch._feed.take_all()])
             except errors.EvenkeelError as error:
-                time.sleep(self._failed(error))
+                if home.is_here:
+                    time.sleep(self._failed(error))

@@ -1,21 +1,22 @@
 """Connections to the gateways on `grpc.aio`."""
 
 import asyncio
-from collections.abc import Awaitable
-from contextlib import closing
+import threading
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import closing, suppress
 from typing import Any, Generic, cast
 
 import grpc
 from typing_extensions import Self
 
-from evenkeel import _search, errors
+from evenkeel import _gateways, errors
 from evenkeel._calls import Attempt, Calls, Probe, Steps, T, now
-from evenkeel._process import Home
-from evenkeel._settings import Pem
+from evenkeel._connections import Connection, Connections
+from evenkeel._process import Home, this_process
 from evenkeel._status import CLOSED, DISCONNECTED, Status
 from evenkeel._streams import ENDED, Feed
 from evenkeel._tls_problem import accepts_only_tls
-from evenkeel.aio._handles import Handle
+from evenkeel.aio._handles import Handle, in_thread
 
 
 def _receive(response: Awaitable[object]) -> asyncio.Task[bytes | Status]:
@@ -33,26 +34,91 @@ def _receive(response: Awaitable[object]) -> asyncio.Task[bytes | Status]:
     return asyncio.create_task(receive())
 
 
+class _Connection(Connection):
+    _api = grpc.aio
+    # A call was cancelled here. A caller with a short timeout of its own never sees a failure.
+    was_abandoned = False
+
+    def start(self, method: Callable[[str], Any], attempt: Attempt) -> Any:
+        call = method(attempt.path)(attempt.request, timeout=attempt.timeout, metadata=attempt.metadata)
+        this_process().aio_objects.update((call, self.channel))
+        self.uses[call] = False
+        call.add_done_callback(self.uses.pop)
+        return call
+
+    async def send(self, attempt: Attempt) -> bytes | Status:
+        if self.is_closed:
+            return DISCONNECTED
+        call = self.start(self.channel.unary_unary, attempt)
+        try:
+            return await asyncio.shield(_receive(call))
+        finally:
+            call.cancel()
+
+    async def close(self) -> None:
+        self.is_closed = True
+        # Its loop may be closed.
+        with suppress(RuntimeError):
+            for call in list(self.uses):
+                call.cancel()
+            await self.channel.close()
+
+
+class _Connections(Connections[_Connection]):
+    _kind = _Connection
+
+    def __init__(self, calls: Calls, earlier: "_Connections | None") -> None:
+        super().__init__(calls)
+        self.loop = asyncio.get_running_loop()
+        self._tasks: set[asyncio.Task[None]] = set()
+        if earlier:
+            self._start(earlier.close())
+
+    async def close(self) -> None:
+        tasks = [task for task in self._tasks if self.loop is asyncio.get_running_loop() and task.cancel()]
+        await super().close()
+        if tasks:
+            await asyncio.wait(tasks)
+
+    def _start(self, work: Coroutine[None, None, None]) -> None:
+        self._tasks.add(task := asyncio.create_task(work))
+        task.add_done_callback(self._tasks.discard)
+
+    async def _sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+
 class Gateways:
-    # `grpc.aio` does not survive a fork, for any client of the process.
+    # `grpc.aio` works only in the process that has used it first.
     _home: Home | None = None
 
-    def __init__(self, calls: Calls) -> None:
-        self.calls = calls
-        self._channels: dict[int, tuple[asyncio.AbstractEventLoop, Pem, grpc.aio.Channel]] = {}
-        # By gateway: when the last search began, and its task.
-        self._searches: dict[int, tuple[float, asyncio.Task[None]]] = {}
-        # Where a call was cancelled. A caller with a short timeout of its own never sees a failure.
-        self._abandoned: set[int] = set()
+    def __init__(self, blocking: _gateways.Gateways) -> None:
+        self.calls, self.blocking = blocking.calls, blocking
+        self._connections: _Connections | None = None
+        self._thread: threading.Thread | None = None
         self._closed = False
+
+    def connections(self) -> _Connections | None:
+        """Those of the running loop, or `None` if it has to use the blocking client's, from threads.
+
+        `grpc.aio` is not reliable while several loops run. So it serves only the thread that has called first, whose
+        loops follow each other.
+        """
+        if not self._thread:
+            with this_process().entry:
+                Gateways._home = Gateways._home or Home("client")
+                self._thread = self._thread or threading.current_thread()
+        if self._thread is not threading.current_thread() or not (self._home and self._home.is_here):
+            return None
+        if not self._connections or self._connections.loop is not asyncio.get_running_loop():
+            self._connections = _Connections(self.calls, self._connections)
+        return self._connections
 
     async def close(self) -> None:
         self._closed = True
-        searches = [task for _, task in self._own_searches().values() if task.cancel()]
-        while self._channels and self._home and self._home.is_here:
-            await self._channels.popitem()[1][2].close()
-        if searches:
-            await asyncio.wait(searches)
+        if (connections := self._connections) and connections.process is this_process():
+            self._connections = None
+            await connections.close()
 
     async def run(self, steps: Steps[T]) -> T:
         result: bytes | Status | bool | None = None
@@ -70,77 +136,28 @@ class Gateways:
     async def _send(self, attempt: Attempt) -> bytes | Status:
         if self._closed:
             return CLOSED
-        send: Any = self.channel(attempt.gateway).unary_unary(attempt.path)
-        if attempt.gateway in self._abandoned:
-            self._abandoned.remove(attempt.gateway)
-            self.failed(attempt.gateway)
-        call = send(attempt.request, timeout=attempt.timeout, metadata=attempt.metadata)
+        if not (connections := self.connections()):
+            return await in_thread(lambda: self.blocking.send(attempt), lambda: None)
+        connection = connections.to(attempt.route)
+        if connection.was_abandoned:
+            connection.was_abandoned = False
+            connections.search(connection)
+        sent = connection.begin(attempt)
+        overdue = connections.loop.call_later(connection.overdue_after, connections.watch, connection)
         try:
-            result = await asyncio.shield(_receive(call))
+            return connections.ended(connection, await connection.send(attempt), sent)
         except asyncio.CancelledError:
             # The loop may be ending, and would not wait for a new task. So the next call starts the search.
-            self._abandoned.add(attempt.gateway)
+            connection.was_abandoned = True
             raise
         finally:
-            call.cancel()
-        if isinstance(result, Status) and result.may_pass:
-            self.failed(attempt.gateway)
-        return result
-
-    def channel(self, gateway: int) -> grpc.aio.Channel:
-        """Connects on first use, so a client may be made before a fork, or before there is a loop."""
-        Gateways._home = Gateways._home or Home("client")
-        if not Gateways._home.is_here:
-            raise errors.EvenkeelError("grpc.aio does not survive a fork; before one, use only the blocking client")
-        wanted = (asyncio.get_running_loop(), self.calls.settings.pem)
-        if gateway not in self._channels or self._channels[gateway][:2] != wanted:
-            self._channels[gateway] = (*wanted, self._connect(gateway))
-        return self._channels[gateway][2]
-
-    def _connect(self, gateway: int, *options: tuple[str, str]) -> grpc.aio.Channel:
-        settings = self.calls.settings
-        if credentials := settings.credentials():
-            return grpc.aio.secure_channel(settings.addresses[gateway], credentials, [*settings.options, *options])
-        return grpc.aio.insecure_channel(settings.addresses[gateway], [*settings.options, *options])
-
-    def failed(self, gateway: int) -> None:
-        """Starts a search if one is due."""
-        last = self._own_searches().get(gateway)
-        if not self._closed and (not last or (now() >= last[0] + _search.INTERVAL_SECONDS and last[1].done())):
-            self._searches[gateway] = (now(), asyncio.create_task(self._search(gateway)))
-
-    def _own_searches(self) -> dict[int, tuple[float, asyncio.Task[None]]]:
-        """Leaves out those of an earlier loop."""
-        loop = asyncio.get_running_loop()
-        return {gateway: last for gateway, last in self._searches.items() if last[1].get_loop() is loop}
-
-    async def _search(self, gateway: int) -> None:
-        for pause in _search.pauses():
-            old = self._channels.get(gateway)
-            if not old or (health := await _check(old[2], _search.SILENCE_SECONDS)) == _search.SERVING:
-                return
-            new = self._connect(gateway, _search.SHUFFLE)
-            try:
-                if (
-                    await _check(new) == _search.SERVING
-                    and await _check(old[2], _search.SILENCE_SECONDS) != _search.SERVING
-                    and self._channels.get(gateway) is old
-                ):
-                    self._channels[gateway], new = (*old[:2], new), old[2]
-                    return
-            finally:
-                await new.close()
-            if (health or await _check(old[2])) != _search.NOT_SERVING:
-                return
-            await asyncio.sleep(pause)
+            overdue.cancel()
+            connection.watched.pop(attempt, None)
 
 
-async def _check(channel: grpc.aio.Channel, seconds: float = _search.CHECK_SECONDS) -> object:
-    check: Any = channel.unary_unary(_search.CHECK)
-    try:
-        return await check(b"", timeout=seconds, metadata=_search.HEADERS)
-    except grpc.RpcError:
-        return None
+def _check_loop(loop: asyncio.AbstractEventLoop) -> None:
+    if loop is not asyncio.get_running_loop():
+        raise errors.EvenkeelError("this watch belongs to another event loop; open one in each loop")
 
 
 class Stream(Handle, Generic[T]):
@@ -148,7 +165,8 @@ class Stream(Handle, Generic[T]):
 
     def __init__(self, gateways: Gateways, feed: Feed[T]) -> None:
         self._gateways, self._feed = gateways, feed
-        self._call: Any = None
+        # A call of `grpc.aio` and where it runs, or else a blocking stream that threads read.
+        self._call: tuple[Any, _Connections, _Connection] | _gateways.Stream[T] | None = None
         # Both outlast a wait that is cancelled.
         self._reading: asyncio.Task[bytes | Status] | None = None
         self._reopen_at = 0.0
@@ -157,7 +175,7 @@ class Stream(Handle, Generic[T]):
     async def close(self) -> None:
         self._is_closed = True
         if self._call and self._home.is_here:
-            self._call.cancel()
+            (self._call[0].cancel if isinstance(self._call, tuple) else self._call.close)()
 
     def __aiter__(self) -> Self:
         return self
@@ -174,6 +192,7 @@ class Stream(Handle, Generic[T]):
                 continue
             reading = self._reading = self._reading or self._read()
             if not reading.done():
+                _check_loop(reading.get_loop())
                 await asyncio.wait([reading])
             # Another task may have waited for the same response.
             if reading is self._reading:
@@ -182,20 +201,26 @@ class Stream(Handle, Generic[T]):
         return self._feed.take()
 
     def _read(self) -> asyncio.Task[bytes | Status]:
-        if self._call is None:
+        if self._call is None and (connections := self._gateways.connections()):
             attempt = self._feed.open()
-            start: Any = self._gateways.channel(attempt.gateway).unary_stream(attempt.path)
-            self._call = start(attempt.request, timeout=attempt.timeout, metadata=attempt.metadata)
-        reading = _receive(self._call.read())
+            connection = connections.to(attempt.route)
+            self._call = connection.start(connection.channel.unary_stream, attempt), connections, connection
+        self._call = self._call or _gateways.Stream(self._gateways.blocking, self._feed)
+        if not isinstance(self._call, tuple):
+            return asyncio.create_task(in_thread(self._call._receive, self._call.close))
+        call, connections, _ = self._call
+        _check_loop(connections.loop)
+        reading = _receive(call.read())
         if limit := self._feed.expect():
-            watchdog = asyncio.get_running_loop().call_later(limit, self._call.cancel)
+            watchdog = connections.loop.call_later(limit, call.cancel)
             reading.add_done_callback(lambda _: watchdog.cancel())
         return reading
 
     def _handle(self, result: bytes | Status) -> None:
+        if isinstance(self._call, tuple) and not self._is_closed and self._call[1].loop is asyncio.get_running_loop():
+            result = self._call[1].ended(self._call[2], result)
         if not isinstance(result, Status):
             self._feed.received(result)
         elif not self._is_closed:
             self._call = None
-            self._gateways.failed(self._feed.gateway)
             self._reopen_at = now() + self._feed.broke(result)

@@ -40,7 +40,7 @@ class Client(Scope, Handle):
             attempt_timeout=attempt_timeout,
         )
         self._calls = blocking._gateways.calls
-        super().__init__(Gateways(self._calls), blocking)
+        super().__init__(Gateways(blocking._gateways), blocking)
 
     async def close(self) -> None:
         """A thread releases what the client holds, even if this is cancelled."""

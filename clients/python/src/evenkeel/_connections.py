@@ -1,0 +1,216 @@
+"""A client's connections, and when it replaces one.
+
+The blocking and the asyncio client share these coroutines. The first runs each in a thread, where `await` blocks.
+"""
+
+import math
+import random
+import threading
+import weakref
+from abc import ABC, abstractmethod
+from collections.abc import Coroutine
+from typing import Any, Generic, TypeVar
+
+from evenkeel._calls import BYTES_PER_SECOND_MIN, RECONNECTS, Attempt, Calls, Route, now
+from evenkeel._large_writes import LARGE_BYTES
+from evenkeel._process import this_process
+from evenkeel._settings import Settings
+from evenkeel._status import SILENT, Status
+
+_CHECK = "/grpc.health.v1.Health/Check"
+_CHECK_SECONDS = 2
+# Its responses, encoded.
+_SERVING, _NOT_SERVING = b"\x08\x01", b"\x08\x02"
+# In a search, a connection counts as silent if it leaves two such short checks unanswered, while a new one works.
+_SILENCE_SECONDS = 0.4
+# Failed calls start at most one search in this time.
+_SEARCH_INTERVAL_SECONDS = 1
+# A response is overdue once it has taken this much longer than the last one.
+_OVERDUE_SECONDS = 0.2
+# A name may have several addresses, of which the first leads to the same gateway again.
+_SHUFFLE = ("grpc.service_config", '{"loadBalancingConfig": [{"pick_first": {"shuffleAddressList": true}}]}')
+
+
+class Connection(ABC):
+    # `grpc` or `grpc.aio`.
+    _api: Any
+
+    def __init__(self, settings: Settings, route: Route, *options: tuple[str, str]) -> None:
+        self.route, self.pem = route, settings.pem
+        address, all_options = settings.addresses[route.gateway], [*settings.options, *options]
+        if credentials := settings.credentials():
+            self.channel = self._api.secure_channel(address, credentials, all_options)
+        else:
+            self.channel = self._api.insecure_channel(address, all_options)
+        self.is_closed = self.is_silent = False
+        # What is in flight, and whether it will end soon by itself.
+        self.uses: dict[Any, bool] = {}
+        # The attempts that end early if the gateway is silent, and when each was sent.
+        self.watched: dict[Attempt, float] = {}
+        # When the gateway was last known to be there. It only grows.
+        self.heard_at = self.searched_at = -math.inf
+        self.overdue_after = _OVERDUE_SECONDS + 0.1
+        self.watching, self.searching = threading.Lock(), threading.Lock()
+
+    @abstractmethod
+    async def send(self, attempt: Attempt) -> bytes | Status: ...
+
+    @abstractmethod
+    async def close(self) -> None:
+        """Ends what is in flight."""
+
+    def begin(self, attempt: Attempt) -> float:
+        """Returns the time. The caller takes the attempt out of `watched` when it ends."""
+        sent = now()
+        if attempt.is_watched:
+            self.watched[attempt] = sent
+        if len(attempt.request) > LARGE_BYTES:
+            # On a slow link, a check would queue behind it.
+            self.hear(sent + len(attempt.request) / BYTES_PER_SECOND_MIN)
+        return sent
+
+    def hear(self, at: float) -> None:
+        self.heard_at = max(self.heard_at, at)
+
+    async def check(self, seconds: float = _CHECK_SECONDS) -> bytes | None:
+        result = await self.send(Attempt(self.route.gateway, _CHECK, b"", seconds, RECONNECTS, None))
+        return None if isinstance(result, Status) else result
+
+    async def ping(self) -> None:
+        """However the check ends, it ends the probe. So a stall costs one new connection for each timeout."""
+        await self.check()
+        self.hear(now())
+
+
+C = TypeVar("C", bound=Connection)
+
+
+class Connections(ABC, Generic[C]):
+    """Those of one client in one process, or in one event loop."""
+
+    _kind: type[C]
+
+    def __init__(self, calls: Calls) -> None:
+        self._calls, self.process = calls, this_process()
+        self._by_route: dict[Route, C] = {}
+        self._all: weakref.WeakSet[C] = weakref.WeakSet()
+
+    @abstractmethod
+    def _start(self, work: Coroutine[None, None, None]) -> None:
+        """Runs it in the background."""
+
+    @abstractmethod
+    async def _sleep(self, seconds: float) -> None: ...
+
+    def to(self, route: Route) -> C:
+        """A new connection does no I/O until it is used."""
+        with self.process.entry:
+            known = self._by_route.get(route)
+            if not known or known.is_closed or known.pem != self._calls.settings.pem:
+                self._by_route[route] = self._connect(route)
+                if known and not known.is_closed:
+                    self._start(known.close())
+            return self._by_route[route]
+
+    async def close(self) -> None:
+        with self.process.entry:
+            connections = list(self._all)
+        for connection in connections:
+            await connection.close()
+
+    def ended(self, connection: C, result: bytes | Status, sent: float | None = None) -> bytes | Status:
+        """Learns from a result, and returns what it means. Streams and long polls give no time."""
+        if not isinstance(result, Status):
+            connection.hear(now())
+            if sent is not None:
+                connection.overdue_after = _OVERDUE_SECONDS + now() - sent
+            return result
+        if result.reason:
+            connection.hear(now())
+        elif connection.is_silent:
+            return SILENT
+        if result.may_pass:
+            self.search(connection)
+        return result
+
+    def watch(self, connection: C) -> None:
+        """Probes the connection whenever a watched attempt is overdue, until there are none."""
+        if connection.watched and not connection.watching.locked():
+            self._start(self._watch(connection))
+
+    def search(self, connection: C) -> None:
+        """Starts a search if one is due."""
+        if not connection.is_closed and now() >= connection.searched_at + _SEARCH_INTERVAL_SECONDS:
+            connection.searched_at = now()
+            self._start(self._search(connection))
+
+    def _connect(self, route: Route, *options: tuple[str, str]) -> C:
+        with self.process.entry:
+            self.process.prepare_grpcio()
+            connection = self._kind(self._calls.settings, route, *options)
+            self._all.add(connection)
+            return connection
+
+    async def _watch(self, connection: C) -> None:
+        while not connection.is_closed and connection.watched and connection.watching.acquire(blocking=False):
+            try:
+                since = max(min(connection.watched.copy().values(), default=now()), connection.heard_at)
+                left = since + connection.overdue_after - now()
+                await (self._sleep(left) if left > 0 else self._probe(connection))
+            finally:
+                connection.watching.release()
+
+    async def _probe(self, old: C) -> None:
+        """Closes a connection that leaves a check unanswered, while a new one to the next address works.
+
+        A gateway that is slow answers the check. If the client or its network has stalled, both answer together.
+        """
+        heard_at, pause = old.heard_at, old.overdue_after
+
+        async def stays_silent() -> bool:
+            await self._sleep(pause)
+            return old.heard_at == heard_at and not old.is_closed
+
+        self._start(old.ping())
+        if not await stays_silent():
+            return
+        new = self._connect(Route(self._calls.following(old.route.gateway), old.route.is_spare), _SHUFFLE)
+        try:
+            if await new.check() == _SERVING and await stays_silent():
+                old.is_silent, known = True, self._by_route.get(new.route, old)
+                # The calls in flight at the next gateway go on.
+                if known is old or not known.uses:
+                    self._by_route[new.route], new = new, known
+                return await old.close()
+        finally:
+            await new.close()
+        while await stays_silent():
+            pass
+
+    async def _search(self, old: C) -> None:
+        """Looks for another gateway behind the same address, for as long as this one is isolated.
+
+        The old connection stays until a new one leads to a gateway that serves: without a majority, a load balancer
+        may accept no new connections, and stale reads need the old one.
+        """
+        if not old.searching.acquire(blocking=False):
+            return
+        try:
+            pause = 0.25
+            while (health := await old.check(_SILENCE_SECONDS)) != _SERVING and not old.is_closed:
+                if await self._replace(old) or (health or await old.check()) != _NOT_SERVING:
+                    return
+                await self._sleep(pause * random.uniform(0.75, 1.25))
+                pause = min(2 * pause, 4)
+        finally:
+            old.searching.release()
+
+    async def _replace(self, old: C) -> bool:
+        new = self._connect(old.route, _SHUFFLE)
+        try:
+            if await new.check() != _SERVING or await old.check(_SILENCE_SECONDS) == _SERVING or old.is_closed:
+                return False
+            self._by_route[old.route], new = new, old
+            return True
+        finally:
+            await new.close()
