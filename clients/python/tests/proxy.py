@@ -1,7 +1,8 @@
-"""A TCP proxy in front of a gateway, which a test can cut."""
+"""A TCP proxy in front of a gateway, which a test can cut, silence or slow down."""
 
 import socket
 import threading
+import time
 from contextlib import suppress
 
 
@@ -12,7 +13,9 @@ class Proxy:
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
         self._sockets = []
-        self._refuses = False
+        self._refuses, self._silent = False, set()
+        # Seconds for which each response is held back, and all that the client has sent.
+        self.delay, self.requests = 0, b""
         threading.Thread(target=self._accept, daemon=True).start()
 
     def cut(self):
@@ -20,6 +23,10 @@ class Proxy:
         for connection in self._sockets:
             with suppress(OSError):
                 connection.shutdown(socket.SHUT_RDWR)
+
+    def silence(self):
+        """The open connections drop everything from now on. New ones work."""
+        self._silent.update(self._sockets)
 
     def restore(self):
         self._refuses = False
@@ -37,10 +44,15 @@ class Proxy:
                     continue
                 far = socket.create_connection(self._gateway)
                 self._sockets += [near, far]
-                threading.Thread(target=self._copy, args=(near, far), daemon=True).start()
-                threading.Thread(target=self._copy, args=(far, near), daemon=True).start()
+                threading.Thread(target=self._copy, args=(near, far, True), daemon=True).start()
+                threading.Thread(target=self._copy, args=(far, near, False), daemon=True).start()
 
-    def _copy(self, source, sink):
+    def _copy(self, source, sink, is_request):
         with suppress(OSError):
             while data := source.recv(1 << 16):
-                sink.sendall(data)
+                if is_request:
+                    self.requests += data
+                else:
+                    time.sleep(self.delay)
+                if source not in self._silent:
+                    sink.sendall(data)

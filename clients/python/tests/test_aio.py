@@ -1,6 +1,9 @@
 import asyncio
 import functools
 import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
 
 import evenkeel
 import evenkeel.aio
@@ -41,3 +44,35 @@ async def test_a_watch_advances_under_waits_shorter_than_a_round_trip(name):
             if not wait.cancel():
                 break
         assert wait.result().record.value == b"v"
+
+
+def test_loops_in_several_threads_share_a_client(client, name):
+    shared = evenkeel.aio.Client(timeout=60)
+
+    async def view():
+        async with shared.watch(key=name) as watch:
+            ticket = await shared.increment(name)
+            assert (await anext(watch)).record.key == name.encode()
+            return ticket
+
+    with ThreadPoolExecutor(8) as threads:
+        tickets = sorted(threads.map(lambda _: asyncio.run(view()), range(100)))
+    assert tickets == list(range(1, 101)) and client.get(name).value == b"100"
+    asyncio.run(shared.close())
+
+
+def test_a_watch_refuses_a_second_loop(name):
+    shared = evenkeel.aio.Client(timeout=60)
+
+    async def read_once():
+        leaders = await shared.observe(name)
+        assert await anext(leaders) is None
+        return leaders
+
+    async def read_again():
+        async with shared:
+            await anext(leaders)
+
+    leaders = asyncio.run(read_once())
+    with pytest.raises(evenkeel.EvenkeelError, match="another event loop"):
+        asyncio.run(read_again())

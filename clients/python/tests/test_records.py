@@ -63,21 +63,6 @@ def test_bad_input_gets_a_typed_error(client):
         Client("gateway.invalid", token="secret")
 
 
-def test_both_sides_of_a_fork_write(client, name):
-    program = """
-import os, sys, evenkeel
-client = evenkeel.Client(timeout=60)
-client.put(sys.argv[1], "before")
-if os.fork() == 0:
-    client.put(sys.argv[1], "same")
-    os._exit(0)
-assert os.wait()[1] == 0
-client.put(sys.argv[1], "same")
-"""
-    subprocess.run([sys.executable, "-c", program, name], check=True, timeout=120)
-    assert client.get(name).version == 3
-
-
 def test_the_readme_runs():
     blocks = re.findall(r"```python\n(.*?)```", (Path(__file__).parents[1] / "README.md").read_text(), re.DOTALL)
     ran = subprocess.run([sys.executable, "-c", "".join(blocks)], capture_output=True, timeout=120, check=False)

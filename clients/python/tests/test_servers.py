@@ -30,10 +30,3 @@ def test_a_server_uses_handles_from_before_its_workers(client, name, command):
         finally:
             server.terminate()
             server.wait(60)
-
-
-@pytest.mark.parametrize("remedy", ["", "import grpc.experimental.gevent as support; support.init_gevent()"])
-def test_gevent_works_or_is_refused_with_the_remedy(name, remedy):
-    program = f"import gevent.monkey; gevent.monkey.patch_all()\n{remedy}\nimport evenkeel\nevenkeel.Client().lock('{name}').release()"
-    ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False)
-    assert (ran.returncode == 0) if remedy else ("init_gevent" in ran.stderr), ran.stderr

@@ -1,0 +1,153 @@
+"""Forks, snapshots and green threads. tests/e2e/interfaces/python_servers has the real servers."""
+
+import copy
+import subprocess
+import sys
+
+import pytest
+
+import evenkeel
+from evenkeel._process import this_process
+
+PRELUDE = """
+import asyncio, ctypes, os, sys, threading, time, traceback, evenkeel, evenkeel.aio
+name, client = sys.argv[1], evenkeel.Client(timeout=60)
+
+def fork_without_hooks():
+    while any(thread.name == "evenkeel-connection" for thread in threading.enumerate()):
+        time.sleep(0.02)
+    return ctypes.PyDLL(None).fork()
+
+def in_child(work, fork=os.fork):
+    if not (child := fork()):
+        try:
+            work()
+        except evenkeel.EvenkeelError as error:
+            print(error, flush=True)
+        except BaseException:
+            traceback.print_exc()
+            os._exit(1)
+        os._exit(0)
+    assert os.waitpid(child, 0)[1] == 0
+"""
+GEVENT = "import gevent.monkey; gevent.monkey.patch_all()\n"
+INIT_GEVENT = GEVENT + "import grpc.experimental.gevent; grpc.experimental.gevent.init_gevent()\n"
+EVENTLET = "import eventlet; eventlet.monkey_patch()\n"
+
+
+def run(program, name, first=""):
+    """Returns what it has printed."""
+    command = [sys.executable, "-c", first + PRELUDE + program, name]
+    ran = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    assert ran.returncode == 0, ran.stderr
+    return ran.stdout
+
+
+@pytest.mark.parametrize("fork", ["os.fork", "fork_without_hooks"])
+def test_both_sides_of_a_fork_write(client, name, fork):
+    program = f"""
+client.increment(name)
+for _ in range(2):
+    in_child(lambda: client.increment(name), {fork})
+client.increment(name)
+"""
+    assert run(program, name) == "" and client.get(name).value == b"4"
+
+
+def test_a_child_refuses_grpcio_that_was_in_use_at_the_fork(client, name):
+    program = """
+with client.observe(name) as leaders:
+    assert next(leaders) is None
+    in_child(lambda: evenkeel.Client().put(name, "child"), fork_without_hooks)
+    with client.campaign(name, "parent", ttl=60):
+        assert next(leaders).value == b"parent"
+"""
+    assert "--lazy-apps" in run(program, name) and client.get(name) is None
+
+
+def test_a_child_works_only_once_its_parent_has_closed_grpc_aio(client, name):
+    program = """
+async def main():
+    async with evenkeel.aio.Client(timeout=60) as opened:
+        await opened.increment(name)
+        in_child(lambda: client.increment(name))
+
+asyncio.run(main())
+__import__("gc").collect()
+in_child(lambda: asyncio.run(evenkeel.aio.Client(timeout=60).increment(name)))
+"""
+    assert run(program, name).count("evenkeel.aio") == 1 and client.get(name).value == b"2"
+
+
+def test_a_fork_lets_a_call_in_flight_finish(proxy, name):
+    program = f"""
+client = evenkeel.Client("{proxy.address}", timeout=60, attempt_timeout=30)
+evenkeel._process._RESPONSE_SECONDS = 60
+writer = threading.Thread(target=client.increment, args=[name])
+writer.start()
+while writer.is_alive():
+    in_child(lambda: None)
+"""
+    proxy.delay = 0.1
+    run(program, name)
+    assert proxy.requests.count(name.encode()) == 1
+
+
+def test_processes_from_one_snapshot_cannot_both_lead(client, name):
+    client.put(f"{name}/warm", "v")
+    snapshot = copy.deepcopy(this_process().idle_ids)
+    with client.campaign(name, "same", ttl=60):
+        this_process().idle_ids[:] = snapshot
+        with pytest.raises(evenkeel.LockTimeout):
+            client.campaign(name, "same", ttl=60, wait=0)
+
+
+@pytest.mark.parametrize(("first", "remedy"), [(GEVENT, "init_gevent"), (EVENTLET, "under eventlet")])
+def test_green_threads_that_would_hang_are_refused(client, name, first, remedy):
+    program = """
+client.put(name, "plain calls work")
+for start in (client.lock, client.lock_key, client.mirror, client.observe):
+    try:
+        start(name + ".other")
+    except evenkeel.EvenkeelError as error:
+        print(error)
+"""
+    assert run(program, name, first).count(remedy) == 4 and client.get(name)
+
+
+def test_waits_under_gevent_hold_up_no_call(client, name):
+    program = """
+def wait():
+    with client.lock(name, timeout=300, fence=False):
+        client.increment(name)
+
+with client.lock(name, timeout=300):
+    waiters = [gevent.spawn(wait) for _ in range(24)]
+    while len(client.pool(name).members) < 25:
+        time.sleep(0.1)
+    # Each waiter has a long poll in grpcio at the same time.
+    while len(gevent.get_hub().threadpool) < 25 or gevent.get_hub().threadpool.size < 25:
+        time.sleep(0.1)
+gevent.joinall(waiters, raise_error=True)
+"""
+    run(program, name, INIT_GEVENT)
+    assert client.get(name).value == b"24"
+
+
+def test_a_member_stays_with_the_parent_under_gevent(name):
+    program = """
+parent, loaded = os.getpid(), threading.Event()
+
+def report(grant):
+    loaded.set()
+    print(os.getpid() == parent, flush=True)
+
+def outlast_the_lease():
+    time.sleep(3)
+    client.put(name, "v")
+
+with client.join(name, shards=1, load=report, unload=report, timeout=2):
+    loaded.wait()
+    in_child(outlast_the_lease)
+"""
+    assert set(run(program, name, INIT_GEVENT).split()) == {"True"}
