@@ -16,11 +16,11 @@ from processes import WAIT_SECONDS, environment, reserve_port, start, stop, unti
 
 
 class Cluster:
-    def __init__(self, binary, partitions=1, tls=False, data="", brokers=1):
+    def __init__(self, binary, partitions=1, tls=False, data="", brokers=1, lease=None):
         """`data` has settings for the broker's section of that name. Further brokers have roles such as `broker1`."""
         self.binary, self._partitions, self._tls, self._data = str(Path(binary).resolve()), partitions, tls, data
         self._cleanup, self._tokens, self._processes = AsyncExitStack(), {}, {}
-        self._colocating = asyncio.Lock()
+        self._colocating, self._lease = asyncio.Lock(), lease
         self._other_api_ports, self._brokers = [], ["broker", *(f"broker{node}" for node in range(1, brokers))]
 
     async def __aenter__(self):
@@ -31,9 +31,8 @@ class Cluster:
             self._further_ports = [[reserve_port(self._cleanup) for _ in range(2)] for _ in self._brokers[1:]]
             self.ca_file = str(self.folder / "ca/ca.crt") if self._tls else None
             if self._tls:
-                await self.run(
-                    "tls", "init", self.folder / "ca", "--broker", "127.0.0.1", "--gateway-host", "localhost"
-                )
+                hosts = ["--broker", "127.0.0.1"] * len(self._brokers)
+                await self.run("tls", "init", self.folder / "ca", *hosts, "--gateway-host", "localhost")
             self.token_file = await self._issue("suite", "write,operate")
             for role in (*self._brokers, "gateway"):
                 await self.start(role)
@@ -55,11 +54,12 @@ class Cluster:
             settings += [f"cluster.replication_factor = {len(brokers)}", f'data.directory = "{data}"']
             settings += [f"network.port = {broker_port}", f"network.monitoring_port = {broker_monitoring}"]
             settings += [f"data.{line}" for line in self._data.splitlines()]
+            settings += [f'raft.lease = "{self._lease}"'] if self._lease else []
         else:
             settings += [f"network.port = {self.port}", f"network.api_port = {self.api_port}"]
             settings += [f"network.monitoring_port = {gateway_monitoring}"]
         if self._tls:
-            own = self.folder / f"ca/{role}-0"
+            own = self.folder / (f"ca/broker-{node}" if role in self._brokers else "ca/gateway-0")
             settings += [f'tls.ca_file = "{self.ca_file}"', f'tls.certificate_file = "{own}.crt"']
             settings += [f'tls.key_file = "{own}.key"']
         file = self.folder / f"{role}.toml"

@@ -15,6 +15,7 @@ mod java;
 mod openapi;
 mod python;
 mod python_client;
+mod python_servers;
 mod rust_client;
 mod traces;
 mod zeebe_client;
