@@ -65,6 +65,11 @@ with client.observe(name) as leaders:
     assert "--lazy-apps" in run(program, name) and client.get(name) is None
 
 
+def test_a_child_refuses_grpcio_without_fork_support(name, monkeypatch):
+    monkeypatch.setenv("GRPC_ENABLE_FORK_SUPPORT", "0")
+    assert "unset that variable" in run("client.get(name); in_child(lambda: client.get(name))", name)
+
+
 def test_a_child_works_only_once_its_parent_has_closed_grpc_aio(client, name):
     program = """
 async def main():

@@ -53,16 +53,23 @@ class Process:
         # A thread of `grpc.aio` stays inside grpcio for as long as one of its objects exists.
         self.aio_objects: weakref.WeakSet[object] = weakref.WeakSet()
         self._unused_channel: grpc.Channel | None = None
-        self._is_broken: bool = bool(parent and (parent._is_broken or parent.aio_objects or parent._uses()))
+        # Why grpcio cannot work here, and the remedy.
+        self._problem: str | None = parent._problem_of_child() if parent else None
+
+    def _problem_of_child(self) -> str | None:
+        if self._unused_channel and os.getenv("GRPC_ENABLE_FORK_SUPPORT", "").lower() in ("0", "f", "false", "n", "no"):
+            return "after GRPC_ENABLE_FORK_SUPPORT turned its fork support off; unset that variable"
+        if self.aio_objects or self._uses():
+            return (
+                "while its parent had a call, watch, lock or evenkeel.aio client open; open those after the fork, "
+                "run uWSGI with --lazy-apps, or start processes with multiprocessing's method spawn"
+            )
+        return self._problem
 
     def prepare_grpcio(self) -> None:
         """Comes before each new channel."""
-        if self._is_broken:
-            raise errors.EvenkeelError(
-                "grpcio cannot work in this process, which was forked while its parent had a call, watch or lock in "
-                "progress, or had used evenkeel.aio; open those after the fork, run uWSGI with --lazy-apps, "
-                "or start processes with multiprocessing's method spawn"
-            )
+        if self._problem:
+            raise errors.EvenkeelError(f"grpcio cannot work in this process, which was forked {self._problem}")
         # grpcio shuts down in the background when its last channel closes, and a fork at that time hangs.
         self._unused_channel = self._unused_channel or grpc.insecure_channel("localhost")
         if _is_under_gevent():

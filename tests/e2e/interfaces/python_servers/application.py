@@ -19,7 +19,6 @@ import itertools
 import json
 import multiprocessing
 import socketserver
-import sys
 import threading
 import time
 import traceback
