@@ -21,13 +21,15 @@ type batch struct {
 }
 
 func (s *Store) newBatch(ops []Op) *batch {
-	return &batch{cluster: s.cluster, fence: s.fence, ops: ops, id: s.cluster.requestIDs.borrow()}
+	return &batch{cluster: s.cluster, fence: s.fence, ops: ops, id: s.cluster.requestIDs.borrow(takesLock(ops))}
 }
+
+func takesLock(ops []Op) bool { return len(ops) == 1 && ops[0].kind == opLock }
 
 func (b *batch) finish() { b.cluster.requestIDs.giveBack(b.id) }
 
 func (b *batch) send(ctx context.Context) ([]Result, error) {
-	b.doubt.hasFallback = len(b.ops) == 1 && b.ops[0].kind == opLock
+	b.doubt.hasFallback = takesLock(b.ops)
 	results, err := b.call(ctx)
 	if b.doubt.hasFallback && errors.Is(err, ErrTooOld) {
 		// Below cluster version 0.5, a lock is an ordinary record.

@@ -11,10 +11,18 @@ use std::sync::Arc;
 
 use evenkeel_protocol::v1::RequestId;
 use parking_lot::Mutex;
+use rand::rngs::OsRng;
+use rand::{Rng, TryRngCore};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Most calls of one client that may run at once.
 pub(crate) const LANES_MAX: usize = 4096;
+
+/// A random id from the kernel. Processes that were restored from one snapshot would draw the same numbers from a
+/// generator in their own memory.
+pub(crate) fn fresh_id() -> u64 {
+    OsRng.unwrap_err().random_range(1..=u64::MAX)
+}
 
 #[derive(Debug)]
 struct Lane {
@@ -47,7 +55,7 @@ impl Lanes {
         // running.
         let permit = Arc::clone(&self.permits).acquire_owned().await.ok();
         let lane = self.free.lock().pop();
-        let mut lane = lane.unwrap_or_else(|| Lane { client_id: rand::random(), sequence: 0 });
+        let mut lane = lane.unwrap_or_else(|| Lane { client_id: fresh_id(), sequence: 0 });
         lane.sequence += 1;
         LaneGuard { lane, lanes: Arc::clone(self), _permit: permit }
     }
@@ -62,6 +70,12 @@ pub(crate) struct LaneGuard {
 }
 
 impl LaneGuard {
+    /// Changes to a client id that no copy of this process has. Otherwise each copy would get the outcome of the one
+    /// whose write came first.
+    pub(crate) fn refresh(&mut self) {
+        self.lane = Lane { client_id: fresh_id(), sequence: 1 };
+    }
+
     pub(crate) fn request_id(&self) -> RequestId {
         RequestId { client_id: self.lane.client_id, sequence: self.lane.sequence }
     }

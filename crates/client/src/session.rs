@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use evenkeel_protocol::v1::Revision;
 use evenkeel_protocol::v2::WriteResponse;
+use evenkeel_protocol::v3::batch_operation::Operation as Kind;
 use evenkeel_protocol::v3::{self, Held};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -158,7 +159,10 @@ impl Session {
             let problem = format!("a session has at most {RECORDS_MAX} records; open another");
             return Err(ClientError::refused("put", &Status::invalid_argument(problem)));
         }
-        let (lane, (report, outcome)) = (core.lane("put", deadline).await?, oneshot::channel());
+        let (mut lane, (report, outcome)) = (core.lane("put", deadline).await?, oneshot::channel());
+        if matches!(operation.operation, Some(Kind::Lock(_))) {
+            lane.refresh();
+        }
         tokio::spawn(turn.write(lane, deadline, operation, report));
         outcome.await.unwrap_or_else(|_| Err(ClientError::runtime_stopped("put", core.options.call_timeout)))
     }

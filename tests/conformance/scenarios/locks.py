@@ -1,6 +1,7 @@
 """What pool locks, key locks and leaderships have in common, and their fences."""
 
 import asyncio
+from itertools import islice
 
 from processes import until
 from proxy import DISCONNECT, HOLD
@@ -232,3 +233,30 @@ async def what_a_fenced_client_opens_keeps_its_fence(stage, take):
     await take(fenced, f"{stage.name}.other").fails("refused", reason="FENCED")
     await (await fenced.session(ttl_ms=TTL_MS)).put(key=key, value="late").fails("refused", reason="FENCED")
     assert await stage.cluster.get(key) == "in time"
+
+
+def fields_of(message):
+    """The last value of each field of a protobuf message."""
+
+    def varint():
+        byte = next(rest)
+        return byte if byte < 128 else byte - 128 + (varint() << 7)
+
+    rest, fields = iter(message), {}
+    for tag in rest:
+        fields[tag >> 3] = varint() if tag & 7 == 0 else bytes(islice(rest, 8 if tag & 7 == 1 else varint()))
+    return fields
+
+
+@scenario
+async def each_attempt_at_a_key_lock_has_a_new_client_id(stage):
+    """A copy of the process, restored from a snapshot, has every id that was used before."""
+    client, proxy = await stage.proxied_client()
+    keys = [f"{stage.name}/{number}" for number in range(4)]
+    await client.increment(key=keys[0])
+    for key, take in zip(keys[1:], (key_lock, election, key_lock), strict=True):
+        await take(client, key)
+    writes = [exchange.request for exchange in proxy.exchanges if exchange.path.endswith("/Write")]
+    # A request follows five bytes of framing. Its second field is the request id, whose first is the client id.
+    ids = [next(fields_of(fields_of(write[5:])[2])[1] for write in writes if key.encode() in write) for key in keys]
+    assert len(set(ids)) == len(keys), ids

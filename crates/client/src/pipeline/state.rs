@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::error::ClientError;
-use crate::lanes::LANES_MAX;
+use crate::lanes::{LANES_MAX, fresh_id};
 use crate::rpc::pack;
 
 /// A tag's lower bits are the lane's index, the upper ones its sequence, so a late response matches nothing.
@@ -84,7 +84,7 @@ impl State {
         deadline: Instant,
     ) -> bool {
         let index = self.free.pop().unwrap_or_else(|| {
-            self.lanes.push(Lane { client_id: rand::random(), sequence: 0, write: None });
+            self.lanes.push(Lane { client_id: fresh_id(), sequence: 0, write: None });
             self.lanes.len() - 1
         });
         let number = self.submitted;

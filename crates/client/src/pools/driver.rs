@@ -27,6 +27,7 @@ use crate::call::Core;
 use crate::client::Client;
 use crate::connection::Link;
 use crate::error::ClientError;
+use crate::lanes::fresh_id;
 use crate::rpc::{pools, without_deadline};
 
 /// How long one request waits for a new assignment.
@@ -398,5 +399,5 @@ async fn send_join(core: &Core, request: JoinRequest) -> Renewal {
 }
 
 fn new_member_id() -> String {
-    format!("{:032x}", rand::random::<u128>())
+    format!("{:016x}{:016x}", fresh_id(), fresh_id())
 }

@@ -29,7 +29,7 @@ final class Batch {
     this.gateways = gateways;
     this.fence = fence;
     this.operations = operations;
-    id = gateways.borrowId();
+    id = gateways.borrowId(takesLock());
   }
 
   static CompletableFuture<List<Result>> sendOnce(

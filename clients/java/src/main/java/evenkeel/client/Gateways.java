@@ -6,7 +6,6 @@ import evenkeel.v3.RecordsOuterClass.WriteRequest;
 import evenkeel.v3.RecordsOuterClass.WriteResponse;
 import io.grpc.ManagedChannel;
 import io.grpc.MethodDescriptor;
-import java.security.SecureRandom;
 import java.util.ArrayDeque;
 import java.util.ArrayList;
 import java.util.Deque;
@@ -25,8 +24,6 @@ final class Gateways {
 
   /** The pause between two checks of a silent connection that has no working successor. */
   private static final long RESERVE_CHECK_MILLIS = 1_000;
-
-  private static final SecureRandom RANDOM = new SecureRandom();
 
   final Loop loop;
   final Credentials credentials;
@@ -156,14 +153,16 @@ final class Gateways {
     return new Route(attempt.address, isRenewal && admission.isBusy() && attempt.round % 2 == 0);
   }
 
-  /** The id for one write and all its attempts. */
-  RequestId borrowId() {
+  /**
+   * The id for one write and all its attempts. A fresh one has a client id that no copy of this
+   * process has. It takes the place of an idle one, so that their number does not grow.
+   */
+  RequestId borrowId(boolean isFresh) {
     writes++;
-    RequestId last =
-        idleIds.isEmpty()
-            ? RequestId.newBuilder().setClientId(RANDOM.nextLong() | 1).build()
-            : idleIds.pop();
-    return last.toBuilder().setSequence(last.getSequence() + 1).build();
+    RequestId last = idleIds.poll();
+    return last == null || isFresh
+        ? RequestId.newBuilder().setClientId(FreshIds.next()).setSequence(1).build()
+        : last.toBuilder().setSequence(last.getSequence() + 1).build();
   }
 
   /** Its write will not be sent again. */

@@ -16,7 +16,7 @@ import org.jspecify.annotations.Nullable;
 final class Membership {
   private static final int POLL_MILLIS = 10_000;
 
-  final String id = UUID.randomUUID().toString();
+  final String id = new UUID(FreshIds.next(), FreshIds.next()).toString();
   final Expiry expiry;
 
   /** Why the cluster has ended it, if joining again cannot help. */
