@@ -28,8 +28,8 @@ const busyAttempts = 16
 type ring struct {
 	addresses []string
 	preferred atomic.Int32
-	// hasServed is set by the first call that succeeds.
-	hasServed atomic.Bool
+	// servedAt is the instant at which a call last succeeded, or 0.
+	servedAt atomic.Int64
 }
 
 // newRing gives each client its own order, so that those of a failed gateway spread over the others.
@@ -58,6 +58,8 @@ type cluster struct {
 	links                   links
 	requestIDs              requestIDs
 	holdings                holdings
+	// releaseWaits is for how long callers have waited for releases since a call last succeeded.
+	releaseWaits atomic.Int64
 	// attempts counts those of calls that are in flight.
 	attempts atomic.Int32
 	// wasBusy stays set, because writes that have timed out no longer count, and may still fill the connection.
@@ -241,9 +243,8 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 			d.note(f, sent)
 		}
 		if f == nil {
-			if !r.hasServed.Load() {
-				r.hasServed.Store(true)
-			}
+			r.servedAt.Store(int64(now()))
+			c.releaseWaits.Store(0)
 			return nil
 		}
 		if f.explainTLS(a); f.isAboutTLS {
@@ -252,7 +253,7 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 			tlsFailures = 0
 		}
 		// A client that has worked before may be in the middle of a rotation.
-		if tlsFailures >= len(r.addresses) && d.since == 0 && !r.hasServed.Load() {
+		if tlsFailures >= len(r.addresses) && d.since == 0 && r.servedAt.Load() == 0 {
 			return fmt.Errorf("%w: cannot connect to %s: %s", ErrUnavailable, a.address, f)
 		}
 		if f.isSilence() {

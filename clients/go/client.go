@@ -56,7 +56,7 @@ func New(opts ...Option) (*Client, error) {
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	return &Client{Scope{Store{cluster: c, fence: cfg.fence.message()}}, cfg.apiErr, sync.OnceValue(func() error {
 		defer c.disconnect()
-		ctx, cancel := context.WithTimeout(c.ctx, c.timeout)
+		ctx, cancel := c.releaseTimeout(c.ctx)
 		defer cancel()
 		return c.holdings.releaseAll(ctx)
 	})}, nil

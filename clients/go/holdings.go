@@ -7,6 +7,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"time"
 )
 
 // A holding is something that the cluster keeps for this client: a session's records, or a membership.
@@ -63,10 +64,33 @@ func (hs *holdings) releaseAll(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// release gives h up, and waits for that as a call would.
+// releaseTimeout bounds a wait for releases. All such waits share the client's timeout until a call succeeds, so a
+// program that closes one handle after another in an outage does not wait that long for each.
+func (c *cluster) releaseTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
+	began, left := now(), max(c.timeout-time.Duration(c.releaseWaits.Load()), min(c.timeout, time.Second))
+	if deadline, ok := ctx.Deadline(); ok {
+		left = time.Until(deadline)
+	}
+	ctx, cancel := context.WithTimeout(ctx, left)
+	return ctx, func() {
+		cancel()
+		c.releaseWaits.Add(int64(now() - max(began, instant(c.gateways.servedAt.Load()))))
+	}
+}
+
+// release gives h up, and waits for that.
 func (c *cluster) release(ctx context.Context, h *holding) error {
 	h.release()
-	ctx, cancel := c.withTimeout(ctx)
+	// The caller has not given up: ctx derives from the lease, or has ended the work that a deferred call follows.
+	if ctx.Err() != nil {
+		deadline, _ := ctx.Deadline()
+		if ctx = context.WithoutCancel(ctx); time.Until(deadline) > 0 {
+			var cancel context.CancelFunc
+			ctx, cancel = context.WithDeadline(ctx, deadline)
+			defer cancel()
+		}
+	}
+	ctx, cancel := c.releaseTimeout(ctx)
 	defer cancel()
 	select {
 	case <-h.done:

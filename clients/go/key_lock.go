@@ -40,7 +40,7 @@ func (l *KeyLock) Token() uint64 { return l.token }
 // finds that somebody has deleted its record.
 func (l *KeyLock) Context() context.Context { return l.session.Context() }
 
-// Unlock releases the lock. If ctx ends first, that goes on in the background. ctx may be the lock's own.
+// Unlock releases the lock. It treats ctx as [Session.Close] does.
 func (l *KeyLock) Unlock(ctx context.Context) error { return l.session.Close(ctx) }
 
 func (s *Scope) lockKey(ctx context.Context, key string, value []byte, wait bool, opts []TTLOption) (*KeyLock, error) {

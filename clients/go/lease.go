@@ -94,31 +94,3 @@ func (c leaseChild) Err() error {
 	c.lease.left()
 	return c.Context.Err()
 }
-
-// Value lets outliving recognise the contexts that derive from this one.
-func (l *lease) Value(key any) any {
-	if key == l {
-		return true
-	}
-	return l.Context.Value(key)
-}
-
-// Value is as that of a lease.
-func (c leaseChild) Value(key any) any {
-	if key == c {
-		return true
-	}
-	return c.Context.Value(key)
-}
-
-// outliving returns the context in which to await the release of a lease that has just ended. If ctx derives from the
-// lease, it has ended too, although the caller has not given up. Only its deadline counts then.
-func outliving(ctx, lease context.Context) (context.Context, context.CancelFunc) {
-	if ctx.Err() == nil || ctx.Value(lease) == nil {
-		return ctx, func() {}
-	}
-	if deadline, ok := ctx.Deadline(); ok {
-		return context.WithDeadline(context.WithoutCancel(ctx), deadline)
-	}
-	return context.WithoutCancel(ctx), func() {}
-}

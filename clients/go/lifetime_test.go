@@ -233,3 +233,24 @@ func TestALockIsReleasedWithItsOwnContext(t *testing.T) {
 		is(t, errOf(client.Get(ctx, t.Name())), evenkeel.ErrNotFound)
 	}
 }
+
+func TestADeferredReleaseWaitsAfterItsContextHasEnded(t *testing.T) {
+	t.Parallel()
+	client, ctx := connect(t)
+	cancelled, cancel := context.WithCancel(context.Background())
+	cancel()
+	expired, cancel := context.WithTimeout(ctx, 0)
+	defer cancel()
+	for _, ended := range []context.Context{cancelled, expired} {
+		member, err := client.Join(ctx, t.Name(), 1, evenkeel.Callbacks{Load: loadNothing}, longTTL)
+		ok(t, err)
+		ok(t, member.Leave(ended))
+		if pool, err := client.Pool(ctx, t.Name()); err != nil || len(pool.Members) > 0 {
+			t.Fatalf("the member has not left: %+v, %v", pool, err)
+		}
+		leadership, err := client.TryCampaign(ctx, t.Name(), nil, longTTL)
+		ok(t, err)
+		ok(t, leadership.Resign(ended))
+		is(t, errOf(client.Get(ctx, t.Name())), evenkeel.ErrNotFound)
+	}
+}

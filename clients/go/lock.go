@@ -26,11 +26,9 @@ func (c *Client) TryLock(ctx context.Context, name string, opts ...LockOption) (
 	return c.lock(ctx, name, false, gather(opts))
 }
 
-// Unlock releases the lock. If ctx ends first, that goes on in the background. ctx may be the lock's own.
+// Unlock releases the lock. It treats ctx as [Session.Close] does.
 func (l *Lock) Unlock(ctx context.Context) error {
 	l.cancel(nil)
-	ctx, cancel := outliving(ctx, l.ctx)
-	defer cancel()
 	return l.cluster.release(ctx, &l.member.holding)
 }
 

@@ -127,7 +127,7 @@ func (m *Member) Err() error {
 	}
 }
 
-// Leave unloads and releases everything, and leaves the pool. If ctx ends first, that goes on in the background. Inside
+// Leave unloads and releases everything, and leaves the pool. It treats ctx as [Session.Close] does. Inside
 // one of the [Callbacks] it does not wait.
 func (m *Member) Leave(ctx context.Context) error {
 	if inCallback() {

@@ -77,13 +77,9 @@ func (s *Scope) NewSession(opts ...TTLOption) (*Session, error) {
 // or somebody else has changed it.
 func (s *Session) Context() context.Context { return s.lease }
 
-// Close deletes the session's records. If ctx ends first, that goes on in the background. ctx may be the session's own.
-func (s *Session) Close(ctx context.Context) error {
-	s.holding.release()
-	ctx, cancel := outliving(ctx, s.lease)
-	defer cancel()
-	return s.store.cluster.release(ctx, &s.holding)
-}
+// Close deletes the session's records. If ctx ends meanwhile, that goes on in the background. If ctx has ended already,
+// as it may have in a deferred call, or is the session's own, Close waits all the same.
+func (s *Session) Close(ctx context.Context) error { return s.store.cluster.release(ctx, &s.holding) }
 
 // Put writes a record that lives as long as the session. It fails with [ErrFenced] once the session has ended.
 func (s *Session) Put(ctx context.Context, key string, value []byte, cond ...Condition) (Result, error) {
