@@ -139,6 +139,7 @@ final class Call<T> {
     note(ended, true);
     rotation.preferred = target;
     rotation.respondedAt = Time.now();
+    loop.noteSuccess();
     result.complete(response);
   }
 

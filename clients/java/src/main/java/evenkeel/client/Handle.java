@@ -5,8 +5,9 @@ import java.util.concurrent.CompletableFuture;
 /** Something that holds resources until it or its client is closed. */
 public interface Handle extends AutoCloseable {
   /**
-   * Releases what this holds, and waits for at most the client's timeout. After that, or an
-   * interrupt, it continues in the background. Closing again does no harm.
+   * Releases what this holds, and waits for at most the client's timeout, which all handles share
+   * in an outage. After that, or an interrupt, it continues in the background. Closing again does
+   * no harm.
    */
   @Override
   void close();

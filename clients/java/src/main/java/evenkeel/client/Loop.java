@@ -57,6 +57,7 @@ final class Loop {
   }
 
   private static final long SHUTDOWN_MILLIS = 2_000;
+  private static final long RELEASE_MILLIS_MIN = 1_000;
 
   final long timeout;
   final EventLoop events;
@@ -67,6 +68,11 @@ final class Loop {
   private final Set<Caller> callers = new HashSet<>();
   private final Set<Resource> resources = new LinkedHashSet<>();
   private State state = State.OPEN;
+
+  /** When a call last succeeded, and for how long callers have waited for releases since. */
+  private long succeededAt;
+
+  private long releaseWaits;
 
   Loop(long timeout) {
     this.timeout = timeout;
@@ -134,7 +140,7 @@ final class Loop {
             state = State.RELEASING;
             CompletableFuture<Void> released =
                 Futures.all(List.copyOf(resources).stream().map(Resource::release));
-            schedule(timeout, () -> released.complete(null));
+            limitWait(released);
             Futures.after(released, () -> execute(() -> stop(disconnect)));
           }
         });
@@ -241,6 +247,11 @@ final class Loop {
     resources.remove(resource);
   }
 
+  void noteSuccess() {
+    succeededAt = Time.now();
+    releaseWaits = 0;
+  }
+
   boolean isClosed() {
     return state == State.CLOSED;
   }
@@ -279,9 +290,20 @@ final class Loop {
   private CompletableFuture<Void> awaitRelease(Resource resource, Caller caller) {
     var over = new CompletableFuture<Void>();
     Futures.after(resource.release(), () -> over.complete(null));
-    Futures.after(over, schedule(timeout, () -> over.complete(null))::cancel);
+    limitWait(over);
     caller.onCancel(cause -> over.complete(null));
     return over;
+  }
+
+  /**
+   * All waits for releases share the timeout until a call succeeds. A program that closes one
+   * handle after another in an outage, as Spring does, would otherwise wait that long for each.
+   */
+  private void limitWait(CompletableFuture<Void> wait) {
+    long began = Time.now();
+    long left = Math.max(timeout - releaseWaits, Math.min(timeout, RELEASE_MILLIS_MIN));
+    Futures.after(wait, schedule(left, () -> wait.complete(null))::cancel);
+    Futures.after(wait, () -> releaseWaits += Time.now() - Math.max(began, succeededAt));
   }
 
   private void stop(Runnable disconnect) {

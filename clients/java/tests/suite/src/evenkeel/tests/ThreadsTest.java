@@ -233,6 +233,29 @@ class ThreadsTest {
   }
 
   @Test
+  void handlesShareOneTimeoutInAnOutage() throws Exception {
+    Cluster cluster = Cluster.shared();
+    Duration timeout = Duration.ofSeconds(10);
+    try (var proxy = new Proxy(cluster);
+        Client client = cluster.client().gateways(proxy.address()).timeout(timeout).build()) {
+      Handle member =
+          client.join(
+              MemberOptions.pool("stopping", 1).withTimeout(Duration.ofMinutes(5)), new Loaded());
+      Session session = client.session(Duration.ofMinutes(5));
+      session.put("stopping", "v");
+      proxy.close();
+      member.close();
+      // The loop runs its timers in order, however busy the machine is. This call has the whole
+      // timeout, so the client ends it only if the two waits that begin later are shorter.
+      CompletableFuture<?> call = client.getAsync(Bytes.of("stopping"));
+      session.close();
+      client.close();
+      assertInstanceOf(
+          ClosedException.class, assertThrows(ExecutionException.class, call::get).getCause());
+    }
+  }
+
+  @Test
   void aWaitThatTimesOutLosesNoChange() throws Exception {
     try (Client client = Cluster.shared().client().build();
         Watch watch = client.watch(Selector.key("racing"))) {
