@@ -74,13 +74,13 @@ func (b *batch) call(ctx context.Context) ([]Result, error) {
 	}
 	var results []Result
 	err := c.retry(ctx, call, c.gateways, func(a attempt) *failure {
-		return c.onLink(a, func(l *link) (f *failure) {
+		return c.onLink(a, func(l *link, silent context.Context) (f *failure) {
 			if plain {
-				if results, f = b.stream(ctx, l, a); results != nil || f != nil {
+				if results, f = b.stream(ctx, silent, l, a); results != nil || f != nil {
 					return f
 				}
 			}
-			results, f = b.invoke(ctx, l, a, call)
+			results, f = b.invoke(ctx, silent, l, a)
 			return f
 		})
 	})
@@ -95,12 +95,12 @@ func (b *batch) call(ctx context.Context) ([]Result, error) {
 	return results, err
 }
 
-func (b *batch) invoke(ctx context.Context, l *link, a attempt, call *call) ([]Result, *failure) {
+func (b *batch) invoke(ctx, silent context.Context, l *link, a attempt) ([]Result, *failure) {
 	request, response := &v3.WriteRequest{RequestId: b.id, Fence: b.fence}, new(v3.WriteResponse)
 	for _, op := range b.ops {
 		request.Operations = append(request.Operations, op.message())
 	}
-	if f := l.invoke(ctx, a, call, request, response); f != nil {
+	if f := l.invoke(ctx, silent, a, request, response); f != nil {
 		return nil, f
 	}
 	results := make([]Result, len(response.Results))
@@ -123,12 +123,12 @@ func (b *batch) invoke(ctx context.Context, l *link, a attempt, call *call) ([]R
 }
 
 // stream returns two nils if the batch needs a call.
-func (b *batch) stream(ctx context.Context, l *link, a attempt) ([]Result, *failure) {
+func (b *batch) stream(ctx, silent context.Context, l *link, a attempt) ([]Result, *failure) {
 	request := &v1.StreamedWrite{RequestId: b.id}
 	for _, op := range b.ops {
 		request.Operations = append(request.Operations, op.plainMessage())
 	}
-	response, f := l.writes.write(ctx, b.cluster, l, a, request)
+	response, f := l.writes.write(ctx, silent, b.cluster, l, a, request)
 	if response == nil {
 		return nil, f
 	}

@@ -160,25 +160,41 @@ type attempt struct {
 	route
 	identity *identity
 	timeout  time.Duration
+	// next is the address to probe if this one seems silent. It is empty for an attempt that waits for its timeout.
+	next string
+	// call is nil for a stream.
+	call *call
 }
 
 // invoke makes a unary call.
 func (c *cluster) invoke(ctx context.Context, call *call, request, response proto.Message) error {
 	call.size = proto.Size(request)
 	return c.retry(ctx, call, c.gateways, func(a attempt) *failure {
-		return c.onLink(a, func(l *link) *failure { return l.invoke(ctx, a, call, request, response) })
+		return c.onLink(a, func(l *link, silent context.Context) *failure { return l.invoke(ctx, silent, a, request, response) })
 	})
 }
 
-func (c *cluster) onLink(a attempt, send func(*link) *failure) (f *failure) {
+// onLink makes an attempt, which must end as one that has timed out once silent has ended.
+func (c *cluster) onLink(a attempt, send func(l *link, silent context.Context) *failure) (f *failure) {
 	l, err := c.links.acquire(a.route, a.identity.tls)
 	if err != nil {
 		return &failure{code: codes.Unavailable, message: err.Error()}
 	}
-	before := l.responses.Load()
+	before, began, silent := l.responses.Load(), now(), context.Background()
+	if a.call != nil && a.call.size > streamedBytesMax {
+		// On a slow link, a health check would wait behind it.
+		l.liveness.heard(began.add(min(transferTime(a.call.size), a.timeout)))
+	}
+	if a.next != "" {
+		silent = c.beginWait(l, a.next)
+		defer l.liveness.endWait()
+	}
 	defer func() {
 		if f == nil || f.fromEvenkeel {
-			l.responses.Add(1)
+			l.responded()
+		}
+		if f == nil && a.call != nil && !a.call.isLongPoll {
+			l.liveness.succeededAfter(time.Duration(now() - began))
 		}
 		if f != nil {
 			f.linkWasSilent = l.responses.Load() == before
@@ -192,18 +208,32 @@ func (c *cluster) onLink(a attempt, send func(*link) *failure) (f *failure) {
 			c.links.release(l)
 		}
 	}()
-	return send(l)
+	return send(l, silent)
 }
 
-func (l *link) invoke(ctx context.Context, a attempt, call *call, request, response proto.Message) *failure {
-	ctx, cancel := context.WithTimeout(outgoing(ctx, a.identity, call.header...), a.timeout)
+func (l *link) responded() {
+	l.responses.Add(1)
+	l.liveness.heard(now())
+}
+
+func transferTime(bytes int) time.Duration {
+	return time.Duration(bytes) * time.Second / bytesPerSecondMin
+}
+
+func (l *link) invoke(ctx, silent context.Context, a attempt, request, response proto.Message) *failure {
+	ctx, cancel := context.WithTimeout(outgoing(ctx, a.identity, a.call.header...), a.timeout)
 	defer cancel()
+	defer context.AfterFunc(silent, cancel)()
 	// gRPC names the peer only if the call got a stream on a connection.
 	var p peer.Peer
-	if err := l.conn.Invoke(ctx, call.method, request, response, grpc.Peer(&p)); err != nil {
+	switch err := l.conn.Invoke(ctx, a.call.method, request, response, grpc.Peer(&p)); {
+	case err == nil:
+		return nil
+	case silent.Err() != nil:
+		return &failure{code: codes.DeadlineExceeded, message: errSilent.Error(), sent: p.Addr != nil}
+	default:
 		return failureOf(err, p.Addr != nil)
 	}
-	return nil
 }
 
 // retry makes attempts at the ring's addresses until one succeeds, Evenkeel refuses, or the time is up.
@@ -212,7 +242,7 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 	if !ok {
 		deadline = time.Now().Add(cmp.Or(call.timeout, c.timeout))
 	}
-	transfer := min(time.Duration(call.size)*time.Second/bytesPerSecondMin, time.Until(deadline)/2)
+	transfer := min(transferTime(call.size), time.Until(deadline)/2)
 	patience := max(cmp.Or(call.attemptTimeout, c.attemptTimeout), transfer)
 	d := cmp.Or(call.doubt, new(doubt))
 	judge := judge{cluster: c, ring: r, method: call.method, needsOperate: call.needsOperate}
@@ -229,7 +259,11 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 		// A new connection may be refused, so every other round of the gateways uses the usual ones.
 		isSpare := call.isRenewal && c.wasBusy.Load() && (failures-1)/len(r.addresses)%2 == 0
 		// Under load responses are late, and a retry adds to the load. So attempts get longer.
-		a := attempt{route{r.addresses[index], isSpare}, c.credentials.current(), min(max(patience, silence), time.Until(deadline))}
+		a := attempt{route{r.addresses[index], isSpare}, c.credentials.current(), min(max(patience, silence), time.Until(deadline)), "", call}
+		// Only once, so that a wrong verdict cannot keep a call from succeeding.
+		if silence == 0 && !call.isLongPoll {
+			a.next = r.addresses[(int(index)+1)%len(r.addresses)]
+		}
 		sent := now()
 		if c.attempts.Add(1) == busyAttempts {
 			c.wasBusy.Store(true)

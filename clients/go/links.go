@@ -38,6 +38,7 @@ type link struct {
 	opened time.Time
 	// responses shows whether the gateway is silent, or only one call is slow.
 	responses atomic.Uint64
+	liveness  liveness
 	writes    sharedWrites
 	// isIsolated is the result of the last check of a search. Calls may then time out although the connection works.
 	isSearching, isIsolated atomic.Bool
@@ -66,10 +67,7 @@ func (ls *links) acquire(r route, config *tls.Config) (*link, error) {
 		if err != nil {
 			return nil, err
 		}
-		old := l
-		l = &link{conn: conn, route: r, tls: config, opened: time.Now()}
-		ls.current[r], ls.open[l] = l, struct{}{}
-		ls.closeIfUnused(old)
+		l = ls.install(r, config, conn)
 	}
 	l.users++
 	return l, nil
@@ -104,17 +102,23 @@ func (ls *links) release(l *link) {
 	ls.closeIfUnused(l)
 }
 
-// replace gives later calls another connection, unless the old link has been replaced or closed already.
-func (ls *links) replace(old *link, conn *grpc.ClientConn) bool {
+// replace gives a route's later calls this connection. It closes it instead if the client has closed, or if the route's
+// link is not the expected one, unless that is nil.
+func (ls *links) replace(r route, expected *link, config *tls.Config, conn *grpc.ClientConn) {
 	ls.mu.Lock()
 	defer ls.mu.Unlock()
-	if ls.open == nil || ls.current[old.route] != old {
-		return false
+	if ls.open == nil || expected != nil && ls.current[r] != expected {
+		go conn.Close()
+	} else {
+		ls.install(r, config, conn)
 	}
-	l := &link{conn: conn, route: old.route, tls: old.tls, opened: time.Now()}
-	ls.current[l.route], ls.open[l] = l, struct{}{}
+}
+
+func (ls *links) install(r route, config *tls.Config, conn *grpc.ClientConn) *link {
+	old, l := ls.current[r], &link{conn: conn, route: r, tls: config, opened: time.Now()}
+	ls.current[r], ls.open[l] = l, struct{}{}
 	ls.closeIfUnused(old)
-	return true
+	return l
 }
 
 func (ls *links) closeIfUnused(l *link) {

@@ -2,6 +2,7 @@ package evenkeel
 
 import (
 	"context"
+	"crypto/tls"
 	"math/rand/v2"
 	"time"
 
@@ -34,19 +35,25 @@ func (c *cluster) search(l *link) {
 
 // tryAnother opens one new connection if necessary, and reports whether the search must go on.
 func (c *cluster) tryAnother(l *link) bool {
-	l.isIsolated.Store(c.check(l.conn) == health.HealthCheckResponse_NOT_SERVING)
+	l.isIsolated.Store(c.check(c.ctx, l.conn) == health.HealthCheckResponse_NOT_SERVING)
 	if !l.isIsolated.Load() {
 		return false
 	}
-	conn, err := dial(l.address, l.tls, true)
-	if err != nil {
-		return true
+	conn := c.dialServing(c.ctx, l.address, l.tls)
+	if conn != nil {
+		c.links.replace(l.route, l, l.tls, conn)
 	}
-	isBetter := c.check(conn) == health.HealthCheckResponse_SERVING
-	if !isBetter || !c.links.replace(l, conn) {
+	return conn == nil
+}
+
+// dialServing returns a new connection if it leads to a gateway that serves, and otherwise nil.
+func (c *cluster) dialServing(ctx context.Context, address string, config *tls.Config) *grpc.ClientConn {
+	conn, err := dial(address, config, true)
+	if err == nil && c.check(ctx, conn) != health.HealthCheckResponse_SERVING {
 		conn.Close()
+		return nil
 	}
-	return !isBetter
+	return conn
 }
 
 // releaseRetired keeps a silent link in reserve until it or a successor responds.
@@ -66,13 +73,13 @@ func (c *cluster) chooseLink(old *link) bool {
 	}
 	defer c.links.release(successor)
 	const unknown = health.HealthCheckResponse_UNKNOWN
-	return c.check(successor.conn) != unknown || c.ctx.Err() != nil ||
-		c.check(old.conn) != unknown && c.links.restore(old, successor)
+	return c.check(c.ctx, successor.conn) != unknown || c.ctx.Err() != nil ||
+		c.check(c.ctx, old.conn) != unknown && c.links.restore(old, successor)
 }
 
-// check returns UNKNOWN if the gateway does not respond, or if the client has closed.
-func (c *cluster) check(conn *grpc.ClientConn) health.HealthCheckResponse_ServingStatus {
-	ctx, cancel := context.WithTimeout(outgoing(c.ctx, new(identity)), checkTimeout)
+// check returns UNKNOWN if the gateway does not respond, or if ctx has ended.
+func (c *cluster) check(ctx context.Context, conn *grpc.ClientConn) health.HealthCheckResponse_ServingStatus {
+	ctx, cancel := context.WithTimeout(outgoing(ctx, new(identity)), checkTimeout)
 	defer cancel()
 	response, _ := health.NewHealthClient(conn).Check(ctx, &health.HealthCheckRequest{})
 	return response.GetStatus()

@@ -71,7 +71,7 @@ type streamedWrite struct {
 }
 
 // write makes one attempt on the stream. If both results are nil, nothing was done, and the write needs a call.
-func (w *sharedWrites) write(ctx context.Context, c *cluster, l *link, a attempt, request *v1.StreamedWrite) (*v1.BatchResponse, *failure) {
+func (w *sharedWrites) write(ctx, silent context.Context, c *cluster, l *link, a attempt, request *v1.StreamedWrite) (*v1.BatchResponse, *failure) {
 	write := &streamedWrite{request: request, size: proto.Size(request), began: time.Now(), timeout: a.timeout, done: make(chan *v1.StreamedResult, 1)}
 
 	timer := time.NewTimer(a.timeout)
@@ -88,6 +88,7 @@ func (w *sharedWrites) write(ctx context.Context, c *cluster, l *link, a attempt
 		select {
 		case <-opening:
 		case <-ctx.Done():
+		case <-silent.Done():
 		case <-time.After(a.timeout / 2):
 		}
 		w.mu.Lock()
@@ -121,6 +122,7 @@ func (w *sharedWrites) write(ctx context.Context, c *cluster, l *link, a attempt
 		if ctx.Err() == context.Canceled {
 			f = &failure{code: codes.Canceled}
 		}
+	case <-silent.Done():
 	case <-timer.C:
 	}
 	w.mu.Lock()

@@ -49,9 +49,9 @@ func subscribe[M any, P message[M]](ctx context.Context, c *cluster, s subscript
 		err := c.ended(ctx)
 		for err == nil {
 			index := c.gateways.preferred.Load()
-			a = attempt{route{address: c.gateways.addresses[index]}, c.credentials.current(), c.attemptTimeout << min(failures, 3)}
-			f := c.onLink(a, func(l *link) *failure {
-				return receive(ctx, l, a, s, func(response P) bool {
+			a = attempt{route: route{address: c.gateways.addresses[index]}, identity: c.credentials.current(), timeout: c.attemptTimeout << min(failures, 3)}
+			f := c.onLink(a, func(l *link, silent context.Context) *failure {
+				return receive(ctx, silent, l, a, s, func(response P) bool {
 					failures, judge.tooOld, last, hasWarned = 0, 0, nil, false
 					// gRPC still delivers what it has buffered.
 					if err := c.ended(ctx); err != nil {
@@ -97,11 +97,12 @@ func subscribe[M any, P message[M]](ctx context.Context, c *cluster, s subscript
 var errSilent = errors.New("the gateway is silent")
 
 // receive makes one attempt. It returns nil if handle has returned false.
-func receive[M any, P message[M]](ctx context.Context, l *link, a attempt, s subscription, handle func(P) bool) *failure {
+func receive[M any, P message[M]](ctx, silent context.Context, l *link, a attempt, s subscription, handle func(P) bool) *failure {
 	ctx, cancel := context.WithCancelCause(outgoing(ctx, a.identity, "evenkeel-progress", "true"))
 	defer cancel(nil)
 	watchdog := time.AfterFunc(a.timeout, func() { cancel(errSilent) })
 	defer watchdog.Stop()
+	defer context.AfterFunc(silent, func() { cancel(errSilent) })()
 
 	stream, err := l.conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, s.method)
 	if err == nil {
@@ -113,7 +114,7 @@ func receive[M any, P message[M]](ctx context.Context, l *link, a attempt, s sub
 			break
 		}
 		watchdog.Stop()
-		l.responses.Add(1)
+		l.responded()
 		if s.quiet && proto.Size(response) == 0 {
 			showsProgress = true
 		} else if !handle(response) {
@@ -137,8 +138,8 @@ func first[M any, P message[M]](ctx context.Context, c *cluster, method string, 
 	var response P
 	s := subscription{method: method, request: func() proto.Message { return request }}
 	err := c.retry(ctx, &call{method: method}, c.gateways, func(a attempt) *failure {
-		return c.onLink(a, func(l *link) *failure {
-			return receive(ctx, l, a, s, func(r P) bool { response = r; return false })
+		return c.onLink(a, func(l *link, silent context.Context) *failure {
+			return receive(ctx, silent, l, a, s, func(r P) bool { response = r; return false })
 		})
 	})
 	return response, err

@@ -134,6 +134,12 @@ class Proxy:
         for connection in self._connections:
             connection.fall_silent()
 
+    def cut_power(self):
+        """The same, and clients do not even learn that the gateway has closed its end."""
+        self.silence_open_connections()
+        for connection in self._connections:
+            connection.passes_close = False
+
     async def _serve(self, reader, writer):
         self.accepted += 1
         with suppress(OSError):
@@ -174,7 +180,7 @@ class Pipe:
 class Connection:
     def __init__(self, proxy, to_client, to_gateway):
         self._proxy, self._to_client, self._to_gateway = proxy, to_client, to_gateway
-        self._streams = {}
+        self._streams, self.passes_close = {}, True
 
     def close(self):
         self._to_client.close()
@@ -199,7 +205,8 @@ class Connection:
                     handle(kind, stream, headers, headers_frame(flags, stream, headers))
                 else:
                     handle(kind, stream, payload, frame(kind, flags, stream, payload))
-        self.close()
+        if self.passes_close or handle == self._request:
+            self.close()
 
     def _request(self, kind, stream, content, encoded):
         if kind == HEADERS and stream not in self._streams:

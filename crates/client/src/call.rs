@@ -12,20 +12,21 @@ use evenkeel_protocol::v1::{
 };
 use prost::Message;
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::{Code, Request, Response, Status};
 
 use crate::attempts::{Attempts, GivenUp};
 use crate::connection::Link;
 use crate::error::{
-    ClientError, Retry, did_nothing, is_exhausted, is_rejected_unread, is_shed, retry_advice,
+    ClientError, Retry, did_nothing, is_exhausted, is_from_gateway, is_rejected_unread, is_shed, retry_advice,
 };
 use crate::gateways::{Gateways, Route};
 use crate::lanes::{LANES_MAX, LaneGuard, Lanes};
 use crate::large_writes::LargeWrites;
 use crate::options::Options;
 use crate::rpc::{AttemptTimeout, cluster, new_request, records};
+use crate::shared_writes::WRITE_BYTES_MAX;
 
 /// With less time than this left, a call makes no further attempt.
 const ATTEMPT_MIN: Duration = Duration::from_millis(1);
@@ -195,16 +196,32 @@ impl Core {
             let request = self.request(message.clone(), timeout);
             let token = request.metadata().get("authorization").cloned();
             let pending = self.gateways.pending(*route);
-            let result = tokio::time::timeout(timeout, send(self.gateways.link(*route), request)).await;
+            let liveness = &self.gateways.connection(*route).liveness;
+            if request_bytes > WRITE_BYTES_MAX {
+                // On a slow link, a health check would wait behind it.
+                liveness.heard(sent + transfer_time(request_bytes, timeout * 2));
+            }
+            let result = tokio::select! {
+                biased;
+                result = send(self.gateways.link(*route), request) => result,
+                () = sleep(timeout) => Err(Status::deadline_exceeded(format!("no response within {timeout:?}"))),
+                // Only once, so that a wrong verdict cannot keep a call from succeeding.
+                () = self.gateways.until_silent(*route), if attempts.silence.is_zero() => {
+                    Err(Status::deadline_exceeded("the gateway is silent"))
+                }
+            };
             pending.ended();
             let status = match result {
-                Ok(Ok(response)) => {
+                Ok(response) => {
                     self.gateways.responded(*route);
+                    liveness.succeeded_after(sent.elapsed());
                     return Ok(response.into_inner());
                 }
-                Ok(Err(status)) => status,
-                Err(_) => Status::deadline_exceeded(format!("no response within {timeout:?}")),
+                Err(status) => status,
             };
+            if is_from_gateway(&status) {
+                liveness.heard(Instant::now());
+            }
             // A gateway that rejects a call unread does not know the outcome of an earlier attempt. Another one may.
             if self.is_final(&status, token.as_ref()) && !(in_doubt && is_rejected_unread(&status)) {
                 return Err(ClientError::refused(call, &status));
@@ -230,7 +247,7 @@ impl Core {
             }
             tracing::debug!(call, attempts.count, ?wait, %status, "retrying");
             self.retries.fetch_add(1, Relaxed);
-            tokio::time::sleep(wait).await;
+            sleep(wait).await;
         }
     }
 
@@ -275,7 +292,6 @@ mod tests {
     use std::sync::atomic::AtomicUsize;
 
     use evenkeel_protocol::v1::{BatchPut, GetRequest, batch_operation};
-    use tokio::time::sleep;
     use tonic_types::{ErrorDetails, StatusExt};
 
     use super::*;

@@ -8,6 +8,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use evenkeel_transport::Dialer;
+use futures::FutureExt;
 use parking_lot::{Mutex, RwLock};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
@@ -15,6 +16,7 @@ use tokio::time::{Instant, sleep};
 use tonic::transport::{Channel, Endpoint};
 
 use crate::health::{self, Health};
+use crate::liveness::Liveness;
 use crate::shared_writes::SharedWrites;
 
 /// Failed calls start at most one search in this time.
@@ -40,6 +42,7 @@ pub(crate) struct Connection {
     /// Whether the gateway has answered the last check with "not serving".
     is_isolated: AtomicBool,
     searches: Mutex<Searches>,
+    pub(crate) liveness: Liveness,
 }
 
 #[derive(Debug, Default)]
@@ -75,6 +78,7 @@ impl Connection {
             last_response_ms: AtomicU64::new(0),
             is_isolated: AtomicBool::new(false),
             searches: Mutex::default(),
+            liveness: Liveness::new(),
         })
     }
 
@@ -138,12 +142,22 @@ impl Connection {
                 return false;
             }
         }
+        self.open_serving().await.map(|better| self.replace(better)).is_none()
+    }
+
+    /// A new connection to this address, if it leads to a gateway that serves.
+    fn open_serving(&self) -> impl Future<Output = Option<Channel>> + use<> {
         let candidate = self.dialer.channel_to_any_address(&self.endpoint);
-        let is_better = health::check(candidate.clone()).await == Health::Serving;
-        if is_better {
-            self.replace(candidate);
+        async { (health::check(candidate.clone()).await == Health::Serving).then_some(candidate) }
+    }
+
+    /// Returns once this gateway is silent, while a new connection to the address of `next` works. That replaces the one
+    /// of `next`, which is `self` if there is only one address.
+    pub(crate) async fn until_silent(&self, next: &Self) {
+        let check = || health::check(self.link().channel).map(drop).boxed();
+        if let Some(channel) = self.liveness.until_silent(check, || next.open_serving().boxed()).await {
+            next.replace(channel);
         }
-        !is_better
     }
 }
 

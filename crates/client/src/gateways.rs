@@ -248,10 +248,19 @@ impl Gateways {
     /// Records that a gateway answered.
     pub(crate) fn responded(&self, route: Route) {
         self.connection(route).last_response_ms.store(self.now_ms(), Relaxed);
+        self.connection(route).liveness.heard(tokio::time::Instant::now());
         let avoided = &self.avoided_until_ms[route.gateway % self.connections.len()];
         if avoided.load(Relaxed) != 0 {
             avoided.store(0, Relaxed);
         }
+    }
+
+    /// Returns once the gateway of an attempt that begins now has fallen silent.
+    pub(crate) async fn until_silent(&self, route: Route) {
+        let successor = self.successors[route.gateway];
+        let next = Some(self.preferred_from(successor)).filter(|next| *next != route.gateway);
+        let next = self.connection(Route { gateway: next.unwrap_or(successor), ..route });
+        self.connection(route).until_silent(next).await;
     }
 
     /// Reports that a call had no response for `timeout`. If no other call on that connection had one either,
@@ -279,7 +288,7 @@ impl Gateways {
         self.connection(route).link()
     }
 
-    fn connection(&self, route: Route) -> &Arc<Connection> {
+    pub(crate) fn connection(&self, route: Route) -> &Arc<Connection> {
         let connections = &self.connections[route.gateway % self.connections.len()];
         // A new connection may be refused, so every other round of the gateways uses the usual ones.
         let is_spare =

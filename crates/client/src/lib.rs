@@ -39,6 +39,7 @@ mod health;
 mod key_lock;
 mod lanes;
 mod large_writes;
+mod liveness;
 mod mirror;
 mod observer;
 mod operation;

@@ -25,8 +25,9 @@ pub struct Options {
     pub connections_per_gateway: usize,
     /// Deadline of a call, including all its retries.
     pub call_timeout: Duration,
-    /// How long to wait for a silent gateway before trying the next one. Later attempts of a call wait
-    /// longer, and so do lists and writes of more than a mebibyte.
+    /// How long to wait for a response before trying the next gateway. Later attempts of a call wait
+    /// longer, and so do lists and writes of more than a mebibyte. A call leaves a gateway sooner if that also
+    /// leaves a health check unanswered, while another one serves.
     pub attempt_timeout: Duration,
     /// A watch that cannot be resumed for this long ends with an error.
     pub watch_timeout: Duration,

@@ -53,10 +53,13 @@ def given(**options):
 class Operations:
     """Those that open a handle return it."""
 
-    async def connect(_, timeout_ms, gateways=None, token_file=None, ca_file=None, fence=None, **_hints):
+    async def connect(_, timeout_ms, gateways=None, token_file=None, ca_file=None, fence=None, **more):
         client = evenkeel.aio.Client if IS_ASYNC else evenkeel.Client
         tls = ca_file and evenkeel.Tls(ca_file)
-        return client(gateways, tls=tls, token_file=token_file, fence=fence, timeout=seconds(timeout_ms))
+        timeouts = {"timeout": seconds(timeout_ms)}
+        if "attempt_timeout_ms" in more:
+            timeouts["attempt_timeout"] = seconds(more["attempt_timeout_ms"])
+        return client(gateways, tls=tls, token_file=token_file, fence=fence, **timeouts)
 
     async def language(_):
         return "python"

@@ -32,6 +32,7 @@ struct Request {
     token_file: String,
     ca_file: Option<PathBuf>,
     timeout_ms: u64,
+    attempt_timeout_ms: Option<u64>,
     fence: Option<String>,
     #[serde(alias = "name", alias = "pool")]
     key: String,
@@ -203,6 +204,7 @@ fn connect(request: &Request) -> Result<Client, Failure> {
     if request.gateways.is_empty() {
         return Err(Failure::Kind("unsupported"));
     }
+    let defaults = Options::new(&request.gateways);
     let client = Client::new(Options {
         token: Some(Token::from_file(&request.token_file).map_err(|error| Failure::File(error.to_string()))?),
         tls: request
@@ -212,7 +214,8 @@ fn connect(request: &Request) -> Result<Client, Failure> {
             .transpose()
             .map_err(|error| Failure::File(error.to_string()))?,
         call_timeout: Duration::from_millis(request.timeout_ms),
-        ..Options::new(&request.gateways)
+        attempt_timeout: request.attempt_timeout_ms.map_or(defaults.attempt_timeout, Duration::from_millis),
+        ..defaults
     })?;
     Ok(match &request.fence {
         Some(fence) => Client::clone(&client.fenced(fence.parse().unwrap())),

@@ -14,6 +14,7 @@ from . import (
     reverse_proxies,
     sessions,
     settings,
+    silence,
     watches,
 )
 
@@ -31,5 +32,6 @@ __all__ = [
     "reverse_proxies",
     "sessions",
     "settings",
+    "silence",
     "watches",
 ]

@@ -33,6 +33,7 @@ type request struct {
 	KeysOnly               bool    `json:"keys_only"`
 	PageSize               int     `json:"page_size"`
 	Timeout                millis  `json:"timeout_ms"`
+	AttemptTimeout         millis  `json:"attempt_timeout_ms"`
 	TTL                    millis  `json:"ttl_ms"`
 	Wait                   *millis `json:"wait_ms"`
 }

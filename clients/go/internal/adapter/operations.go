@@ -75,6 +75,9 @@ func connect(r request) (any, error) {
 		evenkeel.WithTokenFile(r.TokenFile),
 		evenkeel.WithTimeout(r.Timeout.duration()),
 	}
+	if r.AttemptTimeout != 0 {
+		opts = append(opts, evenkeel.WithAttemptTimeout(r.AttemptTimeout.duration()))
+	}
 	if r.CAFile != "" {
 		opts = append(opts, evenkeel.WithTLS(evenkeel.TLS{CAFile: r.CAFile}))
 	}

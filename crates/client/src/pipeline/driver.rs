@@ -150,8 +150,8 @@ impl Driver {
             let status = tokio::select! {
                 message = responses.next() => match message.transpose() {
                     Ok(Some(message)) => {
+                        core.gateways.responded(route);
                         if !responded {
-                            core.gateways.responded(route);
                             let mut state = self.shared.state.lock();
                             (state.tls_failure, state.ended) = (None, None);
                             responded = true;

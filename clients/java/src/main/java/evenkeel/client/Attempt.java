@@ -1,6 +1,7 @@
 package evenkeel.client;
 
 import java.util.function.BiConsumer;
+import java.util.function.LongConsumer;
 
 /** One request to one gateway. It ends once. */
 final class Attempt<T> {
@@ -9,6 +10,9 @@ final class Attempt<T> {
 
   /** How often its call has tried all gateways before. */
   final int round;
+
+  /** Whether no earlier attempt of its call has timed out. */
+  final boolean isBeforeAnyTimeout;
 
   final long began = Time.now();
   final long deadline;
@@ -19,6 +23,9 @@ final class Attempt<T> {
   /** Set by whoever sends it. */
   Runnable abort = () -> {};
 
+  /** Learns how long it took, if it succeeds. */
+  LongConsumer timed = millis -> {};
+
   private final BiConsumer<Attempt<T>, T> succeeded;
   private final BiConsumer<Attempt<T>, Failure> failed;
   private boolean isOver;
@@ -27,12 +34,14 @@ final class Attempt<T> {
       Address address,
       Credentials.Identity identity,
       int round,
+      boolean isBeforeAnyTimeout,
       long timeout,
       BiConsumer<Attempt<T>, T> succeeded,
       BiConsumer<Attempt<T>, Failure> failed) {
     this.address = address;
     this.identity = identity;
     this.round = round;
+    this.isBeforeAnyTimeout = isBeforeAnyTimeout;
     this.deadline = began + timeout;
     this.succeeded = succeeded;
     this.failed = failed;
@@ -57,6 +66,7 @@ final class Attempt<T> {
   void succeed(T response) {
     if (!isOver) {
       isOver = true;
+      timed.accept(Time.now() - began);
       succeeded.accept(this, response);
     }
   }
@@ -65,6 +75,13 @@ final class Attempt<T> {
     if (!isOver) {
       isOver = true;
       failed.accept(this, failure);
+    }
+  }
+
+  void timeOut() {
+    if (!isOver) {
+      abort.run();
+      fail(Failure.SILENCE);
     }
   }
 

@@ -14,7 +14,7 @@ import org.jspecify.annotations.Nullable;
  */
 final class Call<T> {
   /** A large request gets the time that it takes at this rate. */
-  private static final int BYTES_PER_MILLI_MIN = 512;
+  static final int BYTES_PER_MILLI_MIN = 512;
 
   /**
    * A shorter attempt could only replace the last error with a timeout, and put a write in doubt.
@@ -122,6 +122,7 @@ final class Call<T> {
               rotation.addresses.get(target),
               credentials.current,
               failures / rotation.addresses.size(),
+              silence == 0,
               limit,
               this::succeeded,
               this::failed);

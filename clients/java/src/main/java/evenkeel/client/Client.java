@@ -287,7 +287,10 @@ public final class Client extends Scope implements AutoCloseable {
       return this;
     }
 
-    /** How long a silent gateway is awaited at first; by default 2 seconds. */
+    /**
+     * How long a response is awaited at first; by default 2 seconds. A call leaves a gateway sooner
+     * if that also leaves a health check unanswered, while another one serves.
+     */
     public Builder attemptTimeout(Duration duration) {
       attemptTimeout = Time.positive("attemptTimeout", duration);
       return this;

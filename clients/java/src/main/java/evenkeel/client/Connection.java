@@ -54,6 +54,7 @@ final class Connection {
 
   final ManagedChannel channel;
   final Search search;
+  final Liveness liveness;
   private final Loop loop;
   private final Address address;
   private final @Nullable Tls tls;
@@ -80,6 +81,7 @@ final class Connection {
             .disableRetry()
             .build();
     search = new Search(loop, this);
+    liveness = new Liveness(loop, this);
   }
 
   Connection another() {
@@ -152,6 +154,7 @@ final class Connection {
   void heard() {
     lastHeard = Time.now();
     isSilent = false;
+    liveness.heard(lastHeard);
   }
 
   /**

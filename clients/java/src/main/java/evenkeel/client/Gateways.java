@@ -7,11 +7,13 @@ import evenkeel.v3.RecordsOuterClass.WriteResponse;
 import io.grpc.ManagedChannel;
 import io.grpc.MethodDescriptor;
 import java.util.ArrayDeque;
-import java.util.ArrayList;
 import java.util.Deque;
 import java.util.HashMap;
+import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
+import java.util.Set;
+import java.util.function.BiConsumer;
 import java.util.function.Consumer;
 
 /** A client's way to the cluster: its connections, and the calls on them. */
@@ -36,8 +38,8 @@ final class Gateways {
   private final Map<Route, Connection> connections = new HashMap<>();
   private final Map<Address, WriteStream> streams = new HashMap<>();
 
-  /** Channels that were replaced, and still finish their calls. */
-  private final List<ManagedChannel> retired = new ArrayList<>();
+  /** All that are open, also those that were replaced and still finish their calls. */
+  private final Set<ManagedChannel> channels = new HashSet<>();
 
   /**
    * A client id has one write in flight, so there are as many as there have been concurrent writes.
@@ -56,13 +58,22 @@ final class Gateways {
 
   <T> Call<T> call(MethodDescriptor<MessageLite, T> method, MessageLite request) {
     return call(
-        method,
-        request,
-        attempt -> connection(route(method, attempt)).send(method, request, attempt));
+        method, request, (connection, attempt) -> connection.send(method, request, attempt));
   }
 
   private <T> Call<T> call(
-      MethodDescriptor<MessageLite, T> method, MessageLite request, Consumer<Attempt<T>> sender) {
+      MethodDescriptor<MessageLite, T> method,
+      MessageLite request,
+      BiConsumer<Connection, Attempt<T>> send) {
+    Consumer<Attempt<T>> sender =
+        attempt -> {
+          Route route = route(method, attempt);
+          Connection connection = connection(route);
+          if (!method.equals(Methods.AWAIT_ASSIGNMENT)) {
+            watch(route, connection.liveness, attempt, request.getSerializedSize());
+          }
+          send.accept(connection, attempt);
+        };
     return new Call<>(loop, credentials, rotation, method.getFullMethodName(), sender)
         .attemptsOf(attemptTimeout)
         .carrying(request.getSerializedSize());
@@ -73,14 +84,40 @@ final class Gateways {
     return call(
         Methods.WRITE_V2,
         request,
-        attempt -> {
-          Connection connection = connection(attempt.address);
+        (connection, attempt) -> {
           if (writes < WRITES_FOR_A_STREAM
               || !WriteStream.canCarry(request)
               || !stream(connection, attempt).offer(request, attempt)) {
             connection.send(Methods.WRITE_V2, request, attempt);
           }
         });
+  }
+
+  private void watch(Route route, Liveness liveness, Attempt<?> attempt, int bytes) {
+    attempt.timed = liveness::succeededAfter;
+    if (bytes > WriteStream.WRITE_BYTES_MAX) {
+      // On a slow link, a health check would wait behind it.
+      liveness.heard(Math.min(attempt.began + bytes / Call.BYTES_PER_MILLI_MIN, attempt.deadline));
+    }
+    // Only once, so that a wrong verdict cannot keep a call from succeeding.
+    if (attempt.isBeforeAnyTimeout) {
+      liveness.watch(attempt, () -> dial(next(route)), other -> use(next(route), other));
+    }
+  }
+
+  private Route next(Route route) {
+    List<Address> order = rotation.addresses;
+    return new Route(order.get((order.indexOf(route.address) + 1) % order.size()), route.isSpare);
+  }
+
+  private Connection dial(Route route) {
+    return track(new Connection(loop, route.address, credentials.current.tls()));
+  }
+
+  private Connection track(Connection connection) {
+    channels.removeIf(ManagedChannel::isTerminated);
+    channels.add(connection.channel);
+    return connection;
   }
 
   Connection connection(Address address) {
@@ -91,18 +128,16 @@ final class Gateways {
     Connection connection = connections.get(route);
     Connection better = connection == null ? null : connection.search.takeFound();
     if (better != null) {
-      connection = use(route, better);
+      connection = use(route, track(better));
     }
     return connection != null && connection.serves(credentials.current)
         ? connection
-        : use(route, new Connection(loop, route.address, credentials.current.tls()));
+        : use(route, dial(route));
   }
 
   private Connection use(Route route, Connection connection) {
     Connection old = connections.put(route, connection);
     if (old != null) {
-      retired.removeIf(ManagedChannel::isTerminated);
-      retired.add(old.channel);
       if (old.wasHeard()) {
         keepInReserve(route, old, Time.now() + Connection.DEAD_AFTER_MILLIS);
       } else {
@@ -139,7 +174,6 @@ final class Gateways {
           Connection current = connections.get(route);
           old.heard();
           if (current != null && !current.wasHeard() && old.serves(credentials.current)) {
-            retired.remove(old.channel);
             use(route, old);
           } else {
             old.close();
@@ -172,11 +206,8 @@ final class Gateways {
   }
 
   void disconnect() {
-    for (Connection connection : connections.values()) {
-      connection.channel.shutdownNow();
-      connection.search.dropCandidate();
-    }
-    retired.forEach(ManagedChannel::shutdownNow);
+    connections.values().forEach(connection -> connection.search.dropCandidate());
+    channels.forEach(ManagedChannel::shutdownNow);
   }
 
   private WriteStream stream(Connection connection, Attempt<?> attempt) {

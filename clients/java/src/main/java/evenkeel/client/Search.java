@@ -9,7 +9,7 @@ import org.jspecify.annotations.Nullable;
  * connections, and stale reads need this one.
  */
 final class Search {
-  private static final int SERVING = 1;
+  static final int SERVING = 1;
   private static final int NOT_SERVING = 2;
 
   /** Failed calls start at most one search in this time. */

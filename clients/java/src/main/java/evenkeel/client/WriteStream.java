@@ -31,7 +31,7 @@ final class WriteStream extends ClientCall.Listener<StreamedResults> {
   private record Write(long tag, WriteRequest request, Attempt<WriteResponse> attempt) {}
 
   /** Others on the stream would have to wait for a larger write. */
-  private static final int WRITE_BYTES_MAX = 64 << 10;
+  static final int WRITE_BYTES_MAX = 64 << 10;
 
   private static final int MESSAGE_BYTES_MAX = 256 << 10;
   private static final int IN_FLIGHT_BYTES_MAX = 4 << 20;

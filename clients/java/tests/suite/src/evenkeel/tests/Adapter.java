@@ -253,6 +253,9 @@ public final class Adapter {
             .tokenFile(Path.of(text("token_file")))
             .timeout(millis("timeout_ms"))
             .fence(text("fence"));
+    if (request.has("attempt_timeout_ms")) {
+      builder = builder.attemptTimeout(millis("attempt_timeout_ms"));
+    }
     return (request.has("ca_file") ? builder.ca(Path.of(text("ca_file"))) : builder).build();
   }
 

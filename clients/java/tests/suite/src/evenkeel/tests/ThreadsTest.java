@@ -247,7 +247,7 @@ class ThreadsTest {
       member.close();
       // The loop runs its timers in order, however busy the machine is. This call has the whole
       // timeout, so the client ends it only if the two waits that begin later are shorter.
-      CompletableFuture<?> call = client.getAsync(Bytes.of("stopping"));
+      CompletableFuture<?> call = client.getAsync("stopping");
       session.close();
       client.close();
       assertInstanceOf(

@@ -1,0 +1,91 @@
+"""A gateway whose machine falls silent, and those that only seem to.
+
+No attempt times out here, so a second one shows that the client has found the gateway silent. No scenario asserts a speed.
+"""
+
+import asyncio
+import itertools
+import time
+
+from processes import until
+from proxy import HOLD
+from stage import scenario, scenario_for
+
+# A client needs less than a second to find a gateway silent.
+SLOW_SECONDS = 2
+
+
+class Scene:
+    """A client with a proxy for each of its addresses."""
+
+    @classmethod
+    async def of(cls, stage, addresses=2):
+        self = cls()
+        self.name, self._numbers = stage.name, itertools.count()
+        self.proxies = [await stage.proxy() for _ in range(addresses)]
+        timeouts = {"timeout_ms": 600_000, "attempt_timeout_ms": 300_000}
+        self.client = await stage.client(*(proxy.address for proxy in self.proxies), stateful=True, **timeouts)
+        return self
+
+    async def write(self, held_seconds=0):
+        """Returns the proxy of the write's only attempt."""
+        key = f"{self.name}/{next(self._numbers)}/"
+        faults = [proxy.inject(key, HOLD) for proxy in self.proxies if held_seconds]
+        call = self.client.increment(key=key)
+        if faults:
+            assert await call.is_pending_after(held_seconds)
+        for fault in faults:
+            fault.end()
+        assert await call == 1
+        used = [proxy for proxy in self.proxies for exchange in proxy.exchanges if key.encode() in exchange.request]
+        assert len(used) == 1, f"{len(used)} attempts"
+        return used[0]
+
+
+@scenario_for(two_addresses=2, one_address=1)
+async def calls_leave_a_silent_machine_before_their_attempts_time_out(stage, addresses):
+    scene = await Scene.of(stage, addresses)
+
+    async def timed_write():
+        began = time.monotonic()
+        return await scene.write(), time.monotonic() - began
+
+    # After a late response, a client takes its gateway for overloaded, and waits for the timeout.
+    kept, _ = await until(timed_write, lambda result: result[1] < 0.5)
+    kept.cut_power()
+    if addresses > 1:
+        kept.refuse_connections()
+    # Enough for a shared stream. Unanswered pings would close the connection only after a minute.
+    puts = [scene.client.put(key=f"{stage.name}/put/{number}", value="v", if_absent=True) for number in range(12)]
+    results = await asyncio.wait_for(asyncio.gather(scene.client.increment(key=stage.name), *puts), 50)
+    assert results[0] == 1
+    await scene.write()
+
+
+@scenario
+async def a_slow_gateway_gets_one_attempt(stage):
+    scene = await Scene.of(stage)
+    # On a new connection, and on one that has had a quick response.
+    for seconds in (SLOW_SECONDS, 0, SLOW_SECONDS):
+        await scene.write(seconds)
+
+
+@scenario
+async def a_distant_gateway_gets_one_attempt(stage):
+    scene = await Scene.of(stage)
+    for proxy in scene.proxies:
+        proxy.latency = 0.4
+    kept = await scene.write()
+    for other in set(scene.proxies) - {kept}:
+        other.latency = 0
+    assert [await scene.write(), await scene.write(2 * SLOW_SECONDS)] == [kept, kept]
+
+
+@scenario
+async def an_overloaded_gateway_gets_one_attempt(stage):
+    """Its queue grows, and health checks wait in it too. The other gateway is idle."""
+    scene = await Scene.of(stage)
+    kept = await scene.write()
+    for seconds in (0.05, 0.1, 0.2, 0.4, 0.8):
+        kept.latency = seconds
+        assert await scene.write() is kept
