@@ -277,8 +277,11 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 			d.note(f, sent)
 		}
 		if f == nil {
-			r.servedAt.Store(int64(now()))
-			c.releaseWaits.Store(0)
+			// A gateway ends a long poll with success even if the cluster has no majority.
+			if !call.isLongPoll {
+				r.servedAt.Store(int64(now()))
+				c.releaseWaits.Store(0)
+			}
 			return nil
 		}
 		if f.explainTLS(a); f.isAboutTLS {

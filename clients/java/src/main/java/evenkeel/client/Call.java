@@ -140,7 +140,10 @@ final class Call<T> {
     note(ended, true);
     rotation.preferred = target;
     rotation.respondedAt = Time.now();
-    loop.noteSuccess();
+    // A gateway ends a long poll with success even if the cluster has no majority.
+    if (!isLongPoll) {
+      loop.noteSuccess();
+    }
     result.complete(response);
   }
 
