@@ -56,6 +56,7 @@ fn map_of(active: u64, zones: &[&str]) -> ClusterMap {
         leader_zones: Vec::new(),
         exporting: None,
         growth: None,
+        hand_ranked: None,
     };
     let brokers = (0..100).zip(zones.iter().cycle()).map(broker).collect();
     ClusterMap { head, brokers, groups: std::iter::once(system).chain(partitions).collect() }

@@ -43,6 +43,12 @@ pub struct Head {
     /// Set by the first doubling of the partitions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub growth: Option<Growth>,
+    /// The partitions whose priorities an operator has chosen. `None` if a release before 0.7.0 wrote the map.
+    ///
+    /// Such a release drops this field. It is in the head because every write replaces that, so the record is either
+    /// missing or true, and never outdated.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hand_ranked: Option<BTreeSet<PartitionId>>,
 }
 
 /// The progress of doubling the partitions. Like the rest of the map it states intent: only the logs of a parent
@@ -284,11 +290,23 @@ impl ClusterMap {
         if self.head.growth.is_some() { ClusterVersion::V0_5 } else { ClusterVersion::V0_3 }
     }
 
+    /// Begins a doubling with one child for each partition, in order. A child of a hand-ranked parent is hand-ranked.
+    pub fn double(&mut self, children: Vec<GroupEntry>) {
+        let (count, first_count) = (self.partitions_count(), self.first_count());
+        self.groups.extend(children);
+        let unfinished = (count + 1..=2 * count).map(PartitionId).collect();
+        self.head.growth = Some(Growth { first_count, unfinished, admitted: BTreeSet::new() });
+        if let Some(ranked) = &mut self.head.hand_ranked {
+            *ranked = ranked.iter().flat_map(|parent| [*parent, PartitionId(parent.0 + count)]).collect();
+        }
+    }
+
     /// Adds the children that only `grown` has. It repairs a map that derives from one before their doubling,
     /// because partitions never merge.
     pub fn restore_children(&mut self, grown: &Self) {
         self.groups.extend(grown.groups.iter().skip(self.groups.len()).cloned());
         self.head.growth.clone_from(&grown.head.growth);
+        self.head.hand_ranked.clone_from(&grown.head.hand_ranked);
         for (node, entry) in &grown.brokers {
             self.brokers.entry(*node).or_insert_with(|| entry.clone());
         }

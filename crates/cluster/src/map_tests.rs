@@ -25,6 +25,17 @@ fn the_stored_form_does_not_change() {
 }
 
 #[test]
+fn an_empty_record_of_rankings_differs_from_none() {
+    assert_eq!(stored().head.hand_ranked, None);
+    for (json, ids) in [("[]", vec![]), ("[1]", vec![PartitionId(1)])] {
+        let json = STORED.replace(r#""layout""#, &format!(r#""hand_ranked": {json}, "layout""#));
+        let map = ClusterMap::decode(&EncodedMap { json: json.into() }).unwrap().unwrap();
+        assert_eq!(map.head.hand_ranked, Some(BTreeSet::from_iter(ids)));
+        assert_eq!(ClusterMap::decode(&map.encode()), Ok(Some(map)));
+    }
+}
+
+#[test]
 fn during_a_move_both_brokers_hold_the_replica() {
     let map = stored();
     let group = map.group(PartitionId(1)).unwrap();

@@ -47,7 +47,7 @@ async fn a_fixed_layout_with_even_leaders_is_kept() {
     let layout = [&["0=3", "1=2", "2=1"][..], &["1=3", "0=2", "2=1"], &["2=3", "0=2", "1=1"]].repeat(2);
     let mut cluster = Cluster::start(relaxed(3, 6).fixed(&layout)).await;
     cluster.join(1).await;
-    let (_, added) = until_printed(&cluster, "cluster add 3 --dry-run", "look hand-made").await;
+    let (_, added) = until_printed(&cluster, "cluster add 3 --dry-run", "count as hand-made").await;
     assert!(added.contains("nothing was changed") && !added.contains("preferred leader: "), "{added}");
     let (_, reranked) = command(&cluster, "cluster set-priority 4 2=9 --dry-run").await;
     assert!(

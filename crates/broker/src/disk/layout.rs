@@ -16,7 +16,7 @@ use std::io;
 use std::sync::Arc;
 
 use evenkeel_cluster::map::{BrokerEntry, ClusterMap, GroupEntry, Head, MemberState};
-use evenkeel_cluster::placement::Distribution;
+use evenkeel_cluster::placement::{Distribution, hand_ranked};
 use evenkeel_protocol::wire_version::{self, LAYOUT};
 use evenkeel_protocol::{NodeId, PartitionId, SYSTEM_GROUP};
 use evenkeel_raft_storage::DataDirectory;
@@ -98,10 +98,13 @@ pub fn seed(options: &Options, validated: &Validated) -> Option<ClusterMap> {
             leader_zones: Vec::new(),
             exporting: None,
             growth: None,
+            hand_ranked: None,
         },
         brokers: validated.brokers.iter().map(broker).collect(),
         groups: std::iter::once(GroupEntry::seeded(system)).chain(partitions).collect(),
     };
+    let is_fixed = options.partitioning.scheme == Scheme::Fixed;
+    seed.head.hand_ranked = Some(if is_fixed { hand_ranked(&seed, true) } else { [].into() });
     seed.head.layout = Layout::of(&seed).fingerprint(&options.cluster.id);
     Some(seed)
 }

@@ -1,14 +1,15 @@
 //! Plans a doubling of the partitions: which pairs split, and the layout afterwards.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use evenkeel_api::changes::ChangeRequest;
 use evenkeel_protocol::{NodeId, PartitionId};
 
 use super::facts::Facts;
+use super::hand_ranked::hand_ranked;
 use super::outcome::{Plan, Refusal, RefusalKind};
 use super::planner::plan_evenly;
-use crate::map::{ClusterMap, Growth};
+use crate::map::ClusterMap;
 use crate::words;
 
 /// Most partitions of one cluster.
@@ -54,9 +55,8 @@ pub fn plan_doubling(
     }
     let (mut doubled, mut halved) = (map.clone(), facts.clone());
     if count > map.partitions_count() {
-        doubled.groups.extend_from_within(1..);
-        let (unfinished, admitted) = (ids.iter().copied().collect(), BTreeSet::new());
-        doubled.head.growth = Some(Growth { first_count: map.first_count(), unfinished, admitted });
+        doubled.head.hand_ranked = Some(hand_ranked(map, facts.has_fixed_layout));
+        doubled.double(map.groups[1..].to_vec());
     }
     let mut children = BTreeMap::new();
     for child in ids {

@@ -15,7 +15,7 @@ pub struct Facts {
     pub changes_percent: u64,
     /// Replicas on reachable brokers that do not vote, because they are recovering or quarantined.
     pub inactive: BTreeSet<(PartitionId, NodeId)>,
-    /// Whether a broker has `partitioning.scheme = "fixed"`.
+    /// Whether a broker has `partitioning.scheme = "fixed"`. It matters only if the map does not record the hand-made rankings.
     pub has_fixed_layout: bool,
 }
 

@@ -31,6 +31,7 @@ pub(super) fn seeded(scheme: Scheme, brokers: u64, waiting: u64, partitions: u32
         leader_zones: Vec::new(),
         exporting: None,
         growth: None,
+        hand_ranked: Some([].into()),
     };
     let brokers = (0..brokers + waiting).map(|node| (NodeId(node), entry(node))).collect();
     ClusterMap { head, brokers, groups }

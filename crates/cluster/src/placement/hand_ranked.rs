@@ -1,12 +1,11 @@
-//! Recognises the rankings that an operator has made, and keeps them through a change.
+//! The rankings that an operator has made, and how a change keeps them.
 //!
-//! The map does not record who chose a priority. But the planner numbers a group's replicas down from the
-//! replication factor, and leaves the preferred leaders even. Any other ranking is attributed to an operator.
+//! The map records them. Only for a map that lacks the record are they guessed, and the next change stores that guess.
 
 use std::collections::BTreeSet;
 
 use evenkeel_api::changes::ChangeRequest;
-use evenkeel_protocol::{NodeId, PartitionId, Priority};
+use evenkeel_protocol::{PartitionId, SYSTEM_GROUP};
 
 use super::draft::{Draft, brokers_of};
 use super::facts::Facts;
@@ -16,59 +15,56 @@ use super::request::Goal;
 use crate::map::{ClusterMap, GroupEntry};
 use crate::words;
 
-/// The partitions whose ranking a change must keep.
-pub(super) fn find(map: &ClusterMap, request: &ChangeRequest, facts: &Facts) -> BTreeSet<PartitionId> {
-    let has_ranking = |entry: &GroupEntry| {
-        entry.replicas.len() > 1 && entry.preferred_leader().is_some() || pin(map, entry).is_some()
-    };
-    let ranked = || map.groups().skip(1).filter(|(_, entry)| has_ranking(entry));
-    let pinned: BTreeSet<PartitionId> =
-        ranked().filter(|(_, entry)| pin(map, entry).is_some()).map(|(id, _)| id).collect();
-    // Which partitions have made the leaders uneven is unknown, unless their numbers show it.
-    if facts.has_fixed_layout || is_uneven_by_hand(map, request, &pinned) {
-        ranked().map(|(id, _)| id).collect()
-    } else {
-        pinned
+/// The partitions whose priorities an operator has chosen: the map's record, or else a guess.
+///
+/// The planner numbers a group's replicas down from the replication factor, and leaves the preferred leaders even. The
+/// guess attributes any other ranking to an operator, and all rankings if the configuration has a fixed layout.
+#[must_use]
+pub fn hand_ranked(map: &ClusterMap, has_fixed_layout: bool) -> BTreeSet<PartitionId> {
+    if let Some(recorded) = &map.head.hand_ranked {
+        return recorded.clone();
     }
+    let ranked = || map.groups().skip(1).filter(|(_, entry)| entry.preferred_leader().is_some());
+    let mut found: BTreeSet<PartitionId> =
+        ranked().filter(|(_, entry)| is_pinned(map, entry)).map(|(id, _)| id).collect();
+    // Which partitions have made the leaders uneven is unknown, unless their numbers show it.
+    if has_fixed_layout || is_uneven_by_hand(map, &found) {
+        found.extend(ranked().filter(|(_, entry)| entry.replicas.len() > 1).map(|(id, _)| id));
+    }
+    found
 }
 
-/// The priority of the preferred leader, if it is higher than any that the planner gives.
-pub(super) fn pin(map: &ClusterMap, entry: &GroupEntry) -> Option<Priority> {
-    entry.preferred_leader()?;
+/// The partitions in which the request chooses a priority. In a move, 0 only asks for the lowest.
+pub(super) fn ranked_by(request: &ChangeRequest) -> impl Iterator<Item = PartitionId> {
+    let moved = request.moves.iter().filter(|moved| moved.priority > Some(0)).map(|moved| moved.partition_id);
+    let ranked = request.priorities.iter().map(|change| change.partition_id);
+    ranked.chain(moved).map(PartitionId).filter(|id| *id != SYSTEM_GROUP)
+}
+
+/// Whether the preferred leader has a higher priority than any that the planner gives.
+pub(super) fn is_pinned(map: &ClusterMap, entry: &GroupEntry) -> bool {
     let planned_max = map.head.replication_factor.max(entry.replicas.len() as u32);
-    Some(entry.replicas.first()?.priority).filter(|highest| highest.0 > planned_max)
+    entry.preferred_leader().is_some() && entry.replicas[0].priority.0 > planned_max
 }
 
 /// Whether the preferred leaders are uneven, and neither the pinned partitions nor an unfinished change explain that.
-fn is_uneven_by_hand(map: &ClusterMap, request: &ChangeRequest, pinned: &BTreeSet<PartitionId>) -> bool {
+fn is_uneven_by_hand(map: &ClusterMap, pinned: &BTreeSet<PartitionId>) -> bool {
     let factor = map.head.replication_factor as usize;
     let all_up = Facts::reachable(map.brokers.keys().copied());
     let Ok(present) = Goal::of(map, &ChangeRequest::default(), &all_up) else { return false };
-    let partitions = map.groups().skip(1).take(original_count(map));
-    let mut draft = Draft::new(brokers_of(map, &present, &all_up), partitions, &all_up);
+    let mut draft = Draft::new(brokers_of(map, &present, &all_up), map.groups().skip(1), &all_up);
     for (broker, load) in draft.brokers.iter_mut().zip(&draft.loads) {
         broker.stays &= *load > 0;
     }
     let mut even = draft.clone();
     even.even_out(true);
-    let copies = even.groups.iter().filter(|group| group.has_moved()).count();
-    let is_repeated = request.add.iter().any(|node| map.placed_on(NodeId(*node)).next().is_some());
     // A cancelled change leaves the replicas uneven too. So does the round-robin layout, but by less.
-    let is_unfinished = copies >= factor || is_repeated && copies > 0;
+    let is_unfinished = even.groups.iter().filter(|group| group.has_moved()).count() >= factor;
     if is_unfinished || draft.groups.iter().any(|group| group.now.len() != factor) {
         return false;
     }
     let is_even_around_pins = draft.has_leaders_of(&draft.levelled(|id| !pinned.contains(&id)));
-    let is_even_without_pins = !draft.levelled(|id| pinned.contains(&id)).has_uneven_leaders();
-    !is_even_around_pins && !is_even_without_pins
-}
-
-/// A doubling copies each parent's ranking to its child, which doubles the differences. Then only the parents count.
-fn original_count(map: &ClusterMap) -> usize {
-    let (parents, children) = map.groups[1..].split_at(map.partitions_count() as usize / 2);
-    let nodes = |entry: &GroupEntry| entry.replicas.iter().map(|placed| placed.node).collect::<Vec<_>>();
-    let is_copied = map.head.growth.is_some() && parents.iter().map(nodes).eq(children.iter().map(nodes));
-    parents.len() + if is_copied { 0 } else { children.len() }
+    !is_even_around_pins && draft.levelled(|id| pinned.contains(&id)).has_uneven_leaders()
 }
 
 impl Draft {
@@ -115,7 +111,7 @@ impl Draft {
             self.groups.iter().filter(|group| group.is_hand_ranked).map(|group| group.id).collect();
         (!kept.is_empty() && self.has_uneven_leaders()).then(|| {
             format!(
-                "the priorities of {} look hand-made, so their order is kept and the preferred leaders stay uneven; \
+                "the priorities of {} count as hand-made, so their order is kept and the preferred leaders stay uneven; \
                  change them with `evenkeel cluster set-priority`, or discard them with `evenkeel cluster even-out`",
                 words::groups(&kept)
             )

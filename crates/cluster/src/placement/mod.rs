@@ -43,6 +43,7 @@ mod tests;
 pub use self::distribution::{Distribution, DistributionError, FixedPartition, SYSTEM_REPLICAS_MAX};
 pub use self::doubling::{Doubling, PARTITIONS_MAX, plan_after_splits, plan_doubling};
 pub use self::facts::{BrokerFacts, Facts};
+pub use self::hand_ranked::hand_ranked;
 pub use self::outcome::{GroupPlan, Plan, Refusal, RefusalKind, Swap};
 pub use self::planner::plan;
 pub use self::risks::{warnings, zone_risks};

@@ -1,5 +1,7 @@
 //! What planning returns: a plan, or the reason why there is none.
 
+use std::collections::BTreeSet;
+
 use evenkeel_protocol::{NodeId, PartitionId};
 
 use crate::Member;
@@ -16,6 +18,8 @@ pub struct Plan {
     pub replication_factor: Option<u32>,
     /// The new leader zones, if they change.
     pub leader_zones: Option<Vec<String>>,
+    /// The partitions that are hand-ranked afterwards, if that changes.
+    pub hand_ranked: Option<BTreeSet<PartitionId>>,
     /// The groups that change, in order of their ids, so the system group is first.
     pub groups: Vec<GroupPlan>,
     /// How many replicas are copied, including those of the system group.
@@ -58,6 +62,7 @@ impl Plan {
             && self.retire.is_empty()
             && self.replication_factor.is_none()
             && self.leader_zones.is_none()
+            && self.hand_ranked.is_none()
             && self.groups.is_empty()
     }
 
@@ -67,6 +72,7 @@ impl Plan {
         let mut map = map.clone();
         map.head.version += 1;
         map.head.replication_factor = self.replication_factor.unwrap_or(map.head.replication_factor);
+        map.head.hand_ranked = self.hand_ranked.clone().or(map.head.hand_ranked);
         if let Some(zones) = &self.leader_zones {
             map.head.leader_zones.clone_from(zones);
         }

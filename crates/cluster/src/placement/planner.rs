@@ -1,16 +1,19 @@
 //! Turns a request into a plan.
 
+use std::collections::BTreeSet;
+
 use evenkeel_api::changes::ChangeRequest;
-use evenkeel_protocol::{NodeId, Priority, SYSTEM_GROUP};
+use evenkeel_protocol::{NodeId, PartitionId, SYSTEM_GROUP};
 
 use super::distribution::SYSTEM_REPLICAS_MAX;
 use super::draft::{Draft, Group, brokers_of};
 use super::facts::Facts;
+use super::hand_ranked::{hand_ranked, is_pinned, ranked_by};
+use super::manual;
 use super::outcome::{GroupPlan, Plan, Refusal, RefusalKind};
 use super::request::{Goal, places_replicas};
 use super::risks::{critical_zone, warnings};
 use super::swaps::{check_majorities, check_swaps, members_of, plan_group, with_priorities};
-use super::{hand_ranked, manual};
 use crate::map::ClusterMap;
 use crate::words;
 
@@ -35,13 +38,16 @@ pub(super) fn plan_evenly(map: &ClusterMap, request: &ChangeRequest, facts: &Fac
 
 fn plan_for(goal: Goal, map: &ClusterMap, request: &ChangeRequest, facts: &Facts) -> Result<Plan, Refusal> {
     let mut notes = Vec::new();
+    let ranked_before = hand_ranked(map, facts.has_fixed_layout);
+    let kept = ranked_before.iter().copied().filter(|_| goal.keeps_rankings);
+    let ranked: BTreeSet<PartitionId> = kept.chain(ranked_by(request)).collect();
     let groups = if request.keep_replicas {
         check_empty(map, &goal)?;
         Vec::new()
     } else if request.force {
         force_out(map, &goal, facts)?
     } else if places_replicas(request) {
-        place(map, request, &goal, facts, &mut notes)?
+        place(map, &ranked, &goal, facts, &mut notes)?
     } else if goal.leader_zones != map.head.leader_zones {
         rerank(map, &goal, facts)
     } else {
@@ -57,6 +63,7 @@ fn plan_for(goal: Goal, map: &ClusterMap, request: &ChangeRequest, facts: &Facts
         retire: goal.retire,
         replication_factor: Some(goal.replication_factor).filter(|new| *new != map.head.replication_factor),
         leader_zones: Some(goal.leader_zones).filter(|new| *new != map.head.leader_zones),
+        hand_ranked: Some(ranked).filter(|new| *new != ranked_before),
         copies: copied().count(),
         bytes: copied().fold(0, u64::saturating_add),
         groups,
@@ -112,7 +119,7 @@ fn rerank(map: &ClusterMap, goal: &Goal, facts: &Facts) -> Vec<GroupPlan> {
 
 fn place(
     map: &ClusterMap,
-    request: &ChangeRequest,
+    ranked: &BTreeSet<PartitionId>,
     goal: &Goal,
     facts: &Facts,
     notes: &mut Vec<String>,
@@ -121,10 +128,7 @@ fn place(
     goal.check_size()?;
     let system = place_system_group(map, goal, facts)?;
     let mut draft = Draft::new(system.brokers.clone(), map.groups().skip(1), facts);
-    if goal.keeps_rankings {
-        let kept = hand_ranked::find(map, request, facts);
-        draft.groups.iter_mut().for_each(|group| group.is_hand_ranked = kept.contains(&group.id));
-    }
+    draft.groups.iter_mut().for_each(|group| group.is_hand_ranked = ranked.contains(&group.id));
     resize(&mut draft, goal.replication_factor as usize, goal)?;
     let reranks = goal.leader_zones != map.head.leader_zones;
     // A broker that replaces another takes over its replicas and priorities as they are.
@@ -200,18 +204,10 @@ fn plans_of<'a>(
 ) -> impl Iterator<Item = GroupPlan> + 'a {
     draft.groups.iter().filter_map(|group| {
         let (entry, order) = (map.group(group.id)?, nodes(draft, &group.now));
-        // The next change recognises a pin by its number. So the number lasts exactly as long as the ranking is kept.
-        let replicas = match hand_ranked::pin(map, entry).filter(|_| group.id != SYSTEM_GROUP) {
-            Some(_) if !group.is_hand_ranked => with_priorities(order, &[]),
-            _ if group.now == group.before => return None,
-            Some(pin) => {
-                let mut replicas = with_priorities(order, &members_of(entry));
-                replicas[0].priority = pin.max(Priority(group.now.len() as u32 + 1));
-                replicas
-            }
-            None => with_priorities(order, &members_of(entry)),
-        };
-        plan_group(map, group.id, replicas, facts)
+        // An operator's numbers are discarded with the ranking.
+        let renumbers = group.id != SYSTEM_GROUP && !group.is_hand_ranked && is_pinned(map, entry);
+        let numbers = if renumbers { Vec::new() } else { members_of(entry) };
+        plan_group(map, group.id, with_priorities(order, &numbers), facts)
     })
 }
 

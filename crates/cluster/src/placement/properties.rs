@@ -69,6 +69,23 @@ fn cancelled(plan: &Plan, swaps_done: &[usize]) -> Plan {
     done
 }
 
+#[test]
+fn a_growth_that_is_cancelled_after_its_last_copy_ends_with_even_leaders() {
+    let mut uneven = 0;
+    for (brokers, partitions) in (3..=5).flat_map(|brokers| (4..=24).map(move |count| (brokers, count))) {
+        let map = seeded(Distribution::round_robin, brokers, 1, partitions, 3);
+        let request = scale([brokers], []);
+        let halfway = cancelled(&change(&map, &request).0, &[usize::MAX; 25]).applied_to(&map);
+        uneven += usize::from(difference(&leaders(&halfway, None)) > 1);
+        let (rest, after) = change(&halfway, &request);
+        assert!(
+            rest.warnings.is_empty() && difference(&leaders(&after, None)) <= 1,
+            "{brokers}, {partitions}"
+        );
+    }
+    assert!(uneven > 0, "no cancellation left the leaders uneven");
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
@@ -128,13 +145,7 @@ proptest! {
         let (rest, after) = change(&halfway, &request);
         assert_sound(&halfway, &rest, &all_up(&map));
         prop_assert!(partition_copies(&half) + partition_copies(&rest) <= partition_copies(&whole));
-        prop_assert!(difference(&loads(&after)) <= 1);
-        // Even replicas with uneven leaders look like an operator's ranking. Then the warning's remedy must work.
-        if difference(&leaders(&after, None)) > 1 {
-            prop_assert!(rest.warnings.iter().any(|warning| warning.contains("`evenkeel cluster even-out`")));
-            let (remedy, even) = change(&after, &even_out());
-            prop_assert!(partition_copies(&remedy) == 0 && difference(&leaders(&even, None)) <= 1);
-        }
+        prop_assert!(difference(&loads(&after)) <= 1 && difference(&leaders(&after, None)) <= 1);
     }
 
     #[test]

@@ -252,7 +252,8 @@ fn single_moves_and_priorities_change_nothing_else() {
         let (plan, after) = change(&map, &request);
         assert_eq!((plan.groups.len(), ranked(&after, 1)), (1, expected));
     }
-    assert!(change(&map, &priorities(&[(0, 3)])).0.is_empty());
+    let (plan, recorded) = change(&map, &priorities(&[(0, 3)]));
+    assert!(plan.groups.is_empty() && change(&recorded, &priorities(&[(0, 3)])).0.is_empty());
 }
 
 #[test]

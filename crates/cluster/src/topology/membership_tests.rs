@@ -42,6 +42,7 @@ fn map(version: u64, states: &str, replicas: &[u64], target: Option<&[u64]>) -> 
         leader_zones: Vec::new(),
         exporting: None,
         growth: None,
+        hand_ranked: None,
     };
     let groups =
         vec![GroupEntry { replicas: placed(replicas), target: target.map(placed), refounding: None }; 2];

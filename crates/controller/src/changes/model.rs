@@ -2,7 +2,7 @@
 //!
 //! The plan never changes, and there is no journal: the map shows how far each group is.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use evenkeel_cluster::Member;
 use evenkeel_cluster::map::{ClusterMap, GroupEntry, MemberState};
@@ -25,9 +25,11 @@ pub(super) struct ChangeHead {
     pub(super) admit: BTreeMap<NodeId, MemberState>,
     /// Brokers that have left at the end.
     pub(super) retire: Vec<NodeId>,
-    /// Set at the end, like `leader_zones`.
+    /// Set at the end, like `leader_zones` and `hand_ranked`.
     pub(super) replication_factor: Option<u32>,
     pub(super) leader_zones: Option<Vec<String>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) hand_ranked: Option<BTreeSet<PartitionId>>,
     pub(super) copies: usize,
     pub(super) bytes: u64,
     pub(super) warnings: Vec<String>,
@@ -131,19 +133,18 @@ pub(super) struct Stalls {
 
 /// The stored form of a plan.
 pub(super) fn from_plan(plan: Plan, map: &ClusterMap) -> (ChangeHead, Vec<GroupSteps>) {
-    let Plan { admit, retire, replication_factor, leader_zones, groups, copies, bytes, warnings } = plan;
-    let admit = admit.iter().filter_map(|node| Some((*node, map.brokers.get(node)?.state))).collect();
     let head = ChangeHead {
-        admit,
-        retire,
-        replication_factor,
-        leader_zones,
-        copies,
-        bytes,
-        warnings,
+        admit: plan.admit.iter().filter_map(|node| Some((*node, map.brokers.get(node)?.state))).collect(),
+        retire: plan.retire,
+        replication_factor: plan.replication_factor,
+        leader_zones: plan.leader_zones,
+        hand_ranked: plan.hand_ranked,
+        copies: plan.copies,
+        bytes: plan.bytes,
+        warnings: plan.warnings,
         ..ChangeHead::default()
     };
-    (head, groups.iter().map(|group| GroupSteps::new(group, map)).collect())
+    (head, plan.groups.iter().map(|group| GroupSteps::new(group, map)).collect())
 }
 
 impl GroupSteps {

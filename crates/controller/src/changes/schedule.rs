@@ -117,6 +117,7 @@ pub(super) fn complete(head: &ChangeHead, plan: &[GroupSteps], map: &mut Cluster
         }
     }
     map.head.replication_factor = head.replication_factor.unwrap_or(map.head.replication_factor);
+    map.head.hand_ranked = head.hand_ranked.clone().or(map.head.hand_ranked.take());
     if let Some(zones) = &head.leader_zones {
         map.head.leader_zones.clone_from(zones);
     }

@@ -19,7 +19,7 @@ pub(super) fn unfinished(map: &ClusterMap) -> impl Iterator<Item = PartitionId> 
 /// Gives every partition a waiting child on its brokers. `map` has the version that it will be written with.
 pub(super) fn add_children(map: &mut ClusterMap, topology: &Topology) {
     assert!(unfinished(map).next().is_none(), "doublings do not overlap");
-    let (version, count, first_count) = (map.head.version, map.partitions_count(), map.first_count());
+    let (version, first_count) = (map.head.version, map.first_count());
     let keys = Some(FirstKeys { first_count, doublings: map.doublings() + 1, waiting: true, is_new: true });
     let founder = |placed: &Placed| {
         (placed.node, topology.any_broker(placed.node).map(|broker| broker.uuid.clone()).unwrap_or_default())
@@ -35,10 +35,8 @@ pub(super) fn add_children(map: &mut ClusterMap, topology: &Topology) {
             refounding: Some(Refounding { losses, version, founders, needs_routing: false, keys }),
         }
     };
-    let children: Vec<GroupEntry> = map.groups[1..].iter().map(child).collect();
-    map.groups.extend(children);
-    let unfinished = (count + 1..=2 * count).map(PartitionId).collect();
-    map.head.growth = Some(Growth { first_count, unfinished, admitted: BTreeSet::new() });
+    let children = map.groups[1..].iter().map(child).collect();
+    map.double(children);
 }
 
 /// A child of the map's last doubling, and its parent.

@@ -123,6 +123,8 @@ impl Changes {
             self.plan(request, how, active, &stored.map, &topology).await?;
         let is_empty = plan.is_empty() && splits.is_none();
         let mut next = stored.successor();
+        // A guess is stored before anything moves, so that no later plan has to make one from a half-finished change.
+        next.head.hand_ranked = Some(placement::hand_ranked(&next, facts(&topology).has_fixed_layout));
         if splits.as_ref().is_some_and(|splits| splits.count > next.partitions_count()) {
             splits::add_children(&mut next, &topology);
         }

@@ -278,6 +278,46 @@ async fn new_priorities_move_leaders_and_copy_nothing() {
     assert_eq!((world.groups[1].epoch.node, world.copies), (NodeId(2), 0));
 }
 
+fn hand_ranked(cluster: &FakeCluster) -> Option<Vec<u32>> {
+    Some(cluster.world().map().head.hand_ranked.as_ref()?.iter().map(|id| id.0).collect())
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_map_records_hand_made_priorities_until_they_are_evened_out() {
+    let (cluster, gateway) = cluster(3, 3, 3, 1).await;
+    let table = [
+        // Broker 1 has this priority already.
+        (r#"{"priorities":[{"partitionId":2,"nodeId":1,"priority":3}]}"#, vec![2]),
+        (r#"{"partitions":6}"#, vec![2, 5]),
+        (r#"{"add":[3]}"#, vec![2, 5]),
+        (r#"{"evenOut":true}"#, vec![]),
+    ];
+    for (json, expected) in table {
+        let id = start(&gateway, json).await;
+        assert_eq!(ended(&cluster, &gateway, id).await.status, ChangeStatus::Completed);
+        let map = cluster.world().map();
+        assert!(expected.iter().all(|id| map.groups[*id as usize].preferred_leader() == Some(NodeId(1))));
+        assert_eq!(hand_ranked(&cluster), Some(expected), "{json}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_first_write_of_a_change_stores_the_guess_for_a_map_without_the_record() {
+    let (cluster, gateway) = cluster(3, 3, 3, 1).await;
+    // As a gateway of 0.6.0 sets a priority.
+    let maps = &gateway.controller.changes.maps;
+    let stored = maps.current(Seeds::OfAll).await.unwrap();
+    let mut next = stored.successor();
+    (next.head.hand_ranked, next.groups[3].replicas[0].priority) = (None, Priority(9));
+    maps.write(Some(&stored), next, Batch::default()).await.unwrap();
+    request(&gateway, r#"{"add":[3]}"#, true, None).await.unwrap();
+    assert_eq!(hand_ranked(&cluster), None);
+    let id = start(&gateway, r#"{"add":[3]}"#).await;
+    gateway.controller.changes.cancel(id).await.unwrap();
+    assert_eq!(ended(&cluster, &gateway, id).await.status, ChangeStatus::Cancelled);
+    assert_eq!(hand_ranked(&cluster), Some(vec![3]));
+}
+
 #[tokio::test(start_paused = true)]
 async fn seeds_that_differ_are_named_until_they_agree() {
     let cluster = FakeCluster::start(seed(3, 3, 3));

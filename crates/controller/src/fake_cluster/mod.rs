@@ -60,6 +60,7 @@ pub(crate) fn seed(brokers: u64, partitions: u64, replication_factor: u32) -> Cl
         leader_zones: Vec::new(),
         exporting: None,
         growth: None,
+        hand_ranked: Some([].into()),
     };
     ClusterMap {
         head,

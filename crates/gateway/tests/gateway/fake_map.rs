@@ -59,6 +59,7 @@ impl FakeCluster {
                 leader_zones: Vec::new(),
                 exporting: None,
                 growth: None,
+                hand_ranked: None,
             },
             brokers: (0..).zip(&self.contacts).map(broker).collect(),
             groups: self.state.lock().partitions.iter().map(group).collect(),

@@ -25,6 +25,13 @@ fn layout(options: &Options) -> ConfiguredLayout {
 }
 
 #[test]
+fn the_seed_records_the_rankings_of_a_fixed_layout() {
+    let record = |options: Options| seed(&options, &options.validate().unwrap()).unwrap().head.hand_ranked;
+    assert_eq!(record(options(3, 2)), Some([].into()));
+    assert_eq!(record(fixed([&["0=1", "1=1"], &["2=2", "1=1"]])), Some([PartitionId(2)].into()));
+}
+
+#[test]
 fn a_changed_layout_is_refused_but_priorities_may_change() {
     let folder = tempfile::tempdir().unwrap();
     let data = DataDirectory::open(folder.path(), "c", 0, 2).unwrap();

@@ -49,6 +49,7 @@ pub fn time_plans(partitions: u32, brokers: u32) -> anyhow::Result<Planning> {
             leader_zones: Vec::new(),
             exporting: None,
             growth: None,
+            hand_ranked: Some([].into()),
         },
         brokers: (0..members + tenth).map(|node| (NodeId(node), entry(node))).collect(),
         groups: std::iter::once(GroupEntry::seeded(Distribution::system_group(&nodes)))
