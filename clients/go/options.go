@@ -169,7 +169,7 @@ func Automatic() JoinOption { return setter(func(o *options) { o.automatic = tru
 // guards no records.
 func WithoutFencing() LockOption { return setter(func(o *options) { o.noFence = true }) }
 
-// WithPolicy sets how a rebalance chooses leaders. The default is [PolicyPrimary].
+// WithPolicy sets how a rebalance chooses leaders. The default is the gateway's rebalance.policy.
 func WithPolicy(policy Policy) RebalanceOption { return setter(func(o *options) { o.policy = policy }) }
 
 func (o *options) leaseTTL() time.Duration { return valueOr(o.ttl, 10*time.Second) }

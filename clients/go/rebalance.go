@@ -70,7 +70,9 @@ func (c *Client) Rebalance(ctx context.Context, opts ...RebalanceOption) (Rebala
 	var started struct {
 		Running *RebalanceReport `json:"runningRebalance"`
 	}
-	body, _ := json.Marshal(map[string]Policy{"policy": cmp.Or(gather(opts).policy, PolicyPrimary)})
+	body, _ := json.Marshal(struct {
+		Policy Policy `json:"policy,omitempty"`
+	}{gather(opts).policy})
 	if err := c.cluster.callAPI(ctx, rebalancePath, body, &started); err != nil {
 		return RebalanceReport{}, err
 	}

@@ -85,6 +85,9 @@ func TestRebalanceRepeatsItsKeyAndReportsAFailure(t *testing.T) {
 		case key == "" || key != firstKey.Load():
 			t.Errorf("the key %q follows %q", key, firstKey.Load())
 		default:
+			if body, _ := io.ReadAll(r.Body); string(body) != "{}" {
+				t.Errorf("the request %s does not leave the policy to the gateway", body)
+			}
 			io.WriteString(w, `{"runningRebalance": {"rebalanceId": 7}}`)
 		}
 	}))

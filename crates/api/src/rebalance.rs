@@ -28,12 +28,14 @@ pub struct RebalanceRequest {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false, default = 3, minimum = 1, maximum = 100)]
     pub max_transfer_attempts: Option<u32>,
+    /// The default is the gateway's `rebalance.policy`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(nullable = false, default = "primary")]
+    #[schema(nullable = false)]
     pub policy: Option<Policy>,
-    /// The policy `load` moves leaders only to lower a broker's load by more than this.
+    /// The policy `load` moves leaders only to lower a broker's load by more than this. The default is the gateway's
+    /// `rebalance.load_tolerance_percent`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(nullable = false, default = 10, minimum = 1, maximum = 100)]
+    #[schema(nullable = false, minimum = 1, maximum = 100)]
     pub load_tolerance_percent: Option<u32>,
     /// The most transfers in flight at once. The default is one for every 100 partitions, from 1 to 4.
     #[serde(skip_serializing_if = "Option::is_none")]

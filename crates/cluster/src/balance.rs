@@ -15,7 +15,7 @@ use crate::lag::REPLICATION_LAG_BYTES_MAX;
 pub struct BalanceRules {
     /// `rebalance.policy`.
     pub policy: Policy,
-    /// `rebalance.load_tolerance_percent`; `None` if it is the default, which requests have too.
+    /// `rebalance.load_tolerance_percent`; `None` if it is the default.
     pub load_tolerance_percent: Option<u32>,
     /// The most bytes by which a rebalance lets a target lag.
     pub lag_bytes_max: u64,
@@ -67,15 +67,11 @@ impl Balance {
         leader.is_some() && !self.moves.contains_key(&id)
     }
 
-    /// The command that makes the moves. A request follows the policy `primary` unless it names another.
+    /// The command that makes the moves. It names the policy, because the one in effect may not be the configured one.
     pub fn command(&self) -> String {
-        let BalanceRules { policy, load_tolerance_percent, .. } = self.rules;
-        match (policy, load_tolerance_percent) {
-            (Policy::Primary, _) => "evenkeel rebalance".to_owned(),
-            (Policy::Load, Some(percent)) => {
-                format!("evenkeel rebalance --policy load --load-tolerance {percent}")
-            }
-            _ => format!("evenkeel rebalance --policy {}", Open::from(policy)),
+        match self.rules.policy {
+            Policy::Primary => "evenkeel rebalance".to_owned(),
+            policy => format!("evenkeel rebalance --policy {}", Open::from(policy)),
         }
     }
 }

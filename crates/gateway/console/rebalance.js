@@ -111,7 +111,7 @@ function open(title, request) {
 
 // The request that runs this plan and no other. Noise in the load changes a plan's fingerprint, so there the moves are named.
 function exactly(plan, request) {
-  if (request.policy !== "load") return { ...request, plan: plan.plan };
+  if (plan.policy !== "load") return { ...request, plan: plan.plan };
   const { moves } = split(plan);
   return { ...request, partitions: moves.map((move) => move.partitionId), targets: Object.fromEntries(moves.map((move) => [move.partitionId, Number(move.to)])) };
 }

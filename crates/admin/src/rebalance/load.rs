@@ -40,7 +40,7 @@ pub(super) fn pinned(plan: &Run, request: &RebalanceRequest) -> RebalanceRequest
 #[cfg(test)]
 mod tests {
     use evenkeel_api::load::{Load, PlannedBroker};
-    use evenkeel_api::rebalance::{Policy, RunPartition};
+    use evenkeel_api::rebalance::{Policy, RunPartition, RunPolicy};
 
     use super::*;
     use crate::rebalance::report::plan_summary;
@@ -64,6 +64,7 @@ mod tests {
             }],
             note: Some("too hot\nwill be undone".into()),
             plan: "f".into(),
+            policy: RunPolicy::Load.into(),
             ..Run::default()
         };
         let request = RebalanceRequest { policy: Some(Policy::Load), ..RebalanceRequest::default() };
@@ -78,5 +79,7 @@ note: will be undone
 would move 1 of 1 partitions; plan f
 run just this plan: evenkeel rebalance --policy load --partition 4 --target 4=2";
         assert_eq!(plan_summary(&plan, &request, false), expected);
+        let configured = plan_summary(&plan, &RebalanceRequest::default(), false);
+        assert_eq!(configured, expected.replace(" --policy load", ""));
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use evenkeel_api::Open;
-use evenkeel_api::rebalance::{PartitionResult, Policy, RebalanceRequest, Run, RunPartition, RunSummary};
+use evenkeel_api::rebalance::{PartitionResult, RebalanceRequest, Run, RunPartition, RunPolicy, RunSummary};
 
 use crate::output::format::Output;
 use crate::output::suggestions;
@@ -143,14 +143,15 @@ pub fn plan_summary(plan: &Run, request: &RebalanceRequest, is_balanced: bool) -
     }
     let fingerprint = &plan.plan;
     text.push_str(&format!("; plan {fingerprint}"));
+    let is_by_load = plan.policy == RunPolicy::Load;
     if moves > 0 {
-        let command = match request.policy {
-            Some(Policy::Load) => format!("evenkeel rebalance{}", flags_for(&pinned(plan, request))),
-            _ => format!("evenkeel rebalance --plan {fingerprint}{}", flags_for(request)),
+        let command = match is_by_load {
+            true => format!("evenkeel rebalance{}", flags_for(&pinned(plan, request))),
+            false => format!("evenkeel rebalance --plan {fingerprint}{}", flags_for(request)),
         };
         text.push_str(&format!("\nrun just this plan: {}", suggestions::command(&command)));
     }
-    let brokers = if request.policy == Some(Policy::Load) { brokers_table(plan) } else { String::new() };
+    let brokers = if is_by_load { brokers_table(plan) } else { String::new() };
     let longest = plan.partitions.iter().filter_map(|partition| partition.expected_pause_ms).max();
     let pause = longest.filter(|ms| *ms > evenkeel_cluster::FREEZE_MS_MAX).map_or_else(String::new, |ms| {
 format!("because of distance, a partition's writes will pause for up to about {ms} ms; --max-pause caps that\n")
@@ -508,7 +509,7 @@ mod tests {
 ╰───────────┴────────────┴────────┴─────────────┴───────────┴───────────┴─────────────────┴──────────────────────────────╯";
         assert_eq!(plan_table(&plan(), Output::Wide).to_string(), expected);
         let request = RebalanceRequest {
-            policy: Some(Policy::Records),
+            policy: Some(evenkeel_api::rebalance::Policy::Records),
             partitions: Some([1, 3].into()),
             replication_lag_threshold: Some(1024),
             targets: [(3, 0)].into(),

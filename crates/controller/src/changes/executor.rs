@@ -22,7 +22,6 @@ use crate::clock::timestamp;
 use crate::jobs::Journal;
 use crate::maps::{NoMap, Seeds, StoredMap};
 use crate::moves::{Direction, Mover, OBSTACLE_STALLS_AFTER};
-use crate::planner::Policy;
 use crate::runs::{NotStarted, RunSettings};
 use crate::system_store::{Batch, Expect, SystemStoreError};
 
@@ -306,11 +305,8 @@ impl<'a> Executor<'a> {
         let rebalancer = &self.changes.rebalancer;
         let deadline = Instant::now() + REBALANCE_WAIT_MAX;
         loop {
-            let topology = self.changes.topology();
-            let policy = policy_in_effect(&topology);
-            let load_tolerance_percent =
-                topology.rules.load_tolerance_percent.filter(|_| policy == Policy::Load);
-            let settings = RunSettings { policy, load_tolerance_percent, ..rebalancer.defaults() };
+            let policy = policy_in_effect(&self.changes.topology());
+            let settings = RunSettings { policy, ..rebalancer.defaults() };
             let started = match rebalancer.check_may_start().await {
                 Ok(_) => rebalancer.start(&settings.into()).await,
                 Err(because) => Err(because),

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use evenkeel_api::Open;
+use evenkeel_api::{Open, rebalance as api};
 use evenkeel_cluster::topology::Topology;
 use evenkeel_protocol::{NodeId, PartitionId};
 
@@ -35,18 +35,16 @@ pub(super) fn note(plan: &Plan, topology: &Topology, policy: Policy) -> Option<S
         matches!(decided.reason, Reason::Misplaced | Reason::Uneven | Reason::Overloaded)
     };
     let configured = Policy::from(topology.rules.policy);
-    let warning = if plan.by_load && configured != Policy::Load && !plan.is_empty() {
-        Some(
-            "status and alerts will call this unbalanced, and automatic rebalancing, if it is on, will undo it; to keep \
-             it, set rebalance.policy = \"load\" on every gateway"
-                .to_owned(),
+    let is_at_odds = policy != configured
+        && (plan.by_load && !plan.is_empty()
+            || configured != Policy::Primary && plan.decisions.iter().any(follows_policy));
+    let warning = is_at_odds.then(|| {
+        format!(
+            "status and alerts may call this unbalanced, and automatic rebalancing, if it is on, will then undo it; to \
+             keep it, set rebalance.policy = \"{}\" on every gateway",
+            Open::from(api::Policy::from(policy))
         )
-    } else if ![policy, Policy::Primary].contains(&configured) && plan.decisions.iter().any(follows_policy) {
-        let name = Open::from(topology.rules.policy);
-        Some(format!("these moves ignore rebalance.policy = \"{name}\"; a request must name that policy"))
-    } else {
-        None
-    };
+    });
     plan.note.iter().cloned().chain(warning).reduce(|first, second| format!("{first}\n{second}"))
 }
 

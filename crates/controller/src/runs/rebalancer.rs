@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use evenkeel_api::rebalance as api;
+use evenkeel_cluster::BalanceRules;
 use evenkeel_protocol::PartitionId;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -46,9 +47,10 @@ impl Rebalancer {
         Self { events: RunEvents::new(owner.runs.clone(), stopping), owner, limits }
     }
 
-    /// The settings of a run that asks for nothing else, with the limits that this gateway is configured with.
+    /// The settings of a run that asks for nothing else, with this gateway's configured policy and limits.
     pub fn defaults(&self) -> RunSettings {
-        self.limits.into()
+        let BalanceRules { policy, load_tolerance_percent, .. } = self.owner.topology().rules;
+        RunSettings { policy: policy.into(), load_tolerance_percent, ..self.limits.into() }
     }
 
     /// Zeebe's metrics of runs, in Prometheus's text format.

@@ -40,8 +40,8 @@ pub struct RebalanceRequest {
 pub struct BadRequest(pub String);
 
 impl RebalanceRequest {
-    /// Parses a body: nothing, or a JSON object, whatever its content type says. `defaults` supplies the limits
-    /// that it leaves out.
+    /// Parses a body: nothing, or a JSON object, whatever its content type says. `defaults` supplies the policy
+    /// and the limits that it leaves out.
     ///
     /// # Errors
     /// The first field that is malformed or out of range.
@@ -76,7 +76,8 @@ impl RebalanceRequest {
                 "plan = {plan:?} is no fingerprint; take the 16 hexadecimal digits that a dry run reports as its plan"
             )));
         }
-        if body.load_tolerance_percent.is_some() && body.policy != Some(api::Policy::Load) {
+        let policy = body.policy.map_or(default.policy, Policy::from);
+        if body.load_tolerance_percent.is_some() && policy != Policy::Load {
             return Err(BadRequest(
                 "loadTolerancePercent: only the policy load has a tolerance; choose it, or leave the field out".into(),
             ));
@@ -88,17 +89,13 @@ impl RebalanceRequest {
             )));
         }
         let settings = RunSettings {
-            policy: match body.policy.unwrap_or_default() {
-                api::Policy::Primary => Policy::Primary,
-                api::Policy::EvenCount => Policy::EvenCount,
-                api::Policy::Records => Policy::Records,
-                api::Policy::Load => Policy::Load,
-            },
+            policy,
             load_tolerance_percent: count(
                 "loadTolerancePercent",
                 body.load_tolerance_percent,
                 LOAD_TOLERANCE_PERCENT_MAX,
-            )?,
+            )?
+            .or(default.load_tolerance_percent),
             replication_lag_bytes_max: body
                 .replication_lag_threshold
                 .unwrap_or(default.replication_lag_bytes_max),
@@ -202,6 +199,23 @@ mod tests {
             let (lag, attempts) = (got.replication_lag_bytes_max, got.transfer_attempts_max);
             assert_eq!((lag, got.replication_timeout, attempts, got.leader_wait_timeout), expected, "{body}");
             assert_eq!(got.has_own_limits, has_own_limits, "{limits:?} {body}");
+        }
+    }
+
+    #[test]
+    fn a_request_without_a_policy_gets_the_configured_one() {
+        let configured =
+            RunSettings { policy: Policy::Load, load_tolerance_percent: Some(25), ..RunSettings::default() };
+        let table = [
+            ("", Policy::Load, 25),
+            (r#"{"maxConcurrent": 2}"#, Policy::Load, 25),
+            (r#"{"policy": "load"}"#, Policy::Load, 25),
+            (r#"{"loadTolerancePercent": 5}"#, Policy::Load, 5),
+            (r#"{"policy": "primary"}"#, Policy::Primary, 25),
+        ];
+        for (body, policy, tolerance) in table {
+            let got = RebalanceRequest::parse(body.as_bytes(), configured.clone()).unwrap().settings;
+            assert_eq!((got.policy, got.load_tolerance_percent), (policy, Some(tolerance)), "{body}");
         }
     }
 

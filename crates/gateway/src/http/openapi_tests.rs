@@ -65,10 +65,12 @@ fn collect(document: &Value, value: &Value, at: &str, facts: &mut BTreeSet<Strin
 fn the_document_states_everything_that_release_0_1_0_did() {
     let (released, generated) = (facts(RELEASED), facts(&DOCUMENT));
     assert!(released.len() > 5_000, "only {} facts were found", released.len());
-    // The default of `maxConcurrent` depends on the number of partitions, so only its description gives it.
+    // The default of `maxConcurrent` depends on the number of partitions, and that of `policy` on the gateway's
+    // setting. So only their descriptions give them.
     let may_change = |fact: &str| {
         fact.starts_with(" info version")
             || fact.contains("maxConcurrent default")
+            || fact.contains("policy default")
             || fact.contains("servers url = ")
     };
     let lost: Vec<_> = released.difference(&generated).filter(|fact| !may_change(fact)).collect();

@@ -76,7 +76,7 @@ impl Settings for Options {
         ("rebalance.schedule", "Cron expression for scheduled, in UTC: minute, hour, day, month, weekday"),
         (
             "rebalance.policy",
-            "Who should lead, which defines balanced for status, alerts, changes and automatic rounds: primary, even-count, records or load",
+            "Who should lead: primary, even-count, records or load. It defines balanced, and applies to each rebalance that names no policy",
         ),
         (
             "rebalance.load_tolerance_percent",

@@ -129,8 +129,6 @@ impl RebalanceOptions {
         Ok(Some(automatic::Config {
             schedule,
             under_any_load: self.automatic == Automatic::Always,
-            policy: self.policy,
-            load_tolerance_percent: self.load_tolerance_percent,
             idle_bytes_per_s: self.idle_bytes_per_s as f64,
             idle_window: self.idle_window,
             cool_down: self.cool_down,

@@ -1,9 +1,11 @@
 //! Every route means the same by "balanced".
 
 use evenkeel_gateway::planner::Policy;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::harness::{Harness, finished_run, http, http_with};
+
+const RUNS: &str = "/cluster/v2/rebalance";
 
 /// How many partitions each route calls unbalanced, after checking that they agree.
 async fn unbalanced(harness: &Harness) -> usize {
@@ -45,5 +47,33 @@ async fn under_even_count_only_the_counts_matter() {
     let started = http_with("POST", harness.addresses.api, "/cluster/v2/rebalance", body).await;
     assert_eq!(finished_run(&harness, started.header("location").unwrap()).await["result"], "COMPLETED");
     assert_eq!(unbalanced(&harness).await, 0);
+    harness.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rebalance_that_names_no_policy_uses_the_configured_one() {
+    let harness = Harness::with_options(6, |options| options.rebalance.policy = Policy::EvenCount).await;
+    let (api, monitoring) = (harness.addresses.api, harness.addresses.monitoring);
+    let routes = [(monitoring, "/actuator/rebalance", ""), (api, RUNS, ""), (api, RUNS, "{}")];
+    let leaders = || [1, 2, 3, 4, 5, 6].map(|partition| harness.cluster.leader(partition).unwrap());
+    for (port, path, body) in routes {
+        // No preferred leader leads.
+        lead_by(&harness, [1, 2, 0, 1, 2, 0]).await;
+        let asked = harness.cluster.step_downs().len();
+        let response = http_with("POST", port, path, body).await;
+        assert_eq!(response.header("rebalance-status"), Some("noop"), "{path} {body}");
+        assert_eq!((leaders(), harness.cluster.step_downs().len()), ([1, 2, 0, 1, 2, 0], asked));
+
+        lead_by(&harness, [1, 2, 0, 1, 2, 1]).await;
+        let started = http_with("POST", port, path, body).await;
+        let run = finished_run(&harness, started.header("location").unwrap()).await;
+        assert_eq!((&run["policy"], &run["result"]), (&json!("even-count"), &json!("COMPLETED")), "{run}");
+        let led = [0, 1, 2].map(|node| leaders().iter().filter(|leader| **leader == node).count());
+        assert_eq!((led, harness.cluster.step_downs().len()), ([2; 3], asked + 1));
+    }
+    let named = http_with("POST", api, RUNS, r#"{"policy": "primary"}"#).await;
+    let run = finished_run(&harness, named.header("location").unwrap()).await;
+    assert_eq!(leaders(), [0, 1, 2, 0, 1, 2]);
+    assert!(run["note"].as_str().unwrap().contains(r#"set rebalance.policy = "primary""#), "{run}");
     harness.stop().await;
 }

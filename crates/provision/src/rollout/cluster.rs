@@ -369,7 +369,7 @@ impl Cluster {
             note("rebalancing is paused, so the leaders stay where they are");
             return Ok(());
         }
-        // A gateway before release 0.6.0 does not name its policy.
+        // The policy in effect, which works where the configured one may not. A gateway before 0.6.0 does not name it.
         let health = with_timeout(self.timeout, self.api.health()).await.ok();
         let policy = health.and_then(|health| health.policy?.known());
         let request = RebalanceRequest { policy, ..RebalanceRequest::default() };

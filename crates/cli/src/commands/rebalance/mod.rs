@@ -90,10 +90,11 @@ struct StatusPart {
 /// The parameters of a run.
 #[derive(Args, Clone, Debug, Default)]
 pub struct RunArgs {
-    /// How to choose leaders [default: primary]
+    /// How to choose leaders [default: the gateway's setting, primary]
     #[arg(long, value_enum, ignore_case = true)]
     policy: Option<PolicyArg>,
-    /// With --policy load: move leaders only to lower a broker's load by more than this [default: 10]
+    /// With --policy load: move leaders only to lower a broker's load by more than this [default: the gateway's
+    /// setting, 10]
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u32).range(1..=100))]
     load_tolerance: Option<u32>,
     /// Only these partitions; several, comma-separated
@@ -227,9 +228,11 @@ pub async fn run(args: RebalanceArgs, connection: &Connection) -> Result<(), Fai
 
 /// Under the policy `load`, brokers may be uneven although nothing moves. A dry run tells why.
 async fn report_no_move(api: &ClusterApi, body: &RebalanceRequest, output: Output) -> Result<(), Failure> {
-    let plan = if body.policy == Some(Policy::Load) { api.dry_run(body).await.ok() } else { None };
+    let health = with_timeout(EXTRAS_TIMEOUT, api.health()).await.unwrap_or_default();
+    let policy = body.policy.or_else(|| health.policy?.known());
+    let plan = if policy == Some(Policy::Load) { api.dry_run(body).await.ok() } else { None };
     let notes = plan.map(|(plan, _)| notes(&plan)).unwrap_or_default();
-    let sentence = nothing_to_move(is_balanced(api).await);
+    let sentence = nothing_to_move(health.balanced);
     output.show(|| format!("{notes}{sentence}"), || json!({"rebalanceId": null}))
 }
 

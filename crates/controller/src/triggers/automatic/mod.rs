@@ -38,10 +38,6 @@ pub struct Config {
     pub schedule: Schedule,
     /// Whether a round starts a run however busy the cluster is.
     pub under_any_load: bool,
-    /// Which brokers should lead.
-    pub policy: Policy,
-    /// For [`Policy::Load`].
-    pub load_tolerance_percent: u32,
     /// The cluster is idle while all leaders together replicate less than this for `idle_window`.
     pub idle_bytes_per_s: f64,
     /// See `idle_bytes_per_s`. The policy `load` judges by ten such windows.
@@ -156,7 +152,7 @@ impl AutomaticRebalancer {
             }
             if !topology.is_reachable() {
                 self.loads.reset();
-            } else if self.config.policy == Policy::Load {
+            } else if Policy::from(topology.rules.policy) == Policy::Load {
                 self.loads.observe(topology.partitions.iter().map(|p| p.load.unwrap_or_default()), now);
             }
             if let Some(due) = rounds.due(now, SystemTime::now().into()) {
@@ -171,9 +167,8 @@ impl AutomaticRebalancer {
     }
 
     async fn round(&self, activity: Activity) -> Result<u64, Skipped> {
-        let Config { policy, load_tolerance_percent, cool_down, .. } = self.config;
-        let load_tolerance_percent = Some(load_tolerance_percent);
-        let mut settings = RunSettings { policy, load_tolerance_percent, ..self.rebalancer.defaults() };
+        let mut settings = self.rebalancer.defaults();
+        let (policy, cool_down) = (settings.policy, self.config.cool_down);
         let view = self.rebalancer.view_now(policy).await.map_err(skipped)?;
         let cooling = self.moved_within(cool_down).await?;
         let (plan, loads) = if policy == Policy::Load {

@@ -124,21 +124,21 @@ public final class Client extends Scope implements AutoCloseable {
   }
 
   /**
-   * Moves the partitions' leaders to their preferred brokers, and waits for the report. It needs
-   * the role {@code operate}. An interrupt ends only the wait.
+   * Moves the partitions' leaders as the gateway's {@code rebalance.policy} wants, and waits for
+   * the report. It needs the role {@code operate}. An interrupt ends only the wait.
    *
    * @throws RefusedException with the reason {@code ACTIVE} while another rebalance runs
    */
   public Rebalance rebalance() {
-    return rebalance(Rebalance.Policy.PRIMARY);
+    return loop.call(rebalancing("{}"));
   }
 
   public Rebalance rebalance(Rebalance.Policy policy) {
-    return loop.call(rebalancing(policy));
+    return loop.call(rebalancing(Rebalancer.body(policy)));
   }
 
   public CompletableFuture<Rebalance> rebalanceAsync(Rebalance.Policy policy) {
-    return loop.submit(rebalancing(policy));
+    return loop.submit(rebalancing(Rebalancer.body(policy)));
   }
 
   /**
@@ -175,10 +175,9 @@ public final class Client extends Scope implements AutoCloseable {
     return new PoolAcquisition(gateways, join, options)::start;
   }
 
-  private Loop.Action<Rebalance> rebalancing(Rebalance.Policy policy) {
-    requireNonNull(policy, "policy");
+  private Loop.Action<Rebalance> rebalancing(String body) {
     var rebalancer = new Rebalancer(loop, gateways.credentials, apis.get());
-    return caller -> rebalancer.run(policy, caller);
+    return caller -> rebalancer.run(body, caller);
   }
 
   /**

@@ -1,5 +1,6 @@
 package evenkeel.client;
 
+import static java.util.Objects.requireNonNull;
 import static java.util.concurrent.CompletableFuture.completedFuture;
 
 import com.google.gson.JsonElement;
@@ -28,9 +29,12 @@ final class Rebalancer {
     this.rotation = rotation;
   }
 
-  CompletableFuture<Rebalance> run(Rebalance.Policy policy, Caller caller) {
-    String body =
-        "{\"policy\":\"" + policy.name().toLowerCase(Locale.ROOT).replace('_', '-') + "\"}";
+  static String body(Rebalance.Policy policy) {
+    String name = requireNonNull(policy, "policy").name();
+    return "{\"policy\":\"" + name.toLowerCase(Locale.ROOT).replace('_', '-') + "\"}";
+  }
+
+  CompletableFuture<Rebalance> run(String body, Caller caller) {
     var start =
         new HttpExchange.Request(
             HttpMethod.POST, PATH, body, Map.of("idempotency-key", UUID.randomUUID().toString()));
