@@ -70,6 +70,7 @@ impl Controller {
         let drains = Drains::new(Arc::clone(&cluster), rebalancer.clone(), audit.clone(), stopping.clone());
         background.spawn(drains.clone().publish_drained());
         background.spawn(drains.clone().reconcile());
+        let cool_down = automatic.as_ref().map(|config| config.cool_down);
         if let Some(config) = automatic {
             let (rebalancer, audit) = (rebalancer.clone(), audit.clone());
             background.spawn(
@@ -105,8 +106,13 @@ impl Controller {
             tasks.clone(),
         );
         let pools = Pools::start(cluster, audit.clone(), stopping.clone(), background);
-        let operations =
-            OperationsReader::new(store.clone(), rebalancer.clone(), changes.clone(), pools.clone());
+        let operations = OperationsReader::new(
+            store.clone(),
+            rebalancer.clone(),
+            changes.clone(),
+            pools.clone(),
+            cool_down,
+        );
         Self { rebalancer, changes, drains, ownership, pools, audit, store, operations }
     }
 }

@@ -34,12 +34,20 @@ pub struct OperationsReader {
     rebalancer: Rebalancer,
     changes: Changes,
     pools: Pools,
+    /// `rebalance.cool_down`; `None` if this gateway does not rebalance automatically.
+    cool_down: Option<Duration>,
     known: Arc<Mutex<Known>>,
 }
 
 impl OperationsReader {
-    pub(crate) fn new(store: SystemStore, rebalancer: Rebalancer, changes: Changes, pools: Pools) -> Self {
-        Self { store, rebalancer, changes, pools, known: Arc::default() }
+    pub(crate) fn new(
+        store: SystemStore,
+        rebalancer: Rebalancer,
+        changes: Changes,
+        pools: Pools,
+        cool_down: Option<Duration>,
+    ) -> Self {
+        Self { store, rebalancer, changes, pools, cool_down, known: Arc::default() }
     }
 
     /// As they were last read.
@@ -108,6 +116,10 @@ impl OperationsReader {
             let skipped =
                 partitions.filter(|partition| partition.result == Some(PartitionResult::LagTooHigh.into()));
             found.skipped_for_lag = skipped.map(|partition| PartitionId(partition.partition_id)).collect();
+            found.intent.cooling_down = match self.cool_down.filter(|_| last.is_some()) {
+                Some(cool_down) => self.rebalancer.cooling_down(cool_down).await.ok()?,
+                None => [].into(),
+            };
             Some(())
         };
         found.unowned_pools = self.pools.with_unowned_shards();

@@ -63,6 +63,9 @@ pub struct RunSettings {
     /// Whether the run only moves leaders off drained brokers. Earlier versions do not store it.
     #[serde(default)]
     pub(crate) is_drain: bool,
+    /// Whether an automatic round started the run. Releases before 0.7.0 do not store it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_automatic: bool,
     /// For [`Policy::Load`]; `None` for the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) load_tolerance_percent: Option<u32>,
@@ -120,6 +123,7 @@ impl From<RunLimits> for RunSettings {
             targets: BTreeMap::new(),
             pause_budget: None,
             is_drain: false,
+            is_automatic: false,
             pause_max: None,
             // A catch-up limit that differs from the default is a hard limit, like one in a request.
             has_own_limits: limits != RunLimits { leader_wait_timeout, ..RunLimits::default() },

@@ -28,6 +28,12 @@ pub(super) fn finding(topology: &TopologyResponse, balance: &Balance, intent: &I
             )
         }
     };
+    let what = match balance.moves.keys().filter(|id| intent.cooling_down.contains(id)).count() {
+        0 => what,
+        held => format!(
+            "{what}, and automatic rebalancing holds {held} back until rebalance.cool_down has passed"
+        ),
+    };
     Some(Finding::warning(FindingKind::Unbalanced, what, remedy(topology, balance, intent)))
 }
 

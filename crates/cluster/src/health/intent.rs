@@ -16,6 +16,8 @@ pub struct Intent {
     pub running: Option<u64>,
     /// The running change of the cluster. Only a gateway knows it.
     pub change: Option<u64>,
+    /// The partitions that automatic rebalancing leaves alone for now. Only a gateway knows them.
+    pub cooling_down: BTreeSet<PartitionId>,
     /// Why the pause state is unknown.
     pub unknown: Option<String>,
     /// The moves that are in joint consensus. Only set while a replica is inactive.

@@ -99,7 +99,9 @@ impl Rebalancer {
         let mut cooling = BTreeSet::new();
         let is_recent =
             |head: &&RunHead| head.finished_at.as_deref().is_some_and(|at| is_within(cool_down, at, now));
-        for head in self.runs().heads().await?.iter().filter(is_recent) {
+        let may_cool =
+            |head: &&RunHead| head.settings.is_automatic || head.result == Some(RunResult::Cancelled);
+        for head in self.runs().heads().await?.iter().filter(is_recent).filter(may_cool) {
             let Some(run) = self.runs().load_ended(head.id).await? else { continue };
             let outcomes = run.planned_outcomes().filter(|(_, outcome)| needs_cool_down(outcome, &run.head));
             cooling.extend(outcomes.map(|(partition, _)| partition));
@@ -222,8 +224,12 @@ impl Rebalancer {
     }
 }
 
+/// The cool-down keeps automatic rounds from repeating themselves, so an operator's own moves begin none.
 fn needs_cool_down(outcome: &Outcome, head: &RunHead) -> bool {
     match outcome.result {
+        // Otherwise the operator who cancelled the run would have to cancel the next one too.
+        PartitionResult::Cancelled => head.result == Some(RunResult::Cancelled),
+        _ if !head.settings.is_automatic => false,
         PartitionResult::Transferred => true,
         // Something was too slow, and most likely still is.
         PartitionResult::ReplicationTimedOut
@@ -231,8 +237,6 @@ fn needs_cool_down(outcome: &Outcome, head: &RunHead) -> bool {
         | PartitionResult::TimeoutNowExhausted => true,
         // It may have moved twice: in this run, and again since.
         PartitionResult::LeaderChanged => outcome.frozen_us.is_some(),
-        // Otherwise the operator who cancelled the run would have to cancel the next one too.
-        PartitionResult::Cancelled => head.result == Some(RunResult::Cancelled),
         _ => false,
     }
 }

@@ -279,6 +279,7 @@ mod tests {
             targets: [(PartitionId(3), NodeId(2))].into(),
             pause_budget: Some(Duration::from_millis(500)),
             is_drain: false,
+            is_automatic: false,
             load_tolerance_percent: None,
         };
         assert_eq!((request.settings_for(3), request.plan.as_deref()), (expected, Some("00000000000000ff")));

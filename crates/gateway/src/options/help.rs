@@ -91,7 +91,10 @@ impl Settings for Options {
             "rebalance.interval",
             "With always and when-idle: how often to check whether leadership should be moved",
         ),
-        ("rebalance.cool_down", "How long a partition that was moved is left alone"),
+        (
+            "rebalance.cool_down",
+            "How long automatic rebalancing leaves a partition alone after it has moved it",
+        ),
         (
             "rebalance.replication_lag_bytes_max",
             "A rebalance moves leadership only to a replica that lags by at most this many bytes",

@@ -50,7 +50,7 @@ pub struct RebalanceOptions {
     /// How often `always` and `when-idle` check.
     #[serde(with = "evenkeel_input::serde_duration")]
     pub interval: Duration,
-    /// A partition that was moved is left alone for this long.
+    /// A partition that an automatic round has moved is left alone for this long.
     #[serde(with = "evenkeel_input::serde_duration")]
     pub cool_down: Duration,
     /// The default of a request's `replicationLagThreshold`.

@@ -8,7 +8,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::harness::{Harness, HttpAnswer, PATIENCE, http, until};
+use crate::harness::{Harness, HttpAnswer, PATIENCE, http, http_with, until};
 
 const REBALANCE: &str = "/ESCManager/internal/ownership/rebalance";
 
@@ -430,17 +430,57 @@ async fn a_cancelled_move_cools_down() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_move_off_the_preferred_leader_cools_down() {
+async fn an_operators_moves_begin_no_cool_down() {
     let harness = automatic(6).await;
-    // Broker 0 is the primary of both.
+    let api = harness.addresses.api;
+    let is_home = |partition: u32| harness.cluster.leader(partition) == Some(u64::from(partition - 1) % 3);
+    // Each move takes other partitions, because the automatic run that undoes it begins a cool-down.
+    assert_eq!(http("PUT", api, "/cluster/v2/brokers/1/drain").await.status, 200);
+    until_runs_ended(&harness, 1).await;
+    assert!(!is_home(2) && !is_home(5));
+    assert_eq!(http("DELETE", api, "/cluster/v2/brokers/1/drain").await.status, 200);
+    until_runs_ended(&harness, 2).await;
+    assert!(is_home(2) && is_home(5));
+
+    http_with("POST", api, "/cluster/v2/rebalance", r#"{"targets": {"3": 0}}"#).await;
+    until_runs_ended(&harness, 4).await;
+    assert_eq!((is_home(3), asked(&harness, &[3])), (true, 2));
+
     for partition in [1, 4] {
         harness.cluster.tell_records(partition, 50);
     }
     until_owned(&harness, [100, 0, 0]).await;
     assert_eq!(rebalance(&harness).await.json()["uuid-0"], account(100, 50, 50, 50));
-    harness.cluster.set_leader(3, Some(0));
+    until_runs_ended(&harness, 6).await;
+    assert_eq!((is_home(1), is_home(4), asked(&harness, &[1, 4])), (true, true, 2));
+    harness.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn health_says_when_a_cool_down_holds_leaders_back() {
+    let harness = automatic(3).await;
+    let api = harness.addresses.api;
+    harness.cluster.set_leader(2, Some(0));
+    until_runs_ended(&harness, 1).await;
+    // Only partition 2 cools down, and the pause keeps partition 3 misplaced.
+    put(&harness, "pause").await;
+    for partition in [2, 3] {
+        harness.cluster.set_leader(partition, Some(0));
+        harness.until_leader(partition, Some(0)).await;
+    }
+    let says = async |text: &str| {
+        until(text, async || {
+            http("GET", api, "/v1/health").await.json()["verdict"].as_str().unwrap().contains(text)
+        })
+        .await;
+    };
+    says("2 of 3 leaders are not the preferred ones, and automatic rebalancing holds 1 back until").await;
+    put(&harness, "resume").await;
     until_runs_ended(&harness, 2).await;
-    assert_eq!((harness.cluster.leader(3), asked(&harness, &[1, 4])), (Some(2), 1));
+    assert_eq!([2, 3].map(|partition| harness.cluster.leader(partition)), [Some(0), Some(2)]);
+    says("holds 1 back until rebalance.cool_down has passed: run `evenkeel rebalance`").await;
+    http("POST", api, "/cluster/v2/rebalance").await;
+    says("balanced: 1/1/1").await;
     harness.stop().await;
 }
 

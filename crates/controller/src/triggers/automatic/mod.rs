@@ -42,7 +42,7 @@ pub struct Config {
     pub idle_bytes_per_s: f64,
     /// See `idle_bytes_per_s`. The policy `load` judges by ten such windows.
     pub idle_window: Duration,
-    /// How long a partition is left alone after a run moved it, or failed to.
+    /// How long a partition is left alone after an automatic run moved it, or failed to.
     pub cool_down: Duration,
 }
 
@@ -183,7 +183,7 @@ impl AutomaticRebalancer {
             Round::Start(ready) => ready,
             Round::Skip(because) => return Err(because),
         };
-        let settings = RunSettings { partitions: Some(ready), ..settings };
+        let settings = RunSettings { partitions: Some(ready), is_automatic: true, ..settings };
         let request = RebalanceRequest { loads, ..RebalanceRequest::from(settings) };
         match self.rebalancer.start(&request).await.map_err(skipped)? {
             Accepted::Started { id } | Accepted::StartedBefore { id } => {
