@@ -68,6 +68,7 @@ pub struct RebalanceRequest {
 }
 
 /// How leaders are chosen.
+// Settings and stored runs use these names too.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Policy {

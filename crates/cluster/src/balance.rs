@@ -15,7 +15,7 @@ use crate::lag::REPLICATION_LAG_BYTES_MAX;
 pub struct BalanceRules {
     /// `rebalance.policy`.
     pub policy: Policy,
-    /// `rebalance.load_tolerance_percent`; `None` if it is the default.
+    /// `rebalance.load_tolerance_percent`; `None` for the planner's default.
     pub load_tolerance_percent: Option<u32>,
     /// The most bytes by which a rebalance lets a target lag.
     pub lag_bytes_max: u64,

@@ -55,7 +55,7 @@ pub(crate) fn check_policy(topology: &Topology, policy: Policy) -> Result<(), Re
 
 /// The gateway's `rebalance.policy`, or `even-count` if that cannot work on this cluster.
 pub(crate) fn policy_in_effect(topology: &Topology) -> Policy {
-    let configured = topology.rules.policy.into();
+    let configured = topology.rules.policy;
     match check_policy(topology, configured) {
         Ok(()) | Err(RefusedBecause::NoBroker) => configured,
         Err(_) => Policy::EvenCount,
@@ -77,7 +77,7 @@ pub fn judge(topology: &Topology) -> Balance {
     }
     let load_tolerance_percent = topology.rules.load_tolerance_percent.unwrap_or(LOAD_TOLERANCE_PERCENT);
     let planned = plan(&view, &PlanRequest { policy, load_tolerance_percent, ..PlanRequest::default() });
-    let rules = BalanceRules { policy: policy.into(), ..topology.rules };
+    let rules = BalanceRules { policy, ..topology.rules };
     // In an idle cluster, the policy `load` follows the priorities.
     if policy == Policy::Load && !planned.by_load && topology.priority_election {
         return Balance { rules, ..topology.balance_by_priority() };

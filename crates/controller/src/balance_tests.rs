@@ -3,7 +3,6 @@
 use std::time::UNIX_EPOCH;
 
 use evenkeel_api::health::{Assessment, FindingKind};
-use evenkeel_api::rebalance as api;
 use evenkeel_cluster::Load;
 use evenkeel_cluster::health::{self, Observations, Operations};
 use evenkeel_cluster::topology::{BrokerView, PartitionView, ReplicaView};
@@ -27,7 +26,7 @@ struct Partition {
 
 #[derive(Clone, Debug)]
 struct Model {
-    policy: api::Policy,
+    policy: Policy,
     priority_election: bool,
     paused: bool,
     partitions: Vec<Partition>,
@@ -41,7 +40,7 @@ struct Model {
 }
 
 fn models() -> impl Strategy<Value = Model> {
-    use api::Policy::{EvenCount, Load, Primary, Records};
+    use Policy::{EvenCount, Load, Primary, Records};
     let partition = (Just(Vec::from_iter(0..BROKERS)).prop_shuffle(), 0..3_usize, 0..300_u64);
     let faults = prop::array::uniform5(prop::option::weighted(0.3, 0..BROKERS));
     let policy = prop::sample::select(vec![Primary, EvenCount, Records, Load]);
@@ -183,7 +182,7 @@ proptest! {
 
     #[test]
     fn balanced_agrees_with_a_count_of_the_leaders(model in models(), by_count: bool) {
-        let model = Model { policy: if by_count { api::Policy::EvenCount } else { api::Policy::Primary }, ..model };
+        let model = Model { policy: if by_count { Policy::EvenCount } else { Policy::Primary }, ..model };
         let is_balanced = if by_count || !model.priority_election {
             model.has_even_counts()
         } else {
@@ -203,7 +202,7 @@ proptest! {
                 let policy = found.policy.and_then(|policy| policy.known()).unwrap();
                 // No run is advised. One that comes anyway may report a replica that is not ready.
                 (model.paused, model.lagging, model.cut_off) = (false, None, None);
-                prop_assert_eq!((found.balanced, model.rebalance(policy.into())), (true, Ok(0)));
+                prop_assert_eq!((found.balanced, model.rebalance(policy)), (true, Ok(0)));
             }
             Some(warning) => {
                 let (_, flags) = warning.fix.split_once("run `evenkeel rebalance").unwrap();

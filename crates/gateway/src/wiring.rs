@@ -5,7 +5,6 @@ use std::sync::Arc;
 use evenkeel_cluster::BalanceRules;
 use evenkeel_cluster::topology::{ClusterState, SharedTopology, Topology};
 use evenkeel_controller::Controller;
-use evenkeel_controller::planner::LOAD_TOLERANCE_PERCENT;
 use evenkeel_protocol::Dialer;
 use evenkeel_server::supervision::Progress;
 use evenkeel_transport::Security;
@@ -155,9 +154,8 @@ impl Wired {
 
 fn balance_rules(Options { rebalance, .. }: &Options) -> BalanceRules {
     BalanceRules {
-        policy: rebalance.policy.into(),
-        load_tolerance_percent: Some(rebalance.load_tolerance_percent)
-            .filter(|set| *set != LOAD_TOLERANCE_PERCENT),
+        policy: rebalance.policy,
+        load_tolerance_percent: Some(rebalance.load_tolerance_percent),
         lag_bytes_max: rebalance.replication_lag_bytes_max,
     }
 }

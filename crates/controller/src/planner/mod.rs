@@ -8,8 +8,8 @@
 //! # Adding a policy
 //!
 //! Add a variant to [`Policy`], and its costs to `placement`. The compiler then points at the other matches:
-//! the reasons in `evaluator`, the number in `fingerprint`, and the conversions from and to the HTTP API's
-//! enums. Add a script to `testdata/planner`, and the policy to the property tests in `tests/planner`.
+//! the reasons in `evaluator`, the number in `fingerprint`, and the conversion to the HTTP API's
+//! `RunPolicy`. Add a script to `testdata/planner`, and the policy to the property tests in `tests/planner`.
 //!
 //! # Guarantees
 //!

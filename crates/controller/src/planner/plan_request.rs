@@ -2,47 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use evenkeel_api::rebalance as api;
+pub use evenkeel_api::rebalance::Policy;
 use evenkeel_cluster::REPLICATION_LAG_BYTES_MAX;
 use evenkeel_protocol::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
-
-/// Which brokers should lead.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Policy {
-    /// The highest-priority replica that is caught up.
-    #[default]
-    Primary,
-    /// Leaders per broker differ by at most one, as far as the replicas allow, with the fewest moves.
-    EvenCount,
-    /// Records owned per broker as even as the partitions allow.
-    Records,
-    /// The busiest broker's work as low as the partitions allow. Like `Primary` while the cluster is idle.
-    Load,
-}
-
-impl From<api::Policy> for Policy {
-    fn from(policy: api::Policy) -> Self {
-        match policy {
-            api::Policy::Primary => Self::Primary,
-            api::Policy::EvenCount => Self::EvenCount,
-            api::Policy::Records => Self::Records,
-            api::Policy::Load => Self::Load,
-        }
-    }
-}
-
-impl From<Policy> for api::Policy {
-    fn from(policy: Policy) -> Self {
-        match policy {
-            Policy::Primary => Self::Primary,
-            Policy::EvenCount => Self::EvenCount,
-            Policy::Records => Self::Records,
-            Policy::Load => Self::Load,
-        }
-    }
-}
 
 /// The default of [`PlanRequest::load_tolerance_percent`].
 pub const LOAD_TOLERANCE_PERCENT: u32 = 10;

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use evenkeel_api::{Open, rebalance as api};
+use evenkeel_api::Open;
 use evenkeel_cluster::topology::Topology;
 use evenkeel_protocol::{NodeId, PartitionId};
 
@@ -34,7 +34,7 @@ pub(super) fn note(plan: &Plan, topology: &Topology, policy: Policy) -> Option<S
     let follows_policy = |decided: &PartitionDecision| {
         matches!(decided.reason, Reason::Misplaced | Reason::Uneven | Reason::Overloaded)
     };
-    let configured = Policy::from(topology.rules.policy);
+    let configured = topology.rules.policy;
     let is_at_odds = policy != configured
         && (plan.by_load && !plan.is_empty()
             || configured != Policy::Primary && plan.decisions.iter().any(follows_policy));
@@ -42,7 +42,7 @@ pub(super) fn note(plan: &Plan, topology: &Topology, policy: Policy) -> Option<S
         format!(
             "status and alerts may call this unbalanced, and automatic rebalancing, if it is on, will then undo it; to \
              keep it, set rebalance.policy = \"{}\" on every gateway",
-            Open::from(api::Policy::from(policy))
+            Open::from(policy)
         )
     });
     plan.note.iter().cloned().chain(warning).reduce(|first, second| format!("{first}\n{second}"))

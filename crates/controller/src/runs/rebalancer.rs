@@ -50,7 +50,7 @@ impl Rebalancer {
     /// The settings of a run that asks for nothing else, with this gateway's configured policy and limits.
     pub fn defaults(&self) -> RunSettings {
         let BalanceRules { policy, load_tolerance_percent, .. } = self.owner.topology().rules;
-        RunSettings { policy: policy.into(), load_tolerance_percent, ..self.limits.into() }
+        RunSettings { policy, load_tolerance_percent, ..self.limits.into() }
     }
 
     /// Zeebe's metrics of runs, in Prometheus's text format.

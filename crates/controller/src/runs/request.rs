@@ -76,7 +76,7 @@ impl RebalanceRequest {
                 "plan = {plan:?} is no fingerprint; take the 16 hexadecimal digits that a dry run reports as its plan"
             )));
         }
-        let policy = body.policy.map_or(default.policy, Policy::from);
+        let policy = body.policy.unwrap_or(default.policy);
         if body.load_tolerance_percent.is_some() && policy != Policy::Load {
             return Err(BadRequest(
                 "loadTolerancePercent: only the policy load has a tolerance; choose it, or leave the field out".into(),

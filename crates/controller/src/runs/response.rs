@@ -18,7 +18,7 @@ use crate::steps::planned::{PlannedPartition, TOO_FAR};
 /// How balanced the cluster is, with the active run and the last one.
 pub(super) fn balance(topology: &Topology, running: Option<&Run>, last: Option<&Run>) -> api::Balance {
     let judged = crate::balance::judge(topology);
-    let by_priority = judged.rules.policy == api::Policy::Primary;
+    let by_priority = judged.rules.policy == Policy::Primary;
     // A partition without a leader has no move, but may have a preferred leader.
     let desired = |partition: &PartitionView| {
         judged
@@ -200,13 +200,7 @@ fn why_unchanged(partition: PartitionId, Unchanged { leader, reason, .. }: &Unch
 
 /// A drain is no policy that can be requested, but it explains why the leaders moved.
 fn policy(settings: &RunSettings) -> api::RunPolicy {
-    match settings.policy {
-        _ if settings.is_drain => api::RunPolicy::Drain,
-        Policy::Primary => api::RunPolicy::Primary,
-        Policy::EvenCount => api::RunPolicy::EvenCount,
-        Policy::Records => api::RunPolicy::Records,
-        Policy::Load => api::RunPolicy::Load,
-    }
+    if settings.is_drain { api::RunPolicy::Drain } else { settings.policy.into() }
 }
 
 fn run_result(result: RunResult) -> api::RunResult {

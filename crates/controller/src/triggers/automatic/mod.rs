@@ -152,7 +152,7 @@ impl AutomaticRebalancer {
             }
             if !topology.is_reachable() {
                 self.loads.reset();
-            } else if Policy::from(topology.rules.policy) == Policy::Load {
+            } else if topology.rules.policy == Policy::Load {
                 self.loads.observe(topology.partitions.iter().map(|p| p.load.unwrap_or_default()), now);
             }
             if let Some(due) = rounds.due(now, SystemTime::now().into()) {
