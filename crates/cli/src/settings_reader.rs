@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use evenkeel_provision::broker::{Check, Listeners, Ports, Settings, SettingsReader};
+use evenkeel_settings::parse_toml;
 
 use crate::broker_settings::BrokerSettings;
 
@@ -24,7 +25,7 @@ impl SettingsReader for OwnRelease {
     }
 
     fn parse(&self, text: &str) -> Result<Settings, String> {
-        toml::from_str(text).map(|parsed| for_deployment(&parsed)).map_err(|error| error.message().to_owned())
+        parse_toml(text).map(|parsed| for_deployment(&parsed)).map_err(|error| error.problem)
     }
 }
 

@@ -113,14 +113,28 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Lenient<A> {
     type Error = A::Error;
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>, A::Error> {
-        let Some(key) = self.inner.next_key::<String>()? else { return Ok(None) };
-        self.sizes.here = (self.sizes.is_size)(&key);
-        let of_key = Sizes { here: false, ..self.sizes };
-        seed.deserialize(of_key.wrap(StrDeserializer::<A::Error>::new(&key))).map(Some)
+        self.inner.next_key_seed(KeySeed { seed, sizes: &mut self.sizes })
     }
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, A::Error> {
         self.inner.next_value_seed(self.sizes.wrap(seed))
+    }
+}
+
+/// Notes whether a key names a size. The format calls it, and so can tell where an unknown key is.
+struct KeySeed<'a, S> {
+    seed: S,
+    sizes: &'a mut Sizes,
+}
+
+impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for KeySeed<'_, S> {
+    type Value = S::Value;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<S::Value, D::Error> {
+        let key: String = serde::Deserialize::deserialize(deserializer)?;
+        self.sizes.here = (self.sizes.is_size)(&key);
+        let of_key = Sizes { here: false, ..*self.sizes };
+        self.seed.deserialize(of_key.wrap(StrDeserializer::<D::Error>::new(&key)))
     }
 }
 

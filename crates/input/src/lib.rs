@@ -33,7 +33,7 @@ pub use escape::{escape, needs_escape};
 pub use lenient::Lenient;
 pub use lines::{Line, Lines, filled_lines};
 #[cfg(feature = "properties")]
-pub use properties::{PropertiesError, Property, line_properties, yaml_properties};
+pub use properties::{LineError, Property, line_properties, yaml_properties};
 pub use shell::{shell_command, shell_word};
 pub use small_file::{read_bytes, read_text};
 #[cfg(feature = "stream")]

@@ -25,10 +25,10 @@ pub struct Property {
     pub document: usize,
 }
 
-/// Why a text holds no properties. It never quotes the text, which may contain secrets.
+/// What is wrong in a text, and where. The readers of properties never quote the text, which may contain secrets.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {problem}")]
-pub struct PropertiesError {
+pub struct LineError {
     /// Counted from 1.
     pub line: usize,
     /// What is wrong there.
@@ -39,7 +39,7 @@ pub struct PropertiesError {
 ///
 /// # Errors
 /// At the first line without `=`.
-pub fn line_properties(text: &str) -> Result<Vec<Property>, PropertiesError> {
+pub fn line_properties(text: &str) -> Result<Vec<Property>, LineError> {
     let lines = (1..).zip(text.lines().map(str::trim));
     let filled = lines.filter(|(_, text)| !text.is_empty() && !text.starts_with(['#', '!']));
     let property = |(line, text): (usize, &str)| {
@@ -47,7 +47,7 @@ pub fn line_properties(text: &str) -> Result<Vec<Property>, PropertiesError> {
             .strip_prefix("export ")
             .unwrap_or(text)
             .split_once('=')
-            .ok_or_else(|| PropertiesError { line, problem: "expected NAME=VALUE".into() })?;
+            .ok_or_else(|| LineError { line, problem: "expected NAME=VALUE".into() })?;
         Ok(Property { name: name.trim().into(), value: unquoted(value).into(), line, document: 0 })
     };
     filled.map(property).collect()
@@ -64,12 +64,12 @@ fn unquoted(value: &str) -> &str {
 ///
 /// # Errors
 /// If the text is not YAML, is nested too deeply, or expands to too much.
-pub fn yaml_properties(text: &str) -> Result<Vec<Property>, PropertiesError> {
+pub fn yaml_properties(text: &str) -> Result<Vec<Property>, LineError> {
     // The library's own loader recurses, and expands aliases without a limit.
     let mut parser = Parser::new_from_str(text);
     let mut flattener = Flattener::default();
     loop {
-        let (event, at) = parser.next_token().map_err(|error| PropertiesError {
+        let (event, at) = parser.next_token().map_err(|error| LineError {
             line: error.marker().line(),
             problem: format!("not valid YAML: {}", error.info()),
         })?;
@@ -77,7 +77,7 @@ pub fn yaml_properties(text: &str) -> Result<Vec<Property>, PropertiesError> {
             return Ok(flattener.properties);
         }
         flattener.line = at.line();
-        flattener.take(event).map_err(|problem| PropertiesError { line: at.line(), problem })?;
+        flattener.take(event).map_err(|problem| LineError { line: at.line(), problem })?;
     }
 }
 

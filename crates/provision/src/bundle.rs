@@ -5,6 +5,7 @@ use std::io::{self, Read};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use evenkeel_input::parse_duration;
 use serde::{Deserialize, Serialize};
 
 use crate::files::{TEXT_BYTES_MAX, digest};
@@ -102,8 +103,7 @@ impl Backup {
                 "backup.directory = {directory:?}: write an absolute path of letters, digits, '-', '_' and '.'"
             ));
         }
-        if !has_only(every, " ") || !humantime::parse_duration(every).is_ok_and(|time| EVERY.contains(&time))
-        {
+        if !has_only(every, " ") || !parse_duration(every).is_ok_and(|time| EVERY.contains(&time)) {
             return Err(format!("backup.every = {every:?}: write a duration from \"10s\" to \"24h\""));
         }
         if *keep == 0 { Err("backup.keep = 0: keep at least 1".into()) } else { Ok(()) }

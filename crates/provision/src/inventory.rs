@@ -11,7 +11,7 @@ use toml::Value;
 use crate::broker::{self, Ports};
 use crate::bundle::{self, Backup, CONFIG_DIRECTORY, DATA_DIRECTORY};
 use crate::error::Error;
-use crate::settings_file::{self, Keys};
+use crate::settings_file::Keys;
 
 /// The contents of `cluster.toml`. Release 0.4.0 wrote only `name` and `hosts`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -92,7 +92,7 @@ pub fn host(text: &str) -> Result<String, String> {
 impl Inventory {
     /// Reads `cluster.toml`. An error names its line.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let inventory: Self = toml::from_str(text).map_err(|error| settings_file::with_line(text, &error))?;
+        let inventory: Self = evenkeel_settings::parse_toml(text).map_err(|error| error.to_string())?;
         inventory.check().map_err(|problem| {
             let key = problem.split([' ', ':']).next().unwrap_or_default().trim_start_matches("backup.");
             let sets_key = |line: &str| {
@@ -312,11 +312,20 @@ mod tests {
     }
 
     #[test]
+    fn values_may_be_spelled_as_in_settings() {
+        let text = "hosts = ['a']\nfounders = '1'\n[backup]\nkeep = '30'\nfollow = 'yes'\nevery = 'PT5M'";
+        let inventory = Inventory::parse(text).unwrap();
+        let backup = Backup { keep: 30, follow: true, every: "PT5M".into(), ..Backup::default() };
+        assert_eq!((inventory.founders, inventory.backup), (1, Some(backup)));
+    }
+
+    #[test]
     fn errors_name_their_line() {
         for (rest, expected) in [
             ("partitons = 3", "line 3: unknown field"),
             ("<<<<<<< HEAD", "line 3: "),
             ("[backup]\nkeep = 0", "line 4: backup.keep"),
+            ("[backup]\nkeep = 'a week'", "line 4: invalid value"),
             ("founders = 2", "line 2: hosts"),
             ("gateways = ['a b']", "line 3: gateways"),
             ("[ssh]\na = '-oproxycommand'", "line 3: ssh"),

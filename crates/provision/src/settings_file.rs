@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use evenkeel_settings::{flatten, parse_toml, set};
 use toml::{Table, Value};
 
 use crate::error::Error;
@@ -23,31 +24,10 @@ pub const MEMBERSHIP: [&str; 7] = [
 const HEADER: &str = "# Written by `evenkeel install`, which keeps the keys that you change here.\n\
                       # `evenkeel broker --help` lists every key with its default.\n\n";
 
-/// The message of an error in `text`, after its line number.
-pub fn with_line(text: &str, error: &toml::de::Error) -> String {
-    match error.span().and_then(|span| text.get(..span.start)) {
-        Some(before) => format!("line {}: {}", 1 + before.matches('\n').count(), error.message()),
-        None => error.message().to_owned(),
-    }
-}
-
 /// Reads TOML. An error names the file `origin`.
 pub fn parse(text: &str, origin: &Path) -> Result<Keys, Error> {
-    let table: Table = toml::from_str(text).map_err(|error| {
-        Error::Invalid(format!("{}: {}; correct it", origin.display(), with_line(text, &error)))
-    })?;
-    let mut keys = Keys::new();
-    flatten("", table, &mut keys);
-    Ok(keys)
-}
-
-fn flatten(prefix: &str, table: Table, keys: &mut Keys) {
-    for (key, value) in table {
-        match value {
-            Value::Table(section) => flatten(&format!("{prefix}{key}."), section, keys),
-            value => drop(keys.insert(format!("{prefix}{key}"), value)),
-        }
-    }
+    let invalid = |error| Error::Invalid(format!("{}: {error}; correct it", origin.display()));
+    Ok(flatten(&parse_toml(text).map_err(invalid)?))
 }
 
 /// The text of a machine's `broker.toml`.
@@ -58,19 +38,8 @@ pub fn render(keys: &Keys) -> String {
 /// The keys in their sections.
 pub fn table(keys: &Keys) -> Table {
     let mut table = Table::new();
-    keys.iter().for_each(|(key, value)| insert(&mut table, key, value));
+    keys.iter().for_each(|(key, value)| set(&mut table, key, value.clone()));
     table
-}
-
-fn insert(table: &mut Table, key: &str, value: &Value) {
-    match key.split_once('.') {
-        None => drop(table.insert(key.to_owned(), value.clone())),
-        Some((section, rest)) => {
-            if let Value::Table(section) = table.entry(section).or_insert_with(|| Table::new().into()) {
-                insert(section, rest, value);
-            }
-        }
-    }
 }
 
 /// The keys that are in only one, or have different values.

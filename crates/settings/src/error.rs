@@ -54,7 +54,7 @@ pub enum SettingsError {
         String,
     ),
     /// The file is not TOML.
-    #[error("{origin}: not valid TOML: {problem}; correct that line")]
+    #[error("{origin}: {problem}; correct that line")]
     Syntax {
         /// The line.
         origin: Origin,

@@ -1,12 +1,14 @@
-//! Reads the configuration file: which key is set to what, and on which line.
+//! Reads the TOML files that people edit. Of a configuration file it tells which key is set to what, and on which line.
 
 use std::path::Path;
 
-use evenkeel_input::{read_text, shell_word};
+use evenkeel_input::{Lenient, LineError, escape, read_text, shell_word};
+use serde::de::DeserializeOwned;
 use toml::Value;
 use toml::de::{DeTable, DeValue};
 
-use crate::error::{Origin, SettingsError, one_line};
+use crate::error::{Origin, SettingsError};
+use crate::keys::is_size;
 
 /// Size limit of a configuration file. A fixed layout of the most partitions fits.
 pub const FILE_BYTES_MAX: u64 = 16 << 20;
@@ -20,36 +22,47 @@ pub(crate) struct Entry {
     pub(crate) origin: Origin,
 }
 
+/// Parses TOML that a person may have edited, with values in any of their [usual spellings](Lenient).
+///
+/// # Errors
+/// If the text is not TOML, or does not fit `T`.
+pub fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, LineError> {
+    let line_of = |error: &toml::de::Error| {
+        let before = error.span().and_then(|span| text.get(..span.start));
+        1 + before.unwrap_or_default().matches('\n').count()
+    };
+    let document = toml::Deserializer::parse(text).map_err(|error| {
+        let line = line_of(&error);
+        let written = text.split('\n').nth(line - 1).unwrap_or_default();
+        // Text that is copied from a web page has them, and they cannot be seen.
+        let problem = match written.chars().find(|c| c.is_whitespace() && !c.is_ascii() || *c == '\u{200b}') {
+            _ if is_yaml(text) => "it seems to be YAML".to_owned(),
+            Some(space) => format!(
+                "it has a no-break or other special space (U+{:04X}), where TOML takes only a plain one",
+                u32::from(space)
+            ),
+            None => escape(error.message()).into_owned(),
+        };
+        LineError { line, problem: format!("not valid TOML: {problem}") }
+    })?;
+    T::deserialize(Lenient::new(document, is_size))
+        .map_err(|error| LineError { line: line_of(&error), problem: escape(error.message()).into_owned() })
+}
+
 /// Reads `path` and lists what it sets. A table for which `is_section` returns true is descended into; any
 /// other table is listed as one entry.
 pub(crate) fn read(path: &Path, is_section: impl Fn(&str) -> bool) -> Result<Vec<Entry>, SettingsError> {
     let text = read_text(path, FILE_BYTES_MAX)
         .map_err(|error| SettingsError::Unreadable { path: path.to_owned(), reason: error.to_string() })?;
+    let at_line = |line| Origin::File { path: path.to_owned(), line };
+    let values: Value = parse_toml(&text).map_err(|LineError { line, problem }| match is_yaml(&text) {
+        true => SettingsError::Yaml(shell_word(path.as_os_str().as_encoded_bytes())),
+        false => SettingsError::Syntax { origin: at_line(line), problem },
+    })?;
     let breaks: Vec<usize> = text.match_indices('\n').map(|(at, _)| at).collect();
-    let origin = |offset: usize| Origin::File {
-        path: path.to_owned(),
-        line: 1 + breaks.partition_point(|at| *at < offset),
-    };
-    let syntax = |error: &toml::de::Error| {
-        if is_yaml(&text) {
-            return SettingsError::Yaml(shell_word(path.as_os_str().as_encoded_bytes()));
-        }
-        let at = error.span().map_or(0, |span| span.start);
-        let line = text.split('\n').nth(breaks.partition_point(|end| *end < at)).unwrap_or_default();
-        // Text that is copied from a web page has them, and they cannot be seen.
-        let problem = match line.chars().find(|c| c.is_whitespace() && !c.is_ascii() || *c == '\u{200b}') {
-            Some(space) => format!(
-                "it has a no-break or other special space (U+{:04X}), where TOML takes only a plain one",
-                u32::from(space)
-            ),
-            None => one_line(error.message()),
-        };
-        SettingsError::Syntax { origin: origin(at), problem }
-    };
-    let values: Value = toml::from_str(&text).map_err(|error| syntax(&error))?;
-    let spans = DeTable::parse(&text).map_err(|error| syntax(&error))?;
+    let origin = |offset: usize| at_line(1 + breaks.partition_point(|at| *at < offset));
     let mut entries = Vec::new();
-    walk("", spans.get_ref(), &values, &is_section, &origin, &mut entries);
+    walk("", DeTable::parse_recoverable(&text).0.get_ref(), &values, &is_section, &origin, &mut entries);
     Ok(entries)
 }
 
@@ -92,11 +105,42 @@ fn walk(
 mod tests {
     use super::*;
 
+    #[derive(Debug, Default, PartialEq, serde::Deserialize)]
+    #[serde(default, deny_unknown_fields)]
+    struct Job {
+        keep: u32,
+        follow: bool,
+        bytes_max: u64,
+        next: Option<Box<Job>>,
+    }
+
     #[test]
-    fn a_no_break_space_is_named() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(&file, "[a]\nb\u{a0}= 1\n").unwrap();
-        let error = read(file.path(), |_| true).unwrap_err().to_string();
-        assert!(error.contains("no-break") && error.contains("U+00A0"), "{error}");
+    fn values_may_have_any_usual_spelling() {
+        let job: Job = parse_toml("keep = '7'\n[next]\nfollow = 'yes'\nbytes_max = '1KiB'").unwrap();
+        let next = Job { follow: true, bytes_max: 1024, ..Job::default() };
+        assert_eq!(job, Job { keep: 7, next: Some(Box::new(next)), ..Job::default() });
+    }
+
+    #[test]
+    fn a_table_is_read_as_it_is_written() {
+        let text = "a = '7'\nb = -1\nc = 2026-01-01T00:00:00Z\nd = [{ e = 0.5 }]\n[f]\ng = true";
+        assert_eq!(parse_toml::<toml::Table>(text).unwrap(), text.parse().unwrap());
+    }
+
+    #[test]
+    fn an_error_names_its_line_and_cause() {
+        for (text, expected) in [
+            ("[next]\n\nkeep = 'seven'", "line 3: invalid value: string \"seven\", expected a whole number"),
+            ("[next]\nkeep = 1\nkepe = 1", "line 3: unknown field `kepe`"),
+            ("keep = 1\nkeep = 2", "line 2: not valid TOML: duplicate key"),
+            (
+                "[next]\nkeep\u{a0}= 1\n",
+                "line 2: not valid TOML: it has a no-break or other special space (U+00A0)",
+            ),
+            ("# backups\nkeep: 7", "line 2: not valid TOML: it seems to be YAML"),
+        ] {
+            let error = parse_toml::<Job>(text).unwrap_err().to_string();
+            assert!(error.starts_with(expected), "{error}");
+        }
     }
 }

@@ -147,7 +147,7 @@ fn kind_of(value: &Value, table_list: bool) -> Kind {
 }
 
 /// Maps the dotted path of every value in `table` to the value, except for tables.
-pub(crate) fn flatten(table: &Table) -> BTreeMap<String, Value> {
+pub fn flatten(table: &Table) -> BTreeMap<String, Value> {
     fn walk(prefix: &str, table: &Table, into: &mut BTreeMap<String, Value>) {
         for (name, value) in table {
             let path = if prefix.is_empty() { name.clone() } else { format!("{prefix}.{name}") };
@@ -165,7 +165,7 @@ pub(crate) fn flatten(table: &Table) -> BTreeMap<String, Value> {
 }
 
 /// Sets the value at a dotted path.
-pub(crate) fn set(table: &mut Table, path: &str, value: Value) {
+pub fn set(table: &mut Table, path: &str, value: Value) {
     match path.split_once('.') {
         None => {
             table.insert(path.to_owned(), value);

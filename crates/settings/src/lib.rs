@@ -7,6 +7,8 @@
 //!
 //! Two conventions for names: a field with `bytes` in its name takes units, such as `64MiB`. A field called
 //! `directory` or `…_file` is a path, in which `~` is the home directory.
+//!
+//! Other TOML files that people edit go through [`parse_toml`], and so take the same spellings and give the same errors.
 
 mod error;
 mod file;
@@ -23,9 +25,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use error::{Origin, SettingsError, Warning};
-pub use file::FILE_BYTES_MAX;
+pub use file::{FILE_BYTES_MAX, parse_toml};
 pub use flags::{SettingsArgs, flags};
-pub use keys::{DocsError, check_docs, variable_of};
+pub use keys::{DocsError, check_docs, flatten, set, variable_of};
 pub use load::{Loaded, environment, load, load_with_warnings};
 pub use render::render;
 

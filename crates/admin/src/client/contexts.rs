@@ -138,10 +138,7 @@ impl Contexts {
             return Ok(Self::default());
         }
         let text = read_text(path, FILE_BYTES_MAX).map_err(|error| unusable(&error))?;
-        toml::from_str(&text).map_err(|error| {
-            let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
-            unusable(&format!("line {}: {}", 1 + before.matches('\n').count(), escape(error.message())))
-        })
+        evenkeel_settings::parse_toml(&text).map_err(|error| unusable(&error))
     }
 
     /// Replaces the file atomically.

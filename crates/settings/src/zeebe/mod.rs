@@ -3,7 +3,7 @@
 mod draft;
 pub(crate) mod names;
 
-use evenkeel_input::{PropertiesError, Property, line_properties, yaml_properties};
+use evenkeel_input::{LineError, Property, line_properties, yaml_properties};
 use toml::Table;
 
 use self::draft::Draft;
@@ -56,7 +56,7 @@ impl Conversion {
 ///
 /// # Errors
 /// If the text is in neither format.
-pub fn convert(text: &str, env: &[(String, String)], server: Server) -> Result<Conversion, PropertiesError> {
+pub fn convert(text: &str, env: &[(String, String)], server: Server) -> Result<Conversion, LineError> {
     let properties = if has_assignments(text) { line_properties(text)? } else { yaml_properties(text)? };
     let mut draft = Draft::new(server);
     let is_condition = |found: &&Property| {
