@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use yaml_rust2::parser::{Event, Parser};
+use yaml_rust2::scanner::TScalarStyle::Plain;
 
 /// Deepest nesting of YAML mappings and sequences.
 const DEPTH_MAX: usize = 32;
@@ -17,7 +18,7 @@ const PROPERTY_BYTES: usize = 64;
 pub struct Property {
     /// Keys and list indexes joined by dots, such as `fixed.0.nodes.1.priority`.
     pub name: String,
-    /// As written, without quotes.
+    /// As written, without quotes. YAML's null is empty, as in Spring.
     pub value: String,
     /// Counted from 1.
     pub line: usize,
@@ -118,7 +119,10 @@ impl Flattener {
         }
         let first = self.properties.len();
         match event {
-            Event::Scalar(value, _, anchor, _) => {
+            Event::Scalar(mut value, style, anchor, _) => {
+                if style == Plain && ["null", "Null", "NULL", "~"].contains(&value.as_str()) {
+                    value.clear();
+                }
                 let name = self.next_name()?;
                 self.remember(anchor, &name, first..first + 1);
                 self.push(name, value)?;
@@ -221,6 +225,13 @@ mod tests {
         ];
         assert_eq!(shown(&properties), expected);
         assert_eq!((properties[6].document, properties[7].document), (0, 1));
+    }
+
+    #[test]
+    fn null_is_empty_unless_it_is_quoted() {
+        let properties = yaml_properties("a: &n null\nb: ~\nc:\nd: *n\ne: NULL\nf: 'null'").unwrap();
+        let values: Vec<&str> = properties.iter().map(|found| found.value.as_str()).collect();
+        assert_eq!(values, ["", "", "", "", "", "null"]);
     }
 
     #[test]

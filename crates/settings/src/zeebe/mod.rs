@@ -3,10 +3,13 @@
 mod draft;
 pub(crate) mod names;
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use evenkeel_input::{LineError, Property, line_properties, yaml_properties};
 use toml::Table;
 
 use self::draft::Draft;
+use self::names::squashed;
 use crate::Settings;
 use crate::error::{SettingsError, one_line};
 use crate::keys::deserialize;
@@ -62,7 +65,7 @@ pub fn convert(text: &str, env: &[(String, String)], server: Server) -> Result<C
     let is_condition = |found: &&Property| {
         found.name.starts_with("spring.config.activate.") || found.name == "spring.profiles"
     };
-    let conditional: std::collections::BTreeSet<usize> =
+    let conditional: BTreeSet<usize> =
         properties.iter().filter(is_condition).map(|found| found.document).collect();
     let mut given = Vec::new();
     for Property { name, value, document, .. } in &properties {
@@ -78,9 +81,14 @@ pub fn convert(text: &str, env: &[(String, String)], server: Server) -> Result<C
     given.extend(variables.map(|(name, value)| (name.as_str(), value.as_str())));
     given.retain(|(name, value)| !name.is_empty() && !is_service_link(name, value));
     given.sort_by_key(|(name, _)| names::is_camundas(name));
-    for (name, value) in given {
-        match resolved(value, env) {
-            Some(value) => draft.take(name, &value),
+    let given: Vec<_> = given.into_iter().map(|(name, value)| (name, resolved(value, env))).collect();
+    // An empty value unsets its name, and so voids that name's earlier values too.
+    let empty = given.iter().enumerate().filter(|(_, (_, value))| value.as_deref() == Some(""));
+    let unset_at: BTreeMap<String, usize> = empty.map(|(at, (name, _))| (squashed(name), at)).collect();
+    for (at, (name, value)) in given.iter().enumerate() {
+        match value {
+            _ if unset_at.get(&squashed(name)) >= Some(&at) => {}
+            Some(value) => draft.take(name, value),
             None => draft.take_unreadable(name, "its placeholder cannot be resolved; write the value itself"),
         }
     }

@@ -136,7 +136,7 @@ const REBALANCE: [(&str, &str, Form); 4] = [
 ];
 
 /// A name without case and separators. A property and its environment variable give the same.
-fn squashed(name: &str) -> String {
+pub(super) fn squashed(name: &str) -> String {
     name.chars().filter(char::is_ascii_alphanumeric).map(|c| c.to_ascii_lowercase()).collect()
 }
 

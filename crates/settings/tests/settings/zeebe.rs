@@ -191,6 +191,22 @@ zeebe.broker:
 }
 
 #[test]
+fn null_is_not_set() {
+    let older = "zeebe.broker.cluster: { clusterName: shop, partitionsCount: 3 }\n";
+    for null in ["null", "~", "", "''", "${NAME:}"] {
+        let newer =
+            format!("camunda.cluster:\n  name: {null}\n  size: {null}\n  initial-contact-points: {null}\n");
+        assert_eq!(converted(&format!("{older}{newer}"), &[]), converted(older, &[]), "{null}");
+        let unset = converted(&format!("{older}---\nzeebe.broker.cluster.cluster-name: {null}"), &[]);
+        assert_eq!(
+            unset.settings["cluster"],
+            toml! { partitions = 3 replication_factor = 1 }.into(),
+            "{null}"
+        );
+    }
+}
+
+#[test]
 fn nothing_stands_in_for_an_unreadable_value() {
     for (in_file, variable, expected) in [
         ("three", None, None),
