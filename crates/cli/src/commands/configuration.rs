@@ -36,7 +36,7 @@ enum Action {
 
 #[derive(Args, Debug)]
 struct ConvertArgs {
-    /// YAML or NAME=VALUE lines; - for standard input. ZEEBE_* and CAMUNDA_CLUSTER_* variables override it
+    /// YAML, a ConfigMap with it, or NAME=VALUE lines; - for standard input. ZEEBE_* and CAMUNDA_CLUSTER_* variables override it
     file: Option<PathBuf>,
     /// Whose settings to convert
     #[arg(long = "for", value_enum, default_value_t, value_name = "SERVER")]
@@ -115,9 +115,9 @@ fn convert(args: &ConvertArgs) -> Result<(), Failure> {
     let conversion = zeebe::convert(&text.map_err(|error| unusable(&error))?, &env, args.server)
         .map_err(|error| unusable(&error))?;
     let Conversion { settings, left_out, assumptions } = &conversion;
-    if settings.is_empty() && left_out.is_empty() {
+    if !conversion.has_zeebes_settings() {
         return Err(unusable(
-            &"no setting was found; name Zeebe's application.yaml, or set its ZEEBE_* variables",
+            &"no setting of Zeebe was found; name its application.yaml, or set its ZEEBE_* variables",
         ));
     }
     let omissions: Vec<_> =

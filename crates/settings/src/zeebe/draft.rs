@@ -46,7 +46,7 @@ impl Draft {
         self.result.left_out.push((one_line(name), reason.to_string()));
     }
 
-    fn assume(&mut self, assumption: impl Into<String>) {
+    pub(super) fn assume(&mut self, assumption: impl Into<String>) {
         self.result.assumptions.push(assumption.into());
     }
 

@@ -2,10 +2,11 @@
 
 mod draft;
 pub(crate) mod names;
+mod source;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use evenkeel_input::{LineError, Property, line_properties, yaml_properties};
+use evenkeel_input::{LineError, Property};
 use toml::Table;
 
 use self::draft::Draft;
@@ -37,6 +38,11 @@ pub struct Conversion {
 }
 
 impl Conversion {
+    /// Whether any name was Zeebe's, with or without a counterpart.
+    pub fn has_zeebes_settings(&self) -> bool {
+        !self.settings.is_empty() || self.left_out.iter().any(|(name, _)| names::is_of_a_server(name))
+    }
+
     /// The settings as a server would load them.
     ///
     /// # Errors
@@ -54,14 +60,17 @@ impl Conversion {
     }
 }
 
-/// Converts `text`, which is YAML or `NAME=VALUE` lines and may be empty. As in Zeebe, variables in `env`
-/// override the file, and the names of 8.8 override older ones.
+/// Converts `text`, which is YAML, a ConfigMap around it or `NAME=VALUE` lines, and may be empty. As in Zeebe,
+/// variables in `env` override the file, and the names of 8.8 override older ones.
 ///
 /// # Errors
-/// If the text is in neither format.
+/// If the text is in none of these formats, or is the file of another program.
 pub fn convert(text: &str, env: &[(String, String)], server: Server) -> Result<Conversion, LineError> {
-    let properties = if has_assignments(text) { line_properties(text)? } else { yaml_properties(text)? };
+    let (properties, is_from_config_map) = source::properties(text, server)?;
     let mut draft = Draft::new(server);
+    if is_from_config_map {
+        draft.assume("the pods' variables override the ConfigMap, but were not read; set any ZEEBE_* or CAMUNDA_* ones for this command");
+    }
     let is_condition = |found: &&Property| {
         found.name.starts_with("spring.config.activate.") || found.name == "spring.profiles"
     };
@@ -98,12 +107,6 @@ pub fn convert(text: &str, env: &[(String, String)], server: Server) -> Result<C
 /// Whether an environment variable is meant for Zeebe's cluster.
 pub(crate) fn is_zeebe_variable(name: &str) -> bool {
     name.starts_with("ZEEBE_") || name.starts_with("CAMUNDA_CLUSTER_")
-}
-
-/// Whether the first line that says anything is `NAME=VALUE`, and not YAML's `name: value`.
-fn has_assignments(text: &str) -> bool {
-    let first = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with(['#', '!']));
-    first.and_then(|line| line.matches(['=', ':']).next()) == Some("=")
 }
 
 /// Resolves Spring's placeholders in a value, `${NAME}` and `${NAME:default}`. `None` if one is unknown or nested.

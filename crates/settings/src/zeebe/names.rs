@@ -145,6 +145,12 @@ pub(crate) fn is_camundas(name: &str) -> bool {
     squashed(name).starts_with("camunda")
 }
 
+/// Whether a broker or gateway of Zeebe may have a setting of this name.
+pub(super) fn is_of_a_server(name: &str) -> bool {
+    let name = name.to_ascii_lowercase().replace('_', ".");
+    ["zeebe.broker.", "zeebe.gateway.", "camunda."].iter().any(|start| name.starts_with(start))
+}
+
 /// The counterpart of a property or an environment variable, if it is known.
 pub(crate) fn counterpart(name: &str, server: Server) -> Option<Counterpart> {
     let name = squashed(name);

@@ -224,3 +224,44 @@ fn nothing_stands_in_for_an_unreadable_value() {
         assert!(!text.contains("replication_factor = 1"), "{text}");
     }
 }
+
+fn config_map(application: &str) -> String {
+    let application = application.replace('\n', "\n    ");
+    format!(
+        "---\nkind: ConfigMap\napiVersion: v1\ndata:\n  application.yaml: |\n    {application}\n  startup.sh: exit\n"
+    )
+}
+
+#[test]
+fn manifests_give_the_settings_of_the_servers_config_map() {
+    let broker = "zeebe:\n  broker.cluster.partitionsCount: '6'";
+    let gateway = "zeebe.gateway.network.port: 7000";
+    let manifests = [broker, "camunda.operate.database: opensearch", gateway].map(config_map).concat();
+    let list = format!(r#"{{"apiVersion": "v1", "items": [{{"data": {{"application.yml": {broker:?}}}}}]}}"#);
+    for text in [&manifests, &list] {
+        let conversion = converted(text, &[]);
+        assert_eq!(conversion.settings["cluster"]["partitions"].as_integer(), Some(6), "{text}");
+        assert_eq!(conversion.left_out, []);
+        assert!(conversion.to_toml().contains("# Check: the pods' variables override"), "{text}");
+    }
+    assert_eq!(convert(&manifests, &[], Server::Gateway).unwrap().settings, toml! { network.port = 7000 });
+}
+
+#[test]
+fn another_file_is_refused_as_what_it_seems_to_be() {
+    let broker = config_map("zeebe.broker.cluster.clusterSize: 3");
+    for (text, expected) in [
+        ("zeebe:\n  clusterSize: '3'", "line 2: it seems to be the values of Camunda's Helm chart"),
+        ("orchestration.partitionCount: '6'", "helm get manifest"),
+        ("zeebeGateway:\n  replicas: 2", "Helm chart"),
+        ("services:\n  zeebe:\n    image: camunda/zeebe", "a Compose file"),
+        ("apiVersion: apps/v1\nkind: StatefulSet", "no ConfigMap in it"),
+        (broker.repeat(2).as_str(), "a second ConfigMap"),
+        (config_map("a: 1\nb: 'open").as_str(), "in application.yaml, line 2: not valid YAML"),
+    ] {
+        let error = convert(text, &[], Server::Broker).unwrap_err().to_string();
+        assert!(error.contains(expected), "{text}: {error}");
+    }
+    assert!(!converted("listen-client-urls: http://localhost:2379", &[]).has_zeebes_settings());
+    assert!(converted("global.n: &n 2\nzeebe.broker.threads.cpuThreadCount: *n", &[]).has_zeebes_settings());
+}
