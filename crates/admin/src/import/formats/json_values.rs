@@ -10,6 +10,8 @@ use std::io::BufRead;
 use serde::de::IgnoredAny;
 
 use super::cursor::{Cursor, RECORD_BYTES_MAX, TOO_LONG, is_line_end};
+use super::doubts::AS_WRITTEN;
+use super::selection::{Format, Selection};
 use crate::import::item::{Place, ReadError, Scope, json_problem};
 
 /// Files that were joined with `cat` have byte order marks between their records.
@@ -31,6 +33,7 @@ pub struct JsonValues<R> {
     member: Option<String>,
     has_member: bool,
     is_etcd: bool,
+    as_written: bool,
     within: Within,
     /// The current value, where it begins, and how many characters precede it on its line.
     text: Vec<u8>,
@@ -42,12 +45,15 @@ pub struct JsonValues<R> {
 }
 
 impl<R: BufRead> JsonValues<R> {
-    pub fn new(input: R, is_etcd: bool, member: Option<&str>) -> Self {
+    pub fn new(input: R, selection: &Selection) -> Self {
+        let is_etcd = selection.format == Some(Format::Etcd);
+        let member = selection.records.as_deref().or(is_etcd.then_some("kvs"));
         Self {
             cursor: Cursor::new(input),
-            member: member.or(is_etcd.then_some("kvs")).map(|name| serde_json::json!(name).to_string()),
+            member: member.map(|name| serde_json::json!(name).to_string()),
             has_member: false,
             is_etcd,
+            as_written: selection.as_written,
             within: Within::File,
             text: Vec::new(),
             place: Place::line(0),
@@ -151,7 +157,14 @@ impl<R: BufRead> JsonValues<R> {
             self.within = Within::Array;
             Ok(())
         } else if !self.is_etcd || ETCD_MEMBERS.contains(&self.text.as_slice()) {
-            self.read_value()
+            let is_more = self.is_etcd && self.text == b"\"more\"";
+            self.read_value()?;
+            if is_more && self.text.starts_with(b"true") && !self.as_written {
+                let problem =
+                    "the export is incomplete, since it says \"more\": true; export again without --limit";
+                return Err(self.ends_here(&format!("{problem}, or, {AS_WRITTEN}")));
+            }
+            Ok(())
         } else {
             Err(self.ends_here(NOT_ETCD))
         }

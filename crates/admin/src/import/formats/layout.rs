@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use super::cursor::is_line_end;
+use super::doubts::AS_WRITTEN;
 use super::rows::Rows;
 use super::selection::{Format, Selection};
 use super::table::Header;
@@ -30,7 +31,7 @@ pub enum Layout {
 /// wait for more than is needed. With `is_all`, there is no more to look at, and the result is never `None`.
 pub fn detect(head: &[u8], is_all: bool, selection: &Selection) -> Result<Option<Layout>, ReadError> {
     match selection.format {
-        Some(Format::Etcd) => return Ok(Some(Layout::Etcd)),
+        Some(Format::Etcd) => return etcd(head, is_all, selection),
         Some(Format::Json | Format::Consul | Format::Evenkeel) => return Ok(Some(Layout::Json)),
         _ if selection.records.is_some() => return Ok(Some(Layout::Json)),
         Some(Format::Csv | Format::Tsv) | None => {}
@@ -41,7 +42,7 @@ pub fn detect(head: &[u8], is_all: bool, selection: &Selection) -> Result<Option
     }
     if selection.format.is_none() && matches!(start[..], [b'{', ..] | [b'[', b'{' | b']', ..]) {
         return Ok(match selection.key {
-            None if start == ETCD_START => Some(Layout::Etcd),
+            None if start == ETCD_START => etcd(head, is_all, selection)?,
             None if ETCD_START.starts_with(&start) && !is_all => None,
             _ => Some(Layout::Json),
         });
@@ -65,6 +66,21 @@ pub fn detect(head: &[u8], is_all: bool, selection: &Selection) -> Result<Option
         return Ok(Some(Layout::Json));
     }
     if is_all { Err(no_header(head, &rows, selection)) } else { Ok(None) }
+}
+
+/// etcd leaves an empty value out, so only the lack of any value shows an export of keys. That must be known before the
+/// first record, since a pipe's records overwrite the stored values as they arrive. Base64 has no quotes.
+fn etcd(head: &[u8], is_all: bool, selection: &Selection) -> Result<Option<Layout>, ReadError> {
+    let has = |name: &[u8]| head.windows(name.len()).any(|found| found == name);
+    if selection.as_written || has(b"\"value\"") || is_all && !has(b"\"key\"") {
+        return Ok(Some(Layout::Etcd));
+    }
+    let problem = "its keys have no values; export again without --keys-only";
+    if is_all {
+        Err(ReadError::new(Scope::Input, format_args!("{problem}, or, {AS_WRITTEN}")))
+    } else {
+        Ok(None)
+    }
 }
 
 /// The first row with the key's column, unless that is a title and a better header follows.

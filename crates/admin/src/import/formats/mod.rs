@@ -74,11 +74,11 @@ impl Reader {
                 Source::Table(Box::new(Table::new(input, header, titles, selection)?))
             }
             Layout::Json | Layout::Etcd => {
-                let is_etcd = matches!(layout, Layout::Etcd);
-                let format = if is_etcd { Some(Format::Etcd) } else { selection.format };
+                let format =
+                    if matches!(layout, Layout::Etcd) { Some(Format::Etcd) } else { selection.format };
                 let selection = Selection { format, ..selection.clone() };
                 Source::Json(Box::new(Json {
-                    values: JsonValues::new(input, is_etcd, selection.records.as_deref()),
+                    values: JsonValues::new(input, &selection),
                     selection,
                     is_first: true,
                     has_seen_expiry: false,

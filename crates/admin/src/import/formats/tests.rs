@@ -176,6 +176,35 @@ fn exports_give_their_own_keys_and_values() {
 }
 
 #[test]
+fn a_partial_export_of_etcd_needs_a_flag() {
+    let export = |rest: &str| {
+        format!(r#"{{"header":{{"cluster_id":1}},"kvs":[{{"key":"YQ=="}},{{"key":"Yg=="{rest}}}"#)
+    };
+    let whole = export(r#","value":"MQ=="}],"more":false,"count":2"#);
+    let limited = export(r#","value":"MQ=="}],"more":true,"count":6"#);
+    for format in [None, Some(Format::Etcd)] {
+        let read = |text: &str, as_written| {
+            read_with(text, &Selection { format, as_written, ..Selection::default() })
+        };
+        assert_eq!(read(&whole, false), ["a=", "b=1"]);
+        for text in [
+            limited.clone(),
+            limited.replace(',', ",\r\n  ").replace(':', ": "),
+            format!("{limited}\n{whole}"),
+        ] {
+            let last = read(&text, false).pop().unwrap();
+            assert!(last.starts_with("Input ") && last.contains("without --limit"), "{text}: {last}");
+        }
+        assert_eq!(read(&limited, true), ["a=", "b=1"]);
+        // No record comes before the refusal.
+        let keys = export(r#"}],"count":2"#);
+        assert!(read(&keys, false)[0].starts_with("Input its keys have no values"));
+        assert_eq!(read(&keys, true), ["a=", "b="]);
+        assert_eq!(read(r#"{"header":{"cluster_id":1}}"#, false), [""; 0]);
+    }
+}
+
+#[test]
 fn tables_are_read_as_spreadsheets_save_them() {
     for text in [
         "id,name\n007,Zoë\nb,\n",
@@ -413,7 +442,7 @@ fn a_title_with_the_keys_name_yields_only_to_a_better_header() {
 #[test]
 fn a_ttl_is_kept_or_its_loss_is_reported() {
     let own = r#"{"key":"a","partitionId":1,"ttlMs":5000,"value":"1","version":1}"#;
-    let etcd = r#"{"header":{"cluster_id":1},"kvs":[{"key":"YQ==","lease":7}]}"#;
+    let etcd = r#"{"header":{"cluster_id":1},"kvs":[{"key":"YQ==","value":"MQ==","lease":7}]}"#;
     for (text, selection, ttl_ms, said) in [
         (own, Selection::default(), 5_000, "keep their TTLs"),
         (own, field("key", "value"), 0, "become permanent"),

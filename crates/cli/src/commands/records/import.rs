@@ -43,7 +43,7 @@ pub struct ImportArgs {
     /// Read the quotes in a table as text
     #[arg(long)]
     no_quotes: bool,
-    /// Keep spaces around keys, and accept rows that look like totals, notes or mistakes
+    /// Keep spaces around keys, and accept partial exports and rows that look like totals, notes or mistakes
     #[arg(long)]
     as_written: bool,
     /// Check the file and show how its first records are read; needs no cluster
