@@ -45,11 +45,11 @@ impl<'a> Object<'a> {
     /// The store whose exports have such objects.
     pub fn origin(&self) -> Option<Format> {
         let has_key = self.has("key") || self.has("keyBase64");
-        if self.has("header") && self.has("kvs") {
+        let is_number = |name| self.find(name).is_some_and(|given| given.parse::<u64>().is_ok());
+        if (self.has("header") && self.has("kvs")) || (has_key && self.has("mod_revision")) {
             Some(Format::Etcd)
-        } else if has_key
-            && self.find("flags").is_some_and(|flags| flags.parse::<u64>().is_ok())
-            && self.has("value")
+        } else if (has_key && self.has("value") && is_number("flags"))
+            || (self.has("Key") && self.has("Value") && is_number("Flags"))
         {
             Some(Format::Consul)
         } else if (has_key && self.has("partitionId") && self.has("version")) || self.is_list_cursor() {
@@ -90,10 +90,11 @@ impl<'a> Object<'a> {
         Ok((self.decoded("key")?, value))
     }
 
-    /// Consul encodes only the value.
+    /// Consul encodes only the value. Its HTTP API begins the names with capitals.
     pub fn of_consul(&self) -> Pair {
-        let value = if self.require("value")? == "null" { Bytes::new() } else { self.decoded("value")? };
-        Ok((self.string("key")?.into(), value))
+        let (key, value) = if self.has("Key") { ("Key", "Value") } else { ("key", "value") };
+        let value = if self.require(value)? == "null" { Bytes::new() } else { self.decoded(value)? };
+        Ok((self.string(key)?.into(), value))
     }
 
     /// `evenkeel list` encodes only what is not text.
@@ -122,6 +123,7 @@ impl<'a> Object<'a> {
         let is_set = |name| self.find(name).is_some_and(|given| !["null", "0", "\"\""].contains(&given));
         match format {
             Some(Format::Etcd) => is_set("lease"),
+            Some(Format::Consul) => is_set("Session"),
             Some(Format::Evenkeel) => is_set("ttlMs"),
             _ => is_set("ttlMs") && self.origin() == Some(Format::Evenkeel),
         }

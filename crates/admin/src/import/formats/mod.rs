@@ -156,8 +156,10 @@ impl Json {
                 (Some(Format::Evenkeel), _) => object.of_evenkeel(),
                 (_, Some(key)) => object.select(key, self.selection.value.as_deref()),
                 (_, None) => {
-                    let problem =
-                        format!("name the key's field with --key; {place} has {}", object.field_list());
+                    let consul =
+                        ". If the values are in Base64, as in Consul's files, pass --format consul instead";
+                    let (fields, consul) = (object.field_list(), object.of_consul().map_or("", |_| consul));
+                    let problem = format!("name the key's field with --key; {place} has {fields}{consul}");
                     return Err(ReadError::new(Scope::Flags, problem));
                 }
             };
@@ -181,10 +183,8 @@ impl Json {
                 self.has_seen_expiry = true;
                 remarks.push(match self.selection.format {
                     Some(Format::Evenkeel) => format!("{place}: records keep their TTLs, which start anew"),
-                    Some(Format::Etcd) => {
-                        format!(
-                            "{place}: records with a lease become permanent, since the export has no TTLs"
-                        )
+                    Some(Format::Etcd | Format::Consul) => {
+                        format!("{place}: records with a lease or session become permanent")
                     }
                     _ => format!("{place}: records with a TTL become permanent; without --key they keep it"),
                 });
@@ -201,17 +201,24 @@ fn recognise(first: &Object<'_>, selection: &mut Selection) -> Result<Option<Str
         return Err(ReadError::new(Scope::Input, "it is a backup; load it with `evenkeel restore FILE`"));
     }
     let (None, Some(origin)) = (selection.format, first.origin()) else { return Ok(None) };
-    let advice = format!("--format {origin}, without --key, imports its keys and values");
     match (origin, &selection.key) {
         // Its records are inside this object, and are only streamed if the format is known beforehand.
-        (Format::Etcd, key) if key.as_ref().is_none_or(|key| first.select(key, None).is_err()) => {
-            Err(ReadError::new(Scope::Flags, format_args!("it is an export of etcd; {advice}")))
+        (Format::Etcd, key)
+            if first.find("kvs").is_some()
+                && key.as_ref().is_none_or(|key| first.select(key, None).is_err()) =>
+        {
+            Err(ReadError::new(
+                Scope::Flags,
+                "it is an export of etcd; --format etcd, without --key, imports its keys and values",
+            ))
         }
         (_, None) => {
             selection.format = Some(origin);
             Ok(None)
         }
         (Format::Evenkeel, Some(_)) if selection.value.is_some() => Ok(None),
-        (_, Some(_)) => Ok(Some(format!("this looks like an export, but is read as plain JSON; {advice}"))),
+        (_, Some(_)) => Ok(Some(format!(
+            "this looks like an export of {origin}, but is read as plain JSON; without --key, its own keys and values are decoded"
+        ))),
     }
 }

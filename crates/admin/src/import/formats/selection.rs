@@ -21,7 +21,7 @@ pub enum Format {
     Tsv,
     /// The output of `etcdctl get -w json`
     Etcd,
-    /// The output of `consul kv export`
+    /// The output of `consul kv export`, or of Consul's `GET /v1/kv/?recurse`
     Consul,
     /// The output of `evenkeel list --output json`
     Evenkeel,

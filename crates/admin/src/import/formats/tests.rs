@@ -171,8 +171,24 @@ fn exports_give_their_own_keys_and_values() {
         as_format(r#"{"event":"delete","key":"a","value":""}"#, Format::Evenkeel)[0].starts_with("Record ")
     );
     assert!(read(&etcd)[0].starts_with("Flags it is an export of etcd; --format etcd"));
-    assert!(remark(own, "key").unwrap().contains("--format evenkeel"));
-    assert!(remark(consul, "key").unwrap().contains("--format consul"));
+    assert!(remark(own, "key").unwrap().contains("an export of evenkeel"));
+    assert!(remark(consul, "key").unwrap().contains("an export of consul"));
+}
+
+#[test]
+fn base64_of_other_stores_is_decoded_or_named() {
+    let over_http = r#"[{"LockIndex":0,"Key":"a/","Flags":0,"Value":null,"CreateIndex":4,"ModifyIndex":4},
+        {"LockIndex":0,"Key":"a/b","Flags":0,"Value":"Z3JlZW4=","CreateIndex":5,"ModifyIndex":5}]"#;
+    let only_kvs = r#"[{"key":"YS8=","mod_revision":2},{"key":"YS9i","mod_revision":3,"value":"Z3JlZW4="}]"#;
+    for (text, key, store) in [(over_http, "Key", "consul"), (only_kvs, "key", "etcd")] {
+        assert_eq!(read_with(text, &Selection::default()), ["a/=", "a/b=green"]);
+        assert!(remark(text, key).unwrap().contains(store));
+    }
+    let without_flags = r#"[{"key":"a/b","value":"Z3JlZW4="}]"#;
+    assert!(read_with(without_flags, &Selection::default())[0].contains("--format consul"));
+    let consul = Selection { format: Some(Format::Consul), ..Selection::default() };
+    assert_eq!(read_with(without_flags, &consul), ["a/b=green"]);
+    assert!(!read_with(r#"{"key":"a/b","value":"green"}"#, &Selection::default())[0].contains("consul"));
 }
 
 #[test]
@@ -447,6 +463,12 @@ fn a_ttl_is_kept_or_its_loss_is_reported() {
         (own, Selection::default(), 5_000, "keep their TTLs"),
         (own, field("key", "value"), 0, "become permanent"),
         (etcd, Selection::default(), 0, "become permanent"),
+        (
+            r#"[{"Key":"a","Flags":0,"Value":null,"Session":"7"}]"#,
+            Selection::default(),
+            0,
+            "become permanent",
+        ),
     ] {
         let mut reader = Reader::new(text.as_bytes(), &selection).unwrap();
         assert_eq!(reader.next().unwrap().unwrap().ttl_ms, ttl_ms);
