@@ -16,6 +16,8 @@ use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use prost::Message;
 use prost_types::FileDescriptorProto;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tonic::body::Body;
 use tonic::codec::CompressionEncoding::Gzip;
@@ -310,6 +312,51 @@ async fn too_many_anonymous_errors_close_the_connection() {
         health.clone().check(HealthCheckRequest::default()).await.is_ok()
     })
     .await;
+    harness.stop().await;
+}
+
+/// Google's load balancers send one after each message.
+#[tokio::test]
+async fn empty_data_frames_do_not_end_a_connection() {
+    const DATA: u8 = 0;
+    const HEADERS: u8 = 1;
+    const SETTINGS: u8 = 4;
+    const GOAWAY: u8 = 7;
+    const END_STREAM: u8 = 1;
+    const END_HEADERS: u8 = 4;
+    let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
+        [&[0, 0, payload.len() as u8, kind, flags][..], &stream.to_be_bytes(), payload].concat()
+    };
+    let literal = |(name, value): (&str, &str)| {
+        [&[0, name.len() as u8], name.as_bytes(), &[value.len() as u8], value.as_bytes()].concat()
+    };
+    let fields = [(":method", "POST"), (":scheme", "http"), (":authority", "localhost"), (":path", CHECK)];
+    let fields = fields.map(literal).concat();
+    let harness = Harness::on_sockets(1).await;
+    let mut peer = TcpStream::connect(harness.addresses.grpc).await.unwrap();
+    peer.write_all(&[&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(SETTINGS, 0, 0, &[])].concat())
+        .await
+        .unwrap();
+    for stream in (1..300).step_by(2) {
+        let call = [
+            frame(HEADERS, END_HEADERS, stream, &fields),
+            frame(DATA, 0, stream, &[0; 5]),
+            frame(DATA, 0, stream, &[]),
+            frame(DATA, END_STREAM, stream, &[]),
+        ];
+        peer.write_all(&call.concat()).await.unwrap();
+        loop {
+            let mut head = [0; 9];
+            peer.read_exact(&mut head).await.unwrap();
+            let mut payload = vec![0; usize::from(u16::from_be_bytes([head[1], head[2]]))];
+            peer.read_exact(&mut payload).await.unwrap();
+            assert_ne!(head[3], GOAWAY, "at stream {stream}: {}", String::from_utf8_lossy(&payload));
+            if head[3] == DATA {
+                break;
+            }
+        }
+    }
+    drop(peer);
     harness.stop().await;
 }
 
