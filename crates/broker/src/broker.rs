@@ -119,7 +119,8 @@ async fn bind_and_serve(
     // Bootstrapping brokers wait for any broker that accepts connections. So this one does not
     // listen until it is clear that it can start.
     let grpc = grpc.listen().map_err(refused("network.port", port))?;
-    let mut incoming = Box::pin(Connections::new(grpc, CONNECTIONS_MAX).http2(security.peers()));
+    let mut incoming =
+        Box::pin(Connections::new(grpc, CONNECTIONS_MAX).http2(security.peers(), std::future::pending()));
     let arriving = Box::pin(local.arrive(&options, &seeds));
     let Arrival { data, map, claim } = tokio::select! {
         biased;

@@ -9,10 +9,10 @@ pub(crate) const WRITE_STREAM: &str = "/evenkeel.v1.Records/WriteStream";
 const PATH_PREFIX: &str = "/evenkeel.";
 
 /// How a call is admitted, apart from its role.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    /// Refused by its header while too many calls are in flight. Metrics count it under this name.
-    Bounded(&'static str),
+    /// Refused by its header while too many calls are in flight.
+    Bounded,
     /// Its credentials are checked again as it goes on, and its request takes from the budget of streams.
     StaysOpen,
     /// Only its handler limits it.
@@ -21,17 +21,17 @@ enum Kind {
 
 /// Every method of the public packages.
 const METHODS: [(&str, Need, Kind); 40] = [
-    ("v1.Records/Put", Need::Keyed(Role::Write), Kind::Bounded("Put")),
-    ("v1.Records/Get", Need::Keyed(Role::Read), Kind::Bounded("Get")),
-    ("v1.Records/Delete", Need::Keyed(Role::Write), Kind::Bounded("Delete")),
-    ("v1.Records/Batch", Need::Keyed(Role::Write), Kind::Bounded("Batch")),
+    ("v1.Records/Put", Need::Keyed(Role::Write), Kind::Bounded),
+    ("v1.Records/Get", Need::Keyed(Role::Read), Kind::Bounded),
+    ("v1.Records/Delete", Need::Keyed(Role::Write), Kind::Bounded),
+    ("v1.Records/Batch", Need::Keyed(Role::Write), Kind::Bounded),
     ("v1.Records/WriteStream", Need::Keyed(Role::Write), Kind::StaysOpen),
-    ("v1.Records/List", Need::Keyed(Role::Read), Kind::Bounded("List")),
+    ("v1.Records/List", Need::Keyed(Role::Read), Kind::Bounded),
     ("v1.Records/Watch", Need::Keyed(Role::Read), Kind::StaysOpen),
     ("v1.Pools/Join", Need::Keyed(Role::Write), Kind::Plain),
     ("v1.Pools/Heartbeat", Need::Keyed(Role::Write), Kind::Plain),
     ("v2.Pools/ReportFailure", Need::Keyed(Role::Write), Kind::Plain),
-    ("v1.Pools/Write", Need::Keyed(Role::Write), Kind::Bounded("Batch")),
+    ("v1.Pools/Write", Need::Keyed(Role::Write), Kind::Bounded),
     ("v1.Pools/RaiseFence", Need::Keyed(Role::Write), Kind::Plain),
     ("v1.Pools/AwaitAssignment", Need::Keyed(Role::Read), Kind::Plain),
     ("v1.Pools/WatchPool", Need::Keyed(Role::Read), Kind::StaysOpen),
@@ -50,19 +50,19 @@ const METHODS: [(&str, Need, Kind); 40] = [
     ("v3.Backups/EndRestore", Need::Role(Role::Write), Kind::Plain),
     ("v2.Records/RaiseTokens", Need::Role(Role::Write), Kind::Plain),
     ("v2.Records/Colocate", Need::Role(Role::Operate), Kind::Plain),
-    ("v2.Records/Write", Need::Keyed(Role::Write), Kind::Bounded("Batch")),
-    ("v2.Records/Get", Need::Keyed(Role::Read), Kind::Bounded("Get")),
-    ("v2.Records/List", Need::Keyed(Role::Read), Kind::Bounded("List")),
+    ("v2.Records/Write", Need::Keyed(Role::Write), Kind::Bounded),
+    ("v2.Records/Get", Need::Keyed(Role::Read), Kind::Bounded),
+    ("v2.Records/List", Need::Keyed(Role::Read), Kind::Bounded),
     ("v2.Records/Watch", Need::Keyed(Role::Read), Kind::StaysOpen),
     // Its handler requires `write` unless the batch only reads.
-    ("v3.Records/Write", Need::Keyed(Role::Read), Kind::Bounded("Batch")),
-    ("v3.Records/List", Need::Keyed(Role::Read), Kind::Bounded("List")),
+    ("v3.Records/Write", Need::Keyed(Role::Read), Kind::Bounded),
+    ("v3.Records/List", Need::Keyed(Role::Read), Kind::Bounded),
     ("v3.Records/Watch", Need::Keyed(Role::Read), Kind::StaysOpen),
-    ("v3.Records/Renew", Need::Keyed(Role::Write), Kind::Bounded("Batch")),
-    ("v3.Records/Release", Need::Keyed(Role::Write), Kind::Bounded("Batch")),
-    ("v3.Elections/Campaign", Need::Keyed(Role::Write), Kind::Bounded("Batch")),
-    ("v3.Elections/Proclaim", Need::Keyed(Role::Write), Kind::Bounded("Batch")),
-    ("v3.Elections/Resign", Need::Keyed(Role::Write), Kind::Bounded("Batch")),
+    ("v3.Records/Renew", Need::Keyed(Role::Write), Kind::Bounded),
+    ("v3.Records/Release", Need::Keyed(Role::Write), Kind::Bounded),
+    ("v3.Elections/Campaign", Need::Keyed(Role::Write), Kind::Bounded),
+    ("v3.Elections/Proclaim", Need::Keyed(Role::Write), Kind::Bounded),
+    ("v3.Elections/Resign", Need::Keyed(Role::Write), Kind::Bounded),
     ("v3.Elections/Observe", Need::Keyed(Role::Read), Kind::StaysOpen),
 ];
 
@@ -86,17 +86,17 @@ pub(crate) fn grpc_need(path: &str) -> Need {
 
 /// Whether a call stays open, and has its credentials checked again as it goes on.
 pub(crate) fn stays_open(path: &str) -> bool {
-    path.strip_prefix(PATH_PREFIX).is_some_and(|method| {
-        METHODS.iter().any(|(name, _, kind)| matches!(kind, Kind::StaysOpen) && *name == method)
-    })
+    is_of_kind(path, Kind::StaysOpen)
 }
 
-/// The calls that are refused by their header under overload: the path of each, and its name in metrics.
-pub(crate) fn bounded_calls() -> impl Iterator<Item = (String, &'static str)> {
-    METHODS.into_iter().filter_map(|(name, _, kind)| match kind {
-        Kind::Bounded(counted_as) => Some((format!("{PATH_PREFIX}{name}"), counted_as)),
-        Kind::StaysOpen | Kind::Plain => None,
-    })
+/// Whether a call is refused by its header under overload.
+pub(crate) fn is_bounded(path: &str) -> bool {
+    is_of_kind(path, Kind::Bounded)
+}
+
+fn is_of_kind(path: &str, wanted: Kind) -> bool {
+    let method = path.strip_prefix(PATH_PREFIX);
+    METHODS.iter().any(|(name, _, kind)| *kind == wanted && Some(*name) == method)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use evenkeel_protocol::Dialer;
 use evenkeel_server::embedded_gateway::{EmbeddedGateway, Offer};
-use evenkeel_server::http::Connections;
+use evenkeel_server::http::{Connections, behind_checks, serve, serve_checked};
 use evenkeel_server::supervision::Progress;
 use evenkeel_transport::{Security, may_be_replaced};
 use futures::FutureExt;
@@ -21,7 +21,7 @@ use crate::control_plane::ControlPlane;
 use crate::credentials::{Exchange, own_address};
 use crate::grpc_server;
 use crate::health::report_health;
-use crate::http::{HttpState, api_routes, monitoring_routes};
+use crate::http::{HttpState, api_routes, count_request, http_need, monitoring_routes};
 use crate::memory::Memory;
 use crate::metric_definitions::{self, RecorderError, install_recorder, run_upkeep};
 use crate::options::{Options, OptionsError, bound};
@@ -29,6 +29,10 @@ use crate::wiring::Wired;
 
 /// How long requests in flight may take once the gateway has been asked to stop.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a stopping gateway keeps idle connections to its API port, which a proxy may be about to use. Within this
+/// time `deploy/nginx.conf` has closed them, and `deploy/haproxy.cfg` has noticed that the gateway is not ready.
+const IDLE_LINGER: Duration = Duration::from_secs(2);
 
 /// An embedded gateway leaves the other parts of the memory to its broker.
 const EMBEDDED_MEMORY_PARTS: u64 = 4;
@@ -208,8 +212,8 @@ impl Gateway {
         self.addresses
     }
 
-    /// Serves until `shutdown`. Then it reports NOT_SERVING, goes on for `network.leave_delay`, and stops:
-    /// requests in flight finish and the audit is stored, within 10 s at most.
+    /// Serves until `shutdown`. Then it reports NOT_SERVING, goes on for `network.leave_delay`, and ends its
+    /// HTTP connections. Then it stops: requests in flight finish and the audit is stored, within 10 s at most.
     ///
     /// # Errors
     /// If metrics or reflection cannot be set up, or the gRPC server fails.
@@ -253,8 +257,8 @@ impl Gateway {
         wired.background.spawn_on(exchange.task(may_serve.clone()), &control);
 
         let routes = grpc_server::routes(&wired, &health, options.message_bytes_max(), &stopping)?;
-        let connections =
-            Connections::new(grpc, bound(options.limits.connections_max)).http2(security.grpc());
+        let connections = Connections::new(grpc, bound(options.limits.connections_max))
+            .http2(security.grpc(), stopping.clone().cancelled_owned());
         let grpc = grpc_server::serve(
             routes,
             connections,
@@ -262,26 +266,23 @@ impl Gateway {
             wired.router.isolation.clone(),
             stopping.clone(),
         );
-        let http = |listener, routes, until: &CancellationToken| {
-            let (names, security, until) = (names.clone(), security.clone(), until.clone().cancelled_owned());
-            evenkeel_server::http::serve(
-                listener,
-                names,
-                security,
-                crate::http::http_need,
-                memory.bodies,
-                routes,
-                until,
-            )
-        };
+        let (is_loopback, closing) = (addresses.api.ip().is_loopback(), stopping.child_token());
+        let routes = api_routes(wired.http.clone());
+        let routes =
+            behind_checks(routes, memory.bodies, security.guard(), http_need, is_loopback, names.clone());
+        let respond = move |request| count_request(routes.clone(), request);
+        let api =
+            serve_checked(api, security.http(), respond, IDLE_LINGER, closing.clone().cancelled_owned())
+                .map(Ok);
         let mut serving = JoinSet::new();
-        let api = http(api, api_routes(wired.http.clone()), &stopping).map(Ok);
         serving.spawn(may_serve.clone().cancelled_owned().then(|()| grpc));
         serving.spawn_on(may_serve.cancelled_owned().then(|()| api), &control);
         let stop_monitoring = CancellationToken::new();
         let monitoring = match monitoring {
             Monitoring::Own(listener) => {
-                Some(control.spawn(http(listener, monitoring_routes(wired.http.clone()), &stop_monitoring)))
+                let (routes, until) =
+                    (monitoring_routes(wired.http.clone()), stop_monitoring.clone().cancelled_owned());
+                Some(control.spawn(serve(listener, names, security, http_need, memory.bodies, routes, until)))
             }
             Monitoring::OfBroker(embedded) => {
                 embedded.offer(offer(wired.http.clone(), control.clone()));
@@ -304,8 +305,11 @@ impl Gateway {
             );
             tokio::time::sleep(delay).await;
         }
+        // Before anything else stops, so that the last request of each connection is served like any other.
+        closing.cancel();
+        let ended = tokio::time::timeout(IDLE_LINGER, serving.join_next()).await.ok().flatten();
         let stopped = Servers { serving, stopping, monitoring, stop_monitoring }.stop(&wired).await;
-        Ok(failed.and_then(Result::ok).unwrap_or(Ok(())).and(stopped)?)
+        Ok(failed.or(ended).and_then(Result::ok).unwrap_or(Ok(())).and(stopped)?)
     }
 }
 

@@ -26,8 +26,7 @@ use tonic::transport::server::Connected;
 use tonic::{Request, Status};
 use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::HealthReporter;
-use tower::util::MapResponseLayer;
-use tower::{Service, service_fn};
+use tower::{Layer, Service, service_fn};
 
 use crate::admission::budget::Budget;
 use crate::admission::ingress::{Ingress, READ_AHEAD_BYTES};
@@ -39,6 +38,7 @@ use crate::isolation::Isolation;
 use crate::memory::{STREAM_WINDOW_BYTES, WRITE_STREAMS_MAX};
 use crate::reconnects::Reconnects;
 use crate::records::service::RecordsService;
+use crate::request_counts::Count;
 use crate::topology::service::TopologyService;
 use crate::tracked_io::TrackedIo;
 use crate::wiring::Wired;
@@ -132,7 +132,7 @@ pub(crate) fn routes(
         .add_service(BodyLimiter::new(GatewayServer::new(topology()), bodies, SMALL_REQUEST_BYTES_MAX)))
 }
 
-/// Serves until `stopping`, and then until the calls in flight have ended.
+/// Serves until `stopping`, and then until the calls in flight have ended. `connections` must end after `stopping`.
 pub(crate) async fn serve<IO>(
     routes: Routes,
     connections: impl Stream<Item = io::Result<IO>>,
@@ -143,18 +143,16 @@ pub(crate) async fn serve<IO>(
 where
     IO: AsyncRead + AsyncWrite + Connected<ConnectInfo = Arc<Connection>> + Unpin + Send + 'static,
 {
-    let mut connections = Box::pin(connections.take_until(stopping.clone().cancelled_owned()));
-    let routes = routes.prepare();
+    let mut connections = Box::pin(connections);
+    let guard = GrpcGuard::new(security.guard(), access::grpc_need).with_admissions(access::stays_open);
+    let routes = guard.layer(TraceLayer::new(trace_names::grpc).layer(routes.prepare()));
     let server = Server::builder()
         .max_concurrent_streams(Some(STREAMS_PER_CONNECTION_MAX))
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .http2_keepalive_interval(Some(KEEPALIVE))
         .http2_keepalive_timeout(Some(KEEPALIVE))
-        .http2_max_pending_accept_reset_streams(Some(RESET_STREAMS_MAX))
-        .layer(MapResponseLayer::new(grpc_errors::finish))
-        .layer(GrpcGuard::new(security.guard(), access::grpc_need).with_admissions(access::stays_open))
-        .layer(TraceLayer::new(trace_names::grpc));
+        .http2_max_pending_accept_reset_streams(Some(RESET_STREAMS_MAX));
     let (reconnects, mut servers) = (Reconnects::new(isolation), JoinSet::new());
     let (read_ahead, gate) = (Budget::new(READ_AHEAD_BYTES), ReadGate::default());
     // tonic sends GOAWAY only to all connections of a server at once, so each connection gets its own.
@@ -169,12 +167,19 @@ where
         let only = stream::iter([io::Result::Ok(TrackedIo::new(io, over.clone()))]).chain(stream::pending());
         let (caller, mut routes) = (Arc::clone(&peer), routes.clone());
         let service = service_fn(move |mut request: http::Request<Body>| {
-            request.extensions_mut().insert(turn.begin_call());
+            let arrived = turn.begin_call();
+            let count = Count::of_grpc(&request, arrived.at);
+            request.extensions_mut().insert(arrived);
             request.extensions_mut().insert(Arc::clone(&turn));
             let call = caller.begin_call(request.headers());
-            routes.call(request).inspect_ok(|response| call.end(response.headers()))
+            routes.call(request).map_ok(|response| {
+                call.end(response.headers());
+                count.until_status(grpc_errors::finish(response))
+            })
         });
         let go_away = async move {
+            // Lets tonic take the connection first. It would drop one that arrives after `stopping`.
+            tokio::task::yield_now().await;
             over.run_until_cancelled(peer.sent_away()).await;
         };
         servers.spawn(server.clone().serve_with_incoming_shutdown(service, only, go_away));

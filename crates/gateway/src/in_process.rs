@@ -8,7 +8,7 @@ use evenkeel_protocol::v1::pools_server::Pools;
 use evenkeel_protocol::v1::records_server::Records;
 use evenkeel_server::supervision::Progress;
 use evenkeel_transport::{Connection, Security};
-use futures::Stream;
+use futures::{Stream, StreamExt};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;
@@ -82,7 +82,7 @@ impl InProcess {
         let mut serving = JoinSet::new();
         serving.spawn(grpc_server::serve(
             routes,
-            connections,
+            connections.take_until(stopping.clone().cancelled_owned()),
             security,
             wired.router.isolation.clone(),
             stopping.clone(),

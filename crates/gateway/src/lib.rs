@@ -14,6 +14,7 @@
 //! | `backups`, `pools`, `records`, `topology` | The gRPC services, routing and replay |
 //! | `links` | Connections and streams to brokers |
 //! | `reconnects`, `isolation`, `stale_readers` | Send clients away while the gateway is cut off |
+//! | `request_counts` | Counts each request once |
 //! | `admission` | Budgets and request limits |
 //! | `options`, `memory`, `refusals` | Settings, the sizes of the budgets, errors |
 
@@ -48,6 +49,7 @@ mod reconnects;
 mod records;
 mod records_json;
 mod refusals;
+mod request_counts;
 mod rights;
 mod stale_readers;
 mod topology;

@@ -1,6 +1,6 @@
 //! Every metric of a gateway, with its help text, and the process's only recorder.
 
-use std::sync::OnceLock;
+use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
 
 use evenkeel_api::Open;
@@ -18,6 +18,8 @@ evenkeel_protocol::metric_table! {
     gauge PARTITION_ROLES = "zeebe_gateway_topology_partition_roles",
         "Role of a broker's replica as the gateway sees it: 0 inactive, 1 follower, 2 candidate, 3 leader";
     counter REQUESTS = "evenkeel_gateway_requests_total", "Completed requests, by method and gRPC status";
+    counter FAILED_REQUESTS = "evenkeel_gateway_failed_requests_total",
+        "Requests that failed, by gRPC status. Every series exists from the start, so a rate shows the first failure";
     histogram REQUEST_SECONDS = "evenkeel_gateway_request_seconds",
         "Time from a request's arrival to its response, parking included", &REQUEST_SECONDS_BUCKETS;
     gauge PARKED = "evenkeel_gateway_parked_requests", "Requests that wait for a partition's leader";
@@ -86,6 +88,7 @@ fn install() -> Result<PrometheusHandle, metrics_exporter_prometheus::BuildError
     gauge!(PARKED).set(0.0);
     fenced_writes().absolute(0);
     shed().absolute(0);
+    LazyLock::force(&METHODS);
     Ok(handle)
 }
 
@@ -188,6 +191,14 @@ pub(crate) fn broker_drained(broker: NodeId) -> Gauge {
 
 /// The number of gRPC status codes.
 const CODES: usize = 17;
+/// For requests that wait by design, and for those of operators and tools. They are not timed.
+pub(crate) const OTHER_METHOD: &str = "Other";
+
+static METHODS: LazyLock<Vec<MethodMetrics>> = LazyLock::new(|| {
+    let named = "Batch Get Put Delete WriteStream List Watch Cut Join Heartbeat WatchPool RaiseFence Topology \
+                 WatchTopology RecordBackup";
+    [OTHER_METHOD].into_iter().chain(named.split(' ')).map(MethodMetrics::new).collect()
+});
 
 /// One method's requests. Looks up its series only once, since every request passes here.
 pub(crate) struct MethodMetrics {
@@ -195,18 +206,32 @@ pub(crate) struct MethodMetrics {
     seconds: Histogram,
     /// For the console's charts.
     latency: Option<&'static latency::Histogram>,
+    /// Created on first use. All pairs of a method and a status would be a third of a scrape.
     by_code: [OnceLock<Counter>; CODES],
+    /// By code, and shared by all methods.
+    failed: [Option<Counter>; CODES],
 }
 
 impl MethodMetrics {
+    /// Those of [`OTHER_METHOD`] if the method has none of its own.
+    pub(crate) fn of(method: &str) -> &'static Self {
+        METHODS.iter().find(|known| known.method == method).unwrap_or(&METHODS[0])
+    }
+
     pub(crate) fn new(method: &'static str) -> Self {
-        let seconds = histogram!(REQUEST_SECONDS, "method" => method);
+        let seconds = match method {
+            OTHER_METHOD => Histogram::noop(),
+            _ => histogram!(REQUEST_SECONDS, "method" => method),
+        };
         let latency = match method {
             "Put" | "Delete" | "Batch" | "WriteStream" => Some(&latency::WRITES),
             "Get" => Some(&latency::READS),
             _ => None,
         };
-        Self { method, seconds, latency, by_code: std::array::from_fn(|_| OnceLock::new()) }
+        let failed = std::array::from_fn(|code| {
+            (code > 0).then(|| counter!(FAILED_REQUESTS, "status" => code_name(Code::from_i32(code as i32))))
+        });
+        Self { method, seconds, latency, by_code: Default::default(), failed }
     }
 
     pub(crate) fn record(&self, code: Code, took: Duration) {
@@ -215,11 +240,9 @@ impl MethodMetrics {
         if let Some(latency) = self.latency.filter(|_| code != Code::ResourceExhausted) {
             latency.record(took);
         }
-        if let Some(counter) = self.by_code.get(code as usize) {
-            counter
-                .get_or_init(|| counter!(REQUESTS, "method" => self.method, "status" => code_name(code)))
-                .increment(1);
-        }
+        let create = || counter!(REQUESTS, "method" => self.method, "status" => code_name(code));
+        self.by_code[code as usize].get_or_init(create).increment(1);
+        self.failed[code as usize].iter().for_each(|failed| failed.increment(1));
     }
 }
 

@@ -22,9 +22,8 @@ use tonic::{Request, Response, Status};
 
 use crate::admission::responses::{connection_of, with_permit};
 use crate::admission::watchers::Watchers;
-use crate::metric_definitions::MethodMetrics;
 use crate::progress::Notifications;
-use crate::records::service::{RecordsService, WriteMethod, observe};
+use crate::records::service::{RecordsService, WriteMethod};
 use crate::refusals::Refusal;
 use crate::rights::Rights;
 
@@ -36,17 +35,11 @@ pub(crate) struct PoolsService {
     pub(crate) pools: Pools,
     records: Arc<RecordsService>,
     watchers: Watchers,
-    join: MethodMetrics,
-    heartbeat: MethodMetrics,
-    watch: MethodMetrics,
-    raise: MethodMetrics,
 }
 
 impl PoolsService {
     pub(crate) fn new(pools: Pools, records: Arc<RecordsService>, watchers: Watchers) -> Self {
-        let [join, heartbeat, watch, raise] =
-            ["Join", "Heartbeat", "WatchPool", "RaiseFence"].map(MethodMetrics::new);
-        Self { pools, records, watchers, join, heartbeat, watch, raise }
+        Self { pools, records, watchers }
     }
 
     pub(crate) async fn join(
@@ -57,10 +50,7 @@ impl PoolsService {
         rights.check_pool(Role::Write, &request.get_ref().pool)?;
         let connection = connection_of(&request);
         let confirms_offers = request.metadata().get(CONFIRMS_OFFERS).is_some_and(|value| value == "true");
-        self.charged(
-            observe(&self.join, or_refusal(self.pools.join(request.into_inner(), confirms_offers))).await?,
-            connection,
-        )
+        self.charged(or_refusal(self.pools.join(request.into_inner(), confirms_offers)).await?, connection)
     }
 
     pub(crate) async fn heartbeat(
@@ -70,11 +60,9 @@ impl PoolsService {
     ) -> Result<Response<Assignment>, Status> {
         rights.check_pool(Role::Write, &request.get_ref().pool)?;
         let connection = connection_of(&request);
-        let renewed = or_refusal(self.pools.heartbeat(request.into_inner()));
-        self.charged(observe(&self.heartbeat, renewed).await?, connection)
+        self.charged(or_refusal(self.pools.heartbeat(request.into_inner())).await?, connection)
     }
 
-    /// Not among the metrics of requests: it is meant to take long.
     pub(crate) async fn await_assignment(
         &self,
         rights: &Rights,
@@ -82,8 +70,7 @@ impl PoolsService {
     ) -> Result<Response<Assignment>, Status> {
         rights.check_pool(Role::Read, &request.get_ref().pool)?;
         let connection = connection_of(&request);
-        let assignment = or_refusal(self.pools.await_assignment(request.into_inner())).await?;
-        self.charged(Response::new(assignment), connection)
+        self.charged(or_refusal(self.pools.await_assignment(request.into_inner())).await?, connection)
     }
 
     pub(crate) async fn raise_fence(
@@ -93,10 +80,8 @@ impl PoolsService {
     ) -> Result<Response<RaiseFenceResponse>, Status> {
         let deadline = self.records.deadline(&request);
         let RaiseFenceRequest { fence, partition_ids, keys } = request.into_inner();
-        observe(&self.raise, async {
-            Box::pin(self.records.raise_fence(rights, required(fence)?, partition_ids, keys, deadline)).await
-        })
-        .await
+        let raised = self.records.raise_fence(rights, required(fence)?, partition_ids, keys, deadline);
+        Ok(Response::new(Box::pin(raised).await?))
     }
 
     /// The pool now, and after each change.
@@ -106,42 +91,38 @@ impl PoolsService {
         request: Request<WatchPoolRequest>,
     ) -> Result<Response<BoxStream<'static, Result<api::Pool, Status>>>, Status> {
         let (connection, responses) = (connection_of(&request), self.records.responses.clone());
-        observe(&self.watch, async {
-            rights.check_pool(Role::Read, &request.get_ref().pool)?;
-            let watcher = self.watchers.admit()?;
-            let (isolation, topology) =
-                (&self.records.router.isolation, self.records.router.topology.clone());
-            isolation.admit().await?;
-            let changes = self.pools.watch(&request.get_ref().pool).await?;
-            // A message is charged until the connection asks for the next one.
-            let pools = stream::try_unfold((changes, watcher, None), move |(mut changes, watcher, sent)| {
-                drop(sent);
-                let (connection, responses) = (connection.clone(), responses.clone());
-                let (mut rights, topology) = (rights.clone(), topology.clone());
-                async move {
-                    let pool = tokio::select! {
-                        biased;
-                        pool = or_refusal(changes.next()) => pool?,
-                        refusal = without_system_leader(topology) => return Err(refusal.into()),
-                    };
-                    rights.recheck_pool(&pool.name)?;
-                    let unsent = responses.try_acquire(to_v1(pool.clone()).encoded_len(), connection)?;
-                    Ok::<_, Status>(Some((pool, (changes, watcher, unsent))))
-                }
-            });
-            Ok(isolation.ending(pools.boxed()).boxed())
-        })
-        .await
+        rights.check_pool(Role::Read, &request.get_ref().pool)?;
+        let watcher = self.watchers.admit()?;
+        let (isolation, topology) = (&self.records.router.isolation, self.records.router.topology.clone());
+        isolation.admit().await?;
+        let changes = or_refusal(self.pools.watch(&request.get_ref().pool)).await?;
+        // A message is charged until the connection asks for the next one.
+        let pools = stream::try_unfold((changes, watcher, None), move |(mut changes, watcher, sent)| {
+            drop(sent);
+            let (connection, responses) = (connection.clone(), responses.clone());
+            let (mut rights, topology) = (rights.clone(), topology.clone());
+            async move {
+                let pool = tokio::select! {
+                    biased;
+                    pool = or_refusal(changes.next()) => pool?,
+                    refusal = without_system_leader(topology) => return Err(refusal.into()),
+                };
+                rights.recheck_pool(&pool.name)?;
+                let unsent = responses.try_acquire(to_v1(pool.clone()).encoded_len(), connection)?;
+                Ok::<_, Status>(Some((pool, (changes, watcher, unsent))))
+            }
+        });
+        Ok(Response::new(isolation.ending(pools.boxed()).boxed()))
     }
 
     /// Holds a large assignment against the budget of unread responses.
     fn charged(
         &self,
-        response: Response<Assignment>,
+        assignment: Assignment,
         connection: Option<Arc<Connection>>,
     ) -> Result<Response<Assignment>, Status> {
-        let permit = self.records.responses.try_acquire(response.get_ref().encoded_len(), connection)?;
-        Ok(with_permit(response, permit))
+        let permit = self.records.responses.try_acquire(assignment.encoded_len(), connection)?;
+        Ok(with_permit(Response::new(assignment), permit))
     }
 }
 

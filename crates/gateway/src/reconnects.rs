@@ -11,9 +11,10 @@ use evenkeel_transport::Connection;
 use http::HeaderMap;
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{Instant, sleep, sleep_until};
-use tonic::{Code, Status};
+use tonic::Code;
 
 use crate::isolation::Isolation;
+use crate::request_counts::grpc_status;
 
 const RECONNECTS_ITSELF: &str = "evenkeel-reconnects";
 /// A client that comes back keeps its connection for half as long as the isolation has lasted, within these bounds. At
@@ -78,7 +79,7 @@ pub(crate) struct Call(Option<Arc<Peer>>);
 
 impl Call {
     pub(crate) fn end(mut self, response: &HeaderMap) {
-        let code = response.get(Status::GRPC_STATUS).map(|code| Code::from_bytes(code.as_bytes()));
+        let code = grpc_status(response);
         if !matches!(code, Some(Code::Unavailable | Code::DeadlineExceeded | Code::ResourceExhausted)) {
             self.0 = None;
         }

@@ -35,9 +35,7 @@ pub(crate) fn check_wait<B>(
     if wait.is_zero() {
         return Ok(());
     }
-    let given =
-        request.headers().get("grpc-timeout").and_then(|value| parse_grpc_timeout(value.to_str().ok()?));
-    let is_late = waits_too_long(wait, given.unwrap_or(most).min(most));
+    let is_late = waits_too_long(wait, grpc_timeout(request.headers()).unwrap_or(most).min(most));
     if is_late && !request.uri().path().ends_with("/Renew") {
         Err(Refusal::GatewayOverloaded)
     } else {
@@ -55,9 +53,11 @@ pub(crate) fn deadline<T>(request: &Request<T>, most: Duration) -> Instant {
 
 /// The caller's `grpc-timeout` minus a margin, or `most` if that is shorter.
 pub(crate) fn time_allowed(metadata: &MetadataMap, most: Duration) -> Duration {
-    let given =
-        metadata.get("grpc-timeout").and_then(|value| value.to_str().ok()).and_then(parse_grpc_timeout);
-    given.map_or(most, |given| less_margin(given).min(most))
+    grpc_timeout(metadata.as_ref()).map_or(most, |given| less_margin(given).min(most))
+}
+
+pub(crate) fn grpc_timeout(headers: &http::HeaderMap) -> Option<Duration> {
+    parse_grpc_timeout(headers.get("grpc-timeout")?.to_str().ok()?)
 }
 
 /// `8S`, `200m`, …: up to eight digits and a unit, as the gRPC protocol over HTTP/2 defines.

@@ -1,9 +1,10 @@
 //! Key locks, elections and sessions. Keys are in bodies and queries, since they may have slashes.
 
+use axum::Extension;
 use axum::extract::State;
 use axum::http::{HeaderMap, Method, Uri};
-use axum::response::Response;
 use axum::response::sse::Event;
+use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use evenkeel_api::elections::{
     Campaign, CampaignResult, Election, HeldRecord, Proclamation, Resigned, SessionRecords, SessionResult,
@@ -19,6 +20,7 @@ use futures::{StreamExt, stream};
 use tonic::{Request, Status};
 use utoipa::openapi::{Content, Object};
 
+use super::counts::CountedAs;
 use super::errors::{
     BAD_GATEWAY, BAD_REQUEST, DISK_FULL, OUTCOME_UNKNOWN, OVERLOADED, TOO_LARGE, UNAVAILABLE,
 };
@@ -235,12 +237,14 @@ async fn observe(state: &HttpState, rights: Rights, key: Bytes) -> Result<Respon
         (LargeMessage::default(), Request::new(ObserveRequest { key, any_record: false }));
     request.extensions_mut().insert(sent.unsent());
     let leaders = state.records.observe_leader(rights, request).await?.into_inner();
-    let events = leaders.map(|next| match next {
+    let counted = CountedAs::default();
+    let events = counted.error_of(leaders).map(|next| match next {
         Ok(next) if next.unchanged => Event::default().comment("unchanged"),
         Ok(next) => {
             Event::default().event("leader").json_data(election(next)).expect("it has only string keys")
         }
         Err(status) => error_event(&status),
     });
-    Ok(event_response(stream::iter([Event::default().comment("observing")]).chain(events).map(Ok), sent))
+    let events = stream::iter([Event::default().comment("observing")]).chain(events).map(Ok);
+    Ok((Extension(counted), event_response(events, sent)).into_response())
 }

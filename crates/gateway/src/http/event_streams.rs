@@ -14,6 +14,7 @@
 
 use std::time::Duration;
 
+use axum::Extension;
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::{Next, from_fn};
@@ -21,6 +22,7 @@ use axum::response::sse::{Event, Sse};
 use axum::response::{IntoResponse, Response};
 use evenkeel_api::problem::Problem;
 
+use super::counts::{CountedAs, code_of};
 use super::operation::{self, Operation, one_of};
 
 pub(super) const LAST_EVENT_ID: &str = "last-event-id";
@@ -80,7 +82,7 @@ async fn respond(request: Request, next: Next) -> Response {
 
 /// Turns an error response into a stream that ends after its problem.
 async fn as_event(refusal: Response, last_id: Option<HeaderValue>) -> Response {
-    let status = refusal.status().as_u16();
+    let (status, counted) = (refusal.status().as_u16(), CountedAs::code(code_of(&refusal)));
     let body = axum::body::to_bytes(refusal.into_body(), PROBLEM_BYTES_MAX).await.unwrap_or_default();
     let problem = serde_json::from_slice(&body).unwrap_or_else(|_| Problem { status, ..Problem::default() });
     let delay = Duration::from_millis(problem.cause.retry_after_ms.unwrap_or(0)).max(RETRY_MIN);
@@ -90,5 +92,6 @@ async fn as_event(refusal: Response, last_id: Option<HeaderValue>) -> Response {
     if let Some(id) = last_id.as_ref().and_then(|id| id.to_str().ok()) {
         event = event.id(id);
     }
-    Sse::new(futures::stream::iter([event.event("error").json_data(problem)])).into_response()
+    (Extension(counted), Sse::new(futures::stream::iter([event.event("error").json_data(problem)])))
+        .into_response()
 }

@@ -7,12 +7,14 @@ use evenkeel_api::problem::Cause;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
+use super::counts::CountedAs;
 use super::errors::problem_with;
 
 /// The response to a request that a service refused.
 pub(super) fn response(status: &Status, uri: &Uri) -> Response {
     let code = http_status(status);
     let mut response = problem_with(code, uri, status.message().to_owned(), cause(status));
+    response.extensions_mut().insert(CountedAs::code(status.code()));
     if code == StatusCode::PAYLOAD_TOO_LARGE {
         // For clients that ask before they send: the body has been read, and the connection stays open.
         return response;

@@ -19,6 +19,7 @@ mod caller;
 mod changes;
 mod cluster_json;
 mod console;
+mod counts;
 mod elections;
 mod entity_tags;
 mod errors;
@@ -49,5 +50,6 @@ mod verify;
 mod watches;
 mod zeebe_cluster;
 
+pub(crate) use counts::count_request;
 pub(crate) use routes::{api_routes, http_need, monitoring_routes};
 pub(crate) use state::{HttpState, Permits};

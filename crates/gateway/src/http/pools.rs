@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::str::FromStr;
 
+use axum::Extension;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
@@ -24,6 +25,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
 use utoipa::openapi::Content;
 
+use super::counts::CountedAs;
 use super::errors::{BAD_REQUEST, DISK_FULL, NOT_FOUND, OVERLOADED, TOO_LARGE, UNAVAILABLE};
 use super::operation::{Operation, delete, get, integer_from, post, put, string, switch};
 use super::query::{Parameters, decoded};
@@ -230,8 +232,8 @@ async fn show(State(state): State<SharedState>, rights: Rights, uri: Uri, header
 async fn watch(state: &HttpState, rights: Rights, uri: &Uri) -> Result<Response, Status> {
     let (pool, _) = names_only(uri)?;
     let pools = state.pools.follow(rights, Request::new(WatchPoolRequest { pool })).await?.into_inner();
-    let instance = uri.path().to_owned();
-    let events = pools.map(move |pool| {
+    let (instance, counted) = (uri.path().to_owned(), CountedAs::default());
+    let events = counted.error_of(pools).map(move |pool| {
         let event = match pool {
             Ok(pool) => Event::default().event("pool").json_data(pool),
             Err(status) => Event::default().event("error").json_data(Problem {
@@ -244,7 +246,7 @@ async fn watch(state: &HttpState, rights: Rights, uri: &Uri) -> Result<Response,
         };
         Ok::<_, Infallible>(event.expect("these types have only string keys"))
     });
-    Ok(Sse::new(events).keep_alive(KeepAlive::new()).into_response())
+    Ok((Extension(counted), Sse::new(events).keep_alive(KeepAlive::new())).into_response())
 }
 
 async fn remove(State(state): State<SharedState>, uri: Uri) -> Response {

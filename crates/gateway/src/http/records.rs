@@ -4,11 +4,11 @@
 //! A record is its value: the body is raw bytes. Lists and watches are JSON, see `crate::records_json`. `/v1` and
 //! `/v2` differ only in their entity tags, see `entity_tags.rs`.
 
-use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 use evenkeel_api::problem::Reason;
 use evenkeel_api::records::{Deleted, Record, RecordPage, WatchError, Written};
 use evenkeel_protocol::v1::{BatchDelete, GetRequest, RequestId};
@@ -17,10 +17,11 @@ use evenkeel_protocol::v3::{BatchUpdate, ListRequest, WriteRequest, batch_operat
 use evenkeel_protocol::{ClusterUuid, Cursor, Revision};
 use evenkeel_server::http::RouteInput;
 use evenkeel_transport::Role;
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 use utoipa::openapi::{Content, KnownFormat, SchemaFormat};
 use xxhash_rust::xxh3::Xxh3;
 
+use super::counts::CountedAs;
 use super::entity_tags::{ReadConditions, ReadOutcome, TagKind};
 use super::errors::{
     BAD_GATEWAY, BAD_REQUEST, CONFLICT, DISK_FULL, NOT_FOUND, OUTCOME_UNKNOWN, OVERLOADED,
@@ -253,7 +254,9 @@ async fn read(State(state): State<SharedState>, rights: Rights, uri: Uri, header
     };
     let Some(record) = found.record else {
         let detail = "there is no record with this key; write it with PUT".to_owned();
-        return problem_with(StatusCode::NOT_FOUND, &uri, detail, Reason::NoRecord);
+        let missing = problem_with(StatusCode::NOT_FOUND, &uri, detail, Reason::NoRecord);
+        // The read has succeeded, as it would over gRPC.
+        return (Extension(CountedAs::code(Code::Ok)), missing).into_response();
     };
     let revision = record.revision.map(Revision::from);
     let mut response = match conditions.evaluate(revision) {
@@ -303,7 +306,7 @@ async fn write(
         };
         let operations = vec![operation.into()];
         let request = Request::new(WriteRequest { operations, request_id, fence: pools::fence(&headers)? });
-        ready(&state, tags).await.write(&rights, WriteMethod::Put, request).await
+        ready(&state, tags).await.write(&rights, WriteMethod::Single, request).await
     };
     match written.await {
         Ok(written) => {
@@ -361,7 +364,7 @@ async fn remove(
         let request_id = request_id(&headers, &method, &key, &[], None)?;
         let operations = vec![batch_operation::Operation::Delete(BatchDelete { key, precondition }).into()];
         let request = Request::new(WriteRequest { operations, request_id, fence: pools::fence(&headers)? });
-        state.records.write(&rights, WriteMethod::Delete, request).await
+        state.records.write(&rights, WriteMethod::Single, request).await
     };
     match removed.await {
         Ok(removed) => Json(Deleted {

@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::time::Duration;
 
+use axum::Extension;
 use axum::http::{HeaderMap, Uri};
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
@@ -33,6 +34,7 @@ use tokio::sync::watch::Receiver;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Status};
 
+use super::counts::CountedAs;
 use super::event_streams::LAST_EVENT_ID;
 use super::grpc_problem;
 use super::query::Parameters;
@@ -74,8 +76,10 @@ pub(super) async fn watch(
 }
 
 /// `sent` tracks how much of the stream the client has read.
-fn response(stream: EventStream, sent: LargeMessage) -> Response {
-    event_response(stream.events(), sent)
+fn response(mut stream: EventStream, sent: LargeMessage) -> Response {
+    let counted = CountedAs::default();
+    stream.changes = stream.changes.map(|changes| counted.error_of(changes).boxed());
+    (Extension(counted), event_response(stream.events(), sent)).into_response()
 }
 
 pub(super) fn event_response(

@@ -36,7 +36,7 @@ type Leaders = BTreeMap<NodeId, LastChangesRequest>;
 
 impl RecordsService {
     pub(super) async fn find_cut(&self, deadline: Instant) -> Result<Response<CutResponse>, Status> {
-        self.run_unary(&self.cut, None, async {
+        self.run_unary(None, async {
             self.router.partitions_count(deadline).await?;
             let mut problem = "the time was too short".to_owned();
             let found = timeout_at(deadline, async {

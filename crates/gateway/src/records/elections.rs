@@ -62,7 +62,6 @@ impl RecordsService {
                 continue;
             }
             let attempt = self.run_unary(
-                &self.batch,
                 rights.connection.as_ref(),
                 self.try_lock(rights, candidate.clone(), request_id, deadline),
             );
@@ -165,7 +164,7 @@ impl RecordsService {
         let deadline = self.deadline(&request);
         let ProclaimRequest { lock, value, request_id } = request.into_inner();
         let lock = lock.unwrap_or_default();
-        self.run_unary(&self.batch, rights.connection.as_ref(), async {
+        self.run_unary(rights.connection.as_ref(), async {
             let update = BatchUpdate { key: lock.key.clone(), value, precondition: still_held(&lock) };
             let update = BatchOperation::from(Operation::Update(update));
             self.limits.check_operation(&update, "")?;
@@ -205,7 +204,7 @@ impl RecordsService {
         rights: &Rights,
         key: Bytes,
     ) -> Result<Response<ObserveResponse>, Status> {
-        self.run_unary(&self.get, rights.connection.as_ref(), async {
+        self.run_unary(rights.connection.as_ref(), async {
             self.limits.check_key(&key, "key")?;
             rights.check(Role::Read, &key)?;
             self.router.require_v0_5(Instant::now() + self.router.park_timeout).await?;
@@ -220,7 +219,7 @@ impl RecordsService {
         request: Request<ObserveRequest>,
     ) -> Result<Response<BoxStream<'static, Result<ObserveResponse, Status>>>, Status> {
         let (_, extensions, request) = request.into_parts();
-        self.deliver(&extensions, self.leaders(rights, request, extensions.get().cloned())).await
+        Ok(self.deliver(&extensions, self.leaders(rights, request, extensions.get().cloned()).await?))
     }
 
     async fn leaders(

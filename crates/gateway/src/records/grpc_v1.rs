@@ -26,7 +26,7 @@ impl Records for RecordsService {
             WriteRequest { operations: vec![put.into()], request_id, fence: None }
         });
         let WriteResponse { partition_id, position, results, revision, .. } =
-            self.write(&self.rights(&request)?, WriteMethod::Put, request).await?;
+            self.write(&self.rights(&request)?, WriteMethod::Single, request).await?;
         Ok(Response::new(PutResponse { partition_id, position, version: results[0].version, revision }))
     }
 
@@ -36,7 +36,7 @@ impl Records for RecordsService {
             WriteRequest { operations: vec![delete.into()], request_id, fence: None }
         });
         let WriteResponse { partition_id, position, results, .. } =
-            self.write(&self.rights(&request)?, WriteMethod::Delete, request).await?;
+            self.write(&self.rights(&request)?, WriteMethod::Single, request).await?;
         Ok(Response::new(DeleteResponse { partition_id, position, existed: results[0].existed }))
     }
 

@@ -42,6 +42,20 @@ pub(crate) enum RetryReason {
 }
 
 impl RetryReason {
+    /// One of each kind.
+    pub(crate) const ALL: [Self; 10] = [
+        Self::NoLeader,
+        Self::NotLeader { hint: None, term: 0 },
+        Self::Overloaded(Duration::ZERO),
+        Self::DiskFull,
+        Self::Stopped,
+        Self::Misrouted,
+        Self::NotSent,
+        Self::Disconnected,
+        Self::UnknownOutcome,
+        Self::NoResponse,
+    ];
+
     /// Whether the request may have taken effect all the same.
     pub(crate) fn leaves_outcome_unknown(self) -> bool {
         matches!(self, Self::Disconnected | Self::UnknownOutcome | Self::NoResponse)

@@ -97,6 +97,8 @@ impl Router {
         topology: watch::Receiver<SharedTopology>,
         links: BrokerLinks,
     ) -> Self {
+        // Created at the start, so that a rate over them begins at 0.
+        RetryReason::ALL.iter().for_each(|reason| metric_definitions::replays(reason.label()).increment(0));
         let in_flight_max = bound(options.routing.in_flight_max);
         // Whatever is parked is also in flight.
         let parked_bytes_max = bound(options.routing.parked_bytes_max).min(memory.calls);

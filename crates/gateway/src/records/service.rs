@@ -13,12 +13,12 @@ use evenkeel_protocol::v3::batch_operation::Operation;
 use evenkeel_protocol::v3::{ListRequest, OperationResult, WatchRequest, WriteRequest, WriteResponse};
 use evenkeel_server::http::{LargeMessage, MemoryPermit, with_permits};
 use evenkeel_transport::{Connection, Role};
+use futures::StreamExt;
 use futures::stream::BoxStream;
-use futures::{StreamExt, TryFutureExt};
 use prost::Message;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Extensions, Request, Response, Status, Streaming};
+use tonic::{Extensions, Request, Response, Status, Streaming};
 
 use super::attempt::batch_response;
 use super::cluster_identity::{self, set_revision};
@@ -42,7 +42,6 @@ use crate::admission::request_bodies::Gatekeeper;
 use crate::admission::responses::{ResponseBudget, connection_of, with_permit};
 use crate::admission::unread_streams::DropIfUnread;
 use crate::admission::watchers::Watchers;
-use crate::metric_definitions::MethodMetrics;
 use crate::options::{Limits, Options};
 use crate::refusals::Refusal;
 use crate::rights::{Authentication, Rights};
@@ -52,11 +51,10 @@ pub(crate) type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
 pub(super) type Messages<T> = BoxStream<'static, Result<(T, Option<MemoryPermit>), Refusal>>;
 pub(super) type WriteResults = DropIfUnread<StreamedWriteResults<Streaming<StreamedWrites>>>;
 
-/// Under which name a write is counted, and its errors name fields.
+/// How the errors of a write name fields.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WriteMethod {
-    Put,
-    Delete,
+    Single,
     Batch,
 }
 
@@ -72,14 +70,6 @@ pub(crate) struct RecordsService {
     write_streams: Budget,
     slow_watcher_timeout: Duration,
     stopping: CancellationToken,
-    put: MethodMetrics,
-    delete: MethodMetrics,
-    pub(super) get: MethodMetrics,
-    list: MethodMetrics,
-    pub(super) batch: MethodMetrics,
-    write_stream: MethodMetrics,
-    watch: MethodMetrics,
-    pub(super) cut: MethodMetrics,
     /// Held during the search for a cut.
     pub(super) cutting: tokio::sync::Mutex<()>,
 }
@@ -108,14 +98,6 @@ impl RecordsService {
             write_streams: Budget::new(memory.write_streams),
             slow_watcher_timeout: options.limits.slow_watcher_timeout,
             stopping,
-            put: MethodMetrics::new("Put"),
-            delete: MethodMetrics::new("Delete"),
-            get: MethodMetrics::new("Get"),
-            list: MethodMetrics::new("List"),
-            batch: MethodMetrics::new("Batch"),
-            write_stream: MethodMetrics::new("WriteStream"),
-            watch: MethodMetrics::new("Watch"),
-            cut: MethodMetrics::new("Cut"),
             cutting: tokio::sync::Mutex::default(),
         }
     }
@@ -124,13 +106,11 @@ impl RecordsService {
     /// flight only once it is complete, so a client that merely begins requests keeps no permit from others.
     /// Watches have their own limit.
     pub(crate) fn gatekeeper(router: Arc<Router>) -> Gatekeeper {
-        let bounded: Vec<_> =
-            access::bounded_calls().map(|(path, name)| (path, MethodMetrics::new(name))).collect();
         let arrivals = Arrivals::new(router.in_flight_max());
         Arc::new(move |request| {
-            let Some((_, metrics)) = bounded.iter().find(|(path, _)| path == request.uri().path()) else {
+            if !access::is_bounded(request.uri().path()) {
                 return Ok(None);
-            };
+            }
             let arrive =
                 |()| request.extensions().get().map(|connection| arrivals.admit(connection)).transpose();
             router
@@ -142,7 +122,6 @@ impl RecordsService {
                     check_wait(request, body_time, router.park_timeout).map(|()| arrival)
                 })
                 .inspect_err(|refusal| router.outcomes.refused(refusal))
-                .inspect_err(|_| metrics.record(Code::ResourceExhausted, Duration::ZERO))
         })
     }
 
@@ -192,10 +171,9 @@ impl RecordsService {
         deadline(request, self.router.park_timeout)
     }
 
-    /// Runs a unary request under a permit, and records its metrics. It counts towards the share of `connection`.
+    /// Runs a unary request under a permit. It counts towards the share of `connection`.
     pub(super) fn run_unary<T>(
         &self,
-        metrics: &MethodMetrics,
         connection: Option<&Arc<Connection>>,
         work: impl Future<Output = Result<T, Refusal>>,
     ) -> impl Future<Output = Result<Response<T>, Status>> {
@@ -206,23 +184,10 @@ impl RecordsService {
                 let _permit = calls::for_connection(self.router.admit()?, connection)?;
                 work.await
             };
-            observe(metrics, admitted.inspect_err(|refusal| self.router.outcomes.refused(refusal))).await
+            Ok(Response::new(admitted.await.inspect_err(|refusal| self.router.outcomes.refused(refusal))?))
         }
     }
-}
 
-/// Records the metrics of a request.
-pub(crate) async fn observe<T>(
-    metrics: &MethodMetrics,
-    work: impl Future<Output = Result<T, Refusal>>,
-) -> Result<Response<T>, Status> {
-    let started = Instant::now();
-    let result = work.await.map_err(Status::from);
-    metrics.record(result.as_ref().map_or_else(Status::code, |_| Code::Ok), started.elapsed());
-    result.map(Response::new)
-}
-
-impl RecordsService {
     /// Every unary write, over gRPC or HTTP, fenced or not. The response has a result for each operation.
     pub(crate) async fn write(
         &self,
@@ -236,13 +201,8 @@ impl RecordsService {
         self.check_fence(rights, request.get_ref().fence.as_ref()).await?;
         let deadline = self.deadline(&request);
         let request = request.into_inner();
-        let metrics = match method {
-            WriteMethod::Put => &self.put,
-            WriteMethod::Delete => &self.delete,
-            WriteMethod::Batch => &self.batch,
-        };
-        let written = self.run_unary(metrics, rights.connection.as_ref(), async {
-            if method != WriteMethod::Batch {
+        let written = self.run_unary(rights.connection.as_ref(), async {
+            if method == WriteMethod::Single {
                 request.operations.iter().try_for_each(|only| self.limits.check_operation(only, ""))?;
             }
             self.apply(rights, request, deadline).await
@@ -349,25 +309,14 @@ impl RecordsService {
         // A stream has no end, so each of its writes has a deadline of its own.
         let deadline = Instant::now() + self.router.park_timeout;
         let is_optional = request.metadata().contains_key(evenkeel_protocol::OPTIONAL_STREAM);
-        let opened = async {
-            let streams_max = self.write_streams.capacity();
-            // The other half is for imports and the like, which cannot fall back to calls.
-            if is_optional && self.write_streams.available() <= streams_max / 2 {
-                return Err(Refusal::TooManyWriteStreams { streams_max: streams_max / 2 });
-            }
-            let open =
-                self.write_streams.try_acquire(1).ok_or(Refusal::TooManyWriteStreams { streams_max })?;
-            self.router.partitions_count(deadline).await?;
-            self.router.isolation.admit().await?;
-            Ok::<_, Refusal>(open)
-        };
-        // Its writes are counted, not the stream.
-        let open = opened.await.map_err(|refusal| {
-            if !is_optional {
-                self.write_stream.record(refusal.code(), Duration::ZERO);
-            }
-            Status::from(refusal)
-        })?;
+        let streams_max = self.write_streams.capacity();
+        // The other half is for imports and the like, which cannot fall back to calls.
+        if is_optional && self.write_streams.available() <= streams_max / 2 {
+            return Err(Refusal::TooManyWriteStreams { streams_max: streams_max / 2 }.into());
+        }
+        let open = self.write_streams.try_acquire(1).ok_or(Refusal::TooManyWriteStreams { streams_max })?;
+        self.router.partitions_count(deadline).await?;
+        self.router.isolation.admit().await?;
         let (router, limits, stopping) = (Arc::clone(&self.router), self.limits, self.stopping.clone());
         let turn = request.extensions().get().cloned().unwrap_or_default();
         let inbound = (request.into_inner(), rights);
@@ -385,7 +334,7 @@ impl RecordsService {
         let connection = connection_of(&request);
         let request = request.into_inner();
         let mut permit = None;
-        self.run_unary(&self.get, rights.connection.as_ref(), async {
+        self.run_unary(rights.connection.as_ref(), async {
             self.limits.check_key(&request.key, "key")?;
             let stale = request.consistency() == Consistency::Stale;
             // A slice would keep the whole message in memory while the partition has no leader.
@@ -414,7 +363,7 @@ impl RecordsService {
         let request = request.into_inner();
         let stale = request.consistency() == Consistency::Stale;
         let mut permit = None;
-        self.run_unary(&self.list, rights.connection.as_ref(), async {
+        self.run_unary(rights.connection.as_ref(), async {
             for (key, field) in
                 [(&request.prefix, "prefix"), (&request.start, "start"), (&request.end, "end")]
             {
@@ -469,30 +418,23 @@ impl RecordsService {
         narrows_new: bool,
     ) -> Result<(Vec<u32>, Response<WatchStream>), Status> {
         let (_, extensions, request) = request.into_parts();
-        let mut partitions = Vec::new();
-        let open = async {
-            let opened = self.changes(rights, request, narrows_new, extensions.get().cloned()).await?;
-            partitions = opened.0;
-            Ok(opened.1)
-        };
-        let response = self.deliver(&extensions, open).await?;
-        Ok((partitions, response))
+        let (partitions, changes) =
+            self.changes(rights, request, narrows_new, extensions.get().cloned()).await?;
+        Ok((partitions, self.deliver(&extensions, changes)))
     }
 
-    /// Opens a stream, counted as a watch, and cuts off a client that does not read it.
-    pub(super) async fn deliver<T: Message + 'static>(
+    /// Sends a stream, and cuts off a client that does not read it.
+    pub(super) fn deliver<T: Message + 'static>(
         &self,
         extensions: &Extensions,
-        open: impl Future<Output = Result<Messages<T>, Refusal>>,
-    ) -> Result<Response<BoxStream<'static, Result<T, Status>>>, Status> {
+        messages: Messages<T>,
+    ) -> Response<BoxStream<'static, Result<T, Status>>> {
         let message = LargeMessage::default();
         // A stream over HTTP sends events instead of these messages, and passes in the handle that tracks them.
         let unsent = extensions.get().cloned().unwrap_or_else(|| message.unsent());
-        let delivered = observe(&self.watch, open).await?.map(|messages| {
-            let delivered = watch_delivery::deliver(messages, unsent, self.slow_watcher_timeout);
-            Box::pin(delivered.map(|item| item.map_err(Status::from)))
-        });
-        Ok(with_permits(delivered, message).map(StreamExt::boxed))
+        let delivered = watch_delivery::deliver(messages, unsent, self.slow_watcher_timeout);
+        let delivered = Box::pin(delivered.map(|item| item.map_err(Status::from)));
+        with_permits(Response::new(delivered), message).map(StreamExt::boxed)
     }
 
     /// Checks a watch, and opens it. Also returns the partitions that it begins with.
@@ -536,6 +478,7 @@ mod tests {
     use evenkeel_protocol::v1::records_server::Records;
     use futures::poll;
     use tokio::sync::watch;
+    use tonic::Code;
 
     use super::*;
     use crate::records::reads::tests::{contacts, led_by};

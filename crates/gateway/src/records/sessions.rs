@@ -63,7 +63,7 @@ impl RecordsService {
         self.check_fence(rights, request.get_ref().fence.as_ref()).await?;
         let deadline = self.deadline(&request);
         let request = request.into_inner();
-        self.run_unary(&self.batch, None, async {
+        self.run_unary(None, async {
             let count = request.records.len();
             if count > RECORDS_MAX {
                 let problem = format!(

@@ -96,7 +96,7 @@ struct Route {
 pub(crate) struct StreamedWriteResults<S> {
     router: Arc<Router>,
     limits: Limits,
-    metrics: MethodMetrics,
+    metrics: &'static MethodMetrics,
     /// `None` once the client sends no more.
     inbound: Option<S>,
     /// Read, but not started yet.
@@ -149,7 +149,7 @@ where
             load: StreamLoad::new(&router.streamed, router.stream_bytes.clone()),
             router,
             limits,
-            metrics: MethodMetrics::new("WriteStream"),
+            metrics: MethodMetrics::of("WriteStream"),
             inbound: Some(inbound),
             read: Vec::new().into_iter(),
             read_at: Instant::now(),
@@ -505,6 +505,15 @@ where
     }
 }
 
+impl<S> Drop for StreamedWriteResults<S> {
+    /// Counts the writes whose client has left before their results.
+    fn drop(&mut self) {
+        for _ in 0..self.read.len() + self.in_flight.len() + self.replays.len() {
+            self.metrics.record(Code::Cancelled, self.read_at.elapsed());
+        }
+    }
+}
+
 impl<S> Stream for StreamedWriteResults<S>
 where
     S: Stream<Item = Result<StreamedWrites, Status>> + Unpin,
@@ -607,6 +616,20 @@ mod tests {
         assert!(results.next().now_or_never().is_none());
         assert!(results.replays.len() > 1);
         assert!(router.admit_waiter(PartitionId(1)).is_ok());
+    }
+
+    #[tokio::test]
+    async fn writes_whose_client_leaves_count_as_cancelled() {
+        let Leaderless { client, mut results, _publish, .. } = Leaderless::new();
+        let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
+        results.metrics = Box::leak(Box::new(MethodMetrics::new("WriteStream")));
+        let write = |tag| StreamedWrite { tag, operations: vec![delete(1)], ..Default::default() };
+        client.unbounded_send(Ok(StreamedWrites { writes: (0..5_000).map(write).collect() })).unwrap();
+        assert!(results.next().now_or_never().is_none());
+        assert!(results.read.len() > 0 && !results.replays.is_empty(), "some wait, and some have not begun");
+        metrics::with_local_recorder(&recorder, || drop(results));
+        let text = recorder.handle().render();
+        assert!(text.contains(r#"requests_total{method="WriteStream",status="CANCELLED"} 5000"#), "{text}");
     }
 
     #[tokio::test]

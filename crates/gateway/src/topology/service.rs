@@ -11,16 +11,14 @@ use evenkeel_protocol::{gateway_protocol as zeebe, v1};
 use futures::stream::{self, BoxStream, StreamExt};
 use prost::Message;
 use tokio::sync::{Semaphore, mpsc, watch};
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use super::formats;
 use super::watcher::{self, QUEUE_EVENTS_MAX};
 use crate::admission::responses::{ResponseBudget, connection_of, with_permit};
 use crate::admission::watchers::Watchers;
 use crate::isolation::Isolation;
-use crate::metric_definitions::MethodMetrics;
 use crate::progress::Notifications;
 use crate::refusals::Refusal;
 
@@ -34,9 +32,6 @@ pub(crate) struct TopologyService {
     watchers: Watchers,
     isolation: Isolation,
     stopping: CancellationToken,
-    metrics: MethodMetrics,
-    watch_metrics: MethodMetrics,
-    backup_metrics: MethodMetrics,
 }
 
 impl TopologyService {
@@ -49,21 +44,7 @@ impl TopologyService {
         isolation: Isolation,
         stopping: CancellationToken,
     ) -> Self {
-        let [metrics, watch_metrics, backup_metrics] =
-            ["Topology", "WatchTopology", "RecordBackup"].map(MethodMetrics::new);
-        let recording = Semaphore::new(1);
-        Self {
-            topology,
-            store,
-            recording,
-            responses,
-            watchers,
-            isolation,
-            stopping,
-            metrics,
-            watch_metrics,
-            backup_metrics,
-        }
+        Self { topology, store, recording: Semaphore::new(1), responses, watchers, isolation, stopping }
     }
 
     async fn record(&self, backup: &v1::RecordBackupRequest) -> Result<(), Refusal> {
@@ -80,13 +61,10 @@ impl TopologyService {
         request: &Request<Q>,
         shape: impl FnOnce(&SharedTopology) -> T,
     ) -> Result<Response<T>, Status> {
-        let started = Instant::now();
         let topology = self.topology.borrow().clone();
         let shown = shape(&topology);
-        let permit =
-            self.responses.try_acquire(shown.encoded_len(), connection_of(request)).map_err(Status::from);
-        self.metrics.record(permit.as_ref().map_or_else(Status::code, |_| Code::Ok), started.elapsed());
-        Ok(with_permit(Response::new(shown), permit?))
+        let permit = self.responses.try_acquire(shown.encoded_len(), connection_of(request))?;
+        Ok(with_permit(Response::new(shown), permit))
     }
 }
 
@@ -105,15 +83,8 @@ impl Cluster for TopologyService {
         &self,
         request: Request<v1::WatchTopologyRequest>,
     ) -> Result<Response<Self::WatchTopologyStream>, Status> {
-        let started = Instant::now();
-        let admitted = async {
-            let permit = self.watchers.admit()?;
-            self.isolation.admit().await.map(|()| permit)
-        };
-        let admitted = admitted.await.map_err(Status::from);
-        let code = admitted.as_ref().map_or_else(Status::code, |_| Code::Ok);
-        self.watch_metrics.record(code, started.elapsed());
-        let permit = admitted?;
+        let permit = self.watchers.admit()?;
+        self.isolation.admit().await?;
         let (out, events_rx) = mpsc::channel(QUEUE_EVENTS_MAX);
         tokio::spawn(watcher::follow(self.topology.clone(), out, self.stopping.clone()));
         let events = stream::unfold((events_rx, permit), |(mut events_rx, permit)| async move {
@@ -127,11 +98,7 @@ impl Cluster for TopologyService {
         &self,
         request: Request<v1::RecordBackupRequest>,
     ) -> Result<Response<v1::RecordBackupResponse>, Status> {
-        let started = Instant::now();
-        let recorded = self.record(request.get_ref()).await;
-        self.backup_metrics
-            .record(recorded.as_ref().map_or_else(Refusal::code, |()| Code::Ok), started.elapsed());
-        recorded?;
+        self.record(request.get_ref()).await?;
         Ok(Response::new(v1::RecordBackupResponse {}))
     }
 }

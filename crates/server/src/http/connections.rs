@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use evenkeel_transport::{AcceptError, Acceptor, Link, UNSENT_BYTES_MAX, WriteCoalescer};
 use futures::future::ready;
-use futures::{Stream, StreamExt};
+use futures::{FutureExt, Stream, StreamExt};
 use parking_lot::Mutex;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -194,15 +194,21 @@ impl Connections {
     }
 
     /// For a gRPC server: every connection that the acceptor admits. Each has to begin speaking HTTP/2 in
-    /// time.
+    /// time. At `stopping` the listener closes, but handshakes finish: their clients may have sent a request already.
     pub fn http2(
         self,
         acceptor: Acceptor,
+        stopping: impl Future<Output = ()> + Send + 'static,
     ) -> impl Stream<Item = io::Result<WriteCoalescer<PrefaceInTime<Link>>>> {
-        let sockets = futures::stream::unfold(self, |connections| async move {
-            let socket = connections.accept().await;
-            Some((socket, connections))
-        });
+        let sockets =
+            futures::stream::unfold((self, stopping.boxed()), |(connections, mut stopping)| async move {
+                let socket = tokio::select! {
+                    biased;
+                    () = &mut stopping => return None,
+                    socket = connections.accept() => socket,
+                };
+                Some((socket, (connections, stopping)))
+            });
         let is_plain = acceptor.is_plain();
         let admitted = sockets.map(move |socket| {
             let acceptor = acceptor.clone();
@@ -342,7 +348,7 @@ mod tests {
         let (_first, _second) =
             (TcpStream::connect(address).await.unwrap(), TcpStream::connect(address).await.unwrap());
         let held = connections.accept().await.admit(&Acceptor::plain()).await.unwrap();
-        assert!(futures::FutureExt::now_or_never(connections.accept()).is_none());
+        assert!(connections.accept().now_or_never().is_none());
         drop(held);
         connections.accept().await;
     }

@@ -22,20 +22,24 @@ mod intent;
 mod problem;
 mod query;
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
 use axum::middleware::from_fn_with_state;
-use evenkeel_transport::{Guard, Link, Need, Security};
+use axum::response::Response;
+use evenkeel_transport::{Acceptor, Guard, Link, Need, Security};
+use futures::TryFutureExt;
 use hyper::body::Incoming;
+use hyper::header::{CONNECTION, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
 use tokio::net::TcpListener;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::timeout;
 use tower::ServiceExt;
 
@@ -73,12 +77,26 @@ pub async fn serve(
     routes: Router,
     stopping: impl Future<Output = ()>,
 ) {
-    let mut stopping = std::pin::pin!(stopping);
     let is_loopback = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
-    let budget = Arc::new(Semaphore::new(bodies_bytes_max));
-    let routes = behind_checks(routes, budget, security.guard(), need, is_loopback, names);
-    let acceptor = security.http();
-    let graceful = GracefulShutdown::new();
+    let routes = behind_checks(routes, bodies_bytes_max, security.guard(), need, is_loopback, names);
+    let respond = move |request| routes.clone().oneshot(request);
+    serve_checked(listener, security.http(), respond, Duration::ZERO, stopping).await;
+}
+
+/// Like [`serve`], for a function that passes each request to routes that are [`behind_checks`].
+///
+/// A request that is sent while the server closes its connection is lost, and the sender cannot tell whether it took
+/// effect. So after `stopping`, each connection ends with a response that announces the end. Only one that stays idle
+/// for `linger` is closed without that.
+pub async fn serve_checked<F: Future<Output = Result<Response, Infallible>> + Send + 'static>(
+    listener: TcpListener,
+    acceptor: Acceptor,
+    respond: impl Fn(Request<Incoming>) -> F + Clone + Send + 'static,
+    linger: Duration,
+    stopping: impl Future<Output = ()>,
+) {
+    let mut stopping = std::pin::pin!(stopping);
+    let (graceful, closing) = (GracefulShutdown::new(), watch::Sender::new(false));
     let connections = Connections::new(listener, CONNECTIONS_MAX).shared();
     loop {
         let socket = tokio::select! {
@@ -86,22 +104,26 @@ pub async fn serve(
             () = &mut stopping => break,
             socket = connections.accept() => socket,
         };
-        let (watcher, acceptor, routes) = (graceful.watcher(), acceptor.clone(), routes.clone());
+        let (watcher, acceptor, respond) = (graceful.watcher(), acceptor.clone(), respond.clone());
+        let closing = closing.subscribe();
         tokio::spawn(async move {
             // Refusals have been logged by the acceptor.
             if let Ok(link) = socket.admit(&acceptor).await {
-                serve_connection(link, routes, watcher).await;
+                serve_connection(link, respond, watcher, &closing).await;
             }
         });
     }
+    closing.send_replace(true);
     drop(connections);
+    // Each connection holds a receiver.
+    let _ = timeout(linger, closing.closed()).await;
     graceful.shutdown().await;
 }
 
 /// The checks in front of the routes. The body comes last, so that it is read only for authorized callers.
-fn behind_checks(
+pub fn behind_checks(
     routes: Router,
-    budget: Arc<Semaphore>,
+    bodies_bytes_max: usize,
     guard: Option<Arc<Guard>>,
     need: fn(&Method, &str) -> Need,
     is_loopback: bool,
@@ -109,18 +131,29 @@ fn behind_checks(
 ) -> Router {
     let is_private = guard.is_none() && (is_loopback || names.are_given());
     let called = (is_private, Arc::new(names));
-    let read = routes.layer(from_fn_with_state(budget, bodies::read_in_time));
+    let read =
+        routes.layer(from_fn_with_state(Arc::new(Semaphore::new(bodies_bytes_max)), bodies::read_in_time));
     guarded::guarded(read, guard, need).layer(from_fn_with_state(called, cross_site::reject_cross_site))
 }
 
-async fn serve_connection(link: Link, routes: Router, watcher: Watcher) {
+async fn serve_connection<F: Future<Output = Result<Response, Infallible>>>(
+    link: Link,
+    respond: impl Fn(Request<Incoming>) -> F,
+    watcher: Watcher,
+    closing: &watch::Receiver<bool>,
+) {
     let known = Arc::clone(link.connection());
     let asked = Arc::new(Notify::new());
     let first = Arc::clone(&asked);
     let response = service_fn(move |mut request: Request<Incoming>| {
         asked.notify_one();
         request.extensions_mut().insert(Arc::clone(&known));
-        routes.clone().oneshot(request)
+        respond(request).map_ok(move |mut response| {
+            if *closing.borrow() {
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
+            response
+        })
     });
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
@@ -142,8 +175,6 @@ async fn serve_connection(link: Link, routes: Router, watcher: Watcher) {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
-
     use axum::body::{Body, Bytes};
     use evenkeel_transport::Role;
     use futures::FutureExt;
@@ -159,8 +190,7 @@ mod tests {
 
     fn port_called(names: HostNames, guard: Option<Arc<Guard>>) -> Router {
         let routes = Router::new().fallback(async || StatusCode::OK);
-        let budget = Arc::new(Semaphore::new(LONG_BODIES_BYTES_MAX));
-        behind_checks(routes, budget, guard, |_, _| Need::Role(Role::Read), false, names)
+        behind_checks(routes, LONG_BODIES_BYTES_MAX, guard, |_, _| Need::Role(Role::Read), false, names)
     }
 
     #[tokio::test]
@@ -228,6 +258,36 @@ mod tests {
             stream.read_exact(&mut response).await.unwrap();
             assert_eq!(response, format!("HTTP/1.1 {status}").as_bytes());
         }
+    }
+
+    #[tokio::test]
+    async fn a_stopping_server_announces_the_end_of_each_connection() {
+        const REQUEST: &[u8] = b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n";
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let (stop, stopping) = tokio::sync::oneshot::channel::<()>();
+        let linger = Duration::from_secs(3_600);
+        let respond = |request| port(None).oneshot(request);
+        let served = serve_checked(listener, Acceptor::plain(), respond, linger, stopping.map(drop));
+        let served = tokio::spawn(served);
+        let unused = TcpStream::connect(address).await.unwrap();
+        let mut used = TcpStream::connect(address).await.unwrap();
+        used.write_all(REQUEST).await.unwrap();
+        let mut first = Vec::new();
+        while !first.ends_with(b"\r\n\r\n") {
+            first.push(used.read_u8().await.unwrap());
+        }
+        assert!(!String::from_utf8(first).unwrap().contains("connection: close"));
+
+        drop(stop);
+        while TcpStream::connect(address).await.is_ok() {}
+        for mut connection in [used, unused] {
+            connection.write_all(REQUEST).await.unwrap();
+            let mut last = String::new();
+            connection.read_to_string(&mut last).await.unwrap();
+            assert!(last.starts_with("HTTP/1.1 200") && last.contains("connection: close"), "{last}");
+        }
+        timeout(Duration::from_secs(60), served).await.expect("no connection is left to wait for").unwrap();
     }
 
     #[tokio::test]

@@ -1,0 +1,110 @@
+//! Counts each request to the gRPC port and the API port exactly once, however it ends.
+//!
+//! A [`Count`] begins outside every check, and counts when it is dropped: with the status that the caller got, or as
+//! abandoned if there was no response. A watch is counted when it ends, and closing it is no failure. Its latency is
+//! the time that it took to open. A write stream counts each of its writes by itself.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use evenkeel_protocol::OPTIONAL_STREAM;
+use http::{HeaderMap, Request, Response};
+use http_body_util::BodyExt;
+use hyper::body::Body;
+use tokio::time::Instant;
+use tonic::{Code, Status};
+
+use crate::access::WRITE_STREAM;
+use crate::admission::deadlines::{grpc_timeout, less_margin};
+use crate::metric_definitions::{MethodMetrics, OTHER_METHOD};
+
+/// tonic's error for a request that is cancelled before its message is complete. Nobody receives it.
+const CANCELLED_IN_BODY: &str = "Missing%20request%20message.";
+
+/// One request.
+pub(crate) struct Count {
+    method: &'static MethodMetrics,
+    arrived: Instant,
+    /// A caller that leaves after this long has reached its deadline. Before that, it has cancelled.
+    timeout: Option<Duration>,
+    /// The status so far, and how long the response took to begin.
+    response: Option<(Code, Duration)>,
+    is_counted: fn(Code) -> bool,
+}
+
+impl Count {
+    pub(crate) fn new(method: &str, arrived: Instant) -> Self {
+        Self {
+            method: MethodMetrics::of(method),
+            arrived,
+            timeout: None,
+            response: None,
+            is_counted: |_| true,
+        }
+    }
+
+    pub(crate) fn of_grpc<B>(request: &Request<B>, arrived: Instant) -> Self {
+        let mut count = Self::new(grpc_method(request.uri().path()), arrived);
+        count.timeout = grpc_timeout(request.headers()).map(less_margin);
+        if request.uri().path() == WRITE_STREAM {
+            // A client that loses an optional stream sends its writes as calls, so no caller sees a failure.
+            let is_optional = request.headers().contains_key(OPTIONAL_STREAM);
+            count.is_counted = if is_optional { |_| false } else { |code| code != Code::Ok };
+        }
+        count
+    }
+
+    /// Notes the status of the response. The end of a stream may replace it.
+    pub(crate) fn respond(&mut self, code: Code) {
+        self.response = Some((code, self.response.map_or_else(|| self.arrived.elapsed(), |(_, took)| took)));
+    }
+
+    /// Counts a gRPC call just before its status is sent, which is in the headers or in the trailers.
+    pub(crate) fn until_status<B: Body<Data = Bytes>>(
+        mut self,
+        response: Response<B>,
+    ) -> Response<impl Body<Data = Bytes, Error = B::Error>> {
+        let in_headers = grpc_status(response.headers());
+        if response.headers().get(Status::GRPC_MESSAGE).is_none_or(|message| message != CANCELLED_IN_BODY) {
+            self.respond(in_headers.unwrap_or(Code::Ok));
+        }
+        let mut open = in_headers.is_none().then_some(self);
+        response.map(|body| {
+            body.map_frame(move |frame| {
+                if let Some(code) = frame.trailers_ref().and_then(grpc_status)
+                    && let Some(mut count) = open.take()
+                {
+                    count.respond(code);
+                }
+                frame
+            })
+        })
+    }
+}
+
+impl Drop for Count {
+    fn drop(&mut self) {
+        let (code, took) = self.response.unwrap_or_else(|| {
+            let waited = self.arrived.elapsed();
+            let is_late = self.timeout.is_some_and(|timeout| waited >= timeout);
+            (if is_late { Code::DeadlineExceeded } else { Code::Cancelled }, waited)
+        });
+        if (self.is_counted)(code) {
+            self.method.record(code, took);
+        }
+    }
+}
+
+pub(crate) fn grpc_status(fields: &HeaderMap) -> Option<Code> {
+    fields.get(Status::GRPC_STATUS).map(|code| Code::from_bytes(code.as_bytes()))
+}
+
+/// The name of a call in metrics, from its path `/package.Service/Method`.
+fn grpc_method(path: &str) -> &str {
+    match path.rsplit_once('/') {
+        Some(("/grpc.health.v1.Health", _)) | None => OTHER_METHOD,
+        Some((_, "Write" | "Renew" | "Release" | "Proclaim" | "Resign")) => "Batch",
+        Some((_, "Observe")) => "Watch",
+        Some((_, method)) => method,
+    }
+}
