@@ -238,6 +238,11 @@ pub struct ReplicaMetrics {
 impl ReplicaMetrics {
     pub fn new(partition: u32) -> Self {
         let labels = partition_labels(partition);
+        // The dashboard rates these, and would miss the first increment of a new series.
+        for name in [HEARTBEAT_MISS_COUNT, ELECTIONS_WON, ROLE_CHANGES, COMMIT_ENTRIES_RATE] {
+            counter!(name, &labels).increment(0);
+        }
+        messages_received(partition, "VoteRequest").increment(0);
         Self {
             partition,
             appends_received: messages_received(partition, "AppendRequest"),

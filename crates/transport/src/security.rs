@@ -232,6 +232,10 @@ impl Security {
         if self.tls.is_none() && self.options.tokens.is_none() {
             return std::future::pending().await;
         }
+        // An alert rates these, and would miss the first increment of a new series.
+        for what in ["certificate", "tokens"] {
+            metric_definitions::reloads(what, "failed").increment(0);
+        }
         loop {
             tokio::time::sleep(Duration::from_millis(POLL_INTERVAL_MS)).await;
             let this = self.clone();

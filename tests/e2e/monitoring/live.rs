@@ -205,7 +205,7 @@ async fn everything_asked(prometheus: &Prometheus) -> Vec<(String, String)> {
     asked
 }
 
-fn with_variables(query: &str) -> String {
+pub fn with_variables(query: &str) -> String {
     VARIABLES.iter().fold(query.to_owned(), |query, (variable, value)| query.replace(variable, value))
 }
 

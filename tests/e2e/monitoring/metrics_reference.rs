@@ -106,7 +106,7 @@ const LABELS: &[(&str, &str)] = &[
         "evenkeel_gateway_replays_total evenkeel_requests_denied_total evenkeel_tls_connections_refused_total",
     ),
     ("state", "evenkeel_cluster_brokers evenkeel_cluster_change_moves evenkeel_pool_shards"),
-    ("status", "evenkeel_cluster_changes_total"),
+    ("status", "evenkeel_cluster_changes_total evenkeel_gateway_failed_requests_total"),
     ("trigger", "evenkeel_pool_rebalances_total"),
     (
         "result",

@@ -10,6 +10,7 @@ mod metrics_reference;
 mod neighbours;
 mod prometheus;
 mod promql;
+mod request_counts;
 mod rules;
 mod runbooks;
 
