@@ -671,6 +671,38 @@ tests:
               description: *unseen
               runbook_url: *unseen-page
 
+  - name: a broker that keeps crashing, beside an upgrade with its rollback, and a program that is not ours
+    interval: 1m
+    input_series:
+      - series: process_start_time_seconds{cluster="c", namespace="n", pod="b0", instance="i0"}
+        values: 1x4 290 350 stale 470 stale 590x20
+      - series: evenkeel_build_info{cluster="c", namespace="n", pod="b0", instance="i0", component="broker"}
+        values: 1x6 stale 1 stale 1x20
+      - series: process_start_time_seconds{cluster="c", namespace="n", pod="b1", instance="i1"}
+        values: 1x4 290x1 410x23
+      - series: evenkeel_build_info{cluster="c", namespace="n", pod="b1", instance="i1", component="broker"}
+        values: 1x30
+      - series: process_start_time_seconds{cluster="c", namespace="n", pod="zeebe", instance="i2"}
+        values: 1+60x30
+    alert_rule_test:
+      - eval_time: 7m
+        alertname: EvenkeelCrashLooping
+        exp_alerts: []
+      # It is down at this moment.
+      - eval_time: 9m
+        alertname: EvenkeelCrashLooping
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: c, namespace: "n", pod: b0, instance: i0 }
+            exp_annotations:
+              summary: i0 has restarted 3 times in ten minutes.
+              description: >-
+                i0 (b0) keeps ending and being started again. Each time, its connections break and the partitions that it
+                leads fail over.
+              runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelCrashLooping.md
+      - eval_time: 20m
+        alertname: EvenkeelCrashLooping
+        exp_alerts: []
+
   - name: a token file that nobody can read, beside a certificate that was there before its key
     interval: 1m
     input_series:

@@ -9,6 +9,7 @@ mod machine_times;
 use std::fmt::Write as _;
 use std::io;
 use std::path::Path;
+use std::sync::OnceLock;
 
 pub use machine_times::MachineTimes;
 use rustix::process::{Resource, getrlimit};
@@ -73,7 +74,10 @@ fn render_usage(text: &mut String, usage: &Usage) {
     if let Some(max) = usage.max_fds {
         gauge("process_max_fds", "Files, sockets and pipes that may be open.", max as f64);
     }
-    gauge("process_start_time_seconds", "When the process started, since 1970.", usage.start_seconds);
+    // The system moves its boot time when the clock is set, and an alert takes each change for a restart.
+    static STARTED: OnceLock<f64> = OnceLock::new();
+    let started = *STARTED.get_or_init(|| usage.start_seconds);
+    gauge("process_start_time_seconds", "When the process started, since 1970.", started);
     let cpu = format!(" {}", usage.cpu_seconds);
     metric(text, "process_cpu_seconds_total", "counter", "CPU time in user and system mode.", &cpu);
 }

@@ -233,6 +233,21 @@ groups:
             to it will then fail.
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelCertificateExpiring.md
 
+      # A process that is back within seconds outlasts the `for` of no other alert. A rolling restart is one start, and an
+      # upgrade with its rollback is two.
+      - alert: EvenkeelCrashLooping
+        expr: >-
+          changes(process_start_time_seconds[10m]) >= 3
+          and on (cluster, namespace, instance) last_over_time(evenkeel_build_info[10m])
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has restarted {{ $value }} times in ten minutes."
+          description: >-
+            {{ $labels.instance }} ({{ $labels.pod }}) keeps ending and being started again. Each time, its connections break
+            and the partitions that it leads fail over.
+          runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelCrashLooping.md
+
       # An unscraped broker has no series to alert on, so compare with the number that gateways reach.
       - alert: EvenkeelBrokerNotScraped
         expr: >-
