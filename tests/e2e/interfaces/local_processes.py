@@ -55,6 +55,12 @@ class Processes:
         process.kill()
         process.wait()
 
+    def stop(self, name):
+        """Asks it to stop, as systemd does, and waits for that."""
+        self._running[name].terminate()
+        assert self._running[name].wait(WAIT_SECONDS) == 0, f"{name} has not stopped cleanly"
+        del self._running[name]
+
     def check(self):
         for name, process in self._running.items():
             assert process.poll() is None, f"{name} has exited with {process.returncode}"

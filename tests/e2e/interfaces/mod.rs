@@ -17,5 +17,6 @@ mod python;
 mod python_client;
 mod python_servers;
 mod rust_client;
+mod shipped_proxies;
 mod traces;
 mod zeebe_client;
