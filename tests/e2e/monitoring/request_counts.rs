@@ -235,10 +235,10 @@ async fn prometheus_counts_what_callers_saw_through_an_outage() {
             &["method", "status"][..],
             tally.by(|method, status| Some(format!("{method} {status}"))),
         ),
-        (grown("evenkeel_gateway_failed_requests_total"), &["status"], failures.clone()),
+        (grown("evenkeel_gateway_failed_requests_total"), &["status"][..], failures.clone()),
         (
             grown(&format!("evenkeel_gateway_request_seconds_count{{{METHODS}}}")),
-            &["method"],
+            &["method"][..],
             tally.by(|method, _| Some(method.to_owned())),
         ),
     ];
