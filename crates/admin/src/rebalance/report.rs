@@ -509,7 +509,7 @@ mod tests {
 ╰───────────┴────────────┴────────┴─────────────┴───────────┴───────────┴─────────────────┴──────────────────────────────╯";
         assert_eq!(plan_table(&plan(), Output::Wide).to_string(), expected);
         let request = RebalanceRequest {
-            policy: Some(evenkeel_api::rebalance::Policy::Records),
+            policy: Some(Policy::Records),
             partitions: Some([1, 3].into()),
             replication_lag_threshold: Some(1024),
             targets: [(3, 0)].into(),
