@@ -107,7 +107,8 @@ impl Findings {
 
     /// The kinds of fault after which writes waited longer than their goal.
     pub fn missed_goals(&self) -> Vec<&'static str> {
-        let missed = self.waits.iter().filter(|(category, waits)| quantile(waits, 0.99) > category.p99_goal());
+        let missed =
+            self.waits.iter().filter(|(category, waits)| quantile(waits, 0.99) > category.p99_goal());
         missed.map(|(category, _)| category.name()).collect()
     }
 
@@ -156,7 +157,8 @@ fn quantile(waits: &[Duration], share: f64) -> Duration {
 
 #[test]
 fn a_goal_is_missed_by_more_than_one_wait_in_a_hundred() {
-    let waits = |short, long| [vec![Duration::from_millis(220); short], vec![Duration::from_secs(2); long]].concat();
+    let waits =
+        |short, long| [vec![Duration::from_millis(220); short], vec![Duration::from_secs(2); long]].concat();
     let mut findings = Findings::default();
     findings.waits.insert(Category::BrokerKilled, waits(99, 1));
     findings.waits.insert(Category::BrokerPaused, waits(0, 9));

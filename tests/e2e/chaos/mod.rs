@@ -137,7 +137,10 @@ fn rounds(
     );
     // The goals are for a release build on a machine that does nothing else, as in the campaign.
     let missed = all.missed_goals();
-    assert!(cfg!(debug_assertions) || missed.is_empty(), "writes waited longer than their goal after {missed:?}");
+    assert!(
+        cfg!(debug_assertions) || missed.is_empty(),
+        "writes waited longer than their goal after {missed:?}"
+    );
 }
 
 /// Runs a round on a runtime of its own, at the clients' end of the network. No task of a client outlives it.
