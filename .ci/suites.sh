@@ -10,11 +10,12 @@ cargo="${CARGO:-cargo}"
 declare -A suites=(
     [faults]='faults::'
     [recovery]='recovery::'
-    [interfaces]='interfaces::(camunda_sdk|zeebe_client|openapi|examples|holders|exporting|shipped_proxies)::
+    [interfaces]='interfaces::(camunda_sdk|zeebe_client|openapi|examples|holders|exporting)::
 interfaces::.*(outside_the_checkout|in_four_languages|in_spring_boot|_installs_|under_every_server)'
     [console]='console::'
     [packaging]='packaging::'
     [machines]='machines::'
+    [proxies]='interfaces::shipped_proxies::'
 )
 
 # Cargo names its artifacts after the wrapper, so no build without lints can pass for this one. Nothing is edited between
