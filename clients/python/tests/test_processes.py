@@ -156,3 +156,14 @@ with client.join(name, shards=1, load=report, unload=report, timeout=2):
     in_child(outlast_the_lease)
 """
     assert set(run(program, name, INIT_GEVENT).split()) == {"True"}
+
+
+@pytest.mark.parametrize("first", ["", INIT_GEVENT])
+def test_commands_that_start_with_a_fork_survive(name, first):
+    program = """
+import subprocess
+client.put(name, "v")
+# The function forces a fork. gevent closes descriptors one by one, which gives grpcio's poller time to fail.
+print({subprocess.run(["true"], preexec_fn=os.getpid).returncode for _ in range(50)})
+"""
+    assert run(program, name, first) == "{0}\n"

@@ -5,16 +5,18 @@ Python's hooks.
 
 grpcio resets itself in a child only if no thread was inside it at the fork. Otherwise the child shares its parent's
 poller, and using it can hang or crash either of them. A child sees that in its copy of the parent's connections, and
-refuses to connect. The one fork hook guarantees nothing. It only makes that refusal rare.
+refuses to connect. The hook before a fork guarantees nothing. It only makes that refusal rare.
 """
 
 import os
+import signal
 import sys
 import threading
 import time
 import weakref
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
 import grpc
@@ -105,9 +107,24 @@ def this_process() -> Process:
     return known
 
 
+def _await_poller() -> None:
+    """In a new child on Linux, waits until the threads that grpcio has restarted are asleep.
+
+    `subprocess` is about to close all descriptors, and a poller that starts after that aborts the child.
+    """
+    deadline = time.monotonic() + _DRAIN_SECONDS
+    with suppress(OSError):
+        others = [Path(f"/proc/self/task/{task}/stat") for task in os.listdir("/proc/self/task")[1:]]
+        while any(b") S " not in stat.read_bytes() for stat in others) and time.monotonic() < deadline:
+            # Under gevent, `time.sleep` would run the parent's greenlets here.
+            signal.sigtimedwait([], 0.001)
+
+
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(
-        before=lambda: this_process().leave_grpcio(), after_in_parent=lambda: this_process().entry.release()
+        before=lambda: this_process().leave_grpcio(),
+        after_in_parent=lambda: this_process().entry.release(),
+        after_in_child=_await_poller,
     )
 
 
