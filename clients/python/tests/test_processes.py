@@ -167,3 +167,19 @@ client.put(name, "v")
 print({subprocess.run(["true"], preexec_fn=os.getpid).returncode for _ in range(50)})
 """
     assert run(program, name, first) == "{0}\n"
+
+
+def test_a_child_exits_under_gevent(client, name):
+    program = """
+import signal
+mirror = client.mirror(name)
+evenkeel.Client(timeout=60).increment(name)
+mirror.wait_for(len)
+if not (child := os.fork()):
+    signal.alarm(60)
+    client.increment(name)
+    sys.exit()
+assert os.waitpid(child, 0)[1] == 0
+"""
+    run(program, name, INIT_GEVENT)
+    assert client.get(name).value == b"2"

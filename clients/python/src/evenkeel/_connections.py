@@ -145,8 +145,7 @@ class Connections(ABC, Generic[C]):
             self._start(self._search(connection))
 
     def _connect(self, route: Route, *options: tuple[str, str]) -> C:
-        with self.process.entry:
-            self.process.prepare_grpcio()
+        with self.process.entry, self.process.opening_channel():
             connection = self._kind(self._calls.settings, route, *options)
             self._all.add(connection)
             return connection

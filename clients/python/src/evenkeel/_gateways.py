@@ -11,7 +11,7 @@ from typing_extensions import Self
 
 from evenkeel._calls import Attempt, Calls, Probe, Route, Steps, T
 from evenkeel._connections import Connection, Connections
-from evenkeel._process import Holdings, Home, is_uwsgi_master, need_threads, spawn, this_process
+from evenkeel._process import Holdings, Home, close_channel, is_uwsgi_master, need_threads, spawn, this_process
 from evenkeel._settings import Settings
 from evenkeel._status import CLOSED, DISCONNECTED, Status
 from evenkeel._streams import ENDED, Feed
@@ -68,7 +68,7 @@ class _Connection(Connection):
         with self._entry:
             if not self.is_closed:
                 self.is_closed = True
-                self.channel.close()
+                close_channel(self.channel)
 
 
 class _Connections(Connections[_Connection]):

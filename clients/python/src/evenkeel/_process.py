@@ -14,8 +14,8 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
@@ -30,6 +30,7 @@ Item = TypeVar("Item")
 _RESPONSE_SECONDS, _DRAIN_SECONDS = 0.5, 2
 _PARALLEL_MAX = 64
 _GEVENT_THREADS_MAX = 10_000
+_cygrpc: Any = sys.modules["grpc._cython.cygrpc"]
 
 
 class Connected(Protocol):
@@ -68,16 +69,24 @@ class Process:
             )
         return self._problem
 
-    def prepare_grpcio(self) -> None:
-        """Comes before each new channel."""
+    @contextmanager
+    def opening_channel(self) -> Iterator[None]:
+        """Surrounds the creation of a channel, which must not yield to other greenlets."""
         if self._problem:
             raise errors.EvenkeelError(f"grpcio cannot work in this process, which was forked {self._problem}")
-        # grpcio shuts down in the background when its last channel closes, and a fork at that time hangs.
-        self._unused_channel = self._unused_channel or grpc.insecure_channel("localhost")
         if _is_under_gevent():
             # Each call that waits occupies a thread of this pool, which has ten. It starts them only on demand.
             pool = sys.modules["gevent"].get_hub().threadpool
             pool.maxsize = max(pool.maxsize, _GEVENT_THREADS_MAX)
+        # After `init_gevent`, grpcio counts channels, and keeps a thread waiting while there are any. A child that
+        # was forked during that wait hangs when it exits. The thread only runs call credentials, so ours go uncounted.
+        counts, _cygrpc.g_gevent_activated = _grpcio_counts_channels(), False
+        try:
+            # grpcio shuts down in the background when its last channel closes, and a fork at that time hangs.
+            self._unused_channel = self._unused_channel or grpc.insecure_channel("localhost")
+            yield
+        finally:
+            _cygrpc.g_gevent_activated = counts
 
     def leave_grpcio(self) -> None:
         """Lets calls finish, and ends streams and long polls. The parent resumes them after the fork."""
@@ -126,6 +135,19 @@ if hasattr(os, "register_at_fork"):
         after_in_parent=lambda: this_process().entry.release(),
         after_in_child=_await_poller,
     )
+
+
+def _grpcio_counts_channels() -> bool:
+    return getattr(_cygrpc, "g_gevent_activated", False)
+
+
+def close_channel(channel: Any) -> None:
+    """Does what `channel.close` does, but leaves grpcio's count of channels alone."""
+    if _grpcio_counts_channels():
+        channel._channel.close(_cygrpc.StatusCode.cancelled, "Channel closed!")
+        _cygrpc.fork_unregister_channel(channel)
+    else:
+        channel.close()
 
 
 def _wait_while(holds: Callable[[], object], seconds: float) -> None:
