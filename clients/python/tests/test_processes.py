@@ -3,6 +3,7 @@
 import copy
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -183,3 +184,20 @@ assert os.waitpid(child, 0)[1] == 0
 """
     run(program, name, INIT_GEVENT)
     assert client.get(name).value == b"2"
+
+
+def test_readers_of_an_inherited_mirror_share_one_list_in_an_outage(client, proxy, name, monkeypatch):
+    with evenkeel.Client(proxy.address, timeout=60) as opener, ThreadPoolExecutor(4) as readers:
+        mirror = opener.mirror(name)
+        # As in a child, its thread ends.
+        mirror._home._pid = 0
+        mirror._watch.close()
+        client.put(name, "new")
+        proxy.cut()
+        with monkeypatch.context() as outage:
+            outage.setattr(opener._gateways.calls, "timeout", 3)
+            failures = [read.exception() for read in [readers.submit(len, mirror) for _ in range(4)]]
+        assert len(set(failures)) == 1 and isinstance(failures[0], evenkeel.Unavailable)
+        assert "not current" in str(failures[0])
+        proxy.restore()
+        assert mirror[name].value == b"new"

@@ -31,13 +31,17 @@ class Mirror(Copy):
     """Maps keys to records, without calls. It lists, watches, and lists again if it has missed changes.
 
     It lags behind the cluster, and keeps its last contents during an outage. If it cannot go on, as when its
-    token is revoked, every read raises that error. In a forked child, the first read lists again.
+    token is revoked, every read raises that error.
+
+    In a forked child, the first read lists again. Until that succeeds, reads raise `Unavailable`, because the
+    inherited contents may be of any age.
     """
 
     def __init__(self, store: _Source, prefix: Data) -> None:
         self._store = store
         # By process id.
         self._starting: dict[int, threading.Lock] = {}
+        self._unavailable: errors.Unavailable | None = None
         self._start(prefix)
 
     def wait_for(self, holds: Callable[["Mirror"], object], timeout: float | None = None) -> bool:
@@ -64,10 +68,24 @@ class Mirror(Copy):
 
     def _current(self) -> threading.Condition:
         if self._is_outdated():
-            with self._starting.setdefault(os.getpid(), threading.Lock()):
-                if self._is_outdated():
-                    self._start(self._prefix)
+            self._restart()
         return super()._current()
+
+    def _restart(self) -> None:
+        """Readers that wait for the same list share its outcome."""
+        earlier = self._unavailable
+        with self._starting.setdefault(os.getpid(), threading.Lock()):
+            try:
+                if self._is_outdated() and self._unavailable is earlier:
+                    self._start(self._prefix)
+                    self._unavailable = None
+            except errors.Unavailable as error:
+                self._unavailable = errors.Unavailable(
+                    f"this mirror is not current, because it was opened before a fork and cannot list again: {error}; "
+                    "to keep its contents through an outage, read it once when each worker starts"
+                )
+            if self._unavailable and self._unavailable is not earlier:
+                raise self._unavailable
 
     def _is_outdated(self) -> bool:
         return not self._is_closed and (not self._home.is_here or now() >= self._current_until)
