@@ -76,3 +76,23 @@ def test_a_watch_refuses_a_second_loop(name):
     leaders = asyncio.run(read_once())
     with pytest.raises(evenkeel.EvenkeelError, match="another event loop"):
         asyncio.run(read_again())
+
+
+def test_a_mirror_raises_while_its_loop_is_stopped(client, name, until):
+    async def start():
+        return await shared.mirror(name)
+
+    def raises():
+        try:
+            assert name not in mirror
+        except evenkeel.EvenkeelError as error:
+            return "event loop has stopped" in str(error)
+
+    shared, loop = evenkeel.aio.Client(timeout=60), asyncio.new_event_loop()
+    mirror = loop.run_until_complete(start())
+    client.put(name, "v")
+    until(raises)
+    assert loop.run_until_complete(mirror.wait_for(lambda mirror: name in mirror, 60))
+    loop.run_until_complete(mirror.close())
+    loop.run_until_complete(shared.close())
+    loop.close()

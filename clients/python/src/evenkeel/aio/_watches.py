@@ -1,16 +1,21 @@
 """Watches and mirrors for asyncio."""
 
 import asyncio
+import threading
 from collections.abc import Callable
 from contextlib import suppress
 
 from evenkeel import errors
+from evenkeel._calls import now
 from evenkeel._copy import Copy
 from evenkeel._operations import Operations
 from evenkeel._streams import ChangeFeed
 from evenkeel.aio._gateways import Gateways, Stream
 from evenkeel.aio._handles import Handle
 from evenkeel.records import Change, Cursor, Data, Record
+
+# Reads raise once the mirror's event loop has been stopped for about this long.
+_STOPPED_SECONDS = 2
 
 
 class Watch(Stream[Change]):
@@ -34,6 +39,7 @@ class Mirror(Copy, Handle):
         self._watch = Watch(gateways, feed)
         self._task = asyncio.create_task(self._follow())
         self._task.add_done_callback(self._ended)
+        self._tick()
 
     async def wait_for(self, holds: Callable[["Mirror"], object], timeout: float | None = None) -> bool:
         async def wait() -> None:
@@ -50,6 +56,20 @@ class Mirror(Copy, Handle):
         await self._watch.close()
         if self._home.is_here and self._task.cancel():
             await asyncio.wait([self._task])
+
+    def _tick(self) -> None:
+        self._ran_at = now()
+        if not self._is_closed:
+            self._task.get_loop().call_later(_STOPPED_SECONDS / 4, self._tick)
+
+    def _current(self) -> threading.Condition:
+        changed = super()._current()
+        if not (self._is_closed or self._task.get_loop().is_running()) and now() > self._ran_at + _STOPPED_SECONDS:
+            raise errors.EvenkeelError(
+                "this mirror is not current, because its event loop has stopped; "
+                "open it in a loop that keeps running, or with evenkeel.Client"
+            )
+        return changed
 
     def _ended(self, _: object) -> None:
         if not self._is_closed:
