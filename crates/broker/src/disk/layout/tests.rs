@@ -28,7 +28,7 @@ fn layout(options: &Options) -> ConfiguredLayout {
 fn the_seed_records_the_rankings_of_a_fixed_layout() {
     let record = |options: Options| seed(&options, &options.validate().unwrap()).unwrap().head.hand_ranked;
     assert_eq!(record(options(3, 2)), Some([].into()));
-    assert_eq!(record(fixed([&["0=1", "1=1"], &["2=2", "1=1"]])), Some([PartitionId(2)].into()));
+    assert_eq!(record(fixed([&["0", "1"], &["2=2", "1=1"]])), Some([PartitionId(2)].into()));
 }
 
 #[test]
