@@ -114,6 +114,8 @@ fn the_condition_of_every_alert_is_a_finding() {
             }
             // It is about Prometheus, which a cluster need not have.
             "BrokerNotScraped" => continue,
+            // It counts restarts, of which only Prometheus keeps a history.
+            "CrashLooping" => continue,
             // These need requests, and have their own tests.
             "RequestsFailing" | "Overloaded" => continue,
             _ => panic!("the alert {alert} has no finding"),
