@@ -1,44 +1,22 @@
 //! Gives each request to the API port a method and a gRPC status, under which it is [counted](crate::request_counts).
 
 use std::convert::Infallible;
-use std::sync::{Arc, OnceLock};
 
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::StatusCode;
 use axum::response::Response;
-use futures::{Stream, TryFutureExt, TryStreamExt};
+use futures::TryFutureExt;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use tokio::time::Instant;
-use tonic::{Code, Status};
+use tonic::Code;
 use tower::ServiceExt;
 
+use super::counted_as::{CountedAs, code_of};
 use super::event_streams;
 use crate::metric_definitions::OTHER_METHOD;
 use crate::request_counts::Count;
-
-/// A response's gRPC status, where its HTTP status does not tell it. It is among the response's extensions.
-#[derive(Clone, Default)]
-pub(super) struct CountedAs(Arc<OnceLock<Code>>);
-
-impl CountedAs {
-    pub(super) fn code(code: Code) -> Self {
-        Self(Arc::new(code.into()))
-    }
-
-    /// Takes the status of the error with which a stream ends.
-    pub(super) fn error_of<T, S>(&self, stream: S) -> impl Stream<Item = Result<T, Status>> + use<T, S>
-    where
-        S: Stream<Item = Result<T, Status>>,
-    {
-        let code = Arc::clone(&self.0);
-        stream.inspect_err(move |status| {
-            code.get_or_init(|| status.code());
-        })
-    }
-}
 
 /// Counts a request to `routes`, which include all checks. It is no middleware, because that would never see a request
 /// whose client has left before the first poll.
@@ -82,23 +60,6 @@ fn method_of<B>(request: &Request<B>) -> &'static str {
         ("POST", [Some("pools"), .., Some("heartbeat")], _) => "Heartbeat",
         _ => OTHER_METHOD,
     }
-}
-
-pub(super) fn code_of(response: &Response) -> Code {
-    let given = response.extensions().get().and_then(|CountedAs(code)| code.get().copied());
-    given.unwrap_or_else(|| match response.status() {
-        StatusCode::UNAUTHORIZED => Code::Unauthenticated,
-        StatusCode::FORBIDDEN => Code::PermissionDenied,
-        StatusCode::NOT_FOUND => Code::NotFound,
-        StatusCode::CONFLICT | StatusCode::PRECONDITION_FAILED => Code::FailedPrecondition,
-        StatusCode::TOO_MANY_REQUESTS => Code::ResourceExhausted,
-        StatusCode::REQUEST_TIMEOUT | StatusCode::GATEWAY_TIMEOUT => Code::DeadlineExceeded,
-        StatusCode::NOT_IMPLEMENTED => Code::Unimplemented,
-        StatusCode::SERVICE_UNAVAILABLE => Code::Unavailable,
-        status if status.is_client_error() => Code::InvalidArgument,
-        status if status.is_server_error() => Code::Internal,
-        _ => Code::Ok,
-    })
 }
 
 #[cfg(test)]

@@ -20,7 +20,7 @@ use futures::{StreamExt, stream};
 use tonic::{Request, Status};
 use utoipa::openapi::{Content, Object};
 
-use super::counts::CountedAs;
+use super::counted_as::CountedAs;
 use super::errors::{
     BAD_GATEWAY, BAD_REQUEST, DISK_FULL, OUTCOME_UNKNOWN, OVERLOADED, TOO_LARGE, UNAVAILABLE,
 };

@@ -22,7 +22,7 @@ use axum::response::sse::{Event, Sse};
 use axum::response::{IntoResponse, Response};
 use evenkeel_api::problem::Problem;
 
-use super::counts::{CountedAs, code_of};
+use super::counted_as::{CountedAs, code_of};
 use super::operation::{self, Operation, one_of};
 
 pub(super) const LAST_EVENT_ID: &str = "last-event-id";

@@ -7,7 +7,7 @@ use evenkeel_api::problem::Cause;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
-use super::counts::CountedAs;
+use super::counted_as::CountedAs;
 use super::errors::problem_with;
 
 /// The response to a request that a service refused.

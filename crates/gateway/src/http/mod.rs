@@ -19,6 +19,7 @@ mod caller;
 mod changes;
 mod cluster_json;
 mod console;
+mod counted_as;
 mod counts;
 mod elections;
 mod entity_tags;

@@ -25,7 +25,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
 use utoipa::openapi::Content;
 
-use super::counts::CountedAs;
+use super::counted_as::CountedAs;
 use super::errors::{BAD_REQUEST, DISK_FULL, NOT_FOUND, OVERLOADED, TOO_LARGE, UNAVAILABLE};
 use super::operation::{Operation, delete, get, integer_from, post, put, string, switch};
 use super::query::{Parameters, decoded};

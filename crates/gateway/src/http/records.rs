@@ -21,7 +21,7 @@ use tonic::{Code, Request, Status};
 use utoipa::openapi::{Content, KnownFormat, SchemaFormat};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::counts::CountedAs;
+use super::counted_as::CountedAs;
 use super::entity_tags::{ReadConditions, ReadOutcome, TagKind};
 use super::errors::{
     BAD_GATEWAY, BAD_REQUEST, CONFLICT, DISK_FULL, NOT_FOUND, OUTCOME_UNKNOWN, OVERLOADED,

@@ -34,7 +34,7 @@ use tokio::sync::watch::Receiver;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Status};
 
-use super::counts::CountedAs;
+use super::counted_as::CountedAs;
 use super::event_streams::LAST_EVENT_ID;
 use super::grpc_problem;
 use super::query::Parameters;
