@@ -29,6 +29,10 @@ final class Proxy implements AutoCloseable {
             Socket near = server.accept();
             var far = new Socket(InetAddress.getLoopbackAddress(), cluster.port);
             sockets.addAll(List.of(near, far));
+            // An accept that is in progress can still succeed once the proxy is closed.
+            if (server.isClosed()) {
+              disconnect();
+            }
             spawn(() -> pump(near, far, false));
             spawn(() -> pump(far, near, true));
           }
