@@ -223,7 +223,8 @@ async fn prometheus_counts_what_callers_saw_through_an_outage() {
     let _open = abandon_calls(&mut cluster, &mut tally).await;
 
     cluster.restart(1);
-    cluster.wait_for("a leader", all_led).await;
+    cluster.restart(2);
+    cluster.wait_for("all brokers and a leader", all_led).await;
     make_calls(&cluster, &mut tally).await;
 
     let failures = tally.by(|_, status| (status != "OK").then(|| status.to_owned()));
