@@ -65,7 +65,8 @@ static OLD: LazyLock<Old> = LazyLock::new(|| {
     let output = Command::new(&binary).arg("--version").output();
     let output = output.unwrap_or_else(|error| panic!("{}: {error}; {remedy}", binary.display()));
     let release = String::from_utf8_lossy(&output.stdout).trim().trim_start_matches("evenkeel ").to_owned();
-    let version = release.parse().expect(&remedy);
+    // A release that adds no format, such as 0.6.0, keeps the cluster version of the one before it.
+    let version = release.parse::<ClusterVersion>().expect(&remedy).min(ClusterVersion::NEWEST);
     assert_ne!(release, env!("CARGO_PKG_VERSION"), "{remedy}");
     Old { binary, release, version }
 });
