@@ -32,6 +32,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let serde = "#[derive(serde::Serialize, serde::Deserialize)]";
     tonic_prost_build::configure()
         .bytes(".")
+        .btree_map(".evenkeel.v3.HistoryRequest")
         // openraft wants its response type to be serializable.
         .type_attribute(".evenkeel.internal.v1.Outcome", serde)
         .field_attribute(".evenkeel.internal.v1.Outcome.Applied.records", "#[serde(skip)]")

@@ -23,6 +23,206 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+type HistoryRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The partitions to report, each with the position from which `unchanged_until_unix_ms` counts.
+	After map[uint32]uint64 `protobuf:"bytes,1,rep,name=after,proto3" json:"after,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	// Only writes of keys with this prefix count. The caller must be allowed to read them.
+	Prefix []byte `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	// Asks for the backups that the cluster knows: up to this time, or with 0 the newest.
+	BackupsUntilUnixMs *uint64 `protobuf:"varint,3,opt,name=backups_until_unix_ms,json=backupsUntilUnixMs,proto3,oneof" json:"backups_until_unix_ms,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
+}
+
+func (x *HistoryRequest) Reset() {
+	*x = HistoryRequest{}
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[0]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HistoryRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HistoryRequest) ProtoMessage() {}
+
+func (x *HistoryRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[0]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HistoryRequest.ProtoReflect.Descriptor instead.
+func (*HistoryRequest) Descriptor() ([]byte, []int) {
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{0}
+}
+
+func (x *HistoryRequest) GetAfter() map[uint32]uint64 {
+	if x != nil {
+		return x.After
+	}
+	return nil
+}
+
+func (x *HistoryRequest) GetPrefix() []byte {
+	if x != nil {
+		return x.Prefix
+	}
+	return nil
+}
+
+func (x *HistoryRequest) GetBackupsUntilUnixMs() uint64 {
+	if x != nil && x.BackupsUntilUnixMs != nil {
+		return *x.BackupsUntilUnixMs
+	}
+	return 0
+}
+
+type History struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Empty while it is unknown.
+	ClusterName string `protobuf:"bytes,1,opt,name=cluster_name,json=clusterName,proto3" json:"cluster_name,omitempty"`
+	// Leaves out partitions that serve no key, or whose leader is older than 0.7.0.
+	Partitions map[uint32]*PartitionHistory `protobuf:"bytes,2,rep,name=partitions,proto3" json:"partitions,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// The continuous backups, each with its newest cut.
+	Followers []*FollowerReport `protobuf:"bytes,3,rep,name=followers,proto3" json:"followers,omitempty"`
+	// When the last recorded full backup began. 0 if there is none.
+	BackupBegunAtUnixMs uint64 `protobuf:"varint,4,opt,name=backup_begun_at_unix_ms,json=backupBegunAtUnixMs,proto3" json:"backup_begun_at_unix_ms,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
+}
+
+func (x *History) Reset() {
+	*x = History{}
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *History) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*History) ProtoMessage() {}
+
+func (x *History) ProtoReflect() protoreflect.Message {
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use History.ProtoReflect.Descriptor instead.
+func (*History) Descriptor() ([]byte, []int) {
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *History) GetClusterName() string {
+	if x != nil {
+		return x.ClusterName
+	}
+	return ""
+}
+
+func (x *History) GetPartitions() map[uint32]*PartitionHistory {
+	if x != nil {
+		return x.Partitions
+	}
+	return nil
+}
+
+func (x *History) GetFollowers() []*FollowerReport {
+	if x != nil {
+		return x.Followers
+	}
+	return nil
+}
+
+func (x *History) GetBackupBegunAtUnixMs() uint64 {
+	if x != nil {
+		return x.BackupBegunAtUnixMs
+	}
+	return 0
+}
+
+type PartitionHistory struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The last applied position.
+	Position uint64 `protobuf:"varint,1,opt,name=position,proto3" json:"position,omitempty"`
+	// An id for each of the last terms that have had a write, oldest first. Two histories that use the same terms, as
+	// after a revert to snapshots, have different ids. The last is 0 until the current term has had a write.
+	Timelines []uint32 `protobuf:"fixed32,2,rep,packed,name=timelines,proto3" json:"timelines,omitempty"`
+	// When a gateway received the first write after the requested position. The highest value if there was none, and 0
+	// if that is no longer known.
+	UnchangedUntilUnixMs uint64 `protobuf:"varint,3,opt,name=unchanged_until_unix_ms,json=unchangedUntilUnixMs,proto3" json:"unchanged_until_unix_ms,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
+}
+
+func (x *PartitionHistory) Reset() {
+	*x = PartitionHistory{}
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PartitionHistory) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PartitionHistory) ProtoMessage() {}
+
+func (x *PartitionHistory) ProtoReflect() protoreflect.Message {
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PartitionHistory.ProtoReflect.Descriptor instead.
+func (*PartitionHistory) Descriptor() ([]byte, []int) {
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *PartitionHistory) GetPosition() uint64 {
+	if x != nil {
+		return x.Position
+	}
+	return 0
+}
+
+func (x *PartitionHistory) GetTimelines() []uint32 {
+	if x != nil {
+		return x.Timelines
+	}
+	return nil
+}
+
+func (x *PartitionHistory) GetUnchangedUntilUnixMs() uint64 {
+	if x != nil {
+		return x.UnchangedUntilUnixMs
+	}
+	return 0
+}
+
 type BeginRestoreRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Random, and not 0.
@@ -35,7 +235,7 @@ type BeginRestoreRequest struct {
 
 func (x *BeginRestoreRequest) Reset() {
 	*x = BeginRestoreRequest{}
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[0]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -47,7 +247,7 @@ func (x *BeginRestoreRequest) String() string {
 func (*BeginRestoreRequest) ProtoMessage() {}
 
 func (x *BeginRestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[0]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -60,7 +260,7 @@ func (x *BeginRestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BeginRestoreRequest.ProtoReflect.Descriptor instead.
 func (*BeginRestoreRequest) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{0}
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *BeginRestoreRequest) GetRestoreId() uint64 {
@@ -87,7 +287,7 @@ type BeginRestoreResponse struct {
 
 func (x *BeginRestoreResponse) Reset() {
 	*x = BeginRestoreResponse{}
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[1]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -99,7 +299,7 @@ func (x *BeginRestoreResponse) String() string {
 func (*BeginRestoreResponse) ProtoMessage() {}
 
 func (x *BeginRestoreResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[1]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -112,7 +312,7 @@ func (x *BeginRestoreResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BeginRestoreResponse.ProtoReflect.Descriptor instead.
 func (*BeginRestoreResponse) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{1}
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *BeginRestoreResponse) GetOwnedShards() uint32 {
@@ -132,7 +332,7 @@ type EndRestoreRequest struct {
 
 func (x *EndRestoreRequest) Reset() {
 	*x = EndRestoreRequest{}
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[2]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -144,7 +344,7 @@ func (x *EndRestoreRequest) String() string {
 func (*EndRestoreRequest) ProtoMessage() {}
 
 func (x *EndRestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[2]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -157,7 +357,7 @@ func (x *EndRestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndRestoreRequest.ProtoReflect.Descriptor instead.
 func (*EndRestoreRequest) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{2}
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *EndRestoreRequest) GetRestoreId() uint64 {
@@ -178,7 +378,7 @@ type EndRestoreResponse struct {
 
 func (x *EndRestoreResponse) Reset() {
 	*x = EndRestoreResponse{}
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[3]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -190,7 +390,7 @@ func (x *EndRestoreResponse) String() string {
 func (*EndRestoreResponse) ProtoMessage() {}
 
 func (x *EndRestoreResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[3]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -203,7 +403,7 @@ func (x *EndRestoreResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndRestoreResponse.ProtoReflect.Descriptor instead.
 func (*EndRestoreResponse) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{3}
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *EndRestoreResponse) GetWasMarked() bool {
@@ -228,7 +428,7 @@ type GetRestoreRequest struct {
 
 func (x *GetRestoreRequest) Reset() {
 	*x = GetRestoreRequest{}
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[4]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -240,7 +440,7 @@ func (x *GetRestoreRequest) String() string {
 func (*GetRestoreRequest) ProtoMessage() {}
 
 func (x *GetRestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[4]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -253,7 +453,7 @@ func (x *GetRestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRestoreRequest.ProtoReflect.Descriptor instead.
 func (*GetRestoreRequest) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{4}
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{7}
 }
 
 type GetRestoreResponse struct {
@@ -266,7 +466,7 @@ type GetRestoreResponse struct {
 
 func (x *GetRestoreResponse) Reset() {
 	*x = GetRestoreResponse{}
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[5]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -278,7 +478,7 @@ func (x *GetRestoreResponse) String() string {
 func (*GetRestoreResponse) ProtoMessage() {}
 
 func (x *GetRestoreResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[5]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -291,7 +491,7 @@ func (x *GetRestoreResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRestoreResponse.ProtoReflect.Descriptor instead.
 func (*GetRestoreResponse) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{5}
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *GetRestoreResponse) GetSource() string {
@@ -309,7 +509,7 @@ type GetOwnersRequest struct {
 
 func (x *GetOwnersRequest) Reset() {
 	*x = GetOwnersRequest{}
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[6]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -321,7 +521,7 @@ func (x *GetOwnersRequest) String() string {
 func (*GetOwnersRequest) ProtoMessage() {}
 
 func (x *GetOwnersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[6]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -334,7 +534,7 @@ func (x *GetOwnersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOwnersRequest.ProtoReflect.Descriptor instead.
 func (*GetOwnersRequest) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{6}
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{9}
 }
 
 type GetOwnersResponse struct {
@@ -350,7 +550,7 @@ type GetOwnersResponse struct {
 
 func (x *GetOwnersResponse) Reset() {
 	*x = GetOwnersResponse{}
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[7]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -362,7 +562,7 @@ func (x *GetOwnersResponse) String() string {
 func (*GetOwnersResponse) ProtoMessage() {}
 
 func (x *GetOwnersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[7]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -375,7 +575,7 @@ func (x *GetOwnersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetOwnersResponse.ProtoReflect.Descriptor instead.
 func (*GetOwnersResponse) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{7}
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *GetOwnersResponse) GetFirstPartitionsCount() uint32 {
@@ -415,7 +615,7 @@ type FollowerReport struct {
 
 func (x *FollowerReport) Reset() {
 	*x = FollowerReport{}
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[8]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -427,7 +627,7 @@ func (x *FollowerReport) String() string {
 func (*FollowerReport) ProtoMessage() {}
 
 func (x *FollowerReport) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[8]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -440,7 +640,7 @@ func (x *FollowerReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FollowerReport.ProtoReflect.Descriptor instead.
 func (*FollowerReport) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{8}
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *FollowerReport) GetClusterUuid() string {
@@ -479,7 +679,7 @@ type ReportFollowerResponse struct {
 
 func (x *ReportFollowerResponse) Reset() {
 	*x = ReportFollowerResponse{}
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[9]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -491,7 +691,7 @@ func (x *ReportFollowerResponse) String() string {
 func (*ReportFollowerResponse) ProtoMessage() {}
 
 func (x *ReportFollowerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[9]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -504,7 +704,7 @@ func (x *ReportFollowerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReportFollowerResponse.ProtoReflect.Descriptor instead.
 func (*ReportFollowerResponse) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{9}
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{12}
 }
 
 type ForgetFollowerRequest struct {
@@ -516,7 +716,7 @@ type ForgetFollowerRequest struct {
 
 func (x *ForgetFollowerRequest) Reset() {
 	*x = ForgetFollowerRequest{}
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[10]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -528,7 +728,7 @@ func (x *ForgetFollowerRequest) String() string {
 func (*ForgetFollowerRequest) ProtoMessage() {}
 
 func (x *ForgetFollowerRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[10]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -541,7 +741,7 @@ func (x *ForgetFollowerRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForgetFollowerRequest.ProtoReflect.Descriptor instead.
 func (*ForgetFollowerRequest) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{10}
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ForgetFollowerRequest) GetName() string {
@@ -559,7 +759,7 @@ type ForgetFollowerResponse struct {
 
 func (x *ForgetFollowerResponse) Reset() {
 	*x = ForgetFollowerResponse{}
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[11]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -571,7 +771,7 @@ func (x *ForgetFollowerResponse) String() string {
 func (*ForgetFollowerResponse) ProtoMessage() {}
 
 func (x *ForgetFollowerResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_backups_proto_msgTypes[11]
+	mi := &file_evenkeel_v3_backups_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -584,14 +784,37 @@ func (x *ForgetFollowerResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForgetFollowerResponse.ProtoReflect.Descriptor instead.
 func (*ForgetFollowerResponse) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{11}
+	return file_evenkeel_v3_backups_proto_rawDescGZIP(), []int{14}
 }
 
 var File_evenkeel_v3_backups_proto protoreflect.FileDescriptor
 
 const file_evenkeel_v3_backups_proto_rawDesc = "" +
 	"\n" +
-	"\x19evenkeel/v3/backups.proto\x12\vevenkeel.v3\"L\n" +
+	"\x19evenkeel/v3/backups.proto\x12\vevenkeel.v3\"\xf2\x01\n" +
+	"\x0eHistoryRequest\x12<\n" +
+	"\x05after\x18\x01 \x03(\v2&.evenkeel.v3.HistoryRequest.AfterEntryR\x05after\x12\x16\n" +
+	"\x06prefix\x18\x02 \x01(\fR\x06prefix\x126\n" +
+	"\x15backups_until_unix_ms\x18\x03 \x01(\x04H\x00R\x12backupsUntilUnixMs\x88\x01\x01\x1a8\n" +
+	"\n" +
+	"AfterEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01B\x18\n" +
+	"\x16_backups_until_unix_ms\"\xc1\x02\n" +
+	"\aHistory\x12!\n" +
+	"\fcluster_name\x18\x01 \x01(\tR\vclusterName\x12D\n" +
+	"\n" +
+	"partitions\x18\x02 \x03(\v2$.evenkeel.v3.History.PartitionsEntryR\n" +
+	"partitions\x129\n" +
+	"\tfollowers\x18\x03 \x03(\v2\x1b.evenkeel.v3.FollowerReportR\tfollowers\x124\n" +
+	"\x17backup_begun_at_unix_ms\x18\x04 \x01(\x04R\x13backupBegunAtUnixMs\x1a\\\n" +
+	"\x0fPartitionsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x123\n" +
+	"\x05value\x18\x02 \x01(\v2\x1d.evenkeel.v3.PartitionHistoryR\x05value:\x028\x01\"\x83\x01\n" +
+	"\x10PartitionHistory\x12\x1a\n" +
+	"\bposition\x18\x01 \x01(\x04R\bposition\x12\x1c\n" +
+	"\ttimelines\x18\x02 \x03(\aR\ttimelines\x125\n" +
+	"\x17unchanged_until_unix_ms\x18\x03 \x01(\x04R\x14unchangedUntilUnixMs\"L\n" +
 	"\x13BeginRestoreRequest\x12\x1d\n" +
 	"\n" +
 	"restore_id\x18\x01 \x01(\x04R\trestoreId\x12\x16\n" +
@@ -631,7 +854,9 @@ const file_evenkeel_v3_backups_proto_rawDesc = "" +
 	"GetRestore\x12\x1e.evenkeel.v3.GetRestoreRequest\x1a\x1f.evenkeel.v3.GetRestoreResponse\x12J\n" +
 	"\tGetOwners\x12\x1d.evenkeel.v3.GetOwnersRequest\x1a\x1e.evenkeel.v3.GetOwnersResponse\x12R\n" +
 	"\x0eReportFollower\x12\x1b.evenkeel.v3.FollowerReport\x1a#.evenkeel.v3.ReportFollowerResponse\x12Y\n" +
-	"\x0eForgetFollower\x12\".evenkeel.v3.ForgetFollowerRequest\x1a#.evenkeel.v3.ForgetFollowerResponseB%\n" +
+	"\x0eForgetFollower\x12\".evenkeel.v3.ForgetFollowerRequest\x1a#.evenkeel.v3.ForgetFollowerResponse2E\n" +
+	"\tHistories\x128\n" +
+	"\x03Get\x12\x1b.evenkeel.v3.HistoryRequest\x1a\x14.evenkeel.v3.HistoryB%\n" +
 	"\vevenkeel.v3Z\x16evenkeel/v3;evenkeelv3b\x06proto3"
 
 var (
@@ -646,39 +871,50 @@ func file_evenkeel_v3_backups_proto_rawDescGZIP() []byte {
 	return file_evenkeel_v3_backups_proto_rawDescData
 }
 
-var file_evenkeel_v3_backups_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
+var file_evenkeel_v3_backups_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_evenkeel_v3_backups_proto_goTypes = []any{
-	(*BeginRestoreRequest)(nil),    // 0: evenkeel.v3.BeginRestoreRequest
-	(*BeginRestoreResponse)(nil),   // 1: evenkeel.v3.BeginRestoreResponse
-	(*EndRestoreRequest)(nil),      // 2: evenkeel.v3.EndRestoreRequest
-	(*EndRestoreResponse)(nil),     // 3: evenkeel.v3.EndRestoreResponse
-	(*GetRestoreRequest)(nil),      // 4: evenkeel.v3.GetRestoreRequest
-	(*GetRestoreResponse)(nil),     // 5: evenkeel.v3.GetRestoreResponse
-	(*GetOwnersRequest)(nil),       // 6: evenkeel.v3.GetOwnersRequest
-	(*GetOwnersResponse)(nil),      // 7: evenkeel.v3.GetOwnersResponse
-	(*FollowerReport)(nil),         // 8: evenkeel.v3.FollowerReport
-	(*ReportFollowerResponse)(nil), // 9: evenkeel.v3.ReportFollowerResponse
-	(*ForgetFollowerRequest)(nil),  // 10: evenkeel.v3.ForgetFollowerRequest
-	(*ForgetFollowerResponse)(nil), // 11: evenkeel.v3.ForgetFollowerResponse
+	(*HistoryRequest)(nil),         // 0: evenkeel.v3.HistoryRequest
+	(*History)(nil),                // 1: evenkeel.v3.History
+	(*PartitionHistory)(nil),       // 2: evenkeel.v3.PartitionHistory
+	(*BeginRestoreRequest)(nil),    // 3: evenkeel.v3.BeginRestoreRequest
+	(*BeginRestoreResponse)(nil),   // 4: evenkeel.v3.BeginRestoreResponse
+	(*EndRestoreRequest)(nil),      // 5: evenkeel.v3.EndRestoreRequest
+	(*EndRestoreResponse)(nil),     // 6: evenkeel.v3.EndRestoreResponse
+	(*GetRestoreRequest)(nil),      // 7: evenkeel.v3.GetRestoreRequest
+	(*GetRestoreResponse)(nil),     // 8: evenkeel.v3.GetRestoreResponse
+	(*GetOwnersRequest)(nil),       // 9: evenkeel.v3.GetOwnersRequest
+	(*GetOwnersResponse)(nil),      // 10: evenkeel.v3.GetOwnersResponse
+	(*FollowerReport)(nil),         // 11: evenkeel.v3.FollowerReport
+	(*ReportFollowerResponse)(nil), // 12: evenkeel.v3.ReportFollowerResponse
+	(*ForgetFollowerRequest)(nil),  // 13: evenkeel.v3.ForgetFollowerRequest
+	(*ForgetFollowerResponse)(nil), // 14: evenkeel.v3.ForgetFollowerResponse
+	nil,                            // 15: evenkeel.v3.HistoryRequest.AfterEntry
+	nil,                            // 16: evenkeel.v3.History.PartitionsEntry
 }
 var file_evenkeel_v3_backups_proto_depIdxs = []int32{
-	0,  // 0: evenkeel.v3.Backups.BeginRestore:input_type -> evenkeel.v3.BeginRestoreRequest
-	2,  // 1: evenkeel.v3.Backups.EndRestore:input_type -> evenkeel.v3.EndRestoreRequest
-	4,  // 2: evenkeel.v3.Backups.GetRestore:input_type -> evenkeel.v3.GetRestoreRequest
-	6,  // 3: evenkeel.v3.Backups.GetOwners:input_type -> evenkeel.v3.GetOwnersRequest
-	8,  // 4: evenkeel.v3.Backups.ReportFollower:input_type -> evenkeel.v3.FollowerReport
-	10, // 5: evenkeel.v3.Backups.ForgetFollower:input_type -> evenkeel.v3.ForgetFollowerRequest
-	1,  // 6: evenkeel.v3.Backups.BeginRestore:output_type -> evenkeel.v3.BeginRestoreResponse
-	3,  // 7: evenkeel.v3.Backups.EndRestore:output_type -> evenkeel.v3.EndRestoreResponse
-	5,  // 8: evenkeel.v3.Backups.GetRestore:output_type -> evenkeel.v3.GetRestoreResponse
-	7,  // 9: evenkeel.v3.Backups.GetOwners:output_type -> evenkeel.v3.GetOwnersResponse
-	9,  // 10: evenkeel.v3.Backups.ReportFollower:output_type -> evenkeel.v3.ReportFollowerResponse
-	11, // 11: evenkeel.v3.Backups.ForgetFollower:output_type -> evenkeel.v3.ForgetFollowerResponse
-	6,  // [6:12] is the sub-list for method output_type
-	0,  // [0:6] is the sub-list for method input_type
-	0,  // [0:0] is the sub-list for extension type_name
-	0,  // [0:0] is the sub-list for extension extendee
-	0,  // [0:0] is the sub-list for field type_name
+	15, // 0: evenkeel.v3.HistoryRequest.after:type_name -> evenkeel.v3.HistoryRequest.AfterEntry
+	16, // 1: evenkeel.v3.History.partitions:type_name -> evenkeel.v3.History.PartitionsEntry
+	11, // 2: evenkeel.v3.History.followers:type_name -> evenkeel.v3.FollowerReport
+	2,  // 3: evenkeel.v3.History.PartitionsEntry.value:type_name -> evenkeel.v3.PartitionHistory
+	3,  // 4: evenkeel.v3.Backups.BeginRestore:input_type -> evenkeel.v3.BeginRestoreRequest
+	5,  // 5: evenkeel.v3.Backups.EndRestore:input_type -> evenkeel.v3.EndRestoreRequest
+	7,  // 6: evenkeel.v3.Backups.GetRestore:input_type -> evenkeel.v3.GetRestoreRequest
+	9,  // 7: evenkeel.v3.Backups.GetOwners:input_type -> evenkeel.v3.GetOwnersRequest
+	11, // 8: evenkeel.v3.Backups.ReportFollower:input_type -> evenkeel.v3.FollowerReport
+	13, // 9: evenkeel.v3.Backups.ForgetFollower:input_type -> evenkeel.v3.ForgetFollowerRequest
+	0,  // 10: evenkeel.v3.Histories.Get:input_type -> evenkeel.v3.HistoryRequest
+	4,  // 11: evenkeel.v3.Backups.BeginRestore:output_type -> evenkeel.v3.BeginRestoreResponse
+	6,  // 12: evenkeel.v3.Backups.EndRestore:output_type -> evenkeel.v3.EndRestoreResponse
+	8,  // 13: evenkeel.v3.Backups.GetRestore:output_type -> evenkeel.v3.GetRestoreResponse
+	10, // 14: evenkeel.v3.Backups.GetOwners:output_type -> evenkeel.v3.GetOwnersResponse
+	12, // 15: evenkeel.v3.Backups.ReportFollower:output_type -> evenkeel.v3.ReportFollowerResponse
+	14, // 16: evenkeel.v3.Backups.ForgetFollower:output_type -> evenkeel.v3.ForgetFollowerResponse
+	1,  // 17: evenkeel.v3.Histories.Get:output_type -> evenkeel.v3.History
+	11, // [11:18] is the sub-list for method output_type
+	4,  // [4:11] is the sub-list for method input_type
+	4,  // [4:4] is the sub-list for extension type_name
+	4,  // [4:4] is the sub-list for extension extendee
+	0,  // [0:4] is the sub-list for field type_name
 }
 
 func init() { file_evenkeel_v3_backups_proto_init() }
@@ -686,16 +922,17 @@ func file_evenkeel_v3_backups_proto_init() {
 	if File_evenkeel_v3_backups_proto != nil {
 		return
 	}
-	file_evenkeel_v3_backups_proto_msgTypes[5].OneofWrappers = []any{}
+	file_evenkeel_v3_backups_proto_msgTypes[0].OneofWrappers = []any{}
+	file_evenkeel_v3_backups_proto_msgTypes[8].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_evenkeel_v3_backups_proto_rawDesc), len(file_evenkeel_v3_backups_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   12,
+			NumMessages:   17,
 			NumExtensions: 0,
-			NumServices:   1,
+			NumServices:   2,
 		},
 		GoTypes:           file_evenkeel_v3_backups_proto_goTypes,
 		DependencyIndexes: file_evenkeel_v3_backups_proto_depIdxs,

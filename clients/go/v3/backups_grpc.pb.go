@@ -323,3 +323,111 @@ var Backups_ServiceDesc = grpc.ServiceDesc{
 	Streams:  []grpc.StreamDesc{},
 	Metadata: "evenkeel/v3/backups.proto",
 }
+
+const (
+	Histories_Get_FullMethodName = "/evenkeel.v3.Histories/Get"
+)
+
+// HistoriesClient is the client API for Histories service.
+//
+// For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
+//
+// From release 0.7.0.
+type HistoriesClient interface {
+	// What the cluster knows of its own past. With an empty request it needs no leader, and returns only the name.
+	Get(ctx context.Context, in *HistoryRequest, opts ...grpc.CallOption) (*History, error)
+}
+
+type historiesClient struct {
+	cc grpc.ClientConnInterface
+}
+
+func NewHistoriesClient(cc grpc.ClientConnInterface) HistoriesClient {
+	return &historiesClient{cc}
+}
+
+func (c *historiesClient) Get(ctx context.Context, in *HistoryRequest, opts ...grpc.CallOption) (*History, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(History)
+	err := c.cc.Invoke(ctx, Histories_Get_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+// HistoriesServer is the server API for Histories service.
+// All implementations must embed UnimplementedHistoriesServer
+// for forward compatibility.
+//
+// From release 0.7.0.
+type HistoriesServer interface {
+	// What the cluster knows of its own past. With an empty request it needs no leader, and returns only the name.
+	Get(context.Context, *HistoryRequest) (*History, error)
+	mustEmbedUnimplementedHistoriesServer()
+}
+
+// UnimplementedHistoriesServer must be embedded to have
+// forward compatible implementations.
+//
+// NOTE: this should be embedded by value instead of pointer to avoid a nil
+// pointer dereference when methods are called.
+type UnimplementedHistoriesServer struct{}
+
+func (UnimplementedHistoriesServer) Get(context.Context, *HistoryRequest) (*History, error) {
+	return nil, status.Error(codes.Unimplemented, "method Get not implemented")
+}
+func (UnimplementedHistoriesServer) mustEmbedUnimplementedHistoriesServer() {}
+func (UnimplementedHistoriesServer) testEmbeddedByValue()                   {}
+
+// UnsafeHistoriesServer may be embedded to opt out of forward compatibility for this service.
+// Use of this interface is not recommended, as added methods to HistoriesServer will
+// result in compilation errors.
+type UnsafeHistoriesServer interface {
+	mustEmbedUnimplementedHistoriesServer()
+}
+
+func RegisterHistoriesServer(s grpc.ServiceRegistrar, srv HistoriesServer) {
+	// If the following call panics, it indicates UnimplementedHistoriesServer was
+	// embedded by pointer and is nil.  This will cause panics if an
+	// unimplemented method is ever invoked, so we test this at initialization
+	// time to prevent it from happening at runtime later due to I/O.
+	if t, ok := srv.(interface{ testEmbeddedByValue() }); ok {
+		t.testEmbeddedByValue()
+	}
+	s.RegisterService(&Histories_ServiceDesc, srv)
+}
+
+func _Histories_Get_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(HistoryRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(HistoriesServer).Get(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Histories_Get_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(HistoriesServer).Get(ctx, req.(*HistoryRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+// Histories_ServiceDesc is the grpc.ServiceDesc for Histories service.
+// It's only intended for direct use with grpc.RegisterService,
+// and not to be introspected or modified (even as a copy)
+var Histories_ServiceDesc = grpc.ServiceDesc{
+	ServiceName: "evenkeel.v3.Histories",
+	HandlerType: (*HistoriesServer)(nil),
+	Methods: []grpc.MethodDesc{
+		{
+			MethodName: "Get",
+			Handler:    _Histories_Get_Handler,
+		},
+	},
+	Streams:  []grpc.StreamDesc{},
+	Metadata: "evenkeel/v3/backups.proto",
+}

@@ -45,8 +45,8 @@ use tonic::Code;
 
 use crate::error::Error;
 use crate::feed::{Changes, Cluster, Feed, apart, lost_partition, owners};
-use crate::format::{BackupWriter, Ending, Header, Summary, Time};
-use crate::lineage::{Recoveries, ever_lost};
+use crate::format::{BackupWriter, Ending, Header, Recoveries, Summary, Time};
+use crate::lineage::ever_lost;
 use crate::mark;
 use crate::selection::Only;
 
@@ -82,6 +82,8 @@ pub struct Wanted {
     pub only: BTreeSet<u32>,
     /// For [`Header::reverts`].
     pub reverts: u32,
+    /// For [`Header::series`].
+    pub series: Option<String>,
 }
 
 /// Writes a backup to `out`, which errors refer to by `name`.
@@ -105,7 +107,7 @@ pub async fn capture(
     let begun_at = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
     let mut header = Header::new(begun_at, cluster.brokers.clone(), count, uuid)
         .with_keyspace(cluster.keyspace().await.map_err(undescribed)?);
-    header.reverts = wanted.reverts;
+    (header.reverts, header.series) = (wanted.reverts, wanted.series.clone());
     let out = BufWriter::with_capacity(BUFFER_BYTES, out);
     let is_whole = wanted.only.is_empty();
     let lists = if !is_whole {
@@ -128,7 +130,7 @@ pub async fn capture(
         bar,
     };
     let ending = Box::pin(backup.write()).await?;
-    let ending = ending.with_keyspace(cluster.keyspace().await.map_err(undescribed)?);
+    let ending = Box::pin(cluster.complete(ending)).await.map_err(undescribed)?;
     if ending.colocations != header.colocations {
         return Err(Error::Interrupted("a prefix was co-located during the backup; take it again".into()));
     }

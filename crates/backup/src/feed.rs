@@ -3,11 +3,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
 
+use bytes::Bytes;
 use evenkeel_client::{Client, ClientError, ClusterUuid, Cursor, Watch, WatchQuery};
 use evenkeel_cluster::Owners;
 use evenkeel_cluster::chain::{Cutter, Origin, Positions};
 use evenkeel_protocol::v1::TopologyResponse;
 use evenkeel_protocol::v2::{Keyspace, WatchEvent, WatchResponse};
+use evenkeel_protocol::v3::{HistoryRequest, PartitionHistory};
 use evenkeel_protocol::{ClusterVersion, PartitionId};
 use futures::StreamExt;
 use futures::stream::{self, BoxStream, Fuse};
@@ -105,6 +107,20 @@ pub async fn owners(client: &Client, count: u32) -> Result<Owners, ClientError> 
     }
 }
 
+/// The histories of the keys with this prefix, after a position of each of these partitions.
+pub async fn histories(
+    client: &Client,
+    after: Vec<(u32, u64)>,
+    prefix: &Bytes,
+) -> Result<BTreeMap<u32, PartitionHistory>, ClientError> {
+    let mut found = BTreeMap::new();
+    for after in after.chunks(1_000).map(|after| after.iter().copied().collect()) {
+        let request = HistoryRequest { after, prefix: prefix.clone(), backups_until_unix_ms: None };
+        found.extend(Box::pin(client.history(request)).await?.partitions);
+    }
+    Ok(found)
+}
+
 /// The cluster that responds now.
 pub struct Cluster {
     /// Fails rather than lose TTLs, if the cluster may have any.
@@ -133,6 +149,18 @@ impl Cluster {
 
     pub async fn keyspace(&self) -> Result<Keyspace, ClientError> {
         if self.has_keyspace { self.client.keyspace().await } else { Ok(Keyspace::default()) }
+    }
+
+    /// Adds what is read after a cut, so that nothing before it is missed: the rules, the tokens and the timelines.
+    pub async fn complete(&self, ending: Ending) -> Result<Ending, ClientError> {
+        let found = histories(
+            &self.client,
+            ending.positions.keys().map(|id| (*id, u64::MAX)).collect(),
+            &Bytes::new(),
+        )
+        .await?;
+        let timelines = found.into_iter().map(|(id, history)| (id, history.timelines)).collect();
+        Ok(Ending { timelines, ..ending }.with_keyspace(self.keyspace().await?))
     }
 
     /// For [`Ending::epochs`].

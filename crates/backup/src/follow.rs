@@ -58,6 +58,8 @@ pub struct Follow {
     pub every: Duration,
     /// How many chains remain in the directory; `None` keeps all.
     pub keep: Option<NonZeroUsize>,
+    /// Which backups in the directory `keep` counts; see [`crate::format::Header::series`].
+    pub series: Option<String>,
     pub compression: Compression,
     pub output: Output,
 }
@@ -77,7 +79,7 @@ impl Follow {
         };
         let followed = Box::pin(async {
             let client = connect(connection).await?;
-            let wanted = Wanted { every: Some(self.every), ..Wanted::default() };
+            let wanted = Wanted { every: Some(self.every), series: self.series.clone(), ..Wanted::default() };
             let writer = ChainWriter {
                 reporter: Reporter::new(client.clone(), lock.name.clone(), self.every),
                 save: Save {
@@ -277,8 +279,7 @@ impl ChainWriter<'_> {
 
     /// For a file whose cut the cluster does not know. That is normal for a scheduled backup, which reports none.
     async fn is_from_before_revert(&self, file: &Summary) -> bool {
-        file.ending.as_ref().is_some_and(|ending| ending.every_ms.is_some())
-            || reverts::is_forgotten(&self.save.client, &file.header).await
+        file.every_ms().is_some() || reverts::is_unconfirmed(&self.save.client, &file.header).await
     }
 
     async fn confirm(&self, cut: Option<CutId>) -> Result<Confirmation, Error> {
@@ -383,7 +384,10 @@ impl ChainWriter<'_> {
         let (Some(full), Some(end)) = (parts.first(), parts.last()) else { return Ok(()) };
         let (directory, keep, end) =
             (self.options.directory.clone(), self.options.keep, end.checked.summary.clone());
-        let deleted = in_background(move || keep.map(|keep| delete_expired(&directory, &last, &end, keep)));
+        let series = self.options.series.clone();
+        let deleted = in_background(move || {
+            keep.map(|keep| delete_expired(&directory, &last, &end, keep, series.as_deref()))
+        });
         for file in deleted.await?.unwrap_or_default() {
             self.show(
                 &format!("deleted {}", shown(&file)),
@@ -424,8 +428,10 @@ impl ChainWriter<'_> {
                 Err(SegmentError::Doubtful) => continue,
                 Err(SegmentError::Gap(why)) => {
                     // A revert may show as any gap, such as a position that a partition has never reached.
-                    self.is_reverted
-                        .set(matches!(self.confirm(tip.reported).await, Ok(Confirmation::Forgotten)));
+                    self.is_reverted.set(matches!(
+                        self.confirm(tip.reported).await,
+                        Ok(Confirmation::Forgotten) | Err(_)
+                    ));
                     return Ok(End::Gap(why));
                 }
                 Err(SegmentError::Unwritable(error)) => unwritable(&shown(&self.options.directory))(error),

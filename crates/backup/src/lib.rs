@@ -4,7 +4,9 @@
 //! and `save` puts it in its place; a continuous backup adds a `segment` at each cut. [`Restore`] and [`Verify`] get
 //! their files from `source`. Both sides share the names in a `directory`, and the [`mod@format`].
 //!
-//! No backup is deleted or replaced unless `succession` finds that a newer one makes it redundant.
+//! `salvage` reads the disk of a stopped broker instead.
+//!
+//! Before a backup or a record is deleted or replaced, `lineage` says how the two states are related.
 
 mod capture;
 mod compression;
@@ -27,12 +29,12 @@ mod reporter;
 mod restore;
 mod retention;
 mod reverts;
+mod salvage;
 mod save;
 mod segment;
 mod selection;
 mod single;
 mod source;
-mod succession;
 #[cfg(test)]
 mod tests;
 mod until;

@@ -22,8 +22,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A cut, as the cluster knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CutId {
-    cluster: Option<ClusterUuid>,
-    gateway_unix_ms: u64,
+    pub cluster: Option<ClusterUuid>,
+    pub gateway_unix_ms: u64,
 }
 
 impl CutId {
@@ -87,6 +87,7 @@ impl Reporter {
         problem.is_none()
     }
 
+    /// Without a name, it asks about the full backup that began at that time.
     pub async fn confirm(&self, cut: CutId) -> Result<Confirmation, ClientError> {
         // A report without an interval only asks.
         let Err(error) = self.send(cut, Duration::ZERO).await else { return Ok(Confirmation::Remembered) };

@@ -2,6 +2,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io;
 use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
@@ -11,9 +12,10 @@ use evenkeel_admin::output::note;
 
 use crate::directory::{self, Chain, Name};
 use crate::format::{Summary, Time};
+use crate::lineage::still_needed;
 use crate::part::shown;
+use crate::reverts::header_of;
 use crate::source::{Walk, last_summary};
-use crate::succession::supersedes;
 
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -21,20 +23,34 @@ const DAY: Duration = Duration::from_secs(86_400);
 /// The backup has succeeded by now, so a problem is only a warning.
 ///
 /// The last intact chain before a loss stays, since no later one supersedes it. So does one that cannot be read.
-pub fn delete_expired(path: &Path, written: &Name, summary: &Summary, keep: NonZeroUsize) -> Vec<PathBuf> {
+/// The chains of another series neither count nor expire.
+pub fn delete_expired(
+    path: &Path,
+    written: &Name,
+    summary: &Summary,
+    keep: NonZeroUsize,
+    series: Option<&str>,
+) -> Vec<PathBuf> {
     let warn = |path: &Path, error: &io::Error| {
         note(format_args!("warning: {}: {error}; delete old backups yourself", shown(path)));
     };
     let mut chains = directory::list(path).inspect_err(|error| warn(path, error)).unwrap_or_default();
-    chains.retain(|chain| chain.last().cluster == written.cluster);
+    let is_of_another = |full: &Path| match header_of(full) {
+        Some(header) => header.series.is_some_and(|its| Some(&*its) != series),
+        // Machines that share a directory may have different ids for the same user.
+        None => {
+            series.is_some()
+                && File::open(full).is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
+        }
+    };
+    chains.retain(|chain| {
+        chain.last().cluster == written.cluster && !is_of_another(&path.join(chain.full().file_name()))
+    });
     let mut deleted = Vec::new();
     for chain in expired(&chains, written, keep, Time::now()) {
         assert!(!chain.last().is_of_chain(written), "the chain that was just read back never expires");
         let needed = match last_summary(path, chain) {
-            Ok(old) => supersedes(summary, &old)
-                .err()
-                .filter(|_| !has_successor(path, &chains, chain, &old))
-                .map(|why| why.to_string()),
+            Ok(old) => still_needed(&old, summary).filter(|_| !has_successor(path, &chains, chain, &old)),
             Err(error) => error.is_unreadable().then(|| format!("it cannot be checked ({error})")),
         };
         if let Some(why) = needed {
@@ -57,7 +73,7 @@ pub fn delete_expired(path: &Path, written: &Name, summary: &Summary, keep: NonZ
 fn has_successor(path: &Path, chains: &[Chain], chain: &Chain, old: &Summary) -> bool {
     let later = chains.iter().skip_while(|other| *other != chain).skip(1);
     let mut ends = later.filter_map(|later| Walk::of(path, later, None, &mut |_| {}).parts.pop());
-    ends.next().is_some_and(|end| supersedes(&end.checked.summary, old).is_ok())
+    ends.next().is_some_and(|end| still_needed(old, &end.checked.summary).is_none())
 }
 
 /// The chains of one cluster beyond `keep`, which counts that of `written`. Pure.
@@ -99,6 +115,7 @@ mod tests {
 
     use super::*;
     use crate::compression::Compression;
+    use crate::format::{BackupWriter, Ending, Header};
     use crate::source::tests::{LOST_AT, chain, minute};
 
     const DAY_MINUTES: u64 = 1_440;
@@ -148,6 +165,26 @@ mod tests {
     }
 
     #[test]
+    fn three_schedules_in_one_directory_each_keep_their_days() {
+        let (folder, keep) = (tempfile::tempdir().unwrap(), NonZeroUsize::new(7).unwrap());
+        for (day, machine) in (0..10).flat_map(|day| (0..3).map(move |machine| (day, machine))) {
+            let at = minute(day * DAY_MINUTES + machine);
+            let (name, mut header) = (
+                Name::of_full(at, None, Compression::None),
+                Header::new(at.to_string(), Vec::new(), 1, None),
+            );
+            // The first day's are from a release that names no series.
+            header.series = (day > 0).then(|| machine.to_string());
+            let file = File::create(folder.path().join(name.file_name())).unwrap();
+            let ending = Ending { at, positions: [(1, 7)].into(), ..Ending::default() };
+            let summary = BackupWriter::begin(file, &header).unwrap().end(ending).unwrap();
+            delete_expired(folder.path(), &name, &summary, keep, header.series.as_deref());
+        }
+        let left = directory::list(folder.path()).unwrap();
+        assert_eq!((left.len(), left[0].full().time), (21, minute(3 * DAY_MINUTES).whole_second()));
+    }
+
+    #[test]
     fn other_clusters_and_the_last_intact_backup_before_a_loss_stay() {
         let (folder, ours) = (tempfile::tempdir().unwrap(), ClusterUuid::random());
         let path = folder.path();
@@ -157,7 +194,13 @@ mod tests {
         std::fs::write(&files[2], "damaged").unwrap();
         let newest = directory::list(path).unwrap().pop().unwrap();
         for _ in 0..2 {
-            delete_expired(path, newest.last(), &last_summary(path, &newest).unwrap(), NonZeroUsize::MIN);
+            delete_expired(
+                path,
+                newest.last(),
+                &last_summary(path, &newest).unwrap(),
+                NonZeroUsize::MIN,
+                None,
+            );
             assert_eq!(files.each_ref().map(|file| file.exists()), [false, true, false, false, true]);
         }
         assert!(foreign[0].exists() && unreadable[0].exists());

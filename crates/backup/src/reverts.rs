@@ -11,10 +11,10 @@ use std::time::Duration;
 use evenkeel_client::Client;
 use evenkeel_input::Stream;
 use evenkeel_protocol::ClusterUuid;
-use evenkeel_protocol::v3::FollowerReport;
 
 use crate::directory::{self, digits};
 use crate::format::{Header, Time};
+use crate::reporter::{Confirmation, CutId, Reporter};
 
 /// A backup matters most when the system group does not respond, so it waits only this long.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,20 +36,16 @@ pub fn newest_header(path: &Path, cluster: Option<ClusterUuid>) -> Option<Header
 /// The count for the backup that follows `previous`.
 pub async fn count_after(client: &Client, previous: Option<Header>) -> u32 {
     let Some(previous) = previous else { return 0 };
-    previous.reverts.saturating_add(is_forgotten(client, &previous).await.into())
+    previous.reverts.saturating_add(is_unconfirmed(client, &previous).await.into())
 }
 
-/// Whether the cluster says that it has no record of this full backup of its own.
-pub async fn is_forgotten(client: &Client, backup: &Header) -> bool {
+/// Whether the cluster fails to confirm this full backup. Without an answer, the backup stays as if it were forgotten.
+pub async fn is_unconfirmed(client: &Client, backup: &Header) -> bool {
     // A backup of some partitions is never recorded.
     let (Ok(begun_at), true) = (backup.begun_at.parse::<Time>(), backup.only.is_empty()) else {
         return false;
     };
-    let question = FollowerReport {
-        cluster_uuid: ClusterUuid::to_wire(backup.cluster()),
-        cut_at_unix_ms: begun_at.unix_ms(),
-        ..FollowerReport::default()
-    };
-    let response = tokio::time::timeout(TIMEOUT, Box::pin(client.report_follower(question))).await;
-    matches!(response, Ok(Err(error)) if error.refusal().is_some_and(|refusal| refusal.reason == "UNKNOWN_CUT"))
+    let cut = CutId { cluster: backup.cluster(), gateway_unix_ms: begun_at.unix_ms() };
+    let unnamed = Reporter::new(client.clone(), String::new(), Duration::ZERO);
+    !matches!(tokio::time::timeout(TIMEOUT, unnamed.confirm(cut)).await, Ok(Ok(answer)) if answer != Confirmation::Forgotten)
 }

@@ -17,8 +17,8 @@ use crate::directory::{self, Name};
 use crate::error::Error;
 use crate::feed::Cluster;
 use crate::format::{Summary, Time};
+use crate::lineage::{Relation, relate, still_needed};
 use crate::part::{Part, check, in_background, shown};
-use crate::succession::supersedes;
 use crate::{partial_file, reverts};
 
 pub struct Save {
@@ -128,8 +128,10 @@ async fn protect(path: &Path, new: &Summary) -> Result<(), Error> {
         }
         _ => return Ok(()),
     };
-    let Err(why) = supersedes(new, &old) else { return Ok(()) };
-    if new.counts.listed < old.counts.listed || !new.header.only.is_empty() {
+    let Some(why) = still_needed(&old, new) else { return Ok(()) };
+    // A cluster that cannot answer needs its backup all the more.
+    let is_known = relate(&old, new).values().any(|relation| *relation != Relation::Unknown);
+    if is_known && new.counts.listed < old.counts.listed || !new.header.only.is_empty() {
         return Err(Error::Conflict(format!(
             "{name} was not replaced, because {why}. It has {} records as of {}, and the new backup has {}. Restore \
              from it first, move it away, or name another file",
@@ -162,7 +164,7 @@ async fn read_back(partial: &AtomicFile, directory: &str) -> Result<Summary, Err
 }
 
 /// Turns SIGINT and SIGTERM into a failure, so that the partial file is removed.
-async fn unless_stopped(
+pub async fn unless_stopped(
     name: &str,
     work: impl Future<Output = Result<Summary, Error>>,
 ) -> Result<Summary, Error> {

@@ -17,8 +17,7 @@ use crate::capture::{BUFFER_BYTES, leaderless, open_watch};
 use crate::directory::CLOCK_SKEW_MAX;
 use crate::error::Error;
 use crate::feed::{Changes, Cluster, Feed, apart, lost_partition};
-use crate::format::{BackupWriter, Ending, Header, Summary, Time};
-use crate::lineage::Recoveries;
+use crate::format::{BackupWriter, Ending, Header, Recoveries, Summary, Time};
 use crate::mark;
 
 /// How long changes are written after a failed attempt at a cut.
@@ -174,9 +173,7 @@ impl<'a, W: Write> Segment<'a, W> {
         })?);
         let ending = Box::pin(self.follow(&cluster, &mut feed)).await;
         self.positions.clone_from(feed.cutter.positions());
-        let ending = ending?;
-        // After the cut, so that no rule and no token before it is missed.
-        let ending = ending.with_keyspace(cluster.keyspace().await?);
+        let ending = Box::pin(cluster.complete(ending?)).await?;
         // A new rule may move a key between two partitions that share an ancestor, and a watch does not order those.
         if ending.positions.len() as u32 > self.origin.partitions && ending.colocations != self.routing.rules
         {

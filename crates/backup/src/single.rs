@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::{bar, note};
 use evenkeel_client::Client;
+use evenkeel_cluster::advice::SAVE_A_SURVIVOR;
 use evenkeel_protocol::PartitionId;
 use serde_json::json;
 
@@ -15,10 +16,11 @@ use crate::capture::Wanted;
 use crate::compression::Compression;
 use crate::error::Error;
 use crate::feed::owners;
-use crate::format::listed;
+use crate::format::{Summary, listed};
 use crate::part::shown;
 use crate::record::record_or_warn;
 use crate::retention::delete_expired;
+use crate::salvage;
 use crate::save::Save;
 
 /// One backup. Without a file or a directory, it goes to standard output.
@@ -27,6 +29,10 @@ pub struct Single {
     pub directory: Option<PathBuf>,
     /// How many backups remain in the directory; `None` keeps all.
     pub keep: Option<NonZeroUsize>,
+    /// Which backups in the directory `keep` counts; see [`crate::format::Header::series`].
+    pub series: Option<String>,
+    /// Saves the replicas in these data directories, and uses no cluster.
+    pub data_directories: Vec<PathBuf>,
     /// `None` leaves the choice to the destination.
     pub compression: Option<Compression>,
     /// Captures each partition at its own moment, without a cut.
@@ -39,13 +45,28 @@ pub struct Single {
 impl Single {
     /// Takes the backup, and prints its summary.
     pub async fn run(self, connection: &Connection) -> Result<(), Error> {
+        if !self.data_directories.is_empty() {
+            let summary =
+                salvage::save(self.data_directories.clone(), self.file.as_deref(), self.compression).await?;
+            note(format_args!(
+                "saved {} records from {}",
+                summary.counts.listed,
+                summary.header.brokers.join(" and ")
+            ));
+            return self.file.as_ref().map_or(Ok(()), |file| self.show(file, &summary, false, &[]));
+        }
         let bar = bar("{pos} records  {per_sec}  {elapsed}");
-        let wanted =
-            Wanted { per_partition: self.per_partition, only: self.partitions.clone(), ..Wanted::default() };
+        let wanted = Wanted {
+            per_partition: self.per_partition,
+            only: self.partitions.clone(),
+            series: self.series.clone(),
+            ..Wanted::default()
+        };
         let save = Save { client: connection.client().await?, compression: self.compression, wanted, bar };
         match Box::pin(self.take(&save)).await {
             Err(error @ Error::Leaderless(_)) => {
-                Err(error.context("", saving_the_others(&save.client).await.unwrap_or_default()))
+                let others = saving_the_others(&save.client).await.unwrap_or_default();
+                Err(error.context("", format!("{others}; {SAVE_A_SURVIVOR}")))
             }
             taken => taken,
         }
@@ -54,7 +75,7 @@ impl Single {
     async fn take(self, save: &Save) -> Result<(), Error> {
         let is_whole = self.partitions.is_empty();
         assert!(is_whole || self.directory.is_none(), "every backup in a directory has all partitions");
-        let (summary, file, in_directory) = match (self.file, self.directory) {
+        let (summary, file, in_directory) = match (self.file.clone(), self.directory.clone()) {
             (Some(file), _) => (save.to_file(&file).await?, file, None),
             (None, Some(directory)) => {
                 let (name, summary) = save.to_directory(&directory).await?;
@@ -77,13 +98,19 @@ impl Single {
         let recorded = is_whole && record_or_warn(&save.client, &summary).await;
         let deleted = in_directory
             .zip(self.keep)
-            .map(|((directory, name), keep)| delete_expired(&directory, &name, &summary, keep))
+            .map(|((directory, name), keep)| {
+                delete_expired(&directory, &name, &summary, keep, self.series.as_deref())
+            })
             .unwrap_or_default();
+        self.show(&file, &summary, recorded, &deleted)
+    }
+
+    fn show(&self, file: &Path, summary: &Summary, recorded: bool, deleted: &[PathBuf]) -> Result<(), Error> {
         let counts = summary.counts;
         self.output.show(
             || {
                 let lines = deleted.iter().map(|file| format!("\ndeleted {}", shown(file)));
-                format!("{}: {counts}{}\n{}", shown(&file), lines.collect::<String>(), summary.instant())
+                format!("{}: {counts}{}\n{}", shown(file), lines.collect::<String>(), summary.instant())
             },
             || {
                 let deleted: Vec<_> = deleted.iter().map(|file| file.to_string_lossy()).collect();

@@ -2,20 +2,17 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use evenkeel_cluster::chain::was_lost;
 use evenkeel_cluster::history::has_skipped;
-use evenkeel_cluster::map::Refounding;
-use evenkeel_input::Stream;
 
 use crate::directory::{self, CLOCK_SKEW_MAX, Chain, Name, UUID_DIGITS, digits};
 use crate::error::Error;
-use crate::format::{Ending, Header, Summary, Time};
-use crate::lineage::Lineage;
+use crate::format::{Summary, Time, listed};
+use crate::lineage::{Survivor, forks};
 use crate::part::{OnLine, Part, shown};
+use crate::reverts::header_of;
 
 /// After this many intervals without a cut, a continuous backup was not running.
 const INTERVALS_COVERED: u32 = 3;
@@ -84,6 +81,7 @@ impl Walk {
                 ending.positions.clear();
                 ending.recoveries.clear();
                 ending.epochs.clear();
+                ending.timelines.clear();
             }
             self.parts.push(part);
         }
@@ -141,6 +139,13 @@ pub fn refuse_segment(name: &str, summary: &Summary, command: &str) -> Result<()
             summary.at()
         ))),
     }
+}
+
+/// A loss of these partitions, with the index and the last cut of the newest chain before it.
+pub struct Loss {
+    pub chain: usize,
+    pub before: Time,
+    pub partitions: BTreeSet<u32>,
 }
 
 /// A directory with at least one chain.
@@ -218,39 +223,37 @@ impl Directory {
         )))
     }
 
-    /// Fails if one of these partitions was lost after an earlier chain: the newest one cannot refill it.
+    /// Fails if one of these partitions has lost writes of an earlier chain: the newest one cannot refill it.
     pub fn refuse_after_loss(&self, partitions: &BTreeSet<u32>) -> Result<(), Error> {
-        let ending = |chain: &Chain| last_summary(&self.path, chain).ok()?.ending;
-        let mut endings = self.chains.iter().rev().filter_map(ending);
-        let began_later = |newest: &Ending| {
-            partitions.iter().any(|id| newest.positions.get(id) >= Some(&Refounding::INDEX_STEP))
-        };
-        let Some(newest) = endings.next().filter(began_later) else { return Ok(()) };
-        let before_loss = endings.find_map(|earlier| {
-            Some((
-                partitions.iter().find(|id| was_lost(**id, &earlier.positions, &newest.positions))?,
-                earlier.at,
-            ))
-        });
-        before_loss.map_or(Ok(()), |(id, at)| {
-            Err(self.refusal(&format!(
-                "partition {id} has begun again empty, and the newest backups lack what it had; nothing was written. \
-                 For the last time before that, add --until {at}. For the newest, add --until {}",
-                newest.at
-            )))
-        })
+        let is_lost = |id, survivor| partitions.contains(&id) && matches!(survivor, Survivor::Behind { .. });
+        if let Some(newest) = self.chains.iter().rev().find_map(|chain| last_summary(&self.path, chain).ok())
+            && let Some(Loss { before, partitions, .. }) = self.last_loss(&newest, is_lost)?
+        {
+            return Err(self.refusal(&format!(
+                "partition {} has lost data, and the newest backups lack what it had; nothing was written. \
+                 For the last time before that, add --until {before}. For the newest, add --until {}",
+                listed(&partitions),
+                newest.at()
+            )));
+        }
+        Ok(())
     }
 
-    /// The newest chain from before a partition lost data on its way to the `later` state, with its last readable
-    /// file. Fails if a newer chain cannot be read, because that may be the one.
-    pub fn last_before_loss(&self, later: &Lineage) -> Result<Option<(&Chain, Summary)>, Error> {
-        if !later.positions.values().any(|position| has_skipped(0, *position)) {
-            return Ok(None);
-        }
-        for chain in self.chains.iter().rev() {
-            let last = last_summary(&self.path, chain)?;
-            if last.lineage().is_some_and(|earlier| !later.losses_since(&earlier).is_empty()) {
-                return Ok(Some((chain, last)));
+    /// The last loss that `counts` between a chain and the `later` state. Fails if a newer chain cannot be read,
+    /// because that may be the one.
+    pub fn last_loss(
+        &self,
+        later: &Summary,
+        counts: impl Fn(u32, Survivor) -> bool,
+    ) -> Result<Option<Loss>, Error> {
+        let has_any =
+            later.positions().is_some_and(|all| all.values().any(|position| has_skipped(0, *position)));
+        for (chain, files) in self.chains.iter().enumerate().rev().filter(|_| has_any) {
+            let last = last_summary(&self.path, files)?;
+            let mut forks = forks(&last, later);
+            forks.retain(|id, survivor| counts(*id, *survivor));
+            if !forks.is_empty() {
+                return Ok(Some(Loss { chain, before: last.at(), partitions: forks.into_keys().collect() }));
             }
         }
         Ok(None)
@@ -270,13 +273,11 @@ impl Directory {
     /// Fails if a scheduled backup began or ended in the second `until`, and the one before it was `found`. Whoever
     /// gives that time may mean either, and they may be a day apart.
     pub fn refuse_ambiguous(&self, until: Time, found: &Summary) -> Result<(), Error> {
-        let is_continuous = found.ending.as_ref().is_some_and(|ending| ending.every_ms.is_some());
         let next = self.chains.iter().map(Chain::full).filter(|name| name.time >= until).min();
-        let Some(next) = next.filter(|_| !is_continuous && found.at() < until) else { return Ok(()) };
-        let begun_at = || {
-            let input = Stream::new(File::open(self.path.join(next.file_name())).ok()?).ok()?;
-            Header::read(input).ok()?.begun_at.parse::<Time>().ok()
+        let Some(next) = next.filter(|_| found.every_ms().is_none() && found.at() < until) else {
+            return Ok(());
         };
+        let begun_at = || header_of(&self.path.join(next.file_name()))?.begun_at.parse::<Time>().ok();
         if next.time != until && begun_at() != Some(until) {
             return Ok(());
         }
@@ -363,17 +364,20 @@ impl Directory {
 
 /// Whether this file is what a user expects for a later time. A scheduled backup stands until the next.
 fn covers(summary: &Summary, until: Time) -> bool {
-    let every = summary.ending.as_ref().and_then(|ending| ending.every_ms).map(Duration::from_millis);
+    let every = summary.every_ms().map(Duration::from_millis);
     every.is_none_or(|every| until.since(summary.at()) <= (every * INTERVALS_COVERED).max(CLOCK_SKEW_MAX))
 }
 
 #[cfg(test)]
 pub mod tests {
+    use std::fs::File;
+
+    use evenkeel_cluster::map::Refounding;
     use evenkeel_protocol::ClusterUuid;
 
     use super::*;
     use crate::compression::Compression;
-    use crate::format::BackupWriter;
+    use crate::format::{BackupWriter, Ending, Header};
 
     /// The minute after which the partition has begun again.
     pub const LOST_AT: u64 = 1_000;

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use evenkeel_protocol::v2::{CutRequest, CutResponse};
 use evenkeel_protocol::v3::backups_client::BackupsClient;
+use evenkeel_protocol::v3::histories_client::HistoriesClient;
 use evenkeel_protocol::v3::{
     BeginRestoreRequest, EndRestoreRequest, EndRestoreResponse, FollowerReport, ForgetFollowerRequest,
-    GetOwnersRequest, GetOwnersResponse, GetRestoreRequest,
+    GetOwnersRequest, GetOwnersResponse, GetRestoreRequest, History, HistoryRequest,
 };
 use tokio::time::{Instant, sleep};
 use tonic::Code;
@@ -116,6 +117,23 @@ impl Client {
             |link: Link, request| async move { BackupsClient::new(link.channel).get_owners(request).await };
         let found = self.core.call("get owners", GetOwnersRequest {}, send).await;
         found.map_err(ClientError::explaining_gateway_before_0_5)
+    }
+
+    /// What the cluster knows of its own past, for at most 1,000 partitions. It is empty before release 0.7.0.
+    ///
+    /// # Errors
+    /// `DeadlineExceeded` if a group that the request needs is without a leader for too long.
+    pub async fn history(&self, request: HistoryRequest) -> Result<History, ClientError> {
+        let send = |link: Link, request| async move { HistoriesClient::new(link.channel).get(request).await };
+        match self
+            .core
+            .call("get history", request, send)
+            .await
+            .map_err(ClientError::explaining_gateway_before_0_5)
+        {
+            Err(error) if error.code() == Some(Code::Unimplemented) => Ok(History::default()),
+            history => history,
+        }
     }
 
     /// Tells the cluster how far a continuous backup has come, so that it warns when that falls behind. A report

@@ -25,6 +25,9 @@ pub struct RestoreSource {
     /// True for `--overwrite`, and false for `--keep-existing`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub overwrite: Option<bool>,
+    /// Whether the cluster knows a later backup. Then the end of this restore does not end the warning of lost writes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_better: bool,
 }
 
 impl RestoreSource {

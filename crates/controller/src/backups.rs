@@ -235,6 +235,26 @@ pub async fn confirm_cut(
     if reports(store).await?.values().any(has_cut) { Ok(()) } else { Err(NotRecorded::UnknownCut) }
 }
 
+/// The continuous backups, and when the last full backup up to a time began. With the time 0 it is the last successful
+/// one, which is from before any loss that awaits its restore.
+pub async fn known(
+    store: &SystemStore,
+    until_unix_ms: u64,
+) -> Result<(Vec<FollowerReport>, u64), NotRecorded> {
+    let begun_at = match until_unix_ms / 1000 {
+        0 => store.get::<Backup>(LAST_KEY).await?.map(|last| last.value.begun_at_unix_seconds),
+        until => store
+            .get::<Recent>(RECENT_KEY)
+            .await?
+            .and_then(|it| it.value.begun_at.range(..until).last().copied()),
+    };
+    let followers =
+        reports(store).await?.into_iter().map(|(name, Progress { every_ms, cut_at_unix_ms, .. })| {
+            FollowerReport { name, every_ms, cut_at_unix_ms, ..FollowerReport::default() }
+        });
+    Ok((followers.collect(), begun_at.unwrap_or(0).saturating_mul(1000)))
+}
+
 /// The directory in a name of the form `HOST:DIRECTORY#ID`.
 fn directory_of(name: &str) -> Option<&str> {
     Some(name.split_once(':')?.1.rsplit_once('#')?.0)

@@ -20,7 +20,7 @@ enum Kind {
 }
 
 /// Every method of the public packages.
-const METHODS: [(&str, Need, Kind); 40] = [
+const METHODS: [(&str, Need, Kind); 41] = [
     ("v1.Records/Put", Need::Keyed(Role::Write), Kind::Bounded),
     ("v1.Records/Get", Need::Keyed(Role::Read), Kind::Bounded),
     ("v1.Records/Delete", Need::Keyed(Role::Write), Kind::Bounded),
@@ -43,6 +43,7 @@ const METHODS: [(&str, Need, Kind); 40] = [
     ("v2.Records/Cut", Need::Role(Role::Read), Kind::Plain),
     ("v3.Backups/GetRestore", Need::Role(Role::Read), Kind::Plain),
     ("v3.Backups/GetOwners", Need::Keyed(Role::Read), Kind::Plain),
+    ("v3.Histories/Get", Need::Keyed(Role::Read), Kind::Plain),
     ("v3.Backups/ReportFollower", Need::Role(Role::Read), Kind::Plain),
     ("v3.Backups/ForgetFollower", Need::Role(Role::Operate), Kind::Plain),
     // Whoever may write every key can restore.

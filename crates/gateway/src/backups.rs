@@ -1,8 +1,10 @@
-//! The gRPC service `evenkeel.v3.Backups`: the mark of a restore, the owners of keys, and the reports of continuous backups.
+//! The gRPC services `evenkeel.v3.Backups` and `Histories`: the mark of a restore, the owners of keys, the reports of
+//! continuous backups, and what the cluster knows of its past.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use evenkeel_cluster::restore_source::RestoreSource;
 use evenkeel_controller::audit::{Audit, Entry};
 use evenkeel_controller::backups::{self, NotRecorded};
 use evenkeel_controller::clock::timestamp;
@@ -10,23 +12,27 @@ use evenkeel_controller::lost_writes;
 use evenkeel_controller::pools::{Pools, Refused, Restore};
 use evenkeel_controller::system_store::SystemStore;
 use evenkeel_protocol::v3::backups_server::Backups;
+use evenkeel_protocol::v3::histories_server::Histories;
 use evenkeel_protocol::v3::{
     BeginRestoreRequest, BeginRestoreResponse, EndRestoreRequest, EndRestoreResponse, FollowerReport,
     ForgetFollowerRequest, ForgetFollowerResponse, GetOwnersRequest, GetOwnersResponse, GetRestoreRequest,
-    GetRestoreResponse, ReportFollowerResponse,
+    GetRestoreResponse, History, HistoryRequest, ReportFollowerResponse,
 };
 use evenkeel_server::http::sender;
+use evenkeel_transport::Role;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::{Extensions, Request, Response, Status};
 
 use crate::records::router::Router;
+use crate::records::service::RecordsService;
 use crate::refusals::Refusal;
 
 const SOURCE_BYTES_MAX: usize = 4096;
 
 pub(crate) struct BackupsService {
     pub(crate) router: Arc<Router>,
+    pub(crate) records: Arc<RecordsService>,
     pub(crate) pools: Pools,
     pub(crate) store: SystemStore,
     pub(crate) audit: Audit,
@@ -83,12 +89,16 @@ impl Backups for BackupsService {
         let _permit = self.router.admit()?;
         let (_, caller, EndRestoreRequest { restore_id }) = request.into_parts();
         let id = (restore_id != 0).then_some(restore_id);
-        let was_marked = self.unfinished_restore().await?.is_some();
+        let mark = self.unfinished_restore().await?;
+        let was_marked = mark.is_some();
+        let keeps_warning =
+            mark.is_some_and(|mark| id.is_some() && RestoreSource::parse(&mark.source).has_better);
         let is_marked = self.pools.end_restore(id).await.map_err(Refusal::from)?;
         let topology = self.router.topology.borrow().clone();
-        let had_losses = lost_writes::acknowledge(&self.store, &topology)
-            .await
-            .map_err(|error| Refusal::from(Refused::from(error)))?;
+        let had_losses = !keeps_warning
+            && lost_writes::acknowledge(&self.store, &topology)
+                .await
+                .map_err(|error| Refusal::from(Refused::from(error)))?;
         if was_marked && !is_marked || had_losses {
             self.record(&caller, if id.is_some() { "restore" } else { "restore-abandon" }, None, "done")
                 .await;
@@ -146,5 +156,28 @@ impl Backups for BackupsService {
         backups::forget(&self.store, &name).await.map_err(Refusal::from)?;
         self.record(&caller, "backup-forget", Some(name), "done").await;
         Ok(Response::new(ForgetFollowerResponse {}))
+    }
+}
+
+#[tonic::async_trait]
+impl Histories for BackupsService {
+    async fn get(&self, request: Request<HistoryRequest>) -> Result<Response<History>, Status> {
+        let (_, caller, request) = request.into_parts();
+        let cluster_name = self.router.topology.borrow().cluster_name.clone().unwrap_or_default();
+        let mut history = History { cluster_name, ..History::default() };
+        let _permit = self.router.admit()?;
+        if !request.after.is_empty() {
+            self.records
+                .authentication
+                .rights(&caller)
+                .map_err(Refusal::from)?
+                .check(Role::Read, &request.prefix)?;
+            history.partitions = self.records.histories(&request).await?;
+        }
+        if let Some(until) = request.backups_until_unix_ms {
+            (history.followers, history.backup_begun_at_unix_ms) =
+                backups::known(&self.store, until).await.map_err(Refusal::from)?;
+        }
+        Ok(Response::new(history))
     }
 }

@@ -66,6 +66,8 @@ const KEEPALIVE: Duration = Duration::from_secs(10);
 /// Longest health or reflection request: both name a service or two, and health needs no credentials. Also the
 /// longest compressed topology request, which has no fields.
 const SMALL_REQUEST_BYTES_MAX: usize = 4 << 10;
+/// A prefix, and the positions of 1,000 partitions.
+const HISTORY_REQUEST_BYTES_MAX: usize = 32 << 10;
 
 /// Every service of the port. `stopping` ends watches.
 pub(crate) fn routes(
@@ -128,6 +130,11 @@ pub(crate) fn routes(
             v3::backups_server::BackupsServer::new(wired.backups()),
             bodies.clone(),
             SMALL_REQUEST_BYTES_MAX,
+        ))
+        .add_service(BodyLimiter::new(
+            v3::histories_server::HistoriesServer::new(wired.backups()),
+            bodies.clone(),
+            HISTORY_REQUEST_BYTES_MAX,
         ))
         .add_service(BodyLimiter::new(GatewayServer::new(topology()), bodies, SMALL_REQUEST_BYTES_MAX)))
 }

@@ -142,8 +142,15 @@ impl Wired {
     }
 
     pub(crate) fn backups(&self) -> BackupsService {
-        let HttpState { router, pools, store, audit, .. } = self.http.clone();
-        BackupsService { router, pools: pools.pools.clone(), store, audit, reporting: Semaphore::new(1) }
+        let HttpState { router, records, pools, store, audit, .. } = self.http.clone();
+        BackupsService {
+            router,
+            records,
+            pools: pools.pools.clone(),
+            store,
+            audit,
+            reporting: Semaphore::new(1),
+        }
     }
 
     pub(crate) fn records_v2(&self) -> RecordsV2 {

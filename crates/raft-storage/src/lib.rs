@@ -5,7 +5,7 @@
 //! | module | job |
 //! | --- | --- |
 //! | `testing` | fakes and fuzz entry points, behind the feature of that name |
-//! | `rebuild` | wipes replicas of a stopped broker |
+//! | `rebuild`, `salvage` | wipe or read the replicas of a stopped broker |
 //! | `state` | the state machines, their readers and snapshots |
 //! | `lsm` | the state database: one LSM tree for all partitions, and its compaction |
 //! | [`wal`] | one write-ahead log for all Raft groups |
@@ -24,6 +24,7 @@ mod offload;
 mod quiet_watch;
 mod raft_runtime;
 mod rebuild;
+mod salvage;
 mod state;
 mod store_options;
 #[cfg(feature = "testing")]
@@ -37,12 +38,13 @@ pub use lsm::{Backlog, Damage, DamagedFile};
 pub use metric_definitions::describe_metrics;
 pub use offload::Offload;
 pub use rebuild::{Rebuild, RebuildError, Wiped};
+pub use salvage::{SalvagedDisk, SalvagedReplica};
 pub use state::{
     CHUNK_BYTES_MAX, CLIENTS_MAX, ChangeTail, Changes, ChangesError, ChangesPage, Checksum,
     DEADLINE_MARGIN_MS, Deadline, EXPORTER_NAME_BYTES_MAX, EXPORTERS_MAX, ListPage, MarkerWait, MergedPage,
     MovingKeys, OpenPartitionError, OpenStoreError, PartitionReader, PartitionStateMachine, RecordsHasher,
     Scan, Snapshot, SnapshotBuilder, SnapshotChunks, SnapshotReceiver, SplitSource, StateStore, Trim,
-    entry_checksum, forget_replica,
+    entry_checksum, forget_replica, timelines,
 };
 pub use store_options::StoreOptions;
 pub use type_config::{Command, GroupId, TypeConfig};

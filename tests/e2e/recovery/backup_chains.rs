@@ -187,7 +187,8 @@ async fn a_chain_outlasts_failures_undoes_a_delete_and_replaces_its_cluster() {
     continuous.next_cut().await;
     let terminal = Terminal::new(folder.path(), &old, "");
     let undo = &blocks("backup.md", "Undo a mistake", "sh")[0];
-    terminal.succeeds(&undo.replace("'10m ago'", &until)).await;
+    let said = terminal.succeeds(&format!("{} 2>&1", undo.replace("'10m ago'", &until))).await;
+    assert!(said.contains(r#"warning: 1 records, such as "orders/1", had other values"#), "{said}");
     let mut expected = before.clone();
     expected.insert("orders/1".into(), "newer".into());
     assert_eq!(records(&client).await, expected);

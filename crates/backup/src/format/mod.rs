@@ -32,6 +32,7 @@ use std::io::BufRead;
 use evenkeel_cluster::advice::ranges;
 use evenkeel_cluster::chain::{Origin, Positions};
 use evenkeel_input::Error as InputError;
+use evenkeel_protocol::internal::v1::Recovery;
 use evenkeel_protocol::v2::{Colocation, Keyspace};
 use evenkeel_protocol::{ClusterUuid, PartitionId, partition_under};
 use serde::{Deserialize, Serialize};
@@ -40,7 +41,9 @@ use xxhash_rust::xxh3::xxh3_128;
 pub use self::checked::{Checked, Line};
 pub use self::time::Time;
 pub use self::writer::BackupWriter;
-use crate::lineage::{Lineage, Recoveries};
+
+/// The last recoveries of each partition that has had any, oldest first.
+pub type Recoveries = BTreeMap<u32, Vec<Recovery>>;
 
 /// Format of this version's backups. Another number means that older versions would misread them.
 const FORMAT: u32 = 1;
@@ -51,7 +54,7 @@ const FORMAT_OF_SEGMENTS: u32 = 3;
 const FORMAT_OF_SOME_PARTITIONS: u32 = 4;
 
 /// The first line: where the records are from.
-#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Header {
     evenkeel_backup: u32,
@@ -74,9 +77,12 @@ pub struct Header {
     /// The file has only the keys of these partitions. Empty if it has all.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub only: BTreeSet<u32>,
-    /// How often the cluster had forgotten the previous backup in this destination, as after a revert to snapshots.
+    /// How often the cluster did not confirm the previous backup in this destination, as after a revert to snapshots.
     #[serde(default, skip_serializing_if = "is_default")]
     pub reverts: u32,
+    /// The schedule that took it, where several may share a directory. `--keep` leaves those of other schedules alone.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub series: Option<String>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -89,9 +95,8 @@ impl Header {
         entries::Entries::begin(input).map(|(header, _)| header)
     }
 
-    /// Whether the file would have a record with this key, if the cluster had one.
-    pub(crate) fn covers(&self, key: &[u8]) -> bool {
-        self.only.is_empty() || self.only.contains(&self.partition_of(key))
+    pub(crate) fn lacks_partitions(&self) -> bool {
+        (1..self.partitions as usize).contains(&self.only.len())
     }
 
     /// For a backup of `only` these partitions, out of so many.
@@ -112,18 +117,7 @@ impl Header {
         cluster: Option<ClusterUuid>,
     ) -> Self {
         let cluster_uuid = cluster.map(|uuid| uuid.to_string());
-        Self {
-            evenkeel_backup: FORMAT,
-            begun_at,
-            brokers,
-            partitions,
-            cluster_uuid,
-            colocations: Vec::new(),
-            token_floor: None,
-            previous: None,
-            only: BTreeSet::new(),
-            reverts: 0,
-        }
+        Self { evenkeel_backup: FORMAT, begun_at, brokers, partitions, cluster_uuid, ..Self::default() }
     }
 
     pub fn with_keyspace(self, Keyspace { colocations, last_token }: Keyspace) -> Self {
@@ -175,6 +169,9 @@ pub struct Ending {
     /// The term and the id of each partition's leader just before the cut. The file has every write of earlier leaders.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub epochs: BTreeMap<u32, (u64, u64)>,
+    /// The [timelines](evenkeel_raft_storage::timelines) of each partition, read after the cut.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub timelines: BTreeMap<u32, Vec<u32>>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub colocations: Vec<Colocation>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -185,8 +182,13 @@ pub struct Ending {
 }
 
 impl Ending {
-    pub(crate) fn lineage(&self) -> Lineage {
-        Lineage { positions: self.positions.clone(), recoveries: self.recoveries.clone() }
+    pub(crate) fn recoveries_of(&self, partition: u32) -> &[Recovery] {
+        self.recoveries.get(&partition).map_or(&[], Vec::as_slice)
+    }
+
+    /// Its time by a gateway's clock, which only a cut has, or else by that of the machine that took it.
+    pub(crate) fn unix_ms(&self) -> u64 {
+        if self.consistent { self.gateway_unix_ms } else { self.at.unix_ms() }
     }
 
     pub fn with_keyspace(self, Keyspace { colocations, last_token }: Keyspace) -> Self {
@@ -272,9 +274,15 @@ impl Summary {
         self.ending.as_ref().map(|ending| &ending.positions)
     }
 
-    /// Where the file ends, and how the cluster got there. `None` before release 0.5.0.
-    pub(crate) fn lineage(&self) -> Option<Lineage> {
-        self.ending.as_ref().map(Ending::lineage)
+    /// The interval of the continuous backup, if one wrote the file.
+    pub(crate) fn every_ms(&self) -> Option<u64> {
+        self.ending.as_ref()?.every_ms
+    }
+
+    /// What a backup of a running cluster would say about its history.
+    pub(crate) fn of_state(cluster: Option<ClusterUuid>, ending: Ending) -> Self {
+        let header = Header::new(String::new(), Vec::new(), ending.positions.len() as u32, cluster);
+        Self { header, counts: Counts::default(), ending: Some(ending), checksum: String::new() }
     }
 
     /// Whether it is of one instant, and of which, for people.
@@ -282,7 +290,7 @@ impl Summary {
         let (at, apart) = (self.at(), "consistent: false, each partition as of its own moment");
         match &self.ending {
             Some(Ending { consistent: true, .. }) => format!("consistent: true, as of {at}"),
-            Some(_) if !self.header.only.is_empty() => {
+            Some(_) if self.header.lacks_partitions() => {
                 format!(
                     "only partition {} of {}; {apart} before {at}",
                     listed(&self.header.only),

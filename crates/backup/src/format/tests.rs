@@ -296,6 +296,7 @@ fn a_stored_backup_of_some_partitions_covers_only_their_keys() {
     assert_eq!((listed(&header.only).as_str(), records.len()), ("1,3-4,6", 13));
     // The cluster had these keys.
     for key in (0..24).filter(|number| number % 4 != 1).map(|number| format!("key-{number}").into_bytes()) {
-        assert_eq!(header.covers(&key), records.iter().any(|(saved, _)| *saved == key));
+        let is_covered = header.only.contains(&header.partition_of(&key));
+        assert_eq!(is_covered, records.iter().any(|(saved, _)| *saved == key));
     }
 }

@@ -25,6 +25,10 @@ impl Time {
         Self::now().plus(Duration::from_millis(1))
     }
 
+    pub fn from_unix_ms(unix_ms: u64) -> Self {
+        Self(unix_ms.min(UNIX_MS_MAX))
+    }
+
     pub fn unix_ms(self) -> u64 {
         self.0
     }

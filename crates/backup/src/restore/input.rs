@@ -1,23 +1,25 @@
 //! The files that a restore reads, and their first pass.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use evenkeel_admin::output::note;
 use evenkeel_cluster::restore_source::RestoreSource;
+use evenkeel_protocol::partition_under;
 use evenkeel_protocol::v2::Colocation;
 
 use crate::directory::{CLOCK_SKEW_MAX, compact, segments_after};
 use crate::error::Error;
 use crate::format::{Line, Summary, Time, listed};
 use crate::latest::ChangedKeys;
+use crate::lineage::{Relation, holder_in, objection, relate};
 use crate::mark;
 use crate::part::{OnLine, Part, Unchecked};
 use crate::preflight::Plan;
 use crate::progress::Progress;
-use crate::source::{Directory, refuse_segment};
-use crate::succession::{Break, continues};
+use crate::source::{Directory, Loss, refuse_segment};
 use crate::until;
 
 /// A daily schedule explains this much between a time and its backup.
@@ -125,8 +127,9 @@ impl Input {
             "a restore begins with a full backup"
         );
         let survivors = self.survivors.map(|file| file.check(on_line).map(Arc::new)).transpose()?;
-        let backup = Backup { parts: parts.into(), survivors, changed, directory };
-        backup.check_survivors()?;
+        let mut backup =
+            Backup { parts: parts.into(), survivors, survived: BTreeSet::new(), changed, directory };
+        backup.survived = backup.choose_survivors()?;
         Ok(backup)
     }
 }
@@ -170,8 +173,10 @@ fn check_file(file: Unchecked, until: Option<(&str, Time)>, on_line: OnLine<'_>)
 pub struct Backup {
     /// At least one, and each continues the one before it.
     pub parts: Arc<[Part]>,
-    /// A later backup of some partitions. For their keys it takes the place of `parts`, so its deletes count too.
+    /// Partitions or replicas that have survived a loss.
     pub survivors: Option<Arc<Part>>,
+    /// The partitions of that file that are newer. For their keys it takes the place of `parts`, so its deletes count too.
+    survived: BTreeSet<u32>,
     pub changed: ChangedKeys,
     /// Where `parts` were found.
     pub directory: Option<Directory>,
@@ -188,53 +193,72 @@ impl Backup {
         self.survivors.as_ref().map_or_else(|| self.last(), |part| &part.checked.summary)
     }
 
+    /// A cluster keeps each rule for good, so the longer list is the later.
+    fn colocations(&self) -> &[Colocation] {
+        std::cmp::max_by_key(self.last().colocations(), self.newest().colocations(), |rules| rules.len())
+    }
+
     /// Identifies all files. It begins with the checksum of [`Self::last`].
     pub fn checksum(&self) -> String {
         let survivors = self.survivors.as_ref().map_or("", |part| &part.checked.summary.checksum);
         format!("{}{survivors}", self.last().checksum)
     }
 
-    fn check_survivors(&self) -> Result<(), Error> {
-        let Some(Part { name, checked, .. }) = self.survivors.as_deref() else { return Ok(()) };
-        if checked.summary.header.only.is_empty() || !self.last().header.only.is_empty() {
+    fn choose_survivors(&self) -> Result<BTreeSet<u32>, Error> {
+        let Some(Part { name, checked, .. }) = self.survivors.as_deref() else { return Ok(BTreeSet::new()) };
+        let (Summary { header, .. }, at) = (&checked.summary, self.last().at());
+        let Some(positions) = checked
+            .summary
+            .positions()
+            .filter(|_| header.previous.is_none() && self.last().header.only.is_empty())
+        else {
             return Err(Error::Invalid(format!(
-                "--survivors {name}: this flag takes a file from `evenkeel backup FILE --partition LIST`, and adds it \
-                 to a backup of all partitions"
+                "--survivors {name}: this flag takes a file from `evenkeel backup FILE` with --data-directory or --partition, \
+                 and adds it to a backup of all partitions"
+            )));
+        };
+        let mut relations = relate(self.last(), &checked.summary);
+        relations.retain(|_, relation| *relation != Relation::Descendant);
+        if let Some(why) = objection(&relations) {
+            return Err(Error::Conflict(format!(
+                "{name} does not continue the backup as of {at}, because {why}; nothing was written. Either may have writes \
+                 that the other lacks: check both with `evenkeel backup verify FILE`, restore the backup alone, and then \
+                 this file with --overwrite"
             )));
         }
-        continues(&checked.summary, self.last()).map_err(|why| {
-            let remedy = match why {
-                Break::Loss(_) => "either may have writes that the other lacks. If the old cluster still runs, finish its recovery with \
-                     --lost-writes, and back it up again. Otherwise restore the backup alone, and then this file with \
-                     --overwrite",
-                _ => "check both with `evenkeel backup verify FILE`, or leave --survivors out",
-            };
-            Error::Conflict(format!(
-                "{name} does not continue the backup as of {}, because {why}; nothing was written: {remedy}",
-                self.last().at()
-            ))
-        })
+        // A child whose keys are still in its parent goes with that. Doublings leave the odd part of a count as it is.
+        let first_count = header.partitions >> header.partitions.trailing_zeros();
+        let is_newer = |id: &u32| {
+            holder_in(positions, *id, first_count).is_none_or(|holder| relations.contains_key(&holder))
+        };
+        let saved = (1..=header.partitions).filter(|id| header.only.is_empty() || header.only.contains(id));
+        let (newer, lagged): (BTreeSet<u32>, _) = saved.partition(is_newer);
+        if !lagged.is_empty() {
+            note(format_args!(
+                "partition {} comes from the backup, which is later than {name}",
+                listed(&lagged)
+            ));
+        }
+        Ok(newer)
     }
 
     /// Warns if these files may lack records that the operator expects of a whole restore.
     pub fn warn_if_incomplete(&self) {
         let last = self.last();
-        if !last.header.only.is_empty() {
+        if last.header.lacks_partitions() {
             note(format_args!(
                 "warning: the file has only partition {}, and this deletes nothing that an older backup has restored; \
                  `evenkeel restore BACKUP --survivors FILE` combines both exactly, in an empty cluster",
                 listed(&last.header.only)
             ));
         }
-        if let Some((directory, later)) = self.directory.as_ref().zip(last.lineage())
-            && let Ok(Some((_, before))) = directory.last_before_loss(&later)
-            && let Some(earlier) = before.lineage()
+        if let Some(Ok(Some(Loss { before, partitions, .. }))) =
+            self.directory.as_ref().map(|it| it.last_loss(last, |_, _| true))
         {
             note(format_args!(
                 "warning: partition {} lost data before this backup. Unless that was restored in time, only the \
-                 backup of --until {} has it",
-                listed(&later.losses_since(&earlier)),
-                before.at()
+                 backup of --until {before} has it",
+                listed(&partitions)
             ));
         }
     }
@@ -246,7 +270,7 @@ impl Backup {
         };
         let parts = || self.parts.iter().chain(self.survivors.as_deref());
         Plan {
-            missing: self.newest().colocations().iter().filter(applies).cloned().collect(),
+            missing: self.colocations().iter().filter(applies).cloned().collect(),
             token_floor: parts().filter_map(|part| part.checked.summary.token_floor()).max(),
             has_ttls: parts().any(|part| part.checked.has_ttls),
             ..Plan::default()
@@ -256,9 +280,14 @@ impl Backup {
     /// Begins another pass.
     pub fn lines(&self) -> impl Iterator<Item = Result<Line, Error>> + Send + use<> {
         let of_survivors = |wanted: bool| {
-            let survivors = self.survivors.clone();
+            let (survivors, survived) = (self.survivors.clone(), self.survived.clone());
+            let rules = self.colocations().to_vec();
             move |line: &Result<Line, Error>| match (line, &survivors) {
-                (Ok(line), Some(part)) => part.checked.summary.header.covers(&line.key) == wanted,
+                (Ok(line), Some(part)) => {
+                    survived.contains(
+                        &partition_under(&rules, &line.key, part.checked.summary.header.partitions).0,
+                    ) == wanted
+                }
                 _ => true,
             }
         };

@@ -14,16 +14,17 @@ use evenkeel_client::Client;
 use evenkeel_cluster::chain::Positions;
 use serde_json::json;
 
-use super::damage::{Damage, Present, has_recovered_twice};
+use super::distance::{Goal, closer, this_command_until};
 use super::input::{Backup, Files, Input, Target};
 use super::overwrite::GETS_IN_FLIGHT_MAX;
 use super::prepared::Prepared;
+use super::present::{Present, has_recovered_twice};
 use super::repair::{Counts, Repair};
 use crate::directory::digits;
 use crate::error::Error;
-use crate::format::{Time, listed};
+use crate::format::{Summary, Time, listed};
 use crate::key_set::KeySetBuilder;
-use crate::lineage::{Lineage, ever_lost};
+use crate::lineage::{Survivor, ever_lost};
 use crate::mark;
 use crate::selection::Only;
 use crate::source::Directory;
@@ -68,7 +69,7 @@ impl LostWrites<'_> {
         let (ours, has_until) = (present.cluster.origin.cluster, input.until.is_some());
         input.choose_cluster(&digits(ours), Target::Repaired)?;
         if let (Files::Directory(directory), false) = (&mut input.files, has_until) {
-            let found = self.go_back(directory, &present.lineage);
+            let found = self.go_back(directory, &present.state());
             found.map_err(|error| error.context("", "; or choose an earlier backup with --until"))?;
         }
         let mut backup = input.check(None)?;
@@ -85,14 +86,24 @@ impl LostWrites<'_> {
                 backup.last().at()
             )));
         }
-        let earlier = backup.directory.take().filter(|_| !has_until).zip(backup.last().lineage());
-        if let Some((directory, lineage)) = &earlier {
-            self.refuse_undoing_a_repair(directory, lineage, backup.last().at())?;
+        let (directory, last) = (backup.directory.take().filter(|_| !has_until), backup.last().clone());
+        if let Some(directory) = &directory {
+            self.refuse_undoing_a_repair(directory, &last)?;
+        }
+        let closer = Box::pin(closer(self.client, &last, directory.as_ref(), Goal::BeforeLoss)).await;
+        // A second repair would take the writes of this one for those of clients, and keep them.
+        if let (Ok(Some(closer)), false) = (&closer, has_until)
+            && !partitions_behind(&backup, &present, |id| self.wants(id))?.is_empty()
+        {
+            let accepted = this_command_until(last.at());
+            return Err(Error::Conflict(format!(
+                "nothing was written, because the cluster {closer}. If it is lost, run `{accepted}`"
+            )));
         }
         let mut done = vec![Box::pin(self.repair(backup, &present, &[])).await?];
         let mut is_complete = true;
-        if let Some((directory, lineage)) = earlier {
-            is_complete = match Box::pin(self.repair_earlier(directory, lineage, &present, &mut done)).await {
+        if let Some(directory) = directory {
+            is_complete = match Box::pin(self.repair_earlier(directory, last, &present, &mut done)).await {
                 Err(error @ (Error::Damaged { .. } | Error::BrokenChain(_))) => {
                     note(format_args!(
                         "warning: earlier losses, if there were any, were not repaired: {error}"
@@ -110,7 +121,8 @@ impl LostWrites<'_> {
                     .into(),
             ));
         }
-        if !present.lineage.recoveries.keys().all(|id| self.wants(*id)) {
+        closer.iter().flatten().for_each(|closer| note(format_args!("warning: the cluster {closer}")));
+        if !matches!(closer, Ok(None)) || !present.now.recoveries.keys().all(|id| self.wants(*id)) {
             note(
                 "note: once every loss is repaired, end the warning of health with `evenkeel restore --abandon`",
             );
@@ -121,26 +133,19 @@ impl LostWrites<'_> {
     }
 
     /// Drops the chains since the last loss before the `later` state, and returns the partitions of that loss.
-    fn go_back(self, directory: &mut Directory, later: &Lineage) -> Result<Option<BTreeSet<u32>>, Error> {
-        let mut later = later.clone();
-        later.positions.retain(|id, _| self.wants(*id));
-        let Some((chain, last)) = directory.last_before_loss(&later)? else { return Ok(None) };
-        let kept = directory.chains.iter().take_while(|other| *other != chain).count() + 1;
-        directory.chains.truncate(kept);
-        Ok(last.lineage().map(|earlier| later.losses_since(&earlier)))
+    fn go_back(self, directory: &mut Directory, later: &Summary) -> Result<Option<BTreeSet<u32>>, Error> {
+        let Some(loss) = directory.last_loss(later, |id, _| self.wants(id))? else { return Ok(None) };
+        directory.chains.truncate(loss.chain + 1);
+        Ok(Some(loss.partitions))
     }
 
     /// A backup between two losses may lack what the repair of the first has given back. Overwriting would undo that.
-    fn refuse_undoing_a_repair(
-        self,
-        directory: &Directory,
-        lineage: &Lineage,
-        at: Time,
-    ) -> Result<(), Error> {
+    fn refuse_undoing_a_repair(self, directory: &Directory, last: &Summary) -> Result<(), Error> {
         if !self.overwrites() {
             return Ok(());
         }
-        self.go_back(&mut directory.clone(), lineage)?.map_or(Ok(()), |lost| {
+        let at = last.at();
+        self.go_back(&mut directory.clone(), last)?.map_or(Ok(()), |lost| {
             Err(Error::Conflict(format!(
                 "partition {} had lost data before the backup as of {at}, and --overwrite may undo the repair of \
                  that; nothing was written. To go back to this backup all the same, add --until {at}",
@@ -163,7 +168,7 @@ impl LostWrites<'_> {
     async fn repair_earlier(
         self,
         mut directory: Directory,
-        mut later: Lineage,
+        mut later: Summary,
         present: &Present,
         done: &mut Vec<Repaired>,
     ) -> Result<bool, Error> {
@@ -173,7 +178,7 @@ impl LostWrites<'_> {
         {
             let backup = Input { files: Files::Directory(directory.clone()), until: None, survivors: None }
                 .check(None)?;
-            later = backup.last().lineage().unwrap_or_default();
+            later = backup.last().clone();
             let (at, unforced) =
                 (backup.last().at(), LostWrites { partitions: &lost, existing: Existing::Fail, ..self });
             let repaired = Box::pin(unforced.repair(backup, present, done)).await;
@@ -206,7 +211,7 @@ impl LostWrites<'_> {
         let mut knows_deletes =
             done.iter().all(|later| behind.keys().all(|id| !later.behind.contains_key(id)));
         for (partition, backed_up) in &behind {
-            knows_deletes &= !has_recovered_twice(*backed_up, present.lineage.positions[partition]);
+            knows_deletes &= !has_recovered_twice(*backed_up, present.now.positions[partition]);
             knows_deletes &= present.recoveries_after(*partition, *backed_up) < 2;
             knows_deletes &= Box::pin(present.changed_since_recovery(*partition, &mut changed)).await?;
         }
@@ -283,32 +288,24 @@ fn partitions_behind(
     present: &Present,
     is_wanted: impl Fn(u32) -> bool,
 ) -> Result<Positions, Error> {
-    const FALLBACK: &str = "nothing was written. In place of --lost-writes, --keep-existing adds the records that are missing, including deleted ones";
+    const FALLBACK: &str = "nothing was written. In place of --lost-writes, --keep-existing adds the records that are missing, including deleted ones, and --overwrite also replaces those that differ";
     let last = backup.last();
     let Some(ending) = last.ending.as_ref().filter(|_| last.header.only.is_empty()) else {
         return Err(Error::Conflict(format!(
             "--lost-writes needs a backup of all partitions, by release 0.5.0 or later; {FALLBACK}"
         )));
     };
-    let mut damage = present.damage_since(ending);
-    damage.retain(|id, _| is_wanted(*id));
-    let unknown: BTreeSet<u32> =
-        damage.iter().filter(|(_, of)| **of == Damage::Unknown).map(|(id, _)| *id).collect();
-    if !unknown.is_empty() {
+    let mut forks = present.forks(last);
+    forks.retain(|id, _| is_wanted(*id));
+    if let Some((id, _)) = forks.iter().find(|(_, survivor)| **survivor == Survivor::Unknown) {
         return Err(Error::Conflict(format!(
-            "partition {} does not say whether its survivor was behind the backup, which needs release 0.6.0 on all \
-             brokers and gateways during the recovery; {FALLBACK}",
-            listed(&unknown)
-        )));
-    }
-    if let Some((id, _)) = damage.iter().find(|(_, of)| **of == Damage::Diverged) {
-        return Err(Error::Conflict(format!(
-            "partition {id} has taken another course than the backup as of {}, as after a revert to snapshots; \
+            "nothing shows that the survivor of partition {id} only lagged behind the backup as of {}. It may have other \
+             writes after a revert to snapshots, be a very old copy, or have recovered under a release before 0.6.0; \
              {FALLBACK}. To accept the records as they are, run `evenkeel restore --abandon`",
             last.at()
         )));
     }
-    if damage.is_empty() {
+    if forks.is_empty() {
         let earlier = ever_lost(&ending.positions, present.owners.first_count());
         let remedy = if earlier.is_empty() {
             "To undo a delete, or after all disks were put back to a snapshot, give --keep-existing or \
@@ -325,9 +322,9 @@ fn partitions_behind(
             last.at()
         )));
     }
-    let behind = damage.into_iter().filter_map(|(id, damage)| match damage {
-        Damage::Behind { backed_up } => Some((id, backed_up)),
-        Damage::Ahead | Damage::Diverged | Damage::Unknown => None,
+    let behind = forks.into_iter().filter_map(|(id, survivor)| match survivor {
+        Survivor::Behind { backed_up } => Some((id, backed_up)),
+        Survivor::Ahead | Survivor::Unknown => None,
     });
     Ok(behind.collect())
 }
@@ -351,7 +348,7 @@ mod tests {
             let last = last_summary(folder.path(), directory.chains.last().unwrap()).unwrap();
             let refused = [Existing::Fail, Existing::ReplaceUnlessLocked].map(|existing| {
                 let lost = LostWrites { client, partitions, existing, in_flight: 1, dry_run: false };
-                lost.refuse_undoing_a_repair(&directory, &last.lineage().unwrap(), last.at()).is_err()
+                lost.refuse_undoing_a_repair(&directory, &last).is_err()
             });
             assert_eq!(refused, [false, is_refused]);
         }

@@ -4,11 +4,12 @@
 //! Before the first write, [`crate::preflight`] checks the cluster and the caller's rights, and the cluster gets a
 //! [`crate::mark`]. [`evenkeel_admin::import::writers`] explains how an interrupted restore is resumed.
 
-mod damage;
+mod distance;
 mod input;
 mod lost_writes;
 mod overwrite;
 mod prepared;
+mod present;
 mod repair;
 #[cfg(test)]
 mod tests;
@@ -29,11 +30,13 @@ use evenkeel_cluster::restore_source::RestoreSource;
 use evenkeel_protocol::token_floor;
 use serde_json::json;
 
+use self::distance::{Goal, closer, refuse_gap};
 use self::input::{Backup, Files, Input, Target};
 use self::lost_writes::LostWrites;
 use self::prepared::Prepared;
 use crate::directory::digits;
 use crate::error::Error;
+use crate::feed::owners;
 use crate::format::listed;
 use crate::mark;
 use crate::part::Unchecked;
@@ -175,10 +178,11 @@ impl Restorer<'_> {
         if let (Files::Directory(directory), Some(only), None) = (&input.files, &self.only, &input.until) {
             directory.refuse_after_loss(&only.partitions)?;
         }
-        let has_until = input.until.is_some();
+        let until = input.until.as_ref().map(|(_, time)| *time);
         let backup = input.check(mark.as_ref())?;
+        let is_continued = mark.as_ref().is_some_and(|mark| mark.checksum == backup.checksum());
         match mark {
-            Some(mark) if mark.checksum == backup.checksum() => note("continuing the interrupted restore"),
+            Some(_) if is_continued => note("continuing the interrupted restore"),
             Some(mark) if !is_empty => {
                 return Err(Error::Conflict(format!(
                     "the cluster has a part of another backup than this one, which is as of {}; nothing was written. \
@@ -207,10 +211,27 @@ impl Restorer<'_> {
             plan.token_floor = None;
         }
         let plan = plan.for_cluster(client, self.only.is_some()).await?;
-        let mut prepared = self.select(backup, plan, has_until)?;
+        let mut prepared = self.select(backup, plan, until.is_some())?;
         prepared.plan.check_rights(client, prepared.records()).await?;
-        if !is_empty && matches!(self.existing, Existing::Replace | Existing::ReplaceUnlessLocked) {
-            prepared.replaces = Some(Box::pin(overwrite::announce(client, &prepared)).await?);
+        if let Prepared { backup, plan: Plan { is_own: true, .. }, .. } = &prepared {
+            if let Some(until) = until.filter(|until| *until > backup.last().at() && !is_continued) {
+                let partitions = match &self.only {
+                    Some(only) => only.serving().collect(),
+                    None => owners(client, count).await?.serving().map(|id| id.0).collect(),
+                };
+                Box::pin(refuse_gap(client, backup, until, partitions, &self.prefix)).await?;
+            }
+            let searched = backup.directory.as_ref().filter(|_| until.is_none());
+            let closer = Box::pin(closer(client, backup.last(), searched, Goal::Newest)).await;
+            if let (Ok(Some(closer)), None) = (&closer, until) {
+                note(format_args!("warning: the cluster {closer}"));
+            }
+            prepared.has_better = !matches!(closer, Ok(None));
+        }
+        let overwrites = matches!(self.existing, Existing::Replace | Existing::ReplaceUnlessLocked);
+        if !is_empty && (overwrites || self.existing == Existing::Keep && prepared.plan.is_own) {
+            prepared.replaces = Some(Box::pin(overwrite::announce(client, &prepared, overwrites)).await?)
+                .filter(|_| overwrites);
         }
         Ok(prepared)
     }
@@ -278,6 +299,7 @@ impl Restorer<'_> {
             checksum: prepared.backup.checksum(),
             at: last.at().to_string(),
             cluster: Some(digits(last.header.cluster())),
+            has_better: prepared.has_better,
             ..typed
         };
         let id = if self.is_whole() { mark::set(client, &source).await? } else { None };
@@ -303,7 +325,7 @@ impl Restorer<'_> {
         let [written, there, updated, ..] = self.tally.counts();
         if written + updated == 0 && there > 0 {
             note(format_args!(
-                "the cluster already has these records as of {}; for deleted or lost ones, give --until an earlier time",
+                "the cluster already has all keys of the backup as of {}; for deleted or lost ones, give --until an earlier time",
                 prepared.backup.last().at()
             ));
         }
@@ -321,7 +343,7 @@ impl Restorer<'_> {
         let writers =
             Writers { count, existing, too_large: TooLarge::Fail, bar: progress.bar.clone(), tally };
         writers.write(client, prepared.records()).await?;
-        let mut lost = damage::recovered_between(&before, &client.topology().await?.partitions);
+        let mut lost = present::recovered_between(&before, &client.topology().await?.partitions);
         lost.retain(|id| self.only.as_ref().is_none_or(|only| only.partitions.contains(id)));
         if lost.is_empty() {
             return Ok(());

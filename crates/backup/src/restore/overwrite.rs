@@ -1,4 +1,4 @@
-//! Tells the operator how much `--overwrite` will undo, before it writes anything.
+//! Tells the operator how much `--overwrite` will undo, or `--keep-existing` will leave, before it writes anything.
 
 use std::collections::BTreeSet;
 
@@ -8,10 +8,11 @@ use evenkeel_client::Client;
 use evenkeel_protocol::v1::Consistency;
 use futures::{TryStreamExt, stream};
 
-use super::damage::{Damage, Present};
 use super::prepared::Prepared;
+use super::present::Present;
 use crate::error::Error;
 use crate::format::listed;
+use crate::lineage::Survivor;
 use crate::progress::Progress;
 
 /// Each holds a record of the backup and one of the cluster.
@@ -21,7 +22,7 @@ pub const GETS_IN_FLIGHT_MAX: usize = 64;
 ///
 /// Fails for partitions that are named after the loss of their majority, unless their survivor was behind the backup.
 /// That is an attempt to get lost writes back, which would undo those that have survived.
-pub async fn announce(client: &Client, prepared: &Prepared) -> Result<u64, Error> {
+pub async fn announce(client: &Client, prepared: &Prepared, overwrites: bool) -> Result<u64, Error> {
     let progress = Progress::of_lines("compared");
     let gets = stream::iter(prepared.records()).map_ok(|item| async move {
         let current = client.get_with_ttl(item.key.clone(), Consistency::Linearizable).await?;
@@ -42,13 +43,18 @@ pub async fn announce(client: &Client, prepared: &Prepared) -> Result<u64, Error
     }
     drop(progress);
     // Only the backup's own cluster can have deleted a record that it lacks.
-    if replaced == 0 && (missing == 0 || !prepared.plan.is_own) {
+    if replaced == 0 && (missing == 0 || !prepared.plan.is_own || !overwrites) {
+        return Ok(0);
+    }
+    let (example, at) = (example.unwrap_or_default(), prepared.backup.newest().at());
+    if !overwrites {
+        note(format_args!(
+            "warning: {replaced} records{example} had other values as of {at}; they stay, unless you give --overwrite"
+        ));
         return Ok(0);
     }
     let effect = format!(
-        "--overwrite replaces {replaced} records{} with their values as of {}, and writes {missing} that are missing or were deleted",
-        example.unwrap_or_default(),
-        prepared.backup.newest().at()
+        "--overwrite replaces {replaced} records{example} with their values as of {at}, and writes {missing} that are missing or were deleted"
     );
     let spared = Box::pin(spared_partitions(client, prepared)).await?;
     if !spared.is_empty() {
@@ -65,11 +71,10 @@ pub async fn announce(client: &Client, prepared: &Prepared) -> Result<u64, Error
 
 /// Those of `--partition` that have lost a majority since the backup, and are not known to be behind it.
 async fn spared_partitions(client: &Client, prepared: &Prepared) -> Result<BTreeSet<u32>, Error> {
-    let last = prepared.backup.last();
-    let (Some(only), Some(ending), true) = (&prepared.wanted.only, &last.ending, prepared.plan.is_own) else {
+    let (Some(only), true) = (&prepared.wanted.only, prepared.plan.is_own) else {
         return Ok(BTreeSet::new());
     };
-    let mut damage = Present::read(client, only.serving().collect()).await?.damage_since(ending);
-    damage.retain(|_, damage| !matches!(damage, Damage::Behind { .. }));
-    Ok(damage.into_keys().collect())
+    let mut forks = Present::read(client, only.serving().collect()).await?.forks(prepared.backup.last());
+    forks.retain(|_, survivor| !matches!(survivor, Survivor::Behind { .. }));
+    Ok(forks.into_keys().collect())
 }

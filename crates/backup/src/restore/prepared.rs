@@ -21,6 +21,8 @@ pub struct Prepared {
     pub latest: Latest,
     /// How many records of the cluster get another value. `None` unless they were counted for `--overwrite`.
     pub replaces: Option<u64>,
+    /// Whether the cluster may know a later backup of its own.
+    pub has_better: bool,
 }
 
 impl Prepared {
@@ -30,7 +32,7 @@ impl Prepared {
         let progress = Progress::of_lines("sorted");
         let lines = backup.lines().inspect(|_| progress.bar.inc(1));
         let latest = Latest::find(wanted.clone().filter(lines), &backup.changed)?;
-        Ok(Self { backup, plan, wanted, latest, replaces: None })
+        Ok(Self { backup, plan, wanted, latest, replaces: None, has_better: false })
     }
 
     /// Begins another pass.

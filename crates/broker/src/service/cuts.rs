@@ -70,7 +70,7 @@ impl Cuts {
         registry: &Registry,
         request: LastChangesRequest,
     ) -> Result<LastChangesResponse, Status> {
-        let LastChangesRequest { partition_ids, hold, round_trip_ms, release, doublings } = request;
+        let LastChangesRequest { partition_ids, hold, round_trip_ms, release, doublings, history } = request;
         let _release = self.release_on_drop(release);
         // Before the gates close, while leases still serve. A first round that reads later than this may be behind, but
         // then the second differs.
@@ -89,8 +89,13 @@ impl Cuts {
             // A watch resumes in a child only with its parent past the seal.
             change.position = change.position.map(|position| position.max(seal));
         }
+        let histories = super::histories::read(&replicas, history.unwrap_or_default()).await?;
         let cooldown = self.0.lock().cooldown(clock::now());
-        Ok(LastChangesResponse { changes, cooldown_ms: cooldown.as_micros().div_ceil(1_000) as u32 })
+        Ok(LastChangesResponse {
+            changes,
+            histories,
+            cooldown_ms: cooldown.as_micros().div_ceil(1_000) as u32,
+        })
     }
 
     fn release_on_drop(&self, id: u64) -> Option<DropGuard> {

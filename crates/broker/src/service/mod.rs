@@ -15,6 +15,7 @@ mod exporting;
 mod get_responses;
 mod gets;
 pub mod grpc;
+mod histories;
 pub mod integrity;
 mod lists;
 pub mod membership;

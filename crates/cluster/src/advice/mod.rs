@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use evenkeel_protocol::{NodeId, PartitionId, SYSTEM_GROUP};
 
 pub use self::situation::{JointQuorums, Situation};
-pub use self::text::ranges;
+pub use self::text::{SAVE_A_SURVIVOR, ranges};
 use crate::group_health::{GroupHealth, ReplicaHealth};
 use crate::lag::LagVerdict;
 

@@ -10,7 +10,7 @@ use super::queries::{
     balance_by_priority, damaged, drained, full, hanging, leaders_per_broker, max_lag, quorum_margin,
     replicas, takes_no_writes,
 };
-use crate::advice::{Goal, JointQuorums, Situation};
+use crate::advice::{Action, Goal, JointQuorums, SAVE_A_SURVIVOR, Situation};
 use crate::health::summary::{DAMAGED_REMEDY, HANGING_REMEDY, Intent, SYSTEM_GROUP_LOST, summarize_with};
 use crate::health::{findings, imbalance};
 use crate::words::{PARTITIONS_NAMED_MAX, listed, shortened};
@@ -119,8 +119,11 @@ fn availability_problems(
     let lost = named(partitions, |partition| quorum_margin(topology, partition, joint) < 0);
     let leaderless = named(partitions, |partition| partition.leader.is_none());
     // One remedy for all groups, so that one command repairs the system group too.
-    let remedy = situation.advice(Goal::Leader).to_string();
+    let advice = situation.advice(Goal::Leader);
+    let remedy = advice.to_string();
     if !lost.is_empty() {
+        let awaits_machines = advice.actions.contains_key(&Action::Start);
+        let remedy = if awaits_machines { format!("{remedy}; {SAVE_A_SURVIVOR}") } else { remedy.clone() };
         add(FindingKind::Leaderless, format!("{} without a quorum", counted(&lost, topology)), &remedy);
     } else if !leaderless.is_empty() {
         add(FindingKind::Leaderless, format!("{} without leader", counted(&leaderless, topology)), &remedy);

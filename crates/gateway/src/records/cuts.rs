@@ -7,7 +7,7 @@
 //! A waiting child is not asked, and has its first position. Its parent refuses a round from the seal on, so no cut
 //! leaves out a child that serves.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use evenkeel_cluster::topology::Topology;
@@ -15,8 +15,9 @@ use evenkeel_cluster::{Owners, expected_pause};
 use evenkeel_protocol::internal::v1::{LastChange, LastChangesRequest, LastChangesResponse};
 use evenkeel_protocol::v1::PartitionPosition;
 use evenkeel_protocol::v2::CutResponse;
+use evenkeel_protocol::v3::{HistoryRequest, PartitionHistory};
 use evenkeel_protocol::{ClusterUuid, NodeId, has_bug};
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::{Code, Response, Status};
 
@@ -57,6 +58,19 @@ impl RecordsService {
         })
         .await
     }
+
+    /// One round that asks for the histories of some partitions.
+    pub(crate) async fn histories(
+        &self,
+        request: &HistoryRequest,
+    ) -> Result<HashMap<u32, PartitionHistory>, Refusal> {
+        let topology = self.router.topology.borrow().clone();
+        let leaders = leaders(&topology, &topology.owners(), |id| request.after.contains_key(&id))?;
+        let asked = leaders.into_iter().map(|(node, led)| {
+            ask(&self.router, node, LastChangesRequest { history: Some(request.clone()), ..led })
+        });
+        Ok(try_join_all(asked).await?.into_iter().flat_map(|response| response.histories).collect())
+    }
 }
 
 struct Search<'a> {
@@ -71,7 +85,8 @@ impl Search<'_> {
     async fn attempt(&mut self, deadline: Instant) -> Result<CutResponse, Refusal> {
         let topology = self.router.topology.borrow().clone();
         let owners = topology.owners();
-        let (leaders, waiting) = (leaders(&topology, &owners)?, first_positions(&topology, &owners)?);
+        let (leaders, waiting) =
+            (leaders(&topology, &owners, |_| true)?, first_positions(&topology, &owners)?);
         let mut found = self.two_rounds(&leaders, 0).await?;
         // A hold pauses writes for nothing unless all leaders take part, and there is time to end it.
         if found.is_none()
@@ -115,7 +130,7 @@ impl Search<'_> {
         let mut round = Round::new();
         self.cooldown = Duration::ZERO;
         for (LastChangesRequest { partition_ids: ids, .. }, response) in leaders.values().zip(responses) {
-            let LastChangesResponse { changes, cooldown_ms } = response?;
+            let LastChangesResponse { changes, cooldown_ms, .. } = response?;
             if changes.len() != ids.len() {
                 return Err(Refusal::BrokerMisbehaved {
                     detail: "LastChanges has left out partitions".to_owned(),
@@ -148,9 +163,13 @@ fn no_cut(problem: String) -> Refusal {
     Refusal::NoCut { problem }
 }
 
-fn leaders(topology: &Topology, owners: &Owners) -> Result<Leaders, Refusal> {
+fn leaders(
+    topology: &Topology,
+    owners: &Owners,
+    is_wanted: impl Fn(u32) -> bool,
+) -> Result<Leaders, Refusal> {
     let mut leaders = Leaders::new();
-    for id in owners.serving() {
+    for id in owners.serving().filter(|id| is_wanted(id.0)) {
         let leader = topology.partition(id).and_then(|view| {
             if has_bug!(CutReadsStale) { view.replicas.last().copied() } else { view.leader }
         });
@@ -159,7 +178,7 @@ fn leaders(topology: &Topology, owners: &Owners) -> Result<Leaders, Refusal> {
         led.partition_ids.push(id.0);
         led.doublings.extend(owners.has_grown().then(|| owners.doublings(id)));
     }
-    if leaders.is_empty() { Err(no_cut("no partition is known".to_owned())) } else { Ok(leaders) }
+    if owners.count() == 0 { Err(no_cut("no partition is known".to_owned())) } else { Ok(leaders) }
 }
 
 /// The positions of the waiting children.

@@ -1084,7 +1084,7 @@ impl Broker for FakeBroker {
         }
         cuts.asked += usize::from(hold != 0);
         let cooldown_ms = if self.node == 0 { cuts.cooldown_ms } else { 0 };
-        Ok(Response::new(pb::LastChangesResponse { changes, cooldown_ms }))
+        Ok(Response::new(pb::LastChangesResponse { changes, cooldown_ms, ..Default::default() }))
     }
 
     async fn step_down(

@@ -307,6 +307,9 @@ pub(crate) struct PartitionRow {
     /// differ: releases before 0.6.0 drop it.
     #[prost(uint64, tag = "22")]
     pub last_write_unix_ms: u64,
+    /// See [`timelines`](super::timelines). A replica may lack the first ones: releases before 0.7.0 drop them.
+    #[prost(fixed32, repeated, tag = "23")]
+    pub timelines: Vec<u32>,
 }
 
 impl PartitionRow {

@@ -147,7 +147,7 @@ impl PartitionReader {
 }
 
 /// The first key after all that begin with this one, whose first byte is a [`Kind`].
-fn successor(mut key: Vec<u8>) -> Vec<u8> {
+pub(super) fn successor(mut key: Vec<u8>) -> Vec<u8> {
     while key.pop_if(|last| *last == u8::MAX).is_some() {}
     if let Some(last) = key.last_mut() {
         *last += 1;

@@ -41,6 +41,7 @@ mod store;
 mod store_inner;
 #[cfg(test)]
 mod tests;
+pub mod timelines;
 mod torn_batches;
 mod version_cache;
 pub(crate) mod write_behind;

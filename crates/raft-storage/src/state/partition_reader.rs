@@ -199,6 +199,17 @@ impl PartitionReader {
         Ok(page.end())
     }
 
+    /// All stored records in key order, including those that a split hides.
+    pub fn stored_records(&self) -> io::Result<impl Iterator<Item = io::Result<Record>>> {
+        let (view, scope, _) = self.view()?;
+        let first = scope.key(Kind::Record, b"");
+        Ok(view.range(&first, &super::merged_scan::successor(first.clone())).map(move |row| {
+            let (key, stored) = row?;
+            let key = Bytes::from(key).slice(Scope::PREFIX_BYTES..);
+            renewals::record(scope, &key, stored, |row| view.get(row)).map(|stored| self.record(key, stored))
+        }))
+    }
+
     /// Makes the state machine take the next snapshot even while one is in flight to another replica. That
     /// replica will then need another, because the log is purged of what follows the first.
     pub fn want_snapshot(&self) {
@@ -233,7 +244,27 @@ impl PartitionReader {
         self.shared.recoveries.lock().last().copied()
     }
 
-    fn current_row(&self) -> io::Result<PartitionRow> {
+    /// The partition's [`timelines`](super::timelines). Takes as long as [`Self::get`].
+    pub fn timelines(&self) -> io::Result<Vec<u32>> {
+        Ok(self.current_row()?.timelines)
+    }
+
+    /// The position of the first write after this one that has changed a key with `prefix`. An expiry is no write.
+    pub fn next_write(&self, mut after: Position, prefix: &[u8]) -> Result<Option<u64>, ChangesError> {
+        let applied = *self.shared.applied.borrow();
+        while after.0 < applied {
+            let Changes { events, up_to } = self.changes(after, prefix, 256, 64 << 10)?;
+            if let Some(record) =
+                events.into_iter().filter(|event| !event.expired).find_map(|event| event.record)
+            {
+                return Ok(Some(record.position));
+            }
+            after = up_to;
+        }
+        Ok(None)
+    }
+
+    pub(crate) fn current_row(&self) -> io::Result<PartitionRow> {
         let partition = self.shared.partition;
         let row = self.store.database.get(&row_key(partition))?;
         self.shared.incarnation.check(partition)?;

@@ -223,7 +223,10 @@ impl PartitionState {
         match (entry.payload, command) {
             (_, Some(command)) => self.stage_command(batch, entry.log_id.index, command),
             (EntryPayload::Normal(_), None) => Ok(malformed("the command is not a Command message")),
-            (EntryPayload::Blank, None) => Ok(Outcome::default()),
+            (EntryPayload::Blank, None) => {
+                super::timelines::begin_term(&mut self.row.timelines);
+                Ok(Outcome::default())
+            }
             (EntryPayload::Membership(membership), None) => {
                 self.membership = raft::StoredMembership::new(Some(entry.log_id), membership);
                 batch.membership = Some(encode_membership(&self.membership)?);
@@ -274,6 +277,7 @@ impl PartitionState {
         }
         if command.received_at_unix_ms > 0 {
             self.row.last_write_unix_ms = command.received_at_unix_ms;
+            super::timelines::note_write(&mut self.row.timelines, &command);
         }
         let torn_batch = self.torn_batch(batch, position, &command)?;
         let at = Moment {

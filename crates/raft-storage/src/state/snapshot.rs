@@ -243,6 +243,7 @@ impl SnapshotChunks {
             last_token: row.last_token,
             recoveries: row.recoveries.clone(),
             last_write_unix_ms: row.last_write_unix_ms,
+            timelines: row.timelines.clone(),
             split: row.split.clone(),
             torn_batch: row.torn_batch.clone(),
             changes_first: if has_changes { row.changes_first } else { 0 },

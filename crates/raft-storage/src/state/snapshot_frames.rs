@@ -59,6 +59,9 @@ pub(crate) struct SnapshotHeader {
     /// Likewise.
     #[prost(uint64, tag = "17")]
     pub last_write_unix_ms: u64,
+    /// As in `PartitionRow`. Releases before 0.7.0 neither send nor read it.
+    #[prost(fixed32, repeated, tag = "18")]
+    pub timelines: Vec<u32>,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]

@@ -291,6 +291,7 @@ fn row_of_header(header: SnapshotHeader, scope: Scope) -> io::Result<PartitionRo
         last_token: header.last_token,
         recoveries: header.recoveries,
         last_write_unix_ms: header.last_write_unix_ms,
+        timelines: header.timelines,
         split: header.split.filter(|_| !evenkeel_protocol::has_bug!(SnapshotDropsPhase)),
         torn_batch: header.torn_batch,
         ..PartitionRow::default()

@@ -66,14 +66,16 @@ impl PartitionStateMachine {
         self.store.persist_now().await
     }
 
-    /// Notes a recovery from a loss, with the time of the last write. [`Self::begin_with`] must follow, and stores it.
+    /// Notes a recovery from a loss, with the time and the timeline of the last write.
+    /// [`Self::begin_with`] must follow, and stores it.
     ///
     /// # Errors
     /// When the state database has failed.
     pub fn note_recovery(&mut self, recovery: Recovery) -> io::Result<()> {
         const RECOVERIES_MAX: usize = 8;
         let row = &mut self.usable()?.row;
-        row.recoveries.push(Recovery { last_write_unix_ms: row.last_write_unix_ms, ..recovery });
+        let timeline = Some(super::timelines::of_last_write(&row.timelines));
+        row.recoveries.push(Recovery { last_write_unix_ms: row.last_write_unix_ms, timeline, ..recovery });
         row.recoveries.drain(..row.recoveries.len().saturating_sub(RECOVERIES_MAX));
         Ok(())
     }

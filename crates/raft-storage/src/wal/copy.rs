@@ -10,12 +10,12 @@ use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use super::damage;
 use super::entry_source::{EntrySource, read_all};
 use super::error::OpenWalError;
-use super::group_index::GroupIndex;
+use super::group_index::{GroupIndex, Slot};
 use super::handle::Wal;
 use super::shared::WalOptions;
 use crate::disk::Disk;
 use crate::type_config::GroupId;
-use crate::type_config::raft::LogId;
+use crate::type_config::raft::{Entry, LogId};
 
 /// Payload bytes copied at once.
 const COPY_BYTES_MAX: u64 = 1 << 20;
@@ -75,9 +75,7 @@ async fn copy(log: &Wal, group: GroupId, index: &GroupIndex, salvaged: &damage::
     let mut run = Vec::new();
     let mut bytes = 0;
     for (at, slot) in index.entries() {
-        let file = salvaged.files.get(&slot.location.segment).cloned();
-        let file = file.ok_or_else(|| io::Error::other(format!("entry {at} is in no segment")))?;
-        run.push(EntrySource::Stored { log_id: LogId::new(slot.leader, at), location: slot.location, file });
+        run.push(source(salvaged, at, slot)?);
         bytes += slot.location.payload_bytes();
         if bytes >= COPY_BYTES_MAX {
             log.blocking_append(read_all(std::mem::take(&mut run), group, salvaged.salt)?).await?;
@@ -88,4 +86,29 @@ async fn copy(log: &Wal, group: GroupId, index: &GroupIndex, salvaged: &damage::
         log.blocking_append(read_all(run, group, salvaged.salt)?).await?;
     }
     log.save_committed(index.committed).await
+}
+
+fn source(salvaged: &damage::Salvaged, at: u64, slot: &Slot) -> io::Result<EntrySource> {
+    let file = salvaged.files.get(&slot.location.segment).cloned();
+    let file = file.ok_or_else(|| io::Error::other(format!("entry {at} is in no segment")))?;
+    Ok(EntrySource::Stored { log_id: LogId::new(slot.leader, at), location: slot.location, file })
+}
+
+/// Calls `take` with the entries after `applied` of each group whose log is undamaged and has them all.
+pub(crate) async fn for_each_intact(
+    disk: &dyn Disk,
+    directory: &Path,
+    applied: impl Fn(GroupId) -> u64,
+    mut take: impl AsyncFnMut(GroupId, &mut dyn Iterator<Item = io::Result<Entry>>) -> io::Result<()>,
+) -> io::Result<()> {
+    let salvaged = damage::salvaged(disk, directory).map_err(io::Error::other)?;
+    for (&group, index) in &salvaged.groups {
+        let applied = applied(group);
+        let read =
+            |(at, slot)| Ok(read_all(vec![source(&salvaged, at, slot)?], group, salvaged.salt)?.remove(0));
+        if index.purged.is_none_or(|purged| purged.index <= applied) {
+            take(group, &mut index.entries().filter(|(at, _)| *at > applied).map(read)).await?;
+        }
+    }
+    Ok(())
 }

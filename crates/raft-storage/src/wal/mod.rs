@@ -89,6 +89,7 @@ mod wal_core;
 mod tests;
 
 pub use batches::last_write;
+pub(crate) use copy::for_each_intact;
 pub use copy::{CopyError, copy_without};
 pub use damage::{Affected, affected_groups, is_intact};
 pub use error::{OpenWalError, WalFailure, WalUnavailable};

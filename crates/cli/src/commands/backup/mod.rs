@@ -54,6 +54,13 @@ pub struct BackupArgs {
     /// --survivors` adds the file to an older backup
     #[arg(long, value_name = "N", value_delimiter = ',', value_parser = partitions, conflicts_with_all = ["directory", "follow"])]
     partition: Vec<RangeInclusive<u32>>,
+    /// Save the replicas in this data directory of a stopped broker, without a cluster or a quorum; may be repeated. It
+    /// is only read, and copied to TMPDIR or /var/tmp meanwhile
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["directory", "follow", "partition"])]
+    data_directory: Vec<PathBuf>,
+    /// Name of this schedule, if several share the directory; --keep leaves the backups of the others alone
+    #[arg(long, value_name = "NAME")]
+    series: Option<String>,
     /// After a success, delete all but this many of the cluster's full backups in the directory, with their segments. The
     /// last one before a loss of data stays
     /// [default: keep all]
@@ -137,7 +144,7 @@ async fn follow(args: BackupArgs, connection: &Connection) -> Result<(), Failure
     }
     let (every, compression) =
         (args.every.unwrap_or(EVERY_DEFAULT), args.compression.unwrap_or(Compression::Zstd));
-    Follow { directory, every, keep: args.keep, compression, output: args.output }
+    Follow { directory, every, keep: args.keep, series: args.series, compression, output: args.output }
         .run(connection)
         .await
         .map_err(Exit::into_failure)
@@ -152,10 +159,20 @@ async fn take_one(args: BackupArgs, connection: &Connection) -> Result<(), Failu
              `evenkeel backup records.jsonl`, or redirect the output. With docker, kubectl or ssh, leave out -t",
         ));
     }
-    let BackupArgs { directory, keep, compression, per_partition, output, .. } = args;
+    let BackupArgs { directory, keep, series, data_directory, compression, per_partition, output, .. } = args;
     let partitions = args.partition.into_iter().flatten().collect();
-    Single { file, directory, keep, compression, per_partition, partitions, output }
-        .run(connection)
-        .await
-        .map_err(Exit::into_failure)
+    Single {
+        file,
+        directory,
+        keep,
+        series,
+        data_directories: data_directory,
+        compression,
+        per_partition,
+        partitions,
+        output,
+    }
+    .run(connection)
+    .await
+    .map_err(Exit::into_failure)
 }

@@ -51,7 +51,8 @@ pub struct RestoreArgs {
     /// cluster has lost. Changes since the recovery stay, unless you add --overwrite
     #[arg(long, conflicts_with_all = ["prefix", "out_of", "survivors", "as_if_empty", "abandon"])]
     lost_writes: bool,
-    /// Take the partitions in this later file, from `evenkeel backup --partition`, in place of the backup's
+    /// Take each partition from this file if it is later there; `evenkeel backup` writes it with --data-directory or
+    /// --partition
     #[arg(long, value_name = "FILE", conflicts_with = "abandon")]
     survivors: Option<PathBuf>,
     /// Check the file, the cluster and the caller's rights, and change nothing

@@ -209,7 +209,7 @@ async fn a_snapshot_says_where_the_log_ended_before_its_skips() {
     let ((_a, here), (_b, there)) = (open_store(small()), open_store(small()));
     let mut survivor = Partition::open(&here, 1);
     survivor.apply(&["put a x"]).await;
-    let recovery = |position| Recovery { position, ..Recovery::default() };
+    let recovery = |position| Recovery { position, timeline: Some(0), ..Recovery::default() };
     for index in [1_000, 2_000] {
         survivor.machine.note_recovery(recovery(index)).unwrap();
         survivor.machine.begin_with(raft::Entry::new(log_id(index), EntryPayload::Blank)).await.unwrap();
