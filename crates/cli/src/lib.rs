@@ -15,6 +15,7 @@ mod runtime;
 mod serve;
 mod server_settings;
 mod settings_reader;
+mod target;
 mod usage_errors;
 
 use std::ffi::OsString;
@@ -307,6 +308,7 @@ async fn run(cli: Cli, matches: &ArgMatches) -> Result<(), Failure> {
         Command::Check(args) => args.refused(failure),
         _ => failure,
     })?;
+    target::announce(matches, &connection).await;
     run_command(cli.command, &connection).await
 }
 

@@ -7,12 +7,12 @@ use evenkeel_harness::{Cluster, Spec, WAIT_TIMEOUT, shell};
 
 use super::graceful_shutdown::open_terminal;
 
-/// Runs a shell line in `folder`. Returns its exit code and standard error.
+/// Runs a shell line in `folder`. Returns its exit code, and its standard error without the cluster's name.
 async fn run(cluster: &Cluster, folder: &Path, line: &str) -> (i32, String) {
     let gateway = format!("127.0.0.1:{}", cluster.ports.gateways[0][0]);
     let output = shell(line).current_dir(folder).env("EVENKEEL_GATEWAY", gateway).output();
     let output = tokio::time::timeout(WAIT_TIMEOUT, output).await.unwrap().unwrap();
-    (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap())
+    (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap().replace("cluster story\n", ""))
 }
 
 /// Deletes all records, and returns them as `key=value`.

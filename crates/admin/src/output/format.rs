@@ -8,7 +8,7 @@ use evenkeel_input::needs_escape;
 use serde_json::Value;
 
 use crate::failure::Failure;
-use crate::output::{print, say};
+use crate::output::{print, say, target};
 
 /// The value of `--output`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -48,7 +48,7 @@ impl Output {
     ) -> Result<(), Failure> {
         match self {
             Self::Table | Self::Wide => say(text()),
-            _ => self.print(data()),
+            _ => self.print(target::with_cluster(data())),
         }
     }
 

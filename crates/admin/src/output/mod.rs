@@ -7,6 +7,7 @@ pub mod format;
 pub mod records;
 pub mod suggestions;
 pub mod tables;
+pub mod target;
 
 use std::fmt;
 use std::io::{self, Write};

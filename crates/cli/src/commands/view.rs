@@ -128,8 +128,5 @@ pub async fn fetch_settled_view(connection: &Connection) -> Result<ClusterView, 
 
 /// Such as `cluster prod, context prod`. Without a name, it gives the gateway.
 pub fn cluster_label(name: Option<&str>, connection: &Connection) -> String {
-    let name = name.map_or_else(|| format!("at {}", connection.gateway.join(",")), str::to_owned);
-    let context =
-        connection.context.as_ref().map(|context| format!(", context {context}")).unwrap_or_default();
-    evenkeel_input::escape(&format!("cluster {name}{context}")).into_owned()
+    evenkeel_admin::output::target::label(name, &connection.gateway, connection.context.as_deref())
 }

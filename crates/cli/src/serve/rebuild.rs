@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use evenkeel_admin::failure::{EXIT_USAGE, Failure};
-use evenkeel_admin::output::note;
+use evenkeel_admin::output::{note, target};
 use evenkeel_broker::{Affected, BrokerError, Others};
 use evenkeel_cluster::words::listed;
 use evenkeel_protocol::NodeId;
@@ -54,6 +54,7 @@ pub struct RebuildArgs {
 
 pub fn run(args: RebuildArgs) -> Result<(), Failure> {
     let (options, _) = server_settings::load_and_warn(&args.settings, args.config.as_deref())?.split();
+    target::announce(Some(&options.cluster.id), &[], None);
     let named = if args.all {
         Affected::All
     } else {

@@ -4,7 +4,6 @@ use std::ops::RangeInclusive;
 
 use clap::Args;
 use evenkeel_admin::client::cluster_api::ClusterApi;
-use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::polling::{EXTRAS_TIMEOUT, with_timeout};
@@ -29,14 +28,12 @@ pub struct AcceptLossArgs {
     output: Output,
 }
 
-pub async fn run(args: AcceptLossArgs, api: &ClusterApi, connection: &Connection) -> Result<(), Failure> {
+pub async fn run(args: AcceptLossArgs, api: &ClusterApi) -> Result<(), Failure> {
     let request = AcceptLossRequest { partitions: args.partition.into_iter().flatten().collect() };
     let lost = listed(&request.partitions);
     if !args.yes {
         api.accept_loss(&request, true).await?;
-        match confirmation::ask(connection, &format!("give up all data of partition {lost} for good?"))
-            .await?
-        {
+        match confirmation::ask(&format!("give up all data of partition {lost} for good?"))? {
             Some(true) => {}
             Some(false) => return Err(Failure::new(1, "nothing was changed")),
             None => {

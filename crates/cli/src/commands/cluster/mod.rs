@@ -88,18 +88,18 @@ pub async fn run(args: ClusterArgs, connection: &Connection) -> Result<(), Failu
                 how: ChangeArgs { dry_run: false, .. },
             } = request
             {
-                confirm_factor(&api, connection, factor).await?;
+                confirm_factor(&api, factor).await?;
             }
             let (request, how) = request.body()?;
             change(&api, &request, how, &[]).await
         }
         Part::SetPartitions(args) => {
             let request = args.request(&api).await?;
-            let shown = Box::pin(args.confirm(&request, &api, connection)).await?;
+            let shown = Box::pin(args.confirm(&request, &api)).await?;
             change(&api, &request, args.how, &shown).await
         }
         Part::Cancel { id, no_wait, wait } => cancel(&api, id, no_wait, wait).await,
-        Part::AcceptLoss(args) => accept_loss::run(args, &api, connection).await,
+        Part::AcceptLoss(args) => accept_loss::run(args, &api).await,
         Part::History(PrintArgs { output }) => {
             let changes = api.changes().await?;
             // The list leaves the splits out.
@@ -117,13 +117,13 @@ pub async fn run(args: ClusterArgs, connection: &Connection) -> Result<(), Failu
 }
 
 /// Only a terminal is asked, so scripts need no `--yes`.
-async fn confirm_factor(api: &ClusterApi, connection: &Connection, factor: u32) -> Result<(), Failure> {
+async fn confirm_factor(api: &ClusterApi, factor: u32) -> Result<(), Failure> {
     if !std::io::stdin().is_terminal() {
         return Ok(());
     }
     let present = api.map().await?.replication_factor;
     let question = format!("drop replicas, so that each partition keeps {factor} of its {present}?");
-    if factor < present && confirmation::ask(connection, &question).await? == Some(false) {
+    if factor < present && confirmation::ask(&question)? == Some(false) {
         return Err(Failure::new(1, "nothing was changed"));
     }
     Ok(())

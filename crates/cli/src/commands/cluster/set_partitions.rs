@@ -6,7 +6,6 @@ use clap::Args;
 use evenkeel_admin::changes::partition_count;
 use evenkeel_admin::changes::report::{preferred_leaders, warnings};
 use evenkeel_admin::client::cluster_api::ClusterApi;
-use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
 use evenkeel_api::changes::ChangeRequest;
@@ -49,19 +48,14 @@ impl SetPartitionsArgs {
     }
 
     /// Returns the warnings that it has shown. Only a terminal is asked, so scripts need no `--yes`.
-    pub async fn confirm(
-        &self,
-        request: &ChangeRequest,
-        api: &ClusterApi,
-        connection: &Connection,
-    ) -> Result<Vec<String>, Failure> {
+    pub async fn confirm(&self, request: &ChangeRequest, api: &ClusterApi) -> Result<Vec<String>, Failure> {
         if self.yes || self.how.dry_run || !std::io::stdin().is_terminal() {
             return Ok(Vec::new());
         }
         let plan = api.plan_change(request).await?;
         preferred_leaders(&plan).chain(warnings(&plan.warnings)).for_each(note);
         let question = format!("this cannot be undone: {}?", escape(&plan.summary));
-        if !plan.splits.is_empty() && confirmation::ask(connection, &question).await? == Some(false) {
+        if !plan.splits.is_empty() && confirmation::ask(&question)? == Some(false) {
             return Err(Failure::new(1, "nothing was changed"));
         }
         Ok(plan.warnings)

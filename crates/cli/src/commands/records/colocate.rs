@@ -53,7 +53,7 @@ pub async fn run(args: ColocateArgs, connection: &Connection) -> Result<(), Fail
             }
             note(escape(&effect));
             let asks = warning.is_some() && !yes;
-            if asks && confirmation::ask(connection, "declare it for good?").await? == Some(false) {
+            if asks && confirmation::ask("declare it for good?")? == Some(false) {
                 return Err(Failure::new(1, "nothing was declared"));
             }
             (connection.client().await?.colocate(prefix, segments).await?, shown)

@@ -71,7 +71,7 @@ async fn all(args: &DeleteArgs, word: &OsStr, connection: &Connection) -> Result
         return Err(Failure::usage("--prefix is empty, which would delete every record; give a prefix"));
     }
     let client = args.fence.on(connection.client_for(IN_FLIGHT).await?);
-    let deleted = Box::pin(delete_prefix(connection, &client, &prefix, args.yes)).await?;
+    let deleted = Box::pin(delete_prefix(&client, &prefix, args.yes)).await?;
     args.shown.output.show(
         || match deleted {
             0 => format!(

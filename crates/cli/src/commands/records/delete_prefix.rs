@@ -1,7 +1,6 @@
 //! `evenkeel delete --prefix`: deletes every record under a prefix, one by one.
 
 use bytes::Bytes;
-use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
 use evenkeel_admin::output::records::readable;
@@ -18,12 +17,7 @@ const NOT_ATOMIC: &str =
     "this is not atomic: records are deleted one by one, and some written meanwhile may remain";
 
 /// Deletes the records, and returns how many there were. Asks first, unless `is_confirmed`.
-pub async fn delete_prefix(
-    connection: &Connection,
-    client: &Client,
-    prefix: &Bytes,
-    is_confirmed: bool,
-) -> Result<u64, Failure> {
+pub async fn delete_prefix(client: &Client, prefix: &Bytes, is_confirmed: bool) -> Result<u64, Failure> {
     let list = ListQuery { prefix: prefix.clone(), ..ListQuery::default() };
     let query = RangeQuery { list, keys_only: true, ..RangeQuery::default() };
     let pages = || Pages::new(client, query.clone(), u64::MAX);
@@ -32,10 +26,7 @@ pub async fn delete_prefix(
     } else {
         match pages().count().await? {
             0 => return Ok(0),
-            count => {
-                confirm(connection, &format!("{} with the prefix {}", counted(count), readable(prefix)))
-                    .await?
-            }
+            count => confirm(&format!("{} with the prefix {}", counted(count), readable(prefix)))?,
         }
     }
     let (stopped, mut deleted) = (stopped_early()?, 0);
@@ -64,8 +55,8 @@ pub fn counted(records: u64) -> String {
     format!("{records} record{}", if records == 1 { "" } else { "s" })
 }
 
-async fn confirm(connection: &Connection, records: &str) -> Result<(), Failure> {
-    match confirmation::ask(connection, &format!("{NOT_ATOMIC}\ndelete {records}?")).await? {
+fn confirm(records: &str) -> Result<(), Failure> {
+    match confirmation::ask(&format!("{NOT_ATOMIC}\ndelete {records}?"))? {
         Some(true) => Ok(()),
         Some(false) => Err(Failure::new(1, "nothing was deleted")),
         None => Err(Failure::usage(format!(
