@@ -53,7 +53,7 @@ pub struct InitArgs {
     /// Only rewrite the bundles, after you have edited a file
     #[arg(long)]
     refresh: bool,
-    /// After the loss of all disks: describe a new, empty cluster with the same CA, tokens and settings, on the same
+    /// After the loss of most machines: describe a new, empty cluster with the same CA, tokens and settings, on the same
     /// machines or those of --host
     #[arg(long)]
     start_over: bool,
@@ -92,6 +92,9 @@ pub async fn run(args: &InitArgs, reader: Reader) -> Result<(), Error> {
         )));
     }
     let mut folder = Folder::open(&args.directory, reader)?;
+    if !is_new {
+        folder.announce();
+    }
     let hosts_before = folder.inventory.hosts.clone();
     let mut added = None;
     let mut text =
@@ -337,6 +340,9 @@ async fn start_over(args: &InitArgs, folder: &mut Folder) -> Result<String, Erro
     folder.inventory.set_founders(if hosts.is_empty() { &members } else { &hosts })?;
     folder.inventory.partitions = args.partitions.unwrap_or(before.partitions);
     folder.inventory.former_ids.push(before.cluster_id());
+    let brokers =
+        before.present().map(|(node, host)| (format!("{}/{node}", before.cluster_id()), host.to_owned()));
+    folder.inventory.unstopped.extend(brokers);
     // Brokers are numbered anew, so each one's own settings follow its host.
     let mut own_settings = Vec::new();
     for (node, host) in folder.inventory.members() {
@@ -355,6 +361,7 @@ async fn start_over(args: &InitArgs, folder: &mut Folder) -> Result<String, Erro
         .iter()
         .try_for_each(|(node, text)| folder.write(&format!("settings-{node}.toml"), text, Access::PRIVATE))?;
     certificates::issue_all(folder, args.valid_for)?;
+    folder.inventory.warning_of_unstopped(&[]).into_iter().for_each(note);
     let kept = archive_to_return_to(folder);
     let former =
         Inventory::parse(&folder.read(&format!("{kept}/{INVENTORY}"))?).map_err(Error::Invalid)?.cluster_id();

@@ -39,6 +39,9 @@ pub struct Inventory {
     /// The `cluster.id` before each start over.
     #[serde(skip_serializing_if = "is_default")]
     pub former_ids: Vec<String>,
+    /// The hosts of those clusters' brokers that are not known to be stopped, by `CLUSTER/NODE_ID`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub unstopped: BTreeMap<String, String>,
     /// Holds the cluster version until an upgrade is finalised.
     pub version_max: Option<String>,
     /// The number of the last `--restart`. A broker that was started with a lower one still has to restart.
@@ -129,6 +132,9 @@ impl Inventory {
         }
         if let Some(wrong) = self.ssh.values().find(|alias| host(alias).is_err()) {
             return Err(format!("ssh: {wrong:?} is no host name"));
+        }
+        if let Some(wrong) = self.unstopped.values().find(|text| host(text).is_err()) {
+            return Err(format!("unstopped: {wrong:?} is no host name"));
         }
         let is_address = |text: &&String| {
             with_default_port(text)
@@ -229,6 +235,30 @@ impl Inventory {
             format!(
                 "the {count} remaining machines cannot hold {factor} replicas of each partition; the cluster refuses \
                  this unless you add a machine or have lowered its replication factor"
+            )
+        })
+    }
+
+    /// Whether a deployment that leaves out these machines installs a member on this host.
+    pub fn installs_on(&self, host: &str, skipped: &[String]) -> bool {
+        self.members().any(|(_, member)| member == host) && !self.is_among(host, skipped)
+    }
+
+    /// Whether one of the names stands for this host.
+    pub fn is_among(&self, host: &str, names: &[String]) -> bool {
+        names.iter().any(|name| name == host || name == self.ssh_name(host))
+    }
+
+    /// Warns of the machines on which a cluster that was given up may return, and take writes that this one never sees.
+    pub fn warning_of_unstopped(&self, skipped: &[String]) -> Option<String> {
+        let hosts: BTreeSet<_> =
+            self.unstopped.values().filter(|host| !self.installs_on(host, skipped)).collect();
+        (!hosts.is_empty()).then(|| {
+            format!(
+                "warning: the cluster that was given up may return on {}, and acknowledge writes that this one never sees. \
+                 Take those names away from all applications. Each deployment tries to stop their brokers; for a machine \
+                 that is gone for good, delete its line under [unstopped] in cluster.toml",
+                evenkeel_cluster::words::listed(&hosts)
             )
         })
     }

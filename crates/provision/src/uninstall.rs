@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Args;
 use evenkeel_admin::output::format::PrintArgs;
-use evenkeel_admin::output::note;
+use evenkeel_admin::output::{note, target};
 use serde_json::json;
 
 use crate::broker::Reader;
@@ -45,6 +45,7 @@ pub fn run(args: &UninstallArgs, reader: Reader) -> Result<(), Error> {
         Err(error) if args.delete_data || args.only.is_some() => return Err(error),
         settings => settings.unwrap_or_default(),
     };
+    settings.iter().for_each(|settings| target::announce(Some(&settings.cluster_id), &[], None));
     let found = settings.as_ref().map(|settings| format!("{}/{}", settings.cluster_id, settings.node_id));
     let trusts_ca = args.only_ca.is_empty()
         || bundle::certificates(&machine.read(CA)?.unwrap_or_default())

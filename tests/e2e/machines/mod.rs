@@ -5,3 +5,4 @@
 mod jobs;
 mod ordinary_machines;
 mod site;
+mod starting_over;

@@ -173,6 +173,15 @@ impl Folder {
         Ok(())
     }
 
+    /// Names the cluster that a command is about to change.
+    pub(crate) fn announce(&self) {
+        evenkeel_admin::output::target::announce(
+            Some(&self.inventory.cluster_id()),
+            &[],
+            Some(&self.inventory.name),
+        );
+    }
+
     /// The path, for a suggested command.
     pub fn word(&self) -> String {
         shell_word(self.given.as_os_str().as_encoded_bytes())

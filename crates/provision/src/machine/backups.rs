@@ -68,13 +68,14 @@ pub struct Units {
 }
 
 impl Units {
-    pub fn new(backup: &Backup, role: &Role<'_>, gateways: &str, program: &Path) -> Self {
+    pub fn new(backup: &Backup, role: &Role<'_>, host: &str, gateways: &str, program: &Path) -> Self {
         let fill = |template: &str| {
             template
                 .replace(PACKAGED_PROGRAM, &program.to_string_lossy())
                 .replace("@SCHEDULE@", &backup.schedule)
                 .replace("@EVERY@", &backup.every.replace(' ', ""))
                 .replace("@GATEWAYS@", gateways)
+                .replace("@HOST@", host)
                 .replace("@KEEP@", &backup.keep.to_string())
                 .replace("@DIRECTORY@", &backup.directory)
         };
@@ -128,7 +129,9 @@ impl Units {
     /// The complete backup files in the directory: those of this cluster, and the others.
     pub fn backups(&self, uuid: Option<&str>) -> (Vec<String>, Vec<String>) {
         let own = uuid.and_then(|uuid| uuid.get(..UUID_DIGITS));
-        let names = files::names_in(&self.directory).into_iter();
+        let list = || files::names_in(&self.directory);
+        // Root may not read a share.
+        let names = User::for_checks().run(|| Ok(list())).unwrap_or_default().max(list()).into_iter();
         let backups = names.filter(|name| name.starts_with("evenkeel-2") && !name.ends_with(".partial"));
         backups.partition(|name| own.is_some_and(|own| name.contains(&format!("Z-{own}"))))
     }
@@ -285,8 +288,8 @@ mod tests {
     fn a_continuous_backup_replaces_the_timer() {
         let (backup, program) =
             (Backup { every: "1m 30s".into(), ..Backup::default() }, Path::new("/opt/evenkeel"));
-        let scheduled = Units::new(&backup, &Role::Scheduled, "a", program);
-        let continuous = Units::new(&backup, &Role::Continuous { inputs: "1f" }, "a,[::2]", program);
+        let scheduled = Units::new(&backup, &Role::Scheduled, "a", "a", program);
+        let continuous = Units::new(&backup, &Role::Continuous { inputs: "1f" }, "a", "a,[::2]", program);
         assert_eq!((scheduled.started(), continuous.started()), (Some(TIMER), Some(CONTINUOUS)));
         let [(_, text)] = &continuous.files[..] else { panic!("{continuous:?}") };
         let command =

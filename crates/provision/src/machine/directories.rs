@@ -5,6 +5,7 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
 use evenkeel_input::shell_word;
+use rustix::fs::Access;
 
 use super::user::User;
 use crate::bundle::DATA_DIRECTORY;
@@ -31,7 +32,7 @@ pub fn is_provided(directory: &Path) -> bool {
     STATE_DIRECTORIES.iter().any(|provided| directory.starts_with(provided))
 }
 
-/// Fails unless root can write to the directory, or create it.
+/// Fails unless this thread can write to the directory, or create it.
 pub fn check_file_system(directory: &Path) -> Result<(), String> {
     let existing = directory.ancestors().find(|path| path.symlink_metadata().is_ok()).unwrap_or(directory);
     if !existing.is_dir() {
@@ -65,12 +66,17 @@ pub fn check(directory: &Path, user: User) -> Result<Readiness, String> {
             "a unit cannot name it; choose a path without quotes, backslashes and control characters".into(),
         );
     }
-    if directory.is_dir() && user.passes("-w", &directory.join(".")) {
+    if user.may(Access::WRITE_OK, directory) {
         return Ok(Readiness::Writable);
     }
-    check_file_system(directory)?;
+    if user.run(|| Ok(check_file_system(directory))).is_ok_and(|checked| checked.is_ok()) {
+        return Ok(Readiness::Unprepared);
+    }
+    check_file_system(directory).map_err(|problem| {
+        format!("{problem}. If it is a share that root may not write to, create the user evenkeel first, and give it the share")
+    })?;
     if let Some(closed) =
-        directory.ancestors().skip(1).filter(|path| path.exists() && !user.passes("-x", path)).last()
+        directory.ancestors().skip(1).filter(|path| path.exists() && !user.may(Access::EXEC_OK, path)).last()
     {
         return Err(format!(
             "the user evenkeel cannot enter {}; run `chmod o+x {}` there, or choose another directory",
@@ -94,9 +100,13 @@ pub fn prepare(directory: &Path, user: User, mode: u32) -> Result<(), Error> {
     if check(directory, user) != Ok(Readiness::Unprepared) {
         return Ok(());
     }
+    let create = || std::fs::DirBuilder::new().recursive(true).mode(mode).create(directory);
+    if user.run(create).is_ok() && user.may(Access::WRITE_OK, directory) {
+        return Ok(());
+    }
     let attempt = || {
         std::fs::create_dir_all(directory.parent().unwrap_or(directory))?;
-        std::fs::DirBuilder::new().recursive(true).mode(mode).create(directory)?;
+        create()?;
         chown(directory, Some(user.id), Some(user.group))?;
         let writable = directory.metadata()?.permissions().mode() | 0o700;
         std::fs::set_permissions(directory, Permissions::from_mode(writable))

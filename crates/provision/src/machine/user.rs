@@ -1,8 +1,10 @@
 //! The user and the group as which the broker and the backups run.
 
-use std::os::unix::process::CommandExt;
+use std::io;
 use std::path::Path;
-use std::process::Command;
+
+use rustix::fs::{Access, Gid, Uid};
+use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
 
 use super::systemd::execute;
 use crate::error::Error;
@@ -44,19 +46,23 @@ impl User {
         })
     }
 
-    /// Runs `test` with an option such as `-w` as this user, so that ACLs and network file systems have their say.
-    pub fn passes(self, option: &str, path: &Path) -> bool {
-        let in_group = |group| {
-            let mut test = Command::new("/bin/sh");
-            test.args(["-c", r#"test "$@""#, "sh", option])
-                .arg(path)
-                .current_dir("/")
-                .uid(self.id)
-                .gid(group);
-            test.status().is_ok_and(|status| status.success())
+    /// Does the work as this user with all its groups, so that ACLs and network file systems have their say. On NFS with
+    /// `root_squash`, root has fewer rights than the user. Linux sets the user for each thread.
+    pub fn run<T: Send>(self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+        let groups = execute("id", &["-G", NAME]).unwrap_or_default();
+        let groups: Vec<Gid> = groups.split_whitespace().flat_map(str::parse).map(Gid::from_raw).collect();
+        let as_user = || {
+            set_thread_groups(&groups)?;
+            set_thread_gid(Gid::from_raw(self.group))?;
+            set_thread_uid(Uid::from_raw(self.id))?;
+            work()
         };
-        in_group(self.group)
-            || execute("id", &["-G", NAME])
-                .is_ok_and(|groups| groups.split_whitespace().flat_map(str::parse).any(in_group))
+        std::thread::scope(|scope| scope.spawn(as_user).join())
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    }
+
+    /// Whether the user has this access to a directory.
+    pub fn may(self, access: Access, directory: &Path) -> bool {
+        self.run(|| Ok(rustix::fs::access(directory.join("."), access)?)).is_ok()
     }
 }

@@ -44,6 +44,31 @@ fn cannot_form(inventory: &Inventory, reports: &Reports, view: &View) -> bool {
         && founders * 2 <= inventory.founders
 }
 
+/// Whether some group of a deployed cluster would lack a majority even if all surveyed machines ran. An empty broker
+/// counts only if half of its group's replicas have the data, since it recovers from no fewer.
+pub fn has_lost_majority(inventory: &Inventory, reports: &Reports, view: &View) -> bool {
+    let has_data = |node: &&u64| match reports.get(node) {
+        Some(report) => report.has_data,
+        None => view.broker(**node).is_some_and(|broker| broker.reachable),
+    };
+    let is_lost = |nodes: Vec<u64>, size: usize| {
+        let running = nodes.iter().filter(|node| has_data(node) || reports.contains_key(node)).count();
+        nodes.iter().filter(has_data).count() * 2 < size || running * 2 <= size
+    };
+    let is_any_lost = match &view.map {
+        Some(map) => map
+            .partitions
+            .iter()
+            .any(|group| is_lost(group.replicas.iter().map(|it| it.node_id).collect(), group.replicas.len())),
+        // Wherever the replicas are, too few machines are left for any group.
+        None => is_lost(
+            reports.keys().copied().collect(),
+            inventory.present().count().min(inventory.replication_factor as usize),
+        ),
+    };
+    is_any_lost && inventory.uuid.is_some() && view.outage().is_some() && !view.rejects_token
+}
+
 /// Why the machines and the folder do not belong together.
 fn foreign_machines(inventory: &Inventory, reports: &Reports, view: &View, folder: &str) -> Vec<String> {
     let mut found = Vec::new();

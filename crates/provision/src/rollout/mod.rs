@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use evenkeel_admin::failure::Escaped;
 use evenkeel_admin::output::{note, suggestions};
+use evenkeel_cluster::advice::SAVE_A_SURVIVOR;
 use serde_json::json;
 
 use self::binaries::Binaries;
@@ -50,7 +51,11 @@ pub async fn run(args: &DeployArgs, reader: Reader) -> Result<(), Error> {
     let before = folder.inventory.clone();
     let binaries_before = folder.binaries.clone();
     suggestions::repeat_flags(suggestions::flag("context", &before.name));
-    args.skip.iter().try_for_each(|host| before.node_at(host).map(drop))?;
+    folder.announce();
+    before.warning_of_unstopped(&args.skip).into_iter().for_each(note);
+    let mut skipped =
+        args.skip.iter().filter(|host| !before.unstopped.values().any(|former| former == *host));
+    skipped.try_for_each(|host| before.node_at(host).map(drop))?;
     folder.unused_settings().iter().for_each(|unused| note(format_args!("note: {}", Escaped(unused))));
     let mut binaries = Binaries::read(&folder, &args.binary)?;
     let (survey, adopted) = Box::pin(survey(args, &before, &mut folder, &mut binaries)).await?;
@@ -106,7 +111,7 @@ pub async fn run(args: &DeployArgs, reader: Reader) -> Result<(), Error> {
     let inventory = &deployment.folder.inventory;
     let data = json!({
         "cluster": before.name, "dryRun": args.dry_run, "steps": lines, "skipped": args.skip,
-        "versionHeld": inventory.version_max, "backupsDeferred": has_deferred_backups(&deployment),
+        "unstopped": inventory.unstopped, "versionHeld": inventory.version_max, "backupsDeferred": has_deferred_backups(&deployment),
     });
     Ok(args.shown.output.show(|| text, || data)?)
 }
@@ -181,7 +186,16 @@ async fn refuse(deployment: &mut Deployment<'_>) -> Error {
             Err(error) => format!("the revocation has failed too: {error}"),
         };
     }
-    if are_down {
+    let Deployment { survey, folder, .. } = &*deployment;
+    if are_down
+        && !survey.reports.is_empty()
+        && checks::has_lost_majority(&folder.inventory, &survey.reports, &survey.view)
+    {
+        effect += &format!(
+            "; bring the machines back. If only their disks are lost, run `sudo systemctl start evenkeel-broker` there, or \
+             install their bundles, and follow `evenkeel health`; {SAVE_A_SURVIVOR}"
+        );
+    } else if are_down {
         let folder = deployment.folder.word();
         effect += &format!(
             "; if a machine is down, go on without it with --skip HOST, or replace it with `evenkeel init {folder} --replace HOST --with NEW`"
@@ -201,6 +215,7 @@ async fn execute(
     deployment.folder.save()?;
     deployment.binaries.store(&deployment.folder.path)?;
     context::save(&deployment.folder, &[])?;
+    Box::pin(deployment.stop_former_brokers()).await?;
     let is_down = checks::lasting_outage(&deployment.survey.reports, &deployment.survey.view).is_some();
     let count = described.iter().filter(|lines| !lines.is_empty()).count();
     let mut number = 0;
@@ -221,7 +236,10 @@ async fn execute(
             )
         })?;
     }
-    deployment.folder.inventory.is_restarting = false;
+    let (inventory, remotes) = (&mut deployment.folder.inventory, &deployment.survey.remotes);
+    // A member has taken the place of the former broker there.
+    inventory.unstopped.retain(|_, host| remotes.values().all(|remote| remote.host() != host));
+    inventory.is_restarting = false;
     deployment.folder.save()
 }
 

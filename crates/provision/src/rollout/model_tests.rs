@@ -530,3 +530,26 @@ fn the_remedies_for_a_reverted_replacement_work_in_their_order() {
     assert_eq!(world.deploy(&mut folder, usize::MAX), Ending::Deployed);
     assert_eq!(world.members(), [0, 2, 4]);
 }
+
+#[test]
+fn a_majority_is_lost_if_too_few_machines_have_data() {
+    let (mut world, mut folder) = World::founded(3);
+    folder.inventory.uuid = Some("ours".into());
+    let (all, _) = world.survey(&folder).unwrap();
+    for (factor, have_data, is_lost) in [
+        (3, &[true, true][..], false),
+        (3, &[true, true, false], false),
+        (3, &[true, false, false], true),
+        (3, &[true], true),
+        (2, &[true, false], false),
+        (2, &[true], true),
+    ] {
+        let reports = all
+            .iter()
+            .zip(have_data)
+            .map(|((node, report), has)| (*node, Report { has_data: *has, ..report.clone() }));
+        folder.inventory.replication_factor = factor;
+        let found = checks::has_lost_majority(&folder.inventory, &reports.collect(), &View::default());
+        assert_eq!(found, is_lost, "{factor} {have_data:?}");
+    }
+}

@@ -65,13 +65,8 @@ pub struct DeployArgs {
 }
 
 impl DeployArgs {
-    pub(super) fn ssh<'a>(&'a self, inventory: &'a Inventory, node: u64) -> Ssh<'a> {
-        let host = &inventory.hosts[node as usize];
+    pub(super) fn ssh<'a>(&'a self, inventory: &'a Inventory, host: &'a str) -> Ssh<'a> {
         Ssh { command: &self.ssh, host, destination: inventory.ssh_name(host), timeout: self.timeout }
-    }
-
-    pub(super) fn skips(&self, inventory: &Inventory, node: u64) -> bool {
-        self.skip.iter().any(|host| inventory.node_at(host).is_ok_and(|skipped| skipped == node))
     }
 
     /// The flags for `install`.

@@ -22,12 +22,12 @@ use crate::probe;
 
 /// The exit code of ssh's own failures.
 const EXIT_SSH: i32 = 255;
-const SUDO_REFUSALS: [&str; 5] =
-    ["sudo: command not found", "password is required", "sudoers", "sudo: not found", "must have a tty"];
+/// The exit code of [`AS_ROOT`] if sudo refuses. Each implementation and language has other words for that.
+const EXIT_SUDO: i32 = 77;
 const LOGIN_REFUSALS: [&str; 2] = ["Permission denied (", "Too many authentication failures"];
 const OTHER_LOGIN: &str =
     "choose the user and the key in your ssh configuration, or with --ssh 'ssh -l USER -i KEY'";
-const AS_ROOT: &str = r#"if [ "$(id -u)" = 0 ]; then exec "$@"; else exec sudo -n "$@"; fi"#;
+const AS_ROOT: &str = r#"if [ "$(id -u)" = 0 ]; then exec "$@"; else sudo -n sh -c : < /dev/null || exit 77; exec sudo -n "$@"; fi"#;
 const INSPECT: &str = r#"echo "architecture $(uname -m)"; if [ -d /run/systemd/system ]; then echo systemd; fi; ls "$1" 2>/dev/null; true"#;
 /// Takes the directory, the digest of standard input, and that of another binary to keep.
 const RECEIVE: &str = r#"set -e; umask 022; mkdir -p "$1"; cd "$1"; for old in * .new.*; do case $old in "$2"|"$3") ;; *) rm -f "./$old";; esac; done; new=$(mktemp .new.XXXXXX); cat > "$new"; echo "$2  $new" | sha256sum -c >&2; chmod 755 "$new"; sync "$new"; mv "$new" "$2""#;
@@ -154,7 +154,7 @@ fn failure(code: Option<i32>, stdout: &str, stderr: &str) -> Error {
             "cannot be reached: {said}\n  log in once with ssh, and check the host's key"
         )),
         Some(EXIT_SSH) | None => Error::Unreachable(format!("cannot be reached: {said}")),
-        _ if mentions(&SUDO_REFUSALS) => Error::Invalid(format!(
+        Some(EXIT_SUDO) => Error::Invalid(format!(
             "{said}; allow sudo without a password, or log in as root with --ssh 'ssh -l root'"
         )),
         Some(code) if said.is_empty() => {
@@ -248,15 +248,8 @@ impl<'a> Remote<'a> {
 
     /// Runs `uninstall`, which keeps the data, and refuses if the machine has another broker than this one.
     /// `cas` are the fingerprints of the cluster's CAs. Returns its list of what it has deleted.
-    pub async fn uninstall(&self, cluster: &str, node: u64, cas: &[String]) -> Result<String, Error> {
-        let words = [
-            self.installer.as_str(),
-            "uninstall",
-            "--only",
-            &format!("{cluster}/{node}"),
-            "--only-ca",
-            &cas.join(","),
-        ];
+    pub async fn uninstall(&self, broker: &str, cas: &[String]) -> Result<String, Error> {
+        let words = [self.installer.as_str(), "uninstall", "--only", broker, "--only-ca", &cas.join(",")];
         self.ssh
             .run(&words, tokio::io::empty(), self.ssh.timeout + MARGIN)
             .await
@@ -296,6 +289,19 @@ impl Probe<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_refusal_of_sudo_is_told_apart_in_any_words() {
+        let folder = tempfile::tempdir().unwrap();
+        // Stands for ssh. It runs `sh -c SCRIPT sh WORD` with other programs in the script.
+        let login = r#"id() { echo 1000; }; sudo() { echo interactive authentication is required >&2; false; }
+            eval "set -- $2"; script=$3; shift 4; eval "$script""#;
+        std::fs::write(folder.path().join("login"), login).unwrap();
+        let command = format!("sh {}/login", folder.path().display());
+        let ssh = Ssh { command: &command, host: "a", destination: "a", timeout: INSPECT_TIMEOUT };
+        let error = ssh.run(&["true"], tokio::io::empty(), INSPECT_TIMEOUT).await.unwrap_err().to_string();
+        assert!(error.starts_with("interactive authentication is required; allow sudo"), "{error}");
+    }
 
     #[test]
     fn a_refusal_has_the_servers_words() {

@@ -194,33 +194,61 @@ impl Deployment<'_> {
         }
     }
 
+    /// Stops and removes the service of the broker `CLUSTER/NODE_ID`, and keeps its data. Returns whether the host had it.
+    async fn remove_service(&self, broker: &str, host: &str) -> Result<bool, Error> {
+        let inventory = &self.folder.inventory;
+        if inventory.is_among(host, &self.args.skip) {
+            return Err(Error::Invalid(format!("{host}: is skipped")));
+        }
+        let cas: Vec<String> = bundle::certificates(&self.folder.read(CA)?)
+            .map(|(fingerprint, _)| fingerprint)
+            .chain(inventory.former_cas.clone())
+            .collect();
+        let removed = Remote::connect(self.args.ssh(inventory, host), &self.binaries)
+            .await?
+            .uninstall(broker, &cas)
+            .await;
+        match &removed {
+            Ok(notes) => notes.lines().for_each(|line| note(format_args!("{host}: {line}"))),
+            Err(error) if error.to_string().contains(OTHER_BROKER) => {
+                note(format_args!("note: {}", Escaped(error)))
+            }
+            Err(_) => return removed.map(|_| false),
+        }
+        Ok(removed.is_ok())
+    }
+
+    /// Stops the brokers of clusters that were given up, as far as their machines respond.
+    pub async fn stop_former_brokers(&mut self) -> Result<(), Error> {
+        let mut former = self.folder.inventory.unstopped.clone();
+        former.retain(|_, host| !self.folder.inventory.installs_on(host, &[]));
+        let results = join_all(former.iter().map(|(broker, host)| self.remove_service(broker, host))).await;
+        for ((broker, host), result) in former.iter().zip(results) {
+            match &result {
+                Ok(true) => note(format_args!(
+                    "{host}: broker {broker} is stopped for good. Its data stays, and may have writes that this cluster lacks; \
+                     see docs/operations/disaster-recovery.md"
+                )),
+                Ok(false) => {}
+                Err(error) => {
+                    note(format_args!("warning: broker {broker} was not stopped: {}", Escaped(error)))
+                }
+            }
+            self.folder.inventory.unstopped.retain(|other, _| other != broker || result.is_err());
+        }
+        self.folder.save()
+    }
+
     /// Uninstalls a decommissioned broker if its machine responds, and records in any case that it has left.
     async fn uninstall(&mut self, node: u64) -> Result<(), Error> {
         let inventory = &self.folder.inventory;
         assert!(inventory.leaving.contains(&node), "only a broker that the folder gives up is uninstalled");
         let host = inventory.hosts[node as usize].clone();
-        let cas: Vec<String> = bundle::certificates(&self.folder.read(CA)?)
-            .map(|(fingerprint, _)| fingerprint)
-            .chain(inventory.former_cas.clone())
-            .collect();
-        let attempt = async {
-            if self.args.skips(inventory, node) {
-                return Err(Error::Invalid(format!("{host}: is skipped")));
-            }
-            Remote::connect(self.args.ssh(inventory, node), &self.binaries)
-                .await?
-                .uninstall(&inventory.cluster_id(), node, &cas)
-                .await
-        };
-        match attempt.await {
-            Ok(notes) => notes.lines().for_each(|line| note(format_args!("{host}: {line}"))),
-            Err(error) if error.to_string().contains(OTHER_BROKER) => {
-                note(format_args!("note: {}", Escaped(error)))
-            }
-            Err(error) => note(format_args!(
+        if let Err(error) = self.remove_service(&format!("{}/{node}", inventory.cluster_id()), &host).await {
+            note(format_args!(
                 "note: {}\n  Broker {node} has left. If it still exists, run `sudo \"$(command -v evenkeel)\" uninstall` there.",
                 Escaped(error)
-            )),
+            ));
         }
         if let Some((_, successor)) = inventory.continuous_backup().filter(|(next, _)| node < *next) {
             note(format_args!(

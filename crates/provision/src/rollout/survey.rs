@@ -45,9 +45,11 @@ impl<'a> Survey<'a> {
         folder.binaries = binaries.list();
         // Names what is wrong with the folder before any machine is contacted.
         folder.bundles()?;
-        let members = machines.members().filter(|(node, _)| !args.skips(machines, *node));
-        let connect = async |node: u64| (node, Remote::connect(args.ssh(machines, node), binaries).await);
-        for (node, connected) in join_all(members.map(|(node, _)| connect(node))).await {
+        let members = machines.members().filter(|(_, host)| !machines.is_among(host, &args.skip));
+        let connect = async |(node, host): (u64, &'a str)| {
+            (node, Remote::connect(args.ssh(machines, host), binaries).await)
+        };
+        for (node, connected) in join_all(members.map(connect)).await {
             match connected {
                 Ok(remote) => drop(survey.remotes.insert(node, remote)),
                 Err(error) => survey.problems.push(error),
@@ -112,6 +114,12 @@ impl<'a> Survey<'a> {
         let word = folder.word();
         let mut objections =
             checks::objections(inventory, &self.reports, &self.view, &word, args.allow_downtime);
+        if objections.is_empty() && checks::has_lost_majority(inventory, &self.reports, &self.view) {
+            self.problems.push(Error::Unreachable(
+                "the cluster has no majority, and no step of a deployment would give it one".into(),
+            ));
+            return Ok(());
+        }
         if let Some(cluster) = cluster.as_ref().filter(|_| objections.is_empty()) {
             objections.extend(self.refused_removal(cluster, folder).await);
         }

@@ -81,7 +81,7 @@ impl Update {
         } else {
             gateways.join(",")
         };
-        Units::new(backup, &role, &gateways, &program.path)
+        Units::new(backup, &role, &manifest.host, &gateways, &program.path)
     }
 
     /// Refuses a new schedule or directory that cannot work. Trouble with the directory that the machine already uses is

@@ -1,0 +1,62 @@
+//! Two of three machines lose power, the cluster starts over from the third, and the two return.
+
+use evenkeel_harness::{RELAXED_LEASE, slot, wait_until};
+
+use super::site::Site;
+use crate::recovery::backup_pages::blocks;
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, systemd, sshd and sudo"]
+async fn one_disk_is_enough_and_the_old_majority_is_stopped() {
+    let (_slot, mut site) = (slot().await, Site::new());
+    site.boot("abcde").await;
+    site.must("evenkeel init prod --host a.example.net,b.example.net,c.example.net --partitions 3").await;
+    site.must(&format!(
+        "echo 'raft.lease = \"{RELAXED_LEASE}\"' >> prod/settings.toml && evenkeel deploy prod"
+    ))
+    .await;
+    site.must(&format!(
+        "cp -r {}/var/backups/evenkeel backup && evenkeel put order paid",
+        site.disk('c').display()
+    ))
+    .await;
+    wait_until("every replica to have it", async || site.run("evenkeel verify").await).await;
+    "ab".chars().for_each(|machine| site.power_off(machine));
+
+    site.refuses("evenkeel deploy prod", "--data-directory").await;
+    for (old, new) in [('a', 'd'), ('b', 'e')] {
+        site.must(&format!("evenkeel init prod --replace {old}.example.net --with {new}.example.net")).await;
+    }
+    wait_until("health to name the way", async || {
+        site.run("evenkeel health | grep -e --data-directory").await
+    })
+    .await;
+    for line in ["evenkeel deploy prod --dry-run", "evenkeel deploy prod"] {
+        site.refuses(line, "has no majority").await;
+    }
+    assert!(!site.disk('d').join("etc/evenkeel/broker.toml").exists());
+
+    let [save, start_over, restore] =
+        blocks("disaster-recovery.md", "Recover from one surviving disk", "sh").try_into().unwrap();
+    site.on('c', &format!("set -e; cd /var/backups; {save}")).await.unwrap();
+    site.must(&format!("cp {}/var/backups/survivor.jsonl.zst .", site.disk('c').display())).await;
+    let warning = format!("may return on {}, {},", site.host('a'), site.host('b'));
+    assert_eq!(site.must(&format!("set -e; {start_over}")).await.matches(&warning).count(), 2);
+    assert!(
+        site.must(&restore.replace(" /backup", " backup")).await.starts_with("cluster prod-2, context prod")
+    );
+    assert!(site.must("evenkeel get order").await.contains("paid"));
+
+    site.boot("ab").await;
+    assert_eq!(site.must("evenkeel deploy prod").await.matches("is stopped for good").count(), 2);
+    for machine in "ab".chars() {
+        site.on(
+            machine,
+            "sudo systemctl is-active evenkeel-broker || sudo systemctl is-enabled evenkeel-broker",
+        )
+        .await
+        .unwrap_err();
+        assert!(site.disk(machine).join("var/lib/evenkeel/broker/map.json").exists());
+    }
+    assert!(!site.must("evenkeel deploy prod --dry-run; cat prod/cluster.toml").await.contains("unstopped"));
+}
