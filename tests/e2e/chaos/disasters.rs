@@ -3,7 +3,8 @@
 //! They would lose acknowledged writes, so one comes at the end of a round, after the workloads and a backup. Then the
 //! commands of the procedure must bring back every write that some disk or backup still held.
 
-use std::time::{Duration, Instant};
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant, SystemTime};
 
 use evenkeel_harness::{Process, holders, wait_until};
 use evenkeel_protocol::v1::Consistency;
@@ -24,6 +25,7 @@ use super::workloads::ledger;
 const LOST_MAJORITY: &str = "Recover from the loss of a majority";
 const LOST_PARTITION: &str = "Recover a lost partition";
 const LOST_CLUSTER: &str = "Recover from a backup";
+const ONE_DISK: &str = "Recover from one surviving disk";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Empty founders that are not pinned bootstrap sooner.
 const LATE: Duration = Duration::from_secs(20);
@@ -79,6 +81,16 @@ static DISASTERS: &[Disaster] = &[
         name: "the surviving partitions are saved, and the cluster is given up",
         suits: |shape| shape.replication_factor == 1,
         strike: |cluster, recovery| Box::pin(give_up_cluster(cluster, recovery)),
+    },
+    Disaster {
+        name: "most machines are gone, and a surviving disk is saved",
+        suits: Shape::is_redundant,
+        strike: |cluster, recovery| Box::pin(save_disks(cluster, recovery)),
+    },
+    Disaster {
+        name: "a mistake is undone with an outdated backup, and then with the right one",
+        suits: |_| true,
+        strike: |cluster, recovery| Box::pin(undo_mistake(cluster, recovery)),
     },
 ];
 
@@ -173,6 +185,45 @@ async fn give_up_cluster(cluster: &mut Cluster, recovery: &mut Recovery) {
     recovery.fire_schedules(1).await;
     recovery.interrupt(&commands(PAGE, LOST_CLUSTER, "restore ").pop().unwrap()).await;
     recovery.continue_restore().await;
+}
+
+/// As many disks survive as have each partition once. They are newer than the backup.
+async fn save_disks(cluster: &mut Cluster, recovery: &mut Recovery) {
+    recovery.write_everywhere().await;
+    wait_until("every replica to have them", async || cluster.site.cli("verify").await.output()).await;
+    let map = cluster.map().await;
+    let brokers: BTreeSet<u64> =
+        (1..=cluster.shape.last_partitions()).filter_map(|id| holders(&map, id).last().copied()).collect();
+    cluster.processes.iter_mut().for_each(Process::kill);
+    let disks: Vec<_> =
+        brokers.iter().map(|id| cluster.disks[*id as usize].data_directory().display().to_string()).collect();
+    let save = commands(PAGE, ONE_DISK, "backup ").remove(0);
+    recovery.run(&with_value(&save, "--data-directory", &disks.join(" --data-directory "))).await;
+    start_over(cluster).await;
+    recovery.fire_schedules(1).await;
+    recovery.restore_as_in(ONE_DISK).await;
+}
+
+async fn undo_mistake(cluster: &Cluster, recovery: &mut Recovery) {
+    let site = &cluster.site;
+    std::fs::copy(site.folder.join(FILE), site.folder.join("last/outdated")).unwrap();
+    recovery.write_everywhere().await;
+    recovery.back_up().await;
+    let until = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
+    recovery.run("delete --prefix last/ --yes").await;
+    let undo = commands("docs/operations/backup.md", "Undo a mistake", "restore ").remove(0);
+    let undo = with_value(&undo.replace("'10m ago'", &until), "--prefix", "last/");
+    let refused = site.cli(&with_value(&undo, "restore", "last/outdated")).await;
+    assert!(
+        refused.stderr.starts_with("cluster ") && refused.stderr.contains("writes in between"),
+        "{refused}"
+    );
+    // With frequent snapshots, the log may have lost the time of the mistake.
+    let undone = site.cli(&undo).await;
+    if undone.code != Some(0) {
+        assert!(undone.stderr.contains("cannot tell"), "{undone}");
+        recovery.run(remedies::command_in(&undone.stderr).unwrap()).await;
+    }
 }
 
 /// A backup has some of those writes. The positions of the others are not used again.

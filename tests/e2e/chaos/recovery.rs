@@ -24,11 +24,12 @@ pub fn commands(page: &str, heading: &str, words: &str) -> Vec<String> {
     let text = page_text(page);
     let section = text.split_once(&format!("\n## {heading}\n")).unwrap().1.split("\n## ").next().unwrap();
     let lines = parts(section).filter(|(is_code, _)| *is_code).flat_map(|(_, block)| block.lines());
-    let commands =
-        lines.filter_map(|line| line.trim().strip_prefix("evenkeel ")).filter(|line| line.starts_with(words));
+    let commands = lines
+        .filter_map(|line| line.trim().trim_start_matches("sudo ").strip_prefix("evenkeel "))
+        .filter(|line| line.starts_with(words));
     let ours = |word| match word {
         "/backup" | "/var/backups/evenkeel" => DIRECTORY,
-        "survivors.jsonl.zst" => "last/survivors.jsonl.zst",
+        "survivors.jsonl.zst" | "survivor.jsonl.zst" => "last/survivors.jsonl.zst",
         other => other,
     };
     commands.map(|line| line.split(' ').map(ours).collect::<Vec<_>>().join(" ")).collect()

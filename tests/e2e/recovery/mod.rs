@@ -5,7 +5,7 @@
 
 mod advice;
 mod backup_chains;
-mod backup_pages;
+pub mod backup_pages;
 mod bootstrap;
 mod damaged_files;
 mod divergence;

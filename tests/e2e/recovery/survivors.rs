@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use evenkeel_harness::{Cluster, all_led, evenkeel, http, leaders, relaxed, until_printed, wait_until};
 use evenkeel_protocol::partition_of;
+use evenkeel_protocol::v3::FollowerReport;
 use http::Method;
 
 use super::advice::follow_health;
@@ -77,7 +78,7 @@ async fn a_survivor_gets_exactly_the_writes_that_it_lacks() {
     let survived = records(&cluster.client()).await;
     let refused = terminal.fails("evenkeel restore early --partition 1-2 --overwrite").await;
     assert!(refused.contains("replaces 2 records") && refused.contains("--lost-writes"), "{refused}");
-    assert!(terminal.succeeds("evenkeel restore early --lost-writes").await.contains("lacks no write"));
+    assert!(terminal.succeeds("evenkeel restore early --lost-writes 2>&1").await.contains("lacks no write"));
     // The deletes since the recovery stay known across a split.
     until_succeeds(&cluster, "cluster set-partitions 4 --yes").await;
     let planned = terminal.succeeds(&format!("{restore} --dry-run")).await;
@@ -226,8 +227,7 @@ async fn the_backup_of_an_undone_history_replaces_no_later_write() {
         model.write(&cluster, 1, changes).await;
         until_succeeds(&cluster, "verify").await;
         if !is_revert {
-            // A restore allows for clocks that differ by a second.
-            terminal.until_succeeds(&format!("{SCHEDULE} && sleep 1")).await;
+            terminal.until_succeeds(SCHEDULE).await;
         }
     }
     lose_majority(&mut cluster).await;
@@ -286,4 +286,106 @@ async fn each_of_two_losses_is_repaired_from_the_backup_before_it() {
     }
     terminal.succeeds(&blocks(PAGE, "Recover a lost partition", "sh")[1]).await;
     assert_eq!(records(&cluster.client()).await, model.0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_saved_disk_and_a_backup_each_give_what_is_later() {
+    let (folder, mut model) = (tempfile::tempdir().unwrap(), Model::default());
+    let mut old = Cluster::start(relaxed(3, 2)).await;
+    old.wait_for_version("0.5").await;
+    let terminal = Terminal::new(folder.path(), &old, "");
+    let [first, second, lagging] = [0, 1, 2].map(|node| old.data_directory(node).display().to_string());
+    model.write(&old, 1, "a=1 b=1").await;
+    until_succeeds(&old, "verify").await;
+    let refused = terminal.fails(&format!("evenkeel backup lagged --data-directory {lagging}")).await;
+    assert!(refused.contains("its broker runs"), "{refused}");
+    old.kill(2);
+    old.wait_until_failed_over(2).await;
+    model.write(&old, 1, "a=2 b=").await;
+    terminal.until_succeeds(SCHEDULE).await;
+    let backed_up = model.0.clone();
+    // Both remaining disks have the last write, but the follower's does not say that it is committed.
+    model.write(&old, 1, "a= c=3").await;
+    (0..2).for_each(|node| old.kill(node));
+
+    let checksums = format!("find {first} -type f ! -name reserve | sort | xargs cksum");
+    let before = terminal.succeeds(&checksums).await;
+    let both = format!("{second} --data-directory {lagging}");
+    for (file, disks) in [("one", &first), ("two", &both), ("lagged", &lagging)] {
+        terminal.succeeds(&format!("evenkeel backup {file} --data-directory {disks}")).await;
+    }
+    assert_eq!(terminal.succeeds(&checksums).await, before);
+    assert!(
+        terminal
+            .fails(&format!("evenkeel backup one --data-directory {lagging}"))
+            .await
+            .contains("name a new file")
+    );
+    drop(old);
+
+    let new = Cluster::start(relaxed(1, 3)).await;
+    new.wait_for_version("0.5").await;
+    for (files, expected) in
+        [("one", &model.0), ("/backup --survivors two", &model.0), ("/backup --survivors lagged", &backed_up)]
+    {
+        Terminal::new(folder.path(), &new, "").succeeds(&format!("evenkeel restore {files}")).await;
+        assert_eq!(records(&new.client()).await, *expected, "{files}");
+        for key in expected.keys() {
+            new.client().delete(key.clone(), None).await.unwrap();
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_undo_goes_back_no_further_than_was_asked() {
+    let (folder, mut model) = (tempfile::tempdir().unwrap(), Model::default());
+    let cluster = Cluster::start(relaxed(1, 2).broker("cluster.id", "prod")).await;
+    cluster.wait_for_version("0.5").await;
+    let terminal = Terminal::new(folder.path(), &cluster, "");
+    model.write(&cluster, 1, "a=open b=open").await;
+    terminal.succeeds(SCHEDULE).await;
+    let backed_up = model.0.clone();
+    model.write(&cluster, 1, "a=paid").await;
+    // Times have whole milliseconds.
+    let until = terminal.succeeds("sleep 0.01; date +%s%3N; sleep 0.01").await;
+    Model::default().write(&cluster, 1, "b=spoilt").await;
+    let undo = format!("evenkeel restore /backup --until {} --overwrite", until.trim());
+    let result = terminal.succeeds(&format!("{undo} --prefix b --output json 2> /dev/null")).await;
+    assert!(result.contains(r#""cluster":"prod""#), "{result}");
+
+    let refused = terminal.fails(&undo).await;
+    assert!(
+        refused.starts_with("cluster prod\n") && refused.contains("has had writes in between"),
+        "{refused}"
+    );
+    assert_eq!(records(&cluster.client()).await, model.0);
+    terminal.succeeds(&format!("{} 2>&1", refused.split('`').nth(1).unwrap())).await;
+    assert_eq!(records(&cluster.client()).await, backed_up);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_worse_backup_names_the_better_one_and_ends_no_warning() {
+    let (folder, mut model) = (tempfile::tempdir().unwrap(), Model::default());
+    let mut cluster = Cluster::start(relaxed(3, 2).fixed(&[&["1=1"], &["2=1"]])).await;
+    let cluster_uuid = cluster.wait_for_version("0.5").await;
+    let terminal = Terminal::new(folder.path(), &cluster, "");
+    model.write(&cluster, 1, "a=1").await;
+    terminal.until_succeeds(SCHEDULE).await;
+    let report =
+        FollowerReport { cluster_uuid, name: "a:/chain#1".into(), every_ms: 600_000, cut_at_unix_ms: 0 };
+    cluster.client().report_follower(report).await.unwrap();
+    cluster.lose_disk(1);
+    cluster.restart(1);
+    until_succeeds(&cluster, "cluster accept-loss --partition 1 --yes").await;
+    until_succeeds(&cluster, "health").await;
+
+    let refused = terminal.fails("evenkeel restore /backup --lost-writes").await;
+    assert!(records(&cluster.client()).await.is_empty());
+    for restore in [refused.split('`').nth(1).unwrap(), "evenkeel restore /backup --keep-existing"] {
+        let said = terminal.succeeds(&format!("{restore} 2>&1")).await;
+        assert!(said.contains("the continuous backup into a:/chain#1"), "{said}");
+        assert_eq!(records(&cluster.client()).await, model.0);
+        let unrecorded = terminal.fails("evenkeel backup verify /backup --record").await;
+        assert!(unrecorded.contains("--lost-writes"), "{unrecorded}");
+    }
 }
