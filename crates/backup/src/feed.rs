@@ -135,6 +135,7 @@ pub struct Cluster {
 
 impl Cluster {
     pub async fn find(client: &Client) -> Result<Self, ClientError> {
+        client.identify_as_backup();
         let TopologyResponse { cluster_uuid, cluster_version, partitions_count, brokers, .. } =
             client.found_topology().await?;
         let has_keyspace = cluster_version.parse().is_ok_and(|it: ClusterVersion| it >= ClusterVersion::V0_4);

@@ -3,8 +3,8 @@
 
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use evenkeel_protocol::v1::{
@@ -46,6 +46,7 @@ pub(crate) type Cleanup = watch::Receiver<()>;
 pub(crate) struct Core {
     pub(crate) options: Options,
     pub(crate) gateways: Gateways,
+    pub(crate) is_backup: AtomicBool,
     pub(crate) retries: AtomicU64,
     pub(crate) lanes: Arc<Lanes>,
     large_writes: LargeWrites,
@@ -61,6 +62,7 @@ impl Core {
         Ok(Self {
             options,
             gateways,
+            is_backup: AtomicBool::new(false),
             retries: AtomicU64::new(0),
             lanes,
             large_writes: LargeWrites::new(),
@@ -265,6 +267,9 @@ impl Core {
         request.extensions_mut().insert(AttemptTimeout(timeout));
         if let Some(token) = &self.options.token {
             request.metadata_mut().insert("authorization", token.current_header());
+        }
+        if self.is_backup.load(Relaxed) {
+            request.metadata_mut().insert(evenkeel_protocol::BACKUP, 1.into());
         }
         if let Some(traceparent) = &self.options.traceparent {
             request.metadata_mut().insert("traceparent", traceparent.clone());

@@ -69,6 +69,12 @@ impl Client {
             .ok_or_else(|| ClientError::refused("increment", &Status::internal("the response has no sum")))
     }
 
+    /// Lets all handles of this client use what gateways reserve for backups. It is not for applications.
+    #[doc(hidden)]
+    pub fn identify_as_backup(&self) {
+        self.core.is_backup.store(true, std::sync::atomic::Ordering::Relaxed);
+    }
+
     /// A handle whose reads fail at a gateway of release 0.3.0, where they would otherwise show no TTLs.
     #[must_use]
     pub fn requiring_ttls(&self) -> Self {

@@ -90,6 +90,9 @@ pub const COMMAND_BYTES_MAX: usize = 40 << 20;
 /// Domain of the `google.rpc.ErrorInfo` in our errors.
 pub const ERROR_DOMAIN: &str = "evenkeel";
 
+/// The header of a backup's calls, for which a gateway has a reserve of watches and connections.
+pub const BACKUP: &str = "evenkeel-backup";
+
 /// The header of a write stream whose client can do without it.
 pub const OPTIONAL_STREAM: &str = "evenkeel-optional-stream";
 
