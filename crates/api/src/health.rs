@@ -110,6 +110,8 @@ pub enum FindingKind {
     SplitStuck,
     /// The gateway keeps refusing requests, because clients send more than the cluster can take.
     Overloaded,
+    /// One of the gateway's limits is full, or has just refused something.
+    LimitReached,
     /// Partitions have recovered from a loss, and no restore has applied the writes that only a backup has.
     LostWrites,
 }

@@ -11,13 +11,12 @@
 //! the background. A refused request changed nothing, so it waits only for [`REFUSED_WAIT`]. A stopping
 //! gateway waits for pending entries, and reports how many it lost.
 
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use evenkeel_api::audit::AuditEntry;
 use evenkeel_api::changes::Change;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
@@ -32,8 +31,6 @@ const ENTRIES: &str = "audit/entry/";
 pub const ENTRIES_KEPT_MAX: u64 = 1_000;
 /// How many entries may wait for the system group. Operators do not act faster than that for long.
 const QUEUE_ENTRIES_MAX: usize = 256;
-/// Most actions in flight. They continue when a client disconnects, so connections do not bound them.
-pub const ACTIONS_MAX: usize = 256;
 /// How long a request waits for its entry.
 pub const STORED_WAIT: Duration = Duration::from_secs(1);
 /// How long a refused request waits for its entry.
@@ -131,8 +128,6 @@ pub struct Audit {
     /// Operators' actions run in these tasks, to the end even if the client disconnects. A stopping gateway
     /// waits for them.
     pub actions: TaskTracker,
-    /// Each of these tasks holds a permit.
-    pub permits: Arc<Semaphore>,
     queue: mpsc::Sender<Queued>,
     /// Entries that have been neither stored nor dropped.
     pending: TaskTracker,
@@ -149,8 +144,7 @@ impl Audit {
     pub(crate) fn new(store: SystemStore, actions: TaskTracker) -> (Self, AuditWriter) {
         let (queue, queued) = mpsc::channel(QUEUE_ENTRIES_MAX);
         let writer = AuditWriter { queue: queued, store: store.clone() };
-        let permits = Arc::new(Semaphore::new(ACTIONS_MAX));
-        (Self { actions, permits, queue, pending: TaskTracker::new(), store }, writer)
+        (Self { actions, queue, pending: TaskTracker::new(), store }, writer)
     }
 
     /// Records an entry, and waits at most `wait_max` for it to be stored.

@@ -95,6 +95,12 @@ pub(crate) fn is_bounded(path: &str) -> bool {
     is_of_kind(path, Kind::Bounded)
 }
 
+/// Whether a call is served on a connection beyond the limit.
+pub(crate) fn may_use_reserve<B>(request: &http::Request<B>) -> bool {
+    let (path, is_backup) = (request.uri().path(), request.headers().contains_key(evenkeel_protocol::BACKUP));
+    is_backup || path == "/evenkeel.v3.Records/Renew" || !(is_bounded(path) || stays_open(path))
+}
+
 fn is_of_kind(path: &str, wanted: Kind) -> bool {
     let method = path.strip_prefix(PATH_PREFIX);
     METHODS.iter().any(|(name, _, kind)| *kind == wanted && Some(*name) == method)

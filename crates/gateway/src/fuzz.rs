@@ -4,6 +4,7 @@ use evenkeel_controller::runs::{RebalanceRequest, RunSettings};
 
 use crate::admission::budget::Budget;
 use crate::admission::gzip::Decompressor;
+use crate::limit::REQUEST_BYTES;
 
 /// Parses the bytes as the body of a rebalance request, and returns whether that worked.
 #[must_use]
@@ -13,7 +14,7 @@ pub fn rebalance_body(bytes: &[u8]) -> bool {
 
 /// Decompresses the bytes as the body of a gRPC request with gzip.
 pub fn gzip_request(bytes: &[u8]) {
-    let mut decompressor = Decompressor::new(&Budget::new(1 << 20), 64 << 10);
+    let mut decompressor = Decompressor::new(&Budget::new(REQUEST_BYTES, 1 << 20), 64 << 10);
     if decompressor.push(bytes).is_ok() {
         while let Ok(Some(_)) = decompressor.pull() {}
     }

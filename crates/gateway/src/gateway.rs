@@ -4,9 +4,10 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use axum::middleware::{from_fn_with_state, map_response};
 use evenkeel_protocol::Dialer;
 use evenkeel_server::embedded_gateway::{EmbeddedGateway, Offer};
-use evenkeel_server::http::{Connections, behind_checks, serve, serve_checked};
+use evenkeel_server::http::{BODY_BYTES_MAX, Connections, HostNames, behind_checks, serve, serve_checked};
 use evenkeel_server::supervision::Progress;
 use evenkeel_transport::{Security, may_be_replaced};
 use futures::FutureExt;
@@ -21,7 +22,8 @@ use crate::control_plane::ControlPlane;
 use crate::credentials::{Exchange, own_address};
 use crate::grpc_server;
 use crate::health::report_health;
-use crate::http::{HttpState, api_routes, count_request, http_need, monitoring_routes};
+use crate::http::{HttpState, api_routes, count_request, http_need, monitoring_routes, reserve};
+use crate::limit::HTTP_CONNECTIONS;
 use crate::memory::Memory;
 use crate::metric_definitions::{self, RecorderError, install_recorder, run_upkeep};
 use crate::options::{Options, OptionsError, bound};
@@ -33,6 +35,9 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a stopping gateway keeps idle connections to its API port, which a proxy may be about to use. Within this
 /// time `deploy/nginx.conf` has closed them, and `deploy/haproxy.cfg` has noticed that the gateway is not ready.
 const IDLE_LINGER: Duration = Duration::from_secs(2);
+
+/// Connections that each port accepts beyond its limit, to serve operators and to tell others why they are refused.
+const RESERVED_CONNECTIONS: usize = 1_024;
 
 /// An embedded gateway leaves the other parts of the memory to its broker.
 const EMBEDDED_MEMORY_PARTS: u64 = 4;
@@ -257,23 +262,19 @@ impl Gateway {
         wired.background.spawn_on(exchange.task(may_serve.clone()), &control);
 
         let routes = grpc_server::routes(&wired, &health, options.message_bytes_max(), &stopping)?;
-        let connections = Connections::new(grpc, bound(options.limits.connections_max))
+        let connections_max = bound(options.limits.connections_max);
+        let connections = Connections::new(grpc, connections_max + RESERVED_CONNECTIONS)
             .http2(security.grpc(), stopping.clone().cancelled_owned());
         let grpc = grpc_server::serve(
             routes,
             connections,
+            wired.grpc_connections.clone(),
             security.clone(),
             wired.router.isolation.clone(),
             stopping.clone(),
         );
-        let (is_loopback, closing) = (addresses.api.ip().is_loopback(), stopping.child_token());
-        let routes = api_routes(wired.http.clone());
-        let routes =
-            behind_checks(routes, memory.bodies, security.guard(), http_need, is_loopback, names.clone());
-        let respond = move |request| count_request(routes.clone(), request);
-        let api =
-            serve_checked(api, security.http(), respond, IDLE_LINGER, closing.clone().cancelled_owned())
-                .map(Ok);
+        let closing = stopping.child_token();
+        let api = serve_api(api, connections_max, &wired.http, &security, &names, closing.clone()).map(Ok);
         let mut serving = JoinSet::new();
         serving.spawn(may_serve.clone().cancelled_owned().then(|()| grpc));
         serving.spawn_on(may_serve.cancelled_owned().then(|()| api), &control);
@@ -311,6 +312,35 @@ impl Gateway {
         let stopped = Servers { serving, stopping, monitoring, stop_monitoring }.stop(&wired).await;
         Ok(failed.or(ended).and_then(Result::ok).unwrap_or(Ok(())).and(stopped)?)
     }
+}
+
+/// Serves the API port until `closing`.
+fn serve_api(
+    listener: TcpListener,
+    connections_max: usize,
+    state: &HttpState,
+    security: &Security,
+    names: &HostNames,
+    closing: CancellationToken,
+) -> impl Future<Output = ()> + use<> {
+    // The other descriptors are for gRPC, and for the files of a broker in the same process.
+    let descriptors = evenkeel_server::descriptors::limit();
+    let budget = state.router.usage.budget(HTTP_CONNECTIONS, connections_max.min(descriptors / 2));
+    let is_loopback = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
+    let connections =
+        Connections::new(listener, budget.capacity() + RESERVED_CONNECTIONS.min(descriptors / 8));
+    let checked = |routes, bodies| {
+        behind_checks(routes, bodies, security.guard(), http_need, is_loopback, names.clone())
+    };
+    let routes = api_routes(state.clone());
+    let beyond = routes.clone().layer(from_fn_with_state(budget.clone(), reserve::refuse_applications));
+    let beyond = checked(beyond, BODY_BYTES_MAX).layer(map_response(reserve::close));
+    let within = checked(routes, state.router.memory.bodies);
+    let responder = move || {
+        let (permit, within, beyond) = (budget.try_acquire(1), within.clone(), beyond.clone());
+        move |request| count_request(if permit.is_some() { within.clone() } else { beyond.clone() }, request)
+    };
+    serve_checked(connections, security.http(), responder, IDLE_LINGER, closing.cancelled_owned())
 }
 
 fn offer(state: HttpState, runtime: Handle) -> Offer {

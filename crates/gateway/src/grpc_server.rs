@@ -13,10 +13,12 @@ use evenkeel_protocol::{FILE_DESCRIPTOR_SET, MESSAGE_BYTES_MAX, v2, v3};
 use evenkeel_server::http::MemoryPermit;
 use evenkeel_server::traces::TraceLayer;
 use evenkeel_transport::{Connection, GrpcGuard, Security};
-use futures::{Stream, StreamExt, TryFutureExt, stream};
+use futures::future::{Either, ok};
+use futures::{FutureExt, Stream, StreamExt, TryFutureExt, stream};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::service::Routes;
@@ -26,18 +28,22 @@ use tonic::transport::server::Connected;
 use tonic::{Request, Status};
 use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::HealthReporter;
+use tonic_reflection::server::Error as ReflectionError;
 use tower::{Layer, Service, service_fn};
 
 use crate::admission::budget::Budget;
 use crate::admission::ingress::{Ingress, READ_AHEAD_BYTES};
 use crate::admission::read_gate::ReadGate;
 use crate::admission::request_bodies::BodyLimiter;
+use crate::admission::usage::Usage;
 use crate::health::{self, HEALTH_NAMES, PublicHealth};
 use crate::http::trace_names;
 use crate::isolation::Isolation;
+use crate::limit::{REFLECTION_STREAMS, REQUEST_BYTES};
 use crate::memory::{STREAM_WINDOW_BYTES, WRITE_STREAMS_MAX};
 use crate::reconnects::Reconnects;
 use crate::records::service::RecordsService;
+use crate::refusals::Refusal;
 use crate::request_counts::Count;
 use crate::topology::service::TopologyService;
 use crate::tracked_io::TrackedIo;
@@ -63,6 +69,8 @@ const STREAMS_PER_CONNECTION_MAX: u32 = 16_384;
 const RESET_STREAMS_MAX: usize = 1_024;
 /// Clients that vanished, or stopped in the middle of a header, are noticed within twice this time.
 const KEEPALIVE: Duration = Duration::from_secs(10);
+/// How long a connection beyond the limit takes new calls. Its client then connects again, and may find a free place.
+const RESERVE_STAY: Duration = Duration::from_secs(10);
 /// Longest health or reflection request: both name a service or two, and health needs no credentials. Also the
 /// longest compressed topology request, which has no fields.
 const SMALL_REQUEST_BYTES_MAX: usize = 4 << 10;
@@ -75,9 +83,9 @@ pub(crate) fn routes(
     health: &HealthReporter,
     message_bytes_max: usize,
     stopping: &CancellationToken,
-) -> Result<Routes, tonic_reflection::server::Error> {
+) -> Result<Routes, ReflectionError> {
     let Wired { records, router, watchers, .. } = wired;
-    let bodies = Budget::new(router.memory.arriving);
+    let bodies = router.usage.budget(REQUEST_BYTES, router.memory.arriving);
     let topology = || {
         TopologyService::new(
             router.topology.clone(),
@@ -103,8 +111,9 @@ pub(crate) fn routes(
     let records_v2 = v2::records_server::RecordsServer::new(wired.records_v2())
         .max_decoding_message_size(message_bytes_max)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let streams = router.usage.budget(REFLECTION_STREAMS, REFLECTION_STREAMS_MAX);
     let gatekeeper = RecordsService::gatekeeper(Arc::clone(router));
-    Ok(add_reflection(health_routes(health, stopping), &bodies)?
+    Ok(add_reflection(health_routes(health, &router.usage, stopping), &bodies, streams)?
         .add_service(BodyLimiter::new(records, bodies.clone(), message_bytes_max).guarded(gatekeeper.clone()))
         .add_service(BodyLimiter::new(
             v2::pools_server::PoolsServer::from_arc(Arc::clone(&wired.http.pools)),
@@ -140,9 +149,12 @@ pub(crate) fn routes(
 }
 
 /// Serves until `stopping`, and then until the calls in flight have ended. `connections` must end after `stopping`.
+///
+/// A connection beyond the `budget` serves only backups, renewals and operators, and gets GOAWAY soon.
 pub(crate) async fn serve<IO>(
     routes: Routes,
     connections: impl Stream<Item = io::Result<IO>>,
+    budget: Budget,
     security: Security,
     isolation: Isolation,
     stopping: CancellationToken,
@@ -161,7 +173,7 @@ where
         .http2_keepalive_timeout(Some(KEEPALIVE))
         .http2_max_pending_accept_reset_streams(Some(RESET_STREAMS_MAX));
     let (reconnects, mut servers) = (Reconnects::new(isolation), JoinSet::new());
-    let (read_ahead, gate) = (Budget::new(READ_AHEAD_BYTES), ReadGate::default());
+    let (read_ahead, gate) = (Budget::new(REQUEST_BYTES, READ_AHEAD_BYTES), ReadGate::default());
     // tonic sends GOAWAY only to all connections of a server at once, so each connection gets its own.
     while let Some(accepted) = connections.next().await {
         while let Some(ended) = servers.try_join_next() {
@@ -173,13 +185,21 @@ where
         let (peer, over) = (reconnects.accept(io.connect_info()), stopping.child_token());
         let only = stream::iter([io::Result::Ok(TrackedIo::new(io, over.clone()))]).chain(stream::pending());
         let (caller, mut routes) = (Arc::clone(&peer), routes.clone());
+        let permit = budget.try_acquire(1);
+        let (is_reserve, budget, refused) = (permit.is_none(), budget.clone(), over.clone());
         let service = service_fn(move |mut request: http::Request<Body>| {
             let arrived = turn.begin_call();
             let count = Count::of_grpc(&request, arrived.at);
             request.extensions_mut().insert(arrived);
             request.extensions_mut().insert(Arc::clone(&turn));
             let call = caller.begin_call(request.headers());
-            routes.call(request).map_ok(|response| {
+            let response = if is_reserve && !access::may_use_reserve(&request) {
+                refused.cancel();
+                Either::Left(ok(Status::from(Refusal::Full(budget.refuse())).into_http()))
+            } else {
+                Either::Right(routes.call(request))
+            };
+            response.map_ok(|response| {
                 call.end(response.headers());
                 count.until_status(grpc_errors::finish(response))
             })
@@ -187,9 +207,12 @@ where
         let go_away = async move {
             // Lets tonic take the connection first. It would drop one that arrives after `stopping`.
             tokio::task::yield_now().await;
-            over.run_until_cancelled(peer.sent_away()).await;
+            let stay =
+                if is_reserve { Either::Left(sleep(RESERVE_STAY)) } else { Either::Right(peer.sent_away()) };
+            over.run_until_cancelled(stay).await;
         };
-        servers.spawn(server.clone().serve_with_incoming_shutdown(service, only, go_away));
+        let served = server.clone().serve_with_incoming_shutdown(service, only, go_away);
+        servers.spawn(served.inspect(move |_| drop(permit)));
     }
     // The listener closes before the calls have finished.
     drop(connections);
@@ -198,15 +221,19 @@ where
 
 /// Health checks are bounded per connection only: anonymous callers could exhaust any budget that they
 /// shared.
-fn health_routes(reporter: &HealthReporter, stopping: &CancellationToken) -> Routes {
-    let health = PublicHealth::new(reporter, stopping.clone());
+fn health_routes(reporter: &HealthReporter, usage: &Usage, stopping: &CancellationToken) -> Routes {
+    let health = PublicHealth::new(reporter, usage, stopping.clone());
     let service = HealthServer::new(health).max_decoding_message_size(SMALL_REQUEST_BYTES_MAX);
-    let service = BodyLimiter::new(service, Budget::new(Semaphore::MAX_PERMITS), SMALL_REQUEST_BYTES_MAX);
+    let service = BodyLimiter::new(
+        service,
+        Budget::new(REQUEST_BYTES, Semaphore::MAX_PERMITS),
+        SMALL_REQUEST_BYTES_MAX,
+    );
     let router = Routes::new(InterceptedService::new(service, health::admit)).into_axum_router();
     Routes::from(router.route_layer(from_fn(health::count_errors)))
 }
 
-fn add_reflection(routes: Routes, bodies: &Budget) -> Result<Routes, tonic_reflection::server::Error> {
+fn add_reflection(routes: Routes, bodies: &Budget, streams: Budget) -> Result<Routes, ReflectionError> {
     let v1 = reflection("grpc.reflection.v1.ServerReflection").build_v1()?;
     let v1 = v1.max_decoding_message_size(SMALL_REQUEST_BYTES_MAX);
     let v1 = BodyLimiter::new(v1, bodies.clone(), SMALL_REQUEST_BYTES_MAX);
@@ -214,7 +241,6 @@ fn add_reflection(routes: Routes, bodies: &Budget) -> Result<Routes, tonic_refle
     let v1alpha = reflection("grpc.reflection.v1alpha.ServerReflection").build_v1alpha()?;
     let v1alpha = v1alpha.max_decoding_message_size(SMALL_REQUEST_BYTES_MAX);
     let v1alpha = BodyLimiter::new(v1alpha, bodies.clone(), SMALL_REQUEST_BYTES_MAX);
-    let streams = Budget::new(REFLECTION_STREAMS_MAX);
     let admit = move |stream| admit_reflection(&streams, stream);
     Ok(routes
         .add_service(InterceptedService::new(v1, admit.clone()))
@@ -235,11 +261,7 @@ fn reflection(itself: &str) -> tonic_reflection::server::Builder<'static> {
 
 /// Gives a stream a permit, which it keeps until it has been read to its end.
 fn admit_reflection(streams: &Budget, mut stream: Request<()>) -> Result<Request<()>, Status> {
-    let permit = streams.try_acquire(1).ok_or_else(|| {
-        Status::resource_exhausted(format!(
-            "{REFLECTION_STREAMS_MAX} reflection streams are open already; retry later"
-        ))
-    })?;
+    let permit = streams.acquire(1).map_err(|full| Status::resource_exhausted(full.to_string()))?;
     stream.extensions_mut().insert::<MemoryPermit>(Arc::new(permit));
     Ok(stream)
 }

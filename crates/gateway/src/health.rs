@@ -20,6 +20,8 @@ use tonic_health::server::{HealthReporter, HealthService};
 
 use crate::admission::budget::Budget;
 use crate::admission::responses::{MemoryPermit, with_permit};
+use crate::admission::usage::Usage;
+use crate::limit::HEALTH_WATCHES;
 
 /// Most health watches open at once. Checks do not count, so probes go on at the limit.
 const HEALTH_WATCHES_MAX: usize = 1_024;
@@ -75,9 +77,9 @@ pub(crate) struct PublicHealth {
 }
 
 impl PublicHealth {
-    pub(crate) fn new(reporter: &HealthReporter, stopping: CancellationToken) -> Self {
+    pub(crate) fn new(reporter: &HealthReporter, usage: &Usage, stopping: CancellationToken) -> Self {
         let health = HealthService::from_health_reporter(reporter.clone());
-        Self { health, watches: Budget::new(HEALTH_WATCHES_MAX), stopping }
+        Self { health, watches: usage.budget(HEALTH_WATCHES, HEALTH_WATCHES_MAX), stopping }
     }
 }
 
@@ -97,13 +99,9 @@ impl Health for PublicHealth {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let permit = self.watches.try_acquire(1).ok_or_else(|| {
-            let full =
-                format!("{HEALTH_WATCHES_MAX} health watches are open already; poll with Check instead");
-            // On any other error, gRPC clients would consider the gateway unhealthy. On this one they go on
-            // without health checks.
-            Status::unimplemented(full)
-        })?;
+        // On any other error, gRPC clients would consider the gateway unhealthy. On this one they go on without
+        // health checks.
+        let permit = self.watches.acquire(1).map_err(|full| Status::unimplemented(full.to_string()))?;
         let statuses = if HEALTH_NAMES.contains(&request.get_ref().service.as_str()) {
             self.health.watch(request).await?.into_inner().boxed()
         } else {

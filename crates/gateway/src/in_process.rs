@@ -83,6 +83,7 @@ impl InProcess {
         serving.spawn(grpc_server::serve(
             routes,
             connections.take_until(stopping.clone().cancelled_owned()),
+            wired.grpc_connections.clone(),
             security,
             wired.router.isolation.clone(),
             stopping.clone(),

@@ -16,7 +16,7 @@
 //! | `reconnects`, `isolation`, `stale_readers` | Send clients away while the gateway is cut off |
 //! | `request_counts` | Counts each request once |
 //! | `admission` | Budgets and request limits |
-//! | `options`, `memory`, `refusals` | Settings, the sizes of the budgets, errors |
+//! | `options`, `memory`, `refusals`, `limit` | Settings, the sizes of the budgets, errors, and the table of limits |
 
 mod access;
 mod activity;
@@ -38,6 +38,7 @@ mod in_process;
 mod isolation;
 mod json_body;
 mod latency;
+mod limit;
 mod links;
 mod memory;
 mod metric_definitions;

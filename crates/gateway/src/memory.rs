@@ -11,15 +11,18 @@ const ALLOCATOR_SHARE: u64 = 8;
 /// What a page of a list takes: half of it is for what partitions are sending, the rest for what is being
 /// merged. A page with values of more than 2 MiB may take more.
 pub(crate) const PAGE_BYTES: usize = 16 * MIB;
-/// What a watch takes for each of its partitions with a full inbox, or with a call of its own to the leader.
-const WATCHED_PARTITION_BYTES: usize = 12 << 10;
+/// A watch takes about 1 KiB for each of its partitions. Like its connection, that is outside the budgets, and may
+/// take a third of the memory.
+const BYTES_PER_WATCHED_PARTITION: u64 = 3 << 10;
+/// What a watch of one partition at its leader takes with a full inbox, or with a call of its own to the leader.
+const FEED_BYTES: usize = 12 << 10;
 /// What a client may have sent on a stream that is not read for a while, and on any other stream within a
 /// round trip. With less, distant clients would give up on long messages.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 512 << 10;
 /// Most write streams that clients may have open: each may hold an incomplete message.
 pub(crate) const WRITE_STREAMS_MAX: usize = 1_024;
 
-/// The budgets, in bytes except for the last three.
+/// The budgets, in bytes except for the last four.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Memory {
     /// Calls that are incomplete or not yet handled, and the same again for messages on write streams.
@@ -30,7 +33,7 @@ pub(crate) struct Memory {
     pub(crate) streams: usize,
     /// Large responses waiting for their clients.
     pub(crate) responses: usize,
-    /// Large changes on their way to watchers. A change larger than this is sent alone.
+    /// Large and shared changes on their way to watchers. A change larger than this is sent alone.
     pub(crate) changes: usize,
     /// Other messages of watches, beyond the size that each of them may have.
     pub(crate) watch_messages: usize,
@@ -39,7 +42,9 @@ pub(crate) struct Memory {
     /// Pages of lists in flight.
     pub(crate) pages: usize,
     pub(crate) write_streams: usize,
-    /// Partitions being watched, counted once for each watch. With plenty of memory they get what is left.
+    /// Partitions being watched, counted once for each prefix. With plenty of memory they get what is left.
+    pub(crate) watch_feeds: usize,
+    /// The same, counted once for each watch.
     pub(crate) watched_partitions: usize,
 }
 
@@ -56,7 +61,8 @@ impl Default for Memory {
             bodies: evenkeel_server::http::LONG_BODIES_BYTES_MAX,
             pages: 16,
             write_streams: WRITE_STREAMS_MAX,
-            watched_partitions: 40_000,
+            watch_feeds: 40_000,
+            watched_partitions: usize::MAX,
         }
     }
 }
@@ -84,7 +90,8 @@ impl Memory {
             bodies: part(|budgets| budgets.bodies),
             pages: part(|budgets| budgets.pages),
             write_streams: part(|budgets| budgets.write_streams),
-            watched_partitions: part(|budgets| budgets.watched_partitions) + left / WATCHED_PARTITION_BYTES,
+            watch_feeds: part(|budgets| budgets.watch_feeds) + left / FEED_BYTES,
+            watched_partitions: (limit.max(Self::needed(message)) / BYTES_PER_WATCHED_PARTITION) as usize,
         }
     }
 
@@ -107,14 +114,15 @@ impl Memory {
             bodies: evenkeel_server::http::BODY_BYTES_MAX,
             pages: 1,
             write_streams: WRITE_STREAMS_MAX / 8,
-            watched_partitions: 4_000,
+            watch_feeds: 4_000,
+            watched_partitions: 0,
         }
     }
 
-    /// What each budget takes when full, by name. Watched partitions above the default number are left out:
+    /// What each budget takes when full, by name. Feeds above the default number are left out:
     /// they are only admitted if nothing else needs the memory, and few clusters have them.
     pub(crate) fn parts(&self) -> [(&'static str, u64); 10] {
-        let watched_partitions = self.watched_partitions.min(Self::default().watched_partitions);
+        let watch_feeds = self.watch_feeds.min(Self::default().watch_feeds);
         let parts = [
             // Buffers double as they grow.
             ("arriving", 2 * 2 * self.arriving),
@@ -126,7 +134,7 @@ impl Memory {
             ("bodies", 2 * self.bodies),
             ("pages", self.pages * PAGE_BYTES),
             ("unread_streams", self.write_streams * STREAM_WINDOW_BYTES as usize),
-            ("watches", watched_partitions * WATCHED_PARTITION_BYTES),
+            ("watches", watch_feeds * FEED_BYTES),
         ];
         parts.map(|(name, bytes)| (name, bytes as u64))
     }
@@ -164,11 +172,15 @@ mod tests {
             }
             for limit in plenty {
                 let budgets = Memory::within(limit, message);
-                let Memory { watched_partitions, .. } = budgets;
-                assert_eq!(budgets, Memory { watched_partitions, ..Memory::default() }, "{limit}");
+                let Memory { watch_feeds, watched_partitions, .. } = budgets;
+                assert_eq!(
+                    budgets,
+                    Memory { watch_feeds, watched_partitions, ..Memory::default() },
+                    "{limit}"
+                );
                 assert_eq!(budgets.bytes(), Memory::default().bytes(), "{limit}");
-                let more = watched_partitions - Memory::default().watched_partitions;
-                let used = budgets.bytes() + OTHERS_BYTES + (more * WATCHED_PARTITION_BYTES) as u64;
+                let more = watch_feeds - Memory::default().watch_feeds;
+                let used = budgets.bytes() + OTHERS_BYTES + (more * FEED_BYTES) as u64;
                 assert!(used <= limit - limit / 8, "{limit}: {budgets:?}");
             }
         }

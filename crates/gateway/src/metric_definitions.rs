@@ -25,6 +25,9 @@ evenkeel_protocol::metric_table! {
     gauge PARKED = "evenkeel_gateway_parked_requests", "Requests that wait for a partition's leader";
     gauge MEMORY_BUDGET = "evenkeel_gateway_memory_budget_bytes",
         "Size of each of the gateway's memory budgets, in bytes";
+    gauge LIMIT_USED = "evenkeel_limit_used", "How much of each of the gateway's limits is in use";
+    gauge LIMIT_CAPACITY = "evenkeel_limit_capacity", "The size of each of the gateway's limits";
+    gauge LIMIT_REACHED = "evenkeel_limit_reached", "1 when the limit is full, or has refused something within 30 s; else 0";
     counter REPLAYS = "evenkeel_gateway_replays_total", "Attempts that failed and were retried, by reason";
     counter SHED = "evenkeel_gateway_shed_requests_total",
         "Requests that were refused because the gateway or a broker was overloaded";
@@ -150,6 +153,12 @@ pub(crate) fn parked() -> Gauge {
 
 pub(crate) fn memory_budget(part: &'static str, bytes: u64) {
     gauge!(MEMORY_BUDGET, "part" => part).set(bytes as f64);
+}
+
+pub(crate) fn limit(name: &'static str, used: usize, capacity: usize, is_reached: bool) {
+    gauge!(LIMIT_USED, "limit" => name).set(used as f64);
+    gauge!(LIMIT_CAPACITY, "limit" => name).set(capacity as f64);
+    gauge!(LIMIT_REACHED, "limit" => name).set(u8::from(is_reached));
 }
 
 pub(crate) fn replays(reason: &'static str) -> Counter {

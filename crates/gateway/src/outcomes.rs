@@ -140,6 +140,7 @@ mod tests {
     use evenkeel_protocol::{Epoch, NodeId};
 
     use super::*;
+    use crate::limit::{CALLS, Full};
 
     #[tokio::test(start_paused = true)]
     async fn a_gateway_that_is_full_during_an_outage_reports_no_overload() {
@@ -150,7 +151,7 @@ mod tests {
             publish.send_replace(Arc::new(Topology { partitions, ..Topology::default() }));
             for _ in 0..4 {
                 tokio::time::sleep(Duration::from_secs(1)).await;
-                outcomes.refused(&Refusal::TooManyInFlight { in_flight_max: 1 });
+                outcomes.refused(&Refusal::Full(Full { limit: CALLS, capacity: 1 }));
             }
             assert_eq!(outcomes.is_shedding(), leader.is_some());
         }

@@ -13,6 +13,8 @@ use evenkeel_transport::Denied;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
+use crate::limit::Full;
+
 /// When a client should retry after an exhausted budget.
 const RETRY_WHEN_FULL: Duration = Duration::from_millis(200);
 /// When a client should retry at the earliest after its request was shed. A sooner attempt would meet the same queue,
@@ -28,20 +30,8 @@ pub(crate) const MISROUTED: &str = "misrouted";
 /// Why a request could not be carried out.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
-    #[error("{in_flight_max} requests are in flight already; retry later or raise routing.in_flight_max")]
-    TooManyInFlight { in_flight_max: usize },
-    #[error(
-        "writes in flight already use all {bytes_max} bytes allowed for them; retry later or send smaller ones"
-    )]
-    BytesInFlightFull { bytes_max: usize },
-    #[error(
-        "requests that are still arriving already use all {bytes_max} bytes allowed for them; retry later"
-    )]
-    RequestBytesFull { bytes_max: usize },
-    #[error(
-        "large responses that clients have not read yet use as much as they may of {bytes_max} bytes; read yours, or retry later"
-    )]
-    ResponseBytesFull { bytes_max: usize },
+    #[error(transparent)]
+    Full(#[from] Full),
     #[error("the request did not arrive within {} s; send it again", .waited.as_secs())]
     RequestLate { waited: Duration },
     #[error(
@@ -49,11 +39,8 @@ pub(crate) enum Refusal {
          retry later"
     )]
     BrokerOverloaded { partition: PartitionId, pause: Duration },
-    #[error(
-        "the gateway is overloaded, and this connection has used its share of the {in_flight_max} requests in flight; \
-         retry later, and send fewer at once"
-    )]
-    ShareOfCallsUsed { in_flight_max: usize },
+    #[error("this connection has used its share, and {0}")]
+    ShareOfCallsUsed(Full),
     #[error(
         "the gateway is overloaded, and this request would not finish in time; retry later, and send fewer at once"
     )]
@@ -68,20 +55,8 @@ pub(crate) enum Refusal {
         humantime::format_duration(*.timeout)
     )]
     ResponsesUnread { timeout: Duration },
-    #[error("{watchers_max} watches are open already; close some or raise limits.watchers_max")]
-    TooManyWatchers { watchers_max: usize },
-    #[error(
-        "all watches together may follow at most {partitions_max} partitions, each counted once per watch; \
-         name only those that you need, close some watches, or let the gateway use more memory"
-    )]
-    TooManyWatchedPartitions { partitions_max: usize },
-    #[error("{streams_max} write streams are open already; close some, or send more writes on each")]
-    TooManyWriteStreams { streams_max: usize },
-    #[error(
-        "partition {partition} is changing leader and the {parked_bytes_max} bytes for waiting writes are full; \
-         retry later or raise routing.parked_bytes_max"
-    )]
-    ParkedFull { partition: PartitionId, parked_bytes_max: usize },
+    #[error("partition {partition} is changing leader, and {full}")]
+    ParkedFull { partition: PartitionId, full: Full },
     #[error("partition {partition} takes no writes: {detail}")]
     DiskFull { partition: PartitionId, broker: NodeId, detail: String },
     #[error("no broker has been reached yet; check cluster.brokers and that the brokers run")]
@@ -270,12 +245,8 @@ impl Refusal {
     /// Whether clients send more requests than the cluster can take.
     pub(crate) fn is_overload(&self) -> bool {
         matches!(
-            self,
-            Self::TooManyInFlight { .. }
-                | Self::ShareOfCallsUsed { .. }
-                | Self::GatewayOverloaded
-                | Self::BytesInFlightFull { .. }
-                | Self::BrokerOverloaded { .. }
+            self.code_and_reason().1,
+            "TOO_MANY_IN_FLIGHT" | "BYTES_IN_FLIGHT_FULL" | "BROKER_OVERLOADED"
         )
     }
 
@@ -289,21 +260,14 @@ impl Refusal {
 
     fn code_and_reason(&self) -> (Code, &'static str) {
         match self {
-            Self::TooManyInFlight { .. } | Self::ShareOfCallsUsed { .. } | Self::GatewayOverloaded => {
-                (Code::ResourceExhausted, "TOO_MANY_IN_FLIGHT")
+            Self::Full(full) | Self::ShareOfCallsUsed(full) | Self::ParkedFull { full, .. } => {
+                (Code::ResourceExhausted, full.limit.reason)
             }
-            Self::BytesInFlightFull { .. } => (Code::ResourceExhausted, "BYTES_IN_FLIGHT_FULL"),
-            Self::RequestBytesFull { .. } => (Code::ResourceExhausted, "REQUEST_BYTES_FULL"),
-            Self::ResponseBytesFull { .. } => (Code::ResourceExhausted, "ANSWER_BYTES_FULL"),
+            Self::GatewayOverloaded => (Code::ResourceExhausted, "TOO_MANY_IN_FLIGHT"),
             Self::RequestLate { .. } => (Code::DeadlineExceeded, "REQUEST_LATE"),
             Self::BrokerOverloaded { .. } => (Code::ResourceExhausted, "BROKER_OVERLOADED"),
             Self::SlowWatcher { .. } => (Code::ResourceExhausted, "SLOW_WATCHER"),
             Self::ResponsesUnread { .. } => (Code::ResourceExhausted, "ANSWERS_UNTAKEN"),
-            Self::TooManyWatchers { .. } | Self::TooManyWatchedPartitions { .. } => {
-                (Code::ResourceExhausted, "TOO_MANY_WATCHERS")
-            }
-            Self::TooManyWriteStreams { .. } => (Code::ResourceExhausted, "TOO_MANY_WRITE_STREAMS"),
-            Self::ParkedFull { .. } => (Code::ResourceExhausted, "PARKED_FULL"),
             Self::DiskFull { .. } => (Code::ResourceExhausted, "DISK_FULL"),
             Self::NoTopology | Self::VersionPending => (Code::Unavailable, "NO_TOPOLOGY"),
             Self::Isolated | Self::Unavailable { .. } => (Code::Unavailable, "NO_LEADER"),
@@ -352,16 +316,9 @@ impl Refusal {
 
     fn metadata(&self) -> HashMap<String, String> {
         let pairs: Vec<(&str, String)> = match self {
-            Self::TooManyInFlight { in_flight_max: limit }
-            | Self::ShareOfCallsUsed { in_flight_max: limit }
-            | Self::BytesInFlightFull { bytes_max: limit }
-            | Self::RequestBytesFull { bytes_max: limit }
-            | Self::ResponseBytesFull { bytes_max: limit }
-            | Self::TooManyWatchers { watchers_max: limit }
-            | Self::TooManyWatchedPartitions { partitions_max: limit }
-            | Self::TooManyWriteStreams { streams_max: limit } => vec![("limit", limit.to_string())],
-            Self::ParkedFull { partition, parked_bytes_max } => {
-                vec![("partition_id", partition.to_string()), ("limit", parked_bytes_max.to_string())]
+            Self::Full(full) | Self::ShareOfCallsUsed(full) => vec![("limit", full.capacity.to_string())],
+            Self::ParkedFull { partition, full } => {
+                vec![("partition_id", partition.to_string()), ("limit", full.capacity.to_string())]
             }
             Self::DiskFull { partition, broker, .. } => {
                 vec![("partition_id", partition.to_string()), ("broker_id", broker.to_string())]
@@ -452,17 +409,9 @@ impl Refusal {
     /// When the same request may succeed if it is sent again; `None` if that cannot help.
     fn retry_after(&self) -> Option<Duration> {
         match self {
-            Self::TooManyInFlight { .. }
-            | Self::BytesInFlightFull { .. }
-            | Self::RequestBytesFull { .. }
-            | Self::ResponseBytesFull { .. }
-            | Self::ResponsesUnread { .. }
-            | Self::TooManyWatchers { .. }
-            | Self::TooManyWatchedPartitions { .. }
-            | Self::TooManyWriteStreams { .. }
-            | Self::ParkedFull { .. } => Some(RETRY_WHEN_FULL),
+            Self::Full(_) | Self::ResponsesUnread { .. } | Self::ParkedFull { .. } => Some(RETRY_WHEN_FULL),
             Self::BrokerOverloaded { pause, .. } => Some(RETRY_WHEN_FULL.max(*pause)),
-            Self::ShareOfCallsUsed { .. } | Self::GatewayOverloaded => Some(RETRY_WHEN_OVERLOADED),
+            Self::ShareOfCallsUsed(_) | Self::GatewayOverloaded => Some(RETRY_WHEN_OVERLOADED),
             Self::DiskFull { .. } => Some(RETRY_WHEN_DISK_FULL),
             Self::NoTopology
             | Self::VersionPending
@@ -574,7 +523,10 @@ mod tests {
         assert_eq!((info.domain.as_str(), info.reason.as_str()), (ERROR_DOMAIN, "PRECONDITION_FAILED"));
         assert_eq!(info.metadata["current_version"], "4");
 
-        let status = Status::from(Refusal::ParkedFull { partition: PartitionId(3), parked_bytes_max: 10 });
+        let status = Status::from(Refusal::ParkedFull {
+            partition: PartitionId(3),
+            full: Full { limit: crate::limit::PARKED_BYTES, capacity: 10 },
+        });
         assert_eq!(status.code(), Code::ResourceExhausted);
         assert!(status.get_details_retry_info().is_some());
 

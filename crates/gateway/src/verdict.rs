@@ -15,6 +15,7 @@ use evenkeel_transport::Security;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use crate::admission::usage::Usage;
 use crate::outcomes::Outcomes;
 use crate::{clock, metric_definitions};
 
@@ -28,6 +29,7 @@ pub(crate) struct Verdicts {
     pub(crate) security: Security,
     pub(crate) history: Arc<Mutex<History>>,
     pub(crate) outcomes: Arc<Outcomes>,
+    pub(crate) usage: Usage,
     /// The result of the last health check.
     pub(crate) is_healthy: Arc<AtomicBool>,
 }
@@ -75,7 +77,8 @@ impl Verdicts {
         };
         let failing = self.outcomes.timeouts().lasting();
         let trends = self.history.lock().observe(topology, clock::now());
-        let observed = Observations { vitals, trends, failing, is_shedding: self.outcomes.is_shedding() };
+        let (is_shedding, limits) = (self.outcomes.is_shedding(), self.usage.findings());
+        let observed = Observations { vitals, trends, failing, is_shedding, limits };
         judge(topology, balance, operations, &observed, SystemTime::now())
     }
 

@@ -16,10 +16,12 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::activity::ActivityLog;
+use crate::admission::budget::Budget;
 use crate::admission::watchers::Watchers;
 use crate::backups::BackupsService;
 use crate::controller_adapter::ControllerAdapter;
 use crate::http::{HttpState, Permits};
+use crate::limit::GRPC_CONNECTIONS;
 use crate::links::broker_links::BrokerLinks;
 use crate::memory::Memory;
 use crate::options::{Options, OptionsError, bound};
@@ -40,6 +42,7 @@ const TOPOLOGY_EVENTS_MAX: usize = 1_024;
 pub(crate) struct Wired {
     pub(crate) records: Arc<RecordsService>,
     pub(crate) watchers: Watchers,
+    pub(crate) grpc_connections: Budget,
     pub(crate) router: Arc<Router>,
     pub(crate) http: HttpState,
     pub(crate) runs: TaskTracker,
@@ -89,7 +92,7 @@ impl Wired {
                 &stopping,
                 &mut background,
             );
-        let watchers = Watchers::new(bound(options.limits.watchers_max), memory.watched_partitions);
+        let watchers = Watchers::new(&router.usage, bound(options.limits.watchers_max), memory);
         let records = RecordsService::new(
             options,
             Arc::clone(&router),
@@ -109,6 +112,7 @@ impl Wired {
             operations,
             security,
             history: Arc::default(),
+            usage: router.usage.clone(),
             is_healthy: Arc::default(),
             outcomes: Arc::clone(&router.outcomes),
         };
@@ -132,13 +136,14 @@ impl Wired {
             router: Arc::clone(&router),
             leaderships,
             activity,
-            permits: Permits::default(),
+            permits: Permits::new(&router.usage),
             prometheus,
             leaving: CancellationToken::new(),
             stopping,
             progress,
         };
-        Ok(Self { records, watchers, router, http, runs, background })
+        let grpc_connections = router.usage.budget(GRPC_CONNECTIONS, bound(options.limits.connections_max));
+        Ok(Self { records, watchers, grpc_connections, router, http, runs, background })
     }
 
     pub(crate) fn backups(&self) -> BackupsService {

@@ -4,9 +4,16 @@
 use std::os::fd::AsFd;
 
 use rustix::io::Errno;
+use rustix::process::{Resource, getrlimit};
 
 /// With fewer free descriptors, they are taken as soon as they are returned.
 const SPARE: usize = 4;
+
+/// How many files and connections the process may have open.
+#[must_use]
+pub fn limit() -> usize {
+    getrlimit(Resource::Nofile).current.map_or(usize::MAX, |limit| limit as usize)
+}
 
 /// Whether hardly any file or connection can be opened. Touches no disk.
 #[must_use]

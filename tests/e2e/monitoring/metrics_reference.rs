@@ -88,6 +88,7 @@ const LABELS: &[(&str, &str)] = &[
     ("component version", "evenkeel_build_info"),
     ("follower", "evenkeel_follower_log_reversions_total"),
     ("kind", "evenkeel_data_bytes evenkeel_health_findings"),
+    ("limit", "evenkeel_limit_capacity evenkeel_limit_reached evenkeel_limit_used"),
     ("peer", "evenkeel_peer_round_trip_seconds"),
     ("method", "evenkeel_gateway_request_seconds"),
     ("method status", "evenkeel_gateway_requests_total"),

@@ -47,6 +47,8 @@ pub struct Observations {
     pub failing: BTreeMap<PartitionId, NodeId>,
     /// Whether it keeps refusing requests for overload.
     pub is_shedding: bool,
+    /// One for each of its limits that is reached.
+    pub limits: Vec<Finding>,
 }
 
 /// Judges the cluster as one gateway sees it. A brief change of leader is no problem if nothing else is wrong.
@@ -87,6 +89,7 @@ fn judge_instant(
     others.extend(credentials::findings(topology));
     others.extend(outcomes::finding(&gateway.failing));
     others.extend(gateway.is_shedding.then(overload::finding));
+    others.extend_from_slice(&gateway.limits);
     others.extend(operations.findings(topology, balance, now));
     others.extend(splits::stuck(topology, &gateway.trends.stuck_splits));
     let founding = &gateway.trends.founding;

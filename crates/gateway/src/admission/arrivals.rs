@@ -4,7 +4,7 @@
 //! that is short of CPU then has few calls in flight, and ever more that wait here, at about 10 KiB each.
 //!
 //! At the limit, only a connection that has its even share is refused. So a client that begins calls and
-//! never completes them shuts nobody out. The shares of n connections add up to at most 1 + ln n limits,
+//! never completes them shuts nobody out. The shares of n connections add up to at most 2 + ln n limits,
 //! and one call each.
 
 use std::collections::{HashMap, VecDeque};
@@ -15,27 +15,27 @@ use evenkeel_transport::Connection;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::budget::{Budget, Permit};
+use super::usage::Usage;
+use crate::limit;
 use crate::refusals::Refusal;
 
 /// However few calls may be in flight, a burst of so many may wait to be read.
 const LIMIT_MIN: usize = 4_096;
 
 pub(crate) struct Arrivals {
-    limit: usize,
+    budget: Budget,
     counts: Arc<Mutex<Counts>>,
 }
 
-#[derive(Default)]
-struct Counts {
-    /// The sum of the lengths in `by_connection`.
-    total: usize,
-    /// Only connections that have such calls, by [`key`], with the times at which those began. Any call that ends takes
-    /// the oldest time with it, so one stalled call does not look like a queue.
-    by_connection: HashMap<usize, VecDeque<Instant>>,
-}
+/// The connections that have such calls, by [`key`], with the times at which those began. Any call that ends takes the
+/// oldest time with it, so one stalled call does not look like a queue.
+type Counts = HashMap<usize, VecDeque<Instant>>;
 
 /// Counts one call until it is dropped.
 pub(crate) struct Arrival {
+    /// `None` for a call beyond the limit, within its connection's share.
+    _permit: Option<Permit>,
     counts: Arc<Mutex<Counts>>,
     /// Keeps the allocation alive, so that no other connection can get the address that serves as its key.
     connection: Arc<Connection>,
@@ -48,34 +48,36 @@ fn key(connection: &Arc<Connection>) -> usize {
 }
 
 impl Arrivals {
-    pub(crate) fn new(in_flight_max: usize) -> Self {
-        Self { limit: in_flight_max.max(LIMIT_MIN), counts: Arc::default() }
+    pub(crate) fn new(usage: &Usage, in_flight_max: usize) -> Self {
+        Self {
+            budget: usage.budget(limit::ARRIVING_CALLS, in_flight_max.max(LIMIT_MIN)),
+            counts: Arc::default(),
+        }
     }
 
     pub(crate) fn admit(&self, connection: &Arc<Connection>) -> Result<Arrival, Refusal> {
-        let Counts { total, by_connection } = &mut *self.counts.lock();
+        let mut by_connection = self.counts.lock();
         let connections = by_connection.len();
         let own = by_connection.entry(key(connection)).or_default();
-        if *total >= self.limit && own.len() * connections >= self.limit {
-            return Err(Refusal::TooManyInFlight { in_flight_max: self.limit });
+        let _permit = self.budget.try_acquire(1);
+        if _permit.is_none() && own.len() * connections >= self.budget.capacity() {
+            return Err(self.budget.refuse().into());
         }
         own.push_back(Instant::now());
-        *total += 1;
         let body_time = own[own.len() - 1] - own[0];
-        Ok(Arrival { counts: Arc::clone(&self.counts), connection: Arc::clone(connection), body_time })
+        let counts = Arc::clone(&self.counts);
+        Ok(Arrival { _permit, counts, connection: Arc::clone(connection), body_time })
     }
 }
 
 impl Drop for Arrival {
     fn drop(&mut self) {
-        let Counts { total, by_connection } = &mut *self.counts.lock();
+        let mut by_connection = self.counts.lock();
         let own = by_connection.entry(key(&self.connection)).or_default();
         own.pop_front();
-        *total -= 1;
         if own.is_empty() {
             by_connection.remove(&key(&self.connection));
         }
-        debug_assert_eq!(*total == 0, by_connection.is_empty(), "every call counts for one connection");
     }
 }
 
@@ -91,7 +93,7 @@ mod tests {
 
     #[test]
     fn at_the_limit_each_connection_still_gets_its_share() {
-        let arrivals = Arrivals::new(6_000);
+        let arrivals = Arrivals::new(&Usage::default(), 6_000);
         let held = [(); 3].map(|()| flood(&arrivals));
         assert_eq!(held.each_ref().map(Vec::len), [6_000, 3_000, 2_000]);
         drop(held);
@@ -100,7 +102,7 @@ mod tests {
 
     #[test]
     fn below_the_limit_a_connection_gets_what_others_leave() {
-        let arrivals = Arrivals::new(1);
+        let arrivals = Arrivals::new(&Usage::default(), 1);
         let mut other = flood(&arrivals);
         other.truncate(10);
         assert_eq!(flood(&arrivals).len(), LIMIT_MIN - other.len());

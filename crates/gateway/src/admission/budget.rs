@@ -2,17 +2,28 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
-/// A limit on bytes, requests or streams in use at once. It never waits and takes no lock. Clones share it.
+use crate::limit::{Full, Limit};
+
+/// A limit counts as reached for this long after a refusal, so that a scrape or an operator gets to see it.
+const REACHED_FOR: Duration = Duration::from_secs(30);
+
+/// A limit on bytes, requests or streams in use at once. It never waits, and only a refusal takes a lock.
+/// Clones share it.
 #[derive(Clone, Debug)]
-pub(crate) struct Budget(Arc<Usage>);
+pub(crate) struct Budget(Arc<Counts>);
 
 #[derive(Debug)]
-struct Usage {
+struct Counts {
     used: AtomicUsize,
     capacity: usize,
+    limit: &'static Limit,
+    refused_at: Arc<Mutex<Option<Instant>>>,
 }
 
 /// A part of a [`Budget`], released on drop.
@@ -23,8 +34,44 @@ pub(crate) struct Permit {
 }
 
 impl Budget {
-    pub(crate) fn new(capacity: usize) -> Self {
-        Self(Arc::new(Usage { used: AtomicUsize::new(0), capacity }))
+    /// A budget that nothing shows, for what has a fallback. Others come from [`Usage`](super::usage::Usage).
+    pub(crate) fn new(limit: &'static Limit, capacity: usize) -> Self {
+        Self(Arc::new(Counts { used: AtomicUsize::new(0), capacity, limit, refused_at: Arc::default() }))
+    }
+
+    /// Another budget of the same size, whose refusals are shown as this one's.
+    pub(crate) fn sibling(&self) -> Self {
+        let refused_at = Arc::clone(&self.0.refused_at);
+        Self(Arc::new(Counts { used: AtomicUsize::new(0), refused_at, ..*self.0 }))
+    }
+
+    pub(crate) fn limit(&self) -> &'static Limit {
+        self.0.limit
+    }
+
+    pub(crate) fn used(&self) -> usize {
+        self.0.used.load(Relaxed)
+    }
+
+    /// Whether it is full, or has refused something lately.
+    pub(crate) fn is_reached(&self) -> bool {
+        self.available() == 0 || self.0.refused_at.lock().is_some_and(|at| at.elapsed() < REACHED_FOR)
+    }
+
+    /// Records that a caller is refused at this limit, and returns the error for that caller.
+    pub(crate) fn refuse(&self) -> Full {
+        *self.0.refused_at.lock() = Some(Instant::now());
+        Full { limit: self.0.limit, capacity: self.0.capacity }
+    }
+
+    /// A permit for `amount`, or else a refusal.
+    pub(crate) fn acquire(&self, amount: usize) -> Result<Permit, Full> {
+        self.try_acquire(amount).ok_or_else(|| self.refuse())
+    }
+
+    /// A permit for one, for a caller that can do without. Half of the budget is left to those that cannot.
+    pub(crate) fn try_acquire_spare(&self) -> Option<Permit> {
+        (self.available() > self.capacity() / 2).then(|| self.try_acquire(1))?
     }
 
     pub(crate) fn capacity(&self) -> usize {
@@ -32,7 +79,7 @@ impl Budget {
     }
 
     pub(crate) fn available(&self) -> usize {
-        self.0.capacity - self.0.used.load(Relaxed)
+        self.0.capacity - self.used()
     }
 
     /// A permit for nothing yet, to [grow](Permit::try_grow).
@@ -65,13 +112,19 @@ impl Permit {
     /// Adds `more`, if all of it is available.
     #[must_use]
     pub(crate) fn try_grow(&mut self, more: usize) -> bool {
-        let Usage { used, capacity } = &*self.budget.0;
+        let Counts { used, capacity, .. } = &*self.budget.0;
         let add = |used: usize| used.checked_add(more).filter(|total| total <= capacity);
         let fits = used.fetch_update(Relaxed, Relaxed, add).is_ok();
         if fits {
             self.amount += more;
         }
         fits
+    }
+
+    /// Grows or shrinks to `amount`, or else refuses.
+    pub(crate) fn resize(&mut self, amount: usize) -> Result<(), Full> {
+        self.shrink_to(amount);
+        self.try_grow(amount - self.amount).then_some(()).ok_or_else(|| self.budget.refuse())
     }
 
     /// Releases whatever exceeds `amount`. Returns whether there was any.
@@ -106,10 +159,11 @@ pub(crate) fn holding(permit: impl Send + 'static, bytes: impl AsRef<[u8]> + Sen
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::limit::REQUEST_BYTES;
 
     #[test]
     fn a_budget_is_never_exceeded() {
-        let budget = Budget::new(10);
+        let budget = Budget::new(REQUEST_BYTES, 10);
         let first = budget.try_acquire(6).unwrap();
         assert!(budget.try_acquire(5).is_none());
         let second = budget.try_acquire(4).unwrap();
@@ -123,11 +177,13 @@ mod tests {
 
     #[test]
     fn a_permit_grows_and_shrinks_within_its_budget() {
-        let budget = Budget::new(10);
+        let budget = Budget::new(REQUEST_BYTES, 10);
         let mut permit = budget.empty_permit();
         assert!(permit.try_grow(7) && !permit.try_grow(4));
         assert!(permit.shrink_to(2) && !permit.shrink_to(5));
         assert_eq!((permit.amount(), budget.available()), (2, 8));
+        assert!(permit.resize(10).is_ok() && permit.resize(11).is_err() && permit.resize(1).is_ok());
+        assert_eq!(budget.used(), 1);
         drop(permit);
         assert_eq!(budget.available(), 10);
     }

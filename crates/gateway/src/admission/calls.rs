@@ -16,7 +16,7 @@ const FEW_CALLS: usize = 16;
 
 /// Counts one call until it is dropped.
 pub(crate) struct CallPermit<'a> {
-    _permit: Permit,
+    permit: Permit,
     connection: Option<&'a Arc<Connection>>,
 }
 
@@ -28,9 +28,9 @@ pub(crate) fn for_connection(
     let budget = permit.budget();
     let (in_flight_max, available) = (budget.capacity(), budget.available());
     let own = connection.map_or(0, |connection| connection.calls.fetch_add(1, Relaxed) + 1);
-    let permit = CallPermit { _permit: permit, connection };
+    let permit = CallPermit { permit, connection };
     if available < in_flight_max / RESERVED_SHARE * own.min(FEW_CALLS) / FEW_CALLS {
-        Err(Refusal::ShareOfCallsUsed { in_flight_max })
+        Err(Refusal::ShareOfCallsUsed(permit.permit.budget().refuse()))
     } else {
         Ok(permit)
     }
@@ -48,10 +48,11 @@ impl Drop for CallPermit<'_> {
 mod tests {
     use super::*;
     use crate::admission::budget::Budget;
+    use crate::limit::CALLS;
 
     #[test]
     fn a_greedy_connection_leaves_calls_to_others_and_to_renewals() {
-        let budget = Budget::new(1_024);
+        let budget = Budget::new(CALLS, 1_024);
         let [greedy, light] = [(); 2].map(|()| Arc::new(Connection::new(None, None)));
         let all = |connection| -> Vec<_> {
             std::iter::from_fn(|| for_connection(budget.try_acquire(1)?, connection).ok()).collect()
@@ -64,7 +65,7 @@ mod tests {
 
     #[test]
     fn many_busy_connections_leave_calls_to_a_lighter_one() {
-        let budget = Budget::new(4_096);
+        let budget = Budget::new(CALLS, 4_096);
         let connections: Vec<_> = (0..=400).map(|_| Arc::new(Connection::new(None, None))).collect();
         let call = |connection| for_connection(budget.try_acquire(1)?, Some(connection)).ok();
         let held: Vec<_> = connections[1..].iter().cycle().take(400 * 15).filter_map(call).collect();

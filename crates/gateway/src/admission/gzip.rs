@@ -149,7 +149,7 @@ impl Decompressor {
         if self.memory.try_grow(bytes) {
             return Ok(());
         }
-        Err(Refusal::RequestBytesFull { bytes_max: self.memory.budget().capacity() })
+        Err(self.memory.budget().refuse().into())
     }
 }
 
@@ -190,6 +190,7 @@ pub(super) mod tests {
     use tonic::Code;
 
     use super::*;
+    use crate::limit::REQUEST_BYTES;
 
     const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
@@ -232,7 +233,7 @@ pub(super) mod tests {
                 sent.extend(if is_compressed { compressed(&message) } else { framed(0, &message) });
                 expected.extend(framed(0, &message));
             }
-            prop_assert_eq!(decompress(&sent, frame_bytes, &Budget::new(1 << 20)), (expected, None));
+            prop_assert_eq!(decompress(&sent, frame_bytes, &Budget::new(REQUEST_BYTES, 1 << 20)), (expected, None));
         }
     }
 
@@ -256,7 +257,7 @@ pub(super) mod tests {
             ("empty", framed(COMPRESSED, &[]), Code::Internal),
         ];
         for (what, sent, code) in table {
-            let (plain, error) = decompress(&sent, 100, &Budget::new(1 << 20));
+            let (plain, error) = decompress(&sent, 100, &Budget::new(REQUEST_BYTES, 1 << 20));
             assert_eq!(error, Some(code), "{what}");
             if let Some(([_, length @ ..], begun)) = plain.split_first_chunk::<MESSAGE_HEADER_BYTES>() {
                 assert!(begun.len() < u32::from_be_bytes(*length) as usize, "{what}");
@@ -267,6 +268,9 @@ pub(super) mod tests {
     #[test]
     fn compressed_bytes_count_while_they_arrive() {
         let incomplete = &framed(COMPRESSED, &[0; 2_000])[..1_001];
-        assert_eq!(decompress(incomplete, 100, &Budget::new(1_000)).1, Some(Code::ResourceExhausted));
+        assert_eq!(
+            decompress(incomplete, 100, &Budget::new(REQUEST_BYTES, 1_000)).1,
+            Some(Code::ResourceExhausted)
+        );
     }
 }

@@ -277,12 +277,13 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
+    use crate::limit::REQUEST_BYTES;
 
     #[tokio::test(start_paused = true)]
     async fn a_backlog_of_calls_comes_in_short_turns_with_its_age() {
         let sent: Vec<u8> = (0..100_000u32).flat_map(u32::to_le_bytes).collect();
         // Less than the backlog, so that it is read ahead several times.
-        let budget = Budget::new(sent.len());
+        let budget = Budget::new(REQUEST_BYTES, sent.len());
         let (mut ingress, mut call) =
             (Ingress::new(&sent[..], budget.clone(), ReadGate::default()), [0; 256]);
         let (mut received, mut turns) = (Vec::new(), Vec::new());
@@ -307,7 +308,8 @@ mod tests {
     async fn large_requests_have_a_backlog_only_if_they_arrive_faster_than_they_are_read() {
         for (bytes_per_turn, has_backlog) in [(TURN_BYTES / 2, false), (TURN_BYTES * 2, true)] {
             let (mut client, socket) = tokio::io::duplex(READ_AHEAD_BYTES);
-            let mut ingress = Ingress::new(socket, Budget::new(READ_AHEAD_BYTES), ReadGate::default());
+            let mut ingress =
+                Ingress::new(socket, Budget::new(REQUEST_BYTES, READ_AHEAD_BYTES), ReadGate::default());
             for _ in 0..2 * BACKLOG_CALLS {
                 client.write_all(&vec![0; bytes_per_turn]).await.unwrap();
                 while ingress.read(&mut [0; CHUNK_BYTES]).now_or_never().is_some() {}

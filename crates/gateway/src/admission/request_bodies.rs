@@ -82,7 +82,7 @@ pub(crate) struct BodyLimiter<S> {
 
 impl<S> BodyLimiter<S> {
     pub(crate) fn new(service: S, budget: Budget, message_bytes_max: usize) -> Self {
-        let streams_budget = Budget::new(budget.capacity());
+        let streams_budget = budget.sibling();
         let long_messages = Arc::new(Semaphore::new(budget.capacity() - budget.capacity() / SHORT_SHARE));
         Self {
             service,
@@ -243,7 +243,7 @@ impl<B> BoundedBody<B> {
         if self.memory.try_grow(counted) {
             return Ok(());
         }
-        Err(Refusal::RequestBytesFull { bytes_max: self.memory.budget().capacity() })
+        Err(self.memory.budget().refuse().into())
     }
 }
 
@@ -372,6 +372,7 @@ mod tests {
 
     use super::*;
     use crate::admission::gzip::tests::compressed;
+    use crate::limit::REQUEST_BYTES;
 
     type Parts = futures::stream::Iter<std::vec::IntoIter<Result<Frame<Bytes>, Status>>>;
 
@@ -382,7 +383,7 @@ mod tests {
 
     #[tokio::test]
     async fn bodies_share_a_budget_until_they_are_read() {
-        let budget = Budget::new(10);
+        let budget = Budget::new(REQUEST_BYTES, 10);
         let mut first = body(&[4, 4], &budget);
         while first.frame().await.is_some() {}
         let mut second = body(&[2, 1], &budget);
@@ -424,7 +425,7 @@ mod tests {
     #[tokio::test]
     async fn streams_and_calls_have_separate_budgets() {
         const BYTES_MAX: usize = 100;
-        let mut limiter = BodyLimiter::new(Echo, Budget::new(BYTES_MAX), usize::MAX);
+        let mut limiter = BodyLimiter::new(Echo, Budget::new(REQUEST_BYTES, BYTES_MAX), usize::MAX);
         let mut sent = Vec::new();
         for path in [access::WRITE_STREAM, "/evenkeel.v1.Records/Put"] {
             let mut body = received(&mut limiter, path, [vec![0; BYTES_MAX], Vec::new()]);
@@ -480,7 +481,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn stream_messages_count_and_time_out_separately() {
-        let budget = Budget::new(14);
+        let budget = Budget::new(REQUEST_BYTES, 14);
         let mut stream = stream_of_messages(&budget, futures::stream::iter(Vec::new()));
         assert!(stream.frame().await.unwrap().is_ok());
         assert!(budget.try_acquire(5).is_none() && budget.try_acquire(4).is_some());
@@ -502,7 +503,7 @@ mod tests {
         let message = StreamedWrites { writes: vec![write; WRITES] }.encode_to_vec();
         let message = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
         let counted = message.len() + 2 * WRITES * PART_BYTES;
-        let budget = Budget::new(counted);
+        let budget = Budget::new(REQUEST_BYTES, counted);
         // Wherever the message is cut.
         let parts: Vec<_> = message.chunks(999).map(|part| Ok(Frame::data(part.to_vec().into()))).collect();
         let frames = parts.len();
@@ -518,7 +519,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_stream_between_two_messages_may_be_silent() {
-        let budget = Budget::new(100);
+        let budget = Budget::new(REQUEST_BYTES, 100);
         let rest = vec![Ok(Frame::data(Bytes::from_static(&[5, 1, 2, 3, 4, 5])))];
         let mut stream = stream_of_messages(&budget, futures::stream::iter(rest));
         for _ in 0..3 {
@@ -531,7 +532,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_long_messages_queue() {
         for frees_memory in [true, false] {
-            let mut limiter = BodyLimiter::new(Echo, Budget::new(32 << 20), usize::MAX);
+            let mut limiter = BodyLimiter::new(Echo, Budget::new(REQUEST_BYTES, 32 << 20), usize::MAX);
             let mut streams = [8, 8, 8, 8, 2].map(|mebibytes: u32| {
                 let length = (mebibytes << 20) - MESSAGE_HEADER_BYTES as u32;
                 let mut begun = [&[0][..], &length.to_be_bytes(), &vec![0; length as usize]].concat();
@@ -563,7 +564,7 @@ mod tests {
         let message = Bytes::from(message);
         let frame = |number| message.slice(number * FRAME_BYTES..(number + 1) * FRAME_BYTES);
         let frames: [Bytes; MESSAGE_BYTES / FRAME_BYTES] = std::array::from_fn(frame);
-        let mut limiter = BodyLimiter::new(Echo, Budget::new(8 * MESSAGE_BYTES), usize::MAX);
+        let mut limiter = BodyLimiter::new(Echo, Budget::new(REQUEST_BYTES, 8 * MESSAGE_BYTES), usize::MAX);
         let mut streams: Vec<_> =
             (0..16).map(|_| received(&mut limiter, access::WRITE_STREAM, frames.clone())).collect();
         while !streams.is_empty() {
@@ -585,7 +586,7 @@ mod tests {
             Ok::<_, Status>(Frame::data(Bytes::from(vec![0; PROGRESS_BYTES_MIN / 8])))
         });
         let body = StreamBody::new(frames.chain(futures::stream::pending()).boxed());
-        let mut body = BoundedBody::new(body, &Budget::new(FRAMES * PROGRESS_BYTES_MIN), None);
+        let mut body = BoundedBody::new(body, &Budget::new(REQUEST_BYTES, FRAMES * PROGRESS_BYTES_MIN), None);
         for _ in 0..FRAMES {
             assert!(body.frame().await.unwrap().is_ok());
         }
@@ -615,7 +616,7 @@ mod tests {
         ];
         for (path, sent, budget, code) in table {
             assert!(sent.len() < budget / 10);
-            let mut limiter = BodyLimiter::new(Echo, Budget::new(budget), 4 << 20);
+            let mut limiter = BodyLimiter::new(Echo, Budget::new(REQUEST_BYTES, budget), 4 << 20);
             let refused = compressed_request(&mut limiter, path, sent).collect().await.unwrap_err();
             assert_eq!(refused.code(), code, "{path}: {refused}");
         }
@@ -625,7 +626,8 @@ mod tests {
     async fn a_compressed_stream_holds_one_message_at_a_time_and_may_be_silent() {
         const MESSAGES: usize = 8;
         const MESSAGE_BYTES: usize = 512 << 10;
-        let mut limiter = BodyLimiter::new(Echo, Budget::new(2 * MESSAGE_BYTES), MESSAGE_BYTES);
+        let mut limiter =
+            BodyLimiter::new(Echo, Budget::new(REQUEST_BYTES, 2 * MESSAGE_BYTES), MESSAGE_BYTES);
         let sent = compressed(&vec![0; MESSAGE_BYTES]).repeat(MESSAGES);
         let mut stream = compressed_request(&mut limiter, access::WRITE_STREAM, sent);
         let mut bytes = 0;
@@ -639,7 +641,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_body_that_does_not_end_in_time_fails() {
         let silent = StreamBody::new(futures::stream::pending::<Result<Frame<Bytes>, Status>>());
-        let mut silent = BoundedBody::new(silent, &Budget::new(1), None);
+        let mut silent = BoundedBody::new(silent, &Budget::new(REQUEST_BYTES, 1), None);
         assert_eq!(silent.frame().await.unwrap().unwrap_err().code(), Code::DeadlineExceeded);
     }
 }

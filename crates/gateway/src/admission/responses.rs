@@ -28,13 +28,9 @@ const REQUEST_BYTES: usize = 8 << 10;
 
 /// The budget for large responses; clones share it.
 #[derive(Clone)]
-pub(crate) struct ResponseBudget(Budget);
+pub(crate) struct ResponseBudget(pub(crate) Budget);
 
 impl ResponseBudget {
-    pub(crate) fn new(bytes_max: usize) -> Self {
-        Self(Budget::new(bytes_max))
-    }
-
     /// The permit that a response of this size has to hold; `None` if it is small. An HTTP/1 connection has
     /// only one response at a time and need not be named.
     pub(crate) fn try_acquire(
@@ -46,13 +42,12 @@ impl ResponseBudget {
             return Ok(None);
         }
         let bytes = bytes + REQUEST_BYTES;
-        let full = Refusal::ResponseBytesFull { bytes_max: self.0.capacity() };
-        let Some(permit) = self.0.try_acquire(bytes) else { return Err(full) };
+        let permit = self.0.acquire(bytes)?;
         let add = |connection: &Arc<Connection>| connection.unsent_bytes.fetch_add(bytes, Ordering::Relaxed);
         let held_before = connection.as_ref().map_or(0, add);
         let part = ResponsePermit { permit, connection };
         if held_before + bytes > self.0.available() {
-            return Err(full);
+            return Err(self.0.refuse().into());
         }
         Ok(Some(Arc::new(part)))
     }
@@ -118,7 +113,7 @@ mod tests {
     #[test]
     fn a_connection_holds_no_more_than_it_leaves() {
         for bytes in [SMALL_BYTES_MAX + 1, 64 << 10] {
-            let responses = ResponseBudget::new(BUDGET_BYTES);
+            let responses = ResponseBudget(Budget::new(crate::limit::RESPONSE_BYTES, BUDGET_BYTES));
             let most = [2, 4, 8].map(|part| BUDGET_BYTES / part / (bytes + REQUEST_BYTES));
             let mut held = Vec::new();
             for most in most {
@@ -131,9 +126,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_large_response_holds_its_permit_until_dropped() {
-        let (responses, connection) = (ResponseBudget::new(BUDGET_BYTES), connection());
+        let (responses, connection) =
+            (ResponseBudget(Budget::new(crate::limit::RESPONSE_BYTES, BUDGET_BYTES)), connection());
         let acquire = |bytes| responses.try_acquire(bytes, connection.clone());
-        let full = Some(Refusal::ResponseBytesFull { bytes_max: BUDGET_BYTES });
+        let full = Some(Refusal::Full(responses.0.refuse()));
         let held = acquire(LARGEST).unwrap();
         let (_, (), extensions) = with_permit(Response::new(()), held).into_parts();
         let mut response = http::Response::new(Body::new(Full::from("large")));

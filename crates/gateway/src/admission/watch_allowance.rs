@@ -16,7 +16,8 @@ use tokio::time::Instant;
 
 use super::budget::{Budget, Permit};
 
-const BYTES_MIN: usize = 8 << 10;
+/// Every watch may have messages of this size.
+pub(crate) const BYTES_MIN: usize = 8 << 10;
 /// Enough for one write of the largest value that is allowed by default.
 const BYTES_MAX: usize = 2 << 20;
 /// Messages of one watch in memory: one arrives, two wait, one is on its way.
@@ -30,6 +31,11 @@ const PART_IN_USE: usize = 16;
 const UNUSED_MAX: Duration = Duration::from_secs(5);
 /// Changes that follow each other this closely might as well share a message.
 const IN_A_ROW: Duration = Duration::from_millis(10);
+
+/// The bytes that a decoded message takes.
+pub(crate) fn size(message: &WatchResponse) -> usize {
+    message.encoded_len() + message.events.len() * size_of::<WatchEvent>()
+}
 
 /// The message size that one partition's watch has reserved memory for.
 pub(crate) struct WatchAllowance {
@@ -62,7 +68,7 @@ impl WatchAllowance {
 
     /// Adapts to a message that has arrived. Returns whether the allowance changed.
     pub(crate) fn adapt_to(&mut self, message: &WatchResponse, now: Instant) -> bool {
-        let bytes = message.encoded_len() + message.events.len() * size_of::<WatchEvent>();
+        let bytes = size(message);
         if bytes > self.bytes / PART_IN_USE {
             let are_many = message.events.len() > 1 || now < self.used_at + IN_A_ROW;
             (self.used_at, self.unused) = (now, 0);
@@ -102,6 +108,7 @@ mod tests {
     use evenkeel_protocol::v2::Record;
 
     use super::*;
+    use crate::limit::RESPONSE_BYTES;
 
     const KIB: u64 = 1 << 10;
     const BUDGET_BYTES: usize = 96 << 20;
@@ -121,7 +128,7 @@ mod tests {
 
     #[test]
     fn later_watchers_get_smaller_allowances() {
-        let (budget, now) = (Budget::new(BUDGET_BYTES), Instant::now());
+        let (budget, now) = (Budget::new(RESPONSE_BYTES, BUDGET_BYTES), Instant::now());
         let all: Vec<_> = (0..1_000).map(|_| far_behind(&budget, now)).collect();
         assert_eq!((all[0].bytes(), all[999].bytes()), (256 * KIB, 8 * KIB));
         let beyond_least: usize = all.iter().map(|one| (one.bytes - BYTES_MIN) * MESSAGES_MAX).sum();
@@ -142,7 +149,7 @@ mod tests {
             (0, 9 * KIB, 8 * KIB),
         ];
         for (budget, change, allowed) in table {
-            let mut allowance = WatchAllowance::new(&Budget::new(budget), Instant::now());
+            let mut allowance = WatchAllowance::new(&Budget::new(RESPONSE_BYTES, budget), Instant::now());
             assert_eq!(allowance.grow_for(change, Instant::now()), allowed > 8 * KIB, "{change} in {budget}");
             assert_eq!(allowance.bytes(), allowed, "{change} in {budget}");
         }
@@ -150,7 +157,7 @@ mod tests {
 
     #[test]
     fn only_bursts_of_full_messages_grow_an_allowance() {
-        let (budget, now) = (Budget::new(BUDGET_BYTES), Instant::now());
+        let (budget, now) = (Budget::new(RESPONSE_BYTES, BUDGET_BYTES), Instant::now());
         let (mut allowance, change) = (WatchAllowance::new(&budget, now), message(1, 4 * KIB));
         assert!(!allowance.adapt_to(&change, now + 2 * IN_A_ROW));
         assert!(!allowance.adapt_to(&change, now + 4 * IN_A_ROW));
@@ -160,7 +167,7 @@ mod tests {
 
     #[test]
     fn an_unused_allowance_shrinks() {
-        let (budget, now) = (Budget::new(BUDGET_BYTES), Instant::now());
+        let (budget, now) = (Budget::new(RESPONSE_BYTES, BUDGET_BYTES), Instant::now());
         let (mut allowance, small, large) = (far_behind(&budget, now), message(1, 10), message(1, 100 * KIB));
         assert!((0..100).all(|_| !allowance.adapt_to(&small, now + UNUSED_MAX / 2)));
         assert!(!allowance.adapt_to(&large, now + UNUSED_MAX));

@@ -116,6 +116,7 @@ async fn startup(State(state): State<SharedState>) -> Health {
 impl HttpState {
     /// The gateway's metrics in Prometheus's text format, without those of the process.
     pub(crate) fn metrics(&self) -> String {
+        self.router.usage.export();
         let topology = self.topology.borrow().clone();
         let zeebes = zeebe_balance::render(&topology) + &self.rebalancer.zeebe_metrics();
         metric_definitions::render(&self.prometheus) + &zeebes

@@ -1,7 +1,5 @@
 //! The middleware that records operator actions in the audit log, and the route that shows the log.
 
-use std::sync::Arc;
-
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -10,8 +8,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use evenkeel_api::audit::AuditLog;
 use evenkeel_api::problem::Cause;
-use evenkeel_controller::audit::{ACTIONS_MAX, Audit, ENTRIES_KEPT_MAX, Entry, REFUSED_WAIT, STORED_WAIT};
-use tokio::sync::OwnedSemaphorePermit;
+use evenkeel_controller::audit::{Audit, ENTRIES_KEPT_MAX, Entry, REFUSED_WAIT, STORED_WAIT};
 
 use super::actuator;
 use super::errors::{BAD_REQUEST, ErrorDetail, STORE_ERRORS, in_format_of_path, problem, store_failed};
@@ -19,7 +16,8 @@ use super::operation::{Operation, get, integer_from};
 use super::query::Parameters;
 use super::rebalance::{REBALANCE_PATH, REBALANCE_STATUS};
 use super::rules::{Action, Rules};
-use super::state::SharedState;
+use super::state::{HttpState, SharedState};
+use crate::admission::budget::Permit;
 use crate::refusals::Refusal;
 
 const LIMIT_DEFAULT: usize = 100;
@@ -71,12 +69,15 @@ pub(super) struct Subject {
 }
 
 /// Runs an operator action, and records it.
-pub(super) async fn record(audit: Audit, action: Action, request: Request<Body>, next: Next) -> Response {
-    let (uri, actions) = (request.uri().clone(), audit.actions.clone());
-    let Ok(permit) = Arc::clone(&audit.permits).try_acquire_owned() else {
-        let detail = format!(
-            "{ACTIONS_MAX} operator actions are in flight, so this one was not started; retry when some have finished"
-        );
+pub(super) async fn record(
+    state: &HttpState,
+    action: Action,
+    request: Request<Body>,
+    next: Next,
+) -> Response {
+    let (uri, audit) = (request.uri().clone(), state.audit.clone());
+    let Some(permit) = state.permits.actions.try_acquire(1) else {
+        let detail = format!("this action was not started: {}", state.permits.actions.refuse());
         if (request.method(), uri.path()) == (&Method::POST, actuator::REBALANCE_PATH) {
             tracing::warn!("rebalance refused: {detail}");
             return actuator::rebalance_refused();
@@ -84,7 +85,7 @@ pub(super) async fn record(audit: Audit, action: Action, request: Request<Body>,
         return in_format_of_path(StatusCode::SERVICE_UNAVAILABLE, &uri, detail, Cause::default());
     };
     // If the client disconnects, this future is dropped, but the action runs to its end.
-    let task = actions.spawn(run_and_record(audit, permit, action, request, next));
+    let task = state.audit.actions.spawn(run_and_record(audit, permit, action, request, next));
     task.await.unwrap_or_else(|_| {
         let detail = "the gateway failed during this request, and its log says why; check what was done before you retry";
         in_format_of_path(StatusCode::INTERNAL_SERVER_ERROR, &uri, detail.to_owned(), Cause::default())
@@ -93,7 +94,7 @@ pub(super) async fn record(audit: Audit, action: Action, request: Request<Body>,
 
 async fn run_and_record(
     audit: Audit,
-    _permit: OwnedSemaphorePermit,
+    _permit: Permit,
     action: Action,
     request: Request<Body>,
     next: Next,
@@ -158,11 +159,11 @@ mod tests {
             let request = Request::put("/ESCManager/internal/ownership/pause").body(Body::empty());
             api.call(request.unwrap())
         };
-        let mut pending: FuturesUnordered<_> = (0..=ACTIONS_MAX).map(pause).collect();
+        let mut pending: FuturesUnordered<_> = (0..=crate::http::state::ACTIONS_MAX).map(pause).collect();
         let first = pending.next().await.unwrap().unwrap();
         assert_eq!(first.status(), StatusCode::SERVICE_UNAVAILABLE);
         let detail = first.extensions().get::<ErrorDetail>().unwrap();
-        assert!(detail.0.contains("256 operator actions are in flight"), "{}", detail.0);
+        assert!(detail.0.contains("256 operator actions in flight"), "{}", detail.0);
 
         let request = Request::post("/actuator/rebalance").body(Body::empty());
         let refused = gateway.monitoring().call(request.unwrap()).await.unwrap();

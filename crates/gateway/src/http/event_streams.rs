@@ -46,7 +46,8 @@ pub(super) fn adapt(mut operation: Operation) -> Operation {
         events.description = format!("{}. {DESCRIPTION}", events.description.trim_end_matches('.'));
         let unbuffered = operation::header(one_of(&["no"]), "With events: proxies must not buffer them");
         events.headers.insert("X-Accel-Buffering".to_owned(), unbuffered.into());
-        operation.handler = operation.handler.map(|handler| handler.route_layer(from_fn(respond)));
+        let layer = from_fn(|request: Request, next: Next| respond(request, |request| next.run(request)));
+        operation.handler = operation.handler.map(|handler| handler.route_layer(layer));
     }
     operation
 }
@@ -67,10 +68,14 @@ fn elements(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str>
     values.flat_map(|value| value.split(',')).map(str::trim)
 }
 
-async fn respond(request: Request, next: Next) -> Response {
+/// Adapts the response of `handle` to the client.
+pub(super) async fn respond<F: Future<Output = Response>>(
+    request: Request,
+    handle: impl FnOnce(Request) -> F,
+) -> Response {
     let is_event_source = is_event_source(request.headers());
     let last_id = request.headers().get(LAST_EVENT_ID).cloned();
-    let mut response = next.run(request).await;
+    let mut response = handle(request).await;
     if is_event_source && TRANSIENT.contains(&response.status()) {
         response = as_event(response, last_id).await;
     }

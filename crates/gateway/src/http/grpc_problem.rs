@@ -71,6 +71,7 @@ mod tests {
     use evenkeel_protocol::v1::RequestId;
 
     use super::*;
+    use crate::limit::{CALLS, Full};
     use crate::refusals::Refusal;
 
     #[test]
@@ -91,7 +92,7 @@ mod tests {
                 "POSITION_NOT_AVAILABLE",
                 false,
             ),
-            (Refusal::TooManyInFlight { in_flight_max: 1 }, 429, "TOO_MANY_IN_FLIGHT", true),
+            (Refusal::Full(Full { limit: CALLS, capacity: 1 }), 429, "TOO_MANY_IN_FLIGHT", true),
             (Refusal::NoTopology, 503, "NO_TOPOLOGY", true),
             (Refusal::Superseded { last_sequence: 2 }, 409, "SUPERSEDED", false),
             (Refusal::RequestIdReused, 409, "REQUEST_ID_REUSED", false),

@@ -41,6 +41,7 @@ mod query;
 mod rebalance;
 mod reconnects;
 mod records;
+pub(crate) mod reserve;
 mod restart_risk;
 mod routes;
 mod rules;

@@ -9,7 +9,6 @@ use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use evenkeel_api::Open;
 use evenkeel_api::problem::Cause;
-use evenkeel_controller::audit::Audit;
 use evenkeel_server::http::{IntentPolicy, Unsupported, with_errors, with_intent_check};
 use evenkeel_server::traces::TraceLayer;
 use evenkeel_transport::{Need, Role};
@@ -19,7 +18,7 @@ use super::errors::{ErrorDetail, in_format_of_path, problem};
 use super::openapi::{self, Section};
 use super::operation::{Operation, Port, get};
 use super::rules::{Action, Rules, first_parameter};
-use super::state::HttpState;
+use super::state::{HttpState, SharedState};
 use super::{
     activity, actuator, audit, brokers, caller, changes, console, esc, event_streams, exporting, health,
     misplaced, openapi_page, partitions, pools, rebalance, records, restart_risk, topology, verify,
@@ -131,7 +130,7 @@ pub(crate) fn monitoring_routes(state: HttpState) -> Router {
 
 /// `error` formats the errors that no handler produces, such as an unknown path.
 fn router(port: Port, state: HttpState, error: fn(StatusCode, &Uri, String) -> Response) -> Router {
-    let mut routes = Router::new();
+    let (mut routes, state) = (Router::new(), Arc::new(state));
     for operation in sections().into_iter().flat_map(|section| section.operations) {
         if let Some(handler) = operation.handler.filter(|_| operation.ports.contains(&port)) {
             // Zeebe's manual ends these paths with a slash.
@@ -144,8 +143,8 @@ fn router(port: Port, state: HttpState, error: fn(StatusCode, &Uri, String) -> R
     with_errors(with_intent_check(routes, INTENT_POLICY), error)
         // Inside the audit layer, which runs the handler in a task of its own.
         .layer(TraceLayer::new(trace_name))
-        .layer(from_fn_with_state(state.audit.clone(), audited))
-        .with_state(Arc::new(state))
+        .layer(from_fn_with_state(Arc::clone(&state), audited))
+        .with_state(state)
 }
 
 /// The rules of a request's route, and its first path parameter.
@@ -169,9 +168,9 @@ pub(super) fn action(method: &Method, uri: &Uri) -> Option<Action> {
 }
 
 /// Wraps all routes, inside authentication.
-async fn audited(State(log): State<Audit>, request: axum::extract::Request, next: Next) -> Response {
+async fn audited(State(state): State<SharedState>, request: axum::extract::Request, next: Next) -> Response {
     match action(request.method(), request.uri()) {
-        Some(action) => audit::record(log, action, request, next).await,
+        Some(action) => audit::record(&state, action, request, next).await,
         None => next.run(request).await,
     }
 }

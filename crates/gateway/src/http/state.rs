@@ -16,6 +16,9 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::activity::ActivityLog;
+use crate::admission::budget::Budget;
+use crate::admission::usage::Usage;
+use crate::limit;
 use crate::pools::PoolsService;
 use crate::records::colocations::Colocations;
 use crate::records::router::Router as RecordsRouter;
@@ -24,7 +27,9 @@ use crate::topology::leaderships::Leaderships;
 use crate::verdict::Verdicts;
 
 /// The most topology event streams that are open at once.
-pub(super) const TOPOLOGY_STREAMS_MAX: usize = 64;
+const TOPOLOGY_STREAMS_MAX: usize = 64;
+/// The most operator actions in flight. They continue when a client disconnects, so connections do not bound them.
+pub(super) const ACTIONS_MAX: usize = 256;
 /// The most partitions that one gateway verifies at once. Each reads all of its records on every replica.
 pub(super) const VERIFICATIONS_MAX: usize = 4;
 
@@ -70,14 +75,16 @@ pub(crate) struct LastChange {
 /// Concurrency limits of long-running requests.
 #[derive(Clone, Debug)]
 pub(crate) struct Permits {
-    pub(super) topology_streams: Arc<Semaphore>,
+    pub(super) topology_streams: Budget,
+    pub(super) actions: Budget,
     pub(super) verifications: Arc<Semaphore>,
 }
 
-impl Default for Permits {
-    fn default() -> Self {
+impl Permits {
+    pub(crate) fn new(usage: &Usage) -> Self {
         Self {
-            topology_streams: Arc::new(Semaphore::new(TOPOLOGY_STREAMS_MAX)),
+            topology_streams: usage.budget(limit::TOPOLOGY_STREAMS, TOPOLOGY_STREAMS_MAX),
+            actions: usage.budget(limit::OPERATOR_ACTIONS, ACTIONS_MAX),
             verifications: Arc::new(Semaphore::new(VERIFICATIONS_MAX)),
         }
     }

@@ -9,7 +9,6 @@
 //! stream costs the same under any load, and a slow reader gets fewer events.
 
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
@@ -22,14 +21,15 @@ use evenkeel_api::topology::{ClusterChanges, ClusterSnapshot, Topology};
 use evenkeel_cluster::topology::SharedTopology;
 use evenkeel_controller::balance;
 use futures::Stream;
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::cluster_json::{snapshot, zeebe_topology};
 use super::errors::{UNAVAILABLE, problem_with};
 use super::operation::{Operation, get};
-use super::state::{SharedState, TOPOLOGY_STREAMS_MAX};
+use super::state::SharedState;
+use crate::admission::budget::Permit;
 use crate::verdict::Verdicts;
 
 /// The shortest time between two events of a stream.
@@ -59,9 +59,8 @@ async fn show(State(state): State<SharedState>) -> Json<Topology> {
 }
 
 async fn events(State(state): State<SharedState>, uri: Uri) -> Response {
-    let Ok(_permit) = Arc::clone(&state.permits.topology_streams).try_acquire_owned() else {
-        let detail =
-            format!("{TOPOLOGY_STREAMS_MAX} topology streams are open already; close some, or retry later");
+    let Some(_permit) = state.permits.topology_streams.try_acquire(1) else {
+        let detail = state.permits.topology_streams.refuse().to_string();
         return problem_with(StatusCode::SERVICE_UNAVAILABLE, &uri, detail, Reason::TooMany);
     };
     let (topology, stopping) = (state.topology.clone(), state.stopping.clone());
@@ -75,7 +74,7 @@ struct TopologyStream {
     /// The cluster as the client knows it.
     sent: Option<ClusterSnapshot>,
     stopping: CancellationToken,
-    _permit: OwnedSemaphorePermit,
+    _permit: Permit,
 }
 
 impl TopologyStream {

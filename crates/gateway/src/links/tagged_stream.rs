@@ -355,6 +355,7 @@ mod tests {
 
     use super::*;
     use crate::admission::budget::Budget;
+    use crate::limit::REQUEST_BYTES;
     use crate::links::write_stream::Writes;
 
     const CLIENT: Origin = Origin::Connection(1);
@@ -457,7 +458,7 @@ mod tests {
     #[tokio::test]
     async fn abandoned_requests_are_dropped_unsent() {
         let (stream, mut frames) = open::<Writes>();
-        let budget = Budget::new(20 * FRAME_BYTES_MAX);
+        let budget = Budget::new(REQUEST_BYTES, 20 * FRAME_BYTES_MAX);
         let large =
             || (Write { command: budget.try_charge(vec![0; FRAME_BYTES_MAX]).unwrap(), ..write(1, 0).0 }, 1);
         let mut given_up: Vec<_> = (0..20).map(|_| stream.send(large(), CLIENT, soon()).unwrap()).collect();

@@ -60,7 +60,7 @@ impl Settings for Options {
             "limits.slow_watcher_timeout",
             "How long a watcher may leave changes unread before its watch is ended",
         ),
-        ("limits.connections_max", "gRPC connections open at once; more wait to be accepted"),
+        ("limits.connections_max", "Connections open at once, for gRPC and for the HTTP API each"),
         (
             "limits.memory_bytes_max",
             "Memory that this process may use, from which it sizes its queues; 0: what the system allows",

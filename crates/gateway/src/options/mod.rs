@@ -141,7 +141,7 @@ pub struct LimitOptions {
     /// How long a watcher may leave waiting changes unread before its watch is ended.
     #[serde(with = "evenkeel_input::serde_duration")]
     pub slow_watcher_timeout: Duration,
-    /// Most gRPC connections open at once.
+    /// Most connections open at once, for gRPC and for the HTTP API each.
     pub connections_max: i64,
     /// Memory that the process may use; 0 for what the system allows.
     pub memory_bytes_max: i64,

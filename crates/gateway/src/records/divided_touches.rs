@@ -39,8 +39,7 @@ pub(super) async fn write(router: &Router, partition: PartitionId, batch: Write)
         let written = router.write(partition, batch).await;
         return if is_parted(&written) { Err(Refusal::Misrouted) } else { written };
     }
-    let _copy = (router.call_bytes.try_acquire(batch.operations.iter().map(Message::encoded_len).sum()))
-        .ok_or(Refusal::BytesInFlightFull { bytes_max: router.call_bytes.capacity() })?;
+    let _copy = router.call_bytes.acquire(batch.operations.iter().map(Message::encoded_len).sum())?;
     let mut unsent: Vec<usize> = (0..batch.operations.len()).collect();
     if has_one_owner(router, &batch) {
         let whole = router.write(partition, part(&batch, &unsent, batch.request_id)).await;

@@ -232,7 +232,7 @@ impl RecordsService {
         // A slice would keep the whole request in memory.
         let key = Bytes::copy_from_slice(&key);
         let watch = WatchRequest { key: key.clone(), ..WatchRequest::default() };
-        let (_, changes) = self.changes(rights, watch, false, connection.clone()).await?;
+        let (_, changes) = self.changes(rights, watch, false, connection.clone(), None).await?;
         if !any_record {
             self.router.require_v0_5(Instant::now() + self.router.park_timeout).await?;
         }

@@ -37,6 +37,8 @@ mod streamed_writes;
 mod unread_backlog;
 pub(crate) mod watch;
 pub(crate) mod watch_delivery;
+mod watch_feed;
 mod watch_order;
+mod watch_reader;
 mod watch_request;
 pub(crate) mod writes;

@@ -23,6 +23,7 @@ use evenkeel_protocol::v2::WatchResponse;
 use evenkeel_protocol::{ClusterUuid, NodeId, PartitionId};
 use evenkeel_server::http::MemoryPermit;
 use evenkeel_transport::Connection;
+use futures::{Stream, stream};
 use tokio::time::{Instant, timeout};
 
 use super::cluster_identity::{check_cluster, set_revision};
@@ -34,7 +35,7 @@ use crate::links::broker_watch::BrokerWatch;
 use crate::refusals::Refusal;
 
 /// A watch ends if its partition could not be watched anywhere for this long. The client may resume it.
-const UNWATCHABLE_MAX: Duration = Duration::from_secs(60);
+pub(super) const UNWATCHABLE_MAX: Duration = Duration::from_secs(60);
 /// It ends after this long if the client should try another gateway.
 const CUT_OFF_MAX: Duration = Duration::from_secs(2);
 /// A watch that has found no leader for this long begins at the last position that a replica has reported,
@@ -73,7 +74,7 @@ pub(super) struct PartitionWatch {
     /// Everything up to here has been delivered.
     after: Option<u64>,
     /// Whether the client has been sent any position.
-    has_reported: bool,
+    pub(super) has_reported: bool,
     /// Whether the client named no position.
     is_new: bool,
     /// The partition is a waiting child, and is not asked before it serves. `after` is its first position.
@@ -112,6 +113,17 @@ impl PartitionWatch {
             permit: None,
             replay: Replay::default(),
         }
+    }
+
+    /// Whether it has a stream from a broker.
+    pub(super) fn is_open(&self) -> bool {
+        self.open.is_some()
+    }
+
+    /// All reports, up to the first error.
+    pub(super) fn reports(self) -> impl Stream<Item = Result<Report, Refusal>> + Send {
+        // Boxed, or the future would have space for it twice.
+        stream::try_unfold(Box::new(self), |mut watch| async { Ok(Some((watch.next().await?, watch))) })
     }
 
     /// The next changes, from as many leaders as it takes. After an error the watch is over.

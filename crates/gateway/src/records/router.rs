@@ -23,7 +23,9 @@ use super::request_ids::Lanes;
 use crate::admission::budget::{Budget, Permit};
 use crate::admission::large_changes::LargeChanges;
 use crate::admission::stream_shares::{ALWAYS_FREE_SHARE, StreamedWritesPool};
+use crate::admission::usage::Usage;
 use crate::isolation::Isolation;
+use crate::limit::{self, Full};
 use crate::links::broker_links::BrokerLinks;
 use crate::memory::Memory;
 use crate::metric_definitions;
@@ -44,6 +46,9 @@ const OWNERS_PAUSE_MAX: Duration = Duration::from_millis(100);
 pub(crate) struct Router {
     /// The sizes of all budgets, including those that others manage.
     pub(crate) memory: Memory,
+    pub(crate) usage: Usage,
+    /// That of the data plane, for tasks that an HTTP request may start and gRPC calls then depend on.
+    pub(super) runtime: tokio::runtime::Handle,
     pub(crate) topology: watch::Receiver<SharedTopology>,
     pub(super) leader_changes: watch::Receiver<()>,
     pub(crate) links: BrokerLinks,
@@ -60,13 +65,17 @@ pub(crate) struct Router {
     pub(super) parked_of_streams: Budget,
     pub(super) parked_count: Gauge,
     /// Calls in flight.
-    in_flight: Budget,
+    pub(super) in_flight: Budget,
     pub(super) streamed: Arc<StreamedWritesPool>,
     /// Calls that wait for a leader. Smaller than `in_flight`, so that leaderless partitions cannot starve
     /// others.
     waiting: Budget,
     pub(super) large_changes: LargeChanges,
     pub(super) watch_messages: Budget,
+    /// Watches at the leaders: one for each feed, and spare ones for watchers that catch up.
+    pub(super) watch_feeds: Budget,
+    /// The bytes of feeds' updates that some watcher has yet to read.
+    pub(super) shared_changes: Budget,
     pub(crate) park_timeout: Duration,
     /// The newest rules of co-location that this gateway has seen, and their cluster. Partitions correct them.
     routing: RwLock<Option<(Option<ClusterUuid>, Arc<Routing>)>>,
@@ -87,9 +96,6 @@ impl KnownRules {
     }
 }
 
-/// As many calls wait for a leader as are allowed to.
-pub(crate) struct TooManyWaiters;
-
 impl Router {
     pub(crate) fn new(
         options: &Options,
@@ -102,6 +108,7 @@ impl Router {
         let in_flight_max = bound(options.routing.in_flight_max);
         // Whatever is parked is also in flight.
         let parked_bytes_max = bound(options.routing.parked_bytes_max).min(memory.calls);
+        let (usage, shared_bytes) = (Usage::default(), memory.changes / 4);
         Self {
             memory,
             isolation: Isolation::new(topology.clone()),
@@ -110,29 +117,28 @@ impl Router {
             topology,
             links,
             lanes: Lanes::default(),
-            call_bytes: Budget::new(memory.calls),
-            stream_bytes: Budget::new(memory.streams),
-            parked: Budget::new(parked_bytes_max),
-            parked_of_streams: Budget::new(parked_bytes_max),
+            call_bytes: usage.budget(limit::CALL_BYTES, memory.calls),
+            stream_bytes: usage.budget(limit::STREAM_BYTES, memory.streams),
+            parked: usage.budget(limit::PARKED_BYTES, parked_bytes_max),
+            parked_of_streams: usage.budget(limit::PARKED_STREAM_BYTES, parked_bytes_max),
             parked_count: metric_definitions::parked(),
-            in_flight: Budget::new(in_flight_max),
+            in_flight: usage.budget(limit::CALLS, in_flight_max),
             streamed: StreamedWritesPool::new(in_flight_max),
-            waiting: Budget::new(in_flight_max - in_flight_max / ALWAYS_FREE_SHARE),
-            large_changes: LargeChanges::new(memory.changes),
-            watch_messages: Budget::new(memory.watch_messages),
+            waiting: usage.budget(limit::WAITING_CALLS, in_flight_max - in_flight_max / ALWAYS_FREE_SHARE),
+            large_changes: LargeChanges::new(memory.changes - shared_bytes),
+            watch_messages: Budget::new(limit::RESPONSE_BYTES, memory.watch_messages),
+            watch_feeds: usage.budget(limit::WATCH_FEEDS, memory.watch_feeds),
+            shared_changes: Budget::new(limit::RESPONSE_BYTES, shared_bytes),
+            usage,
+            runtime: tokio::runtime::Handle::current(),
             park_timeout: options.routing.park_timeout,
             routing: RwLock::default(),
         }
     }
 
-    pub(crate) fn in_flight_max(&self) -> usize {
-        self.in_flight.capacity()
-    }
-
     /// A permit for one more call in flight.
     pub(crate) fn admit(&self) -> Result<Permit, Refusal> {
-        let in_flight_max = self.in_flight_max();
-        self.in_flight.try_acquire(1).ok_or(Refusal::TooManyInFlight { in_flight_max })
+        Ok(self.in_flight.acquire(1)?)
     }
 
     /// `None` until the cluster has one and a broker has reported it.
@@ -268,8 +274,8 @@ impl Router {
     }
 
     /// A permit to wait for the partition's leader; `None` if the partition needs none.
-    pub(crate) fn admit_waiter(&self, partition: PartitionId) -> Result<Option<Permit>, TooManyWaiters> {
-        is_bounded(partition).then(|| self.waiting.try_acquire(1).ok_or(TooManyWaiters)).transpose()
+    pub(crate) fn admit_waiter(&self, partition: PartitionId) -> Result<Option<Permit>, Full> {
+        is_bounded(partition).then(|| self.waiting.acquire(1)).transpose()
     }
 
     /// Whom to ask now, and who leads according to the published view.

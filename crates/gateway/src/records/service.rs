@@ -26,6 +26,7 @@ use super::fences::FenceChecker;
 use super::old_backups::OldBackups;
 use super::router::Router;
 use super::streamed_writes::StreamedWriteResults;
+use super::watch_feed::Feeds;
 use super::writes::Write;
 use super::{
     batch_reads, batch_routes, divided_touches, fences, list, routing_source, watch, watch_delivery,
@@ -42,6 +43,7 @@ use crate::admission::request_bodies::Gatekeeper;
 use crate::admission::responses::{ResponseBudget, connection_of, with_permit};
 use crate::admission::unread_streams::DropIfUnread;
 use crate::admission::watchers::Watchers;
+use crate::limit::{self, Full};
 use crate::options::{Limits, Options};
 use crate::refusals::Refusal;
 use crate::rights::{Authentication, Rights};
@@ -65,6 +67,7 @@ pub(crate) struct RecordsService {
     pub(super) fences: Box<dyn FenceChecker>,
     pub(super) limits: Limits,
     watchers: Watchers,
+    feeds: Feeds,
     pub(crate) responses: ResponseBudget,
     pages: PagePermits,
     write_streams: Budget,
@@ -85,8 +88,9 @@ impl RecordsService {
         stopping: CancellationToken,
     ) -> Self {
         let memory = router.memory;
-        let responses = ResponseBudget::new(memory.responses);
+        let responses = ResponseBudget(router.usage.budget(limit::RESPONSE_BYTES, memory.responses));
         Self {
+            write_streams: router.usage.budget(limit::WRITE_STREAMS, memory.write_streams),
             router,
             authentication,
             fences,
@@ -95,7 +99,7 @@ impl RecordsService {
             watchers,
             responses,
             pages: PagePermits::new(memory.pages),
-            write_streams: Budget::new(memory.write_streams),
+            feeds: Feeds::default(),
             slow_watcher_timeout: options.limits.slow_watcher_timeout,
             stopping,
             cutting: tokio::sync::Mutex::default(),
@@ -106,7 +110,7 @@ impl RecordsService {
     /// flight only once it is complete, so a client that merely begins requests keeps no permit from others.
     /// Watches have their own limit.
     pub(crate) fn gatekeeper(router: Arc<Router>) -> Gatekeeper {
-        let arrivals = Arrivals::new(router.in_flight_max());
+        let arrivals = Arrivals::new(&router.usage, router.in_flight.capacity());
         Arc::new(move |request| {
             if !access::is_bounded(request.uri().path()) {
                 return Ok(None);
@@ -309,12 +313,11 @@ impl RecordsService {
         // A stream has no end, so each of its writes has a deadline of its own.
         let deadline = Instant::now() + self.router.park_timeout;
         let is_optional = request.metadata().contains_key(evenkeel_protocol::OPTIONAL_STREAM);
-        let streams_max = self.write_streams.capacity();
-        // The other half is for imports and the like, which cannot fall back to calls.
-        if is_optional && self.write_streams.available() <= streams_max / 2 {
-            return Err(Refusal::TooManyWriteStreams { streams_max: streams_max / 2 }.into());
-        }
-        let open = self.write_streams.try_acquire(1).ok_or(Refusal::TooManyWriteStreams { streams_max })?;
+        // The client of an optional stream falls back to calls, so the limit does not count as reached.
+        let half = Full { limit: limit::WRITE_STREAMS, capacity: self.write_streams.capacity() / 2 };
+        let streams = &self.write_streams;
+        let open = if is_optional { streams.try_acquire_spare().ok_or(half) } else { streams.acquire(1) };
+        let open = open.map_err(Refusal::Full)?;
         self.router.partitions_count(deadline).await?;
         self.router.isolation.admit().await?;
         let (router, limits, stopping) = (Arc::clone(&self.router), self.limits, self.stopping.clone());
@@ -417,9 +420,11 @@ impl RecordsService {
         request: Request<WatchRequest>,
         narrows_new: bool,
     ) -> Result<(Vec<u32>, Response<WatchStream>), Status> {
-        let (_, extensions, request) = request.into_parts();
+        let (metadata, extensions, request) = request.into_parts();
+        let is_backup = metadata.contains_key(evenkeel_protocol::BACKUP);
+        let reserved = is_backup.then(|| self.watchers.reserve.try_acquire(1)).flatten();
         let (partitions, changes) =
-            self.changes(rights, request, narrows_new, extensions.get().cloned()).await?;
+            self.changes(rights, request, narrows_new, extensions.get().cloned(), reserved).await?;
         Ok((partitions, self.deliver(&extensions, changes)))
     }
 
@@ -444,6 +449,7 @@ impl RecordsService {
         request: WatchRequest,
         narrows_new: bool,
         connection: Option<Arc<Connection>>,
+        reserved: Option<Permit>,
     ) -> Result<(Vec<u32>, Messages<WatchResponse>), Refusal> {
         let is_of_key = !request.key.is_empty();
         let (watched, field) = if is_of_key { (&request.key, "key") } else { (&request.prefix, "prefix") };
@@ -454,10 +460,16 @@ impl RecordsService {
         let deadline = Instant::now() + self.router.park_timeout;
         // An HTTP/1 connection has only one watch at a time, so it shares its count with no other.
         let connection = connection.unwrap_or_else(|| Arc::new(Connection::new(None, None)));
-        let permit = self.watchers.admit()?;
+        let (permit, feeds, counted) = match reserved {
+            // A backup shares no feed, so that nothing about it depends on other watchers.
+            Some(permit) => (permit, Feeds::default(), None),
+            None => {
+                (self.watchers.admit()?, self.feeds.clone(), Some(self.watchers.partitions.empty_permit()))
+            }
+        };
         Box::pin(self.router.isolation.admit()).await?;
         let checked = Box::pin(watch_request::check(&self.router, request, narrows_new, deadline)).await?;
-        let watch = watch::Watch::open(&self.router, connection, &watched, checked, &self.watchers)?;
+        let watch = watch::Watch::open(&self.router, connection, &watched, checked, feeds, counted)?;
         let partitions = watch.partitions();
         // Released with the changes, even if the watcher was cut off and does not read even that.
         let held =
@@ -496,7 +508,12 @@ mod tests {
         }
     }
 
-    fn service(router: Arc<Router>, watchers: Watchers) -> RecordsService {
+    fn service(router: Arc<Router>) -> RecordsService {
+        let watchers = Watchers::new(
+            &router.usage,
+            10,
+            crate::memory::Memory { watched_partitions: 2, ..router.memory },
+        );
         let (options, stopping) = (Options::default(), CancellationToken::new());
         RecordsService::new(&options, router, Authentication::Off, Box::new(NoPools), watchers, stopping)
     }
@@ -505,7 +522,7 @@ mod tests {
     async fn reads_that_wait_do_not_keep_the_message_that_they_came_in() {
         let (_publish, topology) = watch::channel(led_by(0));
         let router = Router::unreachable(&contacts(), topology);
-        let service = service(router, Watchers::new(1, 1));
+        let service = service(router);
         let rights = Rights::without_authentication();
         let get = Bytes::from(GetRequest { key: "a".into(), ..Default::default() }.encode_to_vec());
         let mut waiting = pin!(service.get(&rights, Request::new(GetRequest::decode(get.clone()).unwrap())));
@@ -525,7 +542,7 @@ mod tests {
         let options = Options::default();
         let (_publish, topology) = watch::channel(Default::default());
         let router = Router::unreachable(&[], topology);
-        let service = service(router, Watchers::new(1, 1));
+        let service = service(router);
         let put = || {
             let put =
                 PutRequest { key: "a".into(), value: vec![0; VALUE_BYTES].into(), ..Default::default() };
@@ -549,12 +566,11 @@ mod tests {
     async fn watched_partitions_are_bounded() {
         let (_publish, topology) = watch::channel(led_by(0));
         let router = Router::unreachable(&contacts(), topology);
-        let watchers = Watchers::new(10, 2);
-        let service = service(router, watchers);
+        let service = service(router);
         let watch = || service.watch(Rights::without_authentication(), Request::new(WatchRequest::default()));
         let _open = (watch().await.unwrap(), watch().await.unwrap());
         let refused = watch().await.err().unwrap();
-        let expected = Refusal::TooManyWatchedPartitions { partitions_max: 2 };
+        let expected = Full { limit: limit::WATCHED_PARTITIONS, capacity: 2 };
         assert_eq!((refused.code(), refused.message()), (Code::ResourceExhausted, &*expected.to_string()));
     }
 }

@@ -245,7 +245,7 @@ where
                 self.backlog.set_timeout(timeout);
                 let tag = write.tag;
                 let started = if is_shed {
-                    Err(Refusal::ShareOfCallsUsed { in_flight_max: self.router.in_flight_max() })
+                    Err(Refusal::ShareOfCallsUsed(self.router.in_flight.refuse()))
                 } else if !timeout.is_zero() && waits_too_long(self.waited, timeout) {
                     Err(Refusal::GatewayOverloaded)
                 } else {
@@ -288,7 +288,7 @@ where
     /// Checks a write, takes its operations, and finds its leader.
     fn route(&self, write: &mut StreamedWrite, topology: &Topology, now: Instant) -> Result<Route, Refusal> {
         if self.load.must_refuse(|| write.encoded_len()) {
-            return Err(Refusal::BytesInFlightFull { bytes_max: self.router.stream_bytes.capacity() });
+            return Err(self.router.stream_bytes.refuse().into());
         }
         if let Some(ending) = self.ending {
             return Err(ending());
@@ -564,6 +564,7 @@ mod tests {
     use super::*;
     use crate::admission::budget::Budget;
     use crate::admission::stream_shares::{ALWAYS_FREE_SHARE, StreamedWritesPool};
+    use crate::limit::WRITE_STREAMS;
     use crate::options::Options;
     use crate::records::reads::tests::led_by;
     use crate::records::stream_load::{STREAM_BYTES_MAX, STREAM_BYTES_MIN};
@@ -571,7 +572,7 @@ mod tests {
     type Inbound = futures::channel::mpsc::UnboundedReceiver<Result<StreamedWrites, Status>>;
 
     fn results(router: &Arc<Router>, inbound: Inbound) -> StreamedWriteResults<Inbound> {
-        let open = Budget::new(1).empty_permit();
+        let open = Budget::new(WRITE_STREAMS, 1).empty_permit();
         let limits = Options::default().request_limits();
         StreamedWriteResults::new(
             Arc::clone(router),

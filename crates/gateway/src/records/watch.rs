@@ -1,7 +1,7 @@
-//! Merges one [`PartitionWatch`] per partition into a stream of changes, as [`WatchOrder`] decides.
+//! Merges one [`Reader`] per partition into a stream of changes, as [`WatchOrder`] decides.
 //!
-//! Nothing is buffered here: the client's connection polls this stream, which polls the brokers' streams, so
-//! a slow client holds the brokers back through flow control.
+//! Nothing is buffered here: the client's connection polls this stream, which polls the readers. So a slow client
+//! falls behind the feeds that it shares, and then holds its own streams back through flow control.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,10 +17,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::partition_watch::{Changes, PartitionWatch, Report};
 use super::router::Router;
+use super::watch_feed::Feeds;
 use super::watch_order::{FirstPosition, Scope, WatchOrder, has_begun, partition_among};
+use super::watch_reader::{Reader, Source};
 use super::watch_request::{CheckedWatch, hash_of, wait_for_map};
 use crate::admission::budget::Permit;
-use crate::admission::watchers::Watchers;
 use crate::refusals::Refusal;
 
 /// A client that has received nothing about a partition for this long is sent its position again. Usually the
@@ -37,8 +38,10 @@ pub(super) struct Watch {
     key_hash: Option<u64>,
     cluster: Option<ClusterUuid>,
     order: WatchOrder,
-    /// Covers the partitions of `order`.
-    permit: Permit,
+    /// Covers the partitions of `order`. `None` for a watch of the reserve, which no limit counts.
+    permit: Option<Permit>,
+    feeds: Feeds,
+    turn: Arc<tokio::sync::Mutex<()>>,
     followed: SelectAll<BoxStream<'static, Result<Report, Refusal>>>,
     /// At most one message, an announcement for each child, and the end.
     unsent: VecDeque<Result<Changes, Refusal>>,
@@ -50,7 +53,8 @@ impl Watch {
         connection: Arc<Connection>,
         watched: &[u8],
         CheckedWatch { scope, starts, owners, cluster }: CheckedWatch,
-        watchers: &Watchers,
+        feeds: Feeds,
+        permit: Option<Permit>,
     ) -> Result<Box<Self>, Refusal> {
         let (mut order, effects) =
             WatchOrder::begin(scope, &starts, &owners, |child| first_position(router, child))?;
@@ -58,7 +62,6 @@ impl Watch {
             let index = router.rules().declared().iter().position(|rule| rule.hashed_part(watched).is_some());
             order.key_rule = index.map(|index| index as u32);
         }
-        let permit = watchers.admit_partitions(order.partitions().len())?;
         let mut watch = Box::new(Self {
             router: Arc::clone(router),
             connection,
@@ -68,12 +71,14 @@ impl Watch {
             cluster,
             order,
             permit,
+            feeds,
+            turn: Arc::default(),
             followed: SelectAll::new(),
             unsent: VecDeque::new(),
         });
-        watch.announce(effects.announce);
+        watch.announce(effects.announce)?;
         for (partition, after) in effects.start {
-            watch.follow(partition, after, owners.is_waiting(partition) && !after.is_some_and(has_begun));
+            watch.follow(partition, after, owners.is_waiting(partition) && !after.is_some_and(has_begun))?;
         }
         Ok(watch)
     }
@@ -125,15 +130,14 @@ impl Watch {
         let effects = self.order.advance(&mut changes, |child| first_position(&self.router, child))?;
         let mut message = Some((changes, permit));
         if !effects.announce.is_empty() || effects.leaves_parent {
-            Watchers::resize_partitions(&mut self.permit, self.order.partitions().len())?;
-            self.announce(effects.announce);
+            self.announce(effects.announce)?;
             self.unsent.extend(message.take_if(|_| !effects.is_first_message).map(Ok));
         }
         if effects.leaves_parent {
             self.followed.clear();
         }
         for (child, after) in effects.start {
-            self.follow(child, after, false);
+            self.follow(child, after, false)?;
         }
         self.unsent.extend(effects.end.map(Err));
         Ok(message)
@@ -151,25 +155,33 @@ impl Watch {
         Ok(())
     }
 
-    fn announce(&mut self, children: Vec<(PartitionId, u64)>) {
+    /// Also adapts the permit to the partitions that the watch has now.
+    fn announce(&mut self, children: Vec<(PartitionId, u64)>) -> Result<(), Refusal> {
         for (PartitionId(partition_id), position) in children {
             let cluster_uuid = ClusterUuid::to_wire(self.cluster.or_else(|| self.router.cluster_uuid()));
             let announcement = WatchResponse { partition_id, events: Vec::new(), position, cluster_uuid };
             self.unsent.push_back(Ok((announcement, None)));
         }
+        Ok(self.permit.as_mut().map_or(Ok(()), |permit| permit.resize(self.order.partitions().len()))?)
     }
 
-    fn follow(&mut self, partition: PartitionId, after: Option<u64>, is_waiting: bool) {
-        let prefix = self.watched.clone();
-        let mut watch =
-            PartitionWatch::new(&self.router, &self.connection, partition, prefix, self.cluster, after);
-        watch.awaits_keys = is_waiting;
+    fn follow(
+        &mut self,
+        partition: PartitionId,
+        after: Option<u64>,
+        awaits_keys: bool,
+    ) -> Result<(), Refusal> {
+        // A watch with more partitions than the whole budget takes all of it.
+        let is_counted = self.permit.is_some() && self.followed.len() < self.router.watch_feeds.capacity();
+        let feed = self.feeds.get(&self.router, partition, self.watched.clone(), is_counted.into())?;
+        let (connection, turn) = (Arc::clone(&self.connection), Arc::clone(&self.turn));
+        let source = Source::Closed { has_reported: false, awaits_keys };
         // Boxed, or the future would have space for it twice.
-        let reports = stream::try_unfold(Box::new(watch), |mut watch| async move {
-            let next = watch.next().await;
-            next.map(|report| Some((report, watch)))
-        });
+        let reader = Box::new(Reader { feed, connection, turn, cluster: self.cluster, after, source });
+        let reports =
+            stream::try_unfold(reader, |mut reader| async { Ok(Some((reader.next().await?, reader))) });
         self.followed.push(with_progress_notifications(Box::pin(reports)).boxed());
+        Ok(())
     }
 }
 
@@ -185,7 +197,7 @@ fn first_position(router: &Router, child: PartitionId) -> Result<FirstPosition, 
 pub(crate) fn system_changes(router: &Arc<Router>, prefix: Bytes) -> impl Stream<Item = ()> + Send + use<> {
     let connection = Arc::new(Connection::new(None, None));
     let watch = PartitionWatch::new(router, &connection, SYSTEM_GROUP, prefix, None, None);
-    stream::unfold(watch, |mut watch| async { watch.next().await.ok().map(|_| ((), watch)) })
+    watch.reports().filter_map(|report| async { report.ok().map(drop) })
 }
 
 /// Repeats a partition's last position while its next change waits for memory or for a leader. Clients then
@@ -246,7 +258,7 @@ mod tests {
         let starts = [(PartitionId(1), None)].into();
         let checked = CheckedWatch { scope: Scope::All, starts, owners: router.owners(), cluster: None };
         let _open =
-            Watch::open(&router, connection(), &request.prefix, checked, &Watchers::new(1, 1)).unwrap();
+            Watch::open(&router, connection(), &request.prefix, checked, Feeds::default(), None).unwrap();
         drop(request);
         assert!(came.is_unique());
     }

@@ -165,8 +165,7 @@ impl Router {
             Source::Call => &self.call_bytes,
             Source::Stream => &self.stream_bytes,
         };
-        let bytes =
-            budget.try_charge(encoded).ok_or(Refusal::BytesInFlightFull { bytes_max: budget.capacity() })?;
+        let bytes = budget.try_charge(encoded).ok_or_else(|| budget.refuse())?;
         Ok(EncodedCommand { bytes, requirements, cost, origin })
     }
 
@@ -427,14 +426,15 @@ impl Router {
         reason: RetryReason,
         is_in_doubt: bool,
     ) -> Result<Parked<'_>, Refusal> {
-        let (bytes, waiter) = match source {
-            Source::Call => (self.parked.try_acquire(command.bytes.len()), self.admit_waiter(partition)),
+        let (parked, waiter) = match source {
+            Source::Call => (&self.parked, self.admit_waiter(partition)),
             // The stream's share bounds how many of its writes wait.
-            Source::Stream => (self.parked_of_streams.try_acquire(command.bytes.len()), Ok(None)),
+            Source::Stream => (&self.parked_of_streams, Ok(None)),
         };
+        let bytes = parked.try_acquire(command.bytes.len());
         if !is_in_doubt && is_bounded(partition) {
             if bytes.is_none() {
-                return Err(Refusal::ParkedFull { partition, parked_bytes_max: self.parked.capacity() });
+                return Err(Refusal::ParkedFull { partition, full: parked.refuse() });
             }
             if waiter.is_err() {
                 return Err(Refusal::Unavailable { partition, last: reason.label() });
@@ -581,7 +581,7 @@ mod tests {
             router.call_bytes.try_acquire(router.memory.calls),
             router.parked.try_acquire(router.parked.capacity()),
         );
-        assert!(matches!(written(PartitionId(1)), Some(Err(Refusal::BytesInFlightFull { .. }))));
+        assert!(matches!(written(PartitionId(1)), Some(Err(Refusal::Full(_)))));
         assert_eq!(router.lanes.take().id().sequence, 2, "nothing was sent: its lane goes on");
         assert_eq!(written(SYSTEM_GROUP), None);
     }

@@ -73,8 +73,14 @@ impl Harness {
 
     /// A gateway with its listeners and threads. It needs the real clock.
     pub async fn on_sockets(partitions: u32) -> Self {
+        Self::on_sockets_with(partitions, |_| ()).await
+    }
+
+    pub async fn on_sockets_with(partitions: u32, change: impl FnOnce(&mut Options)) -> Self {
         let cluster = FakeCluster::on(Network::Loopback, partitions).await;
-        let gateway = Gateway::bind(options_for(&cluster)).await.unwrap();
+        let mut options = options_for(&cluster);
+        change(&mut options);
+        let gateway = Gateway::bind(options).await.unwrap();
         let addresses = gateway.addresses();
         let (stop, stopped) = oneshot::channel();
         let running = tokio::spawn(gateway.serve(stopped.map(drop)));

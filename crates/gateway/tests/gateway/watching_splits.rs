@@ -91,6 +91,21 @@ async fn open_watches_and_old_cursors_pass_two_doublings() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn watchers_that_share_feeds_pass_two_doublings() {
+    let harness = cluster().await;
+    let mut watchers = Vec::new();
+    for _ in 0..3 {
+        watchers.push(Watcher::of_all(&harness, "1:0").await.unwrap());
+    }
+    let written = double_twice(&harness).await;
+    for watcher in &mut watchers {
+        watcher.read(12).await.unwrap();
+        assert_eq!(watcher.seen, written);
+    }
+    harness.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_key_is_watched_wherever_it_moves() {
     let harness = cluster().await;
     for (key, positions) in double_twice(&harness).await {

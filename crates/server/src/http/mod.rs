@@ -58,6 +58,7 @@ const FIRST_REQUEST_WAIT_MAX: Duration = Duration::from_secs(10);
 /// How long a connection may take to send the next request. Proxies reuse connections for up to a minute, and
 /// may lose a request if the server closes a connection first.
 const NEXT_REQUEST_WAIT_MAX: Duration = Duration::from_secs(75);
+/// The limit of a monitoring port.
 const CONNECTIONS_MAX: usize = 1_024;
 /// Requests with longer headers are refused. A connection can hold this much before its caller is known. The
 /// longest headers of any use resume a watch of some thousand partitions.
@@ -80,31 +81,35 @@ pub async fn serve(
     let is_loopback = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
     let routes = behind_checks(routes, bodies_bytes_max, security.guard(), need, is_loopback, names);
     let respond = move |request| routes.clone().oneshot(request);
-    serve_checked(listener, security.http(), respond, Duration::ZERO, stopping).await;
+    let connections = Connections::new(listener, CONNECTIONS_MAX).shared();
+    serve_checked(connections, security.http(), || respond.clone(), Duration::ZERO, stopping).await;
 }
 
-/// Like [`serve`], for a function that passes each request to routes that are [`behind_checks`].
+/// Like [`serve`]. `responder` gives each connection a function that passes its requests to routes that are
+/// [`behind_checks`], and that is dropped with the connection.
 ///
 /// A request that is sent while the server closes its connection is lost, and the sender cannot tell whether it took
 /// effect. So after `stopping`, each connection ends with a response that announces the end. Only one that stays idle
 /// for `linger` is closed without that.
-pub async fn serve_checked<F: Future<Output = Result<Response, Infallible>> + Send + 'static>(
-    listener: TcpListener,
+pub async fn serve_checked<R, F>(
+    connections: Connections,
     acceptor: Acceptor,
-    respond: impl Fn(Request<Incoming>) -> F + Clone + Send + 'static,
+    responder: impl Fn() -> R,
     linger: Duration,
     stopping: impl Future<Output = ()>,
-) {
+) where
+    R: Fn(Request<Incoming>) -> F + Send + 'static,
+    F: Future<Output = Result<Response, Infallible>> + Send + 'static,
+{
     let mut stopping = std::pin::pin!(stopping);
     let (graceful, closing) = (GracefulShutdown::new(), watch::Sender::new(false));
-    let connections = Connections::new(listener, CONNECTIONS_MAX).shared();
     loop {
         let socket = tokio::select! {
             biased;
             () = &mut stopping => break,
             socket = connections.accept() => socket,
         };
-        let (watcher, acceptor, respond) = (graceful.watcher(), acceptor.clone(), respond.clone());
+        let (watcher, acceptor, respond) = (graceful.watcher(), acceptor.clone(), responder());
         let closing = closing.subscribe();
         tokio::spawn(async move {
             // Refusals have been logged by the acceptor.
@@ -268,7 +273,13 @@ mod tests {
         let (stop, stopping) = tokio::sync::oneshot::channel::<()>();
         let linger = Duration::from_secs(3_600);
         let respond = |request| port(None).oneshot(request);
-        let served = serve_checked(listener, Acceptor::plain(), respond, linger, stopping.map(drop));
+        let served = serve_checked(
+            Connections::new(listener, 64),
+            Acceptor::plain(),
+            move || respond,
+            linger,
+            stopping.map(drop),
+        );
         let served = tokio::spawn(served);
         let unused = TcpStream::connect(address).await.unwrap();
         let mut used = TcpStream::connect(address).await.unwrap();

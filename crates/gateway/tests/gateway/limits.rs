@@ -1,0 +1,71 @@
+//! A limit that is reached shows in health, its refusals name it, and it shuts out no backup or operator.
+
+use evenkeel_protocol::v1::cluster_client::ClusterClient;
+use evenkeel_protocol::v1::records_client::RecordsClient;
+use evenkeel_protocol::v1::{TopologyRequest, WatchRequest};
+use tonic::{Code, Request};
+
+use crate::harness::{Harness, error_info, http, http_with, until};
+use crate::network;
+
+fn watch_of_backup() -> Request<WatchRequest> {
+    let mut request = Request::new(WatchRequest::default());
+    request.metadata_mut().insert(evenkeel_protocol::BACKUP, 1.into());
+    request
+}
+
+async fn assert_reached(harness: &Harness, limit: &str, setting: &str) {
+    let health = http("GET", harness.addresses.api, "/v1/health").await.json();
+    let mut warnings = health["warnings"].as_array().unwrap().iter();
+    let found = warnings.find(|warning| warning["what"].as_str().unwrap().contains(limit));
+    let found = found.unwrap_or_else(|| panic!("{health}"));
+    assert!(found["kind"] == "LIMIT_REACHED" && found["fix"].as_str().unwrap().contains(setting), "{found}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn backups_have_a_bounded_reserve_of_watches() {
+    let harness = Harness::with_options(2, |o| o.limits.watchers_max = 1).await;
+    let mut open = vec![harness.records().watch(WatchRequest::default()).await.unwrap().into_inner()];
+    assert_reached(&harness, "`watches`", "limits.watchers_max").await;
+    for _ in 0..8 {
+        let mut changes = harness.records().watch(watch_of_backup()).await.unwrap().into_inner();
+        assert!(changes.message().await.unwrap().is_some());
+        open.push(changes);
+    }
+    let refused = harness.records().watch(watch_of_backup()).await.unwrap_err();
+    assert_eq!(error_info(&refused).reason, "TOO_MANY_WATCHERS");
+    harness.stop().await;
+}
+
+#[tokio::test]
+async fn grpc_connections_beyond_the_limit_serve_only_backups_and_operators() {
+    let harness = Harness::on_sockets_with(1, |o| o.limits.connections_max = 1).await;
+    let refused = RecordsClient::new(harness.new_channel()).watch(WatchRequest::default()).await.unwrap_err();
+    assert_eq!(
+        (refused.code(), &*error_info(&refused).reason),
+        (Code::ResourceExhausted, "TOO_MANY_CONNECTIONS")
+    );
+    assert_reached(&harness, "`grpc_connections`", "limits.connections_max").await;
+    ClusterClient::new(harness.new_channel()).topology(TopologyRequest {}).await.unwrap();
+    RecordsClient::new(harness.new_channel()).watch(watch_of_backup()).await.unwrap();
+    harness.stop().await;
+}
+
+#[tokio::test]
+async fn http_connections_beyond_the_limit_serve_only_operators() {
+    let harness = Harness::on_sockets_with(1, |o| o.limits.connections_max = 1).await;
+    let api = harness.addresses.api;
+    let watching = network::request("GET", api, "/v1/records", &[("accept", "text/event-stream")], "").await;
+    let refused = http_with("PUT", api, "/v1/records/a", "1").await;
+    assert_eq!((refused.status, refused.header("connection")), (429, Some("close")));
+    assert_eq!(refused.json()["reason"], "TOO_MANY_CONNECTIONS");
+    assert_reached(&harness, "`http_connections`", "limits.connections_max").await;
+
+    // An EventSource would give up for good at a 429.
+    let headers = [("accept", "text/event-stream"), ("cache-control", "no-cache")];
+    assert_eq!(network::request("GET", api, "/v1/records", &headers, "").await.status(), 200);
+
+    drop(watching);
+    until("a free connection", async || http_with("PUT", api, "/v1/records/a", "1").await.status < 300).await;
+    harness.stop().await;
+}
