@@ -231,6 +231,27 @@ tests:
                 cluster can take.
               runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelOverloaded.md
 
+  - name: a gateway is at one limit briefly, and at another for long
+    interval: 30s
+    input_series:
+      - series: evenkeel_limit_reached{cluster="c", namespace="n", pod="g0", limit="calls"}
+        values: 1x5 0 1x20
+      - series: evenkeel_limit_reached{cluster="c", namespace="n", pod="g0", limit="watches"}
+        values: 1x20
+    alert_rule_test:
+      - eval_time: 4m
+        alertname: EvenkeelLimitReached
+        exp_alerts: []
+      - eval_time: 6m
+        alertname: EvenkeelLimitReached
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: c, namespace: "n", limit: watches }
+            exp_annotations:
+              summary: A gateway is at its limit of watches.
+              description: >-
+                For five minutes this limit has been full, or has refused requests. `evenkeel health` names the setting or the remedy.
+              runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelLimitReached.md
+
   # ---- leaders
   - name: a partition without leader, as two gateways see it
     interval: 30s

@@ -51,6 +51,17 @@ groups:
             cluster can take.
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelOverloaded.md
 
+      - alert: EvenkeelLimitReached
+        expr: max by (cluster, namespace, limit) (evenkeel_limit_reached) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A gateway is at its limit of {{ $labels.limit }}.
+          description: >-
+            For five minutes this limit has been full, or has refused requests. `evenkeel health` names the setting or the remedy.
+          runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelLimitReached.md
+
       - alert: EvenkeelQuorumMarginZero
         expr: >-
           count by (cluster, namespace) (
