@@ -15,6 +15,7 @@ mod ids;
 pub mod known_bugs;
 mod metric_table;
 mod operations;
+pub mod pace;
 mod revision;
 mod routing;
 mod split;

@@ -14,6 +14,7 @@
 //! are built at once.
 
 use std::pin::pin;
+use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
 use evenkeel_cluster::Owners;
@@ -30,6 +31,7 @@ use tokio::time::{Instant, timeout_at};
 use super::cluster_identity::{check_cluster, set_revision, uuid_to_issue};
 use super::list_parts::{FAN_OUT_MAX, Parts, Reading};
 use super::list_scope::{ListScope, has_positions};
+use super::page_pace::{Pace, SentPage};
 use super::page_token::PageToken;
 use super::reads::is_readable;
 use super::replay::RetryReason;
@@ -40,6 +42,8 @@ use crate::refusals::Refusal;
 
 const PAGE_SIZE_DEFAULT: usize = 100;
 const PAGE_SIZE_MAX: usize = 1_000;
+/// The token of a paced page whose first record did not fit. The client repeats its request, so this leads nowhere.
+const LARGE_RECORD_FOLLOWS: &[u8] = &[0];
 
 /// A checked request.
 struct Query {
@@ -48,6 +52,7 @@ struct Query {
     named: Option<PartitionId>,
     common_prefix: Bytes,
     token: PageToken,
+    pace: Option<Pace>,
     page_size: usize,
     fan_out: usize,
     deadline: Instant,
@@ -58,6 +63,7 @@ pub(crate) async fn page(
     router: &Router,
     pages: Pages<'_>,
     request: ListRequest,
+    pace_header: &str,
     value_bytes_max: usize,
     deadline: Instant,
 ) -> Result<(ListResponse, bool), Refusal> {
@@ -102,7 +108,8 @@ pub(crate) async fn page(
     };
     // Each sends at least one record, however large.
     let fan_out = (PAGE_BYTES / 2 / value_bytes_max).clamp(1, FAN_OUT_MAX);
-    let query = Query { ask, named, common_prefix, token, page_size, fan_out, deadline };
+    let pace = Pace::of(pace_header, token.sent, unix_ms());
+    let query = Query { ask, named, common_prefix, token, pace, page_size, fan_out, deadline };
     loop {
         let owners = router.owners();
         match page_by(router, pages, &query, owners.clone()).await {
@@ -132,8 +139,10 @@ async fn page_by(
     let _permit = acquire_permit(router, pages, &scope.read, stale, deadline).await?;
     let cluster = token.cluster.or_else(|| router.cluster_uuid());
     let ask = if scope.is_empty { &BrokerListRequest { stale, ..empty_range() } } else { ask };
-    let reading = Reading { router, scope: &scope, ask, page_size, fan_out, deadline };
-    let Parts { merged, read_at, is_extended } = reading.read().await?;
+    let bytes_max = query.pace.map_or(usize::MAX, |pace| pace.bytes_max);
+    let reading = Reading { router, scope: &scope, ask, page_size, bytes_max, fan_out, deadline };
+    let Parts { mut merged, read_at, is_extended } = reading.read().await?;
+    let sent = query.pace.map(|pace| pace.cut(&mut merged, unix_ms()));
     if let Some(theirs) = cluster {
         // Another cluster may have taken over the brokers' addresses while a partition had no leader.
         check_cluster(&router.topology, theirs, deadline).await?;
@@ -145,7 +154,14 @@ async fn page_by(
     } else {
         Vec::new()
     };
-    Ok((response(merged, positions, scope.doublings, cluster.or(view.cluster_uuid), &view), is_extended))
+    Ok((
+        response(merged, sent, positions, scope.doublings, cluster.or(view.cluster_uuid), &view),
+        is_extended,
+    ))
+}
+
+fn unix_ms() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
 }
 
 /// Asks for a page without records: no key sorts before this one.
@@ -196,16 +212,21 @@ pub(super) async fn acquire_permit<'a>(
 
 fn response(
     Page { mut records, more, .. }: Page,
+    sent: Option<SentPage>,
     positions: Vec<PartitionPosition>,
     doublings: u32,
     cluster: Option<ClusterUuid>,
     topology: &Topology,
 ) -> ListResponse {
     records.iter_mut().for_each(|record| set_revision(record, cluster));
-    let next_page_token = records.last().filter(|_| more).map_or_else(Bytes::new, |last| {
-        let cluster = uuid_to_issue(cluster, topology);
-        PageToken { after_key: last.key.clone(), cluster, positions: positions.clone(), doublings }.encode()
-    });
+    let next_page_token = match records.last().map(|last| last.key.clone()) {
+        _ if !more => Bytes::new(),
+        None => LARGE_RECORD_FOLLOWS.into(),
+        Some(after_key) => {
+            let cluster = uuid_to_issue(cluster, topology);
+            PageToken { after_key, cluster, positions: positions.clone(), doublings, sent }.encode()
+        }
+    };
     ListResponse { records, next_page_token, positions, cluster_uuid: ClusterUuid::to_wire(cluster) }
 }
 
@@ -242,6 +263,7 @@ mod tests {
             let merged = |merged, fresh: &[Page]| merge(merged, fresh.to_vec(), page_size, bytes_max);
             response(
                 pages.chunks(at_once).fold(Page::default(), merged),
+                None,
                 Vec::new(),
                 0,
                 None,

@@ -37,6 +37,8 @@ pub(super) struct Reading<'a> {
     /// The range and the consistency. Limits and partitions are set for each part.
     pub(super) ask: &'a BrokerListRequest,
     pub(super) page_size: usize,
+    /// The caller keeps no more than this, so brokers need not read more.
+    pub(super) bytes_max: usize,
     /// How many parts are read at once.
     pub(super) fan_out: usize,
     pub(super) deadline: Instant,
@@ -146,7 +148,7 @@ impl Reading<'_> {
         let records = share(self.page_size);
         BrokerListRequest {
             limit: self.page_size.min(records + 4 * (records.isqrt() + 1)) as u32,
-            bytes_max: share(PAGE_BYTES_MAX).max(PART_BYTES_MIN) as u64,
+            bytes_max: share(self.bytes_max.min(PAGE_BYTES_MAX)).max(PART_BYTES_MIN) as u64,
             before_key,
             ..self.ask.clone()
         }

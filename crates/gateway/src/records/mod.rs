@@ -22,6 +22,7 @@ mod list_parts;
 mod list_scope;
 pub(crate) mod misplaced;
 mod old_backups;
+mod page_pace;
 mod page_token;
 mod partition_watch;
 pub(crate) mod reads;

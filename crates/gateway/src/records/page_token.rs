@@ -11,6 +11,7 @@ use evenkeel_protocol::v1::PartitionPosition;
 use evenkeel_protocol::{ClusterUuid, PartitionId};
 use prost::Message;
 
+use super::page_pace::SentPage;
 use crate::refusals::Refusal;
 
 /// `limits.key_bytes_max` is never more.
@@ -19,7 +20,7 @@ const KEY_BYTES_MAX: usize = 32 << 10;
 /// that proxies allow a URL. Longer positions are left out. Their eras do not count.
 const POSITIONS_BYTES_MAX: usize = 5 << 10;
 /// Includes the eras, the UUID and the framing.
-const TOKEN_BYTES_MAX: usize = KEY_BYTES_MAX + 4 * POSITIONS_BYTES_MAX + 64;
+const TOKEN_BYTES_MAX: usize = KEY_BYTES_MAX + 4 * POSITIONS_BYTES_MAX + 96;
 
 /// Where a list continues.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -32,6 +33,8 @@ pub(crate) struct PageToken {
     pub(crate) positions: Vec<PartitionPosition>,
     /// Of a list of one named partition: its doublings at the first page.
     pub(crate) doublings: u32,
+    /// The previous page, if it was paced.
+    pub(crate) sent: Option<SentPage>,
 }
 
 #[derive(Message)]
@@ -52,6 +55,8 @@ struct Format2 {
     eras: Vec<u64>,
     #[prost(uint64, repeated, tag = "7")]
     offsets: Vec<u64>,
+    #[prost(message, optional, tag = "8")]
+    sent: Option<SentPage>,
 }
 
 impl PageToken {
@@ -77,6 +82,7 @@ impl PageToken {
             doublings: self.doublings,
             eras,
             offsets,
+            sent: self.sent,
         };
         [&[2], &token.encode_to_vec()[..]].concat().into()
     }
@@ -111,8 +117,16 @@ impl PageToken {
     }
 
     fn decode_format_2(bytes: &[u8]) -> Option<Self> {
-        let Format2 { cluster_uuid, after_key, first_partition, mut positions, doublings, eras, offsets } =
-            Format2::decode(bytes).ok()?;
+        let Format2 {
+            cluster_uuid,
+            after_key,
+            first_partition,
+            mut positions,
+            doublings,
+            eras,
+            offsets,
+            sent,
+        } = Format2::decode(bytes).ok()?;
         for (era, offset) in eras.into_iter().zip(offsets) {
             positions.push(era.checked_mul(Refounding::INDEX_STEP)?.checked_add(offset)?);
         }
@@ -127,6 +141,7 @@ impl PageToken {
             cluster: Some(cluster_uuid.parse().ok()?),
             positions: positions.collect(),
             doublings,
+            sent,
         })
     }
 }
@@ -144,6 +159,7 @@ mod tests {
             cluster: Some(ClusterUuid::random()),
             positions: positions.collect(),
             doublings: 0,
+            sent: None,
         }
     }
 

@@ -363,6 +363,8 @@ impl RecordsService {
         rights.check(Role::Read, list::common_prefix(request.get_ref()))?;
         let deadline = self.deadline(&request);
         let connection = connection_of(&request);
+        let pace = request.metadata().get(evenkeel_protocol::pace::HEADER).cloned();
+        let pace = pace.as_ref().and_then(|value| value.to_str().ok()).unwrap_or_default();
         let request = request.into_inner();
         let stale = request.consistency() == Consistency::Stale;
         let mut permit = None;
@@ -375,7 +377,8 @@ impl RecordsService {
             let (request, _) = self.router.partitions_count_for(request, deadline).await?;
             let value_bytes_max = self.limits.value_bytes_max;
             let (page, is_extended) =
-                list::page(&self.router, self.pages_for(rights), request, value_bytes_max, deadline).await?;
+                list::page(&self.router, self.pages_for(rights), request, pace, value_bytes_max, deadline)
+                    .await?;
             if may_be_old_backup {
                 self.old_backups.note_page(is_extended);
             }
