@@ -10,6 +10,7 @@ use std::time::Duration;
 use evenkeel_protocol::v1::{
     BatchOperation, BatchRequest, BatchResponse, RequestId, TopologyRequest, TopologyResponse,
 };
+use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -19,13 +20,14 @@ use tonic::{Code, Request, Response, Status};
 use crate::attempts::{Attempts, GivenUp};
 use crate::connection::Link;
 use crate::error::{
-    ClientError, Retry, did_nothing, is_exhausted, is_from_gateway, is_rejected_unread, is_shed, retry_advice,
+    ClientError, Retry, did_nothing, is_exhausted, is_from_gateway, is_rejected_unread, is_shed, is_timeout,
+    retry_advice,
 };
 use crate::gateways::{Gateways, Route};
 use crate::lanes::{LANES_MAX, LaneGuard, Lanes};
 use crate::large_writes::LargeWrites;
 use crate::options::Options;
-use crate::rpc::{AttemptTimeout, cluster, new_request, records};
+use crate::rpc::{AfterTimeout, AttemptTimeout, cluster, new_request, records};
 use crate::shared_writes::WRITE_BYTES_MAX;
 
 /// With less time than this left, a call makes no further attempt.
@@ -42,14 +44,18 @@ const TRANSFER_TIME_MAX: Duration = Duration::from_secs(64);
 /// Held while something is released in the background; see [`crate::Client::settle`].
 pub(crate) type Cleanup = watch::Receiver<()>;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Core {
     pub(crate) options: Options,
-    pub(crate) gateways: Gateways,
-    pub(crate) is_backup: AtomicBool,
-    pub(crate) retries: AtomicU64,
+    pub(crate) gateways: Arc<Gateways>,
+    pub(crate) retries: Arc<AtomicU64>,
+    pub(crate) is_backup: Arc<AtomicBool>,
     pub(crate) lanes: Arc<Lanes>,
-    large_writes: LargeWrites,
+    pub(crate) large_writes: Arc<LargeWrites>,
+    /// Calls begin as if attempts had timed out for this long: they wait as long, and do not probe the gateway.
+    pub(crate) expected_silence: Duration,
+    /// When a gateway last refused an attempt at one of its limits, and its message.
+    pub(crate) last_limit: Arc<Mutex<Option<(Instant, String)>>>,
     /// Its receivers are the [`Cleanup`]s.
     pub(crate) cleanups: watch::Sender<()>,
 }
@@ -61,11 +67,13 @@ impl Core {
         let lanes = Lanes::new(options.concurrent_writes_max.clamp(1, LANES_MAX));
         Ok(Self {
             options,
-            gateways,
-            is_backup: AtomicBool::new(false),
-            retries: AtomicU64::new(0),
+            gateways: Arc::new(gateways),
+            retries: Arc::default(),
+            is_backup: Arc::default(),
             lanes,
-            large_writes: LargeWrites::new(),
+            large_writes: Arc::new(LargeWrites::new()),
+            expected_silence: Duration::ZERO,
+            last_limit: Arc::default(),
             cleanups: watch::Sender::new(()),
         })
     }
@@ -76,36 +84,35 @@ impl Core {
         self.write("batch", message, send).await
     }
 
-    pub(crate) async fn topology(&self) -> Result<TopologyResponse, ClientError> {
+    pub(crate) async fn topology(&self, deadline: Instant) -> Result<TopologyResponse, ClientError> {
         let send = |link: Link, request| async move { cluster(link.channel).topology(request).await };
         // A gateway that is cut off still responds, so those who poll must get to hear the others.
         let route = &mut self.gateways.round_robin();
-        self.call_until(route, self.deadline(), 0, "topology", TopologyRequest {}, send).await
+        self.call_until(route, deadline, 0, "topology", TopologyRequest {}, send).await
     }
 
     /// Polls the gateways until one knows the cluster's partitions.
     pub(crate) async fn found_topology(&self) -> Result<TopologyResponse, ClientError> {
         const POLL_INTERVAL: Duration = Duration::from_millis(50);
-        let timeout = self.options.call_timeout;
-        let found = tokio::time::timeout(timeout, async {
-            loop {
-                let topology = self.topology().await?;
-                if topology.partitions_count > 0 {
-                    return Ok(topology);
-                }
-                tokio::time::sleep(POLL_INTERVAL).await;
+        let (timeout, deadline) = (self.options.call_timeout, self.deadline());
+        loop {
+            let topology = self.topology(deadline).await?;
+            if topology.partitions_count > 0 {
+                return Ok(topology);
             }
-        });
-        found.await.unwrap_or_else(|_| {
-            let last = "no gateway has found the cluster: it reaches no broker".into();
-            Err(ClientError::DeadlineExceeded {
-                call: "topology",
-                timeout,
-                attempts: 1,
-                in_doubt: false,
-                last,
-            })
-        })
+            if Instant::now() + 2 * POLL_INTERVAL >= deadline {
+                let (call, last) =
+                    ("topology", "no gateway has found the cluster: it reaches no broker".into());
+                return Err(ClientError::DeadlineExceeded {
+                    call,
+                    timeout,
+                    attempts: 1,
+                    in_doubt: false,
+                    last,
+                });
+            }
+            sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Sends `message` until it is answered. Messages are cheap to clone: their payload is shared bytes.
@@ -177,7 +184,8 @@ impl Core {
         let attempt_timeout = self.options.attempt_timeout;
         let request_bytes = message.encoded_len();
         let (mut attempts, mut in_doubt) = (Attempts::among(self.gateways.count()), false);
-        let mut slot = None;
+        attempts.silence = self.expected_silence;
+        let (mut slot, mut cause) = (None, None);
         loop {
             // A write in doubt must go on until its outcome is known.
             if slot.is_none() && !in_doubt && self.large_writes.needs_slot(request_bytes) {
@@ -195,7 +203,10 @@ impl Core {
                 attempts.silence,
                 deadline.saturating_duration_since(sent),
             );
-            let request = self.request(message.clone(), timeout);
+            let mut request = self.request(message.clone(), timeout);
+            if attempts.silence > self.expected_silence {
+                request.extensions_mut().insert(AfterTimeout);
+            }
             let token = request.metadata().get("authorization").cloned();
             let pending = self.gateways.pending(*route);
             let liveness = &self.gateways.connection(*route).liveness;
@@ -231,9 +242,12 @@ impl Core {
             let problem = self.gateways.tls_failure(*route, &status);
             in_doubt |= problem.is_none() && !did_nothing(&status);
             let trusts_none = problem.is_some_and(|problem| attempts.distrust(route.gateway, problem));
-            if !is_exhausted(&status) {
+            if is_exhausted(&status) {
+                *self.last_limit.lock() = Some((sent, status.message().to_owned()));
+            } else {
                 self.gateways.failed(*route);
-            } else if is_shed(&status) {
+            }
+            if is_shed(&status) {
                 self.large_writes.note_shed();
             }
             // A call with little time left says nothing about the connection.
@@ -242,8 +256,12 @@ impl Core {
             }
             *route = self.gateways.leave(*route);
             let wait = attempts.failed(&status, sent.elapsed(), rand::random());
+            // An attempt that the deadline has cut short says less than the one before.
+            if cause.is_none() || !is_timeout(&status) || timeout >= attempt_timeout {
+                cause = Some(status.clone());
+            }
             if trusts_none && !in_doubt || Instant::now() + wait + ATTEMPT_MIN >= deadline {
-                let (tls_failure, last) = (attempts.tls_failure(), Some(&status));
+                let (tls_failure, last) = (attempts.tls_failure(), cause.as_ref());
                 let given_up = GivenUp { attempts: attempts.count, in_doubt, tls_failure, last };
                 return Err(given_up.error(call, self.options.call_timeout));
             }

@@ -4,12 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
-use evenkeel_protocol::Cursor;
 use evenkeel_protocol::v1::{
     BatchDelete, BatchOperation, BatchPut, BatchResponse, BatchResult, Consistency, DeleteRequest,
     DeleteResponse, GetRequest, ListRequest, ListResponse, Precondition, PutRequest, PutResponse, Record,
     RecordBackupRequest, TopologyResponse, batch_operation,
 };
+use evenkeel_protocol::{Cursor, KNOWS_TTLS, pace};
+use tonic::metadata::MetadataValue;
+use tonic::{Request, Response, Status};
 
 use crate::call::Core;
 use crate::change_cursor::ChangeCursor;
@@ -18,14 +20,16 @@ use crate::error::ClientError;
 use crate::expect::{Condition, Expect};
 use crate::options::Options;
 use crate::pipeline::Pipeline;
-use crate::rpc::{cluster, records};
+use crate::rpc::{AfterTimeout, cluster, records};
 use crate::scope::Scope;
 use crate::shared_writes::Callers;
 use crate::watch::{Watch, WatchQuery};
 use crate::watch_topology::TopologyWatch;
 
 /// Roughly the size at which gateways cut a page.
-pub(crate) const PAGE_BYTES_MAX: usize = 2 << 20;
+const PAGE_BYTES_MAX: usize = 2 << 20;
+/// An attempt with a large record gets so many attempt timeouts. By default that is enough for 1 MiB at 1 Mbit/s.
+const LARGE_RECORD_TIMEOUTS: u32 = 6;
 
 /// Asks for one page of records.
 #[derive(Clone, Debug, Default)]
@@ -63,6 +67,7 @@ impl ListQuery {
 pub struct Client {
     pub(crate) core: Arc<Core>,
     pub(crate) requires_ttls: bool,
+    pub(crate) is_scanning: bool,
     pub(crate) scope: Scope,
 }
 
@@ -94,7 +99,8 @@ impl Client {
     /// # Errors
     /// `BadAddress`.
     pub fn new(options: Options) -> Result<Self, ClientError> {
-        Ok(Self { core: Arc::new(Core::new(options)?), requires_ttls: false, scope: Scope::default() })
+        let core = Arc::new(Core::new(options)?);
+        Ok(Self { core, requires_ttls: false, is_scanning: false, scope: Scope::default() })
     }
 
     /// How many retries this client has made, over all its calls. A call that succeeded on a retry did not
@@ -263,14 +269,61 @@ impl Client {
     /// `Refused` for an unknown partition or a bad page token; with `OUT_OF_RANGE` for a token of another
     /// cluster.
     pub async fn list(&self, query: ListQuery) -> Result<ListResponse, ClientError> {
+        let send = |link: Link, request| async move { records(link.channel).list(request).await };
+        let is_withheld = |page: &ListResponse| page.records.is_empty() && !page.next_page_token.is_empty();
+        self.page(&query, query.clone().into_request(), send, is_withheld).await
+    }
+
+    /// A client for reading all pages of a list. Its first page is small, and later ones grow with what the link
+    /// carries. Other clients get small pages only after an attempt has timed out.
+    #[must_use]
+    pub fn scanning(&self) -> Self {
+        Self { is_scanning: true, ..self.clone() }
+    }
+
+    /// A client for a call whose record may take many seconds on a slow link. It waits six times as long before it
+    /// tries another gateway. The call's deadline still holds.
+    #[must_use]
+    pub fn for_large_record(&self) -> Self {
+        let expected_silence = self.core.options.attempt_timeout.saturating_mul(LARGE_RECORD_TIMEOUTS);
+        Self { core: Arc::new(Core { expected_silence, ..Core::clone(&self.core) }), ..self.clone() }
+    }
+
+    /// Reads a page in any version of the API. `is_withheld` says whether its first record did not fit.
+    pub(crate) async fn page<
+        M: Clone + prost::Message,
+        T,
+        F: Future<Output = Result<Response<T>, Status>>,
+    >(
+        &self,
+        query: &ListQuery,
+        message: M,
+        send: impl Fn(Link, Request<M>) -> F,
+        is_withheld: fn(&T) -> bool,
+    ) -> Result<T, ClientError> {
         self.scope.before_list(&self.core, query.partition_id).await?;
-        let (request, deadline) = (query.into_request(), self.core.deadline());
-        let send = |link: Link, mut request: tonic::Request<ListRequest>| async move {
-            request.metadata_mut().insert(evenkeel_protocol::KNOWS_TTLS, 1.into());
-            records(link.channel).list(request).await
-        };
-        let route = &mut self.core.gateways.first();
-        self.core.call_until(route, deadline, PAGE_BYTES_MAX, "list", request, send).await
+        let (route, deadline) = (&mut self.core.gateways.first(), self.core.deadline());
+        // A page of one record is the same either way.
+        let starts = self.is_scanning && query.page_token.is_empty() || query.page_size == 1;
+        let mut asked = if starts { pace::START } else { pace::CONTINUE };
+        let mut core = Arc::clone(&self.core);
+        loop {
+            let send = |link, mut request: Request<M>| {
+                let restarts =
+                    asked == pace::CONTINUE && request.extensions().get::<AfterTimeout>().is_some();
+                let value = MetadataValue::from_static(if restarts { pace::START } else { asked });
+                request.metadata_mut().insert(pace::HEADER, value);
+                request.metadata_mut().insert(KNOWS_TTLS, 1.into());
+                send(link, request)
+            };
+            let page =
+                Box::pin(core.call_until(route, deadline, PAGE_BYTES_MAX, "list", message.clone(), send))
+                    .await?;
+            if asked == pace::LARGE || !is_withheld(&page) {
+                return Ok(page);
+            }
+            (asked, core) = (pace::LARGE, self.for_large_record().core);
+        }
     }
 
     /// Watches changes, from now on or from the given positions. Everything written after this has returned
@@ -316,7 +369,7 @@ impl Client {
     /// # Errors
     /// `DeadlineExceeded` when no gateway responds.
     pub async fn topology(&self) -> Result<TopologyResponse, ClientError> {
-        self.core.topology().await
+        self.core.topology(self.core.deadline()).await
     }
 
     /// The cluster as seen by a gateway that has found it. A gateway that has just started, or reaches no

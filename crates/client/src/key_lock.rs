@@ -67,12 +67,7 @@ impl Client {
         ttl: Duration,
         wait: Duration,
     ) -> Result<Option<KeyLock>, ClientError> {
-        bounded(
-            wait,
-            self.core.options.call_timeout,
-            Box::pin(self.acquire_key(key.into(), value.into(), ttl, wait)),
-        )
-        .await
+        bounded(wait, &self.core, Box::pin(self.acquire_key(key.into(), value.into(), ttl, wait))).await
     }
 
     /// A client whose writes are refused with the reason `FENCED` once this key lock has passed on. Their keys must

@@ -48,8 +48,8 @@ impl Client {
     /// # Errors
     /// As [`Client::observe`].
     pub async fn leader(&self, key: impl Into<Bytes>) -> Result<Option<Leader>, ClientError> {
-        let first = async { self.observe(key).await?.next().await };
-        timeout_at(self.core.deadline(), first).await.unwrap_or_else(|_| {
+        let deadline = self.core.deadline();
+        timeout_at(deadline, self.observe(key).await?.next()).await.unwrap_or_else(|_| {
             let (timeout, last) =
                 (self.core.options.call_timeout, "the key's partition has no leader".to_owned());
             Err(ClientError::DeadlineExceeded { call: CALL, timeout, attempts: 1, in_doubt: false, last })

@@ -3,18 +3,23 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_protocol::v1::{Consistency, GetRequest, ListRequest};
+use evenkeel_protocol::v1::{Consistency, GetRequest};
 use evenkeel_protocol::v2::{
     BatchOperation, Colocation, DescribeRequest, Keyspace, ListResponse, RaiseTokensRequest, Record,
     WriteResponse,
 };
 use tonic::Status;
 
-use crate::client::{Client, ListQuery, PAGE_BYTES_MAX};
+use crate::client::{Client, ListQuery};
 use crate::connection::Link;
 use crate::error::ClientError;
 use crate::operation::Operation;
 use crate::rpc::records_v2;
+
+/// Whether the first record of a paced page did not fit.
+pub(crate) fn is_withheld(page: &ListResponse) -> bool {
+    page.records.is_empty() && !page.next_page_token.is_empty()
+}
 
 impl Client {
     /// Applies [`Operation`]s to keys of one partition, all or none. Each sees those before it.
@@ -110,17 +115,8 @@ impl Client {
     /// # Errors
     /// As [`Client::list`].
     pub async fn list_with_ttls(&self, query: ListQuery) -> Result<ListResponse, ClientError> {
-        self.scope.before_list(&self.core, query.partition_id).await?;
-        let (route, deadline) = (&mut self.core.gateways.first(), self.core.deadline());
-        let send = |link: Link, mut request: tonic::Request<ListRequest>| async move {
-            request.metadata_mut().insert(evenkeel_protocol::KNOWS_TTLS, 1.into());
-            records_v2(link.channel).list(request).await
-        };
-        match self
-            .core
-            .call_until(route, deadline, PAGE_BYTES_MAX, "list", query.clone().into_request(), send)
-            .await
-        {
+        let send = |link: Link, request| async move { records_v2(link.channel).list(request).await };
+        match self.page(&query, query.clone().into_request(), send, is_withheld).await {
             Err(error) if error.is_unknown_method() && !self.requires_ttls => {
                 self.list(query).await.map(Into::into)
             }

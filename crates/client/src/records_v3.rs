@@ -9,9 +9,10 @@ use evenkeel_protocol::v3::{ListRequest, WriteResponse};
 
 use crate::batch::Batch;
 use crate::change_cursor::ChangeCursor;
-use crate::client::{Client, ListQuery, PAGE_BYTES_MAX};
+use crate::client::{Client, ListQuery};
 use crate::connection::Link;
 use crate::error::ClientError;
+use crate::records_v2::is_withheld;
 use crate::rpc::records_v3;
 use crate::watch::{Watch, WatchQuery};
 
@@ -71,15 +72,12 @@ impl Client {
         if start.is_empty() && end.is_empty() && !keys_only {
             return self.list_with_ttls(list).await;
         }
-        self.scope.before_list(&self.core, list.partition_id).await?;
         let v1::ListRequest { prefix, partition_id, page_size, page_token, consistency } =
-            list.into_request();
+            list.clone().into_request();
         let request =
             ListRequest { prefix, partition_id, page_size, page_token, consistency, start, end, keys_only };
         let send = |link: Link, request| async move { records_v3(link.channel).list(request).await };
-        let (route, deadline) = (&mut self.core.gateways.first(), self.core.deadline());
-        let page = self.core.call_until(route, deadline, PAGE_BYTES_MAX, "list", request, send).await;
-        page.map_err(ClientError::explaining_gateway_before_0_5)
+        self.page(&list, request, send, is_withheld).await.map_err(ClientError::explaining_gateway_before_0_5)
     }
 
     /// Watches one key after a cursor, or from now on if that is the default.

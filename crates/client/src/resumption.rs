@@ -36,7 +36,10 @@ impl Resumption {
     pub(crate) fn not_opened(&self, error: ClientError) -> Result<Status, ClientError> {
         match error {
             ClientError::DeadlineExceeded { last, .. } => Ok(Status::unavailable(last)),
-            error if error.may_pass() && !self.is_over() => Ok(Status::unavailable(error.to_string())),
+            error if error.may_pass() && !self.is_over() => {
+                tracing::warn!(%error, "a stream cannot resume, and keeps trying");
+                Ok(Status::unavailable(error.to_string()))
+            }
             error => Err(error),
         }
     }

@@ -28,6 +28,10 @@ pub(crate) const UNARY_FALLBACK: Duration = Duration::from_secs(30);
 #[derive(Clone, Copy)]
 pub(crate) struct AttemptTimeout(pub(crate) Duration);
 
+/// A request extension: an earlier attempt of the call has timed out.
+#[derive(Clone, Copy)]
+pub(crate) struct AfterTimeout;
+
 pub(crate) fn records(channel: Channel) -> RecordsClient<Channel> {
     RecordsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
 }

@@ -17,7 +17,8 @@ pub(crate) struct Silence {
     /// Outlasts a wait that is cancelled.
     waiting_since: Option<Instant>,
     doublings: u32,
-    has_delivered: bool,
+    /// When the present stream delivered its first message.
+    delivers_since: Option<Instant>,
     /// Whether the present stream has sent an empty message.
     shows_progress: bool,
 }
@@ -32,7 +33,8 @@ impl Silence {
         let received = timeout_at(since + SILENCE_MAX * (1 << self.doublings), message).await;
         if received.is_err() {
             self.doublings = DOUBLINGS_MAX.min(self.doublings + 1);
-        } else if self.has_delivered && since.elapsed() < SILENCE_MAX {
+        } else if self.delivers_since.is_some_and(|first| first.elapsed() >= SILENCE_MAX) {
+            // Not sooner: small messages of other partitions may precede the one that was too slow.
             self.doublings = 0;
         }
         self.note(received.unwrap_or_else(|_| Err(Status::deadline_exceeded("the gateway is silent"))))
@@ -44,7 +46,7 @@ impl Silence {
         &mut self,
         message: impl Future<Output = Result<Option<T>, Status>>,
     ) -> Result<Option<T>, Status> {
-        let may_be_silent = self.has_delivered && !self.shows_progress;
+        let may_be_silent = self.delivers_since.is_some() && !self.shows_progress;
         let next = if may_be_silent { self.note(message.await) } else { self.next(message).await }?;
         let is_progress = next == T::default();
         self.shows_progress |= is_progress;
@@ -53,8 +55,9 @@ impl Silence {
 
     fn note<T>(&mut self, received: Result<Option<T>, Status>) -> Result<T, Status> {
         self.waiting_since = None;
-        self.has_delivered = matches!(received, Ok(Some(_)));
-        self.shows_progress &= self.has_delivered;
+        let has_delivered = matches!(received, Ok(Some(_)));
+        self.delivers_since = has_delivered.then(|| self.delivers_since.unwrap_or_else(Instant::now));
+        self.shows_progress &= has_delivered;
         received?.ok_or_else(|| Status::unavailable("the gateway ended the stream"))
     }
 }
@@ -72,6 +75,20 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_message_behind_quick_ones_arrives_on_the_second_stream() {
+        let mut silence = Silence::default();
+        for (seconds, arrives) in
+            [(0, true), (0, true), (9, false), (0, true), (0, true), (9, true), (9, false)]
+        {
+            let message = async {
+                tokio::time::sleep(Duration::from_secs(seconds)).await;
+                Ok(Some(()))
+            };
+            assert_eq!(silence.next(message).await.is_ok(), arrives);
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn only_a_stream_that_has_shown_progress_is_given_up() {

@@ -11,6 +11,7 @@ use evenkeel_protocol::v2::{WatchEvent, WatchResponse};
 use evenkeel_protocol::{
     ClusterUuid, Cursor, FIRST_PARTITIONS_COUNT, PARTITION_OF_PREFIX, PartitionId, parent_of, v1, v3,
 };
+use tokio::time::Instant;
 use tonic::{Code, Request, Status, Streaming};
 
 use crate::call::Core;
@@ -107,28 +108,23 @@ impl Watch {
         ChangeCursor { whole, inside }: ChangeCursor,
         requires_ttls: bool,
     ) -> Result<Self, ClientError> {
-        let (timeout, route) = (core.options.call_timeout, core.gateways.first());
+        let route = core.gateways.first();
         let query = WatchQuery { after: whole.positions, ..query };
         let mut watch =
             Self { cluster: whole.cluster, inside, ..Self::new(core, query, key, route, requires_ttls) };
         let mut missing = BTreeSet::new();
-        match tokio::time::timeout(timeout, watch.learn_positions(&mut missing)).await {
-            Ok(learned) => learned?,
+        match watch.learn_positions(&mut missing).await {
             // Partitions without a leader must not prevent watching the others.
-            Err(_) if !watch.query.after.is_empty() => {
+            Err(error) if error.is_unreachable() && !missing.is_empty() && !watch.query.after.is_empty() => {
                 missing.remove(&KEY_PARTITION);
             }
-            Err(_) => {
-                let last = "no partition has a leader, or no gateway reaches one".into();
-                let (attempts, in_doubt) = (1, false);
-                return Err(ClientError::DeadlineExceeded { call: CALL, timeout, attempts, in_doubt, last });
-            }
+            learned => learned?,
         }
         // Left out, a child would begin at its first change.
         let first_count = watch.first_count.unwrap_or(u32::MAX);
         let children = missing.iter().filter(|id| **id > first_count);
         watch.query.after.extend(children.map(|id| (*id, Cursor::NEWEST)));
-        watch.stream = Some(watch.open_stream().await?);
+        watch.stream = Some(watch.open_stream(watch.core.deadline()).await?);
         watch.query.after.retain(|_, position| *position != Cursor::NEWEST);
         watch.not_begun = missing;
         Ok(watch)
@@ -140,6 +136,7 @@ impl Watch {
     ///
     /// A partition that was split from a given one is left to the gateway, which begins it at its first change.
     async fn learn_positions(&mut self, missing: &mut BTreeSet<u32>) -> Result<(), ClientError> {
+        let deadline = self.core.deadline();
         missing.extend(&self.query.partition_ids);
         if !self.key.is_empty() {
             missing.insert(KEY_PARTITION);
@@ -150,6 +147,11 @@ impl Watch {
         let given = self.query.after.clone();
         let mut silence = Duration::ZERO;
         while !missing.is_empty() {
+            if Instant::now() >= deadline {
+                let last = "no partition has a leader, or no gateway reaches one".into();
+                let (timeout, attempts, in_doubt) = (self.core.options.call_timeout, 1, false);
+                return Err(ClientError::DeadlineExceeded { call: CALL, timeout, attempts, in_doubt, last });
+            }
             let query = WatchQuery {
                 prefix: self.query.prefix.clone(),
                 partition_ids: missing
@@ -162,7 +164,7 @@ impl Watch {
             let mut newest =
                 Self::new(Arc::clone(&self.core), query, self.key.clone(), self.route, self.requires_ttls);
             newest.cluster = self.cluster;
-            newest.stream = Some(newest.open_stream().await?);
+            newest.stream = Some(newest.open_stream(deadline).await?);
             if let Some(only) = newest.only_partition.filter(|_| self.query.partition_ids.is_empty()) {
                 missing.retain(|partition| *partition == only);
                 // A doubling has added it since the topology was read.
@@ -174,7 +176,7 @@ impl Watch {
             self.first_count = newest.first_count;
             let missing_before = missing.len();
             // Under load answers are late, so each gateway gets as long as all those before it together.
-            let timeout = self.core.options.attempt_timeout.max(silence);
+            let timeout = self.core.options.attempt_timeout.max(silence).min(deadline - Instant::now());
             let outcome: Result<Result<(), ClientError>, _> = tokio::time::timeout(timeout, async {
                 while !missing.is_empty() {
                     let WatchResponse { partition_id, position, .. } = newest.next_with_ttls().await?;
@@ -209,7 +211,7 @@ impl Watch {
         Ok(())
     }
 
-    async fn open_stream(&mut self) -> Result<Changes, ClientError> {
+    async fn open_stream(&mut self, deadline: Instant) -> Result<Changes, ClientError> {
         let request = WatchRequest {
             prefix: self.query.prefix.clone(),
             partition_ids: self.query.partition_ids.clone(),
@@ -240,8 +242,7 @@ impl Watch {
                 opened => opened.map(read_headers),
             }
         };
-        let opened =
-            Box::pin(core.call_until(&mut self.route, core.deadline(), 0, CALL, request, open)).await;
+        let opened = Box::pin(core.call_until(&mut self.route, deadline, 0, CALL, request, open)).await;
         [self.only_partition, self.first_count] = *headers.lock();
         opened.map_err(if key.is_empty() {
             ClientError::explaining_old_gateway
@@ -309,7 +310,7 @@ impl Watch {
         let mut resumption = Resumption::new(CALL, timeout);
         loop {
             let status = match &mut self.stream {
-                None => match self.open_stream().await {
+                None => match self.open_stream(self.core.deadline()).await {
                     Ok(stream) => {
                         self.stream = Some(stream);
                         continue;

@@ -352,7 +352,7 @@ async fn list(client: &Client, request: &Request) -> Result<Value, Failure> {
     let (mut query, mut records) =
         (RangeQuery { start, end, keys_only: request.keys_only, list }, Vec::new());
     loop {
-        let page = client.list_range(query.clone()).await?;
+        let page = client.scanning().list_range(query.clone()).await?;
         records.extend(page.records.into_iter().map(record));
         if page.next_page_token.is_empty() {
             return Ok(records.into());

@@ -79,12 +79,7 @@ impl Client {
         options: JoinOptions,
         wait: Duration,
     ) -> Result<Option<Lock>, ClientError> {
-        bounded(
-            wait,
-            self.core.options.call_timeout,
-            Box::pin(self.acquire(options, Instant::now().checked_add(wait))),
-        )
-        .await
+        bounded(wait, &self.core, Box::pin(self.acquire(options, Instant::now().checked_add(wait)))).await
     }
 
     async fn acquire(
