@@ -19,6 +19,7 @@ pub mod restart_risk;
 pub mod status_table;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+pub mod window;
 
 /// The gateway that is used if none is named.
 pub const GATEWAY_DEFAULT: &str = "127.0.0.1:26500";

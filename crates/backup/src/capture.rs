@@ -497,7 +497,7 @@ async fn existing(client: &Client, keys: Vec<Bytes>) -> Result<BTreeSet<Bytes>, 
 pub async fn list(client: &Client, query: ListQuery) -> Result<ListResponse, ClientError> {
     let mut attempts = 1;
     loop {
-        match client.list_with_ttls(query.clone()).await {
+        match client.scanning().list_with_ttls(query.clone()).await {
             Err(error) if error.may_pass() && attempts < ATTEMPTS_MAX => attempts += 1,
             response => return response,
         }

@@ -23,7 +23,7 @@ use evenkeel_protocol::v1::Consistency;
 use indicatif::ProgressBar;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, RwLock, Semaphore, mpsc, oneshot};
+use tokio::sync::{RwLock, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tonic::Code;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
@@ -32,16 +32,13 @@ use crate::failure::Failure;
 use crate::import::item::{Item, Place};
 use crate::output::records::readable;
 use crate::output::{bar, note};
+use crate::window::{Permit, Window};
 
 /// Most writes in flight, and the default: a write spends most of its time waiting for a commit, so throughput
-/// rises with their number. Large records reach `IN_FLIGHT_BYTES_MAX` first.
+/// rises with their number. Large records fill the [`Window`] first.
 pub const IN_FLIGHT_MAX: u16 = 1024;
 /// Most lines that wait for one writer.
 const QUEUE_LINES_MAX: usize = 16;
-/// Most bytes read but not yet acknowledged; a larger line goes alone. A write's deadline also runs while it
-/// is queued, and the connection may be slow. More would not help over a long distance: gateways accept 512
-/// KiB of a stream per round trip.
-const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
 /// Most attempts to update a record that another writer keeps changing.
 const CONTENDED_ATTEMPTS_MAX: u32 = 10;
 
@@ -168,19 +165,18 @@ impl Writers {
     }
 }
 
-/// A line, and its permit from the in-flight budget.
-type Queued = (Item, OwnedSemaphorePermit);
+/// A line, and its permit from the window.
+type Queued = (Item, Permit);
 
 /// Gives each line to the writer of its key, so that writes of one key stay in order.
 async fn dispatch<E>(
     lines: impl Iterator<Item = Result<Item, E>>,
     queues: &[mpsc::Sender<Queued>],
 ) -> Result<(), E> {
-    let budget = Arc::new(Semaphore::new(IN_FLIGHT_BYTES_MAX));
+    let window = Window::default();
     for line in lines {
         let line = line?;
-        let bytes = (line.key.len() + line.value.len()).min(IN_FLIGHT_BYTES_MAX) as u32;
-        let Ok(permit) = Arc::clone(&budget).acquire_many_owned(bytes).await else { break };
+        let permit = window.admit(line.key.len() + line.value.len()).await;
         let writer = (xxh3_64(&line.key) % queues.len() as u64) as usize;
         if queues[writer].send((line, permit)).await.is_err() {
             // That writer has failed, and reports why.
@@ -203,10 +199,10 @@ struct Writer {
 
 impl Writer {
     async fn write(self, mut lines: mpsc::Receiver<Queued>) -> Result<(), Failure> {
-        while let Some((line, _permit)) = lines.recv().await {
+        while let Some((line, permit)) = lines.recv().await {
             let _running = self.running.read().await;
             let place = line.place;
-            self.write_line(line)
+            self.write_line(line, &permit)
                 .await
                 .map_err(|failure| Failure::new(failure.code, format!("{place}: {}", failure.message)))?;
             self.shared.bar.inc(1);
@@ -214,12 +210,16 @@ impl Writer {
         Ok(())
     }
 
-    async fn write_line(&self, line: Item) -> Result<(), Failure> {
+    async fn write_line(&self, line: Item, permit: &Permit) -> Result<(), Failure> {
         let tally = &self.shared.tally;
         let mut read = self.read_first.load(Relaxed);
         for _ in 0..CONTENDED_ATTEMPTS_MAX {
             let current = if read {
-                match self.client.get_with_ttl(line.key.clone(), Consistency::Linearizable).await {
+                match permit
+                    .client(&self.client)
+                    .get_with_ttl(line.key.clone(), Consistency::Linearizable)
+                    .await
+                {
                     Ok(current) => current,
                     Err(error) => return self.refused(&line, error),
                 }
@@ -250,7 +250,7 @@ impl Writer {
                     (Condition::MustNotExist, &tally.written)
                 }
             };
-            match self.put(&line, condition).await {
+            match self.put(&line, condition, permit).await {
                 Ok(()) => {
                     count.fetch_add(1, Relaxed);
                     let had_ttl = current.is_some_and(|record| record.ttl_ms > 0);
@@ -268,16 +268,16 @@ impl Writer {
         ))
     }
 
-    async fn put(&self, line: &Item, condition: Condition) -> Result<(), ClientError> {
+    async fn put(&self, line: &Item, condition: Condition, permit: &Permit) -> Result<(), ClientError> {
         let (key, value) = (line.key.clone(), line.value.clone());
         match line.ttl_ms {
+            0 if permit.is_large => {
+                Box::pin(permit.client(&self.client).put(key, value, Some(condition))).await.map(drop)
+            }
             0 => self.pipeline.put(key, value, Some(condition)).await.map(drop),
             ttl_ms => {
-                Box::pin(self.client.write([
-                    Operation::put(key, value, Some(Duration::from_millis(ttl_ms))).only_if(condition),
-                ]))
-                .await
-                .map(drop)
+                let put = Operation::put(key, value, Some(Duration::from_millis(ttl_ms))).only_if(condition);
+                Box::pin(permit.client(&self.client).write([put])).await.map(drop)
             }
         }
     }
@@ -329,17 +329,9 @@ fn value_bytes_max(refusal: &Refusal, bytes: usize) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use evenkeel_client::{CARRIED_BYTES_PER_S_MIN, Options};
 
     use super::*;
     use crate::testing::FakeGateway;
-
-    #[test]
-    fn in_flight_budget_fits_the_timeout_on_a_slow_link() {
-        let whole_s = IN_FLIGHT_BYTES_MAX.div_ceil(CARRIED_BYTES_PER_S_MIN) as u64;
-        let timeout_s = Options::new(["127.0.0.1:1"]).call_timeout.as_secs();
-        assert!(whole_s <= timeout_s * 2 / 3, "{whole_s} s of {timeout_s} s");
-    }
 
     #[test]
     fn only_shorter_values_follow_a_too_large_one() {
@@ -378,7 +370,7 @@ mod tests {
         };
         writers.write::<Failure>(&gateway.client().await, lines).await.unwrap();
         let most = in_flight_max.load(Relaxed) << 20;
-        assert!(most <= IN_FLIGHT_BYTES_MAX as u64, "{most} bytes were without a response");
+        assert!(most <= crate::window::BYTES_MAX as u64, "{most} bytes were without a response");
         assert_eq!(gateway.records.lock().len(), 64);
     }
 }

@@ -5,6 +5,7 @@ use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
 use evenkeel_admin::output::records::readable;
 use evenkeel_admin::process::signals::stopped_early;
+use evenkeel_admin::window::Window;
 use evenkeel_client::{Client, ListQuery, RangeQuery};
 use futures::{StreamExt, stream};
 
@@ -66,8 +67,12 @@ fn confirm(records: &str) -> Result<(), Failure> {
 }
 
 async fn delete_pages(client: &Client, mut pages: Pages<'_>, deleted: &mut u64) -> Result<(), Failure> {
+    let window = &Window::default();
     while let Some(page) = pages.next().await? {
-        let deletes = stream::iter(page.records).map(|record| client.delete(record.key, None));
+        let deletes = stream::iter(page.records).map(|record| async move {
+            let _permit = window.admit(record.key.len()).await;
+            client.delete(record.key, None).await
+        });
         let mut deletes = deletes.buffer_unordered(IN_FLIGHT);
         while let Some(response) = deletes.next().await {
             *deleted += u64::from(response?.existed);

@@ -30,11 +30,11 @@ impl<'a> Pages<'a> {
             return Ok(None);
         }
         self.query.list.page_size = remaining.min(PAGE_RECORDS_MAX.into()) as u32;
-        let mut page = match self.client.list_range(self.query.clone()).await {
+        let mut page = match self.client.scanning().list_range(self.query.clone()).await {
             // An older cluster sends the values too.
             Err(error) if self.query.keys_only && error.code() == Some(Code::Unimplemented) => {
                 self.query.keys_only = false;
-                self.client.list_range(self.query.clone()).await?
+                self.client.scanning().list_range(self.query.clone()).await?
             }
             page => page?,
         };
