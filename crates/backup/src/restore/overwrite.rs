@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use evenkeel_admin::output::note;
 use evenkeel_admin::output::records::readable;
+use evenkeel_admin::window::Window;
 use evenkeel_client::Client;
 use evenkeel_protocol::v1::Consistency;
 use futures::{TryStreamExt, stream};
@@ -24,8 +25,10 @@ pub const GETS_IN_FLIGHT_MAX: usize = 64;
 /// That is an attempt to get lost writes back, which would undo those that have survived.
 pub async fn announce(client: &Client, prepared: &Prepared, overwrites: bool) -> Result<u64, Error> {
     let progress = Progress::of_lines("compared");
+    let window = &Window::default();
     let gets = stream::iter(prepared.records()).map_ok(|item| async move {
-        let current = client.get_with_ttl(item.key.clone(), Consistency::Linearizable).await?;
+        let permit = window.admit(item.key.len() + item.value.len()).await;
+        let current = permit.client(client).get_with_ttl(item.key.clone(), Consistency::Linearizable).await?;
         Ok::<_, Error>((item, current))
     });
     let mut gets = Box::pin(gets.try_buffer_unordered(GETS_IN_FLIGHT_MAX));

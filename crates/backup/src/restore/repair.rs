@@ -9,6 +9,7 @@ use std::fmt;
 use std::time::Duration;
 
 use evenkeel_admin::import::item::Item;
+use evenkeel_admin::window::Window;
 use evenkeel_client::{Client, Expect, ListQuery, Operation};
 use evenkeel_cluster::chain::Positions;
 use evenkeel_protocol::v1::Consistency;
@@ -82,11 +83,15 @@ impl Repair<'_> {
         }
         let (mut counts, mut backed_up) = (Counts::default(), KeySetBuilder::default());
         let progress = Progress::of_lines("compared");
+        let window = &Window::default();
         let puts = self.prepared.records().map(|item| {
             let item = item?;
             backed_up.insert(&item.key)?;
             let is_changed = changed.contains(&item.key)?;
-            Ok::<_, Error>(Box::pin(self.put(item, is_changed)))
+            Ok::<_, Error>(Box::pin(async move {
+                let permit = window.admit(item.key.len() + item.value.len()).await;
+                Repair { client: &permit.client(self.client), ..self }.put(item, is_changed).await
+            }))
         });
         let mut puts = stream::iter(puts).try_buffer_unordered(self.in_flight);
         while let Some(outcome) = puts.try_next().await? {
