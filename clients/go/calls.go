@@ -14,6 +14,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/protobuf/proto"
 )
@@ -23,6 +24,14 @@ const bytesPerSecondMin = 512 << 10
 
 // With so many attempts in flight, a renewal could wait too long behind them.
 const busyAttempts = 16
+
+// A pace tells the gateway how to size a page: small, by how quickly the last one got through, or for one large record.
+type pace string
+
+const paceStart, paceContinue, paceLarge pace = "start", "continue", "large"
+
+// An attempt with a large record gets so many attempt timeouts. By default that is enough for 1 MiB at 1 Mbit/s.
+const largeRecordTimeouts = 6
 
 // A ring is the addresses that a call tries in turn. All calls start at the same one until that fails.
 type ring struct {
@@ -150,6 +159,8 @@ type call struct {
 	isRenewal    bool
 	header       []string
 	size         int
+	// pace is set for a list.
+	pace pace
 
 	// sent is set to when the last attempt was sent, if any was.
 	sent instant
@@ -224,6 +235,9 @@ func (l *link) invoke(ctx, silent context.Context, a attempt, request, response 
 	ctx, cancel := context.WithTimeout(outgoing(ctx, a.identity, a.call.header...), a.timeout)
 	defer cancel()
 	defer context.AfterFunc(silent, cancel)()
+	if a.call.pace != "" {
+		ctx = metadata.AppendToOutgoingContext(ctx, "evenkeel-pace", string(a.call.pace))
+	}
 	// gRPC names the peer only if the call got a stream on a connection.
 	var p peer.Peer
 	switch err := l.conn.Invoke(ctx, a.call.method, request, response, grpc.Peer(&p)); {
@@ -252,6 +266,10 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 		lastAt      string
 		tlsFailures int
 	)
+	if call.pace == paceLarge {
+		// The attempt then waits as long, and does not probe the gateway.
+		silence = largeRecordTimeouts * c.attemptTimeout
+	}
 	for index, failures := r.preferred.Load(), 1; ; index, failures = r.failed(index), failures+1 {
 		if err := c.ended(ctx); err != nil {
 			return gaveUp(call.method, d, last, lastAt, err)
@@ -295,6 +313,9 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 		}
 		if f.isSilence() {
 			silence += a.timeout
+			if call.pace == paceContinue {
+				call.pace = paceStart
+			}
 		}
 		if f.isShed() {
 			c.largeWrites.noteShed(time.Now())

@@ -29,6 +29,9 @@ type Mirror struct {
 func (s *Store) Mirror(ctx context.Context, prefix string) (*Mirror, error) {
 	m := &Mirror{store: s, prefix: prefix, done: make(chan struct{}), changed: make(chan struct{})}
 	watch, err := m.list(ctx)
+	if err == nil {
+		err = s.tryWatch(ctx, prefix)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -103,7 +106,7 @@ func (m *Mirror) list(ctx context.Context) (*Watch, error) {
 		token   []byte
 	)
 	for {
-		page, err := m.store.Page(ctx, m.prefix, token)
+		page, err := m.store.page(ctx, m.prefix, token, token == nil)
 		if err != nil {
 			return nil, err
 		}

@@ -127,7 +127,7 @@ func (s *Store) Get(ctx context.Context, key string, opts ...ReadOption) (Record
 func (s *Store) List(ctx context.Context, prefix string, opts ...ListOption) iter.Seq2[Record, error] {
 	return func(yield func(Record, error) bool) {
 		for token := []byte(nil); ; {
-			page, err := s.Page(ctx, prefix, token, opts...)
+			page, err := s.page(ctx, prefix, token, token == nil, opts...)
 			if err != nil {
 				yield(Record{}, err)
 				return
@@ -150,6 +150,10 @@ func (s *Store) List(ctx context.Context, prefix string, opts ...ListOption) ite
 
 // Page returns one page of a list. The token is nil for the first, and then the [Page.Next] of the one before.
 func (s *Store) Page(ctx context.Context, prefix string, token []byte, opts ...ListOption) (Page, error) {
+	return s.page(ctx, prefix, token, false, opts...)
+}
+
+func (s *Store) page(ctx context.Context, prefix string, token []byte, beginsScan bool, opts ...ListOption) (Page, error) {
 	// A page does not name the partitions in which it found nothing.
 	if s.raised != nil && !s.raised.snapshot().all {
 		if err := s.raiseFence(ctx); err != nil {
@@ -166,11 +170,21 @@ func (s *Store) Page(ctx context.Context, prefix string, token []byte, opts ...L
 		End:         []byte(o.end),
 		KeysOnly:    o.keysOnly,
 	}, new(v2.ListResponse)
-	call := &call{method: v2.Records_List_FullMethodName, attemptTimeout: 2 * s.cluster.attemptTimeout}
+	call := &call{method: v2.Records_List_FullMethodName, attemptTimeout: 2 * s.cluster.attemptTimeout, pace: paceContinue}
+	if beginsScan {
+		call.pace = paceStart
+	}
 	if o.start != "" || o.end != "" || o.keysOnly {
 		call.method = v3.Records_List_FullMethodName
 	}
-	if err := s.cluster.invoke(ctx, call, request, response); err != nil {
+	ctx, cancel := s.cluster.withTimeout(ctx)
+	defer cancel()
+	err := s.cluster.invoke(ctx, call, request, response)
+	if err == nil && len(response.Records) == 0 && len(response.NextPageToken) > 0 {
+		call.pace = paceLarge
+		err = s.cluster.invoke(ctx, call, request, response)
+	}
+	if err != nil {
 		return Page{}, err
 	}
 	at := newPositions(response.ClusterUuid)

@@ -27,6 +27,8 @@ type subscription struct {
 	resumeTimeout time.Duration
 	// quiet means that the gateway shows progress with empty messages, or not at all if it is older.
 	quiet bool
+	// silences counts the streams in a row that were given up. Each doubles silenceMax, for a large message on a slow link.
+	silences int
 }
 
 // message is a pointer to the generated type M.
@@ -39,6 +41,7 @@ type message[M any] interface {
 func subscribe[M any, P message[M]](ctx context.Context, c *cluster, s subscription) iter.Seq2[P, error] {
 	return func(yield func(P, error) bool) {
 		var (
+			s         = s
 			judge     = judge{cluster: c, ring: c.gateways, method: s.method}
 			failures  int
 			hasWarned bool
@@ -51,7 +54,7 @@ func subscribe[M any, P message[M]](ctx context.Context, c *cluster, s subscript
 			index := c.gateways.preferred.Load()
 			a = attempt{route: route{address: c.gateways.addresses[index]}, identity: c.credentials.current(), timeout: c.attemptTimeout << min(failures, 3)}
 			f := c.onLink(a, func(l *link, silent context.Context) *failure {
-				return receive(ctx, silent, l, a, s, func(response P) bool {
+				return receive(ctx, silent, l, a, &s, func(response P) bool {
 					failures, judge.tooOld, last, hasWarned = 0, 0, nil, false
 					// gRPC still delivers what it has buffered.
 					if err := c.ended(ctx); err != nil {
@@ -71,7 +74,7 @@ func subscribe[M any, P message[M]](ctx context.Context, c *cluster, s subscript
 				yield(nil, err)
 				return
 			}
-			if f.explainTLS(a); f.isAboutTLS && !hasWarned {
+			if f.explainTLS(a); (f.isAboutTLS || f.isOverload()) && !hasWarned {
 				hasWarned = true
 				c.log.Warn("evenkeel: a stream cannot connect, and keeps trying", "gateway", a.address, "error", f.message)
 			}
@@ -97,13 +100,14 @@ func subscribe[M any, P message[M]](ctx context.Context, c *cluster, s subscript
 var errSilent = errors.New("the gateway is silent")
 
 // receive makes one attempt. It returns nil if handle has returned false.
-func receive[M any, P message[M]](ctx, silent context.Context, l *link, a attempt, s subscription, handle func(P) bool) *failure {
+func receive[M any, P message[M]](ctx, silent context.Context, l *link, a attempt, s *subscription, handle func(P) bool) *failure {
 	ctx, cancel := context.WithCancelCause(outgoing(ctx, a.identity, "evenkeel-progress", "true"))
 	defer cancel(nil)
 	watchdog := time.AfterFunc(a.timeout, func() { cancel(errSilent) })
 	defer watchdog.Stop()
 	defer context.AfterFunc(silent, func() { cancel(errSilent) })()
 
+	began := time.Now()
 	stream, err := l.conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, s.method)
 	if err == nil {
 		err = stream.SendMsg(s.request())
@@ -115,17 +119,22 @@ func receive[M any, P message[M]](ctx, silent context.Context, l *link, a attemp
 		}
 		watchdog.Stop()
 		l.responded()
+		// Not sooner: small messages of other partitions may precede the one that was too slow.
+		if time.Since(began) >= silenceMax {
+			s.silences = 0
+		}
 		if s.quiet && proto.Size(response) == 0 {
 			showsProgress = true
 		} else if !handle(response) {
 			return nil
 		}
 		if showsProgress {
-			watchdog.Reset(silenceMax)
+			watchdog.Reset(silenceMax << min(s.silences, 4))
 		}
 	}
 	switch {
 	case context.Cause(ctx) == errSilent:
+		s.silences++
 		return &failure{code: codes.DeadlineExceeded, message: errSilent.Error()}
 	case err == io.EOF:
 		return &failure{code: codes.Unavailable, message: "the gateway ended the stream"}
@@ -139,7 +148,7 @@ func first[M any, P message[M]](ctx context.Context, c *cluster, method string, 
 	s := subscription{method: method, request: func() proto.Message { return request }}
 	err := c.retry(ctx, &call{method: method}, c.gateways, func(a attempt) *failure {
 		return c.onLink(a, func(l *link, silent context.Context) *failure {
-			return receive(ctx, silent, l, a, s, func(r P) bool { response = r; return false })
+			return receive(ctx, silent, l, a, &s, func(r P) bool { response = r; return false })
 		})
 	})
 	return response, err

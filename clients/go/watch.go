@@ -32,13 +32,22 @@ type Watch struct {
 func (s *Store) Watch(ctx context.Context, prefix string, opts ...WatchOption) (*Watch, error) {
 	after := gather(opts).after
 	if after == nil {
-		page, err := s.Page(ctx, prefix, nil, WithPageSize(1))
+		page, err := s.page(ctx, prefix, nil, true, WithPageSize(1))
+		if err == nil {
+			err = s.tryWatch(ctx, prefix)
+		}
 		if err != nil {
 			return nil, err
 		}
 		after = &page.Cursor
 	}
 	return s.watchAfter(*after, prefix, "")
+}
+
+// tryWatch fails unless a gateway admits a watch of the prefix.
+func (s *Store) tryWatch(ctx context.Context, prefix string) error {
+	_, err := first[v2.WatchResponse](ctx, s.cluster, v2.Records_Watch_FullMethodName, &v3.WatchRequest{Prefix: []byte(prefix)})
+	return err
 }
 
 // WatchKey is like [Store.Watch], for one key.

@@ -14,12 +14,15 @@ from evenkeel import _tls_problem, errors
 from evenkeel._large_writes import LargeWrites
 from evenkeel._settings import Settings
 from evenkeel._status import CLOSED, Status
+from evenkeel.v2.records_pb2 import ListResponse
 
 T = TypeVar("T")
 Response = TypeVar("Response", bound=Message)
 
 # A large request gets the time that it takes at this rate.
 BYTES_PER_SECOND_MIN = 512 << 10
+# An attempt with a large record gets so many attempt timeouts. By default that is enough for 1 MiB at 1 Mbit/s.
+_LARGE_RECORD_TIMEOUTS = 6
 # However short a wait is, the cluster gets this long to say whether a lock is free.
 _RESPONSE_SECONDS_MIN = 2
 # A gateway of release 0.3.0 is asked for `evenkeel.v2` again after this many seconds.
@@ -150,6 +153,16 @@ class Calls:
         attempt_timeout = min(self._attempt_timeout, timeout / 2)
         return (yield from self.timed(method, request, response, timeout, attempt_timeout, doubt=doubt))[0]
 
+    def page(self, method: str, request: Message, pace: str) -> Steps[ListResponse]:
+        """`pace` tells the gateway how to size it: "start" small, or "continue" as the last page got through."""
+        encoded, deadline = request.SerializeToString(), now() + self.timeout
+        attempt_timeout = min(self._attempt_timeout, self.timeout / 2)
+        result, _ = yield from self._retry(method, encoded, self.timeout, attempt_timeout, None, pace=pace)
+        if (page := ListResponse.FromString(result)).records or not page.next_page_token:
+            return page
+        result, _ = yield from self._retry(method, encoded, deadline - now(), attempt_timeout, None, pace="large")
+        return ListResponse.FromString(result)
+
     def timed(
         self,
         method: str,
@@ -168,11 +181,13 @@ class Calls:
         return response.FromString(result), sent
 
     def _retry(
-        self, method: str, encoded: bytes, timeout: float, attempt_timeout: float, doubt: Doubt | None
+        self, method: str, encoded: bytes, timeout: float, attempt_timeout: float, doubt: Doubt | None, pace: str = ""
     ) -> Steps[tuple[bytes, float]]:
         deadline = now() + timeout
         first_wait = max(attempt_timeout, min(len(encoded) / BYTES_PER_SECOND_MIN, timeout / 2))
-        gateway, failures, silence, too_old = self.preferred, 0, 0.0, 0
+        gateway, failures, too_old, cause = self.preferred, 0, 0, None
+        # With a large record, the first attempt waits this long, and does not probe the gateway.
+        silence = _LARGE_RECORD_TIMEOUTS * attempt_timeout if pace == "large" else 0
         writes, doubt = doubt is not None, doubt or Doubt()
         tls_problems: dict[int, str] = {}
         while True:
@@ -183,6 +198,7 @@ class Calls:
             # Under load responses are late, and a retry adds to the load. So attempts get longer.
             attempt = self.attempt(gateway, method, encoded, max(min(max(first_wait, silence), deadline - sent), 0.001))
             attempt.is_watched = not silence and not attempt.is_long_poll
+            attempt.metadata += _pace_header(pace, silence)
             if method in _RENEWALS and len(self._in_flight) >= _BUSY_ATTEMPTS:
                 # A new connection may be refused, so every other round of the gateways uses the usual ones.
                 attempt.is_spare = failures // len(self._order) % 2 == 0
@@ -201,8 +217,10 @@ class Calls:
                 raise _given_up(status, doubt, f"{method} has ended")
             if self.falls_back(attempt, status):
                 continue
-            if status.code == grpc.StatusCode.DEADLINE_EXCEEDED:
+            if is_timeout := status.code == grpc.StatusCode.DEADLINE_EXCEEDED:
                 silence += now() - sent
+            # An attempt that the deadline has cut short says less than the one before.
+            cause = cause if cause and is_timeout and deadline - sent < first_wait else (status, address)
             if not self.may_pass(attempt, status):
                 refusal = self.refusal(attempt, status)
                 is_too_old = isinstance(refusal, errors.TooOld)
@@ -220,8 +238,8 @@ class Calls:
             untried = failures < len(self.settings.addresses) and not status.is_overload
             pause = 0 if untried else max(backoff(failures), status.retry_after or 0)
             if now() + pause >= deadline:
-                causes = [*tls_problems.values(), f"{method} failed for {timeout:g} s, last at {address}"]
-                raise _given_up(status, doubt, "; ".join(causes))
+                causes = [*tls_problems.values(), f"{method} failed for {timeout:g} s, last at {cause[1]}"]
+                raise _given_up(cause[0], doubt, "; ".join(causes))
             yield pause
 
     def _tls_problem(self, status: Status, address: str, timeout: float) -> Steps[str | None]:
@@ -279,6 +297,10 @@ class Calls:
         if self.preferred == gateway:
             self.preferred = self.following(gateway)
         return self.following(gateway)
+
+
+def _pace_header(pace: str, silence: float) -> tuple[tuple[str, str], ...]:
+    return (("evenkeel-pace", "start" if silence and pace == "continue" else pace),) if pace else ()
 
 
 def _given_up(last: Status, doubt: Doubt, what: str) -> errors.EvenkeelError:

@@ -152,6 +152,8 @@ class Selection:
     start: Data = b""
     end: Data = b""
     keys_only: bool = False
+    # Whether the first page may be small, which suits a slow link.
+    is_scan: bool = False
 
 
 class Operations:
@@ -210,18 +212,18 @@ class Operations:
         )
         method = "v3.Records/List" if what.start or what.end or what.keys_only else "v2.Records/List"
         found = yield from self._read(
-            lambda: self.calls.call(method, request, v2.ListResponse),
+            lambda: self.calls.page(method, request, "start" if what.is_scan and not token else "continue"),
             lambda found: {at.partition_id for at in found.positions} | {one.partition_id for one in found.records},
         )
         cursor = Cursor._of(found.cluster_uuid, found.positions) if found.positions else None
         return Page([Record._of(record) for record in found.records], found.next_page_token, cursor)
 
     def watch(self, prefix: Data, after: Cursor | None) -> Steps[ChangeFeed]:
-        return self._feed(prefix, after or (yield from self.page(Selection(prefix), size=1)).cursor)
+        return self._feed(prefix, after or (yield from self.page(Selection(prefix, is_scan=True), size=1)).cursor)
 
     def copy(self, prefix: Data) -> Steps[tuple[dict[bytes, Record], ChangeFeed]]:
         """All records with a prefix, and their changes since."""
-        page = yield from self.page(Selection(prefix))
+        page = yield from self.page(Selection(prefix, is_scan=True))
         feed, records = self._feed(prefix, page.cursor), {record.key: record for record in page.records}
         while page.next_token:
             page = yield from self.page(Selection(prefix), token=page.next_token)

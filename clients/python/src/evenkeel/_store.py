@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 
 from evenkeel._gateways import Gateways, Stream
 from evenkeel._operations import Operations, Selection
-from evenkeel._streams import ChangeFeed, KeyCursorFeed, LeaderFeed
+from evenkeel._streams import ChangeFeed, LeaderFeed
 from evenkeel.mirror import Mirror
 from evenkeel.records import (
     ANY,
@@ -24,7 +24,7 @@ from evenkeel.records import (
     Written,
     to_bytes,
 )
-from evenkeel.watch import Watch, watched_key
+from evenkeel.watch import Watch, try_watch, watched_key
 
 
 class Reader:
@@ -63,11 +63,9 @@ class Reader:
         keys_only: bool = False,
     ) -> Iterator[Record]:
         """Yields the records of all pages, in key order, reading a page at a time."""
-        token = b""
+        selection, token = Selection(prefix, start, end, keys_only, is_scan=True), b""
         while True:
-            page = self.page(
-                prefix, size=page_size, token=token, stale=stale, start=start, end=end, keys_only=keys_only
-            )
+            page = self._gateways.run(self._operations.page(selection, page_size, token, stale))
             yield from page.records
             if not (token := page.next_token):
                 return
@@ -75,10 +73,12 @@ class Reader:
     def watch(self, prefix: Data = b"", *, after: Cursor | None = None, key: Data | None = None) -> Watch:
         """Watches the keys that begin with `prefix`, or only `key`, from a cursor or else from now."""
         if key is None:
-            return Watch(self._gateways, self._gateways.run(self._operations.watch(prefix, after)))
+            feed = self._gateways.run(self._operations.watch(prefix, after))
+            if not after:
+                try_watch(self._gateways, prefix=prefix)
+            return Watch(self._gateways, feed)
         key, calls = watched_key(prefix, key), self._gateways.calls
-        with Stream(self._gateways, KeyCursorFeed(calls, key)) as cursors:
-            return Watch(self._gateways, ChangeFeed(calls, after or next(cursors), key=key))
+        return Watch(self._gateways, ChangeFeed(calls, after or try_watch(self._gateways, key=key), key=key))
 
     def mirror(self, prefix: Data = b"") -> Mirror:
         """Returns a local copy of the records whose keys begin with `prefix`, once it is complete."""

@@ -39,6 +39,7 @@ class Feed(ABC, Generic[T]):
         self._failures, self._too_old, self._broken_at = 0, 0, now()
         self._responses, self._silences, self._silent_at = 0, 0, math.inf
         self._tls_problems: dict[int, str] = {}
+        self._is_at_limit = False
 
     def expect(self) -> float | None:
         """Begins a wait. Returns the seconds after which to give the stream up, unless it may be silent."""
@@ -51,7 +52,7 @@ class Feed(ABC, Generic[T]):
         return True
 
     def open(self) -> Attempt:
-        self._responses = 0
+        self._responses, self._opened_at = 0, now()
         timeout = self._timeout and self._timeout / 2
         self._attempt = self._calls.attempt(
             self._calls.preferred, self._method, self._request().SerializeToString(), timeout
@@ -61,7 +62,9 @@ class Feed(ABC, Generic[T]):
     def received(self, encoded: bytes) -> None:
         self._failures = self._too_old = 0
         self._tls_problems.clear()
-        self._silences = 0 if self._responses else self._silences
+        self._is_at_limit = False
+        # Not sooner: small responses of other partitions may precede the one that was too slow.
+        self._silences = 0 if now() >= self._opened_at + _SILENCE_SECONDS else self._silences
         self._responses += 1
         self._decode(encoded)
 
@@ -81,11 +84,16 @@ class Feed(ABC, Generic[T]):
             if not status.is_unknown_method or self._too_old >= len(self._calls.settings.addresses):
                 raise self._calls.refusal(self._attempt, status)
         self._note_tls_problem(status)
+        if status.is_overload and not self._is_at_limit:
+            self._is_at_limit = True
+            _log.warning("a stream is refused, and keeps trying: %s", status.message)
         if not self._failures and not self._timeout:
             self._broken_at = now()
         timeout = self._timeout or self._resume_timeout
         if now() >= self._broken_at + timeout:
             self._failures = 0
+            if self._timeout and status.is_overload:
+                raise status.refusal()
             causes = "; ".join([*self._tls_problems.values(), status.message])
             raise errors.Unavailable(f"the watch could not resume for {timeout:g} s: {causes}")
         self._calls.failed(self._attempt.gateway)
@@ -155,15 +163,15 @@ class LeaderFeed(Feed[Leader | None]):
             self.pending.append(leader)
 
 
-class KeyCursorFeed(Feed[Cursor]):
-    """Where a watch of one key starts."""
+class StartFeed(Feed[Cursor]):
+    """Where a watch starts in the first partition that responds."""
 
-    def __init__(self, calls: Calls, key: bytes) -> None:
-        super().__init__(calls, "v3.Records/Watch", calls.timeout)
-        self._key = key
+    def __init__(self, calls: Calls, prefix: bytes, key: bytes) -> None:
+        super().__init__(calls, "v3.Records/Watch" if key else "v2.Records/Watch", calls.timeout)
+        self._prefix, self._key = prefix, key
 
     def _request(self) -> Message:
-        return v3.WatchRequest(key=self._key)
+        return v3.WatchRequest(prefix=self._prefix, key=self._key)
 
     def _decode(self, encoded: bytes) -> None:
         response = v2.WatchResponse.FromString(encoded)

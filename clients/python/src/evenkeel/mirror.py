@@ -16,7 +16,7 @@ from evenkeel._gateways import Gateways
 from evenkeel._operations import Operations
 from evenkeel._process import Home, is_uwsgi_master, need_threads, spawn
 from evenkeel.records import Data, Record
-from evenkeel.watch import Watch
+from evenkeel.watch import Watch, try_watch
 
 # uWSGI's master must fork without threads. There, a read lists again once the contents are this old.
 _UNWATCHED_SECONDS = 1
@@ -79,7 +79,7 @@ class Mirror(Copy):
                 if self._is_outdated() and self._unavailable is earlier:
                     self._start(self._prefix)
                     self._unavailable = None
-            except errors.Unavailable as error:
+            except (errors.Unavailable, errors.Overloaded) as error:
                 self._unavailable = errors.Unavailable(
                     f"this mirror is not current, because it was opened before a fork and cannot list again: {error}; "
                     "to keep its contents through an outage, read it once when each worker starts"
@@ -92,7 +92,10 @@ class Mirror(Copy):
 
     def _start(self, prefix: Data) -> None:
         need_threads("mirror")
-        super().__init__(prefix, self._list(prefix))
+        records = self._list(prefix)
+        if not is_uwsgi_master():
+            try_watch(self._store._gateways, prefix=prefix)
+        super().__init__(prefix, records)
         if is_uwsgi_master():
             self._current_until = now() + _UNWATCHED_SECONDS
         else:

@@ -3,7 +3,7 @@
 from collections.abc import AsyncIterator, Iterable
 
 from evenkeel._operations import Operations, Selection
-from evenkeel._streams import ChangeFeed, KeyCursorFeed, LeaderFeed
+from evenkeel._streams import ChangeFeed, LeaderFeed, StartFeed
 from evenkeel.aio._gateways import Gateways, Stream
 from evenkeel.aio._handles import opens
 from evenkeel.aio._watches import Mirror, Watch
@@ -59,7 +59,7 @@ class Reader:
         end: Data = b"",
         keys_only: bool = False,
     ) -> AsyncIterator[Record]:
-        selection, token = Selection(prefix, start, end, keys_only), b""
+        selection, token = Selection(prefix, start, end, keys_only, is_scan=True), b""
         while True:
             page = await self._gateways.run(self._operations.page(selection, page_size, token, stale))
             for record in page.records:
@@ -70,14 +70,21 @@ class Reader:
     @opens
     async def watch(self, prefix: Data = b"", *, after: Cursor | None = None, key: Data | None = None) -> Watch:
         if key is None:
-            return Watch(self._gateways, await self._gateways.run(self._operations.watch(prefix, after)))
+            feed = await self._gateways.run(self._operations.watch(prefix, after))
+            if not after:
+                await self._try_watch(prefix=prefix)
+            return Watch(self._gateways, feed)
         key, calls = watched_key(prefix, key), self._gateways.calls
-        async with Stream(self._gateways, KeyCursorFeed(calls, key)) as cursors:
-            return Watch(self._gateways, ChangeFeed(calls, after or await anext(cursors), key=key))
+        return Watch(self._gateways, ChangeFeed(calls, after or await self._try_watch(key=key), key=key))
+
+    async def _try_watch(self, *, prefix: Data = b"", key: bytes = b"") -> Cursor:
+        async with Stream(self._gateways, StartFeed(self._gateways.calls, to_bytes(prefix), key)) as cursors:
+            return await anext(cursors)
 
     @opens
     async def mirror(self, prefix: Data = b"") -> Mirror:
         records, feed = await self._gateways.run(self._operations.copy(prefix))
+        await self._try_watch(prefix=prefix)
         return Mirror(self._gateways, self._operations, prefix, records, feed)
 
     @opens

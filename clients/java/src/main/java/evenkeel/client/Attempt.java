@@ -20,6 +20,9 @@ final class Attempt<T> {
   /** When the request may have left this process, which can be long after it began. */
   volatile long sentAt = Time.NEVER;
 
+  /** For a list, how the gateway is to size the page. */
+  String pace = "";
+
   /** Set by whoever sends it. */
   Runnable abort = () -> {};
 

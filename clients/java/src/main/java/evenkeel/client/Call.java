@@ -80,6 +80,12 @@ final class Call<T> {
     return this;
   }
 
+  /** Its attempts wait at least this long, and do not probe the gateway. */
+  Call<T> expectingSilence(long millis) {
+    silence = millis;
+    return this;
+  }
+
   Call<T> longPolling() {
     isLongPoll = true;
     return this;

@@ -35,6 +35,10 @@ final class Connection {
       Metadata.Key.of("evenkeel-progress", Metadata.ASCII_STRING_MARSHALLER);
   private static final Metadata.Key<String> RECONNECTS =
       Metadata.Key.of("evenkeel-reconnects", Metadata.ASCII_STRING_MARSHALLER);
+  private static final Metadata.Key<String> PACE =
+      Metadata.Key.of("evenkeel-pace", Metadata.ASCII_STRING_MARSHALLER);
+  private static final CallOptions.Key<String> PACE_OPTION =
+      CallOptions.Key.createWithDefault("pace", "");
   private static final int MESSAGE_BYTES_MAX = 64 << 20;
   private static final int CONNECT_MILLIS = 2_000;
 
@@ -178,6 +182,8 @@ final class Connection {
       headers.put(CONFIRMS_OFFERS, "true");
     } else if (method.equals(Methods.WATCH_POOL)) {
       headers.put(PROGRESS, "true");
+    } else if (!options.getOption(PACE_OPTION).isEmpty()) {
+      headers.put(PACE, options.getOption(PACE_OPTION));
     }
     ClientCall<MessageLite, T> call = channel.newCall(method, options);
     call.start(
@@ -196,6 +202,7 @@ final class Connection {
     CallOptions options =
         CallOptions.DEFAULT
             .withDeadlineAfter(attempt.left(), MILLISECONDS)
+            .withOption(PACE_OPTION, attempt.pace)
             .withStreamTracerFactory(new SentTracer(attempt));
     ClientCall<MessageLite, T> call =
         start(

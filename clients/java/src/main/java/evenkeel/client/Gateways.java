@@ -27,6 +27,9 @@ final class Gateways {
   /** The pause between two checks of a silent connection that has no working successor. */
   private static final long RESERVE_CHECK_MILLIS = 1_000;
 
+  /** Attempt timeouts for a large record. By default they are enough for 1 MiB at 1 Mbit/s. */
+  private static final int LARGE_RECORD_TIMEOUTS = 6;
+
   final Loop loop;
   final Credentials credentials;
   final Rotation rotation;
@@ -77,6 +80,21 @@ final class Gateways {
     return new Call<>(loop, credentials, rotation, method.getFullMethodName(), sender)
         .attemptsOf(attemptTimeout)
         .carrying(request.getSerializedSize());
+  }
+
+  /**
+   * The pace tells the gateway how to size the page: "start" small, "continue" as the last page got
+   * through, or send one "large" record.
+   */
+  <T> Call<T> list(MethodDescriptor<MessageLite, T> method, MessageLite request, String pace) {
+    BiConsumer<Connection, Attempt<T>> send =
+        (connection, attempt) -> {
+          attempt.pace = pace.equals("continue") && !attempt.isBeforeAnyTimeout ? "start" : pace;
+          connection.send(method, request, attempt);
+        };
+    return call(method, request, send)
+        .attemptsOf(2 * attemptTimeout)
+        .expectingSilence(pace.equals("large") ? LARGE_RECORD_TIMEOUTS * attemptTimeout : 0);
   }
 
   /** As a call of {@code WRITE_V2}, but on a shared stream if many callers are writing. */

@@ -99,22 +99,31 @@ final class RecordCalls {
                 found.hasRecord() ? Optional.of(new Entry(found.getRecord())) : Optional.empty());
   }
 
-  CompletableFuture<Page> page(Query query, Caller caller) {
+  CompletableFuture<Page> page(Query query, boolean beginsScan, Caller caller) {
     // A page need not name the partitions in which it found nothing.
     if (raised != null && !raised.everywhere) {
       return raiseFence(List.of(), gateways.loop.timeout, caller)
-          .thenCompose(done -> page(query, caller));
+          .thenCompose(done -> page(query, beginsScan, caller));
     }
-    ListRequest request = query.message;
+    String pace = beginsScan ? "start" : "continue";
+    return gateways.admission.run(
+        caller, timeout -> page(query.message, pace, Time.now() + timeout, caller));
+  }
+
+  private CompletableFuture<Page> page(
+      ListRequest request, String pace, long deadline, Caller caller) {
     boolean needsV3 =
         request.getKeysOnly() || !request.getStart().isEmpty() || !request.getEnd().isEmpty();
-    Call<ListResponse> call = gateways.call(needsV3 ? Methods.LIST_V3 : Methods.LIST_V2, request);
     return gateways
-        .admission
-        .run(
-            caller,
-            timeout -> call.within(timeout).attemptsOf(2 * gateways.attemptTimeout).start(caller))
-        .thenApply(RecordCalls::page);
+        .list(needsV3 ? Methods.LIST_V3 : Methods.LIST_V2, request, pace)
+        .within(deadline - Time.now())
+        .start(caller)
+        .thenApply(RecordCalls::page)
+        .thenCompose(
+            page ->
+                page.entries().isEmpty() && page.nextToken().isPresent() && !pace.equals("large")
+                    ? page(request, "large", deadline, caller)
+                    : completedFuture(page));
   }
 
   private static Page page(ListResponse found) {
@@ -129,6 +138,12 @@ final class RecordCalls {
         positions.isEmpty()
             ? Optional.empty()
             : Optional.of(new Cursor(found.getClusterUuid(), positions, Map.of())));
+  }
+
+  /** Completes with the cursor once a gateway has admitted a watch of the prefix. */
+  CompletableFuture<Cursor> tryWatch(Bytes prefix, Cursor cursor, Caller caller) {
+    return Subscription.first(gateways, Source.start(Selector.prefix(prefix).message), caller)
+        .thenApply(admitted -> cursor);
   }
 
   static Cursor cursorOf(Page page) {

@@ -34,6 +34,7 @@ final class Replica implements Loop.Resource {
 
   CompletableFuture<Mirror> open(Caller caller) {
     return list(caller)
+        .thenCompose(cursor -> records.tryWatch(prefix, cursor, caller))
         .thenApply(
             cursor -> {
               loop.hold(this);
@@ -76,7 +77,7 @@ final class Replica implements Loop.Resource {
 
   private CompletableFuture<Cursor> list(Caller caller) {
     return records
-        .page(Query.prefix(prefix), caller)
+        .page(Query.prefix(prefix), /* beginsScan= */ true, caller)
         .thenCompose(
             first -> {
               Cursor cursor = RecordCalls.cursorOf(first);
@@ -92,7 +93,7 @@ final class Replica implements Loop.Resource {
     if (page.nextToken().isPresent()) {
       Query rest = Query.prefix(prefix).withPageToken(page.nextToken().get());
       Futures.on(
-          Futures.start(() -> records.page(rest, caller)),
+          Futures.start(() -> records.page(rest, /* beginsScan= */ false, caller)),
           next -> collect(next, found, listed, caller),
           listed::completeExceptionally);
     } else {

@@ -100,12 +100,13 @@ abstract class Source<M, T> {
     };
   }
 
-  /** Where a watch of one key starts. */
-  static Source<?, Cursor> start(WatchRequest ofKey) {
-    return new Source<WatchResponse, Cursor>(Methods.WATCH_V3) {
+  /** Where a watch starts in the first partition that responds. */
+  static Source<?, Cursor> start(WatchRequest selected) {
+    var watch = selected.getKey().isEmpty() ? Methods.WATCH_V2 : Methods.WATCH_V3;
+    return new Source<WatchResponse, Cursor>(watch) {
       @Override
       MessageLite request() {
-        return ofKey;
+        return selected;
       }
 
       @Override

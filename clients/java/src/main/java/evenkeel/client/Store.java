@@ -114,7 +114,8 @@ public abstract sealed class Store permits Scope, KeyLock {
    * resources.
    */
   public final Stream<Entry> list(Query query) {
-    Page start = page(query);
+    requireNonNull(query, "query");
+    Page start = loop.call(caller -> records.page(query, /* beginsScan= */ true, caller));
     return Stream.iterate(
             Optional.of(start),
             Optional::isPresent,
@@ -187,7 +188,7 @@ public abstract sealed class Store permits Scope, KeyLock {
 
   private Loop.Action<Page> paging(Query query) {
     requireNonNull(query, "query");
-    return caller -> records.page(query, caller);
+    return caller -> records.page(query, /* beginsScan= */ false, caller);
   }
 
   private Loop.Action<Watch> watching(Selector selector) {

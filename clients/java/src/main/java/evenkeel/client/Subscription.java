@@ -33,7 +33,7 @@ final class Subscription<M, T> implements Loop.Resource {
 
   private @Nullable EvenkeelException end;
   private String loggedProblem = "";
-  private String lastFailure = Failure.SILENCE.message();
+  private Failure lastFailure = Failure.SILENCE;
   private long brokenSince = Time.NEVER;
   private int failures;
   private int silences;
@@ -51,7 +51,7 @@ final class Subscription<M, T> implements Loop.Resource {
     subscription.open();
     return subscription
         .poll(gateways.loop.timeout, caller)
-        .thenApply(item -> item.orElseThrow(() -> subscription.unavailable(gateways.loop.timeout)))
+        .thenApply(item -> item.orElseThrow(subscription::notOpened))
         .whenComplete((item, error) -> Loop.release(subscription));
   }
 
@@ -127,11 +127,12 @@ final class Subscription<M, T> implements Loop.Resource {
             endWith(failure.refusal());
           } else if (end == null) {
             gateways.rotation.failed(broken.target);
-            if (failure.isAboutTls() && !failure.message().equals(loggedProblem)) {
+            if ((failure.isAboutTls() || failure.isOverload())
+                && !failure.message().equals(loggedProblem)) {
               loggedProblem = failure.message();
               loop.warn("a stream cannot connect, and keeps trying: " + failure.message(), null);
             }
-            lastFailure = failure.message();
+            lastFailure = failure;
             brokenSince = Math.min(brokenSince, Time.now());
             timer =
                 loop.schedule(
@@ -167,9 +168,13 @@ final class Subscription<M, T> implements Loop.Resource {
     List.copyOf(waiters).forEach(waiter -> waiter.item.completeExceptionally(cause));
   }
 
+  private EvenkeelException notOpened() {
+    return lastFailure.isOverload() ? lastFailure.refusal() : unavailable(loop.timeout);
+  }
+
   private UnavailableException unavailable(long millis) {
     return new UnavailableException(
-        source.method.getFullMethodName() + " failed for " + millis + " ms: " + lastFailure);
+        source.method.getFullMethodName() + " failed for " + millis + " ms: " + lastFailure.message());
   }
 
   /** One stream. */
@@ -180,6 +185,7 @@ final class Subscription<M, T> implements Loop.Resource {
         gateways.connection(gateways.rotation.addresses.get(target));
     private final ClientCall<MessageLite, M> call =
         connection.start(source.method, CallOptions.DEFAULT, identity, this);
+    private final long began = Time.now();
     private boolean isDemanding;
     private boolean hasResponded;
 
@@ -220,7 +226,9 @@ final class Subscription<M, T> implements Loop.Resource {
       if (equals(reader)) {
         timer.cancel();
         connection.heard();
-        silences = hasResponded ? 0 : silences;
+        // Not sooner: small responses of other partitions may precede the one that was too slow.
+        silences = Time.now() - began >= HEARTBEAT_TIMEOUT ? 0 : silences;
+        loggedProblem = "";
         isDemanding = false;
         hasResponded = true;
         failures = 0;

@@ -43,7 +43,9 @@ public final class Watch extends Feed<Change> {
     if (!selector.message.getKey().isEmpty()) {
       return Subscription.first(records.gateways, Source.start(selector.message), caller);
     }
-    Query one = Query.prefix(new Bytes(selector.message.getPrefix())).withPageSize(1);
-    return records.page(one, caller).thenApply(RecordCalls::cursorOf);
+    var prefix = new Bytes(selector.message.getPrefix());
+    return records
+        .page(Query.prefix(prefix).withPageSize(1), /* beginsScan= */ true, caller)
+        .thenCompose(page -> records.tryWatch(prefix, RecordCalls.cursorOf(page), caller));
   }
 }
