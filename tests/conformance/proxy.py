@@ -46,9 +46,12 @@ def overloaded():
         return encode(3, encode(1, b"type.googleapis.com/google.rpc." + name) + encode(2, content))
 
     # google.rpc.Status with the code 8, and a delay of one second.
-    status = b"\x08\x08" + detail(b"ErrorInfo", encode(1, b"TOO_MANY_IN_FLIGHT") + encode(2, b"evenkeel"))
+    message = "the gateway is at its limit"
+    status = b"\x08\x08" + encode(2, message.encode())
+    status += detail(b"ErrorInfo", encode(1, b"TOO_MANY_IN_FLIGHT") + encode(2, b"evenkeel"))
     status += detail(b"RetryInfo", encode(1, b"\x08\x01"))
-    return (*grpc_status(8), ("grpc-status-details-bin", base64.b64encode(status).decode().rstrip("=")))
+    details = base64.b64encode(status).decode().rstrip("=")
+    return (*grpc_status(8), ("grpc-message", message), ("grpc-status-details-bin", details))
 
 
 def frame(kind, flags, stream, payload):
@@ -81,6 +84,8 @@ class Fault:
 class Exchange:
     path: str
     request: bytes = b""
+    pace: str | None = None
+    response_bytes: int = 0
     fault: Fault | None = None
     connection: object = None
     is_forwarded: bool = True
@@ -93,6 +98,8 @@ class Proxy:
         self.host, self.port, self.upstream, self.address = host, port, upstream, f"{host}:{port}"
         # Seconds, each way.
         self.latency = 0
+        # Of all connections and both directions together. Connections take turns, frame by frame.
+        self.bytes_per_second, self.link = None, asyncio.Lock()
         self.is_silent = False
         self.stalled_until = 0
         self.accepted = 0
@@ -173,6 +180,9 @@ class Pipe:
             due, data = await self._queue.get()
             if due > time.monotonic():
                 await asyncio.sleep(due - time.monotonic())
+            if rate := self._proxy.bytes_per_second:
+                async with self._proxy.link:
+                    await asyncio.sleep(len(data) / rate)
             if not self._writer.is_closing():
                 self._writer.write(data)
 
@@ -211,6 +221,7 @@ class Connection:
     def _request(self, kind, stream, content, encoded):
         if kind == HEADERS and stream not in self._streams:
             self._streams[stream] = exchange = Exchange(dict(content)[":path"], connection=self)
+            exchange.pace = dict(content).get("evenkeel-pace")
             self._proxy.exchanges.append(exchange)
             if self._proxy.is_old and not METHODS_OF_0_4.fullmatch(exchange.path):
                 exchange.is_forwarded = False
@@ -232,6 +243,8 @@ class Connection:
                 exchange.fault, fault.times = fault, fault.times - 1
         if exchange and kind == HEADERS:
             exchange.has_response = True
+        if exchange and kind == DATA:
+            exchange.response_bytes += len(content)
         fault = exchange and exchange.fault
         if not fault or not fault.effect or kind not in (HEADERS, DATA, RST_STREAM):
             return self._to_client.send(encoded)

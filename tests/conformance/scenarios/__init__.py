@@ -15,6 +15,7 @@ from . import (
     sessions,
     settings,
     silence,
+    slow_links,
     watches,
 )
 
@@ -33,5 +34,6 @@ __all__ = [
     "sessions",
     "settings",
     "silence",
+    "slow_links",
     "watches",
 ]

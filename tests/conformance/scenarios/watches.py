@@ -4,8 +4,8 @@ import asyncio
 import uuid
 
 from processes import until
-from proxy import http_status
-from stage import OUTAGE_SECONDS, SHORT_TIMEOUT_MS, persist, scenario
+from proxy import http_status, overloaded
+from stage import OUTAGE_SECONDS, SHORT_TIMEOUT_MS, persist, scenario, scenario_for
 
 
 @scenario
@@ -23,6 +23,17 @@ async def a_watch_delivers_each_change_once_across_an_outage(stage):
     await proxy.up()
     assert (await change)["value"] == "2"
     assert (await watch.next())["deleted"]
+
+
+@scenario_for(prefix=("watch", "prefix"), key=("watch", "key"), mirror=("mirror", "prefix"))
+async def a_handle_that_a_limit_refuses_says_so_when_it_is_opened(stage, variant):
+    operation, field = variant
+    client, proxy = await stage.proxied_client(timeout_ms=3 * SHORT_TIMEOUT_MS)
+    fault = proxy.inject("Records/Watch", overloaded())
+    failure = await getattr(client, operation)(**{field: stage.name}).fails("refused", "unavailable")
+    assert "at its limit" in failure.message, failure
+    fault.end()
+    await persist(lambda: getattr(client, operation)(**{field: stage.name}))
 
 
 @scenario
