@@ -110,6 +110,11 @@ abstract class Source<M, T> {
       }
 
       @Override
+      long resumeTimeout() {
+        return Time.NEVER;
+      }
+
+      @Override
       void decode(WatchResponse response) {
         pending.add(
             new Cursor(

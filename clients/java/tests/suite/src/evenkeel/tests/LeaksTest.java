@@ -6,6 +6,7 @@ import static org.junit.jupiter.api.Assertions.assertFalse;
 import evenkeel.client.Bytes;
 import evenkeel.client.Client;
 import evenkeel.client.Rebalance;
+import evenkeel.client.Selector;
 import evenkeel.client.Watch;
 import java.time.Duration;
 import java.util.ArrayList;
@@ -49,14 +50,13 @@ class LeaksTest {
       }
       served(client);
       served(client);
-      try (Watch last = client.watch("")) {
-        client.put("last", "v");
-        Cluster.until(
-            () -> {
-              System.gc();
-              return last.poll(Duration.ofMillis(500)).isPresent();
-            });
-      }
+      var opening = client.watchAsync(Selector.prefix(""));
+      Cluster.until(
+          () -> {
+            System.gc();
+            return opening.isDone();
+          });
+      opening.get().close();
       closed.forEach(watch -> assertFalse(watch.iterator().hasNext()));
     }
   }
