@@ -29,6 +29,9 @@ final class Attempt<T> {
   /** Learns how long it took, if it succeeds. */
   LongConsumer timed = millis -> {};
 
+  /** Runs when it ends in any way, before its call learns of that. */
+  Runnable ended = () -> {};
+
   private final BiConsumer<Attempt<T>, T> succeeded;
   private final BiConsumer<Attempt<T>, Failure> failed;
   private boolean isOver;
@@ -69,6 +72,7 @@ final class Attempt<T> {
   void succeed(T response) {
     if (!isOver) {
       isOver = true;
+      ended.run();
       timed.accept(Time.now() - began);
       succeeded.accept(this, response);
     }
@@ -77,6 +81,7 @@ final class Attempt<T> {
   void fail(Failure failure) {
     if (!isOver) {
       isOver = true;
+      ended.run();
       failed.accept(this, failure);
     }
   }
@@ -90,6 +95,7 @@ final class Attempt<T> {
 
   void cancel() {
     isOver = true;
+    ended.run();
     abort.run();
   }
 }

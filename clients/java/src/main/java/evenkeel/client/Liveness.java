@@ -1,7 +1,8 @@
 package evenkeel.client;
 
-import java.util.ArrayList;
+import java.util.LinkedHashSet;
 import java.util.List;
+import java.util.Set;
 import java.util.function.Consumer;
 import java.util.function.Supplier;
 
@@ -21,13 +22,14 @@ final class Liveness {
   private final Loop loop;
   private final Connection connection;
 
-  /** Oldest first. A tick is scheduled while there are any, and removes those that have ended. */
-  private final List<Attempt<?>> waiting = new ArrayList<>();
+  /** Oldest first. Each leaves as it ends, because it holds its call's request and response. */
+  private final Set<Attempt<?>> waiting = new LinkedHashSet<>();
 
   /** Silence counts from here. It is in the future while a large request may be on its way. */
   private long heardAt;
 
   private long step = STEP_MILLIS_MIN + FIRST_RESPONSE_MILLIS;
+  private boolean isTicking;
   private boolean isChecking;
 
   Liveness(Loop loop, Connection connection) {
@@ -48,18 +50,20 @@ final class Liveness {
    * adopt} gets the connection from {@code dialNext} that has shown it.
    */
   void watch(Attempt<?> attempt, Supplier<Connection> dialNext, Consumer<Connection> adopt) {
-    if (waiting.isEmpty()) {
+    if (!isTicking) {
+      isTicking = true;
       loop.schedule(STEP_MILLIS_MIN, () -> tick(dialNext, adopt));
     }
     waiting.add(attempt);
+    attempt.ended = () -> waiting.remove(attempt);
   }
 
   private void tick(Supplier<Connection> dialNext, Consumer<Connection> adopt) {
-    waiting.removeIf(Attempt::isOver);
     if (waiting.isEmpty() || loop.isClosed()) {
+      isTicking = false;
       return;
     }
-    long left = Math.max(heardAt, waiting.get(0).began) + step - Time.now();
+    long left = Math.max(heardAt, waiting.iterator().next().began) + step - Time.now();
     if (left <= 0 && !isChecking) {
       isChecking = true;
       connection.check(

@@ -73,10 +73,7 @@ class SoakTest {
       for (int count = 0; count < ROUNDS; count++) {
         round.run();
       }
-      Map<String, Long> grown = liveObjects();
-      grown.replaceAll((type, count) -> count - before.getOrDefault(type, 0L));
-      grown.values().removeIf(count -> count < ROUNDS);
-      assertEquals(Map.of(), grown);
+      assertEquals(Map.of(), lastingGrowth(before));
       assertTrue(Thread.activeCount() < threads + ROUNDS);
     }
   }
@@ -122,6 +119,24 @@ class SoakTest {
         Feed<?> pools = client.watchPool("soak")) {
       leaders.next();
       pools.next();
+    }
+  }
+
+  /**
+   * The types with an object more for each round. The last round's cancellations may still be on
+   * their way, and a stalled gateway causes health checks, so it waits for those to end. A leak
+   * stays, since the leases and the client's timeout are longer than the wait.
+   */
+  private static Map<String, Long> lastingGrowth(Map<String, Long> before) throws Exception {
+    long deadline = System.nanoTime() + TimeUnit.SECONDS.toNanos(30);
+    while (true) {
+      Map<String, Long> grown = liveObjects();
+      grown.replaceAll((type, count) -> count - before.getOrDefault(type, 0L));
+      grown.values().removeIf(count -> count < ROUNDS);
+      if (grown.isEmpty() || System.nanoTime() - deadline > 0) {
+        return grown;
+      }
+      Thread.sleep(100);
     }
   }
 
