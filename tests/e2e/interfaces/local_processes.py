@@ -65,6 +65,9 @@ class Processes:
         for name, process in self._running.items():
             assert process.poll() is None, f"{name} has exited with {process.returncode}"
 
+    def open_files(self, name: str) -> int:
+        return len(os.listdir(f"/proc/{self._running[name].pid}/fd"))
+
     def output(self, name):
         """Its complete lines."""
         return (self._folder / f"{name}.out").read_text().split("\n")[:-1]

@@ -36,11 +36,11 @@ END_STREAM, END_HEADERS, ACK = 1, 4, 1
 class Site:
     """Three machines with the default settings and ports, and a fourth address for the proxy."""
 
-    def __init__(self, binary, proxy, root, processes):
+    def __init__(self, binary, proxy, root, processes, partitions):
         self.binary, self.proxy, self.root, self.processes = binary, proxy, root, processes
         *self.hosts, self.address = (f"127.78.{os.getpid() % 250}.{number}" for number in range(1, 5))
         self.prod = root / "prod"
-        self.run("init", self.prod, "--host", ",".join(self.hosts), "--partitions", 3)
+        self.run("init", self.prod, "--host", ",".join(self.hosts), "--partitions", partitions)
         self.run("tls", "issue", self.prod, "proxy", "--role", "read", "--host", NAME)
         shutil.copy(self.prod / "proxy.key", self.prod / "proxy.crt.key")
         for node in range(3):
@@ -220,10 +220,11 @@ def a_request_is_repeated_only_if_that_is_safe(site):
             server.handle_error = lambda *_: None
             threading.Thread(target=server.serve_forever, args=[0.05], daemon=True).start()
             cleanup.callback(server.shutdown)
-        for method, body in (("PUT", "v"), ("DELETE", None), ("POST", "{}")):
-            with site.running_proxy():
+        with site.running_proxy():
+            # In the second round every gateway has just failed, and the proxy must still try one.
+            for method, body in 2 * (("PUT", "v"), ("DELETE", None), ("POST", "{}")):
                 assert site.request(site.http(), method, "/v2/records/key", body).status == 502
-    assert received == {"PUT": 1, "DELETE": 1, "POST": 1}, received
+    assert received == {"PUT": 2, "DELETE": 2, "POST": 2}, received
     return "no write that was sent is repeated"
 
 
@@ -302,6 +303,8 @@ def a_client_with_all_watches_still_writes(site):
     async def check():
         async with grpc_connection(site) as connection:
             await all_see_a_put(connection, await many(WATCHES, lambda: connection.begin("Watch", "watched")))
+            # nginx cannot share a connection to a gateway between streams.
+            assert site.proxy == "nginx" or site.processes.open_files("proxy") < WATCHES / 10
 
     with site.cluster():
         asyncio.run(check())
@@ -346,8 +349,10 @@ def main(binary, proxy, names):
     assert files_max >= 20_000, f"this test needs 20,000 open files, and `ulimit -Hn` allows {files_max}"
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     for check in [globals()[name] for name in names] or CHECKS:
+        # Each watched partition reports its progress. That costs the cluster CPU time, and shows nothing about a proxy.
+        partitions = 3 if check is a_rolling_restart_fails_no_request else 1
         with tempfile.TemporaryDirectory(prefix="evenkeel-proxy-") as root, Processes(Path(root)) as processes:
-            print(f"behind {proxy}: {check(Site(binary, proxy, Path(root), processes))}", flush=True)
+            print(f"behind {proxy}: {check(Site(binary, proxy, Path(root), processes, partitions))}", flush=True)
 
 
 if __name__ == "__main__":
