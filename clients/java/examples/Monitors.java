@@ -23,7 +23,8 @@ public final class Monitors implements ShardHandler {
         MemberOptions.pool("deployments", setting("DEPLOYMENTS", 3000))
             .withName(name)
             .withTimeout(Duration.ofSeconds(setting("TIMEOUT_SECONDS", 10)));
-    try (Client client = Client.builder().build()) {
+    // The first call also loads gRPC, which takes long on a machine that is short of CPU.
+    try (Client client = Client.builder().timeout(Duration.ofMinutes(1)).build()) {
       // Closing the client leaves the pool, so the shards pass on at once.
       Runtime.getRuntime().addShutdownHook(new Thread(client::close));
       Member member = client.join(options, new Monitors());
