@@ -47,6 +47,9 @@ pub(crate) struct StateTree {
     _lock: File,
     seqnos: SequenceNumberCounter,
     views: Arc<Mutex<Views>>,
+    /// The time that scans have spent on slow steps from one row to the next, since the compactor last reclaimed.
+    /// lsm-tree does not report how many tombstones a scan skips, so this stands for what they have cost.
+    pub(crate) skip_time: Arc<Mutex<Duration>>,
 }
 
 struct Views {
@@ -101,7 +104,7 @@ impl StateTree {
         let tree = config.open().map_err(io_error)?;
         seqnos.fetch_max(tree.get_highest_seqno().map_or(1, |highest| highest + 1));
         let views = Views { visible_below: seqnos.get(), open: BTreeMap::new() };
-        Ok(Self { tree, _lock: lock, seqnos, views: Arc::new(Mutex::new(views)) })
+        Ok(Self { tree, _lock: lock, seqnos, views: Arc::new(Mutex::new(views)), skip_time: Arc::default() })
     }
 
     pub(crate) fn path(&self) -> &Path {

@@ -7,7 +7,9 @@
 //! more than its tables take.
 //!
 //! Deletes also trigger a compaction before L0 is due: under light load, and at once when the disk is nearly
-//! full, since only deletes free space then.
+//! full, since only deletes free space then. Under light load they must be many, or have cost scans as much time as
+//! the compaction will take. So lists pay for them only for a while, and a scan that was slow for
+//! another reason causes no more work than it took itself.
 
 use std::io;
 use std::time::Duration;
@@ -15,8 +17,13 @@ use std::time::Duration;
 use super::cost::CompactionCost;
 use super::{L0_THRESHOLD, L0_THRESHOLD_MAX, Sizes};
 
-/// Fewer tombstones do no harm: a list scans a million in about a second.
+/// Fewer tombstones do no harm while no scan skips them…
 const DELETES_MIN: u64 = 100_000;
+/// …and fewer than this at most double the cost of a short list.
+const SKIPPED_DELETES_MIN: u64 = 500;
+/// A full compaction takes about this long, plus the time for its bytes.
+const COMPACTION_TIME_MIN: Duration = Duration::from_millis(100);
+const COMPACTION_NANOS_PER_BYTE: u64 = 10;
 /// The last of lsm-tree's seven levels.
 pub(super) const LAST_LEVEL: usize = 6;
 /// Bytes of tables that may be rewritten for each tombstone that is dropped.
@@ -169,6 +176,8 @@ impl Waste {
 pub(super) struct Deletes {
     /// Deletes since the last time.
     pub(super) count: u64,
+    /// See [`StateTree::skip_time`](crate::lsm::tree::StateTree::skip_time).
+    pub(super) skip_time: Duration,
     /// Stale blob files may be left, although no tombstones are: only the compaction after the one that drops a
     /// tombstone knows that its blob is dead.
     pub(super) has_dead: bool,
@@ -180,9 +189,12 @@ pub(super) struct Deletes {
 
 impl Deletes {
     pub(super) fn are_worth_compacting(self) -> bool {
-        let Self { count, has_dead, table_bytes, fit_one_level, load_is_light, space_is_low } = self;
+        let Self { count, skip_time, has_dead, table_bytes, fit_one_level, load_is_light, space_is_low } =
+            self;
         let are_many = count >= DELETES_MIN && count.saturating_mul(BYTES_PER_DELETE) >= table_bytes;
-        (space_is_low && (count > 0 || has_dead)) || (load_is_light && are_many && fit_one_level)
+        let cost = COMPACTION_TIME_MIN + Duration::from_nanos(table_bytes * COMPACTION_NANOS_PER_BYTE);
+        let it_pays = are_many || count >= SKIPPED_DELETES_MIN && skip_time >= cost;
+        (space_is_low && (count > 0 || has_dead)) || (load_is_light && it_pays && fit_one_level)
     }
 }
 
@@ -347,6 +359,7 @@ mod tests {
     fn deletes_trigger_compaction_when_idle_or_low_on_space() {
         let many = Deletes {
             count: 1_000_000,
+            skip_time: Duration::ZERO,
             has_dead: false,
             table_bytes: 390 * MB,
             fit_one_level: true,
@@ -354,7 +367,15 @@ mod tests {
             space_is_low: false,
         };
         let few = Deletes { count: 500_000, ..many };
+        let skipped = Deletes { count: 1_000, skip_time: Duration::from_secs(5), ..many };
         let table = [
+            (skipped, true),
+            (Deletes { count: 100, ..skipped }, false),
+            (Deletes { skip_time: Duration::from_secs(1), ..skipped }, false),
+            (Deletes { skip_time: Duration::from_secs(1), table_bytes: 10 * MB, ..skipped }, true),
+            (Deletes { skip_time: Duration::from_millis(10), table_bytes: 0, ..skipped }, false),
+            (Deletes { load_is_light: false, ..skipped }, false),
+            (Deletes { fit_one_level: false, ..skipped }, false),
             (many, true),
             (few, false),
             (Deletes { table_bytes: 200 * MB, ..few }, true),

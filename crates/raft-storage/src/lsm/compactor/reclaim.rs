@@ -1,7 +1,7 @@
 //! Frees the space of deleted and replaced rows, by compacting everything into the last level.
 
 use std::io;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use lsm_tree::AbstractTree;
 
@@ -24,6 +24,7 @@ impl Worker {
         let levels = self.bytes_of_levels();
         let deletes = Deletes {
             count: self.deletes().saturating_sub(self.deletes_left),
+            skip_time: *self.tree.skip_time.lock(),
             has_dead: self.has_dead,
             table_bytes: levels.iter().sum(),
             fit_one_level: fits_one_level(&levels, self.sizes.one_level_bytes_max),
@@ -36,6 +37,7 @@ impl Worker {
         }
         let bytes_before = self.tree.disk_space();
         let reclaimed = self.reclaim_now(deletes.space_is_low);
+        *self.tree.skip_time.lock() = Duration::ZERO;
         self.urgency = Urgency::Routine;
         self.output_bytes_max = None;
         tracing::debug!(?deletes, left = ?self.waste(), took = ?began.elapsed(), "reclaimed space");

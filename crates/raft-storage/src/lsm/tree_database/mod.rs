@@ -52,6 +52,8 @@ const L0_TABLES_UNTHROTTLED: usize = 8;
 const LAGGING_DELAY_FACTOR: u32 = 15;
 /// While waiting for a table, how often to check whether anything else has changed, such as the free space.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// A scan skips some hundred tombstones in this time. See [`StateTree::skip_time`].
+const SLOW_STEP: Duration = Duration::from_micros(100);
 
 /// What happens to the active memtable, once it is full, before the next commit.
 #[derive(Debug, PartialEq, Eq)]
@@ -365,10 +367,17 @@ impl TreeView {
         to: &[u8],
         read: fn(IterGuardImpl) -> lsm_tree::Result<T>,
     ) -> Box<dyn Iterator<Item = io::Result<T>> + Send> {
-        let (rows, failure) = (self.tree.range(from..to, self.number.get(), None), self.failure.clone());
-        Box::new(
-            rows.map(move |row| read(row).map_err(io_error).inspect_err(|error| failure.read_failed(error))),
-        )
+        let mut rows = self.tree.range(from..to, self.number.get(), None);
+        let (failure, skip_time) = (self.failure.clone(), self.tree.skip_time.clone());
+        Box::new(std::iter::from_fn(move || {
+            let began = Instant::now();
+            let row = rows.next();
+            let took = began.elapsed();
+            if took >= SLOW_STEP {
+                *skip_time.lock() += took;
+            }
+            Some(read(row?).map_err(io_error).inspect_err(|error| failure.read_failed(error)))
+        }))
     }
 }
 

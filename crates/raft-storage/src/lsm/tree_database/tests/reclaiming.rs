@@ -72,3 +72,19 @@ fn dropping_tables_leaves_no_statistics_for_a_reused_blob_file_id() {
     assert_eq!((database.tree.blob_file_count(), database.tree.stale_blob_bytes()), (1, 0));
     assert!(has(&database, 1));
 }
+
+/// They are too few to be compacted for their number, and the writes fill no memtable.
+#[test]
+fn tombstones_that_scans_keep_skipping_are_dropped() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = on_disk(dir.path(), &StoreOptions::default(), || 1 << 40);
+    (0..10_010).for_each(|number| commit(&database, number, 10));
+    let mut rows = Rows::default();
+    (10..10_010u32).for_each(|number| rows.remove(number.to_be_bytes()));
+    database.commit(rows, false).unwrap();
+    wait_until("the tombstones to go", || {
+        commit(&database, u32::MAX, 10);
+        assert_eq!(database.view().unwrap().range(&[], &[0xff]).count(), 10);
+        database.tree.table_count() > 0 && database.tree.tombstone_count() == 0
+    });
+}
