@@ -283,6 +283,8 @@ impl Inventory {
             ("network.host", if is_loopback(host) { host } else { everywhere }.into()),
             ("network.advertised_address", host.as_str().into()),
             ("gateway.enable", true.into()),
+            // HAProxy fails the calls that it is about to send when GOAWAY arrives, so its checks must notice first.
+            ("gateway.leave_delay", "2s".into()),
             ("tls.certificate_file", file(bundle::CERTIFICATE)),
             ("tls.key_file", file(bundle::KEY)),
             ("tls.ca_file", file(bundle::CA)),
