@@ -70,10 +70,11 @@ async fn assess(connection: &Connection) -> Result<Assessment, Failure> {
 /// Adds another gateway's failing requests to a healthy verdict. The result is degraded and not unhealthy, because
 /// the first gateway serves.
 fn add_failing_requests(found: &mut Assessment, gateway: &str, theirs: Assessment) {
-    let is_overload = |warning: &Finding| warning.kind == FindingKind::Overloaded;
-    if !found.warnings.iter().any(is_overload) {
-        let named = |warning: Finding| Finding { what: format!("{gateway}: {}", warning.what), ..warning };
-        found.warnings.extend(theirs.warnings.into_iter().find(is_overload).map(named));
+    for kind in [FindingKind::Overloaded, FindingKind::LimitReached] {
+        if found.warnings.iter().all(|warning| warning.kind != kind) {
+            let named = |one: &Finding| Finding { what: format!("{gateway}: {}", one.what), ..one.clone() };
+            found.warnings.extend(theirs.warnings.iter().filter(|warning| warning.kind == kind).map(named));
+        }
     }
     for failing in theirs.problems.into_iter().filter(|problem| problem.kind == FindingKind::RequestsFailing)
     {
@@ -124,6 +125,14 @@ mod tests {
     use evenkeel_admin::testing::serve_http;
 
     use super::*;
+
+    #[test]
+    fn a_limit_of_another_gateway_is_shown_with_its_address() {
+        let warnings = vec![Finding::warning(FindingKind::LimitReached, "it is full", "add one")];
+        let mut found = Assessment::default();
+        add_failing_requests(&mut found, "other:9600", Assessment { warnings, ..Assessment::default() });
+        assert_eq!(found.warnings[0].what, "other:9600: it is full");
+    }
 
     #[tokio::test]
     async fn requests_that_fail_at_another_gateway_are_not_healthy() {
