@@ -284,6 +284,7 @@ impl Client {
     /// A client for a call whose record may take many seconds on a slow link. It waits six times as long before it
     /// tries another gateway. The call's deadline still holds.
     #[must_use]
+    #[doc(hidden)]
     pub fn for_large_record(&self) -> Self {
         let expected_silence = self.core.options.attempt_timeout.saturating_mul(LARGE_RECORD_TIMEOUTS);
         Self { core: Arc::new(Core { expected_silence, ..Core::clone(&self.core) }), ..self.clone() }
