@@ -539,3 +539,40 @@ fn responses_may_only_gain_fields() {
         assert_eq!(difference(&expected, &found).as_deref(), wanted);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_recovery_of_0_6_0_gets_its_lost_writes() {
+    let fixture = Fixture { folder: fixtures().join("0.6.0/recovered"), ..Fixture::of("0.6.0") };
+    let cluster = Cluster::start(fixture.spec()).await;
+    let restore = format!("restore {}/before-loss.jsonl", fixture.folder.display());
+    let (code, said) = command(
+        &cluster,
+        &format!("{restore} --overwrite --survivors {}/survivors.jsonl", fixture.folder.display()),
+    )
+    .await;
+    assert!(code == 1 && said.contains("before partition 1-2 lost data"), "{said}");
+    let (code, said) = command(&cluster, &format!("{restore} --lost-writes")).await;
+    assert!(code == 0 && said.contains("19 updated"), "{said}");
+    for record in cluster.client().list(ListQuery::default()).await.unwrap().records {
+        assert_eq!(record.value, if record.key == "r/0" { "since" } else { "lost" });
+    }
+}
+
+#[tokio::test]
+async fn the_disks_of_every_release_are_saved_as_its_own_backup_has_them() {
+    let records = |file: &[u8]| {
+        let lines =
+            serde_json::Deserializer::from_slice(file).into_iter::<Value>().map(Result::unwrap).skip(1);
+        lines.filter(|line| line["event"].is_null()).collect::<std::collections::HashSet<_>>()
+    };
+    for fixture in RELEASES.map(Fixture::of) {
+        let folder = tempfile::tempdir().unwrap();
+        unpack(&fixture.data_folders(), folder.path());
+        let disk = folder.path().join("broker-0").display().to_string();
+        let saved = evenkeel(["backup", "-", "--data-directory", &disk]).await;
+        assert!(saved.status.success(), "{saved:?}");
+        let (saved, expected) =
+            (records(&saved.stdout), records(&std::fs::read(fixture.folder.join("backup.jsonl")).unwrap()));
+        assert_eq!(saved.symmetric_difference(&expected).next(), None, "{:?}", fixture.folder);
+    }
+}
