@@ -308,7 +308,7 @@ async fn run(cli: Cli, matches: &ArgMatches) -> Result<(), Failure> {
         Command::Check(args) => args.refused(failure),
         _ => failure,
     })?;
-    target::announce(matches, &connection).await;
+    target::announce(matches, &connection).await?;
     run_command(cli.command, &connection).await
 }
 

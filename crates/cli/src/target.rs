@@ -1,16 +1,22 @@
 //! Which commands name their cluster before they act, and how they learn its name.
 
+use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::ArgMatches;
 use evenkeel_admin::client::connection::Connection;
+use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::target;
-use evenkeel_admin::polling::with_timeout;
 use evenkeel_protocol::v3::HistoryRequest;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::time::timeout;
 
 /// After this long, the address stands for the name.
 const TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a silent gateway delays the command once another has responded.
+const OTHERS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The two ports may lead to different clusters, so the name comes from the one that the command uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,22 +42,60 @@ fn port_of(matches: &ArgMatches, is_terminal: bool) -> Option<Port> {
     }
 }
 
-pub async fn announce(matches: &ArgMatches, connection: &Connection) {
-    let Some(port) = port_of(matches, std::io::stderr().is_terminal()) else { return };
-    let name = async {
-        Ok(match port {
-            Port::Grpc => connection.client().await?.history(HistoryRequest::default()).await?.cluster_name,
-            Port::Http => connection.cluster_api()?.health().await?.cluster_name.unwrap_or_default(),
-        })
-    };
-    let name = with_timeout(TIMEOUT, Box::pin(name)).await.ok().filter(|name| !name.is_empty());
+/// Asks every gateway, because the command may use any. Fails if they name different clusters.
+pub async fn announce(matches: &ArgMatches, connection: &Connection) -> Result<(), Failure> {
+    let Some(port) = port_of(matches, std::io::stderr().is_terminal()) else { return Ok(()) };
     let addresses = if port == Port::Grpc { connection.gateway.clone() } else { connection.apis() };
-    target::announce(name.as_deref(), &addresses, connection.context.as_deref());
+    let ask = |address: String| async move {
+        let one =
+            Connection { gateway: vec![address.clone()], api: Some(address.clone()), ..connection.clone() };
+        let name = match port {
+            Port::Grpc => one.client().await?.history(HistoryRequest::default()).await?.cluster_name,
+            Port::Http => one.cluster_api()?.health().await?.cluster_name.unwrap_or_default(),
+        };
+        Ok::<_, Failure>((name, address))
+    };
+    let (mut asked, mut names) =
+        (addresses.iter().cloned().map(ask).collect::<FuturesUnordered<_>>(), BTreeMap::new());
+    while let Ok(Some(found)) =
+        timeout(if names.is_empty() { TIMEOUT } else { OTHERS_TIMEOUT }, asked.next()).await
+    {
+        names.extend(found.ok().filter(|(name, _)| !name.is_empty()));
+    }
+    if names.len() > 1 {
+        let found: Vec<_> =
+            names.iter().map(|(name, address)| format!("{address} is of cluster {name}")).collect();
+        return Err(Failure::usage(format!(
+            "{}; nothing was changed. Name only one cluster's gateways, with --gateway and --api or in the context",
+            found.join(", and ")
+        )));
+    }
+    target::announce(names.keys().next().map(String::as_str), &addresses, connection.context.as_deref());
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
+    use axum::routing::get;
+    use axum::{Json, Router};
+    use evenkeel_admin::testing::serve_http;
+    use evenkeel_api::health::Assessment;
+
     use super::*;
+
+    #[tokio::test]
+    async fn gateways_of_two_clusters_are_refused() {
+        let mut apis = Vec::new();
+        for name in ["prod", "prod-2"] {
+            let health = Json(Assessment { cluster_name: Some(name.into()), ..Assessment::default() });
+            apis.push(
+                serve_http(Router::new().route("/v1/health", get(move || std::future::ready(health)))).await,
+            );
+        }
+        let matches = crate::command_line().get_matches_from(["evenkeel", "pools", "delete", "a"]);
+        let message = announce(&matches, &Connection::to_api(apis.join(","))).await.unwrap_err().message;
+        assert!(message.contains(&format!("{} is of cluster prod-2", apis[1])), "{message}");
+    }
 
     #[test]
     fn commands_that_destroy_name_their_cluster() {
