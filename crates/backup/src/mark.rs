@@ -94,7 +94,7 @@ pub async fn abandon(client: &Client, output: Output) -> Result<(), Error> {
     let abandoned = client.abandon_restore().await?;
     let text = match abandoned {
         true => "the restore is abandoned: its records stay, and the cluster grants shards and locks again",
-        false => "no restore is unfinished, and the cluster awaits no lost writes",
+        false => "no restore is unfinished; if health has warned of lost writes, they are now given up",
     };
     Ok(output.show(|| text, || json!({"abandoned": abandoned}))?)
 }

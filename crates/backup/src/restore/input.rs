@@ -127,6 +127,14 @@ impl Input {
             "a restore begins with a full backup"
         );
         let survivors = self.survivors.map(|file| file.check(on_line).map(Arc::new)).transpose()?;
+        if let Some((part, (_, time))) =
+            survivors.as_ref().zip(until).filter(|(part, (_, time))| part.at() > *time)
+        {
+            note(format_args!(
+                "warning: --until does not apply to {}, which has later writes and deletes; for the state at {time}, leave --survivors out",
+                part.name
+            ));
+        }
         let mut backup =
             Backup { parts: parts.into(), survivors, survived: BTreeSet::new(), changed, directory };
         backup.survived = backup.choose_survivors()?;
@@ -221,9 +229,10 @@ impl Backup {
         relations.retain(|_, relation| *relation != Relation::Descendant);
         if let Some(why) = objection(&relations) {
             return Err(Error::Conflict(format!(
-                "{name} does not continue the backup as of {at}, because {why}; nothing was written. Either may have writes \
-                 that the other lacks: check both with `evenkeel backup verify FILE`, restore the backup alone, and then \
-                 this file with --overwrite"
+                "{name} does not continue the backup as of {at}, of which this is known: {why}; nothing was written. Either may \
+                 have writes that the other lacks: check both with `evenkeel backup verify FILE`. If this file has all partitions, \
+                 and no loss is left to repair, restore it alone. Otherwise restore the backup, and then this file with \
+                 --overwrite, which brings back the records that were deleted between the two"
             )));
         }
         // A child whose keys are still in its parent goes with that. Doublings leave the odd part of a count as it is.
