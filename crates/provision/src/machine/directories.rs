@@ -85,7 +85,8 @@ pub fn check(directory: &Path, user: User) -> Result<Readiness, String> {
         ));
     }
     // A directory that is in use for something else keeps its owner.
-    let is_foreign = |name: &str| name != "lost+found" && !name.starts_with("evenkeel-2");
+    let is_foreign =
+        |name: &str| !["lost+found", "evenkeel-2", ".evenkeel-"].iter().any(|own| name.starts_with(own));
     if files::names_in(directory).iter().any(|name| is_foreign(name)) {
         return Err(format!(
             "it has files, and the user evenkeel cannot write to it; choose a subdirectory, or if they are all Evenkeel's, run `chown -R evenkeel: {}` there",
