@@ -69,6 +69,7 @@ pub fn run(args: &InstallArgs, reader: Reader) -> Result<(), Error> {
         update.backup_units.prove(update.report.uuid.as_deref(), args.timeout)?;
         let has_file = update.backup_units.has_worked(update.report.uuid.as_deref(), None);
         machine.record.backup_proven_at = (!has_file).then(SystemTime::now);
+        machine.record.backup_tried_with.clone_from(&update.report.uuid);
         machine.save_record()?;
     }
     if args.credentials_only {

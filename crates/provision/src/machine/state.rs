@@ -59,6 +59,9 @@ pub struct Record {
     /// `None` until the first installation that keeps a record. The broker is then assumed to run with its present
     /// files.
     pub started: Option<Started>,
+    /// The UUID of the cluster with which `deploy` has tried the backup unit. Files alone do not show that: they may be
+    /// another machine's, or from before a restore.
+    pub backup_tried_with: Option<String>,
     /// When `deploy` last saw the backup unit succeed without leaving a file, as when a drop-in ships it away.
     pub backup_proven_at: Option<SystemTime>,
 }

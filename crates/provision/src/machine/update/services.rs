@@ -120,9 +120,10 @@ impl Update {
             let uuid = report.uuid.as_deref();
             let (own, foreign) = units.backups(uuid);
             report.has_only_foreign_backups = own.is_empty() && !foreign.is_empty();
+            let is_tried = change.is_none() && machine.record.backup_tried_with == report.uuid;
             report.backup = match found {
                 Err(problem) => BackupState::Blocked(problem),
-                Ok(_) if change.is_none() && units.has_worked(uuid, machine.record.backup_proven_at) => {
+                Ok(_) if is_tried && units.has_worked(uuid, machine.record.backup_proven_at) => {
                     BackupState::Proven
                 }
                 Ok(_) => BackupState::Unproven,
