@@ -261,6 +261,7 @@ pub fn warnings(inventory: &Inventory, view: &View) -> Vec<String> {
                     | FindingKind::Certificate
                     | FindingKind::DiskFilling
                     | FindingKind::BackupBehind
+                    | FindingKind::LostWrites
             )
         )
     });
