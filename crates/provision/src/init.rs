@@ -331,7 +331,7 @@ async fn start_over(args: &InitArgs, folder: &mut Folder) -> Result<String, Erro
     if health.is_some_and(|health| health.partitions > 0 && health.leaderless == 0) {
         return Err(Error::Invalid(format!(
             "cluster {} serves all its partitions; to give it up anyway, run `evenkeel uninstall` on its machines first",
-            folder.inventory.name
+            folder.inventory.cluster_id()
         )));
     }
     let before = folder.inventory.clone();

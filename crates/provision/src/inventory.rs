@@ -263,6 +263,11 @@ impl Inventory {
         })
     }
 
+    /// The brokers of given-up clusters, with their hosts, whose place no member takes.
+    pub fn former_brokers(&self) -> Vec<(String, String)> {
+        self.unstopped.clone().into_iter().filter(|(_, host)| !self.installs_on(host, &[])).collect()
+    }
+
     /// Records that the cluster map has released this broker.
     pub fn mark_left(&mut self, node: u64) {
         assert!((node as usize) < self.hosts.len(), "only a listed broker can leave");

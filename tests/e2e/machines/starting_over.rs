@@ -42,12 +42,16 @@ async fn one_disk_is_enough_and_the_old_majority_is_stopped() {
     site.must(&format!("cp {}/var/backups/survivor.jsonl.zst .", site.disk('c').display())).await;
     let warning = format!("may return on {}, {},", site.host('a'), site.host('b'));
     assert_eq!(site.must(&format!("set -e; {start_over}")).await.matches(&warning).count(), 2);
-    assert!(
-        site.must(&restore.replace(" /backup", " backup")).await.starts_with("cluster prod-2, context prod")
-    );
+    // A timer's backup of the empty cluster must not pass for a test of the backups.
+    site.on('d', "sudo systemctl start evenkeel-backup").await.unwrap();
+    let restored = site.must(&restore.replace(" /backup", " backup")).await;
+    let plan = site.must("evenkeel deploy prod --dry-run").await;
+    assert!(plan.contains(&format!("take a backup on {}", site.host('d'))), "{plan}");
+    assert!(restored.starts_with("cluster prod-2, context prod"));
     assert!(site.must("evenkeel get order").await.contains("paid"));
 
     site.boot("ab").await;
+    assert!(site.must("evenkeel deploy prod --dry-run").await.contains("uninstall broker prod/0"));
     assert_eq!(site.must("evenkeel deploy prod").await.matches("is stopped for good").count(), 2);
     for machine in "ab".chars() {
         site.on(
@@ -59,4 +63,22 @@ async fn one_disk_is_enough_and_the_old_majority_is_stopped() {
         assert!(site.disk(machine).join("var/lib/evenkeel/broker/map.json").exists());
     }
     assert!(!site.must("evenkeel deploy prod --dry-run; cat prod/cluster.toml").await.contains("unstopped"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, systemd, sshd and sudo"]
+async fn a_cluster_that_returns_before_the_deployment_is_kept() {
+    let (_slot, mut site) = (slot().await, Site::new());
+    site.boot("ab").await;
+    site.must("evenkeel init prod --host a.example.net --partitions 1 && evenkeel deploy prod && evenkeel put order paid").await;
+    site.power_off('a');
+    site.must("evenkeel init prod --start-over --host b.example.net").await;
+    site.boot("a").await;
+    site.must("evenkeel health --wait-healthy --context prod --gateway a.example.net").await;
+    site.refuses("evenkeel deploy prod", "serves all its partitions again").await;
+    assert!(
+        site.must("cp prod/before-*/* prod && evenkeel deploy prod && evenkeel get order")
+            .await
+            .contains("paid")
+    );
 }

@@ -74,9 +74,11 @@ pub async fn run(args: &DeployArgs, reader: Reader) -> Result<(), Error> {
     });
     let issued =
         folder.unsaved_tokens().into_iter().map(|file| format!("write a new token to {}", file.display()));
+    let former = before.former_brokers().into_iter();
     let lines: Vec<String> = adoption
         .into_iter()
         .chain(issued)
+        .chain(former.map(|(broker, host)| format!("uninstall broker {broker} if {host} responds")))
         .chain(plan::describe_tokens(reports))
         .chain(described.concat())
         .collect();

@@ -220,8 +220,7 @@ impl Deployment<'_> {
 
     /// Stops the brokers of clusters that were given up, as far as their machines respond.
     pub async fn stop_former_brokers(&mut self) -> Result<(), Error> {
-        let mut former = self.folder.inventory.unstopped.clone();
-        former.retain(|_, host| !self.folder.inventory.installs_on(host, &[]));
+        let former = self.folder.inventory.former_brokers();
         let results = join_all(former.iter().map(|(broker, host)| self.remove_service(broker, host))).await;
         for ((broker, host), result) in former.iter().zip(results) {
             match &result {

@@ -3,8 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use evenkeel_admin::client::cluster_api::ClusterApi;
 use evenkeel_admin::failure::EXIT_AUTH;
 use evenkeel_admin::output::note;
+use evenkeel_admin::polling::{EXTRAS_TIMEOUT, with_timeout};
 use evenkeel_protocol::ClusterVersion;
 use futures::future::join_all;
 
@@ -18,6 +20,23 @@ use crate::error::Error;
 use crate::folder::Folder;
 use crate::inventory::Inventory;
 use crate::{certificates, context, token_file};
+
+/// Objects if the cluster that was given up serves again, since it has writes that its successor would lack.
+async fn returned_cluster(folder: &Folder) -> Option<String> {
+    let (inventory, port) = (&folder.inventory, folder.ports().ok()?.first()?.api);
+    let urls: Vec<_> =
+        inventory.former_brokers().iter().map(|(_, host)| format!("https://{host}:{port}")).collect();
+    let http = context::connection(folder).ok().filter(|_| !urls.is_empty())?.http().ok()?;
+    let health = with_timeout(EXTRAS_TIMEOUT, ClusterApi::new(http, urls).health()).await.ok()?;
+    let name = health.cluster_name.filter(|name| inventory.former_ids.contains(name))?;
+    (health.partitions > 0 && health.leaderless == 0).then(|| {
+        format!(
+            "cluster {name} serves all its partitions again; to return to it, copy the files that `evenkeel init` has put \
+             aside in {}/before-* back. To give it up anyway, run `evenkeel uninstall` on its machines first",
+            folder.word()
+        )
+    })
+}
 
 /// What the machines and the cluster have reported, and what stands in the way of a deployment.
 #[derive(Default)]
@@ -114,6 +133,9 @@ impl<'a> Survey<'a> {
         let word = folder.word();
         let mut objections =
             checks::objections(inventory, &self.reports, &self.view, &word, args.allow_downtime);
+        if !self.reports.values().any(|report| report.has_data) {
+            objections.extend(Box::pin(returned_cluster(folder)).await);
+        }
         if objections.is_empty() && checks::has_lost_majority(inventory, &self.reports, &self.view) {
             self.problems.push(Error::Unreachable(
                 "the cluster has no majority, and no step of a deployment would give it one".into(),
