@@ -137,6 +137,8 @@ class Calls:
         self.preferred, self._responded_at = self._order[0], 0.0
         self._old_until: dict[int, float] = {}
         self._in_flight: set[Attempt] = set()
+        # On a slow link, a page or a watch's backlog would hold up renewals for seconds.
+        self._reads_in_bulk = False
         self._large_writes = LargeWrites(now)
 
     def call(
@@ -199,7 +201,7 @@ class Calls:
             attempt = self.attempt(gateway, method, encoded, max(min(max(first_wait, silence), deadline - sent), 0.001))
             attempt.is_watched = not silence and not attempt.is_long_poll
             attempt.metadata += _pace_header(pace, silence)
-            if method in _RENEWALS and len(self._in_flight) >= _BUSY_ATTEMPTS:
+            if method in _RENEWALS and (self._reads_in_bulk or len(self._in_flight) >= _BUSY_ATTEMPTS):
                 # A new connection may be refused, so every other round of the gateways uses the usual ones.
                 attempt.is_spare = failures // len(self._order) % 2 == 0
             if writes and earlier is None:
@@ -267,6 +269,8 @@ class Calls:
     def attempt(self, gateway: int, method: str, request: bytes, timeout: float | None) -> Attempt:
         self.settings.reload()
         identity = self.settings.identity
+        if method.endswith(("/List", "/Watch")):
+            self._reads_in_bulk = True
         if method in _ALSO_IN_V1 and now() < self._old_until.get(gateway, 0):
             method = method.replace("v2.", "v1.")
         metadata = self.settings.metadata + RECONNECTS + _HEADERS.get(method, ())
