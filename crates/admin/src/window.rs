@@ -11,6 +11,8 @@ use tokio::time::Instant;
 
 /// More would not help over a long distance: gateways accept 512 KiB of a stream per round trip.
 pub(crate) const BYTES_MAX: usize = 4 << 20;
+/// Less than a page, because a small record may have to be compared with a large one in the cluster.
+const BYTES_MIN: usize = 2 << 10;
 /// Stands for the headers and the response of a record's calls.
 const RECORD_OVERHEAD_BYTES: usize = 256;
 
@@ -33,7 +35,7 @@ struct State {
 
 impl State {
     fn size(&self) -> usize {
-        self.measured.clamp(pace::BYTES_MIN, BYTES_MAX)
+        self.measured.clamp(BYTES_MIN, BYTES_MAX)
     }
 }
 
@@ -43,7 +45,7 @@ pub struct Permit {
     bytes: usize,
     began: Instant,
     done_before: usize,
-    /// Whether the record exceeds the window, and so goes alone.
+    /// Whether the record exceeds both the window and a page, and so goes alone.
     pub(crate) is_large: bool,
 }
 
@@ -56,7 +58,7 @@ impl Window {
         drop(self.state.subscribe().wait_for(fits).await);
         self.state.send_modify(|state| state.in_flight += bytes);
         let state = self.state.borrow();
-        let (done_before, is_large) = (state.done, bytes > state.size());
+        let (done_before, is_large) = (state.done, bytes > state.size().max(pace::BYTES_MIN));
         Permit { state: Arc::clone(&self.state), bytes, began: Instant::now(), done_before, is_large }
     }
 }
@@ -73,7 +75,7 @@ impl Drop for Permit {
         self.state.send_modify(|state| {
             state.in_flight -= self.bytes;
             state.done += self.bytes;
-            state.measured = pace::next_bytes(state.done - self.done_before, self.began.elapsed());
+            state.measured = pace::portion(state.done - self.done_before, self.began.elapsed());
         });
     }
 }
@@ -88,10 +90,10 @@ mod tests {
     use super::*;
 
     /// Sends records over a link with a round trip of 50 ms. Returns how long each took, and whether it was large.
-    async fn send(count: usize, bytes: usize, mbit: u64) -> Vec<(Duration, bool)> {
+    async fn send(count: usize, expected: usize, bytes: usize, mbit: u64) -> Vec<(Duration, bool)> {
         let (window, link) = (Window::default(), Mutex::new(()));
         let send_one = |_| async {
-            let permit = window.admit(bytes).await;
+            let permit = window.admit(expected).await;
             let sending = link.lock().await;
             sleep(Duration::from_micros(8 * bytes as u64 / mbit)).await;
             drop(sending);
@@ -105,16 +107,22 @@ mod tests {
     async fn a_link_stays_busy_and_no_record_waits_for_an_attempt_timeout() {
         for mbit in [1, 8, 80] {
             let began = Instant::now();
-            let (longest, _) = send(2_000, 20_000, mbit).await.into_iter().max().unwrap();
+            let (longest, _) = send(2_000, 20_000, 20_000, mbit).await.into_iter().max().unwrap();
             assert!(longest < Duration::from_millis(1_500), "{longest:?} at {mbit} Mbit/s");
             assert!(began.elapsed() < Duration::from_millis(350_000 / mbit), "{:?}", began.elapsed());
         }
     }
 
     #[tokio::test(start_paused = true)]
+    async fn the_window_adapts_to_responses_that_are_much_larger_than_the_records() {
+        let (longest, _) = send(500, 10, 20_000, 1).await.into_iter().max().unwrap();
+        assert!(longest < Duration::from_secs(2), "{longest:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn records_count_as_large_until_the_link_has_proved_fast() {
         for (mbit, expected) in [(1, 5), (100, 1)] {
-            let sent = send(5, 1 << 20, mbit).await;
+            let sent = send(5, 1 << 20, 1 << 20, mbit).await;
             assert_eq!(sent.iter().filter(|(_, is_large)| *is_large).count(), expected);
         }
     }

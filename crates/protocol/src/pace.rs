@@ -17,10 +17,16 @@ pub const BYTES_MIN: usize = 64 << 10;
 /// silent. A portion that grows by this factor, and takes at most a second, stays below that.
 const GROWTH_MAX: f64 = 4.0;
 
-/// The size of the next portion, after `bytes` got through in `took`: what gets through in a second.
+/// What gets through in a second, after `bytes` got through in `took`.
+#[must_use]
+pub fn portion(bytes: usize, took: Duration) -> usize {
+    (bytes as f64 * GROWTH_MAX.min(took.as_secs_f64().recip())) as usize
+}
+
+/// The size of the next page.
 #[must_use]
 pub fn next_bytes(bytes: usize, took: Duration) -> usize {
-    BYTES_MIN.max((bytes as f64 * GROWTH_MAX.min(took.as_secs_f64().recip())) as usize)
+    BYTES_MIN.max(portion(bytes, took))
 }
 
 #[cfg(test)]
