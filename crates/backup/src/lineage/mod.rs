@@ -118,6 +118,12 @@ fn relate_logs(then: &Ending, now: &Ending, id: u32, holder: u32, is_whole: bool
         }
         _ if holder != id || backed_up <= position && !is_deposed => Relation::Ancestor,
         _ if has_timeline(then, id, last_timeline) == Some(false) => Relation::Unknown,
+        // The backup is from after a loss, and may lack the end of this log.
+        _ if first_recovery_since(now, then, id)
+            .is_some_and(|it| compare(it, now, id) != Survivor::Ahead) =>
+        {
+            Relation::Unknown
+        }
         _ => Relation::Descendant,
     }
 }

@@ -114,6 +114,8 @@ struct Disk {
     term: u64,
     /// The position and the unique number of each write.
     writes: BTreeSet<(u64, u32)>,
+    /// The writes that accidents in this history have cut off.
+    cut_off: BTreeSet<(u64, u32)>,
     timelines: Vec<u32>,
     recoveries: Vec<Recovery>,
     recorded_backups: BTreeSet<usize>,
@@ -162,12 +164,24 @@ impl Disk {
     }
 }
 
+#[test]
+fn a_backup_after_a_recovery_is_not_later_than_a_disk_with_the_lost_writes() {
+    let mut lagging = Disk::default();
+    lagging.elect();
+    lagging.write(1);
+    let (mut whole, mut recovered) = (lagging.clone(), lagging.clone());
+    whole.write(2);
+    recovered.recover(3, 0);
+    let relations = [lagging, whole].map(|disk| relate(&recovered.summary(0), &disk.summary(0))[&1]);
+    assert_eq!(relations, [Relation::Descendant, Relation::Unknown]);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
     fn no_relation_permits_losing_a_write(steps in prop::collection::vec((0..10, 0..2_000_u64), 1..40)) {
-        let (mut disk, mut copies, mut backups) = (Disk::default(), Vec::new(), Vec::<(Summary, Disk)>::new());
+        let (mut disk, mut copies, mut backups) = (Disk::default(), Vec::<Disk>::new(), Vec::<(Summary, Disk)>::new());
         let mut accidents = 0;
         disk.elect();
         // As a backup counts them: by asking the cluster about the previous one.
@@ -180,6 +194,7 @@ proptest! {
             match step {
                 0 | 1 => {
                     (disk, accidents) = (copies[chance as usize % copies.len()].clone(), accidents + 2 - step);
+                    disk.cut_off = copies.iter().flat_map(|copy| &copy.writes - &disk.writes).collect();
                     if step == 0 { disk.elect() } else { disk.recover(number, chance) }
                 }
                 2 => disk.elect(),
@@ -192,12 +207,14 @@ proptest! {
             let state = disk.summary(reverts(&backups, &disk));
             for (backup, then) in &backups {
                 let relation = relate(backup, &state)[&1];
+                // Timelines record no end, so a copy with a tail that was cut off before the backup may pass for a prefix.
+                let is_known = |write| then.writes.contains(write) || then.cut_off.contains(write);
                 let is_true = match relation {
                     Relation::Ancestor => then.writes.is_subset(&disk.writes),
                     _ if accidents == 0 => false,
-                    Relation::Descendant => disk.writes.is_subset(&then.writes),
+                    Relation::Descendant => disk.writes.iter().all(is_known),
                     Relation::Forked(Survivor::Behind { backed_up }) => {
-                        disk.writes.range(..(backed_up + 1, 0)).all(|write| then.writes.contains(write))
+                        disk.writes.range(..(backed_up + 1, 0)).all(is_known)
                     }
                     // After one loss and no revert, the answer is exact.
                     Relation::Forked(Survivor::Ahead) => accidents > 1 || then.writes.is_subset(&disk.writes),
