@@ -7,7 +7,7 @@ use evenkeel_admin::output::print;
 use evenkeel_cluster::health::{Assessment, FindingKind, State};
 use serde_json::json;
 
-use crate::commands::view::fetch_settled_view;
+use crate::commands::health::assess;
 
 /// A Nagios plugin's exit codes.
 const NAGIOS_WARNING: u8 = 1;
@@ -53,7 +53,7 @@ impl CheckArgs {
 }
 
 pub async fn run(args: CheckArgs, connection: &Connection) -> Result<(), Failure> {
-    let assessment = fetch_settled_view(connection).await.map(|assessment| assessment.health);
+    let assessment = assess(connection).await;
     match args.format {
         Format::Nagios => report_to_nagios(assessment.as_ref()),
         Format::Prometheus => {
@@ -96,9 +96,12 @@ fn nagios(assessment: Result<&Assessment, &Failure>) -> (String, u8) {
             return (format!("EVENKEEL {word} - {}", one_line(&failure.message)), code);
         }
     };
-    let behind = found.warnings.iter().filter(|warning| warning.kind == FindingKind::BackupBehind);
+    let urgent = found
+        .warnings
+        .iter()
+        .filter(|it| matches!(it.kind.known(), Some(FindingKind::BackupBehind | FindingKind::LimitReached)));
     let problems: Vec<&str> =
-        found.problems.iter().chain(behind).map(|problem| problem.what.as_str()).collect();
+        found.problems.iter().chain(urgent).map(|problem| problem.what.as_str()).collect();
     let (word, code) = match found.state {
         State::Healthy if found.balanced && problems.is_empty() => ("OK", 0),
         State::Healthy | State::Degraded => ("WARNING", NAGIOS_WARNING),
@@ -185,10 +188,11 @@ mod tests {
             )
         );
         assert_eq!(nagios(Ok(&found(&[Some(0), Some(0), Some(2)]))).1, NAGIOS_WARNING);
-        let behind =
-            evenkeel_cluster::health::Finding::warning(FindingKind::BackupBehind, "it is behind", "start it");
-        let (line, _) = nagios(Ok(&Assessment { warnings: vec![behind], ..even }));
-        assert!(line.starts_with("EVENKEEL WARNING - it is behind | "), "{line}");
+        for kind in [FindingKind::BackupBehind, FindingKind::LimitReached] {
+            let warnings = vec![evenkeel_cluster::health::Finding::warning(kind, "it is urgent", "mend it")];
+            let (line, _) = nagios(Ok(&Assessment { warnings, ..even.clone() }));
+            assert!(line.starts_with("EVENKEEL WARNING - it is urgent | "), "{line}");
+        }
         let (line, code) = nagios(Ok(&found(&[Some(0), None, Some(2)])));
         assert!(line.starts_with("EVENKEEL CRITICAL - 1 partition(s) (2) without leader | "), "{line}");
         assert_eq!(code, NAGIOS_CRITICAL);

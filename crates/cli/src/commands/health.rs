@@ -57,7 +57,7 @@ pub async fn run(args: HealthArgs, connection: &Connection) -> Result<(), Failur
 }
 
 /// One gateway's verdict, and what only the others can know: how their own requests fare.
-async fn assess(connection: &Connection) -> Result<Assessment, Failure> {
+pub async fn assess(connection: &Connection) -> Result<Assessment, Failure> {
     let mut found = fetch_settled_view(connection).await?.health;
     if found.healthy {
         for (gateway, theirs) in connection.cluster_api()?.health_of_each(OTHERS_TIMEOUT).await {

@@ -117,7 +117,7 @@ fn the_condition_of_every_alert_is_a_finding() {
             // It counts restarts, of which only Prometheus keeps a history.
             "CrashLooping" => continue,
             // These need requests, and have their own tests.
-            "RequestsFailing" | "Overloaded" => continue,
+            "RequestsFailing" | "Overloaded" | "LimitReached" => continue,
             _ => panic!("the alert {alert} has no finding"),
         };
         assert_found(kind, state, fault);
