@@ -45,12 +45,17 @@ impl WaitArgs {
     }
 }
 
+/// An attempt outlasts outages in silence, so the error of another call tells why it makes no progress.
+fn warn(error: &ClientError) {
+    note(format_args!("warning: {}", evenkeel_admin::failure::Escaped(error)));
+}
+
 /// Runs an attempt to lock `key`. If that takes long because of a permanent record, it says so.
 pub async fn warn_if_permanent<T>(client: &Client, key: &str, attempt: impl Future<Output = T>) -> T {
     let warned = async {
         sleep(WAIT_EXPECTED).await;
         let found = Box::pin(client.get_with_ttl(key.to_owned(), Consistency::Linearizable)).await;
-        if found.ok().flatten().is_some_and(|record| record.ttl_ms == 0) {
+        if found.inspect_err(warn).ok().flatten().is_some_and(|record| record.ttl_ms == 0) {
             note(format_args!(
                 "warning: the record {key:?} is no lock and never expires; delete it, or use another key"
             ));
@@ -73,6 +78,7 @@ pub async fn acquire<T>(
     let reported = async {
         sleep(WAIT_EXPECTED).await;
         note(waiting);
+        Box::pin(client.topology()).await.err().iter().for_each(warn);
         std::future::pending().await
     };
     let acquired = tokio::select! {
