@@ -21,12 +21,11 @@ pub const FILE: &str = "last/records.jsonl.zst";
 
 /// The commands in a section's `sh` blocks that begin with these words, without the program's name.
 pub fn commands(page: &str, heading: &str, words: &str) -> Vec<String> {
-    let text = page_text(page);
+    let text = page_text(page).replace(r#"sudo "$(command -v evenkeel)""#, "evenkeel");
     let section = text.split_once(&format!("\n## {heading}\n")).unwrap().1.split("\n## ").next().unwrap();
     let lines = parts(section).filter(|(is_code, _)| *is_code).flat_map(|(_, block)| block.lines());
-    let commands = lines
-        .filter_map(|line| line.trim().trim_start_matches("sudo ").strip_prefix("evenkeel "))
-        .filter(|line| line.starts_with(words));
+    let commands =
+        lines.filter_map(|line| line.trim().strip_prefix("evenkeel ")).filter(|line| line.starts_with(words));
     let ours = |word| match word {
         "/backup" | "/var/backups/evenkeel" => DIRECTORY,
         "survivors.jsonl.zst" | "survivor.jsonl.zst" => "last/survivors.jsonl.zst",

@@ -10,7 +10,7 @@ use crate::words::listed;
 
 /// The way on that needs no quorum.
 pub const SAVE_A_SURVIVOR: &str = "if most machines are gone for good, stop a surviving broker, save its replicas there with `sudo \
-    evenkeel backup survivor.jsonl.zst --data-directory /var/lib/evenkeel/broker`, and start over as \
+    \"$(command -v evenkeel)\" backup survivor.jsonl.zst --data-directory /var/lib/evenkeel/broker`, and start over as \
     docs/operations/disaster-recovery.md describes";
 
 /// More partitions than this are written as ranges.
