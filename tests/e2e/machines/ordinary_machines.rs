@@ -28,7 +28,7 @@ async fn deployed_is_true_on_ordinary_machines() {
     Box::pin(an_edited_backup_unit_stays(&site)).await;
     site.power_off('b');
     site.power_off('c');
-    site.refuses(&format!("{DEPLOY} --skip db1,c.test --for 1s"), "prod is not deployed").await;
+    site.refuses(&format!("{DEPLOY} --skip db1,c.test --for 1s"), "has no majority").await;
     Box::pin(only_a_revocation_passes_a_refusal(&site)).await;
 }
 
