@@ -67,7 +67,7 @@ pub async fn follow_health(cluster: &mut Cluster) -> Vec<String> {
         let remedy = found["problems"][0]["fix"].as_str().unwrap().to_owned();
         // For a moment after a broker starts, its replicas are inactive and the gateway may miss others.
         let (_, later, _) = run(cluster, "health --wait-healthy --for 3s --output json").await;
-        if !later.contains(&remedy) {
+        if !later.contains(&found["problems"][0]["fix"].to_string()) {
             return Err(later);
         }
         carry_out(cluster, &remedy).await;
