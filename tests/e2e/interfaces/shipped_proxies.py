@@ -28,7 +28,9 @@ from local_processes import ENVIRONMENT, WAIT_SECONDS, Processes, until
 DEPLOY = Path(__file__).parents[3] / "deploy"
 NAME = "proxy.example.net"
 # What one gateway admits by default.
-WATCHES, GRPC_CONNECTIONS, HTTP_CONNECTIONS = 10_000, 16_384, 768
+WATCHES, GRPC_CONNECTIONS = 10_000, 16_384
+# A gateway admits as many as for gRPC, but the proxy's open files must do for both.
+HTTP_CONNECTIONS = 768
 DATA, HEADERS, RESET, SETTINGS, PING, GOAWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
 END_STREAM, END_HEADERS, ACK = 1, 4, 1
 
