@@ -151,7 +151,8 @@ async fn a_prefix_is_counted_and_deleted() {
     assert!(reported.contains("1500 records") && reported.contains("--yes"), "{reported}");
     ends(&cluster, "evenkeel delete --prefix '' --yes", 2).await;
     let (text, reported) = ends(&cluster, "evenkeel del --prefix a/ --yes -o json", 0).await;
-    assert!(text == "{\"deleted\":1500}\n" && reported.contains("not atomic"), "{text}{reported}");
+    assert_eq!(text, "{\"cluster\":\"story\",\"deleted\":1500}\n");
+    assert!(reported.contains("not atomic"), "{reported}");
 
     for (answer, code, left) in [("\n", 1, 3), ("y\n", 0, 1)] {
         let (terminal, name) = open_terminal();
