@@ -384,3 +384,12 @@ pub(crate) fn decode_membership(json: &[u8]) -> io::Result<raft::StoredMembershi
 pub(crate) fn damaged(what: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("state database: {}", what.into()))
 }
+
+/// The first key after all that begin with this one, whose first byte is a [`Kind`].
+pub(super) fn successor(mut key: Vec<u8>) -> Vec<u8> {
+    while key.pop_if(|last| *last == u8::MAX).is_some() {}
+    if let Some(last) = key.last_mut() {
+        *last += 1;
+    }
+    key
+}

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use evenkeel_protocol::internal::v1::SplitState;
 use evenkeel_protocol::v2::Record;
 
-use super::layout::{Kind, PartitionRow, Scope};
+use super::layout::{Kind, PartitionRow, Scope, successor};
 use super::partition_reader::{ListPage, PartitionReader};
 use super::renewals;
 use crate::lsm::database::{StateView, UserValue};
@@ -144,13 +144,4 @@ impl PartitionReader {
         let part = parts.pop().flatten().ok_or_else(|| io::Error::other("the partition was not read"))?;
         Ok(ListPage { records, more, ..part })
     }
-}
-
-/// The first key after all that begin with this one, whose first byte is a [`Kind`].
-pub(super) fn successor(mut key: Vec<u8>) -> Vec<u8> {
-    while key.pop_if(|last| *last == u8::MAX).is_some() {}
-    if let Some(last) = key.last_mut() {
-        *last += 1;
-    }
-    key
 }

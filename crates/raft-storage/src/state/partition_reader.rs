@@ -203,7 +203,7 @@ impl PartitionReader {
     pub fn stored_records(&self) -> io::Result<impl Iterator<Item = io::Result<Record>>> {
         let (view, scope, _) = self.view()?;
         let first = scope.key(Kind::Record, b"");
-        Ok(view.range(&first, &super::merged_scan::successor(first.clone())).map(move |row| {
+        Ok(view.range(&first, &super::layout::successor(first.clone())).map(move |row| {
             let (key, stored) = row?;
             let key = Bytes::from(key).slice(Scope::PREFIX_BYTES..);
             renewals::record(scope, &key, stored, |row| view.get(row)).map(|stored| self.record(key, stored))
