@@ -101,7 +101,11 @@ impl Recovery {
     /// Repeats a command that a recovering cluster refuses, or that the operator has interrupted.
     pub async fn run(&self, line: &str) -> String {
         wait_until(line, async || {
-            let exit = self.site.cli(line).await;
+            let mut exit = self.site.cli(line).await;
+            // The round's continuous backup has ended before the disaster, so the operator takes it for lost.
+            if let Some((_, way_on)) = exit.to_string().split_once("If it is lost, run ") {
+                exit = self.site.cli(command_in(way_on).unwrap()).await;
+            }
             assert!(matches!(exit.code, Some(0 | 3 | 5)), "{exit}");
             exit.output()
         })
