@@ -128,6 +128,10 @@ final class Admission {
     return result;
   }
 
+  int inFlight() {
+    return inFlight;
+  }
+
   boolean isBusy() {
     return inFlight >= BUSY_CALLS;
   }

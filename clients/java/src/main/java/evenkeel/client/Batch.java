@@ -22,24 +22,31 @@ final class Batch {
   final Doubt doubt = new Doubt();
   private final Gateways gateways;
   private final @Nullable Fence fence;
-  private final RequestId id;
   private List<Operation> operations;
+
+  /** Whether it takes, renews or releases a lease. It is then a single call that never queues. */
+  private boolean isForLease;
+
+  /**
+   * Borrowed for the first attempt. A partition remembers a limited number of client ids, so writes
+   * that still wait in the client must not each take a new one.
+   */
+  private @Nullable RequestId id;
 
   Batch(Gateways gateways, @Nullable Fence fence, List<Operation> operations) {
     this.gateways = gateways;
     this.fence = fence;
     this.operations = operations;
-    id = gateways.borrowId(takesLock());
+    isForLease = takesLock();
   }
 
-  static CompletableFuture<List<Result>> sendOnce(
-      Gateways gateways,
-      @Nullable Fence fence,
-      List<Operation> operations,
-      long timeout,
-      Caller caller) {
-    var batch = new Batch(gateways, fence, operations);
-    return batch.send(timeout, caller).whenComplete((results, error) -> batch.finish());
+  Batch forLease() {
+    isForLease = true;
+    return this;
+  }
+
+  CompletableFuture<List<Result>> sendOnce(long timeout, Caller caller) {
+    return send(timeout, caller).whenComplete((results, error) -> finish());
   }
 
   static boolean onlyReads(List<Operation> operations) {
@@ -71,23 +78,32 @@ final class Batch {
   }
 
   void finish() {
-    gateways.returnId(id);
+    if (id != null) {
+      gateways.returnId(id);
+    }
   }
 
   private CompletableFuture<List<Result>> call(long timeout, Caller caller) {
-    var request = WriteRequest.newBuilder().setRequestId(id);
+    var request = WriteRequest.newBuilder();
     operations.forEach(operation -> request.addOperations(operation.message()));
     if (fence != null) {
       request.setFence(fence);
     }
+    var method =
+        operations.stream().anyMatch(Operation::needsV3) ? Methods.WRITE_V3 : Methods.WRITE_V2;
     Call<WriteResponse> call =
-        operations.stream().anyMatch(Operation::needsV3)
-            ? gateways.call(Methods.WRITE_V3, request.build())
-            : gateways.write(request.build());
+        isForLease
+            ? gateways.call(method, identified(request))
+            : gateways.request(method, request.build(), () -> identified(request));
     return (onlyReads(operations) ? call : call.writing(doubt))
         .within(timeout)
         .start(caller)
         .thenApply(this::results);
+  }
+
+  private WriteRequest identified(WriteRequest.Builder request) {
+    id = id == null ? gateways.borrowId(takesLock()) : id;
+    return request.setRequestId(id).build();
   }
 
   private List<Result> results(WriteResponse response) {

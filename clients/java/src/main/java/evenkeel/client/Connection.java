@@ -27,20 +27,19 @@ import org.jspecify.annotations.Nullable;
  * minutes.
  */
 final class Connection {
-  private static final Metadata.Key<String> AUTHORIZATION =
-      Metadata.Key.of("authorization", Metadata.ASCII_STRING_MARSHALLER);
-  private static final Metadata.Key<String> CONFIRMS_OFFERS =
-      Metadata.Key.of("evenkeel-confirms-offers", Metadata.ASCII_STRING_MARSHALLER);
-  private static final Metadata.Key<String> PROGRESS =
-      Metadata.Key.of("evenkeel-progress", Metadata.ASCII_STRING_MARSHALLER);
-  private static final Metadata.Key<String> RECONNECTS =
-      Metadata.Key.of("evenkeel-reconnects", Metadata.ASCII_STRING_MARSHALLER);
-  private static final Metadata.Key<String> PACE =
-      Metadata.Key.of("evenkeel-pace", Metadata.ASCII_STRING_MARSHALLER);
+  private static final Metadata.Key<String> AUTHORIZATION = header("authorization");
+  private static final Metadata.Key<String> CONFIRMS_OFFERS = header("evenkeel-confirms-offers");
+  private static final Metadata.Key<String> OPTIONAL_STREAM = header("evenkeel-optional-stream");
+  private static final Metadata.Key<String> PROGRESS = header("evenkeel-progress");
+  private static final Metadata.Key<String> RECONNECTS = header("evenkeel-reconnects");
+  private static final Metadata.Key<String> PACE = header("evenkeel-pace");
   private static final CallOptions.Key<String> PACE_OPTION =
       CallOptions.Key.createWithDefault("pace", "");
   private static final int MESSAGE_BYTES_MAX = 64 << 20;
   private static final int CONNECT_MILLIS = 2_000;
+
+  /** Occasional callers keep no stream open. It takes this many requests in flight. */
+  private static final int REQUESTS_FOR_A_STREAM = 8;
 
   /** The shortest interval that grpc-java allows. Watches notice silence sooner by themselves. */
   private static final int PING_SECONDS = 10;
@@ -63,6 +62,7 @@ final class Connection {
   private final Address address;
   private final @Nullable Tls tls;
   private final long created = Time.now();
+  private @Nullable RequestStream stream;
   private long lastHeard = -1;
   private boolean isSilent;
 
@@ -118,6 +118,10 @@ final class Connection {
     call.halfClose();
   }
 
+  private static Metadata.Key<String> header(String name) {
+    return Metadata.Key.of(name, Metadata.ASCII_STRING_MARSHALLER);
+  }
+
   /** They tell an isolated gateway to leave the connection open. */
   private static Metadata headers() {
     var headers = new Metadata();
@@ -134,11 +138,22 @@ final class Connection {
   }
 
   /** A caller with a short timeout of its own sees no other failure than its cancellation. */
-  void failed(Status.Code code) {
+  private void failed(Status.Code code) {
     switch (code) {
       case UNAVAILABLE, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, CANCELLED -> search.start();
       default -> {}
     }
+  }
+
+  /** Ends an attempt, and notes what its failure says about this connection. */
+  void fail(Attempt<?> attempt, Failure failure) {
+    failed(failure.code());
+    if (!failure.reason().isEmpty()) {
+      heard();
+    } else if (failure.code() == Status.Code.DEADLINE_EXCEEDED) {
+      missedSince(attempt.began);
+    }
+    attempt.fail(failure);
   }
 
   /** Calls in flight finish. */
@@ -182,6 +197,8 @@ final class Connection {
       headers.put(CONFIRMS_OFFERS, "true");
     } else if (method.equals(Methods.WATCH_POOL)) {
       headers.put(PROGRESS, "true");
+    } else if (method.equals(Methods.STREAM)) {
+      headers.put(OPTIONAL_STREAM, "true");
     } else if (!options.getOption(PACE_OPTION).isEmpty()) {
       headers.put(PACE, options.getOption(PACE_OPTION));
     }
@@ -196,6 +213,21 @@ final class Connection {
         },
         headers);
     return call;
+  }
+
+  /** Sends a get or a write on the shared stream if it can, and otherwise as a call. */
+  <T> void share(
+      MethodDescriptor<MessageLite, T> method,
+      MessageLite request,
+      Attempt<T> attempt,
+      int inFlight) {
+    if (stream == null || stream.needsSuccessor(attempt.identity)) {
+      stream =
+          inFlight < REQUESTS_FOR_A_STREAM ? null : new RequestStream(loop, this, attempt.identity);
+    }
+    if (stream == null || !stream.offer(method, request, attempt)) {
+      send(method, request, attempt);
+    }
   }
 
   <T> void send(MethodDescriptor<MessageLite, T> method, MessageLite request, Attempt<T> attempt) {
@@ -222,15 +254,9 @@ final class Connection {
                 if (status.isOk() && response != null) {
                   heard();
                   attempt.succeed(response);
-                  return;
+                } else {
+                  fail(attempt, Failure.of(status, trailers, method));
                 }
-                Failure failure = Failure.of(status, trailers, method);
-                if (!failure.reason().isEmpty()) {
-                  heard();
-                } else if (failure.code() == Status.Code.DEADLINE_EXCEEDED) {
-                  missedSince(attempt.began);
-                }
-                attempt.fail(failure);
               }
             });
     attempt.abort = () -> call.cancel("abandoned", null);

@@ -2,8 +2,6 @@ package evenkeel.client;
 
 import com.google.protobuf.MessageLite;
 import evenkeel.v1.RecordsOuterClass.RequestId;
-import evenkeel.v3.RecordsOuterClass.WriteRequest;
-import evenkeel.v3.RecordsOuterClass.WriteResponse;
 import io.grpc.ManagedChannel;
 import io.grpc.MethodDescriptor;
 import java.util.ArrayDeque;
@@ -15,14 +13,12 @@ import java.util.Map;
 import java.util.Set;
 import java.util.function.BiConsumer;
 import java.util.function.Consumer;
+import java.util.function.Supplier;
 
 /** A client's way to the cluster: its connections, and the calls on them. */
 final class Gateways {
   /** One of two connections to a gateway. The spare one carries the renewals of a busy client. */
   private record Route(Address address, boolean isSpare) {}
-
-  /** Occasional writers keep no stream open. It takes this many writes in flight. */
-  private static final int WRITES_FOR_A_STREAM = 8;
 
   /** The pause between two checks of a silent connection that has no working successor. */
   private static final long RESERVE_CHECK_MILLIS = 1_000;
@@ -39,7 +35,6 @@ final class Gateways {
   /** The locks that this client holds: a pool's by its name, and a key lock by its bytes. */
   final Map<Object, Expiry> locks = new HashMap<>();
   private final Map<Route, Connection> connections = new HashMap<>();
-  private final Map<Address, WriteStream> streams = new HashMap<>();
 
   /** All that are open, also those that were replaced and still finish their calls. */
   private final Set<ManagedChannel> channels = new HashSet<>();
@@ -48,8 +43,6 @@ final class Gateways {
    * A client id has one write in flight, so there are as many as there have been concurrent writes.
    */
   private final Deque<RequestId> idleIds = new ArrayDeque<>();
-
-  private int writes;
 
   Gateways(Loop loop, Credentials credentials, List<Address> addresses, long attemptTimeout) {
     this.loop = loop;
@@ -97,23 +90,23 @@ final class Gateways {
         .expectingSilence(pace.equals("large") ? LARGE_RECORD_TIMEOUTS * attemptTimeout : 0);
   }
 
-  /** As a call of {@code WRITE_V2}, but on a shared stream if many callers are writing. */
-  Call<WriteResponse> write(WriteRequest request) {
-    return call(
-        Methods.WRITE_V2,
-        request,
-        (connection, attempt) -> {
-          if (writes < WRITES_FOR_A_STREAM
-              || !WriteStream.canCarry(request)
-              || !stream(connection, attempt).offer(request, attempt)) {
-            connection.send(Methods.WRITE_V2, request, attempt);
-          }
-        });
+  /**
+   * A get or a write, which goes on the shared stream if there are many. Each attempt sends what
+   * {@code identified} returns: the request, with its id if it is a write.
+   */
+  <T> Call<T> request(
+      MethodDescriptor<MessageLite, T> method,
+      MessageLite request,
+      Supplier<MessageLite> identified) {
+    BiConsumer<Connection, Attempt<T>> send =
+        (connection, attempt) ->
+            connection.share(method, identified.get(), attempt, admission.inFlight());
+    return call(method, request, send);
   }
 
   private void watch(Route route, Liveness liveness, Attempt<?> attempt, int bytes) {
     attempt.timed = liveness::succeededAfter;
-    if (bytes > WriteStream.WRITE_BYTES_MAX) {
+    if (bytes > RequestStream.REQUEST_BYTES_MAX) {
       // On a slow link, a health check would wait behind it.
       liveness.heard(Math.min(attempt.began + bytes / Call.BYTES_PER_MILLI_MIN, attempt.deadline));
     }
@@ -210,7 +203,6 @@ final class Gateways {
    * process has. It takes the place of an idle one, so that their number does not grow.
    */
   RequestId borrowId(boolean isFresh) {
-    writes++;
     RequestId last = idleIds.poll();
     return last == null || isFresh
         ? RequestId.newBuilder().setClientId(FreshIds.next()).setSequence(1).build()
@@ -219,21 +211,11 @@ final class Gateways {
 
   /** Its write will not be sent again. */
   void returnId(RequestId id) {
-    writes--;
     idleIds.push(id);
   }
 
   void disconnect() {
     connections.values().forEach(connection -> connection.search.dropCandidate());
     channels.forEach(ManagedChannel::shutdownNow);
-  }
-
-  private WriteStream stream(Connection connection, Attempt<?> attempt) {
-    WriteStream stream = streams.get(attempt.address);
-    if (stream == null || stream.needsSuccessor(connection, attempt.identity)) {
-      stream = new WriteStream(loop, connection, attempt.identity);
-      streams.put(attempt.address, stream);
-    }
-    return stream;
   }
 }

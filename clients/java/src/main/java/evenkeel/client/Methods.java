@@ -5,7 +5,6 @@ import com.google.protobuf.MessageLite;
 import evenkeel.v1.PoolsOuterClass;
 import evenkeel.v1.PoolsOuterClass.Assignment;
 import evenkeel.v1.PoolsOuterClass.RaiseFenceResponse;
-import evenkeel.v1.RecordsOuterClass.StreamedResults;
 import evenkeel.v2.PoolsOuterClass.FailureReported;
 import evenkeel.v2.RecordsOuterClass.GetResponse;
 import evenkeel.v2.RecordsOuterClass.Keyspace;
@@ -13,6 +12,7 @@ import evenkeel.v2.RecordsOuterClass.ListResponse;
 import evenkeel.v2.RecordsOuterClass.WatchResponse;
 import evenkeel.v3.ElectionsOuterClass.ObserveResponse;
 import evenkeel.v3.RecordsOuterClass.SessionResponse;
+import evenkeel.v3.RecordsOuterClass.StreamedResponses;
 import evenkeel.v3.RecordsOuterClass.WriteResponse;
 import io.grpc.MethodDescriptor;
 import io.grpc.protobuf.lite.ProtoLiteUtils;
@@ -58,11 +58,11 @@ final class Methods {
       streaming("v3.Elections/Observe", ObserveResponse.getDefaultInstance());
   static final MethodDescriptor<MessageLite, PoolsOuterClass.Pool> WATCH_POOL =
       streaming("v1.Pools/WatchPool", PoolsOuterClass.Pool.getDefaultInstance());
-  static final MethodDescriptor<MessageLite, StreamedResults> WRITE_STREAM =
+  static final MethodDescriptor<MessageLite, StreamedResponses> STREAM =
       method(
           MethodDescriptor.MethodType.BIDI_STREAMING,
-          "v1.Records/WriteStream",
-          StreamedResults.getDefaultInstance());
+          "v3.Requests/Stream",
+          StreamedResponses.getDefaultInstance());
 
   /** Its response has the form of an {@code Int32Value}, and its request that of an empty one. */
   static final MethodDescriptor<MessageLite, Int32Value> CHECK_HEALTH =

@@ -91,7 +91,8 @@ final class RecordCalls {
     var request =
         GetRequest.newBuilder().setKey(key.data).setConsistencyValue(consistency.number()).build();
     return read(
-            timeout -> gateways.call(Methods.GET, request).within(timeout).start(caller),
+            timeout ->
+                gateways.request(Methods.GET, request, () -> request).within(timeout).start(caller),
             GetResponse::getPartitionId,
             caller)
         .thenApply(
@@ -179,7 +180,7 @@ final class RecordCalls {
     LongFunction<CompletableFuture<List<Result>>> call =
         timeout -> {
           checkHeld();
-          return Batch.sendOnce(gateways, fence, operations, timeout, caller);
+          return new Batch(gateways, fence, operations).sendOnce(timeout, caller);
         };
     long bytes = operations.stream().mapToLong(Operation::bytes).sum();
     return Batch.onlyReads(operations)

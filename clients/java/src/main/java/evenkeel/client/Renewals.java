@@ -130,7 +130,9 @@ final class Renewals {
                     (deletes ? Operation.delete(kept.key) : Operation.touch(kept.key))
                         .ifRevision(kept.revision))
             .toList();
-    return Batch.sendOnce(gateways, fence, operations, deadline - Time.now(), new Caller())
+    return new Batch(gateways, fence, operations)
+        .forLease()
+        .sendOnce(deadline - Time.now(), new Caller())
         .thenApply(results -> changed)
         .exceptionallyCompose(
             error -> {

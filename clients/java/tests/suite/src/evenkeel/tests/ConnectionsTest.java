@@ -105,7 +105,6 @@ class ConnectionsTest {
     Cluster cluster = Cluster.shared();
     try (var proxy = new Proxy(cluster);
         Client client = cluster.client().gateways(proxy.address()).build()) {
-      // More than may be in flight.
       List<CompletableFuture<Result>> writes =
           IntStream.range(0, 1_200)
               .mapToObj(
@@ -122,7 +121,7 @@ class ConnectionsTest {
           PreconditionFailedException.class,
           assertThrows(ExecutionException.class, refused::get).getCause());
       assertEquals(1_200, client.list(Query.prefix("shared/").keysOnly()).count());
-      assertTrue(cluster.metrics().contains("method=\"WriteStream\""));
+      assertTrue(cluster.metrics().contains("method=\"Stream\""));
     }
   }
 
