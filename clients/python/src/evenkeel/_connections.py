@@ -15,7 +15,7 @@ from evenkeel._calls import BYTES_PER_SECOND_MIN, RECONNECTS, Attempt, Calls, Ro
 from evenkeel._large_writes import LARGE_BYTES
 from evenkeel._process import this_process
 from evenkeel._settings import Settings
-from evenkeel._status import SILENT, Status
+from evenkeel._status import SILENT, Code, Status
 
 _CHECK = "/grpc.health.v1.Health/Check"
 _CHECK_SECONDS = 2
@@ -74,7 +74,10 @@ class Connection(ABC):
 
     async def check(self, seconds: float = _CHECK_SECONDS) -> bytes | None:
         result = await self.send(Attempt(self.route.gateway, _CHECK, b"", seconds, RECONNECTS, None))
-        return None if isinstance(result, Status) else result
+        if isinstance(result, Status):
+            # A proxy may pass on only Evenkeel's own services.
+            return _SERVING if result.code == Code.UNIMPLEMENTED else None
+        return result
 
     async def ping(self) -> None:
         """However the check ends, it ends the probe. So a stall costs one new connection for each timeout."""
