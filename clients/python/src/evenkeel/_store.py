@@ -85,7 +85,10 @@ class Reader:
         return Mirror(self, prefix)
 
     def observe(self, key: Data) -> Stream[Leader | None]:
-        """Yields an election's leader now and after each change, through any outage. `None` means no leader."""
+        """Yields an election's leader now and after each change, through any outage. `None` means no leader.
+
+        The first read raises `Overloaded` if a limit refuses the observer for the client's timeout.
+        """
         return Stream(self._gateways, LeaderFeed(self._gateways.calls, to_bytes(key)))
 
 

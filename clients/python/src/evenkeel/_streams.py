@@ -39,7 +39,10 @@ class Feed(ABC, Generic[T]):
         self._failures, self._too_old, self._broken_at = 0, 0, now()
         self._responses, self._silences, self._silent_at = 0, 0, math.inf
         self._tls_problems: dict[int, str] = {}
-        self._is_at_limit = False
+        # The first refusal at a limit since the last response, and when it came.
+        self._at_limit: tuple[Status, float] | None = None
+        # Once a gateway has admitted it, a limit is an outage like any other.
+        self._outlasts_limits = False
 
     def expect(self) -> float | None:
         """Begins a wait. Returns the seconds after which to give the stream up, unless it may be silent."""
@@ -62,7 +65,7 @@ class Feed(ABC, Generic[T]):
     def received(self, encoded: bytes) -> None:
         self._failures = self._too_old = 0
         self._tls_problems.clear()
-        self._is_at_limit = False
+        self._at_limit, self._outlasts_limits = None, True
         # Not sooner: small responses of other partitions may precede the one that was too slow.
         self._silences = 0 if now() >= self._opened_at + _SILENCE_SECONDS else self._silences
         self._responses += 1
@@ -84,16 +87,19 @@ class Feed(ABC, Generic[T]):
             if not status.is_unknown_method or self._too_old >= len(self._calls.settings.addresses):
                 raise self._calls.refusal(self._attempt, status)
         self._note_tls_problem(status)
-        if status.is_overload and not self._is_at_limit:
-            self._is_at_limit = True
+        if status.is_overload and not self._at_limit:
+            self._at_limit = status, now()
             _log.warning("a stream is refused, and keeps trying: %s", status.message)
         if not self._failures and not self._timeout:
             self._broken_at = now()
+        if self._at_limit and not self._outlasts_limits:
+            refusal, refused_at = self._at_limit
+            if now() >= (self._broken_at if self._timeout else refused_at) + self._calls.timeout:
+                self._failures, self._at_limit = 0, None
+                raise refusal.refusal()
         timeout = self._timeout or self._resume_timeout
         if now() >= self._broken_at + timeout:
             self._failures = 0
-            if self._timeout and status.is_overload:
-                raise status.refusal()
             causes = "; ".join([*self._tls_problems.values(), status.message])
             raise errors.Unavailable(f"the watch could not resume for {timeout:g} s: {causes}")
         self._calls.failed(self._attempt.gateway)
@@ -148,6 +154,8 @@ class LeaderFeed(Feed[Leader | None]):
     def __init__(self, calls: Calls, key: bytes, *, any_record: bool = False) -> None:
         super().__init__(calls, "v3.Elections/Observe")
         self._key, self._any_record = key, any_record
+        # That is a lock's waiter, which only its own time limit ends.
+        self._outlasts_limits = any_record
         # Empty until the first response.
         self._last: list[Leader | None] = []
 
