@@ -17,7 +17,9 @@ import hpack
 DATA, HEADERS, RST_STREAM, WINDOW_UPDATE, CONTINUATION = 0, 1, 3, 8, 9
 END_STREAM, END_HEADERS, PADDED, PRIORITY = 0x1, 0x4, 0x8, 0x20
 PREFACE_BYTES = 24
-UNIMPLEMENTED = 12
+# A gRPC status, and an error code of HTTP/2.
+UNIMPLEMENTED, INTERNAL_ERROR = 12, 2
+SHARED_STREAM = "/evenkeel.v3.Requests/Stream"
 METHODS_OF_0_4 = re.compile(
     r"/evenkeel\.(v1\.\w+/\w+|v2\.Pools/ReportFailure|v2\.Records/(Write|Get|List|Watch|Colocate|Describe|RaiseTokens))"
 )
@@ -65,7 +67,10 @@ def headers_frame(flags, stream, headers):
 
 @dataclass
 class Fault:
-    """Befalls the responses to requests whose path or body contains `marker`, so the gateway has served those."""
+    """Befalls the responses to requests whose path or body contains `marker`, so the gateway has served those.
+
+    On the shared stream it befalls all later responses, whichever request they answer.
+    """
 
     marker: bytes
     effect: object
@@ -105,6 +110,8 @@ class Proxy:
         self.accepted = 0
         # Responds to newer methods as a gateway of release 0.4.0 does.
         self.is_old = False
+        # Refuses the shared stream as a gateway of release 0.6.0 does, so that a busy client makes single calls.
+        self.refuses_shared_stream = False
         self.exchanges, self.faults, self._connections, self._server = [], [], set(), None
 
     async def up(self):
@@ -126,6 +133,19 @@ class Proxy:
     def inject(self, marker, effect, times=math.inf):
         self.faults.append(Fault(marker.encode(), effect, times))
         return self.faults[-1]
+
+    def shared_streams(self):
+        return [exchange for exchange in self.exchanges if exchange.path == SHARED_STREAM]
+
+    def reset_shared_streams(self):
+        """Their connections stay open."""
+        for connection in self._connections:
+            connection.reset(SHARED_STREAM)
+
+    def is_unimplemented(self, path):
+        if self.is_old:
+            return not METHODS_OF_0_4.fullmatch(path)
+        return self.refuses_shared_stream and path == SHARED_STREAM
 
     def stall(self, seconds):
         """Delivers nothing for so long, and then everything."""
@@ -199,6 +219,13 @@ class Connection:
     def fall_silent(self):
         self._to_client.send = self._to_gateway.send = lambda _: None
 
+    def reset(self, path):
+        for stream, exchange in self._streams.items():
+            if exchange.path == path and exchange.is_forwarded:
+                exchange.is_forwarded, exchange.is_replaced = False, True
+                for pipe in (self._to_client, self._to_gateway):
+                    pipe.send(frame(RST_STREAM, 0, stream, INTERNAL_ERROR.to_bytes(4, "big")))
+
     async def run(self, from_client, from_gateway):
         with suppress(asyncio.IncompleteReadError):
             self._to_gateway.send(await from_client.readexactly(PREFACE_BYTES))
@@ -223,7 +250,7 @@ class Connection:
             self._streams[stream] = exchange = Exchange(dict(content)[":path"], connection=self)
             exchange.pace = dict(content).get("evenkeel-pace")
             self._proxy.exchanges.append(exchange)
-            if self._proxy.is_old and not METHODS_OF_0_4.fullmatch(exchange.path):
+            if self._proxy.is_unimplemented(exchange.path):
                 exchange.is_forwarded = False
                 self._to_client.send(headers_frame(END_STREAM, stream, grpc_status(UNIMPLEMENTED)))
         exchange = self._streams.get(stream)
@@ -238,7 +265,9 @@ class Connection:
         if exchange and exchange.is_replaced:
             return discard(kind, content, self._to_gateway)
         # A fault counts only once it meets a response, because the client may give up an attempt before.
-        for fault in self._proxy.faults if exchange and kind == HEADERS and not exchange.has_response else ():
+        is_first = exchange and kind == HEADERS and not exchange.has_response
+        is_shared = exchange and kind == DATA and exchange.path == SHARED_STREAM
+        for fault in self._proxy.faults if is_first or is_shared else ():
             if not exchange.fault and fault.times > 0 and fault.marker in exchange.path.encode() + exchange.request:
                 exchange.fault, fault.times = fault, fault.times - 1
         if exchange and kind == HEADERS:
@@ -254,7 +283,9 @@ class Connection:
         if fault.effect == DISCONNECT:
             return self.close()
         exchange.is_replaced = True
-        return self._to_client.send(headers_frame(END_STREAM, stream, fault.effect))
+        # Trailers have no pseudo-headers.
+        headers = [header for header in fault.effect if is_first or not header[0].startswith(":")]
+        return self._to_client.send(headers_frame(END_STREAM, stream, headers))
 
 
 def discard(kind, payload, to_sender):

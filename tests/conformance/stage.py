@@ -12,13 +12,15 @@ from proxy import Proxy
 # A client's timeout where a scenario needs it to run out, and an outage that is much longer.
 SHORT_TIMEOUT_MS = 3_000
 OUTAGE_SECONDS = 10
+# With these, no call and no attempt times out within a scenario.
+NO_TIMEOUTS = {"timeout_ms": 600_000, "attempt_timeout_ms": 300_000}
 # A TTL that a scenario outlasts, and one that it does not: what disappears within that was deleted.
 # A holder renews after a third of its TTL, so the first survives a stall of 10 s.
 TTL_MS = 18_000
 LONG_TTL_MS = 280_000
 
 SCENARIOS = {}
-# The names of those that would take the CPU from the leases of others.
+# The names of those that would take the CPU from the leases of others, or that a stall of a second would break.
 HEAVY = set()
 
 
@@ -33,12 +35,15 @@ def heavy_scenario(function):
     return scenario(function)
 
 
-def scenario_for(**variants):
+def scenario_for(heavy=False, **variants):
     """Registers a scenario for each variant, whose value becomes its second argument."""
 
     def register(function):
-        for name, value in variants.items():
-            SCENARIOS[f"{function.__name__}[{name}]"] = lambda stage, value=value: function(stage, value)
+        for variant, value in variants.items():
+            name = f"{function.__name__}[{variant}]"
+            SCENARIOS[name] = lambda stage, value=value: function(stage, value)
+            if heavy:
+                HEAVY.add(name)
 
     return register
 

@@ -5,7 +5,7 @@ import time
 
 from processes import until
 from proxy import DISCONNECT, HOLD, grpc_status, http_status, overloaded
-from stage import SHORT_TIMEOUT_MS, heavy_scenario, persist, scenario, scenario_for
+from stage import NO_TIMEOUTS, SHORT_TIMEOUT_MS, heavy_scenario, persist, scenario, scenario_for
 
 # A bare 12, UNIMPLEMENTED, is how older gateways refuse a method.
 LOSSES = {
@@ -91,6 +91,7 @@ async def a_write_whose_response_is_lost_applies_once(stage, effects):
 @scenario_for(**LOSSES)
 async def a_write_without_any_response_is_unknown(stage, effects):
     client, proxy = await stage.proxied_client(timeout_ms=SHORT_TIMEOUT_MS * 2)
+    proxy.refuses_shared_stream = True
     await persist(lambda: client.get(key=stage.name))
 
     async def lose(key, effect):
@@ -130,7 +131,8 @@ async def a_refused_retry_leaves_the_first_attempt_unknown(stage):
 
 @heavy_scenario
 async def calls_that_wait_hold_up_no_other(stage):
-    client, proxy = await stage.proxied_client(timeout_ms=600_000, stateful=True)
+    client, proxy = await stage.proxied_client(stateful=True, **NO_TIMEOUTS)
+    proxy.refuses_shared_stream = True
     await client.put(key=stage.name, value="v")
     # As for a partition without a leader. These are more calls than Java starts at once.
     fault = proxy.inject("leaderless", HOLD)

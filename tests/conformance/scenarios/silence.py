@@ -9,7 +9,7 @@ import time
 
 from processes import until
 from proxy import HOLD
-from stage import scenario, scenario_for
+from stage import NO_TIMEOUTS, scenario, scenario_for
 
 # A client needs less than a second to find a gateway silent.
 SLOW_SECONDS = 2
@@ -23,8 +23,7 @@ class Scene:
         self = cls()
         self.name, self._numbers = stage.name, itertools.count()
         self.proxies = [await stage.proxy() for _ in range(addresses)]
-        timeouts = {"timeout_ms": 600_000, "attempt_timeout_ms": 300_000}
-        self.client = await stage.client(*(proxy.address for proxy in self.proxies), stateful=True, **timeouts)
+        self.client = await stage.client(*(proxy.address for proxy in self.proxies), stateful=True, **NO_TIMEOUTS)
         return self
 
     async def write(self, held_seconds=0):

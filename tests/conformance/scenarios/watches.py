@@ -3,6 +3,7 @@
 import asyncio
 import uuid
 
+from adapter import Failure
 from processes import until
 from proxy import http_status, overloaded
 from stage import OUTAGE_SECONDS, SHORT_TIMEOUT_MS, persist, scenario, scenario_for
@@ -34,6 +35,29 @@ async def a_handle_that_a_limit_refuses_says_so_when_it_is_opened(stage, variant
     assert "at its limit" in failure.message, failure
     fault.end()
     await persist(lambda: getattr(client, operation)(**{field: stage.name}))
+
+
+@scenario_for(observer="observe", pool="watch_pool", cursor="watch")
+async def a_handle_that_a_limit_refuses_says_so_by_its_first_read(stage, operation):
+    client, proxy = await stage.proxied_client(timeout_ms=3 * SHORT_TIMEOUT_MS)
+    cursor = (await stage.cluster.page(stage.name))["positions"]
+    method, fields = {
+        "observe": ("Elections/Observe", {"key": stage.name}),
+        "watch_pool": ("Pools/WatchPool", {"pool": stage.name}),
+        "watch": ("Records/Watch", {"prefix": stage.name, "after": cursor}),
+    }[operation]
+    proxy.inject(method, overloaded())
+
+    async def first_read():
+        return await (await getattr(client, operation)(**fields)).next()
+
+    try:
+        # A watch that has been open would try to resume for 60 s.
+        found = await asyncio.wait_for(first_read(), 45)
+    except Failure as failure:
+        assert failure.kind in ("refused", "unavailable") and "at its limit" in failure.message, failure
+    else:
+        raise AssertionError(f"expected a refusal, but it returned {found!r}")
 
 
 @scenario

@@ -1,0 +1,118 @@
+"""The stream on which a busy client sends its gets and writes."""
+
+import asyncio
+import time
+from contextlib import asynccontextmanager
+
+from processes import until
+from proxy import HOLD, SHARED_STREAM, Proxy
+from stage import LONG_TTL_MS, NO_TIMEOUTS, heavy_scenario, scenario, scenario_for
+
+# Twice as many as open a stream.
+CALLERS = 16
+# After a stream has failed, a client opens none on that connection for so long.
+PAUSE_SECONDS = 5
+
+
+@asynccontextmanager
+async def busy_client(stage, refuses_shared_stream=False):
+    """Yields a client and its proxy once the stream serves or is refused. Gets keep the client busy meanwhile."""
+    client, proxy = await stage.proxied_client(stateful=True, **NO_TIMEOUTS)
+    proxy.refuses_shared_stream, done = refuses_shared_stream, asyncio.Event()
+    # The calls then overlap, however fast the gateway is.
+    proxy.latency = 0.03
+
+    async def keep_busy():
+        while not done.is_set():
+            assert await client.get(key="missing") is None
+
+    async def is_settled():
+        if callers.done():
+            await callers
+        return any(stream.response_bytes or not stream.is_forwarded for stream in proxy.shared_streams())
+
+    callers = asyncio.gather(*(keep_busy() for _ in range(CALLERS)))
+    try:
+        await until(is_settled, seconds=30)
+        yield client, proxy
+        done.set()
+        await callers
+    finally:
+        callers.cancel()
+        await asyncio.gather(callers, return_exceptions=True)
+
+
+def methods_with(proxy, key):
+    return {exchange.path for exchange in proxy.exchanges if key.encode() in exchange.request}
+
+
+async def write_and_read(client, key):
+    await client.put(key=key, value="1")
+    assert await client.get(key=key) == {"key": key, "value": "1", "ttl_ms": None}
+    assert await client.increment(key=key) == 2
+    await client.put(key=key, value="3", ttl_ms=LONG_TTL_MS)
+    assert await client.get(key=key) == {"key": key, "value": "3", "ttl_ms": LONG_TTL_MS}
+
+
+@heavy_scenario
+async def a_busy_client_sends_its_requests_on_the_shared_stream(stage):
+    prefix, large, large_value = f"{stage.name}/small/", f"{stage.name}/large", "v" * 70_000
+    await stage.cluster.put(large, large_value)
+
+    async def write_fenced(lock, key):
+        await lock.put(key=key, value="in time")
+        successor = await stage.client(fence=f"{stage.name}/0/{lock.token + 1}")
+        await successor.put(key=key, value="successor")
+        await lock.put(key=key, value="late").fails("refused", reason="FENCED")
+
+    async def send_bad_requests(client, key):
+        await client.put(key=key, value="first", if_absent=True)
+        await client.put(key=key, value="second", if_absent=True).fails("refused", reason="PRECONDITION_FAILED")
+        await client.put(key=key + "x" * 10_000, value="v").fails("refused", reason="KEY_TOO_LARGE")
+
+    async def read_large(client):
+        record = await client.get(key=large)
+        assert record["value"] == large_value
+        assert await client.batch(operations=[{"get": {"key": large}}]) == [record]
+
+    async with busy_client(stage) as (client, proxy):
+        lock = await client.lock(name=stage.name, ttl_ms=LONG_TTL_MS)
+        await asyncio.gather(
+            *(write_and_read(client, f"{prefix}{number}") for number in range(4)),
+            write_fenced(lock, f"{prefix}fenced"),
+            send_bad_requests(client, f"{prefix}bad"),
+            read_large(client),
+        )
+    assert methods_with(proxy, prefix) == {SHARED_STREAM}
+    [stream] = proxy.shared_streams()
+    assert stream.response_bytes < len(large_value), "the large record has come on the stream"
+
+
+@scenario_for(heavy=True, reset=Proxy.reset_shared_streams, disconnected=Proxy.disconnect)
+async def increments_apply_once_when_the_shared_stream_is_cut(stage, cut):
+    key, sums = stage.name, []
+
+    async def count(client):
+        for _ in range(2):
+            sums.append(await client.increment(key=key))
+            acknowledged = max(sums)
+            assert int((await client.get(key=key))["value"]) >= acknowledged
+
+    async with busy_client(stage) as (client, proxy):
+        proxy.inject(SHARED_STREAM, HOLD, times=1)
+        counters = asyncio.gather(*(count(client) for _ in range(CALLERS)))
+        await until(lambda: stage.cluster.get(key), lambda value: int(value or 0) >= CALLERS)
+        assert methods_with(proxy, key) == {SHARED_STREAM} and not sums
+        cut(proxy)
+        await counters
+    assert sorted(sums) == list(range(1, 2 * CALLERS + 1))
+    assert await stage.cluster.get(key) == str(2 * CALLERS)
+
+
+@scenario
+async def a_busy_client_makes_calls_at_a_gateway_without_the_shared_stream(stage):
+    began = time.monotonic()
+    async with busy_client(stage, refuses_shared_stream=True) as (client, proxy):
+        await asyncio.gather(*(write_and_read(client, f"{stage.name}/{number}") for number in range(4)))
+    tries_max = proxy.accepted * (1 + (time.monotonic() - began) // PAUSE_SECONDS)
+    assert len(proxy.shared_streams()) <= tries_max, "the client asks for the stream again without a pause"
