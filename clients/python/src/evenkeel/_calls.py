@@ -1,9 +1,11 @@
 """Calls and their retries, without I/O. The blocking and the asyncio client both carry these out."""
 
 import math
+import os
 import random
 import time
 from collections.abc import Generator
+from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
@@ -11,14 +13,15 @@ import grpc
 from google.protobuf.message import Message
 
 from evenkeel import _tls_problem, errors
-from evenkeel._large_writes import LargeWrites
+from evenkeel._budget import Budget, too_late_at
 from evenkeel._settings import Settings
-from evenkeel._status import CLOSED, Status
+from evenkeel._status import CLOSED, TOO_LATE, Status
 from evenkeel.v2.records_pb2 import ListResponse
 
 T = TypeVar("T")
 Response = TypeVar("Response", bound=Message)
 
+LARGE_BYTES = 64 << 10
 # A large request gets the time that it takes at this rate.
 BYTES_PER_SECOND_MIN = 512 << 10
 # An attempt with a large record gets so many attempt timeouts. By default that is enough for 1 MiB at 1 Mbit/s.
@@ -29,7 +32,7 @@ _RESPONSE_SECONDS_MIN = 2
 _UPGRADE_INTERVAL = 30
 # Their responses in `evenkeel.v1` decode as those of `evenkeel.v2`.
 _ALSO_IN_V1 = ("v2.Records/Get", "v2.Records/List", "v2.Records/Watch")
-# With so many attempts in flight, a renewal could wait too long behind them.
+# Once a client has had so many attempts in flight, a renewal could wait too long behind its next burst.
 _BUSY_ATTEMPTS = 16
 _RENEWALS = ("v3.Records/Renew", "v1.Pools/Heartbeat")
 # Tells an isolated gateway to leave the connection open.
@@ -122,8 +125,16 @@ class Probe:
     timeout: float
 
 
-# Yields attempts and probes to make, and seconds to sleep.
-Steps: TypeAlias = Generator[Attempt | Probe | float, Any, T]
+@dataclass
+class Turn:
+    """A wait for the budget, of at most `timeout` seconds."""
+
+    admitted: Future[None]
+    timeout: float
+
+
+# Yields attempts and probes to make, turns to wait for, and seconds to sleep.
+Steps: TypeAlias = Generator[Attempt | Probe | Turn | float, Any, T]
 
 
 class Calls:
@@ -137,9 +148,15 @@ class Calls:
         self.preferred, self._responded_at = self._order[0], 0.0
         self._old_until: dict[int, float] = {}
         self._in_flight: set[Attempt] = set()
-        # On a slow link, a page or a watch's backlog would hold up renewals for seconds.
-        self._reads_in_bulk = False
-        self._large_writes = LargeWrites(now)
+        # Set for good once the client has been busy, or has listed or watched. On a slow link, a page or a watch's
+        # backlog would hold up renewals for seconds.
+        self._needs_spare = False
+        # By process id, since the attempts of a parent never end in its child.
+        self._budgets: dict[int, Budget] = {}
+
+    @property
+    def budget(self) -> Budget:
+        return self._budgets.get(pid := os.getpid()) or self._budgets.setdefault(pid, Budget())
 
     def call(
         self,
@@ -149,11 +166,13 @@ class Calls:
         timeout: float | None = None,
         *,
         doubt: Doubt | None = None,
+        counts: bool = False,
     ) -> Steps[Response]:
-        """A write has a `doubt`."""
+        """A write has a `doubt`. A get or a write `counts` against the budget."""
         timeout = self.timeout if timeout is None else min(timeout, self.timeout)
         attempt_timeout = min(self._attempt_timeout, timeout / 2)
-        return (yield from self.timed(method, request, response, timeout, attempt_timeout, doubt=doubt))[0]
+        result, _ = yield from self._retry(method, request.SerializeToString(), timeout, attempt_timeout, doubt, counts)
+        return response.FromString(result)
 
     def page(self, method: str, request: Message, pace: str) -> Steps[ListResponse]:
         """`pace` tells the gateway how to size it: "start" small, or "continue" as the last page got through."""
@@ -176,14 +195,18 @@ class Calls:
         doubt: Doubt | None = None,
     ) -> Steps[tuple[Response, float]]:
         """Returns the response, and when the attempt that got it was sent."""
-        try:
-            result, sent = yield from self._retry(method, request.SerializeToString(), timeout, attempt_timeout, doubt)
-        finally:
-            self._large_writes.leave(doubt)
+        result, sent = yield from self._retry(method, request.SerializeToString(), timeout, attempt_timeout, doubt)
         return response.FromString(result), sent
 
     def _retry(
-        self, method: str, encoded: bytes, timeout: float, attempt_timeout: float, doubt: Doubt | None, pace: str = ""
+        self,
+        method: str,
+        encoded: bytes,
+        timeout: float,
+        attempt_timeout: float,
+        doubt: Doubt | None,
+        counts: bool = False,
+        pace: str = "",
     ) -> Steps[tuple[bytes, float]]:
         deadline = now() + timeout
         first_wait = max(attempt_timeout, min(len(encoded) / BYTES_PER_SECOND_MIN, timeout / 2))
@@ -193,25 +216,32 @@ class Calls:
         writes, doubt = doubt is not None, doubt or Doubt()
         tls_problems: dict[int, str] = {}
         while True:
-            # A write in doubt must go on until its outcome is known.
-            if writes and doubt.since is None:
-                yield from self._large_writes.admit(doubt, len(encoded), deadline)
-            sent, earlier = now(), doubt.since
-            # Under load responses are late, and a retry adds to the load. So attempts get longer.
-            attempt = self.attempt(gateway, method, encoded, max(min(max(first_wait, silence), deadline - sent), 0.001))
-            attempt.is_watched = not silence and not attempt.is_long_poll
-            attempt.metadata += _pace_header(pace, silence)
-            if method in _RENEWALS and (self._reads_in_bulk or len(self._in_flight) >= _BUSY_ATTEMPTS):
-                # A new connection may be refused, so every other round of the gateways uses the usual ones.
-                attempt.is_spare = failures // len(self._order) % 2 == 0
-            if writes and earlier is None:
-                doubt.since = sent
-            result = yield from self._await(attempt, sent)
+            budget, result = self.budget if counts or pace else None, None
+            try:
+                if budget and (turn := budget.enter(doubt, len(encoded), now())):
+                    if not (yield from _await_turn(budget, turn, deadline)):
+                        raise _given_up(TOO_LATE, doubt, f"{method} was not sent again")
+                    # The client may have left a gateway meanwhile.
+                    gateway = gateway if failures else self.preferred
+                sent, earlier = now(), doubt.since
+                # Under load responses are late, and a retry adds to the load. So attempts get longer.
+                wait = max(min(max(first_wait, silence), deadline - sent), 0.001)
+                attempt = self.attempt(gateway, method, encoded, wait)
+                attempt.is_watched = not silence and not attempt.is_long_poll
+                attempt.metadata += _pace_header(pace, silence)
+                if self._needs_spare and method in _RENEWALS:
+                    # A new connection may be refused, so every other round of the gateways uses the usual ones.
+                    attempt.is_spare = failures // len(self._order) % 2 == 0
+                if writes and earlier is None:
+                    doubt.since = sent
+                result = yield from self._await(attempt, sent)
+            finally:
+                if budget:
+                    budget.leave(doubt, result, now())
             if not isinstance(result, Status):
                 self.preferred, self._responded_at = gateway, now()
                 return result, sent
             status, address = result, self.settings.addresses[gateway]
-            self._large_writes.note(status)
             if status is CLOSED or status.did_nothing:
                 # A leader that has the request id gives the outcome of an earlier attempt. Other refusals leave it open.
                 doubt.since = None if status.is_verdict else earlier
@@ -255,6 +285,8 @@ class Calls:
 
     def _await(self, attempt: Attempt, sent: float) -> Steps[bytes | Status]:
         self._in_flight.add(attempt)
+        if len(self._in_flight) >= _BUSY_ATTEMPTS:
+            self._needs_spare = True
         try:
             result: bytes | Status = yield attempt
         except GeneratorExit:
@@ -270,7 +302,7 @@ class Calls:
         self.settings.reload()
         identity = self.settings.identity
         if method.endswith(("/List", "/Watch")):
-            self._reads_in_bulk = True
+            self._needs_spare = True
         if method in _ALSO_IN_V1 and now() < self._old_until.get(gateway, 0):
             method = method.replace("v2.", "v1.")
         metadata = self.settings.metadata + RECONNECTS + _HEADERS.get(method, ())
@@ -301,6 +333,15 @@ class Calls:
         if self.preferred == gateway:
             self.preferred = self.following(gateway)
         return self.following(gateway)
+
+
+def _await_turn(budget: Budget, turn: Future[None], deadline: float) -> Steps[bool]:
+    """Returns whether it has come in time."""
+    until = too_late_at(now(), deadline)
+    while not turn.done() and now() < until:
+        yield Turn(turn, min(until, budget.lifted_at) - now())
+        budget.wake(now())
+    return now() < until
 
 
 def _pace_header(pace: str, silence: float) -> tuple[tuple[str, str], ...]:

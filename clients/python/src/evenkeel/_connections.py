@@ -11,8 +11,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Coroutine
 from typing import Any, Generic, TypeVar
 
-from evenkeel._calls import BYTES_PER_SECOND_MIN, RECONNECTS, Attempt, Calls, Route, now
-from evenkeel._large_writes import LARGE_BYTES
+from evenkeel._calls import BYTES_PER_SECOND_MIN, LARGE_BYTES, RECONNECTS, Attempt, Calls, Route, now
 from evenkeel._process import this_process
 from evenkeel._settings import Settings
 from evenkeel._status import SILENT, Code, Status

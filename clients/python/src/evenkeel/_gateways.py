@@ -3,13 +3,14 @@
 import threading
 import time
 from collections.abc import Coroutine
+from concurrent import futures
 from contextlib import closing, suppress
 from typing import Any, Generic, cast
 
 import grpc
 from typing_extensions import Self
 
-from evenkeel._calls import Attempt, Calls, Probe, Route, Steps, T
+from evenkeel._calls import Attempt, Calls, Probe, Route, Steps, T, Turn
 from evenkeel._connections import Connection, Connections
 from evenkeel._process import Holdings, Home, close_channel, is_uwsgi_master, need_threads, spawn, this_process
 from evenkeel._settings import Settings
@@ -119,6 +120,8 @@ class Gateways:
                     result = self.send(step)
                 elif isinstance(step, Probe):
                     result = accepts_only_tls(step.address, step.timeout)
+                elif isinstance(step, Turn):
+                    futures.wait([step.admitted], step.timeout)
                 else:
                     time.sleep(step)
 

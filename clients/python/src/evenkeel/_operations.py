@@ -67,8 +67,14 @@ class Batch:
     """One batch and its request id. Until `finish` it can be sent again, and still applies at most once."""
 
     def __init__(
-        self, calls: Calls, fence: pools_pb2.Fence | None, operations: Sequence[Operation | _TakeLock]
+        self,
+        calls: Calls,
+        fence: pools_pb2.Fence | None,
+        operations: Sequence[Operation | _TakeLock],
+        is_upkeep: bool = False,
     ) -> None:
+        """A session's renewal or release `is_upkeep`, and must not wait behind other calls."""
+        self._is_upkeep = is_upkeep
         self._calls, self._fence, self.operations = calls, fence, operations
         # An attempt to take a lock has a new id. Processes that were restored from one snapshot have the same idle ids,
         # and even the same process id, so each would take the other's success for its own.
@@ -95,16 +101,18 @@ class Batch:
     def _call(self, timeout: float | None) -> Steps[v3.WriteResponse]:
         """Uses the oldest method that has these operations. Later ones encode them alike."""
         operations, doubt = self.operations, None if _only_reads(self.operations) else self.doubt
-        request = v3.WriteRequest(operations=[one._message() for one in operations], request_id=self._id)
+        messages = [one._message() for one in operations]
+        request = v3.WriteRequest(operations=messages, request_id=self._id, fence=self._fence)
+        single: v3.WriteRequest | pools_pb2.FencedWrite = request
         if not all(isinstance(one, Delete) or (isinstance(one, Put) and one.ttl is None) for one in operations):
             package = "v3" if any(isinstance(one, Update | SetTtl | Get | _TakeLock) for one in operations) else "v2"
-            request.MergeFrom(v3.WriteRequest(fence=self._fence))
-            return self._calls.call(f"{package}.Records/Write", request, v3.WriteResponse, timeout, doubt=doubt)
-        if not self._fence:
-            return self._calls.call("v1.Records/Batch", request, v3.WriteResponse, timeout, doubt=doubt)
-        plain = v1.BatchRequest.FromString(request.SerializeToString()).operations
-        fenced = pools_pb2.FencedWrite(fence=self._fence, operations=plain, request_id=self._id)
-        return self._calls.call("v1.Pools/Write", fenced, v3.WriteResponse, timeout, doubt=doubt)
+            method = f"{package}.Records/Write"
+        elif self._fence:
+            method, plain = "v1.Pools/Write", v1.BatchRequest.FromString(request.SerializeToString()).operations
+            single = pools_pb2.FencedWrite(fence=self._fence, operations=plain, request_id=self._id)
+        else:
+            method = "v1.Records/Batch"
+        return self._calls.call(method, single, v3.WriteResponse, timeout, doubt=doubt, counts=not self._is_upkeep)
 
     def _results(self, done: v3.WriteResponse) -> list[Written]:
         revision = Revision._of(done.revision) if done.HasField("revision") else None
@@ -162,6 +170,7 @@ class Operations:
         self._guard: Guard | None = None
         # For each lock, whether it is held. Partitions may learn of its end later than its holder.
         self.leases: tuple[Callable[[], bool], ...] = ()
+
     def check_held(self) -> None:
         if not all(is_held() for is_held in self.leases):
             raise errors.Fenced(_LOCK_ENDED, "FENCED")
@@ -195,7 +204,7 @@ class Operations:
     def get(self, key: Data, stale: bool, timeout: float | None = None) -> Steps[Record | None]:
         request = v1.GetRequest(key=to_bytes(key), consistency=_consistency(stale))
         found = yield from self._read(
-            lambda: self.calls.call("v2.Records/Get", request, v2.GetResponse, timeout),
+            lambda: self.calls.call("v2.Records/Get", request, v2.GetResponse, timeout, counts=True),
             lambda found: {found.partition_id},
         )
         return Record._of(found.record) if found.HasField("record") else None
@@ -238,9 +247,11 @@ class Operations:
         found = yield from self.calls.call("v2.Records/Describe", v2.DescribeRequest(), v2.Keyspace)
         return [Colocation(rule.prefix, rule.segments) for rule in found.colocations]
 
-    def send(self, operations: list[Operation], timeout: float | None) -> Steps[list[Written]]:
+    def send(
+        self, operations: Sequence[Operation], timeout: float | None, is_upkeep: bool = False
+    ) -> Steps[list[Written]]:
         """A batch with the fence, whatever has become of the locks."""
-        batch = Batch(self.calls, self.fence, operations)
+        batch = Batch(self.calls, self.fence, operations, is_upkeep)
         try:
             if _only_reads(operations):
                 return (yield from self._read(lambda: batch.send(timeout), lambda found: {found[0].partition}))

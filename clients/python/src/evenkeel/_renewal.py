@@ -54,7 +54,8 @@ def in_a_batch(operations: Operations, action: Action, records: list[Held], time
     deadline, rest, changed = now() + timeout, list(records), []
     while rest:
         try:
-            yield from operations.send([action(held.key, held.revision) for held in rest], deadline - now())
+            batch = [action(held.key, held.revision) for held in rest]
+            yield from operations.send(batch, deadline - now(), is_upkeep=True)
             break
         except errors.PreconditionFailed as failed:
             changed.append(rest.pop(int(failed.metadata["operation"])))

@@ -102,4 +102,5 @@ class Status:
 # The client was closed, and the attempt was not made.
 CLOSED = Status(Code.CANCELLED, "the client is closed")
 DISCONNECTED = Status(Code.UNAVAILABLE, "the connection was closed")
+TOO_LATE = Status(Code.RESOURCE_EXHAUSTED, "too many calls are in flight; send fewer at once", "TOO_MANY_IN_FLIGHT")
 SILENT = Status(Code.DEADLINE_EXCEEDED, "the gateway is silent")

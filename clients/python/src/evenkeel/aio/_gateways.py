@@ -10,7 +10,7 @@ import grpc
 from typing_extensions import Self
 
 from evenkeel import _gateways, errors
-from evenkeel._calls import Attempt, Calls, Probe, Steps, T, now
+from evenkeel._calls import Attempt, Calls, Probe, Steps, T, Turn, now
 from evenkeel._connections import Connection, Connections
 from evenkeel._process import Home, this_process
 from evenkeel._status import CLOSED, DISCONNECTED, Status
@@ -128,10 +128,14 @@ class Gateways:
                     step = steps.send(result)
                 except StopIteration as done:
                     return cast("T", done.value)
-                if isinstance(step, Probe):
+                if isinstance(step, Attempt):
+                    result = await self._send(step)
+                elif isinstance(step, Probe):
                     result = await asyncio.to_thread(accepts_only_tls, step.address, step.timeout)
+                elif isinstance(step, Turn):
+                    await asyncio.wait([asyncio.wrap_future(step.admitted)], timeout=step.timeout)
                 else:
-                    result = await (self._send(step) if isinstance(step, Attempt) else asyncio.sleep(step))
+                    await asyncio.sleep(step)
 
     async def _send(self, attempt: Attempt) -> bytes | Status:
         if self._closed:
