@@ -34,11 +34,15 @@ final class Call<T> {
   private boolean isWrite;
   private boolean isLongPoll;
   private Doubt doubt = new Doubt();
+  private @Nullable Admission admission;
 
   private long deadline;
   private int target;
   private @Nullable Attempt<T> attempt;
+
+  /** The backoff before the next attempt, or its wait for admission. */
   private Loop.Timer pause = Loop.Timer.NONE;
+
   private int failures;
   private int tooOld;
 
@@ -86,6 +90,12 @@ final class Call<T> {
     return this;
   }
 
+  /** Each of its attempts counts against the client's budget, and may have to wait for it. */
+  Call<T> admittedBy(Admission queue) {
+    admission = queue;
+    return this;
+  }
+
   Call<T> longPolling() {
     isLongPoll = true;
     return this;
@@ -100,7 +110,6 @@ final class Call<T> {
   CompletableFuture<T> start(Caller caller) {
     deadline = Time.now() + timeout;
     attemptTimeout = Math.min(Math.max(attemptTimeout, bytes / BYTES_PER_MILLI_MIN), timeout / 2);
-    target = rotation.preferred;
     caller.onCancel(this::cancel);
     send();
     return result;
@@ -120,24 +129,37 @@ final class Call<T> {
     if (loop.isClosed()) {
       cancel(Loop.closed());
     }
-    if (!result.isDone()) {
-      // Under load responses are late, and a retry adds to the load. So attempts get longer.
-      long limit = Math.min(Math.max(attemptTimeout, silence), deadline - Time.now());
-      var next =
-          new Attempt<T>(
-              rotation.addresses.get(target),
-              credentials.current,
-              failures / rotation.addresses.size(),
-              silence == 0,
-              limit,
-              this::succeeded,
-              this::failed);
-      attempt = next;
-      try {
-        sender.accept(next);
-      } catch (RuntimeException e) {
-        next.fail(Failure.broken(e.toString()));
-      }
+    if (!result.isDone() && admission != null) {
+      pause = admission.enter(bytes, deadline, this::beginAttempt, this::giveUp);
+    } else if (!result.isDone()) {
+      beginAttempt();
+    }
+  }
+
+  private void beginAttempt() {
+    target = attempt == null ? rotation.preferred : target;
+    // Under load responses are late, and a retry adds to the load. So attempts get longer.
+    long limit = Math.min(Math.max(attemptTimeout, silence), deadline - Time.now());
+    var next =
+        new Attempt<T>(
+            rotation.addresses.get(target),
+            credentials.current,
+            failures / rotation.addresses.size(),
+            silence == 0,
+            limit,
+            this::succeeded,
+            this::failed);
+    attempt = next;
+    try {
+      sender.accept(next);
+    } catch (RuntimeException e) {
+      next.fail(Failure.broken(e.toString()));
+    }
+  }
+
+  private void leaveAdmission(boolean hasSucceeded) {
+    if (admission != null) {
+      admission.end(bytes, hasSucceeded);
     }
   }
 
@@ -150,6 +172,7 @@ final class Call<T> {
     if (!isLongPoll) {
       loop.noteSuccess();
     }
+    leaveAdmission(true);
     result.complete(response);
   }
 
@@ -160,11 +183,10 @@ final class Call<T> {
       // leave that open.
       doubt.since = Time.NEVER;
     }
-    if (failure.code() == Status.Code.DEADLINE_EXCEEDED) {
-      silence += Time.now() - ended.began;
-    }
-    if (failure.isShed()) {
-      rotation.noteShed();
+    boolean hasTimedOut = failure.code() == Status.Code.DEADLINE_EXCEEDED;
+    silence += hasTimedOut ? Time.now() - ended.began : 0;
+    if (admission != null && (hasTimedOut || failure.isShed())) {
+      admission.overloaded(ended);
     }
     Futures.on(
         credentials.mayRetry(failure, ended.identity, loop),
@@ -176,6 +198,8 @@ final class Call<T> {
           }
         },
         this::cancel);
+    // Last, so that the attempts that it admits go to the next gateway.
+    leaveAdmission(false);
   }
 
   private boolean isFinal(Failure refusal) {
@@ -220,6 +244,7 @@ final class Call<T> {
       if (!isLongPoll && rotation.respondedAt < attempt.began) {
         rotation.failed(target);
       }
+      leaveAdmission(false);
     }
     pause.cancel();
     giveUp(cause);

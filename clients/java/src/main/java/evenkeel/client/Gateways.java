@@ -29,11 +29,12 @@ final class Gateways {
   final Loop loop;
   final Credentials credentials;
   final Rotation rotation;
-  final Admission admission;
   final long attemptTimeout;
 
   /** The locks that this client holds: a pool's by its name, and a key lock by its bytes. */
   final Map<Object, Expiry> locks = new HashMap<>();
+
+  private final Admission admission;
   private final Map<Route, Connection> connections = new HashMap<>();
 
   /** All that are open, also those that were replaced and still finish their calls. */
@@ -48,7 +49,7 @@ final class Gateways {
     this.loop = loop;
     this.credentials = credentials;
     this.rotation = new Rotation(addresses);
-    this.admission = new Admission(loop, rotation);
+    this.admission = new Admission(loop);
     this.attemptTimeout = attemptTimeout;
   }
 
@@ -86,6 +87,7 @@ final class Gateways {
           connection.send(method, request, attempt);
         };
     return call(method, request, send)
+        .admittedBy(admission)
         .attemptsOf(2 * attemptTimeout)
         .expectingSilence(pace.equals("large") ? LARGE_RECORD_TIMEOUTS * attemptTimeout : 0);
   }
@@ -100,8 +102,8 @@ final class Gateways {
       Supplier<MessageLite> identified) {
     BiConsumer<Connection, Attempt<T>> send =
         (connection, attempt) ->
-            connection.share(method, identified.get(), attempt, admission.inFlight());
-    return call(method, request, send);
+            connection.share(method, identified.get(), attempt, admission.inFlight);
+    return call(method, request, send).admittedBy(admission);
   }
 
   private void watch(Route route, Liveness liveness, Attempt<?> attempt, int bytes) {
@@ -195,7 +197,7 @@ final class Gateways {
   private Route route(MethodDescriptor<MessageLite, ?> method, Attempt<?> attempt) {
     boolean isRenewal = method.equals(Methods.RENEW) || method.equals(Methods.HEARTBEAT);
     // A new connection may be refused, so every other round uses the usual ones.
-    return new Route(attempt.address, isRenewal && admission.isBusy() && attempt.round % 2 == 0);
+    return new Route(attempt.address, isRenewal && admission.wasBusy && attempt.round % 2 == 0);
   }
 
   /**

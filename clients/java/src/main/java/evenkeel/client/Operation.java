@@ -58,10 +58,6 @@ public final class Operation {
     this.condition = condition;
   }
 
-  long bytes() {
-    return (long) key.size() + value.size();
-  }
-
   private static Operation of(Kind kind, Bytes key) {
     return new Operation(kind, key, Bytes.EMPTY, 0, null, null);
   }

@@ -19,7 +19,7 @@ import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.function.BooleanSupplier;
 import java.util.function.Function;
-import java.util.function.LongFunction;
+import java.util.function.Supplier;
 import java.util.stream.Collectors;
 import org.jspecify.annotations.Nullable;
 
@@ -91,8 +91,7 @@ final class RecordCalls {
     var request =
         GetRequest.newBuilder().setKey(key.data).setConsistencyValue(consistency.number()).build();
     return read(
-            timeout ->
-                gateways.request(Methods.GET, request, () -> request).within(timeout).start(caller),
+            () -> gateways.request(Methods.GET, request, () -> request).start(caller),
             GetResponse::getPartitionId,
             caller)
         .thenApply(
@@ -107,8 +106,7 @@ final class RecordCalls {
           .thenCompose(done -> page(query, beginsScan, caller));
     }
     String pace = beginsScan ? "start" : "continue";
-    return gateways.admission.run(
-        caller, timeout -> page(query.message, pace, Time.now() + timeout, caller));
+    return page(query.message, pace, Time.now() + gateways.loop.timeout, caller);
   }
 
   private CompletableFuture<Page> page(
@@ -177,15 +175,14 @@ final class RecordCalls {
   }
 
   private CompletableFuture<List<Result>> send(List<Operation> operations, Caller caller) {
-    LongFunction<CompletableFuture<List<Result>>> call =
-        timeout -> {
+    Supplier<CompletableFuture<List<Result>>> call =
+        () -> {
           checkHeld();
-          return new Batch(gateways, fence, operations).sendOnce(timeout, caller);
+          return new Batch(gateways, fence, operations).sendOnce(gateways.loop.timeout, caller);
         };
-    long bytes = operations.stream().mapToLong(Operation::bytes).sum();
     return Batch.onlyReads(operations)
         ? read(call, results -> results.get(0).partition(), caller)
-        : gateways.admission.run(caller, bytes, call);
+        : Futures.start(call);
   }
 
   /**
@@ -193,19 +190,17 @@ final class RecordCalls {
    * again.
    */
   private <T> CompletableFuture<T> read(
-      LongFunction<CompletableFuture<T>> call, Function<T, Integer> partitionOf, Caller caller) {
+      Supplier<CompletableFuture<T>> call, Function<T, Integer> partitionOf, Caller caller) {
     if (raised == null || raised.everywhere) {
-      return gateways.admission.run(caller, call);
+      return Futures.start(call);
     }
     Set<Integer> before = Set.copyOf(raised.partitions);
-    return gateways
-        .admission
-        .run(caller, call)
+    return Futures.start(call)
         .thenCompose(
             found ->
                 before.contains(partitionOf.apply(found))
                     ? completedFuture(found)
                     : raiseFence(List.of(partitionOf.apply(found)), gateways.loop.timeout, caller)
-                        .thenCompose(done -> gateways.admission.run(caller, call)));
+                        .thenCompose(done -> call.get()));
   }
 }
