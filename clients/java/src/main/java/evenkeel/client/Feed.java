@@ -38,6 +38,8 @@ public sealed class Feed<T> implements Handle, Iterable<T> permits Watch {
    *
    * @throws UnavailableException if a watch could not resume for a minute. It keeps trying, so you
    *     may wait again.
+   * @throws OverloadedException if a limit has refused to open the feed, and no gateway has
+   *     admitted it within the client's timeout. Open another one later.
    * @throws ClosedException if the feed or its client is closed
    */
   public T next() {

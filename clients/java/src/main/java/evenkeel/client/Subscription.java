@@ -34,6 +34,13 @@ final class Subscription<M, T> implements Loop.Resource {
   private @Nullable EvenkeelException end;
   private String loggedProblem = "";
   private Failure lastFailure = Failure.SILENCE;
+
+  /** Whether any stream has responded. From then on, a limit is outlasted like an outage. */
+  private boolean wasAdmitted;
+
+  /** How a limit has refused it before that. Failures at other gateways do not replace it. */
+  private @Nullable RefusedException refusal;
+
   private long brokenSince = Time.NEVER;
   private int failures;
   private int silences;
@@ -51,12 +58,13 @@ final class Subscription<M, T> implements Loop.Resource {
     subscription.open();
     return subscription
         .poll(gateways.loop.timeout, caller)
-        .thenApply(item -> item.orElseThrow(subscription::notOpened))
+        .thenApply(item -> item.orElseThrow(() -> subscription.failure(gateways.loop.timeout)))
         .whenComplete((item, error) -> Loop.release(subscription));
   }
 
   /**
-   * Opens the stream for a handle, and ends it if the application drops that without closing it.
+   * Opens the stream for a handle, and ends it if the application drops that without closing it. It
+   * also ends if a limit refuses it, and no gateway admits it within the timeout.
    */
   <H> H openFor(H handle) {
     loop.hold(this);
@@ -109,7 +117,7 @@ final class Subscription<M, T> implements Loop.Resource {
       failWaiters(end);
     } else if (!waiters.isEmpty() && Time.now() - brokenSince >= source.resumeTimeout()) {
       brokenSince = Time.now();
-      failWaiters(unavailable(source.resumeTimeout()));
+      failWaiters(failure(source.resumeTimeout()));
     }
     if (reader != null && source.pending.isEmpty()) {
       reader.demand();
@@ -131,6 +139,10 @@ final class Subscription<M, T> implements Loop.Resource {
                 && !failure.message().equals(loggedProblem)) {
               loggedProblem = failure.message();
               loop.warn("a stream cannot connect, and keeps trying: " + failure.message(), null);
+            }
+            if (failure.isOverload() && !wasAdmitted && refusal == null) {
+              refusal = failure.refusal();
+              loop.schedule(loop.timeout, this::endIfRefused);
             }
             lastFailure = failure;
             brokenSince = Math.min(brokenSince, Time.now());
@@ -168,13 +180,16 @@ final class Subscription<M, T> implements Loop.Resource {
     List.copyOf(waiters).forEach(waiter -> waiter.item.completeExceptionally(cause));
   }
 
-  private EvenkeelException notOpened() {
-    return lastFailure.isOverload() ? lastFailure.refusal() : unavailable(loop.timeout);
+  /** Mirrors and the waiters for locks have no handle on it, and keep trying. */
+  private void endIfRefused() {
+    if (refusal != null && owner != null) {
+      endWith(refusal);
+    }
   }
 
-  private UnavailableException unavailable(long millis) {
-    return new UnavailableException(
-        source.method.getFullMethodName() + " failed for " + millis + " ms: " + lastFailure.message());
+  private EvenkeelException failure(long millis) {
+    String message = source.method.getFullMethodName() + " failed for " + millis + " ms: ";
+    return refusal != null ? refusal : new UnavailableException(message + lastFailure.message());
   }
 
   /** One stream. */
@@ -231,6 +246,8 @@ final class Subscription<M, T> implements Loop.Resource {
         loggedProblem = "";
         isDemanding = false;
         hasResponded = true;
+        wasAdmitted = true;
+        refusal = null;
         failures = 0;
         tooOld = 0;
         brokenSince = Time.NEVER;
