@@ -92,7 +92,10 @@ final class Connection {
     return new Connection(loop, address, tls);
   }
 
-  /** Reports the gateway's status in gRPC's health service, or 0 if it does not respond. */
+  /**
+   * Reports the gateway's status in gRPC's health service, or 0 if it does not respond. A proxy may
+   * pass only Evenkeel's own services, so a check that is not implemented counts as serving.
+   */
   void check(IntConsumer report) {
     ClientCall<MessageLite, Int32Value> call =
         channel.newCall(
@@ -109,7 +112,7 @@ final class Connection {
 
           @Override
           public void onClose(Status status, Metadata trailers) {
-            report.accept(health);
+            report.accept(status.getCode() == Status.Code.UNIMPLEMENTED ? Search.SERVING : health);
           }
         },
         headers());
