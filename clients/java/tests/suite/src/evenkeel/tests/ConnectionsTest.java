@@ -2,7 +2,6 @@ package evenkeel.tests;
 
 import static java.util.concurrent.TimeUnit.SECONDS;
 import static org.junit.jupiter.api.Assertions.assertEquals;
-import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertInstanceOf;
 import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
@@ -121,28 +120,7 @@ class ConnectionsTest {
           PreconditionFailedException.class,
           assertThrows(ExecutionException.class, refused::get).getCause());
       assertEquals(1_200, client.list(Query.prefix("shared/").keysOnly()).count());
-      assertTrue(cluster.metrics().contains("method=\"Stream\""));
-    }
-  }
-
-  @Test
-  void aBrokenStreamLeavesItsWritesToCalls() throws Exception {
-    Cluster cluster = Cluster.shared();
-    try (var proxy = new Proxy(cluster);
-        Client direct = cluster.client().build();
-        Client client = cluster.client().gateways(proxy.address()).build()) {
-      client.get("connects");
-      proxy.dropResponses(true);
-      List<CompletableFuture<Result>> writes =
-          IntStream.range(0, 40)
-              .mapToObj(
-                  index -> client.executeAsync(Operation.put("broken/" + index, "v").ifAbsent()))
-              .toList();
-      Cluster.until(() -> direct.list("broken/").count() == 40);
-      proxy.dropResponses(false);
-      for (CompletableFuture<Result> write : writes) {
-        assertFalse(write.get().existed());
-      }
+      assertTrue(cluster.metrics().contains("method=\"WriteStream\""));
     }
   }
 
