@@ -18,10 +18,12 @@ type batch struct {
 	ops     []Op
 	id      *v1.RequestId
 	doubt   doubt
+	// isForLease means that the batch takes a lock, or renews or releases a session's records.
+	isForLease bool
 }
 
 func (s *Store) newBatch(ops []Op) *batch {
-	return &batch{cluster: s.cluster, fence: s.fence, ops: ops, id: s.cluster.requestIDs.borrow(takesLock(ops))}
+	return &batch{cluster: s.cluster, fence: s.fence, ops: ops, id: s.cluster.requestIDs.borrow(takesLock(ops)), isForLease: takesLock(ops)}
 }
 
 func takesLock(ops []Op) bool { return len(ops) == 1 && ops[0].kind == opLock }
@@ -42,11 +44,11 @@ func (b *batch) send(ctx context.Context) ([]Result, error) {
 
 func (b *batch) call(ctx context.Context) ([]Result, error) {
 	// evenkeel.v3 extends the messages of evenkeel.v2, which older gateways know too.
-	c, call := b.cluster, &call{method: v2.Records_Write_FullMethodName}
+	c, call := b.cluster, &call{method: v2.Records_Write_FullMethodName, isCounted: !b.isForLease}
 	if !onlyReads(b.ops) {
 		call.doubt = &b.doubt
 	}
-	plain := b.fence == nil && len(b.ops) > 0
+	request := &v3.WriteRequest{RequestId: b.id, Fence: b.fence}
 	for _, op := range b.ops {
 		if err := op.validate(); err != nil {
 			return nil, err
@@ -54,12 +56,8 @@ func (b *batch) call(ctx context.Context) ([]Result, error) {
 		if op.kind >= opUpdate {
 			call.method = v3.Records_Write_FullMethodName
 		}
-		plain = plain && op.isPlain()
+		request.Operations = append(request.Operations, op.message())
 		call.size += len(op.key) + len(op.value) + 16
-	}
-	if plain = plain && call.size <= streamedBytesMax; plain {
-		c.streamable.Add(1)
-		defer c.streamable.Add(-1)
 	}
 	// A write in doubt must go on until its outcome is known.
 	if call.size > streamedBytesMax && b.doubt.since == 0 {
@@ -72,36 +70,12 @@ func (b *batch) call(ctx context.Context) ([]Result, error) {
 		}
 		defer free()
 	}
-	var results []Result
-	err := c.retry(ctx, call, c.gateways, func(a attempt) *failure {
-		return c.onLink(a, func(l *link, silent context.Context) (f *failure) {
-			if plain {
-				if results, f = b.stream(ctx, silent, l, a); results != nil || f != nil {
-					return f
-				}
-			}
-			results, f = b.invoke(ctx, silent, l, a)
-			return f
-		})
-	})
-	if err == nil && len(results) != len(b.ops) {
-		return nil, fmt.Errorf("%w: the gateway sent %d results for %d operations", ErrOutcomeUnknown, len(results), len(b.ops))
+	response, err := invokeShared(ctx, c, call, request, (*v3.StreamedResponse).GetWritten)
+	if err != nil {
+		return nil, err
 	}
-	for i := range results {
-		if !b.ops[i].writesRecord() {
-			results[i].Revision = Revision{}
-		}
-	}
-	return results, err
-}
-
-func (b *batch) invoke(ctx, silent context.Context, l *link, a attempt) ([]Result, *failure) {
-	request, response := &v3.WriteRequest{RequestId: b.id, Fence: b.fence}, new(v3.WriteResponse)
-	for _, op := range b.ops {
-		request.Operations = append(request.Operations, op.message())
-	}
-	if f := l.invoke(ctx, silent, a, request, response); f != nil {
-		return nil, f
+	if len(response.Results) != len(b.ops) {
+		return nil, fmt.Errorf("%w: the gateway sent %d results for %d operations", ErrOutcomeUnknown, len(response.Results), len(b.ops))
 	}
 	results := make([]Result, len(response.Results))
 	for i, r := range response.Results {
@@ -110,36 +84,15 @@ func (b *batch) invoke(ctx, silent context.Context, l *link, a attempt) ([]Resul
 			Position:  response.Position,
 			Existed:   r.Existed,
 			Version:   r.Version,
-			Revision:  revisionOf(response.Revision),
 			Token:     response.Token,
 			Sum:       r.GetValue(),
+		}
+		if b.ops[i].writesRecord() {
+			results[i].Revision = revisionOf(response.Revision)
 		}
 		if r.Record != nil {
 			record := recordOf(r.Record)
 			results[i].Record = &record
-		}
-	}
-	return results, nil
-}
-
-// stream returns two nils if the batch needs a call.
-func (b *batch) stream(ctx, silent context.Context, l *link, a attempt) ([]Result, *failure) {
-	request := &v1.StreamedWrite{RequestId: b.id}
-	for _, op := range b.ops {
-		request.Operations = append(request.Operations, op.plainMessage())
-	}
-	response, f := l.writes.write(ctx, silent, b.cluster, l, a, request)
-	if response == nil {
-		return nil, f
-	}
-	results := make([]Result, len(response.Results))
-	for i, r := range response.Results {
-		results[i] = Result{
-			Partition: int(response.PartitionId),
-			Position:  response.Position,
-			Existed:   r.Existed,
-			Version:   r.Version,
-			Revision:  revisionOf(response.Revision),
 		}
 	}
 	return results, nil

@@ -72,9 +72,7 @@ type cluster struct {
 	// attempts counts those of calls that are in flight.
 	attempts atomic.Int32
 	// wasBusy stays set, because writes that have timed out no longer count, and may still fill the connection.
-	wasBusy atomic.Bool
-	// streamable counts the writes in flight that could share a stream.
-	streamable  atomic.Int32
+	wasBusy     atomic.Bool
 	largeWrites *largeWrites
 
 	mu         sync.Mutex
@@ -137,6 +135,10 @@ func backoff(failures int) time.Duration {
 	return limit/2 + rand.N(limit/2)
 }
 
+// tooLate returns when a request has waited too long in a queue of this client, which it has entered with so much time
+// left. If it were sent later, it would probably time out with an unknown outcome, and only add to the load.
+func tooLate(entered instant, left time.Duration) instant { return entered.add(left / 2) }
+
 // A doubt is what the attempts of one write may have done. It outlives a call that is abandoned.
 type doubt struct {
 	// since is when the first attempt was sent that may have been applied, or 0.
@@ -157,8 +159,10 @@ type call struct {
 	needsOperate bool
 	isLongPoll   bool
 	isRenewal    bool
-	header       []string
-	size         int
+	// isCounted marks the application's gets and writes, as opposed to what leases, pools and elections need.
+	isCounted bool
+	header    []string
+	size      int
 	// pace is set for a list.
 	pace pace
 
@@ -170,7 +174,9 @@ type call struct {
 type attempt struct {
 	route
 	identity *identity
-	timeout  time.Duration
+	// The timeout counts from began.
+	began   instant
+	timeout time.Duration
 	// next is the address to probe if this one seems silent. It is empty for an attempt that waits for its timeout.
 	next string
 	// call is nil for a stream.
@@ -191,21 +197,22 @@ func (c *cluster) onLink(a attempt, send func(l *link, silent context.Context) *
 	if err != nil {
 		return &failure{code: codes.Unavailable, message: err.Error()}
 	}
-	before, began, silent := l.responses.Load(), now(), context.Background()
+	before, silent := l.responses.Load(), context.Background()
 	if a.call != nil && a.call.size > streamedBytesMax {
 		// On a slow link, a health check would wait behind it.
-		l.liveness.heard(began.add(min(transferTime(a.call.size), a.timeout)))
+		l.liveness.heard(a.began.add(min(transferTime(a.call.size), a.timeout)))
 	}
 	if a.next != "" {
 		silent = c.beginWait(l, a.next)
 		defer l.liveness.endWait()
 	}
 	defer func() {
+		ended := now()
 		if f == nil || f.fromEvenkeel {
-			l.responded()
+			l.responded(ended)
 		}
 		if f == nil && a.call != nil && !a.call.isLongPoll {
-			l.liveness.succeededAfter(time.Duration(now() - began))
+			l.liveness.succeededAfter(time.Duration(ended - a.began))
 		}
 		if f != nil {
 			f.linkWasSilent = l.responses.Load() == before
@@ -222,9 +229,9 @@ func (c *cluster) onLink(a attempt, send func(l *link, silent context.Context) *
 	return send(l, silent)
 }
 
-func (l *link) responded() {
+func (l *link) responded(at instant) {
 	l.responses.Add(1)
-	l.liveness.heard(now())
+	l.liveness.heard(at)
 }
 
 func transferTime(bytes int) time.Duration {
@@ -232,7 +239,7 @@ func transferTime(bytes int) time.Duration {
 }
 
 func (l *link) invoke(ctx, silent context.Context, a attempt, request, response proto.Message) *failure {
-	ctx, cancel := context.WithTimeout(outgoing(ctx, a.identity, a.call.header...), a.timeout)
+	ctx, cancel := context.WithTimeout(outgoing(ctx, a.identity, a.call.header...), a.began.add(a.timeout).left())
 	defer cancel()
 	defer context.AfterFunc(silent, cancel)()
 	if a.call.pace != "" {
@@ -277,22 +284,21 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 		// A new connection may be refused, so every other round of the gateways uses the usual ones.
 		isSpare := call.isRenewal && c.wasBusy.Load() && (failures-1)/len(r.addresses)%2 == 0
 		// Under load responses are late, and a retry adds to the load. So attempts get longer.
-		a := attempt{route{r.addresses[index], isSpare}, c.credentials.current(), min(max(patience, silence), time.Until(deadline)), "", call}
+		a := attempt{route{r.addresses[index], isSpare}, c.credentials.current(), now(), min(max(patience, silence), time.Until(deadline)), "", call}
 		// Only once, so that a wrong verdict cannot keep a call from succeeding.
 		if silence == 0 && !call.isLongPoll {
 			a.next = r.addresses[(int(index)+1)%len(r.addresses)]
 		}
-		sent := now()
 		if c.attempts.Add(1) == busyAttempts {
 			c.wasBusy.Store(true)
 		}
 		f := send(a)
 		c.attempts.Add(-1)
 		if f == nil || f.sent {
-			call.sent = sent
+			call.sent = a.began
 		}
 		if call.doubt != nil {
-			d.note(f, sent)
+			d.note(f, a.began)
 		}
 		if f == nil {
 			// A gateway ends a long poll with success even if the cluster has no majority.

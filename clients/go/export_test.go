@@ -1,15 +1,24 @@
 package evenkeel
 
-// StreamedWrites counts the writes that the client's open streams have carried.
-func StreamedWrites(c *Client) (count uint64) {
+// StreamedRequests counts the requests that the client's current streams have taken.
+func StreamedRequests(c *Client) (count uint64) {
 	c.cluster.links.mu.Lock()
 	defer c.cluster.links.mu.Unlock()
 	for l := range c.cluster.links.open {
-		l.writes.mu.Lock()
-		if l.writes.stream != nil {
-			count += l.writes.stream.tags
+		l.shared.mu.Lock()
+		if s := l.shared.current; s != nil {
+			count += s.lastTag
 		}
-		l.writes.mu.Unlock()
+		l.shared.mu.Unlock()
 	}
 	return count
+}
+
+// AddCallers makes the client's connections act as if they had so many more gets and writes in flight.
+func AddCallers(c *Client, count int32) {
+	c.cluster.links.mu.Lock()
+	defer c.cluster.links.mu.Unlock()
+	for l := range c.cluster.links.open {
+		l.shared.callers.Add(count)
+	}
 }

@@ -7,6 +7,8 @@ import (
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	v1 "evenkeel/v1"
 )
 
 // A failure is the result of one attempt that did not succeed.
@@ -50,6 +52,20 @@ func failureOf(err error, sent bool) *failure {
 	}
 	f.fromEvenkeel = f.reason != ""
 	return f
+}
+
+// failureOfStreamed takes nil for a response that this client does not understand, which leaves a write in doubt.
+func failureOfStreamed(e *v1.WriteError) *failure {
+	return &failure{
+		code:         codes.Code(e.GetCode()),
+		message:      e.GetMessage(),
+		sent:         true,
+		fromEvenkeel: e.GetReason() != "",
+		reason:       e.GetReason(),
+		metadata:     e.GetMetadata(),
+		retryable:    e != nil && e.RetryAfterMs != nil,
+		retryAfter:   time.Duration(e.GetRetryAfterMs()) * time.Millisecond,
+	}
 }
 
 // tooManyWrites is the client's own refusal, in the form of a gateway's.

@@ -37,7 +37,7 @@ func TestNoGoroutineOutlivesClose(t *testing.T) {
 		for range client.Observe(ctx, t.Name()) {
 		}
 	})
-	until(t, "a write stream", func() bool { return evenkeel.StreamedWrites(client) > 0 })
+	until(t, "a write stream", func() bool { return evenkeel.StreamedRequests(client) > 0 })
 
 	ok(t, client.Close())
 	callers.Wait()

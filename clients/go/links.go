@@ -39,7 +39,7 @@ type link struct {
 	// responses shows whether the gateway is silent, or only one call is slow.
 	responses atomic.Uint64
 	liveness  liveness
-	writes    sharedWrites
+	shared    sharedStream
 	// isIsolated is the result of the last check of a search. Calls may then time out although the connection works.
 	isSearching, isIsolated atomic.Bool
 	// users is guarded by links.mu.

@@ -131,14 +131,3 @@ func (op Op) message() *v3.BatchOperation {
 	}
 	return m
 }
-
-// isPlain reports whether a write stream can carry op.
-func (op Op) isPlain() bool { return op.kind == opDelete || op.kind == opPut && op.ttl == nil }
-
-func (op Op) plainMessage() *v1.BatchOperation {
-	key, p := []byte(op.key), op.precondition()
-	if op.kind == opDelete {
-		return &v1.BatchOperation{Operation: &v1.BatchOperation_Delete{Delete: &v1.BatchDelete{Key: key, Precondition: p}}}
-	}
-	return &v1.BatchOperation{Operation: &v1.BatchOperation_Put{Put: &v1.BatchPut{Key: key, Value: op.value, Precondition: p}}}
-}

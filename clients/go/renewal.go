@@ -72,7 +72,10 @@ func (s *Session) inBatch(ctx context.Context, a action, records []*sessionRecor
 		for _, record := range rest {
 			ops = append(ops, a.op(record.key, IfRevision(record.revision)))
 		}
-		_, err := s.store.batch(ctx, ops)
+		b := s.store.newBatch(ops)
+		b.isForLease = true
+		_, err := b.send(ctx)
+		b.finish()
 		index, ok := failedOperation(err)
 		if !ok || index >= len(rest) || !errors.Is(err, ErrPreconditionFailed) {
 			return changed, err

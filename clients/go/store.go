@@ -109,10 +109,12 @@ func (s *Store) batch(ctx context.Context, ops []Op) (results []Result, err erro
 
 // Get returns a record, or an error that matches [ErrNotFound].
 func (s *Store) Get(ctx context.Context, key string, opts ...ReadOption) (Record, error) {
-	request, response := &v1.GetRequest{Key: []byte(key), Consistency: gather(opts).consistency()}, new(v2.GetResponse)
-	err := s.read(ctx, func() (int, error) {
-		err := s.cluster.invoke(ctx, &call{method: v2.Records_Get_FullMethodName}, request, response)
-		return int(response.PartitionId), err
+	request := &v1.GetRequest{Key: []byte(key), Consistency: gather(opts).consistency()}
+	var response *v2.GetResponse
+	err := s.read(ctx, func() (_ int, err error) {
+		call := &call{method: v2.Records_Get_FullMethodName, isCounted: true}
+		response, err = invokeShared(ctx, s.cluster, call, request, (*v3.StreamedResponse).GetFound)
+		return int(response.GetPartitionId()), err
 	})
 	if err != nil {
 		return Record{}, err

@@ -1,4 +1,4 @@
-// Batches that read or keep a TTL, ranges, watches of one key, and the renewal of sessions.
+// Batches that read or keep a TTL, ranges, watches of one key, the renewal of sessions, and the request stream.
 //
 // Messages that earlier packages also have extend those under the same field numbers. Errors are as there.
 
@@ -618,6 +618,305 @@ func (x *WriteResponse) GetToken() uint64 {
 	return 0
 }
 
+// Either a get, or the fields of a WriteRequest.
+type StreamedRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Chosen by the client. Must be unique among its requests in flight on this stream.
+	Tag        uint64            `protobuf:"varint,1,opt,name=tag,proto3" json:"tag,omitempty"`
+	Operations []*BatchOperation `protobuf:"bytes,2,rep,name=operations,proto3" json:"operations,omitempty"`
+	RequestId  *v1.RequestId     `protobuf:"bytes,3,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	// How long the client will wait for the response. 0 for as long as the gateway lets requests wait.
+	TimeoutMs     uint32         `protobuf:"varint,4,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
+	Fence         *v1.Fence      `protobuf:"bytes,5,opt,name=fence,proto3" json:"fence,omitempty"`
+	Get           *v1.GetRequest `protobuf:"bytes,6,opt,name=get,proto3" json:"get,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StreamedRequest) Reset() {
+	*x = StreamedRequest{}
+	mi := &file_evenkeel_v3_records_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StreamedRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StreamedRequest) ProtoMessage() {}
+
+func (x *StreamedRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_evenkeel_v3_records_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StreamedRequest.ProtoReflect.Descriptor instead.
+func (*StreamedRequest) Descriptor() ([]byte, []int) {
+	return file_evenkeel_v3_records_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *StreamedRequest) GetTag() uint64 {
+	if x != nil {
+		return x.Tag
+	}
+	return 0
+}
+
+func (x *StreamedRequest) GetOperations() []*BatchOperation {
+	if x != nil {
+		return x.Operations
+	}
+	return nil
+}
+
+func (x *StreamedRequest) GetRequestId() *v1.RequestId {
+	if x != nil {
+		return x.RequestId
+	}
+	return nil
+}
+
+func (x *StreamedRequest) GetTimeoutMs() uint32 {
+	if x != nil {
+		return x.TimeoutMs
+	}
+	return 0
+}
+
+func (x *StreamedRequest) GetFence() *v1.Fence {
+	if x != nil {
+		return x.Fence
+	}
+	return nil
+}
+
+func (x *StreamedRequest) GetGet() *v1.GetRequest {
+	if x != nil {
+		return x.Get
+	}
+	return nil
+}
+
+type StreamedRequests struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Requests      []*StreamedRequest     `protobuf:"bytes,1,rep,name=requests,proto3" json:"requests,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StreamedRequests) Reset() {
+	*x = StreamedRequests{}
+	mi := &file_evenkeel_v3_records_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StreamedRequests) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StreamedRequests) ProtoMessage() {}
+
+func (x *StreamedRequests) ProtoReflect() protoreflect.Message {
+	mi := &file_evenkeel_v3_records_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StreamedRequests.ProtoReflect.Descriptor instead.
+func (*StreamedRequests) Descriptor() ([]byte, []int) {
+	return file_evenkeel_v3_records_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *StreamedRequests) GetRequests() []*StreamedRequest {
+	if x != nil {
+		return x.Requests
+	}
+	return nil
+}
+
+type StreamedResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Tag   uint64                 `protobuf:"varint,1,opt,name=tag,proto3" json:"tag,omitempty"`
+	// Types that are valid to be assigned to Result:
+	//
+	//	*StreamedResponse_Written
+	//	*StreamedResponse_Error
+	//	*StreamedResponse_Found
+	//	*StreamedResponse_TooLarge
+	Result        isStreamedResponse_Result `protobuf_oneof:"result"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StreamedResponse) Reset() {
+	*x = StreamedResponse{}
+	mi := &file_evenkeel_v3_records_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StreamedResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StreamedResponse) ProtoMessage() {}
+
+func (x *StreamedResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_evenkeel_v3_records_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StreamedResponse.ProtoReflect.Descriptor instead.
+func (*StreamedResponse) Descriptor() ([]byte, []int) {
+	return file_evenkeel_v3_records_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *StreamedResponse) GetTag() uint64 {
+	if x != nil {
+		return x.Tag
+	}
+	return 0
+}
+
+func (x *StreamedResponse) GetResult() isStreamedResponse_Result {
+	if x != nil {
+		return x.Result
+	}
+	return nil
+}
+
+func (x *StreamedResponse) GetWritten() *WriteResponse {
+	if x != nil {
+		if x, ok := x.Result.(*StreamedResponse_Written); ok {
+			return x.Written
+		}
+	}
+	return nil
+}
+
+func (x *StreamedResponse) GetError() *v1.WriteError {
+	if x != nil {
+		if x, ok := x.Result.(*StreamedResponse_Error); ok {
+			return x.Error
+		}
+	}
+	return nil
+}
+
+func (x *StreamedResponse) GetFound() *v2.GetResponse {
+	if x != nil {
+		if x, ok := x.Result.(*StreamedResponse_Found); ok {
+			return x.Found
+		}
+	}
+	return nil
+}
+
+func (x *StreamedResponse) GetTooLarge() bool {
+	if x != nil {
+		if x, ok := x.Result.(*StreamedResponse_TooLarge); ok {
+			return x.TooLarge
+		}
+	}
+	return false
+}
+
+type isStreamedResponse_Result interface {
+	isStreamedResponse_Result()
+}
+
+type StreamedResponse_Written struct {
+	Written *WriteResponse `protobuf:"bytes,2,opt,name=written,proto3,oneof"`
+}
+
+type StreamedResponse_Error struct {
+	// For a get too.
+	Error *v1.WriteError `protobuf:"bytes,3,opt,name=error,proto3,oneof"`
+}
+
+type StreamedResponse_Found struct {
+	Found *v2.GetResponse `protobuf:"bytes,4,opt,name=found,proto3,oneof"`
+}
+
+type StreamedResponse_TooLarge struct {
+	// A get, or a batch of only gets, has found more than 64 KiB, which would hold up other responses. Send it as a call.
+	TooLarge bool `protobuf:"varint,5,opt,name=too_large,json=tooLarge,proto3,oneof"`
+}
+
+func (*StreamedResponse_Written) isStreamedResponse_Result() {}
+
+func (*StreamedResponse_Error) isStreamedResponse_Result() {}
+
+func (*StreamedResponse_Found) isStreamedResponse_Result() {}
+
+func (*StreamedResponse_TooLarge) isStreamedResponse_Result() {}
+
+type StreamedResponses struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Responses     []*StreamedResponse    `protobuf:"bytes,1,rep,name=responses,proto3" json:"responses,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StreamedResponses) Reset() {
+	*x = StreamedResponses{}
+	mi := &file_evenkeel_v3_records_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StreamedResponses) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StreamedResponses) ProtoMessage() {}
+
+func (x *StreamedResponses) ProtoReflect() protoreflect.Message {
+	mi := &file_evenkeel_v3_records_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StreamedResponses.ProtoReflect.Descriptor instead.
+func (*StreamedResponses) Descriptor() ([]byte, []int) {
+	return file_evenkeel_v3_records_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *StreamedResponses) GetResponses() []*StreamedResponse {
+	if x != nil {
+		return x.Responses
+	}
+	return nil
+}
+
 // Lists the keys that have the prefix and lie in the range. The last three fields need cluster version 0.5.
 type ListRequest struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
@@ -638,7 +937,7 @@ type ListRequest struct {
 
 func (x *ListRequest) Reset() {
 	*x = ListRequest{}
-	mi := &file_evenkeel_v3_records_proto_msgTypes[7]
+	mi := &file_evenkeel_v3_records_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -650,7 +949,7 @@ func (x *ListRequest) String() string {
 func (*ListRequest) ProtoMessage() {}
 
 func (x *ListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_records_proto_msgTypes[7]
+	mi := &file_evenkeel_v3_records_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -663,7 +962,7 @@ func (x *ListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRequest.ProtoReflect.Descriptor instead.
 func (*ListRequest) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_records_proto_rawDescGZIP(), []int{7}
+	return file_evenkeel_v3_records_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ListRequest) GetPrefix() []byte {
@@ -737,7 +1036,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_evenkeel_v3_records_proto_msgTypes[8]
+	mi := &file_evenkeel_v3_records_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -749,7 +1048,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_records_proto_msgTypes[8]
+	mi := &file_evenkeel_v3_records_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -762,7 +1061,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_records_proto_rawDescGZIP(), []int{8}
+	return file_evenkeel_v3_records_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *WatchRequest) GetPrefix() []byte {
@@ -812,7 +1111,7 @@ type Held struct {
 
 func (x *Held) Reset() {
 	*x = Held{}
-	mi := &file_evenkeel_v3_records_proto_msgTypes[9]
+	mi := &file_evenkeel_v3_records_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -824,7 +1123,7 @@ func (x *Held) String() string {
 func (*Held) ProtoMessage() {}
 
 func (x *Held) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_records_proto_msgTypes[9]
+	mi := &file_evenkeel_v3_records_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -837,7 +1136,7 @@ func (x *Held) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Held.ProtoReflect.Descriptor instead.
 func (*Held) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_records_proto_rawDescGZIP(), []int{9}
+	return file_evenkeel_v3_records_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Held) GetKey() []byte {
@@ -866,7 +1165,7 @@ type SessionRequest struct {
 
 func (x *SessionRequest) Reset() {
 	*x = SessionRequest{}
-	mi := &file_evenkeel_v3_records_proto_msgTypes[10]
+	mi := &file_evenkeel_v3_records_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -878,7 +1177,7 @@ func (x *SessionRequest) String() string {
 func (*SessionRequest) ProtoMessage() {}
 
 func (x *SessionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_records_proto_msgTypes[10]
+	mi := &file_evenkeel_v3_records_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -891,7 +1190,7 @@ func (x *SessionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionRequest.ProtoReflect.Descriptor instead.
 func (*SessionRequest) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_records_proto_rawDescGZIP(), []int{10}
+	return file_evenkeel_v3_records_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *SessionRequest) GetRecords() []*Held {
@@ -918,7 +1217,7 @@ type SessionResponse struct {
 
 func (x *SessionResponse) Reset() {
 	*x = SessionResponse{}
-	mi := &file_evenkeel_v3_records_proto_msgTypes[11]
+	mi := &file_evenkeel_v3_records_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -930,7 +1229,7 @@ func (x *SessionResponse) String() string {
 func (*SessionResponse) ProtoMessage() {}
 
 func (x *SessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v3_records_proto_msgTypes[11]
+	mi := &file_evenkeel_v3_records_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -943,7 +1242,7 @@ func (x *SessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionResponse.ProtoReflect.Descriptor instead.
 func (*SessionResponse) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v3_records_proto_rawDescGZIP(), []int{11}
+	return file_evenkeel_v3_records_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *SessionResponse) GetLost() []uint32 {
@@ -1000,7 +1299,29 @@ const file_evenkeel_v3_records_proto_rawDesc = "" +
 	"\bposition\x18\x02 \x01(\x04R\bposition\x126\n" +
 	"\aresults\x18\x03 \x03(\v2\x1c.evenkeel.v3.OperationResultR\aresults\x121\n" +
 	"\brevision\x18\x04 \x01(\v2\x15.evenkeel.v1.RevisionR\brevision\x12\x14\n" +
-	"\x05token\x18\x05 \x01(\x04R\x05token\"\x85\x02\n" +
+	"\x05token\x18\x05 \x01(\x04R\x05token\"\x8b\x02\n" +
+	"\x0fStreamedRequest\x12\x10\n" +
+	"\x03tag\x18\x01 \x01(\x04R\x03tag\x12;\n" +
+	"\n" +
+	"operations\x18\x02 \x03(\v2\x1b.evenkeel.v3.BatchOperationR\n" +
+	"operations\x125\n" +
+	"\n" +
+	"request_id\x18\x03 \x01(\v2\x16.evenkeel.v1.RequestIdR\trequestId\x12\x1d\n" +
+	"\n" +
+	"timeout_ms\x18\x04 \x01(\rR\ttimeoutMs\x12(\n" +
+	"\x05fence\x18\x05 \x01(\v2\x12.evenkeel.v1.FenceR\x05fence\x12)\n" +
+	"\x03get\x18\x06 \x01(\v2\x17.evenkeel.v1.GetRequestR\x03get\"L\n" +
+	"\x10StreamedRequests\x128\n" +
+	"\brequests\x18\x01 \x03(\v2\x1c.evenkeel.v3.StreamedRequestR\brequests\"\xe8\x01\n" +
+	"\x10StreamedResponse\x12\x10\n" +
+	"\x03tag\x18\x01 \x01(\x04R\x03tag\x126\n" +
+	"\awritten\x18\x02 \x01(\v2\x1a.evenkeel.v3.WriteResponseH\x00R\awritten\x12/\n" +
+	"\x05error\x18\x03 \x01(\v2\x17.evenkeel.v1.WriteErrorH\x00R\x05error\x120\n" +
+	"\x05found\x18\x04 \x01(\v2\x18.evenkeel.v2.GetResponseH\x00R\x05found\x12\x1d\n" +
+	"\ttoo_large\x18\x05 \x01(\bH\x00R\btooLargeB\b\n" +
+	"\x06result\"P\n" +
+	"\x11StreamedResponses\x12;\n" +
+	"\tresponses\x18\x01 \x03(\v2\x1d.evenkeel.v3.StreamedResponseR\tresponses\"\x85\x02\n" +
 	"\vListRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\fR\x06prefix\x12!\n" +
 	"\fpartition_id\x18\x02 \x01(\rR\vpartitionId\x12\x1b\n" +
@@ -1030,7 +1351,9 @@ const file_evenkeel_v3_records_proto_rawDesc = "" +
 	"\x04List\x12\x18.evenkeel.v3.ListRequest\x1a\x19.evenkeel.v2.ListResponse\x12@\n" +
 	"\x05Watch\x12\x19.evenkeel.v3.WatchRequest\x1a\x1a.evenkeel.v2.WatchResponse0\x01\x12B\n" +
 	"\x05Renew\x12\x1b.evenkeel.v3.SessionRequest\x1a\x1c.evenkeel.v3.SessionResponse\x12D\n" +
-	"\aRelease\x12\x1b.evenkeel.v3.SessionRequest\x1a\x1c.evenkeel.v3.SessionResponseB%\n" +
+	"\aRelease\x12\x1b.evenkeel.v3.SessionRequest\x1a\x1c.evenkeel.v3.SessionResponse2W\n" +
+	"\bRequests\x12K\n" +
+	"\x06Stream\x12\x1d.evenkeel.v3.StreamedRequests\x1a\x1e.evenkeel.v3.StreamedResponses(\x010\x01B%\n" +
 	"\vevenkeel.v3Z\x16evenkeel/v3;evenkeelv3b\x06proto3"
 
 var (
@@ -1045,7 +1368,7 @@ func file_evenkeel_v3_records_proto_rawDescGZIP() []byte {
 	return file_evenkeel_v3_records_proto_rawDescData
 }
 
-var file_evenkeel_v3_records_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
+var file_evenkeel_v3_records_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_evenkeel_v3_records_proto_goTypes = []any{
 	(*BatchOperation)(nil),       // 0: evenkeel.v3.BatchOperation
 	(*BatchUpdate)(nil),          // 1: evenkeel.v3.BatchUpdate
@@ -1054,63 +1377,81 @@ var file_evenkeel_v3_records_proto_goTypes = []any{
 	(*WriteRequest)(nil),         // 4: evenkeel.v3.WriteRequest
 	(*OperationResult)(nil),      // 5: evenkeel.v3.OperationResult
 	(*WriteResponse)(nil),        // 6: evenkeel.v3.WriteResponse
-	(*ListRequest)(nil),          // 7: evenkeel.v3.ListRequest
-	(*WatchRequest)(nil),         // 8: evenkeel.v3.WatchRequest
-	(*Held)(nil),                 // 9: evenkeel.v3.Held
-	(*SessionRequest)(nil),       // 10: evenkeel.v3.SessionRequest
-	(*SessionResponse)(nil),      // 11: evenkeel.v3.SessionResponse
-	(*v2.BatchPut)(nil),          // 12: evenkeel.v2.BatchPut
-	(*v1.BatchDelete)(nil),       // 13: evenkeel.v1.BatchDelete
-	(*v2.BatchKey)(nil),          // 14: evenkeel.v2.BatchKey
-	(*v2.BatchIncrement)(nil),    // 15: evenkeel.v2.BatchIncrement
-	(*v1.Precondition)(nil),      // 16: evenkeel.v1.Precondition
-	(*v1.RequestId)(nil),         // 17: evenkeel.v1.RequestId
-	(*v1.Fence)(nil),             // 18: evenkeel.v1.Fence
-	(*v2.Record)(nil),            // 19: evenkeel.v2.Record
-	(*v1.Revision)(nil),          // 20: evenkeel.v1.Revision
-	(v1.Consistency)(0),          // 21: evenkeel.v1.Consistency
-	(*v1.PartitionPosition)(nil), // 22: evenkeel.v1.PartitionPosition
-	(*v2.ListResponse)(nil),      // 23: evenkeel.v2.ListResponse
-	(*v2.WatchResponse)(nil),     // 24: evenkeel.v2.WatchResponse
+	(*StreamedRequest)(nil),      // 7: evenkeel.v3.StreamedRequest
+	(*StreamedRequests)(nil),     // 8: evenkeel.v3.StreamedRequests
+	(*StreamedResponse)(nil),     // 9: evenkeel.v3.StreamedResponse
+	(*StreamedResponses)(nil),    // 10: evenkeel.v3.StreamedResponses
+	(*ListRequest)(nil),          // 11: evenkeel.v3.ListRequest
+	(*WatchRequest)(nil),         // 12: evenkeel.v3.WatchRequest
+	(*Held)(nil),                 // 13: evenkeel.v3.Held
+	(*SessionRequest)(nil),       // 14: evenkeel.v3.SessionRequest
+	(*SessionResponse)(nil),      // 15: evenkeel.v3.SessionResponse
+	(*v2.BatchPut)(nil),          // 16: evenkeel.v2.BatchPut
+	(*v1.BatchDelete)(nil),       // 17: evenkeel.v1.BatchDelete
+	(*v2.BatchKey)(nil),          // 18: evenkeel.v2.BatchKey
+	(*v2.BatchIncrement)(nil),    // 19: evenkeel.v2.BatchIncrement
+	(*v1.Precondition)(nil),      // 20: evenkeel.v1.Precondition
+	(*v1.RequestId)(nil),         // 21: evenkeel.v1.RequestId
+	(*v1.Fence)(nil),             // 22: evenkeel.v1.Fence
+	(*v2.Record)(nil),            // 23: evenkeel.v2.Record
+	(*v1.Revision)(nil),          // 24: evenkeel.v1.Revision
+	(*v1.GetRequest)(nil),        // 25: evenkeel.v1.GetRequest
+	(*v1.WriteError)(nil),        // 26: evenkeel.v1.WriteError
+	(*v2.GetResponse)(nil),       // 27: evenkeel.v2.GetResponse
+	(v1.Consistency)(0),          // 28: evenkeel.v1.Consistency
+	(*v1.PartitionPosition)(nil), // 29: evenkeel.v1.PartitionPosition
+	(*v2.ListResponse)(nil),      // 30: evenkeel.v2.ListResponse
+	(*v2.WatchResponse)(nil),     // 31: evenkeel.v2.WatchResponse
 }
 var file_evenkeel_v3_records_proto_depIdxs = []int32{
-	12, // 0: evenkeel.v3.BatchOperation.put:type_name -> evenkeel.v2.BatchPut
-	13, // 1: evenkeel.v3.BatchOperation.delete:type_name -> evenkeel.v1.BatchDelete
-	14, // 2: evenkeel.v3.BatchOperation.check:type_name -> evenkeel.v2.BatchKey
-	14, // 3: evenkeel.v3.BatchOperation.touch:type_name -> evenkeel.v2.BatchKey
-	15, // 4: evenkeel.v3.BatchOperation.increment:type_name -> evenkeel.v2.BatchIncrement
+	16, // 0: evenkeel.v3.BatchOperation.put:type_name -> evenkeel.v2.BatchPut
+	17, // 1: evenkeel.v3.BatchOperation.delete:type_name -> evenkeel.v1.BatchDelete
+	18, // 2: evenkeel.v3.BatchOperation.check:type_name -> evenkeel.v2.BatchKey
+	18, // 3: evenkeel.v3.BatchOperation.touch:type_name -> evenkeel.v2.BatchKey
+	19, // 4: evenkeel.v3.BatchOperation.increment:type_name -> evenkeel.v2.BatchIncrement
 	1,  // 5: evenkeel.v3.BatchOperation.update:type_name -> evenkeel.v3.BatchUpdate
 	2,  // 6: evenkeel.v3.BatchOperation.set_ttl:type_name -> evenkeel.v3.BatchSetTtl
-	14, // 7: evenkeel.v3.BatchOperation.get:type_name -> evenkeel.v2.BatchKey
+	18, // 7: evenkeel.v3.BatchOperation.get:type_name -> evenkeel.v2.BatchKey
 	3,  // 8: evenkeel.v3.BatchOperation.lock:type_name -> evenkeel.v3.BatchLock
-	16, // 9: evenkeel.v3.BatchUpdate.precondition:type_name -> evenkeel.v1.Precondition
-	16, // 10: evenkeel.v3.BatchSetTtl.precondition:type_name -> evenkeel.v1.Precondition
+	20, // 9: evenkeel.v3.BatchUpdate.precondition:type_name -> evenkeel.v1.Precondition
+	20, // 10: evenkeel.v3.BatchSetTtl.precondition:type_name -> evenkeel.v1.Precondition
 	0,  // 11: evenkeel.v3.WriteRequest.operations:type_name -> evenkeel.v3.BatchOperation
-	17, // 12: evenkeel.v3.WriteRequest.request_id:type_name -> evenkeel.v1.RequestId
-	18, // 13: evenkeel.v3.WriteRequest.fence:type_name -> evenkeel.v1.Fence
-	19, // 14: evenkeel.v3.OperationResult.record:type_name -> evenkeel.v2.Record
+	21, // 12: evenkeel.v3.WriteRequest.request_id:type_name -> evenkeel.v1.RequestId
+	22, // 13: evenkeel.v3.WriteRequest.fence:type_name -> evenkeel.v1.Fence
+	23, // 14: evenkeel.v3.OperationResult.record:type_name -> evenkeel.v2.Record
 	5,  // 15: evenkeel.v3.WriteResponse.results:type_name -> evenkeel.v3.OperationResult
-	20, // 16: evenkeel.v3.WriteResponse.revision:type_name -> evenkeel.v1.Revision
-	21, // 17: evenkeel.v3.ListRequest.consistency:type_name -> evenkeel.v1.Consistency
-	22, // 18: evenkeel.v3.WatchRequest.after:type_name -> evenkeel.v1.PartitionPosition
-	20, // 19: evenkeel.v3.Held.revision:type_name -> evenkeel.v1.Revision
-	9,  // 20: evenkeel.v3.SessionRequest.records:type_name -> evenkeel.v3.Held
-	18, // 21: evenkeel.v3.SessionRequest.fence:type_name -> evenkeel.v1.Fence
-	4,  // 22: evenkeel.v3.Records.Write:input_type -> evenkeel.v3.WriteRequest
-	7,  // 23: evenkeel.v3.Records.List:input_type -> evenkeel.v3.ListRequest
-	8,  // 24: evenkeel.v3.Records.Watch:input_type -> evenkeel.v3.WatchRequest
-	10, // 25: evenkeel.v3.Records.Renew:input_type -> evenkeel.v3.SessionRequest
-	10, // 26: evenkeel.v3.Records.Release:input_type -> evenkeel.v3.SessionRequest
-	6,  // 27: evenkeel.v3.Records.Write:output_type -> evenkeel.v3.WriteResponse
-	23, // 28: evenkeel.v3.Records.List:output_type -> evenkeel.v2.ListResponse
-	24, // 29: evenkeel.v3.Records.Watch:output_type -> evenkeel.v2.WatchResponse
-	11, // 30: evenkeel.v3.Records.Renew:output_type -> evenkeel.v3.SessionResponse
-	11, // 31: evenkeel.v3.Records.Release:output_type -> evenkeel.v3.SessionResponse
-	27, // [27:32] is the sub-list for method output_type
-	22, // [22:27] is the sub-list for method input_type
-	22, // [22:22] is the sub-list for extension type_name
-	22, // [22:22] is the sub-list for extension extendee
-	0,  // [0:22] is the sub-list for field type_name
+	24, // 16: evenkeel.v3.WriteResponse.revision:type_name -> evenkeel.v1.Revision
+	0,  // 17: evenkeel.v3.StreamedRequest.operations:type_name -> evenkeel.v3.BatchOperation
+	21, // 18: evenkeel.v3.StreamedRequest.request_id:type_name -> evenkeel.v1.RequestId
+	22, // 19: evenkeel.v3.StreamedRequest.fence:type_name -> evenkeel.v1.Fence
+	25, // 20: evenkeel.v3.StreamedRequest.get:type_name -> evenkeel.v1.GetRequest
+	7,  // 21: evenkeel.v3.StreamedRequests.requests:type_name -> evenkeel.v3.StreamedRequest
+	6,  // 22: evenkeel.v3.StreamedResponse.written:type_name -> evenkeel.v3.WriteResponse
+	26, // 23: evenkeel.v3.StreamedResponse.error:type_name -> evenkeel.v1.WriteError
+	27, // 24: evenkeel.v3.StreamedResponse.found:type_name -> evenkeel.v2.GetResponse
+	9,  // 25: evenkeel.v3.StreamedResponses.responses:type_name -> evenkeel.v3.StreamedResponse
+	28, // 26: evenkeel.v3.ListRequest.consistency:type_name -> evenkeel.v1.Consistency
+	29, // 27: evenkeel.v3.WatchRequest.after:type_name -> evenkeel.v1.PartitionPosition
+	24, // 28: evenkeel.v3.Held.revision:type_name -> evenkeel.v1.Revision
+	13, // 29: evenkeel.v3.SessionRequest.records:type_name -> evenkeel.v3.Held
+	22, // 30: evenkeel.v3.SessionRequest.fence:type_name -> evenkeel.v1.Fence
+	4,  // 31: evenkeel.v3.Records.Write:input_type -> evenkeel.v3.WriteRequest
+	11, // 32: evenkeel.v3.Records.List:input_type -> evenkeel.v3.ListRequest
+	12, // 33: evenkeel.v3.Records.Watch:input_type -> evenkeel.v3.WatchRequest
+	14, // 34: evenkeel.v3.Records.Renew:input_type -> evenkeel.v3.SessionRequest
+	14, // 35: evenkeel.v3.Records.Release:input_type -> evenkeel.v3.SessionRequest
+	8,  // 36: evenkeel.v3.Requests.Stream:input_type -> evenkeel.v3.StreamedRequests
+	6,  // 37: evenkeel.v3.Records.Write:output_type -> evenkeel.v3.WriteResponse
+	30, // 38: evenkeel.v3.Records.List:output_type -> evenkeel.v2.ListResponse
+	31, // 39: evenkeel.v3.Records.Watch:output_type -> evenkeel.v2.WatchResponse
+	15, // 40: evenkeel.v3.Records.Renew:output_type -> evenkeel.v3.SessionResponse
+	15, // 41: evenkeel.v3.Records.Release:output_type -> evenkeel.v3.SessionResponse
+	10, // 42: evenkeel.v3.Requests.Stream:output_type -> evenkeel.v3.StreamedResponses
+	37, // [37:43] is the sub-list for method output_type
+	31, // [31:37] is the sub-list for method input_type
+	31, // [31:31] is the sub-list for extension type_name
+	31, // [31:31] is the sub-list for extension extendee
+	0,  // [0:31] is the sub-list for field type_name
 }
 
 func init() { file_evenkeel_v3_records_proto_init() }
@@ -1131,15 +1472,21 @@ func file_evenkeel_v3_records_proto_init() {
 	}
 	file_evenkeel_v3_records_proto_msgTypes[2].OneofWrappers = []any{}
 	file_evenkeel_v3_records_proto_msgTypes[5].OneofWrappers = []any{}
+	file_evenkeel_v3_records_proto_msgTypes[9].OneofWrappers = []any{
+		(*StreamedResponse_Written)(nil),
+		(*StreamedResponse_Error)(nil),
+		(*StreamedResponse_Found)(nil),
+		(*StreamedResponse_TooLarge)(nil),
+	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_evenkeel_v3_records_proto_rawDesc), len(file_evenkeel_v3_records_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   12,
+			NumMessages:   16,
 			NumExtensions: 0,
-			NumServices:   1,
+			NumServices:   2,
 		},
 		GoTypes:           file_evenkeel_v3_records_proto_goTypes,
 		DependencyIndexes: file_evenkeel_v3_records_proto_depIdxs,

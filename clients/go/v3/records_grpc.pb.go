@@ -1,4 +1,4 @@
-// Batches that read or keep a TTL, ranges, watches of one key, and the renewal of sessions.
+// Batches that read or keep a TTL, ranges, watches of one key, the renewal of sessions, and the request stream.
 //
 // Messages that earlier packages also have extend those under the same field numbers. Errors are as there.
 
@@ -288,6 +288,112 @@ var Records_ServiceDesc = grpc.ServiceDesc{
 			StreamName:    "Watch",
 			Handler:       _Records_Watch_Handler,
 			ServerStreams: true,
+		},
+	},
+	Metadata: "evenkeel/v3/records.proto",
+}
+
+const (
+	Requests_Stream_FullMethodName = "/evenkeel.v3.Requests/Stream"
+)
+
+// RequestsClient is the client API for Requests service.
+//
+// For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
+//
+// Needs a gateway of release 0.7.0. It is a service of its own, so that programs which implement Records still compile.
+type RequestsClient interface {
+	// Many gets and writes on one stream. A message may carry any number of them. Each is served as its own call would be,
+	// and gets a response under its tag, in any order. A request that fails gets its own error, and the stream stays open.
+	// While a stream has as many requests in flight as the gateway accepts at once, the gateway reads no more from it.
+	Stream(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[StreamedRequests, StreamedResponses], error)
+}
+
+type requestsClient struct {
+	cc grpc.ClientConnInterface
+}
+
+func NewRequestsClient(cc grpc.ClientConnInterface) RequestsClient {
+	return &requestsClient{cc}
+}
+
+func (c *requestsClient) Stream(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[StreamedRequests, StreamedResponses], error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	stream, err := c.cc.NewStream(ctx, &Requests_ServiceDesc.Streams[0], Requests_Stream_FullMethodName, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	x := &grpc.GenericClientStream[StreamedRequests, StreamedResponses]{ClientStream: stream}
+	return x, nil
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Requests_StreamClient = grpc.BidiStreamingClient[StreamedRequests, StreamedResponses]
+
+// RequestsServer is the server API for Requests service.
+// All implementations must embed UnimplementedRequestsServer
+// for forward compatibility.
+//
+// Needs a gateway of release 0.7.0. It is a service of its own, so that programs which implement Records still compile.
+type RequestsServer interface {
+	// Many gets and writes on one stream. A message may carry any number of them. Each is served as its own call would be,
+	// and gets a response under its tag, in any order. A request that fails gets its own error, and the stream stays open.
+	// While a stream has as many requests in flight as the gateway accepts at once, the gateway reads no more from it.
+	Stream(grpc.BidiStreamingServer[StreamedRequests, StreamedResponses]) error
+	mustEmbedUnimplementedRequestsServer()
+}
+
+// UnimplementedRequestsServer must be embedded to have
+// forward compatible implementations.
+//
+// NOTE: this should be embedded by value instead of pointer to avoid a nil
+// pointer dereference when methods are called.
+type UnimplementedRequestsServer struct{}
+
+func (UnimplementedRequestsServer) Stream(grpc.BidiStreamingServer[StreamedRequests, StreamedResponses]) error {
+	return status.Error(codes.Unimplemented, "method Stream not implemented")
+}
+func (UnimplementedRequestsServer) mustEmbedUnimplementedRequestsServer() {}
+func (UnimplementedRequestsServer) testEmbeddedByValue()                  {}
+
+// UnsafeRequestsServer may be embedded to opt out of forward compatibility for this service.
+// Use of this interface is not recommended, as added methods to RequestsServer will
+// result in compilation errors.
+type UnsafeRequestsServer interface {
+	mustEmbedUnimplementedRequestsServer()
+}
+
+func RegisterRequestsServer(s grpc.ServiceRegistrar, srv RequestsServer) {
+	// If the following call panics, it indicates UnimplementedRequestsServer was
+	// embedded by pointer and is nil.  This will cause panics if an
+	// unimplemented method is ever invoked, so we test this at initialization
+	// time to prevent it from happening at runtime later due to I/O.
+	if t, ok := srv.(interface{ testEmbeddedByValue() }); ok {
+		t.testEmbeddedByValue()
+	}
+	s.RegisterService(&Requests_ServiceDesc, srv)
+}
+
+func _Requests_Stream_Handler(srv interface{}, stream grpc.ServerStream) error {
+	return srv.(RequestsServer).Stream(&grpc.GenericServerStream[StreamedRequests, StreamedResponses]{ServerStream: stream})
+}
+
+// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
+type Requests_StreamServer = grpc.BidiStreamingServer[StreamedRequests, StreamedResponses]
+
+// Requests_ServiceDesc is the grpc.ServiceDesc for Requests service.
+// It's only intended for direct use with grpc.RegisterService,
+// and not to be introspected or modified (even as a copy)
+var Requests_ServiceDesc = grpc.ServiceDesc{
+	ServiceName: "evenkeel.v3.Requests",
+	HandlerType: (*RequestsServer)(nil),
+	Methods:     []grpc.MethodDesc{},
+	Streams: []grpc.StreamDesc{
+		{
+			StreamName:    "Stream",
+			Handler:       _Requests_Stream_Handler,
+			ServerStreams: true,
+			ClientStreams: true,
 		},
 	},
 	Metadata: "evenkeel/v3/records.proto",
