@@ -1,7 +1,6 @@
 package evenkeel
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -44,7 +43,7 @@ func (b *batch) send(ctx context.Context) ([]Result, error) {
 
 func (b *batch) call(ctx context.Context) ([]Result, error) {
 	// evenkeel.v3 extends the messages of evenkeel.v2, which older gateways know too.
-	c, call := b.cluster, &call{method: v2.Records_Write_FullMethodName, isCounted: !b.isForLease}
+	call := &call{method: v2.Records_Write_FullMethodName, isCounted: !b.isForLease}
 	if !onlyReads(b.ops) {
 		call.doubt = &b.doubt
 	}
@@ -57,20 +56,8 @@ func (b *batch) call(ctx context.Context) ([]Result, error) {
 			call.method = v3.Records_Write_FullMethodName
 		}
 		request.Operations = append(request.Operations, op.message())
-		call.size += len(op.key) + len(op.value) + 16
 	}
-	// A write in doubt must go on until its outcome is known.
-	if call.size > streamedBytesMax && b.doubt.since == 0 {
-		var cancel context.CancelFunc
-		ctx, cancel = c.withTimeout(ctx)
-		defer cancel()
-		free := c.largeWrites.admit(ctx, c.ctx.Done())
-		if free == nil {
-			return nil, gaveUp(call.method, &b.doubt, tooManyWrites(), "", cmp.Or(c.ended(ctx), context.DeadlineExceeded))
-		}
-		defer free()
-	}
-	response, err := invokeShared(ctx, c, call, request, (*v3.StreamedResponse).GetWritten)
+	response, err := invokeShared(ctx, b.cluster, call, request, (*v3.StreamedResponse).GetWritten)
 	if err != nil {
 		return nil, err
 	}

@@ -72,8 +72,8 @@ type cluster struct {
 	// attempts counts those of calls that are in flight.
 	attempts atomic.Int32
 	// wasBusy stays set, because writes that have timed out no longer count, and may still fill the connection.
-	wasBusy     atomic.Bool
-	largeWrites *largeWrites
+	wasBusy   atomic.Bool
+	admission admission
 
 	mu         sync.Mutex
 	background sync.WaitGroup
@@ -135,9 +135,9 @@ func backoff(failures int) time.Duration {
 	return limit/2 + rand.N(limit/2)
 }
 
-// tooLate returns when a request has waited too long in a queue of this client, which it has entered with so much time
-// left. If it were sent later, it would probably time out with an unknown outcome, and only add to the load.
-func tooLate(entered instant, left time.Duration) instant { return entered.add(left / 2) }
+// tooLate returns how long a request may wait in a queue of this client, if it has so much time left. If it were sent
+// later, it would probably time out with an unknown outcome, and only add to the load.
+func tooLate(left time.Duration) time.Duration { return left / 2 }
 
 // A doubt is what the attempts of one write may have done. It outlives a call that is abandoned.
 type doubt struct {
@@ -159,7 +159,8 @@ type call struct {
 	needsOperate bool
 	isLongPoll   bool
 	isRenewal    bool
-	// isCounted marks the application's gets and writes, as opposed to what leases, pools and elections need.
+	// isCounted marks the application's gets, lists and writes. What leases, pools and elections need is exempt from the
+	// budget, and is never streamed.
 	isCounted bool
 	header    []string
 	size      int
@@ -265,7 +266,7 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 	}
 	transfer := min(transferTime(call.size), time.Until(deadline)/2)
 	patience := max(cmp.Or(call.attemptTimeout, c.attemptTimeout), transfer)
-	d := cmp.Or(call.doubt, new(doubt))
+	d, cost := cmp.Or(call.doubt, new(doubt)), call.size+attemptCostMin
 	judge := judge{cluster: c, ring: r, method: call.method, needsOperate: call.needsOperate}
 	var (
 		silence     time.Duration
@@ -281,6 +282,9 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 		if err := c.ended(ctx); err != nil {
 			return gaveUp(call.method, d, last, lastAt, err)
 		}
+		if call.isCounted && !c.admission.enter(ctx, c.ctx, cost, deadline) {
+			return gaveUp(call.method, d, tooManyInFlight(), r.addresses[index], cmp.Or(c.ended(ctx), context.DeadlineExceeded))
+		}
 		// A new connection may be refused, so every other round of the gateways uses the usual ones.
 		isSpare := call.isRenewal && c.wasBusy.Load() && (failures-1)/len(r.addresses)%2 == 0
 		// Under load responses are late, and a retry adds to the load. So attempts get longer.
@@ -294,6 +298,10 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 		}
 		f := send(a)
 		c.attempts.Add(-1)
+		ended := now()
+		if call.isCounted {
+			c.admission.leave(a.began, ended, cost, f)
+		}
 		if f == nil || f.sent {
 			call.sent = a.began
 		}
@@ -303,7 +311,7 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 		if f == nil {
 			// A gateway ends a long poll with success even if the cluster has no majority.
 			if !call.isLongPoll {
-				r.servedAt.Store(int64(now()))
+				r.servedAt.Store(int64(ended))
 				c.releaseWaits.Store(0)
 			}
 			return nil
@@ -322,9 +330,6 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 			if call.pace == paceContinue {
 				call.pace = paceStart
 			}
-		}
-		if f.isShed() {
-			c.largeWrites.noteShed(time.Now())
 		}
 		// An attempt that the deadline has cut short says less than the one before, and a dead gateway less than TLS.
 		if last == nil || (!f.isSilence() || a.timeout >= patience) && (f.sent || !last.isAboutTLS) {

@@ -68,11 +68,11 @@ func failureOfStreamed(e *v1.WriteError) *failure {
 	}
 }
 
-// tooManyWrites is the client's own refusal, in the form of a gateway's.
-func tooManyWrites() *failure {
+// tooManyInFlight is the client's own refusal, in the form of a gateway's.
+func tooManyInFlight() *failure {
 	return &failure{
-		code: codes.ResourceExhausted, reason: "TOO_MANY_IN_FLIGHT", fromEvenkeel: true, retryable: true, retryAfter: time.Second,
-		message: "the gateway is too far behind with this client's writes; write less at once, or retry later",
+		code: codes.ResourceExhausted, reason: "TOO_MANY_IN_FLIGHT", fromEvenkeel: true,
+		message: "the gateway is too far behind with this client's requests; send fewer at once, or retry later",
 	}
 }
 

@@ -104,7 +104,7 @@ func (w *sharedStream) exchange(ctx, silent context.Context, c *cluster, l *link
 	w.mu.Unlock()
 	notify(s.wake)
 
-	timer := time.NewTimer(time.Duration(r.tooLate - a.began))
+	timer := time.NewTimer(tooLate(a.timeout))
 	defer timer.Stop()
 	for waits := true; waits; {
 		select {
@@ -162,7 +162,7 @@ func (w *sharedStream) choose(c *cluster, l *link, a attempt) *requestStream {
 
 func (s *requestStream) enqueue(a attempt, request proto.Message) *streamedRequest {
 	r := &streamedRequest{size: a.call.size + envelopeBytes, done: make(chan *v3.StreamedResponse, 1)}
-	r.tooLate, r.deadline = tooLate(a.began, a.timeout), a.began.add(a.timeout)
+	r.tooLate, r.deadline = a.began.add(tooLate(a.timeout)), a.began.add(a.timeout)
 	switch request := request.(type) {
 	case *v1.GetRequest:
 		r.message.Get = request

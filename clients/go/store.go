@@ -172,7 +172,7 @@ func (s *Store) page(ctx context.Context, prefix string, token []byte, beginsSca
 		End:         []byte(o.end),
 		KeysOnly:    o.keysOnly,
 	}, new(v2.ListResponse)
-	call := &call{method: v2.Records_List_FullMethodName, attemptTimeout: 2 * s.cluster.attemptTimeout, pace: paceContinue}
+	call := &call{method: v2.Records_List_FullMethodName, attemptTimeout: 2 * s.cluster.attemptTimeout, pace: paceContinue, isCounted: true}
 	if beginsScan {
 		call.pace = paceStart
 	}
