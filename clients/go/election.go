@@ -46,7 +46,8 @@ func (l *Leadership) Proclaim(ctx context.Context, value []byte) error {
 func (l *Leadership) Resign(ctx context.Context) error { return l.Unlock(ctx) }
 
 // Observe yields an election's leader now and after each change, or nil while there is none. It outlasts any outage,
-// and may skip a state that is already over. An error is the last item.
+// and may skip a state that is already over. An error is the last item. If a limit refuses the observer, and no gateway
+// admits it within the client's timeout, the first item is an error that matches [ErrOverloaded].
 func (s *Store) Observe(ctx context.Context, key string) iter.Seq2[*Leader, error] {
 	return s.observe(ctx, &v3.ObserveRequest{Key: []byte(key)})
 }

@@ -30,7 +30,7 @@ func (s *Store) Mirror(ctx context.Context, prefix string) (*Mirror, error) {
 	m := &Mirror{store: s, prefix: prefix, done: make(chan struct{}), changed: make(chan struct{})}
 	watch, err := m.list(ctx)
 	if err == nil {
-		err = s.tryWatch(ctx, prefix)
+		_, err = watch.admit(ctx)
 	}
 	if err != nil {
 		return nil, err
@@ -118,7 +118,8 @@ func (m *Mirror) list(ctx context.Context) (*Watch, error) {
 		}
 		if token = page.Next; len(token) == 0 {
 			m.update(func() { m.records = records })
-			return m.store.watchAfter(cursor, m.prefix, "")
+			at, err := cursor.parse()
+			return &Watch{cluster: m.store.cluster, prefix: m.prefix, at: at, wasAdmitted: true}, err
 		}
 	}
 }

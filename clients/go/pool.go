@@ -37,28 +37,29 @@ func (c *Client) Pool(ctx context.Context, name string) (Pool, error) {
 	if err := checkText("BAD_POOL_NAME", name); err != nil {
 		return Pool{}, err
 	}
-	pool, err := first[v1.Pool](ctx, c.cluster, v1.Pools_WatchPool_FullMethodName, &v1.WatchPoolRequest{Pool: name})
+	pool, err := first[v1.Pool](ctx, c.cluster, poolSubscription(name))
 	return poolOf(pool), err
 }
 
-// WatchPool yields a pool now, and after it has changed. It resumes as [Watch.Changes] does.
+// WatchPool yields a pool now, and after it has changed. It resumes as [Watch.Changes] does. At a gateway's limit it
+// fails as [Store.Observe] does.
 func (c *Client) WatchPool(ctx context.Context, name string) iter.Seq2[Pool, error] {
 	return func(yield func(Pool, error) bool) {
 		if err := checkText("BAD_POOL_NAME", name); err != nil {
 			yield(Pool{}, err)
 			return
 		}
-		for pool, err := range subscribe[v1.Pool](ctx, c.cluster, subscription{
-			method:        v1.Pools_WatchPool_FullMethodName,
-			request:       func() proto.Message { return &v1.WatchPoolRequest{Pool: name} },
-			resumeTimeout: resumeTimeout,
-			quiet:         true,
-		}) {
+		for pool, err := range subscribe[v1.Pool](ctx, c.cluster, poolSubscription(name)) {
 			if !yield(poolOf(pool), err) {
 				return
 			}
 		}
 	}
+}
+
+func poolSubscription(name string) subscription {
+	request := func() proto.Message { return &v1.WatchPoolRequest{Pool: name} }
+	return subscription{method: v1.Pools_WatchPool_FullMethodName, request: request, resumeTimeout: resumeTimeout, quiet: true}
 }
 
 func poolOf(p *v1.Pool) Pool {

@@ -1,6 +1,7 @@
 package evenkeel
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -27,6 +28,10 @@ type subscription struct {
 	resumeTimeout time.Duration
 	// quiet means that the gateway shows progress with empty messages, or not at all if it is older.
 	quiet bool
+	// wasAdmitted means that a gateway has served the stream before. Until then, a limit fails it within the client's timeout.
+	wasAdmitted bool
+	// isTrial ends the stream at the first failure, unless a limit has refused it.
+	isTrial bool
 	// silences counts the streams in a row that were given up. Each doubles silenceMax, for a large message on a slow link.
 	silences int
 }
@@ -46,8 +51,10 @@ func subscribe[M any, P message[M]](ctx context.Context, c *cluster, s subscript
 			failures  int
 			hasWarned bool
 			brokenAt  time.Time
-			last      *failure
-			a         attempt
+			// limit is the last refusal at a limit since the last response, and limitedAt the time of the very first.
+			limit, last *failure
+			limitedAt   time.Time
+			a           attempt
 		)
 		err := c.ended(ctx)
 		for err == nil {
@@ -55,7 +62,7 @@ func subscribe[M any, P message[M]](ctx context.Context, c *cluster, s subscript
 			a = attempt{route: route{address: c.gateways.addresses[index]}, identity: c.credentials.current(), began: now(), timeout: c.attemptTimeout << min(failures, 3)}
 			f := c.onLink(a, func(l *link, silent context.Context) *failure {
 				return receive(ctx, silent, l, a, &s, func(response P) bool {
-					failures, judge.tooOld, last, hasWarned = 0, 0, nil, false
+					failures, judge.tooOld, last, limit, hasWarned, s.wasAdmitted = 0, 0, nil, nil, false, true
 					// gRPC still delivers what it has buffered.
 					if err := c.ended(ctx); err != nil {
 						yield(nil, err)
@@ -74,19 +81,29 @@ func subscribe[M any, P message[M]](ctx context.Context, c *cluster, s subscript
 				yield(nil, err)
 				return
 			}
-			if f.explainTLS(a); (f.isAboutTLS || f.isOverload()) && !hasWarned {
+			if f.explainTLS(a); f.isAboutTLS && !hasWarned || f.isOverload() && limit == nil {
 				hasWarned = true
-				c.log.Warn("evenkeel: a stream cannot connect, and keeps trying", "gateway", a.address, "error", f.message)
+				c.warnOfStream(a, f)
 			}
 			if last = f; failures == 0 {
 				brokenAt = time.Now()
 			}
-			if s.resumeTimeout != 0 && time.Since(brokenAt) >= s.resumeTimeout {
+			if f.isOverload() {
+				limit, limitedAt = f, cmp.Or(limitedAt, time.Now())
+			}
+			c.gateways.failed(index)
+			pause := max(backoff(failures), f.retryAfter)
+			isRefused := limit != nil && !s.wasAdmitted
+			if isRefused {
+				// Another gateway may be down, which says less.
+				last = limit
+			}
+			if isRefused && time.Since(limitedAt)+pause >= c.timeout || !isRefused && s.isTrial ||
+				s.resumeTimeout != 0 && time.Since(brokenAt) >= s.resumeTimeout {
 				err = context.DeadlineExceeded
 				break
 			}
-			c.gateways.failed(index)
-			c.sleep(ctx, max(backoff(failures), f.retryAfter))
+			c.sleep(ctx, pause)
 			failures++
 			err = c.ended(ctx)
 		}
@@ -95,6 +112,10 @@ func subscribe[M any, P message[M]](ctx context.Context, c *cluster, s subscript
 		}
 		yield(nil, err)
 	}
+}
+
+func (c *cluster) warnOfStream(a attempt, f *failure) {
+	c.log.Warn("evenkeel: a stream cannot connect, and keeps trying", "gateway", a.address, "error", f.message)
 }
 
 var errSilent = errors.New("the gateway is silent")
@@ -143,13 +164,20 @@ func receive[M any, P message[M]](ctx, silent context.Context, l *link, a attemp
 }
 
 // first returns a subscription's first response, as a call would.
-func first[M any, P message[M]](ctx context.Context, c *cluster, method string, request proto.Message) (P, error) {
-	var response P
-	s := subscription{method: method, request: func() proto.Message { return request }}
-	err := c.retry(ctx, &call{method: method}, c.gateways, func(a attempt) *failure {
-		return c.onLink(a, func(l *link, silent context.Context) *failure {
+func first[M any, P message[M]](ctx context.Context, c *cluster, s subscription) (response P, err error) {
+	var limit *failure
+	err = c.retry(ctx, &call{method: s.method}, c.gateways, func(a attempt) *failure {
+		f := c.onLink(a, func(l *link, silent context.Context) *failure {
 			return receive(ctx, silent, l, a, &s, func(r P) bool { response = r; return false })
 		})
+		if f != nil && f.isOverload() && limit == nil {
+			limit = f
+			c.warnOfStream(a, f)
+		}
+		return f
 	})
+	if limit != nil && errors.Is(err, ErrUnavailable) {
+		err = gaveUp(s.method, new(doubt), limit, "", context.DeadlineExceeded)
+	}
 	return response, err
 }

@@ -3,6 +3,7 @@ package evenkeel
 import (
 	"cmp"
 	"context"
+	"errors"
 	"iter"
 
 	"google.golang.org/protobuf/proto"
@@ -20,34 +21,34 @@ type Change struct {
 	Expired bool
 }
 
-// A Watch is a position in the changes of some keys. It uses the network only during a loop over [Watch.Changes], so
+// A Watch is a position in the changes of some keys. It holds a stream only during a loop over [Watch.Changes], so
 // there is nothing to close. It is not safe for concurrent use.
 type Watch struct {
 	cluster     *cluster
 	prefix, key string
 	at          *positions
+	// wasAdmitted is as in a subscription, over all loops.
+	wasAdmitted bool
 }
 
-// Watch returns a watch of a prefix that misses no change after this call.
+// Watch returns a watch of a prefix that misses no change after this call. It fails with [ErrOverloaded] if the
+// gateways are at a limit. With [After] it fails for no outage, and leaves other refusals to [Watch.Changes].
 func (s *Store) Watch(ctx context.Context, prefix string, opts ...WatchOption) (*Watch, error) {
-	after := gather(opts).after
-	if after == nil {
-		page, err := s.page(ctx, prefix, nil, true, WithPageSize(1))
-		if err == nil {
-			err = s.tryWatch(ctx, prefix)
-		}
-		if err != nil {
-			return nil, err
-		}
-		after = &page.Cursor
+	w := &Watch{cluster: s.cluster, prefix: prefix}
+	if after := gather(opts).after; after != nil {
+		return w.openAfter(ctx, *after)
 	}
-	return s.watchAfter(*after, prefix, "")
-}
-
-// tryWatch fails unless a gateway admits a watch of the prefix.
-func (s *Store) tryWatch(ctx context.Context, prefix string) error {
-	_, err := first[v2.WatchResponse](ctx, s.cluster, v2.Records_Watch_FullMethodName, &v3.WatchRequest{Prefix: []byte(prefix)})
-	return err
+	page, err := s.page(ctx, prefix, nil, true, WithPageSize(1))
+	if err == nil {
+		w.at, err = page.Cursor.parse()
+	}
+	if err == nil {
+		_, err = w.admit(ctx)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return w, nil
 }
 
 // WatchKey is like [Store.Watch], for one key.
@@ -55,24 +56,39 @@ func (s *Store) WatchKey(ctx context.Context, key string, opts ...WatchOption) (
 	if key == "" {
 		return nil, invalidf("EMPTY_KEY", "the key is empty: name one, or watch all keys with Watch")
 	}
+	w := &Watch{cluster: s.cluster, key: key}
 	if after := gather(opts).after; after != nil {
-		return s.watchAfter(*after, "", key)
+		return w.openAfter(ctx, *after)
 	}
-	start, err := first[v2.WatchResponse](ctx, s.cluster, v3.Records_Watch_FullMethodName, &v3.WatchRequest{Key: []byte(key)})
+	start, err := w.admit(ctx)
 	if err != nil {
 		return nil, err
 	}
-	w := &Watch{cluster: s.cluster, key: key, at: newPositions(start.ClusterUuid)}
+	w.at = newPositions(start.ClusterUuid)
 	w.at.reach(start.PartitionId, start.Position)
 	return w, nil
 }
 
-func (s *Store) watchAfter(cursor Cursor, prefix, key string) (*Watch, error) {
-	at, err := cursor.parse()
-	if err != nil {
+// admit fails unless a gateway admits a watch of the same keys from now. It returns the first response.
+func (w *Watch) admit(ctx context.Context) (*v2.WatchResponse, error) {
+	w.wasAdmitted = true
+	return first[v2.WatchResponse](ctx, w.cluster, w.subscription(newPositions("")))
+}
+
+// openAfter fails only for a bad cursor or at a limit. Its trial starts from now, so that no backlog is fetched twice.
+func (w *Watch) openAfter(ctx context.Context, cursor Cursor) (_ *Watch, err error) {
+	if w.at, err = cursor.parse(); err != nil {
 		return nil, err
 	}
-	return &Watch{s.cluster, prefix, key, at}, nil
+	trial := w.subscription(newPositions(""))
+	trial.isTrial = true
+	for _, err = range subscribe[v2.WatchResponse](ctx, w.cluster, trial) {
+		break
+	}
+	if w.wasAdmitted = err == nil; errors.Is(err, ErrOverloaded) {
+		return nil, err
+	}
+	return w, nil
 }
 
 // Cursor returns the position just after the last change that was yielded. Pass it to [After].
@@ -104,21 +120,25 @@ func (w *Watch) Changes(ctx context.Context) iter.Seq2[Change, error] {
 }
 
 func (w *Watch) responses(ctx context.Context) iter.Seq2[*v2.WatchResponse, error] {
-	s := subscription{method: v2.Records_Watch_FullMethodName, resumeTimeout: resumeTimeout}
+	return subscribe[v2.WatchResponse](ctx, w.cluster, w.subscription(w.at))
+}
+
+func (w *Watch) subscription(at *positions) subscription {
+	s := subscription{method: v2.Records_Watch_FullMethodName, resumeTimeout: resumeTimeout, wasAdmitted: w.wasAdmitted}
 	if w.key != "" {
 		s.method = v3.Records_Watch_FullMethodName
 	}
 	s.request = func() proto.Message {
-		return &v3.WatchRequest{Prefix: []byte(w.prefix), Key: []byte(w.key), After: w.at.messages(), ClusterUuid: w.at.cluster}
+		return &v3.WatchRequest{Prefix: []byte(w.prefix), Key: []byte(w.key), After: at.messages(), ClusterUuid: at.cluster}
 	}
-	return subscribe[v2.WatchResponse](ctx, w.cluster, s)
+	return s
 }
 
 // advance yields a response's new changes, and moves the cursor past each before it does.
 func (w *Watch) advance(response *v2.WatchResponse) iter.Seq[Change] {
 	return func(yield func(Change) bool) {
 		at, partition, events := w.at, response.PartitionId, response.Events
-		at.cluster = cmp.Or(response.ClusterUuid, at.cluster)
+		w.wasAdmitted, at.cluster = true, cmp.Or(response.ClusterUuid, at.cluster)
 		for seen := at.inside[partition]; seen > 0 && len(events) > 0; seen-- {
 			if events[0].Record.GetPosition() > at.reached[partition]+1 {
 				break
