@@ -7,7 +7,9 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	health "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/status"
 )
 
 const (
@@ -81,6 +83,10 @@ func (c *cluster) chooseLink(old *link) bool {
 func (c *cluster) check(ctx context.Context, conn *grpc.ClientConn) health.HealthCheckResponse_ServingStatus {
 	ctx, cancel := context.WithTimeout(outgoing(ctx, new(identity)), checkTimeout)
 	defer cancel()
-	response, _ := health.NewHealthClient(conn).Check(ctx, &health.HealthCheckRequest{})
+	response, err := health.NewHealthClient(conn).Check(ctx, &health.HealthCheckRequest{})
+	if status.Code(err) == codes.Unimplemented {
+		// A proxy may pass only Evenkeel's own services.
+		return health.HealthCheckResponse_SERVING
+	}
 	return response.GetStatus()
 }
