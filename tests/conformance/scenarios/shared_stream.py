@@ -57,13 +57,12 @@ async def write_and_read(client, key):
 @heavy_scenario
 async def a_busy_client_sends_its_requests_on_the_shared_stream(stage):
     prefix, large, large_value = f"{stage.name}/small/", f"{stage.name}/large", "v" * 70_000
+    pool = f"{stage.name}.pool"
     await stage.cluster.put(large, large_value)
 
     async def write_fenced(lock, key):
-        await lock.put(key=key, value="in time")
-        successor = await stage.client(fence=f"{stage.name}/0/{lock.token + 1}")
-        await successor.put(key=key, value="successor")
-        await lock.put(key=key, value="late").fails("refused", reason="FENCED")
+        await lock.put(key=key, value="1")
+        assert await lock.increment(key=key) == 2
 
     async def send_bad_requests(client, key):
         await client.put(key=key, value="first", if_absent=True)
@@ -76,7 +75,7 @@ async def a_busy_client_sends_its_requests_on_the_shared_stream(stage):
         assert await client.batch(operations=[{"get": {"key": large}}]) == [record]
 
     async with busy_client(stage) as (client, proxy):
-        lock = await client.lock(name=stage.name, ttl_ms=LONG_TTL_MS)
+        lock = await client.lock(name=pool, ttl_ms=LONG_TTL_MS)
         await asyncio.gather(
             *(write_and_read(client, f"{prefix}{number}") for number in range(4)),
             write_fenced(lock, f"{prefix}fenced"),
@@ -85,6 +84,7 @@ async def a_busy_client_sends_its_requests_on_the_shared_stream(stage):
         )
     assert methods_with(proxy, prefix) == {SHARED_STREAM}
     [stream] = proxy.shared_streams()
+    assert stream.request.count(pool.encode()) >= 2, "a write has lost its fence"
     assert stream.response_bytes < len(large_value), "the large record has come on the stream"
 
 
