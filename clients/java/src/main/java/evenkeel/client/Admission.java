@@ -52,8 +52,8 @@ final class Admission {
             giveUp.accept(new OverloadedException(TOO_LATE, "TOO_MANY_IN_FLIGHT", Map.of()));
           }
         };
-    waiting.put(turn, loop.schedule(tooLate - now, () -> run(turn)));
-    return () -> remove(turn);
+    waiting.put(turn, loop.schedule(tooLate - now, () -> dequeue(turn).run()));
+    return () -> dequeue(turn);
   }
 
   /** An attempt was refused for the load or has timed out. It has not ended yet. */
@@ -84,19 +84,15 @@ final class Admission {
     if (!isAdmitting) {
       isAdmitting = true;
       while (!waiting.isEmpty() && hasCapacity() && !loop.isClosed()) {
-        run(waiting.keySet().iterator().next());
+        dequeue(waiting.keySet().iterator().next()).run();
       }
       isAdmitting = false;
     }
   }
 
-  private void run(Runnable turn) {
-    remove(turn);
-    turn.run();
-  }
-
-  private void remove(Runnable turn) {
+  private Runnable dequeue(Runnable turn) {
     waiting.getOrDefault(turn, Loop.Timer.NONE).cancel();
     waiting.remove(turn);
+    return turn;
   }
 }

@@ -87,10 +87,8 @@ final class Attempt<T> {
   }
 
   void timeOut() {
-    if (!isOver) {
-      abort.run();
-      fail(Failure.SILENCE);
-    }
+    abort.run();
+    fail(Failure.SILENCE);
   }
 
   void cancel() {

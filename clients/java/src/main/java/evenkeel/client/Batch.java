@@ -25,7 +25,7 @@ final class Batch {
   private List<Operation> operations;
 
   /** Whether it takes, renews or releases a lease. It is then a single call that never queues. */
-  private boolean isForLease;
+  private final boolean isForLease;
 
   /**
    * Borrowed for the first attempt. A partition remembers a limited number of client ids, so writes
@@ -33,16 +33,11 @@ final class Batch {
    */
   private @Nullable RequestId id;
 
-  Batch(Gateways gateways, @Nullable Fence fence, List<Operation> operations) {
+  Batch(Gateways gateways, @Nullable Fence fence, List<Operation> operations, boolean renews) {
     this.gateways = gateways;
     this.fence = fence;
     this.operations = operations;
-    isForLease = takesLock();
-  }
-
-  Batch forLease() {
-    isForLease = true;
-    return this;
+    isForLease = renews || takesLock();
   }
 
   CompletableFuture<List<Result>> sendOnce(long timeout, Caller caller) {

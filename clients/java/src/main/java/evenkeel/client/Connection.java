@@ -10,7 +10,6 @@ import io.grpc.CallOptions;
 import io.grpc.ClientCall;
 import io.grpc.ClientStreamTracer;
 import io.grpc.ConnectivityState;
-import io.grpc.ForwardingClientCallListener.SimpleForwardingClientCallListener;
 import io.grpc.InsecureChannelCredentials;
 import io.grpc.ManagedChannel;
 import io.grpc.Metadata;
@@ -18,6 +17,7 @@ import io.grpc.MethodDescriptor;
 import io.grpc.Status;
 import io.netty.channel.ChannelOption;
 import io.netty.channel.socket.nio.NioSocketChannel;
+import java.util.Map;
 import java.util.Objects;
 import java.util.function.IntConsumer;
 import org.jspecify.annotations.Nullable;
@@ -28,13 +28,16 @@ import org.jspecify.annotations.Nullable;
  */
 final class Connection {
   private static final Metadata.Key<String> AUTHORIZATION = header("authorization");
-  private static final Metadata.Key<String> CONFIRMS_OFFERS = header("evenkeel-confirms-offers");
-  private static final Metadata.Key<String> OPTIONAL_STREAM = header("evenkeel-optional-stream");
-  private static final Metadata.Key<String> PROGRESS = header("evenkeel-progress");
   private static final Metadata.Key<String> RECONNECTS = header("evenkeel-reconnects");
   private static final Metadata.Key<String> PACE = header("evenkeel-pace");
-  private static final CallOptions.Key<String> PACE_OPTION =
-      CallOptions.Key.createWithDefault("pace", "");
+
+  /** The header that is "true" in every call of a method. */
+  private static final Map<MethodDescriptor<?, ?>, Metadata.Key<String>> FLAGS =
+      Map.of(
+          Methods.JOIN, header("evenkeel-confirms-offers"),
+          Methods.WATCH_POOL, header("evenkeel-progress"),
+          Methods.STREAM, header("evenkeel-optional-stream"));
+
   private static final int MESSAGE_BYTES_MAX = 64 << 20;
   private static final int CONNECT_MILLIS = 2_000;
 
@@ -141,7 +144,7 @@ final class Connection {
   }
 
   /** A caller with a short timeout of its own sees no other failure than its cancellation. */
-  private void failed(Status.Code code) {
+  void failed(Status.Code code) {
     switch (code) {
       case UNAVAILABLE, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, CANCELLED -> search.start();
       default -> {}
@@ -187,34 +190,24 @@ final class Connection {
     isSilent = lastHeard < instant;
   }
 
+  /** The listener must report the end of the call to {@link #failed}. */
   <T> ClientCall<MessageLite, T> start(
       MethodDescriptor<MessageLite, T> method,
       CallOptions options,
       Credentials.Identity identity,
+      String pace,
       ClientCall.Listener<T> listener) {
     Metadata headers = headers();
     if (identity.authorization() != null) {
       headers.put(AUTHORIZATION, identity.authorization());
     }
-    if (method.equals(Methods.JOIN)) {
-      headers.put(CONFIRMS_OFFERS, "true");
-    } else if (method.equals(Methods.WATCH_POOL)) {
-      headers.put(PROGRESS, "true");
-    } else if (method.equals(Methods.STREAM)) {
-      headers.put(OPTIONAL_STREAM, "true");
-    } else if (!options.getOption(PACE_OPTION).isEmpty()) {
-      headers.put(PACE, options.getOption(PACE_OPTION));
+    if (FLAGS.containsKey(method)) {
+      headers.put(FLAGS.get(method), "true");
+    } else if (!pace.isEmpty()) {
+      headers.put(PACE, pace);
     }
     ClientCall<MessageLite, T> call = channel.newCall(method, options);
-    call.start(
-        new SimpleForwardingClientCallListener<T>(listener) {
-          @Override
-          public void onClose(Status status, Metadata trailers) {
-            failed(status.getCode());
-            super.onClose(status, trailers);
-          }
-        },
-        headers);
+    call.start(listener, headers);
     return call;
   }
 
@@ -237,13 +230,13 @@ final class Connection {
     CallOptions options =
         CallOptions.DEFAULT
             .withDeadlineAfter(attempt.left(), MILLISECONDS)
-            .withOption(PACE_OPTION, attempt.pace)
             .withStreamTracerFactory(new SentTracer(attempt));
     ClientCall<MessageLite, T> call =
         start(
             method,
             options,
             attempt.identity,
+            attempt.pace,
             new ClientCall.Listener<T>() {
               private @Nullable T response;
 

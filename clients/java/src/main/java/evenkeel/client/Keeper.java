@@ -155,7 +155,7 @@ final class Keeper implements Loop.Resource {
     var put =
         new Put(
             operation.key,
-            new Batch(records.gateways, records.fence, List.of(operation)),
+            new Batch(records.gateways, records.fence, List.of(operation), /* renews= */ false),
             new CompletableFuture<>());
     writing.put(put.key, put);
     return put.batch

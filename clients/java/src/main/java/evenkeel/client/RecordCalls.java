@@ -175,14 +175,14 @@ final class RecordCalls {
   }
 
   private CompletableFuture<List<Result>> send(List<Operation> operations, Caller caller) {
+    checkHeld();
     Supplier<CompletableFuture<List<Result>>> call =
-        () -> {
-          checkHeld();
-          return new Batch(gateways, fence, operations).sendOnce(gateways.loop.timeout, caller);
-        };
+        () ->
+            new Batch(gateways, fence, operations, /* renews= */ false)
+                .sendOnce(gateways.loop.timeout, caller);
     return Batch.onlyReads(operations)
         ? read(call, results -> results.get(0).partition(), caller)
-        : Futures.start(call);
+        : call.get();
   }
 
   /**
@@ -192,10 +192,10 @@ final class RecordCalls {
   private <T> CompletableFuture<T> read(
       Supplier<CompletableFuture<T>> call, Function<T, Integer> partitionOf, Caller caller) {
     if (raised == null || raised.everywhere) {
-      return Futures.start(call);
+      return call.get();
     }
     Set<Integer> before = Set.copyOf(raised.partitions);
-    return Futures.start(call)
+    return call.get()
         .thenCompose(
             found ->
                 before.contains(partitionOf.apply(found))

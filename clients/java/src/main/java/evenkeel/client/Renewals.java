@@ -130,8 +130,7 @@ final class Renewals {
                     (deletes ? Operation.delete(kept.key) : Operation.touch(kept.key))
                         .ifRevision(kept.revision))
             .toList();
-    return new Batch(gateways, fence, operations)
-        .forLease()
+    return new Batch(gateways, fence, operations, /* renews= */ true)
         .sendOnce(deadline - Time.now(), new Caller())
         .thenApply(results -> changed)
         .exceptionallyCompose(

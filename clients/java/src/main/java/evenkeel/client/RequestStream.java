@@ -14,8 +14,8 @@ import io.grpc.MethodDescriptor;
 import io.grpc.Status;
 import java.util.HashMap;
 import java.util.LinkedHashMap;
-import java.util.List;
 import java.util.Map;
+import java.util.function.Predicate;
 
 /**
  * Carries the gets and writes of many callers, at a fraction of the cost of a call each. A request
@@ -90,7 +90,7 @@ final class RequestStream extends ClientCall.Listener<StreamedResponses> {
     this.loop = loop;
     this.connection = connection;
     this.identity = identity;
-    call = connection.start(Methods.STREAM, CallOptions.DEFAULT, identity, this);
+    call = connection.start(Methods.STREAM, CallOptions.DEFAULT, identity, "", this);
     call.request(1);
     loop.schedule(TICK_MILLIS, this::tick);
   }
@@ -159,6 +159,7 @@ final class RequestStream extends ClientCall.Listener<StreamedResponses> {
 
   @Override
   public void onClose(Status status, Metadata trailers) {
+    connection.failed(status.getCode());
     Failure failure = Failure.of(status, trailers, Methods.STREAM);
     if (!isAccepted && failure.didNothing()) {
       sent.values().forEach(request -> request.attempt.sentAt = Time.NEVER);
@@ -169,11 +170,10 @@ final class RequestStream extends ClientCall.Listener<StreamedResponses> {
 
   private void tick() {
     long now = Time.now();
-    var late = sent.values().stream().filter(request -> request.attempt.deadline <= now).toList();
     boolean isQuiet = now - lastResponse >= IDLE_MILLIS;
-    timeOut(late, sent);
-    timeOut(unsent.values().stream().filter(RequestStream::isTooLate).toList(), unsent);
-    if (isQuiet && !late.isEmpty()) {
+    timeOut(unsent, RequestStream::isTooLate);
+    boolean hasTimedOut = timeOut(sent, request -> request.attempt.deadline <= now);
+    if (isQuiet && hasTimedOut) {
       call.cancel("silent", null);
       fail(Failure.SILENCE);
     } else if (isQuiet && sent.isEmpty() && unsent.isEmpty()) {
@@ -188,11 +188,12 @@ final class RequestStream extends ClientCall.Listener<StreamedResponses> {
     return Time.now() >= Time.tooLate(request.attempt.began, request.attempt.deadline);
   }
 
-  private void timeOut(List<Request<?>> requests, Map<Long, Request<?>> from) {
-    for (Request<?> request : requests) {
-      from.remove(request.tag);
-      connection.fail(request.attempt, Failure.SILENCE);
-    }
+  /** Returns whether any request was late. */
+  private boolean timeOut(Map<Long, Request<?>> requests, Predicate<Request<?>> isLate) {
+    var late = requests.values().stream().filter(isLate).toList();
+    late.forEach(request -> requests.remove(request.tag));
+    late.forEach(request -> connection.fail(request.attempt, Failure.SILENCE));
+    return !late.isEmpty();
   }
 
   private void fail(Failure failure) {

@@ -199,7 +199,7 @@ final class Subscription<M, T> implements Loop.Resource {
     private final Connection connection =
         gateways.connection(gateways.rotation.addresses.get(target));
     private final ClientCall<MessageLite, M> call =
-        connection.start(source.method, CallOptions.DEFAULT, identity, this);
+        connection.start(source.method, CallOptions.DEFAULT, identity, "", this);
     private final long began = Time.now();
     private boolean isDemanding;
     private boolean hasResponded;
@@ -258,6 +258,7 @@ final class Subscription<M, T> implements Loop.Resource {
 
     @Override
     public void onClose(Status status, Metadata trailers) {
+      connection.failed(status.getCode());
       if (equals(reader)) {
         broke(this, Failure.of(status, trailers, source.method));
       }
