@@ -15,20 +15,20 @@ const (
 )
 
 // A budget is the client's one rule for overload: after a refusal for overload or a timeout, halve the bytes in flight.
-// It is pure, and its zero value has no limit.
+// It is pure, and its zero value has no limit. Its times are readings of uptime.
 type budget struct {
 	inFlight int
 	// limit applies for budgetLasts from halvedAt, which is 0 until the first halving.
 	limit    int
-	halvedAt instant
+	halvedAt time.Duration
 }
 
-func (b *budget) applies(now instant) bool {
-	return b.halvedAt != 0 && now < b.halvedAt.add(budgetLasts)
+func (b *budget) applies(now time.Duration) bool {
+	return b.halvedAt != 0 && now < b.halvedAt+budgetLasts
 }
 
 // begin counts an attempt, unless it must wait. It may exceed the limit, so that no request is too large to be sent.
-func (b *budget) begin(now instant, cost int) bool {
+func (b *budget) begin(now time.Duration, cost int) bool {
 	if b.applies(now) && b.inFlight >= b.limit {
 		return false
 	}
@@ -37,7 +37,7 @@ func (b *budget) begin(now instant, cost int) bool {
 }
 
 // end takes an attempt's result; f is nil for a success. It reports whether it has halved the budget.
-func (b *budget) end(began, now instant, cost int, f *failure) (halved bool) {
+func (b *budget) end(began, now time.Duration, cost int, f *failure) (halved bool) {
 	if f == nil {
 		b.limit += cost / 8
 	}
@@ -88,13 +88,12 @@ func (q *admission) enter(ctx, client context.Context, cost int, deadline time.T
 }
 
 func (q *admission) begin(cost int) bool {
-	at := now()
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	return q.budget.begin(at, cost)
+	return q.budget.begin(uptime(), cost)
 }
 
-func (q *admission) leave(began, now instant, cost int, f *failure) {
+func (q *admission) leave(began, now time.Duration, cost int, f *failure) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if q.budget.end(began, now, cost, f) {

@@ -17,7 +17,7 @@ import (
 
 const kib = 1 << 10
 
-func second(n int) instant { return instant(time.Duration(n) * time.Second) }
+func second(n int) time.Duration { return time.Duration(n) * time.Second }
 
 func TestTheBudgetFollowsResults(t *testing.T) {
 	refused := func(reason string) *failure {
@@ -68,7 +68,7 @@ func TestAnAttemptBeginsBelowTheBudget(t *testing.T) {
 func TestAttemptsWaitInOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		q := &admission{head: make(chan struct{}, 1), changed: make(chan struct{}, 1)}
-		q.budget = budget{budgetMin, budgetMin, now().add(time.Hour)}
+		q.budget = budget{budgetMin, budgetMin, uptime() + time.Hour}
 		results := make(chan string, 4)
 		enter := func(ctx context.Context, name string, left time.Duration) {
 			go func() { results <- fmt.Sprint(name, " ", q.enter(ctx, t.Context(), budgetMin, time.Now().Add(left))) }()
@@ -88,13 +88,13 @@ func TestAttemptsWaitInOrder(t *testing.T) {
 		enter(t.Context(), "first", time.Hour)
 		enter(cancelled, "cancelled", time.Hour)
 		enter(t.Context(), "second", time.Hour)
-		time.Sleep(2*time.Second - 1)
+		time.Sleep(2*time.Second - time.Nanosecond)
 		cancel()
 		expect("cancelled false")
-		time.Sleep(1)
+		time.Sleep(time.Nanosecond)
 		expect("hurried false")
 		for _, want := range []string{"first true", "second true"} {
-			q.leave(now(), now(), budgetMin, &failure{code: codes.Canceled})
+			q.leave(uptime(), uptime(), budgetMin, &failure{code: codes.Canceled})
 			expect(want)
 		}
 	})
@@ -107,7 +107,7 @@ func TestOnlyGetsListsAndWritesWaitForTheBudget(t *testing.T) {
 		},
 		v3.Records_Release_FullMethodName: func(s grpc.ServerStream) error { return s.SendMsg(new(v3.SessionResponse)) },
 	}, WithTimeout(time.Second))
-	client.cluster.admission.budget = budget{budgetMin, budgetMin, now().add(time.Hour)}
+	client.cluster.admission.budget = budget{budgetMin, budgetMin, uptime() + time.Hour}
 
 	_, get := client.Get(t.Context(), "key")
 	_, page := client.Page(t.Context(), "", nil)

@@ -37,7 +37,7 @@ const largeRecordTimeouts = 6
 type ring struct {
 	addresses []string
 	preferred atomic.Int32
-	// servedAt is the instant at which a call last succeeded, or 0.
+	// servedAt is the uptime at which a call last succeeded, or 0.
 	servedAt atomic.Int64
 }
 
@@ -167,7 +167,7 @@ type call struct {
 	// pace is set for a list.
 	pace pace
 
-	// sent is set to when the last attempt was sent, if any was.
+	// sent is set to when the last attempt was sent, if any was. It stays 0 for a get or a list.
 	sent instant
 }
 
@@ -175,9 +175,8 @@ type call struct {
 type attempt struct {
 	route
 	identity *identity
-	// The timeout counts from began.
-	began   instant
-	timeout time.Duration
+	// The timeout counts from began, which is an uptime.
+	began, timeout time.Duration
 	// next is the address to probe if this one seems silent. It is empty for an attempt that waits for its timeout.
 	next string
 	// call is nil for a stream.
@@ -201,19 +200,19 @@ func (c *cluster) onLink(a attempt, send func(l *link, silent context.Context) *
 	before, silent := l.responses.Load(), context.Background()
 	if a.call != nil && a.call.size > streamedBytesMax {
 		// On a slow link, a health check would wait behind it.
-		l.liveness.heard(a.began.add(min(transferTime(a.call.size), a.timeout)))
+		l.liveness.heard(a.began + min(transferTime(a.call.size), a.timeout))
 	}
 	if a.next != "" {
 		silent = c.beginWait(l, a.next)
 		defer l.liveness.endWait()
 	}
 	defer func() {
-		ended := now()
+		ended := uptime()
 		if f == nil || f.fromEvenkeel {
 			l.responded(ended)
 		}
 		if f == nil && a.call != nil && !a.call.isLongPoll {
-			l.liveness.succeededAfter(time.Duration(ended - a.began))
+			l.liveness.succeededAfter(ended - a.began)
 		}
 		if f != nil {
 			f.linkWasSilent = l.responses.Load() == before
@@ -230,7 +229,7 @@ func (c *cluster) onLink(a attempt, send func(l *link, silent context.Context) *
 	return send(l, silent)
 }
 
-func (l *link) responded(at instant) {
+func (l *link) responded(at time.Duration) {
 	l.responses.Add(1)
 	l.liveness.heard(at)
 }
@@ -240,7 +239,7 @@ func transferTime(bytes int) time.Duration {
 }
 
 func (l *link) invoke(ctx, silent context.Context, a attempt, request, response proto.Message) *failure {
-	ctx, cancel := context.WithTimeout(outgoing(ctx, a.identity, a.call.header...), a.began.add(a.timeout).left())
+	ctx, cancel := context.WithTimeout(outgoing(ctx, a.identity, a.call.header...), a.began+a.timeout-uptime())
 	defer cancel()
 	defer context.AfterFunc(silent, cancel)()
 	if a.call.pace != "" {
@@ -288,25 +287,30 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 		// A new connection may be refused, so every other round of the gateways uses the usual ones.
 		isSpare := call.isRenewal && c.wasBusy.Load() && (failures-1)/len(r.addresses)%2 == 0
 		// Under load responses are late, and a retry adds to the load. So attempts get longer.
-		a := attempt{route{r.addresses[index], isSpare}, c.credentials.current(), now(), min(max(patience, silence), time.Until(deadline)), "", call}
+		a := attempt{route{r.addresses[index], isSpare}, c.credentials.current(), uptime(), min(max(patience, silence), time.Until(deadline)), "", call}
 		// Only once, so that a wrong verdict cannot keep a call from succeeding.
 		if silence == 0 && !call.isLongPoll {
 			a.next = r.addresses[(int(index)+1)%len(r.addresses)]
+		}
+		// No lease depends on when a read was sent, so reads save the system call.
+		var sent instant
+		if call.doubt != nil || !call.isCounted {
+			sent = now()
 		}
 		if c.attempts.Add(1) == busyAttempts {
 			c.wasBusy.Store(true)
 		}
 		f := send(a)
 		c.attempts.Add(-1)
-		ended := now()
+		ended := uptime()
 		if call.isCounted {
 			c.admission.leave(a.began, ended, cost, f)
 		}
 		if f == nil || f.sent {
-			call.sent = a.began
+			call.sent = sent
 		}
 		if call.doubt != nil {
-			d.note(f, a.began)
+			d.note(f, sent)
 		}
 		if f == nil {
 			// A gateway ends a long poll with success even if the cluster has no majority.

@@ -2,8 +2,4 @@
 
 package evenkeel
 
-import "time"
-
-var started = time.Now()
-
-func now() instant { return instant(time.Since(started)) + 1 }
+func now() instant { return instant(uptime()) }

@@ -15,6 +15,12 @@ const never instant = math.MaxInt64
 func (t instant) add(d time.Duration) instant { return t + instant(d) }
 func (t instant) left() time.Duration         { return time.Duration(t - now()) }
 
+var started = time.Now()
+
+// uptime is a positive reading of Go's monotonic clock. Unlike now it needs no system call, but it stops while the
+// machine is suspended. So it times attempts and queues, and never a lease.
+func uptime() time.Duration { return time.Since(started) + 1 }
+
 // A lease is a context that ends at a time that renewals move.
 type lease struct {
 	context.Context

@@ -19,18 +19,18 @@ const (
 // if it also leaves a health check unanswered, while a new connection leads to one that serves.
 type liveness struct {
 	mu sync.Mutex
-	// Silence counts from heardAt. It only grows, and is in the future while a large request may be on its way.
-	heardAt instant
+	// Silence counts from heardAt, an uptime. It only grows, and is in the future while a large request may be on its way.
+	heardAt time.Duration
 	// step is 0 until an attempt has succeeded.
 	step time.Duration
 	// waiting counts the attempts that end with silent.
 	waiting      int
-	waitingSince instant
+	waitingSince time.Duration
 	// silent is nil unless a goroutine watches the link. It ends when that finds the gateway silent.
 	silent context.Context
 }
 
-func (v *liveness) heard(at instant) {
+func (v *liveness) heard(at time.Duration) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	v.heardAt = max(v.heardAt, at)
@@ -48,7 +48,7 @@ func (c *cluster) beginWait(l *link, next string) context.Context {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	if v.waiting++; v.waiting == 1 {
-		v.waitingSince = now()
+		v.waitingSince = uptime()
 	}
 	if v.silent == nil {
 		silent, declare := context.WithCancel(context.Background())
@@ -76,7 +76,7 @@ func (c *cluster) watchLink(l *link, next route, declare func()) {
 			return
 		}
 		heardAt, step := v.heardAt, cmp.Or(v.step, probeStepMin+firstResponseTime)
-		left := max(heardAt, v.waitingSince).add(step).left()
+		left := max(heardAt, v.waitingSince) + step - uptime()
 		v.mu.Unlock()
 		if left > 0 {
 			c.sleep(c.ctx, min(left, probeStepMin))
@@ -87,12 +87,12 @@ func (c *cluster) watchLink(l *link, next route, declare func()) {
 }
 
 // probe reports whether the gateway is silent. The connection that has shown it then becomes that of the next route.
-func (c *cluster) probe(l *link, next route, heardAt instant, step time.Duration) bool {
+func (c *cluster) probe(l *link, next route, heardAt time.Duration, step time.Duration) bool {
 	unanswered, answered := context.WithCancel(c.ctx)
 	c.spawn(func() {
 		defer answered()
 		c.check(c.ctx, l.conn)
-		l.liveness.heard(now())
+		l.liveness.heard(uptime())
 	})
 	if !c.sleep(unanswered, step) {
 		return false
@@ -110,7 +110,7 @@ func (c *cluster) probe(l *link, next route, heardAt instant, step time.Duration
 	return false
 }
 
-func (v *liveness) isUnheardSince(at instant) bool {
+func (v *liveness) isUnheardSince(at time.Duration) bool {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	return v.heardAt == at

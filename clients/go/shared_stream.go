@@ -39,7 +39,7 @@ type sharedStream struct {
 	mu sync.Mutex
 	// current takes new requests, and may be nil. A stream that was replaced serves those that it has, until it is idle.
 	current   *requestStream
-	notBefore instant
+	notBefore time.Duration
 }
 
 // A requestStream is one call of Requests.Stream.
@@ -61,7 +61,7 @@ type requestStream struct {
 type streamedRequest struct {
 	message           v3.StreamedRequest
 	size              int
-	tooLate, deadline instant
+	tooLate, deadline time.Duration
 	// sent is guarded by sharedStream.mu.
 	sent bool
 	// done receives nil if the stream has ended.
@@ -118,7 +118,7 @@ func (w *sharedStream) exchange(ctx, silent context.Context, c *cluster, l *link
 		case <-silent.Done():
 			waits = false
 		case <-timer.C:
-			left := r.deadline.left()
+			left := r.deadline - uptime()
 			w.mu.Lock()
 			waits = r.sent && left > 0
 			w.mu.Unlock()
@@ -162,7 +162,7 @@ func (w *sharedStream) choose(c *cluster, l *link, a attempt) *requestStream {
 
 func (s *requestStream) enqueue(a attempt, request proto.Message) *streamedRequest {
 	r := &streamedRequest{size: a.call.size + envelopeBytes, done: make(chan *v3.StreamedResponse, 1)}
-	r.tooLate, r.deadline = a.began.add(tooLate(a.timeout)), a.began.add(a.timeout)
+	r.tooLate, r.deadline = a.began+tooLate(a.timeout), a.began+a.timeout
 	switch request := request.(type) {
 	case *v1.GetRequest:
 		r.message.Get = request
@@ -176,12 +176,12 @@ func (s *requestStream) enqueue(a attempt, request proto.Message) *streamedReque
 }
 
 // take returns the requests of the next message, which count as sent from now on.
-func (s *requestStream) take(now instant) (requests []*v3.StreamedRequest) {
+func (s *requestStream) take(now time.Duration) (requests []*v3.StreamedRequest) {
 	for size := 0; s.takenTag < s.lastTag && size < messageBytesMax; {
 		s.takenTag++
 		if r := s.waiting[s.takenTag]; r != nil && now < r.tooLate {
 			// The gateway should give up first, since only it can tell that nothing was written.
-			timeout := time.Duration(r.deadline-now) / 10 * 9
+			timeout := (r.deadline - now) / 10 * 9
 			r.message.TimeoutMs = uint32(min(max(timeout, time.Millisecond), time.Hour).Milliseconds())
 			r.sent, size = true, size+r.size
 			requests = append(requests, &r.message)
@@ -245,7 +245,7 @@ func (w *sharedStream) send(ctx context.Context, s *requestStream, stream v3.Req
 			// Callers that got their responses together can then share a message.
 			runtime.Gosched()
 			w.mu.Lock()
-			requests := s.take(now())
+			requests := s.take(uptime())
 			if s.takenTag < s.lastTag {
 				notify(s.wake)
 			}
@@ -263,7 +263,7 @@ func (w *sharedStream) end(s *requestStream) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if s.cancel(); w.current == s {
-		w.current, w.notBefore = nil, now().add(streamPause)
+		w.current, w.notBefore = nil, uptime()+streamPause
 	}
 	for _, r := range s.waiting {
 		r.done <- nil

@@ -211,7 +211,7 @@ func TestCancelledRequestsLeaveNothingBehind(t *testing.T) {
 }
 
 func TestAMessageTakesWhatIsStillWanted(t *testing.T) {
-	const start = instant(time.Hour)
+	const start = time.Hour
 	s := &requestStream{waiting: map[uint64]*streamedRequest{}}
 	add := func(timeout time.Duration, size int) *streamedRequest {
 		return s.enqueue(attempt{began: start, timeout: timeout, call: &call{size: size}}, new(v1.GetRequest))
@@ -223,7 +223,7 @@ func TestAMessageTakesWhatIsStillWanted(t *testing.T) {
 	}
 	var counts []int
 	for range 3 {
-		counts = append(counts, len(s.take(start.add(time.Second))))
+		counts = append(counts, len(s.take(start+time.Second)))
 	}
 	if !slices.Equal(counts, []int{9, 2, 0}) || late.sent || abandoned.sent {
 		t.Errorf("messages of %v requests; sent the late one: %t, the abandoned one: %t", counts, late.sent, abandoned.sent)

@@ -59,7 +59,7 @@ func subscribe[M any, P message[M]](ctx context.Context, c *cluster, s subscript
 		err := c.ended(ctx)
 		for err == nil {
 			index := c.gateways.preferred.Load()
-			a = attempt{route: route{address: c.gateways.addresses[index]}, identity: c.credentials.current(), began: now(), timeout: c.attemptTimeout << min(failures, 3)}
+			a = attempt{route: route{address: c.gateways.addresses[index]}, identity: c.credentials.current(), began: uptime(), timeout: c.attemptTimeout << min(failures, 3)}
 			f := c.onLink(a, func(l *link, silent context.Context) *failure {
 				return receive(ctx, silent, l, a, &s, func(response P) bool {
 					failures, judge.tooOld, last, limit, hasWarned, s.wasAdmitted = 0, 0, nil, nil, false, true
@@ -139,7 +139,7 @@ func receive[M any, P message[M]](ctx, silent context.Context, l *link, a attemp
 			break
 		}
 		watchdog.Stop()
-		l.responded(now())
+		l.responded(uptime())
 		// Not sooner: small messages of other partitions may precede the one that was too slow.
 		if time.Since(began) >= silenceMax {
 			s.silences = 0
