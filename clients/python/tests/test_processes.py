@@ -99,6 +99,80 @@ while writer.is_alive():
     assert proxy.requests.count(name.encode()) == 1
 
 
+BUSY = """
+def burst(calls=10):
+    def count():
+        for _ in range(calls):
+            client.increment(name)
+
+    threads = [threading.Thread(target=count) for _ in range(16)]
+    for thread in threads:
+        thread.start()
+    return threads
+
+def finish(threads):
+    for thread in threads:
+        thread.join()
+
+def has_stream(connections):
+    return any(one.shared and not one.shared.is_over for one in list(connections._all))
+
+evenkeel._connections._SHARING_ATTEMPTS = 1
+"""
+
+
+@pytest.mark.parametrize(("first", "fork"), [("", "os.fork"), ("", "fork_without_hooks"), (INIT_GEVENT, "os.fork")])
+def test_both_sides_of_a_fork_use_the_shared_stream(client, name, first, fork):
+    program = f"""
+def work():
+    finish(burst())
+    assert has_stream(client._gateways.connections)
+
+for _ in range(2):
+    work()
+    in_child(work, {fork})
+"""
+    assert run(BUSY + program, name, first) == "" and client.get(name).value == b"640"
+
+
+def test_forks_among_streamed_writes_lose_and_repeat_none(client, name):
+    program = """
+threads = burst(100)
+while any(thread.is_alive() for thread in threads):
+    in_child(lambda: client.put(name + "/child", "v"))
+    time.sleep(0.02)
+"""
+    assert run(BUSY + program, name) == "" and client.get(name).value == b"1600" and client.get(f"{name}/child")
+
+
+def test_a_child_refuses_grpcio_while_the_shared_stream_is_open(name):
+    program = "client.get(name); in_child(lambda: client.get(name), ctypes.PyDLL(None).fork)"
+    assert "--lazy-apps" in run(BUSY + program, name)
+
+
+@pytest.mark.parametrize("first", [GEVENT, EVENTLET])
+def test_green_threads_that_would_hang_get_no_shared_stream(client, name, first):
+    run(BUSY + "finish(burst()); assert not has_stream(client._gateways.connections)", name, first)
+    assert client.get(name).value == b"160"
+
+
+def test_loops_end_quietly_with_an_open_shared_stream(client, name):
+    program = """
+shared, sys.stderr = evenkeel.aio.Client(timeout=60), sys.stdout
+
+async def main():
+    await asyncio.gather(*(shared.increment(name) for _ in range(50)))
+    assert has_stream(shared._gateways.connections())
+
+for _ in range(3):
+    asyncio.run(main())
+asyncio.run(shared.close())
+__import__("gc").collect()
+in_child(lambda: client.increment(name))
+"""
+    assert run(BUSY + program, name) == "" and client.get(name).value == b"151"
+
+
 def test_processes_from_one_snapshot_cannot_both_lead(client, name):
     client.put(f"{name}/warm", "v")
     snapshot = copy.deepcopy(this_process().idle_ids)

@@ -4,10 +4,11 @@ import math
 import os
 import random
 import time
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from concurrent.futures import Future
 from dataclasses import dataclass
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from functools import partial
+from typing import Any, NamedTuple, TypeAlias, TypeVar, cast
 
 import grpc
 from google.protobuf.message import Message
@@ -16,11 +17,14 @@ from evenkeel import _tls_problem, errors
 from evenkeel._budget import Budget, too_late_at
 from evenkeel._settings import Settings
 from evenkeel._status import CLOSED, TOO_LATE, Status
+from evenkeel.v1.records_pb2 import GetRequest
 from evenkeel.v2.records_pb2 import ListResponse
+from evenkeel.v3.records_pb2 import WriteRequest
 
 T = TypeVar("T")
 Response = TypeVar("Response", bound=Message)
 
+# A larger request would hold up others on the shared stream.
 LARGE_BYTES = 64 << 10
 # A large request gets the time that it takes at this rate.
 BYTES_PER_SECOND_MIN = 512 << 10
@@ -41,11 +45,10 @@ _HEADERS = {
     "v1.Pools/Join": (("evenkeel-confirms-offers", "true"),),
     "v1.Pools/WatchPool": (("evenkeel-progress", "true"),),
 }
-
-
-def now() -> float:
-    """Monotonic seconds. On Linux they include the time that the machine was suspended, as a lease needs."""
-    return time.clock_gettime(time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic()
+# Monotonic seconds. On Linux they include the time that the machine was suspended, as a lease needs.
+now: Callable[[], float] = (
+    partial(time.clock_gettime, time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic
+)
 
 
 def backoff(failures: int) -> float:
@@ -84,7 +87,7 @@ class Route(NamedTuple):
     is_spare: bool = False
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, slots=True)
 class Attempt:
     """One request to one gateway. Its result is the encoded response, or a `Status`."""
 
@@ -97,6 +100,8 @@ class Attempt:
     is_spare: bool = False
     # Whether it ends early if its gateway turns out to be silent.
     is_watched: bool = False
+    # Its form on the shared stream, if it may go there. The result is then `None` if it needs a single call after all.
+    streamed: GetRequest | WriteRequest | None = None
 
     @property
     def route(self) -> Route:
@@ -166,12 +171,13 @@ class Calls:
         timeout: float | None = None,
         *,
         doubt: Doubt | None = None,
-        counts: bool = False,
+        streamed: GetRequest | WriteRequest | None = None,
     ) -> Steps[Response]:
-        """A write has a `doubt`. A get or a write `counts` against the budget."""
+        """A write has a `doubt`. A call that has a `streamed` form counts against the budget, as pages do."""
         timeout = self.timeout if timeout is None else min(timeout, self.timeout)
         attempt_timeout = min(self._attempt_timeout, timeout / 2)
-        result, _ = yield from self._retry(method, request.SerializeToString(), timeout, attempt_timeout, doubt, counts)
+        encoded = request.SerializeToString()
+        result, _ = yield from self._retry(method, encoded, timeout, attempt_timeout, doubt, streamed)
         return response.FromString(result)
 
     def page(self, method: str, request: Message, pace: str) -> Steps[ListResponse]:
@@ -205,7 +211,7 @@ class Calls:
         timeout: float,
         attempt_timeout: float,
         doubt: Doubt | None,
-        counts: bool = False,
+        streamed: GetRequest | WriteRequest | None = None,
         pace: str = "",
     ) -> Steps[tuple[bytes, float]]:
         deadline = now() + timeout
@@ -216,7 +222,7 @@ class Calls:
         writes, doubt = doubt is not None, doubt or Doubt()
         tls_problems: dict[int, str] = {}
         while True:
-            budget, result = self.budget if counts or pace else None, None
+            budget, result = self.budget if streamed or pace else None, None
             try:
                 if budget and (turn := budget.enter(doubt, len(encoded), now())):
                     if not (yield from _await_turn(budget, turn, deadline)):
@@ -228,7 +234,9 @@ class Calls:
                 wait = max(min(max(first_wait, silence), deadline - sent), 0.001)
                 attempt = self.attempt(gateway, method, encoded, wait)
                 attempt.is_watched = not silence and not attempt.is_long_poll
-                attempt.metadata += _pace_header(pace, silence)
+                attempt.streamed = streamed if len(encoded) <= LARGE_BYTES else None
+                if pace:
+                    attempt.metadata += (("evenkeel-pace", "start" if silence and pace == "continue" else pace),)
                 if self._needs_spare and method in _RENEWALS:
                     # A new connection may be refused, so every other round of the gateways uses the usual ones.
                     attempt.is_spare = failures // len(self._order) % 2 == 0
@@ -288,7 +296,10 @@ class Calls:
         if len(self._in_flight) >= _BUSY_ATTEMPTS:
             self._needs_spare = True
         try:
-            result: bytes | Status = yield attempt
+            result: bytes | Status | None = yield attempt
+            if result is None:
+                attempt.streamed, attempt.timeout = None, attempt.timeout and max(sent + attempt.timeout - now(), 0.001)
+                return cast("bytes | Status", (yield attempt))
         except GeneratorExit:
             # A caller whose own timeout is shorter than the attempt's would stay with a silent gateway for ever.
             if self._responded_at < sent:
@@ -342,10 +353,6 @@ def _await_turn(budget: Budget, turn: Future[None], deadline: float) -> Steps[bo
         yield Turn(turn, min(until, budget.lifted_at) - now())
         budget.wake(now())
     return now() < until
-
-
-def _pace_header(pace: str, silence: float) -> tuple[tuple[str, str], ...]:
-    return (("evenkeel-pace", "start" if silence and pace == "continue" else pace),) if pace else ()
 
 
 def _given_up(last: Status, doubt: Doubt, what: str) -> errors.EvenkeelError:

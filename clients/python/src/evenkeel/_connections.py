@@ -8,13 +8,14 @@ import random
 import threading
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterator
 from typing import Any, Generic, TypeVar
 
 from evenkeel._calls import BYTES_PER_SECOND_MIN, LARGE_BYTES, RECONNECTS, Attempt, Calls, Route, now
 from evenkeel._process import this_process
 from evenkeel._settings import Settings
-from evenkeel._status import SILENT, Code, Status
+from evenkeel._shared_stream import Outcome, SharedStream
+from evenkeel._status import SILENT, UNSENT, Code, Status
 
 _CHECK = "/grpc.health.v1.Health/Check"
 _CHECK_SECONDS = 2
@@ -26,6 +27,9 @@ _SILENCE_SECONDS = 0.4
 _SEARCH_INTERVAL_SECONDS = 1
 # A response is overdue once it has taken this much longer than the last one.
 _OVERDUE_SECONDS = 0.2
+# With so many gets and writes in flight, a client opens the shared stream.
+_SHARING_ATTEMPTS = 8
+_TICK_SECONDS = 0.02
 # A name may have several addresses, of which the first leads to the same gateway again.
 _SHUFFLE = ("grpc.service_config", '{"loadBalancingConfig": [{"pick_first": {"shuffleAddressList": true}}]}')
 
@@ -49,6 +53,8 @@ class Connection(ABC):
         # When the gateway was last known to be there. It only grows.
         self.heard_at = self.searched_at = -math.inf
         self.overdue_after = _OVERDUE_SECONDS + 0.1
+        # The latest one. An earlier one, with other credentials, ends once it is idle.
+        self.shared: SharedStream | None = None
         self.watching, self.searching = threading.Lock(), threading.Lock()
 
     @abstractmethod
@@ -63,10 +69,19 @@ class Connection(ABC):
         sent = now()
         if attempt.is_watched:
             self.watched[attempt] = sent
-        if len(attempt.request) > LARGE_BYTES:
-            # On a slow link, a check would queue behind it.
-            self.hear(sent + len(attempt.request) / BYTES_PER_SECOND_MIN)
+        self._postpone_probe(attempt.request)
         return sent
+
+    def messages(self, stream: SharedStream) -> Iterator[bytes]:
+        """What is waiting to be sent."""
+        while message := stream.take(now()):
+            self._postpone_probe(message)
+            yield message
+
+    def _postpone_probe(self, request: bytes) -> None:
+        """On a slow link, a check would queue behind a large request."""
+        if len(request) > LARGE_BYTES:
+            self.hear(now() + len(request) / BYTES_PER_SECOND_MIN)
 
     def hear(self, at: float) -> None:
         self.heard_at = max(self.heard_at, at)
@@ -98,11 +113,29 @@ class Connections(ABC, Generic[C]):
         self._all: weakref.WeakSet[C] = weakref.WeakSet()
 
     @abstractmethod
-    def _start(self, work: Coroutine[None, None, None]) -> None:
+    def _start(self, work: Coroutine[None, None, None]) -> object:
         """Runs it in the background."""
 
     @abstractmethod
     async def _sleep(self, seconds: float) -> None: ...
+
+    @abstractmethod
+    def _open_shared(self, connection: C, attempt: Attempt) -> SharedStream | None:
+        """Starts its sender, its receiver and `_tick`. Returns `None` if this process cannot run them."""
+
+    def shared(self, connection: C, attempt: Attempt) -> SharedStream | None:
+        """The stream for an attempt, or `None` for a single call."""
+        if not attempt.streamed:
+            return None
+        stream = connection.shared
+        if stream and not stream.is_over and stream.metadata == attempt.metadata:
+            return stream
+        if len(self._calls.budget.in_flight) < _SHARING_ATTEMPTS or (stream and now() < stream.reopen_at):
+            return None
+        with self.process.entry:
+            if connection.shared is stream and not connection.is_closed:
+                connection.shared = self._open_shared(connection, attempt)
+        return None if connection.shared is stream else self.shared(connection, attempt)
 
     def to(self, route: Route) -> C:
         """A new connection does no I/O until it is used."""
@@ -135,6 +168,12 @@ class Connections(ABC, Generic[C]):
             self.search(connection)
         return result
 
+    def ended_shared(self, connection: C, outcome: Outcome, sent: float) -> Outcome:
+        if outcome is None or outcome is UNSENT:
+            # A single call would wait for the silent gateway once more.
+            return UNSENT if connection.is_silent else outcome
+        return self.ended(connection, outcome, sent)
+
     def watch(self, connection: C) -> None:
         """Probes the connection whenever a watched attempt is overdue, until there are none."""
         if connection.watched and not connection.watching.locked():
@@ -151,6 +190,17 @@ class Connections(ABC, Generic[C]):
             connection = self._kind(self._calls.settings, route, *options)
             self._all.add(connection)
             return connection
+
+    async def _tick(self, connection: C, stream: SharedStream, call: Any) -> None:
+        try:
+            while not stream.is_over:
+                # If the process stalls, the responses that have arrived meanwhile get a tick's time to be read.
+                earlier = now()
+                await self._sleep(_TICK_SECONDS)
+                stream.tick(earlier)
+                self.watch(connection)
+        finally:
+            call.cancel()
 
     async def _watch(self, connection: C) -> None:
         while not connection.is_closed and connection.watched and connection.watching.acquire(blocking=False):

@@ -2,7 +2,7 @@
 
 import threading
 import time
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterator
 from concurrent import futures
 from contextlib import closing, suppress
 from typing import Any, Generic, cast
@@ -10,10 +10,12 @@ from typing import Any, Generic, cast
 import grpc
 from typing_extensions import Self
 
-from evenkeel._calls import Attempt, Calls, Probe, Route, Steps, T, Turn
+from evenkeel import errors
+from evenkeel._calls import Attempt, Calls, Probe, Route, Steps, T, Turn, now
 from evenkeel._connections import Connection, Connections
 from evenkeel._process import Holdings, Home, close_channel, is_uwsgi_master, need_threads, spawn, this_process
 from evenkeel._settings import Settings
+from evenkeel._shared_stream import Outcome, SharedStream, opening
 from evenkeel._status import CLOSED, DISCONNECTED, Status
 from evenkeel._streams import ENDED, Feed
 from evenkeel._tls_problem import accepts_only_tls
@@ -47,11 +49,22 @@ class _Connection(Connection):
         finally:
             del self.uses[attempt]
 
-    def stream(self, attempt: Attempt) -> Any:
+    def share(self, stream: SharedStream, attempt: Attempt, sent: float) -> Outcome:
+        outcome: futures.Future[Outcome] = futures.Future()
+        with self._entry:
+            self.uses[attempt] = True
+        tag = stream.add(attempt, outcome, sent)
+        try:
+            return outcome.result()
+        finally:
+            stream.abandon(tag)
+            del self.uses[attempt]
+
+    def stream(self, attempt: Attempt, messages: Iterator[bytes] | None = None) -> Any:
         """A thread of grpcio waits for its responses until it ends, even while nobody reads them."""
         with self._entry:
-            start = self.channel.unary_stream(attempt.path)
-            call = start(attempt.request, timeout=attempt.timeout, metadata=attempt.metadata)
+            start = (self.channel.stream_stream if messages else self.channel.unary_stream)(attempt.path)
+            call = start(messages or attempt.request, timeout=attempt.timeout, metadata=attempt.metadata)
             self.uses[attempt], self._has_streamed = False, True
             if not call.add_callback(lambda: self.uses.pop(attempt)):
                 del self.uses[attempt]
@@ -85,6 +98,37 @@ class _Connections(Connections[_Connection]):
 
     async def _sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251  # it has a thread of its own
+
+    def _open_shared(self, connection: _Connection, attempt: Attempt) -> SharedStream | None:
+        woken = threading.Event()
+        stream = SharedStream(attempt.metadata, woken.set, now())
+
+        def messages() -> Iterator[bytes]:
+            while not stream.is_over:
+                woken.wait()
+                woken.clear()
+                yield from connection.messages(stream)
+
+        def receive() -> None:
+            try:
+                with suppress(grpc.RpcError, ValueError):
+                    stream.opened(bool(call.initial_metadata()), now())
+                    for message in call:
+                        stream.received(message, now())
+            finally:
+                stream.end(now())
+
+        if is_uwsgi_master():
+            return None
+        try:
+            need_threads("stream")
+            call = connection.stream(opening(attempt), messages())
+            spawn("connection", _finish, self._tick(connection, stream, call))
+            spawn("connection", receive)
+        except (errors.EvenkeelError, RuntimeError, ValueError):
+            # Threads would hang, or the interpreter is exiting, or the channel is closed.
+            stream.end(now())
+        return stream
 
 
 class Gateways:
@@ -125,7 +169,7 @@ class Gateways:
                 else:
                     time.sleep(step)
 
-    def send(self, attempt: Attempt) -> bytes | Status:
+    def send(self, attempt: Attempt) -> Outcome:
         connections = self.connections
         connection = connections.to(attempt.route)
         # Only now, since `close` may have come before there was a connection to close.
@@ -133,6 +177,8 @@ class Gateways:
             return CLOSED
         sent = connection.begin(attempt)
         try:
+            if stream := connections.shared(connection, attempt):
+                return connections.ended_shared(connection, connection.share(stream, attempt, sent), sent)
             connections.watch(connection)
             return connections.ended(connection, connection.call(attempt), None if attempt.is_long_poll else sent)
         finally:

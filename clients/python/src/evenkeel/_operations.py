@@ -37,6 +37,7 @@ from evenkeel.v1 import records_pb2 as v1
 from evenkeel.v2 import records_pb2 as v2
 from evenkeel.v3 import records_pb2 as v3
 
+_WRITE_NO_RECORD = (Delete, Check, Touch, Get)
 _LOCK_ENDED = "the lock has expired or passed on; nothing was written"
 # A gateway names an operation only at the start of a message. What follows may quote keys.
 _OPERATION = re.compile(r"^((?:precondition of )?operation |operations\[)([1-9][0-9]*)")
@@ -112,7 +113,8 @@ class Batch:
             single = pools_pb2.FencedWrite(fence=self._fence, operations=plain, request_id=self._id)
         else:
             method = "v1.Records/Batch"
-        return self._calls.call(method, single, v3.WriteResponse, timeout, doubt=doubt, counts=not self._is_upkeep)
+        streamed = None if self._is_upkeep else request
+        return self._calls.call(method, single, v3.WriteResponse, timeout, doubt=doubt, streamed=streamed)
 
     def _results(self, done: v3.WriteResponse) -> list[Written]:
         revision = Revision._of(done.revision) if done.HasField("revision") else None
@@ -122,7 +124,7 @@ class Batch:
                 done.position,
                 result.version,
                 result.existed,
-                None if isinstance(operation, Delete | Check | Touch | Get) else revision,
+                None if isinstance(operation, _WRITE_NO_RECORD) else revision,
                 result.value if result.HasField("value") else None,
                 done.token or None,
                 Record._of(result.record) if result.HasField("record") else None,
@@ -142,7 +144,7 @@ class Guard:
 
     def protect(self, operation: Operation) -> Operation:
         """No write through a lock takes away its TTL."""
-        if to_bytes(operation.key) != self.key or isinstance(operation, Delete | Check | Touch | Get):
+        if to_bytes(operation.key) != self.key or isinstance(operation, _WRITE_NO_RECORD):
             return operation
         if isinstance(operation, Increment | SetTtl) or (isinstance(operation, Put) and operation.ttl is not None):
             raise errors.Refused(f"{self.key!r} is the lock itself; put only a value, without a TTL", "KEY_LOCKED")
@@ -172,7 +174,7 @@ class Operations:
         self.leases: tuple[Callable[[], bool], ...] = ()
 
     def check_held(self) -> None:
-        if not all(is_held() for is_held in self.leases):
+        if self.leases and not all(is_held() for is_held in self.leases):
             raise errors.Fenced(_LOCK_ENDED, "FENCED")
 
     def guarded(self, guard: Guard) -> "Operations":
@@ -204,7 +206,7 @@ class Operations:
     def get(self, key: Data, stale: bool, timeout: float | None = None) -> Steps[Record | None]:
         request = v1.GetRequest(key=to_bytes(key), consistency=_consistency(stale))
         found = yield from self._read(
-            lambda: self.calls.call("v2.Records/Get", request, v2.GetResponse, timeout, counts=True),
+            lambda: self.calls.call("v2.Records/Get", request, v2.GetResponse, timeout, streamed=request),
             lambda found: {found.partition_id},
         )
         return Record._of(found.record) if found.HasField("record") else None

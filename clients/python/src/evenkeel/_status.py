@@ -10,6 +10,7 @@ from google.protobuf.message import DecodeError
 from google.rpc import error_details_pb2, status_pb2  # type: ignore[import-untyped]
 
 from evenkeel import errors
+from evenkeel.v1.records_pb2 import WriteError
 
 Code = grpc.StatusCode
 
@@ -28,6 +29,7 @@ _BY_CODE: dict[Code, type[errors.Refused]] = {
     Code.NOT_FOUND: errors.NotFound,
     Code.RESOURCE_EXHAUSTED: errors.Overloaded,
 }
+_CODES = {code.value[0]: code for code in Code}
 _TRANSIENT = {Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.ABORTED, Code.CANCELLED}
 # grpcio tells a connection that never opened from one that broke only by its message.
 _NOT_CONNECTED = ("failed to connect to all addresses", "DNS resolution failed", "errors resolving")
@@ -51,6 +53,11 @@ class Status:
         if not status.reason:
             status.reason = status._reason_of_older_gateway()
         return status
+
+    @classmethod
+    def of_streamed(cls, error: WriteError) -> "Status":
+        retry_after = error.retry_after_ms / 1000 if error.HasField("retry_after_ms") else None
+        return cls(_CODES.get(error.code, Code.UNKNOWN), error.message, error.reason, dict(error.metadata), retry_after)
 
     def _reason_of_older_gateway(self) -> str:
         """Gateways before release 0.5.0 sent these two without details. grpcio also reads HTTP's 404 as the first."""
@@ -92,7 +99,7 @@ class Status:
         """Whether the attempt certainly wrote nothing."""
         if self.reason:
             return self.reason not in ("OUTCOME_UNKNOWN", "BROKER_MISBEHAVED")
-        return self.code == Code.UNAVAILABLE and self.message.startswith(_NOT_CONNECTED)
+        return self is UNSENT or (self.code == Code.UNAVAILABLE and self.message.startswith(_NOT_CONNECTED))
 
     def refusal(self) -> errors.Refused:
         kind = _BY_REASON.get(self.reason) or _BY_CODE.get(self.code, errors.Refused)
@@ -102,5 +109,6 @@ class Status:
 # The client was closed, and the attempt was not made.
 CLOSED = Status(Code.CANCELLED, "the client is closed")
 DISCONNECTED = Status(Code.UNAVAILABLE, "the connection was closed")
+UNSENT = Status(Code.DEADLINE_EXCEEDED, "the gateway did not take the request in time")
 TOO_LATE = Status(Code.RESOURCE_EXHAUSTED, "too many calls are in flight; send fewer at once", "TOO_MANY_IN_FLIGHT")
 SILENT = Status(Code.DEADLINE_EXCEEDED, "the gateway is silent")

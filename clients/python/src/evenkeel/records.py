@@ -3,6 +3,7 @@
 import uuid
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import lru_cache
 
 from evenkeel.v1 import records_pb2 as pb
 from evenkeel.v2 import records_pb2 as v2
@@ -16,6 +17,11 @@ def to_bytes(data: Data) -> bytes:
     return data.encode() if isinstance(data, str) else data
 
 
+@lru_cache
+def _cluster(high: int, low: int) -> uuid.UUID:
+    return uuid.UUID(int=high << 64 | low)
+
+
 @dataclass(frozen=True)
 class Revision:
     """Names one write of a record. Unlike a version, it never repeats for a key."""
@@ -25,7 +31,7 @@ class Revision:
 
     @classmethod
     def _of(cls, message: pb.Revision) -> "Revision":
-        return cls(uuid.UUID(int=message.cluster_high << 64 | message.cluster_low), message.position)
+        return cls(_cluster(message.cluster_high, message.cluster_low), message.position)
 
     def _message(self) -> pb.Revision:
         high, low = divmod(self.cluster.int, 1 << 64)

@@ -2,7 +2,7 @@
 
 import asyncio
 import threading
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import closing, suppress
 from typing import Any, Generic, cast
 
@@ -13,10 +13,26 @@ from evenkeel import _gateways, errors
 from evenkeel._calls import Attempt, Calls, Probe, Steps, T, Turn, now
 from evenkeel._connections import Connection, Connections
 from evenkeel._process import Home, this_process
+from evenkeel._shared_stream import Outcome, SharedStream, opening
 from evenkeel._status import CLOSED, DISCONNECTED, Status
 from evenkeel._streams import ENDED, Feed
 from evenkeel._tls_problem import accepts_only_tls
 from evenkeel.aio._handles import Handle, in_thread
+
+# grpcio needs about so many turns of the loop to hand over a message that has arrived.
+_TURNS_PER_READ = 5
+_YIELD_SECONDS_MAX = 0.002
+
+
+async def _let_callers_return(stream: SharedStream) -> None:
+    """Lets the responses that have arrived reach their callers, whose next requests can then share a message.
+
+    Otherwise each message that is read causes one to be written, and they shrink to a single request.
+    """
+    until = now() + _YIELD_SECONDS_MAX
+    while stream.is_filling() and now() < until:
+        for _ in range(_TURNS_PER_READ):
+            await asyncio.sleep(0)
 
 
 def _receive(response: Awaitable[object]) -> asyncio.Task[bytes | Status]:
@@ -39,8 +55,8 @@ class _Connection(Connection):
     # A call was cancelled here. A caller with a short timeout of its own never sees a failure.
     was_abandoned = False
 
-    def start(self, method: Callable[[str], Any], attempt: Attempt) -> Any:
-        call = method(attempt.path)(attempt.request, timeout=attempt.timeout, metadata=attempt.metadata)
+    def start(self, method: Callable[[str], Any], attempt: Attempt, messages: object = None) -> Any:
+        call = method(attempt.path)(messages or attempt.request, timeout=attempt.timeout, metadata=attempt.metadata)
         this_process().aio_objects.update((call, self.channel))
         self.uses[call] = False
         call.add_done_callback(self.uses.pop)
@@ -80,12 +96,37 @@ class _Connections(Connections[_Connection]):
         if tasks:
             await asyncio.wait(tasks)
 
-    def _start(self, work: Coroutine[None, None, None]) -> None:
+    def _start(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         self._tasks.add(task := asyncio.create_task(work))
         task.add_done_callback(self._tasks.discard)
+        return task
 
     async def _sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
+
+    def _open_shared(self, connection: _Connection, attempt: Attempt) -> SharedStream:
+        woken = asyncio.Event()
+        stream = SharedStream(attempt.metadata, woken.set, now())
+
+        async def messages() -> AsyncIterator[bytes]:
+            while not stream.is_over:
+                await woken.wait()
+                await _let_callers_return(stream)
+                woken.clear()
+                for message in connection.messages(stream):
+                    yield message
+
+        async def receive() -> None:
+            with suppress(grpc.RpcError):
+                stream.opened(bool(await call.initial_metadata()), now())
+                async for message in call:
+                    stream.received(message, now())
+
+        call = connection.start(connection.channel.stream_stream, opening(attempt), messages())
+        for work in (receive(), self._tick(connection, stream, call)):
+            # A task that is cancelled before its first step runs no `finally`.
+            self._start(work).add_done_callback(lambda _: stream.end(now()))
+        return stream
 
 
 class Gateways:
@@ -137,7 +178,7 @@ class Gateways:
                 else:
                     await asyncio.sleep(step)
 
-    async def _send(self, attempt: Attempt) -> bytes | Status:
+    async def _send(self, attempt: Attempt) -> Outcome:
         if self._closed:
             return CLOSED
         if not (connections := self.connections()):
@@ -147,15 +188,23 @@ class Gateways:
             connection.was_abandoned = False
             connections.search(connection)
         sent = connection.begin(attempt)
-        overdue = connections.loop.call_later(connection.overdue_after, connections.watch, connection)
         try:
-            return connections.ended(connection, await connection.send(attempt), sent)
+            if stream := connections.shared(connection, attempt):
+                tag = stream.add(attempt, outcome := connections.loop.create_future(), sent)
+                try:
+                    return connections.ended_shared(connection, await outcome, sent)
+                finally:
+                    stream.abandon(tag)
+            overdue = connections.loop.call_later(connection.overdue_after, connections.watch, connection)
+            try:
+                return connections.ended(connection, await connection.send(attempt), sent)
+            finally:
+                overdue.cancel()
         except asyncio.CancelledError:
             # The loop may be ending, and would not wait for a new task. So the next call starts the search.
             connection.was_abandoned = True
             raise
         finally:
-            overdue.cancel()
             connection.watched.pop(attempt, None)
 
 

@@ -1,0 +1,258 @@
+"""Both clients on the shared stream: with the cluster, and with a fake gateway for what a real one does not do."""
+
+import asyncio
+import dataclasses
+import inspect
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import grpc
+import pytest
+from google.protobuf.any_pb2 import Any
+from google.rpc import error_details_pb2, status_pb2
+
+import evenkeel
+from evenkeel import _connections, aio
+from evenkeel.v3 import records_pb2 as v3
+
+pytestmark = pytest.mark.parametrize("package", [evenkeel, aio])
+WRITTEN = v3.WriteResponse(results=[{"version": 1}])
+
+
+class Fake(grpc.GenericRpcHandler):
+    """`serve` handles the stream, and `call` every other method."""
+
+    def __init__(self):
+        self.calls, self.streams, self.streamed = [], [], []
+        self.server = grpc.server(ThreadPoolExecutor(80), [self])
+        self.address = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
+        self.server.start()
+
+    def service(self, details):
+        if details.method == "/evenkeel.v3.Requests/Stream":
+            self.streams.append(dict(details.invocation_metadata))
+            return grpc.stream_stream_rpc_method_handler(self.serve, v3.StreamedRequests.FromString)
+        if "Health" in details.method:
+            return None
+        self.calls.append(details.method)
+        return grpc.unary_unary_rpc_method_handler(self.call)
+
+    def call(self, _, context):
+        return WRITTEN.SerializeToString()
+
+    def serve(self, messages, context):
+        context.send_initial_metadata([("date", "today")])
+        for message in messages:
+            self.streamed += message.requests
+            yield from self.respond(message.requests, context)
+
+    def respond(self, requests, _):
+        responses = [{"tag": request.tag, "written": WRITTEN} for request in requests]
+        yield v3.StreamedResponses(responses=responses).SerializeToString()
+
+
+def refuse(context, code, reason):
+    detail = Any()
+    detail.Pack(error_details_pb2.ErrorInfo(domain="evenkeel", reason=reason))
+    status = status_pb2.Status(code=code.value[0], details=[detail])
+    context.set_trailing_metadata([("grpc-status-details-bin", status.SerializeToString())])
+    context.abort(code, reason)
+
+
+@pytest.fixture
+def fake():
+    fake = Fake()
+    yield fake
+    fake.server.stop(0).wait()
+
+
+@pytest.fixture
+def always_busy(monkeypatch):
+    monkeypatch.setattr(_connections, "_SHARING_ATTEMPTS", 1)
+
+
+@pytest.fixture
+def run(package):
+    """Runs `work(call)`, where `call` makes a call of a new client, and returns its result or its error."""
+
+    def run(work, *gateways, **options):
+        async def call(method, *arguments, **keywords):
+            try:
+                result = await asyncio.to_thread(getattr(client, method), *arguments, **keywords)
+                return await result if inspect.isawaitable(result) else result
+            except evenkeel.EvenkeelError as error:
+                return error
+
+        async def main():
+            asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(64))
+            try:
+                return await asyncio.wait_for(work(call), 100)
+            finally:
+                await call("close")
+
+        client = package.Client(*gateways, **{"timeout": 60, "attempt_timeout": 20, **options})
+        return asyncio.run(main())
+
+    return run
+
+
+def put(call):
+    return call("put", "key", "value")
+
+
+def puts(call, count=16):
+    return asyncio.gather(*(put(call) for _ in range(count)))
+
+
+@pytest.mark.parametrize(("callers", "streams"), [(7, 0), (8, 1)])
+def test_eight_calls_open_a_stream_that_closes_when_idle(run, fake, until, callers, streams):
+    arrived, ended, serve = threading.Barrier(7), threading.Event(), fake.serve
+
+    def slow_call(*_):
+        arrived.wait(60)
+        time.sleep(1)
+        return WRITTEN.SerializeToString()
+
+    async def work(call):
+        assert {written.version for written in await puts(call, callers)} == {1}
+        await asyncio.to_thread(until, lambda: ended.is_set() or not streams)
+
+    fake.call = slow_call
+    fake.serve = lambda messages, context: context.add_callback(ended.set) and serve(messages, context)
+    run(work, fake.address)
+    assert [headers["evenkeel-optional-stream"] for headers in fake.streams] == ["true"] * streams
+    assert (len(fake.calls), len(fake.streamed)) == (7, streams)
+
+
+@pytest.mark.usefixtures("always_busy")
+class TestAlwaysBusy:
+    def test_an_older_gateway_gets_single_calls(self, run, fake):
+        async def work(call):
+            return [written.version for _ in range(2) for written in await puts(call)]
+
+        fake.serve = lambda _, context: context.abort(grpc.StatusCode.UNIMPLEMENTED, "")
+        assert run(work, fake.address) == [1] * 32
+        assert fake.calls == ["/evenkeel.v1.Records/Batch"] * 32 and len(fake.streams) == 1
+
+    def test_a_refused_stream_leaves_no_write_in_doubt(self, run, fake):
+        fake.serve = fake.call = lambda _, context: refuse(context, grpc.StatusCode.UNAUTHENTICATED, "UNKNOWN_TOKEN")
+        assert {type(error) for error in run(puts, fake.address)} == {evenkeel.Unauthenticated}
+
+    def test_a_closed_port_leaves_no_write_in_doubt(self, run, fake):
+        fake.server.stop(0).wait()
+        assert {type(error) for error in run(puts, fake.address, timeout=2)} == {evenkeel.Unavailable}
+
+    def test_a_sent_write_is_in_doubt_whatever_ends_the_stream(self, run, fake):
+        fake.respond = fake.call = lambda _, context: refuse(context, grpc.StatusCode.UNAVAILABLE, "STOPPING")
+        assert isinstance(run(put, fake.address, timeout=3), evenkeel.OutcomeUnknown) and len(fake.streamed) == 1
+
+    @pytest.mark.parametrize("accepts", [True, False])
+    def test_a_stuck_stream_gives_way_to_calls(self, run, fake, accepts):
+        fake.respond = lambda *_: ()
+        if not accepts:
+            fake.serve = lambda messages, _: (b"" for _ in messages)
+        assert run(put, fake.address, attempt_timeout=2).version == 1
+        assert (len(fake.streamed), len(fake.calls)) == (accepts, 1)
+
+    def test_closing_ends_a_sent_write_as_unknown(self, run, fake, until):
+        async def work(call):
+            pending = asyncio.ensure_future(put(call))
+            await asyncio.to_thread(until, lambda: fake.streamed)
+            await call("close")
+            return await pending
+
+        fake.respond = lambda *_: ()
+        assert isinstance(run(work, fake.address), evenkeel.OutcomeUnknown)
+
+    def test_a_new_token_gets_a_new_stream(self, run, fake, tmp_path):
+        async def work(call):
+            await put(call)
+            file.write_text("second")
+            while fake.streams[-1]["authorization"] != "Bearer second":
+                await put(call)
+
+        (file := tmp_path / "token").write_text("first")
+        run(work, fake.address, token_file=file)
+        assert len(fake.streams) == 2 and not fake.calls
+
+    def test_a_large_write_is_a_single_call(self, run, fake):
+        async def work(call):
+            for size in (65_000, 66_000):
+                await call("put", "key", "v" * size)
+
+        run(work, fake.address)
+        assert (len(fake.streamed), len(fake.calls)) == (1, 1)
+
+    def test_a_call_leaves_a_silent_gateway(self, run, proxy, name):
+        async def work(call):
+            assert await call("increment", name) == 1
+            proxy.silence()
+            return await asyncio.wait_for(call("increment", name), 15)
+
+        assert run(work, proxy.address) == 2
+
+    def test_increments_apply_once_across_a_cut(self, run, proxy, name):
+        async def count(call):
+            sums = [await call("increment", name) for _ in range(10)]
+            if 100 in sums:
+                proxy.cut()
+                proxy.restore()
+            return sums + [await call("increment", name) for _ in range(10)]
+
+        async def work(call):
+            return sorted(one for sums in await asyncio.gather(*(count(call) for _ in range(32))) for one in sums)
+
+        assert run(work, proxy.address) == list(range(1, 641))
+
+
+def comparable(result, name):
+    """Leaves out what differs between two keys with the same history."""
+    if isinstance(result, list):
+        return [comparable(one, name) for one in result]
+    if isinstance(result, Exception):
+        return type(result), result.reason, sorted(result.metadata), str(result).replace(name, "").split("revision")[0]
+    if not dataclasses.is_dataclass(result):
+        return result
+    varying = ("key", "partition", "position", "revision", "token", "expires_in")
+    return {field: bool(value) if field in varying else comparable(value, name) for field, value in vars(result).items()}
+
+
+@pytest.mark.parametrize("is_fenced", [False, True])
+def test_results_and_errors_are_those_of_single_calls(run, client, name, monkeypatch, is_fenced):
+    def outcomes(key, sharing_attempts, fence):
+        large = key + "/large"
+        client.put(large, "v" * 70_000)
+        script = [
+            ("get", key),
+            ("delete", key),
+            ("touch", key),
+            ("put", key, "1"),
+            ("batch", [evenkeel.Put(key, "1", evenkeel.ABSENT)]),
+            ("increment", key),
+            ("set_ttl", key, 600),
+            ("set_ttl", key, 0),
+            ("update", key, "text"),
+            ("increment", key),
+            ("get", key),
+            ("batch", [evenkeel.Get(key), evenkeel.Put(key, "v", ttl=600), evenkeel.Check(key)]),
+            ("batch", [evenkeel.Put(key, "v"), evenkeel.Delete(key)]),
+            ("batch", []),
+            ("get", ""),
+            ("put", "", "v"),
+            ("put", "k" * 10_000, "v"),
+            ("get", large),
+            ("batch", [evenkeel.Get(large)]),
+        ]
+
+        async def work(call):
+            return [await call(*words) for words in script] + [await call("get", key + "/none", stale=True)]
+
+        monkeypatch.setattr(_connections, "_SHARING_ATTEMPTS", sharing_attempts)
+        return comparable(run(work, fence=fence), key)
+
+    finished, finish = [], evenkeel._shared_stream._outcome
+    monkeypatch.setattr(evenkeel._shared_stream, "_outcome", lambda one: finished.append(one.tag) or finish(one))
+    with client.lock(name, timeout=300) as lock:
+        fence = f"{name}/0/{lock.token}" if is_fenced else ""
+        assert outcomes(f"{name}/a", 1, fence) == outcomes(f"{name}/b", 100, fence) and len(finished) == 20
