@@ -5,7 +5,7 @@
 //! whose peer does not read: otherwise a peer that vanished would keep its slot for the
 //! quarter of an hour that TCP keeps trying.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
@@ -16,11 +16,11 @@ use std::time::Duration;
 use evenkeel_transport::{AcceptError, Acceptor, Link, UNSENT_BYTES_MAX, WriteCoalescer};
 use futures::future::ready;
 use futures::{FutureExt, Stream, StreamExt};
-use parking_lot::Mutex;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::AbortHandle;
 use tokio::time::Sleep;
 use tonic::transport::server::Connected;
 
@@ -32,8 +32,6 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 const HTTP2_PREFACE_BYTES: usize = 24;
 /// How long a client may take to begin speaking HTTP/2.
 const HTTP2_PREFACE_WAIT_MAX: Duration = Duration::from_secs(10);
-/// A single source gets three quarters of the slots, the next one three quarters of the rest.
-const SHARE: usize = 3;
 /// Most TLS handshakes in flight at once; further connections wait in the backlog. This matches the number of
 /// connections that a broker accepts: if it were low, a client could keep everybody out by opening that many
 /// connections and saying nothing. A handshake takes 64 KiB at most.
@@ -91,39 +89,16 @@ pub async fn listen(host: &str, port: u16) -> io::Result<TcpListener> {
 pub struct Connections {
     listener: TcpListener,
     permits: Arc<Semaphore>,
-    is_shared: bool,
-    held: Held,
-}
-
-/// How many slots each source holds.
-type Held = Arc<Mutex<HashMap<IpAddr, usize>>>;
-
-/// One connection slot. Freed on drop.
-#[derive(Debug)]
-struct Slot {
-    _permit: OwnedSemaphorePermit,
-    source: IpAddr,
-    held: Held,
-}
-
-impl Drop for Slot {
-    fn drop(&mut self) {
-        let mut held = self.held.lock();
-        if let Some(slots) = held.get_mut(&self.source) {
-            *slots -= 1;
-            if *slots == 0 {
-                held.remove(&self.source);
-            }
-        }
-    }
+    /// For a [shared](Self::shared) listener: the tasks that serve each source's connections, oldest first.
+    tasks: Option<HashMap<IpAddr, VecDeque<AbortHandle>>>,
 }
 
 /// A client that has connected and has not been asked for anything yet.
 #[derive(Debug)]
 pub struct Socket {
     stream: TcpStream,
-    source: SocketAddr,
-    slot: Slot,
+    pub(super) source: SocketAddr,
+    slot: OwnedSemaphorePermit,
 }
 
 impl Socket {
@@ -141,14 +116,27 @@ impl Connections {
     #[must_use]
     pub fn new(listener: TcpListener, connections_max: usize) -> Self {
         let permits = Arc::new(Semaphore::new(connections_max.min(Semaphore::MAX_PERMITS)));
-        Self { listener, permits, is_shared: false, held: Held::default() }
+        Self { listener, permits, tasks: None }
     }
 
-    /// Immediately closes what a source opens beyond three times the free slots. A client that opens
-    /// as many connections as it can then does not keep out others, such as probes.
-    #[must_use]
-    pub fn shared(self) -> Self {
-        Self { is_shared: true, ..self }
+    /// Never keeps a client waiting. The last slot is freed again by closing the oldest connection of the source that has
+    /// the most. So a program that opens as many as it can keeps out no probe or operator, even from its own machine.
+    pub(super) fn shared(self) -> Self {
+        Self { tasks: Some(HashMap::new()), ..self }
+    }
+
+    /// Notes the task that serves the latest connection, and that holds its slot.
+    pub(super) fn served_by(&mut self, source: IpAddr, task: AbortHandle) {
+        let Some(by_source) = &mut self.tasks else { return };
+        by_source.entry(source).or_default().push_back(task);
+        by_source.values_mut().for_each(|tasks| tasks.retain(|task| !task.is_finished()));
+        by_source.retain(|_, tasks| !tasks.is_empty());
+        if self.permits.available_permits() == 0
+            && let Some(oldest) =
+                by_source.values_mut().max_by_key(|tasks| tasks.len()).and_then(VecDeque::pop_front)
+        {
+            oldest.abort();
+        }
     }
 
     /// The next connection, once a slot is free. If accepting fails, this logs the error, waits and
@@ -166,31 +154,13 @@ impl Connections {
     }
 
     async fn try_accept(&self) -> io::Result<Socket> {
-        loop {
-            let permit = Arc::clone(&self.permits).acquire_owned().await.map_err(io::Error::other)?;
-            let (stream, source) = self.listener.accept().await?;
-            let Some(slot) = self.slot(permit, source.ip()) else {
-                tracing::debug!(%source, "a connection is closed: the remaining slots are for others");
-                continue;
-            };
-            stream.set_nodelay(true)?;
-            let socket = SockRef::from(&stream);
-            socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX))?;
-            socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
-            return Ok(Socket { stream, source, slot });
-        }
-    }
-
-    /// Returns `None` if the source already has its share.
-    fn slot(&self, permit: OwnedSemaphorePermit, source: IpAddr) -> Option<Slot> {
-        let mut held = self.held.lock();
-        let slots = held.get(&source).map_or(1, |slots| slots + 1);
-        let left = self.permits.available_permits() + 1;
-        if self.is_shared && slots > SHARE * left {
-            return None;
-        }
-        held.insert(source, slots);
-        Some(Slot { _permit: permit, source, held: Arc::clone(&self.held) })
+        let slot = Arc::clone(&self.permits).acquire_owned().await.map_err(io::Error::other)?;
+        let (stream, source) = self.listener.accept().await?;
+        stream.set_nodelay(true)?;
+        let socket = SockRef::from(&stream);
+        socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX))?;
+        socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
+        Ok(Socket { stream, source, slot })
     }
 
     /// For a gRPC server: every connection that the acceptor admits. Each has to begin speaking HTTP/2 in
@@ -354,28 +324,27 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_source_cannot_take_the_last_slots() {
+    async fn a_shared_listener_closes_the_oldest_connection_of_the_busiest_source() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let connections = Connections::new(listener, 8).shared();
-        let connect = async |from: &str| {
+        let (mut connections, mut open) = (Connections::new(listener, 4).shared(), Vec::new());
+        for from in ["127.0.0.2:0"].into_iter().chain(["127.0.0.1:0"; 6]) {
             let socket = TcpSocket::new_v4().unwrap();
             socket.bind(from.parse().unwrap()).unwrap();
-            socket.connect(address).await.unwrap()
-        };
-        let (mut open, mut held) = (Vec::new(), Vec::new());
-        for _ in 0..6 {
-            open.push(connect("127.0.0.1:0").await);
-            held.push(connections.accept().await);
+            open.push(socket.connect(address).await.unwrap());
+            let mut socket = connections.accept().await;
+            let source = socket.source.ip();
+            let echo = tokio::spawn(async move {
+                let byte = socket.stream.read_u8().await.unwrap();
+                socket.stream.write_u8(byte).await.unwrap();
+                drop(socket);
+            });
+            connections.served_by(source, echo.abort_handle());
         }
-        open.push(connect("127.0.0.1:0").await);
-        open.push(connect("127.0.0.2:0").await);
-        let other = connections.accept().await;
-        assert_eq!(other.source.ip().to_string(), "127.0.0.2", "the one before is closed");
-        assert_eq!(open[6].read(&mut [0; 8]).await.unwrap(), 0);
-        // Slots that a source releases are available to it again.
-        held.pop();
-        open.push(connect("127.0.0.1:0").await);
-        assert_eq!(connections.accept().await.source.ip().to_string(), "127.0.0.1");
+        let mut served = Vec::new();
+        for client in &mut open {
+            served.push(client.write_u8(7).await.is_ok() && client.read_u8().await.is_ok());
+        }
+        assert_eq!(served, [true, false, false, false, false, true, true]);
     }
 }

@@ -92,7 +92,7 @@ pub async fn serve(
 /// effect. So after `stopping`, each connection ends with a response that announces the end. Only one that stays idle
 /// for `linger` is closed without that.
 pub async fn serve_checked<R, F>(
-    connections: Connections,
+    mut connections: Connections,
     acceptor: Acceptor,
     responder: impl Fn() -> R,
     linger: Duration,
@@ -110,13 +110,14 @@ pub async fn serve_checked<R, F>(
             socket = connections.accept() => socket,
         };
         let (watcher, acceptor, respond) = (graceful.watcher(), acceptor.clone(), responder());
-        let closing = closing.subscribe();
-        tokio::spawn(async move {
+        let (closing, source) = (closing.subscribe(), socket.source.ip());
+        let task = tokio::spawn(async move {
             // Refusals have been logged by the acceptor.
             if let Ok(link) = socket.admit(&acceptor).await {
                 serve_connection(link, respond, watcher, &closing).await;
             }
         });
+        connections.served_by(source, task.abort_handle());
     }
     closing.send_replace(true);
     drop(connections);
