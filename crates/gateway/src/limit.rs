@@ -56,4 +56,10 @@ limits! {
     REFLECTION_STREAMS = "reflection_streams", "TOO_MANY", "reflection streams", AWAIT_OTHERS;
     TOPOLOGY_STREAMS = "topology_streams", "TOO_MANY", "topology streams", "close some, such as tabs of the console";
     OPERATOR_ACTIONS = "operator_actions", "TOO_MANY", "operator actions in flight", AWAIT_OTHERS;
+    REBALANCE_STREAMS = "rebalance_streams", "TOO_MANY", "streams of a rebalance's events", "close some, or poll the run";
+    VERIFICATIONS = "verifications", "TOO_MANY_VERIFICATIONS", "partitions that are being verified", AWAIT_OTHERS;
+    POOLS = "pools", "TOO_MANY_POOLS", "pools and held pool locks", "delete one with `evenkeel pools delete`, or use key locks";
+    POOL_MEMBERS = "pool_members", "TOO_MANY_MEMBERS", "members of pools", "stop some, or wait until they expire";
+    POOL_SHARDS = "pool_shards", "TOO_MANY_SHARDS", "shards of pools", "ask for fewer, or delete a pool";
+    POOL_REQUESTS = "pool_requests", "POOLS_BUSY", "waiting requests about pools", "close some, or add gateways";
 }

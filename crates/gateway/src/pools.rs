@@ -20,8 +20,10 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 
+use crate::admission::budget::Budget;
 use crate::admission::responses::{connection_of, with_permit};
 use crate::admission::watchers::Watchers;
+use crate::limit;
 use crate::progress::Notifications;
 use crate::records::service::{RecordsService, WriteMethod};
 use crate::refusals::Refusal;
@@ -30,16 +32,34 @@ use crate::rights::Rights;
 /// How often a watch checks that the system group has a leader, and how long it then waits for one.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const LEADERLESS_MAX: Duration = Duration::from_secs(3);
+/// How often the use of the pools' limits is copied into their budgets.
+const USAGE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct PoolsService {
     pub(crate) pools: Pools,
     records: Arc<RecordsService>,
     watchers: Watchers,
+    /// They only show what the controller enforces, in the order of [`Pools::usage`].
+    limits: [Budget; 4],
 }
 
 impl PoolsService {
     pub(crate) fn new(pools: Pools, records: Arc<RecordsService>, watchers: Watchers) -> Self {
-        Self { pools, records, watchers }
+        let (usage, names) =
+            (pools.usage(), [limit::POOLS, limit::POOL_MEMBERS, limit::POOL_SHARDS, limit::POOL_REQUESTS]);
+        let limits = std::array::from_fn(|at| records.router.usage.budget(names[at], usage[at].1));
+        Self { pools, records, watchers, limits }
+    }
+
+    /// Keeps the gauges and findings of the pools' limits current. It never returns.
+    pub(crate) async fn show_usage(self: Arc<Self>) {
+        let mut shown = self.limits.each_ref().map(Budget::empty_permit);
+        loop {
+            for (permit, (used, capacity)) in shown.iter_mut().zip(self.pools.usage()) {
+                let _ = permit.resize(used.min(capacity));
+            }
+            sleep(USAGE_INTERVAL).await;
+        }
     }
 
     pub(crate) async fn join(
@@ -50,7 +70,7 @@ impl PoolsService {
         rights.check_pool(Role::Write, &request.get_ref().pool)?;
         let connection = connection_of(&request);
         let confirms_offers = request.metadata().get(CONFIRMS_OFFERS).is_some_and(|value| value == "true");
-        self.charged(or_refusal(self.pools.join(request.into_inner(), confirms_offers)).await?, connection)
+        self.charged(self.pools.join(request.into_inner(), confirms_offers).await, connection)
     }
 
     pub(crate) async fn heartbeat(
@@ -60,7 +80,7 @@ impl PoolsService {
     ) -> Result<Response<Assignment>, Status> {
         rights.check_pool(Role::Write, &request.get_ref().pool)?;
         let connection = connection_of(&request);
-        self.charged(or_refusal(self.pools.heartbeat(request.into_inner())).await?, connection)
+        self.charged(self.pools.heartbeat(request.into_inner()).await, connection)
     }
 
     pub(crate) async fn await_assignment(
@@ -70,7 +90,7 @@ impl PoolsService {
     ) -> Result<Response<Assignment>, Status> {
         rights.check_pool(Role::Read, &request.get_ref().pool)?;
         let connection = connection_of(&request);
-        self.charged(or_refusal(self.pools.await_assignment(request.into_inner())).await?, connection)
+        self.charged(self.pools.await_assignment(request.into_inner()).await, connection)
     }
 
     pub(crate) async fn raise_fence(
@@ -115,12 +135,21 @@ impl PoolsService {
         Ok(Response::new(isolation.ending(pools.boxed()).boxed()))
     }
 
-    /// Holds a large assignment against the budget of unread responses.
+    /// Holds a large assignment against the budget of unread responses, and notes a refusal at a limit.
     fn charged(
         &self,
-        assignment: Assignment,
+        assignment: Result<Assignment, Refused>,
         connection: Option<Arc<Connection>>,
     ) -> Result<Response<Assignment>, Status> {
+        let [pools, members, shards, requests] = &self.limits;
+        match assignment {
+            Err(Refused::TooManyPools { .. }) => _ = pools.refuse(),
+            Err(Refused::TooManyMembers { .. }) => _ = members.refuse(),
+            Err(Refused::TooManyShards { .. }) => _ = shards.refuse(),
+            Err(Refused::Busy) => _ = requests.refuse(),
+            _ => {}
+        }
+        let assignment = assignment.map_err(Refusal::from)?;
         let permit = self.records.responses.try_acquire(assignment.encoded_len(), connection)?;
         Ok(with_permit(Response::new(assignment), permit))
     }

@@ -156,13 +156,17 @@ fn join(draft: &mut State, join: &JoinRequest, confirms: bool) -> Result<(), Ref
     Ok(())
 }
 
+/// Whether a pool is a lock without members. It counts against no limit, because a new pool may replace it.
+pub(super) fn is_idle_lock(pool: &Pool) -> bool {
+    pool.head.shards == 1 && pool.members.is_empty()
+}
+
 /// The locks without members that must go to make room for a new pool, least recently used first.
 fn locks_to_evict(state: &State, shards: u32) -> Result<Vec<String>, Refused> {
     let free = SHARDS_MAX.saturating_sub(state.pools.values().map(|pool| pool.head.shards).sum());
     let is_full = state.pools.len() >= POOLS_MAX;
     let needed = shards.saturating_sub(free).max(is_full.into()) as usize;
-    let mut idle: Vec<_> =
-        state.pools.iter().filter(|(_, pool)| pool.head.shards == 1 && pool.members.is_empty()).collect();
+    let mut idle: Vec<_> = state.pools.iter().filter(|(_, pool)| is_idle_lock(pool)).collect();
     if is_full && idle.is_empty() {
         return Err(Refused::TooManyPools { limit: POOLS_MAX });
     }

@@ -14,7 +14,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::changes::Change;
+use super::changes::{Change, MEMBERS_MAX, POOLS_MAX, SHARDS_MAX, is_idle_lock};
 use super::committer::{Committer, QUEUE_MAX};
 use super::heartbeats::Heartbeats;
 use super::refused::Refused;
@@ -78,6 +78,19 @@ impl Pools {
             },
             work,
         )
+    }
+
+    /// The use and the capacity of the limits on pools, members, shards and waits for an assignment, in that order.
+    #[must_use]
+    pub fn usage(&self) -> [(usize, usize); 4] {
+        let state = self.committer.cached();
+        let pools = state.pools.values().filter(|pool| !is_idle_lock(pool));
+        [
+            (pools.clone().count(), POOLS_MAX),
+            (state.members_count(), MEMBERS_MAX),
+            (pools.map(|pool| pool.head.shards as usize).sum(), SHARDS_MAX as usize),
+            (QUEUE_MAX - self.waiters.available_permits(), QUEUE_MAX),
+        ]
     }
 
     /// Adds a member, and creates its pool if that is new.

@@ -3,12 +3,10 @@
 //! Any gateway can show any run: it follows the run's journal in the system group.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::time::Duration;
 
 use evenkeel_api::rebalance as api;
 use futures::Stream;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -17,8 +15,6 @@ use super::response;
 use super::store::RunStore;
 use crate::system_store::SystemStoreError;
 
-/// Most streams open at once: each of them reads the system group.
-const STREAMS_MAX: usize = 64;
 /// How often a stream polls the journal.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A stream that cannot read the run for this long ends, and its client reconnects.
@@ -35,11 +31,10 @@ pub enum RunEvent {
     Finished(api::Run),
 }
 
-/// Finds runs, and limits the streams that follow them. Cheap to clone.
+/// Finds runs, and follows them. Cheap to clone.
 #[derive(Clone)]
 pub struct RunEvents {
     runs: RunStore,
-    streams: Arc<Semaphore>,
     stopping: CancellationToken,
 }
 
@@ -48,20 +43,17 @@ pub struct RunEvents {
 pub enum NoEvents {
     #[error("run {0} is not known; see /cluster/v2/rebalance/history for those that are")]
     Unknown(u64),
-    #[error("{STREAMS_MAX} streams of events are open already; poll the run, or ask again later")]
-    TooMany,
     #[error(transparent)]
     Store(#[from] SystemStoreError),
 }
 
 impl RunEvents {
     pub(super) fn new(runs: RunStore, stopping: CancellationToken) -> Self {
-        Self { runs, streams: Arc::new(Semaphore::new(STREAMS_MAX)), stopping }
+        Self { runs, stopping }
     }
 
-    /// Follows a run to its end.
+    /// Follows a run to its end. Each stream polls the system group, so the caller must limit their number.
     pub async fn follow(&self, id: u64) -> Result<impl Stream<Item = RunEvent> + use<>, NoEvents> {
-        let Ok(permit) = Arc::clone(&self.streams).try_acquire_owned() else { return Err(NoEvents::TooMany) };
         let active = self.runs.ledger.active().await?.map(|active| active.value);
         let (mut run, next) = self.runs.load_with_journal(id).await?.ok_or(NoEvents::Unknown(id))?;
         run.head.merge_active(active.as_ref());
@@ -72,7 +64,6 @@ impl RunEvents {
             queue: VecDeque::new(),
             finished: false,
             stopping: self.stopping.clone(),
-            _permit: permit,
         };
         stream.queue.push_back(RunEvent::Snapshot(response::run(&stream.run)));
         stream.finished = stream.queue_finished();
@@ -88,7 +79,6 @@ struct EventStream {
     queue: VecDeque<RunEvent>,
     finished: bool,
     stopping: CancellationToken,
-    _permit: OwnedSemaphorePermit,
 }
 
 impl EventStream {

@@ -201,13 +201,17 @@ async fn run(State(state): State<SharedState>, Path(id): Path<String>, uri: Uri)
 
 async fn events(State(state): State<SharedState>, Path(id): Path<String>, uri: Uri) -> Response {
     let Ok(number) = id.parse() else { return unknown(&uri, &id) };
+    let permit = match state.permits.run_streams.acquire(1) {
+        Ok(permit) => permit,
+        Err(full) => return problem(StatusCode::SERVICE_UNAVAILABLE, &uri, full.to_string()),
+    };
     match state.rebalancer.events().follow(number).await {
         Ok(events) => {
+            let events = events.inspect(move |_| _ = &permit);
             Sse::new(events.map(sse_event)).keep_alive(KeepAlive::new().interval(KEEP_ALIVE)).into_response()
         }
         Err(NoEvents::Unknown(_)) => unknown(&uri, &id),
         Err(NoEvents::Store(error)) => store_failed(&uri, &error),
-        Err(error @ NoEvents::TooMany) => problem(StatusCode::SERVICE_UNAVAILABLE, &uri, error.to_string()),
     }
 }
 

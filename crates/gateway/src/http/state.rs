@@ -12,7 +12,7 @@ use evenkeel_controller::triggers::esc::EscOwnership;
 use evenkeel_server::supervision::Progress;
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::activity::ActivityLog;
@@ -26,12 +26,12 @@ use crate::records::service::RecordsService;
 use crate::topology::leaderships::Leaderships;
 use crate::verdict::Verdicts;
 
-/// The most topology event streams that are open at once.
-const TOPOLOGY_STREAMS_MAX: usize = 64;
+/// The most event streams of the topology that are open at once, and again of rebalances.
+const EVENT_STREAMS_MAX: usize = 64;
 /// The most operator actions in flight. They continue when a client disconnects, so connections do not bound them.
 pub(super) const ACTIONS_MAX: usize = 256;
 /// The most partitions that one gateway verifies at once. Each reads all of its records on every replica.
-pub(super) const VERIFICATIONS_MAX: usize = 4;
+const VERIFICATIONS_MAX: usize = 4;
 
 /// The routers' state. axum clones it for every request.
 pub(super) type SharedState = Arc<HttpState>;
@@ -77,15 +77,17 @@ pub(crate) struct LastChange {
 pub(crate) struct Permits {
     pub(super) topology_streams: Budget,
     pub(super) actions: Budget,
-    pub(super) verifications: Arc<Semaphore>,
+    pub(super) run_streams: Budget,
+    pub(super) verifications: Budget,
 }
 
 impl Permits {
     pub(crate) fn new(usage: &Usage) -> Self {
         Self {
-            topology_streams: usage.budget(limit::TOPOLOGY_STREAMS, TOPOLOGY_STREAMS_MAX),
+            topology_streams: usage.budget(limit::TOPOLOGY_STREAMS, EVENT_STREAMS_MAX),
             actions: usage.budget(limit::OPERATOR_ACTIONS, ACTIONS_MAX),
-            verifications: Arc::new(Semaphore::new(VERIFICATIONS_MAX)),
+            run_streams: usage.budget(limit::REBALANCE_STREAMS, EVENT_STREAMS_MAX),
+            verifications: usage.budget(limit::VERIFICATIONS, VERIFICATIONS_MAX),
         }
     }
 }

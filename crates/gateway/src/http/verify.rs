@@ -2,7 +2,6 @@
 //! records, and streams the progress and the result as JSON lines.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Extension;
@@ -26,7 +25,7 @@ use super::event_streams::UNBUFFERED;
 use super::operation::{Operation, integer_from, post};
 use super::query::Parameters;
 use super::rules::Rules;
-use super::state::{SharedState, VERIFICATIONS_MAX};
+use super::state::SharedState;
 use super::{grpc_problem, partitions};
 use crate::records::misplaced::{self, Summary};
 use crate::records_json::deleted_json;
@@ -70,8 +69,8 @@ async fn verify(
         );
         return problem_with(StatusCode::SERVICE_UNAVAILABLE, &uri, detail, Reason::NoBroker);
     }
-    let Ok(permit) = Arc::clone(&state.permits.verifications).try_acquire_owned() else {
-        let detail = format!("{VERIFICATIONS_MAX} partitions are being verified; retry when one is done");
+    let Some(permit) = state.permits.verifications.try_acquire(1) else {
+        let detail = state.permits.verifications.refuse().to_string();
         return problem_with(StatusCode::TOO_MANY_REQUESTS, &uri, detail, Reason::TooManyVerifications);
     };
     let (who, source) = evenkeel_server::http::sender(&extensions);

@@ -1,10 +1,12 @@
 //! A limit that is reached shows in health, its refusals name it, and it shuts out no backup or operator.
 
 use evenkeel_protocol::v1::cluster_client::ClusterClient;
+use evenkeel_protocol::v1::pools_client::PoolsClient;
 use evenkeel_protocol::v1::records_client::RecordsClient;
-use evenkeel_protocol::v1::{TopologyRequest, WatchRequest};
+use evenkeel_protocol::v1::{JoinRequest, TopologyRequest, WatchRequest};
 use tonic::{Code, Request};
 
+use crate::fake_cluster::FakeCluster;
 use crate::harness::{Harness, error_info, http, http_with, until};
 use crate::network;
 
@@ -67,5 +69,30 @@ async fn http_connections_beyond_the_limit_serve_only_operators() {
 
     drop(watching);
     until("a free connection", async || http_with("PUT", api, "/v1/records/a", "1").await.status < 300).await;
+    harness.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refusal_at_a_limit_of_pools_shows_in_health() {
+    let cluster = FakeCluster::start(1).await;
+    cluster.set_cluster_version(3);
+    let harness = Harness::in_front_of(cluster, |_| {}).await;
+    let mut pools = PoolsClient::new(harness.new_channel());
+    let join = |number: u32| JoinRequest {
+        pool: format!("pool-{number}"),
+        member_id: "member".into(),
+        name: "member".into(),
+        shards: 4_000,
+        timeout_ms: 300_000,
+        ..Default::default()
+    };
+    for number in 0..16 {
+        pools.join(join(number)).await.unwrap();
+    }
+    assert!(
+        !http("GET", harness.addresses.api, "/v1/health").await.json().to_string().contains("LIMIT_REACHED")
+    );
+    assert_eq!(error_info(&pools.join(join(16)).await.unwrap_err()).reason, "TOO_MANY_SHARDS");
+    assert_reached(&harness, "`pool_shards`", "delete a pool").await;
     harness.stop().await;
 }
