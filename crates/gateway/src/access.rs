@@ -3,8 +3,9 @@
 
 use evenkeel_transport::{Need, Role};
 
-/// The call whose request is a stream.
-pub(crate) const WRITE_STREAM: &str = "/evenkeel.v1.Records/WriteStream";
+/// The calls whose request is a stream.
+pub(crate) const REQUEST_STREAMS: [&str; 2] =
+    ["/evenkeel.v1.Records/WriteStream", "/evenkeel.v3.Requests/Stream"];
 /// A call's path is this, followed by its name in [`METHODS`].
 const PATH_PREFIX: &str = "/evenkeel.";
 
@@ -20,7 +21,7 @@ enum Kind {
 }
 
 /// Every method of the public packages.
-const METHODS: [(&str, Need, Kind); 41] = [
+const METHODS: [(&str, Need, Kind); 42] = [
     ("v1.Records/Put", Need::Keyed(Role::Write), Kind::Bounded),
     ("v1.Records/Get", Need::Keyed(Role::Read), Kind::Bounded),
     ("v1.Records/Delete", Need::Keyed(Role::Write), Kind::Bounded),
@@ -55,8 +56,9 @@ const METHODS: [(&str, Need, Kind); 41] = [
     ("v2.Records/Get", Need::Keyed(Role::Read), Kind::Bounded),
     ("v2.Records/List", Need::Keyed(Role::Read), Kind::Bounded),
     ("v2.Records/Watch", Need::Keyed(Role::Read), Kind::StaysOpen),
-    // Its handler requires `write` unless the batch only reads.
+    // The handlers of these two require `write` for each batch that does more than read.
     ("v3.Records/Write", Need::Keyed(Role::Read), Kind::Bounded),
+    ("v3.Requests/Stream", Need::Keyed(Role::Read), Kind::StaysOpen),
     ("v3.Records/List", Need::Keyed(Role::Read), Kind::Bounded),
     ("v3.Records/Watch", Need::Keyed(Role::Read), Kind::StaysOpen),
     ("v3.Records/Renew", Need::Keyed(Role::Write), Kind::Bounded),

@@ -99,6 +99,8 @@ pub(crate) fn routes(
     let records_v3 = v3::records_server::RecordsServer::from_arc(Arc::clone(records))
         .max_decoding_message_size(message_bytes_max)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let requests = v3::requests_server::RequestsServer::from_arc(Arc::clone(records))
+        .max_decoding_message_size(message_bytes_max);
     let elections = v3::elections_server::ElectionsServer::from_arc(Arc::clone(records))
         .max_decoding_message_size(message_bytes_max)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -113,23 +115,19 @@ pub(crate) fn routes(
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let streams = router.usage.budget(REFLECTION_STREAMS, REFLECTION_STREAMS_MAX);
     let gatekeeper = RecordsService::gatekeeper(Arc::clone(router));
+    let records = BodyLimiter::new(records, bodies.clone(), message_bytes_max).guarded(gatekeeper);
     Ok(add_reflection(health_routes(health, &router.usage, stopping), &bodies, streams)?
-        .add_service(BodyLimiter::new(records, bodies.clone(), message_bytes_max).guarded(gatekeeper.clone()))
+        .add_service(records.around(requests))
+        .add_service(records.around(records_v2))
+        .add_service(records.around(records_v3))
+        .add_service(records.around(elections))
+        .add_service(records.around(pools))
+        .add_service(records)
         .add_service(BodyLimiter::new(
             v2::pools_server::PoolsServer::from_arc(Arc::clone(&wired.http.pools)),
             bodies.clone(),
             message_bytes_max,
         ))
-        .add_service(
-            BodyLimiter::new(records_v2, bodies.clone(), message_bytes_max).guarded(gatekeeper.clone()),
-        )
-        .add_service(
-            BodyLimiter::new(records_v3, bodies.clone(), message_bytes_max).guarded(gatekeeper.clone()),
-        )
-        .add_service(
-            BodyLimiter::new(elections, bodies.clone(), message_bytes_max).guarded(gatekeeper.clone()),
-        )
-        .add_service(BodyLimiter::new(pools, bodies.clone(), message_bytes_max).guarded(gatekeeper))
         .add_service(BodyLimiter::new(
             ClusterServer::new(topology()),
             bodies.clone(),

@@ -29,7 +29,7 @@ const HEALTH_WATCHES_MAX: usize = 1_024;
 const NOT_SERVING_SHOWN: Duration = Duration::from_secs(1);
 
 /// Services whose health is reported; the empty name stands for the whole gateway.
-pub(crate) const HEALTH_NAMES: [&str; 11] = [
+pub(crate) const HEALTH_NAMES: [&str; 12] = [
     "",
     "evenkeel.v1.Records",
     "evenkeel.v1.Cluster",
@@ -40,6 +40,7 @@ pub(crate) const HEALTH_NAMES: [&str; 11] = [
     "evenkeel.v3.Elections",
     "evenkeel.v3.Histories",
     "evenkeel.v3.Records",
+    "evenkeel.v3.Requests",
     "gateway_protocol.Gateway",
 ];
 

@@ -6,15 +6,18 @@ use std::sync::Arc;
 use evenkeel_protocol::Dialer;
 use evenkeel_protocol::v1::pools_server::Pools;
 use evenkeel_protocol::v1::records_server::Records;
+use evenkeel_protocol::v3::{StreamedRequests, StreamedResponses};
 use evenkeel_server::supervision::Progress;
 use evenkeel_transport::{Connection, Security};
-use futures::{Stream, StreamExt};
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt, TryStreamExt};
 use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Connected;
+use tonic::{Request, Status};
 use tonic_health::server::HealthReporter;
 
 use crate::gateway::{GatewayError, Servers};
@@ -101,6 +104,17 @@ impl InProcess {
     /// The `evenkeel.v2` records service.
     pub fn records_v2(&self) -> impl evenkeel_protocol::v2::records_server::Records + use<> {
         self.wired.records_v2()
+    }
+
+    /// Opens a request stream.
+    ///
+    /// # Errors
+    /// If the gateway refuses it.
+    pub async fn stream(
+        &self,
+        requests: Request<BoxStream<'static, Result<StreamedRequests, Status>>>,
+    ) -> Result<BoxStream<'static, Result<StreamedResponses, Status>>, Status> {
+        Ok(self.wired.records.open_stream(requests, false).await?.map_ok(|(message, _)| message).boxed())
     }
 
     /// The service that members of pools call.

@@ -2,7 +2,7 @@
 //!
 //! A [`Count`] begins outside every check, and counts when it is dropped: with the status that the caller got, or as
 //! abandoned if there was no response. A watch is counted when it ends, and closing it is no failure. Its latency is
-//! the time that it took to open. A write stream counts each of its writes by itself.
+//! the time that it took to open. A request stream counts each of its requests by itself.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use hyper::body::Body;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use crate::access::WRITE_STREAM;
+use crate::access::REQUEST_STREAMS;
 use crate::admission::deadlines::{grpc_timeout, less_margin};
 use crate::metric_definitions::{MethodMetrics, OTHER_METHOD};
 
@@ -46,8 +46,8 @@ impl Count {
     pub(crate) fn of_grpc<B>(request: &Request<B>, arrived: Instant) -> Self {
         let mut count = Self::new(grpc_method(request.uri().path()), arrived);
         count.timeout = grpc_timeout(request.headers()).map(less_margin);
-        if request.uri().path() == WRITE_STREAM {
-            // A client that loses an optional stream sends its writes as calls, so no caller sees a failure.
+        if REQUEST_STREAMS.contains(&request.uri().path()) {
+            // A client that loses an optional stream sends its requests as calls, so no caller sees a failure.
             let is_optional = request.headers().contains_key(OPTIONAL_STREAM);
             count.is_counted = if is_optional { |_| false } else { |code| code != Code::Ok };
         }
@@ -104,6 +104,7 @@ fn grpc_method(path: &str) -> &str {
     match path.rsplit_once('/') {
         Some(("/grpc.health.v1.Health", _)) | None => OTHER_METHOD,
         Some((_, "Write" | "Renew" | "Release" | "Proclaim" | "Resign")) => "Batch",
+        Some((_, "Stream")) => "WriteStream",
         Some((_, "Observe")) => "Watch",
         Some((_, method)) => method,
     }

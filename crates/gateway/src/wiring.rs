@@ -105,7 +105,6 @@ impl Wired {
         background.spawn(leaderships.clone().follow(topology.clone()));
         let activity = ActivityLog::new(options.rebalance.idle_bytes_per_s.unsigned_abs());
         background.spawn(activity.clone().follow(topology.clone()));
-        let records = Arc::new(records);
         background.spawn(Arc::clone(&records.old_backups).run(store.clone()));
         let verdicts = Verdicts {
             topology: topology.clone(),
@@ -120,6 +119,8 @@ impl Wired {
         background.spawn(crate::balance::export(topology.clone()));
         let colocations = Colocations { router: Arc::clone(&router), store: store.clone() };
         background.spawn(colocations.clone().run());
+        let pools = Arc::new(PoolsService::new(pools, Arc::clone(&records), watchers.clone()));
+        background.spawn(Arc::clone(&pools).show_usage());
         let http = HttpState {
             colocations,
             verdicts,
@@ -131,7 +132,7 @@ impl Wired {
             ownership,
             store,
             records: Arc::clone(&records),
-            pools: Arc::new(PoolsService::new(pools, Arc::clone(&records), watchers.clone())),
+            pools,
             audit,
             router: Arc::clone(&router),
             leaderships,

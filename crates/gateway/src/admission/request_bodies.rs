@@ -97,6 +97,18 @@ impl<S> BodyLimiter<S> {
     pub(crate) fn guarded(self, gatekeeper: Gatekeeper) -> Self {
         Self { gatekeeper, ..self }
     }
+
+    /// Another service within the same budgets.
+    pub(crate) fn around<T>(&self, service: T) -> BodyLimiter<T> {
+        BodyLimiter {
+            service,
+            budget: self.budget.clone(),
+            streams_budget: self.streams_budget.clone(),
+            long_messages: Arc::clone(&self.long_messages),
+            gatekeeper: Arc::clone(&self.gatekeeper),
+            message_bytes_max: self.message_bytes_max,
+        }
+    }
 }
 
 impl<S: NamedService> NamedService for BodyLimiter<S> {
@@ -427,7 +439,7 @@ mod tests {
         const BYTES_MAX: usize = 100;
         let mut limiter = BodyLimiter::new(Echo, Budget::new(REQUEST_BYTES, BYTES_MAX), usize::MAX);
         let mut sent = Vec::new();
-        for path in [access::WRITE_STREAM, "/evenkeel.v1.Records/Put"] {
+        for path in [access::REQUEST_STREAMS[0], "/evenkeel.v1.Records/Put"] {
             let mut body = received(&mut limiter, path, [vec![0; BYTES_MAX], Vec::new()]);
             assert!(body.frame().await.unwrap().is_ok(), "{path}");
             sent.push(body);
@@ -537,7 +549,7 @@ mod tests {
                 let length = (mebibytes << 20) - MESSAGE_HEADER_BYTES as u32;
                 let mut begun = [&[0][..], &length.to_be_bytes(), &vec![0; length as usize]].concat();
                 let rest = begun.split_off(begun.len() / 8 * 3);
-                received(&mut limiter, access::WRITE_STREAM, [begun, rest])
+                received(&mut limiter, access::REQUEST_STREAMS[0], [begun, rest])
             });
             let goes_on =
                 |stream: &mut Body| stream.frame().now_or_never().is_some_and(|f| f.unwrap().is_ok());
@@ -566,7 +578,7 @@ mod tests {
         let frames: [Bytes; MESSAGE_BYTES / FRAME_BYTES] = std::array::from_fn(frame);
         let mut limiter = BodyLimiter::new(Echo, Budget::new(REQUEST_BYTES, 8 * MESSAGE_BYTES), usize::MAX);
         let mut streams: Vec<_> =
-            (0..16).map(|_| received(&mut limiter, access::WRITE_STREAM, frames.clone())).collect();
+            (0..16).map(|_| received(&mut limiter, access::REQUEST_STREAMS[0], frames.clone())).collect();
         while !streams.is_empty() {
             streams.retain_mut(|stream| match stream.frame().now_or_never() {
                 Some(Some(frame)) => frame.map(|_| true).unwrap(),
@@ -611,8 +623,8 @@ mod tests {
         let table = [
             (BATCH, many_parts, 256 << 20, Code::InvalidArgument),
             (BATCH, large.clone(), 1 << 20, Code::ResourceExhausted),
-            (access::WRITE_STREAM, large.clone(), 1 << 20, Code::ResourceExhausted),
-            (access::WRITE_STREAM, large[..100].to_vec(), 1 << 20, Code::DeadlineExceeded),
+            (access::REQUEST_STREAMS[0], large.clone(), 1 << 20, Code::ResourceExhausted),
+            (access::REQUEST_STREAMS[0], large[..100].to_vec(), 1 << 20, Code::DeadlineExceeded),
         ];
         for (path, sent, budget, code) in table {
             assert!(sent.len() < budget / 10);
@@ -629,7 +641,7 @@ mod tests {
         let mut limiter =
             BodyLimiter::new(Echo, Budget::new(REQUEST_BYTES, 2 * MESSAGE_BYTES), MESSAGE_BYTES);
         let sent = compressed(&vec![0; MESSAGE_BYTES]).repeat(MESSAGES);
-        let mut stream = compressed_request(&mut limiter, access::WRITE_STREAM, sent);
+        let mut stream = compressed_request(&mut limiter, access::REQUEST_STREAMS[0], sent);
         let mut bytes = 0;
         while let Ok(frame) = timeout(2 * REQUEST_WAIT_MAX, stream.frame()).await {
             bytes += frame.unwrap().unwrap().into_data().unwrap().len();

@@ -38,10 +38,15 @@ impl ResponseBudget {
         bytes: usize,
         connection: Option<Arc<Connection>>,
     ) -> Result<Option<MemoryPermit>, Refusal> {
-        if bytes <= SMALL_BYTES_MAX {
-            return Ok(None);
-        }
-        let bytes = bytes + REQUEST_BYTES;
+        (bytes > SMALL_BYTES_MAX).then(|| self.acquire(bytes + REQUEST_BYTES, connection)).transpose()
+    }
+
+    /// A permit for exactly so many bytes.
+    pub(crate) fn acquire(
+        &self,
+        bytes: usize,
+        connection: Option<Arc<Connection>>,
+    ) -> Result<MemoryPermit, Refusal> {
         let permit = self.0.acquire(bytes)?;
         let add = |connection: &Arc<Connection>| connection.unsent_bytes.fetch_add(bytes, Ordering::Relaxed);
         let held_before = connection.as_ref().map_or(0, add);
@@ -49,7 +54,7 @@ impl ResponseBudget {
         if held_before + bytes > self.0.available() {
             return Err(self.0.refuse().into());
         }
-        Ok(Some(Arc::new(part)))
+        Ok(Arc::new(part))
     }
 }
 

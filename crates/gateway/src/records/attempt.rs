@@ -5,10 +5,12 @@ use std::time::Duration;
 use evenkeel_cluster::topology::SeenLeader;
 use evenkeel_protocol::internal::v1::refused::Reason;
 use evenkeel_protocol::internal::v1::{Misrouted, outcome, write_result};
-use evenkeel_protocol::v1::BatchResponse;
+use evenkeel_protocol::v1::{BatchResult, RequestId};
+use evenkeel_protocol::v3::batch_operation::Operation;
+use evenkeel_protocol::v3::{BatchOperation, OperationResult, WriteResponse};
 use evenkeel_protocol::{ClusterUuid, NodeId, OUTCOME_RECORDS_BYTES_MAX, PartitionId, Position, Revision};
 
-use super::cluster_identity::revision;
+use super::cluster_identity::{revision, set_revision};
 use super::replay::RetryReason;
 use crate::links::write_stream::Completion;
 use crate::metric_definitions;
@@ -61,18 +63,58 @@ pub(crate) fn applied(
     }
 }
 
-/// The response to an applied batch of so many operations.
-pub(crate) fn batch_response(
-    partition: PartitionId,
+/// Which results of a batch carry more than a version. The outcome lists sums and records without their operations.
+pub(super) struct Shape {
     operations: usize,
-    outcome::Applied { position, results, .. }: outcome::Applied,
-    cluster: Option<ClusterUuid>,
-) -> Result<BatchResponse, Refusal> {
-    if results.len() != operations {
-        let detail = format!("{} results for {operations} operations", results.len());
-        return Err(Refusal::BrokerMisbehaved { detail });
+    increments: Vec<usize>,
+    gets: Vec<usize>,
+}
+
+impl Shape {
+    pub(super) fn of(operations: &[BatchOperation]) -> Self {
+        let indexes = |of: fn(&Operation) -> bool| -> Vec<usize> {
+            (0..operations.len()).filter(|at| operations[*at].operation.as_ref().is_some_and(of)).collect()
+        };
+        Self {
+            operations: operations.len(),
+            increments: indexes(|operation| matches!(operation, Operation::Increment(_))),
+            gets: indexes(|operation| matches!(operation, Operation::Get(_))),
+        }
     }
-    Ok(BatchResponse { partition_id: partition.0, position, results, revision: revision(cluster, position) })
+
+    /// The response to the applied batch with the request id `id`.
+    pub(super) fn response(
+        self,
+        partition: PartitionId,
+        id: RequestId,
+        outcome::Applied { position, results, values, records, token, .. }: outcome::Applied,
+        cluster: Option<ClusterUuid>,
+    ) -> Result<WriteResponse, Refusal> {
+        let Self { operations, increments, mut gets } = self;
+        if results.len() != operations {
+            let detail = format!("{} results for {operations} operations", results.len());
+            return Err(Refusal::BrokerMisbehaved { detail });
+        }
+        let extended = |BatchResult { version, existed }| OperationResult {
+            version,
+            existed,
+            value: None,
+            record: None,
+        };
+        let mut results: Vec<_> = results.into_iter().map(extended).collect();
+        increments.into_iter().zip(values).for_each(|(at, value)| results[at].value = Some(value));
+        gets.retain(|at| results[*at].existed);
+        if records.len() != gets.len() {
+            // A late retry: the partition has forgotten what the gets found. Another retry would not help.
+            return Err(Refusal::OutcomeUnknown { partition, id, id_given: false });
+        }
+        for (at, mut record) in gets.into_iter().zip(records) {
+            set_revision(&mut record, cluster);
+            results[at].record = Some(record);
+        }
+        let revision = revision(cluster, position);
+        Ok(WriteResponse { partition_id: partition.0, position, results, revision, token })
+    }
 }
 
 /// One attempt: who was asked, who led according to the published view, and the result.

@@ -5,18 +5,21 @@ use std::sync::Arc;
 use evenkeel_protocol::v1::records_server::Records;
 use evenkeel_protocol::v1::{
     BatchDelete, BatchRequest, BatchResponse, DeleteRequest, DeleteResponse, GetRequest, GetResponse,
-    ListRequest, ListResponse, PutRequest, PutResponse, StreamedWrites, WatchRequest, WatchResponse,
+    ListRequest, ListResponse, PutRequest, PutResponse, StreamedResult, StreamedResults, StreamedWrite,
+    StreamedWrites, WatchRequest, WatchResponse, streamed_result,
 };
 use evenkeel_protocol::v2::{self, BatchPut};
 use evenkeel_protocol::v3::batch_operation::Operation;
-use evenkeel_protocol::v3::{WriteRequest, WriteResponse};
-use futures::StreamExt;
+use evenkeel_protocol::v3::{
+    StreamedRequest, StreamedRequests, StreamedResponse, WriteRequest, WriteResponse, streamed_response,
+};
 use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::old_backups::OldBackups;
-use super::service::{RecordsService, WriteMethod, WriteResults};
+use super::service::{RecordsService, WriteMethod};
 
 #[tonic::async_trait]
 impl Records for RecordsService {
@@ -46,13 +49,37 @@ impl Records for RecordsService {
         ))
     }
 
-    type WriteStreamStream = WriteResults;
+    type WriteStreamStream = BoxStream<'static, Result<StreamedResults, Status>>;
 
     async fn write_stream(
         &self,
         request: Request<Streaming<StreamedWrites>>,
-    ) -> Result<Response<WriteResults>, Status> {
-        self.open_write_stream(self.rights(&request)?, request).await
+    ) -> Result<Response<Self::WriteStreamStream>, Status> {
+        let extended = |StreamedWrite { tag, operations, request_id, timeout_ms }| {
+            let operations = operations.into_iter().map(Into::into).collect();
+            StreamedRequest { tag, operations, request_id, timeout_ms, fence: None, get: None }
+        };
+        let reduced = |StreamedResponse { tag, result }| {
+            let result = result.and_then(|result| match result {
+                streamed_response::Result::Written(written) => {
+                    Some(streamed_result::Result::Written(written.into()))
+                }
+                streamed_response::Result::Error(error) => Some(streamed_result::Result::Error(error)),
+                // These messages cannot ask for a read.
+                streamed_response::Result::Found(_) | streamed_response::Result::TooLarge(_) => None,
+            });
+            StreamedResult { tag, result }
+        };
+        let requests = request.map(|messages| {
+            messages.map_ok(move |message| StreamedRequests {
+                requests: message.writes.into_iter().map(extended).collect(),
+            })
+        });
+        let responses = self.open_stream(requests, true).await?;
+        let results = responses.map_ok(move |(message, _)| StreamedResults {
+            results: message.responses.into_iter().map(reduced).collect(),
+        });
+        Ok(Response::new(results.boxed()))
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {

@@ -1,16 +1,19 @@
-//! The gRPC services `evenkeel.v3.Records` and `evenkeel.v3.Elections`.
+//! The gRPC services `Records`, `Requests` and `Elections` of `evenkeel.v3`.
 
 use evenkeel_protocol::v2::ListResponse;
 use evenkeel_protocol::v3::elections_server::Elections;
 use evenkeel_protocol::v3::records_server::Records;
+use evenkeel_protocol::v3::requests_server::Requests;
 use evenkeel_protocol::v3::{
     CampaignRequest, CampaignResponse, Held, ListRequest, ObserveRequest, ObserveResponse, ProclaimRequest,
-    ProclaimResponse, ResignResponse, SessionRequest, SessionResponse, WatchRequest, WriteRequest,
-    WriteResponse,
+    ProclaimResponse, ResignResponse, SessionRequest, SessionResponse, StreamedRequests, StreamedResponses,
+    WatchRequest, WriteRequest, WriteResponse,
 };
+use evenkeel_server::http::{LargeMessage, with_permits};
+use futures::StreamExt;
 use futures::stream::BoxStream;
 use prost::Message;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, Streaming};
 
 use super::batch_reads::is_read;
 use super::service::{RecordsService, WatchStream, WriteMethod};
@@ -44,6 +47,19 @@ impl Records for RecordsService {
 
     async fn release(&self, request: Request<SessionRequest>) -> Result<Response<SessionResponse>, Status> {
         self.for_session(&self.rights(&request)?, Action::Release, request).await
+    }
+}
+
+#[tonic::async_trait]
+impl Requests for RecordsService {
+    type StreamStream = BoxStream<'static, Result<StreamedResponses, Status>>;
+
+    async fn stream(
+        &self,
+        request: Request<Streaming<StreamedRequests>>,
+    ) -> Result<Response<Self::StreamStream>, Status> {
+        let responses = Response::new(self.open_stream(request, false).await?);
+        Ok(with_permits(responses, LargeMessage::default()).map(StreamExt::boxed))
     }
 }
 

@@ -1,4 +1,4 @@
-//! Requests for records. [`service`] checks a request, and `writes`, `streamed_writes`, `reads`, `list` or
+//! Requests for records. [`service`] checks a request, and `writes`, `request_stream`, `reads`, `list` or
 //! `watch` sends it to brokers through the [`router`]. `replay` decides what follows a failed attempt.
 //! `sessions` and `elections` are built from these.
 
@@ -29,12 +29,13 @@ pub(crate) mod reads;
 pub(crate) mod repair;
 mod replay;
 mod request_ids;
+mod request_stream;
 pub(crate) mod router;
 mod routing_source;
 pub(crate) mod service;
 pub(crate) mod sessions;
 mod stream_load;
-mod streamed_writes;
+mod streamed_calls;
 mod unread_backlog;
 pub(crate) mod watch;
 pub(crate) mod watch_delivery;

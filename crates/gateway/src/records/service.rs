@@ -1,16 +1,14 @@
 //! What gRPC and HTTP share for records: checks a request, finds its partition, and routes it.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_cluster::topology::{SharedTopology, Topology};
-use evenkeel_protocol::v1::{
-    BatchResponse, BatchResult, Consistency, Fence, GetRequest, RaiseFenceResponse, StreamedWrites,
-};
+use evenkeel_protocol::v1::{Consistency, Fence, GetRequest, RaiseFenceResponse};
 use evenkeel_protocol::v2::{GetResponse, ListResponse, WatchResponse};
 use evenkeel_protocol::v3::batch_operation::Operation;
-use evenkeel_protocol::v3::{ListRequest, OperationResult, WatchRequest, WriteRequest, WriteResponse};
+use evenkeel_protocol::v3::{ListRequest, WatchRequest, WriteRequest, WriteResponse};
 use evenkeel_server::http::{LargeMessage, MemoryPermit, with_permits};
 use evenkeel_transport::{Connection, Role};
 use futures::StreamExt;
@@ -18,14 +16,13 @@ use futures::stream::BoxStream;
 use prost::Message;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tonic::{Extensions, Request, Response, Status, Streaming};
+use tonic::{Extensions, Request, Response, Status};
 
-use super::attempt::batch_response;
-use super::cluster_identity::{self, set_revision};
+use super::attempt::Shape;
+use super::cluster_identity;
 use super::fences::FenceChecker;
 use super::old_backups::OldBackups;
 use super::router::Router;
-use super::streamed_writes::StreamedWriteResults;
 use super::watch_feed::Feeds;
 use super::writes::Write;
 use super::{
@@ -41,9 +38,8 @@ use crate::admission::limits::{SEVERAL_PARTITIONS, check_request_id};
 use crate::admission::pages::{PagePermits, Pages};
 use crate::admission::request_bodies::Gatekeeper;
 use crate::admission::responses::{ResponseBudget, connection_of, with_permit};
-use crate::admission::unread_streams::DropIfUnread;
 use crate::admission::watchers::Watchers;
-use crate::limit::{self, Full};
+use crate::limit;
 use crate::options::{Limits, Options};
 use crate::refusals::Refusal;
 use crate::rights::{Authentication, Rights};
@@ -51,7 +47,6 @@ use crate::rights::{Authentication, Rights};
 pub(crate) type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
 /// The messages of a stream, the large ones with their permits.
 pub(super) type Messages<T> = BoxStream<'static, Result<(T, Option<MemoryPermit>), Refusal>>;
-pub(super) type WriteResults = DropIfUnread<StreamedWriteResults<Streaming<StreamedWrites>>>;
 
 /// How the errors of a write name fields.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -61,6 +56,8 @@ pub(crate) enum WriteMethod {
 }
 
 pub(crate) struct RecordsService {
+    /// For request streams, which outlive the call that opens them.
+    pub(super) this: Weak<Self>,
     pub(crate) old_backups: Arc<OldBackups>,
     pub(crate) router: Arc<Router>,
     pub(crate) authentication: Authentication,
@@ -70,9 +67,9 @@ pub(crate) struct RecordsService {
     feeds: Feeds,
     pub(crate) responses: ResponseBudget,
     pages: PagePermits,
-    write_streams: Budget,
-    slow_watcher_timeout: Duration,
-    stopping: CancellationToken,
+    pub(super) write_streams: Budget,
+    pub(super) slow_watcher_timeout: Duration,
+    pub(super) stopping: CancellationToken,
     /// Held during the search for a cut.
     pub(super) cutting: tokio::sync::Mutex<()>,
 }
@@ -86,10 +83,11 @@ impl RecordsService {
         fences: Box<dyn FenceChecker>,
         watchers: Watchers,
         stopping: CancellationToken,
-    ) -> Self {
+    ) -> Arc<Self> {
         let memory = router.memory;
         let responses = ResponseBudget(router.usage.budget(limit::RESPONSE_BYTES, memory.responses));
-        Self {
+        Arc::new_cyclic(|this| Self {
+            this: this.clone(),
             write_streams: router.usage.budget(limit::WRITE_STREAMS, memory.write_streams),
             router,
             authentication,
@@ -103,7 +101,7 @@ impl RecordsService {
             slow_watcher_timeout: options.limits.slow_watcher_timeout,
             stopping,
             cutting: tokio::sync::Mutex::default(),
-        }
+        })
     }
 
     /// Refuses a request while the limit on calls in flight, or on [`Arrivals`], is reached. A request is in
@@ -266,65 +264,14 @@ impl RecordsService {
         if operations.iter().any(|operation| matches!(operation.operation, Some(Operation::Lock(_)))) {
             self.fences.check_lock(deadline).await?;
         }
-        let count = operations.len();
-        let indexes = |of: fn(&Operation) -> bool| -> Vec<usize> {
-            (0..count).filter(|at| operations[*at].operation.as_ref().is_some_and(of)).collect()
-        };
-        let increments = indexes(|operation| matches!(operation, Operation::Increment(_)));
-        let mut gets = indexes(|operation| matches!(operation, Operation::Get(_)));
+        let shape = Shape::of(&operations);
         let write = Write { operations, request_id, fence, origin: rights.origin(), deadline };
-        let (partition, mut applied) = if is_divisible {
+        let (partition, applied) = if is_divisible {
             Box::pin(divided_touches::write(&self.router, partition, write)).await?
         } else {
             self.router.write(partition, write).await?
         };
-        let (values, records) = (std::mem::take(&mut applied.values), std::mem::take(&mut applied.records));
-        let (token, cluster) = (applied.token, self.router.cluster_uuid());
-        let BatchResponse { partition_id, position, results, revision } =
-            batch_response(partition, count, applied, cluster)?;
-        let mut results: Vec<_> = results
-            .into_iter()
-            .map(|BatchResult { version, existed }| OperationResult {
-                version,
-                existed,
-                value: None,
-                record: None,
-            })
-            .collect();
-        increments.into_iter().zip(values).for_each(|(at, value)| results[at].value = Some(value));
-        gets.retain(|at| results[*at].existed);
-        if records.len() != gets.len() {
-            // A late retry: the partition has forgotten what the gets found. Another retry would not help.
-            let id = request_id.unwrap_or_default();
-            return Err(Refusal::OutcomeUnknown { partition, id, id_given: false });
-        }
-        for (at, mut record) in gets.into_iter().zip(records) {
-            set_revision(&mut record, cluster);
-            results[at].record = Some(record);
-        }
-        Ok(WriteResponse { partition_id, position, results, revision, token })
-    }
-
-    pub(super) async fn open_write_stream(
-        &self,
-        rights: Rights,
-        request: Request<Streaming<StreamedWrites>>,
-    ) -> Result<Response<WriteResults>, Status> {
-        // A stream has no end, so each of its writes has a deadline of its own.
-        let deadline = Instant::now() + self.router.park_timeout;
-        let is_optional = request.metadata().contains_key(evenkeel_protocol::OPTIONAL_STREAM);
-        // The client of an optional stream falls back to calls, so the limit does not count as reached.
-        let half = Full { limit: limit::WRITE_STREAMS, capacity: self.write_streams.capacity() / 2 };
-        let streams = &self.write_streams;
-        let open = if is_optional { streams.try_acquire_spare().ok_or(half) } else { streams.acquire(1) };
-        let open = open.map_err(Refusal::Full)?;
-        self.router.partitions_count(deadline).await?;
-        self.router.isolation.admit().await?;
-        let (router, limits, stopping) = (Arc::clone(&self.router), self.limits, self.stopping.clone());
-        let turn = request.extensions().get().cloned().unwrap_or_default();
-        let inbound = (request.into_inner(), rights);
-        let responses = StreamedWriteResults::new(router, limits, inbound, turn, stopping, open);
-        Ok(Response::new(DropIfUnread::new(responses, self.slow_watcher_timeout)))
+        shape.response(partition, request_id.unwrap_or_default(), applied, self.router.cluster_uuid())
     }
 
     pub(crate) async fn get(
@@ -338,20 +285,30 @@ impl RecordsService {
         let request = request.into_inner();
         let mut permit = None;
         self.run_unary(rights.connection.as_ref(), async {
-            self.limits.check_key(&request.key, "key")?;
-            let stale = request.consistency() == Consistency::Stale;
-            // A slice would keep the whole message in memory while the partition has no leader.
-            let key = Bytes::copy_from_slice(&request.key);
-            drop(request);
-            let (partition, found) = self.router.get(&key, stale, rights.origin(), deadline).await?;
-            self.note_read(stale, connection.as_ref());
-            let record = found.record;
-            let bytes = record.as_ref().map_or(0, |record| record.value.len());
+            let found = self.find(rights, request, deadline).await?;
+            let bytes = found.record.as_ref().map_or(0, |record| record.value.len());
             permit = self.responses.try_acquire(bytes, connection)?;
-            Ok(GetResponse { record, partition_id: partition.0 })
+            Ok(found)
         })
         .await
         .map(|found| with_permit(found, permit))
+    }
+
+    /// Carries out a get whose key the caller may read, and which has its permit.
+    pub(super) async fn find(
+        &self,
+        rights: &Rights,
+        request: GetRequest,
+        deadline: Instant,
+    ) -> Result<GetResponse, Refusal> {
+        self.limits.check_key(&request.key, "key")?;
+        let stale = request.consistency() == Consistency::Stale;
+        // A slice would keep the whole message in memory while the partition has no leader.
+        let key = Bytes::copy_from_slice(&request.key);
+        drop(request);
+        let (partition, found) = self.router.get(&key, stale, rights.origin(), deadline).await?;
+        self.note_read(stale, rights.connection.as_ref());
+        Ok(GetResponse { record: found.record, partition_id: partition.0 })
     }
 
     pub(crate) async fn list(
@@ -485,7 +442,7 @@ impl RecordsService {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::pin::pin;
     use std::task::Poll;
 
@@ -511,7 +468,7 @@ mod tests {
         }
     }
 
-    fn service(router: Arc<Router>) -> RecordsService {
+    pub(in crate::records) fn service(router: Arc<Router>) -> Arc<RecordsService> {
         let watchers = Watchers::new(
             &router.usage,
             10,

@@ -27,6 +27,7 @@ mod network;
 mod overload;
 mod reading;
 mod repairing;
+mod request_streams;
 mod rerouting;
 mod rights;
 mod run_limits;

@@ -1,13 +1,15 @@
-//! One client's `WriteStream`: many writes in flight at once, each with a result under its tag.
+//! One client's stream: many requests in flight at once, each with a response under its tag. The `WriteStream` of
+//! `evenkeel.v1` is the same with older messages.
 //!
-//! All of it is one stream of results, which the client's connection polls. That poll reads the client's
-//! writes, queues them for the brokers and collects their responses, without a task or a timer for each
+//! All of it is one stream of responses, which the client's connection polls. That poll reads the client's
+//! requests, queues writes for the brokers and collects their responses, without a task or a timer for each
 //! write. A write that succeeds at its leader takes only this path. After a failed attempt it goes on as a
-//! unary write does, parked and replayed with the same request id, alongside the others.
+//! unary write does, parked and replayed with the same request id, alongside the others. Gets and the rarer kinds of
+//! writes are [calls](super::streamed_calls).
 //!
-//! A message carries whatever results are ready when the connection polls. Backpressure means not reading:
-//! while the [`StreamLoad`] is at its limit, during a failover while too many writes wait for it, and while
-//! the client reads no results. [`crate::admission::unread_streams`] handles a client that never does.
+//! A message carries whatever responses are ready when the connection polls. Backpressure means not reading:
+//! while the [`StreamLoad`] or the calls are at their limit, and while the client reads no responses.
+//! [`crate::admission::unread_streams`] handles a client that never does.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -17,40 +19,49 @@ use std::time::Duration;
 
 use evenkeel_cluster::topology::{SeenLeader, Topology};
 use evenkeel_protocol::internal::v1::outcome;
-use evenkeel_protocol::v1::{
-    BatchResponse, RequestId, StreamedResult, StreamedResults, StreamedWrite, StreamedWrites, streamed_result,
+use evenkeel_protocol::v1::RequestId;
+use evenkeel_protocol::v3::batch_operation::Operation;
+use evenkeel_protocol::v3::{
+    StreamedRequest, StreamedRequests, StreamedResponse, StreamedResponses, streamed_response,
 };
-use evenkeel_protocol::{NodeId, PartitionId, partition_under, v3};
-use evenkeel_server::traces::{Kind, Span, begin};
+use evenkeel_protocol::{NodeId, OPTIONAL_STREAM, PartitionId, partition_under, v3};
+use evenkeel_server::http::MemoryPermit;
+use evenkeel_server::traces::Span;
+use evenkeel_transport::Role;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{Stream, StreamExt};
 use prost::Message;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep};
-use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
-use tonic::{Code, Status};
+use tokio_util::sync::WaitForCancellationFutureOwned;
+use tonic::{Code, Request, Status};
 
-use super::attempt::{Attempt, Attempted, applied, batch_response};
-use super::batch_routes;
+use super::attempt::{Attempt, Attempted, Shape, applied};
+use super::divided_touches;
 use super::replay::{Replay, RetryReason};
-use super::router::{KnownRules, RESPONSE_GRACE, RESPONSE_USUAL_MAX, Router};
+use super::router::{RESPONSE_GRACE, RESPONSE_USUAL_MAX, Router};
+use super::service::RecordsService;
 use super::stream_load::StreamLoad;
+use super::streamed_calls::{Ended, StreamedCalls, span_of_write};
 use super::unread_backlog::UnreadBacklog;
 use super::writes::{Delivery, EncodedCommand, Source, Write};
 use crate::admission::budget::Permit;
 use crate::admission::deadlines::{less_margin, waits_too_long};
 use crate::admission::ingress::Turn;
-use crate::admission::limits::{SEVERAL_PARTITIONS, check_request_id};
+use crate::admission::limits::check_request_id;
+use crate::admission::unread_streams::DropIfUnread;
+use crate::limit::{Full, WRITE_STREAMS};
 use crate::links::limiter::Wait;
 use crate::links::write_stream::{Completion, Reply};
 use crate::metric_definitions::MethodMetrics;
-use crate::options::Limits;
 use crate::refusals::Refusal;
 use crate::rights::Rights;
 
 /// Most results in one message.
 const MESSAGE_RESULTS_MAX: usize = 1_024;
+/// Most bytes of calls' responses in one message. The last one may exceed it.
+const MESSAGE_BYTES_MAX: usize = 256 << 10;
 /// A stream with this many writes or bytes in flight is a bulk load. Callers that share a client have fewer.
 const BULK_WRITES_MIN: usize = 32;
 const BULK_BYTES_MIN: usize = 1 << 20;
@@ -74,7 +85,7 @@ struct Sent {
     partition: PartitionId,
     id: RequestId,
     id_given: bool,
-    operations: usize,
+    shape: Shape,
     command: EncodedCommand,
     at: Instant,
     deadline: Instant,
@@ -83,24 +94,19 @@ struct Sent {
 
 type Outcome = Result<outcome::Outcome, Refusal>;
 
-/// Where a valid write goes first, and its deadline.
-struct Route {
-    operations: Vec<v3::BatchOperation>,
-    partition: PartitionId,
-    leader: Option<NodeId>,
-    seen: SeenLeader,
-    deadline: Instant,
-}
-
-/// The results of one client's writes.
-pub(crate) struct StreamedWriteResults<S> {
+/// The responses to one client's requests. A message comes with the permits of its reads.
+pub(crate) struct RequestStream<S> {
+    service: Arc<RecordsService>,
     router: Arc<Router>,
-    limits: Limits,
-    metrics: &'static MethodMetrics,
+    /// Of writes, and of gets.
+    metrics: [&'static MethodMetrics; 2],
+    /// Whether too many writes without a leader block the stream during a failover. Otherwise the excess is refused. A
+    /// bulk load prefers that wait, and callers that share a stream do not.
+    is_bulk_load: bool,
     /// `None` once the client sends no more.
     inbound: Option<S>,
     /// Read, but not started yet.
-    read: std::vec::IntoIter<StreamedWrite>,
+    read: std::vec::IntoIter<StreamedRequest>,
     read_at: Instant,
     /// For how long those had waited for their connection's `turn`.
     waited: Duration,
@@ -117,7 +123,10 @@ pub(crate) struct StreamedWriteResults<S> {
     /// Since when there have always been some.
     replays_since: Instant,
     load: StreamLoad,
-    results: Vec<StreamedResult>,
+    calls: StreamedCalls,
+    results: Vec<StreamedResponse>,
+    /// Those of `results`.
+    permits: Vec<MemoryPermit>,
     scan: Pin<Box<Sleep>>,
     stopping: Pin<Box<WaitForCancellationFutureOwned>>,
     isolated: BoxFuture<'static, ()>,
@@ -129,27 +138,57 @@ pub(crate) struct StreamedWriteResults<S> {
     _open: Permit,
 }
 
-impl<S> StreamedWriteResults<S>
+impl RecordsService {
+    /// Admits a stream. `is_bulk_load` is as in [`RequestStream`].
+    pub(crate) async fn open_stream<S>(
+        &self,
+        request: Request<S>,
+        is_bulk_load: bool,
+    ) -> Result<DropIfUnread<RequestStream<S>>, Status>
+    where
+        S: Stream<Item = Result<StreamedRequests, Status>> + Unpin + Send + 'static,
+    {
+        let rights = self.rights(&request)?;
+        // A stream has no end, so each of its requests has a deadline of its own.
+        let deadline = Instant::now() + self.router.park_timeout;
+        let is_optional = request.metadata().contains_key(OPTIONAL_STREAM);
+        // The client of an optional stream falls back to calls, so the limit does not count as reached.
+        let half = Full { limit: WRITE_STREAMS, capacity: self.write_streams.capacity() / 2 };
+        let streams = &self.write_streams;
+        let open = if is_optional { streams.try_acquire_spare().ok_or(half) } else { streams.acquire(1) };
+        let open = open.map_err(Refusal::Full)?;
+        self.router.partitions_count(deadline).await?;
+        self.router.isolation.admit().await?;
+        let service = self.this.upgrade().ok_or(Refusal::Stopping)?;
+        let turn = request.extensions().get().cloned().unwrap_or_default();
+        let stream = RequestStream::new(service, request.into_inner(), rights, turn, is_bulk_load, open);
+        Ok(DropIfUnread::new(stream, self.slow_watcher_timeout))
+    }
+}
+
+impl<S> RequestStream<S>
 where
-    S: Stream<Item = Result<StreamedWrites, Status>> + Unpin,
+    S: Stream<Item = Result<StreamedRequests, Status>> + Unpin,
 {
-    /// `open` is held for as long as the stream exists. `stopping` ends the stream once every write that was
-    /// read has its result.
-    pub(crate) fn new(
-        router: Arc<Router>,
-        limits: Limits,
-        (inbound, rights): (S, Rights),
+    /// `open` is held for as long as the stream exists. When the gateway stops, the stream ends once every request
+    /// that was read has its response.
+    fn new(
+        service: Arc<RecordsService>,
+        inbound: S,
+        rights: Rights,
         turn: Arc<Turn>,
-        stopping: CancellationToken,
+        is_bulk_load: bool,
         open: Permit,
     ) -> Self {
         let (completions_tx, completions) = mpsc::unbounded_channel();
+        let (router, stopping) = (Arc::clone(&service.router), service.stopping.clone());
         Self {
             isolated: Box::pin(router.isolation.clone().begun()),
             load: StreamLoad::new(&router.streamed, router.stream_bytes.clone()),
+            service,
             router,
-            limits,
-            metrics: MethodMetrics::of("WriteStream"),
+            metrics: ["WriteStream", "Get"].map(MethodMetrics::of),
+            is_bulk_load,
             inbound: Some(inbound),
             read: Vec::new().into_iter(),
             read_at: Instant::now(),
@@ -163,7 +202,9 @@ where
             ended: Vec::new(),
             replays: FuturesUnordered::new(),
             replays_since: Instant::now(),
+            calls: StreamedCalls::new(),
             results: Vec::new(),
+            permits: Vec::new(),
             scan: Box::pin(tokio::time::sleep(SCAN_INTERVAL)),
             stopping: Box::pin(stopping.cancelled_owned()),
             ending: None,
@@ -173,15 +214,16 @@ where
         }
     }
 
-    /// Whether the stream has to wait for responses before it starts another write.
+    /// Whether the stream has to wait for responses before it starts another request.
     fn is_full(&self) -> bool {
-        self.load.is_full(|| self.read.as_slice().first().map_or(0, Message::encoded_len))
+        self.calls.is_full()
+            || self.load.is_full(|| self.read.as_slice().first().map_or(0, Message::encoded_len))
     }
 
     /// Whether the next write has no leader and may not join those that wait for one. Then it blocks the
     /// stream: there will be a leader in a moment, unless others have already waited for long.
     fn awaits_failover(&self, topology: &Topology, now: Instant) -> bool {
-        let Some(next) = self.read.as_slice().first() else { return false };
+        let Some(next) = self.read.as_slice().first().filter(|_| self.is_bulk_load) else { return false };
         // The rest of its time is for the writes behind it.
         let wait_max = match next.timeout_ms {
             0 => FAILOVER_WAIT_MAX,
@@ -195,11 +237,11 @@ where
         {
             return false;
         }
-        let first = next.operations.first().cloned().map(v3::BatchOperation::from);
-        let partition = self.limits.check_batch(first.as_slice(), self.router.partitioner(topology.owners()));
+        let first = next.operations.get(..1).unwrap_or_default();
+        let partition = self.service.limits.check_batch(first, self.router.partitioner(topology.owners()));
         partition.is_ok_and(|id| {
             topology.partition(id).is_none_or(|view| view.leader.is_none())
-                || self.is_sealed(topology, id, first.as_slice())
+                || self.is_sealed(topology, id, first)
         })
     }
 
@@ -230,7 +272,7 @@ where
     }
 
     /// Starts what has been read, and reads on, until the stream is full.
-    fn start_writes(&mut self, cx: &mut Context<'_>) {
+    fn start_requests(&mut self, cx: &mut Context<'_>) {
         loop {
             let now = Instant::now();
             let topology = Arc::clone(&self.router.topology.borrow());
@@ -243,7 +285,7 @@ where
                 let Some(write) = self.read.next() else { break };
                 let timeout = Duration::from_millis(write.timeout_ms.into());
                 self.backlog.set_timeout(timeout);
-                let tag = write.tag;
+                let (tag, is_get) = (write.tag, write.get.is_some());
                 let started = if is_shed {
                     Err(Refusal::ShareOfCallsUsed(self.router.in_flight.refuse()))
                 } else if !timeout.is_zero() && waits_too_long(self.waited, timeout) {
@@ -252,7 +294,7 @@ where
                     self.start(write, &topology, now)
                 };
                 if let Err(refusal) = started {
-                    self.push_result(tag, Duration::ZERO, Err(refusal));
+                    self.push_result(tag, is_get, Duration::ZERO, Err(refusal));
                 }
             }
             if self.read.len() > 0 || self.results.len() >= MESSAGE_RESULTS_MAX || !sheds && self.is_full() {
@@ -267,7 +309,7 @@ where
                         self.failure = Some(denied.into());
                         return;
                     }
-                    self.read = message.writes.into_iter();
+                    self.read = message.requests.into_iter();
                     self.read_at = Instant::now();
                     self.waited = self.turn.waited().unwrap_or_default();
                 }
@@ -285,9 +327,22 @@ where
         }
     }
 
-    /// Checks a write, takes its operations, and finds its leader.
-    fn route(&self, write: &mut StreamedWrite, topology: &Topology, now: Instant) -> Result<Route, Refusal> {
-        if self.load.must_refuse(|| write.encoded_len()) {
+    /// The partition of a valid write that needs only a hop to its leader. A call serves any other request, or says what
+    /// is wrong with it.
+    fn partition_of(&self, request: &StreamedRequest, topology: &Topology) -> Option<PartitionId> {
+        let StreamedRequest { operations, fence: None, get: None, .. } = request else { return None };
+        let needs_call = |given: &v3::BatchOperation| {
+            matches!(given.operation, Some(Operation::Get(_) | Operation::Lock(_)))
+        };
+        if operations.iter().any(needs_call) || divided_touches::is_divisible(operations) {
+            return None;
+        }
+        self.service.limits.check_batch(operations, self.router.partitioner(topology.owners())).ok()
+    }
+
+    /// Begins a call, or queues a write for its leader. An error means that nothing was sent.
+    fn start(&mut self, request: StreamedRequest, topology: &Topology, now: Instant) -> Result<(), Refusal> {
+        if self.load.must_refuse(|| request.encoded_len()) {
             return Err(self.router.stream_bytes.refuse().into());
         }
         if let Some(ending) = self.ending {
@@ -297,15 +352,22 @@ where
         if topology.partitions_count == 0 {
             return Err(Refusal::NoTopology);
         }
-        check_request_id(write.request_id.as_ref())?;
-        let operations: Vec<_> = std::mem::take(&mut write.operations).into_iter().map(Into::into).collect();
+        let deadline = self.deadline(request.timeout_ms, now);
+        let is_late = now >= deadline;
+        let Some(partition) = self.partition_of(&request, topology) else {
+            if is_late {
+                return Err(Refusal::GatewayOverloaded);
+            }
+            self.calls.push(request, deadline);
+            return Ok(());
+        };
+        let StreamedRequest { tag, operations, request_id, .. } = request;
+        check_request_id(request_id.as_ref())?;
+        self.rights.require(Role::Write)?;
         self.rights.check_batch(&operations)?;
-        let partition = self.check(&operations, topology, write.request_id.is_some())?;
         let (leader, seen) = topology
             .partition(partition)
             .map_or((None, (None, None)), |view| (Replay::default().target(view), view.seen()));
-        let deadline = self.deadline(write.timeout_ms, now);
-        let is_late = now >= deadline;
         if leader.is_none() && (is_late || self.load.is_full_of_waiting()) {
             return Err(Refusal::Unavailable { partition, last: RetryReason::NoLeader.label() });
         }
@@ -318,38 +380,9 @@ where
         if is_late {
             return Err(Refusal::BrokerOverloaded { partition, pause: Duration::ZERO });
         }
-        Ok(Route { operations, partition, leader, seen, deadline })
-    }
-
-    /// Checks a batch, and returns its partition. One that a split has parted may be a retry, if it `has_id`.
-    fn check(
-        &self,
-        operations: &[v3::BatchOperation],
-        topology: &Topology,
-        has_id: bool,
-    ) -> Result<PartitionId, Refusal> {
-        let checked = self.limits.check_batch(operations, self.router.partitioner(topology.owners()));
-        if !matches!(checked, Err(Refusal::Invalid { reason: SEVERAL_PARTITIONS, .. })) {
-            return checked;
-        }
-        match self.router.rules() {
-            KnownRules::Unknown => Err(Refusal::RoutingUnknown),
-            // They may have arrived since the first check.
-            rules => {
-                batch_routes::check(&self.limits, &topology.owners(), rules.declared(), operations, has_id)
-            }
-        }
-    }
-
-    /// Queues a write for its leader. An error means that nothing was sent.
-    fn start(&mut self, mut write: StreamedWrite, topology: &Topology, now: Instant) -> Result<(), Refusal> {
-        let Route { operations, partition, leader, seen, deadline } =
-            self.route(&mut write, topology, now)?;
-        let StreamedWrite { tag, request_id, .. } = write;
         let id = request_id.unwrap_or_else(|| self.router.lanes.take().id());
-        let count = operations.len();
-        // A stream has no end, so each of its writes is a trace by itself.
-        let mut span = begin(|| "evenkeel.v1.Records/WriteStream write".to_owned(), Kind::Server, None);
+        let shape = Shape::of(&operations);
+        let mut span = span_of_write();
         span.set("evenkeel.partition", partition.0);
         let trace = evenkeel_server::traces::command::field(span.context()).into();
         let origin = self.rights.origin();
@@ -365,7 +398,7 @@ where
             partition,
             id,
             id_given: request_id.is_some(),
-            operations: count,
+            shape,
             command,
             at: now,
             deadline,
@@ -446,6 +479,22 @@ where
         }
     }
 
+    fn collect_calls(&mut self, cx: &mut Context<'_>) {
+        let (now, mut bytes) = (Instant::now(), 0);
+        while self.results.len() < MESSAGE_RESULTS_MAX
+            && bytes < MESSAGE_BYTES_MAX
+            && let Some(Ended { tag, is_get, began, result }) = self.calls.poll_next(cx)
+        {
+            let result = result.map(|(response, permit)| {
+                self.backlog.completed(now);
+                bytes += response.encoded_len();
+                self.permits.extend(permit);
+                response
+            });
+            self.push_result(tag, is_get, now.saturating_duration_since(began), result);
+        }
+    }
+
     /// Gives up on attempts whose leader was replaced some time ago, or whose deadline has passed. Its timer
     /// also wakes a stream that may have more in flight because others have less.
     fn scan(&mut self, cx: &mut Context<'_>) {
@@ -487,38 +536,48 @@ where
         let cluster = self.router.cluster_uuid();
         let written = outcome
             .and_then(|outcome| applied(outcome, cluster))
-            .and_then(|applied| batch_response(sent.partition, sent.operations, applied, cluster));
-        self.push_result(sent.tag, now.saturating_duration_since(sent.at), written);
+            .and_then(|applied| sent.shape.response(sent.partition, sent.id, applied, cluster))
+            .map(streamed_response::Result::Written);
+        self.push_result(sent.tag, false, now.saturating_duration_since(sent.at), written);
     }
 
-    fn push_result(&mut self, tag: u64, took: Duration, written: Result<BatchResponse, Refusal>) {
-        let code = written.as_ref().map_or_else(Refusal::code, |_| Code::Ok);
-        self.metrics.record(code, took);
-        let result = match written {
-            Ok(written) => streamed_result::Result::Written(written),
-            Err(refusal) => {
-                self.router.outcomes.refused(&refusal);
-                streamed_result::Result::Error(refusal.into())
-            }
-        };
-        self.results.push(StreamedResult { tag, result: Some(result) });
+    fn push_result(
+        &mut self,
+        tag: u64,
+        is_get: bool,
+        took: Duration,
+        result: Result<streamed_response::Result, Refusal>,
+    ) {
+        // The call that follows counts in its place.
+        if !matches!(result, Ok(streamed_response::Result::TooLarge(_))) {
+            self.metrics[usize::from(is_get)]
+                .record(result.as_ref().map_or_else(Refusal::code, |_| Code::Ok), took);
+        }
+        let result = result.unwrap_or_else(|refusal| {
+            self.router.outcomes.refused(&refusal);
+            streamed_response::Result::Error(refusal.into())
+        });
+        self.results.push(StreamedResponse { tag, result: Some(result) });
     }
 }
 
-impl<S> Drop for StreamedWriteResults<S> {
-    /// Counts the writes whose client has left before their results.
+impl<S> Drop for RequestStream<S> {
+    /// Counts the requests whose client has left before their responses.
     fn drop(&mut self) {
-        for _ in 0..self.read.len() + self.in_flight.len() + self.replays.len() {
-            self.metrics.record(Code::Cancelled, self.read_at.elapsed());
+        let mut left = self.calls.in_flight;
+        left[0] += self.in_flight.len() + self.replays.len();
+        self.read.by_ref().for_each(|request| left[usize::from(request.get.is_some())] += 1);
+        for (metrics, count) in self.metrics.into_iter().zip(left) {
+            (0..count).for_each(|_| metrics.record(Code::Cancelled, self.read_at.elapsed()));
         }
     }
 }
 
-impl<S> Stream for StreamedWriteResults<S>
+impl<S> Stream for RequestStream<S>
 where
-    S: Stream<Item = Result<StreamedWrites, Status>> + Unpin,
+    S: Stream<Item = Result<StreamedRequests, Status>> + Unpin,
 {
-    type Item = Result<StreamedResults, Status>;
+    type Item = Result<(StreamedResponses, Option<MemoryPermit>), Status>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
@@ -535,17 +594,21 @@ where
             }
         }
         this.collect_completions(cx);
-        this.start_writes(cx);
+        this.collect_calls(cx);
+        this.start_requests(cx);
+        this.calls.start(&this.service, &this.rights);
         this.scan(cx);
         if !this.replays.is_empty() {
             // Polls those that have only just begun.
             this.collect_completions(cx);
         }
         if !this.results.is_empty() {
-            let results = std::mem::take(&mut this.results);
-            return Poll::Ready(Some(Ok(StreamedResults { results })));
+            let (responses, permits) = (std::mem::take(&mut this.results), std::mem::take(&mut this.permits));
+            let permit = (!permits.is_empty()).then(|| Arc::new(permits) as MemoryPermit);
+            return Poll::Ready(Some(Ok((StreamedResponses { responses }, permit))));
         }
-        if (this.inbound.is_none() || this.ending.is_some()) && this.load.is_idle() && this.read.len() == 0 {
+        let is_idle = this.load.is_idle() && this.calls.in_flight == [0; 2] && this.read.len() == 0;
+        if (this.inbound.is_none() || this.ending.is_some()) && is_idle {
             debug_assert!(this.in_flight.is_empty() && this.replays.is_empty(), "every write gets a result");
             return Poll::Ready(this.failure.take().map(Err));
         }
@@ -557,31 +620,26 @@ where
 mod tests {
     use evenkeel_cluster::topology::SharedTopology;
     use evenkeel_protocol::partition_of;
-    use evenkeel_protocol::v1::{BatchDelete, BatchOperation, BatchPut, batch_operation};
+    use evenkeel_protocol::v1::BatchDelete;
+    use evenkeel_protocol::v2::BatchPut;
+    use evenkeel_protocol::v3::{BatchOperation, batch_operation};
     use futures::FutureExt;
     use tokio::sync::watch;
+    use tokio_util::sync::CancellationToken;
 
     use super::*;
     use crate::admission::budget::Budget;
     use crate::admission::stream_shares::{ALWAYS_FREE_SHARE, StreamedWritesPool};
-    use crate::limit::WRITE_STREAMS;
     use crate::options::Options;
     use crate::records::reads::tests::led_by;
     use crate::records::stream_load::{STREAM_BYTES_MAX, STREAM_BYTES_MIN};
 
-    type Inbound = futures::channel::mpsc::UnboundedReceiver<Result<StreamedWrites, Status>>;
+    type Inbound = futures::channel::mpsc::UnboundedReceiver<Result<StreamedRequests, Status>>;
 
-    fn results(router: &Arc<Router>, inbound: Inbound) -> StreamedWriteResults<Inbound> {
+    fn results(router: &Arc<Router>, inbound: Inbound) -> RequestStream<Inbound> {
         let open = Budget::new(WRITE_STREAMS, 1).empty_permit();
-        let limits = Options::default().request_limits();
-        StreamedWriteResults::new(
-            Arc::clone(router),
-            limits,
-            (inbound, Rights::without_authentication()),
-            Arc::default(),
-            CancellationToken::new(),
-            open,
-        )
+        let service = crate::records::service::tests::service(Arc::clone(router));
+        RequestStream::new(service, inbound, Rights::without_authentication(), Arc::default(), true, open)
     }
 
     fn delete(key: u8) -> BatchOperation {
@@ -592,8 +650,8 @@ mod tests {
     /// A client's stream to a cluster whose only partition has no leader.
     struct Leaderless {
         router: Arc<Router>,
-        client: futures::channel::mpsc::UnboundedSender<Result<StreamedWrites, Status>>,
-        results: StreamedWriteResults<Inbound>,
+        client: futures::channel::mpsc::UnboundedSender<Result<StreamedRequests, Status>>,
+        results: RequestStream<Inbound>,
         _publish: watch::Sender<SharedTopology>,
     }
 
@@ -610,10 +668,10 @@ mod tests {
     #[tokio::test]
     async fn parked_stream_writes_take_no_permits_from_calls() {
         let Leaderless { router, client, mut results, _publish } = Leaderless::new();
-        let write = |tag| StreamedWrite { tag, operations: vec![delete(1)], ..Default::default() };
+        let write = |tag| StreamedRequest { tag, operations: vec![delete(1)], ..Default::default() };
         // More than are allowed to wait.
         let writes = (0..Options::default().routing.in_flight_max as u64).map(write).collect();
-        client.unbounded_send(Ok(StreamedWrites { writes })).unwrap();
+        client.unbounded_send(Ok(StreamedRequests { requests: writes })).unwrap();
         assert!(results.next().now_or_never().is_none());
         assert!(results.replays.len() > 1);
         assert!(router.admit_waiter(PartitionId(1)).is_ok());
@@ -623,9 +681,9 @@ mod tests {
     async fn writes_whose_client_leaves_count_as_cancelled() {
         let Leaderless { client, mut results, _publish, .. } = Leaderless::new();
         let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
-        results.metrics = Box::leak(Box::new(MethodMetrics::new("WriteStream")));
-        let write = |tag| StreamedWrite { tag, operations: vec![delete(1)], ..Default::default() };
-        client.unbounded_send(Ok(StreamedWrites { writes: (0..5_000).map(write).collect() })).unwrap();
+        results.metrics[0] = Box::leak(Box::new(MethodMetrics::new("WriteStream")));
+        let write = |tag| StreamedRequest { tag, operations: vec![delete(1)], ..Default::default() };
+        client.unbounded_send(Ok(StreamedRequests { requests: (0..5_000).map(write).collect() })).unwrap();
         assert!(results.next().now_or_never().is_none());
         assert!(results.read.len() > 0 && !results.replays.is_empty(), "some wait, and some have not begun");
         metrics::with_local_recorder(&recorder, || drop(results));
@@ -636,9 +694,9 @@ mod tests {
     #[tokio::test]
     async fn excess_leaderless_writes_block_the_stream() {
         let Leaderless { client, mut results, _publish: publish, .. } = Leaderless::new();
-        let write = |tag| StreamedWrite { tag, operations: vec![delete(1)], ..Default::default() };
+        let write = |tag| StreamedRequest { tag, operations: vec![delete(1)], ..Default::default() };
         let writes = (0..Options::default().routing.in_flight_max as u64).map(write).collect();
-        client.unbounded_send(Ok(StreamedWrites { writes })).unwrap();
+        client.unbounded_send(Ok(StreamedRequests { requests: writes })).unwrap();
         assert!(results.next().now_or_never().is_none(), "none is refused");
         assert!(results.read.len() > 0);
         publish.send_replace(led_by(0));
@@ -649,24 +707,28 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_stream_blocks_only_for_a_failover() {
         let Leaderless { client, mut results, _publish, .. } = Leaderless::new();
-        let write =
-            |tag| StreamedWrite { tag, operations: vec![delete(1)], timeout_ms: 1_000, ..Default::default() };
+        let write = |tag| StreamedRequest {
+            tag,
+            operations: vec![delete(1)],
+            timeout_ms: 1_000,
+            ..Default::default()
+        };
         let writes = (0..Options::default().routing.in_flight_max as u64).map(write).collect();
-        client.unbounded_send(Ok(StreamedWrites { writes })).unwrap();
+        client.unbounded_send(Ok(StreamedRequests { requests: writes })).unwrap();
         let failover = Duration::from_millis(600);
         assert!(tokio::time::timeout(failover, results.next()).await.is_err(), "none is refused");
-        let refused = results.next().await.unwrap().unwrap().results;
+        let refused = results.next().await.unwrap().unwrap().0.responses;
         assert!(refused.iter().all(|result| result.tag != 0), "those before them wait on");
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_parked_write_honours_its_timeout() {
         let Leaderless { client, mut results, _publish, .. } = Leaderless::new();
-        let write = StreamedWrite { operations: vec![delete(1)], timeout_ms: 2_000, ..Default::default() };
-        client.unbounded_send(Ok(StreamedWrites { writes: vec![write] })).unwrap();
+        let write = StreamedRequest { operations: vec![delete(1)], timeout_ms: 2_000, ..Default::default() };
+        client.unbounded_send(Ok(StreamedRequests { requests: vec![write] })).unwrap();
         let began = Instant::now();
-        let received = results.next().await.unwrap().unwrap().results.remove(0);
-        let Some(streamed_result::Result::Error(error)) = received.result else { panic!("{received:?}") };
+        let received = results.next().await.unwrap().unwrap().0.responses.remove(0);
+        let Some(streamed_response::Result::Error(error)) = received.result else { panic!("{received:?}") };
         assert_eq!(error.reason, "NO_LEADER");
         assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
     }
@@ -675,15 +737,15 @@ mod tests {
     async fn writes_that_have_waited_too_long_to_be_read_are_refused_at_once() {
         let Leaderless { client, mut results, _publish, .. } = Leaderless::new();
         results.turn = Turn::after_waiting(300);
-        let writes = [0, 1_000, 2_000].map(|timeout_ms| StreamedWrite {
+        let writes = [0, 1_000, 2_000].map(|timeout_ms| StreamedRequest {
             tag: timeout_ms.into(),
             operations: vec![delete(1)],
             timeout_ms,
             ..Default::default()
         });
-        client.unbounded_send(Ok(StreamedWrites { writes: writes.into() })).unwrap();
-        let received = results.next().await.unwrap().unwrap().results;
-        let [StreamedResult { tag: 1_000, result: Some(streamed_result::Result::Error(error)) }] =
+        client.unbounded_send(Ok(StreamedRequests { requests: writes.into() })).unwrap();
+        let received = results.next().await.unwrap().unwrap().0.responses;
+        let [StreamedResponse { tag: 1_000, result: Some(streamed_response::Result::Error(error)) }] =
             &received[..]
         else {
             panic!("{received:?}")
@@ -700,12 +762,12 @@ mod tests {
         // One at a time.
         results.load = StreamLoad::new(&StreamedWritesPool::new(1), router.stream_bytes.clone());
         let write =
-            |timeout_ms| StreamedWrite { operations: vec![delete(1)], timeout_ms, ..Default::default() };
-        client.unbounded_send(Ok(StreamedWrites { writes: vec![write(0), write(1_000)] })).unwrap();
-        let received = results.next().await.unwrap().unwrap().results.into_iter();
+            |timeout_ms| StreamedRequest { operations: vec![delete(1)], timeout_ms, ..Default::default() };
+        client.unbounded_send(Ok(StreamedRequests { requests: vec![write(0), write(1_000)] })).unwrap();
+        let received = results.next().await.unwrap().unwrap().0.responses.into_iter();
         let reasons: Vec<String> = received
             .map(|received| match received.result {
-                Some(streamed_result::Result::Error(error)) => error.reason,
+                Some(streamed_response::Result::Error(error)) => error.reason,
                 other => panic!("{other:?}"),
             })
             .collect();
@@ -715,16 +777,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn large_parked_writes_block_only_for_a_failover() {
         let Leaderless { client, mut results, _publish, .. } = Leaderless::new();
-        let large = BatchPut { key: vec![1].into(), value: vec![0; 64 << 10].into(), precondition: None };
+        let large = BatchPut { key: vec![1].into(), value: vec![0; 64 << 10].into(), ..Default::default() };
         let large = BatchOperation { operation: Some(batch_operation::Operation::Put(large)) };
-        let write = |tag, operation| StreamedWrite { tag, operations: vec![operation], ..Default::default() };
+        let write =
+            |tag, operation| StreamedRequest { tag, operations: vec![operation], ..Default::default() };
         let mut writes: Vec<_> = (0..300).map(|tag| write(tag, large.clone())).collect();
         writes.push(write(300, BatchOperation::default()));
-        client.unbounded_send(Ok(StreamedWrites { writes })).unwrap();
+        client.unbounded_send(Ok(StreamedRequests { requests: writes })).unwrap();
         let mut responded = Vec::new();
         while !responded.contains(&300) {
             let received = results.next().await.unwrap().unwrap();
-            responded.extend(received.results.into_iter().map(|result| result.tag));
+            responded.extend(received.0.responses.into_iter().map(|result| result.tag));
         }
         assert!(!responded.contains(&0), "those before them wait on");
     }
@@ -733,8 +796,8 @@ mod tests {
     async fn a_write_waits_for_its_leader_though_others_keep_the_stream_busy() {
         let Leaderless { client, mut results, _publish, .. } = Leaderless::new();
         results.load.begin(STREAM_BYTES_MAX - 1);
-        let write = StreamedWrite { operations: vec![delete(1)], ..Default::default() };
-        client.unbounded_send(Ok(StreamedWrites { writes: vec![write] })).unwrap();
+        let write = StreamedRequest { operations: vec![delete(1)], ..Default::default() };
+        client.unbounded_send(Ok(StreamedRequests { requests: vec![write] })).unwrap();
         assert!(results.next().now_or_never().is_none());
         assert_eq!(results.replays.len(), 1);
     }
@@ -745,15 +808,15 @@ mod tests {
         let stopping = CancellationToken::new();
         results.stopping = Box::pin(stopping.clone().cancelled_owned());
         let send = |tag| {
-            let write = StreamedWrite { tag, operations: vec![delete(1)], ..Default::default() };
-            client.unbounded_send(Ok(StreamedWrites { writes: vec![write] })).unwrap();
+            let write = StreamedRequest { tag, operations: vec![delete(1)], ..Default::default() };
+            client.unbounded_send(Ok(StreamedRequests { requests: vec![write] })).unwrap();
         };
         send(1);
         assert!(results.next().now_or_never().is_none());
         stopping.cancel();
         send(2);
-        let received = results.next().now_or_never().unwrap().unwrap().unwrap().results.remove(0);
-        let Some(streamed_result::Result::Error(error)) = received.result else { panic!("{received:?}") };
+        let received = results.next().now_or_never().unwrap().unwrap().unwrap().0.responses.remove(0);
+        let Some(streamed_response::Result::Error(error)) = received.result else { panic!("{received:?}") };
         assert_eq!((received.tag, error.reason.as_str()), (2, "STOPPING"));
     }
 
@@ -762,12 +825,14 @@ mod tests {
         let Leaderless { router, client, mut results, _publish } = Leaderless::new();
         // Why another write is refused, if it is, and how many are in flight then.
         let mut write_another = |operations| {
-            let write = StreamedWrite { operations: vec![delete(1); operations], ..Default::default() };
-            client.unbounded_send(Ok(StreamedWrites { writes: vec![write] })).unwrap();
-            let received =
-                results.next().now_or_never().map(|received| received.unwrap().unwrap().results.remove(0));
+            let write = StreamedRequest { operations: vec![delete(1); operations], ..Default::default() };
+            client.unbounded_send(Ok(StreamedRequests { requests: vec![write] })).unwrap();
+            let received = results
+                .next()
+                .now_or_never()
+                .map(|received| received.unwrap().unwrap().0.responses.remove(0));
             let refused = received.map(|received| match received.result {
-                Some(streamed_result::Result::Error(error)) => error.reason,
+                Some(streamed_response::Result::Error(error)) => error.reason,
                 other => panic!("{other:?}"),
             });
             (refused, results.replays.len())
@@ -798,10 +863,10 @@ mod tests {
         for (partitions_count, reason) in [(2, "SEVERAL_PARTITIONS"), (0, "NO_TOPOLOGY")] {
             publish.send_replace(Arc::new(Topology { partitions_count, ..Default::default() }));
             let operations = vec![delete(apart), delete(9)];
-            let write = StreamedWrite { tag: 1, operations, ..Default::default() };
-            client.unbounded_send(Ok(StreamedWrites { writes: vec![write] })).unwrap();
+            let write = StreamedRequest { tag: 1, operations, ..Default::default() };
+            client.unbounded_send(Ok(StreamedRequests { requests: vec![write] })).unwrap();
             let received = results.next().await.unwrap().unwrap();
-            let Some(streamed_result::Result::Error(error)) = &received.results[0].result else {
+            let Some(streamed_response::Result::Error(error)) = &received.0.responses[0].result else {
                 panic!("{received:?}")
             };
             assert_eq!(error.reason, reason);

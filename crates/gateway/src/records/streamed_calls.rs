@@ -1,0 +1,148 @@
+//! The requests of a stream that run as single calls do: gets, and writes that need more than a hop to their leader.
+//!
+//! They run in tasks, because a client that reads nothing does not poll its stream. A get thus ends when its broker
+//! responds, and is then dropped or charged to the budget of unread responses. Requests that arrive together share a
+//! task, so that they also share a frame to each broker.
+
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use evenkeel_protocol::v3::streamed_response::Result as Response;
+use evenkeel_protocol::v3::{StreamedRequest, WriteRequest};
+use evenkeel_server::http::MemoryPermit;
+use evenkeel_server::traces::{Kind, Span, begin, within};
+use evenkeel_transport::Role;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::batch_reads;
+use super::service::RecordsService;
+use crate::admission::calls;
+use crate::admission::stream_shares::STREAM_WRITES_MAX;
+use crate::refusals::Refusal;
+use crate::rights::Rights;
+
+/// A read that finds more is sent again as a call, so that it holds up no other response.
+const FOUND_BYTES_MAX: usize = 64 << 10;
+/// With so many in flight, the stream is not read. By default that is below a connection's share of the calls, so a burst
+/// is slowed and not refused. It is above the calls that may wait for a leader, so those block nothing.
+const CALLS_MAX: usize = STREAM_WRITES_MAX / 8 * 7;
+
+/// A stream has no end, so each of its writes is a trace by itself.
+pub(super) fn span_of_write() -> Span {
+    begin(|| "evenkeel.v1.Records/WriteStream write".to_owned(), Kind::Server, None)
+}
+
+/// A request that has ended.
+pub(super) struct Ended {
+    pub(super) tag: u64,
+    pub(super) is_get: bool,
+    pub(super) began: Instant,
+    pub(super) result: Result<(Response, Option<MemoryPermit>), Refusal>,
+}
+
+/// The calls of one stream. Dropping it cancels them.
+pub(super) struct StreamedCalls {
+    /// With their deadlines.
+    unstarted: Vec<(StreamedRequest, Instant)>,
+    tasks: JoinSet<()>,
+    /// Holds at most `in_flight`.
+    ended: mpsc::UnboundedReceiver<Ended>,
+    ended_tx: mpsc::UnboundedSender<Ended>,
+    /// The writes and the gets, from [`Self::push`] until [`Self::poll_next`] returns them.
+    pub(super) in_flight: [usize; 2],
+}
+
+impl StreamedCalls {
+    pub(super) fn new() -> Self {
+        let (ended_tx, ended) = mpsc::unbounded_channel();
+        Self { unstarted: Vec::new(), tasks: JoinSet::new(), ended, ended_tx, in_flight: [0; 2] }
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.in_flight.iter().sum::<usize>() >= CALLS_MAX
+    }
+
+    pub(super) fn push(&mut self, request: StreamedRequest, deadline: Instant) {
+        self.in_flight[usize::from(request.get.is_some())] += 1;
+        self.unstarted.push((request, deadline));
+    }
+
+    /// Starts those that were pushed.
+    pub(super) fn start(&mut self, service: &Arc<RecordsService>, rights: &Rights) {
+        while self.tasks.try_join_next().is_some() {}
+        if self.unstarted.is_empty() {
+            return;
+        }
+        let (service, rights, ended) = (Arc::clone(service), rights.clone(), self.ended_tx.clone());
+        let (requests, began) = (std::mem::take(&mut self.unstarted), Instant::now());
+        self.tasks.spawn(async move {
+            let (service, rights, ended) = (&service, &rights, &ended);
+            let run = |(request, deadline): (StreamedRequest, Instant)| async move {
+                let (tag, is_get) = (request.tag, request.get.is_some());
+                let result = serve(service, rights, request, deadline).await;
+                // The stream may be gone.
+                let _ = ended.send(Ended { tag, is_get, began, result });
+            };
+            requests.into_iter().map(run).collect::<FuturesUnordered<_>>().collect::<()>().await;
+        });
+    }
+
+    pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Option<Ended> {
+        let Poll::Ready(Some(ended)) = self.ended.poll_recv(cx) else { return None };
+        self.in_flight[usize::from(ended.is_get)] -= 1;
+        Some(ended)
+    }
+}
+
+async fn serve(
+    service: &RecordsService,
+    rights: &Rights,
+    StreamedRequest { operations, request_id, fence, get, .. }: StreamedRequest,
+    deadline: Instant,
+) -> Result<(Response, Option<MemoryPermit>), Refusal> {
+    let _permit = calls::for_connection(service.admit()?, rights.connection.as_ref())?;
+    let mut response = if let Some(get) = get {
+        if !operations.is_empty() || fence.is_some() {
+            let problem = "a get on a stream has no operations and no fence; send those under another tag";
+            return Err(Refusal::invalid("BAD_GET", "get", problem));
+        }
+        rights.check(Role::Read, &get.key)?;
+        Response::Found(service.find(rights, get, deadline).await?)
+    } else {
+        let is_read = batch_reads::is_read(&operations);
+        if !is_read {
+            rights.require(Role::Write)?;
+        }
+        let write = async {
+            service.check_fence(rights, fence.as_ref()).await?;
+            service.apply(rights, WriteRequest { operations, request_id, fence }, deadline).await
+        };
+        let record = |written: &Result<_, Refusal>, span: &mut Span| {
+            written.as_ref().err().into_iter().for_each(|refusal| span.fail(|| refusal.to_string()));
+        };
+        // Boxed because it is large, and would be part of every get.
+        let written = Response::Written(Box::pin(within(span_of_write(), write, record)).await?);
+        if !is_read {
+            // A write that has been applied can no longer be refused.
+            return Ok((written, None));
+        }
+        written
+    };
+    let bytes = response.encoded_len();
+    if bytes > FOUND_BYTES_MAX {
+        return Ok((Response::TooLarge(true), None));
+    }
+    if let Response::Found(found) = &mut response
+        && let Some(record) = &mut found.record
+    {
+        // Slices would keep the broker's whole frame in memory until the client reads this.
+        (record.key, record.value) =
+            (Bytes::copy_from_slice(&record.key), Bytes::copy_from_slice(&record.value));
+    }
+    Ok((response, Some(service.responses.acquire(bytes, rights.connection.clone())?)))
+}
