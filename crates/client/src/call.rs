@@ -7,33 +7,31 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
-use evenkeel_protocol::v1::{
-    BatchOperation, BatchRequest, BatchResponse, RequestId, TopologyRequest, TopologyResponse,
-};
+use evenkeel_protocol::v1::{RequestId, TopologyRequest, TopologyResponse};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::{Code, Request, Response, Status};
 
 use crate::attempts::{Attempts, GivenUp};
+use crate::budget::{Budget, Permit, too_late};
 use crate::connection::Link;
 use crate::error::{
-    ClientError, Retry, did_nothing, is_exhausted, is_from_gateway, is_rejected_unread, is_shed, is_timeout,
-    retry_advice,
+    ClientError, Retry, did_nothing, is_exhausted, is_from_gateway, is_rejected_unread, is_timeout,
+    retry_advice, suggests_overload, waited_too_long,
 };
 use crate::gateways::{Gateways, Route};
 use crate::lanes::{LANES_MAX, LaneGuard, Lanes};
-use crate::large_writes::LargeWrites;
 use crate::options::Options;
-use crate::rpc::{AfterTimeout, AttemptTimeout, cluster, new_request, records};
-use crate::shared_writes::WRITE_BYTES_MAX;
+use crate::rpc::{AfterTimeout, AttemptContext, cluster, new_request};
+use crate::shared_stream::REQUEST_BYTES_MAX;
 
 /// With less time than this left, a call makes no further attempt.
 const ATTEMPT_MIN: Duration = Duration::from_millis(1);
-/// A write that waits for a request id keeps half of its timeout for the attempt, but no more than this.
-const ATTEMPT_RESERVE_MAX: Duration = Duration::from_secs(1);
+/// The calls that count against the [`Budget`]. Renewals and the calls of pools must not wait behind them.
+const CALLS_ON_RECORDS: [&str; 6] = ["get", "list", "put", "delete", "batch", "write"];
 /// Lowest throughput expected of the path to a gateway, 4 Mbit/s: a large request that takes longer is
 /// considered lost. Two that share a line of 10 Mbit/s get through, and requests of less than 1 MiB are given
 /// up no later because of this.
@@ -51,7 +49,7 @@ pub(crate) struct Core {
     pub(crate) retries: Arc<AtomicU64>,
     pub(crate) is_backup: Arc<AtomicBool>,
     pub(crate) lanes: Arc<Lanes>,
-    pub(crate) large_writes: Arc<LargeWrites>,
+    pub(crate) budget: Arc<Budget>,
     /// Calls begin as if attempts had timed out for this long: they wait as long, and do not probe the gateway.
     pub(crate) expected_silence: Duration,
     /// When a gateway last refused an attempt at one of its limits, and its message.
@@ -71,17 +69,11 @@ impl Core {
             retries: Arc::default(),
             is_backup: Arc::default(),
             lanes,
-            large_writes: Arc::new(LargeWrites::new()),
+            budget: Arc::default(),
             expected_silence: Duration::ZERO,
             last_limit: Arc::default(),
             cleanups: watch::Sender::new(()),
         })
-    }
-
-    pub(crate) async fn batch(&self, operations: Vec<BatchOperation>) -> Result<BatchResponse, ClientError> {
-        let message = |request_id| BatchRequest { operations, request_id: Some(request_id) };
-        let send = |link: Link, request| async move { records(link.channel).batch(request).await };
-        self.write("batch", message, send).await
     }
 
     pub(crate) async fn topology(&self, deadline: Instant) -> Result<TopologyResponse, ClientError> {
@@ -155,8 +147,7 @@ impl Core {
     /// Waits for a free request id. Under lasting overload every write waits as long as it may, so it keeps some time
     /// for its attempt. Otherwise all would be sent too late, and end with an unknown outcome.
     pub(crate) async fn lane(&self, call: &'static str, deadline: Instant) -> Result<LaneGuard, ClientError> {
-        let reserve = ATTEMPT_RESERVE_MAX.min(self.options.call_timeout / 2);
-        tokio::time::timeout_at(deadline - reserve, self.lanes.take()).await.map_err(|_| {
+        timeout_at(too_late(Instant::now(), deadline), self.lanes.take()).await.map_err(|_| {
             let why = format!(
                 "{} other writes of this client were in flight, the limit; write less at once or raise \
                  concurrent_writes_max",
@@ -185,15 +176,17 @@ impl Core {
         let request_bytes = message.encoded_len();
         let (mut attempts, mut in_doubt) = (Attempts::among(self.gateways.count()), false);
         attempts.silence = self.expected_silence;
-        let (mut slot, mut cause) = (None, None);
+        let mut cause = None;
         loop {
-            // A write in doubt must go on until its outcome is known.
-            if slot.is_none() && !in_doubt && self.large_writes.needs_slot(request_bytes) {
-                slot = Box::pin(self.large_writes.slot(deadline)).await;
-                if slot.is_none() {
-                    let last = "the cluster is overloaded, and other large writes of this client were ahead; write less at once".into();
-                    let (timeout, attempts) = (self.options.call_timeout, attempts.count);
-                    return Err(ClientError::DeadlineExceeded { call, timeout, attempts, in_doubt, last });
+            let mut permit = None;
+            if CALLS_ON_RECORDS.contains(&call) {
+                permit = timeout_at(too_late(Instant::now(), deadline), self.budget.acquire(request_bytes))
+                    .await
+                    .ok();
+                if permit.is_none() {
+                    let last = Some(&waited_too_long());
+                    let given_up = GivenUp { attempts: attempts.count, in_doubt, tls_failure: None, last };
+                    return Err(given_up.error(call, self.options.call_timeout));
                 }
             }
             let sent = Instant::now();
@@ -204,13 +197,19 @@ impl Core {
                 deadline.saturating_duration_since(sent),
             );
             let mut request = self.request(message.clone(), timeout);
+            // A call belongs to the caller's trace, and a backup's to its reserve. A shared stream belongs to neither.
+            let may_share = self.options.share_streams
+                && self.options.traceparent.is_none()
+                && !self.is_backup.load(Relaxed);
+            let sharing_with = permit.as_ref().filter(|_| may_share).map(|permit| permit.others);
+            request.extensions_mut().insert(AttemptContext { timeout, sharing_with });
             if attempts.silence > self.expected_silence {
                 request.extensions_mut().insert(AfterTimeout);
             }
             let token = request.metadata().get("authorization").cloned();
             let pending = self.gateways.pending(*route);
             let liveness = &self.gateways.connection(*route).liveness;
-            if request_bytes > WRITE_BYTES_MAX {
+            if request_bytes > REQUEST_BYTES_MAX {
                 // On a slow link, a health check would wait behind it.
                 liveness.heard(sent + transfer_time(request_bytes, timeout * 2));
             }
@@ -228,10 +227,12 @@ impl Core {
                 Ok(response) => {
                     self.gateways.responded(*route);
                     liveness.succeeded_after(sent.elapsed());
+                    permit.into_iter().for_each(Permit::succeeded);
                     return Ok(response.into_inner());
                 }
                 Err(status) => status,
             };
+            permit.into_iter().filter(|_| suggests_overload(&status)).for_each(Permit::overloaded);
             if is_from_gateway(&status) {
                 liveness.heard(Instant::now());
             }
@@ -246,9 +247,6 @@ impl Core {
                 *self.last_limit.lock() = Some((sent, status.message().to_owned()));
             } else {
                 self.gateways.failed(*route);
-            }
-            if is_shed(&status) {
-                self.large_writes.note_shed();
             }
             // A call with little time left says nothing about the connection.
             if sent.elapsed() >= timeout.max(attempt_timeout) {
@@ -282,7 +280,6 @@ impl Core {
     pub(crate) fn request<M>(&self, message: M, timeout: Duration) -> Request<M> {
         let mut request = new_request(message);
         request.set_timeout(timeout);
-        request.extensions_mut().insert(AttemptTimeout(timeout));
         if let Some(token) = &self.options.token {
             request.metadata_mut().insert("authorization", token.current_header());
         }
@@ -314,7 +311,7 @@ pub(crate) fn transfer_time(bytes: usize, remaining: Duration) -> Duration {
 mod tests {
     use std::sync::atomic::AtomicUsize;
 
-    use evenkeel_protocol::v1::{BatchPut, GetRequest, batch_operation};
+    use evenkeel_protocol::v1::{BatchOperation, BatchPut, BatchRequest, GetRequest, batch_operation};
     use tonic_types::{ErrorDetails, StatusExt};
 
     use super::*;
@@ -378,7 +375,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_queued_write_keeps_time_for_its_attempt() {
         for (timeout_ms, queued_ms, is_sent) in
-            [(1_000, 400, true), (1_000, 600, false), (15_000, 13_900, true), (15_000, 14_100, false)]
+            [(1_000, 400, true), (1_000, 600, false), (15_000, 7_400, true), (15_000, 7_600, false)]
         {
             let call_timeout = Duration::from_millis(timeout_ms);
             let options = Options { concurrent_writes_max: 1, call_timeout, ..Options::new(["127.0.0.1:1"]) };

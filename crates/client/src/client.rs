@@ -22,7 +22,6 @@ use crate::options::Options;
 use crate::pipeline::Pipeline;
 use crate::rpc::{AfterTimeout, cluster, records};
 use crate::scope::Scope;
-use crate::shared_writes::Callers;
 use crate::watch::{Watch, WatchQuery};
 use crate::watch_topology::TopologyWatch;
 
@@ -159,15 +158,8 @@ impl Client {
             return Ok(PutResponse { partition_id, position, version: result.version, revision });
         }
         let message = |request_id| PutRequest { key, value, precondition, request_id: Some(request_id) };
-        let callers = self.stream_callers();
-        let send = |link: Link, request| async move {
-            if let Some(callers) = callers
-                && let Some(response) = link.writes.put(&link.channel, &request, callers).await
-            {
-                return response;
-            }
-            records(link.channel).put(request).await
-        };
+        let call = |channel, request| async move { records(channel).put(request).await };
+        let send = |link: Link, request| link.send(request, call);
         self.core.write("put", message, send).await
     }
 
@@ -207,15 +199,8 @@ impl Client {
             return Ok(DeleteResponse { partition_id, position, existed: result.existed });
         }
         let message = |request_id| DeleteRequest { key, precondition, request_id: Some(request_id) };
-        let callers = self.stream_callers();
-        let send = |link: Link, request| async move {
-            if let Some(callers) = callers
-                && let Some(response) = link.writes.delete(&link.channel, &request, callers).await
-            {
-                return response;
-            }
-            records(link.channel).delete(request).await
-        };
+        let call = |channel, request| async move { records(channel).delete(request).await };
+        let send = |link: Link, request| link.send(request, call);
         self.core.write("delete", message, send).await
     }
 
@@ -255,10 +240,11 @@ impl Client {
         consistency: Consistency,
     ) -> Result<Option<Record>, ClientError> {
         let request = GetRequest { key: key.into(), consistency: consistency.into() };
-        let send = |link: Link, request| async move { records(link.channel).get(request).await };
+        let call = |channel, request| async move { Ok(records(channel).get(request).await?.map(Into::into)) };
+        let send = |link: Link, request| link.send(request, call);
         let read = || async {
             let found = self.core.call("get", request.clone(), send).await?;
-            Ok((found.partition_id, found.record))
+            Ok((found.partition_id, found.record.map(Into::into)))
         };
         self.scope.get(&self.core, &request.key, read).await
     }
@@ -401,12 +387,5 @@ impl Client {
     pub async fn record_backup(&self, backup: RecordBackupRequest) -> Result<(), ClientError> {
         let send = |link: Link, request| async move { cluster(link.channel).record_backup(request).await };
         self.core.call("record backup", backup, send).await.map(drop)
-    }
-
-    /// `None` if the next write is to be a call of its own.
-    fn stream_callers(&self) -> Option<Callers> {
-        let Options { share_streams, traceparent, .. } = &self.core.options;
-        // A call belongs to the caller's trace; a shared stream belongs to none.
-        (*share_streams && traceparent.is_none()).then(|| Callers::of(self.core.lanes.taken()))
     }
 }

@@ -14,10 +14,12 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 use tonic::transport::{Channel, Endpoint};
+use tonic::{Request, Response, Status};
 
 use crate::health::{self, Health};
 use crate::liveness::Liveness;
-use crate::shared_writes::SharedWrites;
+use crate::shared_stream::SharedStream;
+use crate::streamable::Streamable;
 
 /// Failed calls start at most one search in this time.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -66,13 +68,28 @@ pub(crate) enum Leave {
 #[derive(Clone, Debug)]
 pub(crate) struct Link {
     pub(crate) channel: Channel,
-    pub(crate) writes: Arc<SharedWrites>,
+    stream: Arc<SharedStream>,
+}
+
+impl Link {
+    /// Makes one attempt on the shared stream, or else as a single `call`.
+    pub(crate) async fn send<M: Streamable, F: Future<Output = Result<Response<M::Response>, Status>>>(
+        self,
+        request: Request<M>,
+        call: impl FnOnce(Channel, Request<M>) -> F,
+    ) -> F::Output {
+        match self.stream.send(&self.channel, &request).await {
+            Some(response) => response.map(Response::new),
+            // Boxed because it is large, and would be part of every request on the stream.
+            None => Box::pin(call(self.channel, request)).await,
+        }
+    }
 }
 
 impl Connection {
     pub(crate) fn new(dialer: Dialer, endpoint: Endpoint) -> Arc<Self> {
         Arc::new(Self {
-            link: RwLock::new(Link { channel: dialer.channel(&endpoint), writes: Arc::default() }),
+            link: RwLock::new(Link { channel: dialer.channel(&endpoint), stream: Arc::default() }),
             dialer,
             endpoint,
             last_response_ms: AtomicU64::new(0),
@@ -113,7 +130,7 @@ impl Connection {
     fn replace(&self, channel: Channel) {
         let mut link = self.link.write();
         link.channel = channel;
-        link.writes.leave_stream();
+        link.stream.leave_stream();
         self.is_isolated.store(false, Relaxed);
     }
 

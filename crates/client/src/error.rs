@@ -336,9 +336,10 @@ pub(crate) fn is_exhausted(status: &Status) -> bool {
     status.code() == Code::ResourceExhausted && is_from_gateway(status)
 }
 
-/// Whether the request was refused for the load, and not for a full disk or a missing leader.
-pub(crate) fn is_shed(status: &Status) -> bool {
-    matches!(reason(status).as_deref(), Some("BROKER_OVERLOADED" | "TOO_MANY_IN_FLIGHT"))
+/// Whether the request was refused for the load or has timed out, and did not meet a full disk or a missing leader.
+pub(crate) fn suggests_overload(status: &Status) -> bool {
+    matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled)
+        || matches!(reason(status).as_deref(), Some("BROKER_OVERLOADED" | "TOO_MANY_IN_FLIGHT"))
 }
 
 /// Whether the attempt timed out, at the client, the connection or the gateway.
@@ -362,16 +363,27 @@ pub(crate) fn did_nothing(status: &Status) -> bool {
         || matches!(reason(status).as_deref(), Some("NO_LEADER" | "NO_TOPOLOGY" | "RESTORING" | "STOPPING"))
 }
 
-/// The status that a separate call would have got for a write that was the only operation of its batch.
-pub(crate) fn status_of_write(error: WriteError) -> Status {
-    const PATH: &str = "operations[0].";
+/// How the errors of a batch begin the names of its first operation's fields. Those of a put or a delete do not.
+pub(crate) const ONLY_OPERATION: &str = "operations[0].";
+
+/// The status that a separate call would have got for a request on a stream. `prefix` is left out of the names of fields.
+pub(crate) fn status_of_write(error: WriteError, prefix: &str) -> Status {
     let WriteError { code, message, reason, mut metadata, retry_after_ms } = error;
-    metadata.values_mut().for_each(|value| *value = value.replace(PATH, ""));
+    metadata.values_mut().for_each(|value| *value = value.replace(prefix, ""));
     let mut details = ErrorDetails::with_error_info(reason, ERROR_DOMAIN, metadata);
     if let Some(after) = retry_after_ms {
         details.set_retry_info(Some(Duration::from_millis(after.into())));
     }
-    Status::with_error_details(code.into(), message.replace(PATH, ""), details)
+    Status::with_error_details(code.into(), message.replace(prefix, ""), details)
+}
+
+/// The client's own refusal of a request that it has not sent.
+pub(crate) fn waited_too_long() -> Status {
+    let message =
+        "the cluster is overloaded, and other requests of this client were ahead; send fewer at once";
+    let mut details = ErrorDetails::with_error_info("TOO_MANY_IN_FLIGHT", ERROR_DOMAIN, []);
+    details.set_retry_info(None);
+    Status::with_error_details(Code::ResourceExhausted, message, details)
 }
 
 /// The error that a write on a stream would have got. Any that is not a gateway's leaves it in doubt.

@@ -4,7 +4,7 @@
 //! order, so clients spread evenly, also after a gateway has failed.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use evenkeel_transport::{ClientTls, is_loopback, tls_problem};
@@ -40,6 +40,8 @@ pub(crate) struct Gateways {
     connections: Vec<Vec<Arc<Connection>>>,
     /// How many attempts are [`Pending`].
     in_flight: AtomicUsize,
+    /// Whether [`BUSY_ATTEMPTS`] ever were. It stays set, because attempts that have timed out may still fill the connection.
+    was_busy: AtomicBool,
     /// The gateway at which calls begin.
     current: AtomicUsize,
     /// The gateway that is tried after each. They form one cycle.
@@ -117,6 +119,7 @@ impl Gateways {
             addresses: addresses.to_vec(),
             connections,
             in_flight: AtomicUsize::new(0),
+            was_busy: AtomicBool::new(false),
             current: AtomicUsize::new(order[0]),
             successors,
             next_connection: AtomicUsize::new(0),
@@ -185,8 +188,7 @@ impl Gateways {
 
     /// Where the renewal of a lease begins. That of a busy client takes the spare connection.
     pub(crate) fn for_renewal(&self) -> Route {
-        let is_busy = self.in_flight.load(Relaxed) >= BUSY_ATTEMPTS;
-        Route { renewal_failures: is_busy.then_some(0), ..self.first() }
+        Route { renewal_failures: self.was_busy.load(Relaxed).then_some(0), ..self.first() }
     }
 
     /// Another gateway each time, for a question that each answers from its own view.
@@ -229,7 +231,9 @@ impl Gateways {
     }
 
     pub(crate) fn pending(&self, route: Route) -> Pending<'_> {
-        self.in_flight.fetch_add(1, Relaxed);
+        if self.in_flight.fetch_add(1, Relaxed) + 1 == BUSY_ATTEMPTS {
+            self.was_busy.store(true, Relaxed);
+        }
         Pending { gateways: self, route, sent_ms: self.now_ms() }
     }
 

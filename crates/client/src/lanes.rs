@@ -33,7 +33,6 @@ struct Lane {
 /// Every lane of a client.
 #[derive(Debug)]
 pub(crate) struct Lanes {
-    lanes_max: usize,
     free: Mutex<Vec<Lane>>,
     permits: Arc<Semaphore>,
 }
@@ -41,12 +40,7 @@ pub(crate) struct Lanes {
 impl Lanes {
     pub(crate) fn new(lanes_max: usize) -> Arc<Self> {
         let permits = Arc::new(Semaphore::new(lanes_max));
-        Arc::new(Self { lanes_max, free: Mutex::new(Vec::new()), permits })
-    }
-
-    /// How many are in use.
-    pub(crate) fn taken(&self) -> usize {
-        self.lanes_max - self.permits.available_permits()
+        Arc::new(Self { free: Mutex::new(Vec::new()), permits })
     }
 
     /// Takes a lane, waiting if all are in use, and advances it to its next request.
@@ -105,7 +99,6 @@ mod tests {
         assert_eq!(ids.len(), 8);
         assert!(futures::FutureExt::now_or_never(lanes.take()).is_none(), "a ninth has to wait");
         taken.pop();
-        assert_eq!(lanes.taken(), 7);
         assert!(futures::FutureExt::now_or_never(lanes.take()).is_some());
     }
 

@@ -33,7 +33,7 @@ pub struct Options {
     pub watch_timeout: Duration,
     /// Limit on writes in flight; further ones wait.
     pub concurrent_writes_max: usize,
-    /// Whether to send small puts and deletes on one stream per gateway while more than a few of them are
+    /// Whether to send gets and small writes on one stream per gateway while more than a few of them are
     /// in flight, or many follow each other closely. That raises their throughput. Otherwise each is a call
     /// of its own, which a proxy can route to any gateway behind it.
     pub share_streams: bool,

@@ -96,7 +96,8 @@ impl Client {
         consistency: Consistency,
     ) -> Result<Option<Record>, ClientError> {
         let key = key.into();
-        let send = |link: Link, request| async move { records_v2(link.channel).get(request).await };
+        let call = |channel, request| async move { records_v2(channel).get(request).await };
+        let send = |link: Link, request| link.send(request, call);
         let read = || async {
             let request = GetRequest { key: key.clone(), consistency: consistency.into() };
             let found = self.core.call("get", request, send).await?;

@@ -21,12 +21,16 @@ pub(crate) const MESSAGE_BYTES_MAX: usize = 512 << 10;
 /// Most bytes that an operation takes on the wire besides its key and value.
 const OPERATION_BYTES: usize = 60;
 
-/// Where a stream of writes cannot be opened or keeps being cut, they are unary calls for this long.
+/// Where a proxy holds streams back or cuts them, requests are unary calls for this long.
 pub(crate) const UNARY_FALLBACK: Duration = Duration::from_secs(30);
 
-/// A request extension: the attempt's timeout, for a write that is sent on a stream instead.
+/// A request extension, for a request that may be sent on the shared stream instead.
 #[derive(Clone, Copy)]
-pub(crate) struct AttemptTimeout(pub(crate) Duration);
+pub(crate) struct AttemptContext {
+    pub(crate) timeout: Duration,
+    /// How many other attempts are in flight. `None` if this one must be a call.
+    pub(crate) sharing_with: Option<usize>,
+}
 
 /// A request extension: an earlier attempt of the call has timed out.
 #[derive(Clone, Copy)]
@@ -42,6 +46,10 @@ pub(crate) fn records_v2(channel: Channel) -> v2::records_client::RecordsClient<
 
 pub(crate) fn records_v3(channel: Channel) -> v3::records_client::RecordsClient<Channel> {
     v3::records_client::RecordsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
+}
+
+pub(crate) fn requests(channel: Channel) -> v3::requests_client::RequestsClient<Channel> {
+    v3::requests_client::RequestsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
 }
 
 pub(crate) fn elections(channel: Channel) -> v3::elections_client::ElectionsClient<Channel> {

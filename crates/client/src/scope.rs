@@ -11,6 +11,7 @@ use evenkeel_protocol::v3::batch_operation::Operation as Kind;
 use evenkeel_protocol::v3::{self, BatchUpdate, Held};
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use tonic::transport::Channel;
 use tonic::{Code, Request};
 
 use crate::call::Core;
@@ -18,7 +19,7 @@ use crate::connection::Link;
 use crate::error::{ClientError, is_from_gateway, lacks_method};
 use crate::expect::Expect;
 use crate::operation::Operation;
-use crate::rpc::{like, pools, records_v2, records_v3};
+use crate::rpc::{like, pools, records, records_v2, records_v3};
 
 const LOCK_ENDED: &str = "the lock has expired or passed on; nothing was written";
 
@@ -105,12 +106,18 @@ impl Scope {
             let written = self.write(core, operations.into_iter().map(Into::into).collect()).await?;
             return Ok(written.into());
         }
-        let Some(fence) = self.fence() else { return core.batch(operations).await };
         self.check_lease(call)?;
         let message =
-            |request_id| FencedWrite { fence: Some(fence), operations, request_id: Some(request_id) };
-        let send = |link: Link, request| async move { pools(link.channel).write(request).await };
-        core.write(call, message, send).await
+            |request_id| FencedWrite { fence: self.fence(), operations, request_id: Some(request_id) };
+        let single = |channel, request: Request<FencedWrite>| async move {
+            if request.get_ref().fence.is_some() {
+                return pools(channel).write(request).await;
+            }
+            let batch =
+                |FencedWrite { operations, request_id, .. }| v1::BatchRequest { operations, request_id };
+            records(channel).batch(request.map(batch)).await
+        };
+        core.write(call, message, |link: Link, request| link.send(request, single)).await
     }
 
     pub(crate) async fn write(
@@ -223,20 +230,31 @@ async fn send_write(
     link: Link,
     request: Request<v3::WriteRequest>,
 ) -> Result<tonic::Response<v3::WriteResponse>, tonic::Status> {
+    let is_lock = |operation: &v3::BatchOperation| matches!(operation.operation, Some(Kind::Lock(_)));
+    if request.get_ref().operations.iter().any(is_lock) {
+        return call_write(link.channel, request, true).await;
+    }
+    link.send(request, |channel, request| call_write(channel, request, false)).await
+}
+
+async fn call_write(
+    channel: Channel,
+    request: Request<v3::WriteRequest>,
+    takes_lock: bool,
+) -> Result<tonic::Response<v3::WriteResponse>, tonic::Status> {
     let v3::WriteRequest { operations, request_id, fence } = request.get_ref();
     let older = operations.iter().map(to_v2).collect::<Option<Vec<_>>>();
-    let takes_lock = operations.iter().any(|operation| matches!(operation.operation, Some(Kind::Lock(_))));
-    let Some(operations) = older else { return records_v3(link.channel).write(request).await };
+    let Some(operations) = older else { return records_v3(channel).write(request).await };
     let older =
         like(&request, v2::WriteRequest { operations, request_id: *request_id, fence: fence.clone() });
     if takes_lock {
-        match records_v3(link.channel.clone()).write(request).await {
+        match records_v3(channel.clone()).write(request).await {
             Err(status) if lacks_method(&status) => {}
             Err(status) if status.code() == Code::Unimplemented && is_from_gateway(&status) => {}
             written => return written,
         }
     }
-    Ok(records_v2(link.channel).write(older).await?.map(Into::into))
+    Ok(records_v2(channel).write(older).await?.map(Into::into))
 }
 
 /// `None` if `evenkeel.v2` has nothing like it. There a lock is an ordinary record.

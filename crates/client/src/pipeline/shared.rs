@@ -15,7 +15,9 @@ use tonic::{Code, Status};
 
 use super::state::{State, Write, WriteResult};
 use crate::attempts::GivenUp;
-use crate::error::{BROKER_MISBEHAVED, ClientError, Retry, retry_advice_of_write, status_of_write};
+use crate::error::{
+    BROKER_MISBEHAVED, ClientError, ONLY_OPERATION, Retry, retry_advice_of_write, status_of_write,
+};
 
 pub(super) const CALL: &str = "write";
 /// How often to check for passed deadlines, silence, and writes that are due to be sent again.
@@ -99,7 +101,11 @@ impl Shared {
             for index in late {
                 if let Some(mut write) = state.take(index) {
                     // The write's own last error says more than how a stream ended.
-                    let last = write.last.take().map(status_of_write).or_else(|| state.ended.clone());
+                    let last = write
+                        .last
+                        .take()
+                        .map(|error| status_of_write(error, ONLY_OPERATION))
+                        .or_else(|| state.ended.clone());
                     let in_doubt = write.in_doubt || write.is_sent;
                     let (attempts, tls_failure) = (write.attempts, state.tls_failure.as_deref());
                     let error = GivenUp { attempts, in_doubt, tls_failure, last: last.as_ref() }

@@ -8,8 +8,8 @@ use std::time::Duration;
 use evenkeel_client::v1::cluster_server::{Cluster, ClusterServer};
 use evenkeel_client::v1::records_server::{Records, RecordsServer};
 use evenkeel_client::v1::*;
-use evenkeel_client::{Client, Options};
-use futures::{Stream, StreamExt};
+use evenkeel_client::{Client, Options, v3};
+use futures::{Stream, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -80,6 +80,7 @@ impl Gateway {
         let service = RecordsServer::new(self.clone()).max_decoding_message_size(12 << 20);
         let server = tonic::transport::Server::builder()
             .add_service(service)
+            .add_service(v3::requests_server::RequestsServer::new(self.clone()))
             .add_service(ClusterServer::new(self.clone()));
         tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
         address
@@ -115,15 +116,52 @@ pub async fn pair(options: impl FnOnce(Options) -> Options) -> (Client, [Gateway
 
 type Stream_<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
+/// It takes every request for a write, and follows the same scripts as the older stream.
 #[tonic::async_trait]
-impl Records for Gateway {
-    type WatchStream = Stream_<WatchResponse>;
-    type WriteStreamStream = Stream_<StreamedResults>;
+impl v3::requests_server::Requests for Gateway {
+    type StreamStream = Stream_<v3::StreamedResponses>;
 
-    async fn write_stream(
+    async fn stream(
         &self,
-        request: Request<Streaming<StreamedWrites>>,
-    ) -> Result<Response<Self::WriteStreamStream>, Status> {
+        request: Request<Streaming<v3::StreamedRequests>>,
+    ) -> Result<Response<Self::StreamStream>, Status> {
+        use v3::streamed_response::Result as Streamed;
+        let write = |v3::StreamedRequest { tag, request_id, timeout_ms, operations, .. }| StreamedWrite {
+            tag,
+            request_id,
+            timeout_ms,
+            operations: vec![BatchOperation::default(); operations.len()],
+        };
+        let response = |StreamedResult { tag, result }| {
+            let result = result.map(|result| match result {
+                streamed_result::Result::Error(error) => Streamed::Error(error),
+                streamed_result::Result::Written(written) => {
+                    let results = vec![v3::OperationResult::default(); written.results.len()];
+                    Streamed::Written(v3::WriteResponse { results, ..Default::default() })
+                }
+            });
+            v3::StreamedResponse { tag, result }
+        };
+        let request = request.map(|messages| {
+            messages
+                .map_ok(move |message| StreamedWrites {
+                    writes: message.requests.into_iter().map(write).collect(),
+                })
+                .boxed()
+        });
+        let results = self.follow_script(request).await?.into_inner();
+        let responses = results.map_ok(move |message| v3::StreamedResponses {
+            responses: message.results.into_iter().map(response).collect(),
+        });
+        Ok(Response::new(responses.boxed()))
+    }
+}
+
+impl Gateway {
+    async fn follow_script(
+        &self,
+        request: Request<Stream_<StreamedWrites>>,
+    ) -> Result<Response<Stream_<StreamedResults>>, Status> {
         let header = request.metadata().get("authorization");
         *self.authorization.lock() = header.map(|value| value.to_str().unwrap().to_owned());
         let manner = self.behaviours.lock().pop_front();
@@ -173,6 +211,19 @@ impl Records for Gateway {
             response
         });
         Ok(Response::new(Box::pin(responses.buffered(at_once))))
+    }
+}
+
+#[tonic::async_trait]
+impl Records for Gateway {
+    type WatchStream = Stream_<WatchResponse>;
+    type WriteStreamStream = Stream_<StreamedResults>;
+
+    async fn write_stream(
+        &self,
+        request: Request<Streaming<StreamedWrites>>,
+    ) -> Result<Response<Self::WriteStreamStream>, Status> {
+        self.follow_script(request.map(StreamExt::boxed)).await
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {

@@ -1,0 +1,95 @@
+//! How the messages of single calls go on the [shared stream](crate::shared_stream).
+
+use evenkeel_protocol::v1::{
+    BatchDelete, BatchRequest, BatchResponse, DeleteRequest, DeleteResponse, FencedWrite, GetRequest,
+    PutRequest, PutResponse,
+};
+use evenkeel_protocol::v2::{BatchPut, GetResponse};
+use evenkeel_protocol::v3::batch_operation::Operation;
+use evenkeel_protocol::v3::streamed_response::Result as Streamed;
+use evenkeel_protocol::v3::{StreamedRequest, WriteRequest, WriteResponse};
+
+use crate::error::ONLY_OPERATION;
+
+/// The request of a call.
+pub(crate) trait Streamable: Clone + prost::Message {
+    type Response;
+    /// What the call's errors leave out of the names of fields.
+    const FIELD_PREFIX: &str = "";
+
+    fn into_streamed(self) -> StreamedRequest;
+    /// `None` if it is of the wrong kind.
+    fn response(streamed: Streamed) -> Option<Self::Response>;
+}
+
+impl Streamable for GetRequest {
+    type Response = GetResponse;
+
+    fn into_streamed(self) -> StreamedRequest {
+        StreamedRequest { get: Some(self), ..Default::default() }
+    }
+
+    fn response(streamed: Streamed) -> Option<GetResponse> {
+        if let Streamed::Found(found) = streamed { Some(found) } else { None }
+    }
+}
+
+impl Streamable for WriteRequest {
+    type Response = WriteResponse;
+
+    fn into_streamed(self) -> StreamedRequest {
+        let Self { operations, request_id, fence } = self;
+        StreamedRequest { operations, request_id, fence, ..Default::default() }
+    }
+
+    fn response(streamed: Streamed) -> Option<WriteResponse> {
+        if let Streamed::Written(written) = streamed { Some(written) } else { None }
+    }
+}
+
+impl Streamable for PutRequest {
+    type Response = PutResponse;
+    const FIELD_PREFIX: &str = ONLY_OPERATION;
+
+    fn into_streamed(self) -> StreamedRequest {
+        let Self { key, value, precondition, request_id } = self;
+        let put = Operation::Put(BatchPut { key, value, precondition, ttl_ms: None });
+        StreamedRequest { operations: vec![put.into()], request_id, ..Default::default() }
+    }
+
+    fn response(streamed: Streamed) -> Option<PutResponse> {
+        let WriteResponse { partition_id, position, revision, results, .. } =
+            WriteRequest::response(streamed)?;
+        Some(PutResponse { partition_id, position, version: results.first()?.version, revision })
+    }
+}
+
+impl Streamable for DeleteRequest {
+    type Response = DeleteResponse;
+    const FIELD_PREFIX: &str = ONLY_OPERATION;
+
+    fn into_streamed(self) -> StreamedRequest {
+        let Self { key, precondition, request_id } = self;
+        let delete = Operation::Delete(BatchDelete { key, precondition });
+        StreamedRequest { operations: vec![delete.into()], request_id, ..Default::default() }
+    }
+
+    fn response(streamed: Streamed) -> Option<DeleteResponse> {
+        let WriteResponse { partition_id, position, results, .. } = WriteRequest::response(streamed)?;
+        Some(DeleteResponse { partition_id, position, existed: results.first()?.existed })
+    }
+}
+
+/// Without a fence, it stands for a [`BatchRequest`].
+impl Streamable for FencedWrite {
+    type Response = BatchResponse;
+
+    fn into_streamed(self) -> StreamedRequest {
+        let Self { fence, operations, request_id } = self;
+        WriteRequest { fence, ..BatchRequest { operations, request_id }.into() }.into_streamed()
+    }
+
+    fn response(streamed: Streamed) -> Option<BatchResponse> {
+        WriteRequest::response(streamed).map(Into::into)
+    }
+}
