@@ -11,6 +11,8 @@ use evenkeel_protocol::v1::{
     DeleteRequest, GetRequest, PartitionPosition, Precondition, PutRequest, Record, RequestId, Revision,
     WatchRequest, precondition, watch_event::Kind,
 };
+use evenkeel_protocol::v3::batch_operation::Operation;
+use evenkeel_protocol::{v1, v2, v3};
 use evenkeel_test_support::history::{Change, Condition, Delivery, Reply, Request, Stored};
 use futures::StreamExt;
 use tonic::Status;
@@ -19,6 +21,7 @@ use tonic_types::StatusExt;
 use crate::checker::Shared;
 use crate::ledger::WRITTEN_ONCE;
 use crate::rng::SeededRng;
+use crate::streamed;
 
 /// How often a write whose outcome is unknown is sent again, with the same request id.
 const RETRIES_MAX: usize = 4;
@@ -167,14 +170,37 @@ impl Client {
         let records = self.gateway.records();
         let key = bytes::Bytes::copy_from_slice(name.as_bytes());
         let request_id = Some(id);
+        // Every other request goes on a stream.
+        let is_streamed = id.sequence.is_multiple_of(2);
+        let stream = async |operation: Operation| {
+            let write = v3::WriteRequest { operations: vec![operation.into()], request_id, fence: None };
+            streamed::write(&self.gateway, write).await
+        };
         let record_reply = match request.clone() {
             Request::Get => {
-                let asked = records.get(tonic::Request::new(GetRequest { key, consistency: 0 })).await;
-                asked.map(|reply| {
-                    let record = reply.into_inner().record;
+                let get = GetRequest { key, consistency: 0 };
+                let asked = if is_streamed {
+                    streamed::get(&self.gateway, get).await.map(Into::into)
+                } else {
+                    records.get(tonic::Request::new(get)).await.map(tonic::Response::into_inner)
+                };
+                asked.map(|v1::GetResponse { record, .. }| {
                     let is_judged = self.shared.lock().judge_reads;
                     let revision = record.as_ref().and_then(|record| record.revision).filter(|_| is_judged);
                     (Reply::Read(record.as_ref().map(stored)), revision)
+                })
+            }
+            Request::Put { value, condition } if is_streamed => {
+                let precondition = condition.map(|condition| self.precondition(name, condition));
+                let asked = stream(Operation::Put(v2::BatchPut {
+                    key,
+                    value: value.into(),
+                    precondition,
+                    ttl_ms: None,
+                }))
+                .await;
+                asked.map(|put| {
+                    (Reply::Put { version: put.results[0].version, position: put.position }, put.revision)
                 })
             }
             Request::Put { value, condition } => {
@@ -182,6 +208,13 @@ impl Client {
                 let put = PutRequest { key, value: value.into(), precondition, request_id };
                 let asked = records.put(tonic::Request::new(put)).await.map(tonic::Response::into_inner);
                 asked.map(|put| (Reply::Put { version: put.version, position: put.position }, put.revision))
+            }
+            Request::Delete { condition } if is_streamed => {
+                let precondition = condition.map(|condition| self.precondition(name, condition));
+                let asked = stream(Operation::Delete(v1::BatchDelete { key, precondition })).await;
+                asked.map(|gone| {
+                    (Reply::Deleted { existed: gone.results[0].existed, position: gone.position }, None)
+                })
             }
             Request::Delete { condition } => {
                 let precondition = condition.map(|condition| self.precondition(name, condition));

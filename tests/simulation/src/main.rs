@@ -38,6 +38,7 @@ mod scripted;
 mod seed_runner;
 mod shape;
 mod split_tap;
+mod streamed;
 mod trace;
 mod watermarks;
 

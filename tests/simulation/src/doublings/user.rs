@@ -24,6 +24,7 @@ use crate::network;
 use crate::rng::SeededRng;
 use crate::scripted::until;
 use crate::shape::Shape;
+use crate::streamed;
 
 /// What was acknowledged to the users of both gateways.
 #[derive(Default)]
@@ -107,9 +108,19 @@ impl User {
     /// Repeats a write until its outcome is known. `None` if its condition has failed, or it is fenced.
     pub async fn write(&self, request: &WriteRequest) -> Result<Option<WriteResponse>> {
         until("a write", async || {
-            match self.gateway.records_v2().write(Request::new(request.clone())).await {
+            // Every other write goes on a stream.
+            let written = if request.request_id.is_some_and(|id| id.sequence.is_multiple_of(2)) {
+                streamed::write(&self.gateway, request.clone().into()).await.map(Into::into)
+            } else {
+                self.gateway
+                    .records_v2()
+                    .write(Request::new(request.clone()))
+                    .await
+                    .map(tonic::Response::into_inner)
+            };
+            match written {
                 Err(status) if status.code() == Code::FailedPrecondition => Ok(None),
-                written => Ok(Some(written?.into_inner())),
+                written => Ok(Some(written?)),
             }
         })
         .await
@@ -117,8 +128,7 @@ impl User {
 
     pub async fn get(&self, key: &Bytes) -> Result<Option<Record>> {
         until("a read", async || {
-            let request = Request::new(GetRequest { key: key.clone(), consistency: 0 });
-            Ok(self.gateway.records_v2().get(request).await?.into_inner().record)
+            Ok(streamed::get(&self.gateway, GetRequest { key: key.clone(), consistency: 0 }).await?.record)
         })
         .await
     }
