@@ -1,9 +1,9 @@
 //! `evenkeel bench overload`: a cluster's throughput under several times its capacity.
 //!
 //! It starts a temporary cluster and measures its peak with a closed loop of clients. Then an open loop sends
-//! writes at a multiple of that rate, each once and when it is due, like many independent clients. Every
-//! write that the gateway rejects must be rejected as overload, with a retry delay. Under overload a cluster
-//! should achieve about its peak, and hold no more memory than its limits allow.
+//! writes at a multiple of that rate, each when it is due, through a client and so on its stream. Every write that
+//! is rejected must be rejected as overload. Under overload a cluster should achieve about its peak, hold no more memory
+//! than its limits allow, and keep the leases of another client.
 //!
 //! Two effects could be mistaken for the cost of overload. Sending takes more CPU at higher rates, so the
 //! cluster has dedicated processors. And capacity changes as tables fill, so the peak is measured again
@@ -15,7 +15,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use anyhow::anyhow;
-use bytes::Bytes;
 use clap::Args;
 use evenkeel_admin::client::http::Http;
 use evenkeel_admin::client::metrics_text::samples;
@@ -23,17 +22,14 @@ use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::note;
 use evenkeel_admin::process::file_limit;
+use evenkeel_client::{Client, ClientError, Options};
 use evenkeel_cluster::health::queries::all_led;
-use evenkeel_protocol::v1::PutRequest;
-use evenkeel_protocol::v1::records_client::RecordsClient;
 use hdrhistogram::Histogram;
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tonic::Code;
-use tonic::transport::{Channel, Endpoint};
-use tonic_types::StatusExt;
 
 use crate::bench::own_cluster::on_own_cluster;
 use crate::bench::processors::Processors;
@@ -44,17 +40,16 @@ use crate::local_cluster::LocalCluster;
 const WARM_UP: Duration = Duration::from_secs(2);
 /// How often writes that are due are sent, together.
 const TICK: Duration = Duration::from_millis(1);
-/// HTTP/2 connections that the writes are spread over.
-const CONNECTIONS: usize = 8;
-/// Most writes in flight. More would measure this process and not the cluster.
-const IN_FLIGHT_MAX: usize = 100_000;
+/// Sessions that a light client holds during the flood, and their TTL.
+const LEASES: usize = 10;
+const LEASE_TTL: Duration = Duration::from_secs(5);
+/// The rate has collapsed below this share of the peak, or of the offered rate if that is lower.
+const COLLAPSED_BELOW: f64 = 0.5;
 /// Different keys that are written.
 const KEYS: u64 = 10_000;
 const MEMORY_INTERVAL: Duration = Duration::from_millis(500);
 /// Each write of the open loop has this deadline. A later response is of no use to its caller, and counts as late.
 const DEADLINE: Duration = Duration::from_secs(1);
-/// A write without a response by then has failed.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Longest latency that the histogram distinguishes, in microseconds.
 const LATENCY_US_MAX: u64 = 60_000_000;
 
@@ -102,10 +97,7 @@ pub async fn run(args: OverloadBenchArgs) -> Result<(), Failure> {
     let measure = async |cluster: &mut LocalCluster| measure(&args, cluster, processors.clone()).await;
     let measured = on_own_cluster(args.brokers, args.partitions, start, measure).await?;
     args.output.show(|| measured.to_text(), || measured.to_json())?;
-    match measured.failed() {
-        0 => Ok(()),
-        failed => Err(Failure::new(1, format!("{failed} writes failed for reasons other than overload"))),
-    }
+    measured.verdict().map_err(|problem| Failure::new(1, problem))
 }
 
 /// The outcome of the writes of one phase.
@@ -139,6 +131,7 @@ struct Measured {
     peak_before: Phase,
     overload: Phase,
     peak_after: Phase,
+    leases_lost: usize,
     processors: Processors,
 }
 
@@ -149,6 +142,20 @@ impl Measured {
 
     fn failed(&self) -> u64 {
         self.phases().iter().map(|(_, phase)| phase.failed).sum()
+    }
+
+    fn verdict(&self) -> Result<(), String> {
+        let possible = self.mean_peak(|peak| peak.acknowledged_per_s).min(self.overload.offered_per_s);
+        let kept = self.overload.acknowledged_per_s;
+        if self.failed() > 0 {
+            Err(format!("{} writes failed for reasons other than overload", self.failed()))
+        } else if self.leases_lost > 0 {
+            Err(format!("a light client lost {} of its {LEASES} leases", self.leases_lost))
+        } else if kept < COLLAPSED_BELOW * possible {
+            Err(format!("the rate collapsed: {kept:.0} of {possible:.0} writes/s were acknowledged in time"))
+        } else {
+            Ok(())
+        }
     }
 
     /// The mean over both peaks.
@@ -217,6 +224,7 @@ impl Measured {
             "peak_before": phase(&self.peak_before), "overload": phase(&self.overload),
             "peak_after": phase(&self.peak_after), "share_of_peak": self.share_of_peak(),
             "share_of_peak_per_core": self.share_of_peak_per_core(), "processors": self.processors,
+            "leases_lost": self.leases_lost,
         })
     }
 }
@@ -228,16 +236,7 @@ async fn measure(
 ) -> Result<Measured, Failure> {
     let client = cluster.client(1)?;
     cluster.wait_for(&client, "leaders", |_| true, all_led).await?;
-    let endpoint = Endpoint::from_shared(format!("http://{}", cluster.gateway_address()))
-        .map_err(|error| anyhow!(error))?
-        .tcp_nodelay(true);
-    let shared = Arc::new(Shared {
-        channels: (0..CONNECTIONS).map(|_| RecordsClient::new(endpoint.connect_lazy())).collect(),
-        value_bytes: args.value_bytes,
-        counts: Mutex::new(Counts::new()?),
-        sent: AtomicU64::new(0),
-        is_over: AtomicBool::new(false),
-    });
+    let shared = Arc::new(Shared::new(cluster.gateway_address(), args.value_bytes)?);
     let length = Duration::from_secs(args.seconds);
     let peak = async || {
         let clients = (0..args.clients).map(|_| closed_loop(Arc::clone(&shared))).collect();
@@ -247,18 +246,39 @@ async fn measure(
     let rate = args.rate.map_or(args.overload * peak_before.acknowledged_per_s, f64::from);
     let pace = Pace::new(rate, 1).ok_or_else(|| anyhow!("{rate} writes/s are no load"))?;
     note(format_args!("peak {:.0} writes/s; now offering {rate:.0}/s", peak_before.acknowledged_per_s));
+    let leases: Vec<_> = (0..LEASES).map(|_| client.session(LEASE_TTL)).collect();
+    for (number, lease) in leases.iter().enumerate() {
+        lease.put(format!("lease-{number}"), "", None).await.map_err(|error| anyhow!(error))?;
+    }
     let crowd = std::iter::once(open_loop(Arc::clone(&shared), pace)).collect();
     let overload = phase(&shared, cluster, length, crowd).await?;
-    Ok(Measured { peak_before, overload, peak_after: peak().await?, processors })
+    let leases_lost = leases.into_iter().filter(|lease| lease.lease_left().is_zero()).count();
+    Ok(Measured { peak_before, overload, peak_after: peak().await?, leases_lost, processors })
 }
 
 struct Shared {
-    channels: Vec<RecordsClient<Channel>>,
+    /// For the closed loop, and with [`DEADLINE`] for the open one.
+    clients: [Client; 2],
     value_bytes: usize,
     counts: Mutex<Counts>,
     sent: AtomicU64,
     /// Ends the clients of a phase, once they have their responses.
     is_over: AtomicBool,
+}
+
+impl Shared {
+    fn new(gateway: String, value_bytes: usize) -> Result<Self, Failure> {
+        let options = Options::new([gateway]);
+        let client = |options| Client::new(options).map_err(|error| anyhow!(error));
+        let clients = [client(options.clone())?, client(Options { call_timeout: DEADLINE, ..options })?];
+        Ok(Self {
+            clients,
+            value_bytes,
+            counts: Mutex::new(Counts::new()?),
+            sent: 0.into(),
+            is_over: false.into(),
+        })
+    }
 }
 
 struct Counts {
@@ -378,7 +398,7 @@ fn own_cpu_seconds() -> Result<f64, Failure> {
 async fn closed_loop(shared: Arc<Shared>) {
     while !shared.is_over.load(Relaxed) {
         let number = shared.sent.fetch_add(1, Relaxed);
-        put(&shared, number, None).await;
+        put(&shared, number, false).await;
     }
 }
 
@@ -393,58 +413,33 @@ async fn open_loop(shared: Arc<Shared>, pace: Pace) {
         while pace.due(0, nth) <= began.elapsed() {
             nth += 1;
             let number = shared.sent.fetch_add(1, Relaxed);
-            if in_flight.len() >= IN_FLIGHT_MAX {
-                let mut counts = shared.counts.lock();
-                counts.failed += 1;
-                counts.last_failure = Some(format!("{IN_FLIGHT_MAX} writes have no response"));
-                continue;
-            }
             let shared = Arc::clone(&shared);
-            in_flight.spawn(async move { put(&shared, number, Some(DEADLINE)).await });
+            in_flight.spawn(async move { put(&shared, number, true).await });
         }
     }
     while in_flight.join_next().await.is_some() {}
 }
 
-/// Sends one write once, and counts its outcome.
-async fn put(shared: &Shared, number: u64, deadline: Option<Duration>) {
-    let request = PutRequest {
-        key: Bytes::from(format!("overload-{}", number % KEYS)),
-        value: random_value(shared.value_bytes),
-        ..Default::default()
-    };
-    let mut request = tonic::Request::new(request);
-    deadline.inspect(|deadline| request.set_timeout(*deadline));
-    let mut client = shared.channels[number as usize % CONNECTIONS].clone();
+/// Makes one write, and counts its outcome.
+async fn put(shared: &Shared, number: u64, has_deadline: bool) {
+    let (key, value) = (format!("overload-{}", number % KEYS), random_value(shared.value_bytes));
     let sent_at = Instant::now();
-    let response = tokio::time::timeout(RESPONSE_TIMEOUT, client.put(request)).await;
+    let response = shared.clients[usize::from(has_deadline)].put(key, value, None).await;
     let mut counts = shared.counts.lock();
     match response {
-        Ok(_) if deadline.is_some_and(|deadline| sent_at.elapsed() >= deadline) => counts.late += 1,
-        // The gateway gives up shortly before the deadline.
-        Ok(Err(status))
-            if deadline.is_some()
-                && status.get_details_error_info().is_some_and(|info| info.reason == "OUTCOME_UNKNOWN") =>
-        {
-            counts.late += 1
-        }
-        Ok(Ok(_)) => {
+        Ok(_) if has_deadline && sent_at.elapsed() >= DEADLINE => counts.late += 1,
+        Ok(_) => {
             counts.acknowledged += 1;
             let us = u64::try_from(sent_at.elapsed().as_micros()).unwrap_or(u64::MAX);
             counts.latencies.saturating_record(us);
         }
-        Ok(Err(status))
-            if status.code() == Code::ResourceExhausted && status.get_details_retry_info().is_some() =>
-        {
-            counts.refused += 1;
-        }
-        Ok(Err(status)) => {
+        Err(error) if has_deadline && error.outcome_is_unknown() => counts.late += 1,
+        // It has waited in the client for other writes.
+        Err(ClientError::DeadlineExceeded { attempts: 0, .. }) => counts.refused += 1,
+        Err(error) if error.code() == Some(Code::ResourceExhausted) => counts.refused += 1,
+        Err(error) => {
             counts.failed += 1;
-            counts.last_failure = Some(status.to_string());
-        }
-        Err(_) => {
-            counts.failed += 1;
-            counts.last_failure = Some(format!("no response within {RESPONSE_TIMEOUT:?}"));
+            counts.last_failure = Some(error.to_string());
         }
     }
 }
@@ -458,36 +453,47 @@ mod tests {
     async fn with_hanging_writes(count: u64) -> Arc<Shared> {
         let gateway = FakeGateway::default();
         gateway.hang_for.store(count, Relaxed);
-        let endpoint = Endpoint::from_shared(format!("http://{}", gateway.serve().await)).unwrap();
-        Arc::new(Shared {
-            channels: vec![RecordsClient::new(endpoint.connect_lazy()); CONNECTIONS],
-            value_bytes: 1,
-            counts: Mutex::new(Counts::new().unwrap()),
-            sent: AtomicU64::new(0),
-            is_over: AtomicBool::new(false),
-        })
+        Arc::new(Shared::new(gateway.serve().await, 1).unwrap())
     }
 
     #[tokio::test]
     async fn a_write_that_misses_its_deadline_is_late() {
-        let shared = with_hanging_writes(1).await;
-        put(&shared, 0, Some(Duration::from_millis(50))).await;
+        let shared = with_hanging_writes(u64::MAX).await;
+        put(&shared, 0, true).await;
         let counts = shared.counts.lock();
         assert_eq!((counts.late, counts.acknowledged, counts.failed), (1, 0, 0));
     }
 
     #[tokio::test]
     async fn writes_without_a_response_count_as_failed() {
-        let shared = with_hanging_writes(3).await;
-        let clients = (0..4).map(|_| closed_loop(Arc::clone(&shared))).collect();
-        while shared.counts.lock().acknowledged < 20 {
+        let shared = with_hanging_writes(u64::MAX).await;
+        let clients = (0..3).map(|_| closed_loop(Arc::clone(&shared))).collect();
+        while shared.sent.load(Relaxed) < 3 {
             tokio::task::yield_now().await;
         }
-        assert_eq!(shared.counts.lock().failed, 0);
         // The test need not wait as long as those clients do.
         tokio::time::pause();
         let phase = finish_phase(Phase::default(), &shared, clients).await;
-        assert!(phase.failed >= 3, "{phase:?}");
-        assert_eq!(phase.last_failure.as_deref(), Some("no response within 15s"));
+        assert_eq!(phase.failed, 3, "{phase:?}");
+    }
+
+    #[test]
+    fn a_lost_lease_or_a_collapse_fails_the_benchmark() {
+        let phase = |offered_per_s, acknowledged_per_s| Phase {
+            offered_per_s,
+            acknowledged_per_s,
+            ..Phase::default()
+        };
+        for (overload, leases_lost, problem) in [
+            (phase(2_000.0, 600.0), 0, ""),
+            (phase(200.0, 200.0), 0, ""),
+            (phase(2_000.0, 400.0), 0, "the rate collapsed: 400 of 1000 writes/s were acknowledged in time"),
+            (phase(2_000.0, 900.0), 1, "a light client lost 1 of its 10 leases"),
+        ] {
+            let (peak_before, peak_after) = (phase(900.0, 900.0), phase(1_100.0, 1_100.0));
+            let processors = Processors::divide(Some(0)).unwrap();
+            let measured = Measured { peak_before, overload, peak_after, leases_lost, processors };
+            assert_eq!(measured.verdict().err().unwrap_or_default(), problem);
+        }
     }
 }
