@@ -33,7 +33,6 @@ use tower::{Layer, Service, service_fn};
 
 use crate::admission::budget::Budget;
 use crate::admission::ingress::{Ingress, READ_AHEAD_BYTES};
-use crate::admission::read_gate::ReadGate;
 use crate::admission::request_bodies::BodyLimiter;
 use crate::admission::usage::Usage;
 use crate::health::{self, HEALTH_NAMES, PublicHealth};
@@ -171,14 +170,14 @@ where
         .http2_keepalive_timeout(Some(KEEPALIVE))
         .http2_max_pending_accept_reset_streams(Some(RESET_STREAMS_MAX));
     let (reconnects, mut servers) = (Reconnects::new(isolation), JoinSet::new());
-    let (read_ahead, gate) = (Budget::new(REQUEST_BYTES, READ_AHEAD_BYTES), ReadGate::default());
+    let read_ahead = Budget::new(REQUEST_BYTES, READ_AHEAD_BYTES);
     // tonic sends GOAWAY only to all connections of a server at once, so each connection gets its own.
     while let Some(accepted) = connections.next().await {
         while let Some(ended) = servers.try_join_next() {
             ended.unwrap_or(Ok(()))?;
         }
         let Ok(io) = accepted else { continue };
-        let io = Ingress::new(io, read_ahead.clone(), gate.clone());
+        let io = Ingress::new(io, read_ahead.clone());
         let turn = Arc::clone(&io.turn);
         let (peer, over) = (reconnects.accept(io.connect_info()), stopping.child_token());
         let only = stream::iter([io::Result::Ok(TrackedIo::new(io, over.clone()))]).chain(stream::pending());
@@ -187,7 +186,7 @@ where
         let (is_reserve, budget, refused) = (permit.is_none(), budget.clone(), over.clone());
         let service = service_fn(move |mut request: http::Request<Body>| {
             let arrived = turn.begin_call();
-            let count = Count::of_grpc(&request, arrived.at);
+            let count = Count::of_grpc(&request, arrived.0);
             request.extensions_mut().insert(arrived);
             request.extensions_mut().insert(Arc::clone(&turn));
             let call = caller.begin_call(request.headers());

@@ -7,13 +7,11 @@
 //! never completes them shuts nobody out. The shares of n connections add up to at most 2 + ln n limits,
 //! and one call each.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use evenkeel_transport::Connection;
 use parking_lot::Mutex;
-use tokio::time::Instant;
 
 use super::budget::{Budget, Permit};
 use super::usage::Usage;
@@ -28,9 +26,8 @@ pub(crate) struct Arrivals {
     counts: Arc<Mutex<Counts>>,
 }
 
-/// The connections that have such calls, by [`key`], with the times at which those began. Any call that ends takes the
-/// oldest time with it, so one stalled call does not look like a queue.
-type Counts = HashMap<usize, VecDeque<Instant>>;
+/// How many such calls each connection has, by [`key`].
+type Counts = HashMap<usize, usize>;
 
 /// Counts one call until it is dropped.
 pub(crate) struct Arrival {
@@ -39,8 +36,6 @@ pub(crate) struct Arrival {
     counts: Arc<Mutex<Counts>>,
     /// Keeps the allocation alive, so that no other connection can get the address that serves as its key.
     connection: Arc<Connection>,
-    /// For how long the bodies of the connection's earlier calls have been arriving.
-    pub(crate) body_time: Duration,
 }
 
 fn key(connection: &Arc<Connection>) -> usize {
@@ -60,13 +55,12 @@ impl Arrivals {
         let connections = by_connection.len();
         let own = by_connection.entry(key(connection)).or_default();
         let _permit = self.budget.try_acquire(1);
-        if _permit.is_none() && own.len() * connections >= self.budget.capacity() {
+        if _permit.is_none() && *own * connections >= self.budget.capacity() {
             return Err(self.budget.refuse().into());
         }
-        own.push_back(Instant::now());
-        let body_time = own[own.len() - 1] - own[0];
+        *own += 1;
         let counts = Arc::clone(&self.counts);
-        Ok(Arrival { _permit, counts, connection: Arc::clone(connection), body_time })
+        Ok(Arrival { _permit, counts, connection: Arc::clone(connection) })
     }
 }
 
@@ -74,8 +68,8 @@ impl Drop for Arrival {
     fn drop(&mut self) {
         let mut by_connection = self.counts.lock();
         let own = by_connection.entry(key(&self.connection)).or_default();
-        own.pop_front();
-        if own.is_empty() {
+        *own -= 1;
+        if *own == 0 {
             by_connection.remove(&key(&self.connection));
         }
     }

@@ -17,26 +17,17 @@ pub(crate) fn less_margin(given: Duration) -> Duration {
     given - DEADLINE_MARGIN_MAX.min(given / 10)
 }
 
-/// Whether to refuse a request that spends so long behind others of its connection. That costs far less than serving it,
-/// so the connection catches up.
-pub(crate) fn waits_too_long(wait: Duration, timeout: Duration) -> bool {
-    wait > timeout / 4
+/// When a request that begins to wait at `from` is too late to go on. It keeps half of its time for what follows, and
+/// refusing it costs far less than serving it. Every queue of a gateway or a client has this rule.
+pub(crate) fn too_late(from: Instant, deadline: Instant) -> Instant {
+    from + deadline.saturating_duration_since(from) / 2
 }
 
-/// Refuses a call that [`waits_too_long`], unless it is a renewal. `body_time` is what the bodies of earlier calls take
-/// to arrive. It counts only while the gateway is the cause.
-pub(crate) fn check_wait<B>(
-    request: &http::Request<B>,
-    body_time: Duration,
-    most: Duration,
-) -> Result<(), Refusal> {
-    let Some(Arrived { waited, backlog_for, .. }) = request.extensions().get() else { return Ok(()) };
-    let wait = waited.unwrap_or_default() + body_time.min(*backlog_for);
-    if wait.is_zero() {
-        return Ok(());
-    }
-    let is_late = waits_too_long(wait, grpc_timeout(request.headers()).unwrap_or(most).min(most));
-    if is_late && !request.uri().path().ends_with("/Renew") {
+/// Refuses a call that has waited for its connection's turn until it is [`too_late`], unless it is a renewal.
+pub(crate) fn check_wait<B>(request: &http::Request<B>, most: Duration) -> Result<(), Refusal> {
+    let Some(&Arrived(at)) = request.extensions().get() else { return Ok(()) };
+    let deadline = at + grpc_timeout(request.headers()).unwrap_or(most).min(most);
+    if Instant::now() > too_late(at, deadline) && !request.uri().path().ends_with("/Renew") {
         Err(Refusal::GatewayOverloaded)
     } else {
         Ok(())
@@ -47,7 +38,7 @@ pub(crate) fn check_wait<B>(
 /// overload, a large body arrives seconds later.
 pub(crate) fn deadline<T>(request: &Request<T>, most: Duration) -> Instant {
     let now = Instant::now();
-    let spent = request.extensions().get().map_or(Duration::ZERO, |Arrived { at, .. }| now - *at);
+    let spent = request.extensions().get().map_or(Duration::ZERO, |Arrived(at)| now - *at);
     now + time_allowed(request.metadata(), most + spent).saturating_sub(spent)
 }
 
@@ -87,33 +78,26 @@ mod tests {
         for (header, left_ms) in [("2S", 450), ("1S", 0), ("1H", 10_000)] {
             let mut request = Request::new(());
             request.metadata_mut().insert("grpc-timeout", header.parse().unwrap());
-            request.extensions_mut().insert(Arrived {
-                at: Instant::now(),
-                waited: None,
-                backlog_for: Duration::ZERO,
-            });
+            request.extensions_mut().insert(Arrived(Instant::now()));
             tokio::time::advance(Duration::from_millis(1_500)).await;
             let left = deadline(&request, Duration::from_secs(10)) - Instant::now();
             assert_eq!(left, Duration::from_millis(left_ms), "{header}");
         }
     }
 
-    #[test]
-    fn slow_bodies_refuse_a_call_only_behind_a_backlog() {
-        let ms = Duration::from_millis;
-        for (path, body_ms, backlog_ms, is_refused) in [
-            ("/Put", 300, 9_000, false),
-            ("/Put", 450, 9_000, true),
-            ("/Put", 1_900, 0, false),
-            ("/Renew", 450, 9_000, false),
-        ] {
-            let arrived = Arrived { at: Instant::now(), waited: Some(ms(100)), backlog_for: ms(backlog_ms) };
+    #[tokio::test(start_paused = true)]
+    async fn a_call_that_has_waited_for_half_of_its_time_is_refused_unless_it_renews() {
+        for (path, waited_ms, is_refused) in
+            [("/Put", 1_000, false), ("/Put", 1_001, true), ("/Renew", 1_900, false)]
+        {
+            let arrived = Arrived(Instant::now());
             let request =
                 http::Request::post(path).header("grpc-timeout", "2S").extension(arrived).body(()).unwrap();
+            tokio::time::advance(Duration::from_millis(waited_ms)).await;
             assert_eq!(
-                check_wait(&request, ms(body_ms), ms(10_000)).is_err(),
+                check_wait(&request, Duration::from_secs(10)).is_err(),
                 is_refused,
-                "{path}, {body_ms} ms"
+                "{path}, {waited_ms} ms"
             );
         }
     }

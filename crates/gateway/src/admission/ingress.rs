@@ -1,11 +1,11 @@
 //! Makes gRPC connections take turns at the gateway's own CPU.
 //!
 //! HTTP/2 starts a task for every call that has arrived. A flood of calls would fill the runtime's queue, and delay
-//! every other connection, the links to brokers, and an embedded broker's Raft groups. So a connection passes on only so
-//! many bytes before the tasks that are ready get to run.
+//! every other connection and the links to brokers. So a connection passes on only so many bytes, and then
+//! waits until the tasks that are ready have run. One that starts a single call at a time never waits.
 //!
-//! The rest is read ahead, with the time of its arrival. A call's timeout is relative, so nothing else would show that
-//! its caller has given up by now.
+//! While it waits, the rest is read ahead with the time of its arrival. A call's timeout is relative, so nothing else
+//! would show that its caller has given up by now.
 
 use std::collections::VecDeque;
 use std::io;
@@ -22,65 +22,34 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tonic::transport::server::Connected;
 
-use super::budget::Budget;
-use super::read_gate::{CALLS_PER_PASS, ReadGate};
+use super::budget::{Budget, holding};
 
 /// What all connections together may read ahead. One takes at most as much as it leaves.
 pub(crate) const READ_AHEAD_BYTES: usize = 16 << 20;
+/// The unit of reading ahead, and a connection's first turn.
 const CHUNK_BYTES: usize = 16 << 10;
-/// A usual turn. It takes the requests of a few hundred callers together, so that they share frames to brokers.
-const TURN_BYTES: usize = 64 << 10;
-/// The turn of a connection that is behind by [`BEHIND`] after a turn with [`MANY_CALLS`].
-const SHORT_TURN_BYTES: usize = 4 << 10;
-/// Turns stay short for this long. Clients send headers and bodies in runs, so some turns of a flood start no call.
-const SHORT_FOR: Duration = Duration::from_secs(1);
-const BEHIND: Duration = Duration::from_millis(50);
-const MANY_CALLS: usize = 8;
-/// A connection has a backlog once it has started so many calls without ever being read to its end. Large requests need
-/// many turns for that.
-const BACKLOG_CALLS: usize = 16;
-/// So many bytes take about as much CPU as a call.
-const BYTES_PER_CALL: usize = 4 << 10;
-/// Turns also become short if one has started so many calls, and the runtime then needs [`BEHIND`] for what is ready.
-const TOO_MANY_CALLS: usize = 320;
+/// A connection is behind if its bytes have waited for so long. Its turns should then start only so many calls. Until then
+/// they are long, because calls that start together share frames to brokers.
+const BEHIND_MS: u64 = 50;
+const SHORT_TURN_CALLS: usize = 16;
+const TURN_BYTES: std::ops::RangeInclusive<usize> = 1 << 10..=64 << 10;
 
 /// When a call's header reached the gateway. It is among the call's extensions.
 #[derive(Clone, Copy)]
-pub(crate) struct Arrived {
-    pub(crate) at: Instant,
-    /// For how long it then waited for its connection's turn, if that was behind.
-    pub(crate) waited: Option<Duration>,
-    /// For how long its connection has had a backlog. That of a slow link has none, because the gateway keeps up.
-    pub(crate) backlog_for: Duration,
-}
+pub(crate) struct Arrived(pub(crate) Instant);
 
 /// What a connection shares with its calls. It is among their extensions.
 #[derive(Default)]
 pub(crate) struct Turn {
     calls: AtomicUsize,
-    bytes: AtomicUsize,
     /// For how long the bytes that were passed on last had waited.
     waited_ms: AtomicU64,
-    backlog_for_ms: AtomicU64,
 }
 
 impl Turn {
     pub(crate) fn begin_call(&self) -> Arrived {
         self.calls.fetch_add(1, Relaxed);
-        let (now, waited) = (Instant::now(), self.waited());
-        let backlog_for = Duration::from_millis(self.backlog_for_ms.load(Relaxed));
-        Arrived { at: waited.and_then(|waited| now.checked_sub(waited)).unwrap_or(now), waited, backlog_for }
-    }
-
-    /// What this turn has caused, in calls. The writes of a stream show only in its bytes.
-    fn work(&self) -> usize {
-        self.calls.load(Relaxed) + self.bytes.load(Relaxed) / BYTES_PER_CALL
-    }
-
-    /// Returns the calls of the turn that has ended.
-    fn restart(&self) -> usize {
-        self.bytes.store(0, Relaxed);
-        self.calls.swap(0, Relaxed)
+        Arrived(self.arrived_at())
     }
 
     #[cfg(test)]
@@ -88,57 +57,61 @@ impl Turn {
         Arc::new(Self { waited_ms: ms.into(), ..Self::default() })
     }
 
-    /// For how long the latest bytes have waited for the connection's turn, if that is behind.
-    pub(crate) fn waited(&self) -> Option<Duration> {
-        Some(Duration::from_millis(self.waited_ms.load(Relaxed))).filter(|waited| *waited >= BEHIND)
+    /// When the bytes that were passed on last had arrived.
+    pub(crate) fn arrived_at(&self) -> Instant {
+        let now = Instant::now();
+        now.checked_sub(Duration::from_millis(self.waited_ms.load(Relaxed))).unwrap_or(now)
     }
+}
+
+/// The size of the turn after one of `allowed` bytes, of which `used` have started so many `calls`. It grows slowly,
+/// because clients send headers and bodies in runs, so some turns of a flood start no call.
+fn next_turn_bytes(allowed: usize, used: usize, calls: usize, is_behind: bool) -> usize {
+    let most = if is_behind { used * SHORT_TURN_CALLS / calls.max(1) } else { usize::MAX };
+    most.min(2 * allowed).clamp(*TURN_BYTES.start(), *TURN_BYTES.end())
 }
 
 pub(crate) struct Ingress<IO> {
     io: IO,
     pub(crate) turn: Arc<Turn>,
-    /// How many more bytes this turn may pass on.
-    left: usize,
-    short_until: Option<Instant>,
-    /// Since when it waits for its next turn, and the task that ends the wait. Yielding would not do: HTTP/2 reads
-    /// again for each call that it accepts, without returning to the runtime.
-    barrier: Option<(Instant, JoinHandle<()>)>,
-    gate: ReadGate,
-    /// Whether everything that has arrived was passed on. The next bytes then begin a new turn.
+    /// For what is read ahead. All connections share it.
+    budget: Budget,
+    /// How many bytes this turn may pass on, and has passed on.
+    allowed: usize,
+    used: usize,
+    /// The task that ends the wait for the next turn. Yielding would not do: HTTP/2 reads again for each call that it
+    /// accepts, without returning to the runtime.
+    waiting: Option<JoinHandle<()>>,
+    /// Whether everything that had arrived was passed on. The next bytes then begin a new turn.
     is_drained: bool,
-    /// When the first turn ended that left something unread, and the calls since. `None` while it is drained.
-    undrained: Option<(Instant, usize)>,
     /// What was read ahead, and when. It precedes everything in `io`, and `failure`.
     ahead: VecDeque<(Instant, Bytes)>,
     ahead_bytes: usize,
     failure: Option<io::Error>,
-    budget: Budget,
 }
 
 impl<IO: AsyncRead + Unpin> Ingress<IO> {
-    pub(crate) fn new(io: IO, budget: Budget, gate: ReadGate) -> Self {
-        let (turn, ahead) = Default::default();
+    pub(crate) fn new(io: IO, budget: Budget) -> Self {
+        let (turn, ahead, waiting, failure) = Default::default();
         Self {
             io,
             turn,
-            left: TURN_BYTES,
-            short_until: None,
-            barrier: None,
-            gate,
+            budget,
+            allowed: CHUNK_BYTES,
+            used: 0,
+            waiting,
             is_drained: true,
-            undrained: None,
             ahead,
             ahead_bytes: 0,
-            failure: None,
-            budget,
+            failure,
         }
     }
 
     fn read_ahead(&mut self, cx: &mut Context<'_>) {
-        let (now, mut chunk) = (Instant::now(), [0; CHUNK_BYTES]);
+        let (now, mut chunk, budget) = (Instant::now(), [0; CHUNK_BYTES], &self.budget);
         while self.failure.is_none()
-            && self.ahead_bytes < self.budget.available()
-            && let Some(mut permit) = self.budget.try_acquire(CHUNK_BYTES)
+            && self.ahead_bytes < budget.available()
+            && let Some(mut permit) = budget.try_acquire(CHUNK_BYTES)
         {
             let mut buffer = ReadBuf::new(&mut chunk);
             let Poll::Ready(read) = Pin::new(&mut self.io).poll_read(cx, &mut buffer) else { return };
@@ -149,55 +122,43 @@ impl<IO: AsyncRead + Unpin> Ingress<IO> {
             }
             permit.shrink_to(read.len());
             self.ahead_bytes += read.len();
-            self.ahead.push_back((now, super::budget::holding(permit, read.to_vec())));
+            self.ahead.push_back((now, holding(permit, read.to_vec())));
         }
     }
 
-    fn turn_bytes(&mut self) -> usize {
-        self.short_until.take_if(|until| *until <= Instant::now());
-        if self.short_until.is_some() { SHORT_TURN_BYTES } else { TURN_BYTES }
-    }
-
-    /// Counts the calls of a turn that has left something unread. Returns whether there is a backlog.
-    fn note_undrained(&mut self, calls: usize) -> bool {
-        let (since, total) = self.undrained.get_or_insert_with(|| (Instant::now(), 0));
-        *total += calls;
-        let has_backlog = *total >= BACKLOG_CALLS && since.elapsed() >= BEHIND;
-        if has_backlog {
-            self.turn.backlog_for_ms.store(since.elapsed().as_millis() as u64, Relaxed);
-        }
-        has_backlog
+    fn begin_turn(&mut self) {
+        let (calls, waited_ms) = (self.turn.calls.swap(0, Relaxed), self.turn.waited_ms.load(Relaxed));
+        self.allowed = next_turn_bytes(self.allowed, self.used, calls, waited_ms >= BEHIND_MS);
+        self.used = 0;
     }
 
     fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.left == 0 {
-            let (since, barrier) = self.barrier.get_or_insert_with(|| {
-                let (gate, turn) = (self.gate.clone(), Arc::clone(&self.turn));
-                // By the time that it runs, the connection has started all calls of the turn.
-                (Instant::now(), tokio::spawn(async move { gate.pay_for(turn.work()).await }))
-            });
+        // HTTP/2 starts the calls after it has read them, and then asks for more.
+        if self.used >= self.allowed || self.is_drained && self.turn.calls.load(Relaxed) > 1 {
+            let waiting = self.waiting.get_or_insert_with(|| tokio::spawn(requeue()));
             // The task is cancelled only when the runtime stops.
-            if Pin::new(barrier).poll(cx).is_pending() {
-                if self.turn.work() >= CALLS_PER_PASS && self.gate.is_full() {
-                    self.read_ahead(cx);
-                }
+            if Pin::new(waiting).poll(cx).is_pending() {
+                self.read_ahead(cx);
                 return Poll::Pending;
             }
-            let calls = self.turn.restart();
-            let has_many_calls = calls >= MANY_CALLS;
-            let has_delayed_others = calls >= TOO_MANY_CALLS && since.elapsed() >= BEHIND;
-            self.barrier = None;
-            // Streams and a few large values are spared the copy.
-            if !self.is_drained && (self.note_undrained(calls) || has_many_calls) {
-                self.read_ahead(cx);
-            }
-            if has_delayed_others || has_many_calls && self.turn.waited().is_some() {
-                self.short_until = Some(Instant::now() + SHORT_FOR);
-            }
-            self.left = self.turn_bytes();
+            (self.waiting, self.is_drained) = (None, false);
+            self.begin_turn();
         }
         Poll::Ready(())
     }
+}
+
+/// Continues after the tasks that are ready now.
+async fn requeue() {
+    let mut is_queued = false;
+    std::future::poll_fn(|cx| {
+        if std::mem::replace(&mut is_queued, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }
 
 impl<IO: AsyncRead + Unpin> AsyncRead for Ingress<IO> {
@@ -210,7 +171,7 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Ingress<IO> {
         ready!(this.poll_turn(cx));
         let before = buffer.remaining();
         if let Some((arrived_at, chunk)) = this.ahead.front_mut() {
-            let count = chunk.len().min(before).min(this.left);
+            let count = chunk.len().min(before).min(this.allowed - this.used);
             buffer.put_slice(&chunk.split_to(count));
             this.ahead_bytes -= count;
             this.turn.waited_ms.store(arrived_at.elapsed().as_millis() as u64, Relaxed);
@@ -220,19 +181,15 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Ingress<IO> {
         } else if let Some(failure) = this.failure.take() {
             return Poll::Ready(Err(failure));
         } else if Pin::new(&mut this.io).poll_read(cx, buffer)?.is_pending() {
-            // HTTP/2 starts the calls after it has read them, and then asks for more.
-            (this.is_drained, this.undrained) = (true, None);
-            this.turn.backlog_for_ms.store(0, Relaxed);
-            this.left = if this.turn.work() < CALLS_PER_PASS { this.turn_bytes() } else { 0 };
+            this.is_drained = true;
             return Poll::Pending;
         } else {
             this.turn.waited_ms.store(0, Relaxed);
         }
         if std::mem::take(&mut this.is_drained) {
-            this.turn.restart();
+            this.begin_turn();
         }
-        this.turn.bytes.fetch_add(before - buffer.remaining(), Relaxed);
-        this.left = this.left.saturating_sub(before - buffer.remaining());
+        this.used += before - buffer.remaining();
         Poll::Ready(Ok(()))
     }
 }
@@ -279,45 +236,57 @@ mod tests {
     use super::*;
     use crate::limit::REQUEST_BYTES;
 
+    /// Reads one turn, in which every 64 bytes start a call. Returns its calls, and how long the last had waited.
+    fn take_turn(ingress: &mut Ingress<impl AsyncRead + Unpin>, received: &mut Vec<u8>) -> (usize, Duration) {
+        let (mut call, before) = ([0; 64], received.len());
+        while let Some(Ok(count @ 1..)) = tokio::task::unconstrained(ingress.read(&mut call)).now_or_never() {
+            received.extend_from_slice(&call[..count]);
+        }
+        let calls = (received.len() - before) / call.len();
+        let waited = (0..calls).map(|_| ingress.turn.begin_call().0.elapsed()).max();
+        // HTTP/2 asks for more once it has started them.
+        assert!(!matches!(ingress.read(&mut call).now_or_never(), Some(Ok(1..))));
+        (calls, waited.unwrap_or_default())
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_backlog_of_calls_comes_in_short_turns_with_its_age() {
         let sent: Vec<u8> = (0..100_000u32).flat_map(u32::to_le_bytes).collect();
         // Less than the backlog, so that it is read ahead several times.
         let budget = Budget::new(REQUEST_BYTES, sent.len());
-        let (mut ingress, mut call) =
-            (Ingress::new(&sent[..], budget.clone(), ReadGate::default()), [0; 256]);
+        let mut ingress = Ingress::new(&sent[..], budget.clone());
         let (mut received, mut turns) = (Vec::new(), Vec::new());
         while received.len() < sent.len() {
-            let (before, mut waited) = (received.len(), None);
-            while let Some(Ok(count @ 1..)) = ingress.read(&mut call).now_or_never() {
-                received.extend_from_slice(&call[..count]);
-                waited = ingress.turn.begin_call().waited;
-            }
-            turns.push((received.len() - before, waited.map(|waited| waited.as_millis())));
+            let (calls, waited) = take_turn(&mut ingress, &mut received);
+            turns.push((calls, waited.as_millis()));
             assert!(budget.available() >= budget.capacity() / 3);
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        assert_eq!(
-            turns[..4],
-            [(TURN_BYTES, None), (TURN_BYTES, None), (TURN_BYTES, Some(100)), (SHORT_TURN_BYTES, Some(200))]
-        );
+        assert_eq!(turns[..4], [(512, 0), (1_024, 100), (SHORT_TURN_CALLS, 200), (SHORT_TURN_CALLS, 300)]);
         assert!(received == sent && budget.available() == budget.capacity());
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn large_requests_have_a_backlog_only_if_they_arrive_faster_than_they_are_read() {
-        for (bytes_per_turn, has_backlog) in [(TURN_BYTES / 2, false), (TURN_BYTES * 2, true)] {
-            let (mut client, socket) = tokio::io::duplex(READ_AHEAD_BYTES);
-            let mut ingress =
-                Ingress::new(socket, Budget::new(REQUEST_BYTES, READ_AHEAD_BYTES), ReadGate::default());
-            for _ in 0..2 * BACKLOG_CALLS {
-                client.write_all(&vec![0; bytes_per_turn]).await.unwrap();
-                while ingress.read(&mut [0; CHUNK_BYTES]).now_or_never().is_some() {}
-                ingress.turn.begin_call();
-                tokio::time::sleep(BEHIND).await;
-            }
-            let Arrived { waited, backlog_for, .. } = ingress.turn.begin_call();
-            assert_eq!((waited.is_some(), !backlog_for.is_zero()), (has_backlog, has_backlog));
+    #[tokio::test]
+    async fn only_a_connection_with_several_calls_at_once_waits() {
+        let (mut client, socket) = tokio::io::duplex(CHUNK_BYTES);
+        let (mut ingress, mut started) =
+            (Ingress::new(socket, Budget::new(REQUEST_BYTES, READ_AHEAD_BYTES)), Vec::new());
+        for calls in [1, 1, 2, 1] {
+            client.write_all(&vec![0; 64 * calls]).await.unwrap();
+            started.push(take_turn(&mut ingress, &mut Vec::new()).0);
+        }
+        assert_eq!(started, [1, 1, 2, 0]);
+    }
+
+    #[test]
+    fn short_turns_follow_the_size_of_calls() {
+        for (allowed, used, calls, next) in [
+            (16_384, 16_384, 128, 2_048),
+            (2_048, 2_048, 0, 4_096),
+            (65_536, 65_536, 1, 65_536),
+            (4_096, 0, 0, 1_024),
+        ] {
+            assert_eq!(next_turn_bytes(allowed, used, calls, true), next);
         }
     }
 }

@@ -15,7 +15,6 @@ pub(crate) mod large_changes;
 pub(crate) mod limits;
 mod message_parts;
 pub(crate) mod pages;
-pub(crate) mod read_gate;
 pub(crate) mod request_bodies;
 pub(crate) mod responses;
 pub(crate) mod stream_shares;

@@ -7,6 +7,7 @@ use futures::future::OptionFuture;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
+use super::deadlines::too_late;
 use crate::refusals::Refusal;
 
 /// How many connections with several calls may be ahead of one that has a single call.
@@ -32,7 +33,7 @@ pub(crate) struct Pages<'a> {
 }
 
 impl<'a> Pages<'a> {
-    /// Connections take turns. A page that has spent most of its time in the queue is refused, because it would take a
+    /// Connections take turns. A page that is [`too_late`] is refused, because it would take a
     /// permit from one that can still succeed.
     pub(crate) async fn acquire(self, deadline: Instant) -> Result<SemaphorePermit<'a>, Refusal> {
         let began = Instant::now();
@@ -40,7 +41,7 @@ impl<'a> Pages<'a> {
         let busy = self.connection.filter(|connection| connection.calls.load(Relaxed) > 1);
         let _place = OptionFuture::from(busy.map(|_| self.permits.busy_places.acquire())).await;
         let permit = self.permits.pages.acquire().await.map_err(|_| Refusal::Stopping)?;
-        let is_late = began < deadline && began.elapsed() > (deadline - began) * 2 / 3;
+        let is_late = began < deadline && Instant::now() > too_late(began, deadline);
         if is_late { Err(Refusal::GatewayOverloaded) } else { Ok(permit) }
     }
 }

@@ -36,7 +36,6 @@ pub(crate) mod service;
 pub(crate) mod sessions;
 mod stream_load;
 mod streamed_calls;
-mod unread_backlog;
 pub(crate) mod watch;
 pub(crate) mod watch_delivery;
 mod watch_feed;

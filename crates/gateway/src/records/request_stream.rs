@@ -44,10 +44,9 @@ use super::router::{RESPONSE_GRACE, RESPONSE_USUAL_MAX, Router};
 use super::service::RecordsService;
 use super::stream_load::StreamLoad;
 use super::streamed_calls::{Ended, StreamedCalls, span_of_write};
-use super::unread_backlog::UnreadBacklog;
 use super::writes::{Delivery, EncodedCommand, Source, Write};
 use crate::admission::budget::Permit;
-use crate::admission::deadlines::{less_margin, waits_too_long};
+use crate::admission::deadlines::{less_margin, too_late};
 use crate::admission::ingress::Turn;
 use crate::admission::limits::check_request_id;
 use crate::admission::unread_streams::DropIfUnread;
@@ -100,18 +99,17 @@ pub(crate) struct RequestStream<S> {
     router: Arc<Router>,
     /// Of writes, and of gets.
     metrics: [&'static MethodMetrics; 2],
-    /// Whether too many writes without a leader block the stream during a failover. Otherwise the excess is refused. A
-    /// bulk load prefers that wait, and callers that share a stream do not.
+    /// Whether the stream is left unread while it is full, and during a failover. A bulk load prefers that to errors. But
+    /// the age of an unread request is unknown, so for callers that share a stream the excess is refused, as their calls would be.
     is_bulk_load: bool,
     /// `None` once the client sends no more.
     inbound: Option<S>,
     /// Read, but not started yet.
     read: std::vec::IntoIter<StreamedRequest>,
+    /// When those reached the gateway, and when the connection's `turn` passed them on.
+    arrived_at: Instant,
     read_at: Instant,
-    /// For how long those had waited for their connection's `turn`.
-    waited: Duration,
     turn: Arc<Turn>,
-    backlog: UnreadBacklog,
     /// By number. Numbers only grow.
     in_flight: BTreeMap<u64, InFlight>,
     next_number: u64,
@@ -192,9 +190,8 @@ where
             inbound: Some(inbound),
             read: Vec::new().into_iter(),
             read_at: Instant::now(),
-            waited: Duration::ZERO,
+            arrived_at: Instant::now(),
             turn,
-            backlog: UnreadBacklog::default(),
             in_flight: BTreeMap::new(),
             next_number: 0,
             completions,
@@ -218,6 +215,13 @@ where
     fn is_full(&self) -> bool {
         self.calls.is_full()
             || self.load.is_full(|| self.read.as_slice().first().map_or(0, Message::encoded_len))
+    }
+
+    /// Whether the next request is left unread for now.
+    fn is_blocked(&self) -> bool {
+        let may_wait =
+            self.is_bulk_load || self.read.as_slice().first().is_some_and(|next| next.timeout_ms == 0);
+        may_wait && self.is_full()
     }
 
     /// Whether the next write has no leader and may not join those that wait for one. Then it blocks the
@@ -265,9 +269,7 @@ where
         let latest = now + self.router.park_timeout;
         match timeout_ms {
             0 => latest,
-            given => latest.min(
-                self.read_at + less_margin(Duration::from_millis(given.into())).saturating_sub(self.waited),
-            ),
+            given => latest.min(self.arrived_at + less_margin(Duration::from_millis(given.into()))),
         }
     }
 
@@ -276,29 +278,23 @@ where
         loop {
             let now = Instant::now();
             let topology = Arc::clone(&self.router.topology.borrow());
-            let sheds = self.replays.is_empty() && self.backlog.is_overdue(now);
             while self.results.len() < MESSAGE_RESULTS_MAX
-                && (sheds || !self.is_full())
+                && !self.is_blocked()
                 && !self.awaits_failover(&topology, now)
             {
-                let is_shed = sheds && self.is_full();
-                let Some(write) = self.read.next() else { break };
-                let timeout = Duration::from_millis(write.timeout_ms.into());
-                self.backlog.set_timeout(timeout);
-                let (tag, is_get) = (write.tag, write.get.is_some());
-                let started = if is_shed {
-                    Err(Refusal::ShareOfCallsUsed(self.router.in_flight.refuse()))
-                } else if !timeout.is_zero() && waits_too_long(self.waited, timeout) {
+                let is_full = self.is_full();
+                let Some(request) = self.read.next() else { break };
+                let (tag, is_get) = (request.tag, request.get.is_some());
+                let started = if is_full {
                     Err(Refusal::GatewayOverloaded)
                 } else {
-                    self.start(write, &topology, now)
+                    self.start(request, &topology, now)
                 };
                 if let Err(refusal) = started {
                     self.push_result(tag, is_get, Duration::ZERO, Err(refusal));
                 }
             }
-            if self.read.len() > 0 || self.results.len() >= MESSAGE_RESULTS_MAX || !sheds && self.is_full() {
-                self.backlog.fell_behind(now);
+            if self.read.len() > 0 || self.results.len() >= MESSAGE_RESULTS_MAX || self.is_blocked() {
                 return;
             }
             let Some(inbound) = &mut self.inbound else { return };
@@ -310,8 +306,7 @@ where
                         return;
                     }
                     self.read = message.requests.into_iter();
-                    self.read_at = Instant::now();
-                    self.waited = self.turn.waited().unwrap_or_default();
+                    (self.arrived_at, self.read_at) = (self.turn.arrived_at(), Instant::now());
                 }
                 Poll::Ready(Some(Err(status))) => {
                     self.inbound = None;
@@ -322,7 +317,7 @@ where
                     self.inbound = None;
                     return;
                 }
-                Poll::Pending => return self.backlog.caught_up(),
+                Poll::Pending => return,
             }
         }
     }
@@ -353,6 +348,9 @@ where
             return Err(Refusal::NoTopology);
         }
         let deadline = self.deadline(request.timeout_ms, now);
+        if self.read_at > too_late(self.arrived_at, deadline) {
+            return Err(Refusal::GatewayOverloaded);
+        }
         let is_late = now >= deadline;
         let Some(partition) = self.partition_of(&request, topology) else {
             if is_late {
@@ -458,10 +456,7 @@ where
                     continue;
                 };
                 match Attempt::from(end) {
-                    Attempt::Known(outcome) => {
-                        self.backlog.completed(now);
-                        self.end(sent, Ok(outcome), now);
-                    }
+                    Attempt::Known(outcome) => self.end(sent, Ok(outcome), now),
                     Attempt::Refused(refusal) => self.end(sent, Err(refusal), now),
                     Attempt::Retry(RetryReason::Overloaded(pause)) => {
                         let refusal = Refusal::BrokerOverloaded { partition: sent.partition, pause };
@@ -486,7 +481,6 @@ where
             && let Some(Ended { tag, is_get, began, result }) = self.calls.poll_next(cx)
         {
             let result = result.map(|(response, permit)| {
-                self.backlog.completed(now);
                 bytes += response.encoded_len();
                 self.permits.extend(permit);
                 response
@@ -736,7 +730,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn writes_that_have_waited_too_long_to_be_read_are_refused_at_once() {
         let Leaderless { client, mut results, _publish, .. } = Leaderless::new();
-        results.turn = Turn::after_waiting(300);
+        results.turn = Turn::after_waiting(600);
         let writes = [0, 1_000, 2_000].map(|timeout_ms| StreamedRequest {
             tag: timeout_ms.into(),
             operations: vec![delete(1)],

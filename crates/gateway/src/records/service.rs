@@ -118,11 +118,8 @@ impl RecordsService {
             router
                 .admit()
                 .map(drop)
+                .and_then(|()| check_wait(request, router.park_timeout))
                 .and_then(arrive)
-                .and_then(|arrival| {
-                    let body_time = arrival.as_ref().map_or(Duration::ZERO, |arrival| arrival.body_time);
-                    check_wait(request, body_time, router.park_timeout).map(|()| arrival)
-                })
                 .inspect_err(|refusal| router.outcomes.refused(refusal))
         })
     }

@@ -28,8 +28,8 @@ use crate::rights::Rights;
 
 /// A read that finds more is sent again as a call, so that it holds up no other response.
 const FOUND_BYTES_MAX: usize = 64 << 10;
-/// With so many in flight, the stream is not read. By default that is below a connection's share of the calls, so a burst
-/// is slowed and not refused. It is above the calls that may wait for a leader, so those block nothing.
+/// With so many in flight, the stream is full. By default that is below a connection's share of the calls, so a burst
+/// without timeouts is slowed and not refused. It is above the calls that may wait for a leader, so those block nothing.
 const CALLS_MAX: usize = STREAM_WRITES_MAX / 8 * 7;
 
 /// A stream has no end, so each of its writes is a trace by itself.

@@ -1,6 +1,5 @@
 //! The limiter in front of a model of a broker, in steps of a millisecond. The model knows the true capacity.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::*;
@@ -113,7 +112,7 @@ fn run(
     }
     for gateway in gateways {
         assert!(
-            gateway.queued == 0 && gateway.flows.is_empty() && gateway.turns.count() == 0,
+            gateway.queued == 0 && gateway.queues.is_empty() && gateway.turns.is_empty(),
             "nothing is left"
         );
     }
@@ -225,15 +224,14 @@ fn round_trips_that_a_flood_lengthens_do_not_delay_others() {
 }
 
 #[test]
-fn a_flood_that_returns_from_other_gateways_meets_a_short_queue() {
-    let mut clients = vec![Client { during: 7_000..18_000, ..client(1, 10, 850) }];
+fn a_flood_that_goes_round_the_gateways_leaves_others_served() {
+    let mut clients: Vec<_> = (0..3).map(|gateway| Client { gateway, ..client(1, 10, 850) }).collect();
     clients.extend((0..9).map(|turn| Client {
         gateway: turn as usize % 3,
         during: turn * 2_000..(turn + 1) * 2_000,
         ..client(2, 2 * CAPACITY, 850)
     }));
-    let light = run_nearby(&clients)[0];
-    assert!(light.longest_ms < 175, "{light:?}");
+    run_nearby(&clients)[..3].iter().copied().for_each(assert_undisturbed);
 }
 
 #[test]
@@ -253,27 +251,6 @@ fn a_flood_gets_the_capacity_if_each_write_waits_for_earlier_batches() {
 }
 
 #[test]
-fn light_connections_do_not_wait_between_bursts_of_responses() {
-    let from = Instant::now();
-    let request = |tag, id| {
-        let wait = Wait { origin: Origin::Connection(id), from, until: from + Duration::from_secs(1) };
-        Queued { tag, wait, cost: 1, request: () }
-    };
-    let send = |limiter: &mut Limiter<()>| -> Vec<u64> {
-        std::iter::from_fn(|| Some(limiter.pop(|()| false)?.tag)).collect()
-    };
-    let mut limiter = Limiter::new(from);
-    (0..1_000).for_each(|tag| limiter.push(request(tag, 0)));
-    for _ in 0..3 {
-        send(&mut limiter).into_iter().for_each(|tag| limiter.responded(tag));
-    }
-    assert_eq!(send(&mut limiter).len(), 256);
-    limiter.advance(from + Duration::from_millis(300), BrokerProfile::default());
-    (1_000..1_100).for_each(|tag| limiter.push(request(tag, tag)));
-    assert_eq!(send(&mut limiter), Vec::from_iter((1_000..).take(LIGHT_EXTRA)));
-}
-
-#[test]
 fn a_pause_is_no_overload() {
     for pause in [100, 300, 500, 1_000, 1_500] {
         // Of the whole broker, and of one partition in two or four.
@@ -285,4 +262,18 @@ fn a_pause_is_no_overload() {
             assert_undisturbed(run(&[client(1, CAPACITY * 7 / 10, 15_000)], |_| 0, ready)[0]);
         }
     }
+}
+
+#[test]
+fn distance_is_no_overload_although_some_responses_are_quick() {
+    // As from a broker that first says that it does not lead.
+    let ready = |ms, tag| ms + if tag == 0 { 1 } else { 450 };
+    assert_undisturbed(run(&[client(1, CAPACITY / 2, 15_000)], |_| 150, ready)[0]);
+}
+
+#[test]
+fn requests_that_get_no_response_do_not_use_up_the_window() {
+    let ready = |ms, tag: u64| ms + if tag.is_multiple_of(10) { 15_000 } else { 5 };
+    let tally = run(&[client(1, CAPACITY / 2, 15_000)], |_| 0, ready)[0];
+    assert!(tally.refusals == 0 && tally.in_time == tally.calls / 10 * 9, "{tally:?}");
 }
