@@ -14,8 +14,8 @@ const (
 	budgetLasts = 10 * time.Second
 )
 
-// A budget is the client's one rule for overload: after a refusal for overload or a timeout, halve the bytes in flight.
-// It is pure, and its zero value has no limit. Its times are readings of uptime.
+// A budget is the client's one rule for overload: after a refusal for overload, a timeout or a late response, halve the
+// bytes in flight. It is pure, and its zero value has no limit. Its times are readings of uptime.
 type budget struct {
 	inFlight int
 	// limit applies for budgetLasts from halvedAt, which is 0 until the first halving.
@@ -36,14 +36,15 @@ func (b *budget) begin(now time.Duration, cost int) bool {
 	return true
 }
 
-// end takes an attempt's result; f is nil for a success. It reports whether it has halved the budget.
-func (b *budget) end(began, now time.Duration, cost int, f *failure) (halved bool) {
-	if f == nil {
+// end takes an attempt's result; f is nil for a success. It is late if it has used more than half of its time. It
+// reports whether it has halved the budget.
+func (b *budget) end(began, now time.Duration, cost int, f *failure, isLate bool) (halved bool) {
+	if f == nil && !isLate {
 		b.limit += cost / 8
 	}
 	// Attempts that were in flight together fail together, and count as one signal. With little in flight, this client
 	// is not the cause.
-	if halved = f != nil && (f.isShed() || f.isSilence()) && began >= b.halvedAt && b.inFlight > budgetMin; halved {
+	if halved = (f == nil && isLate || f != nil && (f.isShed() || f.isSilence())) && began >= b.halvedAt && b.inFlight > budgetMin; halved {
 		if !b.applies(now) {
 			b.limit = b.inFlight
 		}
@@ -93,10 +94,10 @@ func (q *admission) begin(cost int) bool {
 	return q.budget.begin(uptime(), cost)
 }
 
-func (q *admission) leave(began, now time.Duration, cost int, f *failure) {
+func (q *admission) leave(began, now time.Duration, cost int, f *failure, isLate bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if q.budget.end(began, now, cost, f) {
+	if q.budget.end(began, now, cost, f, isLate) {
 		// No attempt may happen to end when the budget is lifted.
 		time.AfterFunc(budgetLasts, func() { notify(q.changed) })
 	}

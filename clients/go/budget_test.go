@@ -41,10 +41,11 @@ func TestTheBudgetFollowsResults(t *testing.T) {
 		{"the floor", budget{65 * kib, 0, 0}, budget{57 * kib, 64 * kib, second(21)}, shed},
 		{"little in flight", budget{64 * kib, 0, 0}, budget{56 * kib, 0, 0}, shed},
 		{"an earlier attempt", budget{800 * kib, 400 * kib, second(20) + 1}, budget{792 * kib, 400 * kib, second(20) + 1}, shed},
+		{"a late success", budget{800 * kib, 0, 0}, budget{792 * kib, 400 * kib, second(21)}, nil},
 		{"a success", budget{800 * kib, 400 * kib, second(19)}, budget{792 * kib, 401 * kib, second(19)}, nil},
 	} {
 		b := c.before
-		if halved := b.end(second(20), second(21), 8*kib, c.result); b != c.after || halved != (b.halvedAt == second(21)) {
+		if halved := b.end(second(20), second(21), 8*kib, c.result, c.name == "a late success"); b != c.after || halved != (b.halvedAt == second(21)) {
 			t.Errorf("%s: got %+v and %t, want %+v", c.name, b, halved, c.after)
 		}
 	}
@@ -94,7 +95,7 @@ func TestAttemptsWaitInOrder(t *testing.T) {
 		time.Sleep(time.Nanosecond)
 		expect("hurried false")
 		for _, want := range []string{"first true", "second true"} {
-			q.leave(uptime(), uptime(), budgetMin, &failure{code: codes.Canceled})
+			q.leave(uptime(), uptime(), budgetMin, &failure{code: codes.Canceled}, false)
 			expect(want)
 		}
 	})

@@ -304,7 +304,7 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 		c.attempts.Add(-1)
 		ended := uptime()
 		if call.isCounted {
-			c.admission.leave(a.began, ended, cost, f)
+			c.admission.leave(a.began, ended, cost, f, ended > a.began+tooLate(a.timeout))
 		}
 		if f == nil || f.sent {
 			call.sent = sent

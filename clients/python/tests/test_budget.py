@@ -42,6 +42,12 @@ def test_overload_halves_what_is_in_flight(attempts, result, limit):
     assert budget.limit == limit
 
 
+def test_a_late_success_halves_too():
+    budget = with_attempts(16)
+    budget.leave(0, b"", 1, is_late=True)
+    assert budget.limit == 256 * KIB
+
+
 def test_only_a_later_attempt_halves_again():
     budget = with_attempts(16)
     for ticket in range(9):

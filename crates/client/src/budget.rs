@@ -1,4 +1,4 @@
-//! The client's one rule for overload: after a refusal or a timeout, halve the bytes in flight.
+//! The client's one rule for overload: after a refusal, a timeout or a late response, halve the bytes in flight.
 //!
 //! A refused request has still been sent, and an overloaded gateway may not even read the excess in time. A request that
 //! waits here costs the cluster nothing, and has certainly not been applied.
@@ -95,7 +95,7 @@ impl Permit<'_> {
         self.budget.window.lock().succeeded(self.bytes);
     }
 
-    /// The attempt was refused for overload, or has timed out.
+    /// The attempt was refused for overload, has timed out, or has succeeded [`too_late`].
     pub(crate) fn overloaded(self) {
         self.budget.window.lock().overloaded(self.began, Instant::now());
     }

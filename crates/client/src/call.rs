@@ -227,7 +227,8 @@ impl Core {
                 Ok(response) => {
                     self.gateways.responded(*route);
                     liveness.succeeded_after(sent.elapsed());
-                    permit.into_iter().for_each(Permit::succeeded);
+                    let is_late = Instant::now() > too_late(sent, sent + timeout);
+                    permit.into_iter().for_each(if is_late { Permit::overloaded } else { Permit::succeeded });
                     return Ok(response.into_inner());
                 }
                 Err(status) => status,

@@ -1,4 +1,4 @@
-"""The rule for overload: after a refusal for it or a timeout, halve the bytes in flight.
+"""The rule for overload: after a refusal for it, a timeout or a late response, halve the bytes in flight.
 
 A refused request has still sent its body. Retries of many would fill the connection, so that later attempts time out
 unread, with an unknown outcome. A request that waits here has certainly not been applied.
@@ -49,14 +49,15 @@ class Budget:
             self._waiting[ticket] = size + _OVERHEAD_BYTES, turn
             return turn
 
-    def leave(self, ticket: object, result: bytes | Status | None, now: float) -> None:
-        """An attempt that was abandoned has no result."""
+    def leave(self, ticket: object, result: bytes | Status | None, now: float, *, is_late: bool = False) -> None:
+        """An attempt that was abandoned has no result. A late one has used more than half of its time."""
         with self._lock:
             self._waiting.pop(ticket, None)
             count, began = self.in_flight.pop(ticket, (0, -math.inf))
-            if isinstance(result, bytes):
+            shows_overload = _shows_overload(result) if isinstance(result, Status) else is_late
+            if isinstance(result, bytes) and not is_late:
                 self.limit += count / 8
-            elif result and _shows_overload(result) and began > self._halved_at and self._bytes > _BYTES_MIN:
+            elif shows_overload and began > self._halved_at and self._bytes > _BYTES_MIN:
                 self.limit = max(min(self._bytes, self.limit) / 2, _BYTES_MIN)
                 self._halved_at, self.lifted_at = now, now + _LIFT_SECONDS
             self._bytes -= count

@@ -222,7 +222,7 @@ class Calls:
         writes, doubt = doubt is not None, doubt or Doubt()
         tls_problems: dict[int, str] = {}
         while True:
-            budget, result = self.budget if streamed or pace else None, None
+            budget, result, is_late = self.budget if streamed or pace else None, None, False
             try:
                 if budget and (turn := budget.enter(doubt, len(encoded), now())):
                     if not (yield from _await_turn(budget, turn, deadline)):
@@ -243,9 +243,10 @@ class Calls:
                 if writes and earlier is None:
                     doubt.since = sent
                 result = yield from self._await(attempt, sent)
+                is_late = now() > too_late_at(sent, sent + wait)
             finally:
                 if budget:
-                    budget.leave(doubt, result, now())
+                    budget.leave(doubt, result, now(), is_late=is_late)
             if not isinstance(result, Status):
                 self.preferred, self._responded_at = gateway, now()
                 return result, sent

@@ -56,7 +56,7 @@ final class Admission {
     return () -> dequeue(turn);
   }
 
-  /** An attempt was refused for the load or has timed out. It has not ended yet. */
+  /** An attempt was refused for the load, has timed out or is late. It has not ended yet. */
   void overloaded(Attempt<?> attempt) {
     if (budget.halve(attempt.began, Time.now())) {
       loop.schedule(Budget.LIFT_MILLIS, this::admit);

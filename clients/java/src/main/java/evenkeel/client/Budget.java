@@ -1,9 +1,9 @@
 package evenkeel.client;
 
 /**
- * The client's one rule for overload: after a refusal or a timeout, halve the bytes in flight. A
- * refused request has still used the link and the gateway, so retries alone would keep both full.
- * It does no I/O and reads no clock.
+ * The client's one rule for overload: after a refusal, a timeout or a late response, halve the
+ * bytes in flight. A refused request has still used the link and the gateway, so retries alone
+ * would keep both full. It does no I/O and reads no clock.
  */
 final class Budget {
   /** There is no limit once the last halving is this old. */

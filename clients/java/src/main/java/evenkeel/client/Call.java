@@ -172,7 +172,11 @@ final class Call<T> {
     if (!isLongPoll) {
       loop.noteSuccess();
     }
-    leaveAdmission(true);
+    boolean isLate = Time.now() > Time.tooLate(ended.began, ended.deadline);
+    if (admission != null && isLate) {
+      admission.overloaded(ended);
+    }
+    leaveAdmission(!isLate);
     result.complete(response);
   }
 
