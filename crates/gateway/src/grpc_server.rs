@@ -32,7 +32,7 @@ use tonic_reflection::server::Error as ReflectionError;
 use tower::{Layer, Service, service_fn};
 
 use crate::admission::budget::Budget;
-use crate::admission::ingress::{Ingress, READ_AHEAD_BYTES};
+use crate::admission::ingress::{Ingress, Turns};
 use crate::admission::request_bodies::BodyLimiter;
 use crate::admission::usage::Usage;
 use crate::health::{self, HEALTH_NAMES, PublicHealth};
@@ -170,14 +170,14 @@ where
         .http2_keepalive_timeout(Some(KEEPALIVE))
         .http2_max_pending_accept_reset_streams(Some(RESET_STREAMS_MAX));
     let (reconnects, mut servers) = (Reconnects::new(isolation), JoinSet::new());
-    let read_ahead = Budget::new(REQUEST_BYTES, READ_AHEAD_BYTES);
+    let turns = Turns::new();
     // tonic sends GOAWAY only to all connections of a server at once, so each connection gets its own.
     while let Some(accepted) = connections.next().await {
         while let Some(ended) = servers.try_join_next() {
             ended.unwrap_or(Ok(()))?;
         }
         let Ok(io) = accepted else { continue };
-        let io = Ingress::new(io, read_ahead.clone());
+        let io = Ingress::new(io, turns.clone());
         let turn = Arc::clone(&io.turn);
         let (peer, over) = (reconnects.accept(io.connect_info()), stopping.child_token());
         let only = stream::iter([io::Result::Ok(TrackedIo::new(io, over.clone()))]).chain(stream::pending());

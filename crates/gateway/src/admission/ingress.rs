@@ -2,7 +2,7 @@
 //!
 //! HTTP/2 starts a task for every call that has arrived. A flood of calls would fill the runtime's queue, and delay
 //! every other connection and the links to brokers. So a connection passes on only so many bytes, and then
-//! waits until the tasks that are ready have run. One that starts a single call at a time never waits.
+//! queues at a gate for its next turn. One that starts a single call at a time never waits.
 //!
 //! While it waits, the rest is read ahead with the time of its arrival. A call's timeout is relative, so nothing else
 //! would show that its caller has given up by now.
@@ -18,21 +18,40 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tonic::transport::server::Connected;
 
 use super::budget::{Budget, holding};
+use crate::limit::REQUEST_BYTES;
 
 /// What all connections together may read ahead. One takes at most as much as it leaves.
-pub(crate) const READ_AHEAD_BYTES: usize = 16 << 20;
+const READ_AHEAD_BYTES: usize = 16 << 20;
 /// The unit of reading ahead, and a connection's first turn.
 const CHUNK_BYTES: usize = 16 << 10;
-/// A connection is behind if its bytes have waited for so long. Its turns should then start only so many calls. Until then
-/// they are long, because calls that start together share frames to brokers.
+/// How many calls a turn should start. Fewer would cost rate, because those that start together share frames to brokers.
+const TURN_CALLS: usize = 64;
+/// A connection is behind if its bytes have waited for so long. Its turns should then start fewer calls.
 const BEHIND_MS: u64 = 50;
 const SHORT_TURN_CALLS: usize = 16;
 const TURN_BYTES: std::ops::RangeInclusive<usize> = 1 << 10..=64 << 10;
+
+/// What all connections of a gateway share.
+#[derive(Clone)]
+pub(crate) struct Turns {
+    /// A permit for each thread of the runtime.
+    gate: Arc<Semaphore>,
+    read_ahead: Budget,
+}
+
+impl Turns {
+    pub(crate) fn new() -> Self {
+        let gate = Arc::new(Semaphore::new(Handle::current().metrics().num_workers()));
+        Self { gate, read_ahead: Budget::new(REQUEST_BYTES, READ_AHEAD_BYTES) }
+    }
+}
 
 /// When a call's header reached the gateway. It is among the call's extensions.
 #[derive(Clone, Copy)]
@@ -67,15 +86,14 @@ impl Turn {
 /// The size of the turn after one of `allowed` bytes, of which `used` have started so many `calls`. It grows slowly,
 /// because clients send headers and bodies in runs, so some turns of a flood start no call.
 fn next_turn_bytes(allowed: usize, used: usize, calls: usize, is_behind: bool) -> usize {
-    let most = if is_behind { used * SHORT_TURN_CALLS / calls.max(1) } else { usize::MAX };
-    most.min(2 * allowed).clamp(*TURN_BYTES.start(), *TURN_BYTES.end())
+    let wanted = if is_behind { SHORT_TURN_CALLS } else { TURN_CALLS };
+    (used * wanted / calls.max(1)).min(2 * allowed).clamp(*TURN_BYTES.start(), *TURN_BYTES.end())
 }
 
 pub(crate) struct Ingress<IO> {
     io: IO,
     pub(crate) turn: Arc<Turn>,
-    /// For what is read ahead. All connections share it.
-    budget: Budget,
+    turns: Turns,
     /// How many bytes this turn may pass on, and has passed on.
     allowed: usize,
     used: usize,
@@ -91,12 +109,12 @@ pub(crate) struct Ingress<IO> {
 }
 
 impl<IO: AsyncRead + Unpin> Ingress<IO> {
-    pub(crate) fn new(io: IO, budget: Budget) -> Self {
+    pub(crate) fn new(io: IO, turns: Turns) -> Self {
         let (turn, ahead, waiting, failure) = Default::default();
         Self {
             io,
             turn,
-            budget,
+            turns,
             allowed: CHUNK_BYTES,
             used: 0,
             waiting,
@@ -108,7 +126,7 @@ impl<IO: AsyncRead + Unpin> Ingress<IO> {
     }
 
     fn read_ahead(&mut self, cx: &mut Context<'_>) {
-        let (now, mut chunk, budget) = (Instant::now(), [0; CHUNK_BYTES], &self.budget);
+        let (now, mut chunk, budget) = (Instant::now(), [0; CHUNK_BYTES], &self.turns.read_ahead);
         while self.failure.is_none()
             && self.ahead_bytes < budget.available()
             && let Some(mut permit) = budget.try_acquire(CHUNK_BYTES)
@@ -135,7 +153,9 @@ impl<IO: AsyncRead + Unpin> Ingress<IO> {
     fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         // HTTP/2 starts the calls after it has read them, and then asks for more.
         if self.used >= self.allowed || self.is_drained && self.turn.calls.load(Relaxed) > 1 {
-            let waiting = self.waiting.get_or_insert_with(|| tokio::spawn(requeue()));
+            let (gate, turn) = (&self.turns.gate, &self.turn);
+            let waiting =
+                self.waiting.get_or_insert_with(|| tokio::spawn(pay(Arc::clone(gate), Arc::clone(turn))));
             // The task is cancelled only when the runtime stops.
             if Pin::new(waiting).poll(cx).is_pending() {
                 self.read_ahead(cx);
@@ -145,6 +165,20 @@ impl<IO: AsyncRead + Unpin> Ingress<IO> {
             self.begin_turn();
         }
         Poll::Ready(())
+    }
+}
+
+/// While other connections wait too, passes the gate once for every two calls of the last turn. So all get the same
+/// number of calls, and one with a few waits only briefly.
+async fn pay(gate: Arc<Semaphore>, turn: Arc<Turn>) {
+    // By now the connection has started all calls of its turn.
+    for _ in 0..(turn.calls.load(Relaxed) / 2).max(1) {
+        let permit = gate.acquire().await;
+        requeue().await;
+        drop(permit);
+        if gate.available_permits() > 0 {
+            break;
+        }
     }
 }
 
@@ -234,7 +268,6 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
-    use crate::limit::REQUEST_BYTES;
 
     /// Reads one turn, in which every 64 bytes start a call. Returns its calls, and how long the last had waited.
     fn take_turn(ingress: &mut Ingress<impl AsyncRead + Unpin>, received: &mut Vec<u8>) -> (usize, Duration) {
@@ -254,7 +287,7 @@ mod tests {
         let sent: Vec<u8> = (0..100_000u32).flat_map(u32::to_le_bytes).collect();
         // Less than the backlog, so that it is read ahead several times.
         let budget = Budget::new(REQUEST_BYTES, sent.len());
-        let mut ingress = Ingress::new(&sent[..], budget.clone());
+        let mut ingress = Ingress::new(&sent[..], Turns { read_ahead: budget.clone(), ..Turns::new() });
         let (mut received, mut turns) = (Vec::new(), Vec::new());
         while received.len() < sent.len() {
             let (calls, waited) = take_turn(&mut ingress, &mut received);
@@ -262,15 +295,14 @@ mod tests {
             assert!(budget.available() >= budget.capacity() / 3);
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        assert_eq!(turns[..4], [(512, 0), (1_024, 100), (SHORT_TURN_CALLS, 200), (SHORT_TURN_CALLS, 300)]);
+        assert_eq!(turns[1..4], [(TURN_CALLS, 100), (SHORT_TURN_CALLS, 200), (SHORT_TURN_CALLS, 300)]);
         assert!(received == sent && budget.available() == budget.capacity());
     }
 
     #[tokio::test]
     async fn only_a_connection_with_several_calls_at_once_waits() {
         let (mut client, socket) = tokio::io::duplex(CHUNK_BYTES);
-        let (mut ingress, mut started) =
-            (Ingress::new(socket, Budget::new(REQUEST_BYTES, READ_AHEAD_BYTES)), Vec::new());
+        let (mut ingress, mut started) = (Ingress::new(socket, Turns::new()), Vec::new());
         for calls in [1, 1, 2, 1] {
             client.write_all(&vec![0; 64 * calls]).await.unwrap();
             started.push(take_turn(&mut ingress, &mut Vec::new()).0);
