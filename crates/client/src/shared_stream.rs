@@ -264,8 +264,8 @@ impl State {
         {
             self.unsent = tag + 1;
             if now > too_late(next.began, next.deadline) {
-                let _ =
-                    self.in_flight.remove(&tag).map(|late| late.response.send(Some(Err(waited_too_long()))));
+                let refuse = |late: InFlight| drop(late.response.send(Some(Err(waited_too_long()))));
+                self.in_flight.remove(&tag).into_iter().for_each(refuse);
             } else if let Some(request) = next.request.take() {
                 // The gateway should give up first, since only it can tell that nothing was written.
                 let timeout_ms =

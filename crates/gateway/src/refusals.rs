@@ -42,7 +42,8 @@ pub(crate) enum Refusal {
     #[error("this connection has used its share, and {0}")]
     ShareOfCallsUsed(Full),
     #[error(
-        "the gateway is overloaded, and this request would not finish in time; retry later, and send fewer at once"
+        "the gateway is behind with this connection's requests, or its stream has as many in flight as it may; retry \
+         later, and send fewer at once"
     )]
     GatewayOverloaded,
     #[error(

@@ -250,8 +250,8 @@ async fn streams_end_at_the_gateway_when_they_are_given_up_or_the_pipeline_is_dr
     let client = Client::connect_with(options).await.unwrap();
     let until_open = async |streams: usize| {
         let is_so = async {
-            // Each stream holds a reference, and so do this gateway and its two services.
-            while Arc::strong_count(&gateway.messages) != 3 + streams {
+            // Each stream holds a reference, and so do this gateway and its three services.
+            while Arc::strong_count(&gateway.messages) != 4 + streams {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };

@@ -29,7 +29,7 @@ use crate::limit::REQUEST_BYTES;
 
 /// What all connections together may read ahead. One takes at most as much as it leaves.
 const READ_AHEAD_BYTES: usize = 16 << 20;
-/// The unit of reading ahead, and a connection's first turn.
+/// The unit of reading ahead.
 const CHUNK_BYTES: usize = 16 << 10;
 /// How many calls a turn should start. Fewer would cost rate, because those that start together share frames to brokers.
 const TURN_CALLS: usize = 64;
@@ -115,7 +115,7 @@ impl<IO: AsyncRead + Unpin> Ingress<IO> {
             io,
             turn,
             turns,
-            allowed: CHUNK_BYTES,
+            allowed: *TURN_BYTES.start(),
             used: 0,
             waiting,
             is_drained: true,
@@ -295,7 +295,7 @@ mod tests {
             assert!(budget.available() >= budget.capacity() / 3);
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        assert_eq!(turns[1..4], [(TURN_CALLS, 100), (SHORT_TURN_CALLS, 200), (SHORT_TURN_CALLS, 300)]);
+        assert_eq!(turns[1..4], [(32, 100), (SHORT_TURN_CALLS, 200), (SHORT_TURN_CALLS, 300)]);
         assert!(received == sent && budget.available() == budget.capacity());
     }
 

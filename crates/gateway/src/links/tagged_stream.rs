@@ -479,7 +479,7 @@ mod tests {
         const SECONDS: u64 = 60;
         const CARRIED_PER_S: u64 = 8;
         // How long a request is in flight.
-        const WAY: Duration = Duration::from_secs(1);
+        const WAY: Duration = Duration::from_millis(500);
         let (stream, mut frames) = open::<Writes>();
         let stream = Arc::new(stream);
         let broker = Arc::downgrade(&stream);

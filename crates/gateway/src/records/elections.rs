@@ -232,11 +232,22 @@ impl RecordsService {
         // A slice would keep the whole request in memory.
         let key = Bytes::copy_from_slice(&key);
         let watch = WatchRequest { key: key.clone(), ..WatchRequest::default() };
-        let (_, changes) = self.changes(rights, watch, false, connection.clone(), None).await?;
+        let request = ObserveRequest { key, any_record };
+        let changes = match self.changes(rights, watch, false, connection.clone(), None).await {
+            // A candidate retries, so at a limit it polls. Other programs' watches then do not keep a free lock from it.
+            Err(full @ Refusal::Full(_)) if any_record => {
+                let now = read_leader(&self.router, &request).await?;
+                return if now.leader.is_none() {
+                    Ok(stream::iter([Ok((now, None))]).boxed())
+                } else {
+                    Err(full)
+                };
+            }
+            changes => changes?.1,
+        };
         if !any_record {
             self.router.require_v0_5(Instant::now() + self.router.park_timeout).await?;
         }
-        let request = ObserveRequest { key, any_record };
         let (router, responses) = (Arc::clone(&self.router), self.responses.clone());
         let observer = Observer { router, responses, connection, request, changes, seen: Seen::Nothing };
         let leaders = stream::try_unfold(observer, |mut observer| async move {

@@ -861,7 +861,7 @@ mod tests {
             client.unbounded_send(Ok(StreamedRequests { requests: vec![write] })).unwrap();
             let received = results.next().await.unwrap().unwrap();
             let Some(streamed_response::Result::Error(error)) = &received.0.responses[0].result else {
-                panic!("{received:?}")
+                panic!("{:?}", received.0)
             };
             assert_eq!(error.reason, reason);
         }

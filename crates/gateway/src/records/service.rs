@@ -450,6 +450,7 @@ pub(super) mod tests {
     use tonic::Code;
 
     use super::*;
+    use crate::limit::Full;
     use crate::records::reads::tests::{contacts, led_by};
 
     struct NoPools;

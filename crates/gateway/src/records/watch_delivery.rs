@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use evenkeel_server::http::Unsent;
+use futures::FutureExt;
 use futures::stream::{self, Stream, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
@@ -35,7 +36,8 @@ pub(crate) fn deliver<T: Send + 'static>(
         feed(changes, queue, cut, &unsent, stall_timeout).await;
         unsent.give_up_after(stall_timeout).await;
     });
-    stream::unfold(Some((waiting, was_cut)), |delivery| async move {
+    // Fused, because the feed may end while its last message still waits.
+    stream::unfold(Some((waiting, was_cut.fuse())), |delivery| async move {
         let (mut waiting, mut was_cut) = delivery?;
         tokio::select! {
             biased;

@@ -4,6 +4,8 @@ use evenkeel_protocol::v1::cluster_client::ClusterClient;
 use evenkeel_protocol::v1::pools_client::PoolsClient;
 use evenkeel_protocol::v1::records_client::RecordsClient;
 use evenkeel_protocol::v1::{JoinRequest, TopologyRequest, WatchRequest};
+use evenkeel_protocol::v3::ObserveRequest;
+use evenkeel_protocol::v3::elections_client::ElectionsClient;
 use tonic::{Code, Request};
 
 use crate::fake_cluster::FakeCluster;
@@ -94,5 +96,22 @@ async fn a_refusal_at_a_limit_of_pools_shows_in_health() {
     );
     assert_eq!(error_info(&pools.join(join(16)).await.unwrap_err()).reason, "TOO_MANY_SHARDS");
     assert_reached(&harness, "`pool_shards`", "delete a pool").await;
+    harness.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_candidate_learns_of_a_free_lock_at_the_limit_of_watches() {
+    let harness = Harness::with_options(1, |o| o.limits.watchers_max = 1).await;
+    let _leaked = harness.records().watch(WatchRequest::default()).await.unwrap();
+    harness.cluster.put(1, "held", "");
+    let mut elections = ElectionsClient::new(harness.new_channel());
+    let observe = |key: &'static str| ObserveRequest { key: key.into(), any_record: true };
+    assert_eq!(
+        error_info(&elections.observe(observe("held")).await.unwrap_err()).reason,
+        "TOO_MANY_WATCHERS"
+    );
+    let free =
+        elections.observe(observe("free")).await.unwrap().into_inner().message().await.unwrap().unwrap();
+    assert!(free.leader.is_none() && !free.unchanged);
     harness.stop().await;
 }
