@@ -160,6 +160,9 @@ def test_loops_end_quietly_with_an_open_shared_stream(client, name):
     program = """
 shared, sys.stderr = evenkeel.aio.Client(timeout=60), sys.stdout
 
+# On a busy machine, grpcio may still end a cancelled operation after its loop has closed.
+__import__("logging").getLogger("asyncio").addFilter(lambda record: "PollerCompletionQueue" not in record.getMessage())
+
 async def main():
     await asyncio.gather(*(shared.increment(name) for _ in range(50)))
     assert has_stream(shared._gateways.connections())

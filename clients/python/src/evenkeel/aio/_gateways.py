@@ -22,6 +22,8 @@ from evenkeel.aio._handles import Handle, in_thread
 # grpcio needs about so many turns of the loop to hand over a message that has arrived.
 _TURNS_PER_READ = 5
 _YIELD_SECONDS_MAX = 0.002
+# grpcio logs an error if the loop has closed before a cancelled call's operations end, and has no way to wait for them.
+_CANCELLATION_SECONDS = 0.02
 
 
 async def _let_callers_return(stream: SharedStream) -> None:
@@ -117,10 +119,16 @@ class _Connections(Connections[_Connection]):
                     yield message
 
         async def receive() -> None:
-            with suppress(grpc.RpcError):
-                stream.opened(bool(await call.initial_metadata()), now())
-                async for message in call:
-                    stream.received(message, now())
+            try:
+                with suppress(grpc.RpcError):
+                    stream.opened(bool(await call.initial_metadata()), now())
+                    async for message in call:
+                        stream.received(message, now())
+            except asyncio.CancelledError:
+                call.cancel()
+                stream.end(now())
+                await asyncio.sleep(_CANCELLATION_SECONDS)
+                raise
 
         call = connection.start(connection.channel.stream_stream, opening(attempt), messages())
         for work in (receive(), self._tick(connection, stream, call)):
