@@ -305,7 +305,7 @@ const (
 type RequestsClient interface {
 	// Many gets and writes on one stream. A message may carry any number of them. Each is served as its own call would be,
 	// and gets a response under its tag, in any order. A request that fails gets its own error, and the stream stays open.
-	// While a stream has as many requests in flight as the gateway accepts at once, the gateway reads no more from it.
+	// While a stream has as many in flight as the gateway accepts, those with a timeout are refused, and others wait unread.
 	Stream(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[StreamedRequests, StreamedResponses], error)
 }
 
@@ -338,7 +338,7 @@ type Requests_StreamClient = grpc.BidiStreamingClient[StreamedRequests, Streamed
 type RequestsServer interface {
 	// Many gets and writes on one stream. A message may carry any number of them. Each is served as its own call would be,
 	// and gets a response under its tag, in any order. A request that fails gets its own error, and the stream stays open.
-	// While a stream has as many requests in flight as the gateway accepts at once, the gateway reads no more from it.
+	// While a stream has as many in flight as the gateway accepts, those with a timeout are refused, and others wait unread.
 	Stream(grpc.BidiStreamingServer[StreamedRequests, StreamedResponses]) error
 	mustEmbedUnimplementedRequestsServer()
 }
