@@ -67,7 +67,7 @@ pub async fn run(args: ExpiryBenchArgs) -> Result<(), Failure> {
     let [before, after] = measured.resident_bytes.map(ByteSize);
     let text = || {
         format!(
-            "writes, a call each:  plain {}/s   with a TTL {}/s\n\
+            "writes:               plain {}/s   with a TTL {}/s\n\
              {} records that fell due together:  gone after {:.1} s   a broker's memory {before}, then {after}\n\
              p99 of other writes:  {:.1} ms, against {:.1} ms\n\
              {} sessions, through a rolling restart:  {false_expiries} false expiries",
