@@ -1,4 +1,4 @@
-//! Write streams across leader changes.
+//! A pipeline across leader changes.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;

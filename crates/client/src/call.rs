@@ -271,7 +271,7 @@ impl Core {
     }
 
     /// Whether another attempt would be refused as well as the one that sent this token.
-    pub(crate) fn is_final(&self, status: &Status, sent: Option<&MetadataValue<Ascii>>) -> bool {
+    fn is_final(&self, status: &Status, sent: Option<&MetadataValue<Ascii>>) -> bool {
         let is_replaced =
             || self.options.token.as_ref().map(|token| token.read_within(Duration::ZERO)).as_ref() != sent;
         retry_advice(status) == Retry::Never
@@ -303,7 +303,7 @@ fn timeout_of_attempt(base: Duration, bytes: usize, silence: Duration, remaining
 
 /// How long it may take to transfer this many bytes. At most half of the remaining time, so that a gateway
 /// that hangs leaves time for another one.
-pub(crate) fn transfer_time(bytes: usize, remaining: Duration) -> Duration {
+fn transfer_time(bytes: usize, remaining: Duration) -> Duration {
     let slowest = Duration::from_secs_f64(bytes as f64 / CARRIED_BYTES_PER_S_MIN as f64);
     slowest.min(TRANSFER_TIME_MAX).min(remaining / 2)
 }

@@ -19,7 +19,6 @@ use crate::connection::Link;
 use crate::error::ClientError;
 use crate::expect::{Condition, Expect};
 use crate::options::Options;
-use crate::pipeline::Pipeline;
 use crate::rpc::{AfterTimeout, cluster, records};
 use crate::scope::Scope;
 use crate::watch::{Watch, WatchQuery};
@@ -221,13 +220,6 @@ impl Client {
     /// As [`Client::put`]; `INVALID_ARGUMENT` when the keys belong to several partitions.
     pub async fn batch(&self, operations: Vec<BatchOperation>) -> Result<BatchResponse, ClientError> {
         self.scope.batch(&self.core, "batch", operations).await
-    }
-
-    /// Opens a stream for many writes at once, at most `in_flight_max` (up to 4,096). It carries several
-    /// times as many writes per second as separate calls. Must be called inside a tokio runtime.
-    #[must_use]
-    pub fn pipeline(&self, in_flight_max: usize) -> Pipeline {
-        Pipeline::open(Arc::clone(&self.core), self.scope.clone(), in_flight_max)
     }
 
     /// Reads a record; `None` when there is none.

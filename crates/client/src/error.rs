@@ -84,12 +84,6 @@ impl ClientError {
         Self::Refused { call, refusal: Box::new(Refusal { code: status.code(), message, reason, metadata }) }
     }
 
-    /// As `refused`, for one write on a stream.
-    pub(crate) fn refused_write(call: &'static str, error: WriteError) -> Self {
-        let WriteError { code, message, reason, metadata, .. } = error;
-        Self::Refused { call, refusal: Box::new(Refusal { code: code.into(), message, reason, metadata }) }
-    }
-
     /// The cluster's refusal, if it answered with one.
     #[must_use]
     pub fn refusal(&self) -> Option<&Refusal> {
@@ -281,7 +275,7 @@ pub(crate) fn retry_advice(status: &Status) -> Retry {
 }
 
 /// The reason of a failure whose outcome the gateway does not know, although its code is not transient.
-pub(crate) const BROKER_MISBEHAVED: &str = "BROKER_MISBEHAVED";
+const BROKER_MISBEHAVED: &str = "BROKER_MISBEHAVED";
 
 /// The reason that a gateway gives; `None` for a status that did not come from one.
 fn reason(status: &Status) -> Option<String> {
@@ -386,29 +380,6 @@ pub(crate) fn waited_too_long() -> Status {
     Status::with_error_details(Code::ResourceExhausted, message, details)
 }
 
-/// The error that a write on a stream would have got. Any that is not a gateway's leaves it in doubt.
-pub(crate) fn write_error(status: &Status) -> WriteError {
-    let info = status.get_details_error_info().filter(|info| info.domain == ERROR_DOMAIN);
-    let (reason, metadata) = info.map(|info| (info.reason, info.metadata)).unwrap_or_default();
-    let asked = status.get_details_retry_info().and_then(|info| info.retry_delay);
-    WriteError {
-        code: if is_from_gateway(status) { status.code() } else { Code::Aborted }.into(),
-        message: status.message().to_owned(),
-        reason,
-        metadata,
-        retry_after_ms: asked.map(|asked| asked.as_millis().try_into().unwrap_or(u32::MAX)),
-    }
-}
-
-/// As `retry_advice`, for one write on a stream.
-pub(crate) fn retry_advice_of_write(error: &WriteError) -> Retry {
-    match error.retry_after_ms {
-        Some(asked) => Retry::After(Some(Duration::from_millis(asked.into()))),
-        None if is_transient(error.code.into()) || error.reason == BROKER_MISBEHAVED => Retry::After(None),
-        None => Retry::Never,
-    }
-}
-
 /// Whether something that failed with this code may succeed later.
 fn is_transient(code: Code) -> bool {
     matches!(code, Code::Unavailable | Code::DeadlineExceeded | Code::Aborted | Code::Cancelled)
@@ -463,8 +434,14 @@ mod tests {
             ("the key \"operation 11\"", "the key \"operation 11\""),
         ] {
             let metadata = [("operation".to_owned(), "11".to_owned())].into();
-            let error = WriteError { message: sent.to_owned(), metadata, ..WriteError::default() };
-            let error = ClientError::refused_write("write", error).without_first_operations(2);
+            let error = WriteError {
+                code: Code::Aborted.into(),
+                message: sent.to_owned(),
+                metadata,
+                ..WriteError::default()
+            };
+            let error =
+                ClientError::refused("write", &status_of_write(error, "")).without_first_operations(2);
             let refusal = error.refusal().unwrap();
             assert_eq!((refusal.message.as_str(), refusal.metadata["operation"].as_str()), (shown, "9"));
         }

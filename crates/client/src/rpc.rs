@@ -5,7 +5,6 @@ use std::time::Duration;
 use evenkeel_protocol::v1::cluster_client::ClusterClient;
 use evenkeel_protocol::v1::pools_client::PoolsClient;
 use evenkeel_protocol::v1::records_client::RecordsClient;
-use evenkeel_protocol::v1::{BatchOperation, StreamedWrite, StreamedWrites, batch_operation};
 use evenkeel_protocol::{v2, v3};
 use tonic::Request;
 use tonic::metadata::MetadataValue;
@@ -14,15 +13,6 @@ use tonic::transport::Channel;
 /// Largest response that is accepted. A page of 1,000 small records fits many times over; gateways cut a page
 /// of large ones short.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
-/// Most writes in one message of a stream.
-pub(crate) const MESSAGE_WRITES_MAX: usize = 512;
-/// Most bytes of operations in one message of a stream; the last write may exceed this.
-pub(crate) const MESSAGE_BYTES_MAX: usize = 512 << 10;
-/// Most bytes that an operation takes on the wire besides its key and value.
-const OPERATION_BYTES: usize = 60;
-
-/// Where a proxy holds streams back or cuts them, requests are unary calls for this long.
-pub(crate) const UNARY_FALLBACK: Duration = Duration::from_secs(30);
 
 /// A request extension, for a request that may be sent on the shared stream instead.
 #[derive(Clone, Copy)]
@@ -64,16 +54,6 @@ pub(crate) fn pools(channel: Channel) -> PoolsClient<Channel> {
     PoolsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
 }
 
-/// An upper bound on the operation's encoded size.
-pub(crate) fn bytes_of(operation: &BatchOperation) -> usize {
-    let payload = match &operation.operation {
-        Some(batch_operation::Operation::Put(put)) => put.key.len() + put.value.len(),
-        Some(batch_operation::Operation::Delete(delete)) => delete.key.len(),
-        None => 0,
-    };
-    payload + OPERATION_BYTES
-}
-
 /// Tells an isolated gateway to leave the connection open: this client looks for a better one itself.
 pub(crate) fn new_request<M>(message: M) -> Request<M> {
     let mut request = Request::new(message);
@@ -90,17 +70,4 @@ pub(crate) fn without_deadline<M>(mut request: Request<M>) -> Request<M> {
 /// Another message with the same deadline and credentials.
 pub(crate) fn like<M, N>(request: &Request<M>, message: N) -> Request<N> {
     Request::from_parts(request.metadata().clone(), request.extensions().clone(), message)
-}
-
-/// Takes writes, each with its size, until a message is full. `None` if there are none.
-pub(crate) fn pack(mut waiting: impl Iterator<Item = (StreamedWrite, usize)>) -> Option<StreamedWrites> {
-    let (mut writes, mut bytes) = (Vec::new(), 0);
-    while writes.len() < MESSAGE_WRITES_MAX
-        && bytes < MESSAGE_BYTES_MAX
-        && let Some((write, size)) = waiting.next()
-    {
-        bytes += size;
-        writes.push(write);
-    }
-    (!writes.is_empty()).then_some(StreamedWrites { writes })
 }

@@ -26,7 +26,7 @@ use tonic::{Request, Status};
 
 use crate::budget::too_late;
 use crate::error::{is_from_gateway, status_of_write, waited_too_long};
-use crate::rpc::{AttemptContext, MESSAGE_BYTES_MAX, UNARY_FALLBACK, new_request, requests};
+use crate::rpc::{AttemptContext, new_request, requests};
 use crate::streamable::Streamable;
 
 /// Occasional callers keep no streams open. It takes this many other requests in flight…
@@ -36,12 +36,16 @@ const CALLS_IN_A_ROW_MAX: u32 = 64;
 const GAP_MAX: Duration = Duration::from_millis(250);
 /// A larger request is sent as a call: others on the stream would have to wait for it.
 pub(crate) const REQUEST_BYTES_MAX: usize = 64 << 10;
+/// Most bytes of requests in one message; the last request may exceed this.
+const MESSAGE_BYTES_MAX: usize = 512 << 10;
 /// A stream without requests for this long is closed.
 const IDLE_MAX: Duration = Duration::from_secs(1);
 /// A stream without a response for this long is given up as soon as one of its requests is.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 /// After a gateway has refused a stream, requests are calls for this long.
 const REFUSED_FOR: Duration = Duration::from_secs(5);
+/// Where a proxy holds streams back or cuts them, requests are calls for this long.
+const UNARY_FALLBACK: Duration = Duration::from_secs(30);
 
 /// The outcome of a request; `None` if nothing was done and it should be sent as a call.
 type Outcome = Option<Result<Streamed, Status>>;

@@ -126,8 +126,9 @@ async fn one_write_is_one_trace_to_every_follower() {
 #[tokio::test(flavor = "multi_thread")]
 async fn each_streamed_write_has_its_own_trace() {
     let (collector, cluster) = traced_cluster(1.0).await;
-    let pipeline = cluster.client().pipeline(8);
-    pipeline.put("streamed", "1", None).await.unwrap();
+    // The first few are calls.
+    let client = cluster.client();
+    futures::future::try_join_all((0..12).map(|n| client.put(format!("k{n}"), "1", None))).await.unwrap();
     const NAME: &str = "evenkeel.v1.Records/WriteStream write";
     let of_stream = || collector.spans().into_iter().find(|span| span.name == NAME);
     wait_until("the write's own span", async || of_stream().map(drop).ok_or("none".to_owned())).await;

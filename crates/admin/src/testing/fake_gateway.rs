@@ -179,31 +179,6 @@ impl FakeGateway {
         let position = after + events.len() as u64;
         Ok(WatchResponse { partition_id: 1, events, position, ..Default::default() })
     }
-
-    fn write_streamed(&self, write: StreamedWrite) -> StreamedResult {
-        let operation = write.operations.into_iter().next().and_then(|operation| operation.operation);
-        let Some(batch_operation::Operation::Put(put)) = operation else { panic!("only puts are streamed") };
-        let BatchPut { key, value, precondition } = put;
-        let result = match self.write(PutRequest { key, value, precondition, request_id: None }) {
-            Ok(PutResponse { partition_id, position, version, .. }) => {
-                let results = vec![BatchResult { version, existed: version > 1 }];
-                streamed_result::Result::Written(BatchResponse {
-                    partition_id,
-                    position,
-                    results,
-                    ..Default::default()
-                })
-            }
-            Err(status) => {
-                let (code, message) = (status.code().into(), status.message().to_owned());
-                let info = status.get_details_error_info();
-                let (reason, metadata) = info.map(|info| (info.reason, info.metadata)).unwrap_or_default();
-                let error = WriteError { code, message, reason, metadata, ..WriteError::default() };
-                streamed_result::Result::Error(error)
-            }
-        };
-        StreamedResult { tag: write.tag, result: Some(result) }
-    }
 }
 
 #[tonic::async_trait]
@@ -220,14 +195,9 @@ impl Records for FakeGateway {
 
     async fn write_stream(
         &self,
-        request: Request<Streaming<StreamedWrites>>,
+        _: Request<Streaming<StreamedWrites>>,
     ) -> Result<Response<Self::WriteStreamStream>, Status> {
-        let gateway = self.clone();
-        let answers = request.into_inner().map(move |message| {
-            let results = message?.writes.into_iter().map(|write| gateway.write_streamed(write)).collect();
-            Ok(StreamedResults { results })
-        });
-        Ok(Response::new(Box::pin(answers)))
+        Err(Status::unimplemented("write_stream"))
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {

@@ -8,13 +8,16 @@ use std::time::Duration;
 use evenkeel_client::v1::cluster_server::{Cluster, ClusterServer};
 use evenkeel_client::v1::records_server::{Records, RecordsServer};
 use evenkeel_client::v1::*;
+use evenkeel_client::v3::streamed_response::Result as Streamed;
 use evenkeel_client::{Client, Options, v3};
-use futures::{Stream, StreamExt, TryStreamExt};
+use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Code, Request, Response, Status, Streaming};
 use tonic_types::{ErrorDetails, StatusExt};
 
+/// Long enough for anything that should happen.
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a page is on its way.
 pub const LIST_TIME: Duration = Duration::from_millis(500);
 
@@ -36,16 +39,12 @@ pub enum Behaviour {
     AnswerAndBreak { answered: usize, read: usize },
     /// Reads and says nothing.
     Silent,
-    /// Answers everything, each message after this delay.
-    Slow(Duration),
-    /// The same, but messages do not wait for each other.
+    /// Answers everything, each message after this delay. Messages do not wait for each other.
     Late(Duration),
     /// Answers this many writes with this error, then the others normally.
     Refuse(usize, WriteError),
     /// Does not open the stream.
     Deny(Code),
-    /// Does not open the stream, and asks for a pause of this length.
-    Postpone(Duration),
     /// Does not even say whether it opens the stream.
     Ignore,
 }
@@ -86,12 +85,11 @@ impl Gateway {
         address
     }
 
-    fn written(&self, write: &StreamedWrite) -> StreamedResult {
+    fn written(&self, write: &v3::StreamedRequest) -> Streamed {
         let RequestId { client_id, sequence } = write.request_id.unwrap();
         self.applied.lock().insert((client_id, sequence));
-        let results = vec![BatchResult { version: 1, existed: false }; write.operations.len()];
-        let written = BatchResponse { partition_id: 1, position: 1, results, ..Default::default() };
-        StreamedResult { tag: write.tag, result: Some(streamed_result::Result::Written(written)) }
+        let results = vec![v3::OperationResult::default(); write.operations.len()];
+        Streamed::Written(v3::WriteResponse { results, ..Default::default() })
     }
 }
 
@@ -116,7 +114,7 @@ pub async fn pair(options: impl FnOnce(Options) -> Options) -> (Client, [Gateway
 
 type Stream_<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// It takes every request for a write, and follows the same scripts as the older stream.
+/// It takes every request for a write.
 #[tonic::async_trait]
 impl v3::requests_server::Requests for Gateway {
     type StreamStream = Stream_<v3::StreamedResponses>;
@@ -125,85 +123,41 @@ impl v3::requests_server::Requests for Gateway {
         &self,
         request: Request<Streaming<v3::StreamedRequests>>,
     ) -> Result<Response<Self::StreamStream>, Status> {
-        use v3::streamed_response::Result as Streamed;
-        let write = |v3::StreamedRequest { tag, request_id, timeout_ms, operations, .. }| StreamedWrite {
-            tag,
-            request_id,
-            timeout_ms,
-            operations: vec![BatchOperation::default(); operations.len()],
-        };
-        let response = |StreamedResult { tag, result }| {
-            let result = result.map(|result| match result {
-                streamed_result::Result::Error(error) => Streamed::Error(error),
-                streamed_result::Result::Written(written) => {
-                    let results = vec![v3::OperationResult::default(); written.results.len()];
-                    Streamed::Written(v3::WriteResponse { results, ..Default::default() })
-                }
-            });
-            v3::StreamedResponse { tag, result }
-        };
-        let request = request.map(|messages| {
-            messages
-                .map_ok(move |message| StreamedWrites {
-                    writes: message.requests.into_iter().map(write).collect(),
-                })
-                .boxed()
-        });
-        let results = self.follow_script(request).await?.into_inner();
-        let responses = results.map_ok(move |message| v3::StreamedResponses {
-            responses: message.results.into_iter().map(response).collect(),
-        });
-        Ok(Response::new(responses.boxed()))
-    }
-}
-
-impl Gateway {
-    async fn follow_script(
-        &self,
-        request: Request<Stream_<StreamedWrites>>,
-    ) -> Result<Response<Stream_<StreamedResults>>, Status> {
         let header = request.metadata().get("authorization");
         *self.authorization.lock() = header.map(|value| value.to_str().unwrap().to_owned());
         let manner = self.behaviours.lock().pop_front();
         if let Some(Behaviour::Deny(code)) = manner {
             return Err(refusal(code, "denied"));
         }
-        if let Some(Behaviour::Postpone(pause)) = manner {
-            let details = ErrorDetails::with_retry_info(Some(pause));
-            return Err(Status::with_error_details(Code::Unavailable, "later", details));
-        }
         if let Some(Behaviour::Ignore) = manner {
             return std::future::pending().await;
         }
         let (delay, at_once) = match &manner {
-            Some(Behaviour::Slow(delay)) => (*delay, 1),
             Some(Behaviour::Late(delay)) => (*delay, 1_000),
             _ => (Duration::ZERO, 1),
         };
         let gateway = self.clone();
         let mut seen = 0;
         let responses = request.into_inner().map(move |message| {
-            let writes = message?.writes;
+            let writes = message?.requests;
             *gateway.messages.lock() += 1;
             gateway.received.lock().extend(writes.iter().map(|write| write.request_id.unwrap()));
             let mut results = Vec::new();
             for write in &writes {
                 seen += 1;
-                match &manner {
-                    Some(Behaviour::AnswerAndBreak { answered, .. }) if seen > *answered => {}
-                    Some(Behaviour::Silent) => {}
-                    Some(Behaviour::Refuse(count, error)) if seen <= *count => {
-                        let error = streamed_result::Result::Error(error.clone());
-                        results.push(StreamedResult { tag: write.tag, result: Some(error) });
-                    }
-                    _ => results.push(gateway.written(write)),
-                }
+                let result = match &manner {
+                    Some(Behaviour::AnswerAndBreak { answered, .. }) if seen > *answered => continue,
+                    Some(Behaviour::Silent) => continue,
+                    Some(Behaviour::Refuse(count, error)) if seen <= *count => Streamed::Error(error.clone()),
+                    _ => gateway.written(write),
+                };
+                results.push(v3::StreamedResponse { tag: write.tag, result: Some(result) });
             }
             match &manner {
                 Some(Behaviour::AnswerAndBreak { read, .. }) if seen >= *read && results.is_empty() => {
                     Err(Status::unavailable("broken on demand"))
                 }
-                _ => Ok(StreamedResults { results }),
+                _ => Ok(v3::StreamedResponses { responses: results }),
             }
         });
         let responses = responses.map(move |response| async move {
@@ -221,9 +175,9 @@ impl Records for Gateway {
 
     async fn write_stream(
         &self,
-        request: Request<Streaming<StreamedWrites>>,
+        _: Request<Streaming<StreamedWrites>>,
     ) -> Result<Response<Self::WriteStreamStream>, Status> {
-        self.follow_script(request.map(StreamExt::boxed)).await
+        Err(Status::unimplemented("write_stream"))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {

@@ -5,4 +5,5 @@ mod fake_gateway;
 mod pipeline;
 mod proxy;
 mod retries;
+mod shared_stream;
 mod topology_watch;
