@@ -15,6 +15,8 @@ const SEPARATORS: &[u8] = b",;\t|";
 const SUBTITLES_MAX: usize = 5;
 /// How a response of etcd begins, without white space.
 const ETCD_START: &[u8] = b"{\"header\":{\"cluster_id\"";
+/// Those who bring a store's snapshot or its plain output need one of these.
+const EXPORTS: &str = "a store's records come from `etcdctl get --prefix '' -w json`, `consul kv export` or `evenkeel list -o json`";
 
 #[derive(Debug)]
 pub enum Layout {
@@ -30,8 +32,21 @@ pub enum Layout {
 /// The layout of the input that begins with `head`, or `None` if that takes more of it. A slow pipe must not
 /// wait for more than is needed. With `is_all`, there is no more to look at, and the result is never `None`.
 pub fn detect(head: &[u8], is_all: bool, selection: &Selection) -> Result<Option<Layout>, ReadError> {
+    let layout = of_start(head, is_all, selection)?;
+    // etcd leaves an empty value out, so only the lack of any value shows an export of keys. That must be known before the
+    // first record, since a pipe's records overwrite the stored values as they arrive. Base64 has no quotes.
+    let has = |name: &[u8]| head.windows(name.len()).any(|found| found == name);
+    let is_etcd = matches!(layout, Some(Layout::Etcd)) || selection.key.is_none() && has(b"\"mod_revision\"");
+    if !is_etcd || selection.as_written || has(b"\"value\"") || is_all && !has(b"\"key\"") {
+        return Ok(layout);
+    }
+    let problem = format!("its keys have no values; export again without --keys-only, or, {AS_WRITTEN}");
+    if is_all { Err(ReadError::new(Scope::Input, problem)) } else { Ok(None) }
+}
+
+fn of_start(head: &[u8], is_all: bool, selection: &Selection) -> Result<Option<Layout>, ReadError> {
     match selection.format {
-        Some(Format::Etcd) => return etcd(head, is_all, selection),
+        Some(Format::Etcd) => return Ok(Some(Layout::Etcd)),
         Some(Format::Json | Format::Consul | Format::Evenkeel) => return Ok(Some(Layout::Json)),
         _ if selection.records.is_some() => return Ok(Some(Layout::Json)),
         Some(Format::Csv | Format::Tsv) | None => {}
@@ -42,8 +57,9 @@ pub fn detect(head: &[u8], is_all: bool, selection: &Selection) -> Result<Option
     }
     if selection.format.is_none() && matches!(start[..], [b'{', ..] | [b'[', b'{' | b']', ..]) {
         return Ok(match selection.key {
-            None if start == ETCD_START => etcd(head, is_all, selection)?,
-            None if ETCD_START.starts_with(&start) && !is_all => None,
+            None if start == ETCD_START => Some(Layout::Etcd),
+            // The fields of the first object tell whose export it is.
+            None if !head.contains(&b'}') && !is_all => None,
             _ => Some(Layout::Json),
         });
     }
@@ -66,21 +82,6 @@ pub fn detect(head: &[u8], is_all: bool, selection: &Selection) -> Result<Option
         return Ok(Some(Layout::Json));
     }
     if is_all { Err(no_header(head, &rows, selection)) } else { Ok(None) }
-}
-
-/// etcd leaves an empty value out, so only the lack of any value shows an export of keys. That must be known before the
-/// first record, since a pipe's records overwrite the stored values as they arrive. Base64 has no quotes.
-fn etcd(head: &[u8], is_all: bool, selection: &Selection) -> Result<Option<Layout>, ReadError> {
-    let has = |name: &[u8]| head.windows(name.len()).any(|found| found == name);
-    if selection.as_written || has(b"\"value\"") || is_all && !has(b"\"key\"") {
-        return Ok(Some(Layout::Etcd));
-    }
-    let problem = "its keys have no values; export again without --keys-only";
-    if is_all {
-        Err(ReadError::new(Scope::Input, format_args!("{problem}, or, {AS_WRITTEN}")))
-    } else {
-        Ok(None)
-    }
 }
 
 /// The first row with the key's column, unless that is a title and a better header follows.
@@ -163,7 +164,7 @@ fn candidates(head: &[u8], selection: &Selection) -> Vec<Header> {
 /// Explains why no row names the key's column.
 fn no_header(head: &[u8], rows: &[Header], selection: &Selection) -> ReadError {
     if head.contains(&0) {
-        return ReadError::new(Scope::Input, "it is binary, not JSON or CSV");
+        return ReadError::new(Scope::Input, format_args!("it is binary, not JSON or CSV; {EXPORTS}"));
     }
     // A title is one cell, so the header is the first row with more, if there is one.
     let likeliest = rows.iter().min_by_key(|row| (row.width() < 2, row.line, Reverse(row.width())));
@@ -181,6 +182,9 @@ fn no_header(head: &[u8], rows: &[Header], selection: &Selection) -> ReadError {
             Scope::Input,
             format_args!("not JSON, and no table with a column {key:?}: {found}"),
         ),
-        None => ReadError::new(Scope::Flags, format_args!("name the key's column with --key; {found}")),
+        None => ReadError::new(
+            Scope::Flags,
+            format_args!("name the key's column with --key; {found}. If it is no table: {EXPORTS}"),
+        ),
     }
 }

@@ -200,8 +200,12 @@ fn recognise(first: &Object<'_>, selection: &mut Selection) -> Result<Option<Str
     if first.begins_a_backup() {
         return Err(ReadError::new(Scope::Input, "it is a backup; load it with `evenkeel restore FILE`"));
     }
-    let (None, Some(origin)) = (selection.format, first.origin()) else { return Ok(None) };
+    let Some(origin) = first.origin() else { return Ok(None) };
     match (origin, &selection.key) {
+        _ if selection.format.is_some_and(|format| format.is_export() && format != origin) => {
+            Err(ReadError::new(Scope::Flags, format!("it is an export of {origin}; leave out --format")))
+        }
+        _ if selection.format.is_some() => Ok(None),
         // Its records are inside this object, and are only streamed if the format is known beforehand.
         (Format::Etcd, key)
             if first.find("kvs").is_some()
@@ -209,7 +213,7 @@ fn recognise(first: &Object<'_>, selection: &mut Selection) -> Result<Option<Str
         {
             Err(ReadError::new(
                 Scope::Flags,
-                "it is an export of etcd; --format etcd, without --key, imports its keys and values",
+                "it is an export of etcd; --format etcd, without --key, imports the output of `etcdctl get -w json` as it is",
             ))
         }
         (_, None) => {

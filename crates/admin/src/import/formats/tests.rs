@@ -114,7 +114,7 @@ fn an_endless_record_is_refused() {
         assert!(error.message.ends_with("longer than the limit of 33 MiB"), "{error}");
     }
     let zeros = Reader::new(io::repeat(0), &Selection::by_key("id")).err().unwrap();
-    assert_eq!(zeros.message, "it is binary, not JSON or CSV");
+    assert!(zeros.message.starts_with("it is binary, not JSON or CSV; "), "{zeros}");
 }
 
 #[test]
@@ -475,4 +475,29 @@ fn a_ttl_is_kept_or_its_loss_is_reported() {
         assert!(reader.take_remark().unwrap().contains(said), "{text}");
     }
     assert!(read_with(own.replace("5000", "5"), &Selection::default())[0].contains("ttlMs"));
+}
+
+#[test]
+fn etcds_keys_without_values_are_refused_in_any_wrapping() {
+    let record = r#"{"key":"YQ==","create_revision":2,"mod_revision":2,"version":1}"#;
+    for text in [format!("{record}\n{record}\n"), format!("[{record}]")] {
+        let refusal = read_with(&text, &Selection::default()).concat();
+        assert!(refusal.starts_with("Input ") && refusal.contains("without --keys-only"), "{refusal}");
+        let as_written = Selection { as_written: true, ..Selection::default() };
+        assert_eq!(read_with(&text, &as_written)[0], "a=");
+        // From a slow pipe.
+        for end in 0..text.len() {
+            assert!(matches!(
+                layout::detect(&text.as_bytes()[..end], false, &Selection::default()),
+                Ok(None)
+            ));
+        }
+    }
+}
+
+#[test]
+fn an_export_is_not_read_as_that_of_another_store() {
+    let selection = Selection { format: Some(Format::Evenkeel), ..Selection::default() };
+    let refusal = read_with(r#"[{"key":"a","flags":0,"value":"aGk="}]"#, &selection).concat();
+    assert!(refusal.starts_with("Flags ") && refusal.contains("leave out --format"), "{refusal}");
 }
