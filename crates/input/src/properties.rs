@@ -1,7 +1,7 @@
 //! Reads another program's settings as a flat list, from YAML or from `NAME=VALUE` lines.
 
-use std::collections::BTreeMap;
-use std::ops::Range;
+use std::collections::{BTreeMap, BTreeSet};
+use std::str::Chars;
 
 use yaml_rust2::parser::{Event, Parser};
 use yaml_rust2::scanner::TScalarStyle::Plain;
@@ -10,8 +10,8 @@ use yaml_rust2::scanner::TScalarStyle::Plain;
 const DEPTH_MAX: usize = 32;
 /// Most bytes of names and values once aliases are expanded. A few lines of aliases can stand for gigabytes.
 const EXPANDED_BYTES_MAX: usize = 4 << 20;
-/// What a property counts towards that limit besides its text.
-const PROPERTY_BYTES: usize = 64;
+/// What a node counts towards that limit besides its text.
+const NODE_BYTES: usize = 64;
 
 /// One setting.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub struct Property {
     pub value: String,
     /// Counted from 1.
     pub line: usize,
-    /// Which YAML document of the text holds it, counted from 0.
+    /// Which document of the text holds it, counted from 0.
     pub document: usize,
 }
 
@@ -36,22 +36,30 @@ pub struct LineError {
     pub problem: String,
 }
 
-/// Reads `NAME=VALUE` lines, as in `.env` and `.properties` files. `export`, quotes and comments are dropped.
+/// Reads `NAME=VALUE` lines, as in `.env` and `.properties` files. Words before a name, such as `export`, are dropped, and
+/// so are quotes and comments. A backslash continues a line, and `#---` begins another document.
 ///
 /// # Errors
 /// At the first line without `=`.
 pub fn line_properties(text: &str) -> Result<Vec<Property>, LineError> {
-    let lines = (1..).zip(text.lines().map(str::trim));
-    let filled = lines.filter(|(_, text)| !text.is_empty() && !text.starts_with(['#', '!']));
-    let property = |(line, text): (usize, &str)| {
-        let (name, value) = text
-            .strip_prefix("export ")
-            .unwrap_or(text)
-            .split_once('=')
-            .ok_or_else(|| LineError { line, problem: "expected NAME=VALUE".into() })?;
-        Ok(Property { name: name.trim().into(), value: unquoted(value).into(), line, document: 0 })
-    };
-    filled.map(property).collect()
+    let (mut lines, mut properties, mut document) = ((1..).zip(text.lines().map(str::trim)), Vec::new(), 0);
+    while let Some((line, text)) = lines.next() {
+        if text.is_empty() || text.starts_with(['#', '!']) {
+            document += usize::from(text.get(1..) == Some("---"));
+            continue;
+        }
+        let mut text = text.to_owned();
+        while text.ends_with('\\') && !text.ends_with("\\\\") {
+            text.pop();
+            text.extend(lines.next().map(|(_, next)| next));
+        }
+        let (name, value) =
+            text.split_once('=').ok_or_else(|| LineError { line, problem: "expected NAME=VALUE".into() })?;
+        let name = name.split_whitespace().last().unwrap_or_default().into();
+        // Java writes the colon of an address so.
+        properties.push(Property { name, value: unquoted(value).replace("\\:", ":"), line, document });
+    }
+    Ok(properties)
 }
 
 fn unquoted(value: &str) -> &str {
@@ -66,139 +74,138 @@ fn unquoted(value: &str) -> &str {
 /// # Errors
 /// If the text is not YAML, is nested too deeply, or expands to too much.
 pub fn yaml_properties(text: &str) -> Result<Vec<Property>, LineError> {
-    // The library's own loader recurses, and expands aliases without a limit.
-    let mut parser = Parser::new_from_str(text);
-    let mut flattener = Flattener::default();
-    loop {
-        let (event, at) = parser.next_token().map_err(|error| LineError {
-            line: error.marker().line(),
-            problem: format!("not valid YAML: {}", error.info()),
-        })?;
-        if event == Event::StreamEnd {
-            return Ok(flattener.properties);
-        }
-        flattener.line = at.line();
-        flattener.take(event).map_err(|problem| LineError { line: at.line(), problem })?;
-    }
+    // The library's own loader recurses, and expands aliases, without a limit.
+    let (parser, nodes, anchors) = (Parser::new_from_str(text), Vec::new(), BTreeMap::new());
+    let mut yaml = Yaml { parser, line: 0, nodes, anchors, bytes: 0, document: 0 };
+    let mut properties = Vec::new();
+    yaml.read_documents(&mut properties).map_err(|problem| LineError { line: yaml.line, problem })?;
+    Ok(properties)
 }
 
-/// A mapping or sequence that has not ended yet.
-struct Open {
-    name: String,
-    anchor: usize,
-    /// Index of its first property.
-    first: usize,
-    next: Next,
+/// Children are indexes of other nodes, so an alias copies nothing.
+#[derive(Clone)]
+enum Node {
+    Scalar { value: String, line: usize },
+    Sequence(Vec<usize>),
+    Mapping(Vec<(String, usize)>),
 }
 
-enum Next {
-    Key,
-    ValueOf(String),
-    Item(usize),
-}
-
-#[derive(Default)]
-struct Flattener {
-    properties: Vec<Property>,
-    open: Vec<Open>,
-    /// For each anchor, the length of its node's name and that node's properties.
-    anchors: BTreeMap<usize, (usize, Range<usize>)>,
-    bytes: usize,
+struct Yaml<'a> {
+    parser: Parser<Chars<'a>>,
     line: usize,
+    nodes: Vec<Node>,
+    anchors: BTreeMap<usize, usize>,
+    bytes: usize,
     document: usize,
 }
 
-impl Flattener {
-    fn take(&mut self, event: Event) -> Result<(), String> {
-        if let Some(Open { next: next @ Next::Key, .. }) = self.open.last_mut()
-            && event != Event::MappingEnd
-        {
-            let Event::Scalar(key, ..) = event else { return Err("a key must be plain text".into()) };
-            *next = Next::ValueOf(key);
-            return Ok(());
-        }
-        let first = self.properties.len();
-        match event {
-            Event::Scalar(mut value, style, anchor, _) => {
-                if style == Plain && ["null", "Null", "NULL", "~"].contains(&value.as_str()) {
-                    value.clear();
+impl Yaml<'_> {
+    fn read_documents(&mut self, properties: &mut Vec<Property>) -> Result<(), String> {
+        loop {
+            match self.next_event()? {
+                Event::StreamEnd => return Ok(()),
+                Event::DocumentEnd => self.document += 1,
+                Event::Nothing | Event::StreamStart | Event::DocumentStart => {}
+                event => {
+                    let root = self.read_node(event, 0)?;
+                    self.flatten(root, String::new(), 0, properties)?;
                 }
-                let name = self.next_name()?;
-                self.remember(anchor, &name, first..first + 1);
-                self.push(name, value)?;
             }
+        }
+    }
+
+    fn next_event(&mut self) -> Result<Event, String> {
+        let next = self.parser.next_token();
+        self.line = next.as_ref().map_or_else(|error| error.marker().line(), |(_, at)| at.line());
+        next.map(|(event, _)| event).map_err(|error| format!("not valid YAML: {}", error.info()))
+    }
+
+    /// Reads the node that begins with `event`.
+    fn read_node(&mut self, event: Event, depth: usize) -> Result<usize, String> {
+        self.spend(1, depth)?;
+        let (node, anchor) = match event {
+            Event::Scalar(value, style, anchor, _) => {
+                let is_null = style == Plain && ["null", "Null", "NULL", "~"].contains(&value.as_str());
+                (Node::Scalar { value: if is_null { String::new() } else { value }, line: self.line }, anchor)
+            }
+            Event::SequenceStart(anchor, _) => {
+                let mut items = Vec::new();
+                while let Some(event) = Some(self.next_event()?).filter(|event| *event != Event::SequenceEnd)
+                {
+                    items.push(self.read_node(event, depth + 1)?);
+                }
+                (Node::Sequence(items), anchor)
+            }
+            Event::MappingStart(anchor, _) => (Node::Mapping(self.read_entries(depth + 1)?), anchor),
             Event::Alias(anchor) => {
-                let name = self.next_name()?;
-                let (skipped, range) =
-                    self.anchors.get(&anchor).cloned().ok_or("an alias contains itself")?;
-                for at in range {
-                    let original = &self.properties[at];
-                    let below = original.name.get(skipped..).unwrap_or_default().trim_start_matches('.');
-                    self.push(joined(&name, below), original.value.clone())?;
-                }
+                return Ok(*self.anchors.get(&anchor).ok_or("an alias contains itself")?);
             }
-            Event::MappingStart(anchor, _) => self.begin(anchor, Next::Key)?,
-            Event::SequenceStart(anchor, _) => self.begin(anchor, Next::Item(0))?,
-            Event::MappingEnd | Event::SequenceEnd => {
-                if let Some(ended) = self.open.pop() {
-                    self.remember(ended.anchor, &ended.name, ended.first..first);
-                }
-            }
-            Event::DocumentEnd => self.document += 1,
-            Event::Nothing | Event::StreamStart | Event::StreamEnd | Event::DocumentStart => {}
-        }
-        Ok(())
-    }
-
-    fn begin(&mut self, anchor: usize, next: Next) -> Result<(), String> {
-        if self.open.len() == DEPTH_MAX {
-            return Err(format!("it is nested more than {DEPTH_MAX} levels deep"));
-        }
-        let name = self.next_name()?;
-        self.open.push(Open { name, anchor, first: self.properties.len(), next });
-        Ok(())
-    }
-
-    /// The name of the node that begins now.
-    fn next_name(&mut self) -> Result<String, String> {
-        let Some(parent) = self.open.last_mut() else { return Ok(String::new()) };
-        let name = match std::mem::replace(&mut parent.next, Next::Key) {
-            Next::Item(index) => {
-                parent.next = Next::Item(index + 1);
-                joined(&parent.name, &index.to_string())
-            }
-            Next::ValueOf(key) if key != "<<" => joined(&parent.name, &key),
-            Next::ValueOf(_) | Next::Key => parent.name.clone(),
+            _ => return Err("not valid YAML: a value is missing".into()),
         };
-        self.spend(name.len())?;
-        Ok(name)
+        self.anchors.insert(anchor, self.nodes.len());
+        self.nodes.push(node);
+        Ok(self.nodes.len() - 1)
     }
 
-    /// The parser numbers anchors from 1.
-    fn remember(&mut self, anchor: usize, name: &str, properties: Range<usize>) {
-        if anchor > 0 {
-            self.anchors.insert(anchor, (name.len(), properties));
+    /// A mapping's own keys win over merged ones, and those of an earlier merge over those of a later one.
+    fn read_entries(&mut self, depth: usize) -> Result<Vec<(String, usize)>, String> {
+        let (mut entries, mut merged) = (Vec::new(), Vec::new());
+        while let Some(event) = Some(self.next_event()?).filter(|event| *event != Event::MappingEnd) {
+            let Event::Scalar(key, ..) = event else { return Err("a key must be plain text".into()) };
+            let event = self.next_event()?;
+            let value = self.read_node(event, depth)?;
+            match &self.nodes[value] {
+                _ if key != "<<" => entries.push((key, value)),
+                Node::Sequence(items) => merged.extend(items),
+                _ => merged.push(value),
+            }
+            self.spend(merged.len(), depth)?;
         }
+        let mut keys: BTreeSet<String> = entries.iter().map(|(key, _)| key.clone()).collect();
+        for source in merged {
+            let Node::Mapping(more) = self.nodes[source].clone() else {
+                return Err("<< takes mappings".into());
+            };
+            self.spend(more.iter().map(|(key, _)| NODE_BYTES + key.len()).sum(), depth)?;
+            entries.extend(more.into_iter().filter(|(key, _)| keys.insert(key.clone())));
+        }
+        Ok(entries)
     }
 
-    fn push(&mut self, name: String, value: String) -> Result<(), String> {
-        self.spend(PROPERTY_BYTES + name.len() + value.len())?;
-        self.properties.push(Property { name, value, line: self.line, document: self.document });
-        Ok(())
+    fn flatten(
+        &mut self,
+        node: usize,
+        name: String,
+        depth: usize,
+        into: &mut Vec<Property>,
+    ) -> Result<(), String> {
+        self.spend(NODE_BYTES + name.len(), depth)?;
+        let children = match self.nodes[node].clone() {
+            Node::Scalar { value, line } => {
+                self.spend(value.len(), depth)?;
+                into.push(Property { name, value, line, document: self.document });
+                return Ok(());
+            }
+            Node::Sequence(items) => (0..).map(|index: usize| index.to_string()).zip(items).collect(),
+            Node::Mapping(entries) => entries,
+        };
+        let dot = if name.is_empty() { "" } else { "." };
+        children
+            .into_iter()
+            .try_for_each(|(key, child)| self.flatten(child, format!("{name}{dot}{key}"), depth + 1, into))
     }
 
-    fn spend(&mut self, bytes: usize) -> Result<(), String> {
+    /// Keeps the work within both bounds.
+    fn spend(&mut self, bytes: usize, depth: usize) -> Result<(), String> {
         self.bytes += bytes;
-        if self.bytes > EXPANDED_BYTES_MAX {
-            return Err(format!("its names and values expand to more than {} MiB", EXPANDED_BYTES_MAX >> 20));
+        if depth > DEPTH_MAX {
+            Err(format!("it is nested more than {DEPTH_MAX} levels deep"))
+        } else if self.bytes > EXPANDED_BYTES_MAX {
+            Err(format!("its names and values expand to more than {} MiB", EXPANDED_BYTES_MAX >> 20))
+        } else {
+            Ok(())
         }
-        Ok(())
     }
-}
-
-fn joined(parent: &str, child: &str) -> String {
-    let dot = if parent.is_empty() || child.is_empty() { "" } else { "." };
-    format!("{parent}{dot}{child}")
 }
 
 #[cfg(test)]
@@ -217,14 +224,29 @@ mod tests {
             "1:base.id=1",
             "1:base.list.0=x",
             "1:base.list.1=y z",
-            "3:a.b.id=1",
-            "3:a.b.list.0=x",
-            "3:a.b.list.1=y z",
-            "4:a.b.own=1",
+            "1:a.b.own=1",
+            "1:a.b.id=1",
+            "1:a.b.list.0=x",
+            "1:a.b.list.1=y z",
             "6:next=true",
         ];
         assert_eq!(shown(&properties), expected);
         assert_eq!((properties[6].document, properties[7].document), (0, 1));
+    }
+
+    #[test]
+    fn own_keys_win_over_merged_ones_and_earlier_merges_over_later_ones() {
+        let text =
+            "a: &a {x: 1, y: 1, sub: {p: 1}}\nb: &b {y: 2, z: 2}\nc: {x: 3, <<: [*a, *b], sub: {q: 3}}";
+        let merged = shown(&yaml_properties(text).unwrap()).split_off(5);
+        assert_eq!(merged, ["3:c.x=3", "3:c.sub.q=3", "1:c.y=1", "2:c.z=2"]);
+    }
+
+    #[test]
+    fn lines_continue_and_form_documents() {
+        let properties = line_properties("declare -x A=a\\:1,\\\n  b:2\n#---\nB=c\\\\\nC=\\").unwrap();
+        assert_eq!(shown(&properties), ["1:A=a:1,b:2", "4:B=c\\\\", "5:C="]);
+        assert_eq!((properties[0].document, properties[1].document), (0, 1));
     }
 
     #[test]
