@@ -2,15 +2,15 @@
 
 use std::fmt;
 
-use serde::de::value::StrDeserializer;
+use serde::de::value::{SeqDeserializer, StrDeserializer};
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Unexpected, Visitor};
 
 use crate::value::{BOOL, Expected, parse_bool, parse_integer, parse_size, same_name};
 
 /// Wraps the deserializer of a self-describing format, such as JSON or TOML.
 ///
-/// At any depth, a boolean or a number may be written as text, a size may have a unit, and an enum's name may
-/// be in any case. Enums must have no fields, and the result must not borrow from the input.
+/// At any depth, a boolean or a number may be written as text, a list as text with commas, a size may have a
+/// unit, and an enum's name may be in any case. Enums must have no fields, and the result must not borrow from the input.
 pub struct Lenient<T> {
     inner: T,
     sizes: Sizes,
@@ -43,6 +43,7 @@ enum Wanted {
     Bool,
     Integer,
     Float,
+    List,
     Variant(&'static [&'static str]),
 }
 
@@ -59,6 +60,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Lenient<D> {
 
     wanting!(Wanted::Anything => deserialize_any);
     wanting!(Wanted::Bool => deserialize_bool);
+    wanting!(Wanted::List => deserialize_seq);
     wanting!(Wanted::Float => deserialize_f32 deserialize_f64);
     wanting!(Wanted::Integer => deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64);
     wanting!(Wanted::Integer => deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64);
@@ -89,7 +91,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Lenient<D> {
     }
 
     serde::forward_to_deserialize_any! {
-        char str string bytes byte_buf unit unit_struct seq tuple tuple_struct map struct identifier ignored_any
+        char str string bytes byte_buf unit unit_struct tuple tuple_struct map struct identifier ignored_any
     }
 }
 
@@ -157,6 +159,7 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Converter<V> {
         match self.wanted {
             Wanted::Anything => self.visitor.visit_str(text),
             Wanted::Bool => self.visitor.visit_bool(parse_bool(text).map_err(invalid)?),
+            Wanted::List => self.visit_seq(SeqDeserializer::new(text.split(',').map(str::trim))),
             Wanted::Float => {
                 self.visitor.visit_f64(text.trim().parse().map_err(|_| invalid(Expected("a number")))?)
             }

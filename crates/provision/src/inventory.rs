@@ -359,7 +359,7 @@ mod tests {
     #[test]
     fn errors_name_their_line() {
         for (rest, expected) in [
-            ("partitons = 3", "line 3: unknown field"),
+            ("partitons = 3", "line 3: partitons: not a known setting; did you mean partitions?"),
             ("<<<<<<< HEAD", "line 3: "),
             ("[backup]\nkeep = 0", "line 4: backup.keep"),
             ("[backup]\nkeep = 'a week'", "line 4: invalid value"),

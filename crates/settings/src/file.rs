@@ -9,6 +9,7 @@ use toml::de::{DeTable, DeValue};
 
 use crate::error::{Origin, SettingsError};
 use crate::keys::is_size;
+use crate::suggestions::most_similar;
 
 /// Size limit of a configuration file. A fixed layout of the most partitions fits.
 pub const FILE_BYTES_MAX: u64 = 16 << 20;
@@ -46,7 +47,19 @@ pub fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, LineError> {
         LineError { line, problem: format!("not valid TOML: {problem}") }
     })?;
     T::deserialize(Lenient::new(document, is_size))
-        .map_err(|error| LineError { line: line_of(&error), problem: escape(error.message()).into_owned() })
+        .map_err(|error| LineError { line: line_of(&error), problem: in_our_words(error.message()) })
+}
+
+/// Words serde's error for an unknown field as that for an unknown setting. serde puts each name in backticks.
+fn in_our_words(message: &str) -> String {
+    let mut names = message.split('`').skip(1).step_by(2).map(str::to_owned);
+    let unknown = names.next().filter(|_| message.starts_with("unknown field"));
+    let meant = unknown.as_ref().and_then(|unknown| most_similar(unknown, names));
+    escape(&match unknown.zip(meant) {
+        Some((unknown, meant)) => format!("{unknown}: not a known setting; did you mean {meant}?"),
+        None => message.to_owned(),
+    })
+    .into_owned()
 }
 
 /// Reads `path` and lists what it sets. A table for which `is_section` returns true is descended into; any
@@ -111,13 +124,15 @@ mod tests {
         keep: u32,
         follow: bool,
         bytes_max: u64,
+        ports: Vec<u16>,
         next: Option<Box<Job>>,
     }
 
     #[test]
     fn values_may_have_any_usual_spelling() {
-        let job: Job = parse_toml("keep = '7'\n[next]\nfollow = 'yes'\nbytes_max = '1KiB'").unwrap();
-        let next = Job { follow: true, bytes_max: 1024, ..Job::default() };
+        let job: Job =
+            parse_toml("keep = '7'\n[next]\nfollow = 'yes'\nbytes_max = '1KiB'\nports = '1, 2'").unwrap();
+        let next = Job { follow: true, bytes_max: 1024, ports: vec![1, 2], ..Job::default() };
         assert_eq!(job, Job { keep: 7, next: Some(Box::new(next)), ..Job::default() });
     }
 
@@ -131,7 +146,7 @@ mod tests {
     fn an_error_names_its_line_and_cause() {
         for (text, expected) in [
             ("[next]\n\nkeep = 'seven'", "line 3: invalid value: string \"seven\", expected a whole number"),
-            ("[next]\nkeep = 1\nkepe = 1", "line 3: unknown field `kepe`"),
+            ("[next]\nkeep = 1\nkepe = 1", "line 3: kepe: not a known setting; did you mean keep?"),
             ("keep = 1\nkeep = 2", "line 2: not valid TOML: duplicate key"),
             (
                 "[next]\nkeep\u{a0}= 1\n",

@@ -93,7 +93,7 @@ fn first_leaf(path: &str, value: &Value) -> String {
     }
 }
 
-fn most_similar(name: &str, candidates: impl Iterator<Item = String>) -> Option<String> {
+pub(crate) fn most_similar(name: &str, candidates: impl Iterator<Item = String>) -> Option<String> {
     // The common prefix of all variables must not make them similar.
     let similarity = |candidate: &String| {
         strsim::normalized_damerau_levenshtein(name, candidate.trim_start_matches(ENV_PREFIX))
