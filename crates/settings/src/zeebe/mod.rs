@@ -76,21 +76,31 @@ pub fn convert(text: &str, env: &[(String, String)], server: Server) -> Result<C
     };
     let conditional: BTreeSet<usize> =
         properties.iter().filter(is_condition).map(|found| found.document).collect();
+    if !conditional.is_empty()
+        || properties.iter().any(|found| found.name.starts_with("spring.config.import"))
+    {
+        draft.assume("Spring's profiles and imported files may override these settings, but were not read; append those that apply as further documents, without conditions");
+    }
+    // Each with its source: a document, or after all of them the environment.
     let mut given = Vec::new();
     for Property { name, value, document, .. } in &properties {
         if conditional.contains(document) {
             draft.leave_out(name, "its document applies only with a Spring profile");
         } else {
-            given.push((name.as_str(), value.as_str()));
+            given.push((name.as_str(), value.as_str(), (names::is_camundas(name), *document)));
         }
     }
     let variables = env.iter().filter(|(name, _)| {
         is_zeebe_variable(name) || name.starts_with("CAMUNDA_") && names::counterpart(name, server).is_some()
     });
-    given.extend(variables.map(|(name, value)| (name.as_str(), value.as_str())));
-    given.retain(|(name, value)| !name.is_empty() && !is_service_link(name, value));
-    given.sort_by_key(|(name, _)| names::is_camundas(name));
-    let given: Vec<_> = given.into_iter().map(|(name, value)| (name, resolved(value, env))).collect();
+    given.extend(variables.map(|(name, value)| (&**name, &**value, (names::is_camundas(name), usize::MAX))));
+    given.retain(|(name, value, _)| !name.is_empty() && !is_service_link(name, value));
+    given.sort_by_key(|(.., source)| *source);
+    // Spring takes a whole list from the last source that has any of it.
+    let list_of = |name| names::counterpart(name, server)?.list();
+    let last: BTreeMap<_, _> = given.iter().map(|(name, _, source)| (list_of(name), *source)).collect();
+    given.retain(|(name, _, source)| list_of(name).is_none() || last[&list_of(name)] == *source);
+    let given: Vec<_> = given.into_iter().map(|(name, value, _)| (name, resolved(value, env))).collect();
     // An empty value unsets its name, and so voids that name's earlier values too.
     let empty = given.iter().enumerate().filter(|(_, (_, value))| value.as_deref() == Some(""));
     let unset_at: BTreeMap<String, usize> = empty.map(|(at, (name, _))| (squashed(name), at)).collect();
@@ -109,14 +119,15 @@ pub(crate) fn is_zeebe_variable(name: &str) -> bool {
     name.starts_with("ZEEBE_") || name.starts_with("CAMUNDA_CLUSTER_")
 }
 
-/// Resolves Spring's placeholders in a value, `${NAME}` and `${NAME:default}`. `None` if one is unknown or nested.
+/// Resolves Spring's placeholders in a value, `${NAME}` and `${NAME:default}`. `None` if one is unknown or nested,
+/// or has a shell's default, `${NAME:-default}`, which Spring would read differently.
 fn resolved(mut rest: &str, env: &[(String, String)]) -> Option<String> {
     let mut value = String::new();
     while let Some((before, opened)) = rest.split_once("${") {
         let (inner, after) = opened.split_once('}').filter(|(inner, _)| !inner.contains("${"))?;
         let (name, default) = inner.split_once(':').map_or((inner, None), |(name, rest)| (name, Some(rest)));
         let variable = env.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str());
-        value.extend([before, variable.or(default)?]);
+        value.extend([before, variable.or(default.filter(|default| !default.starts_with('-')))?]);
         rest = after;
     }
     value.push_str(rest);

@@ -54,6 +54,11 @@ impl Counterpart {
             Self::Manual(reason) => Err(reason),
         }
     }
+
+    /// The key, if Zeebe has a list for it.
+    pub(super) fn list(self) -> Option<&'static str> {
+        self.key().ok().filter(|_| matches!(self, Self::ContactPoints(_) | Self::Fixed(..)))
+    }
 }
 
 const ALWAYS_FLUSHED: Counterpart = Counterpart::Manual("every write is flushed before it is acknowledged");
@@ -61,10 +66,12 @@ const ALWAYS_FLUSHED: Counterpart = Counterpart::Manual("every write is flushed 
 /// The name up to 8.7 below `zeebe.broker` or `zeebe.gateway`, the name from 8.8 below `camunda`, and the counterpart.
 type Row = (&'static str, Option<&'static str>, Counterpart);
 
+const CLUSTER_TLS: Option<&str> = Some("security.transport-layer-security.cluster.enabled");
+
 const GATEWAY: &[Row] = &[
     ("network.port", Some("api.grpc.port"), Counterpart::Key("network.port", Form::Number)),
     ("security.enabled", Some("api.grpc.ssl.enabled"), Counterpart::Tls(Connections::Clients)),
-    ("cluster.security.enabled", None, Counterpart::Tls(Connections::Cluster)),
+    ("cluster.security.enabled", CLUSTER_TLS, Counterpart::Tls(Connections::Cluster)),
 ];
 
 const BROKER: &[Row] = {
@@ -101,7 +108,7 @@ const BROKER: &[Row] = {
         ("gateway.enable", None, Key("gateway.enable", Form::Switch)),
         ("gateway.network.port", Some("api.grpc.port"), Key("gateway.port", Form::Number)),
         ("gateway.security.enabled", Some("api.grpc.ssl.enabled"), Tls(Connections::Clients)),
-        ("network.security.enabled", None, Tls(Connections::Cluster)),
+        ("network.security.enabled", CLUSTER_TLS, Tls(Connections::Cluster)),
         (
             "network.advertisedHost",
             Some("cluster.network.advertised-host"),

@@ -49,12 +49,12 @@ fn in_config_map(manifests: &[Property], line: usize, server: Server) -> Result<
         }
     }
     let problem = "it is a Kubernetes manifest, but no ConfigMap in it has an application.yaml with this server's \
-                   settings; check --for, or pass the pod's variables as NAME=VALUE lines";
+                   settings, or none of those has a counterpart; check --for, or pass the pod's variables as NAME=VALUE lines";
     chosen.ok_or_else(|| LineError { line, problem: problem.into() })
 }
 
-/// Whether the first line that says anything is `NAME=VALUE`, and not YAML's `name: value`.
+/// Whether the first line that sets anything is `NAME=VALUE`, and not YAML's `name: value`.
 fn has_assignments(text: &str) -> bool {
-    let first = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with(['#', '!']));
-    first.and_then(|line| line.matches(['=', ':']).next()) == Some("=")
+    let lines = text.lines().filter(|line| !line.trim_start().starts_with(['#', '!']));
+    lines.flat_map(|line| line.matches(['=', ':'])).next() == Some("=")
 }

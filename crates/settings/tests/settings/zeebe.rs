@@ -265,3 +265,37 @@ fn another_file_is_refused_as_what_it_seems_to_be() {
     assert!(!converted("listen-client-urls: http://localhost:2379", &[]).has_zeebes_settings());
     assert!(converted("global.n: &n 2\nzeebe.broker.threads.cpuThreadCount: *n", &[]).has_zeebes_settings());
 }
+
+#[test]
+fn a_later_source_replaces_a_whole_list() {
+    let yaml = "zeebe.broker.cluster.initialContactPoints: [a, b, c]\n---\nzeebe.broker.cluster.initialContactPoints: [x, y]";
+    let brokers = |env| converted(yaml, env).settings["cluster"]["brokers"].clone();
+    assert_eq!(brokers(&[]), vec!["0=x:26501", "1=y:26501"].into());
+    assert_eq!(brokers(&[("ZEEBE_BROKER_CLUSTER_INITIALCONTACTPOINTS_0_", "z")]), vec!["0=z:26501"].into());
+}
+
+#[test]
+fn overrides_that_were_not_read_are_to_be_checked() {
+    for more in ["spring.config.import=file:tuning.yaml", "#---\nspring.config.activate.on-profile=prod"] {
+        let text = converted(&format!("zeebe.broker.cluster.partitionsCount=3\n{more}"), &[]).to_toml();
+        assert!(text.contains("partitions = 3") && text.contains("# Check: Spring's profiles"), "{text}");
+    }
+}
+
+#[test]
+fn a_shells_default_is_not_taken_for_springs() {
+    let text = converted("ZEEBE_BROKER_CLUSTER_CLUSTERNAME=${NAME:-prod}", &[]).to_toml();
+    assert!(text.contains("placeholder cannot be resolved"), "{text}");
+}
+
+#[test]
+fn a_script_is_refused_at_its_first_command() {
+    let error = convert("#!/bin/sh\nset -a\nZEEBE_BROKER_CLUSTER_NODEID=3", &[], Server::Broker).unwrap_err();
+    assert_eq!(error.to_string(), "line 2: expected NAME=VALUE");
+}
+
+#[test]
+fn the_newer_name_of_tls_between_brokers_counts() {
+    let conversion = converted("", &[("CAMUNDA_SECURITY_TRANSPORTLAYERSECURITY_CLUSTER_ENABLED", "true")]);
+    assert!(conversion.settings.contains_key("tls"));
+}
