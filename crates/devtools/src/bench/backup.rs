@@ -19,7 +19,7 @@ use tokio::time::sleep;
 
 use super::own_cluster::{LoadedCluster, balance_leaders, fill, on_own_cluster};
 use super::spread::Spread;
-use crate::load::{Keys, Load, LoadPlan, millis};
+use crate::load::{Load, millis};
 use crate::local_cluster::{LocalCluster, log_tail};
 
 /// Before each cut. It also lets the leaders hold writes again.
@@ -99,17 +99,7 @@ async fn measure_backups(
     let client = cluster.client(1)?;
     balance_leaders(cluster, &client).await?;
     cluster.until_mapped().await?;
-    let plan = LoadPlan {
-        clients: args.on.clients as usize,
-        value_bytes: args.on.value_bytes,
-        partitions: args.on.partitions,
-        key_prefix: "bench-".into(),
-        keys: Keys::Hot,
-        skew: None,
-        per_second: None,
-        in_flight: None,
-    };
-    let (load, mut measured) = (Load::start(&client, &plan)?, Measured::default());
+    let (load, mut measured) = (Load::start(&client, &args.on.load_plan("bench-"))?, Measured::default());
     note(format_args!("{} cuts and rebalances under load", args.cuts));
     for _ in 0..args.cuts {
         measure_gaps(cluster, &client, &load, &mut measured).await?;

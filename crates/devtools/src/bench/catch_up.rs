@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::bench::own_cluster::{
     LoadedCluster, balance_leaders, fill, kill_broker, on_own_cluster, until_replaced,
 };
-use crate::load::{Keys, Load, LoadPlan};
+use crate::load::Load;
 use crate::local_cluster::follower_lags::follower_lags;
 use crate::local_cluster::{LocalCluster, log_tail};
 
@@ -170,16 +170,7 @@ async fn measure(args: &CatchUpBenchArgs, cluster: &mut LocalCluster) -> Result<
     let (client, http) = (cluster.client(1)?, Http::default());
     fill(&client, 0..args.records, args.on.value_bytes).await?;
     balance_leaders(cluster, &client).await?;
-    let plan = LoadPlan {
-        clients: args.on.clients as usize,
-        value_bytes: args.on.value_bytes,
-        partitions: args.on.partitions,
-        key_prefix: "bench-catch-up-".into(),
-        keys: Keys::Hot,
-        skew: None,
-        per_second: None,
-        in_flight: None,
-    };
+    let plan = args.on.load_plan("bench-catch-up-");
     let quiet = Duration::from_secs(args.seconds);
 
     let load = Load::start(&client, &plan)?;

@@ -25,7 +25,7 @@ use crate::bench::own_cluster::{
     LoadedCluster, balance_leaders, kill_broker, on_own_cluster, until_replaced,
 };
 use crate::bench::spread::Spread;
-use crate::load::{Keys, Load, LoadPlan, keys_by_partition};
+use crate::load::{Load, LoadPlan, keys_by_partition};
 use crate::local_cluster::{LocalCluster, Plan};
 
 const WARM_UP: Duration = Duration::from_secs(1);
@@ -114,19 +114,8 @@ impl Measured {
 async fn measure(args: &FailoverBenchArgs, cluster: &mut LocalCluster) -> Result<Measured, Failure> {
     let client = cluster.client(1)?;
     balance_leaders(cluster, &client).await?;
-    let load = Load::start(
-        &client,
-        &LoadPlan {
-            clients: args.on.clients as usize,
-            value_bytes: args.on.value_bytes,
-            partitions: args.on.partitions,
-            key_prefix: "bench-failover-".into(),
-            keys: Keys::Hot,
-            skew: None,
-            per_second: args.per_second.map(f64::from),
-            in_flight: None,
-        },
-    )?;
+    let per_second = args.per_second.map(f64::from);
+    let load = Load::start(&client, &LoadPlan { per_second, ..args.on.load_plan("bench-failover-") })?;
     let keys = keys_by_partition("bench-failover-each-", args.on.partitions);
     tokio::time::sleep(WARM_UP).await;
     let (mut gaps_ms, mut worst_ms, mut failures) = (Vec::new(), Vec::new(), Vec::new());

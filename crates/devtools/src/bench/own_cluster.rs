@@ -24,7 +24,7 @@ use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use tokio::time::Instant;
 
 use crate::bench::steadiness::Steadiness;
-use crate::load::random_value;
+use crate::load::{LoadPlan, random_value};
 use crate::local_cluster::{LocalCluster, Member, Plan, automatic_ports, log_tail};
 
 /// How long to keep rebalancing: on a busy machine, new elections may undo a rebalance.
@@ -49,6 +49,19 @@ pub struct LoadedCluster {
     /// Size of each value
     #[arg(long, default_value_t = 256)]
     pub value_bytes: usize,
+}
+
+impl LoadedCluster {
+    /// The load that these options ask for, as fast as the cluster responds.
+    pub fn load_plan(&self, key_prefix: &str) -> LoadPlan {
+        LoadPlan {
+            clients: self.clients as usize,
+            value_bytes: self.value_bytes,
+            partitions: self.partitions,
+            key_prefix: key_prefix.into(),
+            ..LoadPlan::default()
+        }
+    }
 }
 
 /// Starts a new cluster, measures it, and stops it however that ended.

@@ -30,7 +30,7 @@ use tokio::runtime::Handle;
 
 use crate::bench::own_records::{delete_own, new_prefix};
 use crate::bench::rebalance_report::{Report, Round, to_json, to_text};
-use crate::load::{Keys, Load, LoadPlan, LoadReport, Phase};
+use crate::load::{Load, LoadPlan, LoadReport, Phase};
 
 const WARM_UP: Duration = Duration::from_secs(1);
 /// Shortest time for which each round watches the load before its rebalance, to measure "before". If the last
@@ -225,10 +225,8 @@ impl Bench {
             value_bytes: self.args.value_bytes,
             partitions,
             key_prefix: self.prefix.clone(),
-            keys: Keys::Hot,
-            skew: None,
             per_second,
-            in_flight: None,
+            ..LoadPlan::default()
         }
     }
 

@@ -36,7 +36,7 @@ use indicatif::ProgressBar;
 
 use crate::bench::own_cluster::{balance_leaders, change_cluster, until_replaced};
 use crate::demo::records::{all_records, version_fits};
-use crate::load::{KeyLedger, Keys, Load, LoadPlan, millis};
+use crate::load::{KeyLedger, Load, LoadPlan, millis};
 use crate::local_cluster::follower_lags::{LAG_ENTRIES, follower_lags};
 use crate::local_cluster::{LocalCluster, Plan, automatic_ports};
 
@@ -209,10 +209,7 @@ impl Demo {
             value_bytes: 256,
             partitions: self.args.partitions,
             key_prefix: LOAD_PREFIX.into(),
-            keys: Keys::Hot,
-            skew: None,
-            per_second: None,
-            in_flight: None,
+            ..LoadPlan::default()
         };
         let load = Load::start(client, &plan)?;
         tokio::time::sleep(QUIET).await;

@@ -39,8 +39,8 @@ const LATENCY_US_MAX: u64 = 120_000_000;
 /// Pause after a failure, so that a cluster that refuses is not asked again at once.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(10);
 
-/// What to write.
-#[derive(Clone, Debug)]
+/// What to write. By default, each client overwrites hot keys in all partitions, one call after the other.
+#[derive(Clone, Debug, Default)]
 pub struct LoadPlan {
     pub clients: usize,
     pub value_bytes: usize,

@@ -37,7 +37,7 @@ use crate::bench::scale::deliveries::{Acknowledged, exporter_settings, missed_by
 use crate::bench::scale::footprint::{settled_footprint, with_peak_memory};
 use crate::bench::scale::planning::{copies_min, time_plans};
 use crate::bench::scale::report::{Doubling, MoveRate, Report, Resize, UnderLoad};
-use crate::load::{Keys, Load, LoadPlan, LoadReport, Phase, millis};
+use crate::load::{Load, LoadPlan, LoadReport, Phase, millis};
 use crate::local_cluster::{LocalCluster, Plan};
 
 const WARM_UP: Duration = Duration::from_secs(1);
@@ -148,19 +148,9 @@ struct Loads {
 
 impl Loads {
     fn new(args: &ScaleBenchArgs, client: Client) -> Self {
-        let plan = LoadPlan {
-            clients: args.on.clients as usize,
-            value_bytes: args.on.value_bytes,
-            partitions: args.on.partitions,
-            key_prefix: LOAD_PREFIX.into(),
-            keys: Keys::Hot,
-            skew: None,
-            per_second: None,
-            in_flight: None,
-        };
         Self {
             client,
-            plan,
+            plan: args.on.load_plan(LOAD_PREFIX),
             quiet: Duration::from_secs(args.seconds),
             acknowledged: Acknowledged::new(),
             failed: 0,
