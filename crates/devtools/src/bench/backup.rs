@@ -19,7 +19,7 @@ use tokio::time::sleep;
 
 use super::own_cluster::{LoadedCluster, balance_leaders, fill, on_own_cluster};
 use super::spread::Spread;
-use crate::load::{Load, millis};
+use crate::load::Load;
 use crate::local_cluster::{LocalCluster, log_tail};
 
 /// Before each cut. It also lets the leaders hold writes again.
@@ -143,7 +143,7 @@ async fn measure_gaps(
     load: &Load,
     into: &mut Measured,
 ) -> Result<(), Failure> {
-    let gap_ms = || millis(load.take_gaps().worst_us());
+    let gap_ms = || load.take_gaps().worst_ms();
     gap_ms();
     sleep(IDLE).await;
     into.idle_gaps_ms.push(gap_ms());

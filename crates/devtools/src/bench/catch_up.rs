@@ -94,7 +94,7 @@ impl RunningPhase {
         Ok(Phase {
             seconds,
             writes_per_s: acknowledged as f64 / seconds,
-            p99_ms: report.latencies.value_at_quantile(0.99) as f64 / 1e3,
+            p99_ms: report.latencies.ms_at(0.99),
             failed: report.failed,
         })
     }

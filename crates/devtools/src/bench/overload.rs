@@ -24,7 +24,6 @@ use evenkeel_admin::output::note;
 use evenkeel_admin::process::file_limit;
 use evenkeel_client::{Client, ClientError, Options};
 use evenkeel_cluster::health::queries::all_led;
-use hdrhistogram::Histogram;
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::task::JoinSet;
@@ -34,7 +33,7 @@ use tonic::Code;
 use crate::bench::own_cluster::on_own_cluster;
 use crate::bench::processors::Processors;
 use crate::load::pacing::Pace;
-use crate::load::random_value;
+use crate::load::{Latencies, random_value};
 use crate::local_cluster::LocalCluster;
 
 const WARM_UP: Duration = Duration::from_secs(2);
@@ -50,8 +49,6 @@ const KEYS: u64 = 10_000;
 const MEMORY_INTERVAL: Duration = Duration::from_millis(500);
 /// Each write of the open loop has this deadline. A later response is of no use to its caller, and counts as late.
 const DEADLINE: Duration = Duration::from_secs(1);
-/// Longest latency that the histogram distinguishes, in microseconds.
-const LATENCY_US_MAX: u64 = 60_000_000;
 
 #[derive(Args, Debug)]
 pub struct OverloadBenchArgs {
@@ -271,30 +268,18 @@ impl Shared {
         let options = Options::new([gateway]);
         let client = |options| Client::new(options).map_err(|error| anyhow!(error));
         let clients = [client(options.clone())?, client(Options { call_timeout: DEADLINE, ..options })?];
-        Ok(Self {
-            clients,
-            value_bytes,
-            counts: Mutex::new(Counts::new()?),
-            sent: 0.into(),
-            is_over: false.into(),
-        })
+        Ok(Self { clients, value_bytes, counts: Mutex::default(), sent: 0.into(), is_over: false.into() })
     }
 }
 
+#[derive(Default)]
 struct Counts {
     acknowledged: u64,
     refused: u64,
     late: u64,
     failed: u64,
     last_failure: Option<String>,
-    latencies: Histogram<u64>,
-}
-
-impl Counts {
-    fn new() -> Result<Self, Failure> {
-        let latencies = Histogram::new_with_bounds(1, LATENCY_US_MAX, 3).map_err(|error| anyhow!(error))?;
-        Ok(Self { acknowledged: 0, refused: 0, late: 0, failed: 0, last_failure: None, latencies })
-    }
+    latencies: Latencies,
 }
 
 /// Warms up, measures, and watches every process meanwhile.
@@ -311,7 +296,7 @@ async fn phase(
     let before = usages(&http, &monitored).await?;
     let own = own_cpu_seconds()?;
     let (began, sent) = (Instant::now(), shared.sent.load(Relaxed));
-    *shared.counts.lock() = Counts::new()?;
+    *shared.counts.lock() = Counts::default();
     let mut phase = Phase::default();
     let (mut after, mut watched) = (before.clone(), Duration::ZERO);
     let is_silent = || {
@@ -360,12 +345,11 @@ async fn finish_phase(phase: Phase, shared: &Shared, mut clients: JoinSet<()>) -
     while clients.join_next().await.is_some() {}
     shared.is_over.store(false, Relaxed);
     let counts = shared.counts.lock();
-    let latency_ms = |quantile| counts.latencies.value_at_quantile(quantile) as f64 / 1e3;
     Phase {
         failed: counts.failed,
         last_failure: counts.last_failure.clone(),
-        p50_ms: latency_ms(0.5),
-        p99_ms: latency_ms(0.99),
+        p50_ms: counts.latencies.ms_at(0.5),
+        p99_ms: counts.latencies.ms_at(0.99),
         ..phase
     }
 }
@@ -431,7 +415,7 @@ async fn put(shared: &Shared, number: u64, has_deadline: bool) {
         Ok(_) => {
             counts.acknowledged += 1;
             let us = u64::try_from(sent_at.elapsed().as_micros()).unwrap_or(u64::MAX);
-            counts.latencies.saturating_record(us);
+            counts.latencies.0.saturating_record(us);
         }
         Err(error) if has_deadline && error.outcome_is_unknown() => counts.late += 1,
         // It has waited in the client for other writes.

@@ -188,8 +188,8 @@ impl Bench {
             per_second,
             failed: at_capacity.failed + load.failed,
             retried: self.client.retries(),
-            p99_before_ms: load.latencies.value_at_quantile(0.99) as f64 / 1e3,
-            p99_during_ms: load.latencies_in_change.value_at_quantile(0.99) as f64 / 1e3,
+            p99_before_ms: load.latencies.ms_at(0.99),
+            p99_during_ms: load.latencies_in_change.ms_at(0.99),
             rounds,
         })
     }

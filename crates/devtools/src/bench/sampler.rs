@@ -7,7 +7,7 @@ use evenkeel_client::Client;
 use serde::Serialize;
 use tokio::task::JoinSet;
 
-use crate::load::{millis, new_histogram};
+use crate::load::Latencies;
 
 const WARM_UP: Duration = Duration::from_secs(1);
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(10);
@@ -35,7 +35,7 @@ pub async fn sample<F: Future<Output = Result<(), String>> + Send + 'static>(
     let from = Instant::now() + WARM_UP;
     let mut tasks = JoinSet::new();
     for _ in 0..callers {
-        let (client, request, mut latencies) = (client.clone(), request.clone(), new_histogram()?);
+        let (client, request, mut latencies) = (client.clone(), request.clone(), Latencies::default());
         tasks.spawn(async move {
             let (mut failed, mut last_failure) = (0, None);
             loop {
@@ -46,7 +46,7 @@ pub async fn sample<F: Future<Output = Result<(), String>> + Send + 'static>(
                 let response = request(client.clone());
                 match response.await {
                     Ok(()) if began < from => {}
-                    Ok(()) => latencies.saturating_record(began.elapsed().as_micros() as u64),
+                    Ok(()) => latencies.0.saturating_record(began.elapsed().as_micros() as u64),
                     Err(error) => {
                         failed += 1;
                         last_failure = Some(error);
@@ -56,22 +56,15 @@ pub async fn sample<F: Future<Output = Result<(), String>> + Send + 'static>(
             }
         });
     }
-    let (mut latencies, mut failed, mut last_failure) = (new_histogram()?, 0u64, None);
+    let (mut latencies, mut failed, mut last_failure) = (Latencies::default(), 0u64, None);
     while let Some(ended) = tasks.join_next().await {
         let (own, own_failed, own_failure) =
             ended.map_err(|error| Failure::new(1, format!("a caller stopped: {error}")))?;
-        latencies.add(own).map_err(|error| Failure::new(1, error.to_string()))?;
+        latencies.0.add(own.0).map_err(|error| Failure::new(1, error.to_string()))?;
         failed += own_failed;
         last_failure = own_failure.or(last_failure);
     }
-    let latency = |quantile| millis(latencies.value_at_quantile(quantile));
-    Ok(Sampled {
-        per_s: (latencies.len() as f64 / duration.as_secs_f64()).round() as u64,
-        p50_ms: latency(0.5),
-        p99_ms: latency(0.99),
-        p999_ms: latency(0.999),
-        max_ms: millis(latencies.max()),
-        failed,
-        last_failure,
-    })
+    let per_s = (latencies.0.len() as f64 / duration.as_secs_f64()).round() as u64;
+    let [p50_ms, p99_ms, p999_ms, max_ms] = latencies.percentiles_ms();
+    Ok(Sampled { per_s, p50_ms, p99_ms, p999_ms, max_ms, failed, last_failure })
 }

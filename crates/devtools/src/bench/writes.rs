@@ -119,7 +119,7 @@ async fn measure(
 }
 
 fn to_json(args: &WriteArgs, measured: &Measured) -> Value {
-    let latency = |quantile| millis(measured.report.latencies.value_at_quantile(quantile));
+    let [p50, p99, p999, max] = measured.report.latencies.percentiles_ms();
     let gaps = measured.gaps.partitions_us.iter().map(|(id, us)| (id.to_string(), json!(millis(*us))));
     json!({
         "clients": args.clients,
@@ -129,10 +129,10 @@ fn to_json(args: &WriteArgs, measured: &Measured) -> Value {
         "skew": args.skew,
         "value_bytes": args.value_bytes,
         "writes_per_s": writes_per_s(measured),
-        "p50_ms": latency(0.5),
-        "p99_ms": latency(0.99),
-        "p999_ms": latency(0.999),
-        "max_ms": millis(measured.report.latencies.max()),
+        "p50_ms": p50,
+        "p99_ms": p99,
+        "p999_ms": p999,
+        "max_ms": max,
         "failed": measured.report.failed,
         "retried": measured.retried,
         "steady_gap_ms": millis(measured.gaps.overall_us),
@@ -145,7 +145,7 @@ fn writes_per_s(measured: &Measured) -> u64 {
 }
 
 fn to_text(args: &WriteArgs, measured: &Measured) -> String {
-    let latency = |quantile| millis(measured.report.latencies.value_at_quantile(quantile));
+    let [p50, p99, p999, max] = measured.report.latencies.percentiles_ms();
     [
         format!(
             "{} writes/s  ({} clients{}, {} bytes, {} keys{}, {} s)",
@@ -161,18 +161,12 @@ fn to_text(args: &WriteArgs, measured: &Measured) -> String {
             args.skew.map_or_else(String::new, |exponent| format!(", skew {exponent}")),
             args.seconds
         ),
-        format!(
-            "latency      p50 {:.2} ms   p99 {:.2} ms   p99.9 {:.2} ms   max {:.2} ms",
-            latency(0.5),
-            latency(0.99),
-            latency(0.999),
-            millis(measured.report.latencies.max())
-        ),
+        format!("latency      p50 {p50:.2} ms   p99 {p99:.2} ms   p99.9 {p999:.2} ms   max {max:.2} ms"),
         format!("failed       {}   (retries: {})", measured.report.failed, measured.retried),
         format!(
             "longest gap  {:.1} ms without any acknowledgement; worst partition {:.1} ms",
             millis(measured.gaps.overall_us),
-            millis(measured.gaps.worst_us())
+            measured.gaps.worst_ms()
         ),
     ]
     .join("\n")

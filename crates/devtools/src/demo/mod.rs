@@ -36,7 +36,7 @@ use indicatif::ProgressBar;
 
 use crate::bench::own_cluster::{balance_leaders, change_cluster, until_replaced};
 use crate::demo::records::{all_records, version_fits};
-use crate::load::{KeyLedger, Load, LoadPlan, millis};
+use crate::load::{KeyLedger, Load, LoadPlan};
 use crate::local_cluster::follower_lags::{LAG_ENTRIES, follower_lags};
 use crate::local_cluster::{LocalCluster, Plan, automatic_ports};
 
@@ -175,13 +175,13 @@ impl Demo {
 
         let imported = self.import(&client).await?;
 
-        let (load, steady_us) = self.start_load(&client).await?;
+        let (load, steady_ms) = self.start_load(&client).await?;
 
-        let failover_us = self.fail_over(cluster, &client, &load).await?;
+        let failover_ms = self.fail_over(cluster, &client, &load).await?;
         self.catch_up(cluster, &load).await?;
         load.take_gaps();
-        let rebalance_us = self.rebalance(cluster, &client, &load).await?;
-        let growth_us = self.grow(cluster, &load).await?;
+        let rebalance_ms = self.rebalance(cluster, &client, &load).await?;
+        let growth_ms = self.grow(cluster, &load).await?;
 
         let report = load.stop().await?;
         let (writes, failed, retries) = (report.acknowledged, report.failed, client.retries());
@@ -191,17 +191,15 @@ impl Demo {
         }
         self.check(failed == 0, format!("{failed} client requests failed"));
         self.step("summary")?;
-        let [steady, failover, rebalance, growth] =
-            [steady_us, failover_us, rebalance_us, growth_us].map(millis);
         print(format_args!(
-            "longest write gap of any partition:  steady {steady:.1} ms   failover {failover:.0} ms   \
-             rebalance {rebalance:.1} ms   growth {growth:.1} ms\n{writes} writes acknowledged, {failed} failed; \
+            "longest write gap of any partition:  steady {steady_ms:.1} ms   failover {failover_ms:.0} ms   \
+             rebalance {rebalance_ms:.1} ms   growth {growth_ms:.1} ms\n{writes} writes acknowledged, {failed} failed; \
              retries: {retries}"
         ))
     }
 
     /// Starts the writers. Returns them, and the longest write gap in the steady state.
-    async fn start_load(&mut self, client: &Client) -> Result<(Load, u64), Failure> {
+    async fn start_load(&mut self, client: &Client) -> Result<(Load, f64), Failure> {
         let clients = self.args.clients;
         self.step(format_args!("write with {clients} clients, each with one write in flight"))?;
         let plan = LoadPlan {
@@ -217,12 +215,11 @@ impl Demo {
         let (began, acknowledged) = (Instant::now(), load.acknowledged());
         tokio::time::sleep(QUIET).await;
         let per_second = (load.acknowledged() - acknowledged) as f64 / began.elapsed().as_secs_f64();
-        let gap_us = load.take_gaps().worst_us();
+        let gap_ms = load.take_gaps().worst_ms();
         print(format_args!(
-            "{per_second:.0} writes/s; longest gap of any partition {:.1} ms",
-            millis(gap_us)
+            "{per_second:.0} writes/s; longest gap of any partition {gap_ms:.1} ms"
         ))?;
-        Ok((load, gap_us))
+        Ok((load, gap_ms))
     }
 
     async fn import(&mut self, client: &Client) -> Result<BTreeMap<Bytes, Bytes>, Failure> {
@@ -254,13 +251,13 @@ impl Demo {
         Ok(expected)
     }
 
-    /// Kills the broker and waits for new leaders. Returns the longest write gap of any partition.
+    /// Kills the broker and waits for new leaders. Returns the longest write gap of any partition, in milliseconds.
     async fn fail_over(
         &mut self,
         cluster: &LocalCluster,
         client: &Client,
         load: &Load,
-    ) -> Result<u64, Failure> {
+    ) -> Result<f64, Failure> {
         let victim = self.args.kill_broker;
         let name = format!("broker {victim}");
         self.step(format_args!("kill -9 {name} (pid {})", cluster.brokers[victim].process.pid()))?;
@@ -275,17 +272,16 @@ impl Demo {
             }
             tokio::time::sleep(LAG_POLL_INTERVAL).await;
         }
-        let gap_us = load.take_gaps().worst_us();
+        let gap_ms = load.take_gaps().worst_ms();
         print(format_args!(
-            "its partitions have new leaders after {:.2} s; longest write gap of any partition {:.0} ms",
-            took.as_secs_f64(),
-            millis(gap_us)
+            "its partitions have new leaders after {:.2} s; longest write gap of any partition {gap_ms:.0} ms",
+            took.as_secs_f64()
         ))?;
         let topology = client.topology().await?;
         self.step("leaders are now unbalanced")?;
         print(format_args!("{}\n{}", status_table(&topology), summarize(&topology, &Intent::default())))?;
         self.check(!all_preferred_lead(&topology), "leaders were still balanced after the failover");
-        Ok(gap_us)
+        Ok(gap_ms)
     }
 
     async fn catch_up(&mut self, cluster: &mut LocalCluster, load: &Load) -> Result<(), Failure> {
@@ -328,13 +324,13 @@ impl Demo {
         ))
     }
 
-    /// Returns the longest write gap of any partition.
+    /// Returns the longest write gap of any partition, in milliseconds.
     async fn rebalance(
         &mut self,
         cluster: &LocalCluster,
         client: &Client,
         load: &Load,
-    ) -> Result<u64, Failure> {
+    ) -> Result<f64, Failure> {
         self.step(format_args!("POST {ACTUATOR_PATH}"))?;
         // The gateway may reconnect to a broker a moment later than the broker's peers do.
         let reachable = |topology: &TopologyResponse| topology.brokers.iter().all(|broker| broker.reachable);
@@ -358,19 +354,18 @@ impl Demo {
         // The lag of a new leader's followers is known once each has responded to it.
         let settled = |topology: &_| all_preferred_lead(topology) && lags_are_known(topology);
         let (topology, _) = cluster.wait_for(client, "the lag of every follower", |_| true, settled).await?;
-        let gap_us = load.take_gaps().worst_us();
+        let gap_ms = load.take_gaps().worst_ms();
         print(format_args!(
-            "done after {:.2} s; longest write gap of any partition {:.1} ms",
-            took.as_secs_f64(),
-            millis(gap_us)
+            "done after {:.2} s; longest write gap of any partition {gap_ms:.1} ms",
+            took.as_secs_f64()
         ))?;
         self.step("leaders are balanced again")?;
         print(format_args!("{}\n{}", status_table(&topology), summarize(&topology, &Intent::default())))?;
-        Ok(gap_us)
+        Ok(gap_ms)
     }
 
-    /// Adds a broker. Returns the longest write gap of any partition.
-    async fn grow(&mut self, cluster: &mut LocalCluster, load: &Load) -> Result<u64, Failure> {
+    /// Adds a broker. Returns the longest write gap of any partition, in milliseconds.
+    async fn grow(&mut self, cluster: &mut LocalCluster, load: &Load) -> Result<f64, Failure> {
         let node = cluster.brokers.len();
         self.step(format_args!(
             "grow to {} brokers: start broker {node}, and evenkeel cluster add {node}",
@@ -380,19 +375,18 @@ impl Demo {
         load.take_gaps();
         let began = Instant::now();
         let change = change_cluster(cluster, &request, &mut ()).await?;
-        let (took, gap_us) = (began.elapsed(), load.take_gaps().worst_us());
+        let (took, gap_ms) = (began.elapsed(), load.take_gaps().worst_ms());
         let map = cluster.api().map().await?;
         print(format_args!(
-            "{}\n{}\ndone after {:.2} s; longest write gap of any partition {:.1} ms",
+            "{}\n{}\ndone after {:.2} s; longest write gap of any partition {gap_ms:.1} ms",
             brokers_table(&map),
             progress_sentence(&change),
-            took.as_secs_f64(),
-            millis(gap_us)
+            took.as_secs_f64()
         ))?;
         let held = map.brokers.iter().map(|broker| broker.replicas);
         let spread = held.clone().max().unwrap_or(0) - held.min().unwrap_or(0);
         self.check(spread <= 1, format!("the brokers' numbers of replicas differ by {spread}"));
-        Ok(gap_us)
+        Ok(gap_ms)
     }
 
     async fn verify(

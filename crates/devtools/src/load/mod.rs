@@ -7,6 +7,7 @@
 
 mod ack_gap;
 mod keys;
+mod latencies;
 mod open_loop;
 pub mod pacing;
 pub mod skew;
@@ -22,7 +23,6 @@ use std::time::{Duration, Instant};
 use anyhow::anyhow;
 use bytes::Bytes;
 use evenkeel_client::{Client, ClientError};
-use hdrhistogram::Histogram;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -30,12 +30,11 @@ use tokio::task::JoinHandle;
 use crate::load::ack_gap::AckGap;
 use crate::load::keys::KeySource;
 pub use crate::load::keys::{Keys, keys_by_partition};
+pub use crate::load::latencies::{Latencies, millis};
 use crate::load::pacing::Pace;
 use crate::load::skew::Skew;
 pub use crate::load::values::random_value;
 
-/// Longest latency that the histogram distinguishes, in microseconds.
-const LATENCY_US_MAX: u64 = 120_000_000;
 /// Pause after a failure, so that a cluster that refuses is not asked again at once.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(10);
 
@@ -96,19 +95,19 @@ pub struct Gaps {
 }
 
 impl Gaps {
-    /// The worst partition's gap.
-    pub fn worst_us(&self) -> u64 {
-        self.partitions_us.values().copied().max().unwrap_or(0)
+    /// The worst partition's gap, in milliseconds.
+    pub fn worst_ms(&self) -> f64 {
+        millis(self.partitions_us.values().copied().max().unwrap_or(0))
     }
 }
 
 /// What all clients did together.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct LoadReport {
-    /// Microseconds, of the writes that were measured while nothing was done to the cluster.
-    pub latencies: Histogram<u64>,
+    /// Of the writes that were measured while nothing was done to the cluster.
+    pub latencies: Latencies,
     /// The same, while something was done to it.
-    pub latencies_in_change: Histogram<u64>,
+    pub latencies_in_change: Latencies,
     pub acknowledged: u64,
     pub failed: u64,
     /// The message of the last failure.
@@ -173,9 +172,9 @@ impl Shared {
         self.acknowledged.fetch_add(1, Relaxed);
         let latency_us = now_us.saturating_sub(sent.at_us);
         match sent.phase.max(self.phase()) {
-            Phase::Steady => report.latencies.saturating_record(latency_us),
+            Phase::Steady => report.latencies.0.saturating_record(latency_us),
             Phase::Unmeasured => {}
-            Phase::Change => report.latencies_in_change.saturating_record(latency_us),
+            Phase::Change => report.latencies_in_change.0.saturating_record(latency_us),
         }
         true
     }
@@ -189,10 +188,10 @@ struct Sent {
     phase: Phase,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct ClientReport {
-    latencies: Histogram<u64>,
-    latencies_in_change: Histogram<u64>,
+    latencies: Latencies,
+    latencies_in_change: Latencies,
     ledger: BTreeMap<Bytes, KeyLedger>,
 }
 
@@ -205,21 +204,13 @@ impl ClientReport {
             entry.unknown += u64::from(!is_acknowledged);
         }
     }
-
-    fn new() -> anyhow::Result<Self> {
-        Ok(Self {
-            latencies: new_histogram()?,
-            latencies_in_change: new_histogram()?,
-            ledger: BTreeMap::new(),
-        })
-    }
 }
 
 /// A running load; dropping it stops it.
 #[derive(Debug)]
 pub struct Load {
     shared: Arc<Shared>,
-    tasks: Vec<JoinHandle<anyhow::Result<ClientReport>>>,
+    tasks: Vec<JoinHandle<ClientReport>>,
 }
 
 impl Load {
@@ -303,23 +294,17 @@ impl Load {
     /// Lets every client finish its write, and gathers what they did.
     pub async fn stop(mut self) -> anyhow::Result<LoadReport> {
         self.shared.is_stopped.send_replace(true);
-        let (mut latencies, mut latencies_in_change) = (new_histogram()?, new_histogram()?);
-        let mut ledger = BTreeMap::new();
+        let mut all = LoadReport::default();
         for task in std::mem::take(&mut self.tasks) {
-            let report = task.await??;
-            latencies.add(report.latencies)?;
-            latencies_in_change.add(report.latencies_in_change)?;
-            ledger.extend(report.ledger);
+            let report = task.await?;
+            all.latencies.0.add(report.latencies.0)?;
+            all.latencies_in_change.0.add(report.latencies_in_change.0)?;
+            all.ledger.extend(report.ledger);
         }
-        let last_failure = self.shared.last_failure.lock().take();
-        Ok(LoadReport {
-            latencies,
-            latencies_in_change,
-            acknowledged: self.acknowledged(),
-            failed: self.shared.failed.load(Relaxed),
-            last_failure,
-            ledger,
-        })
+        all.acknowledged = self.acknowledged();
+        all.failed = self.shared.failed.load(Relaxed);
+        all.last_failure = self.shared.last_failure.lock().take();
+        Ok(all)
     }
 }
 
@@ -327,16 +312,6 @@ impl Drop for Load {
     fn drop(&mut self) {
         self.shared.is_stopped.send_replace(true);
     }
-}
-
-/// Converts microseconds to milliseconds.
-pub fn millis(us: u64) -> f64 {
-    us as f64 / 1e3
-}
-
-/// A histogram of latencies in microseconds.
-pub fn new_histogram() -> anyhow::Result<Histogram<u64>> {
-    Ok(Histogram::new_with_bounds(1, LATENCY_US_MAX, 3)?)
 }
 
 /// One client's writes in a schedule.
@@ -365,15 +340,15 @@ async fn write_in_a_loop(
     keys: KeySource,
     value_bytes: usize,
     mut schedule: Option<Schedule>,
-) -> anyhow::Result<ClientReport> {
-    let mut report = ClientReport::new()?;
+) -> ClientReport {
+    let mut report = ClientReport::default();
     loop {
         let due_us = match &mut schedule {
             Some(schedule) => Some(schedule.wait(&shared).await),
             None => None,
         };
         if shared.is_stopped() {
-            return Ok(report);
+            return report;
         }
         let (key, partition) = keys.choose(shared.skew.as_ref());
         let mut sent = shared.sent(partition);
@@ -427,8 +402,8 @@ mod tests {
         let report = load.stop().await.unwrap();
         let due = began.elapsed().as_secs_f64() * per_second;
         assert!(report.acknowledged as f64 <= due + 4.0, "{} where {due} were due", report.acknowledged);
-        assert!(!report.latencies.is_empty() && !report.latencies_in_change.is_empty());
-        let measured = report.latencies.len() + report.latencies_in_change.len();
+        assert!(!report.latencies.0.is_empty() && !report.latencies_in_change.0.is_empty());
+        let measured = report.latencies.0.len() + report.latencies_in_change.0.len();
         assert!(measured <= report.acknowledged - 16, "{measured} of {}", report.acknowledged);
         assert!(Load::start(&gateway.client().await, &plan(Some(0.0))).is_err());
     }
@@ -454,7 +429,7 @@ mod tests {
         assert_eq!((report.failed, report.last_failure), (0, None));
         assert_eq!(gateway.puts.load(Relaxed), report.acknowledged);
         assert_eq!(gateway.records.lock().values().map(|r| r.version).sum::<u64>(), report.acknowledged);
-        assert!(report.latencies.len() <= report.acknowledged);
+        assert!(report.latencies.0.len() <= report.acknowledged);
     }
 
     #[tokio::test]
@@ -479,7 +454,7 @@ mod tests {
         assert_eq!(load.take_gaps().partitions_us.len(), 3);
         let report = load.stop().await.unwrap();
         assert_eq!((report.failed, report.last_failure), (0, None));
-        assert!(!report.latencies.is_empty());
+        assert!(!report.latencies.0.is_empty());
         let records = gateway.records.lock();
         assert_eq!(records.len(), report.ledger.len());
         for (key, known) in &report.ledger {

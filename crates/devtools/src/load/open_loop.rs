@@ -20,7 +20,7 @@ pub(super) async fn write_on_schedule(
     value_bytes: usize,
     schedule: Schedule,
     in_flight_max: usize,
-) -> anyhow::Result<ClientReport> {
+) -> ClientReport {
     let (client, shared, keys) = (&client, &*shared, &keys);
     let due = stream::unfold(schedule, |mut schedule| async move {
         let due_us = schedule.wait(shared).await;
@@ -34,10 +34,10 @@ pub(super) async fn write_on_schedule(
         (key, sent, result)
     };
     let (mut ended, mut report) =
-        (due.map(write).buffer_unordered(in_flight_max).boxed(), ClientReport::new()?);
+        (due.map(write).buffer_unordered(in_flight_max).boxed(), ClientReport::default());
     while let Some((key, sent, result)) = ended.next().await {
         let is_acknowledged = shared.completed(&sent, result, shared.now_us(), &mut report);
         report.note(keys, key, is_acknowledged);
     }
-    Ok(report)
+    report
 }

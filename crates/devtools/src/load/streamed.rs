@@ -16,8 +16,8 @@ pub(super) async fn write_streamed(
     keys: KeySource,
     value_bytes: usize,
     in_flight: usize,
-) -> anyhow::Result<ClientReport> {
-    let mut report = ClientReport::new()?;
+) -> ClientReport {
+    let mut report = ClientReport::default();
     let mut pending = FuturesUnordered::new();
     loop {
         while pending.len() < in_flight && !shared.is_stopped() {
@@ -39,5 +39,5 @@ pub(super) async fn write_streamed(
             tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
         }
     }
-    Ok(report)
+    report
 }

@@ -37,7 +37,7 @@ use crate::bench::scale::deliveries::{Acknowledged, exporter_settings, missed_by
 use crate::bench::scale::footprint::{settled_footprint, with_peak_memory};
 use crate::bench::scale::planning::{copies_min, time_plans};
 use crate::bench::scale::report::{Doubling, MoveRate, Report, Resize, UnderLoad};
-use crate::load::{Load, LoadPlan, LoadReport, Phase, millis};
+use crate::load::{Load, LoadPlan, LoadReport, Phase};
 use crate::local_cluster::{LocalCluster, Plan};
 
 const WARM_UP: Duration = Duration::from_secs(1);
@@ -211,8 +211,8 @@ impl Loads {
             copies: copies.count(),
             copies_min,
             writes_per_s,
-            p99_before_ms: millis(report.latencies.value_at_quantile(0.99)),
-            p99_ms: millis(report.latencies_in_change.value_at_quantile(0.99)),
+            p99_before_ms: report.latencies.ms_at(0.99),
+            p99_ms: report.latencies_in_change.ms_at(0.99),
         })
     }
 
@@ -244,8 +244,8 @@ impl Loads {
             bytes: change.bytes,
             writes_per_s,
             failed: report.failed,
-            p99_before_ms: millis(report.latencies.value_at_quantile(0.99)),
-            p99_ms: millis(report.latencies_in_change.value_at_quantile(0.99)),
+            p99_before_ms: report.latencies.ms_at(0.99),
+            p99_ms: report.latencies_in_change.ms_at(0.99),
             pause_p50_ms,
             pause_max_ms,
             transfer_pause_p50_ms,
