@@ -31,8 +31,10 @@ use crate::load::ack_gap::AckGap;
 use crate::load::keys::KeySource;
 pub use crate::load::keys::{Keys, keys_by_partition};
 pub use crate::load::latencies::{Latencies, millis};
+use crate::load::open_loop::write_on_schedule;
 use crate::load::pacing::Pace;
 use crate::load::skew::Skew;
+use crate::load::streamed::write_streamed;
 pub use crate::load::values::random_value;
 
 /// Pause after a failure, so that a cluster that refuses is not asked again at once.
@@ -57,7 +59,7 @@ pub struct LoadPlan {
 }
 
 /// Which histogram a latency goes to. A write that spans several phases counts for the last in this order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::FromRepr)]
 #[repr(u8)]
 pub enum Phase {
     Steady,
@@ -65,16 +67,6 @@ pub enum Phase {
     Unmeasured,
     /// A rebalance or failover is in progress.
     Change,
-}
-
-impl Phase {
-    fn from_number(number: u8) -> Self {
-        match number {
-            0 => Self::Steady,
-            2 => Self::Change,
-            _ => Self::Unmeasured,
-        }
-    }
 }
 
 /// What is known of a key that only one client writes.
@@ -137,7 +129,7 @@ impl Shared {
     }
 
     fn phase(&self) -> Phase {
-        Phase::from_number(self.phase.load(Relaxed))
+        Phase::from_repr(self.phase.load(Relaxed)).unwrap_or(Phase::Unmeasured)
     }
 
     fn is_stopped(&self) -> bool {
@@ -195,14 +187,37 @@ struct ClientReport {
     ledger: BTreeMap<Bytes, KeyLedger>,
 }
 
-impl ClientReport {
-    fn note(&mut self, keys: &KeySource, key: Bytes, is_acknowledged: bool) {
+/// One client of a load.
+struct Writer {
+    client: Client,
+    shared: Arc<Shared>,
+    keys: KeySource,
+    value_bytes: usize,
+}
+
+/// A write that has ended, with its key.
+type Written = (Bytes, Sent, Result<(), ClientError>);
+
+impl Writer {
+    /// Writes the next key with a call. Its latency counts from `due_us`, if there is a schedule.
+    async fn put(&self, due_us: Option<u64>) -> Written {
+        let (key, partition) = self.keys.choose(self.shared.skew.as_ref());
+        let mut sent = self.shared.sent(partition);
+        sent.at_us = due_us.unwrap_or(sent.at_us);
+        let result = self.client.put(key.clone(), random_value(self.value_bytes), None).await;
+        (key, sent, result.map(drop))
+    }
+
+    /// Records the end of a write, in the ledger too. Returns whether it was acknowledged.
+    fn record(&self, (key, sent, result): Written, report: &mut ClientReport) -> bool {
+        let is_acknowledged = self.shared.completed(&sent, result, self.shared.now_us(), report);
         // A ledger of new keys would grow without bound.
-        if matches!(keys, KeySource::Hot(_)) {
-            let entry = self.ledger.entry(key).or_default();
+        if matches!(self.keys, KeySource::Hot(_)) {
+            let entry = report.ledger.entry(key).or_default();
             entry.acknowledged += u64::from(is_acknowledged);
             entry.unknown += u64::from(!is_acknowledged);
         }
+        is_acknowledged
     }
 }
 
@@ -240,20 +255,12 @@ impl Load {
         for number in 0..plan.clients {
             let keys = KeySource::new(plan.keys, &plan.key_prefix, number, plan.partitions);
             let (client, shared) = (client.clone(), Arc::clone(&shared));
+            let writer = Writer { client, shared, keys, value_bytes: plan.value_bytes };
             let schedule = pace.map(|pace| Schedule { pace, client: number, next: 0 });
-            let bytes = plan.value_bytes;
             tasks.push(match (plan.in_flight, schedule) {
-                (Some(in_flight), None) => tokio::spawn(streamed::write_streamed(
-                    client.pipeline(in_flight),
-                    shared,
-                    keys,
-                    bytes,
-                    in_flight,
-                )),
-                (Some(in_flight), Some(schedule)) => tokio::spawn(open_loop::write_on_schedule(
-                    client, shared, keys, bytes, schedule, in_flight,
-                )),
-                (None, schedule) => tokio::spawn(write_in_a_loop(client, shared, keys, bytes, schedule)),
+                (Some(in_flight), None) => tokio::spawn(write_streamed(writer, in_flight)),
+                (Some(in_flight), Some(due)) => tokio::spawn(write_on_schedule(writer, due, in_flight)),
+                (None, schedule) => tokio::spawn(write_in_a_loop(writer, schedule)),
             });
         }
         Ok(Self { shared, tasks })
@@ -334,29 +341,17 @@ impl Schedule {
     }
 }
 
-async fn write_in_a_loop(
-    client: Client,
-    shared: Arc<Shared>,
-    keys: KeySource,
-    value_bytes: usize,
-    mut schedule: Option<Schedule>,
-) -> ClientReport {
+async fn write_in_a_loop(writer: Writer, mut schedule: Option<Schedule>) -> ClientReport {
     let mut report = ClientReport::default();
     loop {
         let due_us = match &mut schedule {
-            Some(schedule) => Some(schedule.wait(&shared).await),
+            Some(schedule) => Some(schedule.wait(&writer.shared).await),
             None => None,
         };
-        if shared.is_stopped() {
+        if writer.shared.is_stopped() {
             return report;
         }
-        let (key, partition) = keys.choose(shared.skew.as_ref());
-        let mut sent = shared.sent(partition);
-        sent.at_us = due_us.unwrap_or(sent.at_us);
-        let result = client.put(key.clone(), random_value(value_bytes), None).await;
-        let is_acknowledged = shared.completed(&sent, result, shared.now_us(), &mut report);
-        report.note(&keys, key, is_acknowledged);
-        if !is_acknowledged {
+        if !writer.record(writer.put(due_us).await, &mut report) {
             tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
         }
     }

@@ -1,22 +1,15 @@
 //! A client that has many writes in flight on one stream.
 
-use std::sync::Arc;
-
-use evenkeel_client::Pipeline;
 use evenkeel_protocol::v1::{BatchOperation, BatchPut, batch_operation};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 
-use super::{ClientReport, KeySource, PAUSE_AFTER_FAILURE, Shared, random_value};
+use super::{ClientReport, PAUSE_AFTER_FAILURE, Writer, random_value};
 
 /// Keeps `in_flight` writes in flight. Keeps no ledger, since writes of one key may overtake each other.
-pub(super) async fn write_streamed(
-    pipeline: Pipeline,
-    shared: Arc<Shared>,
-    keys: KeySource,
-    value_bytes: usize,
-    in_flight: usize,
-) -> ClientReport {
+pub(super) async fn write_streamed(writer: Writer, in_flight: usize) -> ClientReport {
+    let Writer { client, shared, keys, value_bytes } = writer;
+    let pipeline = client.pipeline(in_flight);
     let mut report = ClientReport::default();
     let mut pending = FuturesUnordered::new();
     loop {
