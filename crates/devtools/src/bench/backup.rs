@@ -108,9 +108,9 @@ async fn measure_backups(
     note("writes without and with a follower");
     let (time, rounds) = (Duration::from_secs(args.seconds), f64::from(args.rounds));
     for round in 0..args.rounds {
-        measured.writes_per_s += rate(&load, time).await / rounds;
+        measured.writes_per_s += load.rate_over(time).await / rounds;
         let follower = Subcommand::follow(cluster, &folder.join(format!("round-{round}"))).await?;
-        measured.followed_writes_per_s += rate(&load, time).await / rounds;
+        measured.followed_writes_per_s += load.rate_over(time).await / rounds;
         follower.stop().await?;
     }
     let report = load.stop().await?;
@@ -160,12 +160,6 @@ async fn measure_gaps(
     balance_leaders(cluster, client).await?;
     into.transfer_gaps_ms.push(gap_ms());
     Ok(())
-}
-
-async fn rate(load: &Load, time: Duration) -> f64 {
-    let (began, before) = (Instant::now(), load.acknowledged());
-    sleep(time).await;
-    (load.acknowledged() - before) as f64 / began.elapsed().as_secs_f64()
 }
 
 async fn measure_restore(cluster: &LocalCluster, folder: &Path, size: &mut Size) -> Result<(), Failure> {

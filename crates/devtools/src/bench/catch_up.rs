@@ -21,7 +21,6 @@ use crate::load::Load;
 use crate::local_cluster::follower_lags::follower_lags;
 use crate::local_cluster::{LocalCluster, log_tail};
 
-const WARM_UP: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Under load something is always being replicated, so a broker has caught up once it lags by no more than is
 /// written in this time.
@@ -71,33 +70,18 @@ struct Phase {
     failed: u64,
 }
 
-/// A running phase, with its own load and latencies.
-struct RunningPhase {
-    load: Load,
-    began: Instant,
-    acknowledged: u64,
-}
-
-impl RunningPhase {
-    fn begin(load: Load) -> Self {
-        load.begin_measuring();
-        Self { began: Instant::now(), acknowledged: load.acknowledged(), load }
+/// Measures a load during `work`, and then stops it: each phase has its own load and latencies.
+async fn phase(load: Load, work: impl Future<Output = Result<(), Failure>>) -> Result<Phase, Failure> {
+    load.begin_measuring();
+    let meter = load.meter();
+    work.await?;
+    let (elapsed, writes_per_s) = meter();
+    let report = load.stop().await?;
+    if let Some(failure) = &report.last_failure {
+        note(format_args!("the last failed request: {failure}"));
     }
-
-    async fn end(self) -> Result<Phase, Failure> {
-        let seconds = self.began.elapsed().as_secs_f64();
-        let acknowledged = self.load.acknowledged() - self.acknowledged;
-        let report = self.load.stop().await?;
-        if let Some(failure) = &report.last_failure {
-            note(format_args!("the last failed request: {failure}"));
-        }
-        Ok(Phase {
-            seconds,
-            writes_per_s: acknowledged as f64 / seconds,
-            p99_ms: report.latencies.ms_at(0.99),
-            failed: report.failed,
-        })
-    }
+    let p99_ms = report.latencies.ms_at(0.99);
+    Ok(Phase { seconds: elapsed.as_secs_f64(), writes_per_s, p99_ms, failed: report.failed })
 }
 
 struct Measured {
@@ -171,36 +155,38 @@ async fn measure(args: &CatchUpBenchArgs, cluster: &mut LocalCluster) -> Result<
     fill(&client, 0..args.records, args.on.value_bytes).await?;
     balance_leaders(cluster, &client).await?;
     let plan = args.on.load_plan("bench-catch-up-");
-    let quiet = Duration::from_secs(args.seconds);
+    let quiet = async || {
+        tokio::time::sleep(Duration::from_secs(args.seconds)).await;
+        Ok(())
+    };
 
-    let load = Load::start(&client, &plan)?;
-    tokio::time::sleep(WARM_UP).await;
-    let before = RunningPhase::begin(load);
-    tokio::time::sleep(quiet).await;
-    let before = before.end().await?;
+    let before = phase(Load::warmed_up(&client, &plan).await?, quiet()).await?;
     note(format_args!(
         "{:.0} writes/s; now broker {VICTIM} is killed, and down for {} s",
         before.writes_per_s, args.away
     ));
 
-    let away = RunningPhase::begin(Load::start(&client, &plan)?);
-    let back_at = away.began + Duration::from_secs(args.away);
-    kill_broker(cluster, &client, VICTIM).await?;
-    until_replaced(cluster, &client, VICTIM).await?;
-    tokio::time::sleep_until(back_at).await;
-    let away = away.end().await?;
+    let outage = async {
+        let back_at = Instant::now() + Duration::from_secs(args.away);
+        kill_broker(cluster, &client, VICTIM).await?;
+        until_replaced(cluster, &client, VICTIM).await?;
+        tokio::time::sleep_until(back_at).await;
+        Ok(())
+    };
+    let away = phase(Load::start(&client, &plan)?, outage).await?;
     let missed_entries = follower_lags(&http, cluster, VICTIM).await?.values().flatten().sum();
     note(format_args!("broker {VICTIM} is restarted and lags by {missed_entries} entries"));
 
-    let catching_up = RunningPhase::begin(Load::start(&client, &plan)?);
-    cluster.restart_broker(VICTIM)?;
     let tolerance = (before.writes_per_s * CAUGHT_UP_SECONDS).max(f64::from(args.on.clients)) as u64;
-    let final_lag = await_catch_up(cluster, &http, missed_entries, tolerance).await?;
-    let catching_up = catching_up.end().await?;
+    let mut final_lag = None;
+    let recovery = async {
+        cluster.restart_broker(VICTIM)?;
+        final_lag = await_catch_up(cluster, &http, missed_entries, tolerance).await?;
+        Ok(())
+    };
+    let catching_up = phase(Load::start(&client, &plan)?, recovery).await?;
 
-    let afterwards = RunningPhase::begin(Load::start(&client, &plan)?);
-    tokio::time::sleep(quiet).await;
-    let afterwards = afterwards.end().await?;
+    let afterwards = phase(Load::start(&client, &plan)?, quiet()).await?;
     Ok(Measured { before, away, catching_up, afterwards, missed_entries, final_lag })
 }
 

@@ -28,7 +28,6 @@ use crate::bench::spread::Spread;
 use crate::load::{Load, LoadPlan, keys_by_partition};
 use crate::local_cluster::{LocalCluster, Plan};
 
-const WARM_UP: Duration = Duration::from_secs(1);
 /// A replica that lags by up to this many entries counts as caught up: under load something is always being
 /// replicated.
 const CAUGHT_UP_ENTRIES_MAX: u64 = 200;
@@ -115,9 +114,9 @@ async fn measure(args: &FailoverBenchArgs, cluster: &mut LocalCluster) -> Result
     let client = cluster.client(1)?;
     balance_leaders(cluster, &client).await?;
     let per_second = args.per_second.map(f64::from);
-    let load = Load::start(&client, &LoadPlan { per_second, ..args.on.load_plan("bench-failover-") })?;
+    let plan = LoadPlan { per_second, ..args.on.load_plan("bench-failover-") };
     let keys = keys_by_partition("bench-failover-each-", args.on.partitions);
-    tokio::time::sleep(WARM_UP).await;
+    let load = Load::warmed_up(&client, &plan).await?;
     let (mut gaps_ms, mut worst_ms, mut failures) = (Vec::new(), Vec::new(), Vec::new());
     let mut pauses_ms = Vec::new();
     // With fewer partitions than brokers, the last brokers lead nothing.

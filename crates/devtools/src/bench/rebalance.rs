@@ -32,7 +32,6 @@ use crate::bench::own_records::{delete_own, new_prefix};
 use crate::bench::rebalance_report::{Report, Round, to_json, to_text};
 use crate::load::{Load, LoadPlan, LoadReport, Phase};
 
-const WARM_UP: Duration = Duration::from_secs(1);
 /// Shortest time for which each round watches the load before its rebalance, to measure "before". If the last
 /// rebalance took longer, the round watches for as long as that: disks and processors stall now and then, and
 /// longer times see more of that.
@@ -150,9 +149,8 @@ impl Bench {
         let (capacity, at_capacity) = self.capacity(partitions).await?;
         let per_second = capacity * f64::from(self.args.load_percent) / 100.0;
         note(format_args!("capacity is {capacity:.0} writes/s; the rounds run at {per_second:.0} writes/s"));
-        let load = Load::start(&self.client, &self.load_plan(partitions, Some(per_second)))?;
-        tokio::time::sleep(WARM_UP).await;
-        let (began, before) = (Instant::now(), load.acknowledged());
+        let load = Load::warmed_up(&self.client, &self.load_plan(partitions, Some(per_second))).await?;
+        let meter = load.meter();
         let mut rounds = Vec::new();
         for number in 0..self.args.rounds {
             let at = |i: u32| nodes[(number as usize + i as usize) % nodes.len()];
@@ -174,7 +172,7 @@ impl Bench {
             ));
             rounds.push(round);
         }
-        let per_second = (load.acknowledged() - before) as f64 / began.elapsed().as_secs_f64();
+        let (_, per_second) = meter();
         let load = load.stop().await?;
         for failure in [&at_capacity.last_failure, &load.last_failure].into_iter().flatten() {
             note(format_args!("a failed request: {failure}"));
@@ -233,21 +231,20 @@ impl Bench {
     /// Closed-loop writes per second.
     async fn capacity(&self, partitions: u32) -> Result<(f64, LoadReport), Failure> {
         note(format_args!("measuring capacity for {} s", self.args.capacity_seconds));
-        let load = Load::start(&self.client, &self.load_plan(partitions, None))?;
-        tokio::time::sleep(WARM_UP).await;
-        let (began, before, responded) = (Instant::now(), load.acknowledged(), load.responded());
+        let load = Load::warmed_up(&self.client, &self.load_plan(partitions, None)).await?;
+        let (meter, responded) = (load.meter(), load.responded());
         tokio::time::sleep(Duration::from_secs(self.args.capacity_seconds)).await;
         // Disks may stall for as long as that.
         while load.responded() == responded {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        let (acknowledged, elapsed) = (load.acknowledged() - before, began.elapsed());
+        let (_, per_second) = meter();
         let report = load.stop().await?;
-        if acknowledged == 0 {
+        if per_second == 0.0 {
             let why = report.last_failure.as_deref().unwrap_or("none completed in time");
             return Err(Failure::new(1, format!("no write was acknowledged ({why})")));
         }
-        Ok((acknowledged as f64 / elapsed.as_secs_f64(), report))
+        Ok((per_second, report))
     }
 
     async fn round(&self, load: &Load, victims: &[u64], quiet: Duration) -> Result<Round, Failure> {

@@ -16,8 +16,6 @@ use crate::bench::reads::{self, ReadPlan, Reads};
 use crate::load::skew::parse_exponent;
 use crate::load::{Gaps, Keys, Load, LoadPlan, LoadReport, millis};
 
-const WARM_UP: Duration = Duration::from_secs(1);
-
 #[derive(Args, Debug)]
 pub struct WriteArgs {
     /// Concurrent writers, each with one write in flight; or readers
@@ -107,8 +105,7 @@ async fn measure(
         per_second: args.rate.map(f64::from),
         in_flight: args.streamed.then_some(args.in_flight.into()),
     };
-    let load = Load::start(client, &plan)?;
-    tokio::time::sleep(WARM_UP).await;
+    let load = Load::warmed_up(client, &plan).await?;
     load.begin_measuring();
     let (began, acknowledged) = (Instant::now(), load.acknowledged());
     tokio::time::sleep(Duration::from_secs(args.seconds)).await;

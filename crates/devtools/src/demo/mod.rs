@@ -49,7 +49,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(120);
 /// Writes that the killed broker misses before it is started again, so that there is something to catch up.
 const MISSED_WRITES_MIN: u64 = 500;
 const MISSED_WRITES_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long the load runs before anything happens, and after.
+/// How long the load is measured before anything happens, and after.
 const QUIET: Duration = Duration::from_secs(1);
 /// Every key of the load begins with this.
 const LOAD_PREFIX: &str = "demo-load-";
@@ -209,16 +209,11 @@ impl Demo {
             key_prefix: LOAD_PREFIX.into(),
             ..LoadPlan::default()
         };
-        let load = Load::start(client, &plan)?;
-        tokio::time::sleep(QUIET).await;
+        let load = Load::warmed_up(client, &plan).await?;
         load.begin_measuring();
-        let (began, acknowledged) = (Instant::now(), load.acknowledged());
-        tokio::time::sleep(QUIET).await;
-        let per_second = (load.acknowledged() - acknowledged) as f64 / began.elapsed().as_secs_f64();
+        let per_second = load.rate_over(QUIET).await;
         let gap_ms = load.take_gaps().worst_ms();
-        print(format_args!(
-            "{per_second:.0} writes/s; longest gap of any partition {gap_ms:.1} ms"
-        ))?;
+        print(format_args!("{per_second:.0} writes/s; longest gap of any partition {gap_ms:.1} ms"))?;
         Ok((load, gap_ms))
     }
 

@@ -37,6 +37,7 @@ use crate::load::skew::Skew;
 use crate::load::streamed::write_streamed;
 pub use crate::load::values::random_value;
 
+const WARM_UP: Duration = Duration::from_secs(1);
 /// Pause after a failure, so that a cluster that refuses is not asked again at once.
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(10);
 
@@ -264,6 +265,29 @@ impl Load {
             });
         }
         Ok(Self { shared, tasks })
+    }
+
+    /// Starts every client, and returns after the warm-up.
+    pub async fn warmed_up(client: &Client, plan: &LoadPlan) -> anyhow::Result<Self> {
+        let load = Self::start(client, plan)?;
+        tokio::time::sleep(WARM_UP).await;
+        Ok(load)
+    }
+
+    /// Returns a function that gives the time since this call, and the writes acknowledged per second of it.
+    pub fn meter(&self) -> impl Fn() -> (Duration, f64) + use<> {
+        let (shared, began, before) = (Arc::clone(&self.shared), Instant::now(), self.acknowledged());
+        move || {
+            let elapsed = began.elapsed();
+            (elapsed, (shared.acknowledged.load(Relaxed) - before) as f64 / elapsed.as_secs_f64())
+        }
+    }
+
+    /// Waits for this long, and returns the writes acknowledged per second meanwhile.
+    pub async fn rate_over(&self, time: Duration) -> f64 {
+        let meter = self.meter();
+        tokio::time::sleep(time).await;
+        meter().1
     }
 
     /// From now on latencies count, and gaps are measured from scratch.

@@ -40,7 +40,6 @@ use crate::bench::scale::report::{Doubling, MoveRate, Report, Resize, UnderLoad}
 use crate::load::{Load, LoadPlan, LoadReport, Phase};
 use crate::local_cluster::{LocalCluster, Plan};
 
-const WARM_UP: Duration = Duration::from_secs(1);
 const REBUILD_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// Bounds the open load, at the client's own limit.
 const IN_FLIGHT_MAX: usize = 4_096;
@@ -165,12 +164,9 @@ impl Loads {
 
     /// Starts a load, and measures it undisturbed. Returns it with its writes per second.
     async fn start(&self) -> Result<(Load, f64), Failure> {
-        let load = Load::start(&self.client, &self.plan)?;
-        tokio::time::sleep(WARM_UP).await;
+        let load = Load::warmed_up(&self.client, &self.plan).await?;
         load.begin_measuring();
-        let (began, before) = (Instant::now(), load.acknowledged());
-        tokio::time::sleep(self.quiet).await;
-        let per_second = (load.acknowledged() - before) as f64 / began.elapsed().as_secs_f64();
+        let per_second = load.rate_over(self.quiet).await;
         Ok((load, per_second))
     }
 
@@ -197,16 +193,15 @@ impl Loads {
         let copies_min = copies_min(&cluster.api().map().await?, to);
         let (load, _) = self.start().await?;
         load.begin(Phase::Change);
-        let (began, before) = (Instant::now(), load.acknowledged());
+        let meter = load.meter();
         let change = change_cluster(cluster, &request, &mut Progress::default()).await?;
-        let seconds = began.elapsed().as_secs_f64();
-        let writes_per_s = (load.acknowledged() - before) as f64 / seconds;
+        let (elapsed, writes_per_s) = meter();
         let report = self.stop(load).await?;
         let copies = change.moves.iter().filter(|moved| moved.partition_id != 0 && moved.to.is_some());
         Ok(Resize {
             from_brokers: from.len(),
             to_brokers: to.len(),
-            seconds,
+            seconds: elapsed.as_secs_f64(),
             bytes: change.bytes,
             copies: copies.count(),
             copies_min,
@@ -228,19 +223,18 @@ impl Loads {
             median_and_max(transfer_pauses_ms(cluster, &self.client).await?);
 
         load.begin(Phase::Change);
-        let (began, acknowledged, mut progress) = (Instant::now(), load.acknowledged(), Progress::default());
+        let (meter, mut progress) = (load.meter(), Progress::default());
         let doubling = Box::pin(change_cluster(cluster, &request, &mut progress));
         let (change, peak_resident_bytes) = with_peak_memory(cluster, doubling).await?;
         drop(progress);
-        let seconds = began.elapsed().as_secs_f64();
-        let writes_per_s = (load.acknowledged() - acknowledged) as f64 / seconds;
+        let (elapsed, writes_per_s) = meter();
         let report = self.stop(load).await?;
         let (pause_p50_ms, pause_max_ms) =
             median_and_max(change.splits.iter().filter_map(|split| split.pause_ms).collect());
         Ok(Doubling {
             from_partitions,
             to_partitions,
-            seconds,
+            seconds: elapsed.as_secs_f64(),
             bytes: change.bytes,
             writes_per_s,
             failed: report.failed,
