@@ -18,6 +18,7 @@ use evenkeel_admin::output::note;
 use evenkeel_client::{Client, ClientError};
 use evenkeel_cluster::health::queries::lags_are_known;
 use evenkeel_protocol::v1::TopologyResponse;
+use serde::Serialize;
 use serde_json::json;
 use tokio::time::Instant;
 
@@ -60,21 +61,23 @@ pub async fn run(args: FailoverBenchArgs) -> Result<(), Failure> {
         LocalCluster::start(plan)
     };
     let measured = on_own_cluster(args.on.brokers, args.on.partitions, start, measure).await?;
-    args.output.show(|| measured.to_text(), || measured.to_json())?;
+    args.output.show(|| measured.to_text(), || json!(measured))?;
     match measured.failed {
         0 => Ok(()),
         failed => Err(Failure::new(1, format!("{failed} client requests failed"))),
     }
 }
 
+/// The field names are published.
+#[derive(Serialize)]
 struct Measured {
     kills: u32,
     /// The gaps of all partitions that a killed broker led, in milliseconds.
-    gaps_ms: Spread,
+    gap_ms: Spread,
     /// The gap of the worst partition of each kill.
-    worst_ms: Spread,
+    worst_gap_ms: Spread,
     /// How long each transfer back to a restarted broker paused writes.
-    pauses_ms: Option<Spread>,
+    transfer_pause_ms: Option<Spread>,
     acknowledged: u64,
     failed: u64,
     retried: u64,
@@ -92,21 +95,13 @@ impl Measured {
             "{} kills; gap: from a write being sent to a partition until one is acknowledged\n{}\n{}\n{}\
              {} writes acknowledged, {} failed; retries: {}",
             self.kills,
-            line("each partition", &self.gaps_ms),
-            line("worst of a kill", &self.worst_ms),
-            self.pauses_ms.map_or_else(String::new, |pauses| line("transfer back", &pauses) + "\n"),
+            line("each partition", &self.gap_ms),
+            line("worst of a kill", &self.worst_gap_ms),
+            self.transfer_pause_ms.map_or_else(String::new, |pauses| line("transfer back", &pauses) + "\n"),
             self.acknowledged,
             self.failed,
             self.retried
         )
-    }
-
-    fn to_json(&self) -> serde_json::Value {
-        json!({
-            "kills": self.kills, "gap_ms": self.gaps_ms.json(), "worst_gap_ms": self.worst_ms.json(),
-            "transfer_pause_ms": self.pauses_ms.map(|pauses| pauses.json()),
-            "acknowledged": self.acknowledged, "failed": self.failed, "retried": self.retried,
-        })
     }
 }
 
@@ -143,9 +138,9 @@ async fn measure(args: &FailoverBenchArgs, cluster: &mut LocalCluster) -> Result
     let spread = |values: &[f64]| Spread::of(values).ok_or_else(|| anyhow!("no broker led anything"));
     Ok(Measured {
         kills: args.kills,
-        gaps_ms: spread(&gaps_ms)?,
-        worst_ms: spread(&worst_ms)?,
-        pauses_ms: Spread::of(&pauses_ms),
+        gap_ms: spread(&gaps_ms)?,
+        worst_gap_ms: spread(&worst_ms)?,
+        transfer_pause_ms: Spread::of(&pauses_ms),
         acknowledged: report.acknowledged,
         failed: report.failed + failures.len() as u64,
         retried: client.retries(),

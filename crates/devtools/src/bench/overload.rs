@@ -25,6 +25,7 @@ use evenkeel_admin::process::file_limit;
 use evenkeel_client::{Client, ClientError, Options};
 use evenkeel_cluster::health::queries::all_led;
 use parking_lot::Mutex;
+use serde::Serialize;
 use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -97,8 +98,8 @@ pub async fn run(args: OverloadBenchArgs) -> Result<(), Failure> {
     measured.verdict().map_err(|problem| Failure::new(1, problem))
 }
 
-/// The outcome of the writes of one phase.
-#[derive(Clone, Debug, Default)]
+/// The outcome of the writes of one phase. The field names are published.
+#[derive(Clone, Debug, Default, Serialize)]
 struct Phase {
     acknowledged_per_s: f64,
     refused_per_s: f64,
@@ -106,15 +107,16 @@ struct Phase {
     late_per_s: f64,
     offered_per_s: f64,
     failed: u64,
+    #[serde(skip)]
     last_failure: Option<String>,
     p50_ms: f64,
     p99_ms: f64,
     /// Largest memory use of the gateway, and of any broker.
-    gateway_bytes: f64,
-    broker_bytes: f64,
+    gateway_memory_bytes: f64,
+    broker_memory_bytes: f64,
     /// Processors that the gateway and the brokers used together, and those that this process used.
     cluster_cores: f64,
-    own_cores: f64,
+    loader_cores: f64,
 }
 
 impl Phase {
@@ -181,10 +183,10 @@ impl Measured {
                 phase.late_per_s,
                 phase.p50_ms,
                 phase.p99_ms,
-                phase.gateway_bytes / 1048576.0,
-                phase.broker_bytes / 1048576.0,
+                phase.gateway_memory_bytes / 1048576.0,
+                phase.broker_memory_bytes / 1048576.0,
                 phase.cluster_cores,
-                phase.own_cores,
+                phase.loader_cores,
             )
         };
         let last_failure = self.phases().into_iter().rev().find_map(|(_, phase)| phase.last_failure.as_ref());
@@ -208,18 +210,9 @@ impl Measured {
     }
 
     fn to_json(&self) -> serde_json::Value {
-        let phase = |phase: &Phase| {
-            json!({
-                "offered_per_s": phase.offered_per_s, "acknowledged_per_s": phase.acknowledged_per_s,
-                "refused_per_s": phase.refused_per_s, "failed": phase.failed, "p50_ms": phase.p50_ms,
-                "p99_ms": phase.p99_ms, "gateway_memory_bytes": phase.gateway_bytes,
-                "broker_memory_bytes": phase.broker_bytes, "cluster_cores": phase.cluster_cores,
-                "loader_cores": phase.own_cores, "late_per_s": phase.late_per_s,
-            })
-        };
         json!({
-            "peak_before": phase(&self.peak_before), "overload": phase(&self.overload),
-            "peak_after": phase(&self.peak_after), "share_of_peak": self.share_of_peak(),
+            "peak_before": self.peak_before, "overload": self.overload,
+            "peak_after": self.peak_after, "share_of_peak": self.share_of_peak(),
             "share_of_peak_per_core": self.share_of_peak_per_core(), "processors": self.processors,
             "leases_lost": self.leases_lost,
         })
@@ -311,9 +304,9 @@ async fn phase(
         if let Ok(usages) = usages(&http, &monitored).await {
             (after, watched) = (usages, began.elapsed());
         }
-        phase.gateway_bytes = phase.gateway_bytes.max(after[0].bytes);
-        phase.broker_bytes =
-            after[1..].iter().fold(phase.broker_bytes, |most, broker| most.max(broker.bytes));
+        phase.gateway_memory_bytes = phase.gateway_memory_bytes.max(after[0].bytes);
+        phase.broker_memory_bytes =
+            after[1..].iter().fold(phase.broker_memory_bytes, |most, broker| most.max(broker.bytes));
     }
     let seconds = began.elapsed().as_secs_f64();
     if watched.is_zero() {
@@ -321,7 +314,7 @@ async fn phase(
     }
     let cpu_seconds = |usages: &[Usage]| usages.iter().map(|usage| usage.cpu_seconds).sum::<f64>();
     phase.cluster_cores = (cpu_seconds(&after) - cpu_seconds(&before)) / watched.as_secs_f64();
-    phase.own_cores = (own_cpu_seconds()? - own) / seconds;
+    phase.loader_cores = (own_cpu_seconds()? - own) / seconds;
     phase.offered_per_s = (shared.sent.load(Relaxed) - sent) as f64 / seconds;
     let (acknowledged, refused, late) = {
         let counts = shared.counts.lock();

@@ -97,8 +97,8 @@ impl Report {
         broken
     }
 
-    fn spread(&self, of_round: impl Fn(&Round) -> Vec<f64>) -> Option<Spread> {
-        let values: Vec<f64> = self.rounds.iter().flat_map(of_round).collect();
+    fn spread(&self, of_round: impl Fn(&Round) -> &[f64]) -> Option<Spread> {
+        let values: Vec<f64> = self.rounds.iter().flat_map(of_round).copied().collect();
         Spread::of(&values)
     }
 
@@ -106,29 +106,13 @@ impl Report {
         self.rounds.iter().map(of_round).sum()
     }
 
-    fn gaps(&self) -> Option<Spread> {
-        self.spread(|round| round.gaps_ms.clone())
-    }
-
-    fn gaps_before(&self) -> Option<Spread> {
-        self.spread(|round| round.gaps_before_ms.clone())
-    }
-
-    fn gaps_of_others(&self) -> Option<Spread> {
-        self.spread(|round| round.gaps_of_others_ms.clone())
-    }
-
-    fn frozen(&self) -> Option<Spread> {
-        self.spread(|round| round.frozen_ms.clone())
-    }
-
     fn runs_s(&self) -> Option<Spread> {
-        self.spread(|round| round.took.iter().map(Duration::as_secs_f64).collect())
+        let took = self.rounds.iter().filter_map(|round| round.took);
+        Spread::of(&took.map(|took| took.as_secs_f64()).collect::<Vec<_>>())
     }
 }
 
 pub fn to_json(report: &Report) -> Value {
-    let spread = |spread: Option<Spread>| spread.map(|spread| spread.json());
     json!({
         "rounds": report.rounds.len(),
         "partitions": report.partitions,
@@ -142,11 +126,11 @@ pub fn to_json(report: &Report) -> Value {
         "misplaced": report.total(|round| round.misplaced.len()),
         "moved": report.total(|round| round.moved.len()),
         "moved_and_written_to": report.total(|round| round.gaps_ms.len()),
-        "write_gap_ms": spread(report.gaps()),
-        "write_gap_before_ms": spread(report.gaps_before()),
-        "write_gap_of_others_ms": spread(report.gaps_of_others()),
-        "frozen_ms": spread(report.frozen()),
-        "run_s": spread(report.runs_s()),
+        "write_gap_ms": report.spread(|round| &round.gaps_ms),
+        "write_gap_before_ms": report.spread(|round| &round.gaps_before_ms),
+        "write_gap_of_others_ms": report.spread(|round| &round.gaps_of_others_ms),
+        "frozen_ms": report.spread(|round| &round.frozen_ms),
+        "run_s": report.runs_s(),
         "client_p99_before_ms": report.p99_before_ms,
         "client_p99_during_ms": report.p99_during_ms,
         "broken": report.broken(),
@@ -154,7 +138,7 @@ pub fn to_json(report: &Report) -> Value {
 }
 
 pub fn to_text(report: &Report) -> String {
-    let millis = |spread: Option<Spread>| match spread {
+    let millis = |of_round: fn(&Round) -> &[f64]| match report.spread(of_round) {
         Some(Spread { p50, p99, max }) => format!("p50 {p50:.1} ms   p99 {p99:.1} ms   max {max:.1} ms"),
         None => "nothing measured".to_owned(),
     };
@@ -184,12 +168,15 @@ pub fn to_text(report: &Report) -> String {
         format!("failed       {}   (retries: {})", report.failed, report.retried),
         format!(
             "write gap    {}   per moved partition, of which {} were written to meanwhile",
-            millis(report.gaps()),
+            millis(|round| &round.gaps_ms),
             report.total(|round| round.gaps_ms.len())
         ),
-        format!("  before     {}", millis(report.gaps_before())),
-        format!("  others     {}   meanwhile, per partition that stayed", millis(report.gaps_of_others())),
-        format!("frozen       {}   as reported by the old leaders", millis(report.frozen())),
+        format!("  before     {}", millis(|round| &round.gaps_before_ms)),
+        format!(
+            "  others     {}   meanwhile, per partition that stayed",
+            millis(|round| &round.gaps_of_others_ms)
+        ),
+        format!("frozen       {}   as reported by the old leaders", millis(|round| &round.frozen_ms)),
         format!("run          {runs}"),
         format!(
             "client p99   {:.1} ms before, {:.1} ms during{ratio}",

@@ -1,9 +1,9 @@
 //! How values spread: median, 99th percentile, and the largest. Pure.
 
-use serde_json::{Value, json};
+use serde::Serialize;
 
-/// Of at least one value.
-#[derive(Clone, Copy, Debug, PartialEq)]
+/// Of at least one value. The field names are published.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Spread {
     pub p50: f64,
     pub p99: f64,
@@ -20,10 +20,6 @@ impl Spread {
             sorted.get(rank.saturating_sub(1)).copied()
         };
         Some(Self { p50: at(0.5)?, p99: at(0.99)?, max: *sorted.last()? })
-    }
-
-    pub fn json(&self) -> Value {
-        json!({"p50": self.p50, "p99": self.p99, "max": self.max})
     }
 }
 

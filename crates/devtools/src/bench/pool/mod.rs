@@ -113,8 +113,8 @@ impl Measured {
 
     fn to_json(&self, args: &PoolBenchArgs) -> Value {
         json!({
-            "handovers": self.handovers, "handover_ms": self.handover_ms.json(),
-            "kills": args.kills, "takeover_ms": self.takeover_ms.json(), "timeout_ms": args.timeout * 1_000,
+            "handovers": self.handovers, "handover_ms": self.handover_ms,
+            "kills": args.kills, "takeover_ms": self.takeover_ms, "timeout_ms": args.timeout * 1_000,
             "members": args.members, "shards": args.shards, "restart_seconds": self.restart_seconds,
             "false_expiries": self.false_expiries, "overlaps": self.overlaps,
         })
