@@ -23,26 +23,36 @@ pub fn new_prefix() -> String {
     format!("bench-{:08x}-", rand::random::<u32>())
 }
 
+/// Calls `measure` with a new prefix, and deletes its records however that ended.
+pub async fn with_own_records<T>(
+    client: &Client,
+    partitions: u32,
+    measure: impl AsyncFnOnce(&str) -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    let (prefix, stopped_early) = (new_prefix(), stopped_early()?);
+    let measured = tokio::select! {
+        measured = Box::pin(measure(&prefix)) => measured,
+        failure = stopped_early => Err(failure),
+    };
+    delete_own(client, &prefix, partitions).await?;
+    measured
+}
+
 /// Deletes every record whose key begins with `prefix`, and says so if some may remain. This can be
 /// interrupted, too. `partitions` is how many were known when writing began, 0 if it never did: a gateway
 /// that is asked now may have just started, and know of none.
 pub async fn delete_own(client: &Client, prefix: &str, partitions: u32) -> Result<(), Failure> {
     let stopped_early = stopped_early()?;
-    let deleting = Box::pin(delete_all(client, prefix, partitions));
+    let deleting = stream::iter((1..=partitions).map(Ok))
+        .try_for_each_concurrent(PARTITIONS_AT_ONCE, |partition_id| delete_in(client, prefix, partition_id));
     let problem = tokio::select! {
-        deleted = deleting => deleted.err(),
+        deleted = Box::pin(deleting) => deleted.err(),
         failure = stopped_early => Some(failure.message),
     };
     if let Some(problem) = problem {
         note(format_args!("records whose keys begin with {prefix} may remain: {problem}"));
     }
     Ok(())
-}
-
-async fn delete_all(client: &Client, prefix: &str, partitions: u32) -> Result<(), String> {
-    stream::iter((1..=partitions).map(Ok))
-        .try_for_each_concurrent(PARTITIONS_AT_ONCE, |partition_id| delete_in(client, prefix, partition_id))
-        .await
 }
 
 /// Ends with an empty first page: writes that were in flight when the benchmark stopped may be applied late.

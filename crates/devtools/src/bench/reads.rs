@@ -8,13 +8,12 @@ use clap::ValueEnum;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::note;
-use evenkeel_admin::process::signals::stopped_early;
 use evenkeel_client::Client;
 use evenkeel_protocol::v1::Consistency;
 use futures::future::try_join_all;
 use serde_json::json;
 
-use crate::bench::own_records::{delete_own, new_prefix};
+use crate::bench::own_records::with_own_records;
 use crate::bench::sampler::{Sampled, sample};
 use crate::load::skew::Skew;
 use crate::load::{keys_by_partition, random_value};
@@ -53,14 +52,10 @@ pub struct ReadPlan {
 pub async fn run(plan: ReadPlan, skew: Option<f64>, client: &Client, output: Output) -> Result<(), Failure> {
     // A gateway that has just started knows of no partitions, but keeps writes until it does.
     let partitions = client.found_topology().await?.partitions_count;
-    let (prefix, stopped_early) = (new_prefix(), stopped_early()?);
     let skew_over = skew.map(|exponent| (exponent, partitions.max(1)));
-    let measured = tokio::select! {
-        measured = Box::pin(measure(plan, client, &prefix, skew_over)) => measured,
-        failure = stopped_early => Err(failure),
-    };
-    delete_own(client, &prefix, partitions).await?;
-    let Sampled { per_s, p50_ms, p99_ms, p999_ms, max_ms, failed, last_failure } = measured?;
+    let measure = async |prefix: &str| measure(plan, client, prefix, skew_over).await;
+    let measured = with_own_records(client, partitions, measure).await?;
+    let Sampled { per_s, p50_ms, p99_ms, p999_ms, max_ms, failed, last_failure } = measured;
     let name = <&str>::from(plan.reads);
     let to_text = || {
         format!(

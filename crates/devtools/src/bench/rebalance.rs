@@ -6,8 +6,6 @@
 //! partitions were moved. Times are printed, but not checked.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -25,7 +23,6 @@ use evenkeel_cluster::health::queries::{
     Lead, all_led, all_preferred_lead, lags_are_known, lead, leaders_per_broker, misplaced,
 };
 use evenkeel_protocol::v1::{Broker, Partition, TopologyResponse};
-use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use crate::bench::own_records::{delete_own, new_prefix};
@@ -83,23 +80,21 @@ pub struct RebalanceBenchArgs {
 pub async fn run(args: RebalanceBenchArgs, connection: &Connection) -> Result<(), Failure> {
     let client = connection.client_for(args.clients as usize).await?;
     let api = connection.cluster_api()?;
-    let output = args.output;
-    let bench = Bench::new(args, client, api);
+    let mut bench = Bench::new(args, client, api);
     let stopped_early = stopped_early()?;
     let measured = tokio::select! {
         measured = Box::pin(bench.measure()) => measured,
         failure = stopped_early => Err(failure),
     };
     // However it ended, no broker stays drained, and no record is left.
-    let left: Vec<u64> = bench.drained.lock().iter().copied().collect();
-    for node in left {
+    for &node in &bench.drained {
         if let Err(failure) = bench.api.undrain(node).await {
             note(format_args!("broker {node} is still drained: {failure}; run `evenkeel undrain {node}`"));
         }
     }
-    delete_own(&bench.client, &bench.prefix, bench.partitions.load(Relaxed)).await?;
+    delete_own(&bench.client, &bench.prefix, bench.partitions).await?;
     let report = measured.map_err(|failure| bench.with_remedy(failure))?;
-    output.show(|| to_text(&report), || to_json(&report))?;
+    bench.args.output.show(|| to_text(&report), || to_json(&report))?;
     match report.broken() {
         broken if broken.is_empty() => Ok(()),
         broken => Err(Failure::new(1, format!("checks failed: {}", broken.join("; ")))),
@@ -113,39 +108,32 @@ struct Bench {
     /// Prefix of the keys that it writes.
     prefix: String,
     /// How many partitions it writes to; 0 before it writes.
-    partitions: AtomicU32,
+    partitions: u32,
     /// Brokers that this bench has drained and not yet undrained.
-    drained: Mutex<BTreeSet<u64>>,
+    drained: BTreeSet<u64>,
     /// Whether a round has begun, which gives partitions other leaders.
-    has_moved_leaders: AtomicBool,
+    has_moved_leaders: bool,
 }
 
 impl Bench {
     fn new(args: RebalanceBenchArgs, client: Client, api: ClusterApi) -> Self {
-        Self {
-            args,
-            client,
-            api,
-            prefix: new_prefix(),
-            partitions: AtomicU32::new(0),
-            drained: Mutex::default(),
-            has_moved_leaders: AtomicBool::new(false),
-        }
+        let (prefix, drained) = (new_prefix(), BTreeSet::new());
+        Self { args, client, api, prefix, partitions: 0, drained, has_moved_leaders: false }
     }
 
     /// Adds the remedy for an unfinished round, which leaves leaders misplaced.
     fn with_remedy(&self, mut failure: Failure) -> Failure {
-        if self.has_moved_leaders.load(Relaxed) {
+        if self.has_moved_leaders {
             let remedy = "; leaders may still be misplaced: run `evenkeel rebalance`";
             failure.message.push_str(remedy);
         }
         failure
     }
 
-    async fn measure(&self) -> Result<Report, Failure> {
+    async fn measure(&mut self) -> Result<Report, Failure> {
         let nodes = self.ready().await?;
         let partitions = self.client.topology().await?.partitions_count;
-        self.partitions.store(partitions, Relaxed);
+        self.partitions = partitions;
         let (capacity, at_capacity) = self.capacity(partitions).await?;
         let per_second = capacity * f64::from(self.args.load_percent) / 100.0;
         note(format_args!("capacity is {capacity:.0} writes/s; the rounds run at {per_second:.0} writes/s"));
@@ -247,9 +235,9 @@ impl Bench {
         Ok((per_second, report))
     }
 
-    async fn round(&self, load: &Load, victims: &[u64], quiet: Duration) -> Result<Round, Failure> {
+    async fn round(&mut self, load: &Load, victims: &[u64], quiet: Duration) -> Result<Round, Failure> {
         load.begin(Phase::Unmeasured);
-        self.has_moved_leaders.store(true, Relaxed);
+        self.has_moved_leaders = true;
         match victims {
             [] => self.misplace_all().await?,
             victims => self.misplace_those_of(victims).await?,
@@ -270,7 +258,7 @@ impl Bench {
     }
 
     /// Moves the brokers' leaderships to others, where they stay.
-    async fn misplace_those_of(&self, victims: &[u64]) -> Result<(), Failure> {
+    async fn misplace_those_of(&mut self, victims: &[u64]) -> Result<(), Failure> {
         for node in victims {
             self.drain(*node).await?;
         }
@@ -281,7 +269,7 @@ impl Bench {
         self.wait_for("the drained broker to lead nothing", abandoned).await?;
         for node in victims {
             self.api.undrain(*node).await?;
-            self.drained.lock().remove(node);
+            self.drained.remove(node);
         }
         Ok(())
     }
@@ -336,8 +324,8 @@ impl Bench {
     }
 
     /// Drains the broker, and waits for the run that moves its leaderships.
-    async fn drain(&self, node: u64) -> Result<(), Failure> {
-        self.drained.lock().insert(node);
+    async fn drain(&mut self, node: u64) -> Result<(), Failure> {
+        self.drained.insert(node);
         let mut attempt = 1;
         let drained = loop {
             match self.api.drain(node).await {
@@ -414,6 +402,8 @@ fn next_replicas(topology: &TopologyResponse) -> BTreeMap<u32, u64> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::Ordering::Relaxed;
+
     use clap::FromArgMatches;
     use evenkeel_admin::testing::FakeGateway;
 

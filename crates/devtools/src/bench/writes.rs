@@ -7,11 +7,10 @@ use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::note;
-use evenkeel_admin::process::signals::stopped_early;
 use evenkeel_client::Client;
 use serde_json::{Value, json};
 
-use crate::bench::own_records::{delete_own, new_prefix};
+use crate::bench::own_records::with_own_records;
 use crate::bench::reads::{self, ReadPlan, Reads};
 use crate::load::skew::parse_exponent;
 use crate::load::{Gaps, Keys, Load, LoadPlan, LoadReport, millis};
@@ -75,13 +74,8 @@ pub async fn bench_writes(args: WriteArgs, connection: &Connection) -> Result<()
     options.share_streams = !args.calls;
     let client = Client::connect_with(options).await?;
     let partitions = client.topology().await?.partitions_count;
-    let (prefix, stopped_early) = (new_prefix(), stopped_early()?);
-    let measured = tokio::select! {
-        measured = Box::pin(measure(&args, &client, &prefix, partitions)) => measured,
-        failure = stopped_early => Err(failure),
-    };
-    delete_own(&client, &prefix, partitions).await?;
-    let measured = measured?;
+    let measure = async |prefix: &str| measure(&args, &client, prefix, partitions).await;
+    let measured = with_own_records(&client, partitions, measure).await?;
     args.output.show(|| to_text(&args, &measured), || to_json(&args, &measured))?;
     if let Some(failure) = &measured.report.last_failure {
         note(format_args!("the last failure: {failure}"));
