@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 use tokio::time::sleep;
 
-use super::own_cluster::{LoadedCluster, balance_leaders, fill, on_own_cluster};
+use super::own_cluster::{LoadedCluster, balance_leaders, fill, on_own_cluster, ready_client};
 use super::spread::Spread;
 use crate::load::Load;
 use crate::local_cluster::{LocalCluster, log_tail};
@@ -63,7 +63,7 @@ struct Measured {
     sizes: Vec<Size>,
 }
 
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 struct Size {
     records: u64,
     /// In the follower's segments.
@@ -96,9 +96,7 @@ async fn measure_backups(
     cluster: &LocalCluster,
     folder: &Path,
 ) -> Result<Measured, Failure> {
-    let client = cluster.client(1)?;
-    balance_leaders(cluster, &client).await?;
-    cluster.until_mapped().await?;
+    let client = ready_client(cluster, 1).await?;
     let (load, mut measured) = (Load::start(&client, &args.on.load_plan("bench-"))?, Measured::default());
     note(format_args!("{} cuts and rebalances under load", args.cuts));
     for _ in 0..args.cuts {
@@ -126,13 +124,7 @@ async fn measure_backups(
         let (lines, follower_peak_bytes) = follower.stop().await?;
         let segments = lines.iter().filter(|line| line["kind"] == "segment");
         let changes = segments.filter_map(|line| line["changes"].as_u64()).sum();
-        measured.sizes.push(Size {
-            records,
-            changes,
-            follower_peak_bytes,
-            restore_peak_bytes: 0,
-            restore_seconds: 0.0,
-        });
+        measured.sizes.push(Size { records, changes, follower_peak_bytes, ..Size::default() });
     }
     Ok(measured)
 }
@@ -164,8 +156,7 @@ async fn measure_gaps(
 
 async fn measure_restore(cluster: &LocalCluster, folder: &Path, size: &mut Size) -> Result<(), Failure> {
     note(format_args!("restoring {} records", size.records));
-    balance_leaders(cluster, &cluster.client(1)?).await?;
-    cluster.until_mapped().await?;
+    ready_client(cluster, 1).await?;
     let (began, directory) = (Instant::now(), folder.join(size.records.to_string()));
     size.restore_peak_bytes = Subcommand::start(cluster, &["restore"], &directory)?.ended().await?.1;
     size.restore_seconds = began.elapsed().as_secs_f64();

@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::own_cluster::{LoadedCluster, balance_leaders, on_own_cluster, resident_bytes, restart_in_turn};
+use super::own_cluster::{LoadedCluster, on_own_cluster, ready_client, resident_bytes, restart_in_turn};
 use super::sampler::{Sampled, sample};
 use crate::load::random_value;
 use crate::local_cluster::LocalCluster;
@@ -91,9 +91,7 @@ pub async fn run(args: ExpiryBenchArgs) -> Result<(), Failure> {
 }
 
 async fn measure(args: &ExpiryBenchArgs, cluster: &mut LocalCluster) -> Result<Measured, Failure> {
-    let client = &cluster.client(1)?;
-    balance_leaders(cluster, client).await?;
-    cluster.until_mapped().await?;
+    let client = &ready_client(cluster, 1).await?;
     let value_bytes = args.on.value_bytes;
     let writes = |ttl| {
         sample(client, args.on.clients as usize, Duration::from_secs(args.seconds), move |client| {

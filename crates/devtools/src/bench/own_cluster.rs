@@ -115,6 +115,14 @@ pub async fn balance_leaders(cluster: &LocalCluster, client: &Client) -> Result<
     }
 }
 
+/// Returns a client once the leaders are balanced and the cluster has stored its map.
+pub async fn ready_client(cluster: &LocalCluster, connections: usize) -> Result<Client, Failure> {
+    let client = cluster.client(connections)?;
+    balance_leaders(cluster, &client).await?;
+    cluster.until_mapped().await?;
+    Ok(client)
+}
+
 /// Changes the cluster, and waits until that is complete. Fails if a process ends meanwhile.
 pub async fn change_cluster(
     cluster: &LocalCluster,

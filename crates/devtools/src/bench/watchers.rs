@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use super::own_cluster::{balance_leaders, on_own_cluster, resident_bytes_at};
+use super::own_cluster::{on_own_cluster, ready_client, resident_bytes_at};
 use crate::local_cluster::LocalCluster;
 
 const WATCHERS_PER_CONNECTION: usize = 100;
@@ -84,9 +84,7 @@ pub async fn run(args: WatchersBenchArgs) -> Result<(), Failure> {
 }
 
 async fn measure(args: &WatchersBenchArgs, cluster: &LocalCluster) -> Result<(Resident, Resident), Failure> {
-    let client = &cluster.client((args.watchers as usize).div_ceil(WATCHERS_PER_CONNECTION))?;
-    balance_leaders(cluster, client).await?;
-    cluster.until_mapped().await?;
+    let client = &ready_client(cluster, (args.watchers as usize).div_ceil(WATCHERS_PER_CONNECTION)).await?;
     let idle = Duration::from_secs(args.seconds);
     sleep(idle).await;
     let before = Resident::of(cluster).await?;

@@ -25,7 +25,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::bench::own_cluster::{balance_leaders, on_own_cluster, restart_in_turn};
+use crate::bench::own_cluster::{on_own_cluster, ready_client, restart_in_turn};
 use crate::bench::pool::ledger::Ledger;
 use crate::bench::spread::Spread;
 use crate::local_cluster::LocalCluster;
@@ -204,9 +204,7 @@ impl Fleet {
 }
 
 async fn measure(args: &PoolBenchArgs, cluster: &mut LocalCluster) -> Result<Measured, Failure> {
-    let client = cluster.client((args.members as usize).div_ceil(MEMBERS_PER_CONNECTION))?;
-    balance_leaders(cluster, &client).await?;
-    cluster.until_mapped().await?;
+    let client = ready_client(cluster, (args.members as usize).div_ceil(MEMBERS_PER_CONNECTION)).await?;
     let spread = |values: &[f64]| Spread::of(values).ok_or_else(|| anyhow!("no shard changed its owner"));
 
     let mut few = Fleet::new(&client, "bench-handover", args.handover_shards, args);
