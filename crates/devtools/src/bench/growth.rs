@@ -139,44 +139,33 @@ async fn read_and_overwrite(
     Ok((reads, overwrites, cpu_us))
 }
 
+/// A heading, and the cell of a step.
+type Column = (&'static str, fn(&Step) -> String);
+
+const COLUMNS: [Column; 15] = [
+    ("RECORDS", |step| step.records.to_string()),
+    ("FILL/S", |step| format!("{:.0}", step.streamed_writes_per_s)),
+    ("MAX MS", |step| format!("{:.0}", step.fill_longest_wait_ms)),
+    ("WORST 5 S", |step| step.fill_worst_share.map_or("-".into(), |share| format!("{:.0} %", share * 100.0))),
+    ("READS/S", |step| step.reads.per_s.to_string()),
+    ("P99 MS", |step| format!("{:.1}", step.reads.p99_ms)),
+    ("OVERWRITES/S", |step| step.overwrites.per_s.to_string()),
+    ("P99 MS", |step| format!("{:.1}", step.overwrites.p99_ms)),
+    ("SETTLED AFTER", |step| format!("{:.0} s", step.settled_after_s)),
+    ("READS/S", |step| step.settled_reads.per_s.to_string()),
+    ("OVERWRITES/S", |step| step.settled_overwrites.per_s.to_string()),
+    ("CPU µS", |step| format!("{:.0}", step.settled_overwrite_cpu_us)),
+    ("MEMORY", |step| ByteSize(step.resident_bytes).to_string()),
+    ("WAL", |step| ByteSize(step.wal_bytes).to_string()),
+    ("STATE", |step| ByteSize(step.state_bytes).to_string()),
+];
+
 fn to_text(steps: &[Step]) -> String {
-    let mut table = table([
-        "RECORDS",
-        "FILL/S",
-        "MAX MS",
-        "WORST 5 S",
-        "READS/S",
-        "P99 MS",
-        "OVERWRITES/S",
-        "P99 MS",
-        "SETTLED AFTER",
-        "READS/S",
-        "OVERWRITES/S",
-        "CPU µS",
-        "MEMORY",
-        "WAL",
-        "STATE",
-    ]);
+    let mut table = table(COLUMNS.map(|(heading, _)| heading));
     for step in steps {
-        table.add_row([
-            step.records.to_string(),
-            format!("{:.0}", step.streamed_writes_per_s),
-            format!("{:.0}", step.fill_longest_wait_ms),
-            step.fill_worst_share.map_or_else(|| "-".to_owned(), |share| format!("{:.0} %", share * 100.0)),
-            step.reads.per_s.to_string(),
-            format!("{:.1}", step.reads.p99_ms),
-            step.overwrites.per_s.to_string(),
-            format!("{:.1}", step.overwrites.p99_ms),
-            format!("{:.0} s", step.settled_after_s),
-            step.settled_reads.per_s.to_string(),
-            step.settled_overwrites.per_s.to_string(),
-            format!("{:.0}", step.settled_overwrite_cpu_us),
-            ByteSize(step.resident_bytes).to_string(),
-            ByteSize(step.wal_bytes).to_string(),
-            ByteSize(step.state_bytes).to_string(),
-        ]);
+        table.add_row(COLUMNS.map(|(_, cell)| cell(step)));
     }
-    right_align(&mut table, &[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14]);
+    right_align(&mut table, &Vec::from_iter(0..COLUMNS.len()));
     format!(
         "{}\nThe worst 5 s are compared with the minute around them. Reads and overwrites are measured right after the fill,\nand again once compactions have settled. The CPU time is that of all brokers for one overwrite.\nMemory, WAL and state are those of one broker.",
         table.unwrapped()
