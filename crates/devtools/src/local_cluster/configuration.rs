@@ -1,11 +1,10 @@
 //! The configuration files of a local cluster.
 
-use std::fmt::Write as _;
 use std::path::Path;
 
 use anyhow::{Context, anyhow, bail};
 
-use crate::local_cluster::{HOST, Plan, address};
+use crate::local_cluster::{HOST, Plan, Ports, address};
 
 /// As broker `from` sees them, or the gateway.
 fn broker_list(plan: &Plan, from: Option<usize>) -> toml::Value {
@@ -19,45 +18,37 @@ fn broker_list(plan: &Plan, from: Option<usize>) -> toml::Value {
         .into()
 }
 
-fn quoted(text: impl Into<String>) -> toml::Value {
-    toml::Value::String(text.into())
-}
-
 pub fn broker_config(plan: &Plan, cluster_id: &str, node: usize, threads: usize) -> String {
-    let (grpc, monitoring) = plan.ports.brokers[node];
-    let mut text = format!("# Broker {node} of a cluster started by `evenkeel dev`.\n");
-    if node < plan.founders {
-        let _ = writeln!(text, "[cluster]\nid = {}\nnode_id = {node}", quoted(cluster_id));
-        let _ = writeln!(text, "brokers = {}", broker_list(plan, Some(node)));
-        // For a quick start. Data in a development cluster is expendable.
-        let _ = writeln!(text, "bootstrap_delay = \"0s\"");
-        let _ = writeln!(
-            text,
-            "partitions = {}\nreplication_factor = {}",
-            plan.partitions, plan.replication_factor
-        );
+    let Plan { partitions, replication_factor, broker_settings, .. } = plan;
+    let cluster = if node < plan.founders {
+        let (id, brokers) = (toml::Value::from(cluster_id), broker_list(plan, Some(node)));
+        // There is no bootstrap delay, for a quick start. Data in a development cluster is expendable.
+        format!(
+            "id = {id}\nnode_id = {node}\nbrokers = {brokers}\nbootstrap_delay = \"0s\"\n\
+             partitions = {partitions}\nreplication_factor = {replication_factor}"
+        )
     } else {
         // Any of them may be down, or have left.
-        let earlier: Vec<String> =
-            plan.ports.brokers[..node].iter().map(|(grpc, _)| address(*grpc)).collect();
-        let _ = writeln!(text, "[cluster]\nnode_id = {node}\njoin = {}", toml::Value::from(earlier));
-    }
-    let _ =
-        writeln!(text, "\n[network]\nhost = {}\nport = {grpc}\nmonitoring_port = {monitoring}", quoted(HOST));
-    let directory = plan.broker_directory(node);
-    let _ = writeln!(text, "\n[data]\ndirectory = {}", quoted(directory.display().to_string()));
-    let _ = writeln!(text, "\n[limits]\nthreads = {threads}");
-    text + &plan.broker_settings
+        let earlier: Vec<_> = plan.ports.brokers[..node].iter().map(|(grpc, _)| address(*grpc)).collect();
+        format!("node_id = {node}\njoin = {}", toml::Value::from(earlier))
+    };
+    let (grpc, monitoring) = plan.ports.brokers[node];
+    let directory = toml::Value::from(plan.broker_directory(node).display().to_string());
+    format!(
+        "# Broker {node} of a cluster started by `evenkeel dev`.\n[cluster]\n{cluster}\n\n\
+         [network]\nhost = \"{HOST}\"\nport = {grpc}\nmonitoring_port = {monitoring}\n\n\
+         [data]\ndirectory = {directory}\n\n\
+         [limits]\nthreads = {threads}\n{broker_settings}"
+    )
 }
 
 pub fn gateway_config(plan: &Plan, threads: usize) -> String {
-    let ports = &plan.ports;
-    let mut text = String::from("# Gateway of a cluster started by `evenkeel dev`.\n");
-    let _ = writeln!(text, "[cluster]\nbrokers = {}", broker_list(plan, None));
-    let _ = writeln!(text, "\n[network]\nhost = {}\nport = {}", quoted(HOST), ports.gateway);
-    let _ = writeln!(text, "api_port = {}\nmonitoring_port = {}", ports.api, ports.monitoring);
-    let _ = writeln!(text, "\n[limits]\nthreads = {threads}");
-    text
+    let (Ports { gateway, api, monitoring, .. }, brokers) = (&plan.ports, broker_list(plan, None));
+    format!(
+        "# Gateway of a cluster started by `evenkeel dev`.\n[cluster]\nbrokers = {brokers}\n\n\
+         [network]\nhost = \"{HOST}\"\nport = {gateway}\napi_port = {api}\nmonitoring_port = {monitoring}\n\n\
+         [limits]\nthreads = {threads}\n"
+    )
 }
 
 /// The id of the data directory's cluster, or a new one: brokers reject another cluster's directory. Fails if
@@ -106,7 +97,6 @@ pub fn joined_brokers(data_dir: &Path, founders: u32) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::local_cluster::Ports;
 
     fn plan(data_dir: &Path) -> Plan {
         let ports = Ports { gateway: 1, api: 2, monitoring: 3, brokers: vec![(10, 20), (11, 21)] };

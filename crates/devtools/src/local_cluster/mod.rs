@@ -294,11 +294,8 @@ impl LocalCluster {
     /// broker.
     pub async fn stop(&self) -> anyhow::Result<()> {
         self.gateway.process.stop().await?;
-        for result in futures::future::join_all(self.brokers.iter().map(|broker| broker.process.stop())).await
-        {
-            result?;
-        }
-        Ok(())
+        let stops = self.brokers.iter().map(|broker| broker.process.stop());
+        futures::future::join_all(stops).await.into_iter().collect()
     }
 }
 
