@@ -28,13 +28,6 @@ use evenkeel_admin::output::note;
 use evenkeel_server::process_metrics::MachineTimes;
 use futures::future::LocalBoxFuture;
 
-use crate::bench::catch_up::CatchUpBenchArgs;
-use crate::bench::failover::FailoverBenchArgs;
-use crate::bench::growth::GrowthBenchArgs;
-use crate::bench::overload::OverloadBenchArgs;
-use crate::bench::pool::PoolBenchArgs;
-use crate::bench::rebalance::RebalanceBenchArgs;
-use crate::bench::scale::ScaleBenchArgs;
 use crate::bench::writes::{WriteArgs, bench_writes};
 use crate::local_cluster::scheduling::{threads_among, use_batch_scheduling};
 
@@ -54,21 +47,21 @@ pub struct BenchArgs {
 #[derive(Debug, Subcommand)]
 enum Action {
     /// Measure what clients see during rebalances under load; exits 0 only if nothing failed
-    Rebalance(RebalanceBenchArgs),
+    Rebalance(rebalance::RebalanceBenchArgs),
     /// Measure failovers on a temporary cluster: how long writes wait when the leader's broker is killed
-    Failover(FailoverBenchArgs),
+    Failover(failover::FailoverBenchArgs),
     /// Measure catch-up on a temporary cluster: write throughput while a restarted broker recovers
-    CatchUp(CatchUpBenchArgs),
+    CatchUp(catch_up::CatchUpBenchArgs),
     /// Measure reads and writes on a temporary cluster as its data grows
-    Growth(GrowthBenchArgs),
+    Growth(growth::GrowthBenchArgs),
     /// Measure overload on a temporary cluster: the share of peak throughput left at a multiple of that load
-    Overload(OverloadBenchArgs),
+    Overload(overload::OverloadBenchArgs),
     /// Measure growing, shrinking and doubling a temporary cluster under load; exits 0 only if no request failed, and no
     /// watch or exporter missed a change
-    Scale(ScaleBenchArgs),
+    Scale(scale::ScaleBenchArgs),
     /// Measure pools on a temporary cluster: how long shards have no owner; exits 0 only if none had two, and no
     /// member expired in a rolling restart
-    Pool(PoolBenchArgs),
+    Pool(pool::PoolBenchArgs),
     /// Measure TTLs on a temporary cluster: their cost, a mass expiry, and sessions in a rolling restart; exits 0 only
     /// if no request failed and no session was lost
     Expiry(expiry::ExpiryBenchArgs),
