@@ -13,6 +13,7 @@ from typing_extensions import Self
 from evenkeel import errors
 from evenkeel._calls import Attempt, Calls, Probe, Route, Steps, T, Turn, now
 from evenkeel._connections import Connection, Connections
+from evenkeel._handle import Handle
 from evenkeel._process import Holdings, Home, close_channel, is_uwsgi_master, need_threads, spawn, this_process
 from evenkeel._settings import Settings
 from evenkeel._shared_stream import Outcome, SharedStream, opening
@@ -185,7 +186,7 @@ class Gateways:
             connection.watched.pop(attempt, None)
 
 
-class Stream(Generic[T]):
+class Stream(Handle, Generic[T]):
     """Iterates over a feed, across gateways. `close` ends it, from any thread."""
 
     def __init__(self, gateways: Gateways, feed: Feed[T]) -> None:
@@ -201,12 +202,6 @@ class Stream(Generic[T]):
             if call := self._call:
                 call.cancel()
                 this_process().settle()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     def __iter__(self) -> Self:
         return self

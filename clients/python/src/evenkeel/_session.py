@@ -5,11 +5,10 @@ import threading
 import time
 from collections.abc import Callable
 
-from typing_extensions import Self
-
 from evenkeel import _renewal, errors
 from evenkeel._calls import Steps, backoff, now
 from evenkeel._gateways import Gateways
+from evenkeel._handle import Handle
 from evenkeel._operations import Batch, Operations
 from evenkeel._process import Home, Lost, in_parallel, need_threads, spawn
 from evenkeel._renewal import Action, Held
@@ -22,12 +21,14 @@ _RECORDS_MAX = 10_000
 _UPGRADE_SECONDS = 30
 
 
-class Session(Reader):
+class Session(Reader, Handle):
     """Keeps its records alive from a thread, and deletes them when it is closed.
 
     `lost` is set for good once one of them may have expired, or somebody else has changed it. A put or delete that is
     cancelled, or whose outcome is unknown, is completed in the background.
     """
+
+    _may_wait = True
 
     def __init__(self, gateways: Gateways, operations: Operations, ttl: float) -> None:
         if not 1 <= ttl <= 365 * 86400:
@@ -59,16 +60,6 @@ class Session(Reader):
         """What cannot be deleted within the client's timeout is deleted later, or expires."""
         self._begin_close()
         self._over.wait(self._gateways.calls.timeout)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
-    @property
-    def _may_wait(self) -> bool:
-        return True
 
     def _wake(self) -> None:
         if self._home.is_here:

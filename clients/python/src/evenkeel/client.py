@@ -2,11 +2,10 @@
 
 from collections.abc import Sequence
 
-from typing_extensions import Self
-
 from evenkeel import errors
 from evenkeel._calls import Calls, Wait
 from evenkeel._gateways import Gateways, Stream
+from evenkeel._handle import Handle
 from evenkeel._lease import join_request
 from evenkeel._operations import Operations, parse_fence
 from evenkeel._process import spawn
@@ -19,7 +18,7 @@ from evenkeel.pools import Pool
 from evenkeel.records import Colocation
 
 
-class Client(Scope):
+class Client(Scope, Handle):
     """A client of one cluster. Threads may share it, and it keeps working on both sides of a fork.
 
     `gateways` are `HOST:PORT` or URLs, as a list or with commas; by default `EVENKEEL_GATEWAY`, or this machine.
@@ -50,12 +49,6 @@ class Client(Scope):
             self._gateways.close()
         else:
             spawn("close", self._gateways.close)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     def join(
         self,

@@ -7,12 +7,11 @@ import time
 from collections.abc import Callable
 from typing import Protocol
 
-from typing_extensions import Self
-
 from evenkeel import errors
 from evenkeel._calls import Wait, now
 from evenkeel._copy import Copy
 from evenkeel._gateways import Gateways
+from evenkeel._handle import Handle
 from evenkeel._operations import Operations
 from evenkeel._process import Home, is_uwsgi_master, need_threads, spawn
 from evenkeel.records import Data, Record
@@ -27,7 +26,7 @@ class _Source(Protocol):
     _operations: Operations
 
 
-class Mirror(Copy):
+class Mirror(Copy, Handle):
     """Maps keys to records, without calls. It lists, watches, and lists again if it has missed changes.
 
     It lags behind the cluster, and keeps its last contents during an outage. If it cannot go on, as when its
@@ -59,12 +58,6 @@ class Mirror(Copy):
             self._watch.close()
             with self._changed:
                 self._changed.notify_all()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
     def _current(self) -> threading.Condition:
         if self._is_outdated():
