@@ -177,34 +177,20 @@ class Calls:
         timeout = self.timeout if timeout is None else min(timeout, self.timeout)
         attempt_timeout = min(self._attempt_timeout, timeout / 2)
         encoded = request.SerializeToString()
-        result, _ = yield from self._retry(method, encoded, timeout, attempt_timeout, doubt, streamed)
+        result, _ = yield from self.retry(method, encoded, timeout, attempt_timeout, doubt, streamed)
         return response.FromString(result)
 
     def page(self, method: str, request: Message, pace: str) -> Steps[ListResponse]:
         """`pace` tells the gateway how to size it: "start" small, or "continue" as the last page got through."""
         encoded, deadline = request.SerializeToString(), now() + self.timeout
         attempt_timeout = min(self._attempt_timeout, self.timeout / 2)
-        result, _ = yield from self._retry(method, encoded, self.timeout, attempt_timeout, None, pace=pace)
+        result, _ = yield from self.retry(method, encoded, self.timeout, attempt_timeout, None, pace=pace)
         if (page := ListResponse.FromString(result)).records or not page.next_page_token:
             return page
-        result, _ = yield from self._retry(method, encoded, deadline - now(), attempt_timeout, None, pace="large")
+        result, _ = yield from self.retry(method, encoded, deadline - now(), attempt_timeout, None, pace="large")
         return ListResponse.FromString(result)
 
-    def timed(
-        self,
-        method: str,
-        request: Message,
-        response: type[Response],
-        timeout: float,
-        attempt_timeout: float,
-        *,
-        doubt: Doubt | None = None,
-    ) -> Steps[tuple[Response, float]]:
-        """Returns the response, and when the attempt that got it was sent."""
-        result, sent = yield from self._retry(method, request.SerializeToString(), timeout, attempt_timeout, doubt)
-        return response.FromString(result), sent
-
-    def _retry(
+    def retry(
         self,
         method: str,
         encoded: bytes,
@@ -214,6 +200,7 @@ class Calls:
         streamed: GetRequest | WriteRequest | None = None,
         pace: str = "",
     ) -> Steps[tuple[bytes, float]]:
+        """Returns the encoded response, and when the attempt that got it was sent."""
         deadline = now() + timeout
         first_wait = max(attempt_timeout, min(len(encoded) / BYTES_PER_SECOND_MIN, timeout / 2))
         gateway, failures, too_old, cause = self.preferred, 0, 0, None

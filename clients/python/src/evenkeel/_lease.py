@@ -97,9 +97,9 @@ class Lease:
         if not self.home.is_here:
             # Under gevent these threads are greenlets, which live on in a forked child. This ends only the thread.
             sys.exit()
-        return self._gateways.run(
-            self._gateways.calls.timed(f"v1.Pools/{method}", request, pb.Assignment, timeout, attempt)
-        )
+        steps = self._gateways.calls.retry(f"v1.Pools/{method}", request.SerializeToString(), timeout, attempt, None)
+        response, sent = self._gateways.run(steps)
+        return pb.Assignment.FromString(response), sent
 
     def _assign(self, assignment: pb.Assignment) -> None:
         keep, unload = ([Token(one.shard, one.token) for one in some] for some in (assignment.keep, assignment.unload))

@@ -243,7 +243,7 @@ class Operations:
 
     def colocate(self, prefix: str, segments: int) -> Steps[None]:
         rule, timeout = v2.Colocation(prefix=prefix, segments=segments), self.calls.timeout
-        yield from self.calls.timed("v2.Records/Colocate", rule, v2.Keyspace, timeout, timeout / 2, doubt=Doubt())
+        yield from self.calls.retry("v2.Records/Colocate", rule.SerializeToString(), timeout, timeout / 2, Doubt())
 
     def colocations(self) -> Steps[list[Colocation]]:
         found = yield from self.calls.call("v2.Records/Describe", v2.DescribeRequest(), v2.Keyspace)
