@@ -1,6 +1,7 @@
 package evenkeel
 
 import (
+	"cmp"
 	"strings"
 	"time"
 
@@ -76,12 +77,7 @@ func tooManyInFlight() *failure {
 	}
 }
 
-func (f *failure) String() string {
-	if f.message == "" {
-		return f.code.String()
-	}
-	return f.message
-}
+func (f *failure) String() string { return cmp.Or(f.message, f.code.String()) }
 
 func (f *failure) explainTLS(a attempt) {
 	if problem := tlsProblem(f, a.identity.tls != nil); problem != "" {

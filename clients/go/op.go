@@ -2,6 +2,7 @@ package evenkeel
 
 import (
 	"bytes"
+	"cmp"
 	"time"
 
 	v1 "evenkeel/v1"
@@ -92,16 +93,9 @@ func (op Op) writesRecord() bool {
 	return op.kind != opDelete && op.kind != opCheck && op.kind != opTouch && op.kind != opGet
 }
 
-func (op Op) precondition() *v1.Precondition {
-	if len(op.conditions) == 0 {
-		return nil
-	}
-	return op.conditions[0]
-}
-
 // message leaves it to the gateway to refuse a TTL that is out of range.
 func (op Op) message() *v3.BatchOperation {
-	key, p := []byte(op.key), op.precondition()
+	key, p := []byte(op.key), cmp.Or(op.conditions...)
 	var ttl *uint64
 	if op.ttl != nil {
 		ms := uint64(max(op.ttl.Milliseconds(), 0))
