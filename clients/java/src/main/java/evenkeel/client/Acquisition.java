@@ -90,7 +90,7 @@ abstract class Acquisition<T> implements Loop.Resource {
     CompletableFuture<Void> withdrawn = withdraw().copy();
     if (!error.isTransient() || left() == 0) {
       // The caller's next try should not have to queue behind this one.
-      Futures.after(withdrawn, loop.schedule(500, () -> withdrawn.complete(null))::cancel);
+      loop.onTimeout(withdrawn, 500, () -> withdrawn.complete(null));
       Futures.after(withdrawn, () -> result.completeExceptionally(error));
       return;
     }

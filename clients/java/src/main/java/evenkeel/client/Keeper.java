@@ -107,7 +107,7 @@ final class Keeper implements Loop.Resource {
               "the delete of '" + key + "' has no outcome yet, and continues in the background";
           Runnable giveUp =
               () -> deleted.completeExceptionally(new OutcomeUnknownException(unknown));
-          Futures.after(deleted, loop.schedule(left, giveUp)::cancel);
+          loop.onTimeout(deleted, left, giveUp);
           caller.onCancel(cause -> giveUp.run());
           return deleted;
         });
@@ -129,15 +129,13 @@ final class Keeper implements Loop.Resource {
     }
     var turn = new CompletableFuture<Void>();
     Futures.forward(earlier.settled, turn);
-    Futures.after(
+    loop.onTimeout(
         turn,
-        loop.schedule(
-                deadline - Time.now(),
-                () ->
-                    turn.completeExceptionally(
-                        new UnavailableException(
-                            "an earlier put of '" + key + "' has no outcome yet; try again")))
-            ::cancel);
+        deadline - Time.now(),
+        () ->
+            turn.completeExceptionally(
+                new UnavailableException(
+                    "an earlier put of '" + key + "' has no outcome yet; try again")));
     caller.onCancel(turn::completeExceptionally);
     return turn.thenCompose(settled -> inTurn(key, deadline, caller, write));
   }

@@ -177,6 +177,11 @@ final class Loop {
     return () -> scheduled.cancel(false);
   }
 
+  /** Runs a task after a delay, unless the future has completed by then. */
+  void onTimeout(CompletableFuture<?> future, long delay, Runnable task) {
+    Futures.after(future, schedule(delay, task)::cancel);
+  }
+
   /** A task that has been scheduled. */
   interface Timer {
     Timer NONE = () -> {};
@@ -302,7 +307,7 @@ final class Loop {
   private void limitWait(CompletableFuture<Void> wait) {
     long began = Time.now();
     long left = Math.max(timeout - releaseWaits, Math.min(timeout, RELEASE_MILLIS_MIN));
-    Futures.after(wait, schedule(left, () -> wait.complete(null))::cancel);
+    onTimeout(wait, left, () -> wait.complete(null));
     Futures.after(wait, () -> releaseWaits += Time.now() - Math.max(began, succeededAt));
   }
 

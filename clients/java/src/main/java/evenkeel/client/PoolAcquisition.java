@@ -67,7 +67,7 @@ final class PoolAcquisition extends Acquisition<PoolLock> {
       return completedFuture(null);
     }
     CompletableFuture<Void> left = worker.release().copy();
-    Futures.after(left, loop.schedule(loop.timeout, () -> left.complete(null))::cancel);
+    loop.onTimeout(left, loop.timeout, () -> left.complete(null));
     return left;
   }
 
@@ -83,7 +83,7 @@ final class PoolAcquisition extends Acquisition<PoolLock> {
         };
     current.onProgress(check);
     Futures.after(granted, () -> current.onProgress(() -> {}));
-    Futures.after(granted, loop.schedule(left() + 1, check)::cancel);
+    loop.onTimeout(granted, left() + 1, check);
     Futures.on(
         current.stopped,
         done -> granted.completeExceptionally(leaseEnded()),

@@ -89,9 +89,7 @@ final class Subscription<M, T> implements Loop.Resource {
     caller.onCancel(waiter.item::completeExceptionally);
     deliver();
     if (!waiter.item.isDone() && timeout < Time.NEVER) {
-      Futures.after(
-          waiter.item,
-          loop.schedule(timeout, () -> waiter.item.complete(Optional.empty()))::cancel);
+      loop.onTimeout(waiter.item, timeout, () -> waiter.item.complete(Optional.empty()));
     }
     return waiter.item;
   }
