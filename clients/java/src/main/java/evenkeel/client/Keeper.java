@@ -53,9 +53,9 @@ final class Keeper implements Loop.Resource {
     }
     this.records = records;
     this.ttl = ttl;
-    loop = records.gateways.loop;
+    loop = records.gateways().loop;
     expiry = new Expiry(loop);
-    renewals = new Renewals(records.gateways, records.fence);
+    renewals = new Renewals(records.gateways(), records.fence());
     loop.hold(this);
   }
 
@@ -153,7 +153,7 @@ final class Keeper implements Loop.Resource {
     var put =
         new Put(
             operation.key,
-            new Batch(records.gateways, records.fence, List.of(operation), /* renews= */ false),
+            new Batch(records.gateways(), records.fence(), List.of(operation), /* renews= */ false),
             new CompletableFuture<>());
     writing.put(put.key, put);
     return put.batch

@@ -20,7 +20,7 @@ final class KeyAcquisition extends Acquisition<Keeper.Taken> {
   private @Nullable Keeper keeper;
 
   KeyAcquisition(RecordCalls records, Bytes key, Bytes value, LockOptions options) {
-    super(records.gateways, key, options);
+    super(records.gateways(), key, options);
     this.records = records;
     this.key = key;
     this.value = value;
@@ -65,7 +65,8 @@ final class KeyAcquisition extends Acquisition<Keeper.Taken> {
 
   /** Completes when another attempt is worthwhile. */
   private CompletableFuture<Void> vacancy() {
-    var leaders = new Subscription<>(records.gateways, Source.leaders(key, /* anyRecord= */ true));
+    var leaders =
+        new Subscription<>(records.gateways(), Source.leaders(key, /* anyRecord= */ true));
     leaders.open();
     return untilVacant(leaders, Time.now() + Math.min(left(), OBSERVE_MILLIS))
         .whenComplete((free, error) -> Loop.release(leaders))

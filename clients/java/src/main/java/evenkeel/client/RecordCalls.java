@@ -23,40 +23,28 @@ import java.util.function.Supplier;
 import java.util.stream.Collectors;
 import org.jspecify.annotations.Nullable;
 
-/** The calls on records, with the fence and the key lock of whoever makes them. */
-final class RecordCalls {
+/**
+ * The calls on records, with the fence and the key lock of whoever makes them.
+ *
+ * @param hasEnded whether a lock has ended. Partitions may learn of that later than its holder.
+ */
+record RecordCalls(
+    Gateways gateways,
+    @Nullable Fence fence,
+    @Nullable Raised raised,
+    @Nullable Guard guard,
+    BooleanSupplier hasEnded) {
   /**
    * Where a shard's owner has raised its fence. Its reads count only there, lest a late write
    * outdate them.
    */
-  private static final class Raised {
+  static final class Raised {
     final Set<Integer> partitions = new HashSet<>();
     boolean everywhere;
   }
 
-  final Gateways gateways;
-  final @Nullable Fence fence;
-  private final @Nullable Raised raised;
-  private final @Nullable Guard guard;
-
-  /** Whether a lock has ended. Partitions may learn of that later than its holder. */
-  private final BooleanSupplier hasEnded;
-
   RecordCalls(Gateways gateways, @Nullable Fence fence) {
     this(gateways, fence, null, null, () -> false);
-  }
-
-  private RecordCalls(
-      Gateways gateways,
-      @Nullable Fence fence,
-      @Nullable Raised raised,
-      @Nullable Guard guard,
-      BooleanSupplier hasEnded) {
-    this.gateways = gateways;
-    this.fence = fence;
-    this.raised = raised;
-    this.guard = guard;
-    this.hasEnded = hasEnded;
   }
 
   static RecordCalls ofOwner(Gateways gateways, Fence fence) {

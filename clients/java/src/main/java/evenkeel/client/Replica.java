@@ -28,7 +28,7 @@ final class Replica implements Loop.Resource {
 
   Replica(RecordCalls records, Bytes prefix) {
     this.records = records;
-    this.loop = records.gateways.loop;
+    this.loop = records.gateways().loop;
     this.prefix = prefix;
   }
 
@@ -104,7 +104,7 @@ final class Replica implements Loop.Resource {
 
   private void watch(Cursor cursor) {
     var changes = new Changes(Selector.prefix(prefix).message, cursor);
-    subscription = new Subscription<>(records.gateways, changes);
+    subscription = new Subscription<>(records.gateways(), changes);
     subscription.open();
     follow(subscription, changes);
   }

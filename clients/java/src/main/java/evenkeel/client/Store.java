@@ -20,7 +20,7 @@ public abstract sealed class Store permits Scope, KeyLock {
 
   Store(RecordCalls records) {
     this.records = records;
-    loop = records.gateways.loop;
+    loop = records.gateways().loop;
   }
 
   public final Optional<Entry> get(String key) {
@@ -167,7 +167,7 @@ public abstract sealed class Store permits Scope, KeyLock {
    */
   public final Feed<Optional<Leader>> observe(String key) {
     return loop.call(
-        Feed.opening(records.gateways, Source.leaders(Bytes.of(key), /* anyRecord= */ false)));
+        Feed.opening(records.gateways(), Source.leaders(Bytes.of(key), /* anyRecord= */ false)));
   }
 
   private Loop.Action<Optional<Entry>> getting(Bytes key, Consistency consistency) {

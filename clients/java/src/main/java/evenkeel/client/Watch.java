@@ -20,8 +20,9 @@ public final class Watch extends Feed<Change> {
         .thenApply(
             cursor -> {
               var changes = new Changes(selector.message, cursor);
-              var subscription = new Subscription<>(records.gateways, changes);
-              return subscription.openFor(new Watch(records.gateways.loop, subscription, changes));
+              var subscription = new Subscription<>(records.gateways(), changes);
+              return subscription.openFor(
+                  new Watch(records.gateways().loop, subscription, changes));
             });
   }
 
@@ -41,7 +42,7 @@ public final class Watch extends Feed<Change> {
       return completedFuture(selector.cursor);
     }
     if (!selector.message.getKey().isEmpty()) {
-      return Subscription.first(records.gateways, Source.start(selector.message), caller);
+      return Subscription.first(records.gateways(), Source.start(selector.message), caller);
     }
     var prefix = new Bytes(selector.message.getPrefix());
     return records
