@@ -18,12 +18,11 @@ use openraft::raft::AppendResult;
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Status, Streaming};
 
-use super::append_budget::{Admitted, AppendBudget, Request as AppendRequest};
-use super::newest_streams::{NewestStreams, Replaced, StreamKind, StreamNumber};
+use super::append_budget::{Admitted, Request as AppendRequest};
+use super::newest_streams::{Replaced, StreamKind, StreamNumber};
 use super::raft_service::{RaftService, not_hosted};
 use crate::clock;
-use crate::disk::flow_control::FlowControl;
-use crate::disk::free_space::{FreeSpace, Headroom};
+use crate::disk::free_space::Headroom;
 use crate::election::elector::Elector;
 use crate::election::ticker;
 use crate::registry::Registry;
@@ -31,9 +30,8 @@ use crate::replica::Replica;
 use crate::replica::spans::FollowerSpans;
 use crate::replication::coalesce::coalesce;
 use crate::replication::network::IN_FLIGHT_REQUESTS_MAX;
-use crate::replication::peers::Peers;
 use crate::replication::wire;
-use crate::watermarks::{Caller, Watermarks};
+use crate::watermarks::Caller;
 
 /// Results waiting for the connection. A full queue slows the reading of requests.
 const RESULTS_MAX: usize = 16_384;
@@ -50,17 +48,10 @@ pub fn receive(
     let (results, results_rx) = mpsc::channel(RESULTS_MAX);
     let (node_heartbeats, node_heartbeats_rx) = mpsc::channel(NODE_HEARTBEATS_MAX);
     let receiver = Receiver {
-        registry: service.registry.clone(),
-        elector: service.elector.clone(),
-        peers: service.peers.clone(),
-        free_space: service.free_space.clone(),
-        flow: service.flow.clone(),
+        service: service.clone(),
         results,
         node_heartbeats,
-        newest: service.inbound.newest.clone(),
-        number: service.inbound.newest.begin(),
-        append_budget: service.inbound.budget.clone(),
-        watermarks: service.watermarks.clone(),
+        number: service.newest.begin(),
         caller,
         heard: None,
         sent_entries: None,
@@ -115,17 +106,10 @@ impl PendingHeartbeats {
 
 /// The state of one inbound peer stream.
 struct Receiver {
-    registry: Registry,
-    elector: Elector,
-    peers: Peers,
-    free_space: FreeSpace,
-    flow: FlowControl,
+    service: RaftService,
     results: mpsc::Sender<pb::AppendResult>,
     node_heartbeats: mpsc::Sender<pb::PulseAnswer>,
-    newest: NewestStreams,
     number: StreamNumber,
-    append_budget: AppendBudget,
-    watermarks: Watermarks,
     caller: Option<Caller>,
     /// The broker at the other end, once it has sent a node heartbeat.
     heard: Option<(NodeId, Replaced)>,
@@ -141,7 +125,7 @@ impl Drop for Receiver {
         if let Some((broker, replaced)) = &self.heard
             && replaced.is_newest()
         {
-            self.elector.broker_lost(*broker);
+            self.service.elector.broker_lost(*broker);
         }
     }
 }
@@ -150,7 +134,7 @@ impl Receiver {
     async fn run(mut self, mut inbound: Streaming<pb::AppendFrame>) {
         let mut heartbeats = FuturesUnordered::<BoxFuture<'static, pb::AppendResult>>::new();
         let mut pending = PendingHeartbeats::default();
-        let (registry, elector) = (self.registry.clone(), self.elector.clone());
+        let (registry, elector) = (self.service.registry.clone(), self.service.elector.clone());
         let serve_heartbeat =
             |(request, arrived)| heartbeat(registry.clone(), elector.clone(), request, arrived).boxed();
         loop {
@@ -189,41 +173,43 @@ impl Receiver {
     /// Returns whether the stream may stay open. If not, the sender reconnects, and the new RPC's watermarks are
     /// checked.
     fn compare_watermarks(&self, heartbeat: &pb::Pulse) -> bool {
+        let RaftService { peers, watermarks, .. } = &self.service;
         let broker = NodeId(heartbeat.node_id);
-        let is_peer = |node| self.peers.get(node).is_some();
+        let is_peer = |node| peers.get(node).is_some();
         if !is_peer(broker) {
             return true;
         }
-        self.watermarks.record(broker, heartbeat.watermark);
-        self.watermarks.record_report(broker, &heartbeat.seen, is_peer)
-            && self.caller.as_ref().is_none_or(|caller| self.watermarks.matches_reports(caller))
+        watermarks.record(broker, heartbeat.watermark);
+        watermarks.record_report(broker, &heartbeat.seen, is_peer)
+            && self.caller.as_ref().is_none_or(|caller| watermarks.matches_reports(caller))
     }
 
     fn on_node_heartbeat(&mut self, heartbeat: pb::Pulse) {
+        let RaftService { registry, elector, peers, free_space, flow, watermarks, .. } = &self.service;
         let broker = NodeId(heartbeat.node_id);
         if self.heard.is_none() {
-            let newest = self.newest.register(self.number, broker, StreamKind::NodeHeartbeats);
+            let newest = self.service.newest.register(self.number, broker, StreamKind::NodeHeartbeats);
             if newest.is_newest() {
                 // The peer may have restarted before its last stream ended here, and lost its disk with its
                 // leaderships. So its partitions unquiesce. Live leaders are heard again soon.
-                self.elector.broker_heard(broker);
-                self.elector.broker_lost(broker);
+                elector.broker_heard(broker);
+                elector.broker_lost(broker);
             }
             self.heard = Some((broker, newest));
             // It runs, so the next attempt to connect to it need not wait.
-            if let Some(peer) = self.peers.get(broker) {
+            if let Some(peer) = peers.get(broker) {
                 peer.retry_now();
             }
         }
-        let full = self.free_space.headroom() == Headroom::Exhausted;
-        let takers = self.peers.writable();
-        let response = ticker::respond(&self.registry, &self.elector, heartbeat);
+        let full = free_space.headroom() == Headroom::Exhausted;
+        let takers = peers.writable();
+        let response = ticker::respond(registry, elector, heartbeat);
         let _ = self.node_heartbeats.try_send(pb::PulseAnswer {
             full,
             takers,
-            storage: Some(self.flow.load()),
-            watermark: self.watermarks.own(),
-            process: Some(self.watermarks.process()),
+            storage: Some(flow.load()),
+            watermark: watermarks.own(),
+            process: Some(watermarks.process()),
             ..response
         });
     }
@@ -250,15 +236,15 @@ impl Receiver {
         }
         if let (None, Some(leader)) = (&self.sent_entries, &request.vote) {
             let leader = NodeId(leader.node_id);
-            self.sent_entries = Some(self.newest.register(self.number, leader, StreamKind::Entries));
+            self.sent_entries = Some(self.service.newest.register(self.number, leader, StreamKind::Entries));
         }
-        let Some(replica) = &self.registry.get(group) else {
+        let Some(replica) = &self.service.registry.get(group) else {
             return Some(unavailable(group, stream, not_hosted(group)));
         };
         replica.metrics().append_received();
         // A new leader's first entry has no command. It is small, and elections must still work.
         let grows = request.entries.iter().any(|entry| matches!(entry.payload, Some(Payload::Command(_))));
-        if grows && self.free_space.headroom() == Headroom::Exhausted {
+        if grows && self.service.free_space.headroom() == Headroom::Exhausted {
             return self.refuse_for_full_disk(group, stream);
         }
         let read_lease_ms = request.read_lease_ms;
@@ -272,9 +258,8 @@ impl Receiver {
             self.streams.remove(&key);
             return Some(unavailable(group, stream, refusal));
         }
-        let OpenStream { inlet, spans, .. } = self.streams.entry(key).or_insert_with(|| {
-            OpenStream::spawn(replica, stream, &self.elector, &self.append_budget, &self.results)
-        });
+        let open = || OpenStream::spawn(replica, stream, &self.service, &self.results);
+        let OpenStream { inlet, spans, .. } = self.streams.entry(key).or_insert_with(open);
         let (queue, _) = inlet.as_ref()?;
         spans.arrived(group, &request);
         match queue.try_send(Box::new(request)) {
@@ -288,7 +273,7 @@ impl Receiver {
     }
 
     fn refuse_for_full_disk(&mut self, group: u32, stream: u64) -> Option<pb::AppendResult> {
-        let reason = self.free_space.refusal();
+        let reason = self.service.free_space.refusal();
         let Some(open) = self.streams.get_mut(&(group, stream)) else {
             return Some(unavailable(group, stream, reason));
         };
@@ -305,18 +290,17 @@ impl OpenStream {
     fn spawn(
         replica: &Arc<Replica>,
         stream: u64,
-        elector: &Elector,
-        budget: &AppendBudget,
+        service: &RaftService,
         results: &mpsc::Sender<pb::AppendResult>,
     ) -> Self {
         let (queue, requests) = mpsc::channel(IN_FLIGHT_REQUESTS_MAX + 1);
         let (refusal, refused) = oneshot::channel();
         let (_cancel_on_drop, abandoned) = oneshot::channel();
         let spans = FollowerSpans::default();
-        let admitted = budget.admit(requests, abandoned);
+        let admitted = service.append_budget.admit(requests, abandoned);
         tokio::spawn(serve_stream(
             replica.clone(),
-            elector.clone(),
+            service.elector.clone(),
             stream,
             admitted,
             spans.clone(),

@@ -228,10 +228,7 @@ impl raft_server::Raft for RaftService {
         &self,
         request: Request<Streaming<pb::SnapshotChunk>>,
     ) -> Result<Response<pb::SnapshotResult>, Status> {
-        let chunks = request.into_inner();
-        let received =
-            snapshots::receive(&self.registry, &self.elector, &self.store, &self.free_space, chunks).await;
-        received.map(Response::new)
+        snapshots::receive(self, request.into_inner()).await.map(Response::new)
     }
 
     async fn probe(&self, request: Request<pb::ProbeRequest>) -> Result<Response<pb::ProbeResponse>, Status> {

@@ -11,6 +11,8 @@ use crate::replica::lost_positions::SkipRequest;
 use crate::replication::peers::Peers;
 use crate::watermarks::Watermarks;
 
+/// Cheap handle.
+#[derive(Clone)]
 pub struct RaftService {
     pub stopwatch: crate::clock::Stopwatch,
     pub registry: Registry,
@@ -20,7 +22,8 @@ pub struct RaftService {
     pub store: evenkeel_raft_storage::StateStore,
     pub free_space: FreeSpace,
     pub flow: FlowControl,
-    pub inbound: Inbound,
+    pub newest: NewestStreams,
+    pub append_budget: AppendBudget,
     pub bootstrap: Bootstrap,
     pub watermarks: Watermarks,
     pub skips: tokio::sync::mpsc::Sender<SkipRequest>,
@@ -28,11 +31,4 @@ pub struct RaftService {
 
 pub fn not_hosted(group: u32) -> String {
     format!("partition {group} has no replica on this broker")
-}
-
-/// What the inbound streams of all peers share.
-#[derive(Default)]
-pub struct Inbound {
-    pub(super) newest: NewestStreams,
-    pub(super) budget: AppendBudget,
 }

@@ -9,15 +9,13 @@ use std::time::Duration;
 
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_raft_storage::type_config::raft::SnapshotMeta;
-use evenkeel_raft_storage::{Snapshot, SnapshotReceiver, StateStore, TypeConfig};
+use evenkeel_raft_storage::{Snapshot, SnapshotReceiver, TypeConfig};
 use futures::{Stream, StreamExt};
 use openraft::type_config::alias::SnapshotOf;
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
-use crate::disk::free_space::FreeSpace;
-use crate::election::elector::Elector;
-use crate::registry::Registry;
+use super::raft_service::RaftService;
 use crate::replication::wire;
 
 /// The timeout for receiving a chunk, for storing it, and for installing the snapshot.
@@ -25,10 +23,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Receives a snapshot into a new generation and installs it.
 pub async fn receive(
-    registry: &Registry,
-    elector: &Elector,
-    store: &StateStore,
-    free_space: &FreeSpace,
+    RaftService { registry, elector, store, free_space, .. }: &RaftService,
     mut chunks: Streaming<pb::SnapshotChunk>,
 ) -> Result<pb::SnapshotResult, Status> {
     let began = Instant::now();
@@ -117,8 +112,8 @@ fn disk(error: io::Error) -> Status {
 mod tests {
     use std::cell::Cell;
 
-    use evenkeel_raft_storage::StoreOptions;
     use evenkeel_raft_storage::testing::SimulatedState;
+    use evenkeel_raft_storage::{StateStore, StoreOptions};
     use tonic::Code;
 
     use super::*;
