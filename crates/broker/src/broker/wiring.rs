@@ -36,6 +36,7 @@ use crate::service::monitoring::{self, MonitoringPort};
 use crate::service::raft_service::RaftService;
 use crate::service::relay::Relay;
 use crate::service::running::Running;
+use crate::service::writes::Writer;
 use crate::split::SplitHook;
 use crate::stop::Stop;
 use crate::storage_monitor::StorageMonitor;
@@ -152,17 +153,22 @@ impl Broker {
     pub fn services(&self) -> Services {
         let parts = &self.parts;
         let threads = tokio::runtime::Handle::current().metrics().num_workers();
+        let writer = Writer {
+            registry: parts.registry.clone(),
+            limits: InFlightLimits::new(parts.options.limits.in_flight_writes_max),
+            rounds: Rounds::start(threads),
+            free_space: parts.free_space.clone(),
+            flow: parts.flow.clone(),
+        };
         let broker = BrokerService {
             registry: parts.registry.clone(),
             transfers: parts.transfers.clone(),
             status: parts.status.clone(),
             drained: parts.drained.clone(),
             exporting: parts.exporting.clone(),
-            limits: InFlightLimits::new(parts.options.limits.in_flight_writes_max),
+            limits: writer.limits.clone(),
             feeds: parts.feeds.clone(),
-            rounds: Rounds::start(threads),
-            free_space: parts.free_space.clone(),
-            flow: parts.flow.clone(),
+            writer,
             identity: parts.identity.clone(),
             cuts: Default::default(),
         };

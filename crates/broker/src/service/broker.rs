@@ -18,13 +18,10 @@ use super::cuts::Cuts;
 use super::writes::Writer;
 use super::{gets, lists, watch_stream, watches};
 use crate::change_feed::ChangeFeeds;
-use crate::disk::flow_control::FlowControl;
-use crate::disk::free_space::FreeSpace;
 use crate::election::drained::Drained;
 use crate::export::exporter::Exporting;
 use crate::identity::LocalIdentity;
 use crate::registry::Registry;
-use crate::replica::rounds::Rounds;
 use crate::replica::{ReadRefusal, Replica, refused};
 use crate::status::{OldGateways, Published, StatusHub};
 use crate::transfer::step_down::{Purpose, Transfers};
@@ -37,9 +34,7 @@ pub struct BrokerService {
     pub exporting: Exporting,
     pub limits: InFlightLimits,
     pub feeds: Arc<ChangeFeeds>,
-    pub rounds: Rounds,
-    pub free_space: FreeSpace,
-    pub flow: FlowControl,
+    pub writer: Writer,
     pub identity: LocalIdentity,
     pub cuts: Cuts,
 }
@@ -57,15 +52,7 @@ impl broker_server::Broker for BrokerService {
         &self,
         request: Request<Streaming<pb::WriteFrame>>,
     ) -> Result<Response<Self::WriteStream>, Status> {
-        let (registry, limits) = (self.registry.clone(), self.limits.clone());
-        let writer = Writer {
-            registry,
-            limits,
-            rounds: self.rounds.clone(),
-            free_space: self.free_space.clone(),
-            flow: self.flow.clone(),
-        };
-        Ok(Response::new(writer.serve(request.into_inner())))
+        Ok(Response::new(self.writer.clone().serve(request.into_inner())))
     }
 
     async fn get(

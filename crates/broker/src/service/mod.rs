@@ -28,4 +28,4 @@ pub mod running;
 mod snapshots;
 mod watch_stream;
 mod watches;
-mod writes;
+pub mod writes;

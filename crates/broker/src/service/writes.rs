@@ -31,6 +31,8 @@ const _: () = assert!(FRAME_RESULTS_MAX * OUTCOME_RECORDS_BYTES_MAX <= MESSAGE_B
 
 type Results = mpsc::Sender<pb::WriteResult>;
 
+/// Cheap handle.
+#[derive(Clone)]
 pub struct Writer {
     pub registry: Registry,
     pub limits: InFlightLimits,
