@@ -198,19 +198,12 @@ where
 {
     let Surroundings { log, store, data, offload, dialer, incoming, split_hook } = surroundings;
     let storage = Storage { log, store, data, offload };
-    let guard = foundation.security.peer_guard();
     let mut broker = Box::pin(Broker::start(foundation, storage, dialer, started)).await?;
     broker.spawn_drivers(progress.clone(), split_hook);
     if let Some(monitoring) = &monitoring {
         broker.report_to(monitoring);
     }
-    let grpc = tokio::spawn(grpc::serve(
-        incoming,
-        guard,
-        broker.fingerprint(),
-        broker.services(),
-        broker.stop_signal(),
-    ));
+    let grpc = tokio::spawn(grpc::serve(incoming, broker.services(), broker.stop_signal()));
     let mut stop = broker.stop_signal();
     let http = tokio::spawn(async move {
         match monitoring {

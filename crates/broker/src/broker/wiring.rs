@@ -188,6 +188,8 @@ impl Broker {
             skips: self.reconciler.skips.clone(),
         };
         Services {
+            guard: parts.security.peer_guard(),
+            layout: LayoutFingerprint::of(&parts.maps.current()),
             raft,
             broker,
             credentials: CredentialsService {
@@ -204,10 +206,6 @@ impl Broker {
             relay: Relay::new(parts.peers.clone(), parts.peering.dialer.clone()),
             sponsor: Sponsor { handshake: parts.handshake.clone(), peering: parts.peering.clone() },
         }
-    }
-
-    pub fn fingerprint(&self) -> LayoutFingerprint {
-        LayoutFingerprint::of(&self.parts.maps.current())
     }
 
     pub fn stop_signal(&self) -> Stop {

@@ -109,7 +109,10 @@ where
     }
 }
 
+/// What the port serves, and to whom.
 pub struct Services {
+    pub guard: Option<Arc<Guard>>,
+    pub layout: LayoutFingerprint,
     pub raft: RaftService,
     pub broker: BrokerService,
     pub credentials: CredentialsService,
@@ -122,9 +125,7 @@ pub struct Services {
 
 pub async fn serve<I, C, E>(
     incoming: I,
-    guard: Option<Arc<Guard>>,
-    layout: LayoutFingerprint,
-    Services { raft, broker, credentials, handshake, integrity, membership, sponsor, relay }: Services,
+    services: Services,
     mut stop: Stop,
 ) -> Result<(), tonic::transport::Error>
 where
@@ -132,6 +133,8 @@ where
     C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
     E: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
+    let Services { raft, broker, credentials, handshake, integrity, membership, sponsor, relay, .. } =
+        services;
     let (identity, me) = (handshake.identity.clone(), handshake.identity.get().node);
     let of_brokers = identity.clone();
     let (status, raft_status) = (handshake.status.clone(), handshake.status.clone());
@@ -152,18 +155,14 @@ where
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let membership = MembershipServer::new(membership).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let of_any_cluster = move |request| wire_version::check(request, me);
-    let stopped = async move {
-        stop.requested().await;
-        // Long-lived streams would hold up a graceful stop for ever; their other ends reconnect elsewhere.
-    };
     let serving = server()
         .layer(TraceLayer::new(trace_name))
-        .layer(GrpcGuard::new(guard, need))
+        .layer(GrpcGuard::new(services.guard, need))
         .layer(MapResponseLayer::new(in_chunks))
         .add_service(InterceptedService::new(raft, move |request| {
             let request =
                 LayoutFingerprint::check_count(&raft_status.map(), wire_version::check(request, me)?)?;
-            callers.check(of_brokers.check_broker(layout.check(request)?)?)
+            callers.check(of_brokers.check_broker(services.layout.check(request)?)?)
         }))
         .add_service(relay.before(InterceptedService::new(broker, of_cluster.clone())))
         .add_service(relay.before(InterceptedService::new(membership, of_cluster.clone())))
@@ -176,7 +175,8 @@ where
         .serve_with_incoming(incoming);
     tokio::select! {
         served = serving => served,
-        () = stopped => Ok(()),
+        // Long-lived streams would hold up a graceful stop for ever; their other ends reconnect elsewhere.
+        () = stop.requested() => Ok(()),
     }
 }
 
