@@ -96,7 +96,7 @@ impl Parts {
         inventory: &Inventory,
         dialer: Dialer,
     ) -> Result<Self, BrokerError> {
-        let (data, offload, node) = (&storage.data, storage.offload, validated.node);
+        let (data, offload) = (&storage.data, storage.offload);
         let marks = Arc::new(Marks::read(data.clone(), offload)?);
         let identity = LocalIdentity::new(data.clone(), offload, validated.version_max);
         let presence = (offload == Offload::Threads).then(|| Presence::of(data)).transpose();
@@ -162,18 +162,12 @@ impl Parts {
         let drained = Drained::load(data.clone(), offload, elector.clone(), status.clone())
             .map_err(|source| BrokerError::ReadDrained { directory: directory(), source })?;
         let exporting =
-            Exporting::load(options.exporters.clone(), node, data.clone(), offload, feeds.clone())
+            Exporting::load(options.exporters.clone(), data.clone(), offload, feeds.clone())
                 .map_err(|source| BrokerError::ReadExporting { directory: directory(), source })?;
         Ok(Self {
             transfers: Transfers::new(&options, peers.clone()),
             flow: FlowControl::default(),
-            free_space: FreeSpace::new(
-                data.clone(),
-                storage.store.clone(),
-                offload,
-                options.data.free_bytes_min,
-                node.0,
-            ),
+            free_space: FreeSpace::new(data.clone(), storage.store.clone(), offload, options.data.free_bytes_min),
             bootstrap: Bootstrap::new(identity.clone(), maps.clone(), registry.clone()),
             options,
             validated,

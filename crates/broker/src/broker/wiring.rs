@@ -91,8 +91,6 @@ impl Broker {
         tasks.spawn(elector.clone().run(registry.clone()));
         tasks.spawn_to_end(status.clone().run(progress, tasks.stop.clone()));
         let checker = Checker {
-            registry: registry.clone(),
-            peers: peers.clone(),
             identity: parts.identity.clone(),
             status: status.clone(),
             quarantine: parts.quarantine.clone(),

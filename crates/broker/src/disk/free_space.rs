@@ -160,15 +160,10 @@ pub struct FreeSpace {
 }
 
 impl FreeSpace {
-    pub fn new(
-        data: Arc<DataDirectory>,
-        store: StateStore,
-        offload: Offload,
-        free_bytes_min: u64,
-        node: u64,
-    ) -> Self {
+    pub fn new(data: Arc<DataDirectory>, store: StateStore, offload: Offload, free_bytes_min: u64) -> Self {
         let (headroom, snapshot_turn) = (watch::Sender::new(Headroom::Enough), Arc::new(Semaphore::new(1)));
         let free_bytes = Arc::new(AtomicU64::new(u64::MAX));
+        let node = data.node_id().0;
         Self { data, store, offload, free_bytes_min, node, headroom, free_bytes, snapshot_turn }
     }
 
@@ -358,7 +353,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let data = Arc::new(DataDirectory::open(folder.path(), "c", 1, 1).unwrap());
         let store = StateStore::open_simulated(&SimulatedState::new(), StoreOptions::default()).unwrap();
-        let disk = FreeSpace::new(data, store, Offload::InPlace, 100, 1);
+        let disk = FreeSpace::new(data, store, Offload::InPlace, 100);
         let admits = || disk.admit_snapshot().is_ok();
         let _first = disk.admit_snapshot().unwrap();
         assert!(admits());

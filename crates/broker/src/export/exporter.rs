@@ -78,7 +78,6 @@ impl Exporting {
     /// Restores the stored phase.
     pub fn load(
         exporters: Vec<ExporterOptions>,
-        node: NodeId,
         data: Arc<DataDirectory>,
         offload: Offload,
         watches: Arc<ChangeFeeds>,
@@ -91,7 +90,7 @@ impl Exporting {
         let permits = permits.collect();
         Ok(Self(Arc::new(Inner {
             exporters,
-            node,
+            node: data.node_id(),
             data,
             offload,
             watches,

@@ -23,7 +23,6 @@ use crate::metric_definitions as metric;
 use crate::registry::Registry;
 use crate::replica::Replica;
 use crate::replication::peer::Peer;
-use crate::replication::peers::Peers;
 use crate::status::StatusHub;
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
@@ -37,8 +36,6 @@ const RESTARTS_AT_ONCE: usize = 16;
 
 /// Runs the rounds of one broker.
 pub struct Checker {
-    pub registry: Registry,
-    pub peers: Peers,
     pub identity: LocalIdentity,
     pub status: StatusHub,
     pub quarantine: Quarantine,
@@ -77,7 +74,7 @@ impl Checker {
 
     /// Keeps one state for each present peer.
     fn follow_peers(&self, states: &mut Vec<PeerState>) {
-        let peers = self.peers.list();
+        let peers = self.status.peers().list();
         states.retain(|state| peers.iter().any(|peer| Arc::ptr_eq(peer, &state.peer)));
         for peer in peers.iter() {
             if states.iter().all(|state| state.peer.node != peer.node) {
@@ -89,10 +86,10 @@ impl Checker {
 
     async fn round(&self, peers: &mut [PeerState]) {
         let asked =
-            peers.iter_mut().map(async |state| (state.peer.node, state.compare(&self.registry).await));
+            peers.iter_mut().map(async |state| (state.peer.node, state.compare(self.status.registry()).await));
         let results = futures::future::join_all(asked).await;
         let mut restarts = Vec::new();
-        for replica in self.registry.list().iter().filter(|replica| takes_part(replica)) {
+        for replica in self.status.registry().list().iter().filter(|replica| takes_part(replica)) {
             let of_peer = |(node, by_group): &(NodeId, HashMap<u32, Comparison>)| {
                 Some((*node, *by_group.get(&replica.partition().0)?))
             };

@@ -198,7 +198,7 @@ impl Monitoring {
 /// Responds with 200 whether or not a restart is safe. The body's `safe` says which.
 async fn restart_risk(State(state): State<Monitoring>, uri: Uri) -> Response {
     let Some(Running { status, .. }) = state.running.get() else { return starting(&uri) };
-    match own_restart_risk(status, status.peers(), state.lag_bytes_max).await {
+    match own_restart_risk(status, state.lag_bytes_max).await {
         Ok(risk) => axum::Json(risk).into_response(),
         Err(unknown) => problem(StatusCode::SERVICE_UNAVAILABLE, &uri, unknown.to_string()),
     }
@@ -240,7 +240,7 @@ impl Monitoring {
     async fn has_recovered(&self) -> bool {
         let Some(Running { status, .. }) = self.running.get() else { return false };
         if !self.recovered.load(Ordering::Relaxed) {
-            let risk = own_restart_risk(status, status.peers(), self.lag_bytes_max).await;
+            let risk = own_restart_risk(status, self.lag_bytes_max).await;
             self.recovered.fetch_or(risk.is_ok_and(|risk| risk.recovered), Ordering::Relaxed);
         }
         self.recovered.load(Ordering::Relaxed)

@@ -391,7 +391,7 @@ mod tests {
             );
             let exporters = vec![toml::from_str(&files).unwrap()];
             let watches = Arc::new(ChangeFeeds::new(1));
-            let exporting = Exporting::load(exporters, validated.node, data, offload, watches).unwrap();
+            let exporting = Exporting::load(exporters, data, offload, watches).unwrap();
             let fixture = Self { _folder: folder, state, exporting, replica };
             for _ in 0..10 {
                 fixture.put("1").await;
@@ -440,9 +440,9 @@ mod tests {
         fn posting_to(&self, listener: &TcpListener) -> Exporting {
             let address = listener.local_addr().unwrap();
             let hook = format!("name = \"hook\"\nkind = \"http\"\nurl = \"http://{address}\"");
-            let Inner { node, data, offload, watches, .. } = &*self.exporting.0;
+            let Inner { data, offload, watches, .. } = &*self.exporting.0;
             let exporters = vec![toml::from_str(&hook).unwrap()];
-            Exporting::load(exporters, *node, data.clone(), *offload, watches.clone()).unwrap()
+            Exporting::load(exporters, data.clone(), *offload, watches.clone()).unwrap()
         }
     }
 
