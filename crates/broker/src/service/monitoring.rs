@@ -14,7 +14,7 @@ use evenkeel_protocol::v1::{Health as ReplicaHealth, Role as ReplicaRole};
 use evenkeel_raft_storage::DataDirectory;
 use evenkeel_server::embedded_gateway::{self, EmbeddedGateway};
 use evenkeel_server::http::{
-    Health, HostNames, IntentPolicy, LONG_BODIES_BYTES_MAX, actuator_links, problem, with_errors,
+    self, Health, HostNames, IntentPolicy, LONG_BODIES_BYTES_MAX, actuator_links, problem, with_errors,
     with_intent_check,
 };
 use evenkeel_server::supervision::Progress;
@@ -95,32 +95,15 @@ impl MonitoringPort {
             .route("/actuator/health/liveness", get(liveness))
             .route("/actuator/health/readiness", get(readiness))
             .route("/actuator/health/startup", get(startup));
-        let routes = with_errors(
-            with_intent_check(
-                routes.merge(super::exporting::routes(running.clone())),
-                IntentPolicy::default(),
-            ),
-            error,
-        )
-        .with_state(state);
+        let routes = routes.merge(super::exporting::routes(running.clone()));
+        let routes = with_errors(with_intent_check(routes, IntentPolicy::default()), error).with_state(state);
         let routes = match embedded {
             Some(embedded) => embedded.before(routes),
             None => routes,
         };
         let mut server = JoinSet::new();
         let stopped = stop.clone().cancelled_owned();
-        server.spawn(async move {
-            evenkeel_server::http::serve(
-                listener,
-                names,
-                security,
-                need,
-                LONG_BODIES_BYTES_MAX,
-                routes,
-                stopped,
-            )
-            .await;
-        });
+        server.spawn(http::serve(listener, names, security, need, LONG_BODIES_BYTES_MAX, routes, stopped));
         Self { prometheus, running, server, stop }
     }
 
@@ -206,7 +189,8 @@ async fn restart_risk(State(state): State<Monitoring>, uri: Uri) -> Response {
 
 /// This broker's own health: none of it depends on a quorum.
 async fn health(State(state): State<Monitoring>) -> Health {
-    state.with_replicas(state.with_lifecycle(state.with_log(state.with_progress(Health::root()))))
+    let health = state.with_lifecycle(state.with_log(state.with_progress(Health::root())));
+    state.with_replicas(health, "replicas", |dead, _| dead == 0)
 }
 
 /// Whether this process makes progress: if not, only a restart helps.
@@ -218,7 +202,8 @@ async fn liveness(State(state): State<Monitoring>) -> Health {
 /// restart waits until this broker is back in every partition.
 async fn readiness(State(state): State<Monitoring>) -> Health {
     let recovered = state.has_recovered().await;
-    let health = state.with_partitions(state.with_lifecycle(state.with_log(Health::group())));
+    let health = state.with_lifecycle(state.with_log(Health::group()));
+    let health = state.with_replicas(health, "partitions", |dead, leaderless| dead + leaderless == 0);
     let awaited = state.running.get().map(|running| running.bootstrap.awaited()).unwrap_or_default();
     // A broker that joins is ready once an operator can add it.
     let settled = state.running.get().is_some_and(|running| {
@@ -290,16 +275,11 @@ impl Monitoring {
         (status.replicas().count(), with(ReplicaHealth::Dead).count(), leaderless.count())
     }
 
-    fn with_replicas(&self, health: Health) -> Health {
+    /// Adds these counts as a component. `is_up` takes the numbers of stopped and of leaderless replicas.
+    fn with_replicas(&self, health: Health, name: &'static str, is_up: fn(usize, usize) -> bool) -> Health {
         let (total, dead, leaderless) = self.replicas();
         let details = json!({ "total": total, "dead": dead, "withoutLeader": leaderless });
-        health.with("replicas", dead == 0, details)
-    }
-
-    fn with_partitions(&self, health: Health) -> Health {
-        let (total, dead, leaderless) = self.replicas();
-        let details = json!({ "total": total, "dead": dead, "withoutLeader": leaderless });
-        health.with("partitions", dead + leaderless == 0, details)
+        health.with(name, is_up(dead, leaderless), details)
     }
 }
 
