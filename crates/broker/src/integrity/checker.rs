@@ -10,9 +10,7 @@ use std::time::Duration;
 use evenkeel_cluster::words::listed;
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::{ClusterVersion, NodeId};
-use evenkeel_raft_storage::Command;
 use futures::StreamExt;
-use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::checksums::{point_at, point_from_wire};
@@ -85,8 +83,9 @@ impl Checker {
     }
 
     async fn round(&self, peers: &mut [PeerState]) {
-        let asked =
-            peers.iter_mut().map(async |state| (state.peer.node, state.compare(self.status.registry()).await));
+        let asked = peers
+            .iter_mut()
+            .map(async |state| (state.peer.node, state.compare(self.status.registry()).await));
         let results = futures::future::join_all(asked).await;
         let mut restarts = Vec::new();
         for replica in self.status.registry().list().iter().filter(|replica| takes_part(replica)) {
@@ -139,8 +138,7 @@ fn takes_part(replica: &Replica) -> bool {
 /// A proposal that fails is made again after the next round.
 async fn restart_checksum(replica: Arc<Replica>) {
     let command = pb::Command { restart_checksum: true, ..Default::default() };
-    let _ =
-        timeout(REQUEST_TIMEOUT, replica.write(vec![Command(command.encode_to_vec().into())], drop)).await;
+    let _ = timeout(REQUEST_TIMEOUT, replica.write_own(&command)).await;
 }
 
 impl PeerState {

@@ -13,12 +13,11 @@ use evenkeel_protocol::v1::{Precondition, precondition};
 use evenkeel_protocol::v2::BatchPut;
 use evenkeel_protocol::v3::{BatchOperation, batch_operation};
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId, SYSTEM_GROUP, wire_version};
+use evenkeel_raft_storage::StateStore;
 use evenkeel_raft_storage::data_dir::ClusterIdentity;
-use evenkeel_raft_storage::{Command, StateStore};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use prost::Message;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -345,9 +344,9 @@ impl Handshake {
             ttl_ms: None,
         };
         let operations = vec![BatchOperation { operation: Some(batch_operation::Operation::Put(put)) }];
-        let command = Command(pb::Command { operations, ..Default::default() }.encode_to_vec().into());
+        let command = pb::Command { operations, ..Default::default() };
         // Whatever the outcome, the system group's state shows which record won.
-        let _ = timeout(PROPOSAL_TIMEOUT, system.write(vec![command], drop)).await;
+        let _ = timeout(PROPOSAL_TIMEOUT, system.write_own(&command)).await;
     }
 
     /// The record in this broker's replica of the system group, for as long as the directory has no UUID.

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use evenkeel_protocol::has_bug;
+use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::internal::v1::refused::Reason;
 /// The outcome of a write, or why there is none.
 pub use evenkeel_protocol::internal::v1::write_result::Result as WriteResponse;
@@ -10,6 +11,7 @@ use futures::StreamExt;
 use openraft::ReadPolicy;
 use openraft::errors::ClientWriteError;
 use openraft::raft::WriteOption;
+use prost::Message;
 
 use super::{Replica, refused};
 use crate::clock;
@@ -23,6 +25,13 @@ impl Replica {
         respond: impl FnMut(WriteResponse),
     ) -> impl Future<Output = ()> {
         self.propose(None, commands, respond)
+    }
+
+    /// Like [`Self::write`], for one command of the broker's own.
+    pub async fn write_own(&self, command: &pb::Command) -> Option<WriteResponse> {
+        let mut response = None;
+        self.write(vec![Command(command.encode_to_vec().into())], |given| response = Some(given)).await;
+        response
     }
 
     /// Proposes a tick with the unlogged time, which deletes those of `keys` that are due by then. Returns `None`

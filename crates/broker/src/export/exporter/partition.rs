@@ -23,8 +23,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::{Backoff, Position};
-use evenkeel_raft_storage::{Changes, ChangesError, Command, ExportingPhase};
-use prost::Message;
+use evenkeel_raft_storage::{Changes, ChangesError, ExportingPhase};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::handover::{crosses_seal, waits_for_parent};
@@ -299,13 +298,9 @@ impl<'a> Export<'a> {
             parent_done: self.parent_done,
         };
         let command = pb::Command { exported: vec![position], ..Default::default() };
-        let mut known = false;
-        let write = self.replica.write(vec![Command(command.encode_to_vec().into())], |response| {
-            known = matches!(response, WriteResponse::Outcome(_));
-        });
-        write.await;
+        let response = self.replica.write_own(&command).await;
         self.committed_at = Some(Instant::now());
-        self.is_uncommitted = !known;
+        self.is_uncommitted = !matches!(response, Some(WriteResponse::Outcome(_)));
     }
 }
 
@@ -411,10 +406,7 @@ mod tests {
         }
 
         async fn write(&self, command: pb::Command) {
-            let command = Command(command.encode_to_vec().into());
-            self.replica
-                .write(vec![command], |response| assert!(matches!(response, WriteResponse::Outcome(_))))
-                .await;
+            assert!(matches!(self.replica.write_own(&command).await, Some(WriteResponse::Outcome(_))));
         }
 
         async fn commit_positions(&self, exporters: impl IntoIterator<Item = String>) {
