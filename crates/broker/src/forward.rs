@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use evenkeel_cluster::map::GroupEntry;
-use evenkeel_protocol::internal::v1::{self as pb, SplitState, outcome::Outcome};
-use evenkeel_protocol::{NodeId, PartitionId};
+use evenkeel_protocol::NodeId;
+use evenkeel_protocol::internal::v1::{self as pb, outcome::Outcome};
 use evenkeel_raft_storage::Command;
-use prost::Message;
 use tokio::time::timeout;
 
 use crate::registry::Registry;
@@ -29,19 +28,8 @@ impl Forwarder {
         Self { registry, peers }
     }
 
-    /// Returns the partition's state after the command. After an error the command may still be applied.
-    pub async fn propose(
-        &self,
-        to: PartitionId,
-        entry: &GroupEntry,
-        command: &pb::Command,
-    ) -> Result<SplitState, String> {
-        let request =
-            pb::ProposeRequest { group: to.0, command: command.encode_to_vec().into(), keys_after: None };
-        Ok(self.call(entry, &request).await?.state.unwrap_or_default())
-    }
-
-    /// Asks the replicas in turn, the known leader first, until one responds with a state.
+    /// Asks the replicas in turn, the known leader first, until one responds with a state. After an error the command may
+    /// still be applied.
     pub async fn call(
         &self,
         entry: &GroupEntry,

@@ -404,7 +404,8 @@ impl Reconciler {
         self.change_inventory(list).await?;
         let marks = parts.marks.recovering().await;
         for (partition, since) in placed {
-            let replica = parts.starter.start(map, partition, since, &marks).await?;
+            let stored = parts.starter.open(map, partition, since)?;
+            let replica = parts.starter.start(map, stored, &marks).await?;
             tracing::info!(%partition, since, "opened a replica");
             self.drivers.drive(&replica);
         }

@@ -91,7 +91,7 @@ impl Restarts<'_> {
 
     async fn start(&mut self, stored: Stored) -> Result<(), BrokerError> {
         let Parts { starter, maps, marks, status, .. } = self.parts;
-        let replica = starter.start_stored(&maps.current(), stored, &marks.recovering().await).await?;
+        let replica = starter.start(&maps.current(), stored, &marks.recovering().await).await?;
         self.drivers.drive(&replica);
         status.changed(replica.partition());
         Ok(())

@@ -50,7 +50,7 @@ impl Starter {
                 self.marks.change(|marks| marks.remove(group)).await?;
                 marks.remove(group);
             }
-            self.start_stored(map, stored, &marks).await?;
+            self.start(map, stored, &marks).await?;
         }
         Ok(())
     }
@@ -74,24 +74,13 @@ impl Starter {
         self.marks.change(mark).await
     }
 
-    /// Starts one replica. Unless `marks` names it, it is a voter, and founds its group if it is empty.
-    pub async fn start(
-        &self,
-        map: &ClusterMap,
-        partition: PartitionId,
-        since: u64,
-        marks: &RecoveringReplicas,
-    ) -> Result<Arc<Replica>, BrokerError> {
-        self.start_stored(map, self.open(map, partition, since)?, marks).await
-    }
-
     /// Opens the storage of the replica that map version `since` placed here.
     pub fn open(&self, map: &ClusterMap, partition: PartitionId, since: u64) -> Result<Stored, BrokerError> {
         self.host.open(partition, placement(map, partition), since)
     }
 
-    /// Like [`Self::start`], with storage that is open already.
-    pub async fn start_stored(
+    /// Starts one replica. Unless `marks` names it, it is a voter, and founds its group if it is empty.
+    pub async fn start(
         &self,
         map: &ClusterMap,
         mut stored: Stored,

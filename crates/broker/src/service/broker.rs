@@ -7,7 +7,7 @@ use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::internal::v1::broker_server;
 use evenkeel_protocol::internal::v1::refused::Reason;
-use evenkeel_raft_storage::{ExportingPhase, ListPage};
+use evenkeel_raft_storage::{ExportingPhase, ListPage, PartitionReader};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use tokio::sync::OwnedSemaphorePermit;
@@ -60,13 +60,15 @@ impl broker_server::Broker for BrokerService {
         request: Request<pb::BrokerGetRequest>,
     ) -> Result<Response<pb::BrokerGetResponse>, Status> {
         use pb::broker_get_response::Result as R;
-        let request = request.into_inner();
-        let result = match self.readable(request.partition_id, request.stale).await {
+        let pb::BrokerGetRequest { partition_id, key, stale } = request.into_inner();
+        let read = move |reader: &PartitionReader| gets::read_one(reader, &key);
+        let result = match self.readable(partition_id, stale).await {
             Err(ReadRefusal::NotLeader(n)) => R::NotLeader(n),
             Err(ReadRefusal::Refused(r)) => R::Refused(r),
             Ok((replica, _)) if replica.awaits_routing() => R::Refused(routing_unknown()),
-            Ok((replica, _permit)) => match get(&replica, request.key).await {
-                Ok(R::Found(found)) => R::Found(counted(&replica, request.stale, found)),
+            // Off the runtime: it usually takes microseconds, but readers block while the state database adds a table.
+            Ok((replica, _permit)) => match replica.reader().off_runtime(read).await {
+                Ok(R::Found(found)) => R::Found(counted(&replica, stale, found)),
                 Ok(refusal) => refusal,
                 Err(error) => R::Refused(refused(Reason::Storage, error.to_string())),
             },
@@ -97,11 +99,8 @@ impl broker_server::Broker for BrokerService {
             Ok((replica, _permit)) => match lists::of_partition(&replica, request).await {
                 Ok(ListPage { records, more, position, last_token, .. }) => {
                     let routing = replica.reader().routing().as_deref().cloned();
-                    R::Page(counted(
-                        &replica,
-                        stale,
-                        pb::Page { records, more, position: Some(position), last_token, routing },
-                    ))
+                    let page = pb::Page { records, more, position: Some(position), last_token, routing };
+                    R::Page(counted(&replica, stale, page))
                 }
                 Err(refusal) => R::Refused(refusal),
             },
@@ -230,10 +229,4 @@ fn counted<T: prost::Message>(replica: &Replica, stale: bool, response: T) -> T 
         replica.served().add_reads(1, response.encoded_len());
     }
     response
-}
-
-/// Runs off the runtime. It usually takes microseconds, but readers block while the state database adds a
-/// table.
-async fn get(replica: &Arc<Replica>, key: bytes::Bytes) -> std::io::Result<pb::broker_get_response::Result> {
-    replica.reader().off_runtime(move |reader| super::gets::read_one(reader, &key)).await
 }

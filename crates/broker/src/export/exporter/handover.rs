@@ -10,6 +10,7 @@ use std::time::Duration;
 use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::{PartitionId, parent_of};
 use evenkeel_raft_storage::ExportingPhase;
+use prost::Message;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Exporting, POLL_INTERVAL};
@@ -44,8 +45,9 @@ impl Exporting {
                     continue;
                 }
                 if self.is_done_with(replica, exporter, child) {
-                    let command = parent_done(exporter);
-                    match Box::pin(children.forwarder.propose(child, entry, &command)).await {
+                    let command = parent_done(exporter).encode_to_vec().into();
+                    let request = pb::ProposeRequest { group: child.0, command, keys_after: None };
+                    match Box::pin(children.forwarder.call(entry, &request)).await {
                         Ok(_) => {
                             notified_at.insert((child, entry.first_index()), Instant::now());
                             continue;

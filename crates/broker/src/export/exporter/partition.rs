@@ -60,8 +60,19 @@ impl Exporting {
             loss if loss.is_loss() => loss.first_index().checked_sub(1).map(Position),
             child => replica.reader().split().is_waiting().then(|| Position(child.first_index())),
         };
-        let (after, is_uncommitted) = (known.or_else(before_loss).unwrap_or_else(begin), known.is_none());
-        let mut export = Export::new(&self.0, replica, exporter, after, is_uncommitted);
+        let after = known.or_else(before_loss).unwrap_or_else(begin);
+        let mut export = Export {
+            all: &self.0,
+            replica,
+            exporter,
+            subscription: None,
+            after,
+            is_uncommitted: known.is_none(),
+            committed_at: None,
+            parent_done: false,
+            has_more: false,
+            until_full: 0,
+        };
         tracing::info!(%partition, exporter = name, after = after.0, begins = known.is_none(), "exporting");
         // Commit the start position first, even before files are repaired. Until the log has it, a gap would
         // go unnoticed.
@@ -124,29 +135,7 @@ struct Export<'a> {
     until_full: u32,
 }
 
-impl<'a> Export<'a> {
-    fn new(
-        all: &'a Inner,
-        replica: &'a Arc<Replica>,
-        exporter: &'a ExporterOptions,
-        after: Position,
-        is_uncommitted: bool,
-    ) -> Self {
-        let (subscription, committed_at, has_more, until_full) = (None, None, false, 0);
-        Self {
-            all,
-            replica,
-            exporter,
-            subscription,
-            after,
-            is_uncommitted,
-            committed_at,
-            parent_done: false,
-            has_more,
-            until_full,
-        }
-    }
-
+impl Export<'_> {
     async fn run(&mut self) -> Result<std::convert::Infallible, ExportError> {
         let sink = self.open().await?;
         let mut phases = self.all.phase.subscribe();
@@ -425,7 +414,18 @@ mod tests {
 
         fn export(&self) -> Export<'_> {
             let all = &self.exporting.0;
-            Export::new(all, &self.replica, &all.exporters[0], Position(1), false)
+            Export {
+                all,
+                replica: &self.replica,
+                exporter: &all.exporters[0],
+                subscription: None,
+                after: Position(1),
+                is_uncommitted: false,
+                committed_at: None,
+                parent_done: false,
+                has_more: false,
+                until_full: 0,
+            }
         }
 
         /// With an exporter to this receiver instead.
