@@ -8,7 +8,7 @@ use evenkeel_raft_storage::type_config::{decode_log_id, encode_log_id};
 use evenkeel_raft_storage::{Checksum, GroupLog, entry_checksum};
 use openraft::RaftLogReader;
 
-use super::compare::{Point, Sum};
+use super::compare::Point;
 use crate::registry::Registry;
 use crate::replica::Replica;
 
@@ -19,8 +19,9 @@ const ROLLBACK_BYTES_MAX: u64 = 32 << 20;
 /// The point at `index`, or at the last applied entry if that is lower. `now` is the current checksum.
 pub async fn point_at(log: &GroupLog, now: Checksum, index: u64) -> Option<Point> {
     let applied = now.applied?;
+    let sum_with = |value| pb::Checksum { since: now.since, value };
     if index >= applied.index {
-        return Some(Point { log_id: applied, sum: Some(Sum { since: now.since, value: now.value }) });
+        return Some(Point { log_id: applied, sum: Some(sum_with(now.value)) });
     }
     // Otherwise the log is not the one that was applied.
     log.log_id(applied.index).filter(|id| *id == applied)?;
@@ -31,7 +32,7 @@ pub async fn point_at(log: &GroupLog, now: Checksum, index: u64) -> Option<Point
         None => Some(None),
         Some(value) => sum_of(log, index, applied.index).await.map(|later| Some(value.wrapping_sub(later))),
     };
-    Some(Point { log_id, sum: sum.map(|value| Sum { since: now.since, value }) })
+    Some(Point { log_id, sum: sum.map(sum_with) })
 }
 
 /// The sum of the entries after `after`, up to and including `last`.
@@ -52,8 +53,7 @@ async fn sum_of(log: &GroupLog, after: u64, last: u64) -> Option<u64> {
 }
 
 pub fn point_from_wire(wire: &pb::ReplicaChecksum) -> Option<Point> {
-    let sum = wire.sum.map(|sum| Sum { since: sum.since, value: sum.value });
-    Some(Point { log_id: decode_log_id(wire.log_id.as_ref()?), sum })
+    Some(Point { log_id: decode_log_id(wire.log_id.as_ref()?), sum: wire.sum })
 }
 
 /// Serves other brokers' checksum requests.
@@ -74,8 +74,7 @@ impl Checksums {
 
     pub async fn respond(&self, request: pb::ChecksumsRequest) -> pb::ChecksumsResponse {
         let mut replicas = Vec::new();
-        for (group, index) in request.applied.into_iter().map(|requested| (requested.group, requested.index))
-        {
+        for pb::AppliedIndex { group, index } in request.applied {
             let Some(replica) = self.registry.get(group).filter(|r| r.is_voter()) else {
                 continue;
             };
@@ -84,9 +83,7 @@ impl Checksums {
             replicas.push(pb::ReplicaChecksum {
                 group,
                 log_id: point.map(|point| encode_log_id(&point.log_id)),
-                sum: point
-                    .and_then(|point| point.sum)
-                    .map(|Sum { since, value }| pb::Checksum { since, value }),
+                sum: point.and_then(|point| point.sum),
                 durable_index: now.applied.min(replica.log().durable()).map_or(0, |id| id.index),
                 last_index_at_start: self.last_indexes_at_start.get(&group).copied().unwrap_or(0),
             });
@@ -117,7 +114,7 @@ mod tests {
         log.purge(id(1, 2)).await.unwrap();
         let now = Checksum { applied: Some(id(1, 7)), since: 0, value: Some(sum_up_to(7)) };
         for (requested, returned) in [(9, 7), (7, 7), (4, 4), (2, 2)] {
-            let sum = Some(Sum { since: 0, value: Some(sum_up_to(returned)) });
+            let sum = Some(pb::Checksum { since: 0, value: Some(sum_up_to(returned)) });
             assert_eq!(point_at(&log, now, requested).await, Some(Point { log_id: id(1, returned), sum }));
         }
         assert_eq!(point_at(&log, now, 1).await, None);

@@ -4,23 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use evenkeel_cluster::Quorum;
 use evenkeel_protocol::NodeId;
+use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_raft_storage::type_config::raft::LogId;
-
-/// The running checksum at one log index.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sum {
-    /// Index of the entry that restarted it, or 0.
-    pub since: u64,
-    /// `None` if some entries were applied without a checksum.
-    pub value: Option<u64>,
-}
 
 /// What a replica knows about an entry that it has applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Point {
     pub log_id: LogId,
-    /// `None` if the entry is too old to compute it.
-    pub sum: Option<Sum>,
+    /// The running checksum; `None` if the entry is too old to compute it. `since` is the index of the entry that
+    /// restarted it, or 0. It has no `value` if some entries were applied without a checksum.
+    pub sum: Option<pb::Checksum>,
 }
 
 /// How another replica's history differs. Replicas that differ in the same way agree with each other.
@@ -100,7 +93,7 @@ mod tests {
     }
 
     fn point(term: u64, since: u64, value: Option<u64>) -> Point {
-        Point { log_id: id(term, 10), sum: Some(Sum { since, value }) }
+        Point { log_id: id(term, 10), sum: Some(pb::Checksum { since, value }) }
     }
 
     #[test]
