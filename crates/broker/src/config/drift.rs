@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 
 use evenkeel_cluster::Member;
-use evenkeel_cluster::map::{ClusterMap, GroupEntry, MemberState};
-use evenkeel_protocol::PartitionId;
+use evenkeel_cluster::map::{ClusterMap, MemberState};
 
 use super::{ClusterOptions, Options, Scheme, Validated};
 
@@ -57,16 +56,11 @@ pub fn warnings(options: &Options, validated: &Validated, map: &ClusterMap) -> V
     if !is_fixed && (given != stored || map.head.growth.is_some()) {
         return warnings;
     }
-    let groups =
-        map.groups().skip(1).take(given as usize).map(|(id, group)| (id, group, distribution.replicas(id)));
-    let moved = |(_, group, given): &(PartitionId, &GroupEntry, &[Member])| {
-        group.replicas.iter().map(|placed| placed.node).collect::<BTreeSet<_>>()
-            != given.iter().map(|member| member.node).collect()
-    };
     let (mut first_moved, mut first_reranked) = (None, None);
-    for each in groups {
-        let (id, group, given) = each;
-        if moved(&each) {
+    for (id, group) in map.groups().skip(1).take(given as usize) {
+        let given = distribution.replicas(id);
+        let nodes: BTreeSet<_> = group.replicas.iter().map(|placed| placed.node).collect();
+        if nodes != given.iter().map(|member| member.node).collect() {
             first_moved.get_or_insert(id);
         } else if group.replicas.iter().any(|placed| !given.contains(&Member::from(*placed))) {
             first_reranked.get_or_insert(id);

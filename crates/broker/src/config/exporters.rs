@@ -206,17 +206,15 @@ fn check_one(exporter: &ExporterOptions) -> Result<(), OptionsError> {
         }
         ExporterKind::JsonLines => {}
     }
-    if !(FILE_BYTES_MIN..=FILE_BYTES_MAX).contains(&exporter.file_bytes_max) {
-        let remedy = format!("set file_bytes_max to {FILE_BYTES_MIN} to {FILE_BYTES_MAX}");
-        return Err(refuse(exporter.file_bytes_max, of("is out of range"), remedy));
-    }
-    if !(1..=BATCH_RECORDS_MAX).contains(&exporter.batch_records_max) {
-        let remedy = format!("set batch_records_max to 1 to {BATCH_RECORDS_MAX}");
-        return Err(refuse(exporter.batch_records_max, of("is out of range"), remedy));
-    }
-    if !(1..=BATCH_BYTES_MAX).contains(&exporter.batch_bytes_max) {
-        let remedy = format!("set batch_bytes_max to 1 to {BATCH_BYTES_MAX}");
-        return Err(refuse(exporter.batch_bytes_max, of("is out of range"), remedy));
+    let ranges = [
+        ("file_bytes_max", exporter.file_bytes_max, FILE_BYTES_MIN, FILE_BYTES_MAX),
+        ("batch_records_max", exporter.batch_records_max as u64, 1, BATCH_RECORDS_MAX as u64),
+        ("batch_bytes_max", exporter.batch_bytes_max as u64, 1, BATCH_BYTES_MAX as u64),
+    ];
+    for (field, value, least, most) in ranges {
+        if !(least..=most).contains(&value) {
+            return Err(refuse(value, of("is out of range"), format!("set {field} to {least} to {most}")));
+        }
     }
     if exporter.request_timeout < Duration::from_millis(1) || exporter.request_timeout > DURATION_MAX {
         let value = humantime::format_duration(exporter.request_timeout);

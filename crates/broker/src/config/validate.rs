@@ -227,16 +227,17 @@ impl Options {
             let remedy = "set it to \"fixed\", or remove them";
             return Err(refuse("partitioning.scheme", quoted(scheme.name()), problem, remedy));
         }
-        match scheme {
+        Ok(match scheme {
             Scheme::Auto | Scheme::RoundRobin => {
-                return Ok(Distribution::round_robin(&nodes, partitions, replication_factor)?);
+                Distribution::round_robin(&nodes, partitions, replication_factor)?
             }
-            Scheme::Spread => return Ok(Distribution::spread(&nodes, partitions, replication_factor)?),
-            Scheme::Fixed => {}
-        }
-        let entries = fixed.iter().map(parse_fixed).collect::<Result<Vec<_>, _>>()?;
-        let priorities_differ = self.raft.priority_election;
-        Ok(Distribution::fixed(&nodes, partitions, replication_factor, &entries, priorities_differ)?)
+            Scheme::Spread => Distribution::spread(&nodes, partitions, replication_factor)?,
+            Scheme::Fixed => {
+                let entries = fixed.iter().map(parse_fixed).collect::<Result<Vec<_>, _>>()?;
+                let priorities_differ = self.raft.priority_election;
+                Distribution::fixed(&nodes, partitions, replication_factor, &entries, priorities_differ)?
+            }
+        })
     }
 }
 
@@ -247,17 +248,15 @@ pub(crate) fn is_name(text: &str) -> bool {
 }
 
 fn parse_fixed(entry: &FixedPartitionOptions) -> Result<FixedPartition, OptionsError> {
-    let parse = |text: &String| {
-        let parsed = match text.split_once('=') {
-            None => text.trim().parse().ok().map(|node| (NodeId(node), None)),
-            Some((node, priority)) => node
-                .trim()
-                .parse()
-                .ok()
-                .zip(priority.trim().parse().ok())
-                .map(|(node, priority)| (NodeId(node), Some(Priority(priority)))),
+    let node_and_priority = |text: &str| {
+        let (node, priority) = match text.split_once('=') {
+            Some((node, priority)) => (node, Some(Priority(priority.trim().parse().ok()?))),
+            None => (text, None),
         };
-        parsed.ok_or_else(|| {
+        Some((NodeId(node.trim().parse().ok()?), priority))
+    };
+    let parse = |text: &String| {
+        node_and_priority(text).ok_or_else(|| {
             let problem = format!("of partition {} is not a node and its priority", entry.partition_id);
             refuse("partitioning.fixed", quoted(text), problem, "write NODE_ID=PRIORITY, such as \"0=3\"")
         })
