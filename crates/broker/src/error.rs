@@ -125,10 +125,8 @@ pub enum BrokerError {
     Raft { partition: u32, source: RaftError<TypeConfig, openraft::ConfigError> },
     #[error("partition {partition}: cannot write its first log entry: {source}")]
     Bootstrap { partition: u32, source: std::io::Error },
-    #[error("data.directory = {directory}: whether the broker is drained cannot be read ({source})")]
-    ReadDrained { directory: String, source: std::io::Error },
-    #[error("data.directory = {directory}: whether exporting is paused cannot be read ({source})")]
-    ReadExporting { directory: String, source: std::io::Error },
+    #[error("data.directory = {directory}: whether {what} cannot be read ({source})")]
+    ReadFlag { directory: String, what: &'static str, source: std::io::Error },
     #[error("metrics: {0}")]
     Metrics(#[from] metrics_exporter_prometheus::BuildError),
     #[error(

@@ -157,17 +157,22 @@ impl Parts {
             gossip: gossip.clone(),
             state: HandshakeState::default(),
         });
-        let directory = || options.data.directory.clone();
+        let unreadable =
+            |what, source| BrokerError::ReadFlag { directory: options.data.directory.clone(), what, source };
         let elector = Elector::configured(&options);
         let drained = Drained::load(data.clone(), offload, elector.clone(), status.clone())
-            .map_err(|source| BrokerError::ReadDrained { directory: directory(), source })?;
-        let exporting =
-            Exporting::load(options.exporters.clone(), data.clone(), offload, feeds.clone())
-                .map_err(|source| BrokerError::ReadExporting { directory: directory(), source })?;
+            .map_err(|source| unreadable("the broker is drained", source))?;
+        let exporting = Exporting::load(options.exporters.clone(), data.clone(), offload, feeds.clone())
+            .map_err(|source| unreadable("exporting is paused", source))?;
         Ok(Self {
             transfers: Transfers::new(&options, peers.clone()),
             flow: FlowControl::default(),
-            free_space: FreeSpace::new(data.clone(), storage.store.clone(), offload, options.data.free_bytes_min),
+            free_space: FreeSpace::new(
+                data.clone(),
+                storage.store.clone(),
+                offload,
+                options.data.free_bytes_min,
+            ),
             bootstrap: Bootstrap::new(identity.clone(), maps.clone(), registry.clone()),
             options,
             validated,

@@ -7,9 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use evenkeel_cluster::map::ClusterMap;
+use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1 as pb;
-use evenkeel_protocol::internal::v1::membership_client::MembershipClient;
-use evenkeel_protocol::{MESSAGE_BYTES_MAX, NodeId, PrefixedChannel};
 use evenkeel_raft_storage::StateStore;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -183,7 +182,7 @@ impl Gossip {
     }
 
     async fn pull(&self, node: NodeId, known_version: u64) {
-        let Some(mut client) = self.peers.get(node).map(|peer| client(&peer)) else { return };
+        let Some(mut client) = self.peers.get(node).map(|peer| peer.membership_client()) else { return };
         let request = pb::GetMapRequest { known_version, or_seed: false };
         if let Ok(Ok(map)) = timeout(CALL_TIMEOUT, client.get_map(request)).await
             && let Err(refused) = self.receive(map.get_ref()).await
@@ -194,13 +193,9 @@ impl Gossip {
 
     /// Sends this broker's map to another.
     pub async fn push(&self, peer: &Peer) {
-        let (node, mut client) = (peer.node, client(peer));
+        let (node, mut client) = (peer.node, peer.membership_client());
         if let Ok(Err(refused)) = timeout(CALL_TIMEOUT, client.put_map(self.maps.current().encode())).await {
             tracing::debug!(peer = %node, reason = refused.message(), "it did not accept the map");
         }
     }
-}
-
-fn client(peer: &Peer) -> MembershipClient<PrefixedChannel> {
-    MembershipClient::new(peer.channel()).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }

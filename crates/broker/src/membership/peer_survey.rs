@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use evenkeel_cluster::ReplicaSet;
 use evenkeel_cluster::map::ClusterMap;
-use evenkeel_protocol::internal::v1::membership_client::MembershipClient;
 use evenkeel_protocol::internal::v1::{BrokerStatus, GetMapRequest};
 use evenkeel_protocol::v1::Role;
-use evenkeel_protocol::{Dialer, MESSAGE_BYTES_MAX, NodeId, PartitionId};
+use evenkeel_protocol::{Dialer, NodeId, PartitionId};
 use evenkeel_raft_storage::DataDirectory;
 use evenkeel_transport::{ClusterRole, Security};
 use futures::future::join_all;
@@ -130,8 +129,7 @@ impl PeerSurvey {
 }
 
 async fn fetch_map(peer: &Peer, known_version: u64) -> Option<ClusterMap> {
-    let mut client = MembershipClient::new(peer.channel()).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let request = GetMapRequest { known_version, or_seed: false };
-    let encoded = timeout(CALL_TIMEOUT, client.get_map(request)).await.ok()?.ok()?;
+    let encoded = timeout(CALL_TIMEOUT, peer.membership_client().get_map(request)).await.ok()?.ok()?;
     ClusterMap::decode(encoded.get_ref()).ok()?
 }

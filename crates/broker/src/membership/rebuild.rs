@@ -14,7 +14,7 @@ use crate::config::{Options, Validated};
 use crate::disk::inventory::Inventory;
 use crate::disk::layout::nodes;
 use crate::disk::map_cache::known_map;
-use crate::disk::open::{hosted, only_replica, storage_options};
+use crate::disk::open::{Hosted, hosted, only_replica, storage_options};
 use crate::error::BrokerError;
 use crate::replica::participation::can_recover;
 
@@ -38,9 +38,7 @@ pub enum Others {
 pub async fn rebuild(options: Options, named: Affected, others: Others) -> Result<Wiped, BrokerError> {
     let (validated, data, map) = open_stopped(&options)?;
     let hosted = hosted(&map, validated.node);
-    if let Some(partition) = only_replica(&named, &hosted) {
-        return Err(BrokerError::OnlyReplica { partition: partition.0 });
-    }
+    check_not_only_replica(&named, &hosted)?;
     let (log, store) = storage_options(&options, &data);
     // The directory may also hold replicas that the map omits. No other broker depends on those.
     let mut inventory = Inventory::read(&data, &map)?;
@@ -50,16 +48,12 @@ pub async fn rebuild(options: Options, named: Affected, others: Others) -> Resul
     let groups = inventory.held.keys().chain(&inventory.deleting).chain(placed).map(|partition| partition.0);
     let rebuild = Rebuild { data: &data, hosted: groups.collect(), log, store };
     let plan = rebuild.plan(&named)?;
-    if let Some(partition) = only_replica(&plan, &hosted) {
-        return Err(BrokerError::OnlyReplica { partition: partition.0 });
-    }
+    check_not_only_replica(&plan, &hosted)?;
     let mut relies_on = Vec::new();
     if others != Others::Whole && hosted.iter().any(|(partition, _)| plan.contains(partition.0)) {
         let survey = PeerSurvey::take(map, &validated, &data).await?;
         let hosted_now = survey.hosted(validated.node);
-        if let Some(partition) = only_replica(&plan, &hosted_now) {
-            return Err(BrokerError::OnlyReplica { partition: partition.0 });
-        }
+        check_not_only_replica(&plan, &hosted_now)?;
         let forgetting: Vec<_> =
             hosted_now.iter().filter(|(partition, _)| plan.contains(partition.0)).collect();
         relies_on = check_others(&forgetting, validated.node, &others, &survey.intact_replicas())?;
@@ -74,6 +68,10 @@ pub async fn rebuild(options: Options, named: Affected, others: Others) -> Resul
         .await
         .map_err(BrokerError::WriteMap)?;
     Ok(wiped)
+}
+
+fn check_not_only_replica(affected: &Affected, hosted: &Hosted) -> Result<(), BrokerError> {
+    only_replica(affected, hosted).map_or(Ok(()), |only| Err(BrokerError::OnlyReplica { partition: only.0 }))
 }
 
 /// Opens the data directory of a stopped broker, with its cached map.

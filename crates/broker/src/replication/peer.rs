@@ -11,6 +11,7 @@ use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::internal::v1::broker_client::BrokerClient;
 use evenkeel_protocol::internal::v1::handshake_client::HandshakeClient;
 use evenkeel_protocol::internal::v1::integrity_client::IntegrityClient;
+use evenkeel_protocol::internal::v1::membership_client::MembershipClient;
 use evenkeel_protocol::internal::v1::raft_client::RaftClient;
 use evenkeel_protocol::{
     AgentPrefix, Backoff, Dialer, MESSAGE_BYTES_MAX, NodeId, PrefixedChannel, is_refusal, unclaimed,
@@ -167,6 +168,11 @@ impl Peer {
     /// A client for divergence checks.
     pub fn integrity_client(&self) -> IntegrityClient<PrefixedChannel> {
         IntegrityClient::new(self.channel())
+    }
+
+    /// A client for cluster maps.
+    pub fn membership_client(&self) -> MembershipClient<PrefixedChannel> {
+        MembershipClient::new(self.channel()).max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 
     /// A client for the handshake.
