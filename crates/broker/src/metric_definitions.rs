@@ -183,16 +183,14 @@ pub struct FollowerMetrics {
 impl FollowerMetrics {
     pub fn new(partition: u32, follower: NodeId) -> Self {
         let to = follower.to_string();
-        let labels = || {
-            let [group, part] = partition_labels(partition);
-            [group, part, ("follower", to.clone())]
-        };
+        let [group, part] = partition_labels(partition);
+        let labels = [group, part, ("follower", to.clone())];
         Self {
             partition,
             appends_sent: messages_sent(partition, &to, "AppendRequest"),
-            entries: counter!(APPEND_ENTRIES_RATE, &labels()),
-            bytes: counter!(APPEND_ENTRIES_DATA_RATE, &labels()),
-            latency: histogram!(APPEND_ENTRIES_LATENCY, &labels()),
+            entries: counter!(APPEND_ENTRIES_RATE, &labels),
+            bytes: counter!(APPEND_ENTRIES_DATA_RATE, &labels),
+            latency: histogram!(APPEND_ENTRIES_LATENCY, &labels),
             to,
         }
     }

@@ -11,7 +11,7 @@
 //! A new directory has nothing to compare with. So brokers also send their configured layout with each call,
 //! and refuse callers with another one ([`LayoutFingerprint`]). The map keeps that fingerprint for good.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
 use std::io;
 use std::sync::Arc;
 
@@ -294,11 +294,7 @@ impl fmt::Display for LayoutFingerprint {
 pub fn nodes(nodes: impl Iterator<Item = NodeId>) -> String {
     let mut nodes: Vec<NodeId> = nodes.collect();
     nodes.sort_unstable();
-    let mut text = String::new();
-    for (i, node) in nodes.iter().enumerate() {
-        let _ = write!(text, "{}{node}", if i == 0 { "" } else { ", " });
-    }
-    text
+    nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
 #[cfg(test)]

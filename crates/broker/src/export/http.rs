@@ -78,11 +78,7 @@ fn innermost(error: &(dyn std::error::Error + 'static)) -> String {
     if let Some(problem) = tls_problem(error) {
         return problem.sentence;
     }
-    let mut cause = error;
-    while let Some(next) = cause.source() {
-        cause = next;
-    }
-    cause.to_string()
+    std::iter::successors(error.source(), |cause| (*cause).source()).last().unwrap_or(error).to_string()
 }
 
 /// The client for one endpoint. Keeps connections between batches, which all clones share.
