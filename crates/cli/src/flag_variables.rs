@@ -17,12 +17,9 @@ pub fn with_variables(command: Command) -> Command {
 }
 
 fn named(command: Command, prefix: &str) -> Command {
-    let for_flags = prefix.to_owned();
-    let command = command.mut_args(move |arg| with_variable(arg, &for_flags));
-    let names: Vec<String> = command.get_subcommands().map(|part| part.get_name().to_owned()).collect();
-    names.into_iter().fold(command, |command, name| {
-        let prefix = format!("{prefix}_{}", upper_snake_case(&name));
-        command.mut_subcommand(name, |part| named(part, &prefix))
+    command.mut_args(|arg| with_variable(arg, prefix)).mut_subcommands(|part| {
+        let prefix = format!("{prefix}_{}", upper_snake_case(part.get_name()));
+        named(part, &prefix)
     })
 }
 

@@ -86,7 +86,8 @@ enum Command {
     /// Show a live view of brokers, the hottest partitions and request rates
     Top(top::TopArgs),
     /// List and describe partitions, and transfer a partition's leadership
-    Partitions(partitions::PartitionsArgs),
+    #[command(subcommand)]
+    Partitions(partitions::Action),
     /// Move leadership back to the preferred leaders; exits 6 if some transfers failed, 7 if a rebalance is already
     /// running
     Rebalance(rebalance::RebalanceArgs),
@@ -96,11 +97,13 @@ enum Command {
     Undrain(drain::UndrainArgs),
     /// Add, remove and replace brokers, and move replicas; exits 6 if the change was cancelled, 7 if another
     /// is running
-    Cluster(cluster::ClusterArgs),
+    #[command(subcommand)]
+    Cluster(cluster::Part),
     /// Wait until a broker can be restarted safely; never fails
     PreStop(pre_stop::PreStopArgs),
     /// Check whether a broker may be restarted now, or whether a process is healthy; exits 10 if not
-    Probe(probe::ProbeArgs),
+    #[command(subcommand)]
+    Probe(probe::Probe),
     /// Refuse every rebalance until resume
     Pause(PrintArgs),
     /// Allow rebalances again
@@ -114,23 +117,30 @@ enum Command {
     /// Hash the records on every replica and compare them; exits 10 unless all agree and none is misplaced
     Verify(verify::VerifyArgs),
     /// Print and check the settings of brokers and gateways
-    Config(Box<configuration::ConfigArgs>),
+    #[command(subcommand)]
+    Config(Box<configuration::Action>),
     /// Manage named clusters
-    Context(context::ContextArgs),
+    #[command(subcommand)]
+    Context(context::Action),
     /// Print the dashboard of this version
-    Dashboards(installed::DashboardsArgs),
+    #[command(subcommand)]
+    Dashboards(installed::Dashboards),
     /// Print the alerts and recording rules of this version
-    Alerts(installed::AlertsArgs),
+    #[command(subcommand)]
+    Alerts(installed::Alerts),
     /// Print the systemd units of this version
-    Systemd(installed::SystemdArgs),
+    #[command(subcommand)]
+    Systemd(installed::Systemd),
     /// Run a step of the Helm chart, in one of its pods
-    Kubernetes(kubernetes::KubernetesArgs),
+    #[command(subcommand)]
+    Kubernetes(kubernetes::Step),
     /// Print completions for a shell
     Completion(shell::CompletionArgs),
     /// Print manual pages
     Man(shell::ManArgs),
     /// Create, renew and inspect certificates
-    Tls(tls::TlsArgs),
+    #[command(subcommand)]
+    Tls(tls::TlsCommand),
     /// Create, list and revoke bearer tokens
     Token(token::TokenArgs),
     /// Write a record
@@ -147,7 +157,8 @@ enum Command {
     /// Apply operations to keys of one partition, all or none
     Batch(operations::BatchArgs),
     /// Keep the keys under a prefix together, so that a batch can span them
-    Colocate(colocate::ColocateArgs),
+    #[command(subcommand)]
+    Colocate(colocate::Part),
     /// List records in key order
     #[command(visible_alias = "ls")]
     List(list::ListArgs),
@@ -159,7 +170,8 @@ enum Command {
     /// Campaign for leadership, or show the leader; exits with 5 if it was lost or not won in time
     Elect(elect::ElectArgs),
     /// Share shards out between processes, and show who owns them
-    Pools(pools::PoolsArgs),
+    #[command(subcommand)]
+    Pools(pools::Part),
     /// Import JSON, CSV or an export as records; a rerun writes only what is missing or differs
     Import(import::ImportArgs),
     /// Back up all records as of one instant, while the cluster is in use; --follow keeps adding changes
@@ -354,9 +366,9 @@ async fn run_command(command: Command, connection: &Connection) -> Result<(), Fa
         Command::Verify(args) => verify::run(args, connection).await,
         Command::Config(args) => configuration::run(&args),
         Command::Context(args) => context::run(&args, connection),
-        Command::Dashboards(args) => installed::dashboards(&args),
-        Command::Alerts(args) => installed::alerts(&args),
-        Command::Systemd(args) => installed::systemd(&args),
+        Command::Dashboards(args) => installed::dashboards(args),
+        Command::Alerts(args) => installed::alerts(args),
+        Command::Systemd(args) => installed::systemd(args),
         Command::Kubernetes(args) => Box::pin(kubernetes::run(args, connection)).await,
         Command::Completion(args) => shell::completion(&args, command_line()),
         Command::Man(args) => shell::man(&args, command_line()),

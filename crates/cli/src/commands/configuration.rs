@@ -16,26 +16,22 @@ use serde_json::json;
 use crate::broker_settings::BrokerSettings;
 use crate::server_settings::load_and_warn;
 
-#[derive(Args, Debug)]
-pub struct ConfigArgs {
-    #[command(subcommand)]
-    action: Action,
-}
-
 #[derive(Debug, Subcommand)]
-enum Action {
+pub enum Action {
     /// Print the effective settings from file, variables and flags, as a commented configuration file
-    Print(ServerArgs),
+    #[command(subcommand)]
+    Print(Server),
     /// Validate the effective settings and the files that they name, as the server does at startup; exits 2
     /// if they are invalid
-    Validate(ServerArgs),
+    #[command(subcommand)]
+    Validate(Server),
     /// Convert Zeebe's application.yaml and variables into a configuration file, and list what has no
     /// counterpart
     Convert(ConvertArgs),
 }
 
 #[derive(Args, Debug)]
-struct ConvertArgs {
+pub struct ConvertArgs {
     /// YAML, a ConfigMap with it, or NAME=VALUE lines; - for standard input. ZEEBE_* and CAMUNDA_CLUSTER_* variables override it
     file: Option<PathBuf>,
     /// Whose settings to convert
@@ -46,14 +42,9 @@ struct ConvertArgs {
     output: Output,
 }
 
-#[derive(Args, Debug)]
-struct ServerArgs {
-    #[command(subcommand)]
-    server: Server,
-}
 
 #[derive(Debug, Subcommand)]
-enum Server {
+pub enum Server {
     /// A broker's settings
     Broker(Sources<BrokerSettings>),
     /// A gateway's settings
@@ -61,7 +52,7 @@ enum Server {
 }
 
 #[derive(Args, Debug)]
-struct Sources<T: Settings> {
+pub struct Sources<T: Settings> {
     /// TOML file with the settings below; variables override it, flags override both
     #[arg(long, value_name = "FILE", env = "EVENKEEL_CONFIG")]
     config: Option<PathBuf>,
@@ -78,18 +69,18 @@ impl<T: Settings> Sources<T> {
     }
 }
 
-pub fn run(args: &ConfigArgs) -> Result<(), Failure> {
-    match &args.action {
-        Action::Print(ServerArgs { server: Server::Broker(sources) }) => {
+pub fn run(action: &Action) -> Result<(), Failure> {
+    match action {
+        Action::Print(Server::Broker(sources)) => {
             rendered(&sources.load()?, sources.output)
         }
-        Action::Print(ServerArgs { server: Server::Gateway(sources) }) => {
+        Action::Print(Server::Gateway(sources)) => {
             rendered(&sources.load()?, sources.output)
         }
-        Action::Validate(ServerArgs { server: Server::Broker(sources) }) => {
+        Action::Validate(Server::Broker(sources)) => {
             report_validation("broker", sources.load()?.check(), sources.output)
         }
-        Action::Validate(ServerArgs { server: Server::Gateway(sources) }) => {
+        Action::Validate(Server::Gateway(sources)) => {
             let options = sources.load()?;
             let result = options.validate().and_then(|()| options.read_files());
             report_validation("gateway", result.map(drop), sources.output)?;

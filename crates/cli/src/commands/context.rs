@@ -11,14 +11,8 @@ use evenkeel_admin::output::tables::table;
 use evenkeel_input::shell_word;
 use serde_json::{Value, json};
 
-#[derive(Args, Debug)]
-pub struct ContextArgs {
-    #[command(subcommand)]
-    action: Action,
-}
-
 #[derive(Debug, Subcommand)]
-enum Action {
+pub enum Action {
     /// Save the given connection options, such as --gateway and --ca, under a name
     Add(AddArgs),
     /// Use this context unless --context names another
@@ -30,7 +24,7 @@ enum Action {
 }
 
 #[derive(Args, Debug)]
-struct NamedArgs {
+pub struct NamedArgs {
     /// Name of the context
     name: String,
     #[command(flatten)]
@@ -38,7 +32,7 @@ struct NamedArgs {
 }
 
 #[derive(Args, Debug)]
-struct AddArgs {
+pub struct AddArgs {
     /// Name of the context
     name: String,
     /// Make it the current context
@@ -51,10 +45,10 @@ struct AddArgs {
     shown: PrintArgs,
 }
 
-pub fn run(args: &ContextArgs, connection: &Connection) -> Result<(), Failure> {
+pub fn run(action: &Action, connection: &Connection) -> Result<(), Failure> {
     let path = file()?;
     let mut contexts = Contexts::read(&path)?;
-    match &args.action {
+    match action {
         Action::Add(args) => add(args, connection, contexts, &path),
         Action::Use(NamedArgs { name, shown }) => {
             contexts.find(name)?;

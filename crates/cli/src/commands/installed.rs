@@ -1,6 +1,6 @@
 //! `evenkeel dashboards|alerts|systemd print`: this version's files for an operator to install.
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{Subcommand, ValueEnum};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::write_out;
 use evenkeel_admin::prometheus_rules::{ALERTS, RECORDING};
@@ -9,26 +9,14 @@ use evenkeel_provision::shipped::BROKER_UNIT;
 const DASHBOARD: &str = include_str!("../../../../dashboards/evenkeel.json");
 const GATEWAY_UNIT: &str = include_str!("../../../../deploy/evenkeel-gateway.service");
 
-#[derive(Args, Debug)]
-pub struct DashboardsArgs {
-    #[command(subcommand)]
-    action: Dashboards,
-}
-
 #[derive(Debug, Subcommand)]
-enum Dashboards {
+pub enum Dashboards {
     /// Print the Grafana dashboard (JSON)
     Print,
 }
 
-#[derive(Args, Debug)]
-pub struct AlertsArgs {
-    #[command(subcommand)]
-    action: Alerts,
-}
-
 #[derive(Debug, Subcommand)]
-enum Alerts {
+pub enum Alerts {
     /// Print the Prometheus rules (YAML)
     Print {
         /// Which rules
@@ -38,7 +26,7 @@ enum Alerts {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-enum Rules {
+pub enum Rules {
     /// Alerts
     #[default]
     Alerts,
@@ -46,14 +34,8 @@ enum Rules {
     Recording,
 }
 
-#[derive(Args, Debug)]
-pub struct SystemdArgs {
-    #[command(subcommand)]
-    action: Systemd,
-}
-
 #[derive(Debug, Subcommand)]
-enum Systemd {
+pub enum Systemd {
     /// Print the unit file of a server
     Print {
         /// Which unit
@@ -63,29 +45,25 @@ enum Systemd {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Unit {
+pub enum Unit {
     /// evenkeel-broker.service
     Broker,
     /// evenkeel-gateway.service
     Gateway,
 }
 
-pub fn dashboards(args: &DashboardsArgs) -> Result<(), Failure> {
-    match args.action {
-        Dashboards::Print => write_out(DASHBOARD.as_bytes()),
-    }
+pub fn dashboards(Dashboards::Print: Dashboards) -> Result<(), Failure> {
+    write_out(DASHBOARD.as_bytes())
 }
 
-pub fn alerts(args: &AlertsArgs) -> Result<(), Failure> {
-    let Alerts::Print { rules } = args.action;
+pub fn alerts(Alerts::Print { rules }: Alerts) -> Result<(), Failure> {
     write_out(match rules {
         Rules::Alerts => ALERTS.as_bytes(),
         Rules::Recording => RECORDING.as_bytes(),
     })
 }
 
-pub fn systemd(args: &SystemdArgs) -> Result<(), Failure> {
-    let Systemd::Print { unit } = args.action;
+pub fn systemd(Systemd::Print { unit }: Systemd) -> Result<(), Failure> {
     write_out(match unit {
         Unit::Broker => BROKER_UNIT.as_bytes(),
         Unit::Gateway => GATEWAY_UNIT.as_bytes(),

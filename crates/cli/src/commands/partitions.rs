@@ -20,14 +20,8 @@ use crate::commands::rebalance;
 use crate::commands::status::partition_json;
 use crate::commands::view::{ClusterView, fetch_view};
 
-#[derive(Args, Debug)]
-pub struct PartitionsArgs {
-    #[command(subcommand)]
-    action: Action,
-}
-
 #[derive(Debug, Subcommand)]
-enum Action {
+pub enum Action {
     /// List the partitions with their leader, preferred leader and active replicas
     #[command(visible_alias = "ls")]
     List(ListArgs),
@@ -38,7 +32,7 @@ enum Action {
 }
 
 #[derive(Args, Debug)]
-struct ListArgs {
+pub struct ListArgs {
     /// Only partitions without a leader, or whose leader the rebalance policy would move
     #[arg(long)]
     misplaced: bool,
@@ -48,7 +42,7 @@ struct ListArgs {
 }
 
 #[derive(Args, Debug)]
-struct DescribeArgs {
+pub struct DescribeArgs {
     /// Partition
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     partition: u32,
@@ -58,7 +52,7 @@ struct DescribeArgs {
 }
 
 #[derive(Args, Debug)]
-struct TransferArgs {
+pub struct TransferArgs {
     /// Partition
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     partition: u32,
@@ -73,8 +67,8 @@ struct TransferArgs {
     output: Output,
 }
 
-pub async fn run(args: PartitionsArgs, connection: &Connection) -> Result<(), Failure> {
-    match args.action {
+pub async fn run(action: Action, connection: &Connection) -> Result<(), Failure> {
+    match action {
         Action::List(args) => list(&args, connection).await,
         Action::Describe(args) => describe(&args, connection).await,
         Action::Transfer(args) => transfer(&args, connection).await,

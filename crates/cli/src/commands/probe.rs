@@ -21,14 +21,8 @@ use serde_json::Value;
 /// Readiness of a broker or gateway on this machine.
 const READINESS_URL: &str = "http://127.0.0.1:9600/actuator/health/readiness";
 
-#[derive(Args, Debug)]
-pub struct ProbeArgs {
-    #[command(subcommand)]
-    action: Probe,
-}
-
 #[derive(Debug, Subcommand)]
-enum Probe {
+pub enum Probe {
     /// Show the risk of restarting a broker now; exits 10 if it is not safe
     Restart(RestartArgs),
     /// GET a URL, such as a readiness probe, and print the body; exits 10 unless the status is 2xx
@@ -40,7 +34,7 @@ enum Probe {
 }
 
 #[derive(Args, Debug)]
-struct RestartArgs {
+pub struct RestartArgs {
     /// Broker's node id
     broker: u64,
     /// Poll until it is safe
@@ -57,8 +51,8 @@ struct RestartArgs {
     output: Output,
 }
 
-pub async fn run(args: ProbeArgs, connection: &Connection) -> Result<(), Failure> {
-    match args.action {
+pub async fn run(action: Probe, connection: &Connection) -> Result<(), Failure> {
+    match action {
         Probe::Restart(args) => restart(&args, &connection.cluster_api()?).await,
         Probe::Http { url } => http(&url, connection).await,
     }

@@ -23,14 +23,8 @@ use crate::settings_reader::OwnRelease;
 const LOCAL_HOSTS: &str = "localhost,127.0.0.1,::1";
 const DAY: Duration = Duration::from_secs(86_400);
 
-#[derive(Args, Debug)]
-pub struct TlsArgs {
-    #[command(subcommand)]
-    command: TlsCommand,
-}
-
 #[derive(Debug, Subcommand)]
-enum TlsCommand {
+pub enum TlsCommand {
     /// Create a CA, and certificates for brokers, gateways and an operator
     Init(InitArgs),
     /// Issue another certificate, or renew one with --replace
@@ -42,7 +36,7 @@ enum TlsCommand {
 }
 
 #[derive(Args, Debug)]
-struct InitArgs {
+pub struct InitArgs {
     /// Directory for all files; ca.key in it signs certificates, so keep it off the servers
     #[arg(value_name = "DIR")]
     directory: PathBuf,
@@ -60,7 +54,7 @@ struct InitArgs {
 }
 
 #[derive(Args, Debug)]
-struct IssueArgs {
+pub struct IssueArgs {
     /// Directory of the CA
     #[arg(value_name = "DIR")]
     directory: PathBuf,
@@ -84,7 +78,7 @@ struct IssueArgs {
 }
 
 #[derive(Args, Debug)]
-struct InspectArgs {
+pub struct InspectArgs {
     /// PEM file, or HOST:PORT of a server
     #[arg(value_name = "FILE|HOST:PORT")]
     what: String,
@@ -108,8 +102,8 @@ enum CertificateRole {
     Operate,
 }
 
-pub async fn run(args: TlsArgs, connection: &Connection) -> Result<(), Failure> {
-    match args.command {
+pub async fn run(command: TlsCommand, connection: &Connection) -> Result<(), Failure> {
+    match command {
         TlsCommand::Init(args) => init(&args),
         TlsCommand::Issue(args) => issue(&args),
         TlsCommand::Renew(args) => renew(&args, &OwnRelease).map_err(Exit::into_failure),

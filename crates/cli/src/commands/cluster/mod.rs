@@ -10,7 +10,7 @@ mod accept_loss;
 mod requests;
 mod set_partitions;
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use evenkeel_admin::changes::follow::{follow, has_joined, start};
 use evenkeel_admin::changes::progress::Progress;
 use evenkeel_admin::changes::report::{change_text, history_table, map_text, progress_sentence, warnings};
@@ -30,14 +30,8 @@ use crate::commands::confirmation;
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-#[derive(Args, Debug)]
-pub struct ClusterArgs {
-    #[command(subcommand)]
-    part: Part,
-}
-
 #[derive(Debug, Subcommand)]
-enum Part {
+pub enum Part {
     /// Show the brokers and the running change, or one change by its id; with --output wide also each
     /// partition's replicas
     Status {
@@ -69,9 +63,9 @@ enum Part {
     AcceptLoss(accept_loss::AcceptLossArgs),
 }
 
-pub async fn run(args: ClusterArgs, connection: &Connection) -> Result<(), Failure> {
+pub async fn run(part: Part, connection: &Connection) -> Result<(), Failure> {
     let api = connection.cluster_api()?;
-    match args.part {
+    match part {
         Part::Status { id, watch: true, wait } => match id_or_running(&api, id).await? {
             Some(id) => report_end(&wait_for(&api, id, wait).await?, wait.output),
             None => status(&api, wait.output).await,

@@ -15,16 +15,16 @@ use super::*;
 
 #[derive(Parser)]
 struct Cli {
-    #[command(flatten)]
-    args: ClusterArgs,
+    #[command(subcommand)]
+    part: Part,
 }
 
-fn parse(line: &str) -> Result<ClusterArgs, clap::Error> {
-    Cli::try_parse_from(std::iter::once("cluster").chain(line.split(' '))).map(|cli| cli.args)
+fn parse(line: &str) -> Result<Part, clap::Error> {
+    Cli::try_parse_from(std::iter::once("cluster").chain(line.split(' '))).map(|cli| cli.part)
 }
 
 fn body(line: &str) -> Result<ChangeRequest, Failure> {
-    let Part::Change(request) = parse(line).unwrap().part else { panic!("{line} changes nothing") };
+    let Part::Change(request) = parse(line).unwrap() else { panic!("{line} changes nothing") };
     request.body().map(|(body, _)| body)
 }
 

@@ -8,20 +8,14 @@ mod secret;
 mod state;
 mod zone;
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 
 use self::api::Kubernetes;
 
-#[derive(Args, Debug)]
-pub struct KubernetesArgs {
-    #[command(subcommand)]
-    step: Step,
-}
-
 #[derive(Debug, Subcommand)]
-enum Step {
+pub enum Step {
     /// Add the certificates and tokens that a Secret lacks, and renew its certificates
     Secret(secret::SecretArgs),
     /// Copy a broker's settings, and add its zone
@@ -32,8 +26,8 @@ enum Step {
     Scale(scale::ScaleArgs),
 }
 
-pub async fn run(args: KubernetesArgs, connection: &Connection) -> Result<(), Failure> {
-    match args.step {
+pub async fn run(step: Step, connection: &Connection) -> Result<(), Failure> {
+    match step {
         Step::Secret(args) => secret::run(&args, &Kubernetes::of_this_pod()?).await,
         Step::Zone(args) => zone::run(&args).await,
         Step::Shrink(args) => scale::shrink(&args, &Kubernetes::of_this_pod()?, connection).await,

@@ -24,14 +24,8 @@ use serde_json::json;
 /// Only `--output wide` shows more ranges of a member's shards.
 const RANGES_MAX: usize = 8;
 
-#[derive(Args, Debug)]
-pub struct PoolsArgs {
-    #[command(subcommand)]
-    part: Part,
-}
-
 #[derive(Debug, Subcommand)]
-enum Part {
+pub enum Part {
     /// Join a pool, and keep one process of the command running for each shard owned; it gets EVENKEEL_SHARD,
     /// EVENKEEL_SHARDS, EVENKEEL_FENCE_TOKEN and EVENKEEL_FENCE
     Run(run::RunArgs),
@@ -54,7 +48,7 @@ enum Part {
 }
 
 #[derive(Args, Debug)]
-struct PoolArgs {
+pub struct PoolArgs {
     /// Name of the pool
     #[arg(value_parser = pool_name)]
     name: String,
@@ -73,8 +67,8 @@ fn pool_name(text: &str) -> Result<String, String> {
     }
 }
 
-pub async fn run(args: PoolsArgs, connection: &Connection) -> Result<(), Failure> {
-    match args.part {
+pub async fn run(part: Part, connection: &Connection) -> Result<(), Failure> {
+    match part {
         Part::Run(args) => Box::pin(run::run(args, connection)).await,
         Part::Intervene(intervention) => interventions::run(intervention, connection).await,
         Part::List(PrintArgs { output }) => {

@@ -1,6 +1,6 @@
 //! `evenkeel colocate`: keeps related keys in one partition.
 
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::PrintArgs;
@@ -11,14 +11,8 @@ use serde_json::json;
 
 use crate::commands::confirmation;
 
-#[derive(Args, Debug)]
-pub struct ColocateArgs {
-    #[command(subcommand)]
-    part: Part,
-}
-
 #[derive(Debug, Subcommand)]
-enum Part {
+pub enum Part {
     /// Declare a prefix for good; no record may have it yet
     Add {
         /// Such as orders/
@@ -39,8 +33,8 @@ enum Part {
     List(PrintArgs),
 }
 
-pub async fn run(args: ColocateArgs, connection: &Connection) -> Result<(), Failure> {
-    let (rules, shown) = match args.part {
+pub async fn run(part: Part, connection: &Connection) -> Result<(), Failure> {
+    let (rules, shown) = match part {
         Part::Add { prefix, segments, dry_run, yes, shown } => {
             let effect = effect(&prefix, segments);
             let warning = warning(&prefix, segments);
