@@ -58,6 +58,11 @@ impl Failure {
         Self { code, message: message.into() }
     }
 
+    /// A failure without an exit code of its own.
+    pub fn failed(message: impl Into<String>) -> Self {
+        Self::new(1, message)
+    }
+
     pub fn usage(message: impl Into<String>) -> Self {
         Self::new(EXIT_USAGE, message)
     }
@@ -74,6 +79,12 @@ impl Failure {
 
     pub fn timed_out(message: impl Into<String>) -> Self {
         Self::new(EXIT_TIMED_OUT, message)
+    }
+
+    /// The same failure, with `context` and a colon before its message.
+    #[must_use]
+    pub fn context(self, context: impl fmt::Display) -> Self {
+        Self::new(self.code, format!("{context}: {}", self.message))
     }
 
     /// Whether a retry may succeed.
@@ -137,7 +148,7 @@ impl<T: fmt::Display> fmt::Display for Escaped<T> {
 
 impl From<anyhow::Error> for Failure {
     fn from(error: anyhow::Error) -> Self {
-        Self::new(1, format!("{error:#}"))
+        Self::failed(format!("{error:#}"))
     }
 }
 
@@ -208,7 +219,7 @@ fn with_hints(error: &ClientError) -> String {
 
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
-        Self::new(1, error.to_string())
+        Self::failed(error.to_string())
     }
 }
 

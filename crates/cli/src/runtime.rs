@@ -30,7 +30,7 @@ pub fn start(threads: usize) -> Result<Runtime, Failure> {
         _ => Builder::new_multi_thread(),
     };
     let started = builder.worker_threads(threads.min(THREADS_MAX)).enable_all().build();
-    started.map_err(|error| Failure::new(1, format!("cannot start the runtime: {error}")))
+    started.map_err(|error| Failure::failed(format!("cannot start the runtime: {error}")))
 }
 
 #[cfg(test)]

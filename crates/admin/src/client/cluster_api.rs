@@ -317,7 +317,7 @@ fn run_id(location: &str) -> Option<u64> {
 }
 
 pub(super) fn json_of(body: &impl Serialize) -> Result<Value, Failure> {
-    serde_json::to_value(body).map_err(|error| Failure::new(1, format!("the request: {error}")))
+    serde_json::to_value(body).map_err(|error| Failure::failed(format!("the request: {error}")))
 }
 
 fn read<T: DeserializeOwned>(url: &str, response: &HttpResponse) -> Result<T, Failure> {
@@ -337,7 +337,7 @@ fn from_value<T: DeserializeOwned>(url: &str, value: Value) -> Result<T, Failure
 }
 
 fn unexpected(url: &str, detail: &str) -> Failure {
-    Failure::new(1, format!("{url}: unexpected response: {detail}; is that a gateway's API port?"))
+    Failure::failed(format!("{url}: unexpected response: {detail}; is that a gateway's API port?"))
 }
 
 #[cfg(test)]

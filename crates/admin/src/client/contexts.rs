@@ -144,7 +144,7 @@ impl Contexts {
     /// Replaces the file atomically.
     pub fn write(&self, path: &Path) -> Result<(), Failure> {
         let unwritable =
-            |problem: &dyn std::fmt::Display| Failure::new(1, format!("{}: {problem}", path.display()));
+            |problem: &dyn std::fmt::Display| Failure::failed(format!("{}: {problem}", path.display()));
         let text = toml::to_string_pretty(self).map_err(|error| unwritable(&error))?;
         let directory = path.parent().ok_or_else(|| unwritable(&"it has no directory"))?;
         std::fs::create_dir_all(directory).map_err(|error| unwritable(&error))?;

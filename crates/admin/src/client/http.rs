@@ -14,6 +14,7 @@ use hyper_util::client::legacy::{Client, Error};
 use hyper_util::rt::TokioExecutor;
 use serde_json::Value;
 
+use crate::polling::with_timeout;
 use crate::failure::{EXIT_AUTH, Failure};
 
 /// The default. A drain completes within 15 seconds.
@@ -109,7 +110,7 @@ impl Http {
             let response = response.map_err(|error| self.transport_failure(method, &error))?;
             whole(method, response).await
         };
-        with_deadline(self.timeout, method, url, exchange).await
+        with_timeout(self.timeout, exchange).await.map_err(|failure| failure.context(format!("{method} {url}")))
     }
 
     /// Sends a request without a body. Streams the body of a success, with no timeout; buffers any other
@@ -128,7 +129,7 @@ impl Http {
             }
             Ok(Ok(response.into_body().into_data_stream().map_err(|error| innermost(&error)).boxed()))
         };
-        with_deadline(self.timeout, method, url, exchange).await
+        with_timeout(self.timeout, exchange).await.map_err(|failure| failure.context(format!("{method} {url}")))
     }
 
     fn request(
@@ -204,17 +205,6 @@ where
     Ok(HttpResponse { status: head.status, headers: head.headers, body: body.to_bytes() })
 }
 
-/// Applies the timeout, and names the request in any failure.
-async fn with_deadline<T>(
-    timeout: Duration,
-    method: &Method,
-    url: &str,
-    exchange: impl Future<Output = Result<T, Failure>>,
-) -> Result<T, Failure> {
-    let late = |_| Err(Failure::timed_out(format!("no response within {timeout:?}")));
-    let ended = tokio::time::timeout(timeout, exchange).await.unwrap_or_else(late);
-    ended.map_err(|Failure { code, message }| Failure::new(code, format!("{method} {url}: {message}")))
-}
 
 /// The connection closed before the response arrived. A mutating request may still have been applied.
 fn connection_lost(method: &Method, detail: String) -> Failure {

@@ -59,7 +59,7 @@ pub fn write_out(bytes: &[u8]) -> Result<(), Failure> {
             UNREAD.store(true, Relaxed);
             Ok(())
         }
-        result => result.map_err(|error| Failure::new(1, format!("standard output: {error}"))),
+        result => result.map_err(|error| Failure::failed(format!("standard output: {error}"))),
     }
 }
 

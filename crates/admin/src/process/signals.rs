@@ -9,7 +9,7 @@ use crate::failure::Failure;
 
 /// Resolves on SIGINT or SIGTERM, with its name. The handlers are in place when this returns.
 pub fn stop_requested() -> Result<impl Future<Output = &'static str> + Send + 'static, Failure> {
-    let cannot = |error| Failure::new(1, format!("signal handler: {error}"));
+    let cannot = |error| Failure::failed(format!("signal handler: {error}"));
     let mut interrupt = signal(SignalKind::interrupt()).map_err(cannot)?;
     let mut terminate = signal(SignalKind::terminate()).map_err(cannot)?;
     Ok(async move {
@@ -29,7 +29,7 @@ pub fn stopped_early() -> Result<impl Future<Output = Failure> + Send + 'static,
             signal = stop => signal,
             () = closed => "SIGHUP",
         };
-        Failure::new(1, format!("{signal}: stopped before the end"))
+        Failure::failed(format!("{signal}: stopped before the end"))
     })
 }
 
@@ -37,7 +37,7 @@ pub fn stopped_early() -> Result<impl Future<Output = Failure> + Send + 'static,
 /// files to be reloaded, which servers do by themselves; this is logged, and the process goes on. The handler
 /// is in place when this returns.
 pub fn terminal_closed() -> Result<impl Future<Output = ()> + Send + 'static, Failure> {
-    let cannot = |error| Failure::new(1, format!("signal handler: {error}"));
+    let cannot = |error| Failure::failed(format!("signal handler: {error}"));
     let mut hangup = signal(SignalKind::hangup()).map_err(cannot)?;
     // Checked now, because a terminal that is closed no longer counts as one. A process that a script starts
     // with `&` has the terminal only as its standard error.

@@ -143,7 +143,7 @@ fn check_converted(conversion: &Conversion, server: zeebe::Server) -> Result<(),
 }
 
 fn rendered<T: Settings>(settings: &T, output: Output) -> Result<(), Failure> {
-    let broken = |error: &dyn Display| Failure::new(1, error.to_string());
+    let broken = |error: &dyn Display| Failure::failed(error.to_string());
     let text = render(settings).map_err(|error| broken(&error))?;
     let data = serde_json::to_value(settings).map_err(|error| broken(&error))?;
     output.show(|| text.trim_end().to_owned(), || data)

@@ -133,7 +133,7 @@ async fn until_safe(target: &Target, timeout: Duration, api: &ClusterApi) -> Res
         }
         let is_silent = responded.get().elapsed() > SILENCE_MAX;
         // `poll_until` does not retry a failure with this code.
-        response.map_err(|failure| if is_silent { Failure::new(1, failure.message) } else { failure })
+        response.map_err(|failure| if is_silent { Failure::failed(failure.message) } else { failure })
     };
     let awaited =
         |risk: &RestartRisk| (!risk.safe && !is_permanently_unsafe(risk)).then(|| risk.verdict.clone());

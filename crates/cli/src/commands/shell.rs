@@ -31,7 +31,7 @@ pub fn completion(args: &CompletionArgs, mut command: Command) -> Result<(), Fai
 pub fn man(args: &ManArgs, command: Command) -> Result<(), Failure> {
     match &args.dir {
         Some(directory) => {
-            let unwritable = |error| Failure::new(1, format!("--dir {}: {error}", directory.display()));
+            let unwritable = |error| Failure::failed(format!("--dir {}: {error}", directory.display()));
             std::fs::create_dir_all(directory).map_err(unwritable)?;
             clap_mangen::generate_to(command, directory).map_err(unwritable)?;
             let page = shell_word(directory.join("evenkeel.1").as_os_str().as_encoded_bytes());

@@ -182,7 +182,7 @@ async fn inspect(args: &InspectArgs, connection: &Connection) -> Result<(), Fail
         .certificates()
         .map(|der| Certificate::parse(der).map(|read| (read, fingerprint(der))))
         .collect::<Result<_, _>>()
-        .map_err(|error| Failure::new(1, format!("{}: {error}", args.what)))?;
+        .map_err(|error| Failure::failed(format!("{}: {error}", args.what)))?;
     // A CA's own certificate is not a peer's, so it is not verified as one.
     let is_peer = shown.is_from_server() || parsed.first().is_none_or(|(own, _)| !own.is_ca);
     let trust = match &connection.ca {

@@ -69,7 +69,7 @@ async fn run_gateway(
         served.map_err(|error| failure(error.is_configuration(), with_embedded_keys(&error)))
     };
     std::thread::Builder::new().name("gateway".into()).spawn(move || report.send(serve()))?;
-    ended.await.unwrap_or_else(|_| Err(Failure::new(1, "the gateway has panicked; restart the broker")))
+    ended.await.unwrap_or_else(|_| Err(Failure::failed("the gateway has panicked; restart the broker")))
 }
 
 /// Supervisors do not restart a process whose configuration is at fault.

@@ -121,7 +121,7 @@ mod tests {
         if std::env::var_os(ENDS).is_some() {
             let log = start_logging().unwrap();
             tracing::warn!("logged before");
-            end_log(&log, Some(&Failure::new(1, "this is why")));
+            end_log(&log, Some(&Failure::failed("this is why")));
             std::thread::spawn(|| tracing::warn!("logged after")).join().unwrap();
             return;
         }

@@ -184,11 +184,11 @@ async fn await_shutdown(
     let again = stop_requested()?;
     tokio::select! {
         result = tokio::time::timeout(timeout, server) => result.unwrap_or_else(|_| {
-            Err(Failure::new(1, format!("did not stop within {timeout:?}: exiting anyway")))
+            Err(Failure::failed(format!("did not stop within {timeout:?}: exiting anyway")))
         }),
         name = again => {
             tracing::warn!(target: LOG_TARGET, "{name} again: exiting at once");
-            Err(Failure::new(1, "exited before the shutdown was complete"))
+            Err(Failure::failed("exited before the shutdown was complete"))
         }
     }
 }

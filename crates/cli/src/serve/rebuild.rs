@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 use clap::Args;
-use evenkeel_admin::failure::{EXIT_USAGE, Failure};
+use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::{note, target};
 use evenkeel_broker::{Affected, BrokerError, Others};
 use evenkeel_cluster::words::listed;
@@ -16,6 +16,7 @@ use evenkeel_settings::SettingsArgs;
 use rustix::process::{Gid, Uid, geteuid};
 use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
 
+use crate::serve::embedded::failure;
 use crate::broker_settings::BrokerSettings;
 use crate::partition_range::partitions;
 use crate::{runtime, server_settings};
@@ -113,11 +114,9 @@ fn as_owner<T: Send, F: Future<Output = Result<T, BrokerError>>>(
 ) -> Result<T, Failure> {
     let run = || {
         become_owner(directory).map_err(|error| {
-            Failure::new(1, format!("data directory {directory}: {error}; run the command as its owner"))
+            Failure::failed(format!("data directory {directory}: {error}; run the command as its owner"))
         })?;
-        runtime::start(0)?.block_on(work()).map_err(|error| {
-            Failure::new(if error.is_configuration() { EXIT_USAGE } else { 1 }, error.to_string())
-        })
+        runtime::start(0)?.block_on(work()).map_err(|error| failure(error.is_configuration(), error.to_string()))
     };
     std::thread::scope(|scope| scope.spawn(run).join())
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))

@@ -35,7 +35,7 @@ pub async fn run(args: AcceptLossArgs, api: &ClusterApi) -> Result<(), Failure> 
         api.accept_loss(&request, true).await?;
         match confirmation::ask(&format!("give up all data of partition {lost} for good?"))? {
             Some(true) => {}
-            Some(false) => return Err(Failure::new(1, "nothing was changed")),
+            Some(false) => return Err(Failure::failed("nothing was changed")),
             None => {
                 return Err(Failure::usage(format!(
                     "partition {lost} is lost, but there is no terminal to ask on; add --yes to give up its data for good"

@@ -118,7 +118,7 @@ async fn confirm_factor(api: &ClusterApi, factor: u32) -> Result<(), Failure> {
     let present = api.map().await?.replication_factor;
     let question = format!("drop replicas, so that each partition keeps {factor} of its {present}?");
     if factor < present && confirmation::ask(&question)? == Some(false) {
-        return Err(Failure::new(1, "nothing was changed"));
+        return Err(Failure::failed("nothing was changed"));
     }
     Ok(())
 }
@@ -160,9 +160,7 @@ async fn status(api: &ClusterApi, output: Output) -> Result<(), Failure> {
         data
     };
     output.show(text, data)?;
-    running.map(drop).map_err(|failure| {
-        Failure::new(failure.code, format!("whether a change is running is unknown: {}", failure.message))
-    })
+    running.map(drop).map_err(|failure| failure.context("whether a change is running is unknown"))
 }
 
 /// `shown` are the warnings that the user has seen already.
@@ -180,7 +178,7 @@ async fn change(
     let stop = stop_requested()?;
     let started = tokio::select! {
         started = Box::pin(start_once_joined(api, request)) => started?,
-        signal = stop => return Err(Failure::new(1, format!(
+        signal = stop => return Err(Failure::failed(format!(
             "{signal}: the cluster continues the change if it has accepted it; see `evenkeel cluster status`"
         ))),
     };
@@ -237,7 +235,7 @@ async fn wait_for(api: &ClusterApi, id: u64, wait: WaitArgs) -> Result<Change, F
         () = tokio::time::sleep(wait.timeout) => Err(Failure::timed_out(format!(
             "not done after {}: {continues}", humantime::format_duration(wait.timeout)
         ))),
-        signal = stop => Err(Failure::new(1, format!("{signal}: {continues}"))),
+        signal = stop => Err(Failure::failed(format!("{signal}: {continues}"))),
     }
 }
 

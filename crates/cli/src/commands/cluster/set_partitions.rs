@@ -56,7 +56,7 @@ impl SetPartitionsArgs {
         preferred_leaders(&plan).chain(warnings(&plan.warnings)).for_each(note);
         let question = format!("this cannot be undone: {}?", escape(&plan.summary));
         if !plan.splits.is_empty() && confirmation::ask(&question)? == Some(false) {
-            return Err(Failure::new(1, "nothing was changed"));
+            return Err(Failure::failed("nothing was changed"));
         }
         Ok(plan.warnings)
     }

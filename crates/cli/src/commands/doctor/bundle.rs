@@ -58,9 +58,9 @@ pub async fn write(
     files.extend(documents.into_iter().chain(monitoring_documents));
     let secrets = secrets(connection);
     let archive = packed(files.iter().map(|(file, text)| (file.as_str(), scrubbed(text, &secrets))));
-    let archive = archive.map_err(|error| Failure::new(1, format!("the archive: {error}")))?;
+    let archive = archive.map_err(|error| Failure::failed(format!("the archive: {error}")))?;
     std::fs::write(path, archive)
-        .map_err(|error| Failure::new(1, format!("--bundle {}: {error}; name another file", path.display())))
+        .map_err(|error| Failure::failed(format!("--bundle {}: {error}; name another file", path.display())))
 }
 
 fn program() -> Value {

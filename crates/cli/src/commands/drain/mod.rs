@@ -58,7 +58,7 @@ pub async fn drain(args: DrainArgs, connection: &Connection) -> Result<(), Failu
     let output = args.shown.output;
     let run = tokio::select! {
         drained = drain_with_retries(&api, broker, args.wait, output) => drained?,
-        signal = stop => return Err(Failure::new(1, format!(
+        signal = stop => return Err(Failure::failed(format!(
     "{signal}: the cluster continues the drain if it has accepted it; see `evenkeel status`, \
              or undo it with `evenkeel undrain {broker}`"
         ))),

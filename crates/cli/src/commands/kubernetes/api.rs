@@ -126,8 +126,7 @@ impl Kubernetes {
             }
             _ => (http, url),
         };
-        let sent = http.send(method, &url, body).await;
-        sent.map_err(|failure| Failure::new(failure.code, format!("the Kubernetes API: {}", failure.message)))
+        http.send(method, &url, body).await.map_err(|failure| failure.context("the Kubernetes API"))
     }
 }
 
@@ -149,13 +148,13 @@ fn accepted(object: Object<'_>, response: &HttpResponse) -> Result<Value, Failur
     let reason = body.as_ref().and_then(|body| body["message"].as_str()).unwrap_or("no explanation");
     let message = format!("{object:?}: the Kubernetes API returned {status}: {reason}");
     match status {
-        _ if status.is_success() => body.ok_or_else(|| Failure::new(1, message)),
+        _ if status.is_success() => body.ok_or_else(|| Failure::failed(message)),
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Err(Failure::new(
             EXIT_AUTH,
             format!("{message}; grant that, or set the chart's rbac.create=true"),
         )),
         StatusCode::CONFLICT | StatusCode::TOO_MANY_REQUESTS => Err(Failure::unreachable(message)),
         _ if status.is_server_error() => Err(Failure::unreachable(message)),
-        _ => Err(Failure::new(1, message)),
+        _ => Err(Failure::failed(message)),
     }
 }

@@ -159,7 +159,7 @@ async fn converge(
             return Err(Failure::new(EXIT_TRANSFERS_FAILED, message));
         }
     }
-    Err(Failure::new(1, format!("not done after {CHANGES_MAX} changes; see `evenkeel cluster history`")))
+    Err(Failure::failed(format!("not done after {CHANGES_MAX} changes; see `evenkeel cluster history`")))
 }
 
 /// The change that leads to `size`, or the one that is in its way.

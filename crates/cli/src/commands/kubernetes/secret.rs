@@ -169,7 +169,7 @@ fn decoded(data: &Value) -> Result<Files, Failure> {
     let decode = |(key, text): (&String, &Value)| match text.as_str().map(|text| BASE64_STANDARD.decode(text))
     {
         Some(Ok(content)) => Ok((key.clone(), content)),
-        _ => Err(Failure::new(1, format!("{key} in the Secret is not base64; remove it"))),
+        _ => Err(Failure::failed(format!("{key} in the Secret is not base64; remove it"))),
     };
     data.as_object().into_iter().flatten().map(decode).collect()
 }

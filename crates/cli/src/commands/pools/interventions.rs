@@ -70,9 +70,7 @@ fn member_id(pool: &Pool, given: &str) -> Result<String, Failure> {
         pool.members.iter().filter(|member| member.member_id == given || member.name == given).collect();
     let [member] = named[..] else {
         let (name, count) = (&pool.name, named.len());
-        return Err(Failure::new(
-            1,
-            format!(
+        return Err(Failure::failed(format!(
                 "{count} members are called {given:?}; `evenkeel pools describe {name} --output wide` shows the ids"
             ),
         ));

@@ -145,7 +145,7 @@ impl Launcher {
 
     pub fn not_started(&self, error: &str) -> Failure {
         let program = shell_word(self.args.command[0].as_encoded_bytes());
-        Failure::new(1, format!("cannot start {program}: {error}"))
+        Failure::failed(format!("cannot start {program}: {error}"))
     }
 }
 

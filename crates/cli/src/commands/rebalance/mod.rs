@@ -246,7 +246,7 @@ pub async fn start(api: &ClusterApi, body: &RebalanceRequest) -> Result<Option<u
     let stop = stop_requested()?;
     tokio::select! {
         started = api.start(body) => started,
-        signal = stop => Err(Failure::new(1, format!(
+        signal = stop => Err(Failure::failed(format!(
     "{signal}: the cluster continues the rebalance if it has accepted it; see \
              `evenkeel rebalance status`, or stop it with `evenkeel rebalance cancel`"
         ))),
@@ -348,7 +348,7 @@ async fn follow_until_interrupted(api: &ClusterApi, id: u64, watch: bool) -> Res
     tokio::select! {
         followed = followed => followed,
         never = report_waits(api, id) => match never {},
-        signal = stop => Err(Failure::new(1, format!(
+        signal = stop => Err(Failure::failed(format!(
     "{signal}: rebalance {id} continues without this command; see `evenkeel rebalance status {id}`, or stop it \
              with `evenkeel rebalance cancel`"
         ))),

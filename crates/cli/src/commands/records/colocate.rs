@@ -48,7 +48,7 @@ pub async fn run(part: Part, connection: &Connection) -> Result<(), Failure> {
             note(escape(&effect));
             let asks = warning.is_some() && !yes;
             if asks && confirmation::ask("declare it for good?")? == Some(false) {
-                return Err(Failure::new(1, "nothing was declared"));
+                return Err(Failure::failed("nothing was declared"));
             }
             (connection.client().await?.colocate(prefix, segments).await?, shown)
         }

@@ -59,7 +59,7 @@ pub fn counted(records: u64) -> String {
 fn confirm(records: &str) -> Result<(), Failure> {
     match confirmation::ask(&format!("{NOT_ATOMIC}\ndelete {records}?"))? {
         Some(true) => Ok(()),
-        Some(false) => Err(Failure::new(1, "nothing was deleted")),
+        Some(false) => Err(Failure::failed("nothing was deleted")),
         None => Err(Failure::usage(format!(
             "found {records}, but there is no terminal to ask on; add --yes to delete them; {NOT_ATOMIC}"
         ))),

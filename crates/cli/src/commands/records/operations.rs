@@ -113,7 +113,7 @@ pub async fn batch(
     let written = match fence.on(connection.client().await?).apply(operations.into()).await {
         // The gateway's message says which operation it was.
         Err(error) if error.is_precondition_failed() => {
-            return Err(Failure::new(1, format!("{error}; nothing was written")));
+            return Err(Failure::failed(format!("{error}; nothing was written")));
         }
         written => written?,
     };

@@ -121,7 +121,7 @@ fn show(args: &PutArgs, put: &WriteResponse) -> Result<(), Failure> {
 fn read_value() -> Result<Vec<u8>, Failure> {
     read_bytes(std::io::stdin().lock(), WRITE_BYTES_MAX.unsigned_abs()).map_err(|error| match error {
         evenkeel_input::Error::TooLarge { .. } => too_large(),
-        error => Failure::new(1, format!("standard input: {error}")),
+        error => Failure::failed(format!("standard input: {error}")),
     })
 }
 
@@ -135,9 +135,7 @@ fn refused(error: ClientError) -> Failure {
 
 fn too_large() -> Failure {
     let most = bytesize::ByteSize(WRITE_BYTES_MAX.unsigned_abs());
-    Failure::new(
-        1,
-        format!(
+    Failure::failed(format!(
             "the value is larger than the gateway's limits.value_bytes_max, so nothing was written; make it \
              smaller or raise that setting, which goes up to {most}"
         ),

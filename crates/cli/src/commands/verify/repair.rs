@@ -11,12 +11,8 @@ use serde_json::json;
 
 /// Repairs one partition. It may be interrupted and repeated.
 pub async fn run(api: &VerifyApi, partition: u32, output: Output) -> Result<(), Failure> {
-    steps(api, partition, output).await.map_err(|Failure { code, message }| {
-        Failure::new(
-            code,
-            format!("partition {partition} is not fully repaired, and it is safe to repeat this: {message}"),
-        )
-    })
+    let context = format!("partition {partition} is not fully repaired, and it is safe to repeat this");
+    steps(api, partition, output).await.map_err(|failure| failure.context(context))
 }
 
 async fn steps(api: &VerifyApi, partition: u32, output: Output) -> Result<(), Failure> {
@@ -29,9 +25,7 @@ async fn steps(api: &VerifyApi, partition: u32, output: Output) -> Result<(), Fa
         if !superseded.is_empty() {
             // The output is about to be the only copy of their values.
             if !is_read() {
-                return Err(Failure::new(
-                    1,
-                    "standard output is closed, so nothing is dropped; redirect it to a file",
+                return Err(Failure::failed("standard output is closed, so nothing is dropped; redirect it to a file",
                 ));
             }
             api.drop_misplaced(partition, superseded).await?;
