@@ -7,8 +7,9 @@ use evenkeel_cluster::Quorum;
 use evenkeel_cluster::advice::JointQuorums;
 use evenkeel_protocol::{NodeId, PartitionId};
 use http::Method;
+use serde_json::json;
 
-use crate::client::cluster_api::{ClusterApi, json_of};
+use crate::client::cluster_api::ClusterApi;
 use crate::failure::Failure;
 
 const MAP_PATH: &str = "/cluster/v2/map";
@@ -23,12 +24,12 @@ impl ClusterApi {
     /// What a change would do.
     pub async fn plan_change(&self, request: &ChangeRequest) -> Result<Change, Failure> {
         let path = format!("{CHANGES_PATH}?dryRun=true");
-        self.call_since_0_3(Method::POST, &path, Some(&json_of(request)?)).await
+        self.call_since_0_3(Method::POST, &path, Some(&json!(request))).await
     }
 
     /// Starts a change, unless the cluster is as requested.
     pub async fn start_change(&self, request: &ChangeRequest) -> Result<Change, Failure> {
-        self.call_since_0_3(Method::POST, CHANGES_PATH, Some(&json_of(request)?)).await
+        self.call_since_0_3(Method::POST, CHANGES_PATH, Some(&json!(request))).await
     }
 
     /// Lets lost partitions begin again, empty. A dry run only checks that they are lost.
@@ -38,7 +39,7 @@ impl ClusterApi {
         is_dry: bool,
     ) -> Result<AcceptedLoss, Failure> {
         let path = format!("/cluster/v2/accept-loss?dryRun={is_dry}");
-        self.call_since_0_3(Method::POST, &path, Some(&json_of(request)?)).await
+        self.call_since_0_3(Method::POST, &path, Some(&json!(request))).await
     }
 
     /// The quorums of the groups that are in joint consensus. Gateways before 0.4.0 report none.

@@ -20,9 +20,8 @@ use evenkeel_api::restart_risk::RestartRisk;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use http::Method;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::client::errors::{accepted, lacks_route, reject_proxy_error};
 use crate::client::http::{Http, HttpResponse, join};
@@ -109,16 +108,15 @@ impl ClusterApi {
         Ok(found)
     }
 
-    /// Sends a request to a responsive gateway. Returns the URL and the successful response.
-    async fn request(
-        &self,
-        method: Method,
-        path: &str,
-        body: Option<&Value>,
-    ) -> Result<(String, HttpResponse), Failure> {
+    /// Sends a request to a responsive gateway. The reply may be an error.
+    async fn send(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Reply, Failure> {
         let url = self.url(self.responsive_gateway().await?, path);
         let response = reject_proxy_error(&method, &url, self.http.send(&method, &url, body).await?)?;
-        accepted(&url, response).map(|response| (url, response))
+        Ok(Reply { url, response })
+    }
+
+    async fn request(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Reply, Failure> {
+        self.send(method, path, body).await?.accepted()
     }
 
     /// Calls a route that gateways before release 0.3 lack, and reads the response.
@@ -128,93 +126,78 @@ impl ClusterApi {
         path: &str,
         body: Option<&Value>,
     ) -> Result<T, Failure> {
-        let url = self.url(self.responsive_gateway().await?, path);
-        let response = reject_proxy_error(&method, &url, self.http.send(&method, &url, body).await?)?;
-        if lacks_route(&response) {
+        let reply = self.send(method, path, body).await?;
+        if lacks_route(&reply.response) {
             return Err(Failure::refused(format!(
-                "there is no {url}; if that is a gateway's API port, upgrade it to {}",
+                "there is no {}; if that is a gateway's API port, upgrade it to {}",
+                reply.url,
                 evenkeel_protocol::ClusterVersion::NEWEST
             )));
         }
-        let response = accepted(&url, response)?;
-        if response.body.is_empty() { from_value(&url, Value::Null) } else { read(&url, &response) }
+        let reply = reply.accepted()?;
+        if reply.response.body.is_empty() { reply.parse(&Value::Null) } else { reply.read() }
     }
 
-    async fn get(&self, path: &str) -> Result<(String, HttpResponse), Failure> {
+    async fn get(&self, path: &str) -> Result<Reply, Failure> {
         self.request(Method::GET, path, None).await
     }
 
     /// The body at this path, unchanged.
     pub async fn text(&self, path: &str) -> Result<String, Failure> {
-        Ok(self.get(path).await?.1.text())
+        Ok(self.get(path).await?.response.text())
     }
 
     /// Starts a run and returns its id; `None` if there is nothing to do.
     pub async fn start(&self, body: &RebalanceRequest) -> Result<Option<u64>, Failure> {
-        Ok(started_run(&self.request(Method::POST, REBALANCE_PATH, Some(&json_of(body)?)).await?.1))
+        Ok(started_run(&self.request(Method::POST, REBALANCE_PATH, Some(&json!(body))).await?.response))
     }
 
     /// What a run would do, with its original JSON.
     pub async fn dry_run(&self, body: &RebalanceRequest) -> Result<(Run, Value), Failure> {
         let path = format!("{REBALANCE_PATH}?dryRun=true");
-        let (url, response) = self.request(Method::POST, &path, Some(&json_of(body)?)).await?;
-        let planned = field(&url, &response, "runningRebalance")?;
-        let planned =
-            planned.ok_or_else(|| unexpected(&url, "it has no runningRebalance, which is the plan"))?;
-        Ok((from_value(&url, planned.clone())?, planned))
+        let reply = self.request(Method::POST, &path, Some(&json!(body))).await?;
+        let planned = reply.field("runningRebalance")?;
+        reply.with_json(planned.ok_or_else(|| reply.unexpected("it has no runningRebalance, which is the plan"))?)
     }
 
     /// A run by its id, with its original JSON.
     pub async fn run(&self, id: u64) -> Result<(Run, Value), Failure> {
-        let (url, response) = self.get(&format!("{REBALANCE_PATH}/{id}")).await?;
-        let raw: Value = read(&url, &response)?;
-        Ok((without_untouched(from_value(&url, raw.clone())?), raw))
+        self.get(&format!("{REBALANCE_PATH}/{id}")).await?.read_with_json().map(without_untouched)
     }
 
     /// The running rebalance, or otherwise the last one, with its original JSON.
     pub async fn active_or_last(&self) -> Result<Option<(Run, Value)>, Failure> {
-        let (url, response) = self.get(REBALANCE_PATH).await?;
-        let found = match field(&url, &response, "runningRebalance")? {
-            Some(running) => Some(running),
-            None => field(&url, &response, "lastCompletedRebalance")?,
-        };
-        found.map(|raw| Ok((without_untouched(from_value(&url, raw.clone())?), raw))).transpose()
+        let reply = self.get(REBALANCE_PATH).await?;
+        let found = reply.field("runningRebalance")?.or(reply.field("lastCompletedRebalance")?);
+        found.map(|raw| reply.with_json(raw).map(without_untouched)).transpose()
     }
 
     /// The partitions that do not have the leader that the gateway's policy wants.
     pub async fn unbalanced_partitions(&self) -> Result<BTreeSet<u32>, Failure> {
-        let (url, response) = self.get(REBALANCE_PATH).await?;
-        let partitions: Vec<PartitionBalance> =
-            from_value(&url, field(&url, &response, "partitions")?.unwrap_or_default())?;
+        let reply = self.get(REBALANCE_PATH).await?;
+        let partitions: Vec<PartitionBalance> = reply.parse(&reply.field("partitions")?.unwrap_or_default())?;
         let unbalanced = partitions.iter().filter(|partition| partition.state != PartitionState::Balanced);
         Ok(unbalanced.map(|partition| partition.partition_id).collect())
     }
 
     /// The run history, newest first, with its original JSON.
     pub async fn history(&self) -> Result<(Vec<RunSummary>, Value), Failure> {
-        let (url, response) = self.get(&format!("{REBALANCE_PATH}/history")).await?;
-        let raw =
-            field(&url, &response, "rebalances")?.ok_or_else(|| unexpected(&url, "it has no rebalances"))?;
-        Ok((from_value(&url, raw.clone())?, raw))
+        self.get(&format!("{REBALANCE_PATH}/history")).await?.field_with_json("rebalances")
     }
 
     /// The audit log, newest first, with its original JSON.
     pub async fn audit(&self, limit: u32) -> Result<(Vec<AuditEntry>, Value), Failure> {
-        let (url, response) = self.get(&format!("{AUDIT_PATH}?limit={limit}")).await?;
-        let raw = field(&url, &response, "entries")?.ok_or_else(|| unexpected(&url, "it has no entries"))?;
-        Ok((from_value(&url, raw.clone())?, raw))
+        self.get(&format!("{AUDIT_PATH}?limit={limit}")).await?.field_with_json("entries")
     }
 
     /// Cancels the running rebalance. Returns whether there was one.
     pub async fn cancel(&self) -> Result<bool, Failure> {
-        let (url, response) = self.request(Method::DELETE, REBALANCE_PATH, None).await?;
-        Ok(read::<Cancelled>(&url, &response)?.was_running)
+        Ok(self.request(Method::DELETE, REBALANCE_PATH, None).await?.read::<Cancelled>()?.was_running)
     }
 
     /// The gateway's verdict. Gateways before release 0.4 have none.
     pub async fn health(&self) -> Result<evenkeel_api::health::Assessment, Failure> {
-        let (url, response) = self.get("/v1/health").await?;
-        read(&url, &response)
+        self.get("/v1/health").await?.read()
     }
 
     /// The verdict of each gateway that responds in time, by its URL. Empty if there is only one gateway.
@@ -225,29 +208,25 @@ impl ClusterApi {
         let http = &self.http.with_timeout(timeout);
         let ask = |index: usize| async move {
             let url = self.url(index, "/v1/health");
-            let health = read(&url, &accepted(&url, http.get(&url).await.ok()?).ok()?).ok()?;
-            Some((self.bases[index].clone(), health))
+            let reply = Reply { response: http.get(&url).await.ok()?, url };
+            Some((self.bases[index].clone(), reply.accepted().ok()?.read().ok()?))
         };
         futures::future::join_all((0..self.bases.len()).map(ask)).await.into_iter().flatten().collect()
     }
 
     /// Every broker.
     pub async fn brokers(&self) -> Result<Vec<Broker>, Failure> {
-        let (url, response) = self.get(BROKERS_PATH).await?;
-        Ok(read::<BrokerList>(&url, &response)?.brokers)
+        Ok(self.get(BROKERS_PATH).await?.read::<BrokerList>()?.brokers)
     }
 
     /// Every partition.
     pub async fn partitions(&self) -> Result<Vec<Partition>, Failure> {
-        let (url, response) = self.get(PARTITIONS_PATH).await?;
-        Ok(read::<PartitionList>(&url, &response)?.partitions)
+        Ok(self.get(PARTITIONS_PATH).await?.read::<PartitionList>()?.partitions)
     }
 
     /// What restarting the broker now would cost, with the original JSON.
     pub async fn restart_risk(&self, node: u64) -> Result<(RestartRisk, Value), Failure> {
-        let (url, response) = self.get(&format!("{BROKERS_PATH}/{node}/restart-risk")).await?;
-        let raw: Value = read(&url, &response)?;
-        Ok((from_value(&url, raw.clone())?, raw))
+        self.get(&format!("{BROKERS_PATH}/{node}/restart-risk")).await?.read_with_json()
     }
 
     /// Like [`Self::restart_risk`], for a caller that stops the broker if that is safe: for a moment, other
@@ -258,51 +237,45 @@ impl ClusterApi {
         if matches!(response.status.as_u16(), 403 | 405) {
             return self.restart_risk(node).await;
         }
-        let raw: Value = read(&url, &accepted(&url, response)?)?;
-        Ok((from_value(&url, raw.clone())?, raw))
+        Reply { url, response }.accepted()?.read_with_json()
     }
 
     /// The restart risk that the broker at this monitoring port reports for itself.
     pub async fn restart_risk_of_broker_at(&self, monitoring: &str) -> Result<RestartRisk, Failure> {
         let url = join(monitoring, "/actuator/restart-risk");
-        read(&url, &accepted(&url, self.http.get(&url).await?)?)
+        Reply { response: self.http.get(&url).await?, url }.accepted()?.read()
     }
 
     /// Keeps the broker from leading until it is undrained.
     pub async fn drain(&self, node: u64) -> Result<Drained, Failure> {
-        let (url, response) =
-            self.request(Method::PUT, &format!("{BROKERS_PATH}/{node}/drain"), None).await?;
-        read(&url, &response)
+        self.request(Method::PUT, &format!("{BROKERS_PATH}/{node}/drain"), None).await?.read()
     }
 
     /// Lets the broker lead again. Returns whether it was drained.
     pub async fn undrain(&self, node: u64) -> Result<bool, Failure> {
-        let (url, response) =
-            self.request(Method::DELETE, &format!("{BROKERS_PATH}/{node}/drain"), None).await?;
-        Ok(read::<Undrained>(&url, &response)?.was_drained)
+        let reply = self.request(Method::DELETE, &format!("{BROKERS_PATH}/{node}/drain"), None).await?;
+        Ok(reply.read::<Undrained>()?.was_drained)
     }
 
     /// Whether ownership is paused.
     pub async fn is_paused(&self) -> Result<bool, Failure> {
-        let (url, response) = self.get(OWNERSHIP_PATH).await?;
-        let paused = read::<Ownership>(&url, &response)?.paused;
+        let paused = self.get(OWNERSHIP_PATH).await?.read::<Ownership>()?.paused;
         paused.ok_or_else(|| Failure::unreachable("the gateway cannot read it from the system group"))
     }
 
     /// Pauses ownership, or resumes it. Returns whether it is paused now.
     pub async fn set_paused(&self, paused: bool) -> Result<bool, Failure> {
         let path = format!("{OWNERSHIP_PATH}/{}", if paused { "pause" } else { "resume" });
-        let (url, response) = self.request(Method::PUT, &path, None).await?;
-        Ok(read::<Paused>(&url, &response)?.paused)
+        Ok(self.request(Method::PUT, &path, None).await?.read::<Paused>()?.paused)
     }
 }
 
 /// Drops the partitions that had their desired leader from the start. Only a few remain.
-fn without_untouched(mut run: Run) -> Run {
+fn without_untouched((mut run, raw): (Run, Value)) -> (Run, Value) {
     run.partitions.retain(|partition| {
         partition.result != Some(PartitionResult::AlreadyLeader.into()) || partition.to.is_some()
     });
-    run
+    (run, raw)
 }
 
 /// The id of the run that a request for a rebalance has started; `None` if there is nothing to do.
@@ -316,28 +289,47 @@ fn run_id(location: &str) -> Option<u64> {
     location.rsplit('/').next()?.parse().ok()
 }
 
-pub(super) fn json_of(body: &impl Serialize) -> Result<Value, Failure> {
-    serde_json::to_value(body).map_err(|error| Failure::failed(format!("the request: {error}")))
+/// A response, and the URL that failures name.
+struct Reply {
+    url: String,
+    response: HttpResponse,
 }
 
-fn read<T: DeserializeOwned>(url: &str, response: &HttpResponse) -> Result<T, Failure> {
-    serde_json::from_slice(&response.body).map_err(|error| unexpected(url, &error.to_string()))
-}
+impl Reply {
+    /// Fails unless the response is a success.
+    fn accepted(self) -> Result<Self, Failure> {
+        Ok(Self { response: accepted(&self.url, self.response)?, url: self.url })
+    }
 
-/// One field of a response, unless it is null.
-fn field(url: &str, response: &HttpResponse, name: &str) -> Result<Option<Value>, Failure> {
-    let mut whole: Value =
-        serde_json::from_slice(&response.body).map_err(|error| unexpected(url, &error.to_string()))?;
-    let found = whole.get_mut(name).map(Value::take);
-    Ok(found.filter(|value| !value.is_null()))
-}
+    fn read<T: DeserializeOwned>(&self) -> Result<T, Failure> {
+        serde_json::from_slice(&self.response.body).map_err(|error| self.unexpected(error))
+    }
 
-fn from_value<T: DeserializeOwned>(url: &str, value: Value) -> Result<T, Failure> {
-    serde_json::from_value(value).map_err(|error| unexpected(url, &error.to_string()))
-}
+    fn read_with_json<T: DeserializeOwned>(&self) -> Result<(T, Value), Failure> {
+        self.with_json(self.read()?)
+    }
 
-fn unexpected(url: &str, detail: &str) -> Failure {
-    Failure::failed(format!("{url}: unexpected response: {detail}; is that a gateway's API port?"))
+    /// One field of the body, unless it is null.
+    fn field(&self, name: &str) -> Result<Option<Value>, Failure> {
+        Ok(self.read::<Value>()?.get_mut(name).map(Value::take).filter(|value| !value.is_null()))
+    }
+
+    fn field_with_json<T: DeserializeOwned>(&self, name: &str) -> Result<(T, Value), Failure> {
+        self.with_json(self.field(name)?.ok_or_else(|| self.unexpected(format!("it has no {name}")))?)
+    }
+
+    /// Parses a part of the body.
+    fn parse<T: DeserializeOwned>(&self, raw: &Value) -> Result<T, Failure> {
+        T::deserialize(raw).map_err(|error| self.unexpected(error))
+    }
+
+    fn with_json<T: DeserializeOwned>(&self, raw: Value) -> Result<(T, Value), Failure> {
+        Ok((self.parse(&raw)?, raw))
+    }
+
+    fn unexpected(&self, detail: impl std::fmt::Display) -> Failure {
+        Failure::failed(format!("{}: unexpected response: {detail}; is that a gateway's API port?", self.url))
+    }
 }
 
 #[cfg(test)]
@@ -346,7 +338,6 @@ mod tests {
     use axum::{Json, Router};
     use evenkeel_api::rebalance::Policy;
     use futures::FutureExt;
-    use serde_json::json;
     use tokio::net::TcpListener;
 
     use super::*;
@@ -393,8 +384,8 @@ mod tests {
     #[test]
     fn unset_parameters_are_omitted() {
         let body = RebalanceRequest { policy: Some(Policy::Records), ..RebalanceRequest::default() };
-        assert_eq!(json_of(&body).unwrap().to_string(), r#"{"policy":"records"}"#);
-        assert_eq!(json_of(&RebalanceRequest::default()).unwrap().to_string(), "{}");
+        assert_eq!(json!(body).to_string(), r#"{"policy":"records"}"#);
+        assert_eq!(json!(RebalanceRequest::default()).to_string(), "{}");
     }
 
     #[test]

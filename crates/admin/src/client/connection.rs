@@ -10,7 +10,7 @@ use evenkeel_client::{Client, ClientTls, Options, Token};
 use tokio::runtime::Handle;
 
 use crate::GATEWAY_DEFAULT;
-use crate::client::address::with_default_port;
+use crate::client::address::{host_of, with_default_port};
 use crate::client::cluster_api::ClusterApi;
 use crate::client::http::{Http, traceparent};
 use crate::failure::Failure;
@@ -21,6 +21,7 @@ const API_PORT: u16 = 8080;
 const MONITORING_PORT: u16 = 9600;
 
 #[derive(Args, Clone, Debug)]
+#[cfg_attr(any(test, feature = "testing"), derive(Default))]
 #[command(next_help_heading = "Connection")]
 pub struct Connection {
     /// Gateway's gRPC address, with port 26500 unless one is given; separate several with commas for load
@@ -165,8 +166,7 @@ impl Connection {
     /// The URL of another port of a gateway. Naming a gateway selects its cluster, whichever port the command
     /// uses.
     fn beside(&self, gateway: &str, port: u16) -> String {
-        let host = gateway.rsplit_once(':').map_or(gateway, |(host, _)| host);
-        self.url(&format!("{host}:{port}"))
+        self.url(&format!("{}:{port}", host_of(gateway)))
     }
 
     /// An address, which may be a URL already.
@@ -191,17 +191,7 @@ impl Connection {
     /// Connects to an API alone, without credentials.
     #[cfg(any(test, feature = "testing"))]
     pub fn to_api(api: impl Into<String>) -> Self {
-        Self {
-            gateway: Vec::new(),
-            api: Some(api.into()),
-            monitoring: None,
-            ca: None,
-            tls_server_name: None,
-            cert: None,
-            key: None,
-            token_file: None,
-            context: None,
-        }
+        Self { api: Some(api.into()), ..Self::default() }
     }
 
     fn tls(&self) -> Result<Option<ClientTls>, Failure> {
