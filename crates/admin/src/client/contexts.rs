@@ -30,19 +30,12 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 pub struct Context {
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "addresses")]
     pub gateway: Vec<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub api: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub monitoring: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub ca: Option<PathBuf>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub tls_server_name: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub cert: Option<PathBuf>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub cert_key: Option<PathBuf>,
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub token_file: Option<PathBuf>,
 }
 
@@ -108,7 +101,6 @@ impl Context {
 #[serde(deny_unknown_fields, default)]
 pub struct Contexts {
     /// Used unless --context names another.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub current: Option<String>,
     pub contexts: BTreeMap<String, Context>,
 }
