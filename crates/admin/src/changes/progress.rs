@@ -1,8 +1,6 @@
 //! A change's progress on standard error: on a terminal, a bar in bytes; elsewhere, a JSON object whenever a
 //! figure changes.
 
-use std::io::IsTerminal;
-use std::time::Duration;
 
 use evenkeel_api::changes::Change;
 use indicatif::ProgressBar;
@@ -11,10 +9,8 @@ use serde_json::{Value, json};
 use crate::changes::follow::Watcher;
 use crate::changes::report::{progress_sentence, splits_done};
 use crate::failure::Failure;
-use crate::output::{bar, for_people, note_data};
+use crate::output::{for_people, note_data, ticking_bar};
 
-/// How often the time shown on the bar is updated.
-const BAR_TICK: Duration = Duration::from_millis(100);
 
 /// Shows progress until it is dropped.
 pub struct Progress {
@@ -25,11 +21,7 @@ pub struct Progress {
 
 impl Default for Progress {
     fn default() -> Self {
-        let bar = std::io::stderr().is_terminal().then(|| {
-            let bar = bar("{bar:30} {bytes}/{total_bytes}  {elapsed}  {wide_msg}");
-            bar.enable_steady_tick(BAR_TICK);
-            bar
-        });
+        let bar = ticking_bar("{bar:30} {bytes}/{total_bytes}  {elapsed}  {wide_msg}");
         Self { bar, reported: Value::Null }
     }
 }
@@ -79,13 +71,5 @@ impl Watcher for Progress {
 
     fn interrupted(&mut self, failure: &Failure) {
         self.report(json!({"progress": "retry", "text": format!("{failure}; retrying")}));
-    }
-}
-
-impl Drop for Progress {
-    fn drop(&mut self) {
-        if let Some(bar) = &self.bar {
-            bar.finish_and_clear();
-        }
     }
 }

@@ -10,14 +10,18 @@ pub mod tables;
 pub mod target;
 
 use std::fmt;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use evenkeel_input::escape;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::failure::Failure;
+
+/// How often the time shown on a [`ticking_bar`] is updated.
+const BAR_TICK: Duration = Duration::from_millis(100);
 
 /// Set once the reader of standard output has gone, as `| head` does.
 static UNREAD: AtomicBool = AtomicBool::new(false);
@@ -90,4 +94,9 @@ fn write_error(line: impl fmt::Display) {
 pub fn bar(template: &str) -> ProgressBar {
     let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
     ProgressBar::no_length().with_style(style)
+}
+
+/// A [`bar`] that redraws itself, and is cleared when it is dropped. `None` unless standard error is a terminal.
+pub fn ticking_bar(template: &str) -> Option<ProgressBar> {
+    io::stderr().is_terminal().then(|| bar(template)).inspect(|bar| bar.enable_steady_tick(BAR_TICK))
 }

@@ -336,12 +336,7 @@ async fn follow_until_interrupted(api: &ClusterApi, id: u64, watch: bool) -> Res
     let stop = stop_requested()?;
     let followed = async {
         match watch {
-            true => {
-                let mut live = Live::new();
-                let followed = follow(api, id, &mut live).await;
-                live.finish();
-                followed
-            }
+            true => follow(api, id, &mut Live::new()).await,
             false => follow(api, id, &mut ()).await,
         }
     };

@@ -2,20 +2,16 @@
 //! elsewhere, one JSON object per line.
 
 use std::collections::BTreeMap;
-use std::io::IsTerminal;
-use std::time::Duration;
 
-use evenkeel_admin::output::{for_people, note_data};
+use evenkeel_admin::output::{for_people, note_data, ticking_bar};
 use evenkeel_admin::rebalance::follow::Watcher;
 use evenkeel_admin::rebalance::report::{counted, partition_line, result_name};
 use evenkeel_api::rebalance::RunPartition;
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use serde_json::json;
 
-/// How often the time shown on the bar is updated.
-const BAR_TICK: Duration = Duration::from_millis(100);
 
-/// Progress as it happens.
+/// Shows progress until it is dropped.
 pub struct Live {
     bar: Option<ProgressBar>,
     results: BTreeMap<String, u64>,
@@ -23,24 +19,10 @@ pub struct Live {
 
 impl Live {
     pub fn new() -> Self {
-        let bar = std::io::stderr().is_terminal().then(|| {
-            let bar = ProgressBar::no_length();
-            if let Ok(style) =
-                ProgressStyle::with_template("{bar:30} {pos}/{len} partitions  {elapsed}  {msg}")
-            {
-                bar.set_style(style);
-            }
-            bar.enable_steady_tick(BAR_TICK);
-            bar
-        });
+        let bar = ticking_bar("{bar:30} {pos}/{len} partitions  {elapsed}  {msg}");
         Self { bar, results: BTreeMap::new() }
     }
 
-    pub fn finish(&self) {
-        if let Some(bar) = &self.bar {
-            bar.finish_and_clear();
-        }
-    }
 }
 
 impl Watcher for Live {
