@@ -33,14 +33,10 @@ pub async fn run(args: AcceptLossArgs, api: &ClusterApi) -> Result<(), Failure> 
     let lost = listed(&request.partitions);
     if !args.yes {
         api.accept_loss(&request, true).await?;
-        match confirmation::ask(&format!("give up all data of partition {lost} for good?"))? {
-            Some(true) => {}
-            Some(false) => return Err(Failure::failed("nothing was changed")),
-            None => {
-                return Err(Failure::usage(format!(
-                    "partition {lost} is lost, but there is no terminal to ask on; add --yes to give up its data for good"
-                )));
-            }
+        if !confirmation::ask(&format!("give up all data of partition {lost} for good?"), "nothing was changed")? {
+            return Err(Failure::usage(format!(
+                "partition {lost} is lost, but there is no terminal to ask on; add --yes to give up its data for good"
+            )));
         }
     }
     let accepted = api.accept_loss(&request, false).await?;

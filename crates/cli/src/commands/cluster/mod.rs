@@ -117,8 +117,8 @@ async fn confirm_factor(api: &ClusterApi, factor: u32) -> Result<(), Failure> {
     }
     let present = api.map().await?.replication_factor;
     let question = format!("drop replicas, so that each partition keeps {factor} of its {present}?");
-    if factor < present && confirmation::ask(&question)? == Some(false) {
-        return Err(Failure::failed("nothing was changed"));
+    if factor < present {
+        confirmation::ask(&question, "nothing was changed")?;
     }
     Ok(())
 }

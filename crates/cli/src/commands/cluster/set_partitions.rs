@@ -55,8 +55,8 @@ impl SetPartitionsArgs {
         let plan = api.plan_change(request).await?;
         preferred_leaders(&plan).chain(warnings(&plan.warnings)).for_each(note);
         let question = format!("this cannot be undone: {}?", escape(&plan.summary));
-        if !plan.splits.is_empty() && confirmation::ask(&question)? == Some(false) {
-            return Err(Failure::failed("nothing was changed"));
+        if !plan.splits.is_empty() {
+            confirmation::ask(&question, "nothing was changed")?;
         }
         Ok(plan.warnings)
     }

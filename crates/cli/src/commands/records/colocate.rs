@@ -46,9 +46,8 @@ pub async fn run(part: Part, connection: &Connection) -> Result<(), Failure> {
                 );
             }
             note(escape(&effect));
-            let asks = warning.is_some() && !yes;
-            if asks && confirmation::ask("declare it for good?")? == Some(false) {
-                return Err(Failure::failed("nothing was declared"));
+            if warning.is_some() && !yes {
+                confirmation::ask("declare it for good?", "nothing was declared")?;
             }
             (connection.client().await?.colocate(prefix, segments).await?, shown)
         }

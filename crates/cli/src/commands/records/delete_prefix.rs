@@ -57,13 +57,12 @@ pub fn counted(records: u64) -> String {
 }
 
 fn confirm(records: &str) -> Result<(), Failure> {
-    match confirmation::ask(&format!("{NOT_ATOMIC}\ndelete {records}?"))? {
-        Some(true) => Ok(()),
-        Some(false) => Err(Failure::failed("nothing was deleted")),
-        None => Err(Failure::usage(format!(
-            "found {records}, but there is no terminal to ask on; add --yes to delete them; {NOT_ATOMIC}"
-        ))),
+    if confirmation::ask(&format!("{NOT_ATOMIC}\ndelete {records}?"), "nothing was deleted")? {
+        return Ok(());
     }
+    Err(Failure::usage(format!(
+        "found {records}, but there is no terminal to ask on; add --yes to delete them; {NOT_ATOMIC}"
+    )))
 }
 
 async fn delete_pages(client: &Client, mut pages: Pages<'_>, deleted: &mut u64) -> Result<(), Failure> {
