@@ -1,5 +1,6 @@
 //! Timeouts and polling.
 
+use std::ops::RangeBounds;
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -21,12 +22,12 @@ pub const EXTRAS_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Parses a timeout.
 pub fn parse_timeout(text: &str) -> Result<Duration, String> {
-    between(text, Duration::from_millis(1), TIMEOUT_MAX)
+    parse_duration_in(text, Duration::from_millis(1)..=TIMEOUT_MAX, "1ms to 1day")
 }
 
 /// Parses a refresh interval.
 pub fn parse_interval(text: &str) -> Result<Duration, String> {
-    between(text, INTERVAL_MIN, TIMEOUT_MAX)
+    parse_duration_in(text, INTERVAL_MIN..=TIMEOUT_MAX, "100ms to 1day")
 }
 
 /// Applies a timeout to a request.
@@ -63,14 +64,10 @@ pub async fn poll_until<T>(
     }
 }
 
-fn between(text: &str, least: Duration, most: Duration) -> Result<Duration, String> {
-    match evenkeel_input::parse_duration(text) {
-        Ok(duration) if (least..=most).contains(&duration) => Ok(duration),
-        Ok(_) => {
-            Err(format!("give {} to {}", humantime::format_duration(least), humantime::format_duration(most)))
-        }
-        Err(error) => Err(error.to_string()),
-    }
+/// Parses a flag's duration. The error for one outside `range` asks for `expected`.
+pub fn parse_duration_in(text: &str, range: impl RangeBounds<Duration>, expected: &str) -> Result<Duration, String> {
+    let duration = evenkeel_input::parse_duration(text).map_err(|error| error.to_string())?;
+    if range.contains(&duration) { Ok(duration) } else { Err(format!("give {expected}")) }
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use evenkeel_admin::polling::parse_duration_in;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
@@ -106,8 +107,7 @@ struct VerifyArgs {
 }
 
 fn parse_every(text: &str) -> Result<Duration, String> {
-    let every = evenkeel_input::parse_duration(text).map_err(|error| error.to_string())?;
-    (EVERY_MIN..=EVERY_MAX).contains(&every).then_some(every).ok_or_else(|| "give 10s to 1day".to_owned())
+    parse_duration_in(text, EVERY_MIN..=EVERY_MAX, "10s to 1day")
 }
 
 fn parse_keep(text: &str) -> Result<NonZeroUsize, &'static str> {

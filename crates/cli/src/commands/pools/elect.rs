@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
+use evenkeel_input::parse_duration;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::{Output, PrintArgs};
@@ -17,7 +18,7 @@ use evenkeel_protocol::v1::{Consistency, Record};
 use serde_json::{Map, json};
 
 use super::lock::run_under_key;
-use super::member::{Launcher, MemberArgs, duration, timeout};
+use super::member::{Launcher, MemberArgs, timeout};
 use super::waiting::{WaitArgs, acquire, warn_if_permanent};
 use crate::commands::records::fence::{FenceArgs, HeldLock};
 
@@ -40,7 +41,7 @@ pub struct ElectArgs {
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = timeout)]
     timeout: Duration,
     /// Time between SIGTERM and SIGKILL; at most 40 % of --timeout [default: 20 %]
-    #[arg(long, value_name = "DURATION", value_parser = duration, requires = "command")]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, requires = "command")]
     grace: Option<Duration>,
     #[command(flatten)]
     fence: FenceArgs,

@@ -7,6 +7,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use clap::Args;
+use evenkeel_admin::polling::parse_duration_in;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_client::{FencedClient, JoinOptions};
@@ -32,7 +33,7 @@ pub struct MemberArgs {
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = timeout)]
     timeout: Duration,
     /// Time between SIGTERM and SIGKILL; at most 40 % of --timeout [default: 20 %]
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     grace: Option<Duration>,
     /// Do not fence earlier owners off, which takes a write to every partition; for commands that write no
     /// records
@@ -50,13 +51,9 @@ impl MemberArgs {
     }
 }
 
-pub fn duration(text: &str) -> Result<Duration, String> {
-    parse_duration(text).map_err(|error| error.to_string())
-}
 
 pub fn timeout(text: &str) -> Result<Duration, String> {
-    let timeout = duration(text)?;
-    if (TIMEOUT_MIN..=TIMEOUT_MAX).contains(&timeout) { Ok(timeout) } else { Err("give 2s to 5m".to_owned()) }
+    parse_duration_in(text, TIMEOUT_MIN..=TIMEOUT_MAX, "2s to 5m")
 }
 
 /// Starts the user's command.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use evenkeel_input::parse_duration;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
@@ -11,7 +12,6 @@ use evenkeel_protocol::v1::Consistency;
 use futures::FutureExt;
 use tokio::time::{sleep, timeout};
 
-use super::member::duration;
 
 /// A longer wait is reported.
 const WAIT_EXPECTED: Duration = Duration::from_secs(1);
@@ -21,7 +21,7 @@ const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Args, Debug)]
 pub struct WaitArgs {
     /// Exit with 5 if the lock is not acquired within this time [default: wait until it is]
-    #[arg(long = "for", value_name = "DURATION", value_parser = duration)]
+    #[arg(long = "for", value_name = "DURATION", value_parser = parse_duration)]
     wait: Option<Duration>,
     /// Exit with 5 at once if the lock is held, as `flock -n` does
     #[arg(long = "try", short = 'n', conflicts_with = "wait")]

@@ -16,7 +16,7 @@ use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::{EXIT_TRANSFERS_FAILED, Failure};
 use evenkeel_admin::output::format::{Output, PrintArgs};
 use evenkeel_admin::output::{note, say};
-use evenkeel_admin::polling::{EXTRAS_TIMEOUT, with_timeout};
+use evenkeel_admin::polling::{EXTRAS_TIMEOUT, parse_duration_in, with_timeout};
 use evenkeel_admin::process::signals::stop_requested;
 use evenkeel_admin::rebalance::follow::follow;
 use evenkeel_admin::rebalance::load::notes;
@@ -26,7 +26,7 @@ use evenkeel_admin::rebalance::report::{
 };
 use evenkeel_admin::rebalance::{RunExt, iso_8601};
 use evenkeel_api::rebalance::{Policy, RebalanceRequest, Run};
-use evenkeel_input::{parse_duration, parse_size};
+use evenkeel_input::parse_size;
 use serde_json::{Value, json};
 
 use crate::commands::rebalance::progress::Live;
@@ -163,11 +163,7 @@ fn check_targets(targets: &[(u32, u64)]) -> Result<(), Failure> {
 }
 
 fn up_to_a_day(text: &str) -> Result<Duration, String> {
-    match parse_duration(text) {
-        Ok(given) if !given.is_zero() && given <= DURATION_MAX => Ok(given),
-        Ok(_) => Err("give more than 0 and at most 1d".to_owned()),
-        Err(error) => Err(error.to_string()),
-    }
+    parse_duration_in(text, Duration::from_nanos(1)..=DURATION_MAX, "more than 0 and at most 1d")
 }
 
 impl RunArgs {

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use evenkeel_admin::polling::parse_duration_in;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::PrintArgs;
@@ -13,7 +14,7 @@ use evenkeel_admin::output::records::shortened;
 use evenkeel_admin::output::tables::table;
 use evenkeel_client::{Batch, Operation};
 use evenkeel_gateway::{WRITE_BYTES_MAX, batch_json};
-use evenkeel_input::{parse_duration, read_bytes};
+use evenkeel_input::read_bytes;
 use evenkeel_protocol::TTL_MS;
 use serde_json::json;
 
@@ -21,12 +22,9 @@ use super::fence::FenceArgs;
 use super::keys::KeyEncodingArgs;
 
 pub fn ttl(text: &str) -> Result<Duration, String> {
-    let ttl = parse_duration(text).map_err(|error| error.to_string())?;
-    if ttl.as_millis().try_into().is_ok_and(|ms: u64| TTL_MS.contains(&ms)) {
-        Ok(ttl)
-    } else {
-        Err("give 1s to 365d".to_owned())
-    }
+    // A fraction of a millisecond is dropped.
+    let range = Duration::from_millis(*TTL_MS.start())..Duration::from_millis(TTL_MS.end() + 1);
+    parse_duration_in(text, range, "1s to 365d")
 }
 
 #[derive(Args, Debug)]
