@@ -6,7 +6,7 @@ use evenkeel_admin::client::connection::Connection;
 use evenkeel_input::shell_word;
 use evenkeel_transport::{Certificate, CertificateChain};
 
-use super::{Finding, Level};
+use super::Finding;
 
 /// A certificate that expires within this time deserves a warning.
 const EXPIRES_SOON: Duration = Duration::from_secs(30 * 86_400);
@@ -22,15 +22,13 @@ pub async fn examine(connection: &Connection) -> Vec<Finding> {
                 .await;
         findings.push(match found {
             Ok(Ok(certificate)) => judge(step, &certificate, SystemTime::now()),
-            Ok(Err(problem)) => Finding::new(
-                step,
-                Level::Wrong,
+            Ok(Err(problem)) => Finding::wrong(step,
                 problem,
                 format!("evenkeel tls inspect {}", shell_word(address)),
             ),
             Err(_) => {
                 let message = format!("no response within {RESPONSE_TIMEOUT:?}");
-                Finding::new(step, Level::Wrong, message, "start the gateway, or see its log")
+                Finding::wrong(step, message, "start the gateway, or see its log")
             }
         });
     }
@@ -43,7 +41,7 @@ async fn of_brokers(connection: &Connection) -> Vec<Finding> {
     let asked = async { connection.cluster_api()?.brokers().await };
     let Ok(Ok(brokers)) = tokio::time::timeout(RESPONSE_TIMEOUT, asked).await else {
         let (step, message) = ("certificates of brokers", "no gateway reports when they expire");
-        return vec![Finding::new(step, Level::Warning, message, "fix the connection to the API")];
+        return vec![Finding::warning(step, message, "fix the connection to the API")];
     };
     let now = SystemTime::now();
     let known = brokers.into_iter().filter_map(|broker| {
@@ -66,7 +64,7 @@ async fn shown_by(address: &str, server_name: Option<&str>) -> Result<Certificat
 fn judge(step: String, certificate: &Certificate, now: SystemTime) -> Finding {
     if certificate.not_before > now {
         let from = humantime::format_rfc3339_seconds(certificate.not_before);
-        return Finding::new(step, Level::Wrong, format!("not valid before {from}"), "correct the clocks");
+        return Finding::wrong(step, format!("not valid before {from}"), "correct the clocks");
     }
     judge_end(step, certificate.not_after, now)
 }
@@ -75,9 +73,9 @@ fn judge_end(step: String, not_after: SystemTime, now: SystemTime) -> Finding {
     let until = humantime::format_rfc3339_seconds(not_after);
     let renew = "renew it with `evenkeel tls issue --replace`; processes reload it automatically";
     match not_after.duration_since(now) {
-        Err(_) => Finding::new(step, Level::Wrong, format!("expired at {until}"), renew),
+        Err(_) => Finding::wrong(step, format!("expired at {until}"), renew),
         Ok(left) if left < EXPIRES_SOON => {
-            Finding::new(step, Level::Warning, format!("expires at {until}"), renew)
+            Finding::warning(step, format!("expires at {until}"), renew)
         }
         Ok(_) => Finding::ok(step, format!("valid until {until}")),
     }
@@ -91,6 +89,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::commands::doctor::Level;
 
     #[tokio::test]
     async fn expiring_broker_certificate_is_a_warning() {

@@ -22,7 +22,7 @@ use evenkeel_admin::polling::{EXTRAS_TIMEOUT, with_timeout};
 use evenkeel_admin::restart_risk::is_permanently_unsafe;
 use evenkeel_api::changes::{Map, MapBrokerState};
 use evenkeel_api::health::FindingKind;
-use evenkeel_cluster::health::findings as found_in;
+use evenkeel_cluster::health::{self, findings as found_in};
 use evenkeel_cluster::health::queries::drained;
 use evenkeel_cluster::health::summary::is_summarized;
 use evenkeel_cluster::words::listed;
@@ -44,21 +44,13 @@ pub struct DoctorArgs {
 }
 
 /// Severity of a finding, lowest first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::Display)]
+#[strum(serialize_all = "lowercase")]
 enum Level {
     Ok,
     Warning,
+    #[strum(serialize = "WRONG")]
     Wrong,
-}
-
-impl Level {
-    fn name(self) -> &'static str {
-        match self {
-            Self::Ok => "ok",
-            Self::Warning => "warning",
-            Self::Wrong => "WRONG",
-        }
-    }
 }
 
 /// What one step found.
@@ -75,13 +67,12 @@ impl Finding {
         Self { step: step.into(), level: Level::Ok, message: message.into(), fix: None }
     }
 
-    fn new(
-        step: impl Into<String>,
-        level: Level,
-        message: impl Into<String>,
-        fix: impl Into<String>,
-    ) -> Self {
-        Self { step: step.into(), level, message: message.into(), fix: Some(fix.into()) }
+    fn warning(step: impl Into<String>, message: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self { level: Level::Warning, fix: Some(fix.into()), ..Self::ok(step, message) }
+    }
+
+    fn wrong(step: impl Into<String>, message: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self { level: Level::Wrong, ..Self::warning(step, message, fix) }
     }
 
     /// A failed step. `fix` is used unless the failure names its own remedy.
@@ -91,7 +82,7 @@ impl Finding {
     }
 
     fn to_json(&self) -> Value {
-        json!({"step": self.step, "level": self.level.name().to_lowercase(), "told": self.message, "fix": self.fix})
+        json!({"step": self.step, "level": self.level.to_string().to_lowercase(), "told": self.message, "fix": self.fix})
     }
 }
 
@@ -106,7 +97,7 @@ pub async fn run(args: DoctorArgs, connection: &Connection) -> Result<(), Failur
             "leave it out of the gateways; `evenkeel init DIR --remove {}` does that for a directory's context",
             shell_word(host_of(address))
         );
-        Finding::new(format!("gateway {address}"), Level::Warning, "is down, and its broker has left the cluster", fix)
+        Finding::warning(format!("gateway {address}"), "is down, and its broker has left the cluster", fix)
     }));
     let all = || findings.iter().map(Finding::to_json).collect::<Value>();
     args.output.show(|| to_text(&findings), all)?;
@@ -213,17 +204,13 @@ fn gateway(
     let (own, version) = (env!("CARGO_PKG_VERSION"), topology.gateway_version.as_str());
     let missed = reached_by_any - &reached(topology);
     if !missed.is_empty() {
-        return Finding::new(
-            step,
-            Level::Wrong,
+        return Finding::wrong(step,
             format!("responds, but does not reach broker {}, as another gateway does", listed(&missed)),
             "compare its `cluster.brokers` with the brokers' addresses, and see its log",
         );
     }
     if version != own {
-        return Finding::new(
-            step,
-            Level::Warning,
+        return Finding::warning(step,
             format!("responds, version {version}; this program has {own}"),
             "use the program of the cluster's version",
         );
@@ -239,33 +226,25 @@ async fn http_port(
     flag: &str,
 ) -> Result<Finding, Failure> {
     let step = format!("{name} {base}");
-    Ok(match connection.http()?.get(&join(&base, path)).await {
-        Ok(response) if response.status.is_success() => Finding::ok(step, "responds"),
-        Ok(response) if matches!(response.status.as_u16(), 401 | 403) => Finding::new(
-            step,
-            Level::Wrong,
-            format!("returned {}", response.status),
-            "give a token that may read with --token-file",
-        ),
-        Ok(response) => Finding::new(
-            step,
-            Level::Wrong,
-            format!("returned {}", response.status),
-            format!("name the gateway's port with {flag}"),
-        ),
-        Err(failure) => {
-            Finding::failed(step, Level::Wrong, &failure, format!("name the gateway's port with {flag}"))
-        }
-    })
+    let name_port = format!("name the gateway's port with {flag}");
+    let status = match connection.http()?.get(&join(&base, path)).await {
+        Ok(response) => response.status,
+        Err(failure) => return Ok(Finding::failed(step, Level::Wrong, &failure, name_port)),
+    };
+    let fix = match status.as_u16() {
+        200..300 => return Ok(Finding::ok(step, "responds")),
+        401 | 403 => "give a token that may read with --token-file",
+        _ => &name_port,
+    };
+    Ok(Finding::wrong(step, format!("returned {status}"), fix))
 }
 
 /// Findings from the topology.
 fn cluster(view: &ClusterView) -> Vec<Finding> {
-    let ClusterView { topology, intent, health } = view;
-    let found = health.clone();
+    let ClusterView { topology, intent, health: found } = view;
     let mut findings = Vec::new();
     for problem in &found.problems {
-        findings.push(Finding::new("cluster", Level::Wrong, &*problem.what, &*problem.fix));
+        findings.push(Finding::wrong("cluster", &*problem.what, &*problem.fix));
     }
     if findings.is_empty() {
         findings.push(Finding::ok(
@@ -274,43 +253,29 @@ fn cluster(view: &ClusterView) -> Vec<Finding> {
         ));
     }
     findings.extend(found_in::identity(topology).map(|identity| Finding::ok("cluster version", identity)));
-    let warning = |step, found: evenkeel_cluster::health::Finding| {
-        Finding::new(step, Level::Warning, found.what, found.fix)
-    };
-    findings.extend(found_in::held_back(topology).map(|found| warning("cluster version", found)));
-    findings.extend(found_in::disagreements(topology).map(|found| warning("settings", found)));
-    findings.extend(
-        found
-            .warnings
-            .iter()
-            .filter(|found| !is_summarized(found))
-            .map(|found| warning("cluster", found.clone())),
-    );
-    let mut versions: Vec<&str> =
+    let warning = |step, found: &health::Finding| Finding::warning(step, &found.what, &found.fix);
+    findings.extend(found_in::held_back(topology).map(|found| warning("cluster version", &found)));
+    findings.extend(found_in::disagreements(topology).map(|found| warning("settings", &found)));
+    let others = found.warnings.iter().filter(|found| !is_summarized(found));
+    findings.extend(others.map(|found| warning("cluster", found)));
+    let versions: BTreeSet<&str> =
         topology.brokers.iter().map(|broker| broker.version.as_str()).filter(|v| !v.is_empty()).collect();
-    versions.sort_unstable();
-    versions.dedup();
-    match versions[..] {
-        [] | [_] => {}
-        _ => findings.push(Finding::new(
-            "versions",
-            Level::Warning,
-            format!("brokers run {}", versions.join(" and ")),
-            "finish the upgrade, one broker after the other",
-        )),
+    if versions.len() > 1 {
+        let message = format!("brokers run {}", Vec::from_iter(versions).join(" and "));
+        findings.push(Finding::warning("versions", message, "finish the upgrade, one broker after the other"));
     }
     if intent.paused {
         let message = "ownership is paused: every rebalance is refused";
-        findings.push(Finding::new("ownership", Level::Warning, message, "evenkeel resume"));
+        findings.push(Finding::warning("ownership", message, "evenkeel resume"));
     }
     for node in drained(topology) {
         let message = format!("broker {node} is drained: it is ineligible to lead");
-        findings.push(Finding::new("drain", Level::Warning, message, format!("evenkeel undrain {node}")));
+        findings.push(Finding::warning("drain", message, format!("evenkeel undrain {node}")));
     }
     if found.balanced {
-        findings.push(Finding::ok("balance", found.verdict));
+        findings.push(Finding::ok("balance", &found.verdict));
     }
-    let unbalanced = found.warnings.into_iter().filter(|warning| warning.kind == FindingKind::Unbalanced);
+    let unbalanced = found.warnings.iter().filter(|warning| warning.kind == FindingKind::Unbalanced);
     findings.extend(unbalanced.map(|unbalanced| warning("balance", unbalanced)));
     findings
 }
@@ -340,7 +305,7 @@ fn to_text(findings: &[Finding]) -> String {
         let fix = fix.map(|fix| format!("\n→ {fix}")).unwrap_or_default();
         rows.add_multiline_row([
             escape(&finding.step).into_owned(),
-            finding.level.name().to_owned(),
+            finding.level.to_string(),
             format!("{}{fix}", wrapped(&suggestions::in_text(&finding.message))),
         ]);
     }
