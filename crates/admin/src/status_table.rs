@@ -7,7 +7,7 @@ use evenkeel_input::escape;
 use evenkeel_protocol::v1::{Broker, Partition, TopologyResponse};
 
 use crate::output::for_people;
-use crate::output::tables::{Table, right_align, table};
+use crate::output::tables::{Table, or_dash, right_align, table};
 
 /// Widest status table, in columns.
 const COLUMNS_MAX: usize = 100;
@@ -166,7 +166,6 @@ pub fn wide_table(topology: &TopologyResponse) -> Table {
         for broker in &topology.brokers {
             let Some(replica) = replica_of(broker, partition.partition_id) else { continue };
             let leads = partition.leader == Some(broker.node_id);
-            let or_dash = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |n| n.to_string());
             let notes = [
                 (!broker.reachable, absence(broker)),
                 (broker.disk_full, "disk full"),

@@ -11,7 +11,7 @@ use evenkeel_input::escape;
 
 use crate::changes::is_running;
 use crate::output::format::Output;
-use crate::output::tables::{Table, right_align, table};
+use crate::output::tables::{Table, or_dash, right_align, table};
 
 /// Only `--output wide` shows more rows of a change.
 const ROWS_MAX: usize = 50;
@@ -68,13 +68,10 @@ pub fn brokers_table(map: &Map) -> Table {
 }
 
 fn replicas_table(map: &Map) -> Table {
-    let listed = |replicas: &[MapReplica]| {
-        let each = replicas.iter().map(|replica| format!("{} ({})", replica.node_id, replica.priority));
-        each.collect::<Vec<_>>().join(", ")
-    };
+    let listed = |replicas: &[MapReplica]| listed(replicas.iter().map(|replica| format!("{} ({})", replica.node_id, replica.priority)));
     let mut rows = table(["partition", "brokers (priority)", "moving to"]);
     for partition in &map.partitions {
-        let target = partition.target.as_deref().map_or_else(|| "-".to_owned(), listed);
+        let target = or_dash(partition.target.as_deref().map(listed));
         rows.add_row([group(partition.partition_id), listed(&partition.replicas), target]);
     }
     right_align(&mut rows, &[0]);
@@ -146,7 +143,7 @@ fn splits_table(change: &Change, rows_max: usize) -> Table {
             split.child_id.to_string(),
             if split.state == SplitStage::Copying { format!("{done} of {size}") } else { size.to_string() },
             split.state.to_string().to_lowercase(),
-            split.pause_ms.map_or_else(|| "-".to_owned(), |pause| format!("{pause:.1} ms")),
+            or_dash(split.pause_ms.map(|pause| format!("{pause:.1} ms"))),
             split.stalled.clone().unwrap_or_default(),
         ];
         rows.add_row(&row[..columns]);
@@ -173,7 +170,6 @@ fn moves_table(change: &Change, rows_max: usize) -> Table {
         };
         moves.sort_by_key(|planned| (planned.stalled.is_none(), !is_in_flight(planned)));
     }
-    let node = |node: Option<u64>| node.map_or_else(|| "-".to_owned(), |node| node.to_string());
     let mut rows = table(HEADER.into_iter().take(columns));
     for planned in moves.into_iter().take(rows_max) {
         let size = match planned.state == MoveState::Copying {
@@ -182,8 +178,8 @@ fn moves_table(change: &Change, rows_max: usize) -> Table {
         };
         let row = [
             group(planned.partition_id),
-            node(planned.from),
-            node(planned.to),
+            or_dash(planned.from),
+            or_dash(planned.to),
             size,
             planned.state.to_string().to_lowercase(),
             planned.stalled.clone().unwrap_or_default(),
@@ -226,7 +222,6 @@ pub fn progress_sentence(change: &Change) -> String {
 /// One row for each change.
 pub fn history_table(changes: &[Change]) -> Table {
     let mut rows = table(["id", "started", "ended", "status", "change", "by", "copies", "size"]);
-    let time = |time: &Option<String>| time.clone().unwrap_or_else(|| "-".to_owned());
     for change in changes {
         let copies = format!("{}/{}", change.copies_done, change.copies);
         let work = match (change.splits.len(), change.copies) {
@@ -241,8 +236,8 @@ pub fn history_table(changes: &[Change]) -> Table {
         };
         rows.add_row([
             change.id.to_string(),
-            time(&change.started_at),
-            time(&change.ended_at),
+            or_dash(change.started_at.as_ref()),
+            or_dash(change.ended_at.as_ref()),
             change.status.to_string().to_lowercase(),
             change.summary.clone(),
             change.requested_by.clone(),

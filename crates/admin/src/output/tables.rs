@@ -136,6 +136,11 @@ impl<const COLUMNS: usize> LongTable<COLUMNS> {
     }
 }
 
+/// The cell for a value that may be absent.
+pub fn or_dash(value: Option<impl fmt::Display>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
 /// Right-aligns the numbers in these columns.
 pub fn right_align(table: &mut Table, columns: &[usize]) {
     for column in columns {

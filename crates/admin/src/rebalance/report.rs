@@ -8,7 +8,7 @@ use evenkeel_api::rebalance::{PartitionResult, RebalanceRequest, Run, RunPartiti
 
 use crate::output::format::Output;
 use crate::output::suggestions;
-use crate::output::tables::{Table, table};
+use crate::output::tables::{Table, or_dash, table};
 use crate::rebalance::load::{brokers_table, notes, pinned};
 use crate::rebalance::{RunExt, parse_iso_8601, result_of};
 
@@ -17,7 +17,7 @@ const PARTITIONS_NAMED_MAX: usize = 10;
 
 /// A node id, or a dash.
 pub fn node(node: Option<&String>) -> String {
-    node.filter(|node| !node.is_empty()).map_or_else(|| "-".to_owned(), Clone::clone)
+    or_dash(node.filter(|node| !node.is_empty()))
 }
 
 /// The gateway's message without the partition's number, which has a column of its own.
@@ -36,7 +36,7 @@ pub fn why(partition: &RunPartition) -> &str {
 
 /// The partition's result as the API names it, or a dash.
 pub fn result_name(partition: &RunPartition) -> String {
-    partition.result.as_ref().map_or_else(|| "-".to_owned(), ToString::to_string)
+    or_dash(partition.result.as_ref())
 }
 
 /// The outcome for each partition.
@@ -48,7 +48,7 @@ pub fn run_table(run: &Run) -> Table {
             node(partition.from.as_ref().or(partition.current_leader.as_ref())),
             node(partition.to.as_ref().or(Some(&partition.desired_leader))),
             result_name(partition),
-            partition.gap_ms.map_or_else(|| "-".into(), |ms| format!("{ms:.1}")),
+            or_dash(partition.gap_ms.map(|ms| format!("{ms:.1}"))),
             why(partition).to_owned(),
         ]);
     }
@@ -206,7 +206,7 @@ pub fn history_table(runs: &[RunSummary]) -> Table {
         rows.add_row([
             run.rebalance_id.to_string(),
             run.started_at.clone(),
-            run.finished_at.clone().unwrap_or_else(|| "-".to_owned()),
+            or_dash(run.finished_at.as_ref()),
             run.result.as_ref().map_or_else(|| "running".to_owned(), ToString::to_string),
             run.policy.to_string(),
             counted(&run.results),

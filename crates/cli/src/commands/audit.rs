@@ -4,7 +4,7 @@ use clap::Args;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
-use evenkeel_admin::output::tables::{Table, table};
+use evenkeel_admin::output::tables::{Table, or_dash, table};
 use evenkeel_api::audit::AuditEntry;
 
 #[derive(Args, Debug)]
@@ -34,7 +34,7 @@ fn shown(entries: &[AuditEntry]) -> Table {
             to_the_second.unwrap_or_else(|| entry.at.clone()),
             entry.who.clone(),
             format!("{}{}", entry.action, and(" ", &entry.target)),
-            entry.rebalance_id.map_or_else(|| "-".to_owned(), |id| id.to_string()),
+            or_dash(entry.rebalance_id),
             format!("{}{}", entry.outcome, and(": ", &entry.detail)),
         ]);
     }
@@ -44,16 +44,15 @@ fn shown(entries: &[AuditEntry]) -> Table {
 fn wide(entries: &[AuditEntry]) -> Table {
     let mut rows = table(["when", "who", "from", "what", "on", "outcome", "run", "why"]);
     for entry in entries {
-        let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
         rows.add_row([
             entry.at.clone(),
             entry.who.clone(),
-            or_dash(&entry.source),
+            or_dash(entry.source.as_ref()),
             entry.action.clone(),
-            or_dash(&entry.target),
+            or_dash(entry.target.as_ref()),
             entry.outcome.clone(),
-            or_dash(&entry.rebalance_id.map(|id| id.to_string())),
-            or_dash(&entry.detail),
+            or_dash(entry.rebalance_id),
+            or_dash(entry.detail.as_ref()),
         ]);
     }
     rows

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
-use evenkeel_admin::output::tables::{Table, right_align, table};
+use evenkeel_admin::output::tables::{Table, or_dash, right_align, table};
 use evenkeel_api::health::FindingKind;
 use evenkeel_api::rebalance::RebalanceRequest;
 use evenkeel_cluster::health::queries::{
@@ -112,7 +112,6 @@ fn leader_position(topology: &TopologyResponse, partition: &Partition) -> &'stat
 fn list_table(topology: &TopologyResponse, partitions: &[&Partition]) -> Table {
     let mut rows =
         table(["partition", "leader", "preferred", "leader is", "term", "active", "max lag bytes"]);
-    let or_dash = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
     for partition in partitions {
         let (active, all) = active_replicas(topology, partition);
         let lag = max_lag(replicas(topology, partition).map(|(_, replica)| replica.lag_bytes));
@@ -160,7 +159,6 @@ fn description(ClusterView { topology, intent, health }: &ClusterView, partition
     let (active, all) = active_replicas(topology, partition);
     let broker = |node: Option<u64>| node.map_or_else(|| "none".to_owned(), |node| format!("broker {node}"));
     let mut rows = table(["broker", "role", "priority", "health", "lag entries", "lag bytes", "reachable"]);
-    let or_dash = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
     for (broker, replica) in replicas(topology, partition) {
         let mark = if broker.drained { " drained" } else { "" };
         rows.add_row([
