@@ -8,7 +8,7 @@ use evenkeel_input::needs_escape;
 use serde_json::Value;
 
 use crate::failure::Failure;
-use crate::output::{print, say, target};
+use crate::output::{note, print, say, target};
 
 /// The value of `--output`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -50,6 +50,15 @@ impl Output {
             Self::Table | Self::Wide => say(text()),
             _ => self.print(target::with_cluster(data())),
         }
+    }
+
+    /// Prints a message: to standard output in human-readable formats, otherwise to standard error.
+    pub fn inform(self, text: impl Display) -> Result<(), Failure> {
+        if self.is_human_readable() {
+            return say(text);
+        }
+        note(text);
+        Ok(())
     }
 
     /// Prints data that has no table form. The human-readable formats print JSON.

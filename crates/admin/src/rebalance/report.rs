@@ -294,17 +294,16 @@ fn named(partitions: &[u32]) -> String {
     match partitions {
         [one] => format!("partition {one}"),
         few if few.len() <= PARTITIONS_NAMED_MAX => format!("partitions {}", listed(few.iter())),
-        many => format!(
-            "partitions {} and {} more",
-            listed(many.iter().take(PARTITIONS_NAMED_MAX)),
-            many.len() - PARTITIONS_NAMED_MAX
-        ),
+        many => {
+ let (named, more) = many.split_at(PARTITIONS_NAMED_MAX);
+ format!("partitions {} and {} more", listed(named.iter()), more.len())
+}
     }
 }
 
 /// What to do about a partition that was not transferred.
 pub fn remedy(partition: &RunPartition) -> &'static str {
-    let known_reason = match partition.reason.as_deref() {
+    match partition.reason.as_deref() {
         Some("BUDGET_SPENT") => "give a larger --pause-budget, or run it again for the rest",
         Some("TOO_FAR") => "that broker is too far away for --max-pause; raise it, or leave it out",
         Some("PAUSED") => "ownership is paused; `evenkeel resume` and run it again",
@@ -322,12 +321,12 @@ pub fn remedy(partition: &RunPartition) -> &'static str {
         Some("NO_PRIMARY") => {
             "raise one replica's priority with `evenkeel cluster set-priority`, or choose another --policy"
         }
-        _ => "",
-    };
-    if !known_reason.is_empty() {
-        return known_reason;
+        _ => remedy_for_result(result_of(partition)),
     }
-    match result_of(partition) {
+}
+
+fn remedy_for_result(result: Option<PartitionResult>) -> &'static str {
+    match result {
         Some(PartitionResult::LagTooHigh) => {
             "wait until it has caught up (`evenkeel status` shows the lag), or raise --lag-threshold"
         }

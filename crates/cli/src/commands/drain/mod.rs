@@ -12,7 +12,7 @@ use evenkeel_admin::failure::{
     EXIT_ALREADY_ACTIVE, EXIT_NOT_FOUND, EXIT_TRANSFERS_FAILED, EXIT_USAGE, Failure,
 };
 use evenkeel_admin::output::format::{Output, PrintArgs};
-use evenkeel_admin::output::{note, print, say};
+use evenkeel_admin::output::{note, print};
 use evenkeel_admin::process::signals::stop_requested;
 use evenkeel_admin::rebalance::RunExt;
 use evenkeel_admin::rebalance::follow::follow;
@@ -143,9 +143,7 @@ async fn drain_once(api: &ClusterApi, broker: u64, output: Output) -> Result<Att
     let left = still_leading(api, broker, &run).await?;
     // Advice from the cluster's state is more exact than a remedy for a result.
     if left.as_ref().is_none_or(|state| state.drain_advice.is_none()) {
-        for hint in hints(&run) {
-            if output.is_human_readable() { say(hint)? } else { note(hint) }
-        }
+        hints(&run).iter().try_for_each(|hint| output.inform(hint))?;
     }
     if left.is_none() && state_of(api, broker).await?.is_some_and(|state| !state.reachable) {
         let unled = api.partitions().await?.into_iter().filter(|partition| partition.leader.is_none());

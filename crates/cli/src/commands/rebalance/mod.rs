@@ -15,7 +15,7 @@ use evenkeel_admin::client::cluster_api::ClusterApi;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::{EXIT_TRANSFERS_FAILED, Failure};
 use evenkeel_admin::output::format::{Output, PrintArgs};
-use evenkeel_admin::output::{note, say};
+use evenkeel_admin::output::note;
 use evenkeel_admin::polling::{EXTRAS_TIMEOUT, parse_duration_in, with_timeout};
 use evenkeel_admin::process::signals::stop_requested;
 use evenkeel_admin::rebalance::follow::follow;
@@ -65,7 +65,16 @@ pub struct RebalanceArgs {
 #[derive(Debug, Subcommand)]
 enum Part {
     /// Show a run by its id; by default the running one, or else the last
-    Status(StatusPart),
+    Status {
+        /// Id of the run
+        id: Option<u64>,
+        /// Show each partition as it finishes, until the run ends
+        #[arg(long)]
+        watch: bool,
+        /// Output format
+        #[arg(long, value_enum, default_value_t)]
+        output: Output,
+    },
     /// Cancel the running rebalance; transfers in flight finish
     Cancel(PrintArgs),
     /// List past runs
@@ -75,17 +84,6 @@ enum Part {
     Explain(explain::ExplainArgs),
 }
 
-#[derive(Args, Debug)]
-struct StatusPart {
-    /// Id of the run
-    id: Option<u64>,
-    /// Show each partition as it finishes, until the run ends
-    #[arg(long)]
-    watch: bool,
-    /// Output format
-    #[arg(long, value_enum, default_value_t)]
-    output: Output,
-}
 
 /// The parameters of a run.
 #[derive(Args, Clone, Debug, Default)]
@@ -148,19 +146,6 @@ fn target(text: &str) -> Result<(u32, u64), String> {
     parsed.ok_or_else(|| "write PARTITION=BROKER, such as 3=0".to_owned())
 }
 
-/// A partition has one leader, so naming two is a mistake.
-fn check_targets(targets: &[(u32, u64)]) -> Result<(), Failure> {
-    let mut named = BTreeMap::new();
-    for (partition, broker) in targets {
-        let before = named.insert(partition, broker).filter(|before| *before != broker);
-        if let Some(before) = before {
-            return Err(Failure::usage(format!(
-                "--target names both broker {before} and broker {broker} for partition {partition}; name one"
-            )));
-        }
-    }
-    Ok(())
-}
 
 fn up_to_a_day(text: &str) -> Result<Duration, String> {
     parse_duration_in(text, Duration::from_nanos(1)..=DURATION_MAX, "more than 0 and at most 1d")
@@ -172,7 +157,16 @@ impl RunArgs {
         if self.load_tolerance.is_some() && self.policy != Some(PolicyArg::Load) {
             return Err(Failure::usage("--load-tolerance needs --policy load; add that, or leave it out"));
         }
-        check_targets(&self.targets)
+        // A partition has one leader, so naming two is a mistake.
+        let mut named = BTreeMap::new();
+        for (partition, broker) in &self.targets {
+            if let Some(before) = named.insert(partition, broker).filter(|before| *before != broker) {
+                return Err(Failure::usage(format!(
+                    "--target names both broker {before} and broker {broker} for partition {partition}; name one"
+                )));
+            }
+        }
+        Ok(())
     }
 
     fn body(&self) -> RebalanceRequest {
@@ -201,7 +195,7 @@ impl RunArgs {
 pub async fn run(args: RebalanceArgs, connection: &Connection) -> Result<(), Failure> {
     let api = connection.cluster_api()?;
     match args.part {
-        Some(Part::Status(part)) => return show(&api, part.id, part.watch, part.output).await,
+        Some(Part::Status { id, watch, output }) => return show(&api, id, watch, output).await,
         Some(Part::Cancel(part)) => return cancel(&api, part.output).await,
         Some(Part::History(part)) => return history(&api, part.output).await,
         Some(Part::Explain(part)) => return explain::run(&part, &api).await,
@@ -257,16 +251,6 @@ pub async fn show_plan(api: &ClusterApi, body: &RebalanceRequest, output: Output
     output.show(|| above(&shown, plan_table(&shown, output), summary), || raw)
 }
 
-/// Prints a message: to standard output in human-readable formats, otherwise to standard error.
-fn inform(text: &str, output: Output) -> Result<(), Failure> {
-    match output {
-        Output::Table | Output::Wide => say(text),
-        _ => {
-            note(text);
-            Ok(())
-        }
-    }
-}
 
 async fn cancel(api: &ClusterApi, output: Output) -> Result<(), Failure> {
     let was_running = api.cancel().await?;
@@ -292,7 +276,7 @@ async fn show(api: &ClusterApi, id: Option<u64>, watch: bool, output: Output) ->
         Some(id) => Some(api.run(id).await?),
         None => api.active_or_last().await?,
     };
-    let Some((run, raw)) = found else { return inform("no rebalance has run yet", output) };
+    let Some((run, raw)) = found else { return output.inform("no rebalance has run yet") };
     if watch {
         return follow_and_report(api, run.rebalance_id, true, output).await;
     }
@@ -316,11 +300,9 @@ pub async fn follow_and_report(
 async fn report_outcome(api: &ClusterApi, run: &Run, output: Output) -> Result<(), Failure> {
     if run.succeeded() {
         let sentence = outcome_sentence(run, is_balanced(api).await);
-        return inform(&format!("{}{sentence}", notes(run)), output);
+        return output.inform(notes(run) + &sentence);
     }
-    for hint in hints(run) {
-        inform(&hint, output)?;
-    }
+    hints(run).iter().try_for_each(|hint| output.inform(hint))?;
     Err(Failure::new(
         EXIT_TRANSFERS_FAILED,
         format!("{}; fix the causes, then run it again", outcome_sentence(run, false)),
