@@ -65,7 +65,11 @@ pub async fn poll_until<T>(
 }
 
 /// Parses a flag's duration. The error for one outside `range` asks for `expected`.
-pub fn parse_duration_in(text: &str, range: impl RangeBounds<Duration>, expected: &str) -> Result<Duration, String> {
+pub fn parse_duration_in(
+    text: &str,
+    range: impl RangeBounds<Duration>,
+    expected: &str,
+) -> Result<Duration, String> {
     let duration = evenkeel_input::parse_duration(text).map_err(|error| error.to_string())?;
     if range.contains(&duration) { Ok(duration) } else { Err(format!("give {expected}")) }
 }

@@ -1,7 +1,6 @@
 //! A change's progress on standard error: on a terminal, a bar in bytes; elsewhere, a JSON object whenever a
 //! figure changes.
 
-
 use evenkeel_api::changes::Change;
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
@@ -10,7 +9,6 @@ use crate::changes::follow::Watcher;
 use crate::changes::report::{progress_sentence, splits_done};
 use crate::failure::Failure;
 use crate::output::{for_people, note_data, ticking_bar};
-
 
 /// Shows progress until it is dropped.
 pub struct Progress {

@@ -68,7 +68,9 @@ pub fn brokers_table(map: &Map) -> Table {
 }
 
 fn replicas_table(map: &Map) -> Table {
-    let listed = |replicas: &[MapReplica]| listed(replicas.iter().map(|replica| format!("{} ({})", replica.node_id, replica.priority)));
+    let listed = |replicas: &[MapReplica]| {
+        listed(replicas.iter().map(|replica| format!("{} ({})", replica.node_id, replica.priority)))
+    };
     let mut rows = table(["partition", "brokers (priority)", "moving to"]);
     for partition in &map.partitions {
         let target = or_dash(partition.target.as_deref().map(listed));

@@ -156,8 +156,8 @@ impl ClusterApi {
     pub async fn dry_run(&self, body: &RebalanceRequest) -> Result<(Run, Value), Failure> {
         let path = format!("{REBALANCE_PATH}?dryRun=true");
         let reply = self.request(Method::POST, &path, Some(&json!(body))).await?;
-        let planned = reply.field("runningRebalance")?;
-        reply.with_json(planned.ok_or_else(|| reply.unexpected("it has no runningRebalance, which is the plan"))?)
+        let missing = || reply.unexpected("it has no runningRebalance, which is the plan");
+        reply.with_json(reply.field("runningRebalance")?.ok_or_else(missing)?)
     }
 
     /// A run by its id, with its original JSON.
@@ -168,14 +168,18 @@ impl ClusterApi {
     /// The running rebalance, or otherwise the last one, with its original JSON.
     pub async fn active_or_last(&self) -> Result<Option<(Run, Value)>, Failure> {
         let reply = self.get(REBALANCE_PATH).await?;
-        let found = reply.field("runningRebalance")?.or(reply.field("lastCompletedRebalance")?);
+        let found = match reply.field("runningRebalance")? {
+            Some(running) => Some(running),
+            None => reply.field("lastCompletedRebalance")?,
+        };
         found.map(|raw| reply.with_json(raw).map(without_untouched)).transpose()
     }
 
     /// The partitions that do not have the leader that the gateway's policy wants.
     pub async fn unbalanced_partitions(&self) -> Result<BTreeSet<u32>, Failure> {
         let reply = self.get(REBALANCE_PATH).await?;
-        let partitions: Vec<PartitionBalance> = reply.parse(&reply.field("partitions")?.unwrap_or_default())?;
+        let partitions: Vec<PartitionBalance> =
+            reply.parse(&reply.field("partitions")?.unwrap_or_default())?;
         let unbalanced = partitions.iter().filter(|partition| partition.state != PartitionState::Balanced);
         Ok(unbalanced.map(|partition| partition.partition_id).collect())
     }

@@ -14,8 +14,8 @@ use hyper_util::client::legacy::{Client, Error};
 use hyper_util::rt::TokioExecutor;
 use serde_json::Value;
 
-use crate::polling::with_timeout;
 use crate::failure::{EXIT_AUTH, Failure};
+use crate::polling::with_timeout;
 
 /// The default. A drain completes within 15 seconds.
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -110,7 +110,7 @@ impl Http {
             let response = response.map_err(|error| self.transport_failure(method, &error))?;
             whole(method, response).await
         };
-        with_timeout(self.timeout, exchange).await.map_err(|failure| failure.context(format!("{method} {url}")))
+        with_deadline(self.timeout, method, url, exchange).await
     }
 
     /// Sends a request without a body. Streams the body of a success, with no timeout; buffers any other
@@ -129,7 +129,7 @@ impl Http {
             }
             Ok(Ok(response.into_body().into_data_stream().map_err(|error| innermost(&error)).boxed()))
         };
-        with_timeout(self.timeout, exchange).await.map_err(|failure| failure.context(format!("{method} {url}")))
+        with_deadline(self.timeout, method, url, exchange).await
     }
 
     fn request(
@@ -205,6 +205,15 @@ where
     Ok(HttpResponse { status: head.status, headers: head.headers, body: body.to_bytes() })
 }
 
+/// Applies the timeout, and names the request in any failure.
+async fn with_deadline<T>(
+    timeout: Duration,
+    method: &Method,
+    url: &str,
+    exchange: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    with_timeout(timeout, exchange).await.map_err(|failure| failure.context(format!("{method} {url}")))
+}
 
 /// The connection closed before the response arrived. A mutating request may still have been applied.
 fn connection_lost(method: &Method, detail: String) -> Failure {

@@ -295,9 +295,9 @@ fn named(partitions: &[u32]) -> String {
         [one] => format!("partition {one}"),
         few if few.len() <= PARTITIONS_NAMED_MAX => format!("partitions {}", listed(few.iter())),
         many => {
- let (named, more) = many.split_at(PARTITIONS_NAMED_MAX);
- format!("partitions {} and {} more", listed(named.iter()), more.len())
-}
+            let (named, more) = many.split_at(PARTITIONS_NAMED_MAX);
+            format!("partitions {} and {} more", listed(named.iter()), more.len())
+        }
     }
 }
 

@@ -42,7 +42,6 @@ pub struct ConvertArgs {
     output: Output,
 }
 
-
 #[derive(Debug, Subcommand)]
 pub enum Server {
     /// A broker's settings
@@ -71,12 +70,8 @@ impl<T: Settings> Sources<T> {
 
 pub fn run(action: &Action) -> Result<(), Failure> {
     match action {
-        Action::Print(Server::Broker(sources)) => {
-            rendered(&sources.load()?, sources.output)
-        }
-        Action::Print(Server::Gateway(sources)) => {
-            rendered(&sources.load()?, sources.output)
-        }
+        Action::Print(Server::Broker(sources)) => rendered(&sources.load()?, sources.output),
+        Action::Print(Server::Gateway(sources)) => rendered(&sources.load()?, sources.output),
         Action::Validate(Server::Broker(sources)) => {
             report_validation("broker", sources.load()?.check(), sources.output)
         }

@@ -16,9 +16,9 @@ use evenkeel_settings::SettingsArgs;
 use rustix::process::{Gid, Uid, geteuid};
 use rustix::thread::{set_thread_gid, set_thread_groups, set_thread_uid};
 
-use crate::serve::embedded::failure;
 use crate::broker_settings::BrokerSettings;
 use crate::partition_range::partitions;
+use crate::serve::embedded::failure;
 use crate::{runtime, server_settings};
 
 /// Health knows nothing of backups, so it cannot ask for this step.
@@ -116,7 +116,9 @@ fn as_owner<T: Send, F: Future<Output = Result<T, BrokerError>>>(
         become_owner(directory).map_err(|error| {
             Failure::failed(format!("data directory {directory}: {error}; run the command as its owner"))
         })?;
-        runtime::start(0)?.block_on(work()).map_err(|error| failure(error.is_configuration(), error.to_string()))
+        runtime::start(0)?
+            .block_on(work())
+            .map_err(|error| failure(error.is_configuration(), error.to_string()))
     };
     std::thread::scope(|scope| scope.spawn(run).join())
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))

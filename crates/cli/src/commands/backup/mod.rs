@@ -10,10 +10,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use evenkeel_admin::polling::parse_duration_in;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
+use evenkeel_admin::polling::parse_duration_in;
 use evenkeel_backup::{Compression, Follow, Single, Verify, parse_cluster};
 use serde_json::json;
 

@@ -33,7 +33,8 @@ pub async fn run(args: AcceptLossArgs, api: &ClusterApi) -> Result<(), Failure> 
     let lost = listed(&request.partitions);
     if !args.yes {
         api.accept_loss(&request, true).await?;
-        if !confirmation::ask(&format!("give up all data of partition {lost} for good?"), "nothing was changed")? {
+        let question = format!("give up all data of partition {lost} for good?");
+        if !confirmation::ask(&question, "nothing was changed")? {
             return Err(Failure::usage(format!(
                 "partition {lost} is lost, but there is no terminal to ask on; add --yes to give up its data for good"
             )));

@@ -22,10 +22,9 @@ pub async fn examine(connection: &Connection) -> Vec<Finding> {
                 .await;
         findings.push(match found {
             Ok(Ok(certificate)) => judge(step, &certificate, SystemTime::now()),
-            Ok(Err(problem)) => Finding::wrong(step,
-                problem,
-                format!("evenkeel tls inspect {}", shell_word(address)),
-            ),
+            Ok(Err(problem)) => {
+                Finding::wrong(step, problem, format!("evenkeel tls inspect {}", shell_word(address)))
+            }
             Err(_) => {
                 let message = format!("no response within {RESPONSE_TIMEOUT:?}");
                 Finding::wrong(step, message, "start the gateway, or see its log")
@@ -74,9 +73,7 @@ fn judge_end(step: String, not_after: SystemTime, now: SystemTime) -> Finding {
     let renew = "renew it with `evenkeel tls issue --replace`; processes reload it automatically";
     match not_after.duration_since(now) {
         Err(_) => Finding::wrong(step, format!("expired at {until}"), renew),
-        Ok(left) if left < EXPIRES_SOON => {
-            Finding::warning(step, format!("expires at {until}"), renew)
-        }
+        Ok(left) if left < EXPIRES_SOON => Finding::warning(step, format!("expires at {until}"), renew),
         Ok(_) => Finding::ok(step, format!("valid until {until}")),
     }
 }

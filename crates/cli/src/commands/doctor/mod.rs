@@ -22,9 +22,9 @@ use evenkeel_admin::polling::{EXTRAS_TIMEOUT, with_timeout};
 use evenkeel_admin::restart_risk::is_permanently_unsafe;
 use evenkeel_api::changes::{Map, MapBrokerState};
 use evenkeel_api::health::FindingKind;
-use evenkeel_cluster::health::{self, findings as found_in};
 use evenkeel_cluster::health::queries::drained;
 use evenkeel_cluster::health::summary::is_summarized;
+use evenkeel_cluster::health::{self, findings as found_in};
 use evenkeel_cluster::words::listed;
 use evenkeel_input::{escape, shell_word};
 use evenkeel_protocol::v1::TopologyResponse;
@@ -204,13 +204,15 @@ fn gateway(
     let (own, version) = (env!("CARGO_PKG_VERSION"), topology.gateway_version.as_str());
     let missed = reached_by_any - &reached(topology);
     if !missed.is_empty() {
-        return Finding::wrong(step,
+        return Finding::wrong(
+            step,
             format!("responds, but does not reach broker {}, as another gateway does", listed(&missed)),
             "compare its `cluster.brokers` with the brokers' addresses, and see its log",
         );
     }
     if version != own {
-        return Finding::warning(step,
+        return Finding::warning(
+            step,
             format!("responds, version {version}; this program has {own}"),
             "use the program of the cluster's version",
         );
@@ -262,7 +264,11 @@ fn cluster(view: &ClusterView) -> Vec<Finding> {
         topology.brokers.iter().map(|broker| broker.version.as_str()).filter(|v| !v.is_empty()).collect();
     if versions.len() > 1 {
         let message = format!("brokers run {}", Vec::from_iter(versions).join(" and "));
-        findings.push(Finding::warning("versions", message, "finish the upgrade, one broker after the other"));
+        findings.push(Finding::warning(
+            "versions",
+            message,
+            "finish the upgrade, one broker after the other",
+        ));
     }
     if intent.paused {
         let message = "ownership is paused: every rebalance is refused";

@@ -106,7 +106,7 @@ impl Kubernetes {
         body: Option<&Value>,
     ) -> Result<HttpResponse, Failure> {
         let Self { url, namespace, tls } = self;
-        let url = match object {
+        let mut url = match object {
             Object::Claim(name) => {
                 format!("{url}/api/v1/namespaces/{namespace}/persistentvolumeclaims/{name}")
             }
@@ -119,13 +119,11 @@ impl Kubernetes {
         };
         // Read for each request, because the kubelet rotates it.
         let token = tls.as_ref().map(|_| account_token()).transpose()?;
-        let http = Http::with(tls.as_ref(), token).with_timeout(TIMEOUT);
-        let (http, url) = match *method {
-            Method::PATCH => {
-                (http.with_content_type("application/apply-patch+yaml"), url + "?fieldManager=evenkeel")
-            }
-            _ => (http, url),
-        };
+        let mut http = Http::with(tls.as_ref(), token).with_timeout(TIMEOUT);
+        if method == Method::PATCH {
+            http = http.with_content_type("application/apply-patch+yaml");
+            url += "?fieldManager=evenkeel";
+        }
         http.send(method, &url, body).await.map_err(|failure| failure.context("the Kubernetes API"))
     }
 }

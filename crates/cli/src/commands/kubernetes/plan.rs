@@ -1,5 +1,6 @@
 //! What to ask of the cluster so that its members are the pods of a StatefulSet. Pure.
 
+use evenkeel_admin::changes::follow::has_joined;
 use evenkeel_admin::changes::partition_count;
 use evenkeel_api::changes::{ChangeRequest, Map, MapBroker, MapBrokerState};
 
@@ -21,27 +22,17 @@ pub enum Next {
     Change(ChangeRequest),
 }
 
-fn is(broker: &MapBroker, state: MapBrokerState) -> bool {
-    broker.state.known() == Some(state)
-}
-
-fn is_reachable(map: &Map, node: u64) -> bool {
-    map.brokers.iter().any(|broker| broker.node_id == node && broker.reachable)
-}
-
 /// The brokers that have no pod at this size, and have not left.
 pub fn surplus(map: &Map, size: Size) -> Vec<u64> {
-    let stays = |broker: &&MapBroker| broker.node_id >= size.brokers && !is(broker, MapBrokerState::Left);
+    let stays = |broker: &&MapBroker| broker.node_id >= size.brokers && broker.state != MapBrokerState::Left;
     map.brokers.iter().filter(stays).map(|broker| broker.node_id).collect()
 }
 
 /// New brokers are added together, so that no replica moves twice. Surplus ones do not wait for them.
 pub fn next(map: &Map, size: Size) -> Next {
-    let is_active = |node: u64| {
-        map.brokers.iter().any(|broker| broker.node_id == node && is(broker, MapBrokerState::Active))
-    };
+    let is_active = |node: u64| active(map).any(|broker| broker.node_id == node);
     let (add, absent): (Vec<u64>, Vec<u64>) =
-        (0..size.brokers).filter(|node| !is_active(*node)).partition(|node| is_reachable(map, *node));
+        (0..size.brokers).filter(|node| !is_active(*node)).partition(|node| has_joined(map, *node));
     let remove = surplus(map, size);
     if let Some(node) = absent.first().filter(|_| remove.is_empty()) {
         return Next::Await(*node);
@@ -62,18 +53,18 @@ pub fn doubling(map: &Map, wanted: u32) -> Option<ChangeRequest> {
 /// Whether a running change leads away from this size. Replacing a broker that is down does not.
 pub fn contradicts(running: &ChangeRequest, map: &Map, size: Size) -> bool {
     running.add.iter().any(|node| *node >= size.brokers)
-        || running.remove.iter().any(|node| *node < size.brokers && is_reachable(map, *node))
+        || running.remove.iter().any(|node| *node < size.brokers && has_joined(map, *node))
 }
 
 /// Whether the broker holds replicas, or is about to.
 pub fn is_member(map: &Map, node: u64) -> bool {
     let is_idle =
-        |broker: &MapBroker| is(broker, MapBrokerState::Left) || is(broker, MapBrokerState::Waiting);
+        |broker: &MapBroker| broker.state == MapBrokerState::Left || broker.state == MapBrokerState::Waiting;
     map.brokers.iter().any(|broker| broker.node_id == node && !is_idle(broker))
 }
 
 fn active(map: &Map) -> impl Iterator<Item = &MapBroker> {
-    map.brokers.iter().filter(|broker| is(broker, MapBrokerState::Active))
+    map.brokers.iter().filter(|broker| broker.state == MapBrokerState::Active)
 }
 
 /// The value of `cluster.join`.

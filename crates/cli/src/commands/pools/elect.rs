@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use evenkeel_input::parse_duration;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::{Output, PrintArgs};
@@ -14,6 +13,7 @@ use evenkeel_admin::output::records::{insert_bytes, readable};
 use evenkeel_admin::output::{is_read, note, print};
 use evenkeel_admin::process::signals::{stop_requested, stopped_early};
 use evenkeel_client::{Client, Leader};
+use evenkeel_input::parse_duration;
 use evenkeel_protocol::v1::{Consistency, Record};
 use serde_json::{Map, json};
 

@@ -71,9 +71,8 @@ fn member_id(pool: &Pool, given: &str) -> Result<String, Failure> {
     let [member] = named[..] else {
         let (name, count) = (&pool.name, named.len());
         return Err(Failure::failed(format!(
-                "{count} members are called {given:?}; `evenkeel pools describe {name} --output wide` shows the ids"
-            ),
-        ));
+            "{count} members are called {given:?}; `evenkeel pools describe {name} --output wide` shows the ids"
+        )));
     };
     Ok(member.member_id.clone())
 }

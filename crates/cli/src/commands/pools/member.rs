@@ -7,9 +7,9 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use clap::Args;
-use evenkeel_admin::polling::parse_duration_in;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
+use evenkeel_admin::polling::parse_duration_in;
 use evenkeel_client::{FencedClient, JoinOptions};
 use evenkeel_input::{parse_duration, shell_word};
 use rustix::fs::{Access, access};
@@ -50,7 +50,6 @@ impl MemberArgs {
         Self { member: None, timeout, grace, no_fence: true, command }
     }
 }
-
 
 pub fn timeout(text: &str) -> Result<Duration, String> {
     parse_duration_in(text, TIMEOUT_MIN..=TIMEOUT_MAX, "2s to 5m")

@@ -3,15 +3,14 @@
 use std::time::Duration;
 
 use clap::Args;
-use evenkeel_input::parse_duration;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
 use evenkeel_client::{Client, ClientError};
+use evenkeel_input::parse_duration;
 use evenkeel_protocol::v1::Consistency;
 use futures::FutureExt;
 use tokio::time::{sleep, timeout};
-
 
 /// A longer wait is reported.
 const WAIT_EXPECTED: Duration = Duration::from_secs(1);

@@ -84,7 +84,6 @@ enum Part {
     Explain(explain::ExplainArgs),
 }
 
-
 /// The parameters of a run.
 #[derive(Args, Clone, Debug, Default)]
 pub struct RunArgs {
@@ -145,7 +144,6 @@ fn target(text: &str) -> Result<(u32, u64), String> {
     });
     parsed.ok_or_else(|| "write PARTITION=BROKER, such as 3=0".to_owned())
 }
-
 
 fn up_to_a_day(text: &str) -> Result<Duration, String> {
     parse_duration_in(text, Duration::from_nanos(1)..=DURATION_MAX, "more than 0 and at most 1d")
@@ -250,7 +248,6 @@ pub async fn show_plan(api: &ClusterApi, body: &RebalanceRequest, output: Output
     let summary = plan_summary(&plan, body, is_balanced(api).await);
     output.show(|| above(&shown, plan_table(&shown, output), summary), || raw)
 }
-
 
 async fn cancel(api: &ClusterApi, output: Output) -> Result<(), Failure> {
     let was_running = api.cancel().await?;

@@ -10,7 +10,6 @@ use evenkeel_api::rebalance::RunPartition;
 use indicatif::ProgressBar;
 use serde_json::json;
 
-
 /// Shows progress until it is dropped.
 pub struct Live {
     bar: Option<ProgressBar>,
@@ -22,7 +21,6 @@ impl Live {
         let bar = ticking_bar("{bar:30} {pos}/{len} partitions  {elapsed}  {msg}");
         Self { bar, results: BTreeMap::new() }
     }
-
 }
 
 impl Watcher for Live {

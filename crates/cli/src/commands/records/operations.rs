@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use evenkeel_admin::polling::parse_duration_in;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::PrintArgs;
 use evenkeel_admin::output::records::shortened;
 use evenkeel_admin::output::tables::table;
+use evenkeel_admin::polling::parse_duration_in;
 use evenkeel_client::{Batch, Operation};
 use evenkeel_gateway::{WRITE_BYTES_MAX, batch_json};
 use evenkeel_input::read_bytes;

@@ -136,8 +136,7 @@ fn refused(error: ClientError) -> Failure {
 fn too_large() -> Failure {
     let most = bytesize::ByteSize(WRITE_BYTES_MAX.unsigned_abs());
     Failure::failed(format!(
-            "the value is larger than the gateway's limits.value_bytes_max, so nothing was written; make it \
+        "the value is larger than the gateway's limits.value_bytes_max, so nothing was written; make it \
              smaller or raise that setting, which goes up to {most}"
-        ),
-    )
+    ))
 }

@@ -25,7 +25,8 @@ async fn steps(api: &VerifyApi, partition: u32, output: Output) -> Result<(), Fa
         if !superseded.is_empty() {
             // The output is about to be the only copy of their values.
             if !is_read() {
-                return Err(Failure::failed("standard output is closed, so nothing is dropped; redirect it to a file",
+                return Err(Failure::failed(
+                    "standard output is closed, so nothing is dropped; redirect it to a file",
                 ));
             }
             api.drop_misplaced(partition, superseded).await?;
