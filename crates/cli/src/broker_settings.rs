@@ -100,36 +100,20 @@ impl Settings for BrokerSettings {
 
 impl BrokerSettings {
     pub fn split(self) -> (Options, EmbeddedOptions) {
-        let Self {
-            cluster,
-            network,
-            tls,
-            auth,
-            data,
-            raft,
-            transfer,
-            limits,
-            partitioning,
-            exporters,
-            traces,
-            gateway,
-        } = self;
-        (
-            Options {
-                cluster,
-                network,
-                tls,
-                auth,
-                data,
-                raft,
-                transfer,
-                limits,
-                partitioning,
-                exporters,
-                traces,
-            },
-            gateway,
-        )
+        let options = Options {
+            cluster: self.cluster,
+            network: self.network,
+            tls: self.tls,
+            auth: self.auth,
+            data: self.data,
+            raft: self.raft,
+            transfer: self.transfer,
+            limits: self.limits,
+            partitioning: self.partitioning,
+            exporters: self.exporters,
+            traces: self.traces,
+        };
+        (options, self.gateway)
     }
 
     /// The broker's options and, if it is enabled, the gateway's. Reads no files.

@@ -1,6 +1,5 @@
 //! `--watch`: repeats a frame, redrawn in place on a terminal and appended elsewhere.
 
-use std::future::Future;
 use std::io::IsTerminal;
 use std::time::Duration;
 

@@ -4,7 +4,6 @@ mod embedded;
 mod logging;
 mod rebuild;
 
-use std::future::Future;
 use std::io::Read;
 use std::path::PathBuf;
 use std::time::Duration;

@@ -76,11 +76,13 @@ pub fn run(args: RebuildArgs) -> Result<(), Failure> {
         false => Others::LostBut(args.rely_on.into_iter().map(NodeId).collect()),
     };
     let forgotten = as_owner(&directory, || evenkeel_broker::rebuild(options, named.clone(), others))?;
-    let groups: Vec<String> = forgotten.groups.iter().map(ToString::to_string).collect();
-    let (done, then) = match groups.is_empty() {
+    let (done, then) = match forgotten.groups.is_empty() {
         true => ("no replica lost anything; the WAL was rewritten".to_owned(), "start the broker"),
         false => (
-            format!("discarded the replicas of partitions {}; 0 is the system group", groups.join(", ")),
+            format!(
+                "discarded the replicas of partitions {}; 0 is the system group",
+                listed(&forgotten.groups)
+            ),
             "start the broker: it recovers them from its peers and does not vote in them until then",
         ),
     };
@@ -116,9 +118,8 @@ fn as_owner<T: Send, F: Future<Output = Result<T, BrokerError>>>(
         become_owner(directory).map_err(|error| {
             Failure::failed(format!("data directory {directory}: {error}; run the command as its owner"))
         })?;
-        runtime::start(0)?
-            .block_on(work())
-            .map_err(|error| failure(error.is_configuration(), error.to_string()))
+        let done = runtime::start(0)?.block_on(work());
+        done.map_err(|error| failure(error.is_configuration(), error.to_string()))
     };
     std::thread::scope(|scope| scope.spawn(run).join())
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))

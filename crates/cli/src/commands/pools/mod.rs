@@ -19,6 +19,7 @@ use evenkeel_admin::output::format::{Output, PrintArgs};
 use evenkeel_admin::output::tables::{Table, right_align, table};
 use evenkeel_api::ownership::{OwnerCounts, OwnershipRebalance};
 use evenkeel_api::pools::{Pool, PoolMember};
+use evenkeel_cluster::words::listed;
 use serde_json::json;
 
 /// Only `--output wide` shows more ranges of a member's shards.
@@ -157,18 +158,14 @@ fn state(member: &PoolMember) -> String {
 
 /// Ascending numbers as `0-3, 7`.
 fn ranges(numbers: impl Iterator<Item = u32>, ranges_max: usize) -> String {
-    let mut ranges: Vec<(u32, u32)> = Vec::new();
-    for number in numbers {
-        match ranges.last_mut() {
-            Some((_, last)) if number.checked_sub(1) == Some(*last) => *last = number,
-            _ => ranges.push((number, number)),
-        }
-    }
-    let text = |(first, last): &(u32, u32)| {
-        if first == last { first.to_string() } else { format!("{first}-{last}") }
-    };
-    let more = (ranges.len() > ranges_max).then(|| "…".to_owned());
-    ranges.iter().take(ranges_max).map(text).chain(more).collect::<Vec<_>>().join(", ")
+    let numbers: Vec<u32> = numbers.collect();
+    let mut ranges =
+        numbers.chunk_by(|number, next| next.checked_sub(1) == Some(*number)).map(|run| match run {
+            [first, .., last] => format!("{first}-{last}"),
+            single => listed(single),
+        });
+    let shown: Vec<String> = ranges.by_ref().take(ranges_max).collect();
+    listed(shown.into_iter().chain(ranges.next().map(|_| "…".to_owned())))
 }
 
 fn report_rebalance(result: &OwnershipRebalance, dry_run: bool, output: Output) -> Result<(), Failure> {

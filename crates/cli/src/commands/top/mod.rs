@@ -13,7 +13,6 @@ use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::tables::{right_align, table};
 use evenkeel_admin::polling::{EXTRAS_TIMEOUT, parse_interval, with_timeout};
-use evenkeel_cluster::health::Assessment;
 use evenkeel_cluster::health::queries::max_lag;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -115,20 +114,18 @@ async fn frame(
         futures::future::join(scrape(connection, http), with_timeout(EXTRAS_TIMEOUT, api.partitions()));
     let (view, (now, partitions)) = fetch_view_with(connection, Box::pin(extras)).await?;
     let loads = partitions.map(Loads::new).map_err(|failure| format!("{failure}: no load is shown"));
-    let found = view.health.clone();
     let traffic = now.map(|now| {
         let mut before = before.lock();
         let rates = before.as_ref().and_then(|before| rates(before, &now));
         (rates, before.insert(now).parked)
     });
-    let shown = Shown { view, found, traffic, loads, hottest };
+    let shown = Shown { view, traffic, loads, hottest };
     Ok(Frame { text: to_text(&shown), data: to_json(&shown) })
 }
 
 /// Everything in one frame.
 struct Shown {
     view: ClusterView,
-    found: Assessment,
     traffic: Traffic,
     /// Or why they are unknown.
     loads: Result<Loads, String>,
@@ -155,9 +152,9 @@ fn state(view: &ClusterView, node: u64) -> &'static str {
     }
 }
 
-fn to_text(Shown { view, found, traffic, loads, hottest }: &Shown) -> String {
+fn to_text(Shown { view, traffic, loads, hottest }: &Shown) -> String {
     let mut brokers = table(["broker", "state", "leads", "replicas", "max lag bytes", "work/s"]);
-    for (node, led) in &found.leaders {
+    for (node, led) in &view.health.leaders {
         let (replicas, lag) = of_broker(view, *node);
         let work = loads.as_ref().ok().and_then(|loads| loads.work_of(*node));
         brokers.add_row([
@@ -170,7 +167,7 @@ fn to_text(Shown { view, found, traffic, loads, hottest }: &Shown) -> String {
         ]);
     }
     right_align(&mut brokers, &[0, 2, 3, 4, 5]);
-    let mut text = format!("{}: {}\n{brokers}", found.state.name(), found.verdict);
+    let mut text = format!("{}: {}\n{brokers}", view.health.state.name(), view.health.verdict);
     if let Some(partitions) =
         loads.as_ref().map_or_else(|problem| Some(problem.clone()), |loads| loads.to_text(*hottest))
     {
@@ -193,8 +190,8 @@ fn to_text(Shown { view, found, traffic, loads, hottest }: &Shown) -> String {
     text
 }
 
-fn to_json(Shown { view, found, traffic, loads, hottest }: &Shown) -> Value {
-    let brokers = found.leaders.iter().map(|(node, led)| {
+fn to_json(Shown { view, traffic, loads, hottest }: &Shown) -> Value {
+    let brokers = view.health.leaders.iter().map(|(node, led)| {
         let (replicas, lag) = of_broker(view, *node);
         json!({
             "nodeId": node, "state": state(view, *node), "leaders": led, "replicas": replicas, "lagBytesMax": lag,
@@ -202,8 +199,8 @@ fn to_json(Shown { view, found, traffic, loads, hottest }: &Shown) -> Value {
         })
     });
     json!({
-        "state": found.state.name(),
-        "verdict": found.verdict,
+        "state": view.health.state.name(),
+        "verdict": view.health.verdict,
         "brokers": brokers.collect::<Vec<_>>(),
         "hottestPartitions": loads.as_ref().ok().map(|loads| loads.to_json(*hottest)),
         "requestsPerSecond": traffic.as_ref().ok().and_then(|(rates, _)| rates.as_ref()),
