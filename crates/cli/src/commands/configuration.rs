@@ -146,12 +146,8 @@ fn rendered<T: Settings>(settings: &T, output: Output) -> Result<(), Failure> {
 
 fn report_validation(server: &str, result: Result<(), impl Display>, output: Output) -> Result<(), Failure> {
     result.map_err(|error| Failure::usage(error.to_string()))?;
-    output.show(
-        || {
-            format!(
-"these settings are valid; `evenkeel {server}` with the same file, variables and flags uses them"
-            )
-        },
-        || json!({"valid": true}),
-    )
+    let text = format!(
+        "these settings are valid; `evenkeel {server}` with the same file, variables and flags uses them"
+    );
+    output.show(|| text, || json!({"valid": true}))
 }

@@ -39,16 +39,8 @@ pub async fn run(args: HealthArgs, connection: &Connection) -> Result<(), Failur
     };
     match poll_until(args.wait_healthy.then_some(args.timeout), ask, awaited).await {
         Ok(found) => {
-            args.output.show(
-                || {
-                    format!(
-                        "{}\n{}",
-                        to_text(&found),
-                        cluster_label(found.cluster_name.as_deref(), connection)
-                    )
-                },
-                || json!(found),
-            )?;
+            let label = cluster_label(found.cluster_name.as_deref(), connection);
+            args.output.show(|| format!("{}\n{label}", to_text(&found)), || json!(found))?;
             objection(&args, &found).map_or(Ok(()), |objection| Err(ended(&args, objection)))
         }
         Err(failure) if failure.is_transient() => Err(ended(&args, failure)),

@@ -106,16 +106,11 @@ pub async fn run(args: DoctorArgs, connection: &Connection) -> Result<(), Failur
         note(format_args!("{} holds what a bug report needs; review it before you send it", path.display()));
     }
     let wrong = findings.iter().filter(|finding| finding.level == Level::Wrong).count();
-    match wrong {
-        0 => Ok(()),
-        wrong => Err(Failure::new(
-            EXIT_UNHEALTHY,
-            format!(
-                "{wrong} of {} steps found something wrong; begin with the first, then run `evenkeel doctor` again",
-                findings.len()
-            ),
-        )),
-    }
+    let message = format!(
+        "{wrong} of {} steps found something wrong; begin with the first, then run `evenkeel doctor` again",
+        findings.len()
+    );
+    if wrong == 0 { Ok(()) } else { Err(Failure::new(EXIT_UNHEALTHY, message)) }
 }
 
 /// Whether the cluster had a broker on this gateway's host, and has none now.
