@@ -67,36 +67,31 @@ impl Present {
     ) -> Result<bool, Error> {
         let now = self.now.positions.get(&partition).copied().unwrap_or_default();
         let mut reached = continued_at(now, self.now.recoveries_of(partition).last().copied());
-        let unless_dropped =
-            |error: ClientError| lost_partition(&error).map(|_| false).ok_or_else(|| error.into());
-        let mut watch = match self.cluster.watch(partition, reached).await {
-            Ok(watch) => watch,
-            Err(error) => return unless_dropped(error),
-        };
-        while reached < now {
-            let changes = match timeout(SILENCE_MAX, watch.next_with_ttls())
-                .await
-                .map_err(|_| leaderless(partition))?
-            {
-                Ok(changes) => changes,
+        let mut opened = self.cluster.watch(partition, reached).await;
+        while reached < now
+            && let Ok(watch) = &mut opened
+        {
+            let next = timeout(SILENCE_MAX, watch.next_with_ttls()).await;
+            match next.map_err(|_| leaderless(partition))? {
+                Ok(changes) => {
+                    // An outdated record may expire although a lost write had replaced it.
+                    let events = changes.events.iter().filter(|event| !event.expired);
+                    events.flat_map(|event| &event.record).try_for_each(|record| keys.insert(&record.key))?;
+                    reached = changes.position;
+                }
                 // Every change before the split's seal has arrived, and the seal changes no record.
                 Err(error) if is_split(&error) => {
                     reached += 1;
-                    watch = match self.cluster.watch(partition, reached).await {
-                        Ok(watch) => watch,
-                        Err(error) => return unless_dropped(error),
-                    };
-                    continue;
+                    opened = self.cluster.watch(partition, reached).await;
                 }
-                Err(error) => return unless_dropped(error),
-            };
-            // An outdated record may expire although a lost write had replaced it.
-            let mut records =
-                changes.events.iter().filter(|event| !event.expired).flat_map(|event| &event.record);
-            records.try_for_each(|record| keys.insert(&record.key))?;
-            reached = changes.position;
+                Err(error) => opened = Err(error),
+            }
         }
-        Ok(true)
+        match opened {
+            Ok(_) => Ok(true),
+            Err(error) if lost_partition(&error).is_some() => Ok(false),
+            Err(error) => Err(error.into()),
+        }
     }
 }
 
