@@ -214,13 +214,18 @@ impl<W: Write> Backup<'_, W> {
     /// Decides where the changes end: at a cut, if there is one. `None` if a partition has to be listed again.
     async fn find_goal(&mut self) -> Result<Option<Ending>, Error> {
         let (cluster, gives_up_at) = (self.cluster, Instant::now() + CUT_TIMEOUT);
-        let mut goal = None;
-        while goal.is_none() && !self.per_partition {
+        let goal = loop {
+            if self.per_partition {
+                let epochs = self.feed.holding(Box::pin(cluster.epochs())).await?;
+                let asked_at = Time::now();
+                let opened = Box::pin(open_watch(cluster, Positions::new(), self.leader_timeout()));
+                let positions = self.feed.holding(opened).await?.positions().clone();
+                break Ending { epochs, ..apart(asked_at, positions) };
+            }
             let obstacle = match self.feed.holding(Box::pin(cluster.cut())).await {
                 Ok((origin, cut)) => {
                     cluster.origin.continues_in(origin).map_err(taken_again)?;
-                    goal = Some(cut);
-                    continue;
+                    break cut;
                 }
                 Err(error) if error.code() == Some(Code::Unimplemented) => {
                     "a gateway or a broker is older than 0.5.0; upgrade them all".to_owned()
@@ -238,15 +243,6 @@ impl<W: Write> Backup<'_, W> {
             };
             self.bar.suspend(|| note(format_args!("warning: the backup is not of one instant: {obstacle}")));
             self.per_partition = true;
-        }
-        let goal = match goal {
-            Some(cut) => cut,
-            None => {
-                let epochs = self.feed.holding(Box::pin(cluster.epochs())).await?;
-                let asked_at = Time::now();
-                let opened = Box::pin(open_watch(cluster, Positions::new(), self.leader_timeout()));
-                Ending { epochs, ..apart(asked_at, self.feed.holding(opened).await?.positions().clone()) }
-            }
         };
         if goal.positions.keys().any(|id| self.listing_of(*id).is_none()) {
             return Box::pin(self.start_over(ALL)).await.map(|()| None);
