@@ -24,7 +24,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufWriter, Write};
-use std::pin::pin;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -38,7 +37,7 @@ use evenkeel_cluster::map::Refounding;
 use evenkeel_protocol::internal::v1::Routing;
 use evenkeel_protocol::v1::Consistency;
 use evenkeel_protocol::v2::{ListResponse, Record};
-use futures::{StreamExt, stream};
+use futures::{StreamExt, TryStreamExt, future, stream};
 use indicatif::ProgressBar;
 use tokio::time::{Instant, timeout_at};
 use tonic::Code;
@@ -481,12 +480,8 @@ pub fn leaderless(partition: u32) -> Error {
 /// Those of the keys that a get finds.
 async fn existing(client: &Client, keys: Vec<Bytes>) -> Result<BTreeSet<Bytes>, ClientError> {
     let gets = stream::iter(keys).map(|key| client.get(key, Consistency::Linearizable));
-    let mut gets = pin!(gets.buffer_unordered(GETS_IN_FLIGHT_MAX));
-    let mut found = BTreeSet::new();
-    while let Some(record) = gets.next().await {
-        found.extend(record?.map(|record| record.key));
-    }
-    Ok(found)
+    let found = gets.buffer_unordered(GETS_IN_FLIGHT_MAX);
+    found.try_filter_map(|record| future::ok(record.map(|record| record.key))).try_collect().await
 }
 
 /// Fetches a page, and waits for it as long as a watch would.
