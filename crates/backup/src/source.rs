@@ -40,52 +40,43 @@ impl Walk {
     /// Checks a chain's files and their links, up to the last cut at or before `until`.
     pub fn of(directory: &Path, chain: &Chain, until: Option<Time>, on_line: OnLine<'_>) -> Self {
         let mut walk = Self::default();
-        walk.problem = walk.extend(directory, chain, until, on_line).err().map(|error| error.to_string());
-        walk
-    }
-
-    pub fn at(&self) -> Option<Time> {
-        self.parts.last().map(Part::at)
-    }
-
-    fn extend(
-        &mut self,
-        directory: &Path,
-        chain: &Chain,
-        until: Option<Time>,
-        on_line: OnLine<'_>,
-    ) -> Result<(), Error> {
         let is_too_late = |time: Time| until.is_some_and(|until| time > until);
         for (number, name) in (0..).zip(chain.links()) {
-            if until.is_some() && self.at() >= until {
+            if until.is_some() && walk.at() >= until {
                 break;
             }
-            let path = directory.join(name.file_name());
             if name.number != number {
-                return Err(Error::BrokenChain(missing(directory, name, number)));
+                return Self { problem: Some(missing(directory, name, number)), ..walk };
             }
             if is_too_late(earliest_cut(name)) {
                 break;
             }
-            let part = Part::check(path, on_line)?;
-            let previous = self.parts.last().map(|part| &part.checked.summary);
+            let part = match Part::check(directory.join(name.file_name()), on_line) {
+                Ok(part) => part,
+                Err(error) => return Self { problem: Some(error.to_string()), ..walk },
+            };
+            let previous = walk.parts.last().map(|part| &part.checked.summary);
             if let Some(problem) = broken_link(chain, previous, &part.checked.summary) {
-                return Err(Error::BrokenChain(format!("{}: {problem}", part.name)));
+                return Self { problem: Some(format!("{}: {problem}", part.name)), ..walk };
             }
             if is_too_late(part.at()) {
                 break;
             }
             // Only the last file's positions are needed, and a chain has thousands of files.
-            if let Some(ending) = self.parts.last_mut().and_then(|part| part.checked.summary.ending.as_mut())
+            if let Some(ending) = walk.parts.last_mut().and_then(|part| part.checked.summary.ending.as_mut())
             {
                 ending.positions.clear();
                 ending.recoveries.clear();
                 ending.epochs.clear();
                 ending.timelines.clear();
             }
-            self.parts.push(part);
+            walk.parts.push(part);
         }
-        Ok(())
+        walk
+    }
+
+    pub fn at(&self) -> Option<Time> {
+        self.parts.last().map(Part::at)
     }
 }
 
