@@ -80,11 +80,14 @@ impl Walk {
     }
 }
 
+/// Checks one file of a chain by itself, without its link to the one before it.
+fn check_named(directory: &Path, name: &Name) -> Result<Part, Error> {
+    Part::check(directory.join(name.file_name()), &mut |_| {})
+}
+
 /// What the last readable file of a chain holds. Fails if it has none.
 pub fn last_summary(directory: &Path, chain: &Chain) -> Result<Summary, Error> {
-    let read = |name: &Name| {
-        Part::check(directory.join(name.file_name()), &mut |_| {}).map(|part| part.checked.summary)
-    };
+    let read = |name: &Name| check_named(directory, name).map(|part| part.checked.summary);
     read(chain.last())
         .or_else(|error| chain.files().iter().rev().skip(1).find_map(|name| read(name).ok()).ok_or(error))
 }
@@ -181,10 +184,7 @@ impl Directory {
     /// Whether no file of this cluster has a record or a change.
     pub fn is_blank(&self, cluster: &str) -> bool {
         let mut names = self.chains.iter().flat_map(Chain::links).filter(|name| name.cluster == cluster);
-        names.all(|name| {
-            Part::check(self.path.join(name.file_name()), &mut |_| {})
-                .is_ok_and(|part| part.checked.lines == 0)
-        })
+        names.all(|name| check_named(&self.path, name).is_ok_and(|part| part.checked.lines == 0))
     }
 
     pub fn refuse_several_clusters(&self) -> Result<(), Error> {
@@ -254,11 +254,8 @@ impl Directory {
     pub fn cut_named(&self, time: Time) -> Option<Time> {
         let named = self.chains.iter().flat_map(Chain::links).filter(|name| name.time == time);
         // For a damaged file it is the end of that second, so that the search meets the damage.
-        let cut = |name: &Name| {
-            Part::check(self.path.join(name.file_name()), &mut |_| {})
-                .map_or(time.plus(SECOND - Duration::from_millis(1)), |part| part.at())
-        };
-        named.map(cut).max()
+        let end = time.plus(SECOND - Duration::from_millis(1));
+        named.map(|name| check_named(&self.path, name).map_or(end, |part| part.at())).max()
     }
 
     /// Fails if a scheduled backup began or ended in the second `until`, and the one before it was `found`. Whoever
@@ -323,7 +320,7 @@ impl Directory {
 
     /// The refusal of a time, with the range that the directory has. It reads only the first file and the last.
     pub fn outside(&self, problem: &str) -> Error {
-        let at = |name: &Name| Some(Part::check(self.path.join(name.file_name()), &mut |_| {}).ok()?.at());
+        let at = |name: &Name| Some(check_named(&self.path, name).ok()?.at());
         let mut fulls: Vec<Name> = self.chains.iter().map(Chain::full).collect();
         fulls.sort();
         let first = fulls.iter().find_map(at);
