@@ -27,7 +27,7 @@ pub const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Name {
     /// The time of the chain's full backup.
-    chain: Time,
+    pub chain: Time,
     /// As [`digits`] returns them.
     pub cluster: String,
     /// 0 for the full backup.

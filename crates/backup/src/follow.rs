@@ -122,8 +122,6 @@ struct Tip {
     summary: Summary,
     /// The chain's newest cut that the cluster has stored a report of.
     reported: Option<CutId>,
-    /// The time of the chain's full backup.
-    full_at: Time,
     full_bytes: u64,
     /// The size of all its segments together.
     segments_bytes: u64,
@@ -148,7 +146,7 @@ impl Tip {
 
     /// Whether a new full backup is due: it shortens restores, and lets old changes expire.
     fn is_outgrown(&self) -> bool {
-        self.summary.at().since(self.full_at) >= CHAIN_AGE_MAX
+        self.summary.at().since(self.name.chain) >= CHAIN_AGE_MAX
             || self.segments_bytes > self.full_bytes.max(OUTGROWN_BYTES_MIN)
     }
 }
@@ -265,8 +263,8 @@ impl ChainWriter<'_> {
                             Confirmation::Remembered => {
                                 note(format_args!("continuing the chain of {}", shown(&path(&chain.full()))));
                                 let mut sizes = chain.links().map(|name| path(name).metadata().map_or(0, |it| it.len()));
-                                let (full_at, full_bytes) = (chain.full().time, sizes.next().unwrap_or_default());
-                                return Ok(Some(Tip { name, summary, reported, full_at, full_bytes, segments_bytes: sizes.sum() }));
+                                let full_bytes = sizes.next().unwrap_or_default();
+                                return Ok(Some(Tip { name, summary, reported, full_bytes, segments_bytes: sizes.sum() }));
                             }
                         }
                     }
@@ -321,7 +319,7 @@ impl ChainWriter<'_> {
             let full_bytes =
                 file.persist(&directory.join(name.file_name()), STEM).map_err(unwritable(&place))?;
             let reported = self.reporter.report_file(&summary).await;
-            Ok::<_, Error>(Tip { full_at: name.time, name, summary, reported, full_bytes, segments_bytes: 0 })
+            Ok::<_, Error>(Tip { name, summary, reported, full_bytes, segments_bytes: 0 })
         };
         let tip = self.retrying(attempt).await?;
         self.is_reverted.set(false);

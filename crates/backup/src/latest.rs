@@ -38,13 +38,8 @@ impl Bits {
 
 /// A Bloom filter of the keys that have changes. Other keys have one line, so a backup with few changes needs no
 /// temporary file.
+#[derive(Default)]
 pub struct ChangedKeys(Bits);
-
-impl Default for ChangedKeys {
-    fn default() -> Self {
-        Self(Bits(vec![0; (FILTER_BITS / 64) as usize]))
-    }
-}
 
 impl ChangedKeys {
     fn may_have(&self, key: &[u8]) -> bool {
