@@ -16,7 +16,7 @@ use serde_json::json;
 
 use super::distance::{Goal, closer, this_command_until};
 use super::input::{Backup, Files, Input, Target};
-use super::overwrite::GETS_IN_FLIGHT_MAX;
+use super::overwrite::{GETS_IN_FLIGHT_MAX, replaces};
 use super::prepared::Prepared;
 use super::present::{Present, has_recovered_twice};
 use super::repair::{Counts, Repair};
@@ -141,7 +141,7 @@ impl LostWrites<'_> {
 
     /// A backup between two losses may lack what the repair of the first has given back. Overwriting would undo that.
     fn refuse_undoing_a_repair(self, directory: &Directory, last: &Summary) -> Result<(), Error> {
-        if !self.overwrites() {
+        if !replaces(self.existing) {
             return Ok(());
         }
         let at = last.at();
@@ -152,10 +152,6 @@ impl LostWrites<'_> {
                 listed(&lost)
             )))
         })
-    }
-
-    fn overwrites(self) -> bool {
-        matches!(self.existing, Existing::Replace | Existing::ReplaceUnlessLocked)
     }
 
     fn wants(self, partition: u32) -> bool {
@@ -216,7 +212,7 @@ impl LostWrites<'_> {
             knows_deletes &= Box::pin(present.changed_since_recovery(*partition, &mut changed)).await?;
         }
         let mut changed = changed.finish()?;
-        let overwrite = self.overwrites();
+        let overwrite = replaces(self.existing);
         let in_flight = self.in_flight.min(GETS_IN_FLIGHT_MAX);
         let repair = Repair {
             client,

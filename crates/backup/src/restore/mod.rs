@@ -228,7 +228,7 @@ impl Restorer<'_> {
             }
             prepared.has_better = !matches!(closer, Ok(None));
         }
-        let overwrites = matches!(self.existing, Existing::Replace | Existing::ReplaceUnlessLocked);
+        let overwrites = overwrite::replaces(self.existing);
         if !is_empty && (overwrites || self.existing == Existing::Keep && prepared.plan.is_own) {
             prepared.replaces = Some(Box::pin(overwrite::announce(client, &prepared, overwrites)).await?)
                 .filter(|_| overwrites);
@@ -287,12 +287,8 @@ impl Restorer<'_> {
 
     /// `typed` has what the mark remembers of the command line.
     async fn write(&self, client: &Client, prepared: &Prepared, typed: RestoreSource) -> Result<(), Error> {
-        let replaced = match self.existing {
-            Existing::Replace | Existing::ReplaceUnlessLocked => {
-                "; records with the same keys are replaced, others stay"
-            }
-            Existing::Keep | Existing::Fail => "",
-        };
+        let overwrites = overwrite::replaces(self.existing);
+        let replaced = if overwrites { "; records with the same keys are replaced, others stay" } else { "" };
         note(format_args!("restoring {}{replaced}", prepared.description()));
         let last = prepared.backup.last();
         let source = RestoreSource {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use evenkeel_admin::import::writers::Existing;
 use evenkeel_admin::output::note;
 use evenkeel_admin::output::records::readable;
 use evenkeel_admin::window::Window;
@@ -18,6 +19,11 @@ use crate::progress::Progress;
 
 /// Each holds a record of the backup and one of the cluster.
 pub const GETS_IN_FLIGHT_MAX: usize = 64;
+
+/// Whether this is what `--overwrite` asks for.
+pub fn replaces(existing: Existing) -> bool {
+    matches!(existing, Existing::Replace | Existing::ReplaceUnlessLocked)
+}
 
 /// Compares the backup's records with the cluster's, and returns how many would be replaced.
 ///
