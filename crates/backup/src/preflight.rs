@@ -101,16 +101,13 @@ impl Plan {
         client: &Client,
         records: impl Iterator<Item = Result<Item, Error>>,
     ) -> Result<(), Error> {
-        if let Some(rule) = self.missing.first() {
-            // A gateway checks the role first, and then refuses the empty prefix.
-            match client.colocate("", 0).await {
-                Err(error) if error.code() != Some(Code::InvalidArgument) => {
-                    let need =
-                        format!("the co-located prefix {:?} needs the roles write and operate", rule.prefix);
-                    return Err(denied(error, &need));
-                }
-                _ => {}
-            }
+        // A gateway checks the role first, and then refuses the empty prefix.
+        if let Some(rule) = self.missing.first()
+            && let Err(error) = client.colocate("", 0).await
+            && error.code() != Some(Code::InvalidArgument)
+        {
+            let need = format!("the co-located prefix {:?} needs the roles write and operate", rule.prefix);
+            return Err(denied(error, &need));
         }
         // This raises nothing, and needs the right to write every key.
         let probes = match client.raise_tokens(0).await {
