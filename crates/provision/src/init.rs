@@ -22,7 +22,7 @@ use crate::error::Error;
 use crate::files::{self, Access};
 use crate::folder::{Folder, INVENTORY};
 use crate::inventory::{Inventory, host};
-use crate::{certificates, context, settings_file, ssh_alias, token_file};
+use crate::{certificates, context, settings_file, ssh_alias};
 
 /// The keys that are about one machine's addresses, and so do not pass to its replacement.
 const ADDRESS_KEYS: [&str; 3] = ["network.host", "network.advertised_address", "network.host_names"];
@@ -290,10 +290,9 @@ fn create(args: &InitArgs, directory: &Path, contexts: &Contexts, reader: Reader
     let private = std::fs::Permissions::from_mode(0o700);
     let staged = tempfile::Builder::new().permissions(private).tempdir_in(parent).map_err(unwritable)?;
     Ca::create(staged.path(), &inventory.name)?;
-    let mut folder = Folder::new(staged.path(), inventory, String::new(), reader)?;
+    let mut folder = Folder::new(staged.path(), inventory, reader)?;
     for (holder, roles) in TOKENS {
-        let (token, line) = token_file::generate(holder, roles)?;
-        folder.add_token(holder, token, &line);
+        folder.issue(holder, roles)?;
     }
     certificates::issue_all(&folder, args.valid_for)?;
     folder.save()?;

@@ -74,18 +74,13 @@ pub fn read(folder: &Path, name: &str) -> Result<String, Error> {
 }
 
 impl Folder {
-    pub(crate) fn new(
-        path: &Path,
-        inventory: Inventory,
-        tokens: String,
-        reader: Reader,
-    ) -> Result<Self, Error> {
+    pub(crate) fn new(path: &Path, inventory: Inventory, reader: Reader) -> Result<Self, Error> {
         let _lock = files::lock(path, LOCK_TIMEOUT)?;
         Ok(Self {
             given: path.into(),
             path: std::path::absolute(path)?,
             inventory,
-            tokens,
+            tokens: String::new(),
             binaries: String::new(),
             history: Vec::new(),
             bundled_hosts: Vec::new(),
@@ -97,7 +92,7 @@ impl Folder {
 
     pub fn open(path: &Path, reader: Reader) -> Result<Self, Error> {
         read(path, INVENTORY)?;
-        let mut folder = Self::new(path, Inventory::default(), String::new(), reader)?;
+        let mut folder = Self::new(path, Inventory::default(), reader)?;
         let wrong = |name: &str, problem: &str| {
             Error::Invalid(format!("{}: {problem}; correct it", path.join(name).display()))
         };

@@ -31,7 +31,7 @@ impl Folder {
         [("operator", "write,operate")].into_iter().chain(backup).collect()
     }
 
-    fn issue(&mut self, holder: &str, roles: &str) -> Result<(), Error> {
+    pub(crate) fn issue(&mut self, holder: &str, roles: &str) -> Result<(), Error> {
         let (token, line) = token_file::generate(holder, roles)?;
         self.add_token(holder, token, &line);
         Ok(())
