@@ -182,11 +182,7 @@ async fn change_machines(
     if let Some(host) = old {
         folder.inventory.remove(host)?;
         changes.push(format!("{host} is to leave"));
-        folder
-            .inventory
-            .lack_of_machines()
-            .into_iter()
-            .for_each(|lack| note(format_args!("warning: {lack}")));
+        folder.inventory.lack_of_machines().into_iter().for_each(note);
     }
     folder.check_settings()?;
     // A machine whose removal is taken back has its certificate and settings already.
@@ -202,12 +198,10 @@ async fn change_machines(
 
 /// The host for a name on the command line. An alias of ssh stays in use for logging in.
 fn enter_host(inventory: &mut Inventory, name: &str) -> String {
-    let behind = inventory.node_at(name).is_err().then(|| ssh_alias::host_behind(name)).flatten();
-    let Some(host) = behind else {
-        return inventory
-            .node_at(name)
-            .map_or_else(|_| name.to_owned(), |node| inventory.hosts[node as usize].clone());
-    };
+    if let Ok(node) = inventory.node_at(name) {
+        return inventory.hosts[node as usize].clone();
+    }
+    let Some(host) = ssh_alias::host_behind(name) else { return name.to_owned() };
     note(format_args!("note: only ssh knows the name {name}, so brokers and clients will connect to {host}"));
     inventory.ssh.insert(host.clone(), name.to_owned());
     host

@@ -233,7 +233,7 @@ impl Inventory {
         let factor = self.replication_factor;
         (count < factor as usize).then(|| {
             format!(
-                "the {count} remaining machines cannot hold {factor} replicas of each partition; the cluster refuses \
+                "warning: the {count} remaining machines cannot hold {factor} replicas of each partition; the cluster refuses \
                  this unless you add a machine or have lowered its replication factor"
             )
         })

@@ -151,7 +151,7 @@ impl<'a> Survey<'a> {
             );
         }
         if self.view.map.is_none() && !inventory.leaving.is_empty() {
-            inventory.lack_of_machines().into_iter().for_each(|lack| note(format_args!("warning: {lack}")));
+            inventory.lack_of_machines().into_iter().for_each(note);
         }
         let found =
             Box::pin(network::check(inventory, &self.remotes, &self.reports, &context::connection(folder)?))
