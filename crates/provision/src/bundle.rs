@@ -160,6 +160,11 @@ fn archive<'a>(files: impl IntoIterator<Item = (&'a str, &'a str)>) -> io::Resul
     archive.into_inner()
 }
 
+/// The fingerprint of each certificate of a PEM file.
+pub fn fingerprints(pem: &str) -> impl Iterator<Item = String> {
+    certificates(pem).map(|(fingerprint, _)| fingerprint)
+}
+
 /// Each certificate of a PEM file: its fingerprint, and its text.
 pub fn certificates(pem: &str) -> impl Iterator<Item = (String, String)> {
     const END: &str = "-----END CERTIFICATE-----";

@@ -86,9 +86,7 @@ impl<'a> Ca<'a> {
     /// Names and addresses in the existing certificate; none if there is no readable one.
     pub fn hosts(&self, name: &str) -> Vec<String> {
         let [file, _] = self.files(name);
-        let shown = CertificateChain::from_file(&file).ok();
-        let own = shown.as_ref().and_then(|shown| Certificate::parse(shown.certificates().next()?).ok());
-        own.map_or_else(Vec::new, |certificate| certificate.hosts())
+        first_certificate(&file).map_or_else(Vec::new, |certificate| certificate.hosts())
     }
 
     /// Issues a certificate with a new key. An existing one is replaced only on request, and only if all its
@@ -177,6 +175,11 @@ impl<'a> Ca<'a> {
     fn failed(&self, path: &Path, error: &std::io::Error) -> Error {
         Error::Invalid(format!("{}: {error}; name a directory that can be written", path.display()))
     }
+}
+
+/// The first certificate of a file, which is its holder's own. `None` if it cannot be read.
+pub(crate) fn first_certificate(file: &Path) -> Option<Certificate> {
+    Certificate::parse(CertificateChain::from_file(file).ok()?.certificates().next()?).ok()
 }
 
 /// Whether a key, in PEM, is known to belong to no certificate in the file. That happens when keys and certificates are

@@ -3,12 +3,11 @@
 //! A new CA takes three rounds, and every machine must have one before the next begins: machines trust both CAs, they
 //! get certificates from the new one, and they trust only that. Each step can be repeated after an interruption.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use evenkeel_admin::output::format::PrintArgs;
-use evenkeel_transport::{Certificate, CertificateChain};
 use serde_json::json;
 
 use crate::broker::Reader;
@@ -114,7 +113,7 @@ fn begin(folder: &mut Folder, valid_for: Duration) -> Result<(), Error> {
 /// The old CAs and the new one, in PEM.
 fn cas(folder: &Folder) -> Result<(String, String), Error> {
     let new = folder.read(&format!("{NEXT_CA}/{CA}"))?;
-    let is_old = |(found, _): &(String, String)| bundle::certificates(&new).all(|(next, _)| next != *found);
+    let is_old = |(found, _): &(String, String)| bundle::fingerprints(&new).all(|next| next != *found);
     let old = bundle::certificates(&folder.read(CA)?).filter(is_old).map(|(_, text)| text).collect();
     Ok((old, new))
 }
@@ -130,7 +129,7 @@ pub(crate) fn next_round(folder: &mut Folder) -> Result<&'static str, Error> {
         folder.write("ca.key", folder.read(&format!("{NEXT_CA}/ca.key"))?, Access::PRIVATE)?;
         folder.write(CA, new + &old, Access::PUBLIC)?;
         issue_all(folder, Duration::from_secs(round.valid_for_s))?;
-        folder.inventory.former_cas.extend(bundle::certificates(&old).map(|(fingerprint, _)| fingerprint));
+        folder.inventory.former_cas.extend(bundle::fingerprints(&old));
         folder.inventory.new_ca = Some(NewCa { has_issued: true, ..round });
         return folder.save().map(|()| "the certificates are from the new CA");
     }
@@ -169,15 +168,13 @@ pub(crate) fn expected_stop(folder: &Folder) -> Option<String> {
 
 /// The names of the valid certificates that are not from the new CA, except the brokers', which the second round renews.
 fn holders_of_old_ca(folder: &Folder) -> Result<Vec<String>, Error> {
-    let first =
-        |file: &Path| Certificate::parse(CertificateChain::from_file(file).ok()?.certificates().next()?).ok();
-    let new = first(&folder.path.join(NEXT_CA).join(CA)).map(|ca| ca.subject);
+    let new = ca::first_certificate(&folder.path.join(NEXT_CA).join(CA)).map(|ca| ca.subject);
     let is_broker =
         |name: &str| (0..folder.inventory.hosts.len()).any(|node| name == format!("broker-{node}"));
     let paths = folder.path.read_dir()?.filter_map(|entry| Some(entry.ok()?.path()));
     Ok(paths
         .filter(|path| path.extension().is_some_and(|extension| extension == "crt"))
-        .filter_map(|path| first(&path))
+        .filter_map(|path| ca::first_certificate(&path))
         .filter(|found| {
             !found.is_ca && found.not_after > SystemTime::now() && Some(&found.issuer) != new.as_ref()
         })

@@ -48,8 +48,8 @@ pub fn run(args: &UninstallArgs, reader: Reader) -> Result<(), Error> {
     settings.iter().for_each(|settings| target::announce(Some(&settings.cluster_id), &[], None));
     let found = settings.as_ref().map(|settings| format!("{}/{}", settings.cluster_id, settings.node_id));
     let trusts_ca = args.only_ca.is_empty()
-        || bundle::certificates(&machine.read(CA)?.unwrap_or_default())
-            .any(|(found, _)| args.only_ca.contains(&found));
+        || bundle::fingerprints(&machine.read(CA)?.unwrap_or_default())
+            .any(|found| args.only_ca.contains(&found));
     if let Some(only) = args.only.as_ref().filter(|_| args.only != found || !trusts_ca) {
         return Err(Error::Invalid(format!("{OTHER_BROKER} {only} of this folder, and nothing was changed")));
     }

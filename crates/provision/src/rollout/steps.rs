@@ -200,10 +200,8 @@ impl Deployment<'_> {
         if inventory.is_among(host, &self.args.skip) {
             return Err(Error::Invalid(format!("{host}: is skipped")));
         }
-        let cas: Vec<String> = bundle::certificates(&self.folder.read(CA)?)
-            .map(|(fingerprint, _)| fingerprint)
-            .chain(inventory.former_cas.clone())
-            .collect();
+        let cas: Vec<String> =
+            bundle::fingerprints(&self.folder.read(CA)?).chain(inventory.former_cas.clone()).collect();
         let removed = Remote::connect(self.args.ssh(inventory, host), &self.binaries)
             .await?
             .uninstall(broker, &cas)

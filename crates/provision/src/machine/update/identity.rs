@@ -103,10 +103,7 @@ pub(super) fn trusted_cas(machine: &Machine) -> Vec<(String, String)> {
 
 /// The fingerprints of all CAs that the folder has or has had.
 pub(super) fn known_cas(bundle: &Bundle) -> BTreeSet<String> {
-    bundle::certificates(&bundle.files[CA])
-        .map(|(fingerprint, _)| fingerprint)
-        .chain(bundle.manifest.former_cas.clone())
-        .collect()
+    bundle::fingerprints(&bundle.files[CA]).chain(bundle.manifest.former_cas.clone()).collect()
 }
 
 /// Refuses a bundle from a copy of the folder that has missed the installed state. Returns whether the record stays as it is.

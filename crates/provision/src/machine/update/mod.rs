@@ -113,7 +113,7 @@ impl Update {
             backup_units: Units::default(),
             changes_backups: false,
             extra_directories: Vec::new(),
-            bundle_cas: bundle::certificates(&files[CA]).map(|(fingerprint, _)| fingerprint).collect(),
+            bundle_cas: bundle::fingerprints(&files[CA]).collect(),
             bundle_tokens: files.remove(TOKENS).unwrap_or_default(),
             bundle_settings: settings_file::render(&new),
             started: machine.record.started.clone().unwrap_or_else(adopted),
