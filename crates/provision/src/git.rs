@@ -1,7 +1,9 @@
 //! What git knows about a folder's past. It only reads. Without git or a repository, every answer is empty.
 
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
+
+use crate::command::output_of;
 
 /// The `.gitignore` of a folder.
 pub const IGNORED: &str = "# Secrets: keep them in your secret store.\n*.key\n*.key?*\n*.token\n*.token?*\n\
@@ -13,10 +15,11 @@ pub const ATTRIBUTES: &str = "# A merge keeps the lines of both sides.\n/history
 const COMMITS_MAX: &str = "--max-count=1000";
 
 fn output(folder: &Path, arguments: &[&str]) -> Option<String> {
-    let mut git = Command::new("git");
-    git.arg("--no-optional-locks").args(arguments).current_dir(folder).stdin(Stdio::null());
-    let ended = git.output().ok().filter(|ended| ended.status.success())?;
-    Some(String::from_utf8_lossy(&ended.stdout).into_owned())
+    output_of(Command::new("git").arg("--no-optional-locks").args(arguments).current_dir(folder)).ok()
+}
+
+fn lines(folder: &Path, arguments: &[&str]) -> Vec<String> {
+    output(folder, arguments).unwrap_or_default().lines().map(str::to_owned).collect()
 }
 
 /// Every line that the commits up to these revisions have added to a file, oldest first, also if it was reverted since.
@@ -39,7 +42,7 @@ pub fn lines_ever_in(folder: &Path, file: &str, revisions: &[&str]) -> String {
 /// The commits up to `HEAD` that have changed files with these patterns, newest first.
 pub fn commits(folder: &Path, patterns: &[&str]) -> Vec<String> {
     let list = ["--glob-pathspecs", "rev-list", COMMITS_MAX, "--full-history", "--topo-order", "HEAD", "--"];
-    output(folder, &[&list, patterns].concat()).unwrap_or_default().lines().map(str::to_owned).collect()
+    lines(folder, &[&list, patterns].concat())
 }
 
 /// Whether git tracks any file with this pattern.
@@ -49,11 +52,7 @@ pub fn tracks(folder: &Path, pattern: &str) -> bool {
 
 /// The files with this pattern that git does not track, whether they are ignored or new.
 pub fn untracked(folder: &Path, pattern: &str) -> Vec<String> {
-    output(folder, &["--glob-pathspecs", "ls-files", "--others", "--", pattern])
-        .unwrap_or_default()
-        .lines()
-        .map(str::to_owned)
-        .collect()
+    lines(folder, &["--glob-pathspecs", "ls-files", "--others", "--", pattern])
 }
 
 /// Whether all files with these patterns are committed as they are.

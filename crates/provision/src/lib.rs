@@ -8,6 +8,7 @@ pub mod broker;
 mod bundle;
 pub mod ca;
 pub mod certificates;
+mod command;
 mod context;
 mod error;
 mod files;

@@ -1,9 +1,10 @@
 //! Chooses the program that the service runs, and asks it what it accepts.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use super::systemd::{LOCAL_PROGRAM, PACKAGED_PROGRAM, Service, UNIT};
+use crate::command::output_of;
 use crate::error::Error;
 use crate::files;
 
@@ -98,9 +99,5 @@ fn version(program: &Path) -> Result<String, Error> {
 }
 
 fn output(command: &mut Command) -> Result<String, String> {
-    let ended = command.stdin(Stdio::null()).output().map_err(|error| error.to_string())?;
-    if ended.status.success() {
-        return Ok(String::from_utf8_lossy(&ended.stdout).into_owned());
-    }
-    Err(String::from_utf8_lossy(ended.stderr.trim_ascii()).trim_start_matches("error: ").to_owned())
+    output_of(command).map_err(|problem| problem.trim_start_matches("error: ").to_owned())
 }

@@ -2,11 +2,12 @@
 
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
 
 use rustix::time::{ClockId, clock_gettime};
 
+use crate::command::output_of;
 use crate::error::Error;
 use crate::files;
 use crate::shipped::BROKER_UNIT;
@@ -201,14 +202,8 @@ pub fn execute(program: &str, arguments: &[&str]) -> Result<String, Error> {
         "{}:/usr/sbin:/usr/bin:/sbin:/bin",
         std::env::var("PATH").unwrap_or_else(|_| "/usr/bin".into())
     );
-    let problem = match Command::new(program).args(arguments).env("PATH", path).stdin(Stdio::null()).output()
-    {
-        Ok(ended) if ended.status.success() => return Ok(String::from_utf8_lossy(&ended.stdout).into_owned()),
-        Ok(ended) => String::from_utf8_lossy(ended.stderr.trim_ascii()).into_owned(),
-        Err(error) => error.to_string(),
-    };
-    Err(Error::Program(format!(
-        "{program} {}: {problem}; correct that, and run this again",
-        arguments.join(" ")
-    )))
+    output_of(Command::new(program).args(arguments).env("PATH", path)).map_err(|problem| {
+        let words = arguments.join(" ");
+        Error::Program(format!("{program} {words}: {problem}; correct that, and run this again"))
+    })
 }
