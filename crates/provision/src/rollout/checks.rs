@@ -7,7 +7,7 @@ use evenkeel_api::changes::{MapBroker, MapBrokerState};
 use evenkeel_api::health::FindingKind;
 use evenkeel_api::restart_risk::RiskReason;
 
-use super::observed::{Reports, View};
+use super::observed::{Reports, View, any_has_data};
 use super::plan::{self, Step};
 use super::restart::{Clearance, repair_clearance};
 use crate::broker::REPLICATION_FACTOR;
@@ -39,9 +39,7 @@ pub fn objections(
 /// Whether the machines would wait for ever: there is no cluster to join, and bootstrapping one needs most founders.
 fn cannot_form(inventory: &Inventory, reports: &Reports, view: &View) -> bool {
     let founders = reports.range(..inventory.founders as u64).count();
-    view.map.is_none()
-        && !reports.values().any(|report| report.has_data)
-        && founders * 2 <= inventory.founders
+    view.map.is_none() && !any_has_data(reports) && founders * 2 <= inventory.founders
 }
 
 /// Whether some group of a deployed cluster would lack a majority even if all surveyed machines ran. An empty broker
@@ -92,11 +90,7 @@ fn foreign_machines(inventory: &Inventory, reports: &Reports, view: &View, folde
         }
     }
     let has_all_members = reports.len() == inventory.members().count();
-    if inventory.uuid.is_some()
-        && has_all_members
-        && !reports.values().any(|report| report.has_data)
-        && inventory.leaving.is_empty()
-    {
+    if inventory.uuid.is_some() && has_all_members && !any_has_data(reports) && inventory.leaving.is_empty() {
         found.push(format!(
             "no machine has the cluster's data; mount the disks, or if they are lost, run `evenkeel init {folder} --start-over`"
         ));

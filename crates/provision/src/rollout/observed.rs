@@ -11,6 +11,11 @@ use crate::machine::report::Report;
 /// The reports of the members that are not skipped, by node id.
 pub type Reports = BTreeMap<u64, Report>;
 
+/// Whether any of these machines has been part of the cluster.
+pub fn any_has_data(reports: &Reports) -> bool {
+    reports.values().any(|report| report.has_data)
+}
+
 /// A change of the cluster map that has not ended.
 #[derive(Clone, Debug)]
 pub struct RunningChange {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use evenkeel_api::changes::{ChangeRequest, MapBrokerState};
 
-use super::observed::{Reports, View};
+use super::observed::{Reports, View, any_has_data};
 use crate::broker::REPLICATION_FACTOR;
 use crate::inventory::Inventory;
 use crate::machine::report::{BackupState, Report};
@@ -77,7 +77,7 @@ pub fn contradicts(request: &ChangeRequest, inventory: &Inventory, reports: &Rep
 pub fn awaits_restore(inventory: &Inventory, reports: &Reports, view: &View) -> bool {
     let is_successor =
         !inventory.former_ids.is_empty() || reports.values().any(|report| report.has_only_foreign_backups);
-    view.is_restoring() || is_successor && (view.is_empty || !reports.values().any(|report| report.has_data))
+    view.is_restoring() || is_successor && (view.is_empty || !any_has_data(reports))
 }
 
 /// The steps that bring the machines and the cluster up to the folder; none if they are.

@@ -12,7 +12,7 @@ use futures::future::join_all;
 
 use super::binaries::Binaries;
 use super::cluster::Cluster;
-use super::observed::{Reports, View};
+use super::observed::{Reports, View, any_has_data};
 use super::options::{DeployArgs, InstallMode};
 use super::remote::{Remote, missing_binary};
 use super::{checks, network, plan};
@@ -133,7 +133,7 @@ impl<'a> Survey<'a> {
         let word = folder.word();
         let mut objections =
             checks::objections(inventory, &self.reports, &self.view, &word, args.allow_downtime);
-        if !self.reports.values().any(|report| report.has_data) {
+        if !any_has_data(&self.reports) {
             objections.extend(Box::pin(returned_cluster(folder)).await);
         }
         if objections.is_empty() && checks::has_lost_majority(inventory, &self.reports, &self.view) {
@@ -145,7 +145,7 @@ impl<'a> Survey<'a> {
         if let Some(cluster) = cluster.as_ref().filter(|_| objections.is_empty()) {
             objections.extend(self.refused_removal(cluster, folder).await);
         }
-        if self.view.map.is_none() && self.reports.values().any(|report| report.has_data) {
+        if self.view.map.is_none() && any_has_data(&self.reports) {
             note(
                 "note: the cluster does not report its members, so the plan could not be checked against them",
             );
