@@ -6,7 +6,7 @@ use std::io::BufRead;
 use bytes::Bytes;
 
 use super::entries::{Entries, Entry};
-use super::{FormatError, PartitionCounts, Summary};
+use super::{Counts, FormatError, PartitionCounts, Summary};
 
 /// A verified backup or segment.
 #[derive(Clone, Debug)]
@@ -42,7 +42,8 @@ impl Checked {
         loop {
             match entries.next_entry()? {
                 (_, Entry::Record { key, ttl_ms, is_change, partition, .. }) => {
-                    let counts = counts.of(partition.unwrap_or_else(|| header.partition_of(&key)));
+                    let partition = partition.unwrap_or_else(|| header.partition_of(&key));
+                    let counts = counts.entry(partition).or_default();
                     has_ttls |= ttl_ms > 0;
                     counts.changes += u64::from(is_change);
                     counts.listed += u64::from(!is_change);
@@ -50,13 +51,13 @@ impl Checked {
                 }
                 (number, Entry::Anew { partition }) => {
                     restarts.insert(partition, number);
-                    counts.restart(partition);
+                    counts.remove(&partition);
                     on_line(None);
                 }
                 (_, Entry::End { ending, checksum }) => {
                     let summary = Summary {
                         header,
-                        counts: counts.total(),
+                        counts: Counts::total(&counts),
                         ending: ending.map(|ending| *ending),
                         checksum,
                     };

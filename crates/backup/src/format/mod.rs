@@ -209,26 +209,17 @@ impl fmt::Display for Counts {
     }
 }
 
-/// The counts of each partition.
-#[derive(Default)]
-struct PartitionCounts(BTreeMap<u32, Counts>);
-
-impl PartitionCounts {
-    fn of(&mut self, partition: u32) -> &mut Counts {
-        self.0.entry(partition).or_default()
-    }
-
-    fn restart(&mut self, partition: u32) {
-        self.0.remove(&partition);
-    }
-
-    fn total(&self) -> Counts {
-        self.0.values().fold(Counts::default(), |sum, counts| Counts {
+impl Counts {
+    fn total(partitions: &PartitionCounts) -> Self {
+        partitions.values().fold(Self::default(), |sum, counts| Self {
             listed: sum.listed + counts.listed,
             changes: sum.changes + counts.changes,
         })
     }
 }
+
+/// The counts of each partition since it was last started over.
+type PartitionCounts = BTreeMap<u32, Counts>;
 
 /// What a complete backup holds.
 #[derive(Clone, Debug, PartialEq)]

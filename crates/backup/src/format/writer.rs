@@ -30,7 +30,7 @@ impl<W: Write> BackupWriter<W> {
     }
 
     pub fn counts(&self) -> Counts {
-        self.counts.total()
+        Counts::total(&self.counts)
     }
 
     /// Writes a record as it was listed.
@@ -39,7 +39,7 @@ impl<W: Write> BackupWriter<W> {
         let mut fields = Map::new();
         insert_bytes(&mut fields, "key", &record.key);
         insert_value(&mut fields, record);
-        self.counts.of(self.header.partition_of(&record.key)).listed += 1;
+        self.counts.entry(self.header.partition_of(&record.key)).or_default().listed += 1;
         self.write(&fields)
     }
 
@@ -56,14 +56,14 @@ impl<W: Write> BackupWriter<W> {
         if self.header.previous.is_some() {
             fields.insert("partitionId".into(), json!(partition));
         }
-        self.counts.of(partition).changes += 1;
+        self.counts.entry(partition).or_default().changes += 1;
         self.write(&fields)
     }
 
     /// Starts this partition over: none of its lines so far count.
     pub fn restart_partition(&mut self, partition: u32) -> io::Result<()> {
         assert!(self.header.previous.is_none(), "a gap in the changes ends a chain");
-        self.counts.restart(partition);
+        self.counts.remove(&partition);
         self.write(&json!({"event": Event::Anew, "partitionId": partition}))
     }
 
@@ -75,7 +75,7 @@ impl<W: Write> BackupWriter<W> {
             &json!({"event": Event::End, "lines": lines, "checksum": of_lines, "key": checksum, "value": text}),
         )?;
         self.out.flush()?;
-        Ok(Summary { header: self.header, counts: self.counts.total(), ending: Some(ending), checksum })
+        Ok(Summary { counts: self.counts(), header: self.header, ending: Some(ending), checksum })
     }
 
     fn write(&mut self, line: &impl Serialize) -> io::Result<()> {
