@@ -15,7 +15,7 @@ use evenkeel_protocol::v1::Role;
 use evenkeel_protocol::{ClusterUuid, Epoch, NodeId, PartitionId, SYSTEM_GROUP};
 
 use super::broker_state::{BrokerState, StatusRefused};
-use super::delta::{Cluster, Group, TopologyDelta};
+use super::delta::{Group, TopologyDelta};
 use super::directory::{self, Contact, Listed};
 use super::identity::{Accepted, Identity};
 use super::reported_status::ReportedStatus;
@@ -411,7 +411,7 @@ impl ClusterState {
     pub fn view(&self, now: Instant) -> Topology {
         let mut view = Topology::default();
         let groups = (SYSTEM_GROUP.0..=self.partitions_count).map(|id| self.group(id, now)).collect();
-        view.apply(TopologyDelta { cluster: self.cluster(now), groups });
+        view.apply(TopologyDelta { groups, ..self.without_groups(now) });
         view
     }
 
@@ -420,7 +420,7 @@ impl ClusterState {
     /// all.
     pub fn delta(&mut self, view: &Topology, now: Instant) -> Option<TopologyDelta> {
         let dirty = std::mem::take(&mut self.dirty);
-        let cluster = self.cluster(now);
+        let cluster = self.without_groups(now);
         let all = SYSTEM_GROUP.0..=self.partitions_count;
         // With another count the view drops all its partitions.
         let is_resized = self.partitions_count != view.partitions_count;
@@ -430,7 +430,7 @@ impl ClusterState {
         } else {
             dirty.into_iter().filter(|id| all.contains(id)).filter_map(group).collect()
         };
-        (!groups.is_empty() || !cluster.matches(view)).then_some(TopologyDelta { cluster, groups })
+        (!groups.is_empty() || !cluster.matches(view)).then_some(TopologyDelta { groups, ..cluster })
     }
 
     /// The status that speaks for the cluster: that of the first reachable member, or else the first known.
@@ -439,10 +439,10 @@ impl ClusterState {
         reachable.chain(self.members()).find_map(|broker| Some(&broker.status.as_ref()?.head))
     }
 
-    fn cluster(&self, now: Instant) -> Cluster {
+    fn without_groups(&self, now: Instant) -> TopologyDelta {
         let reachable = self.members().filter(|broker| broker.is_reachable(now));
         let heads = reachable.filter_map(|broker| Some(&broker.status.as_ref()?.head));
-        let (size, replication_factor) = match (&self.map, self.leading_head(now)) {
+        let (cluster_size, replication_factor) = match (&self.map, self.leading_head(now)) {
             (Some(map), _) => (map.members().count() as u32, map.head.replication_factor),
             (None, Some(head)) => (head.cluster_size, head.replication_factor),
             (None, None) => (0, 0),
@@ -452,21 +452,22 @@ impl ClusterState {
             .brokers
             .values()
             .filter(|broker| !broker.is_member() && is_mapped(broker.listed.contact.node));
-        Cluster {
-            uuid: self.identity.uuid(),
-            name: self.cluster_id.clone(),
-            version: self.identity.version(),
+        let cluster = Topology {
+            cluster_uuid: self.identity.uuid(),
+            cluster_name: self.cluster_id.clone(),
+            cluster_version: self.identity.version(),
             disagreements: disagreements::among(heads.clone()),
-            size,
+            cluster_size,
             partitions_count: self.partitions_count,
-            first_count: self.first_count,
             replication_factor,
             priority_election: heads.clone().any(|head| head.priority_election),
             map: self.map.clone(),
             brokers: self.members().map(|broker| broker.view(self.members(), now)).collect(),
             standby: standby.map(|broker| broker.view(self.members(), now)).collect(),
             joiners: self.joiners(now),
-        }
+            ..Topology::default()
+        };
+        TopologyDelta { cluster, first_count: self.first_count, groups: Vec::new() }
     }
 
     /// A broker may ask several others, and any broker takes its request.

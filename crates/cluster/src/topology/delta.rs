@@ -1,40 +1,20 @@
 //! Incremental updates of a [`Topology`]. With thousands of partitions, rebuilding it for each status costs
 //! too much.
 
-use std::sync::Arc;
-
-use evenkeel_protocol::internal::v1::JoinRequest;
-use evenkeel_protocol::v1::{Disagreement, Health, Role};
-use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId, PartitionId, SYSTEM_GROUP};
+use evenkeel_protocol::v1::{Health, Role};
+use evenkeel_protocol::{ClusterUuid, NodeId, PartitionId, SYSTEM_GROUP};
 
 use super::view::{BrokerView, PartitionView, ReplicaView, Topology};
-use crate::map::ClusterMap;
 
 /// The changes to a topology, for [`Topology::apply`].
 #[derive(Debug)]
 pub struct TopologyDelta {
-    pub(super) cluster: Cluster,
+    /// Only what concerns the whole cluster: it has no groups, replicas, owners or rules.
+    pub(super) cluster: Topology,
+    /// How many partitions the cluster began with.
+    pub(super) first_count: u32,
     /// The groups that have changed.
     pub groups: Vec<Group>,
-}
-
-/// Everything in a view but its groups.
-#[derive(Debug)]
-pub(super) struct Cluster {
-    pub(super) uuid: Option<ClusterUuid>,
-    pub(super) name: Option<String>,
-    pub(super) version: ClusterVersion,
-    pub(super) disagreements: Vec<Disagreement>,
-    pub(super) size: u32,
-    pub(super) partitions_count: u32,
-    pub(super) first_count: u32,
-    pub(super) replication_factor: u32,
-    pub(super) priority_election: bool,
-    pub(super) map: Option<Arc<ClusterMap>>,
-    /// Without replicas.
-    pub(super) brokers: Vec<BrokerView>,
-    pub(super) standby: Vec<BrokerView>,
-    pub(super) joiners: Vec<JoinRequest>,
 }
 
 /// A partition, or the system group, with its replicas and the brokers that hold them.
@@ -49,12 +29,34 @@ pub struct Group {
 impl TopologyDelta {
     /// The cluster's UUID, once a broker has reported one.
     pub fn cluster_uuid(&self) -> Option<ClusterUuid> {
-        self.cluster.uuid
+        self.cluster.cluster_uuid
     }
 
     /// All members, without their replicas.
     pub fn brokers(&self) -> &[BrokerView] {
         &self.cluster.brokers
+    }
+
+    /// Whether this can change groups about which nothing was reported.
+    pub(super) fn affects_groups(&self, view: &Topology) -> bool {
+        let state = |broker: &BrokerView| (broker.node, broker.reachable, broker.is_deprioritized());
+        self.cluster.partitions_count != view.partitions_count
+            || !self.cluster.brokers.iter().map(state).eq(view.brokers.iter().map(state))
+    }
+
+    /// Whether `view` shows everything but the groups already.
+    pub(super) fn matches(&self, view: &Topology) -> bool {
+        let new = &self.cluster;
+        let rules = |of: &Topology| {
+            (of.cluster_size, of.partitions_count, of.replication_factor, of.priority_election)
+        };
+        rules(new) == rules(view)
+            && self.first_count == view.owners().first_count()
+            && new.cluster_name == view.cluster_name
+            && (new.cluster_uuid, new.cluster_version) == (view.cluster_uuid, view.cluster_version)
+            && new.disagreements == view.disagreements
+            && (&new.map, &new.standby, &new.joiners) == (&view.map, &view.standby, &view.joiners)
+            && new.brokers.iter().map(BrokerView::head).eq(view.brokers.iter().map(BrokerView::head))
     }
 }
 
@@ -107,69 +109,24 @@ impl BrokerView {
     }
 }
 
-impl Cluster {
-    /// Whether this can change groups about which nothing was reported.
-    pub(super) fn affects_groups(&self, view: &Topology) -> bool {
-        let state = |broker: &BrokerView| (broker.node, broker.reachable, broker.is_deprioritized());
-        self.partitions_count != view.partitions_count
-            || !self.brokers.iter().map(state).eq(view.brokers.iter().map(state))
-    }
-
-    pub(super) fn matches(&self, view: &Topology) -> bool {
-        let rules = (self.size, self.partitions_count, self.replication_factor, self.priority_election);
-        let shown =
-            (view.cluster_size, view.partitions_count, view.replication_factor, view.priority_election);
-        rules == shown
-            && self.first_count == view.owners().first_count()
-            && self.name == view.cluster_name
-            && (self.uuid, self.version) == (view.cluster_uuid, view.cluster_version)
-            && self.disagreements == view.disagreements
-            && (&self.map, &self.standby, &self.joiners) == (&view.map, &view.standby, &view.joiners)
-            && self.brokers.len() == view.brokers.len()
-            && self.brokers.iter().zip(&view.brokers).all(|(now, shown)| now.head() == shown.head())
-    }
-}
-
 impl Topology {
     /// Applies the changes.
     pub fn apply(&mut self, delta: TopologyDelta) {
-        let Cluster {
-            uuid,
-            name,
-            version,
-            disagreements,
-            size,
-            partitions_count,
-            first_count,
-            replication_factor,
-            priority_election,
-            map,
-            brokers,
-            standby,
-            joiners,
-        } = delta.cluster;
-        (self.map, self.standby, self.joiners) = (map, standby, joiners);
-        self.cluster_name = name;
-        (self.cluster_uuid, self.cluster_version, self.disagreements) = (uuid, version, disagreements);
-        let mut before = std::mem::take(&mut self.brokers);
-        self.brokers = brokers;
-        if self.partitions_count == partitions_count {
+        let mut before = std::mem::replace(self, delta.cluster);
+        (self.rules, self.system, self.system_replicas) =
+            (before.rules, before.system, before.system_replicas);
+        if self.partitions_count == before.partitions_count {
+            self.partitions = before.partitions;
             for now in &mut self.brokers {
-                if let Ok(at) = before.binary_search_by_key(&now.node, |broker| broker.node) {
-                    now.replicas = std::mem::take(&mut before[at].replicas);
+                if let Ok(at) = before.brokers.binary_search_by_key(&now.node, |broker| broker.node) {
+                    now.replicas = std::mem::take(&mut before.brokers[at].replicas);
                 }
             }
-        } else {
-            self.partitions.clear();
         }
-        self.cluster_size = size;
-        self.partitions_count = partitions_count;
-        self.replication_factor = replication_factor;
-        self.priority_election = priority_election;
         for group in delta.groups {
             self.put(group);
         }
-        self.derive_owners(first_count);
+        self.derive_owners(delta.first_count);
     }
 
     fn put(&mut self, Group { view, replicas }: Group) {
