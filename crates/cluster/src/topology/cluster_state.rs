@@ -116,38 +116,31 @@ impl ClusterState {
                         (broker.last_status_at, broker.refused) = (None, admitted.clone().err());
                     }
                 }
-                admitted
+                admitted?;
             }
             Event::Unclaimed(node, why) => {
                 if let Some(broker) = self.brokers.get_mut(&node) {
                     (broker.last_status_at, broker.refused) = (None, Some(StatusRefused::Unclaimed(why)));
                 }
-                Ok(())
             }
             Event::Lost(node) => {
                 if let Some(broker) = self.brokers.get_mut(&node) {
                     broker.last_status_at = None;
                     broker.refused.take_if(|refused| matches!(refused, StatusRefused::Unclaimed(_)));
                 }
-                Ok(())
             }
             Event::Route(node, route) => {
                 if let Some(broker) = self.brokers.get_mut(&node) {
                     broker.route = route;
                     broker.seen_at.get_or_insert(now);
                 }
-                Ok(())
             }
             Event::Drained(drained) => {
                 for (node, broker) in &mut self.brokers {
                     broker.desired_drained = Some(drained.contains(node));
                 }
-                Ok(())
             }
-            Event::Map(map) => {
-                self.adopt(map);
-                Ok(())
-            }
+            Event::Map(map) => self.adopt(map),
             Event::Tick => {
                 // The seed came from a broker with a wrong list, which the others have since outvoted.
                 let size = self.leading_head(now).map(|head| head.cluster_size as usize);
@@ -155,9 +148,9 @@ impl ClusterState {
                     self.relist(None);
                 }
                 self.follow_announcements(now);
-                Ok(())
             }
         }
+        Ok(())
     }
 
     /// The brokers to connect to, in order of node id.

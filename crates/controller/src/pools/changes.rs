@@ -53,39 +53,24 @@ pub(super) enum Change {
 impl Change {
     pub(super) fn apply(&self, draft: &mut State) -> Result<(), Refused> {
         match self {
-            Self::Join(request) => join(draft, request, false),
-            Self::JoinConfirming(request) => join(draft, request, true),
-            Self::Confirm { pool, id } => {
-                take_offers(draft, pool, id);
-                Ok(())
-            }
-            Self::Fail(report) => fitness::fail(draft, report),
+            Self::Join(request) => join(draft, request, false)?,
+            Self::JoinConfirming(request) => join(draft, request, true)?,
+            Self::Confirm { pool, id } => take_offers(draft, pool, id),
+            Self::Fail(report) => fitness::fail(draft, report)?,
             Self::Observe(observations) => {
-                observations.iter().for_each(|observation| observation.apply(draft));
-                Ok(())
+                observations.iter().for_each(|observation| observation.apply(draft))
             }
-            Self::Intervene(pool, intervention) => intervention.apply(draft, pool),
-            Self::Report(heartbeat) => report(draft, heartbeat),
-            Self::Expire(members) => expire(draft, members),
-            Self::Ask(pool) => ask(draft, pool),
-            Self::Withdraw(asks) => {
-                withdraw(draft, asks);
-                Ok(())
-            }
-            Self::RaiseTokens(floor) => {
-                draft.last_token = draft.last_token.max(*floor);
-                Ok(())
-            }
-            Self::Delete(pool) => delete(draft, pool),
-            Self::BeginRestore(restore) => {
-                begin_restore(draft, restore);
-                Ok(())
-            }
-            Self::EndRestore(id) => {
-                end_restore(draft, *id);
-                Ok(())
-            }
+            Self::Intervene(pool, intervention) => intervention.apply(draft, pool)?,
+            Self::Report(heartbeat) => report(draft, heartbeat)?,
+            Self::Expire(members) => expire(draft, members)?,
+            Self::Ask(pool) => ask(draft, pool)?,
+            Self::Withdraw(asks) => withdraw(draft, asks),
+            Self::RaiseTokens(floor) => draft.last_token = draft.last_token.max(*floor),
+            Self::Delete(pool) => delete(draft, pool)?,
+            Self::BeginRestore(restore) => begin_restore(draft, restore),
+            Self::EndRestore(id) => end_restore(draft, *id),
         }
+        Ok(())
     }
 }
 
