@@ -105,18 +105,13 @@ impl Default for RunSettings {
 
 impl From<RunLimits> for RunSettings {
     fn from(limits: RunLimits) -> Self {
-        let RunLimits {
-            replication_lag_bytes_max,
-            replication_timeout,
-            transfer_attempts_max,
-            leader_wait_timeout,
-        } = limits;
+        let RunLimits { leader_wait_timeout, .. } = limits;
         Self {
             policy: Policy::default(),
-            replication_lag_bytes_max,
-            replication_timeout,
+            replication_lag_bytes_max: limits.replication_lag_bytes_max,
+            replication_timeout: limits.replication_timeout,
             leader_wait_timeout,
-            transfer_attempts_max,
+            transfer_attempts_max: limits.transfer_attempts_max,
             concurrent_max: 1,
             partitions: None,
             leaders_per_broker_max: None,

@@ -44,7 +44,7 @@ pub enum Event {
 }
 
 /// Everything that the brokers have reported so far.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ClusterState {
     configured: Vec<Contact>,
     pinned: Option<ClusterUuid>,
@@ -70,19 +70,8 @@ impl ClusterState {
     #[must_use]
     pub fn new(contacts: &[Contact]) -> Self {
         let state = |listed: Listed| (listed.contact.node, BrokerState::new(listed));
-        Self {
-            configured: contacts.to_vec(),
-            pinned: None,
-            map: None,
-            seed_size: None,
-            brokers: directory::list(contacts, None).into_iter().map(state).collect(),
-            highest_epochs: HashMap::new(),
-            cluster_id: None,
-            identity: Identity::default(),
-            first_count: 0,
-            partitions_count: 0,
-            dirty: BTreeSet::new(),
-        }
+        let brokers = directory::list(contacts, None).into_iter().map(state).collect();
+        Self { configured: contacts.to_vec(), brokers, ..Self::default() }
     }
 
     /// Accepts only the brokers of this cluster, if one is given.

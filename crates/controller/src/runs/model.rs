@@ -21,7 +21,7 @@ use crate::steps::outcome::{Outcome, PartitionResult};
 use crate::steps::planned::PlannedPartition;
 
 /// A run's summary.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct RunHead {
     pub(crate) id: u64,
     /// RFC 3339.
@@ -60,12 +60,7 @@ impl RunHead {
             started_at: timestamp(now),
             settings: settings.clone(),
             fingerprint: fingerprint.to_owned(),
-            cancel_requested: false,
-            finished_at: None,
-            result: None,
-            results: BTreeMap::new(),
-            note: None,
-            waiting: None,
+            ..Self::default()
         }
     }
 
