@@ -6,17 +6,12 @@
 //! ```
 
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use parking_lot::Mutex;
 
 use super::model::{ChangeHead, GroupSteps, Stalls};
 use crate::jobs::Ledger;
-use crate::system_store::{Batch, Expect, SystemStore, SystemStoreError, Versioned};
-
-const PARTS: [&str; 2] = ["plan", "stalled"];
-/// Groups in one record of a plan.
-const PLAN_CHUNK_GROUPS: usize = 200;
+use crate::system_store::{Batch, Expect, SystemStore, SystemStoreError};
 
 /// A plan, with the id and start time of its change. Ids begin again if the system group is lost.
 type CachedPlan = ((u64, Option<String>), Arc<[GroupSteps]>);
@@ -31,7 +26,7 @@ pub(super) struct ChangeStore {
 
 impl ChangeStore {
     pub(super) fn new(store: SystemStore) -> Self {
-        Self { ledger: Ledger { store, kind: "change" }, cached: Arc::default() }
+        Self { ledger: Ledger { store, kind: "change", parts: &["plan", "stalled"] }, cached: Arc::default() }
     }
 
     /// Adds the records of a change. `expected` is about its head.
@@ -43,18 +38,11 @@ impl ChangeStore {
         expected: Expect,
     ) -> Result<(), SystemStoreError> {
         batch.put(&self.ledger.head_key(head.id), head, expected)?;
-        for (number, chunk) in plan.chunks(PLAN_CHUNK_GROUPS).enumerate() {
-            batch.put(
-                &format!("{}/{number:06}", self.ledger.key("plan", head.id)),
-                &chunk,
-                Expect::Anything,
-            )?;
-        }
-        Ok(())
+        self.ledger.put_plan(batch, head.id, plan)
     }
 
     pub(super) async fn head(&self, id: u64) -> Result<Option<ChangeHead>, SystemStoreError> {
-        Ok(self.ledger.store.get(&self.ledger.head_key(id)).await?.map(|head| head.value))
+        self.ledger.head(id).await
     }
 
     pub(super) async fn plan(&self, head: &ChangeHead) -> Result<Arc<[GroupSteps]>, SystemStoreError> {
@@ -66,9 +54,7 @@ impl ChangeStore {
         if let Some((_, plan)) = cached.filter(|(of, _)| *of == name) {
             return Ok(plan);
         }
-        let chunks: Vec<(String, Versioned<Vec<GroupSteps>>)> =
-            self.ledger.store.list(&self.ledger.key("plan", head.id)).await?;
-        let plan: Arc<[GroupSteps]> = chunks.into_iter().flat_map(|(_, chunk)| chunk.value).collect();
+        let plan: Arc<[GroupSteps]> = self.ledger.plan(head.id).await?.into();
         *self.cached.lock() = Some((name, Arc::clone(&plan)));
         Ok(plan)
     }
@@ -89,15 +75,5 @@ impl ChangeStore {
         let mut batch = Batch::default();
         batch.require_absent(&self.ledger.ended_key(id));
         batch
-    }
-
-    /// Deletes old changes.
-    pub(super) async fn prune(&self) -> Result<(), SystemStoreError> {
-        self.ledger.prune(&PARTS, SystemTime::now()).await
-    }
-
-    /// Deletes a change, except for its end marker.
-    pub(super) async fn delete(&self, id: u64) -> Result<(), SystemStoreError> {
-        self.ledger.delete(&PARTS, id).await
     }
 }

@@ -1,7 +1,7 @@
 //! This gateway as the owner of a change that it has started, or whose owner has died.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use tokio::time::sleep;
 
@@ -60,7 +60,7 @@ impl Changes {
             ..Entry::default()
         };
         self.audit.record(entry, STORED_WAIT).await;
-        if let Err(error) = self.changes.prune().await {
+        if let Err(error) = self.changes.ledger.prune(SystemTime::now()).await {
             tracing::warn!("could not delete old changes; the next change will retry: {error}");
         }
     }
@@ -110,7 +110,7 @@ impl Changes {
         // Upkeep finishes its moves.
         tracing::error!(change = id, "abandoning this change: {because}");
         if journal.abandon().await.is_ok()
-            && let Err(error) = self.changes.delete(id).await
+            && let Err(error) = self.changes.ledger.delete(id).await
         {
             tracing::warn!(change = id, "could not delete the abandoned change: {error}");
         }

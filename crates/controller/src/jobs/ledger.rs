@@ -5,6 +5,7 @@
 //! KIND/cancel/ID         cancel marker
 //! KIND/last-id           the last id assigned
 //! KIND/head/ID           a job's summary
+//! KIND/plan/ID/CHUNK     its plan
 //! KIND/journal/ID/BEAT   what its owners have journalled
 //! KIND/ended/ID          end marker
 //! KIND/request/HASH      the job that an Idempotency-Key started
@@ -24,6 +25,8 @@ use crate::system_store::{Batch, Expect, SystemStore, SystemStoreError, Versione
 pub(crate) const JOBS_KEPT_MAX: usize = 100;
 /// How many Idempotency-Keys are kept, each with its job.
 const REQUESTS_KEPT_MAX: usize = 1_000;
+/// Partitions in one record of a plan. Lists are read in pages.
+const PLAN_CHUNK_PARTITIONS: usize = 200;
 /// Most records that one write deletes.
 const DELETES_PER_WRITE: usize = 500;
 /// How long an Idempotency-Key returns the same job.
@@ -70,6 +73,8 @@ pub(crate) struct Ledger {
     pub(crate) store: SystemStore,
     /// The first segment of the keys, and the job's name in the log.
     pub(crate) kind: &'static str,
+    /// The records to delete with a job, besides its markers and its head.
+    pub(crate) parts: &'static [&'static str],
 }
 
 impl Ledger {
@@ -187,6 +192,30 @@ impl Ledger {
         batch.put(&self.request_key(&key), &IdempotencyRecord { key, run: id, at_s }, expect)
     }
 
+    /// The head of a job.
+    pub(crate) async fn head<H: DeserializeOwned>(&self, id: u64) -> Result<Option<H>, SystemStoreError> {
+        Ok(self.store.get(&self.head_key(id)).await?.map(|head| head.value))
+    }
+
+    /// Adds the records of a job's plan.
+    pub(crate) fn put_plan<T: Serialize>(
+        &self,
+        batch: &mut Batch,
+        id: u64,
+        plan: &[T],
+    ) -> Result<(), SystemStoreError> {
+        for (number, chunk) in plan.chunks(PLAN_CHUNK_PARTITIONS).enumerate() {
+            batch.put(&format!("{}/{number:06}", self.key("plan", id)), &chunk, Expect::Anything)?;
+        }
+        Ok(())
+    }
+
+    /// The plan of a job; empty if it has none.
+    pub(crate) async fn plan<T: DeserializeOwned>(&self, id: u64) -> Result<Vec<T>, SystemStoreError> {
+        let chunks = self.store.list::<Vec<T>>(&self.key("plan", id)).await?;
+        Ok(chunks.into_iter().flat_map(|(_, chunk)| chunk.value).collect())
+    }
+
     /// The heads of all stored jobs, newest first. Those that only a newer version can read are skipped, so
     /// that they break nothing after a downgrade.
     pub(crate) async fn heads<H: DeserializeOwned>(&self) -> Result<Vec<H>, SystemStoreError> {
@@ -214,8 +243,8 @@ impl Ledger {
     }
 
     /// Deletes the jobs beyond the last hundred, except those that an unexpired Idempotency-Key returns, and
-    /// the keys beyond the last thousand. `parts` names the records that only this kind of job has.
-    pub(crate) async fn prune(&self, parts: &[&str], now: SystemTime) -> Result<(), SystemStoreError> {
+    /// the keys beyond the last thousand.
+    pub(crate) async fn prune(&self, now: SystemTime) -> Result<(), SystemStoreError> {
         // Read these first, so that the request of each job is among those below.
         let runs = self.ids().await?;
         let requests: Vec<(String, Versioned<IdempotencyRecord>)> =
@@ -239,15 +268,15 @@ impl Ledger {
         }
         for run in runs.into_iter().skip(JOBS_KEPT_MAX).filter(|run| !referenced.contains(run)) {
             self.delete_prefix(&self.key("ended", run)).await?;
-            self.delete(parts, run).await?;
+            self.delete(run).await?;
         }
         Ok(())
     }
 
     /// Deletes a job, except for its end marker.
-    pub(crate) async fn delete(&self, parts: &[&str], id: u64) -> Result<(), SystemStoreError> {
+    pub(crate) async fn delete(&self, id: u64) -> Result<(), SystemStoreError> {
         // Delete the head last, so that a half-deleted job is found again.
-        for part in parts.iter().chain(&["cancel", "head"]) {
+        for part in self.parts.iter().chain(&["cancel", "head"]) {
             self.delete_prefix(&self.key(part, id)).await?;
         }
         Ok(())

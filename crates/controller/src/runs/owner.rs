@@ -114,7 +114,7 @@ impl Owner {
     }
 
     pub(super) async fn prune(&self) {
-        if let Err(error) = self.runs.prune(SystemTime::now()).await {
+        if let Err(error) = self.runs.ledger.prune(SystemTime::now()).await {
             tracing::warn!("could not delete old rebalances; the next run will retry: {error}");
         }
     }

@@ -12,23 +12,12 @@
 //! rebalance/request/HASH         the run that an Idempotency-Key started
 //! ```
 
-use std::time::SystemTime;
-
 use super::model::{Run, RunHead, Transition};
 use crate::jobs::{ActiveJob, Ledger, UnusedKey};
-use crate::steps::planned::PlannedPartition;
 use crate::system_store::{Batch, Expect, SystemStore, SystemStoreError, Versioned};
 
-/// The records of a run, besides those that every job has.
-const PARTS: [&str; 3] = ["plan", "journal", "left-alone"];
-/// Partitions in one record of a plan. Lists are read in pages.
-const PLAN_CHUNK_PARTITIONS: usize = 200;
 /// How often to retry if another gateway takes the same id.
 const ID_ATTEMPTS_MAX: u32 = 10;
-
-fn plan_prefix(id: u64) -> String {
-    format!("rebalance/plan/{id:020}/")
-}
 
 fn unchanged_key(id: u64) -> String {
     format!("rebalance/left-alone/{id:020}")
@@ -50,7 +39,7 @@ pub(crate) struct RunStore {
 
 impl RunStore {
     pub(crate) fn new(store: SystemStore) -> Self {
-        Self { ledger: Ledger { store, kind: "rebalance" } }
+        Self { ledger: Ledger { store, kind: "rebalance", parts: &["plan", "journal", "left-alone"] } }
     }
 
     /// Takes an id that no run has had yet.
@@ -128,7 +117,7 @@ impl RunStore {
     /// A run, and the beat from which its journal continues.
     pub(crate) async fn load_with_journal(&self, id: u64) -> Result<Option<(Run, u64)>, SystemStoreError> {
         let Some(head) = self.head(id).await? else { return Ok(None) };
-        let plan = self.plan(id).await?;
+        let plan = self.ledger.plan(id).await?;
         let unchanged = self.ledger.store.get(&unchanged_key(id)).await?;
         let journal = self.journal(id, 0).await?;
         let mut run = Run::assemble(head, plan, journal.transitions);
@@ -148,13 +137,7 @@ impl RunStore {
 
     /// The head of a run.
     pub(crate) async fn head(&self, id: u64) -> Result<Option<RunHead>, SystemStoreError> {
-        Ok(self.ledger.store.get(&self.ledger.head_key(id)).await?.map(|head| head.value))
-    }
-
-    async fn plan(&self, id: u64) -> Result<Vec<PlannedPartition>, SystemStoreError> {
-        let chunks: Vec<(String, Versioned<Vec<PlannedPartition>>)> =
-            self.ledger.store.list(&plan_prefix(id)).await?;
-        Ok(chunks.into_iter().flat_map(|(_, chunk)| chunk.value).collect())
+        self.ledger.head(id).await
     }
 
     /// A run's journal from this beat on.
@@ -173,24 +156,12 @@ impl RunStore {
         self.ledger.heads().await
     }
 
-    /// Deletes old runs.
-    pub(crate) async fn prune(&self, now: SystemTime) -> Result<(), SystemStoreError> {
-        self.ledger.prune(&PARTS, now).await
-    }
-
-    /// Deletes a run, except for its end marker.
-    pub(crate) async fn delete_run(&self, id: u64) -> Result<(), SystemStoreError> {
-        self.ledger.delete(&PARTS, id).await
-    }
-
     /// Adds the records of a new run, and claims its key.
     fn put_run(&self, batch: &mut Batch, run: &Run, key: Option<UnusedKey>) -> Result<(), SystemStoreError> {
         let id = run.head.id;
         batch.put(&self.ledger.head_key(id), &run.head, Expect::Absent)?;
         batch.put(&unchanged_key(id), &run.unchanged, Expect::Absent)?;
-        for (number, chunk) in run.plan.chunks(PLAN_CHUNK_PARTITIONS).enumerate() {
-            batch.put(&format!("{}{number:06}", plan_prefix(id)), &chunk, Expect::Anything)?;
-        }
+        self.ledger.put_plan(batch, id, &run.plan)?;
         key.map_or(Ok(()), |key| self.ledger.claim_key(batch, key, id))
     }
 }

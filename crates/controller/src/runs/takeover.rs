@@ -66,7 +66,7 @@ async fn take_over(owner: &Arc<Owner>, claimed: Versioned<ActiveJob>) {
     };
     tracing::error!(run = id, "abandoning this rebalance: {because}");
     if journal.abandon().await.is_ok()
-        && let Err(error) = owner.runs.delete_run(id).await
+        && let Err(error) = owner.runs.ledger.delete(id).await
     {
         tracing::warn!(run = id, "could not delete the abandoned rebalance: {error}");
     }
