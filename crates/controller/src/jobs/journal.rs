@@ -42,13 +42,13 @@ pub(crate) trait Summary: Clone + Serialize + Send + Sync + 'static {
 }
 
 enum Entry<H: Summary> {
-    Transition(H::Transition, Option<oneshot::Sender<()>>),
+    Transition(H::Transition),
     /// Only a heartbeat.
-    Flush(oneshot::Sender<()>),
+    Flush,
     /// The job has ended. An abandoned job has no head.
-    Finish(Option<Box<H>>, oneshot::Sender<()>),
+    Finish(Option<Box<H>>),
     /// Another gateway should take over.
-    Release(oneshot::Sender<()>),
+    Release,
 }
 
 impl<H: Summary> Entry<H> {
@@ -58,10 +58,13 @@ impl<H: Summary> Entry<H> {
     }
 }
 
+/// An entry, and the caller that waits until it is durable.
+type Queued<H> = (Entry<H>, Option<oneshot::Sender<()>>);
+
 /// A handle to a job's journal. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Journal<H: Summary> {
-    entries: mpsc::Sender<Entry<H>>,
+    entries: mpsc::Sender<Queued<H>>,
     /// Cancelled once the job has to stop.
     pub(crate) cancelled: CancellationToken,
     /// Cancelled once the writer has exited: the job was finished, released or lost.
@@ -92,12 +95,12 @@ impl<H: Summary> Journal<H> {
 
     /// Writes an entry, and returns once it is durable.
     pub(crate) async fn write(&self, transition: H::Transition) -> Result<(), OwnershipLost> {
-        self.written(|done| Entry::Transition(transition, Some(done))).await
+        self.written(Entry::Transition(transition)).await
     }
 
     /// Queues an entry. It becomes durable before any later one.
     pub(crate) async fn enqueue(&self, transition: H::Transition) -> Result<(), OwnershipLost> {
-        self.entries.send(Entry::Transition(transition, None)).await.map_err(|_| OwnershipLost)
+        self.entries.send((Entry::Transition(transition), None)).await.map_err(|_| OwnershipLost)
     }
 
     /// Writes a heartbeat, and returns once it and all earlier entries are durable.
@@ -107,12 +110,12 @@ impl<H: Summary> Journal<H> {
 
     /// Ends the job, durably.
     pub(crate) async fn finish(&self, head: H) -> Result<(), OwnershipLost> {
-        self.written(|done| Entry::Finish(Some(Box::new(head)), done)).await
+        self.written(Entry::Finish(Some(Box::new(head)))).await
     }
 
     /// Ends a job that no gateway can execute, durably.
     pub(crate) async fn abandon(&self) -> Result<(), OwnershipLost> {
-        self.written(|done| Entry::Finish(None, done)).await
+        self.written(Entry::Finish(None)).await
     }
 
     /// Releases the job to another gateway.
@@ -129,12 +132,9 @@ impl<H: Summary> Journal<H> {
         }
     }
 
-    async fn written(
-        &self,
-        entry: impl FnOnce(oneshot::Sender<()>) -> Entry<H>,
-    ) -> Result<(), OwnershipLost> {
+    async fn written(&self, entry: Entry<H>) -> Result<(), OwnershipLost> {
         let (done, is_done) = oneshot::channel();
-        self.entries.send(entry(done)).await.map_err(|_| OwnershipLost)?;
+        self.entries.send((entry, Some(done))).await.map_err(|_| OwnershipLost)?;
         is_done.await.map_err(|_| OwnershipLost)
     }
 }
@@ -149,7 +149,7 @@ struct Writer {
 }
 
 impl Writer {
-    async fn run<H: Summary>(mut self, mut waiting: mpsc::Receiver<Entry<H>>) {
+    async fn run<H: Summary>(mut self, mut waiting: mpsc::Receiver<Queued<H>>) {
         // A caller that waits for a write that never comes sees its sender dropped.
         let _close_on_exit = self.closed.clone().drop_guard();
         let mut heartbeat = ticker(HEARTBEAT_INTERVAL);
@@ -163,7 +163,7 @@ impl Writer {
                     if received == 0 {
                         return;
                     }
-                    if Instant::now() < batch_deadline && !entries.iter().any(Entry::is_urgent) {
+                    if Instant::now() < batch_deadline && !entries.iter().any(|(entry, _)| entry.is_urgent()) {
                         continue;
                     }
                 }
@@ -186,26 +186,18 @@ impl Writer {
     }
 
     /// Returns whether this gateway still executes the job.
-    async fn write<H: Summary>(&mut self, entries: Vec<Entry<H>>) -> Result<bool, WriteError> {
+    async fn write<H: Summary>(&mut self, entries: Vec<Queued<H>>) -> Result<bool, WriteError> {
         let mut transitions = Vec::new();
         let mut waiting = Vec::new();
         let mut head = None;
         let (mut finish, mut release) = (false, false);
-        for entry in entries {
+        for (entry, done) in entries {
+            waiting.extend(done);
             match entry {
-                Entry::Transition(transition, done) => {
-                    transitions.push(transition);
-                    waiting.extend(done);
-                }
-                Entry::Flush(done) => waiting.push(done),
-                Entry::Finish(last_head, done) => {
-                    (finish, head) = (true, last_head);
-                    waiting.push(done);
-                }
-                Entry::Release(done) => {
-                    release = true;
-                    waiting.push(done);
-                }
+                Entry::Transition(transition) => transitions.push(transition),
+                Entry::Flush => {}
+                Entry::Finish(last_head) => (finish, head) = (true, last_head),
+                Entry::Release => release = true,
             }
         }
         let next = ActiveJob {
