@@ -29,6 +29,11 @@ pub trait Brokers: Send + Sync {
     /// The published topology. The channel closes when the gateway stops.
     fn topology(&self) -> &watch::Receiver<SharedTopology>;
 
+    /// The topology as it is now.
+    fn view(&self) -> SharedTopology {
+        self.topology().borrow().clone()
+    }
+
     /// Makes the topology show exactly these brokers as drained, whatever they report.
     async fn publish_drained(&self, drained: BTreeSet<NodeId>);
 

@@ -37,7 +37,7 @@ pub(crate) enum Poll {
 /// Asks brokers how far their followers lag, and which they reach. A broker whose response does not begin in
 /// time is reported as unresponsive.
 pub(crate) async fn poll_leaders(cluster: &dyn Cluster, poll: Poll) -> LeaderReports {
-    let topology = cluster.topology().borrow().clone();
+    let topology = cluster.view();
     let leads = |node| topology.partitions.iter().any(|partition| partition.leader == Some(node));
     let polled = topology
         .brokers

@@ -305,7 +305,7 @@ impl<'a> Executor<'a> {
         let rebalancer = &self.changes.rebalancer;
         let deadline = Instant::now() + REBALANCE_WAIT_MAX;
         loop {
-            let policy = policy_in_effect(&self.changes.topology());
+            let policy = policy_in_effect(&self.changes.cluster.view());
             let settings = RunSettings { policy, ..rebalancer.defaults() };
             let started = match rebalancer.check_may_start().await {
                 Ok(_) => rebalancer.start(&settings.into()).await,

@@ -34,7 +34,7 @@ impl Changes {
         groups: &BTreeSet<PartitionId>,
         is_dry: bool,
     ) -> Result<AcceptedLoss, ChangeError> {
-        let topology = self.topology();
+        let topology = self.cluster.view();
         if groups.is_empty() {
             return Err(ChangeError::Invalid(
                 "name the lost partitions; `evenkeel health` lists them".to_owned(),
@@ -49,7 +49,7 @@ impl Changes {
             if groups.contains(&SYSTEM_GROUP) {
                 // Nothing can store this map. Brokers cache it, and the new system group is restored from that.
                 let cached = self.maps.successor_of_cached(&topology).await?;
-                self.cluster.publish_map(Arc::new(refounded(cached, &self.topology(), groups)?)).await;
+                self.cluster.publish_map(Arc::new(refounded(cached, &self.cluster.view(), groups)?)).await;
             } else {
                 self.store_refounding(groups).await?;
             }
@@ -65,7 +65,7 @@ impl Changes {
         let partitions = groups.iter().map(|id| id.0).collect();
         Ok(AcceptedLoss {
             partitions,
-            leaderless: leaderless(&self.topology(), groups),
+            leaderless: leaderless(&self.cluster.view(), groups),
             also_restore: partners(&topology, groups),
         })
     }
@@ -74,7 +74,7 @@ impl Changes {
         let mut attempt = 1;
         loop {
             let stored = self.maps.current(Seeds::AfterLoss).await?;
-            let next = refounded(stored.successor(), &self.topology(), groups)?;
+            let next = refounded(stored.successor(), &self.cluster.view(), groups)?;
             match self.maps.write(Some(&stored), next, Batch::default()).await {
                 Err(error) if error.is_conflict() && attempt < CHANGE_ATTEMPTS_MAX => attempt += 1,
                 written => return Ok(written.map(drop)?),

@@ -35,7 +35,6 @@ use std::time::Duration;
 use evenkeel_api::changes::{Change, ChangeList, ChangeStatus};
 use evenkeel_cluster::map::Exporting;
 use evenkeel_cluster::placement::Refusal;
-use evenkeel_cluster::topology::SharedTopology;
 use evenkeel_protocol::ClusterVersion;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -122,10 +121,6 @@ impl Changes {
         Self { name, cluster, maps, changes, rebalancer, audit, tasks, executing, stopping }
     }
 
-    fn topology(&self) -> SharedTopology {
-        self.cluster.topology().borrow().clone()
-    }
-
     fn store(&self) -> &SystemStore {
         &self.changes.ledger.store
     }
@@ -148,7 +143,7 @@ impl Changes {
         let status = if is_cancelled { ChangeStatus::Cancelling } else { ChangeStatus::Running };
         let stalls = self.changes.stalls(head.id).await?;
         let stored = self.maps.current(Seeds::OfReachable).await?;
-        Ok(progress::running(head, &plan, status, &stalls, &stored.map, &self.topology()))
+        Ok(progress::running(head, &plan, status, &stalls, &stored.map, &self.cluster.view()))
     }
 
     /// The active change and the last ones, newest first, without their moves.
@@ -223,7 +218,7 @@ impl Changes {
     /// # Errors
     /// If the system group is unavailable.
     pub async fn set_exporting(&self, exporting: Exporting) -> Result<bool, ChangeError> {
-        if self.topology().cluster_version < ClusterVersion::V0_3 {
+        if self.cluster.view().cluster_version < ClusterVersion::V0_3 {
             return Ok(false);
         }
         let mut attempt = 1;

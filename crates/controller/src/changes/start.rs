@@ -66,12 +66,12 @@ impl Changes {
         dry_run: bool,
         caller: &str,
     ) -> Result<Change, ChangeError> {
-        let may_defer = self.topology().cluster_version >= ClusterVersion::V0_4;
+        let may_defer = self.cluster.view().cluster_version >= ClusterVersion::V0_4;
         self.start_with(request, How { dry_run, caller, key: None, may_defer }).await
     }
 
     async fn start_with(&self, request: &ChangeRequest, how: How<'_>) -> Result<Change, ChangeError> {
-        if let Some(because) = refused_by_topology(&self.topology()) {
+        if let Some(because) = refused_by_topology(&self.cluster.view()) {
             return Err(ChangeError::Refused(because));
         }
         self.wait_for_joiners(request).await?;
@@ -118,7 +118,7 @@ impl Changes {
                 KeyUse::Unused(unused) => Some(unused),
             },
         };
-        let topology = self.topology();
+        let topology = self.cluster.view();
         let Planned { plan, splits, is_deferred } =
             self.plan(request, how, active, &stored.map, &topology).await?;
         let is_empty = plan.is_empty() && splits.is_none();

@@ -74,7 +74,7 @@ impl Changes {
                 () = self.stopping.cancelled() => return,
                 () = sleep(watcher.interval()) => {}
             }
-            let topology = self.topology();
+            let topology = self.cluster.view();
             if !self.executing.is_empty() || topology.map.is_none() || !topology.has_system_leader() {
                 watcher.reset();
                 continue;

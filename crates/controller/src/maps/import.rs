@@ -51,7 +51,7 @@ impl MapStore {
         let mut attempt = 1;
         loop {
             // Taken before the read. Whatever it shows was committed, so the read must be at least as new.
-            let topology = self.topology();
+            let topology = self.cluster.view();
             let own = self.cached(&topology);
             let stored = self.read().await?;
             let cached = newest_cached(&topology, own.as_deref());

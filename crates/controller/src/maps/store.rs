@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use evenkeel_cluster::map::{ClusterMap, GroupEntry, Head};
-use evenkeel_cluster::topology::{SharedTopology, Topology};
+use evenkeel_cluster::topology::Topology;
 use evenkeel_protocol::NodeId;
 use parking_lot::Mutex;
 
@@ -56,10 +56,6 @@ impl MapStore {
         Self { store: SystemStore::new(Arc::clone(&cluster)), cluster, last: Arc::default() }
     }
 
-    pub(super) fn topology(&self) -> SharedTopology {
-        self.cluster.topology().borrow().clone()
-    }
-
     /// The newest map that this gateway has, unless it is of a cluster that has since been replaced at the same
     /// addresses.
     pub(super) fn cached(&self, topology: &Topology) -> Option<Arc<ClusterMap>> {
@@ -75,7 +71,7 @@ impl MapStore {
         let mut head: Option<Versioned<Head>> = self.store.get(HEAD_KEY).await?;
         for _ in 0..CHANGE_ATTEMPTS_MAX {
             let Some(Versioned { value, version: record_version }) = head else { return Ok(None) };
-            let known = [self.last.lock().clone(), self.topology().map.clone()];
+            let known = [self.last.lock().clone(), self.cluster.view().map.clone()];
             if let Some(map) = known.into_iter().flatten().find(|map| map.head == value) {
                 return Ok(Some(StoredMap { map, record_version }));
             }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use evenkeel_cluster::topology::SharedTopology;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -49,10 +48,6 @@ impl Owner {
         let name = owner_name();
         let progress = Mutex::new(Progress::new());
         Self { name, cluster, runs, tasks, stopping, progress, current: Mutex::default() }
-    }
-
-    pub(super) fn topology(&self) -> SharedTopology {
-        self.cluster.topology().borrow().clone()
     }
 
     pub(super) fn is_executing(&self) -> bool {

@@ -49,13 +49,13 @@ impl Rebalancer {
 
     /// The settings of a run that asks for nothing else, with this gateway's configured policy and limits.
     pub fn defaults(&self) -> RunSettings {
-        let BalanceRules { policy, load_tolerance_percent, .. } = self.owner.topology().rules;
+        let BalanceRules { policy, load_tolerance_percent, .. } = self.owner.cluster.view().rules;
         RunSettings { policy, load_tolerance_percent, ..self.limits.into() }
     }
 
     /// Zeebe's metrics of runs, in Prometheus's text format.
     pub fn zeebe_metrics(&self) -> String {
-        let partitions_count = self.owner.topology().partitions_count;
+        let partitions_count = self.owner.cluster.view().partitions_count;
         self.owner.progress.lock().render(partitions_count, Instant::now())
     }
 
@@ -73,7 +73,7 @@ impl Rebalancer {
         let owner = self.owner;
         while owner.stopping.run_until_cancelled(sleep(POLL_INTERVAL)).await.is_some() {
             if !owner.is_executing()
-                && owner.topology().has_system_leader()
+                && owner.cluster.view().has_system_leader()
                 && let Err(error) = owner.hide_superseded_run().await
             {
                 tracing::debug!("the metrics may show an earlier rebalance: {error}");
@@ -127,7 +127,7 @@ impl Rebalancer {
         let has_ended =
             |run: &Run| heads.iter().any(|head| head.id == run.head.id && head.finished_at.is_some());
         let running = running.filter(|run| !has_ended(run));
-        let mut balance = response::balance(&self.owner.topology(), running.as_ref(), last.as_ref());
+        let mut balance = response::balance(&self.owner.cluster.view(), running.as_ref(), last.as_ref());
         if let Some(id) = requested.filter(|id| running.is_none_or(|run| run.head.id != *id)) {
             balance.running_rebalance = self.find(id).await?;
         }
@@ -141,7 +141,7 @@ impl Rebalancer {
             tracing::warn!(run = requested, "responding with only the run's id: {error}");
             let head = |id| RunHead::new(id, settings, "", SystemTime::now());
             let run = requested.map(|id| Run::assemble(head(id), Vec::new(), []));
-            response::balance(&self.owner.topology(), run.as_ref(), None)
+            response::balance(&self.owner.cluster.view(), run.as_ref(), None)
         })
     }
 

@@ -153,7 +153,7 @@ impl Rebalancer {
         paused: bool,
     ) -> Result<(SharedTopology, Plan), NotStarted> {
         let reports = poll_leaders(&*self.owner.cluster, poll).await;
-        let topology = self.owner.topology();
+        let topology = self.owner.cluster.view();
         let mut view = ClusterView { paused, ..cluster_view(&topology, &reports) };
         if let Some(loads) = &request.loads {
             view.set_loads(loads);
@@ -239,10 +239,10 @@ impl Rebalancer {
 
     /// What a run would plan from now, if it could start. Entries in flight do not count as lag.
     pub(crate) async fn view_now(&self, policy: Policy) -> Result<ClusterView, NotStarted> {
-        check_policy(&self.owner.topology(), policy)?;
+        check_policy(&self.owner.cluster.view(), policy)?;
         self.check_may_start().await?;
         let reports = poll_leaders(&*self.owner.cluster, Poll::LeadersWithProbes).await;
-        let topology = self.owner.topology();
+        let topology = self.owner.cluster.view();
         let mut view = cluster_view(&topology, &reports);
         for partition in &mut view.partitions {
             for replica in partition.replicas.iter_mut().filter(|replica| replica.lag_bytes.is_some()) {
@@ -255,13 +255,13 @@ impl Rebalancer {
 
     /// Whether a run would move anything, judging by the topology alone.
     pub(crate) fn would_move(&self, settings: &RunSettings) -> bool {
-        let view = cluster_view(&self.owner.topology(), &LeaderReports::default());
+        let view = cluster_view(&self.owner.cluster.view(), &LeaderReports::default());
         !planner::plan(&view, &settings.plan_request()).is_empty()
     }
 
     /// Checks that the partitions and brokers that the request names exist.
     fn check_ids(&self, settings: &RunSettings) -> Result<(), NotStarted> {
-        let topology = self.owner.topology();
+        let topology = self.owner.cluster.view();
         if !topology.is_reachable() {
             return Err(RefusedBecause::NoBroker.into());
         }

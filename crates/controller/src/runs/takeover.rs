@@ -26,7 +26,7 @@ pub(super) async fn watch(owner: Arc<Owner>) {
             watcher.reset();
             continue;
         }
-        if !owner.topology().has_system_leader() {
+        if !owner.cluster.view().has_system_leader() {
             continue;
         }
         match watcher.poll().await {

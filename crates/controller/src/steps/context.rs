@@ -80,7 +80,7 @@ impl Context {
     /// Plans these partitions again, from the cluster's current state.
     pub(crate) async fn replan(&self, partitions: BTreeSet<PartitionId>) -> Vec<PlannedPartition> {
         let reports = poll_leaders(&*self.cluster, Poll::Leaders).await;
-        let topology = self.cluster.topology().borrow().clone();
+        let topology = self.cluster.view();
         plan_partitions(partitions, &topology, &cluster_view(&topology, &reports), &self.settings)
     }
 }

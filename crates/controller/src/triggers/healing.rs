@@ -70,7 +70,7 @@ impl Healing {
         let mut poll = ticker(POLL_INTERVAL);
         loop {
             poll.tick().await;
-            let topology = self.cluster.topology().borrow().clone();
+            let topology = self.cluster.view();
             self.outage = outage_after(self.outage, &topology, Instant::now());
             let Some(outage) = self.outage.filter(|_| replace_after(&topology).is_some()) else { continue };
             match self.heal_if_due(outage, &topology).await {

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use evenkeel_cluster::topology::{SharedTopology, Topology};
+use evenkeel_cluster::topology::Topology;
 use evenkeel_protocol::internal::v1::StepDownRequest;
 use evenkeel_protocol::{NodeId, PartitionId, SYSTEM_GROUP};
 use tokio::time::{Instant, timeout};
@@ -76,10 +76,6 @@ impl Drains {
         Self { cluster, store, rebalancer, audit, requests: TaskTracker::new(), stopping }
     }
 
-    fn topology(&self) -> SharedTopology {
-        self.cluster.topology().borrow().clone()
-    }
-
     /// The stored list of drained brokers.
     pub async fn drained_brokers(&self) -> Result<DrainedBrokers, SystemStoreError> {
         Ok(self.store.get(DRAINED_KEY).await?.map(|stored| stored.value).unwrap_or_default())
@@ -93,7 +89,7 @@ impl Drains {
         tracing::info!(%node, "broker drained: it will lead nothing");
         self.set_flag(node, true).await;
         self.wait_for_topology(node, true).await;
-        let topology = self.topology();
+        let topology = self.cluster.view();
         let led = topology.partitions.iter().filter(|partition| partition.leader == Some(node));
         let led = led.map(|partition| partition.id).collect();
         self.transfer_system_group().await;
@@ -114,7 +110,7 @@ impl Drains {
             let stored: Option<Versioned<DrainedBrokers>> = self.store.get(DRAINED_KEY).await?;
             let expect = Expect::unchanged(&stored);
             let mut drained = stored.map(|stored| stored.value).unwrap_or_default();
-            may_drain(&self.topology(), &drained, node)?;
+            may_drain(&self.cluster.view(), &drained, node)?;
             let may_start = self.rebalancer.check_may_start().await;
             // A pause does not undo a drain, so a repeated request succeeds.
             if drained.contains(node) && matches!(may_start, Ok(_) | Err(NotStarted::Paused)) {
@@ -133,7 +129,7 @@ impl Drains {
 
     /// Lets the broker lead again, and returns whether it was drained. Nothing moves back by itself.
     pub async fn undrain(&self, node: NodeId) -> Result<bool, NotDrained> {
-        if self.topology().broker(node).is_none() {
+        if self.cluster.view().broker(node).is_none() {
             return Err(Undrainable::Unknown(node).into());
         }
         let was_drained = self.drained_brokers().await?.contains(node);
@@ -150,7 +146,7 @@ impl Drains {
 
     /// If the broker is unreachable, any gateway sets its flag once it is back.
     async fn set_flag(&self, node: NodeId, drained: bool) {
-        let reachable = self.topology().broker(node).is_some_and(|broker| broker.reachable);
+        let reachable = self.cluster.view().broker(node).is_some_and(|broker| broker.reachable);
         if !reachable {
             return;
         }
@@ -174,7 +170,7 @@ impl Drains {
 
     /// Moves each partition to its best remaining replica, or spreads them evenly if priorities do not apply.
     fn move_away_request(&self, led: BTreeSet<PartitionId>) -> RebalanceRequest {
-        let by_priority = check_policy(&self.topology(), Policy::Primary).is_ok();
+        let by_priority = check_policy(&self.cluster.view(), Policy::Primary).is_ok();
         let policy = if by_priority { Policy::Primary } else { Policy::EvenCount };
         RunSettings { policy, partitions: Some(led), is_drain: true, ..self.rebalancer.defaults() }.into()
     }
@@ -188,7 +184,7 @@ impl Drains {
 
     /// Moves the system group off a drained broker. No run does that, since runs are stored there.
     async fn transfer_system_group(&self) {
-        let topology = self.topology();
+        let topology = self.cluster.view();
         let Some(group) = &topology.system else { return };
         let Some((leader, epoch)) = group.leader.zip(group.epoch) else { return };
         if group.joint.is_some() || !topology.broker(leader).is_some_and(|broker| broker.drained) {
@@ -231,7 +227,7 @@ impl Drains {
                 changed = topology.wait_for(|view| reported_flags(view) != last_flags) => if changed.is_err() { return },
             }
             // Read the flags before the list, so that a flag that changes in between causes another read.
-            last_flags = reported_flags(&self.topology());
+            last_flags = reported_flags(&self.cluster.view());
             if last_flags.is_none() {
                 continue;
             }
@@ -251,7 +247,7 @@ impl Drains {
                 () = self.stopping.cancelled() => return,
                 _ = poll.tick() => {}
             }
-            let topology = self.topology();
+            let topology = self.cluster.view();
             if !topology.has_system_leader() {
                 continue;
             }
@@ -263,7 +259,7 @@ impl Drains {
                 }
             };
             if without_removed(&topology, &desired).is_some() {
-                let forget = |stored: Option<&DrainedBrokers>| without_removed(&self.topology(), stored?);
+                let forget = |stored: Option<&DrainedBrokers>| without_removed(&self.cluster.view(), stored?);
                 if let Err(error) = self.store.change(DRAINED_KEY, forget).await {
                     tracing::warn!("could not forget the drains of removed brokers: {error}");
                 }

@@ -104,12 +104,12 @@ impl EscOwnership {
     }
 
     async fn run(&self) -> Result<Rebalanced, Refused> {
-        if let Some(because) = refused_by_brokers(&self.topology()) {
+        if let Some(because) = refused_by_brokers(&self.cluster.view()) {
             return Err(because);
         }
         let planning = self.planning.try_lock();
         self.read_unless_refused(refused_by_topology, self.rebalancer.check_may_start()).await?;
-        let is_refused = refused_by_topology(&self.topology()).is_some();
+        let is_refused = refused_by_topology(&self.cluster.view()).is_some();
         if is_refused && let Some(because) = self.refused_now(refused_by_topology).await {
             return Err(because);
         }
@@ -147,7 +147,7 @@ impl EscOwnership {
 
     /// Gives new brokers replicas. If it did, returns who owned what before.
     async fn share_replicas(&self) -> Result<Option<Topology>, Refused> {
-        let topology = self.topology();
+        let topology = self.cluster.view();
         let before = if newcomers(&topology).is_empty() {
             None
         } else {
@@ -249,7 +249,7 @@ impl EscOwnership {
         let deadline = Instant::now() + wait_max;
         loop {
             let now = poll_leaders(&*self.cluster, Poll::AllBrokers).await;
-            let topology = now.applied_to(&self.topology());
+            let topology = now.applied_to(&self.cluster.view());
             let is_known =
                 |partition: &PartitionView| partition.leader_caught_up || partition.leader.is_none();
             if topology.partitions.iter().all(is_known) || Instant::now() >= deadline {
@@ -294,9 +294,9 @@ impl EscOwnership {
     async fn refused_now(&self, refuses: fn(&Topology) -> Option<Refused>) -> Option<Refused> {
         let asked = async {
             let now = poll_leaders(&*self.cluster, Poll::AllBrokers).await;
-            refuses(&now.applied_to(&self.topology()))
+            refuses(&now.applied_to(&self.cluster.view()))
         };
-        let known = refuses(&self.topology());
+        let known = refuses(&self.cluster.view());
         match known {
             Some(known) => timeout(HANGING_WAIT_MAX, asked).await.unwrap_or(Some(known)),
             None => asked.await,
@@ -309,7 +309,7 @@ impl EscOwnership {
         if let Err(Refused::Internal(problem)) = &paused {
             tracing::error!("could not read whether ownership is paused: {problem}");
         }
-        decisions::ownership(&self.topology(), paused.ok())
+        decisions::ownership(&self.cluster.view(), paused.ok())
     }
 
     /// Pauses or resumes ownership, durably. A pause cancels the active run.
@@ -324,10 +324,6 @@ impl EscOwnership {
         };
         let set = set.await.inspect_err(|error| tracing::warn!("{by}: {error}"));
         set.map_err(|error| not_set(&error))
-    }
-
-    fn topology(&self) -> SharedTopology {
-        self.cluster.topology().borrow().clone()
     }
 }
 
