@@ -15,7 +15,7 @@ use evenkeel_protocol::internal::v1::{
 use evenkeel_protocol::v2::{BatchOperation, Record};
 use futures::stream::BoxStream;
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use tonic::{Status, Streaming};
 
 /// Everything that the controller needs of the cluster.
@@ -68,6 +68,15 @@ pub trait Brokers: Send + Sync {
         node: NodeId,
         request: ChangeMembersRequest,
     ) -> Result<ChangeMembersResponse, Status>;
+}
+
+/// Waits at most `limit` for a call to a broker. The error says what went wrong, for a message.
+pub(crate) async fn within<T>(
+    limit: Duration,
+    call: impl Future<Output = Result<T, Status>>,
+) -> Result<T, String> {
+    let response = timeout(limit, call).await.map_err(|_| "no response")?;
+    response.map_err(|status| status.message().to_owned())
 }
 
 /// Linearizable access to the system group. Each call is retried across leader changes until `deadline`.

@@ -14,9 +14,9 @@ use evenkeel_cluster::words;
 use evenkeel_protocol::internal::v1::GetMapRequest;
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId};
 use futures::future::{join_all, try_join_all};
-use tokio::time::timeout;
 
 use super::store::{MapStore, StoredMap};
+use crate::cluster::within;
 use crate::system_store::{Batch, CHANGE_ATTEMPTS_MAX, SystemStoreError};
 
 const GET_MAP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -150,14 +150,12 @@ impl MapStore {
 
     async fn fetch(&self, node: NodeId, or_seed: bool) -> Result<ClusterMap, NoMap> {
         let request = GetMapRequest { known_version: 0, or_seed };
-        let problem = match timeout(GET_MAP_TIMEOUT, self.cluster.get_map(node, request)).await {
-            Ok(Ok(encoded)) => match ClusterMap::decode(&encoded) {
-                Ok(Some(map)) => return Ok(map),
-                Ok(None) => "it has none".to_owned(),
-                Err(invalid) => invalid.to_string(),
-            },
-            Ok(Err(status)) => status.message().to_owned(),
-            Err(_) => "no response".to_owned(),
+        let sent = within(GET_MAP_TIMEOUT, self.cluster.get_map(node, request)).await;
+        let problem = match sent.map(|encoded| ClusterMap::decode(&encoded)) {
+            Ok(Ok(Some(map))) => return Ok(map),
+            Ok(Ok(None)) => "it has none".to_owned(),
+            Ok(Err(invalid)) => invalid.to_string(),
+            Err(problem) => problem,
         };
         Err(NoMap::NotYet(format!("broker {node} did not send its layout ({problem}); retry")))
     }

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use evenkeel_protocol::NodeId;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, within};
 
 const PUT_MAP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The wait before a broker is sent the same version again.
@@ -47,12 +47,8 @@ pub(crate) async fn push_to_brokers(cluster: Arc<dyn Cluster>) {
                 let (cluster, encoded) =
                     (Arc::clone(&cluster), encoded.get_or_insert_with(|| map.encode()).clone());
                 calls.spawn(async move {
-                    match timeout(PUT_MAP_TIMEOUT, cluster.put_map(node, encoded)).await {
-                        Ok(Ok(_)) => {}
-                        Ok(Err(status)) => {
-                            tracing::debug!(%node, version, "could not send the map: {}", status.message())
-                        }
-                        Err(_) => tracing::debug!(%node, version, "could not send the map: no response"),
+                    if let Err(problem) = within(PUT_MAP_TIMEOUT, cluster.put_map(node, encoded)).await {
+                        tracing::debug!(%node, version, "could not send the map: {problem}");
                     }
                     (node, version)
                 });

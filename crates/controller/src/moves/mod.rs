@@ -20,12 +20,12 @@ use evenkeel_protocol::internal::v1::change_members_response::Result as StepResu
 use evenkeel_protocol::internal::v1::{ChangeMembersRequest, GroupMembers, MembershipId, Swap};
 use evenkeel_protocol::{Backoff, Epoch, NodeId, PartitionId};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 pub(crate) use self::stall::{OBSTACLE_STALLS_AFTER, cannot_receive, leaderless};
 pub(crate) use self::step::{Direction, Newcomer, replica_on};
 use self::step::{Step, Wait, adopted, is_settled, next_step};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, within};
 use crate::metric_definitions;
 
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -178,10 +178,9 @@ impl Mover {
         let cluster = Arc::clone(&self.cluster);
         self.calls.spawn(async move {
             let (result, detail) =
-                match timeout(STEP_TIMEOUT, cluster.change_members(epoch.node, request)).await {
-                    Ok(Ok(response)) => (response.result(), response.detail),
-                    Ok(Err(status)) => (StepResult::Unknown, status.message().to_owned()),
-                    Err(_) => (StepResult::Unknown, "no response".to_owned()),
+                match within(STEP_TIMEOUT, cluster.change_members(epoch.node, request)).await {
+                    Ok(response) => (response.result(), response.detail),
+                    Err(problem) => (StepResult::Unknown, problem),
                 };
             Response { group, basis, result, detail }
         });

@@ -22,7 +22,7 @@ pub use self::decisions::{DrainedBrokers, DrainedSince, Undrainable};
 use crate::audit::{Audit, Entry, STORED_WAIT};
 use crate::balance::check_policy;
 use crate::clock::{ticker, timestamp};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, within};
 use crate::planner::Policy;
 use crate::runs::{Accepted, NotStarted, RebalanceRequest, Rebalancer, RunSettings};
 use crate::system_store::{CHANGE_ATTEMPTS_MAX, Expect, SystemStore, SystemStoreError, Versioned};
@@ -150,12 +150,8 @@ impl Drains {
         if !reachable {
             return;
         }
-        match timeout(SET_DRAINED_TIMEOUT, self.cluster.set_drained(node, drained)).await {
-            Ok(Ok(_)) => {}
-            Ok(Err(status)) => {
-                tracing::warn!(%node, drained, "could not set the broker's drained flag: {}", status.message())
-            }
-            Err(_) => tracing::warn!(%node, drained, "could not set the broker's drained flag: no response"),
+        if let Err(problem) = within(SET_DRAINED_TIMEOUT, self.cluster.set_drained(node, drained)).await {
+            tracing::warn!(%node, drained, "could not set the broker's drained flag: {problem}");
         }
     }
 
