@@ -95,10 +95,7 @@ impl EventStream {
             if self.finished {
                 return None;
             }
-            tokio::select! {
-                () = self.stopping.cancelled() => return None,
-                () = sleep(POLL_INTERVAL) => {}
-            }
+            self.stopping.run_until_cancelled(sleep(POLL_INTERVAL)).await?;
             match self.poll().await {
                 Ok(()) => read_at = Instant::now(),
                 Err(error) if read_at.elapsed() >= READ_TIMEOUT => {

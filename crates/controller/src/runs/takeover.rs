@@ -16,11 +16,7 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Takes over orphaned runs until the gateway stops. The same polls keep the metric of an active run current.
 pub(super) async fn watch(owner: Arc<Owner>) {
     let mut watcher = Watcher::new(owner.runs.ledger.clone(), owner.name.clone(), POLL_INTERVAL);
-    while !owner.stopping.is_cancelled() {
-        tokio::select! {
-            () = owner.stopping.cancelled() => return,
-            () = sleep(watcher.interval()) => {}
-        }
+    while owner.stopping.run_until_cancelled(sleep(watcher.interval())).await.is_some() {
         if owner.is_executing() {
             metric_definitions::rebalance_active(true);
             watcher.reset();

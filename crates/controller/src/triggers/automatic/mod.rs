@@ -127,11 +127,7 @@ impl AutomaticRebalancer {
         let mut rate = AppendRate::default();
         let mut gate = IdleGate::new(self.config.idle_bytes_per_s, self.config.idle_window);
         let mut poll = ticker(POLL_INTERVAL);
-        loop {
-            tokio::select! {
-                () = self.stopping.cancelled() => return,
-                _ = poll.tick() => {}
-            }
+        while self.stopping.run_until_cancelled(poll.tick()).await.is_some() {
             let now = tokio::time::Instant::now().into_std();
             let topology = self.topology.borrow().clone();
             let reachable = topology.brokers.iter().filter(|broker| broker.reachable);

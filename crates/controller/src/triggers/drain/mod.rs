@@ -238,11 +238,7 @@ impl Drains {
     pub(crate) async fn reconcile(self) {
         let mut poll = ticker(POLL_INTERVAL);
         let mut backoff = Backoff::default();
-        loop {
-            tokio::select! {
-                () = self.stopping.cancelled() => return,
-                _ = poll.tick() => {}
-            }
+        while self.stopping.run_until_cancelled(poll.tick()).await.is_some() {
             let topology = self.cluster.view();
             if !topology.has_system_leader() {
                 continue;
