@@ -8,7 +8,7 @@ use rand::{Rng, SeedableRng};
 
 use super::*;
 use crate::planner::{BrokerState, PartitionState, Policy, ReplicaState, Transfer};
-use crate::triggers::automatic::decisions::{Activity, Round, decide};
+use crate::triggers::automatic::decisions::{Activity, decide};
 
 const BROKERS: u64 = 3;
 const PARTITIONS: u32 = 12;
@@ -124,7 +124,7 @@ fn simulate(seed: u64, is_naive: bool) -> Day {
         };
         let Ok(Proposal { plan: planned, loads, tolerance_percent }) = proposal else { continue };
         let activity = if is_busy { Activity::Busy { bytes_per_s: 1e9 } } else { Activity::Idle };
-        let Round::Start(ready) = decide(&planned, activity, &moved_within(COOL_DOWN_S)) else { continue };
+        let Ok(ready) = decide(&planned, activity, &moved_within(COOL_DOWN_S)) else { continue };
         day.cluster.set_loads(&loads);
         let run = PlanRequest {
             partitions: Some(ready),

@@ -138,15 +138,6 @@ impl IdleGate {
     }
 }
 
-/// The outcome of a round.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Round {
-    /// Move these partitions.
-    Start(BTreeSet<PartitionId>),
-    /// Not now.
-    Skip(Skipped),
-}
-
 /// Why a round starts nothing.
 #[derive(Clone, Debug, PartialEq, thiserror::Error, IntoStaticStr, VariantNames)]
 #[strum(serialize_all = "snake_case")]
@@ -193,9 +184,12 @@ impl Skipped {
     }
 }
 
-/// Decides about a round. `cooling` are partitions to be left alone for a while.
-pub(crate) fn decide(plan: &Plan, activity: Activity, cooling: &BTreeSet<PartitionId>) -> Round {
-    let skip = |skipped| Round::Skip(skipped);
+/// The partitions that a round moves. `cooling` are those to be left alone for a while.
+pub(crate) fn decide(
+    plan: &Plan,
+    activity: Activity,
+    cooling: &BTreeSet<PartitionId>,
+) -> Result<BTreeSet<PartitionId>, Skipped> {
     // If the preferred leader is down, moving to the next best would move the partition twice.
     let is_to_move = |decided: &&PartitionDecision| {
         matches!(decided.decision, Decision::Move { .. }) && decided.reason != Reason::PrimaryUnreachable
@@ -215,24 +209,24 @@ pub(crate) fn decide(plan: &Plan, activity: Activity, cooling: &BTreeSet<Partiti
         .or(leaderless.map(|decided| Skipped::Leaderless { partition: decided.partition }));
     let moves = || plan.decisions.iter().filter(is_to_move).filter(|decided| !is_lagging(decided));
     if moves().next().is_none() {
-        return skip(obstacle.unwrap_or(Skipped::Balanced));
+        return Err(obstacle.unwrap_or(Skipped::Balanced));
     }
     if let Some(obstacle) = obstacle.filter(|_| activity != Activity::Ignored) {
-        return skip(obstacle);
+        return Err(obstacle);
     }
     match activity {
         _ if plan.by_load => {}
         Activity::Idle | Activity::Ignored => {}
-        Activity::Unknown => return skip(Skipped::ActivityUnknown),
-        Activity::Busy { bytes_per_s } => return skip(Skipped::Busy { bytes_per_s }),
-        Activity::Quieting { remaining } => return skip(Skipped::Quieting { remaining }),
+        Activity::Unknown => return Err(Skipped::ActivityUnknown),
+        Activity::Busy { bytes_per_s } => return Err(Skipped::Busy { bytes_per_s }),
+        Activity::Quieting { remaining } => return Err(Skipped::Quieting { remaining }),
     }
     let (waiting, ready): (BTreeSet<PartitionId>, BTreeSet<PartitionId>) =
         moves().map(|decided| decided.partition).partition(|partition| cooling.contains(partition));
     if ready.is_empty() {
-        return skip(Skipped::CoolingDown { partitions: waiting.len() });
+        return Err(Skipped::CoolingDown { partitions: waiting.len() });
     }
-    Round::Start(ready)
+    Ok(ready)
 }
 
 #[cfg(test)]

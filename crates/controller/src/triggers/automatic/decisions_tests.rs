@@ -99,44 +99,43 @@ fn a_round_needs_idleness_no_lag_and_cool_down() {
     let (lags, is_down) = (Reason::PrimaryLagging, Reason::PrimaryUnreachable);
     let remaining = Duration::from_secs(3);
     let ids = |ids: &[u32]| ids.iter().map(|id| PartitionId(*id)).collect::<BTreeSet<_>>();
-    let skip = Round::Skip;
     let two = PartitionId(2);
     let table = [
-        (vec![stays()], Activity::Idle, vec![], skip(Skipped::Balanced)),
-        (vec![stays()], Activity::Busy { bytes_per_s: 1e9 }, vec![], skip(Skipped::Balanced)),
-        (vec![stays(), moved(2, Some(0))], Activity::Idle, vec![], Round::Start(ids(&[2]))),
+        (vec![stays()], Activity::Idle, vec![], Err(Skipped::Balanced)),
+        (vec![stays()], Activity::Busy { bytes_per_s: 1e9 }, vec![], Err(Skipped::Balanced)),
+        (vec![stays(), moved(2, Some(0))], Activity::Idle, vec![], Ok(ids(&[2]))),
         (
             vec![moved(2, Some(0))],
             Activity::Busy { bytes_per_s: 1e9 },
             vec![],
-            skip(Skipped::Busy { bytes_per_s: 1e9 }),
+            Err(Skipped::Busy { bytes_per_s: 1e9 }),
         ),
         (
             vec![moved(2, Some(0))],
             Activity::Quieting { remaining },
             vec![],
-            skip(Skipped::Quieting { remaining }),
+            Err(Skipped::Quieting { remaining }),
         ),
-        (vec![moved(2, Some(0))], Activity::Unknown, vec![], skip(Skipped::ActivityUnknown)),
-        (vec![moved(2, Some(65))], Activity::Idle, vec![], skip(Skipped::Lagging { partition: two })),
-        (vec![moved(2, None)], Activity::Idle, vec![], skip(Skipped::Lagging { partition: two })),
-        (vec![to_second_best(lags)], Activity::Idle, vec![], skip(Skipped::Lagging { partition: two })),
-        (vec![to_second_best(is_down)], Activity::Idle, vec![], skip(Skipped::Balanced)),
-        (vec![to_second_best(is_down), moved(3, Some(0))], Activity::Idle, vec![], Round::Start(ids(&[3]))),
+        (vec![moved(2, Some(0))], Activity::Unknown, vec![], Err(Skipped::ActivityUnknown)),
+        (vec![moved(2, Some(65))], Activity::Idle, vec![], Err(Skipped::Lagging { partition: two })),
+        (vec![moved(2, None)], Activity::Idle, vec![], Err(Skipped::Lagging { partition: two })),
+        (vec![to_second_best(lags)], Activity::Idle, vec![], Err(Skipped::Lagging { partition: two })),
+        (vec![to_second_best(is_down)], Activity::Idle, vec![], Err(Skipped::Balanced)),
+        (vec![to_second_best(is_down), moved(3, Some(0))], Activity::Idle, vec![], Ok(ids(&[3]))),
         (
             vec![moved(1, Some(0)), lagging()],
             Activity::Idle,
             vec![],
-            skip(Skipped::Lagging { partition: two }),
+            Err(Skipped::Lagging { partition: two }),
         ),
         (
             vec![moved(1, Some(0)), leaderless()],
             Activity::Idle,
             vec![],
-            skip(Skipped::Leaderless { partition: two }),
+            Err(Skipped::Leaderless { partition: two }),
         ),
-        (vec![moved(1, Some(0)), moved(2, Some(3))], Activity::Idle, vec![1], Round::Start(ids(&[2]))),
-        (vec![moved(2, Some(0))], Activity::Idle, vec![2], skip(Skipped::CoolingDown { partitions: 1 })),
+        (vec![moved(1, Some(0)), moved(2, Some(3))], Activity::Idle, vec![1], Ok(ids(&[2]))),
+        (vec![moved(2, Some(0))], Activity::Idle, vec![2], Err(Skipped::CoolingDown { partitions: 1 })),
     ];
     for (decisions, activity, cooling, expected) in table {
         let name = format!("{decisions:?} {activity:?} {cooling:?}");
@@ -150,16 +149,16 @@ fn under_any_load_a_round_moves_what_it_can() {
     let leaderless = || decided(2, Decision::Skip, Reason::NoLeader, None);
     let to_second_best = |reason| PartitionDecision { reason, ..moved(2, Some(0)) };
     let (one, two) = (PartitionId(1), PartitionId(2));
-    let only_one = || Round::Start([one].into());
+    let only_one = || Ok([one].into());
     let table = [
         (vec![moved(1, Some(9_000))], None, only_one()),
         (vec![moved(1, Some(0)), lagging()], None, only_one()),
         (vec![moved(1, Some(0)), leaderless()], None, only_one()),
         (vec![moved(1, Some(0)), to_second_best(Reason::PrimaryLagging)], None, only_one()),
         (vec![moved(1, Some(0)), to_second_best(Reason::PrimaryUnreachable)], None, only_one()),
-        (vec![lagging()], None, Round::Skip(Skipped::Lagging { partition: two })),
-        (vec![leaderless()], None, Round::Skip(Skipped::Leaderless { partition: two })),
-        (vec![moved(1, Some(0))], Some(one), Round::Skip(Skipped::CoolingDown { partitions: 1 })),
+        (vec![lagging()], None, Err(Skipped::Lagging { partition: two })),
+        (vec![leaderless()], None, Err(Skipped::Leaderless { partition: two })),
+        (vec![moved(1, Some(0))], Some(one), Err(Skipped::CoolingDown { partitions: 1 })),
     ];
     for (decisions, cooling, expected) in table {
         let name = format!("{decisions:?} {cooling:?}");

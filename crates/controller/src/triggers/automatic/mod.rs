@@ -17,7 +17,7 @@ use evenkeel_protocol::PartitionId;
 use tokio_util::sync::CancellationToken;
 
 use self::by_load::{LoadHistory, RECENT_COOL_DOWNS};
-use self::decisions::{Activity, IdleGate, Round, Skipped, decide};
+use self::decisions::{Activity, IdleGate, Skipped, decide};
 pub use self::decisions::{AppendRate, Rate};
 use crate::audit::{Audit, Entry, STORED_WAIT};
 use crate::clock::ticker;
@@ -175,10 +175,7 @@ impl AutomaticRebalancer {
         } else {
             (planner::plan(&view, &settings.plan_request()), None)
         };
-        let ready = match decide(&plan, activity, &cooling) {
-            Round::Start(ready) => ready,
-            Round::Skip(because) => return Err(because),
-        };
+        let ready = decide(&plan, activity, &cooling)?;
         let settings = RunSettings { partitions: Some(ready), is_automatic: true, ..settings };
         let request = RebalanceRequest { loads, ..RebalanceRequest::from(settings) };
         match self.rebalancer.start(&request).await.map_err(skipped)? {
