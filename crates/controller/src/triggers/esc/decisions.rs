@@ -12,7 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use evenkeel_api::ownership::{Owner, OwnerCounts, Ownership};
 use evenkeel_cluster::map::MemberState;
 use evenkeel_cluster::topology::{BrokerView, PartitionView, Topology};
-use evenkeel_protocol::{Epoch, NodeId, PartitionId};
+use evenkeel_cluster::words;
+use evenkeel_protocol::{Epoch, NodeId, PartitionId, SYSTEM_GROUP};
 
 use crate::leader_reports::{LeaderReports, cluster_view};
 use crate::planner::{ClusterView, PlanRequest, Policy, Transfer, plan};
@@ -29,11 +30,13 @@ pub enum Refused {
     TooFewHealthy { healthy: usize, brokers: usize },
     #[error("ownership is paused; resume it with PUT /ESCManager/internal/ownership/resume")]
     Paused,
+    /// This group has no leader, or its leader has yet to apply what earlier ones acknowledged.
     #[error(
-        "transfer of ownership due to a failover is under way ({leaderless} not taken over yet); \
-         retry shortly, and if that lasts, `evenkeel health` names the remedy"
+        "transfer of ownership due to a failover is under way ({} not taken over yet); \
+         retry shortly, and if that lasts, `evenkeel health` names the remedy",
+        words::group(*leaderless)
     )]
-    FailoverInProgress { leaderless: Leaderless },
+    FailoverInProgress { leaderless: PartitionId },
     #[error("a rebalance is running ({0}); retry when it has finished")]
     RebalanceRunning(String),
     #[error("{0}")]
@@ -44,22 +47,6 @@ pub enum Refused {
     /// The message is ESC's own; the log says what happened.
     #[error("Internal Error")]
     Internal(String),
-}
-
-/// Something without a leader, or whose leader has yet to apply what earlier ones acknowledged.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Leaderless {
-    Partition(PartitionId),
-    SystemGroup,
-}
-
-impl std::fmt::Display for Leaderless {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Partition(partition) => write!(f, "partition {partition}"),
-            Self::SystemGroup => f.write_str("the system group"),
-        }
-    }
 }
 
 impl Refused {
@@ -119,15 +106,14 @@ fn serving(topology: &Topology) -> impl Iterator<Item = &PartitionView> {
 /// Whether ownership is being transferred because a broker failed. Then something has no leader.
 fn refused_by_failover(topology: &Topology) -> Option<Refused> {
     let leaderless = serving(topology).find(|partition| partition.leader.is_none());
-    let refused = leaderless
-        .map(|partition| Refused::FailoverInProgress { leaderless: Leaderless::Partition(partition.id) });
+    let refused = leaderless.map(|partition| Refused::FailoverInProgress { leaderless: partition.id });
     refused.or_else(|| refused_by_system_group(topology))
 }
 
 /// The same, going by the system group alone.
 pub(super) fn refused_by_system_group(topology: &Topology) -> Option<Refused> {
     let leaderless = topology.system.as_ref().filter(|group| group.leader.is_none());
-    leaderless.map(|_| Refused::FailoverInProgress { leaderless: Leaderless::SystemGroup })
+    leaderless.map(|_| Refused::FailoverInProgress { leaderless: SYSTEM_GROUP })
 }
 
 /// All refusals that need no read from the system group.
@@ -169,7 +155,7 @@ struct Before {
 /// If a new leader has not caught up, or reachable brokers lack distinct UUIDs.
 pub(super) fn earmark(topology: &Topology, now: &LeaderReports) -> Result<Earmarked, Refused> {
     if let Some(partition) = serving(topology).find(|partition| !partition.leader_caught_up) {
-        return Err(Refused::FailoverInProgress { leaderless: Leaderless::Partition(partition.id) });
+        return Err(Refused::FailoverInProgress { leaderless: partition.id });
     }
     let mut brokers = BTreeMap::new();
     let mut uuids = BTreeSet::new();

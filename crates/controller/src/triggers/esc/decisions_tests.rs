@@ -114,7 +114,7 @@ fn a_leader_that_is_catching_up_refuses() {
         earmark(&now.applied_to(&after_a_failover), &now)
     };
     let refused = reported(true).unwrap_err();
-    assert_eq!(refused, Refused::FailoverInProgress { leaderless: Leaderless::Partition(PartitionId(2)) });
+    assert_eq!(refused, Refused::FailoverInProgress { leaderless: PartitionId(2) });
     assert_eq!(reported(false).unwrap().moves.len(), 4);
 }
 
@@ -293,7 +293,7 @@ fn an_unresponsive_broker_is_unhealthy_and_leads_nothing() {
     shown.system = Some(PartitionView { id: SYSTEM_GROUP, ..shown.partitions[0].clone() });
     let table = [
         (&[2][..], None),
-        (&[1], Some(Refused::FailoverInProgress { leaderless: Leaderless::Partition(PartitionId(2)) })),
+        (&[1], Some(Refused::FailoverInProgress { leaderless: PartitionId(2) })),
         (&[1, 2], Some(Refused::TooFewHealthy { healthy: 1, brokers: 3 })),
     ];
     for (nodes, refused) in table {
@@ -301,10 +301,7 @@ fn an_unresponsive_broker_is_unhealthy_and_leads_nothing() {
     }
     let by_system_group = |nodes| refused_by_system_group(&unresponsive(nodes).applied_to(&shown));
     assert_eq!(by_system_group(&[1, 2]), None);
-    assert_eq!(
-        by_system_group(&[0]),
-        Some(Refused::FailoverInProgress { leaderless: Leaderless::SystemGroup })
-    );
+    assert_eq!(by_system_group(&[0]), Some(Refused::FailoverInProgress { leaderless: SYSTEM_GROUP }));
 }
 
 #[test]

@@ -10,16 +10,16 @@ use std::time::{Duration, SystemTime};
 
 use evenkeel_api::ownership::{OwnerCounts, Ownership};
 use evenkeel_cluster::topology::{PartitionView, SharedTopology, Topology};
-use evenkeel_protocol::{NodeId, PartitionId};
+use evenkeel_protocol::{NodeId, PartitionId, SYSTEM_GROUP};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::TaskTracker;
 
+pub use self::decisions::Refused;
 use self::decisions::{
     Earmarked, account, count_from, earmark, is_complete, refused_by_brokers, refused_by_system_group,
     refused_by_topology,
 };
-pub use self::decisions::{Leaderless, Refused};
 use self::newcomers::{add_newcomers, newcomers};
 use crate::audit::Audit;
 use crate::changes::Changes;
@@ -334,7 +334,7 @@ fn refused(because: NotStarted) -> Refused {
         NotStarted::Paused => Refused::Paused,
         NotStarted::Store(SystemStoreError::Unavailable(
             Unavailable::NoLeader(_) | Unavailable::OutcomeUnknown | Unavailable::TimedOut(_),
-        )) => Refused::FailoverInProgress { leaderless: Leaderless::SystemGroup },
+        )) => Refused::FailoverInProgress { leaderless: SYSTEM_GROUP },
         other => Refused::Internal(other.to_string()),
     }
 }
@@ -404,7 +404,7 @@ mod tests {
         assert_eq!(ownership.rebalance().await, too_few);
 
         publish.send_modify(|view| Arc::make_mut(view).partitions.push(leaderless));
-        let failover = Refused::FailoverInProgress { leaderless: Leaderless::Partition(PartitionId(1)) };
+        let failover = Refused::FailoverInProgress { leaderless: PartitionId(1) };
         assert_eq!(ownership.rebalance().await, Err(failover), "this is certain, and they may only be busy");
         sleep(Duration::from_secs(2)).await;
         assert_eq!(ownership.rebalance().await, too_few, "their statuses are overdue");
