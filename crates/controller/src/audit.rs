@@ -66,25 +66,12 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// An action that the controller took by itself.
-    pub(crate) fn automatic(who: &str, action: &str, rebalance_id: u64) -> Self {
+    /// An action that the controller has started by itself.
+    pub(crate) fn started(who: &str, action: &str) -> Self {
         Self {
             who: who.to_owned(),
             action: action.to_owned(),
             outcome: "started".to_owned(),
-            rebalance_id: Some(rebalance_id),
-            ..Self::default()
-        }
-    }
-
-    /// A change that the controller started by itself.
-    pub(crate) fn started_change(who: &str, change: &Change) -> Self {
-        Self {
-            who: who.to_owned(),
-            action: "change".to_owned(),
-            target: Some(format!("change {}", change.id)),
-            outcome: "started".to_owned(),
-            detail: Some(change.summary.clone()),
             ..Self::default()
         }
     }
@@ -162,6 +149,17 @@ impl Audit {
             Ok(()) => drop(timeout(wait_max, wait).await),
             Err(_) => lost(1, "too many are waiting for the system group"),
         }
+    }
+
+    /// Records a rebalance that the controller has started by itself.
+    pub(crate) async fn started_rebalance(&self, who: &str, id: u64) {
+        self.record(Entry { rebalance_id: Some(id), ..Entry::started(who, "rebalance") }, STORED_WAIT).await;
+    }
+
+    /// Records a change that the controller has started by itself.
+    pub(crate) async fn started_change(&self, who: &str, change: &Change) {
+        let (target, detail) = (Some(format!("change {}", change.id)), Some(change.summary.clone()));
+        self.record(Entry { target, detail, ..Entry::started(who, "change") }, STORED_WAIT).await;
     }
 
     /// Returns once every entry has been stored or dropped.

@@ -132,11 +132,8 @@ impl Sweeper {
         // A member that always declines would otherwise push everything else out of the audit log.
         if !is_repeated {
             let entry = Entry {
-                who: "automatic rebalancing".to_owned(),
-                action: "pool-rebalance".to_owned(),
                 target: Some(pool.to_owned()),
-                outcome: "started".to_owned(),
-                ..Entry::default()
+                ..Entry::started("automatic rebalancing", "pool-rebalance")
             };
             self.audit.record(entry, Duration::ZERO).await;
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use evenkeel_api::changes::ChangeRequest;
 use evenkeel_cluster::topology::Topology;
 
-use crate::audit::{Audit, Entry, STORED_WAIT};
+use crate::audit::Audit;
 use crate::changes::{ChangeError, Changes};
 use crate::clock::ticker;
 use crate::cluster::Cluster;
@@ -43,7 +43,7 @@ async fn spread(changes: &Changes, audit: &Audit) -> Result<(), ChangeError> {
     // After any change, even a cancelled one, the layout is the operator's.
     if planned.id == 1 && planned.copies > 0 {
         let change = changes.start(&request, false, CALLER, None).await?;
-        audit.record(Entry::started_change(CALLER, &change), STORED_WAIT).await;
+        audit.started_change(CALLER, &change).await;
     }
     Ok(())
 }

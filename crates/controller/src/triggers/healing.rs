@@ -12,7 +12,7 @@ use evenkeel_cluster::topology::Topology;
 use evenkeel_protocol::NodeId;
 use tokio::time::Instant;
 
-use crate::audit::{Audit, Entry, STORED_WAIT};
+use crate::audit::Audit;
 use crate::changes::{ChangeError, Changes};
 use crate::clock::ticker;
 use crate::cluster::Cluster;
@@ -110,7 +110,7 @@ impl Healing {
         let change = self.changes.start(&request, false, CALLER, None).await?;
         self.outage = None;
         if change.started_at.is_some() {
-            self.audit.record(Entry::started_change(CALLER, &change), STORED_WAIT).await;
+            self.audit.started_change(CALLER, &change).await;
         }
         Ok(())
     }

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use self::by_load::{LoadHistory, RECENT_COOL_DOWNS};
 use self::decisions::{Activity, IdleGate, Skipped, decide};
 pub use self::decisions::{AppendRate, Rate};
-use crate::audit::{Audit, Entry, STORED_WAIT};
+use crate::audit::Audit;
 use crate::clock::ticker;
 use crate::metric_definitions;
 use crate::planner::{self, Policy};
@@ -180,9 +180,7 @@ impl AutomaticRebalancer {
         let request = RebalanceRequest { loads, ..RebalanceRequest::from(settings) };
         match self.rebalancer.start(&request).await.map_err(skipped)? {
             Accepted::Started { id } | Accepted::StartedBefore { id } => {
-                self.audit
-                    .record(Entry::automatic("automatic rebalancing", "rebalance", id), STORED_WAIT)
-                    .await;
+                self.audit.started_rebalance("automatic rebalancing", id).await;
                 Ok(id)
             }
             // The other moves may help only together with those that have to wait.

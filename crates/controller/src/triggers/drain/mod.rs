@@ -19,7 +19,7 @@ use tokio_util::task::TaskTracker;
 
 use self::decisions::{Backoff, drift, may_drain, without_removed};
 pub use self::decisions::{DrainedBrokers, DrainedSince, Undrainable};
-use crate::audit::{Audit, Entry, STORED_WAIT};
+use crate::audit::Audit;
 use crate::balance::check_policy;
 use crate::clock::{ticker, timestamp};
 use crate::cluster::{Cluster, within};
@@ -283,9 +283,7 @@ impl Drains {
             Ok(accepted) => {
                 tracing::info!("drained brokers have become leaders: moving those partitions");
                 if let Accepted::Started { id } = accepted {
-                    self.audit
-                        .record(Entry::automatic("upkeep of drains", "rebalance", id), STORED_WAIT)
-                        .await;
+                    self.audit.started_rebalance("upkeep of drains", id).await;
                 }
                 Some(RETRY_MAX)
             }

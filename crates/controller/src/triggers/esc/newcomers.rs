@@ -7,7 +7,7 @@ use evenkeel_cluster::map::MemberState;
 use evenkeel_cluster::topology::{BrokerView, Topology};
 
 use super::{Refused, refused};
-use crate::audit::{Audit, Entry, STORED_WAIT};
+use crate::audit::Audit;
 use crate::changes::{ChangeError, Changes};
 
 /// How long a request waits for the copies. After that it is refused as a running rebalance, and its caller
@@ -55,6 +55,6 @@ pub(super) async fn add_newcomers(
                 return Ok(false);
             }
         };
-    audit.record(Entry::started_change(CALLER, &change), STORED_WAIT).await;
+    audit.started_change(CALLER, &change).await;
     if changes.ends_within(change.id, COPY_WAIT_MAX).await { Ok(true) } else { Err(running(change.id)) }
 }
