@@ -221,18 +221,11 @@ impl Run {
             Some((planned.partition, outcome.desired.or(planned.desired), outcome))
         });
         let unchanged = self.unchanged.iter().flat_map(|group| {
-            let outcome = Outcome {
-                result: PartitionResult::AlreadyLeader,
-                reason: Some(group.reason),
-                detail: String::new(),
-                from: Some(group.leader),
-                to: None,
-                leader: Some(group.leader),
-                desired: Some(group.leader),
-                frozen_us: None,
-                phases: None,
-            };
-            group.partitions.iter().map(move |partition| (*partition, Some(group.leader), outcome.clone()))
+            let leader = Some(group.leader);
+            let outcome =
+                Outcome::unmoved(PartitionResult::AlreadyLeader, group.reason, String::new(), leader);
+            let outcome = Outcome { desired: leader, ..outcome };
+            group.partitions.iter().map(move |partition| (*partition, leader, outcome.clone()))
         });
         let corrected = planned.chain(unchanged).filter_map(|(partition, desired, outcome)| {
             let leader = topology.partition(partition).and_then(|partition| partition.leader);

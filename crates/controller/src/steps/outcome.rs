@@ -70,6 +70,28 @@ pub(crate) struct Outcome {
     pub(crate) phases: Option<Phases>,
 }
 
+impl Outcome {
+    /// The outcome for a partition that stays with `leader`, without a freeze and with no desired leader of its own.
+    pub(crate) fn unmoved(
+        result: PartitionResult,
+        reason: Reason,
+        detail: String,
+        leader: Option<NodeId>,
+    ) -> Self {
+        Self {
+            result,
+            reason: Some(reason),
+            detail,
+            from: leader,
+            to: None,
+            leader,
+            desired: None,
+            frozen_us: None,
+            phases: None,
+        }
+    }
+}
+
 /// Microseconds spent in each phase, over all attempts to transfer a partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Phases {

@@ -88,17 +88,8 @@ impl PlannedPartition {
 
     /// The outcome, if the plan settles it without a step.
     pub(crate) fn known_outcome(&self) -> Option<Outcome> {
-        Some(Outcome {
-            result: self.result?,
-            reason: Some(self.reason),
-            detail: self.detail.clone(),
-            from: self.leader,
-            to: None,
-            leader: self.leader,
-            desired: self.desired,
-            frozen_us: None,
-            phases: None,
-        })
+        let outcome = Outcome::unmoved(self.result?, self.reason, self.detail.clone(), self.leader);
+        Some(Outcome { desired: self.desired, ..outcome })
     }
 }
 

@@ -264,18 +264,14 @@ impl TransferLeader {
 
     /// An outcome with this result, and with what the attempts have cost so far.
     pub(crate) fn outcome(&self, result: PartitionResult, detail: String) -> Outcome {
-        let PlannedPartition { reason, leader: from, desired, .. } = self.planned;
+        let PlannedPartition { reason, leader, desired, .. } = self.planned;
         let (frozen_us, phases) = (self.frozen_us, self.phases);
         Outcome {
-            result,
-            reason: Some(reason),
-            detail,
-            from,
-            to: None,
             leader: None,
             desired,
             frozen_us,
             phases,
+            ..Outcome::unmoved(result, reason, detail, leader)
         }
     }
 
