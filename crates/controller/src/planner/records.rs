@@ -88,8 +88,8 @@ impl Problem {
 /// Changes `goal` for free partitions so that no broker owns more than it has to.
 pub(super) fn even_out(problem: Problem, goal: &mut [Option<usize>], optimal: u64) {
     let brokers = problem.brokers;
-    let mut search = Search::new(problem, goal, optimal);
     let mut steps_left = STEPS_PER_PARTITION_MAX * goal.len();
+    let mut search = Search::new(problem, goal, optimal);
     loop {
         let mut sources: Vec<usize> = (0..brokers).filter(|broker| search.is_overloaded(*broker)).collect();
         sources.sort_by_key(|broker| (std::cmp::Reverse(search.owned[*broker]), *broker));
@@ -104,16 +104,11 @@ pub(super) fn even_out(problem: Problem, goal: &mut [Option<usize>], optimal: u6
             break;
         }
     }
-    for (i, broker) in search.goal.into_iter().enumerate() {
-        goal[i] = broker;
-    }
 }
 
-struct Search {
-    brokers: usize,
-    weights: Vec<u64>,
-    candidates: Vec<Vec<usize>>,
-    goal: Vec<Option<usize>>,
+struct Search<'a> {
+    problem: Problem,
+    goal: &'a mut [Option<usize>],
     owned: Vec<u64>,
     leaders: Vec<u64>,
     /// At `from * brokers + to`: partitions that could move, by weight. Among equals, those that
@@ -121,37 +116,29 @@ struct Search {
     arcs: Vec<BTreeSet<(u64, bool, usize)>>,
     /// Of these, the partitions whose best candidate is the one to which they would go.
     to_preferred: Vec<BTreeSet<(u64, usize)>>,
-    leaders_now: Vec<Option<usize>>,
     optimal: u64,
     tolerance: u64,
-    cap: u64,
-    favours_priorities: bool,
 }
 
 /// A partition and where it goes.
 type Move = (usize, usize);
 
-impl Search {
-    fn new(problem: Problem, goal: &[Option<usize>], optimal: u64) -> Self {
-        let Problem { brokers, weights, candidates, leaders, cap, favours_priorities } = problem;
+impl<'a> Search<'a> {
+    fn new(problem: Problem, goal: &'a mut [Option<usize>], optimal: u64) -> Self {
+        let brokers = problem.brokers;
         let mut search = Self {
-            brokers,
-            weights,
-            candidates,
-            goal: goal.to_vec(),
-            leaders_now: leaders,
+            problem,
+            goal,
             owned: vec![0; brokers],
             leaders: vec![0; brokers],
             arcs: vec![BTreeSet::new(); brokers * brokers],
             to_preferred: vec![BTreeSet::new(); brokers * brokers],
             optimal,
             tolerance: tolerance(optimal),
-            cap,
-            favours_priorities,
         };
-        for (i, broker) in goal.iter().enumerate() {
-            if let Some(broker) = broker {
-                search.enter(i, *broker);
+        for i in 0..search.goal.len() {
+            if let Some(broker) = search.goal[i] {
+                search.enter(i, broker);
             }
         }
         search
@@ -176,13 +163,13 @@ impl Search {
     }
 
     fn has_headroom(&self, broker: usize) -> bool {
-        self.leaders[broker] < self.cap
+        self.leaders[broker] < self.problem.cap
     }
 
     /// Whether it may take one partition in exchange for another. Above the cap it would have to give that
     /// one back, and half a step makes things worse.
     fn may_exchange(&self, broker: usize) -> bool {
-        self.leaders[broker] <= self.cap
+        self.leaders[broker] <= self.problem.cap
     }
 
     /// Whether a broker that owns this much afterwards is clearly better off than the source was.
@@ -191,7 +178,8 @@ impl Search {
     }
 
     fn direct(&self, source: usize) -> Option<Vec<Move>> {
-        let mut targets: Vec<usize> = (0..self.brokers).filter(|target| self.has_headroom(*target)).collect();
+        let mut targets: Vec<usize> =
+            (0..self.problem.brokers).filter(|target| self.has_headroom(*target)).collect();
         targets.sort_by_key(|target| (self.owned[*target], *target));
         targets.into_iter().find_map(|target| {
             let deficit = self.optimal.saturating_sub(self.owned[target]);
@@ -218,15 +206,16 @@ impl Search {
         let (weight, partition) = best;
         let least = weight.saturating_sub(self.tolerance).max(1);
         let most = weight.max(target_weight.saturating_add(self.tolerance));
-        let mut alike = self.to_preferred[from * self.brokers + to].range((least, 0)..=(most, usize::MAX));
-        alike.next_back().copied().filter(|_| self.leaders_now[partition] == Some(from))
+        let mut alike =
+            self.to_preferred[from * self.problem.brokers + to].range((least, 0)..=(most, usize::MAX));
+        alike.next_back().copied().filter(|_| self.problem.leaders[partition] == Some(from))
     }
 
     /// A partition on the arc of about the desired weight: the heaviest up to it, or otherwise the lightest
     /// above it. Partitions that move anyway are taken first; empty ones change nothing, so they are left
     /// out.
     fn about(&self, from: usize, to: usize, target_weight: u64, up_to_first: bool) -> Option<(u64, usize)> {
-        let arc = &self.arcs[from * self.brokers + to];
+        let arc = &self.arcs[from * self.problem.brokers + to];
         let last_of = |weight: u64| arc.range(..=(weight, true, usize::MAX)).next_back();
         let target_weight = target_weight.max(1);
         let up_to = last_of(target_weight).filter(|(weight, ..)| *weight > 0);
@@ -250,7 +239,7 @@ impl Search {
     /// that it got.
     fn chain(&self, source: usize) -> Option<Vec<Move>> {
         // How each broker was reached: from which broker, with which partition, of what weight.
-        let mut reached: Vec<Option<(usize, usize, u64)>> = vec![None; self.brokers];
+        let mut reached: Vec<Option<(usize, usize, u64)>> = vec![None; self.problem.brokers];
         let mut queue = VecDeque::new();
         let excess = self.owned[source] - self.optimal;
         for (next, first) in reached.iter_mut().enumerate().filter(|(next, _)| self.may_exchange(*next)) {
@@ -261,7 +250,7 @@ impl Search {
         }
         while let Some(broker) = queue.pop_front() {
             let Some((_, _, got)) = reached[broker] else { continue };
-            for next in (0..self.brokers).filter(|next| *next != source) {
+            for next in (0..self.problem.brokers).filter(|next| *next != source) {
                 if reached[next].is_some() {
                     continue;
                 }
@@ -298,12 +287,12 @@ impl Search {
             return None;
         }
         let mut best: Option<(u64, Vec<Move>)> = None;
-        for other in 0..self.brokers {
+        for other in 0..self.problem.brokers {
             if self.owned[other] >= self.owned[source] || !self.may_exchange(other) {
                 continue;
             }
             let half_gap = (self.owned[source] - self.owned[other]) / 2;
-            for (given, _, partition) in &self.arcs[source * self.brokers + other] {
+            for (given, _, partition) in &self.arcs[source * self.problem.brokers + other] {
                 let target_weight = given.saturating_sub(half_gap);
                 let Some((taken, back)) = self.about(other, source, target_weight, false) else { continue };
                 if taken >= *given {
@@ -321,15 +310,17 @@ impl Search {
     }
 
     fn enter(&mut self, partition: usize, broker: usize) {
-        let weight = self.weights[partition];
-        let moves = self.leaders_now[partition] != Some(broker);
+        let weight = self.problem.weights[partition];
+        let moves = self.problem.leaders[partition] != Some(broker);
         self.goal[partition] = Some(broker);
         self.owned[broker] = self.owned[broker].saturating_add(weight);
         self.leaders[broker] += 1;
-        for (rank, to) in self.candidates[partition].iter().enumerate().filter(|(_, to)| **to != broker) {
-            let arc = broker * self.brokers + to;
+        for (rank, to) in
+            self.problem.candidates[partition].iter().enumerate().filter(|(_, to)| **to != broker)
+        {
+            let arc = broker * self.problem.brokers + to;
             self.arcs[arc].insert((weight, moves, partition));
-            if rank == 0 && self.favours_priorities {
+            if rank == 0 && self.problem.favours_priorities {
                 self.to_preferred[arc].insert((weight, partition));
             }
         }
@@ -337,12 +328,12 @@ impl Search {
 
     fn leave(&mut self, partition: usize) {
         let Some(broker) = self.goal[partition] else { return };
-        let weight = self.weights[partition];
-        let moves = self.leaders_now[partition] != Some(broker);
+        let weight = self.problem.weights[partition];
+        let moves = self.problem.leaders[partition] != Some(broker);
         self.owned[broker] = self.owned[broker].saturating_sub(weight);
         self.leaders[broker] -= 1;
-        for to in self.candidates[partition].iter().filter(|to| **to != broker) {
-            let arc = broker * self.brokers + to;
+        for to in self.problem.candidates[partition].iter().filter(|to| **to != broker) {
+            let arc = broker * self.problem.brokers + to;
             self.arcs[arc].remove(&(weight, moves, partition));
             self.to_preferred[arc].remove(&(weight, partition));
         }
