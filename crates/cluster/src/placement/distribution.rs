@@ -67,21 +67,11 @@ impl Distribution {
         let ring: Vec<NodeId> = nodes.iter().copied().collect::<BTreeSet<_>>().into_iter().collect();
         check_sizes(ring.len(), partitions, replication_factor)?;
         let n = ring.len();
-        let replicas = (0..partitions as usize)
-            .map(|index| {
-                let offsets =
-                    std::iter::once(0).chain(follower_offsets(index / n, replication_factor as usize));
-                let priorities = (1..=replication_factor).rev();
-                offsets
-                    .zip(priorities)
-                    .map(|(offset, priority)| Member {
-                        node: ring[(index + offset) % n],
-                        priority: Priority(priority),
-                    })
-                    .collect()
-            })
-            .collect();
-        Ok(Self { replicas })
+        let replicas = (0..partitions as usize).map(|index| {
+            let followers = follower_offsets(index / n, replication_factor as usize);
+            on_ring(&ring, index, followers, replication_factor)
+        });
+        Ok(Self { replicas: replicas.collect() })
     }
 
     /// As [`Self::round_robin`], but a failed broker's leaderships go evenly to all survivors.
@@ -102,11 +92,7 @@ impl Distribution {
             let leader = index % n * n / (partitions - block * n).min(n);
             // Counted from the end, so that the replicas of the last block are neighbours.
             let followers = (0..n - 1).map(|rank| 1 + (last_block - block + rank) % (n - 1));
-            let member = |(offset, priority): (usize, u32)| Member {
-                node: ring[(leader + offset) % n],
-                priority: Priority(priority),
-            };
-            std::iter::once(0).chain(followers).zip((1..=replication_factor).rev()).map(member).collect()
+            on_ring(&ring, leader, followers, replication_factor)
         });
         Ok(Self { replicas: replicas.collect() })
     }
@@ -199,6 +185,12 @@ fn check_sizes(brokers: usize, partitions: u32, replication_factor: u32) -> Resu
         return Ok(());
     };
     Err(DistributionError(problem))
+}
+
+/// The `leader`, and as many of the brokers at these `offsets` from it as are needed, with falling priorities.
+fn on_ring(ring: &[NodeId], leader: usize, offsets: impl Iterator<Item = usize>, count: u32) -> Vec<Member> {
+    let nodes = std::iter::once(0).chain(offsets).map(|offset| ring[(leader + offset) % ring.len()]);
+    nodes.zip((1..=count).rev().map(Priority)).map(|(node, priority)| Member { node, priority }).collect()
 }
 
 /// Ring offsets 1..RF of the followers, highest priority first, of a broker's `block`-th led partition.
