@@ -209,45 +209,34 @@ fn replica_problems(topology: &TopologyResponse, situation: &Situation, lag_byte
         .collect()
 }
 
-/// Reachable, active followers.
-fn followers<'a>(
-    topology: &'a TopologyResponse,
-    partition: &'a Partition,
-) -> impl Iterator<Item = (&'a Broker, &'a Replica)> {
-    replicas(topology, partition).filter(move |(broker, replica)| {
-        broker.reachable
-            && Some(broker.node_id) != partition.leader
-            && !matches!(replica.role(), Role::Inactive | Role::Leader)
-    })
+/// For each partition that has any, the reachable brokers whose replicas are `wanted`.
+fn holders(
+    topology: &TopologyResponse,
+    wanted: impl Fn(&Partition, &Broker, &Replica) -> bool,
+) -> Vec<String> {
+    let of_partition = |partition: &Partition| {
+        let found = replicas(topology, partition)
+            .filter(|(broker, replica)| broker.reachable && wanted(partition, broker, replica));
+        let nodes = listed(found.map(|(broker, _)| broker.node_id));
+        (!nodes.is_empty()).then(|| format!("partition {} on broker {nodes}", partition.partition_id))
+    };
+    topology.partitions.iter().filter_map(of_partition).collect()
 }
 
 fn inactive_replicas(topology: &TopologyResponse) -> Vec<String> {
-    let of_partition = |partition| {
-        let mut idle = replicas(topology, partition)
-            .filter(|(broker, replica)| broker.reachable && replica.role() == Role::Inactive)
-            .filter(|(broker, replica)| !broker.quarantined_partitions.contains(&replica.partition_id));
-        let idle: Vec<String> = idle.by_ref().map(|(broker, _)| broker.node_id.to_string()).collect();
-        (!idle.is_empty())
-            .then(|| format!("partition {} on broker {}", partition.partition_id, idle.join(", ")))
-    };
-    topology.partitions.iter().filter_map(of_partition).collect()
+    holders(topology, |_, broker, replica| {
+        replica.role() == Role::Inactive && !broker.quarantined_partitions.contains(&replica.partition_id)
+    })
 }
 
-/// The followers whose lag is judged as `verdict`.
+/// The active followers whose lag is judged as `verdict`.
 fn followers_with(topology: &TopologyResponse, verdict: LagVerdict, lag_bytes_max: u64) -> Vec<String> {
-    let of_partition = |partition: &Partition| {
+    holders(topology, |partition, broker, replica| {
         // Only a leader knows the lag.
-        partition.leader?;
-        let is_so =
-            |replica: &Replica| judge_lag(replica.lag_entries, replica.lag_bytes, lag_bytes_max) == verdict;
-        let found: Vec<String> = followers(topology, partition)
-            .filter(|(_, replica)| is_so(replica))
-            .map(|(broker, _)| broker.node_id.to_string())
-            .collect();
-        (!found.is_empty())
-            .then(|| format!("partition {} on broker {}", partition.partition_id, found.join(", ")))
-    };
-    topology.partitions.iter().filter_map(of_partition).collect()
+        partition.leader.is_some_and(|leader| leader != broker.node_id)
+            && !matches!(replica.role(), Role::Inactive | Role::Leader)
+            && judge_lag(replica.lag_entries, replica.lag_bytes, lag_bytes_max) == verdict
+    })
 }
 
 fn named(partitions: &[Partition], wanted: impl Fn(&Partition) -> bool) -> Vec<u32> {
