@@ -333,9 +333,7 @@ pub(crate) async fn run_gauges(store: SystemStore, mut topology: watch::Receiver
     let mut poll = ticker(POLL_INTERVAL);
     loop {
         poll.tick().await;
-        let is_ready =
-            |view: &SharedTopology| view.cluster_version >= ClusterVersion::V0_3 && view.has_system_leader();
-        if topology.wait_for(is_ready).await.is_err() {
+        if topology.wait_for(|view| view.is_system_group_ready()).await.is_err() {
             return;
         }
         match store.get(LAST_KEY).await {

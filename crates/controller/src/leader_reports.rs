@@ -157,8 +157,7 @@ fn partition_state(
     let report = reports.of(partition);
     let replica = |node: &NodeId| {
         let broker = topology.broker(*node)?;
-        let at = broker.replicas.binary_search_by_key(&partition.id, |replica| replica.partition).ok()?;
-        let replica = broker.replicas.get(at).filter(|replica| !replica.learner)?;
+        let replica = broker.replica(partition.id).filter(|replica| !replica.learner)?;
         let reported =
             report.and_then(|report| report.followers.get(node).copied()).unwrap_or(FollowerReport {
                 lag_entries: replica.lag_entries,

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use evenkeel_cluster::map::{GroupEntry, MemberState};
 use evenkeel_cluster::topology::{SharedTopology, Topology};
-use evenkeel_protocol::ClusterVersion;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::changes::{ChangeError, Changes, idle_growth, stop_leaving};
@@ -53,7 +52,7 @@ impl Upkeep {
         loop {
             let topology = updates.borrow_and_update().clone();
             metric_definitions::cluster_map(topology.map.as_deref(), topology.brokers.len());
-            let result = if is_ready(&topology) { self.round(&topology).await } else { Ok(()) };
+            let result = if topology.is_system_group_ready() { self.round(&topology).await } else { Ok(()) };
             sleep(ROUND_INTERVAL_MIN).await;
             let is_urgent = |view: &SharedTopology| {
                 let has_news = match &view.map {
@@ -61,7 +60,9 @@ impl Upkeep {
                     None => !Arc::ptr_eq(view, &topology),
                 };
                 // Only waiting helps against seeds that differ, or a system group that fails.
-                has_news && is_ready(view) && !matches!(&result, Err(NoMap::SeedsDiffer(_) | NoMap::Store(_)))
+                has_news
+                    && view.is_system_group_ready()
+                    && !matches!(&result, Err(NoMap::SeedsDiffer(_) | NoMap::Store(_)))
             };
             if matches!(timeout(ROUND_INTERVAL, updates.wait_for(is_urgent)).await, Ok(Err(_))) {
                 return;
@@ -141,8 +142,4 @@ impl Upkeep {
             Err(error) => tracing::debug!("the metrics of change {id} may be stale: {error}"),
         }
     }
-}
-
-fn is_ready(topology: &Topology) -> bool {
-    topology.cluster_version >= ClusterVersion::V0_3 && topology.has_system_leader()
 }

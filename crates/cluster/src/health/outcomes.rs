@@ -43,10 +43,6 @@ struct Streak {
 #[derive(Debug, Default)]
 pub struct Timeouts(BTreeMap<PartitionId, Streak>);
 
-fn led_in(topology: &Topology, id: PartitionId) -> Option<Epoch> {
-    topology.partition(id).filter(|view| view.leader.is_some())?.epoch
-}
-
 impl Streak {
     fn is_current(&self, epoch: Option<Epoch>, now: Instant) -> bool {
         Some(self.epoch) == epoch && now - self.last_at < REMEMBERED_FOR
@@ -61,7 +57,9 @@ impl Timeouts {
         topology: &Topology,
         now: Instant,
     ) {
-        let Some(epoch) = led_in(topology, partition).filter(|_| now - began >= WAITED_MIN) else { return };
+        let Some(epoch) = topology.leader_epoch(partition).filter(|_| now - began >= WAITED_MIN) else {
+            return;
+        };
         let before = self.0.get(&partition).filter(|streak| streak.is_current(Some(epoch), now));
         let (since, bytes_min) =
             before.map_or((began, bytes), |streak| (streak.since.min(began), streak.bytes_min.min(bytes)));

@@ -362,6 +362,12 @@ impl Topology {
         self.partitions.get((id.0 as usize).checked_sub(1)?)
     }
 
+    /// The epoch of the partition's leader, if it has one.
+    #[must_use]
+    pub fn leader_epoch(&self, id: PartitionId) -> Option<Epoch> {
+        self.partition(id).and_then(|view| view.leader.and(view.epoch))
+    }
+
     /// Whether the cluster is below `needed` only because it is starting, or is about to raise its version. A request
     /// that needs this version should then be retried rather than refused.
     #[must_use]
@@ -463,6 +469,12 @@ impl Topology {
     #[must_use]
     pub fn has_system_leader(&self) -> bool {
         self.system.as_ref().is_some_and(|group| group.leader.is_some())
+    }
+
+    /// Whether the system group has a leader, and may hold the map, pools and the record of backups.
+    #[must_use]
+    pub fn is_system_group_ready(&self) -> bool {
+        self.cluster_version >= ClusterVersion::V0_3 && self.has_system_leader()
     }
 
     /// Whether this gateway reaches neither a majority of the brokers nor any partition's leader. Another may do better.

@@ -246,7 +246,7 @@ impl Tracked {
         topology: &'a Topology,
         direction: Direction,
     ) -> Option<(Basis, &'a GroupMembers)> {
-        let epoch = topology.partition(id).and_then(|view| view.leader.and(view.epoch));
+        let epoch = topology.leader_epoch(id);
         let is_recent = |epoch: &Epoch| {
             topology.any_broker(epoch.node).is_some_and(|leader| leader.map_version >= self.seen_at)
         };

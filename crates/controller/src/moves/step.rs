@@ -137,8 +137,7 @@ pub(crate) fn replica_on(topology: &Topology, id: PartitionId, node: NodeId) -> 
             .find(|(holder, _)| *holder == node)
             .map(|(_, replica)| replica);
     }
-    let replicas = &topology.broker(node)?.replicas;
-    replicas.get(replicas.binary_search_by_key(&id, |replica| replica.partition).ok()?)
+    topology.broker(node)?.replica(id)
 }
 
 impl Newcomer {

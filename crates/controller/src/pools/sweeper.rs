@@ -5,7 +5,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use evenkeel_protocol::ClusterVersion;
 use futures::{FutureExt, StreamExt};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
@@ -72,11 +71,7 @@ struct Sweeper {
 impl Sweeper {
     async fn run(mut self) {
         let (mut topology, mut states) = (self.pools.topology.clone(), self.pools.committer.state.clone());
-        while topology
-            .wait_for(|view| view.cluster_version >= ClusterVersion::V0_3 && view.has_system_leader())
-            .await
-            .is_ok()
-        {
+        while topology.wait_for(|view| view.is_system_group_ready()).await.is_ok() {
             if let Err(error) = self.sweep().await {
                 tracing::debug!("pools were not swept: {error}");
             }

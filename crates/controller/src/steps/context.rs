@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use evenkeel_cluster::topology::{BrokerView, SharedTopology, Topology};
+use evenkeel_cluster::topology::{BrokerView, SharedTopology};
 use evenkeel_protocol::{Epoch, NodeId, PartitionId};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
@@ -43,7 +43,7 @@ impl Context {
 
     /// The epoch of the partition's leader, if it has one.
     pub(crate) fn epoch(&self, partition: PartitionId) -> Option<Epoch> {
-        leader_epoch(&self.cluster.topology().borrow(), partition)
+        self.cluster.topology().borrow().leader_epoch(partition)
     }
 
     pub(crate) fn leader(&self, partition: PartitionId) -> Option<NodeId> {
@@ -64,8 +64,7 @@ impl Context {
         deadline: Instant,
     ) -> Option<Epoch> {
         let mut topology = self.cluster.topology().clone();
-        let found =
-            |view: &SharedTopology| leader_epoch(view, partition).filter(|epoch| Some(*epoch) > after);
+        let found = |view: &SharedTopology| view.leader_epoch(partition).filter(|epoch| Some(*epoch) > after);
         let view = timeout_at(deadline, topology.wait_for(|view| found(view).is_some())).await.ok()?.ok()?;
         found(&view)
     }
@@ -83,8 +82,4 @@ impl Context {
         let topology = self.cluster.view();
         plan_partitions(partitions, &topology, &cluster_view(&topology, &reports), &self.settings)
     }
-}
-
-fn leader_epoch(topology: &Topology, partition: PartitionId) -> Option<Epoch> {
-    topology.partition(partition).and_then(|partition| partition.leader.and(partition.epoch))
 }
