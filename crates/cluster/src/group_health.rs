@@ -194,7 +194,7 @@ impl Group<'_> {
         self.leader.take_if(|_| is_deposed);
         let newest = || self.memberships.iter().copied().max_by_key(order);
         if let Some(current) = of_leader.filter(|_| !is_deposed).or_else(newest) {
-            self.members = members::voters(current).into_iter().collect();
+            self.members = members::voters(current);
             self.joint = members::joint(current);
         }
     }

@@ -105,10 +105,7 @@ pub fn quarantined(topology: &TopologyResponse, situation: &Situation) -> impl I
 pub fn disputed(topology: &TopologyResponse, situation: &Situation) -> Option<Finding> {
     let brokers = || topology.brokers.iter().filter(|broker| !broker.disputed_partitions.is_empty());
     let nodes: Vec<u64> = brokers().map(|broker| broker.node_id).collect();
-    let mut partitions: Vec<u32> =
-        brokers().flat_map(|broker| &broker.disputed_partitions).copied().collect();
-    partitions.sort_unstable();
-    partitions.dedup();
+    let partitions: BTreeSet<&u32> = brokers().flat_map(|broker| &broker.disputed_partitions).collect();
     (!nodes.is_empty()).then(|| Finding {
         kind: FindingKind::Diverged.into(),
         state: State::Unhealthy,

@@ -122,8 +122,6 @@ pub(super) fn check_majorities<'a>(
     if lost.is_empty() {
         return Ok(());
     }
-    missing.sort_unstable();
-    missing.dedup();
     let (recovering, down): (Vec<NodeId>, Vec<NodeId>) = missing.iter().partition(|node| facts.is_up(**node));
     let remedy = if down.is_empty() {
         format!("wait until the replicas on {} have recovered", words::brokers(recovering))

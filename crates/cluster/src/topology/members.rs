@@ -1,5 +1,7 @@
 //! Reads the memberships that replicas report.
 
+use std::collections::BTreeSet;
+
 use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1::GroupMembers;
 
@@ -11,11 +13,8 @@ pub(crate) fn log_order(members: &GroupMembers) -> Option<(u64, u64, u64)> {
 }
 
 /// The voters, of both halves during joint consensus, in order of node id.
-pub(crate) fn voters(members: &GroupMembers) -> Vec<NodeId> {
-    let mut voters: Vec<NodeId> = nodes(&members.voters).chain(nodes(&members.next_voters)).collect();
-    voters.sort_unstable();
-    voters.dedup();
-    voters
+pub(crate) fn voters(members: &GroupMembers) -> BTreeSet<NodeId> {
+    nodes(&members.voters).chain(nodes(&members.next_voters)).collect()
 }
 
 /// The quorum during joint consensus; otherwise `None`.
