@@ -39,14 +39,6 @@ pub(super) struct Placement {
     pub(super) capped: Vec<Option<usize>>,
 }
 
-impl Placement {
-    /// Leaves every partition with its current leader.
-    fn unchanged(all_constraints: &[Constraints<'_>]) -> Self {
-        let goal = all_constraints.iter().map(|constraints| constraints.leader).collect();
-        Self { goal, capped: vec![None; all_constraints.len()] }
-    }
-}
-
 /// Places every partition.
 pub(super) fn place(
     all_constraints: &[Constraints<'_>],
@@ -55,7 +47,8 @@ pub(super) fn place(
     records_optimal: u64,
     share: Share,
 ) -> Placement {
-    let mut placement = Placement::unchanged(all_constraints);
+    let leaders = all_constraints.iter().map(|constraints| constraints.leader).collect();
+    let mut placement = Placement { goal: leaders, capped: vec![None; all_constraints.len()] };
     let mut loads = vec![0; brokers.len()];
     let mut free = Vec::new();
     for (i, constraints) in all_constraints.iter().enumerate() {

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use evenkeel_api::rebalance as api;
-use futures::Stream;
+use futures::stream::{Stream, unfold};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -67,7 +67,7 @@ impl RunEvents {
         };
         stream.queue.push_back(RunEvent::Snapshot(response::run(&stream.run)));
         stream.finished = stream.queue_finished();
-        Ok(stream.events())
+        Ok(unfold(stream, |mut stream| async move { Some((stream.next_event().await?, stream)) }))
     }
 }
 
@@ -82,10 +82,6 @@ struct EventStream {
 }
 
 impl EventStream {
-    fn events(self) -> impl Stream<Item = RunEvent> {
-        futures::stream::unfold(self, |mut this| async move { Some((this.next_event().await?, this)) })
-    }
-
     async fn next_event(&mut self) -> Option<RunEvent> {
         let mut read_at = Instant::now();
         loop {
