@@ -218,7 +218,7 @@ async fn it_goes_on_after_an_accepted_loss() {
 #[tokio::test(start_paused = true)]
 async fn a_drain_moves_a_copying_parent_and_a_rebalance_does_not() {
     let (_cluster, gateway, _) = stalled_doubling(3).await;
-    let mut view = cluster_view(&gateway.controller.changes.topology(), &LeaderReports::default());
+    let mut view = cluster_view(&gateway.controller.changes.cluster.view(), &LeaderReports::default());
     view.partitions[0].leader = Some(NodeId(2));
     let held = plan(&view, &PlanRequest::default());
     assert_eq!((held.decisions[0].reason, held.transfers.len()), (Reason::Splitting, 0));

@@ -214,7 +214,7 @@ mod tests {
         grown.head.growth = Some(Growth { first_count: 1, unfinished: [].into(), admitted: [].into() });
         let maps = MapStore::new(gateway.cluster());
         maps.cluster.publish_map(Arc::new(grown.clone())).await;
-        cluster.until("the children are shown", |_| maps.topology().owners().has_grown()).await;
+        cluster.until("the children are shown", |_| maps.cluster.view().owners().has_grown()).await;
         let stored = maps.current(Seeds::OfAll).await.unwrap().map;
         assert_eq!((&stored.groups, &stored.head.growth), (&grown.groups, &grown.head.growth));
     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use evenkeel_api::ownership::{OwnerCounts, Ownership};
-use evenkeel_cluster::topology::{PartitionView, SharedTopology, Topology};
+use evenkeel_cluster::topology::{PartitionView, Topology};
 use evenkeel_protocol::{NodeId, PartitionId, SYSTEM_GROUP};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
@@ -352,8 +352,7 @@ fn not_set(error: &SystemStoreError) -> Refused {
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_cluster::topology::BrokerView;
-    use evenkeel_protocol::SYSTEM_GROUP;
+    use evenkeel_cluster::topology::{BrokerView, SharedTopology};
     use tokio::sync::watch;
     use tokio_util::sync::CancellationToken;
 
