@@ -5,11 +5,10 @@ use std::time::{Duration, SystemTime};
 use axum::Json;
 use axum::extract::State;
 use axum::http::Uri;
-use axum::response::{IntoResponse, Response};
 use evenkeel_api::activity::Activity;
 
+use super::api_error::ApiResult;
 use super::errors::BAD_REQUEST;
-use super::grpc_problem;
 use super::operation::{Operation, get, integer_from};
 use super::query::Parameters;
 use super::state::SharedState;
@@ -26,12 +25,8 @@ pub(super) fn operations() -> Vec<Operation> {
     ]
 }
 
-async fn show(State(state): State<SharedState>, uri: Uri) -> Response {
-    match Parameters::of(&uri, &["seconds"]).and_then(|given| given.number("seconds", SECONDS_KEPT)) {
-        Ok(seconds) => {
-            let span = Duration::from_secs(seconds.min(SECONDS_KEPT).into());
-            Json(state.activity.last(span, SystemTime::now())).into_response()
-        }
-        Err(refusal) => grpc_problem::response(&refusal.into(), &uri),
-    }
+async fn show(State(state): State<SharedState>, uri: Uri) -> ApiResult<Json<Activity>> {
+    let seconds = Parameters::of(&uri, &["seconds"])?.number("seconds", SECONDS_KEPT)?;
+    let span = Duration::from_secs(seconds.min(SECONDS_KEPT).into());
+    Ok(Json(state.activity.last(span, SystemTime::now())))
 }

@@ -5,13 +5,14 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{Method, StatusCode, Uri, header};
 use axum::middleware::Next;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use evenkeel_api::audit::AuditLog;
 use evenkeel_api::problem::Cause;
 use evenkeel_controller::audit::{Audit, ENTRIES_KEPT_MAX, Entry, REFUSED_WAIT, STORED_WAIT};
 
 use super::actuator;
-use super::errors::{BAD_REQUEST, ErrorDetail, STORE_ERRORS, in_format_of_path, problem, store_failed};
+use super::api_error::{ApiError, ApiResult};
+use super::errors::{BAD_REQUEST, ErrorDetail, STORE_ERRORS, in_format_of_path};
 use super::operation::{Operation, get, integer_from};
 use super::query::Parameters;
 use super::rebalance::{REBALANCE_PATH, REBALANCE_STATUS};
@@ -35,26 +36,16 @@ pub(super) fn operations() -> Vec<Operation> {
     ]
 }
 
-async fn show(State(state): State<SharedState>, uri: Uri) -> Response {
-    let limit = match limit(&uri) {
-        Ok(limit) => limit,
-        Err(refusal) => return problem(StatusCode::BAD_REQUEST, &uri, refusal.to_string()),
-    };
-    match state.audit.newest(limit).await {
-        Ok(entries) => Json(AuditLog { entries }).into_response(),
-        Err(error) => store_failed(&uri, &error),
-    }
+async fn show(State(state): State<SharedState>, uri: Uri) -> ApiResult<Json<AuditLog>> {
+    let limit = limit(&uri).map_err(|refusal| ApiError::bad_request(refusal.to_string()))?;
+    Ok(Json(AuditLog { entries: state.audit.newest(limit).await? }))
 }
 
 fn limit(uri: &Uri) -> Result<usize, Refusal> {
-    let parameters = Parameters::of(uri, &["limit"])?;
-    let Some(given) = parameters.given("limit") else { return Ok(LIMIT_DEFAULT) };
-    let limit = std::str::from_utf8(given).ok().and_then(|text| text.parse().ok());
-    let limit = limit.filter(|limit| (1..=ENTRIES_KEPT_MAX).contains(limit)).ok_or_else(|| {
-        let problem = format!("limit = \"{}\": write 1 to {ENTRIES_KEPT_MAX}", given.escape_ascii());
-        Refusal::invalid("BAD_PARAMETER", "limit", problem)
-    })?;
-    Ok(usize::try_from(limit).unwrap_or(usize::MAX))
+    let parse = |text: &str| text.parse().ok().filter(|limit| (1..=ENTRIES_KEPT_MAX).contains(limit));
+    let limit =
+        Parameters::of(uri, &["limit"])?.parsed("limit", &format!("1 to {ENTRIES_KEPT_MAX}"), parse)?;
+    Ok(limit.map_or(LIMIT_DEFAULT, |limit| usize::try_from(limit).unwrap_or(usize::MAX)))
 }
 
 /// Marks a response whose action continues while its body is sent.

@@ -2,8 +2,8 @@
 
 use axum::Json;
 use axum::extract::State;
-use axum::http::{HeaderMap, Method, Uri, header};
-use axum::response::{IntoResponse, Response};
+use axum::http::{Method, Uri, header};
+use axum::response::IntoResponse;
 use bytes::Bytes;
 use evenkeel_api::batch::{Batch, BatchApplied, Colocation, Colocations};
 use evenkeel_protocol::v2;
@@ -11,11 +11,9 @@ use evenkeel_protocol::v3::WriteRequest;
 use evenkeel_transport::Role;
 use tonic::Request;
 
-use super::errors::{
-    BAD_GATEWAY, BAD_REQUEST, DISK_FULL, OUTCOME_UNKNOWN, OVERLOADED, PRECONDITION_FAILED, TOO_LARGE,
-    UNAVAILABLE,
-};
-use super::grpc_problem;
+use super::api_error::ApiResult;
+use super::caller::KeyedCall;
+use super::errors::{DISK_FULL, OUTCOME_UNKNOWN, PARTITION_ERRORS, PRECONDITION_FAILED, TOO_LARGE};
 use super::operation::{Operation, get, post, string};
 use super::pools::{fence, fence_parameter, required, respond};
 use super::query::Parameters;
@@ -26,7 +24,6 @@ use crate::batch_json;
 use crate::records::batch_reads;
 use crate::records::service::WriteMethod;
 use crate::refusals::Refusal;
-use crate::rights::Rights;
 
 pub(super) fn operations() -> Vec<Operation> {
     let too_low = "It needs cluster version 0.4, or 0.5 for update, setTtl and get (CLUSTER_VERSION_TOO_LOW); nothing was changed";
@@ -56,52 +53,35 @@ pub(super) fn operations() -> Vec<Operation> {
             .problem(501, too_low)
             .errors(&[TOO_LARGE, DISK_FULL]),
     ];
-    operations.map(|operation| operation.errors(&[BAD_REQUEST, OVERLOADED, BAD_GATEWAY, UNAVAILABLE])).into()
+    operations.map(|operation| operation.errors(PARTITION_ERRORS)).into()
 }
 
-async fn apply(
-    State(state): State<SharedState>,
-    rights: Rights,
-    uri: Uri,
-    headers: HeaderMap,
-    body: Bytes,
-) -> Response {
+async fn apply(KeyedCall { state, rights, uri, headers, body }: KeyedCall) -> ApiResult {
     let operations =
         batch_json::parse(&body).map_err(|problem| Refusal::invalid("BAD_BODY", "body", problem));
     let is_read = operations.as_deref().is_ok_and(batch_reads::is_read);
-    let applied = async {
-        if !is_read {
-            rights.require(Role::Write)?;
-        }
-        Parameters::of(&uri, &[])?;
-        if headers.contains_key(TTL_HEADER) {
-            let problem = "a batch takes no Evenkeel-Ttl-Ms; give ttlMs in its operations";
-            return Err(Refusal::invalid("BAD_TTL", "Evenkeel-Ttl-Ms", problem).into());
-        }
-        if headers.contains_key(header::IF_MATCH) || headers.contains_key(header::IF_NONE_MATCH) {
-            return Err(Refusal::invalid(
-                "BAD_PRECONDITION",
-                "If-Match",
-                "a batch takes no conditional header; give ifRevision or ifAbsent",
-            )
-            .into());
-        }
-        let request = WriteRequest {
-            operations: operations?,
-            request_id: request_id(&headers, &Method::POST, &[], &body, None)?,
-            fence: fence(&headers)?,
-        };
-        state.records.wait_for_revisions().await;
-        state.records.write(&rights, WriteMethod::Batch, Request::new(request)).await.map(batch_json::applied)
+    if !is_read {
+        rights.require(Role::Write)?;
+    }
+    Parameters::of(&uri, &[])?;
+    if headers.contains_key(TTL_HEADER) {
+        let problem = "a batch takes no Evenkeel-Ttl-Ms; give ttlMs in its operations";
+        return Err(Refusal::invalid("BAD_TTL", "Evenkeel-Ttl-Ms", problem).into());
+    }
+    if headers.contains_key(header::IF_MATCH) || headers.contains_key(header::IF_NONE_MATCH) {
+        let problem = "a batch takes no conditional header; give ifRevision or ifAbsent";
+        return Err(Refusal::invalid("BAD_PRECONDITION", "If-Match", problem).into());
+    }
+    let request = WriteRequest {
+        operations: operations?,
+        request_id: request_id(&headers, &Method::POST, &[], &body, None)?,
+        fence: fence(&headers)?,
     };
+    state.records.wait_for_revisions().await;
+    let applied =
+        batch_json::applied(state.records.write(&rights, WriteMethod::Batch, Request::new(request)).await?);
     // A write that has been applied can no longer be refused for the size of its response.
-    if is_read {
-        return respond(&state, &uri, applied).await;
-    }
-    match applied.await {
-        Ok(applied) => Json(applied).into_response(),
-        Err(status) => grpc_problem::response(&status, &uri),
-    }
+    if is_read { respond(&state, applied) } else { Ok(Json(applied).into_response()) }
 }
 
 fn shown(rules: Vec<v2::Colocation>) -> Colocations {
@@ -113,22 +93,15 @@ fn shown(rules: Vec<v2::Colocation>) -> Colocations {
     }
 }
 
-async fn list(State(state): State<SharedState>, uri: Uri) -> Response {
-    let listed = async {
-        Parameters::of(&uri, &[])?;
-        let _permit = state.records.admit()?;
-        Ok(shown(state.colocations.describe().await?.colocations))
-    };
-    respond(&state, &uri, listed).await
+async fn list(State(state): State<SharedState>, uri: Uri) -> ApiResult {
+    Parameters::of(&uri, &[])?;
+    let _permit = state.records.admit()?;
+    respond(&state, shown(state.colocations.describe().await?.colocations))
 }
 
-async fn declare(State(state): State<SharedState>, uri: Uri, body: Bytes) -> Response {
-    let declared = async {
-        Parameters::of(&uri, &[])?;
-        let Colocation { prefix, segments } = required(&body, "prefix")?;
-        Ok(shown(
-            state.colocations.declare(v2::Colocation { prefix, segments: segments.unwrap_or(1) }).await?,
-        ))
-    };
-    respond(&state, &uri, declared).await
+async fn declare(State(state): State<SharedState>, uri: Uri, body: Bytes) -> ApiResult {
+    Parameters::of(&uri, &[])?;
+    let Colocation { prefix, segments } = required(&body, "prefix")?;
+    let rule = v2::Colocation { prefix, segments: segments.unwrap_or(1) };
+    respond(&state, shown(state.colocations.declare(rule).await?))
 }

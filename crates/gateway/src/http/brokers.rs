@@ -2,8 +2,7 @@
 
 use axum::Json;
 use axum::extract::{Path, State};
-use axum::http::{StatusCode, Uri};
-use axum::response::{IntoResponse, Response};
+use axum::http::StatusCode;
 use evenkeel_api::brokers::{Broker, BrokerDetail, BrokerList, DrainAdvice, Drained, Undrained};
 use evenkeel_api::problem::{Cause, Reason};
 use evenkeel_cluster::advice::{Goal, Situation};
@@ -11,10 +10,11 @@ use evenkeel_cluster::topology::{BrokerView, Topology};
 use evenkeel_controller::triggers::drain::{DrainedBrokers, NotDrained, Undrainable};
 use evenkeel_protocol::NodeId;
 
+use super::api_error::{ApiError, ApiResult};
 use super::cluster_json;
-use super::errors::{BAD_REQUEST, CONFLICT, NOT_FOUND, STORE_ERRORS, problem_with, store_failed};
+use super::errors::{BAD_REQUEST, CONFLICT, NOT_FOUND, STORE_ERRORS};
 use super::operation::{Operation, delete, get, integer_from, put, string};
-use super::rebalance::{not_started, with_location};
+use super::rebalance::with_location;
 use super::rules::Rules;
 use super::state::SharedState;
 use crate::topology::formats::to_v1;
@@ -51,11 +51,8 @@ pub(super) fn of_broker(operation: Operation) -> Operation {
     operation.path_parameter("node", integer_from(0), "The broker's node id").errors(&[NOT_FOUND])
 }
 
-async fn list(State(state): State<SharedState>, uri: Uri) -> Response {
-    let drained = match state.drains.drained_brokers().await {
-        Ok(drained) => drained,
-        Err(error) => return store_failed(&uri, &error),
-    };
+async fn list(State(state): State<SharedState>) -> ApiResult<Json<BrokerList>> {
+    let drained = state.drains.drained_brokers().await?;
     let topology = state.topology.borrow().clone();
     let broker = |view: &BrokerView| {
         // The stored intent, whether or not it has reached the broker yet.
@@ -67,13 +64,12 @@ async fn list(State(state): State<SharedState>, uri: Uri) -> Response {
             ..cluster_json::broker(&topology, view)
         }
     };
-    Json(BrokerList {
+    Ok(Json(BrokerList {
         brokers: topology.brokers.iter().map(broker).collect(),
         cluster_uuid: topology.cluster_uuid.map(|uuid| uuid.0.to_string()),
         cluster_version: topology.cluster_version.to_string(),
         disagreements: topology.disagreements.iter().map(cluster_json::disagreement).collect(),
-    })
-    .into_response()
+    }))
 }
 
 /// `None` if nothing keeps the broker's partitions from moving.
@@ -85,47 +81,45 @@ fn drain_advice(topology: &Topology, drained: &DrainedBrokers, node: NodeId) -> 
     (!advice.is_empty()).then(|| DrainAdvice { remedy: advice.to_string(), waiting_helps: advice.may_pass() })
 }
 
-async fn show(State(state): State<SharedState>, Path(node): Path<String>, uri: Uri) -> Response {
+async fn show(State(state): State<SharedState>, Path(node): Path<String>) -> ApiResult<Json<BrokerDetail>> {
     let topology = state.topology.borrow().clone();
     let found = node.parse().ok().and_then(|node| topology.broker(NodeId(node)));
-    let Some(found) = found else { return unknown(&uri, &node) };
+    let found = found.ok_or_else(|| unknown(&node))?;
     let mut partitions = cluster_json::partitions(&topology, &evenkeel_controller::balance::judge(&topology));
     partitions.retain(|shown| found.replicas.iter().any(|replica| replica.partition.0 == shown.partition_id));
-    Json(BrokerDetail { broker: cluster_json::broker(&topology, found), partitions }).into_response()
+    Ok(Json(BrokerDetail { broker: cluster_json::broker(&topology, found), partitions }))
 }
 
-async fn drain(State(state): State<SharedState>, Path(node): Path<String>, uri: Uri) -> Response {
-    let Ok(node_id) = node.parse() else { return unknown(&uri, &node) };
-    match state.drains.drain(NodeId(node_id)).await {
-        Ok(run) => with_location(Json(Drained { node_id, drained: true, rebalance_id: run }), run),
-        Err(error) => not_drained(&uri, &error),
-    }
+async fn drain(State(state): State<SharedState>, Path(node): Path<String>) -> ApiResult {
+    let node_id = node.parse().map_err(|_| unknown(&node))?;
+    let run = state.drains.drain(NodeId(node_id)).await?;
+    Ok(with_location(Json(Drained { node_id, drained: true, rebalance_id: run }), run))
 }
 
-async fn undrain(State(state): State<SharedState>, Path(node): Path<String>, uri: Uri) -> Response {
-    let Ok(node_id) = node.parse() else { return unknown(&uri, &node) };
-    match state.drains.undrain(NodeId(node_id)).await {
-        Ok(was_drained) => Json(Undrained { node_id, drained: false, was_drained }).into_response(),
-        Err(error) => not_drained(&uri, &error),
-    }
+async fn undrain(State(state): State<SharedState>, Path(node): Path<String>) -> ApiResult<Json<Undrained>> {
+    let node_id = node.parse().map_err(|_| unknown(&node))?;
+    let was_drained = state.drains.undrain(NodeId(node_id)).await?;
+    Ok(Json(Undrained { node_id, drained: false, was_drained }))
 }
 
-pub(super) fn unknown(uri: &Uri, node: &str) -> Response {
+pub(super) fn unknown(node: &str) -> ApiError {
     let detail = format!("broker {node:?}: write a node id, a number that GET /cluster/v2/brokers lists");
     let cause = Cause { node_id: node.parse().ok(), ..Reason::UnknownBroker.into() };
-    problem_with(StatusCode::NOT_FOUND, uri, detail, cause)
+    ApiError::new(StatusCode::NOT_FOUND, detail, cause)
 }
 
-fn not_drained(uri: &Uri, error: &NotDrained) -> Response {
-    let (status, cause) = match error {
-        NotDrained::Undrainable(Undrainable::Unknown(node)) => {
-            (StatusCode::NOT_FOUND, Cause { node_id: Some(node.0), ..Reason::UnknownBroker.into() })
-        }
-        NotDrained::Undrainable(Undrainable::LastOne { .. } | Undrainable::OnlyOne(_)) => {
-            (StatusCode::CONFLICT, Reason::LastBroker.into())
-        }
-        NotDrained::NotStarted(error) => return not_started(uri, error),
-        NotDrained::Store(error) => return store_failed(uri, error),
-    };
-    problem_with(status, uri, error.to_string(), cause)
+impl From<NotDrained> for ApiError {
+    fn from(error: NotDrained) -> Self {
+        let (status, cause) = match error {
+            NotDrained::Undrainable(Undrainable::Unknown(node)) => {
+                (StatusCode::NOT_FOUND, Cause { node_id: Some(node.0), ..Reason::UnknownBroker.into() })
+            }
+            NotDrained::Undrainable(Undrainable::LastOne { .. } | Undrainable::OnlyOne(_)) => {
+                (StatusCode::CONFLICT, Reason::LastBroker.into())
+            }
+            NotDrained::NotStarted(error) => return error.into(),
+            NotDrained::Store(error) => return error.into(),
+        };
+        Self::new(status, error.to_string(), cause)
+    }
 }

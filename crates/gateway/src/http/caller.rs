@@ -2,24 +2,45 @@
 //! only what they may do.
 
 use axum::Json;
-use axum::extract::{FromRequestParts, Request};
+use axum::body::Bytes;
+use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::request::Parts;
+use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
 use evenkeel_api::caller as api;
 use evenkeel_server::http::sender;
 use evenkeel_transport::Role;
 
-use super::grpc_problem;
+use super::api_error::{ApiError, ApiResult};
 use super::operation::{Operation, get};
 use super::state::SharedState;
+use crate::refusals::Refusal;
 use crate::rights::Rights;
 
 impl FromRequestParts<SharedState> for Rights {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, state: &SharedState) -> ApiResult<Self> {
+        Ok(state.records.authentication.rights(&parts.extensions).map_err(Refusal::from)?)
+    }
+}
+
+/// A whole request to a route that checks keys against its caller's rights.
+pub(super) struct KeyedCall {
+    pub(super) state: SharedState,
+    pub(super) rights: Rights,
+    pub(super) uri: Uri,
+    pub(super) headers: HeaderMap,
+    pub(super) body: Bytes,
+}
+
+impl FromRequest<SharedState> for KeyedCall {
     type Rejection = Response;
 
-    async fn from_request_parts(parts: &mut Parts, state: &SharedState) -> Result<Self, Response> {
-        let rights = state.records.authentication.rights(&parts.extensions);
-        rights.map_err(|denied| grpc_problem::response(&denied.into(), &parts.uri))
+    async fn from_request(request: Request, state: &SharedState) -> Result<Self, Response> {
+        let (rights, uri, headers, body) =
+            <(Rights, Uri, HeaderMap, Bytes)>::from_request(request, state).await?;
+        Ok(Self { state: state.clone(), rights, uri, headers, body })
     }
 }
 

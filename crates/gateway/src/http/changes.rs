@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::{Extensions, HeaderMap, StatusCode, Uri, header};
-use axum::response::{IntoResponse, Response};
+use axum::response::IntoResponse;
 use axum::{Extension, Json};
 use evenkeel_api::changes::{
     AcceptLossRequest, AcceptedLoss, Change, ChangeList, ChangeRequest, ChangeStatus, Map,
@@ -19,17 +19,14 @@ use evenkeel_controller::changes::ChangeError;
 use evenkeel_protocol::{ClusterVersion, PartitionId};
 use tokio::time::timeout;
 
+use super::api_error::{ApiError, ApiResult};
 use super::audit::Subject;
-use super::errors::{
-    BAD_REQUEST, CONFLICT, NOT_FOUND, STORE_ERRORS, TOO_LARGE, UNAVAILABLE, problem, problem_with,
-    store_failed,
-};
+use super::errors::{BAD_REQUEST, CONFLICT, NOT_FOUND, STORE_ERRORS, TOO_LARGE, UNAVAILABLE};
 use super::map_json;
 use super::operation::{Operation, delete, get, integer_from, post, string, switch};
-use super::rebalance::{dry_run, idempotency_key, idempotency_key_schema};
+use super::rebalance::{dry_run, idempotency_key, idempotency_key_schema, is_dry_run};
 use super::rules::Rules;
 use super::state::{HttpState, LastChange, SharedState};
-use crate::http::rebalance::is_dry_run;
 use crate::json_body::{self, BodyError};
 
 pub(super) const CHANGES_PATH: &str = "/cluster/v2/changes";
@@ -86,14 +83,11 @@ pub(super) fn operations() -> Vec<Operation> {
     ]
 }
 
-async fn show_map(State(state): State<SharedState>, uri: Uri) -> Response {
-    match state.stored_map().await {
-        Ok(map) => {
-            let topology = state.topology.borrow().clone();
-            Json(map_json::map(topology.map.as_ref().unwrap_or(&map), &topology)).into_response()
-        }
-        Err(NoMap { status, reason, detail }) => problem_with(status, &uri, detail, reason),
-    }
+async fn show_map(State(state): State<SharedState>) -> ApiResult<Json<Map>> {
+    let map =
+        state.stored_map().await.map_err(|none| ApiError::new(none.status, none.detail, none.reason))?;
+    let topology = state.topology.borrow().clone();
+    Ok(Json(map_json::map(topology.map.as_ref().unwrap_or(&map), &topology)))
 }
 
 async fn start(
@@ -102,29 +96,19 @@ async fn start(
     headers: HeaderMap,
     extensions: Extensions,
     body: Bytes,
-) -> Response {
-    let parse = || {
-        let is_dry = dry_run(&uri).map_err(|error| error.to_string())?;
-        let key = idempotency_key(&headers).map_err(|error| error.to_string())?;
-        let request = json_body::object::<ChangeRequest>(&body).map_err(|problem| {
-            with_valid_count(problem, "partitions", state.topology.borrow().partitions_count)
-        })?;
-        let request = request.ok_or(r#"body: send what to change, such as {"add":[3]}"#)?;
-        Ok::<_, String>((request, is_dry, key))
-    };
-    let (request, is_dry, key) = match parse() {
-        Ok(parsed) => parsed,
-        Err(detail) => return problem(StatusCode::BAD_REQUEST, &uri, detail),
-    };
+) -> ApiResult {
+    let (is_dry, key) = (dry_run(&uri)?, idempotency_key(&headers)?);
+    let request = json_body::object::<ChangeRequest>(&body)
+        .map_err(|problem| with_valid_count(problem, "partitions", state.topology.borrow().partitions_count))
+        .and_then(|request| request.ok_or(r#"body: send what to change, such as {"add":[3]}"#.to_owned()))
+        .map_err(ApiError::bad_request)?;
     let (caller, _) = evenkeel_server::http::sender(&extensions);
-    match state.changes.start(&request, is_dry, &caller, key).await {
-        Ok(change) if is_stored(&change) => {
-            let location = [(header::LOCATION, format!("{CHANGES_PATH}/{}", change.id))];
-            (StatusCode::ACCEPTED, location, subject(&change), Json(change)).into_response()
-        }
-        Ok(change) => (subject(&change), Json(change)).into_response(),
-        Err(error) => failed(&uri, &error),
+    let change = state.changes.start(&request, is_dry, &caller, key).await?;
+    if !is_stored(&change) {
+        return Ok((subject(&change), Json(change)).into_response());
     }
+    let location = [(header::LOCATION, format!("{CHANGES_PATH}/{}", change.id))];
+    Ok((StatusCode::ACCEPTED, location, subject(&change), Json(change)).into_response())
 }
 
 /// The message of a parse error. If the error is in `field`, which takes the number of partitions, it names the
@@ -137,64 +121,46 @@ pub(super) fn with_valid_count(error: BodyError, field: &str, present: u32) -> S
     format!("{problem}; the cluster has {present} partitions, which can only double: ask for {}", 2 * present)
 }
 
-async fn accept_loss(State(state): State<SharedState>, uri: Uri, body: Bytes) -> Response {
-    let parse = || {
-        let is_dry = dry_run(&uri).map_err(|error| error.to_string())?;
-        let request = json_body::object::<AcceptLossRequest>(&body)?.unwrap_or_default();
-        Ok::<_, String>((request.partitions.into_iter().map(PartitionId).collect(), is_dry))
-    };
-    let (groups, is_dry) = match parse() {
-        Ok(parsed) => parsed,
-        Err(detail) => return problem(StatusCode::BAD_REQUEST, &uri, detail),
-    };
-    match state.changes.accept_loss(&groups, is_dry).await {
-        Ok(accepted) => {
-            let target = Some(format!("partition {}", ranges(&groups)));
-            (Extension(Subject { target, detail: "begins again, empty".to_owned() }), Json(accepted))
-                .into_response()
-        }
-        Err(error) => failed(&uri, &error),
+async fn accept_loss(State(state): State<SharedState>, uri: Uri, body: Bytes) -> ApiResult {
+    let is_dry = dry_run(&uri)?;
+    let request = json_body::object::<AcceptLossRequest>(&body).map_err(ApiError::bad_request)?;
+    let groups = request.unwrap_or_default().partitions.into_iter().map(PartitionId).collect();
+    let accepted = state.changes.accept_loss(&groups, is_dry).await?;
+    let target = Some(format!("partition {}", ranges(&groups)));
+    let subject = Subject { target, detail: "begins again, empty".to_owned() };
+    Ok((Extension(subject), Json(accepted)).into_response())
+}
+
+async fn list(State(state): State<SharedState>) -> ApiResult<Json<ChangeList>> {
+    Ok(Json(state.changes.list().await?))
+}
+
+async fn show(State(state): State<SharedState>, Path(id): Path<String>) -> ApiResult<Json<Change>> {
+    Ok(Json(state.changes.get(change_id(&id)?).await?))
+}
+
+async fn cancel(State(state): State<SharedState>, Path(id): Path<String>) -> ApiResult {
+    let change = state.changes.cancel(change_id(&id)?).await?;
+    Ok((subject(&change), Json(change)).into_response())
+}
+
+fn change_id(id: &str) -> ApiResult<u64> {
+    let detail = || format!("change {id:?}: write an id, a number that GET {CHANGES_PATH} lists");
+    id.parse().map_err(|_| ApiError::new(StatusCode::NOT_FOUND, detail(), Reason::UnknownChange))
+}
+
+impl From<ChangeError> for ApiError {
+    fn from(error: ChangeError) -> Self {
+        let about = |id: u64, reason: Reason| Cause { change_id: Some(id), ..reason.into() };
+        let (status, cause) = match error {
+            ChangeError::Store(error) => return error.into(),
+            ChangeError::Invalid(_) => (StatusCode::BAD_REQUEST, Cause::default()),
+            ChangeError::Refused(_) => (StatusCode::CONFLICT, Reason::ChangeRefused.into()),
+            ChangeError::Active { id } => (StatusCode::CONFLICT, about(id, Reason::ChangeActive)),
+            ChangeError::Unknown { id } => (StatusCode::NOT_FOUND, about(id, Reason::UnknownChange)),
+        };
+        Self::new(status, error.to_string(), cause)
     }
-}
-
-async fn list(State(state): State<SharedState>, uri: Uri) -> Response {
-    match state.changes.list().await {
-        Ok(changes) => Json(changes).into_response(),
-        Err(error) => failed(&uri, &error),
-    }
-}
-
-async fn show(State(state): State<SharedState>, Path(id): Path<String>, uri: Uri) -> Response {
-    let Ok(number) = id.parse() else { return no_number(&uri, &id) };
-    match state.changes.get(number).await {
-        Ok(change) => Json(change).into_response(),
-        Err(error) => failed(&uri, &error),
-    }
-}
-
-async fn cancel(State(state): State<SharedState>, Path(id): Path<String>, uri: Uri) -> Response {
-    let Ok(number) = id.parse() else { return no_number(&uri, &id) };
-    match state.changes.cancel(number).await {
-        Ok(change) => (subject(&change), Json(change)).into_response(),
-        Err(error) => failed(&uri, &error),
-    }
-}
-
-fn no_number(uri: &Uri, id: &str) -> Response {
-    let detail = format!("change {id:?}: write an id, a number that GET {CHANGES_PATH} lists");
-    problem_with(StatusCode::NOT_FOUND, uri, detail, Reason::UnknownChange)
-}
-
-pub(super) fn failed(uri: &Uri, error: &ChangeError) -> Response {
-    let about = |id: u64, reason: Reason| Cause { change_id: Some(id), ..reason.into() };
-    let (status, cause) = match error {
-        ChangeError::Store(error) => return store_failed(uri, error),
-        ChangeError::Invalid(_) => (StatusCode::BAD_REQUEST, Cause::default()),
-        ChangeError::Refused(_) => (StatusCode::CONFLICT, Reason::ChangeRefused.into()),
-        ChangeError::Active { id } => (StatusCode::CONFLICT, about(*id, Reason::ChangeActive)),
-        ChangeError::Unknown { id } => (StatusCode::NOT_FOUND, about(*id, Reason::UnknownChange)),
-    };
-    problem_with(status, uri, error.to_string(), cause)
 }
 
 fn is_stored(change: &Change) -> bool {

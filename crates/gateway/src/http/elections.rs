@@ -3,8 +3,8 @@
 use axum::Extension;
 use axum::extract::State;
 use axum::http::{HeaderMap, Method, Uri};
+use axum::response::IntoResponse;
 use axum::response::sse::Event;
-use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use evenkeel_api::elections::{
     Campaign, CampaignResult, Election, HeldRecord, Proclamation, Resigned, SessionRecords, SessionResult,
@@ -17,13 +17,14 @@ use evenkeel_protocol::v3::{
 use evenkeel_server::http::LargeMessage;
 use evenkeel_transport::Role;
 use futures::{StreamExt, stream};
-use tonic::{Request, Status};
+use tonic::Request;
 use utoipa::openapi::{Content, Object};
 
+use super::api_error::ApiResult;
+use super::caller::KeyedCall;
 use super::counted_as::CountedAs;
-use super::errors::{
-    BAD_GATEWAY, BAD_REQUEST, DISK_FULL, OUTCOME_UNKNOWN, OVERLOADED, TOO_LARGE, UNAVAILABLE,
-};
+use super::errors::{DISK_FULL, OUTCOME_UNKNOWN, PARTITION_ERRORS, TOO_LARGE};
+use super::event_streams;
 use super::operation::{Operation, get, post, string};
 use super::pools::{FENCE_HEADER, fence, fence_parameter, required, respond};
 use super::query::Parameters;
@@ -31,7 +32,6 @@ use super::records::request_id;
 use super::rules::Rules;
 use super::state::{HttpState, SharedState};
 use super::watches::{error_event, event_response};
-use super::{event_streams, grpc_problem};
 use crate::batch_json;
 use crate::records::sessions::Action;
 use crate::records_json::{record_json, revision_text};
@@ -73,10 +73,10 @@ pub(super) fn operations() -> Vec<Operation> {
             .named("resign", "Frees a key lock")
             .json_body::<HeldRecord>("The lock")
             .json::<Resigned>(200, "The caller no longer holds it. Safe to repeat"),
-        of_session(post("/v2/sessions/renew", renew, writes))
+        of_session(post("/v2/sessions/renew", |call| for_session(Action::Renew, call), writes))
             .named("renewSession", "Restarts the TTLs of records and key locks")
             .problem(501, too_low),
-        of_session(post("/v2/sessions/release", release, writes))
+        of_session(post("/v2/sessions/release", |call| for_session(Action::Release, call), writes))
             .named("releaseSession", "Deletes the records that nobody else has changed"),
     ];
     let leader = get("/v2/elections/leader", leader)
@@ -86,8 +86,7 @@ pub(super) fn operations() -> Vec<Operation> {
         .json::<Election>(200, "The leader. With Accept: text/event-stream, a leader event now and after changes. An error event ends the stream.")
         .content("text/event-stream", Content::new(Some(string())));
     let all = changes.into_iter().map(|operation| operation.errors(&[TOO_LARGE, DISK_FULL])).chain([leader]);
-    all.map(|operation| operation.keyed().errors(&[BAD_REQUEST, OVERLOADED, BAD_GATEWAY, UNAVAILABLE]))
-        .collect()
+    all.map(|operation| operation.keyed().errors(PARTITION_ERRORS)).collect()
 }
 
 /// Empty if it is not given.
@@ -112,127 +111,63 @@ fn checked(uri: &Uri, headers: &HeaderMap, body: &[u8]) -> Result<Option<Request
     request_id(headers, &Method::POST, uri.path().as_bytes(), body, None)
 }
 
-async fn campaign(
-    State(state): State<SharedState>,
-    rights: Rights,
-    uri: Uri,
-    headers: HeaderMap,
-    body: Bytes,
-) -> Response {
-    let result = async {
-        let request_id = checked(&uri, &headers, &body)?;
-        let Campaign { key, key_base64, value, value_base64, ttl_ms, wait_ms } =
-            required(&body, "key and ttlMs")?;
-        let (key, value) = (bytes("key", key, key_base64)?, bytes("value", value, value_base64)?);
-        let request = CampaignRequest { key, value, ttl_ms, wait_ms: wait_ms.unwrap_or(0), request_id };
-        let CampaignResponse { lock, token, waited_ms } = match request_id {
-            Some(id) => state.records.campaign_once(&rights, request, id).await?,
-            None => state.records.campaign(&rights, Request::new(request)).await?.into_inner(),
-        };
-        let elected = lock.is_some();
-        let revision = revision_text(lock.and_then(|lock| lock.revision));
-        Ok(CampaignResult { elected, revision, token: elected.then_some(token), waited_ms })
+async fn campaign(KeyedCall { state, rights, uri, headers, body }: KeyedCall) -> ApiResult {
+    let request_id = checked(&uri, &headers, &body)?;
+    let Campaign { key, key_base64, value, value_base64, ttl_ms, wait_ms } =
+        required(&body, "key and ttlMs")?;
+    let (key, value) = (bytes("key", key, key_base64)?, bytes("value", value, value_base64)?);
+    let request = CampaignRequest { key, value, ttl_ms, wait_ms: wait_ms.unwrap_or(0), request_id };
+    let CampaignResponse { lock, token, waited_ms } = match request_id {
+        Some(id) => state.records.campaign_once(&rights, request, id).await?,
+        None => state.records.campaign(&rights, Request::new(request)).await?.into_inner(),
     };
-    respond(&state, &uri, result).await
+    let elected = lock.is_some();
+    let revision = revision_text(lock.and_then(|lock| lock.revision));
+    respond(&state, CampaignResult { elected, revision, token: elected.then_some(token), waited_ms })
 }
 
-async fn proclaim(
-    State(state): State<SharedState>,
-    rights: Rights,
-    uri: Uri,
-    headers: HeaderMap,
-    body: Bytes,
-) -> Response {
-    let proclaimed = async {
-        let request_id = checked(&uri, &headers, &body)?;
-        let Proclamation { key, key_base64, revision, value, value_base64 } =
-            required(&body, "key, revision and value")?;
-        if value.is_none() && value_base64.is_none() {
-            return Err(Refusal::invalid("BAD_BODY", "value", "give a value").into());
-        }
-        let lock = Some(held(HeldRecord { key, key_base64, revision })?);
-        let request = ProclaimRequest { lock, value: bytes("value", value, value_base64)?, request_id };
-        state.records.proclaim(&rights, Request::new(request)).await?;
-        Ok(serde_json::Map::new())
-    };
-    respond(&state, &uri, proclaimed).await
+async fn proclaim(KeyedCall { state, rights, uri, headers, body }: KeyedCall) -> ApiResult {
+    let request_id = checked(&uri, &headers, &body)?;
+    let Proclamation { key, key_base64, revision, value, value_base64 } =
+        required(&body, "key, revision and value")?;
+    if value.is_none() && value_base64.is_none() {
+        return Err(Refusal::invalid("BAD_BODY", "value", "give a value").into());
+    }
+    let lock = Some(held(HeldRecord { key, key_base64, revision })?);
+    let request = ProclaimRequest { lock, value: bytes("value", value, value_base64)?, request_id };
+    state.records.proclaim(&rights, Request::new(request)).await?;
+    respond(&state, serde_json::Map::new())
 }
 
-async fn resign(
-    State(state): State<SharedState>,
-    rights: Rights,
-    uri: Uri,
-    headers: HeaderMap,
-    body: Bytes,
-) -> Response {
-    let resigned = async {
-        checked(&uri, &headers, &body)?;
-        let lock = held(required(&body, "key and revision")?)?;
-        Ok(Resigned {
-            was_held: state.records.resign(&rights, Request::new(lock)).await?.into_inner().was_held,
-        })
-    };
-    respond(&state, &uri, resigned).await
+async fn resign(KeyedCall { state, rights, uri, headers, body }: KeyedCall) -> ApiResult {
+    checked(&uri, &headers, &body)?;
+    let lock = held(required(&body, "key and revision")?)?;
+    let was_held = state.records.resign(&rights, Request::new(lock)).await?.into_inner().was_held;
+    respond(&state, Resigned { was_held })
 }
 
-async fn renew(
-    State(state): State<SharedState>,
-    rights: Rights,
-    uri: Uri,
-    headers: HeaderMap,
-    body: Bytes,
-) -> Response {
-    for_session(&state, &rights, Action::Renew, &uri, &headers, &body).await
-}
-
-async fn release(
-    State(state): State<SharedState>,
-    rights: Rights,
-    uri: Uri,
-    headers: HeaderMap,
-    body: Bytes,
-) -> Response {
-    for_session(&state, &rights, Action::Release, &uri, &headers, &body).await
-}
-
-async fn for_session(
-    state: &HttpState,
-    rights: &Rights,
-    action: Action,
-    uri: &Uri,
-    headers: &HeaderMap,
-    body: &[u8],
-) -> Response {
-    let done = async {
-        Parameters::of(uri, &[])?;
-        let SessionRecords { records } = required(body, "records")?;
-        let records = records.into_iter().map(held).collect::<Result<_, _>>()?;
-        let request = SessionRequest { records, fence: fence(headers)? };
-        let done = state.records.for_session(rights, action, Request::new(request)).await?;
-        Ok(SessionResult { lost: done.into_inner().lost })
-    };
-    respond(state, uri, done).await
+async fn for_session(action: Action, call: KeyedCall) -> ApiResult {
+    Parameters::of(&call.uri, &[])?;
+    let SessionRecords { records } = required(&call.body, "records")?;
+    let records = records.into_iter().map(held).collect::<Result<_, _>>()?;
+    let request = SessionRequest { records, fence: fence(&call.headers)? };
+    let done = call.state.records.for_session(&call.rights, action, Request::new(request)).await?;
+    respond(&call.state, SessionResult { lost: done.into_inner().lost })
 }
 
 fn election(ObserveResponse { leader, token, .. }: ObserveResponse) -> Election {
     Election { leader: leader.as_ref().map(record_json), token: (token > 0).then_some(token) }
 }
 
-async fn leader(State(state): State<SharedState>, rights: Rights, uri: Uri, headers: HeaderMap) -> Response {
-    let key = match Parameters::of(&uri, &["key"]) {
-        Ok(parameters) => parameters.bytes("key"),
-        Err(refusal) => return grpc_problem::response(&refusal.into(), &uri),
-    };
+async fn leader(State(state): State<SharedState>, rights: Rights, uri: Uri, headers: HeaderMap) -> ApiResult {
+    let key = Parameters::of(&uri, &["key"])?.bytes("key");
     if event_streams::are_accepted(&headers) {
-        return observe(&state, rights, key)
-            .await
-            .unwrap_or_else(|status| grpc_problem::response(&status, &uri));
+        return observe(&state, rights, key).await;
     }
-    let found = async { Ok(election(state.records.leader(&rights, key).await?.into_inner())) };
-    respond(&state, &uri, found).await
+    respond(&state, election(state.records.leader(&rights, key).await?.into_inner()))
 }
 
-async fn observe(state: &HttpState, rights: Rights, key: Bytes) -> Result<Response, Status> {
+async fn observe(state: &HttpState, rights: Rights, key: Bytes) -> ApiResult {
     let (sent, mut request) =
         (LargeMessage::default(), Request::new(ObserveRequest { key, any_record: false }));
     request.extensions_mut().insert(sent.unsent());

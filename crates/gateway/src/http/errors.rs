@@ -5,8 +5,6 @@ use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use evenkeel_api::ownership::{EscError, EscErrorDetail};
 use evenkeel_api::problem::Cause;
-use evenkeel_controller::cluster::Unavailable;
-use evenkeel_controller::system_store::SystemStoreError;
 
 use super::operation::SharedError;
 
@@ -51,21 +49,6 @@ pub(super) fn in_format_of_path(status: StatusCode, uri: &Uri, detail: String, c
     problem_with(status, uri, detail, cause)
 }
 
-/// The response to a failure of the system group. [`STORE_ERRORS`] describes it.
-pub(super) fn store_failed(uri: &Uri, error: &SystemStoreError) -> Response {
-    let status = match error {
-        SystemStoreError::Unavailable(Unavailable::BadResponse(_)) => StatusCode::BAD_GATEWAY,
-        SystemStoreError::Unavailable(Unavailable::TimedOut(_) | Unavailable::OutcomeUnknown) => {
-            StatusCode::GATEWAY_TIMEOUT
-        }
-        SystemStoreError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
-        SystemStoreError::Conflict { .. } | SystemStoreError::Unreadable { .. } => {
-            StatusCode::INTERNAL_SERVER_ERROR
-        }
-    };
-    problem(status, uri, error.to_string())
-}
-
 const fn shared(status: u16, name: &'static str, description: &'static str) -> SharedError {
     SharedError { status, name, description, header: None }
 }
@@ -106,8 +89,7 @@ pub(super) const TOO_LARGE: SharedError =
     shared(413, "TooLarge", "The body exceeds 2 MiB, or the value exceeds limits.value_bytes_max");
 pub(super) const OVERLOADED: SharedError =
     retryable(429, "Full", "The gateway or a broker is overloaded; nothing was done");
-pub(super) const BAD_GATEWAY: SharedError =
-    shared(502, "BrokerMisbehaved", "A broker sent an invalid response");
+const BAD_GATEWAY: SharedError = shared(502, "BrokerMisbehaved", "A broker sent an invalid response");
 pub(super) const UNAVAILABLE: SharedError = retryable(
     503,
     "Unavailable",
@@ -124,6 +106,9 @@ pub(super) const DISK_FULL: SharedError = retryable(
     "DiskFull",
     "The leader's disk is full, and no replica with free space could take over; nothing was written",
 );
+
+/// The errors of an operation that is sent to partitions.
+pub(super) const PARTITION_ERRORS: &[SharedError] = &[BAD_REQUEST, OVERLOADED, BAD_GATEWAY, UNAVAILABLE];
 
 /// The errors of an operation that uses the system group.
 pub(super) const STORE_ERRORS: &[SharedError] = &[

@@ -14,8 +14,8 @@ use evenkeel_protocol::internal::v1::SetExportingRequest;
 use futures::StreamExt;
 use tokio::time::timeout;
 
-use super::changes;
-use super::errors::{BAD_REQUEST, UNAVAILABLE, problem_with};
+use super::api_error::{ApiError, ApiResult};
+use super::errors::{BAD_REQUEST, UNAVAILABLE};
 use super::operation::{MONITORING, Operation, get_on_brokers, post, switch};
 use super::rules::Rules;
 use super::state::{HttpState, SharedState};
@@ -51,24 +51,22 @@ pub(super) fn operations() -> Vec<Operation> {
 
 async fn pause(State(state): State<SharedState>, uri: Uri) -> Response {
     match evenkeel_server::http::switch(&uri, "soft") {
-        Ok(soft) => broadcast(&state, SetExportingRequest { paused: true, soft }, &uri).await,
+        Ok(soft) => broadcast(&state, SetExportingRequest { paused: true, soft }).await.into_response(),
         Err(refusal) => *refusal,
     }
 }
 
-async fn resume(State(state): State<SharedState>, uri: Uri) -> Response {
-    broadcast(&state, SetExportingRequest::default(), &uri).await
+async fn resume(State(state): State<SharedState>) -> ApiResult<StatusCode> {
+    broadcast(&state, SetExportingRequest::default()).await
 }
 
-async fn broadcast(state: &HttpState, request: SetExportingRequest, uri: &Uri) -> Response {
+async fn broadcast(state: &HttpState, request: SetExportingRequest) -> ApiResult<StatusCode> {
     let exporting = match request {
         SetExportingRequest { paused: false, .. } => Exporting::Running,
         SetExportingRequest { soft: false, .. } => Exporting::Paused,
         SetExportingRequest { .. } => Exporting::SoftPaused,
     };
-    if let Err(error) = state.changes.set_exporting(exporting).await {
-        return changes::failed(uri, &error);
-    }
+    state.changes.set_exporting(exporting).await?;
     let calls = futures::stream::iter(state.router.links.members()).map(|link| async move {
         let mut client = link.client();
         let failed = match timeout(CALL_TIMEOUT, client.set_exporting(request)).await {
@@ -81,12 +79,13 @@ async fn broadcast(state: &HttpState, request: SetExportingRequest, uri: &Uri) -
     let mut failed: Vec<(NodeId, String)> =
         calls.buffer_unordered(CALLS_IN_FLIGHT_MAX).filter_map(std::future::ready).collect().await;
     if failed.is_empty() {
-        return StatusCode::NO_CONTENT.into_response();
+        return Ok(StatusCode::NO_CONTENT);
     }
     failed.sort();
     let word = if request.paused { "paused" } else { "resumed" };
     let brokers: Vec<String> = failed.iter().map(|(node, why)| format!("broker {node} ({why})")).collect();
     let detail = format!("exporting is not {word} on {}; retry when they are reachable", brokers.join(", "));
     let brokers = failed.iter().map(|(node, _)| node.0).collect();
-    problem_with(StatusCode::BAD_GATEWAY, uri, detail, Cause { brokers, ..Reason::BrokersNotTold.into() })
+    let cause = Cause { brokers, ..Reason::BrokersNotTold.into() };
+    Err(ApiError::new(StatusCode::BAD_GATEWAY, detail, cause))
 }

@@ -15,16 +15,14 @@ use evenkeel_server::http::RouteInput;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::api_error::ApiResult;
 use super::audit::Subject;
-use super::errors::{
-    BAD_GATEWAY, BAD_REQUEST, CONFLICT, DISK_FULL, NOT_FOUND, OVERLOADED, TOO_LARGE, UNAVAILABLE,
-};
+use super::errors::{CONFLICT, DISK_FULL, NOT_FOUND, PARTITION_ERRORS, TOO_LARGE};
 use super::operation::{Operation, integer_from, post};
 use super::query::Parameters;
 use super::rules::Rules;
 use super::state::SharedState;
-use super::{grpc_problem, partitions};
-use crate::json_body;
+use super::{partitions, pools};
 use crate::records::misplaced::MISPLACED_PER_PAGE_MAX;
 use crate::records::repair::{self, KeyVersion};
 use crate::records_json::{deleted_json, page_token, record_json, token_text};
@@ -37,16 +35,8 @@ pub(super) fn operations() -> Vec<Operation> {
             .path_parameter("id", integer_from(1), "The partition that holds the records")
             .problem(501, "The cluster version is below 0.4")
             .problem(504, "A partition did not respond in time; repeat the request")
-            .errors(&[
-                BAD_REQUEST,
-                NOT_FOUND,
-                CONFLICT,
-                TOO_LARGE,
-                OVERLOADED,
-                BAD_GATEWAY,
-                UNAVAILABLE,
-                DISK_FULL,
-            ])
+            .errors(PARTITION_ERRORS)
+            .errors(&[NOT_FOUND, CONFLICT, TOO_LARGE, DISK_FULL])
     };
     vec![
         of_partition(post("/cluster/v2/partitions/{id}/misplaced/move", move_next, rules("move-misplaced")))
@@ -70,20 +60,17 @@ async fn move_next(
     Path(id): Path<String>,
     uri: Uri,
     body: Bytes,
-) -> Response {
-    let Some(partition) = partition(&state, &id) else { return unknown(&state, &uri, &id) };
-    let moved = async {
-        let request: MoveMisplacedRequest = parse(&uri, &body)?;
-        let after_key = page_token(request.page_token.unwrap_or_default().as_bytes())?;
-        let step = Box::pin(repair::move_next(&state.colocations, partition, after_key)).await?;
-        let moved = MovedMisplaced {
-            moved: step.moved.iter().map(deleted_json).collect(),
-            superseded: step.superseded.iter().map(record_json).collect(),
-            next_page_token: step.resume_after.and_then(|key| token_text(&key)),
-        };
-        Ok((format!("{} moved", moved.moved.len()), moved))
+) -> ApiResult {
+    let partition = partition(&state, &id)?;
+    let request: MoveMisplacedRequest = parse(&uri, &body)?;
+    let after_key = page_token(request.page_token.unwrap_or_default().as_bytes())?;
+    let step = Box::pin(repair::move_next(&state.colocations, partition, after_key)).await?;
+    let moved = MovedMisplaced {
+        moved: step.moved.iter().map(deleted_json).collect(),
+        superseded: step.superseded.iter().map(record_json).collect(),
+        next_page_token: step.resume_after.and_then(|key| token_text(&key)),
     };
-    respond(&uri, partition, moved.await)
+    Ok(respond(partition, format!("{} moved", moved.moved.len()), moved))
 }
 
 async fn drop_records(
@@ -91,30 +78,22 @@ async fn drop_records(
     Path(id): Path<String>,
     uri: Uri,
     body: Bytes,
-) -> Response {
-    let Some(partition) = partition(&state, &id) else { return unknown(&state, &uri, &id) };
-    let dropped = async {
-        let records = key_versions(parse(&uri, &body)?)?;
-        let dropped = Box::pin(repair::drop_records(&state.colocations, partition, records)).await? as u64;
-        Ok((format!("{dropped} dropped"), DroppedMisplaced { dropped }))
-    };
-    respond(&uri, partition, dropped.await)
+) -> ApiResult {
+    let partition = partition(&state, &id)?;
+    let records = key_versions(parse(&uri, &body)?)?;
+    let dropped = Box::pin(repair::drop_records(&state.colocations, partition, records)).await? as u64;
+    Ok(respond(partition, format!("{dropped} dropped"), DroppedMisplaced { dropped }))
 }
 
-fn partition(state: &SharedState, id: &str) -> Option<PartitionId> {
+fn partition(state: &SharedState, id: &str) -> ApiResult<PartitionId> {
     let count = state.topology.borrow().partitions_count;
-    id.parse().ok().filter(|id| (1..=count).contains(id)).map(PartitionId)
-}
-
-fn unknown(state: &SharedState, uri: &Uri, id: &str) -> Response {
-    partitions::unknown(uri, id, state.topology.borrow().partitions_count)
+    let found = id.parse().ok().filter(|id| (1..=count).contains(id));
+    found.map(PartitionId).ok_or_else(|| partitions::unknown(id, count))
 }
 
 fn parse<T: DeserializeOwned + Default>(uri: &Uri, body: &[u8]) -> Result<T, Refusal> {
     Parameters::of(uri, &[])?;
-    let parsed =
-        json_body::object(body).map_err(|error| Refusal::invalid("BAD_BODY", "body", error.message))?;
-    Ok(parsed.unwrap_or_default())
+    Ok(pools::parsed(body)?.unwrap_or_default())
 }
 
 fn key_versions(DropMisplacedRequest { records }: DropMisplacedRequest) -> Result<Vec<KeyVersion>, Refusal> {
@@ -141,13 +120,8 @@ fn key_versions(DropMisplacedRequest { records }: DropMisplacedRequest) -> Resul
     records.into_iter().enumerate().map(key_version).collect()
 }
 
-/// A success comes with its summary for the audit log.
-fn respond(uri: &Uri, partition: PartitionId, result: Result<(String, impl Serialize), Refusal>) -> Response {
-    match result {
-        Ok((detail, body)) => {
-            let target = Some(format!("partition {partition}"));
-            (Extension(Subject { target, detail }), Json(body)).into_response()
-        }
-        Err(refusal) => grpc_problem::response(&refusal.into(), uri),
-    }
+/// `detail` is the summary for the audit log.
+fn respond(partition: PartitionId, detail: String, body: impl Serialize) -> Response {
+    let target = Some(format!("partition {partition}"));
+    (Extension(Subject { target, detail }), Json(body)).into_response()
 }

@@ -6,12 +6,14 @@
 //! To add a route:
 //!
 //! 1. Declare its request and response types in [`evenkeel_api`].
-//! 2. Write the handler, and add it to `operations` in its module. List a new module in [`routes`].
+//! 2. Write the handler, and add it to `operations` in its module. List a new module in [`routes`]. A handler
+//!    that can fail returns an [`api_error::ApiResult`].
 //!
 //! A `GET` requires the role `read` unless it says otherwise. Any other method must name its [`rules`].
 
 mod activity;
 mod actuator;
+mod api_error;
 mod audit;
 mod batch;
 mod brokers;

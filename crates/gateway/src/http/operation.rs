@@ -1,6 +1,7 @@
 //! An [`Operation`] pairs a handler with its description, so that the routers and the OpenAPI document are
 //! built from the same list.
 
+use axum::extract::{Request, State};
 use axum::handler::Handler;
 use axum::http::Method;
 use axum::routing::{self, MethodRouter};
@@ -11,6 +12,7 @@ use utoipa::openapi::path::{self, ParameterBuilder, ParameterIn};
 use utoipa::openapi::request_body::RequestBodyBuilder;
 use utoipa::openapi::{Content, Header, ObjectBuilder, Ref, RefOr, Required, Response, Schema, Type};
 
+use super::api_error;
 use super::rules::Rules;
 use super::state::SharedState;
 
@@ -56,7 +58,7 @@ macro_rules! constructors {
     ($($name:ident: $method:ident),*) => {$(
         /// An operation of the API port.
         pub(super) fn $name<T: 'static>(path: &'static str, handler: impl Handler<T, SharedState>, rules: Rules) -> Operation {
-            Operation::new(Method::$method, path, Some(routing::$name(handler))).under(rules)
+            Operation::new(Method::$method, path, Some(route(Method::$method, handler))).under(rules)
         }
     )*};
 }
@@ -65,12 +67,17 @@ constructors!(put: PUT, post: POST, patch: PATCH, delete: DELETE);
 
 /// A read on the API port.
 pub(super) fn get<T: 'static>(path: &'static str, handler: impl Handler<T, SharedState>) -> Operation {
-    Operation::new(Method::GET, path, Some(routing::get(handler)))
+    Operation::new(Method::GET, path, Some(route(Method::GET, handler)))
 }
 
 /// A `GET` that only brokers serve. The gateway's document describes their monitoring port too.
 pub(super) fn get_on_brokers(path: &'static str) -> Operation {
     Operation::new(Method::GET, path, None).on(&[Port::BrokerMonitoring])
+}
+
+fn route<T: 'static>(method: Method, handler: impl Handler<T, SharedState>) -> MethodRouter<SharedState> {
+    let filter = method.try_into().expect("axum routes every standard method");
+    routing::on(filter, |State(state), request: Request| api_error::call(handler, request, state))
 }
 
 impl Operation {

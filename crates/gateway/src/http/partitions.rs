@@ -2,15 +2,15 @@
 
 use axum::Json;
 use axum::extract::{Path, State};
-use axum::http::{StatusCode, Uri};
-use axum::response::{IntoResponse, Response};
+use axum::http::StatusCode;
 use evenkeel_api::partitions::{PartitionDetail, PartitionList};
 use evenkeel_api::problem::Reason;
 use evenkeel_controller::balance;
 use evenkeel_protocol::PartitionId;
 
+use super::api_error::{ApiError, ApiResult};
 use super::cluster_json;
-use super::errors::{NOT_FOUND, problem_with};
+use super::errors::NOT_FOUND;
 use super::operation::{Operation, get, integer_from};
 use super::state::SharedState;
 
@@ -32,20 +32,20 @@ async fn list(State(state): State<SharedState>) -> Json<PartitionList> {
     Json(PartitionList { partitions: cluster_json::partitions(&topology, &balance::judge(&topology)) })
 }
 
-async fn show(State(state): State<SharedState>, Path(id): Path<String>, uri: Uri) -> Response {
+async fn show(State(state): State<SharedState>, Path(id): Path<String>) -> ApiResult<Json<PartitionDetail>> {
     let topology = state.topology.borrow().clone();
     // `Topology::partition` would also find the system group.
     let found =
         id.parse().ok().and_then(|id| topology.partitions.iter().find(|view| view.id == PartitionId(id)));
-    let Some(found) = found else { return unknown(&uri, &id, topology.partitions_count) };
+    let found = found.ok_or_else(|| unknown(&id, topology.partitions_count))?;
     let partition = cluster_json::partition_with_indices(&topology, &balance::judge(&topology), found);
-    Json(PartitionDetail { partition, leaderships: state.leaderships.of(found.id) }).into_response()
+    Ok(Json(PartitionDetail { partition, leaderships: state.leaderships.of(found.id) }))
 }
 
-pub(super) fn unknown(uri: &Uri, id: &str, partitions_count: u32) -> Response {
+pub(super) fn unknown(id: &str, partitions_count: u32) -> ApiError {
     let detail = match partitions_count {
         0 => format!("partition {id:?}: no broker has reported yet; retry once one is reachable"),
         count => format!("partition {id:?} does not exist: the cluster has 1 to {count}"),
     };
-    problem_with(StatusCode::NOT_FOUND, uri, detail, Reason::UnknownPartition)
+    ApiError::new(StatusCode::NOT_FOUND, detail, Reason::UnknownPartition)
 }

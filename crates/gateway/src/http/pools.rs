@@ -7,8 +7,8 @@ use axum::Extension;
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
+use axum::response::IntoResponse;
 use axum::response::sse::{Event, KeepAlive, Sse};
-use axum::response::{IntoResponse, Response};
 use evenkeel_api::ownership::OwnershipRebalance;
 use evenkeel_api::pools::{
     Assignment, FailureReport, FenceRaised, Heartbeat, JoinPool, MoveShard, Pool, PoolList, RaiseFence,
@@ -21,20 +21,21 @@ use evenkeel_transport::Role;
 use futures::StreamExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tonic::Request;
 use tonic::metadata::MetadataValue;
-use tonic::{Request, Status};
 use utoipa::openapi::Content;
 
+use super::api_error::ApiResult;
+use super::caller::KeyedCall;
 use super::counted_as::CountedAs;
 use super::errors::{BAD_REQUEST, DISK_FULL, NOT_FOUND, OVERLOADED, TOO_LARGE, UNAVAILABLE};
 use super::operation::{Operation, delete, get, integer_from, post, put, string, switch};
 use super::query::{Parameters, decoded};
-use super::rebalance::dry_run;
+use super::rebalance::{dry_run, is_dry_run};
 use super::rules::Rules;
 use super::state::{HttpState, SharedState};
 use super::{esc, event_streams, grpc_problem, pools_json};
 use crate::admission::responses::with_permit_in_bytes;
-use crate::http::rebalance::is_dry_run;
 use crate::json_body;
 use crate::refusals::Refusal;
 use crate::rights::Rights;
@@ -168,7 +169,7 @@ fn names_only(uri: &Uri) -> Result<(String, String), Refusal> {
     names(uri)
 }
 
-fn parsed<T: DeserializeOwned>(body: &[u8]) -> Result<Option<T>, Refusal> {
+pub(super) fn parsed<T: DeserializeOwned>(body: &[u8]) -> Result<Option<T>, Refusal> {
     json_body::object(body).map_err(|error| Refusal::invalid("BAD_BODY", "body", error.message))
 }
 
@@ -178,59 +179,33 @@ pub(super) fn required<T: DeserializeOwned>(body: &[u8], fields: &str) -> Result
     })
 }
 
-fn no_content(uri: &Uri, done: Result<(), Refusal>) -> Response {
-    match done {
-        Ok(()) => StatusCode::NO_CONTENT.into_response(),
-        Err(refusal) => grpc_problem::response(&refusal.into(), uri),
-    }
-}
-
 /// Responds with JSON, which is held against the budget of unread responses.
-pub(super) async fn respond<T: Serialize>(
-    state: &HttpState,
-    uri: &Uri,
-    work: impl Future<Output = Result<T, Status>>,
-) -> Response {
-    let body = work.await.and_then(|value| {
-        let body = serde_json::to_vec(&value).expect("these types have only string keys");
-        Ok(with_permit_in_bytes(state.records.responses.try_acquire(body.len(), None)?, body.into()))
-    });
-    match body {
-        Ok(body) => ([(header::CACHE_CONTROL, "no-store"), (header::CONTENT_TYPE, "application/json")], body)
-            .into_response(),
-        Err(status) => grpc_problem::response(&status, uri),
-    }
+pub(super) fn respond(state: &HttpState, value: impl Serialize) -> ApiResult {
+    let body = serde_json::to_vec(&value).expect("these types have only string keys");
+    let body = with_permit_in_bytes(state.records.responses.try_acquire(body.len(), None)?, body.into());
+    let headers = [(header::CACHE_CONTROL, "no-store"), (header::CONTENT_TYPE, "application/json")];
+    Ok((headers, body).into_response())
 }
 
 fn assignment(response: tonic::Response<v1::Assignment>) -> Assignment {
     pools_json::assignment(response.into_inner())
 }
 
-async fn list(State(state): State<SharedState>, uri: Uri) -> Response {
-    let listed = async {
-        names_only(&uri)?;
-        let pools = state.pools.pools.list().await.map_err(Refusal::from)?;
-        Ok(PoolList { pools })
-    };
-    respond(&state, &uri, listed).await
+async fn list(State(state): State<SharedState>, uri: Uri) -> ApiResult {
+    names_only(&uri)?;
+    respond(&state, PoolList { pools: state.pools.pools.list().await.map_err(Refusal::from)? })
 }
 
-async fn show(State(state): State<SharedState>, rights: Rights, uri: Uri, headers: HeaderMap) -> Response {
+async fn show(State(state): State<SharedState>, rights: Rights, uri: Uri, headers: HeaderMap) -> ApiResult {
+    let (pool, _) = names_only(&uri)?;
     if event_streams::are_accepted(&headers) {
-        return watch(&state, rights, &uri)
-            .await
-            .unwrap_or_else(|status| grpc_problem::response(&status, &uri));
+        return watch(&state, rights, pool, &uri).await;
     }
-    let found = async {
-        let (pool, _) = names_only(&uri)?;
-        rights.check_pool(Role::Read, &pool)?;
-        Ok(state.pools.pools.get(&pool).await.map_err(Refusal::from)?)
-    };
-    respond(&state, &uri, found).await
+    rights.check_pool(Role::Read, &pool)?;
+    respond(&state, state.pools.pools.get(&pool).await.map_err(Refusal::from)?)
 }
 
-async fn watch(state: &HttpState, rights: Rights, uri: &Uri) -> Result<Response, Status> {
-    let (pool, _) = names_only(uri)?;
+async fn watch(state: &HttpState, rights: Rights, pool: String, uri: &Uri) -> ApiResult {
     let pools = state.pools.follow(rights, Request::new(WatchPoolRequest { pool })).await?.into_inner();
     let (instance, counted) = (uri.path().to_owned(), CountedAs::default());
     let events = counted.error_of(pools).map(move |pool| {
@@ -249,134 +224,96 @@ async fn watch(state: &HttpState, rights: Rights, uri: &Uri) -> Result<Response,
     Ok((Extension(counted), Sse::new(events).keep_alive(KeepAlive::new())).into_response())
 }
 
-async fn remove(State(state): State<SharedState>, uri: Uri) -> Response {
-    let removed = async {
-        let (pool, _) = names_only(&uri)?;
-        Ok::<_, Refusal>(state.pools.pools.delete(&pool).await?)
-    };
-    no_content(&uri, removed.await)
+async fn remove(State(state): State<SharedState>, uri: Uri) -> ApiResult<StatusCode> {
+    let (pool, _) = names_only(&uri)?;
+    state.pools.pools.delete(&pool).await.map_err(Refusal::from)?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
-async fn join(State(state): State<SharedState>, rights: Rights, uri: Uri, body: Bytes) -> Response {
-    let joined = async {
-        let (pool, _) = names_only(&uri)?;
-        let join: JoinPool = required(&body, "memberId, name and shards")?;
-        let confirms = MetadataValue::from_static(if join.confirms_offers { "true" } else { "false" });
-        let mut request = Request::new(pools_json::join(pool, join));
-        request.metadata_mut().insert(CONFIRMS_OFFERS, confirms);
-        state.pools.join(&rights, request).await.map(assignment)
-    };
-    respond(&state, &uri, joined).await
+async fn join(State(state): State<SharedState>, rights: Rights, uri: Uri, body: Bytes) -> ApiResult {
+    let (pool, _) = names_only(&uri)?;
+    let join: JoinPool = required(&body, "memberId, name and shards")?;
+    let confirms = MetadataValue::from_static(if join.confirms_offers { "true" } else { "false" });
+    let mut request = Request::new(pools_json::join(pool, join));
+    request.metadata_mut().insert(CONFIRMS_OFFERS, confirms);
+    respond(&state, assignment(state.pools.join(&rights, request).await?))
 }
 
-async fn heartbeat(State(state): State<SharedState>, rights: Rights, uri: Uri, body: Bytes) -> Response {
-    let renewed = async {
-        let (pool, member_id) = names_only(&uri)?;
-        let heartbeat = pools_json::heartbeat(pool, member_id, parsed(&body)?.unwrap_or_default());
-        state.pools.heartbeat(&rights, Request::new(heartbeat)).await.map(assignment)
-    };
-    respond(&state, &uri, renewed).await
+async fn heartbeat(State(state): State<SharedState>, rights: Rights, uri: Uri, body: Bytes) -> ApiResult {
+    let (pool, member_id) = names_only(&uri)?;
+    let heartbeat = pools_json::heartbeat(pool, member_id, parsed(&body)?.unwrap_or_default());
+    respond(&state, assignment(state.pools.heartbeat(&rights, Request::new(heartbeat)).await?))
 }
 
-async fn await_assignment(State(state): State<SharedState>, rights: Rights, uri: Uri) -> Response {
-    let awaited = async {
-        let ((pool, member_id), parameters) =
-            (names(&uri)?, Parameters::of(&uri, &["afterRevision", "waitMs"])?);
-        let (after_revision, wait_ms) =
-            (from_zero(&parameters, "afterRevision")?, from_zero(&parameters, "waitMs")?);
-        let request = AwaitAssignmentRequest { pool, member_id, after_revision, wait_ms };
-        state.pools.await_assignment(&rights, Request::new(request)).await.map(assignment)
-    };
-    respond(&state, &uri, awaited).await
+async fn await_assignment(State(state): State<SharedState>, rights: Rights, uri: Uri) -> ApiResult {
+    let (pool, member_id) = names(&uri)?;
+    let parameters = Parameters::of(&uri, &["afterRevision", "waitMs"])?;
+    let after_revision = from_zero(&parameters, "afterRevision")?;
+    let wait_ms = from_zero(&parameters, "waitMs")?;
+    let request = AwaitAssignmentRequest { pool, member_id, after_revision, wait_ms };
+    respond(&state, assignment(state.pools.await_assignment(&rights, Request::new(request)).await?))
 }
 
 fn from_zero<T: FromStr + Default>(parameters: &Parameters, name: &str) -> Result<T, Refusal> {
-    let Some(given) = parameters.given(name) else { return Ok(T::default()) };
-    std::str::from_utf8(given).ok().and_then(|text| text.parse().ok()).ok_or_else(|| {
-        Refusal::invalid(
-            "BAD_PARAMETER",
-            name,
-            format!("{name} = \"{}\": write a number from 0", given.escape_ascii()),
-        )
-    })
+    Ok(parameters.parsed(name, "a number from 0", |text| text.parse().ok())?.unwrap_or_default())
 }
 
-async fn rebalance(State(state): State<SharedState>, uri: Uri, body: Bytes) -> Response {
-    let rebalanced = async {
-        let is_dry_run = dry_run(&uri).map_err(|bad| Refusal::invalid("BAD_PARAMETER", "dryRun", bad.0))?;
-        // A dry run that is asked for in the body must not become the real thing.
-        if parsed::<serde_json::Map<_, _>>(&body)?.is_some_and(|fields| !fields.is_empty()) {
-            return Err(Refusal::invalid(
-                "BAD_BODY",
-                "body",
-                "body: send none; ?dryRun=true asks for a dry run",
-            )
-            .into());
-        }
-        let (pool, _) = names(&uri)?;
-        Ok(esc::counts(state.pools.pools.rebalance(&pool, is_dry_run).await.map_err(Refusal::from)?))
-    };
-    respond(&state, &uri, rebalanced).await
+async fn rebalance(State(state): State<SharedState>, uri: Uri, body: Bytes) -> ApiResult {
+    let is_dry_run = dry_run(&uri).map_err(|bad| Refusal::invalid("BAD_PARAMETER", "dryRun", bad.0))?;
+    // A dry run that is asked for in the body must not become the real thing.
+    if parsed::<serde_json::Map<_, _>>(&body)?.is_some_and(|fields| !fields.is_empty()) {
+        let problem = "body: send none; ?dryRun=true asks for a dry run";
+        return Err(Refusal::invalid("BAD_BODY", "body", problem).into());
+    }
+    let (pool, _) = names(&uri)?;
+    respond(&state, esc::counts(state.pools.pools.rebalance(&pool, is_dry_run).await.map_err(Refusal::from)?))
 }
 
-async fn raise(
-    State(state): State<SharedState>,
-    rights: Rights,
-    uri: Uri,
-    headers: HeaderMap,
-    body: Bytes,
-) -> Response {
-    let raised = async {
-        Parameters::of(&uri, &[])?;
-        let fence = Some(fence(&headers)?.ok_or_else(bad_fence)?);
-        let RaiseFence { partition_ids, keys } = parsed(&body)?.unwrap_or_default();
-        let request =
-            RaiseFenceRequest { fence, partition_ids, keys: keys.into_iter().map(Into::into).collect() };
-        let partition_ids =
-            state.pools.raise_fence(&rights, Request::new(request)).await?.into_inner().partition_ids;
-        Ok(FenceRaised { partition_ids })
-    };
-    respond(&state, &uri, raised).await
+async fn raise(KeyedCall { state, rights, uri, headers, body }: KeyedCall) -> ApiResult {
+    Parameters::of(&uri, &[])?;
+    let fence = Some(fence(&headers)?.ok_or_else(bad_fence)?);
+    let RaiseFence { partition_ids, keys } = parsed(&body)?.unwrap_or_default();
+    let request =
+        RaiseFenceRequest { fence, partition_ids, keys: keys.into_iter().map(Into::into).collect() };
+    let raised = state.pools.raise_fence(&rights, Request::new(request)).await?;
+    respond(&state, FenceRaised { partition_ids: raised.into_inner().partition_ids })
 }
 
-async fn report_failure(State(state): State<SharedState>, rights: Rights, uri: Uri, body: Bytes) -> Response {
-    let reported = async {
-        let (pool, member_id) = names_only(&uri)?;
-        rights.check_pool(Role::Write, &pool)?;
-        let FailureReport { grant, error } = required(&body, "grant and error")?;
-        let grant = Some(v1::Grant { shard: grant.shard, token: grant.token });
-        Ok(state.pools.pools.report_failure(v2::FailureReport { pool, member_id, grant, error }).await?)
-    };
-    no_content(&uri, reported.await)
+async fn report_failure(KeyedCall { state, rights, uri, body, .. }: KeyedCall) -> ApiResult<StatusCode> {
+    let (pool, member_id) = names_only(&uri)?;
+    rights.check_pool(Role::Write, &pool)?;
+    let FailureReport { grant, error } = required(&body, "grant and error")?;
+    let grant = Some(v1::Grant { shard: grant.shard, token: grant.token });
+    let report = v2::FailureReport { pool, member_id, grant, error };
+    state.pools.pools.report_failure(report).await.map_err(Refusal::from)?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 /// `of_member` gets the member id in the path.
 async fn intervene(
     state: &HttpState,
     uri: &Uri,
-    of_member: impl FnOnce(String) -> Result<Intervention, Refusal>,
-) -> Response {
-    let done = async {
-        let (pool, member_id) = names_only(uri)?;
-        Ok(state.pools.pools.intervene(&pool, of_member(member_id)?).await.map_err(Refusal::from)?)
-    };
-    respond(state, uri, done).await
+    of_member: impl FnOnce(String) -> Intervention,
+) -> ApiResult {
+    let (pool, member_id) = names_only(uri)?;
+    respond(state, state.pools.pools.intervene(&pool, of_member(member_id)).await.map_err(Refusal::from)?)
 }
 
-async fn evict(State(state): State<SharedState>, uri: Uri) -> Response {
-    intervene(&state, &uri, |id| Ok(Intervention::Evict(id))).await
+async fn evict(State(state): State<SharedState>, uri: Uri) -> ApiResult {
+    intervene(&state, &uri, Intervention::Evict).await
 }
 
-async fn drain(State(state): State<SharedState>, uri: Uri) -> Response {
-    intervene(&state, &uri, |id| Ok(Intervention::Drain(id))).await
+async fn drain(State(state): State<SharedState>, uri: Uri) -> ApiResult {
+    intervene(&state, &uri, Intervention::Drain).await
 }
 
-async fn undrain(State(state): State<SharedState>, uri: Uri) -> Response {
-    intervene(&state, &uri, |id| Ok(Intervention::Undrain(id))).await
+async fn undrain(State(state): State<SharedState>, uri: Uri) -> ApiResult {
+    intervene(&state, &uri, Intervention::Undrain).await
 }
 
-async fn move_shard(State(state): State<SharedState>, uri: Uri, body: Bytes) -> Response {
-    let asked =
-        required(&body, "shard and to").map(|MoveShard { shard, to }| Intervention::Move { shard, to });
-    intervene(&state, &uri, |_| asked).await
+async fn move_shard(State(state): State<SharedState>, uri: Uri, body: Bytes) -> ApiResult {
+    let (pool, _) = names_only(&uri)?;
+    let MoveShard { shard, to } = required(&body, "shard and to")?;
+    let moved = state.pools.pools.intervene(&pool, Intervention::Move { shard, to }).await;
+    respond(&state, moved.map_err(Refusal::from)?)
 }

@@ -2,7 +2,7 @@
 
 use axum::body::Bytes;
 use axum::http::Uri;
-use evenkeel_input::same_name;
+use evenkeel_input::{parse_bool, same_name};
 use evenkeel_protocol::v1::Consistency;
 use percent_encoding::percent_decode_str;
 
@@ -51,39 +51,45 @@ impl Parameters {
         self.given(name).cloned().unwrap_or_default()
     }
 
-    pub(super) fn number(&self, name: &'static str, default: u32) -> Result<u32, Refusal> {
-        let Some(value) = self.given(name) else { return Ok(default) };
-        let number = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
-        number.filter(|number| *number > 0).ok_or_else(|| {
-            let problem = format!("{name} = \"{}\": write a number from 1", value.escape_ascii());
+    /// `None` if it is not given. If `parse` rejects it, the error tells the caller to write `expected`.
+    pub(super) fn parsed<T>(
+        &self,
+        name: &str,
+        expected: &str,
+        parse: impl Fn(&str) -> Option<T>,
+    ) -> Result<Option<T>, Refusal> {
+        let Some(given) = self.given(name) else { return Ok(None) };
+        parse(&String::from_utf8_lossy(given)).map(Some).ok_or_else(|| {
+            let problem = format!("{name} = \"{}\": write {expected}", given.escape_ascii());
             Refusal::invalid("BAD_PARAMETER", name, problem)
         })
     }
 
+    pub(super) fn number(&self, name: &str, default: u32) -> Result<u32, Refusal> {
+        let parse = |text: &str| text.parse().ok().filter(|number| *number > 0);
+        Ok(self.parsed(name, "a number from 1", parse)?.unwrap_or(default))
+    }
+
     /// False if it is not given.
-    pub(super) fn switch(&self, name: &'static str) -> Result<bool, Refusal> {
-        match self.given(name) {
-            None => Ok(false),
-            Some(given) if given.eq_ignore_ascii_case(b"true") => Ok(true),
-            Some(given) if given.eq_ignore_ascii_case(b"false") => Ok(false),
-            Some(other) => {
-                let problem = format!("{name} = \"{}\": write true or false", other.escape_ascii());
-                Err(Refusal::invalid("BAD_PARAMETER", name, problem))
-            }
-        }
+    pub(super) fn switch(&self, name: &str) -> Result<bool, Refusal> {
+        Ok(self
+            .parsed(name, "true or false", |text| text.to_ascii_lowercase().parse().ok())?
+            .unwrap_or(false))
+    }
+
+    /// Like [`Self::switch`], in every spelling that Zeebe's gateway accepts.
+    pub(super) fn zeebe_switch(&self, name: &str) -> Result<bool, Refusal> {
+        Ok(self.parsed(name, "true or false", |text| parse_bool(text).ok())?.unwrap_or(false))
     }
 
     pub(super) fn consistency(&self) -> Result<Consistency, Refusal> {
-        let is = |given: &[u8], name| same_name(&String::from_utf8_lossy(given), name);
-        match &*self.bytes("consistency") {
-            given if given.is_empty() || is(given, "linearizable") => Ok(Consistency::Linearizable),
-            given if is(given, "stale") => Ok(Consistency::Stale),
-            other => {
-                let problem =
-                    format!("consistency = \"{}\": write linearizable or stale", other.escape_ascii());
-                Err(Refusal::invalid("BAD_PARAMETER", "consistency", problem))
+        let parse = |text: &str| {
+            if text.is_empty() || same_name(text, "linearizable") {
+                return Some(Consistency::Linearizable);
             }
-        }
+            same_name(text, "stale").then_some(Consistency::Stale)
+        };
+        Ok(self.parsed("consistency", "linearizable or stale", parse)?.unwrap_or(Consistency::Linearizable))
     }
 }
 

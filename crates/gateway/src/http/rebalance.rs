@@ -13,17 +13,15 @@ use evenkeel_api::rebalance::{self as api, Balance, Cancelled, History, Run};
 use evenkeel_controller::runs::{
     Accepted, BadRequest, NoEvents, NotStarted, RebalanceRequest, RefusedBecause, RunEvent,
 };
-use evenkeel_input::parse_bool;
 use futures::StreamExt;
 use utoipa::openapi::ObjectBuilder;
 
-use super::errors::{
-    BAD_REQUEST, CONFLICT, NOT_FOUND, STORE_ERRORS, TOO_LARGE, problem, problem_with, store_failed,
-};
+use super::api_error::{ApiError, ApiResult};
+use super::errors::{BAD_REQUEST, CONFLICT, NOT_FOUND, STORE_ERRORS, TOO_LARGE};
 use super::operation::{Operation, delete, get, integer_from, one_of, post, string, switch};
 use super::query::Parameters;
 use super::rules::Rules;
-use super::state::{HttpState, SharedState};
+use super::state::SharedState;
 
 pub(super) const REBALANCE_PATH: &str = "/cluster/v2/rebalance";
 pub(super) const REBALANCE_STATUS: &str = "rebalance-status";
@@ -92,37 +90,24 @@ pub(super) fn with_status(response: impl IntoResponse, status: &'static str, run
 
 /// Adds the run's `Location`, if there is a run. The audit log reads the id from it, too.
 pub(super) fn with_location(response: impl IntoResponse, run: Option<u64>) -> Response {
-    (run.map(|id| [(header::LOCATION, format!("{REBALANCE_PATH}/{id}"))]), response).into_response()
+    (run.map(|id| [(header::LOCATION, path_of(id))]), response).into_response()
 }
 
-async fn start(State(state): State<SharedState>, uri: Uri, headers: HeaderMap, body: Bytes) -> Response {
-    let parsed = dry_run(&uri).and_then(|dry| Ok((dry, parse_request(&state, &headers, &body)?)));
-    let (dry, request) = match parsed {
-        Ok(parsed) => parsed,
-        Err(error) => return problem(StatusCode::BAD_REQUEST, &uri, error.to_string()),
-    };
-    if dry {
-        return match state.rebalancer.dry_run(&request).await {
-            Ok(balance) => (StatusCode::ACCEPTED, Json(balance)).into_response(),
-            Err(error) => not_started(&uri, &error),
-        };
+fn path_of(run: u64) -> String {
+    format!("{REBALANCE_PATH}/{run}")
+}
+
+async fn start(State(state): State<SharedState>, uri: Uri, headers: HeaderMap, body: Bytes) -> ApiResult {
+    let is_dry = dry_run(&uri)?;
+    let request = RebalanceRequest::parse(&body, state.rebalancer.defaults())?;
+    let idempotency_key = idempotency_key(&headers)?.map(str::to_owned);
+    let request = RebalanceRequest { always_a_run: true, idempotency_key, ..request };
+    if is_dry {
+        return Ok((StatusCode::ACCEPTED, Json(state.rebalancer.dry_run(&request).await?)).into_response());
     }
-    let (status, run) = match state.rebalancer.start(&request).await {
-        Ok(accepted) => status_of(accepted),
-        Err(error) => return not_started(&uri, &error),
-    };
+    let (status, run) = status_of(state.rebalancer.start(&request).await?);
     let balance = state.rebalancer.balance_with(run, &request.settings).await;
-    with_status((StatusCode::ACCEPTED, Json(balance)), status, run)
-}
-
-fn parse_request(
-    state: &HttpState,
-    headers: &HeaderMap,
-    body: &[u8],
-) -> Result<RebalanceRequest, BadRequest> {
-    let request = RebalanceRequest::parse(body, state.rebalancer.defaults())?;
-    let idempotency_key = idempotency_key(headers)?.map(str::to_owned);
-    Ok(RebalanceRequest { always_a_run: true, idempotency_key, ..request })
+    Ok(with_status((StatusCode::ACCEPTED, Json(balance)), status, run))
 }
 
 pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, BadRequest> {
@@ -140,79 +125,65 @@ pub(super) fn idempotency_key_schema() -> ObjectBuilder {
 /// `?dryRun=true`, in every spelling that Zeebe's gateway accepts: Python clients send `True`. Any other
 /// parameter is refused, because a typo must not start a run.
 pub(super) fn dry_run(uri: &Uri) -> Result<bool, BadRequest> {
-    let parameters = Parameters::of(uri, &["dryRun"]).map_err(|refusal| BadRequest(refusal.to_string()))?;
-    let Some(given) = parameters.given("dryRun") else { return Ok(false) };
-    parse_bool(&String::from_utf8_lossy(given))
-        .map_err(|_| BadRequest(format!("dryRun = \"{}\": write true or false", given.escape_ascii())))
+    let is_dry = Parameters::of(uri, &["dryRun"]).and_then(|given| given.zeebe_switch("dryRun"));
+    is_dry.map_err(|refusal| BadRequest(refusal.to_string()))
 }
 
 pub(super) fn is_dry_run(uri: &Uri) -> bool {
     dry_run(uri) == Ok(true)
 }
 
-/// The response if no run was started.
-pub(super) fn not_started(uri: &Uri, error: &NotStarted) -> Response {
-    let (status, cause) = match error {
-        NotStarted::Store(error) => return store_failed(uri, error),
-        NotStarted::Active { id } => {
-            (StatusCode::CONFLICT, Cause { rebalance_id: Some(*id), ..Reason::Active.into() })
-        }
-        NotStarted::Paused => (StatusCode::CONFLICT, Reason::Paused.into()),
-        NotStarted::PlanChanged { now, .. } => {
-            (StatusCode::CONFLICT, Cause { plan: Some(now.clone()), ..Reason::PlanChanged.into() })
-        }
-        NotStarted::Refused(RefusedBecause::PriorityElectionDisabled) => {
-            (StatusCode::CONFLICT, Reason::PriorityElectionDisabled.into())
-        }
-        NotStarted::Refused(RefusedBecause::NoPrimary) => (StatusCode::CONFLICT, Reason::NoPrimary.into()),
-        NotStarted::Refused(RefusedBecause::LoadUnknown { .. }) => {
-            (StatusCode::CONFLICT, Reason::LoadUnknown.into())
-        }
-        NotStarted::Refused(RefusedBecause::NoBroker) => {
-            (StatusCode::SERVICE_UNAVAILABLE, Reason::NoBroker.into())
-        }
-        NotStarted::UnknownPartition { .. } => (StatusCode::BAD_REQUEST, Reason::UnknownPartition.into()),
-        NotStarted::UnknownBroker { node } => {
-            (StatusCode::BAD_REQUEST, Cause { node_id: Some(node.0), ..Reason::UnknownBroker.into() })
-        }
-    };
-    let running = cause.rebalance_id;
-    with_location(problem_with(status, uri, error.to_string(), cause), running)
-}
-
-async fn balance(State(state): State<SharedState>, uri: Uri) -> Response {
-    match state.rebalancer.balance(None).await {
-        Ok(balance) => Json(balance).into_response(),
-        Err(error) => store_failed(&uri, &error),
+/// The error if no run was started. It points to the run that is in the way, if any.
+impl From<NotStarted> for ApiError {
+    fn from(error: NotStarted) -> Self {
+        let detail = error.to_string();
+        let cause = match error {
+            NotStarted::Store(error) => return error.into(),
+            NotStarted::Active { id } => Cause { rebalance_id: Some(id), ..Reason::Active.into() },
+            NotStarted::Paused => Reason::Paused.into(),
+            NotStarted::PlanChanged { now, .. } => Cause { plan: Some(now), ..Reason::PlanChanged.into() },
+            NotStarted::Refused(RefusedBecause::PriorityElectionDisabled) => {
+                Reason::PriorityElectionDisabled.into()
+            }
+            NotStarted::Refused(RefusedBecause::NoPrimary) => Reason::NoPrimary.into(),
+            NotStarted::Refused(RefusedBecause::LoadUnknown { .. }) => Reason::LoadUnknown.into(),
+            NotStarted::Refused(RefusedBecause::NoBroker) => {
+                return Self::new(StatusCode::SERVICE_UNAVAILABLE, detail, Reason::NoBroker);
+            }
+            NotStarted::UnknownPartition { .. } => {
+                return Self::new(StatusCode::BAD_REQUEST, detail, Reason::UnknownPartition);
+            }
+            NotStarted::UnknownBroker { node } => {
+                let cause = Cause { node_id: Some(node.0), ..Reason::UnknownBroker.into() };
+                return Self::new(StatusCode::BAD_REQUEST, detail, cause);
+            }
+        };
+        let location = cause.rebalance_id.map(path_of);
+        Self::Problem { status: StatusCode::CONFLICT, detail, cause: Box::new(cause), location }
     }
 }
 
-async fn run(State(state): State<SharedState>, Path(id): Path<String>, uri: Uri) -> Response {
-    let found = match id.parse() {
-        Ok(id) => state.rebalancer.find(id).await,
-        Err(_) => Ok(None),
-    };
-    match found {
-        Ok(Some(run)) => Json(run).into_response(),
-        Ok(None) => unknown(&uri, &id),
-        Err(error) => store_failed(&uri, &error),
-    }
+async fn balance(State(state): State<SharedState>) -> ApiResult<Json<Balance>> {
+    Ok(Json(state.rebalancer.balance(None).await?))
 }
 
-async fn events(State(state): State<SharedState>, Path(id): Path<String>, uri: Uri) -> Response {
-    let Ok(number) = id.parse() else { return unknown(&uri, &id) };
-    let permit = match state.permits.run_streams.acquire(1) {
-        Ok(permit) => permit,
-        Err(full) => return problem(StatusCode::SERVICE_UNAVAILABLE, &uri, full.to_string()),
-    };
-    match state.rebalancer.events().follow(number).await {
-        Ok(events) => {
-            let events = events.inspect(move |_| _ = &permit);
-            Sse::new(events.map(sse_event)).keep_alive(KeepAlive::new().interval(KEEP_ALIVE)).into_response()
-        }
-        Err(NoEvents::Unknown(_)) => unknown(&uri, &id),
-        Err(NoEvents::Store(error)) => store_failed(&uri, &error),
-    }
+async fn run(State(state): State<SharedState>, Path(id): Path<String>) -> ApiResult<Json<Run>> {
+    let number = id.parse().map_err(|_| unknown(&id))?;
+    state.rebalancer.find(number).await?.map(Json).ok_or_else(|| unknown(&id))
+}
+
+async fn events(State(state): State<SharedState>, Path(id): Path<String>) -> ApiResult {
+    let number = id.parse().map_err(|_| unknown(&id))?;
+    let permit =
+        state.permits.run_streams.acquire(1).map_err(|full| {
+            ApiError::new(StatusCode::SERVICE_UNAVAILABLE, full.to_string(), Cause::default())
+        })?;
+    let events = state.rebalancer.events().follow(number).await.map_err(|error| match error {
+        NoEvents::Unknown(_) => unknown(&id),
+        NoEvents::Store(error) => error.into(),
+    })?;
+    let events = events.inspect(move |_| _ = &permit);
+    Ok(Sse::new(events.map(sse_event)).keep_alive(KeepAlive::new().interval(KEEP_ALIVE)).into_response())
 }
 
 fn sse_event(event: RunEvent) -> Result<Event, axum::Error> {
@@ -223,35 +194,23 @@ fn sse_event(event: RunEvent) -> Result<Event, axum::Error> {
     }
 }
 
-fn unknown(uri: &Uri, id: &str) -> Response {
+fn unknown(id: &str) -> ApiError {
     let detail = format!("run {id} is not known; see {REBALANCE_PATH}/history for those that are");
     let cause = Cause { rebalance_id: id.parse().ok(), ..Reason::UnknownRun.into() };
-    problem_with(StatusCode::NOT_FOUND, uri, detail, cause)
+    ApiError::new(StatusCode::NOT_FOUND, detail, cause)
 }
 
-async fn history(State(state): State<SharedState>, uri: Uri) -> Response {
-    match state.rebalancer.history().await {
-        Ok(rebalances) => Json(History { rebalances }).into_response(),
-        Err(error) => store_failed(&uri, &error),
-    }
+async fn history(State(state): State<SharedState>) -> ApiResult<Json<History>> {
+    Ok(Json(History { rebalances: state.rebalancer.history().await? }))
 }
 
-async fn cancel(State(state): State<SharedState>, uri: Uri) -> Response {
-    cancelled(&state, None, &uri).await
+async fn cancel(State(state): State<SharedState>) -> ApiResult<Json<Cancelled>> {
+    Ok(Json(Cancelled { was_running: state.rebalancer.cancel(None).await? }))
 }
 
-async fn cancel_one(State(state): State<SharedState>, Path(id): Path<String>, uri: Uri) -> Response {
-    match id.parse() {
-        Ok(id) => cancelled(&state, Some(id), &uri).await,
-        Err(_) => unknown(&uri, &id),
-    }
-}
-
-async fn cancelled(state: &HttpState, id: Option<u64>, uri: &Uri) -> Response {
-    match state.rebalancer.cancel(id).await {
-        Ok(was_running) => Json(Cancelled { was_running }).into_response(),
-        Err(error) => store_failed(uri, &error),
-    }
+async fn cancel_one(State(state): State<SharedState>, Path(id): Path<String>) -> ApiResult<Json<Cancelled>> {
+    let number = id.parse().map_err(|_| unknown(&id))?;
+    Ok(Json(Cancelled { was_running: state.rebalancer.cancel(Some(number)).await? }))
 }
 
 #[cfg(test)]

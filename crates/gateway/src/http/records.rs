@@ -7,31 +7,33 @@
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
-use axum::response::{IntoResponse, Response};
+use axum::response::IntoResponse;
 use axum::{Extension, Json};
 use evenkeel_api::problem::Reason;
 use evenkeel_api::records::{Deleted, Record, RecordPage, WatchError, Written};
 use evenkeel_protocol::v1::{BatchDelete, GetRequest, RequestId};
 use evenkeel_protocol::v2::BatchPut;
-use evenkeel_protocol::v3::{BatchUpdate, ListRequest, WriteRequest, batch_operation};
+use evenkeel_protocol::v3::{BatchUpdate, ListRequest, WriteRequest, WriteResponse, batch_operation};
 use evenkeel_protocol::{ClusterUuid, Cursor, Revision};
 use evenkeel_server::http::RouteInput;
 use evenkeel_transport::Role;
-use tonic::{Code, Request, Status};
+use tonic::{Code, Request};
 use utoipa::openapi::{Content, KnownFormat, SchemaFormat};
 use xxhash_rust::xxh3::Xxh3;
 
+use super::api_error::{ApiError, ApiResult};
+use super::caller::KeyedCall;
 use super::counted_as::CountedAs;
 use super::entity_tags::{ReadConditions, ReadOutcome, TagKind};
 use super::errors::{
-    BAD_GATEWAY, BAD_REQUEST, CONFLICT, DISK_FULL, NOT_FOUND, OUTCOME_UNKNOWN, OVERLOADED,
-    PRECONDITION_FAILED, TOO_LARGE, UNAVAILABLE, problem_with,
+    CONFLICT, DISK_FULL, NOT_FOUND, OUTCOME_UNKNOWN, PARTITION_ERRORS, PRECONDITION_FAILED, TOO_LARGE,
+    problem_with,
 };
 use super::operation::{Operation, delete, get, integer_from, one_of, put, string, switch};
 use super::query::{Parameters, decoded};
 use super::rules::Rules;
 use super::state::{HttpState, SharedState};
-use super::{event_streams, grpc_problem, pools, watches};
+use super::{event_streams, pools, watches};
 use crate::admission::responses::with_permit_in_bytes;
 use crate::records::cluster_identity::uuid_to_issue;
 use crate::records::service::{RecordsService, WriteMethod};
@@ -84,9 +86,7 @@ pub(super) fn operations() -> Vec<Operation> {
         describe_write("/v1/records/{*key}", "writeRecord", v1).description(in_v1),
         describe_delete("/v1/records/{*key}", "deleteRecord", v1).description(in_v1),
     ];
-    operations
-        .map(|operation| operation.keyed().errors(&[BAD_REQUEST, OVERLOADED, BAD_GATEWAY, UNAVAILABLE]))
-        .into()
+    operations.map(|operation| operation.keyed().errors(PARTITION_ERRORS)).into()
 }
 
 fn describe_list(path: &'static str, id: &str) -> Operation {
@@ -237,26 +237,18 @@ async fn ready(state: &HttpState, tags: TagKind) -> &RecordsService {
     &state.records
 }
 
-async fn read(State(state): State<SharedState>, rights: Rights, uri: Uri, headers: HeaderMap) -> Response {
+async fn read(State(state): State<SharedState>, rights: Rights, uri: Uri, headers: HeaderMap) -> ApiResult {
     let tags = TagKind::of_path(uri.path());
-    let conditions = match ReadConditions::of(tags, &headers) {
-        Ok(conditions) => conditions,
-        Err(refusal) => return grpc_problem::response(&refusal.into(), &uri),
-    };
-    let found = async {
-        let parameters = Parameters::of(&uri, &["consistency"])?;
-        let request = GetRequest { key: key(&uri)?, consistency: parameters.consistency()?.into() };
-        ready(&state, tags).await.get(&rights, Request::new(request)).await
-    };
-    let (_, found, mut extensions) = match found.await {
-        Ok(found) => found.into_parts(),
-        Err(status) => return grpc_problem::response(&status, &uri),
-    };
+    let conditions = ReadConditions::of(tags, &headers)?;
+    let parameters = Parameters::of(&uri, &["consistency"])?;
+    let request = GetRequest { key: key(&uri)?, consistency: parameters.consistency()?.into() };
+    let found = ready(&state, tags).await.get(&rights, Request::new(request)).await?;
+    let (_, found, mut extensions) = found.into_parts();
     let Some(record) = found.record else {
         let detail = "there is no record with this key; write it with PUT".to_owned();
         let missing = problem_with(StatusCode::NOT_FOUND, &uri, detail, Reason::NoRecord);
         // The read has succeeded, as it would over gRPC.
-        return (Extension(CountedAs::code(Code::Ok)), missing).into_response();
+        return Ok((Extension(CountedAs::code(Code::Ok)), missing).into_response());
     };
     let revision = record.revision.map(Revision::from);
     let mut response = match conditions.evaluate(revision) {
@@ -268,7 +260,7 @@ async fn read(State(state): State<SharedState>, rights: Rights, uri: Uri, header
         ReadOutcome::PreconditionFailed => {
             let detail =
                 "If-Match does not name the record's revision; read the record without it".to_owned();
-            return problem_with(StatusCode::PRECONDITION_FAILED, &uri, detail, Reason::PreconditionFailed);
+            return Err(ApiError::new(StatusCode::PRECONDITION_FAILED, detail, Reason::PreconditionFailed));
         }
     };
     if record.ttl_ms > 0 {
@@ -277,55 +269,41 @@ async fn read(State(state): State<SharedState>, rights: Rights, uri: Uri, header
     }
     let tag = tags.etag(record.version, revision);
     add_headers(response.headers_mut(), tags, tag, record.position, record.partition_id);
-    response
+    Ok(response)
 }
 
-async fn write(
-    State(state): State<SharedState>,
-    rights: Rights,
-    uri: Uri,
-    method: Method,
-    headers: HeaderMap,
-    value: Bytes,
-) -> Response {
+async fn write(KeyedCall { state, rights, uri, headers, body: value }: KeyedCall) -> ApiResult {
     let tags = TagKind::of_path(uri.path());
-    let written = async {
-        let parameters =
-            Parameters::of(&uri, if tags == TagKind::Revision { &["ttlMs", "keepTtl"] } else { &[] })?;
-        let (key, precondition) = (key(&uri)?, tags.precondition(&headers)?);
-        let (ttl_ms, keeps_ttl) = (ttl_ms(&parameters, &headers)?, parameters.switch("keepTtl")?);
-        if keeps_ttl && ttl_ms.is_some() {
-            return Err(Refusal::invalid("BAD_TTL", "keepTtl", "give keepTtl or a TTL, not both").into());
-        }
-        // No put has a TTL of 0, so the same key and value without keepTtl are another request.
-        let request_id = request_id(&headers, &method, &key, &value, ttl_ms.or(keeps_ttl.then_some(0)))?;
-        let operation = if keeps_ttl {
-            batch_operation::Operation::Update(BatchUpdate { key, value, precondition })
-        } else {
-            batch_operation::Operation::Put(BatchPut { key, value, precondition, ttl_ms })
-        };
-        let operations = vec![operation.into()];
-        let request = Request::new(WriteRequest { operations, request_id, fence: pools::fence(&headers)? });
-        ready(&state, tags).await.write(&rights, WriteMethod::Single, request).await
-    };
-    match written.await {
-        Ok(written) => {
-            let version = written.results[0].version;
-            let status = if version == 1 { StatusCode::CREATED } else { StatusCode::OK };
-            let body = Written {
-                partition_id: written.partition_id,
-                position: written.position,
-                revision: revision_text(written.revision),
-                version,
-                token: (written.token > 0).then_some(written.token),
-            };
-            let mut response = (status, Json(body)).into_response();
-            let tag = tags.etag(version, written.revision.map(Revision::from));
-            add_headers(response.headers_mut(), tags, tag, written.position, written.partition_id);
-            response
-        }
-        Err(status) => grpc_problem::response(&status, &uri),
+    let parameters =
+        Parameters::of(&uri, if tags == TagKind::Revision { &["ttlMs", "keepTtl"] } else { &[] })?;
+    let (key, precondition) = (key(&uri)?, tags.precondition(&headers)?);
+    let (ttl_ms, keeps_ttl) = (ttl_ms(&parameters, &headers)?, parameters.switch("keepTtl")?);
+    if keeps_ttl && ttl_ms.is_some() {
+        return Err(Refusal::invalid("BAD_TTL", "keepTtl", "give keepTtl or a TTL, not both").into());
     }
+    // No put has a TTL of 0, so the same key and value without keepTtl are another request.
+    let request_id = request_id(&headers, &Method::PUT, &key, &value, ttl_ms.or(keeps_ttl.then_some(0)))?;
+    let operation = if keeps_ttl {
+        batch_operation::Operation::Update(BatchUpdate { key, value, precondition })
+    } else {
+        batch_operation::Operation::Put(BatchPut { key, value, precondition, ttl_ms })
+    };
+    let operations = vec![operation.into()];
+    let request = Request::new(WriteRequest { operations, request_id, fence: pools::fence(&headers)? });
+    let written = ready(&state, tags).await.write(&rights, WriteMethod::Single, request).await?;
+    let version = written.results[0].version;
+    let status = if version == 1 { StatusCode::CREATED } else { StatusCode::OK };
+    let body = Written {
+        partition_id: written.partition_id,
+        position: written.position,
+        revision: revision_text(written.revision),
+        version,
+        token: (written.token > 0).then_some(written.token),
+    };
+    let mut response = (status, Json(body)).into_response();
+    let tag = tags.etag(version, written.revision.map(Revision::from));
+    add_headers(response.headers_mut(), tags, tag, written.position, written.partition_id);
+    Ok(response)
 }
 
 /// The TTL of a put: its parameter, or the header that a get has returned.
@@ -350,31 +328,15 @@ fn ttl_ms(parameters: &Parameters, headers: &HeaderMap) -> Result<Option<u64>, R
     Ok(ttl_ms)
 }
 
-async fn remove(
-    State(state): State<SharedState>,
-    rights: Rights,
-    uri: Uri,
-    method: Method,
-    headers: HeaderMap,
-) -> Response {
-    let tags = TagKind::of_path(uri.path());
-    let removed = async {
-        Parameters::of(&uri, &[])?;
-        let (key, precondition) = (key(&uri)?, tags.precondition(&headers)?);
-        let request_id = request_id(&headers, &method, &key, &[], None)?;
-        let operations = vec![batch_operation::Operation::Delete(BatchDelete { key, precondition }).into()];
-        let request = Request::new(WriteRequest { operations, request_id, fence: pools::fence(&headers)? });
-        state.records.write(&rights, WriteMethod::Single, request).await
-    };
-    match removed.await {
-        Ok(removed) => Json(Deleted {
-            existed: removed.results[0].existed,
-            partition_id: removed.partition_id,
-            position: removed.position,
-        })
-        .into_response(),
-        Err(status) => grpc_problem::response(&status, &uri),
-    }
+async fn remove(KeyedCall { state, rights, uri, headers, .. }: KeyedCall) -> ApiResult<Json<Deleted>> {
+    Parameters::of(&uri, &[])?;
+    let (key, precondition) = (key(&uri)?, TagKind::of_path(uri.path()).precondition(&headers)?);
+    let request_id = request_id(&headers, &Method::DELETE, &key, &[], None)?;
+    let operations = vec![batch_operation::Operation::Delete(BatchDelete { key, precondition }).into()];
+    let request = Request::new(WriteRequest { operations, request_id, fence: pools::fence(&headers)? });
+    let WriteResponse { results, partition_id, position, .. } =
+        state.records.write(&rights, WriteMethod::Single, request).await?;
+    Ok(Json(Deleted { existed: results[0].existed, partition_id, position }))
 }
 
 async fn list_or_watch(
@@ -382,54 +344,43 @@ async fn list_or_watch(
     rights: Rights,
     uri: Uri,
     headers: HeaderMap,
-) -> Response {
+) -> ApiResult {
     let tags = TagKind::of_path(uri.path());
     let records = ready(&state, tags).await;
     if event_streams::are_accepted(&headers) {
         return watches::watch(records, rights, &uri, &headers).await;
     }
-    let listed = async {
-        let parameters = Parameters::of(
-            &uri,
-            &["prefix", "limit", "pageToken", "consistency", "partition", "start", "end", "keysOnly"],
-        )?;
-        let keys_only = parameters.switch("keysOnly")?;
-        let request = ListRequest {
-            prefix: parameters.bytes("prefix"),
-            partition_id: parameters.number("partition", 0)?,
-            page_size: i32::try_from(parameters.number("limit", 0)?).unwrap_or(i32::MAX),
-            page_token: page_token(&parameters.bytes("pageToken"))?,
-            consistency: parameters.consistency()?.into(),
-            start: parameters.bytes("start"),
-            end: parameters.bytes("end"),
-            keys_only,
-        };
-        let (_, page, _permit) = records.list(&rights, Request::new(request), false).await?.into_parts();
-        let cluster = uuid_to_issue(ClusterUuid::from_wire(&page.cluster_uuid), &records.topology().borrow());
-        let positions = Cursor::of_positions(&page.cluster_uuid, &page.positions)
-            .map(|cursor| Cursor { cluster, ..cursor }.to_string());
-        let page = RecordPage {
-            next_page_token: token_text(&page.next_page_token),
-            positions,
-            records: page
-                .records
-                .iter()
-                .map(record_json)
-                .map(|record| if keys_only { Record { value: None, ..record } } else { record })
-                .collect(),
-        };
-        let body = serde_json::to_string(&page).expect("a page has only string keys");
-        // As JSON a record takes up to six times its bytes, and it is the JSON that waits for the client.
-        let permit = records.responses.try_acquire(body.len(), None)?;
-        Ok::<_, Status>(with_permit_in_bytes(permit, body.into()))
+    let parameters = Parameters::of(
+        &uri,
+        &["prefix", "limit", "pageToken", "consistency", "partition", "start", "end", "keysOnly"],
+    )?;
+    let keys_only = parameters.switch("keysOnly")?;
+    let request = ListRequest {
+        prefix: parameters.bytes("prefix"),
+        partition_id: parameters.number("partition", 0)?,
+        page_size: i32::try_from(parameters.number("limit", 0)?).unwrap_or(i32::MAX),
+        page_token: page_token(&parameters.bytes("pageToken"))?,
+        consistency: parameters.consistency()?.into(),
+        start: parameters.bytes("start"),
+        end: parameters.bytes("end"),
+        keys_only,
     };
-    match listed.await {
-        Ok(body) => {
-            let headers = [(header::CACHE_CONTROL, "no-store"), (header::CONTENT_TYPE, "application/json")];
-            (headers, body).into_response()
-        }
-        Err(status) => grpc_problem::response(&status, &uri),
-    }
+    let (_, page, _permit) = records.list(&rights, Request::new(request), false).await?.into_parts();
+    let cluster = uuid_to_issue(ClusterUuid::from_wire(&page.cluster_uuid), &records.topology().borrow());
+    let positions = Cursor::of_positions(&page.cluster_uuid, &page.positions)
+        .map(|cursor| Cursor { cluster, ..cursor }.to_string());
+    let page = RecordPage {
+        next_page_token: token_text(&page.next_page_token),
+        positions,
+        records: page
+            .records
+            .iter()
+            .map(record_json)
+            .map(|record| if keys_only { Record { value: None, ..record } } else { record })
+            .collect(),
+    };
+    // As JSON a record takes up to six times its bytes, and it is the JSON that waits for the client.
+    pools::respond(&state, page)
 }
 
 /// Everything after `/vN/records/`, percent-decoded. A key may be any bytes.

@@ -9,8 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use axum::Json;
 use axum::extract::{Path, State};
-use axum::http::{StatusCode, Uri};
-use axum::response::{IntoResponse, Response};
+use axum::http::StatusCode;
 use evenkeel_api::problem::Reason;
 use evenkeel_cluster::{REPLICATION_LAG_BYTES_MAX, RestartRisk, restart_risk};
 use evenkeel_controller::clock::{is_within, timestamp};
@@ -20,8 +19,9 @@ use evenkeel_protocol::internal::v1::{BrokerStatus, WatchStatusRequest};
 use evenkeel_transport::Role;
 use futures::StreamExt;
 
+use super::api_error::{ApiError, ApiResult};
 use super::brokers::{of_broker, unknown};
-use super::errors::{BAD_REQUEST, STORE_ERRORS, UNAVAILABLE, problem_with, store_failed};
+use super::errors::{BAD_REQUEST, STORE_ERRORS, UNAVAILABLE};
 use super::operation::{Operation, get, post};
 use super::rules::Rules;
 use super::state::{HttpState, SharedState};
@@ -55,26 +55,23 @@ pub(super) fn operations() -> Vec<Operation> {
     ]
 }
 
-async fn show(State(state): State<SharedState>, Path(node): Path<String>, uri: Uri) -> Response {
-    let Some(node) = known(&state, &node) else { return unknown(&uri, &node) };
+async fn show(State(state): State<SharedState>, Path(node): Path<String>) -> ApiResult<Json<RestartRisk>> {
+    let node = known(&state, &node)?;
     if let Some(risk) = of_standby(&state, node) {
-        return Json(risk).into_response();
+        return Ok(Json(risk));
     }
-    respond(node, &poll_all(&state).await, &uri)
+    respond(node, &poll_all(&state).await)
 }
 
-async fn reserve(State(state): State<SharedState>, Path(node): Path<String>, uri: Uri) -> Response {
-    let Some(node) = known(&state, &node) else { return unknown(&uri, &node) };
+async fn reserve(State(state): State<SharedState>, Path(node): Path<String>) -> ApiResult<Json<RestartRisk>> {
+    let node = known(&state, &node)?;
     if let Some(risk) = of_standby(&state, node) {
-        return Json(risk).into_response();
+        return Ok(Json(risk));
     }
     let store = &state.store;
     let mut attempt = 1;
     loop {
-        let stored: Option<Versioned<Reservations>> = match store.get(RESERVATIONS_KEY).await {
-            Ok(stored) => stored,
-            Err(error) => return store_failed(&uri, &error),
-        };
+        let stored: Option<Versioned<Reservations>> = store.get(RESERVATIONS_KEY).await?;
         let expect = Expect::unchanged(&stored);
         let mut reservations = stored.map(|stored| stored.value).unwrap_or_default();
         reservations.retain(|_, since| is_within(RESERVATION_TTL, since, SystemTime::now()));
@@ -90,10 +87,10 @@ async fn reserve(State(state): State<SharedState>, Path(node): Path<String>, uri
                     attempt += 1;
                     continue;
                 }
-                Err(error) => return store_failed(&uri, &error),
+                Err(error) => return Err(error.into()),
             }
         }
-        return respond(node, &statuses, &uri);
+        return respond(node, &statuses);
     }
 }
 
@@ -104,10 +101,11 @@ fn mark_stopping(statuses: &mut [BrokerStatus], reservations: &Reservations, nod
     }
 }
 
-/// The broker that a path names, if there is one.
-fn known(state: &HttpState, node: &str) -> Option<NodeId> {
+/// The broker that a path names.
+fn known(state: &HttpState, node: &str) -> ApiResult<NodeId> {
     let topology = state.topology.borrow();
-    node.parse().map(NodeId).ok().filter(|node| topology.any_broker(*node).is_some())
+    let found = node.parse().map(NodeId).ok().filter(|node| topology.any_broker(*node).is_some());
+    found.ok_or_else(|| unknown(node))
 }
 
 /// A broker that is waiting or has left votes nowhere, whatever it still holds.
@@ -121,17 +119,14 @@ async fn poll_all(state: &HttpState) -> Vec<BrokerStatus> {
     futures::future::join_all(links.iter().map(|link| poll(link))).await.into_iter().flatten().collect()
 }
 
-fn respond(node: NodeId, statuses: &[BrokerStatus], uri: &Uri) -> Response {
-    match assess(node, statuses) {
-        Some(risk) => Json(risk).into_response(),
-        None => {
-            let detail = format!(
-                "broker {node} is unreachable, and no reachable broker reports a replica of it, so its replicas \
-                 are not known; start it, or another broker of its partitions"
-            );
-            problem_with(StatusCode::SERVICE_UNAVAILABLE, uri, detail, Reason::NotKnown)
-        }
-    }
+fn respond(node: NodeId, statuses: &[BrokerStatus]) -> ApiResult<Json<RestartRisk>> {
+    assess(node, statuses).map(Json).ok_or_else(|| {
+        let detail = format!(
+            "broker {node} is unreachable, and no reachable broker reports a replica of it, so its replicas \
+             are not known; start it, or another broker of its partitions"
+        );
+        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, detail, Reason::NotKnown)
+    })
 }
 
 /// `None` if nobody reports which replicas the broker has.

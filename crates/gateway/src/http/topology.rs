@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
-use axum::http::{StatusCode, Uri};
+use axum::http::StatusCode;
+use axum::response::IntoResponse;
 use axum::response::sse::{Event, KeepAlive, Sse};
-use axum::response::{IntoResponse, Response};
 use evenkeel_api::problem::Reason;
 use evenkeel_api::topology::{ClusterChanges, ClusterSnapshot, Topology};
 use evenkeel_cluster::topology::SharedTopology;
@@ -25,11 +25,13 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use super::api_error::{ApiError, ApiResult};
 use super::cluster_json::{snapshot, zeebe_topology};
-use super::errors::{UNAVAILABLE, problem_with};
+use super::errors::UNAVAILABLE;
 use super::operation::{Operation, get};
 use super::state::SharedState;
 use crate::admission::budget::Permit;
+use crate::limit::Full;
 use crate::verdict::Verdicts;
 
 /// The shortest time between two events of a stream.
@@ -58,14 +60,13 @@ async fn show(State(state): State<SharedState>) -> Json<Topology> {
     Json(zeebe_topology(&topology, state.last_completed_change(&topology).await))
 }
 
-async fn events(State(state): State<SharedState>, uri: Uri) -> Response {
-    let Some(_permit) = state.permits.topology_streams.try_acquire(1) else {
-        let detail = state.permits.topology_streams.refuse().to_string();
-        return problem_with(StatusCode::SERVICE_UNAVAILABLE, &uri, detail, Reason::TooMany);
-    };
+async fn events(State(state): State<SharedState>) -> ApiResult {
+    let too_many =
+        |full: Full| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, full.to_string(), Reason::TooMany);
+    let _permit = state.permits.topology_streams.acquire(1).map_err(too_many)?;
     let (topology, stopping) = (state.topology.clone(), state.stopping.clone());
     let stream = TopologyStream { topology, verdicts: state.verdicts.clone(), sent: None, stopping, _permit };
-    Sse::new(stream.events()).keep_alive(KeepAlive::new().interval(KEEP_ALIVE)).into_response()
+    Ok(Sse::new(stream.events()).keep_alive(KeepAlive::new().interval(KEEP_ALIVE)).into_response())
 }
 
 struct TopologyStream {

@@ -8,7 +8,7 @@ use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::{Extensions, StatusCode, Uri, header};
-use axum::response::{IntoResponse, Response};
+use axum::response::IntoResponse;
 use evenkeel_api::misplaced::MisplacedRecords;
 use evenkeel_api::problem::Reason;
 use evenkeel_api::verify::{
@@ -19,14 +19,15 @@ use evenkeel_protocol::{NodeId, PartitionId};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Interval;
 
+use super::api_error::{ApiError, ApiResult};
 use super::audit::StartedOnly;
-use super::errors::{BAD_REQUEST, NOT_FOUND, UNAVAILABLE, problem_with};
+use super::errors::{BAD_REQUEST, NOT_FOUND, UNAVAILABLE};
 use super::event_streams::UNBUFFERED;
 use super::operation::{Operation, integer_from, post};
+use super::partitions;
 use super::query::Parameters;
 use super::rules::Rules;
 use super::state::SharedState;
-use super::{grpc_problem, partitions};
 use crate::records::misplaced::{self, Summary};
 use crate::records_json::deleted_json;
 use crate::refusals::Refusal;
@@ -52,27 +53,24 @@ async fn verify(
     Path(id): Path<String>,
     uri: Uri,
     extensions: Extensions,
-) -> Response {
-    if let Err(refusal) = Parameters::of(&uri, &[]) {
-        return grpc_problem::response(&refusal.into(), &uri);
-    }
+) -> ApiResult {
+    Parameters::of(&uri, &[])?;
     let topology = state.topology.borrow().clone();
     let Some(view) = id.parse().ok().and_then(|id| topology.partition(PartitionId(id))) else {
-        return match topology.partitions_count {
-            0 => grpc_problem::response(&Refusal::NoTopology.into(), &uri),
-            count => partitions::unknown(&uri, &id, count),
-        };
+        return Err(match topology.partitions_count {
+            0 => Refusal::NoTopology.into(),
+            count => partitions::unknown(&id, count),
+        });
     };
     if view.replicas.is_empty() {
         let detail = format!(
             "no broker with a replica of partition {id} has been reached; `evenkeel health` names the remedy"
         );
-        return problem_with(StatusCode::SERVICE_UNAVAILABLE, &uri, detail, Reason::NoBroker);
+        return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, detail, Reason::NoBroker));
     }
-    let Some(permit) = state.permits.verifications.try_acquire(1) else {
-        let detail = state.permits.verifications.refuse().to_string();
-        return problem_with(StatusCode::TOO_MANY_REQUESTS, &uri, detail, Reason::TooManyVerifications);
-    };
+    let permit = state.permits.verifications.acquire(1).map_err(|full| {
+        ApiError::new(StatusCode::TOO_MANY_REQUESTS, full.to_string(), Reason::TooManyVerifications)
+    })?;
     let (who, source) = evenkeel_server::http::sender(&extensions);
     let caller = Entry { who, source: source.map(|source| source.to_string()), ..Entry::default() };
     let verification = Verification { state, partition: view.id, replicas: view.replicas.clone(), caller };
@@ -86,7 +84,7 @@ async fn verify(
         unsent.poll_recv(cx).map(|line| line.map(|line| serde_json::to_string(&line).map(|json| json + "\n")))
     });
     let headers = [(header::CONTENT_TYPE, "application/x-ndjson"), (header::CACHE_CONTROL, "no-store")];
-    (headers, [UNBUFFERED], Extension(StartedOnly), Body::from_stream(body)).into_response()
+    Ok((headers, [UNBUFFERED], Extension(StartedOnly), Body::from_stream(body)).into_response())
 }
 
 struct Verification {

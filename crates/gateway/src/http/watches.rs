@@ -34,6 +34,7 @@ use tokio::sync::watch::Receiver;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Status};
 
+use super::api_error::ApiResult;
 use super::counted_as::CountedAs;
 use super::event_streams::LAST_EVENT_ID;
 use super::grpc_problem;
@@ -67,12 +68,9 @@ pub(super) async fn watch(
     rights: Rights,
     uri: &Uri,
     headers: &HeaderMap,
-) -> Response {
+) -> ApiResult {
     let sent = LargeMessage::default();
-    match start(records, rights, uri, headers, sent.unsent()).await {
-        Ok(stream) => response(stream, sent),
-        Err(status) => grpc_problem::response(&status, uri),
-    }
+    Ok(response(start(records, rights, uri, headers, sent.unsent()).await?, sent))
 }
 
 /// `sent` tracks how much of the stream the client has read.

@@ -23,7 +23,6 @@ use evenkeel_cluster::map::ClusterMap;
 use evenkeel_controller::changes::ChangeError;
 use evenkeel_controller::cluster::Unavailable;
 use evenkeel_controller::system_store::SystemStoreError;
-use evenkeel_input::parse_bool;
 use evenkeel_server::http::RouteInput;
 use serde::Deserialize;
 use tokio::time::{sleep, timeout};
@@ -124,8 +123,7 @@ pub(super) fn operations() -> Vec<Operation> {
 
 fn is_dry_run(uri: &Uri) -> bool {
     let parameters = Parameters::of(uri, &["dryRun", "force", "replicationFactor"]);
-    parameters
-        .is_ok_and(|given| matches!(parse_bool(&String::from_utf8_lossy(&given.bytes("dryRun"))), Ok(true)))
+    parameters.and_then(|given| given.zeebe_switch("dryRun")) == Ok(true)
 }
 
 /// Wraps all routes of the monitoring port. Gives this API's errors Zeebe's format, whichever layer made them,

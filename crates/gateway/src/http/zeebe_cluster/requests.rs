@@ -7,7 +7,6 @@ use evenkeel_api::changes::{ChangeRequest, ReplicaMove};
 use evenkeel_api::zeebe_cluster::{ZeebeBrokerId, ZeebeBrokerIds, ZeebeJoin, ZeebePatch};
 use evenkeel_cluster::map::{ClusterMap, MemberState};
 use evenkeel_controller::changes::AWAITED_MAX;
-use evenkeel_input::parse_bool;
 use evenkeel_protocol::NodeId;
 
 use crate::http::changes::with_valid_count;
@@ -28,11 +27,7 @@ impl Query {
     /// Refuses any parameter but the `known` ones, because a typo must not start a change.
     pub(super) fn of(uri: &Uri, known: &[&str]) -> Result<Self, String> {
         let parameters = Parameters::of(uri, known).map_err(|refusal| refusal.to_string())?;
-        let switch = |name: &str| match parameters.given(name) {
-            None => Ok(false),
-            Some(given) => parse_bool(&String::from_utf8_lossy(given))
-                .map_err(|_| format!("{name} = \"{}\": write true or false", given.escape_ascii())),
-        };
+        let switch = |name| parameters.zeebe_switch(name).map_err(|refusal| refusal.to_string());
         let factor = parameters.number("replicationFactor", 0).map_err(|refusal| refusal.to_string())?;
         let replication_factor = (factor > 0).then_some(factor);
         Ok(Self { dry_run: switch("dryRun")?, force: switch("force")?, replication_factor })
