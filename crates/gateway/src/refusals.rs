@@ -245,10 +245,7 @@ impl Refusal {
 
     /// Whether clients send more requests than the cluster can take.
     pub(crate) fn is_overload(&self) -> bool {
-        matches!(
-            self.code_and_reason().1,
-            "TOO_MANY_IN_FLIGHT" | "BYTES_IN_FLIGHT_FULL" | "BROKER_OVERLOADED"
-        )
+        matches!(self.classify().1, "TOO_MANY_IN_FLIGHT" | "BYTES_IN_FLIGHT_FULL" | "BROKER_OVERLOADED")
     }
 
     /// Whether a condition on a revision did not hold.
@@ -259,59 +256,78 @@ impl Refusal {
         )
     }
 
-    fn code_and_reason(&self) -> (Code, &'static str) {
+    /// The status code, the reason, and when the same request may succeed if it is sent again. That is `None` if a
+    /// retry cannot help.
+    fn classify(&self) -> (Code, &'static str, Option<Duration>) {
+        let exhausted = |reason, after| (Code::ResourceExhausted, reason, Some(after));
+        let unavailable = |reason| (Code::Unavailable, reason, Some(RETRY_WHEN_LEADERLESS));
         match self {
-            Self::Full(full) | Self::ShareOfCallsUsed(full) | Self::ParkedFull { full, .. } => {
-                (Code::ResourceExhausted, full.limit.reason)
+            Self::Full(full) | Self::ParkedFull { full, .. } => exhausted(full.limit.reason, RETRY_WHEN_FULL),
+            Self::ShareOfCallsUsed(full) => exhausted(full.limit.reason, RETRY_WHEN_OVERLOADED),
+            Self::GatewayOverloaded => exhausted("TOO_MANY_IN_FLIGHT", RETRY_WHEN_OVERLOADED),
+            Self::RequestLate { .. } => (Code::DeadlineExceeded, "REQUEST_LATE", None),
+            Self::BrokerOverloaded { pause, .. } => {
+                exhausted("BROKER_OVERLOADED", RETRY_WHEN_FULL.max(*pause))
             }
-            Self::GatewayOverloaded => (Code::ResourceExhausted, "TOO_MANY_IN_FLIGHT"),
-            Self::RequestLate { .. } => (Code::DeadlineExceeded, "REQUEST_LATE"),
-            Self::BrokerOverloaded { .. } => (Code::ResourceExhausted, "BROKER_OVERLOADED"),
-            Self::SlowWatcher { .. } => (Code::ResourceExhausted, "SLOW_WATCHER"),
-            Self::ResponsesUnread { .. } => (Code::ResourceExhausted, "ANSWERS_UNTAKEN"),
-            Self::DiskFull { .. } => (Code::ResourceExhausted, "DISK_FULL"),
-            Self::NoTopology | Self::VersionPending => (Code::Unavailable, "NO_TOPOLOGY"),
-            Self::Isolated | Self::Unavailable { .. } => (Code::Unavailable, "NO_LEADER"),
-            Self::ReadTimedOut { .. } => (Code::Unavailable, "NO_ANSWER"),
+            Self::SlowWatcher { .. } => (Code::ResourceExhausted, "SLOW_WATCHER", None),
+            Self::ResponsesUnread { .. } => exhausted("ANSWERS_UNTAKEN", RETRY_WHEN_FULL),
+            Self::DiskFull { .. } => exhausted("DISK_FULL", RETRY_WHEN_DISK_FULL),
+            Self::NoTopology | Self::VersionPending => unavailable("NO_TOPOLOGY"),
+            Self::Isolated | Self::Unavailable { .. } => unavailable("NO_LEADER"),
+            Self::ReadTimedOut { .. } => unavailable("NO_ANSWER"),
             // With the client's own id a retry is safe. With ours, a client that retries blindly writes
             // twice.
-            Self::OutcomeUnknown { id_given: true, .. } => (Code::Aborted, "OUTCOME_UNKNOWN"),
-            Self::OutcomeUnknown { id_given: false, .. } => (Code::Unknown, "OUTCOME_UNKNOWN"),
-            Self::Superseded { .. } => (Code::InvalidArgument, "SUPERSEDED"),
-            Self::RequestIdReused => (Code::InvalidArgument, "REQUEST_ID_REUSED"),
+            Self::OutcomeUnknown { id_given: true, .. } => {
+                (Code::Aborted, "OUTCOME_UNKNOWN", Some(RETRY_WHEN_LEADERLESS))
+            }
+            Self::OutcomeUnknown { id_given: false, .. } => (Code::Unknown, "OUTCOME_UNKNOWN", None),
+            Self::Superseded { .. } => (Code::InvalidArgument, "SUPERSEDED", None),
+            Self::RequestIdReused => (Code::InvalidArgument, "REQUEST_ID_REUSED", None),
             Self::PreconditionFailed { .. } | Self::RevisionDiffers { .. } | Self::ForeignRevision { .. } => {
-                (Code::FailedPrecondition, "PRECONDITION_FAILED")
+                (Code::FailedPrecondition, "PRECONDITION_FAILED", None)
             }
             // Not FAILED_PRECONDITION, which makes a client read the record and try again forever.
             Self::NeedsV0_4 { .. } | Self::NeedsV0_5 { .. } | Self::ClusterVersionTooLow { .. } => {
-                (Code::Unimplemented, "CLUSTER_VERSION_TOO_LOW")
+                (Code::Unimplemented, "CLUSTER_VERSION_TOO_LOW", None)
             }
-            Self::UnknownPartition { .. } => (Code::NotFound, "UNKNOWN_PARTITION"),
-            Self::TooLarge { reason, .. } | Self::Invalid { reason, .. } => (Code::InvalidArgument, reason),
+            Self::UnknownPartition { .. } => (Code::NotFound, "UNKNOWN_PARTITION", None),
+            Self::TooLarge { reason, .. } | Self::Invalid { reason, .. } => {
+                (Code::InvalidArgument, reason, None)
+            }
             Self::NotBegun { .. }
             | Self::KeyElsewhere { .. }
             | Self::KeysMoved { .. }
             | Self::OutOfRange { .. }
             | Self::BeyondEnd { .. }
             | Self::ListedPartitionSplit { .. }
-            | Self::ForeignCursor { .. } => (Code::OutOfRange, "POSITION_NOT_AVAILABLE"),
-            Self::Fenced { .. } => (Code::FailedPrecondition, "FENCED"),
-            Self::KeyLocked { .. } => (Code::FailedPrecondition, "KEY_LOCKED"),
-            Self::NotANumber { .. } => (Code::FailedPrecondition, "NOT_A_NUMBER"),
-            Self::Overflow { .. } => (Code::FailedPrecondition, "OVERFLOW"),
-            Self::Misrouted | Self::RoutingUnknown => (Code::Unavailable, "NO_TOPOLOGY"),
-            Self::NoCut { .. } => (Code::Unavailable, "NO_CUT"),
-            Self::BrokerKnowsNoCuts { .. } => (Code::Unimplemented, "CLUSTER_VERSION_TOO_LOW"),
-            Self::Restoring => (Code::Unavailable, "RESTORING"),
-            Self::Conflict { reason, .. } => (Code::FailedPrecondition, reason),
-            Self::Denied(denied) => (
-                if denied.is_forbidden() { Code::PermissionDenied } else { Code::Unauthenticated },
-                denied.reason(),
-            ),
-            Self::Pool(refused) => refused.code_and_reason(),
-            Self::Backup(refused) => refused.code_and_reason(),
-            Self::Stopping => (Code::Unavailable, "STOPPING"),
-            Self::BrokerMisbehaved { .. } => (Code::Internal, "BROKER_MISBEHAVED"),
+            | Self::ForeignCursor { .. } => (Code::OutOfRange, "POSITION_NOT_AVAILABLE", None),
+            Self::Fenced { .. } => (Code::FailedPrecondition, "FENCED", None),
+            Self::KeyLocked { .. } => (Code::FailedPrecondition, "KEY_LOCKED", None),
+            Self::NotANumber { .. } => (Code::FailedPrecondition, "NOT_A_NUMBER", None),
+            Self::Overflow { .. } => (Code::FailedPrecondition, "OVERFLOW", None),
+            Self::Misrouted => (Code::Unavailable, "NO_TOPOLOGY", Some(Duration::ZERO)),
+            Self::RoutingUnknown => (Code::Unavailable, "NO_TOPOLOGY", Some(Duration::from_millis(100))),
+            Self::NoCut { .. } => unavailable("NO_CUT"),
+            Self::BrokerKnowsNoCuts { .. } => (Code::Unimplemented, "CLUSTER_VERSION_TOO_LOW", None),
+            Self::Restoring => unavailable("RESTORING"),
+            Self::Conflict { reason, .. } => (Code::FailedPrecondition, reason, None),
+            Self::Denied(denied) if denied.is_forbidden() => (Code::PermissionDenied, denied.reason(), None),
+            Self::Denied(denied) => (Code::Unauthenticated, denied.reason(), None),
+            Self::Pool(refused) => {
+                let (code, reason) = refused.code_and_reason();
+                match refused {
+                    Refused::Busy => (code, reason, Some(RETRY_WHEN_FULL)),
+                    Refused::Stopping | Refused::Store(_) => (code, reason, Some(RETRY_WHEN_LEADERLESS)),
+                    _ => (code, reason, None),
+                }
+            }
+            Self::Backup(refused) => {
+                let (code, reason) = refused.code_and_reason();
+                let may_pass = matches!(refused, NotRecorded::Busy | NotRecorded::Store(_));
+                (code, reason, may_pass.then_some(RETRY_WHEN_LEADERLESS))
+            }
+            Self::Stopping => unavailable("STOPPING"),
+            Self::BrokerMisbehaved { .. } => (Code::Internal, "BROKER_MISBEHAVED", None),
         }
     }
 
@@ -407,71 +423,15 @@ impl Refusal {
         pairs.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
     }
 
-    /// When the same request may succeed if it is sent again; `None` if that cannot help.
-    fn retry_after(&self) -> Option<Duration> {
-        match self {
-            Self::Full(_) | Self::ResponsesUnread { .. } | Self::ParkedFull { .. } => Some(RETRY_WHEN_FULL),
-            Self::BrokerOverloaded { pause, .. } => Some(RETRY_WHEN_FULL.max(*pause)),
-            Self::ShareOfCallsUsed(_) | Self::GatewayOverloaded => Some(RETRY_WHEN_OVERLOADED),
-            Self::DiskFull { .. } => Some(RETRY_WHEN_DISK_FULL),
-            Self::NoTopology
-            | Self::VersionPending
-            | Self::NoCut { .. }
-            | Self::Restoring
-            | Self::Unavailable { .. }
-            | Self::ReadTimedOut { .. }
-            | Self::OutcomeUnknown { id_given: true, .. }
-            | Self::Isolated
-            | Self::Stopping => Some(RETRY_WHEN_LEADERLESS),
-            Self::Misrouted => Some(Duration::ZERO),
-            Self::RoutingUnknown => Some(Duration::from_millis(100)),
-            Self::Pool(Refused::Busy) => Some(RETRY_WHEN_FULL),
-            Self::Pool(Refused::Stopping | Refused::Store(_))
-            | Self::Backup(NotRecorded::Busy | NotRecorded::Store(_)) => Some(RETRY_WHEN_LEADERLESS),
-            Self::RequestLate { .. }
-            | Self::BrokerKnowsNoCuts { .. }
-            | Self::Pool(_)
-            | Self::NeedsV0_4 { .. }
-            | Self::NeedsV0_5 { .. }
-            | Self::KeyLocked { .. }
-            | Self::KeyElsewhere { .. }
-            | Self::KeysMoved { .. }
-            | Self::NotANumber { .. }
-            | Self::Overflow { .. }
-            | Self::Conflict { .. }
-            | Self::Denied(_)
-            | Self::Backup(_)
-            | Self::Fenced { .. }
-            | Self::ListedPartitionSplit { .. }
-            | Self::SlowWatcher { .. }
-            | Self::OutcomeUnknown { id_given: false, .. }
-            | Self::Superseded { .. }
-            | Self::RequestIdReused
-            | Self::PreconditionFailed { .. }
-            | Self::RevisionDiffers { .. }
-            | Self::ForeignRevision { .. }
-            | Self::ClusterVersionTooLow { .. }
-            | Self::ForeignCursor { .. }
-            | Self::UnknownPartition { .. }
-            | Self::TooLarge { .. }
-            | Self::Invalid { .. }
-            | Self::OutOfRange { .. }
-            | Self::NotBegun { .. }
-            | Self::BeyondEnd { .. }
-            | Self::BrokerMisbehaved { .. } => None,
-        }
-    }
-
     pub(crate) fn code(&self) -> Code {
-        self.code_and_reason().0
+        self.classify().0
     }
 }
 
 /// The error of one write on a stream.
 impl From<Refusal> for WriteError {
     fn from(refusal: Refusal) -> Self {
-        let (code, reason) = refusal.code_and_reason();
-        let retry_after = refusal.retry_after();
+        let (code, reason, retry_after) = refusal.classify();
         Self {
             code: code.into(),
             message: refusal.to_string(),
@@ -484,11 +444,11 @@ impl From<Refusal> for WriteError {
 
 impl From<Refusal> for Status {
     fn from(refusal: Refusal) -> Self {
-        let (code, reason) = refusal.code_and_reason();
+        let (code, reason, retry_after) = refusal.classify();
         let message = refusal.to_string();
         let mut details = ErrorDetails::with_error_info(reason, ERROR_DOMAIN, refusal.metadata());
         // An empty RetryInfo would ask for a retry as well.
-        if let Some(after) = refusal.retry_after() {
+        if let Some(after) = retry_after {
             details.set_retry_info(Some(after));
         }
         match &refusal {
