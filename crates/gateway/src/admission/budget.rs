@@ -121,10 +121,15 @@ impl Permit {
         fits
     }
 
+    /// Adds `more`, or else refuses.
+    pub(crate) fn grow(&mut self, more: usize) -> Result<(), Full> {
+        self.try_grow(more).then_some(()).ok_or_else(|| self.budget.refuse())
+    }
+
     /// Grows or shrinks to `amount`, or else refuses.
     pub(crate) fn resize(&mut self, amount: usize) -> Result<(), Full> {
         self.shrink_to(amount);
-        self.try_grow(amount - self.amount).then_some(()).ok_or_else(|| self.budget.refuse())
+        self.grow(amount - self.amount)
     }
 
     /// Releases whatever exceeds `amount`. Returns whether there was any.

@@ -73,7 +73,7 @@ impl Decompressor {
 
     /// Adds bytes from the client. Call it only after [`Self::pull`] has returned `None`.
     pub(crate) fn push(&mut self, bytes: &[u8]) -> Result<(), Status> {
-        self.charge(bytes.len())?;
+        self.memory.grow(bytes.len()).map_err(Refusal::Full)?;
         self.received.extend_from_slice(bytes);
         Ok(())
     }
@@ -91,7 +91,7 @@ impl Decompressor {
                     return Ok(Some(message));
                 }
                 let length = self.inflated_length(&message[MESSAGE_HEADER_BYTES..])?;
-                self.charge(DECODER_BYTES)?;
+                self.memory.grow(DECODER_BYTES).map_err(Refusal::Full)?;
                 chunk.push(0);
                 chunk.extend(length.to_be_bytes());
                 let decoder = GzDecoder::new(message.slice(MESSAGE_HEADER_BYTES..).reader());
@@ -143,13 +143,6 @@ impl Decompressor {
             "the message is {length} bytes, and at most {bytes_max} are allowed, before or after compression; send a \
              smaller one"
         )))
-    }
-
-    fn charge(&mut self, bytes: usize) -> Result<(), Refusal> {
-        if self.memory.try_grow(bytes) {
-            return Ok(());
-        }
-        Err(self.memory.budget().refuse().into())
     }
 }
 

@@ -252,10 +252,7 @@ impl<B> BoundedBody<B> {
     fn charge(&mut self, data: &[u8]) -> Result<(), Refusal> {
         let is_stream = self.is_stream();
         let counted = self.messages.take(data, is_stream)?;
-        if self.memory.try_grow(counted) {
-            return Ok(());
-        }
-        Err(self.memory.budget().refuse().into())
+        Ok(self.memory.grow(counted)?)
     }
 }
 
