@@ -30,12 +30,12 @@ use tokio::time::{Instant, timeout};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::get_stream::{GetStream, Gets};
+use super::get_stream::GetStream;
 use super::limiter::{BrokerProfile, Origin, Wait};
-use super::list_stream::{ListStream, Lists};
+use super::list_stream::ListStream;
 use super::tagged_stream::{self, Completion, Rpc, TaggedStream};
 use super::watch_stream::WatchStream;
-use super::write_stream::{Outstanding, Reply, WriteStream, Writes};
+use super::write_stream::{Outstanding, Reply, WriteStream};
 use crate::options::OptionsError;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -453,27 +453,15 @@ impl BrokerLink {
     }
 
     pub(super) async fn keep_writing(self: Arc<Self>) {
-        let open = |frames| {
-            let mut client = self.client();
-            async move { client.write(frames).await }
-        };
-        keep_open::<Writes, _>(&self.writes, self.relay.subscribe(), open).await;
+        keep_open(&self, &self.writes, |mut client, frames| async move { client.write(frames).await }).await;
     }
 
     pub(super) async fn keep_listing(self: Arc<Self>) {
-        let open = |frames| {
-            let mut client = self.client();
-            async move { client.lists(frames).await }
-        };
-        keep_open::<Lists, _>(&self.lists, self.relay.subscribe(), open).await;
+        keep_open(&self, &self.lists, |mut client, frames| async move { client.lists(frames).await }).await;
     }
 
     pub(super) async fn keep_getting(self: Arc<Self>) {
-        let open = |frames| {
-            let mut client = self.client();
-            async move { client.gets(frames).await }
-        };
-        keep_open::<Gets, _>(&self.gets, self.relay.subscribe(), open).await;
+        keep_open(&self, &self.gets, |mut client, frames| async move { client.gets(frames).await }).await;
     }
 }
 
@@ -498,19 +486,19 @@ fn broker_client(channel: Channel, prefix: &AgentPrefix) -> BrokerClient<Prefixe
 
 /// Reopens a stream whenever it ends, and publishes it while it is open.
 async fn keep_open<X: Rpc, F>(
+    link: &BrokerLink,
     shown: &RwLock<Option<Arc<TaggedStream<X>>>>,
-    mut relay: watch::Receiver<Option<(NodeId, Endpoint)>>,
-    open: impl Fn(tagged_stream::Frames<X>) -> F,
+    open: impl Fn(BrokerClient<PrefixedChannel>, tagged_stream::Frames<X>) -> F,
 ) where
     F: Future<Output = Result<Response<Streaming<X::ResponseFrame>>, Status>>,
 {
-    let mut failures = 0;
+    let (mut failures, mut relay) = (0, link.relay.subscribe());
     loop {
         let opened = Instant::now();
         let (stream, frames) = tagged_stream::open::<X>();
         relay.mark_unchanged();
         let served = async {
-            if let Ok(Ok(response)) = timeout(OPEN_TIMEOUT, open(frames)).await {
+            if let Ok(Ok(response)) = timeout(OPEN_TIMEOUT, open(link.client(), frames)).await {
                 let published = Published { stream: Arc::new(stream), shown };
                 *shown.write() = Some(Arc::clone(&published.stream));
                 let failure = published.stream.deliver(response.into_inner()).await;
