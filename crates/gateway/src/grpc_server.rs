@@ -45,7 +45,6 @@ use crate::records::service::RecordsService;
 use crate::refusals::Refusal;
 use crate::request_counts::Count;
 use crate::topology::service::TopologyService;
-use crate::tracked_io::TrackedIo;
 use crate::wiring::Wired;
 use crate::{access, grpc_errors};
 
@@ -177,10 +176,10 @@ where
             ended.unwrap_or(Ok(()))?;
         }
         let Ok(io) = accepted else { continue };
-        let io = Ingress::new(io, turns.clone());
-        let turn = Arc::clone(&io.turn);
         let (peer, over) = (reconnects.accept(io.connect_info()), stopping.child_token());
-        let only = stream::iter([io::Result::Ok(TrackedIo::new(io, over.clone()))]).chain(stream::pending());
+        let io = Ingress::new(io, turns.clone(), over.clone());
+        let turn = Arc::clone(&io.turn);
+        let only = stream::iter([io::Result::Ok(io)]).chain(stream::pending());
         let (caller, mut routes) = (Arc::clone(&peer), routes.clone());
         let permit = budget.try_acquire(1);
         let (is_reserve, budget, refused) = (permit.is_none(), budget.clone(), over.clone());

@@ -54,7 +54,6 @@ mod request_counts;
 mod rights;
 mod stale_readers;
 mod topology;
-mod tracked_io;
 mod verdict;
 mod verify;
 mod wiring;

@@ -22,6 +22,7 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::transport::server::Connected;
 
 use super::budget::{Budget, holding};
@@ -106,10 +107,13 @@ pub(crate) struct Ingress<IO> {
     ahead: VecDeque<(Instant, Bytes)>,
     ahead_bytes: usize,
     failure: Option<io::Error>,
+    /// Tells when the server has finished with the connection. It is the last field, so that `io` closes first.
+    _open: DropGuard,
 }
 
 impl<IO: AsyncRead + Unpin> Ingress<IO> {
-    pub(crate) fn new(io: IO, turns: Turns) -> Self {
+    /// `closed` is cancelled when this is dropped.
+    pub(crate) fn new(io: IO, turns: Turns, closed: CancellationToken) -> Self {
         let (turn, ahead, waiting, failure) = Default::default();
         Self {
             io,
@@ -122,6 +126,7 @@ impl<IO: AsyncRead + Unpin> Ingress<IO> {
             ahead,
             ahead_bytes: 0,
             failure,
+            _open: closed.drop_guard(),
         }
     }
 
@@ -287,7 +292,11 @@ mod tests {
         let sent: Vec<u8> = (0..100_000u32).flat_map(u32::to_le_bytes).collect();
         // Less than the backlog, so that it is read ahead several times.
         let budget = Budget::new(REQUEST_BYTES, sent.len());
-        let mut ingress = Ingress::new(&sent[..], Turns { read_ahead: budget.clone(), ..Turns::new() });
+        let mut ingress = Ingress::new(
+            &sent[..],
+            Turns { read_ahead: budget.clone(), ..Turns::new() },
+            CancellationToken::new(),
+        );
         let (mut received, mut turns) = (Vec::new(), Vec::new());
         while received.len() < sent.len() {
             let (calls, waited) = take_turn(&mut ingress, &mut received);
@@ -302,7 +311,8 @@ mod tests {
     #[tokio::test]
     async fn only_a_connection_with_several_calls_at_once_waits() {
         let (mut client, socket) = tokio::io::duplex(CHUNK_BYTES);
-        let (mut ingress, mut started) = (Ingress::new(socket, Turns::new()), Vec::new());
+        let (mut ingress, mut started) =
+            (Ingress::new(socket, Turns::new(), CancellationToken::new()), Vec::new());
         for calls in [1, 1, 2, 1] {
             client.write_all(&vec![0; 64 * calls]).await.unwrap();
             started.push(take_turn(&mut ingress, &mut Vec::new()).0);
