@@ -25,19 +25,16 @@ use crate::links::broker_link::BrokerLink;
 use crate::links::limiter::Origin;
 use crate::records::router::Router;
 use crate::records::watch::system_changes;
+use crate::records::writes::Write;
 use crate::refusals::Refusal;
 use crate::topology::formats::to_v1;
 
 pub(crate) struct ControllerAdapter {
-    router: Arc<Router>,
-    topology_events: mpsc::Sender<Event>,
+    pub(crate) router: Arc<Router>,
+    pub(crate) topology_events: mpsc::Sender<Event>,
 }
 
 impl ControllerAdapter {
-    pub(crate) fn new(router: Arc<Router>, topology_events: mpsc::Sender<Event>) -> Self {
-        Self { router, topology_events }
-    }
-
     fn link(&self, node: NodeId) -> Result<Arc<BrokerLink>, Status> {
         let unknown = || Status::not_found(format!("broker {node} is not in the cluster"));
         self.router.links.get(node).ok_or_else(unknown)
@@ -143,20 +140,8 @@ impl SystemGroup for ControllerAdapter {
         operations: Vec<BatchOperation>,
         deadline: Instant,
     ) -> Result<Written, Unavailable> {
-        match self
-            .router
-            .write(
-                SYSTEM_GROUP,
-                crate::records::writes::Write {
-                    operations: operations.into_iter().map(Into::into).collect(),
-                    request_id: None,
-                    fence: None,
-                    origin: Origin::Exempt,
-                    deadline,
-                },
-            )
-            .await
-        {
+        let write = Write::own(operations.into_iter().map(Into::into).collect(), deadline);
+        match self.router.write(SYSTEM_GROUP, write).await {
             Ok((_, applied)) => {
                 Ok(Written::Applied(applied.results.iter().map(|result| result.version).collect()))
             }

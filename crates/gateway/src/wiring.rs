@@ -81,7 +81,7 @@ impl Wired {
         // Everything spawned from here on belongs to the control plane.
         let _entered = control.enter();
         background.spawn(discovery::run(topology.clone(), router.links.clone(), events.clone()));
-        let adapter = Arc::new(ControllerAdapter::new(Arc::clone(&router), events));
+        let adapter = Arc::new(ControllerAdapter { router: Arc::clone(&router), topology_events: events });
         let automatic = options.rebalance.config()?;
         let Controller { rebalancer, changes, drains, ownership, pools, audit, store, operations } =
             Controller::start(

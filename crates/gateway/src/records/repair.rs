@@ -101,11 +101,7 @@ async fn copy_home(router: &Router, Misplaced { record, home }: &Misplaced) -> R
         ttl_ms: remaining_ttl_ms(record),
     };
     let operations = vec![BatchOperation { operation: Some(Operation::Put(put)) }];
-    let deadline = Instant::now() + TIMEOUT;
-    match router
-        .write(*home, Write { operations, request_id: None, fence: None, origin: Origin::Exempt, deadline })
-        .await
-    {
+    match router.write(*home, Write::own(operations, Instant::now() + TIMEOUT)).await {
         Err(Refusal::PreconditionFailed { .. }) => {}
         written => return written.map(|_| true),
     }

@@ -252,25 +252,23 @@ impl Router {
         }
     }
 
-    /// The same for a caller that already has a request. While it waits for a broker, the request is kept
+    /// The same wait for a caller that already has a request, which it gets back. Meanwhile the request is kept
     /// encoded, as it would be sent: decoded it takes many times as much, and holds the message in which it
     /// came. It counts as parked.
-    pub(crate) async fn partitions_count_for<M: Message + Default>(
+    pub(crate) async fn wait_for_partitions<M: Message + Default>(
         &self,
         request: M,
         deadline: Instant,
-    ) -> Result<(M, u32), Refusal> {
-        let known = self.topology.borrow().partitions_count;
-        if known != 0 {
-            return Ok((request, known));
+    ) -> Result<M, Refusal> {
+        if self.topology.borrow().partitions_count != 0 {
+            return Ok(request);
         }
         let kept = Bytes::from(request.encode_to_vec());
         drop(request);
         let _permit = self.parked.try_acquire(kept.len()).ok_or(Refusal::NoTopology)?;
-        let partitions = self.partitions_count(deadline).await?;
+        self.partitions_count(deadline).await?;
         // What was encoded here can be decoded again.
-        let request = M::decode(kept).map_err(|_| Refusal::NoTopology)?;
-        Ok((request, partitions))
+        M::decode(kept).map_err(|_| Refusal::NoTopology)
     }
 
     /// A permit to wait for the partition's leader; `None` if the partition needs none.

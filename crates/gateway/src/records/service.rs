@@ -227,8 +227,8 @@ impl RecordsService {
     ) -> Result<WriteResponse, Refusal> {
         rights.check_batch(&request.operations)?;
         check_request_id(request.request_id.as_ref())?;
-        let (WriteRequest { operations, request_id, fence }, _) =
-            self.router.partitions_count_for(request, deadline).await?;
+        let WriteRequest { operations, request_id, fence } =
+            self.router.wait_for_partitions(request, deadline).await?;
         let is_divisible = divided_touches::is_divisible(&operations);
         let check = |admits_parted| {
             let (owners, rules) = (self.router.owners(), self.router.rules());
@@ -328,7 +328,7 @@ impl RecordsService {
             {
                 self.limits.check_prefix(key, field)?;
             }
-            let (request, _) = self.router.partitions_count_for(request, deadline).await?;
+            let request = self.router.wait_for_partitions(request, deadline).await?;
             let value_bytes_max = self.limits.value_bytes_max;
             let (page, is_extended) =
                 list::page(&self.router, self.pages_for(rights), request, pace, value_bytes_max, deadline)

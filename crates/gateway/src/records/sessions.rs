@@ -16,7 +16,6 @@ use super::router::Router;
 use super::service::RecordsService;
 use super::writes::Write;
 use crate::admission::limits::SEVERAL_PARTITIONS;
-use crate::links::limiter::Origin;
 use crate::refusals::Refusal;
 use crate::rights::Rights;
 
@@ -71,7 +70,7 @@ impl RecordsService {
                 );
                 return Err(Refusal::invalid("TOO_MANY_OPERATIONS", "records", problem));
             }
-            let (request, _) = self.router.partitions_count_for(request, deadline).await?;
+            let request = self.router.wait_for_partitions(request, deadline).await?;
             let partition_of = self.router.partitioner(self.router.owners());
             let mut by_partition = BTreeMap::<PartitionId, Vec<Indexed>>::new();
             for (index, held) in (0..).zip(request.records) {
@@ -134,13 +133,7 @@ impl Sender<'_> {
     }
 
     async fn write(&self, partition: PartitionId, operations: Vec<BatchOperation>) -> Result<(), Refusal> {
-        let write = Write {
-            operations,
-            request_id: None,
-            fence: self.fence.clone(),
-            origin: Origin::Exempt,
-            deadline: self.deadline,
-        };
+        let write = Write { fence: self.fence.clone(), ..Write::own(operations, self.deadline) };
         Box::pin(self.router.write(partition, write)).await.map(drop).map_err(Refusal::repeatable)
     }
 }

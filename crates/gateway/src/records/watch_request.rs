@@ -40,7 +40,7 @@ pub(super) async fn check(
     narrows_new: bool,
     deadline: Instant,
 ) -> Result<CheckedWatch, Refusal> {
-    let (mut request, _) = router.partitions_count_for(request, deadline).await?;
+    let mut request = router.wait_for_partitions(request, deadline).await?;
     let cluster = cluster_of(&request)?;
     if let Some(theirs) = cluster {
         check_cluster(&router.topology, theirs, deadline).await?;

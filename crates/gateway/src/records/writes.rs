@@ -40,7 +40,7 @@ pub(crate) enum Source {
     Stream,
 }
 
-/// A write from any interface. No field has a default, so that none is forgotten.
+/// A write from any interface. Outside [`Write::own`] no field has a default, so that none is forgotten.
 pub(crate) struct Write {
     pub(crate) operations: Vec<BatchOperation>,
     pub(crate) request_id: Option<RequestId>,
@@ -51,6 +51,11 @@ pub(crate) struct Write {
 }
 
 impl Write {
+    /// A write that the gateway makes up itself. It has no request id and no fence, and is exempt from the limiter.
+    pub(crate) fn own(operations: Vec<BatchOperation>, deadline: Instant) -> Self {
+        Self { operations, request_id: None, fence: None, origin: Origin::Exempt, deadline }
+    }
+
     /// `id` is the client's request id, or one of this gateway's.
     pub(super) fn into_command(self, id: RequestId, trace: Bytes) -> Command {
         let fence = self.fence.map(|Fence { pool, shard, token }| internal::Fence { pool, shard, token });
@@ -289,24 +294,23 @@ impl Router {
         }
     }
 
-    /// Sends a command until its outcome is known, or until `deadline`. `first` is an attempt that has
-    /// already been made. Once an attempt may have been applied, every failure is `in_doubt`: any other
-    /// refusal promises that nothing was written.
+    /// Sends a command of the gateway's own until its outcome is known, or until `deadline`. Once an attempt may have
+    /// been applied, every failure is a timeout: any other refusal promises that nothing was written.
     pub(crate) async fn send_until_known(
         &self,
         partition: PartitionId,
-        command: &EncodedCommand,
-        in_doubt: Refusal,
+        command: Command,
         deadline: Instant,
-        source: Source,
-        first: Option<Attempted>,
     ) -> Result<outcome::Outcome, Refusal> {
-        let mut delivery = Delivery::new(partition, command, deadline, source);
-        let outcome = self.deliver(&mut delivery, Addressee::Partition, first).await;
+        let command = self.encoded(partition, command, Source::Call, Origin::Exempt)?;
+        let mut delivery = Delivery::new(partition, &command, deadline, Source::Call);
+        let outcome = self.deliver(&mut delivery, Addressee::Partition, None).await;
+        let in_doubt = Refusal::ReadTimedOut { partition };
         outcome.map_err(|refusal| if delivery.replay.outcome_unknown() { in_doubt } else { refusal })
     }
 
-    /// After an error, the delivery says whether an attempt is in doubt.
+    /// `first` is an attempt that has already been made. After an error, the delivery says whether an attempt is in
+    /// doubt.
     async fn deliver(
         &self,
         delivery: &mut Delivery<'_>,
@@ -526,12 +530,11 @@ mod tests {
         let partition = PartitionId(1);
         let _full = router.parked.try_acquire(router.parked.capacity()).unwrap();
         let ends_at_once = |reason| {
-            let in_doubt = Refusal::OutcomeUnknown { partition, id: RequestId::default(), id_given: false };
             let attempt = Attempt::Retry(reason);
             let first = Attempted { target: Some(NodeId(0)), seen: (None, None), attempt };
             let (command, deadline) = (command_of(7), Instant::now() + router.park_timeout);
-            let sent =
-                router.send_until_known(partition, &command, in_doubt, deadline, Source::Call, Some(first));
+            let mut delivery = Delivery::new(partition, &command, deadline, Source::Call);
+            let sent = router.deliver(&mut delivery, Addressee::Partition, Some(first));
             sent.now_or_never().map(Result::unwrap_err)
         };
         assert!(matches!(ends_at_once(RetryReason::NotSent), Some(Refusal::ParkedFull { .. })));
@@ -545,9 +548,8 @@ mod tests {
         let command = command_of(router.parked.capacity());
         let deadline = Instant::now() + router.park_timeout;
         let send = |source| {
-            let partition = PartitionId(1);
-            let in_doubt = Refusal::OutcomeUnknown { partition, id: RequestId::default(), id_given: false };
-            Box::pin(router.send_until_known(partition, &command, in_doubt, deadline, source, None))
+            let (router, mut delivery) = (&router, Delivery::new(PartitionId(1), &command, deadline, source));
+            Box::pin(async move { router.deliver(&mut delivery, Addressee::Partition, None).await })
         };
         let (mut of_stream, mut call) = (send(Source::Stream), send(Source::Call));
         assert!(futures::poll!(&mut of_stream).is_pending());

@@ -14,9 +14,7 @@ use tokio::time::{Instant, timeout};
 use tonic::{Code, Status, Streaming};
 
 use super::verdict::{Hashed, Hashes, NotVerified};
-use crate::links::limiter::Origin;
 use crate::records::router::Router;
-use crate::records::writes::Source;
 use crate::refusals::Refusal;
 
 /// How long a broker may take to accept a marker or a quarantine.
@@ -91,10 +89,7 @@ async fn open(router: &Router, node: NodeId, request: HashRecordsRequest) -> Res
 /// The command has no operations and no request id, so it changes nothing, on release 0.1.0 either.
 async fn write_marker(router: &Router, partition: PartitionId, marker: u64) -> Result<(), Refusal> {
     let marker = Command { verify_marker: marker, ..Command::default() };
-    let command = router.encoded(partition, marker, Source::Call, Origin::Exempt)?;
-    let in_doubt = Refusal::ReadTimedOut { partition };
-    let deadline = Instant::now() + MARKER_TIMEOUT;
-    router.send_until_known(partition, &command, in_doubt, deadline, Source::Call, None).await.map(drop)
+    router.send_until_known(partition, marker, Instant::now() + MARKER_TIMEOUT).await.map(drop)
 }
 
 async fn follow(
