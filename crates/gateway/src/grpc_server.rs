@@ -84,15 +84,14 @@ pub(crate) fn routes(
 ) -> Result<Routes, ReflectionError> {
     let Wired { records, router, watchers, .. } = wired;
     let bodies = router.usage.budget(REQUEST_BYTES, router.memory.arriving);
-    let topology = || {
-        TopologyService::new(
-            router.topology.clone(),
-            wired.http.store.clone(),
-            records.responses.clone(),
-            watchers.clone(),
-            router.isolation.clone(),
-            stopping.clone(),
-        )
+    let topology = || TopologyService {
+        topology: router.topology.clone(),
+        store: wired.http.store.clone(),
+        recording: Semaphore::new(1),
+        responses: records.responses.clone(),
+        watchers: watchers.clone(),
+        isolation: router.isolation.clone(),
+        stopping: stopping.clone(),
     };
     let records_v3 = v3::records_server::RecordsServer::from_arc(Arc::clone(records))
         .max_decoding_message_size(message_bytes_max)

@@ -24,29 +24,18 @@ use crate::refusals::Refusal;
 
 /// Serves the published topology, without ever waiting, and records backups.
 pub(crate) struct TopologyService {
-    topology: watch::Receiver<SharedTopology>,
-    store: SystemStore,
+    pub(crate) topology: watch::Receiver<SharedTopology>,
+    pub(crate) store: SystemStore,
     /// One backup is recorded at a time, so that callers who may only read cannot flood the system group.
-    recording: Semaphore,
-    responses: ResponseBudget,
-    watchers: Watchers,
-    isolation: Isolation,
-    stopping: CancellationToken,
+    pub(crate) recording: Semaphore,
+    pub(crate) responses: ResponseBudget,
+    pub(crate) watchers: Watchers,
+    pub(crate) isolation: Isolation,
+    /// Ends open watches.
+    pub(crate) stopping: CancellationToken,
 }
 
 impl TopologyService {
-    /// `stopping` ends open watches.
-    pub(crate) fn new(
-        topology: watch::Receiver<SharedTopology>,
-        store: SystemStore,
-        responses: ResponseBudget,
-        watchers: Watchers,
-        isolation: Isolation,
-        stopping: CancellationToken,
-    ) -> Self {
-        Self { topology, store, recording: Semaphore::new(1), responses, watchers, isolation, stopping }
-    }
-
     async fn record(&self, backup: &v1::RecordBackupRequest) -> Result<(), Refusal> {
         let topology = self.topology.borrow().clone();
         if !topology.is_reachable() {
