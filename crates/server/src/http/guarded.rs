@@ -61,11 +61,6 @@ fn refusal(denied: &Denied, path: &str) -> Response {
     });
     let content_type = (header::CONTENT_TYPE, "application/problem+json");
     let challenge = if matches!(denied, Denied::UnknownToken) { CHALLENGE_INVALID } else { CHALLENGE };
-    match status {
-        StatusCode::UNAUTHORIZED => {
-            (status, [content_type, (header::WWW_AUTHENTICATE, challenge)], problem.to_string())
-                .into_response()
-        }
-        _ => (status, [content_type], problem.to_string()).into_response(),
-    }
+    let challenge = (status == StatusCode::UNAUTHORIZED).then_some([(header::WWW_AUTHENTICATE, challenge)]);
+    (status, [content_type], challenge, problem.to_string()).into_response()
 }
