@@ -55,6 +55,7 @@ mod scope;
 mod session;
 mod shared_stream;
 mod silence;
+mod state_stream;
 mod streamable;
 mod waits;
 mod watch;

@@ -5,29 +5,23 @@ use std::sync::Arc;
 
 use evenkeel_protocol::v1::topology_event::Event;
 use evenkeel_protocol::v1::{TopologyEvent, WatchTopologyRequest};
-use tonic::Streaming;
 
 use crate::call::Core;
 use crate::error::ClientError;
-use crate::gateways::Route;
-use crate::resumption::Resumption;
-use crate::rpc::{cluster, without_deadline};
-use crate::silence::{Silence, with_progress};
+use crate::rpc::cluster;
+use crate::state_stream::StateStream;
 
 /// An open watch of the topology; see [`Client::watch_topology`](crate::Client::watch_topology).
 #[derive(Debug)]
-pub struct TopologyWatch {
-    core: Arc<Core>,
-    route: Route,
-    silence: Silence,
-    stream: Option<Streaming<TopologyEvent>>,
-}
+pub struct TopologyWatch(StateStream<WatchTopologyRequest, TopologyEvent>);
 
 impl TopologyWatch {
     pub(crate) async fn open(core: Arc<Core>) -> Result<Self, ClientError> {
-        let mut route = core.gateways.first();
-        let stream = open_stream(&core, &mut route).await?;
-        Ok(Self { core, route, silence: Silence::default(), stream: Some(stream) })
+        let opened =
+            StateStream::open(core, "watch_topology", WatchTopologyRequest {}, |channel, request| {
+                Box::pin(async move { cluster(channel).watch_topology(request).await })
+            });
+        opened.await.map(Self)
     }
 
     /// The next event. If the stream breaks, it starts over with a snapshot.
@@ -35,36 +29,11 @@ impl TopologyWatch {
     /// # Errors
     /// `DeadlineExceeded` when no gateway could be watched for [`crate::Options::watch_timeout`].
     pub async fn next(&mut self) -> Result<Event, ClientError> {
-        let timeout = self.core.options.watch_timeout;
-        let mut resumption = Resumption::new("watch_topology", timeout);
         loop {
-            let status = match &mut self.stream {
-                None => match open_stream(&self.core, &mut self.route).await {
-                    Ok(stream) => {
-                        self.stream = Some(stream);
-                        continue;
-                    }
-                    Err(error) => resumption.not_opened(error)?,
-                },
-                Some(stream) => match self.silence.next_or_progress(stream.message()).await {
-                    // An event that this client does not know yet arrives without contents.
-                    Ok(None | Some(TopologyEvent { event: None })) => continue,
-                    Ok(Some(TopologyEvent { event: Some(event) })) => return Ok(event),
-                    Err(status) => status,
-                },
-            };
-            if self.stream.take().is_some() {
-                self.route = self.core.gateways.after_stream(self.route, &status);
+            // An event that this client does not know yet arrives without contents.
+            if let Some(event) = self.0.next().await?.event {
+                return Ok(event);
             }
-            resumption.pause_after(&status).await?;
         }
     }
-}
-
-async fn open_stream(core: &Core, route: &mut Route) -> Result<Streaming<TopologyEvent>, ClientError> {
-    core.call_until(route, core.deadline(), 0, "watch_topology", WatchTopologyRequest {}, |link, request| {
-        let request = with_progress(without_deadline(request));
-        async move { cluster(link.channel).watch_topology(request).await }
-    })
-    .await
 }
