@@ -93,15 +93,8 @@ impl Core {
                 return Ok(topology);
             }
             if Instant::now() + 2 * POLL_INTERVAL >= deadline {
-                let (call, last) =
-                    ("topology", "no gateway has found the cluster: it reaches no broker".into());
-                return Err(ClientError::DeadlineExceeded {
-                    call,
-                    timeout,
-                    attempts: 1,
-                    in_doubt: false,
-                    last,
-                });
+                let why = "no gateway has found the cluster: it reaches no broker";
+                return Err(ClientError::timed_out("topology", timeout, why));
             }
             sleep(POLL_INTERVAL).await;
         }

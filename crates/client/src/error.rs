@@ -132,26 +132,22 @@ impl ClientError {
     }
 
     pub(crate) fn explaining_old_gateway(self) -> Self {
-        match self {
-            Self::Refused { call, .. } if self.is_unknown_method() => Self::refused(
-                call,
-                &Status::unimplemented(
-                    "the gateway is older than 0.4.0 and knows no TTLs, so nothing was done; upgrade it",
-                ),
-            ),
-            other => other,
-        }
+        let message = "the gateway is older than 0.4.0 and knows no TTLs, so nothing was done; upgrade it";
+        self.explaining_unknown_method("", message)
     }
 
     /// For a call of `evenkeel.v3`.
     pub(crate) fn explaining_gateway_before_0_5(self) -> Self {
+        let message =
+            "this needs release 0.5.0, and the gateway is older, so nothing was done; upgrade the cluster";
+        self.explaining_unknown_method("CLUSTER_VERSION_TOO_LOW", message)
+    }
+
+    fn explaining_unknown_method(self, reason: &str, message: &str) -> Self {
         match self {
-            Self::Refused { call, .. } if self.is_unknown_method() => Self::own_refusal(
-                call,
-                Code::Unimplemented,
-                "CLUSTER_VERSION_TOO_LOW",
-                "this needs release 0.5.0, and the gateway is older, so nothing was done; upgrade the cluster",
-            ),
+            Self::Refused { call, .. } if self.is_unknown_method() => {
+                Self::own_refusal(call, Code::Unimplemented, reason, message)
+            }
             other => other,
         }
     }
@@ -199,13 +195,13 @@ impl ClientError {
 
     /// A call has waited for others of this client until its deadline.
     pub(crate) fn never_sent(call: &'static str, timeout: Duration, why: &str) -> Self {
-        Self::DeadlineExceeded {
-            call,
-            timeout,
-            attempts: 0,
-            in_doubt: false,
-            last: format!("never sent: {why}"),
-        }
+        let last = format!("never sent: {why}");
+        Self::DeadlineExceeded { call, timeout, attempts: 0, in_doubt: false, last }
+    }
+
+    /// A wait that has changed nothing has reached its deadline.
+    pub(crate) fn timed_out(call: &'static str, timeout: Duration, why: &str) -> Self {
+        Self::DeadlineExceeded { call, timeout, attempts: 1, in_doubt: false, last: why.to_owned() }
     }
 
     /// The task that made a call has ended with its runtime.

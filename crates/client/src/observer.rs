@@ -50,9 +50,8 @@ impl Client {
     pub async fn leader(&self, key: impl Into<Bytes>) -> Result<Option<Leader>, ClientError> {
         let deadline = self.core.deadline();
         timeout_at(deadline, self.observe(key).await?.next()).await.unwrap_or_else(|_| {
-            let (timeout, last) =
-                (self.core.options.call_timeout, "the key's partition has no leader".to_owned());
-            Err(ClientError::DeadlineExceeded { call: CALL, timeout, attempts: 1, in_doubt: false, last })
+            let why = "the key's partition has no leader";
+            Err(ClientError::timed_out(CALL, self.core.options.call_timeout, why))
         })
     }
 

@@ -25,6 +25,6 @@ pub(crate) async fn bounded<T>(
             Some((at, limit)) if *at >= began => format!("the cluster has refused this client: {limit}"),
             _ => "the cluster did not confirm the lock".to_owned(),
         };
-        Err(ClientError::DeadlineExceeded { call: "lock", timeout, attempts: 1, in_doubt: false, last })
+        Err(ClientError::timed_out("lock", timeout, &last))
     })
 }

@@ -148,9 +148,8 @@ impl Watch {
         let mut silence = Duration::ZERO;
         while !missing.is_empty() {
             if Instant::now() >= deadline {
-                let last = "no partition has a leader, or no gateway reaches one".into();
-                let (timeout, attempts, in_doubt) = (self.core.options.call_timeout, 1, false);
-                return Err(ClientError::DeadlineExceeded { call: CALL, timeout, attempts, in_doubt, last });
+                let why = "no partition has a leader, or no gateway reaches one";
+                return Err(ClientError::timed_out(CALL, self.core.options.call_timeout, why));
             }
             let query = WatchQuery {
                 prefix: self.query.prefix.clone(),
