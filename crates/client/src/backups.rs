@@ -12,7 +12,7 @@ use evenkeel_protocol::v3::{
     GetOwnersRequest, GetOwnersResponse, GetRestoreRequest, History, HistoryRequest,
 };
 use tokio::time::{Instant, sleep};
-use tonic::Code;
+use tonic::{Code, Request, Response, Status};
 
 use crate::call::CARRIED_BYTES_PER_S_MIN;
 use crate::client::Client;
@@ -52,8 +52,7 @@ impl Client {
         };
         let (began, mut attempts) = (Instant::now(), 0);
         loop {
-            let begun = self.core.call(CALL, begin.clone(), send).await;
-            let owned = begun.map_err(ClientError::explaining_gateway_before_0_5)?.owned_shards;
+            let owned = self.call_v3(CALL, begin.clone(), send).await?.owned_shards;
             if owned == 0 {
                 return Ok(begin.restore_id);
             }
@@ -93,8 +92,7 @@ impl Client {
     async fn unmark(&self, restore_id: u64) -> Result<EndRestoreResponse, ClientError> {
         let send =
             |link: Link, request| async move { BackupsClient::new(link.channel).end_restore(request).await };
-        let ended = self.core.call("end restore", EndRestoreRequest { restore_id }, send).await;
-        ended.map_err(ClientError::explaining_gateway_before_0_5)
+        self.call_v3("end restore", EndRestoreRequest { restore_id }, send).await
     }
 
     /// The source of the restore that is running or was interrupted, if there is one.
@@ -104,8 +102,7 @@ impl Client {
     pub async fn unfinished_restore(&self) -> Result<Option<String>, ClientError> {
         let send =
             |link: Link, request| async move { BackupsClient::new(link.channel).get_restore(request).await };
-        let found = self.core.call("get restore", GetRestoreRequest {}, send).await;
-        Ok(found.map_err(ClientError::explaining_gateway_before_0_5)?.source)
+        Ok(self.call_v3("get restore", GetRestoreRequest {}, send).await?.source)
     }
 
     /// Which partitions serve keys. During a doubling, some of the new ones do not yet.
@@ -115,8 +112,7 @@ impl Client {
     pub async fn partition_owners(&self) -> Result<GetOwnersResponse, ClientError> {
         let send =
             |link: Link, request| async move { BackupsClient::new(link.channel).get_owners(request).await };
-        let found = self.core.call("get owners", GetOwnersRequest {}, send).await;
-        found.map_err(ClientError::explaining_gateway_before_0_5)
+        self.call_v3("get owners", GetOwnersRequest {}, send).await
     }
 
     /// What the cluster knows of its own past, for at most 1,000 partitions. It is empty before release 0.7.0.
@@ -125,12 +121,7 @@ impl Client {
     /// `DeadlineExceeded` if a group that the request needs is without a leader for too long.
     pub async fn history(&self, request: HistoryRequest) -> Result<History, ClientError> {
         let send = |link: Link, request| async move { HistoriesClient::new(link.channel).get(request).await };
-        match self
-            .core
-            .call("get history", request, send)
-            .await
-            .map_err(ClientError::explaining_gateway_before_0_5)
-        {
+        match self.call_v3("get history", request, send).await {
             Err(error) if error.code() == Some(Code::Unimplemented) => Ok(History::default()),
             history => history,
         }
@@ -145,8 +136,7 @@ impl Client {
         let send = |link: Link, request| async move {
             BackupsClient::new(link.channel).report_follower(request).await
         };
-        let reported = self.core.call("report follower", report, send).await;
-        reported.map(drop).map_err(ClientError::explaining_gateway_before_0_5)
+        self.call_v3("report follower", report, send).await.map(drop)
     }
 
     /// Ends the warnings about a continuous backup that was removed. Needs the role `operate`.
@@ -164,5 +154,15 @@ impl Client {
             }
             forgotten => forgotten.map(drop),
         }
+    }
+
+    /// Makes a call, and explains the refusal of a gateway that is too old for it.
+    async fn call_v3<M: Clone + prost::Message, T, F: Future<Output = Result<Response<T>, Status>>>(
+        &self,
+        call: &'static str,
+        message: M,
+        send: impl Fn(Link, Request<M>) -> F,
+    ) -> Result<T, ClientError> {
+        self.core.call(call, message, send).await.map_err(ClientError::explaining_gateway_before_0_5)
     }
 }
