@@ -24,16 +24,11 @@ pub(crate) fn fresh_id() -> u64 {
     OsRng.unwrap_err().random_range(1..=u64::MAX)
 }
 
-#[derive(Debug)]
-struct Lane {
-    client_id: u64,
-    sequence: u64,
-}
-
 /// Every lane of a client.
 #[derive(Debug)]
 pub(crate) struct Lanes {
-    free: Mutex<Vec<Lane>>,
+    /// The last request of each lane that is not in use.
+    free: Mutex<Vec<RequestId>>,
     permits: Arc<Semaphore>,
 }
 
@@ -49,7 +44,7 @@ impl Lanes {
         // running.
         let permit = Arc::clone(&self.permits).acquire_owned().await.ok();
         let lane = self.free.lock().pop();
-        let mut lane = lane.unwrap_or_else(|| Lane { client_id: fresh_id(), sequence: 0 });
+        let mut lane = lane.unwrap_or_else(|| RequestId { client_id: fresh_id(), sequence: 0 });
         lane.sequence += 1;
         LaneGuard { lane, lanes: Arc::clone(self), _permit: permit }
     }
@@ -58,7 +53,7 @@ impl Lanes {
 /// A lane in use by one call.
 #[derive(Debug)]
 pub(crate) struct LaneGuard {
-    lane: Lane,
+    lane: RequestId,
     lanes: Arc<Lanes>,
     _permit: Option<OwnedSemaphorePermit>,
 }
@@ -67,18 +62,17 @@ impl LaneGuard {
     /// Changes to a client id that no copy of this process has. Otherwise each copy would get the outcome of the one
     /// whose write came first.
     pub(crate) fn refresh(&mut self) {
-        self.lane = Lane { client_id: fresh_id(), sequence: 1 };
+        self.lane = RequestId { client_id: fresh_id(), sequence: 1 };
     }
 
     pub(crate) fn request_id(&self) -> RequestId {
-        RequestId { client_id: self.lane.client_id, sequence: self.lane.sequence }
+        self.lane
     }
 }
 
 impl Drop for LaneGuard {
     fn drop(&mut self) {
-        let lane = Lane { client_id: self.lane.client_id, sequence: self.lane.sequence };
-        self.lanes.free.lock().push(lane);
+        self.lanes.free.lock().push(self.lane);
     }
 }
 
