@@ -8,8 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use evenkeel_transport::{ClientTls, is_loopback, tls_problem};
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
+use futures::future::select_ok;
 use rand::seq::SliceRandom;
 use tonic::Status;
 use tonic::transport::Endpoint;
@@ -131,38 +130,21 @@ impl Gateways {
 
     /// Returns once any gateway accepts a connection, or says why none does.
     pub(crate) async fn probe(&self) -> Result<(), ClientError> {
-        let mut attempts: FuturesUnordered<_> = self
-            .connections
-            .iter()
-            .map(|connections| async move {
-                let connected = connections[1].dialer.connected(&connections[1].endpoint).await;
-                connected.map_err(|error| self.not_connected(&error))
-            })
-            .collect();
-        let mut last = None;
-        while let Some(result) = attempts.next().await {
-            match result {
-                Ok(_) => return Ok(()),
-                Err(error) => last = Some(error),
-            }
-        }
-        Err(last.unwrap_or_else(|| self.unreachable(&"no gateway given")))
+        let connections = self.connections.iter().map(|connections| &connections[1]);
+        // There is at least one gateway, as `select_ok` requires.
+        let attempts = connections.map(|each| Box::pin(each.dialer.connected(&each.endpoint)));
+        select_ok(attempts).await.map(drop).map_err(|error| self.not_connected(&error))
     }
 
     fn not_connected(&self, error: &tonic::transport::Error) -> ClientError {
-        match tls_problem(error) {
+        let detail = match tls_problem(error) {
             Some(problem) if problem.is_about_trust => {
-                ClientError::NotTrusted { call: "connect", detail: problem.sentence }
+                return ClientError::NotTrusted { call: "connect", detail: problem.sentence };
             }
-            Some(problem) => {
-                ClientError::Unreachable { addresses: self.addresses.join(", "), detail: problem.sentence }
-            }
-            None => self.unreachable(error),
-        }
-    }
-
-    fn unreachable(&self, error: &(impl std::fmt::Debug + ?Sized)) -> ClientError {
-        ClientError::Unreachable { addresses: self.addresses.join(", "), detail: connection_detail(error) }
+            Some(problem) => problem.sentence,
+            None => connection_detail(error),
+        };
+        ClientError::Unreachable { addresses: self.addresses.join(", "), detail }
     }
 
     /// If an attempt failed because a certificate was rejected or TLS was missing, explains that in a
@@ -342,14 +324,10 @@ fn endpoint(address: &str, has_tls: bool, sends_token: bool) -> Result<Endpoint,
 }
 
 /// The innermost cause ("Connection refused (os error 111)"), which is the helpful one.
-fn connection_detail(error: &(impl std::fmt::Debug + ?Sized)) -> String {
+fn connection_detail(error: &tonic::transport::Error) -> String {
     let text = format!("{error:?}").replace("Kind(TimedOut)", "timed out");
-    for known in ["Connection refused", "No route to host", "timed out", "failed to lookup address"] {
-        if text.contains(known) {
-            return known.to_lowercase();
-        }
-    }
-    text
+    let known = ["Connection refused", "No route to host", "timed out", "failed to lookup address"];
+    known.into_iter().find(|known| text.contains(known)).map_or(text, str::to_lowercase)
 }
 
 #[cfg(test)]
