@@ -251,12 +251,7 @@ impl Turn {
         // Any attempt may have applied it. After a slow write, only a renewal shows that the record has not expired.
         let now = Instant::now();
         if now - sent > self.shared.ttl / 3 {
-            let lost = renewals::send(
-                &self.shared.client.core,
-                Action::Renew(&self.shared.client.scope),
-                vec![kept.located(&self.key)],
-            )
-            .await;
+            let lost = self.shared.send_renewal(vec![kept.located(&self.key)]).await;
             if lost.is_ok_and(|lost| lost.is_empty()) {
                 kept.renewed = now;
             }
@@ -329,14 +324,18 @@ impl Shared {
         self.records.lock().iter().map(|(key, kept)| kept.located(key)).collect()
     }
 
+    /// Returns the records that are gone or have changed.
+    async fn send_renewal(&self, records: Vec<Located>) -> Result<Vec<Held>, ClientError> {
+        renewals::send(&self.client.core, Action::Renew(&self.client.scope), records).await
+    }
+
     async fn renew(&self) {
         let (sent, asked) = (Instant::now(), self.located());
-        let lost: BTreeSet<Bytes> =
-            match renewals::send(&self.client.core, Action::Renew(&self.client.scope), asked.clone()).await {
-                Ok(lost) => lost.into_iter().map(|held| held.key).collect(),
-                Err(error) if error.is_fenced() => return self.lost.send_modify(|is_lost| *is_lost = true),
-                Err(error) => return tracing::warn!(%error, "a session was not renewed"),
-            };
+        let lost: BTreeSet<Bytes> = match self.send_renewal(asked.clone()).await {
+            Ok(lost) => lost.into_iter().map(|held| held.key).collect(),
+            Err(error) if error.is_fenced() => return self.lost.send_modify(|is_lost| *is_lost = true),
+            Err(error) => return tracing::warn!(%error, "a session was not renewed"),
+        };
         let mut records = self.records.lock();
         for (Held { key, revision }, _) in asked {
             let Some(kept) = records.get_mut(&key).filter(|kept| Some(kept.revision) == revision) else {
