@@ -10,6 +10,7 @@ pub const AS_WRITTEN: &str = "if it is right, pass --as-written";
 const TOTALS: [&str; 7] = ["total", "totals", "subtotal", "grand total", "sum", "summe", "gesamt"];
 
 /// What the earlier rows of a table were like.
+#[derive(Default)]
 pub struct Doubts {
     names: Vec<String>,
     key: usize,
@@ -25,15 +26,7 @@ pub struct Doubts {
 impl Doubts {
     pub fn new(names: Vec<String>, key: usize, separator: u8) -> Self {
         let sums = vec![0.0; names.len()];
-        Self {
-            names,
-            key,
-            separator: separator.into(),
-            next_line: None,
-            surplus: None,
-            keys_have_spaces: false,
-            sums,
-        }
+        Self { names, key, separator: separator.into(), sums, ..Self::default() }
     }
 
     /// What is doubtful about the row that begins in `line`, and how much of the table that affects.
