@@ -128,22 +128,19 @@ impl Writers {
         client: &Client,
         lines: impl Iterator<Item = Result<Item, E>> + Send + 'static,
     ) -> Result<(), E> {
-        let read_first = Arc::new(AtomicBool::new(false));
-        let running = Arc::new(RwLock::new(()));
-        let pipeline = client.pipeline(self.count);
+        let writer = Arc::new(Writer {
+            client: client.clone(),
+            pipeline: client.pipeline(self.count),
+            read_first: AtomicBool::new(false),
+            running: RwLock::new(()),
+            shared: self.clone(),
+        });
         let mut writers = JoinSet::new();
         let mut queues = Vec::with_capacity(self.count);
         for _ in 0..self.count.max(1) {
             let (queue, lines) = mpsc::channel(QUEUE_LINES_MAX);
             queues.push(queue);
-            let writer = Writer {
-                client: client.clone(),
-                pipeline: pipeline.clone(),
-                read_first: Arc::clone(&read_first),
-                running: Arc::clone(&running),
-                shared: self.clone(),
-            };
-            writers.spawn(writer.write(lines));
+            writers.spawn(Arc::clone(&writer).write(lines));
         }
         let (exit_sender, reader) = oneshot::channel();
         let runtime = Handle::current();
@@ -156,7 +153,7 @@ impl Writers {
         while let Some(result) = writers.join_next().await {
             let result = result.map_err(|error| Failure::new(1, format!("a writer stopped: {error}")));
             if let Err(failure) = result.and_then(|result| result) {
-                let _stopped = running.write().await;
+                let _stopped = writer.running.write().await;
                 writers.shutdown().await;
                 return Err(failure.into());
             }
@@ -186,19 +183,20 @@ async fn dispatch<E>(
     Ok(())
 }
 
+/// What all writing tasks share.
 struct Writer {
     client: Client,
     pipeline: Pipeline,
     /// Whether lines seem to exist already: a read is cheaper than a failed precondition.
-    read_first: Arc<AtomicBool>,
+    read_first: AtomicBool,
     /// Held for reading while a record is written. The lock is fair, so taking it for writing lets the writes in
     /// flight finish, and no other begin.
-    running: Arc<RwLock<()>>,
+    running: RwLock<()>,
     shared: Writers,
 }
 
 impl Writer {
-    async fn write(self, mut lines: mpsc::Receiver<Queued>) -> Result<(), Failure> {
+    async fn write(self: Arc<Self>, mut lines: mpsc::Receiver<Queued>) -> Result<(), Failure> {
         while let Some((line, permit)) = lines.recv().await {
             let _running = self.running.read().await;
             let place = line.place;
