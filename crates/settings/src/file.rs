@@ -8,7 +8,7 @@ use toml::Value;
 use toml::de::{DeTable, DeValue};
 
 use crate::error::{Origin, SettingsError};
-use crate::keys::is_size;
+use crate::keys::{dotted, is_size};
 use crate::suggestions::most_similar;
 
 /// Size limit of a configuration file. A fixed layout of the most partitions fits.
@@ -97,11 +97,7 @@ fn walk(
 ) {
     for (name, spanned) in spans {
         let Some(value) = values.get(name.get_ref().as_ref()) else { continue };
-        let path = if prefix.is_empty() {
-            name.get_ref().to_string()
-        } else {
-            format!("{prefix}.{}", name.get_ref())
-        };
+        let path = dotted(prefix, name.get_ref());
         match spanned.get_ref() {
             DeValue::Table(inner) if is_section(&path) => {
                 walk(&path, inner, value, is_section, origin, entries);

@@ -16,6 +16,11 @@ pub fn variable_of(path: &str) -> String {
     format!("{ENV_PREFIX}{}", path.replace('.', "_").to_uppercase())
 }
 
+/// The dotted path of `name` in the table with the path `prefix`, which is empty at the top.
+pub(crate) fn dotted(prefix: &str, name: &str) -> String {
+    if prefix.is_empty() { name.to_owned() } else { format!("{prefix}.{name}") }
+}
+
 /// The kind of value that a key takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
@@ -150,7 +155,7 @@ fn kind_of(value: &Value, table_list: bool) -> Kind {
 pub fn flatten(table: &Table) -> BTreeMap<String, Value> {
     fn walk(prefix: &str, table: &Table, into: &mut BTreeMap<String, Value>) {
         for (name, value) in table {
-            let path = if prefix.is_empty() { name.clone() } else { format!("{prefix}.{name}") };
+            let path = dotted(prefix, name);
             match value {
                 Value::Table(inner) => walk(&path, inner, into),
                 leaf => {

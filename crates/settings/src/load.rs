@@ -8,7 +8,7 @@ use evenkeel_input::parse_integer;
 use toml::{Table, Value};
 
 use crate::error::{Origin, SettingsError, Warning, one_line};
-use crate::keys::{ENV_PREFIX, Key, Kind, deserialize, keys, set};
+use crate::keys::{ENV_PREFIX, Key, Kind, deserialize, keys, set, variable_of};
 use crate::service_links::is_service_link;
 use crate::zeebe::is_zeebe_variable;
 use crate::{Settings, file, paths, suggestions};
@@ -120,7 +120,7 @@ fn from_environment<'a, T: Settings>(
     let prefixes: BTreeSet<String> = sections(known)
         .iter()
         .filter(|section| !T::LATER_SECTIONS.contains(section))
-        .map(|section| format!("{ENV_PREFIX}{}_", section.replace('.', "_").to_uppercase()))
+        .map(|section| variable_of(section) + "_")
         .collect();
     let mut layer = Vec::new();
     for (name, raw) in env {
