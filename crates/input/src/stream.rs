@@ -38,14 +38,17 @@ impl Stream {
     ) -> Result<Self, Error> {
         let mut input: Source = Box::new(input);
         let mut start = read_start(&mut input)?;
-        let compression = match start[..] {
-            [0x1F, 0x8B, ..] => Some(Compression::Gzip),
-            // The second is a skippable frame, with which pzstd begins.
-            [0x28, 0xB5, 0x2F, 0xFD, ..] | [0x50..=0x5F, 0x2A, 0x4D, 0x18, ..] => Some(Compression::Zstd),
-            _ => None,
-        };
-        if let Some(compression) = compression {
-            input = Box::new(Decompressor::new(compression, Cursor::new(start).chain(input))?);
+        let is_gzip = start.starts_with(&[0x1F, 0x8B]);
+        // The second is a skippable frame, with which pzstd begins.
+        let is_zstd = matches!(start[..], [0x28, 0xB5, 0x2F, 0xFD, ..] | [0x50..=0x5F, 0x2A, 0x4D, 0x18, ..]);
+        if is_gzip || is_zstd {
+            let compressed = buffered(Marked(Cursor::new(start).chain(input)));
+            input = Box::new(if is_gzip {
+                Decompressor { name: "gzip", decoder: Box::new(MultiGzDecoder::new(compressed)) }
+            } else {
+                // The decoder refuses a window above 128 MiB, which bounds its memory.
+                Decompressor { name: "zstd", decoder: Box::new(zstd::Decoder::with_buffer(compressed)?) }
+            });
             start = read_start(&mut input)?;
         }
         let (encoding, mark) = encoding::detect(&start)?;
@@ -87,27 +90,10 @@ fn read_start(input: &mut Source) -> io::Result<Vec<u8>> {
     Ok(start)
 }
 
-#[derive(Clone, Copy)]
-enum Compression {
-    Gzip,
-    Zstd,
-}
-
 /// Names the compression in errors: "incomplete frame" alone tells a user nothing.
 struct Decompressor {
     name: &'static str,
     decoder: Source,
-}
-
-impl Decompressor {
-    fn new(compression: Compression, input: impl Read + Send + 'static) -> io::Result<Self> {
-        let input = buffered(Marked(input));
-        Ok(match compression {
-            Compression::Gzip => Self { name: "gzip", decoder: Box::new(MultiGzDecoder::new(input)) },
-            // The decoder refuses a window above 128 MiB, which bounds its memory.
-            Compression::Zstd => Self { name: "zstd", decoder: Box::new(zstd::Decoder::with_buffer(input)?) },
-        })
-    }
 }
 
 impl Read for Decompressor {
