@@ -1,6 +1,6 @@
 //! Reads an input whole, up to a limit.
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::fs::{self, File};
 use std::io::Read;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -28,12 +28,9 @@ pub fn read_text(path: impl AsRef<Path>, bytes_max: u64) -> Result<String, Error
     let id = (metadata.dev(), metadata.ino());
     // The lock is held during the read, so that two threads do not each get a part of the content.
     let mut pipes = PIPES.lock().unwrap_or_else(PoisonError::into_inner);
-    let bytes = match pipes.get(&id) {
-        Some(bytes) => bytes,
-        None => {
-            let bytes = read_bytes(File::open(path)?, bytes_max)?;
-            &*pipes.entry(id).or_insert(bytes)
-        }
+    let bytes = match pipes.entry(id) {
+        Entry::Occupied(known) => known.into_mut(),
+        Entry::Vacant(unread) => unread.insert(read_bytes(File::open(path)?, bytes_max)?),
     };
     Ok(decode(bytes)?.into_owned())
 }
