@@ -39,12 +39,6 @@ impl<T: Settings> SettingsArgs<T> {
     }
 }
 
-impl<T> Clone for SettingsArgs<T> {
-    fn clone(&self) -> Self {
-        Self { matches: self.matches.clone(), settings: PhantomData }
-    }
-}
-
 impl<T: Settings> FromArgMatches for SettingsArgs<T> {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         Ok(Self { matches: matches.clone(), settings: PhantomData })
