@@ -233,7 +233,7 @@ fn errors_hide_tables_and_unknown_values() {
             "[[crew.watches]]\nhour = \"s3cret\"\nhands = []",
             "expected a whole number in `crew.watches.hour`;",
         ),
-        ("[[crew.watches]]\nhour = 1\nhands = \"s3cret, expected\"", "expected a sequence in"),
+        ("[[crew.watches]]\nhour = 1\nhands = { a = \"s3cret, expected\" }", "expected a sequence in"),
         ("[[crew.watches]]\nhour = 1\nhand = [\"s3cret\"]", "unknown field `hand`"),
         ("[crew.watches]\nhands = [\"s3cret\"]", "expected a list of tables"),
         ("[crew]\nwatches = [\"s3cret\"]", "expected a list of tables"),
