@@ -1,4 +1,4 @@
-//! What follows a failed attempt, for calls and for write streams. Pure: the caller supplies the randomness.
+//! What follows a failed attempt of a call. Pure: the caller supplies the randomness.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -3,7 +3,7 @@
 //! [`Client`] talks to one or more gateways and hides what a caller cannot act on: a gateway that went away,
 //! a partition that changes its leader, a reply that got lost. Every write carries a request id and every
 //! retry repeats it, so a write applies once however often it is sent (`lanes`). Waiting is bounded: each
-//! call has a deadline, each retry backs off (`backoff`). What remains is a typed [`ClientError`] that says
+//! call has a deadline, each retry backs off (`attempts`). What remains is a typed [`ClientError`] that says
 //! what failed and what to do about it.
 //!
 //! [`Client::join`] shares out work among processes, [`Client::lock`] gives it to one,

@@ -1,4 +1,4 @@
-//! Reads Prometheus' text format, as far as Evenkeel write it.
+//! Reads Prometheus' text format, as far as Evenkeel writes it.
 
 /// One sample.
 #[derive(Clone, Debug, PartialEq)]
