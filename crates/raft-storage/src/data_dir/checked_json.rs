@@ -10,7 +10,7 @@ use evenkeel_protocol::has_bug;
 use serde::Serialize;
 use serde::de::{DeserializeOwned, Error as _};
 
-use crate::disk::files::write_atomically;
+use crate::disk::files::{read_if_present, write_atomically};
 
 const KEY: &str = "\"checksum\":";
 
@@ -46,10 +46,7 @@ pub(super) fn write(dir: &Path, name: &str, content: &impl Serialize) -> io::Res
 
 /// Adds the checksum to a file of an earlier release. A malformed one is left for its reader to report.
 pub(super) fn migrate(dir: &Path, name: &str) -> io::Result<()> {
-    let json = match std::fs::read(dir.join(name)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        json => json?,
-    };
+    let Some(json) = read_if_present(&dir.join(name))? else { return Ok(()) };
     let is_object = || parse::<serde_json::Map<_, _>>(&json).is_ok_and(|fields| !fields.is_empty());
     if !has_checksum(&json) && is_object() {
         write_atomically(dir, name, &with_checksum(&json))?;

@@ -16,6 +16,7 @@ use uuid::Uuid;
 
 use super::error::DataDirectoryError;
 use super::{FORMAT, IDENTITY_FILE, checked_json};
+use crate::disk::files::read_if_present;
 
 /// The one field that every version of a JSON file has. It is read before the rest.
 #[derive(Deserialize)]
@@ -63,6 +64,12 @@ impl Identity {
             broker_uuid: Uuid::new_v4(),
             cluster: ClusterIdentity { bootstrapping: true, ..ClusterIdentity::default() },
         }
+    }
+
+    /// `None` if the directory has no identity file.
+    pub(super) fn read(dir: &Path) -> Result<Option<Self>, DataDirectoryError> {
+        let io = |source| DataDirectoryError::Io { path: dir.to_path_buf(), source };
+        read_if_present(&dir.join(IDENTITY_FILE)).map_err(io)?.map(|json| Self::parse(dir, &json)).transpose()
     }
 
     pub(super) fn parse(dir: &Path, json: &[u8]) -> Result<Self, DataDirectoryError> {

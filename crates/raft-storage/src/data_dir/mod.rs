@@ -51,7 +51,7 @@ use self::identity::Identity;
 pub use self::presence::Presence;
 pub use self::rebuilding::RecoveringReplicas;
 use crate::disk::DiskSpace;
-use crate::disk::files::{copy_if_present, has_entries, remove_dir, set_flag, sync_dir};
+use crate::disk::files::{copy_if_present, has_entries, read_if_present, remove_dir, set_flag, sync_dir};
 
 const IDENTITY_FILE: &str = "identity.json";
 
@@ -172,17 +172,14 @@ impl DataDirectory {
             Err(TryLockError::Error(source)) => return Err(io(source)),
         }
         let lock = Lock(lock);
-        let identity = match std::fs::read(path.join(IDENTITY_FILE)) {
-            Ok(json) => Identity::parse(&path, &json)?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                if has_data(&path).map_err(io)? {
-                    return Err(DataDirectoryError::IdentityMissing { path });
-                }
+        let identity = match Identity::read(&path)? {
+            Some(identity) => identity,
+            None if has_data(&path).map_err(io)? => return Err(DataDirectoryError::IdentityMissing { path }),
+            None => {
                 let identity = Identity::new(cluster_id, node_id, partitions);
                 identity.write(&path).map_err(io)?;
                 identity
             }
-            Err(error) => return Err(io(error)),
         };
         if identity.cluster_id != cluster_id {
             let found = identity.cluster_id;
@@ -231,14 +228,7 @@ impl DataDirectory {
     /// # Errors
     /// When its identity cannot be read.
     pub fn stored_cluster(path: impl AsRef<Path>) -> Result<Option<(String, u32)>, DataDirectoryError> {
-        let path = path.as_ref();
-        match std::fs::read(path.join(IDENTITY_FILE)) {
-            Ok(json) => {
-                Identity::parse(path, &json).map(|identity| Some((identity.cluster_id, identity.partitions)))
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(source) => Err(DataDirectoryError::Io { path: path.into(), source }),
-        }
+        Ok(Identity::read(path.as_ref())?.map(|identity| (identity.cluster_id, identity.partitions)))
     }
 
     /// Reports this space in place of the disk's: a simulation must not depend on what else the disk holds.
@@ -349,12 +339,10 @@ impl DataDirectory {
     /// # Errors
     /// [`io::ErrorKind::InvalidData`] if it is damaged.
     pub fn read_file<T: DeserializeOwned>(&self, name: &str) -> io::Result<Option<T>> {
-        match std::fs::read(self.path.join(name)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            json => checked_json::parse(&json?)
-                .map(Some)
-                .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error)),
-        }
+        let Some(json) = read_if_present(&self.path.join(name))? else { return Ok(None) };
+        checked_json::parse(&json)
+            .map(Some)
+            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
     }
 
     /// Removes a file durably, if it exists.

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::identity::Format;
 use super::{DataDirectory, checked_json};
-use crate::disk::files::set_flag;
+use crate::disk::files::{read_if_present, set_flag};
 use crate::type_config::GroupId;
 
 /// Version of `rebuilding.json`.
@@ -65,11 +65,7 @@ impl DataDirectory {
     /// When the file exists but cannot be read; a broker that does not know must not take part.
     pub fn rebuilding(&self) -> io::Result<RecoveringReplicas> {
         let path = self.path.join(REBUILDING_FILE);
-        let json = match std::fs::read(&path) {
-            Ok(json) => json,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(RecoveringReplicas::default()),
-            Err(error) => return Err(error),
-        };
+        let Some(json) = read_if_present(&path)? else { return Ok(RecoveringReplicas::default()) };
         let unreadable = |what: String| {
             let text = format!("{} {what}; restore it or rebuild every partition with --all", path.display());
             io::Error::new(io::ErrorKind::InvalidData, text)

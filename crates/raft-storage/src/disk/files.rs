@@ -25,6 +25,11 @@ pub(crate) fn set_flag(dir: &Path, name: &str, set: bool) -> io::Result<()> {
     sync_dir(dir)
 }
 
+/// The file's content; `None` if there is no such file.
+pub(crate) fn read_if_present(path: &Path) -> io::Result<Option<Vec<u8>>> {
+    default_if_missing(std::fs::read(path).map(Some))
+}
+
 /// Removes the file, if it exists.
 pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
     default_if_missing(std::fs::remove_file(path))

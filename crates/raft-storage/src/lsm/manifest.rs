@@ -15,7 +15,7 @@ use std::path::Path;
 use lsm_tree::file::CURRENT_VERSION_FILE;
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::disk::files::sync_dir;
+use crate::disk::files::{read_if_present, sync_dir};
 
 /// The type of all checksums.
 const XXH3: u8 = 0;
@@ -30,17 +30,11 @@ pub(crate) fn make_durable(tree: &Path) -> io::Result<()> {
 
 /// Fails if the manifest's checksum is wrong. A tree without a manifest is new.
 pub(crate) fn check(tree: &Path) -> io::Result<()> {
-    let current = match std::fs::read(tree.join(CURRENT_VERSION_FILE)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        current => current?,
-    };
+    let Some(current) = read_if_present(&tree.join(CURRENT_VERSION_FILE))? else { return Ok(()) };
     let number = current.first_chunk().map_or(0, |number| u64::from_le_bytes(*number));
     let path = tree.join(format!("v{number}"));
-    let manifest = match std::fs::read(&path) {
-        // That is damage, too: of the file, or of its number.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-        manifest => manifest?,
-    };
+    // A missing manifest is damage, too: of the file, or of its number.
+    let manifest = read_if_present(&path)?.unwrap_or_default();
     let expected = [&number.to_le_bytes()[..], &xxh3_128(&manifest).to_le_bytes()[..], &[XXH3][..]].concat();
     if current == expected {
         return Ok(());
