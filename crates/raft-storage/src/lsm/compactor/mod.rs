@@ -98,15 +98,23 @@ struct LiveBytes {
     moved_at: Option<Instant>,
 }
 
+/// What the compactor's thread shares with its handle.
+struct Shared {
+    live_bytes: Mutex<LiveBytes>,
+    /// When a memtable was last full.
+    written: Mutex<Instant>,
+    failure: OnceLock<io::Error>,
+    /// Whether there was no space for the last compaction that was considered.
+    lacks_space: AtomicBool,
+    /// See [`Compactor::deferred_tables`].
+    deferred_tables: AtomicUsize,
+}
+
 pub(crate) struct Compactor {
-    live_bytes: Arc<Mutex<LiveBytes>>,
+    shared: Arc<Shared>,
     table_drops: SyncSender<TableDrop>,
     wake: Option<SyncSender<()>>,
     throttle: Throttle,
-    written: Arc<Mutex<Instant>>,
-    failure: Arc<OnceLock<io::Error>>,
-    lacks_space: Arc<AtomicBool>,
-    deferred_tables: Arc<AtomicUsize>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -123,13 +131,11 @@ impl Compactor {
         let (table_drops, drops) = sync_channel(1);
         // An earlier process may have left something to compact.
         let _ = wake.try_send(());
-        let written = Arc::new(Mutex::new(Instant::now()));
-        let failure = Arc::<OnceLock<_>>::default();
-        let lacks_space = Arc::<AtomicBool>::default();
-        let deferred_tables = Arc::<AtomicUsize>::default();
-        let live_bytes = Arc::<Mutex<_>>::default();
+        let (live_bytes, failure, lacks_space, deferred_tables) = Default::default();
+        let written = Mutex::new(Instant::now());
+        let shared = Arc::new(Shared { live_bytes, written, failure, lacks_space, deferred_tables });
         let work = Worker {
-            live_bytes: live_bytes.clone(),
+            shared: shared.clone(),
             overhead: 0,
             has_dead: tree.stale_blob_bytes() > 0,
             output_bytes_max: None,
@@ -140,39 +146,25 @@ impl Compactor {
             throttle: throttle.clone(),
             sizes,
             damage,
-            failure: failure.clone(),
-            lacks_space: lacks_space.clone(),
-            deferred_tables: deferred_tables.clone(),
-            written: written.clone(),
             paused_until: Instant::now(),
             deletes_left: 0,
         };
         let thread = std::thread::Builder::new()
             .name("state-compactor".into())
             .spawn(move || work.run(&woken, &drops))?;
-        Ok(Self {
-            live_bytes,
-            table_drops,
-            wake: Some(wake),
-            throttle,
-            written,
-            failure,
-            lacks_space,
-            deferred_tables,
-            thread: Some(thread),
-        })
+        Ok(Self { shared, table_drops, wake: Some(wake), throttle, thread: Some(thread) })
     }
 
     /// Notes that a memtable is full. It will be a table soon, or a commit waits for that.
     pub(crate) fn memtable_is_full(&self) {
         // Set here, not by the thread: under load it is always busy compacting.
-        *self.written.lock() = Instant::now();
+        *self.shared.written.lock() = Instant::now();
         self.wake();
     }
 
     /// See [`StateDatabase::set_live_bytes`](super::database::StateDatabase::set_live_bytes).
     pub(crate) fn set_live_bytes(&self, bytes: Option<u64>) {
-        let mut live = self.live_bytes.lock();
+        let mut live = self.shared.live_bytes.lock();
         live.known = bytes;
         if bytes.is_none() {
             live.moved_at = Some(Instant::now());
@@ -188,22 +180,22 @@ impl Compactor {
     /// Whether L0 tables stay as they are: there is no space to compact them, or compacting is no longer
     /// possible.
     pub(crate) fn is_stuck(&self) -> bool {
-        self.lacks_space.load(Relaxed) || self.failure.get().is_some()
+        self.shared.lacks_space.load(Relaxed) || self.shared.failure.get().is_some()
     }
 
     /// How many more L0 tables than usual a compaction waits for. They are no sign that it lags.
     pub(crate) fn deferred_tables(&self) -> usize {
-        self.deferred_tables.load(Relaxed)
+        self.shared.deferred_tables.load(Relaxed)
     }
 
     #[cfg(test)]
     pub(crate) fn full_at(&self) -> Instant {
-        *self.written.lock()
+        *self.shared.written.lock()
     }
 
     /// For callers that cannot continue without a compaction.
     pub(crate) fn check_compactor(&self) -> io::Result<()> {
-        match self.failure.get() {
+        match self.shared.failure.get() {
             Some(error) => Err(io::Error::new(error.kind(), format!("a compaction failed: {error}"))),
             None if self.thread.as_ref().is_some_and(JoinHandle::is_finished) => {
                 Err(io::Error::other("the thread that compacts the state database has panicked"))
@@ -231,13 +223,7 @@ struct Worker {
     throttle: Throttle,
     sizes: Sizes,
     damage: Arc<FailureReporter>,
-    failure: Arc<OnceLock<io::Error>>,
-    /// Whether there was no space for the last compaction that was considered.
-    lacks_space: Arc<AtomicBool>,
-    /// See [`Compactor::deferred_tables`].
-    deferred_tables: Arc<AtomicUsize>,
-    /// When a memtable was last full.
-    written: Arc<Mutex<Instant>>,
+    shared: Arc<Shared>,
     /// No full compaction to reclaim space starts before then.
     paused_until: Instant,
     /// Tombstones that do not justify another full compaction: the last one could not drop them, because a
@@ -245,7 +231,6 @@ struct Worker {
     deletes_left: u64,
     /// See [`picker::Deletes::has_dead`].
     has_dead: bool,
-    live_bytes: Arc<Mutex<LiveBytes>>,
     /// Bytes beyond the live ones that the last full compaction could not free.
     overhead: u64,
     /// Set during a full compaction, which keeps only live rows.
@@ -271,24 +256,16 @@ mod tests {
     /// The thread reads it during a compaction, when it cannot be woken.
     #[test]
     fn full_memtable_is_noted_at_once() {
-        let written = Arc::new(Mutex::new(Instant::now()));
+        let written = Mutex::new(Instant::now());
         let throttle = Throttle::new(Arc::new(|| None), 0);
-        let (failure, lacks_space, deferred_tables) = Default::default();
-        let compactor = Compactor {
-            wake: None,
-            table_drops: sync_channel(1).0,
-            live_bytes: Arc::default(),
-            throttle,
-            written: written.clone(),
-            failure,
-            lacks_space,
-            deferred_tables,
-            thread: None,
-        };
-        let before = *written.lock();
+        let (live_bytes, failure, lacks_space, deferred_tables) = Default::default();
+        let shared = Arc::new(Shared { live_bytes, written, failure, lacks_space, deferred_tables });
+        let table_drops = sync_channel(1).0;
+        let compactor = Compactor { shared: shared.clone(), wake: None, table_drops, throttle, thread: None };
+        let before = *shared.written.lock();
         std::thread::sleep(Duration::from_millis(1));
         compactor.memtable_is_full();
-        assert!(*written.lock() > before);
+        assert!(*shared.written.lock() > before);
     }
 
     #[test]

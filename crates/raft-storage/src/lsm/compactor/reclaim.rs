@@ -125,7 +125,7 @@ impl Worker {
 
     /// `None` while the live bytes are unknown.
     fn waste(&self) -> Option<Waste> {
-        let live = self.live_bytes.lock().known?;
+        let live = self.shared.live_bytes.lock().known?;
         let memtable_bytes = FILES_OF_MEMTABLE * self.sizes.file_bytes;
         Some(Waste {
             live,

@@ -67,7 +67,7 @@ impl Worker {
         if !self.has_space(compaction, cost) {
             return Ok(Attempt::LacksSpace);
         }
-        self.lacks_space.store(false, Relaxed);
+        self.shared.lacks_space.store(false, Relaxed);
         let number = before.id();
         drop(before);
         let attempt = match compaction {

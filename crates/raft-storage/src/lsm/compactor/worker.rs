@@ -47,7 +47,7 @@ impl Worker {
         tracing::warn!(%error, "a compaction of the state database failed: compaction has stopped");
         // Reported now, so that others can take over before commits fail.
         self.damage.read_failed(&error);
-        let _ = self.failure.set(error);
+        let _ = self.shared.failure.set(error);
     }
 
     /// Frees obsolete files that views had pinned, and unfinished files.
@@ -59,8 +59,8 @@ impl Worker {
     }
 
     pub(super) fn load_is_light(&self) -> bool {
-        let since_move = self.live_bytes.lock().moved_at.map(|at| at.elapsed());
-        is_load_light(self.written.lock().elapsed(), since_move)
+        let since_move = self.shared.live_bytes.lock().moved_at.map(|at| at.elapsed());
+        is_load_light(self.shared.written.lock().elapsed(), since_move)
     }
 
     /// Compacts until nothing is due.
@@ -100,9 +100,9 @@ impl Worker {
         let deletes: u64 = tables.map(Table::tombstone_count).sum();
         let may_defer = !self.load_is_light() && deletes < DEFERRED_DELETES_MAX;
         let wanted = if may_defer { self.l0_capacity() } else { L0_THRESHOLD };
-        let current = L0_THRESHOLD + self.deferred_tables.load(Relaxed);
+        let current = L0_THRESHOLD + self.shared.deferred_tables.load(Relaxed);
         let threshold = next_l0_threshold(current, wanted, self.tree.l0_run_count());
-        self.deferred_tables.store(threshold - L0_THRESHOLD, Relaxed);
+        self.shared.deferred_tables.store(threshold - L0_THRESHOLD, Relaxed);
         // Small tables count only once there are many: one is written for each snapshot that is received.
         (threshold + self.memtables.small_tables()).min(L0_THRESHOLD_MAX)
     }
@@ -141,7 +141,7 @@ impl Worker {
             }
         }
         // Lower levels that stay apart hold up no commit.
-        self.lacks_space.store(lacks_space && self.is_l0_due(), Relaxed);
+        self.shared.lacks_space.store(lacks_space && self.is_l0_due(), Relaxed);
         Ok(false)
     }
 }
