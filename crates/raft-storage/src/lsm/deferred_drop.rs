@@ -12,24 +12,15 @@ use parking_lot::Mutex;
 
 /// Shares what lsm-tree holds, until the first sweep after lsm-tree has dropped it.
 #[derive(Default)]
-pub(crate) struct DeferredDrop(Mutex<Vec<Box<dyn Shared>>>);
+pub(crate) struct DeferredDrop(Mutex<Vec<Held>>);
 
 /// A memtable, and the version of the tree when it was sealed, with its tables and blobs.
-trait Shared: Send + Sync {
-    /// Whether nobody else holds the memtable any more, so that every version with it is gone.
-    fn is_unshared(&self) -> bool;
-}
-
-impl<M: Send + Sync, V: Send + Sync> Shared for (Arc<M>, V) {
-    fn is_unshared(&self) -> bool {
-        Arc::strong_count(&self.0) == 1
-    }
-}
+type Held = (Arc<Memtable>, Box<dyn Send + Sync>);
 
 impl DeferredDrop {
     /// Holds a memtable that was just sealed, and the version of the tree at that time.
     pub(crate) fn hold<V: Send + Sync + 'static>(&self, memtable: Arc<Memtable>, version: V) {
-        self.0.lock().push(Box::new((memtable, version)));
+        self.0.lock().push((memtable, Box::new(version)));
     }
 
     /// Frees what lsm-tree has dropped. May take long.
@@ -39,10 +30,11 @@ impl DeferredDrop {
         }
     }
 
-    fn pop_unshared(&self) -> Option<Box<dyn Shared>> {
+    /// One whose memtable nobody else holds any more, so that every version with it is gone.
+    fn pop_unshared(&self) -> Option<Held> {
         let mut held = self.0.lock();
         // Not always the oldest: a reader of rows may hold that one for minutes.
-        let free = held.iter().position(|shared| shared.is_unshared())?;
+        let free = held.iter().position(|(memtable, _)| Arc::strong_count(memtable) == 1)?;
         Some(held.remove(free))
     }
 
