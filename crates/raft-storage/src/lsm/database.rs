@@ -98,12 +98,12 @@ pub(crate) trait StateDatabase: Send + Sync + 'static {
     /// Writes all rows or none; with `sync`, durably, together with everything written before.
     fn commit(&self, rows: Rows, sync: bool) -> io::Result<()>;
     /// Makes everything that was written durable.
-    fn persist(&self) -> io::Result<()>;
+    fn persist(&self) -> io::Result<()> {
+        self.persist_within(Duration::ZERO)
+    }
     /// Like [`persist`](Self::persist), but may wait up to `delay_max` to share a table with later commits,
     /// and longer while compaction lags.
-    fn persist_within(&self, _patience: Duration) -> io::Result<()> {
-        self.persist()
-    }
+    fn persist_within(&self, delay_max: Duration) -> io::Result<()>;
     /// Fails if every commit would fail, now and later.
     fn check(&self) -> io::Result<()> {
         Ok(())

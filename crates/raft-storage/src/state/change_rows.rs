@@ -413,7 +413,7 @@ mod tests {
             self.rows.commit(rows, sync)
         }
 
-        fn persist(&self) -> io::Result<()> {
+        fn persist_within(&self, _: std::time::Duration) -> io::Result<()> {
             Ok(())
         }
     }

@@ -130,7 +130,7 @@ impl StateDatabase for SimulatedDatabase {
         self.disk.lock().cleanup_delay
     }
 
-    fn persist(&self) -> io::Result<()> {
+    fn persist_within(&self, _: Duration) -> io::Result<()> {
         self.alive(|disk| {
             disk.synced = disk.rows.clone();
             disk.unsynced.clear();

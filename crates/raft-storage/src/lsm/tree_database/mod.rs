@@ -261,10 +261,6 @@ impl StateDatabase for TreeDatabase {
         if sync { self.persist() } else { Ok(()) }
     }
 
-    fn persist(&self) -> io::Result<()> {
-        self.persist_within(Duration::ZERO)
-    }
-
     /// Waits for a memtable that is not empty to fill up, and then for disk space.
     fn persist_within(&self, delay_max: Duration) -> io::Result<()> {
         let (newest, began) = (self.memtables.newest(), Instant::now());

@@ -414,7 +414,7 @@ impl StateDatabase for Crowded {
         self.database.commit(rows, sync)
     }
 
-    fn persist(&self) -> io::Result<()> {
+    fn persist_within(&self, _: Duration) -> io::Result<()> {
         self.database.persist()
     }
 }

@@ -40,7 +40,7 @@ impl StateDatabase for Counted<SimulatedDatabase> {
         self.0.commit(rows, sync)
     }
 
-    fn persist(&self) -> io::Result<()> {
+    fn persist_within(&self, _: std::time::Duration) -> io::Result<()> {
         self.0.persist()
     }
 }

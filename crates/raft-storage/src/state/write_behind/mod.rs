@@ -311,11 +311,6 @@ impl StateDatabase for WriteBehind {
         self.insert(self.shared.pending.lock(), rows)
     }
 
-    fn persist(&self) -> io::Result<()> {
-        self.shared.flush()?;
-        self.shared.inner.persist()
-    }
-
     fn persist_within(&self, delay_max: Duration) -> io::Result<()> {
         self.shared.flush()?;
         self.shared.inner.persist_within(delay_max)

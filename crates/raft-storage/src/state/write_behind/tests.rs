@@ -187,7 +187,7 @@ impl StateDatabase for Stalling {
         self.database.commit(rows, sync)
     }
 
-    fn persist(&self) -> io::Result<()> {
+    fn persist_within(&self, _: std::time::Duration) -> io::Result<()> {
         self.database.persist()
     }
 
