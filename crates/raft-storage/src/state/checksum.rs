@@ -13,7 +13,7 @@ use super::layout::PartitionRow;
 use crate::type_config::{decode_log_id, raft};
 
 /// A replica's running checksum. Two checksums are comparable if their indexes and `since` are equal.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Checksum {
     /// The last applied entry.
     pub applied: Option<raft::LogId>,

@@ -39,6 +39,7 @@ const RECORD_OVERHEAD_BYTES: usize = 128;
 /// What the state machine shares with its readers. It is stored after the batch that it describes, except for
 /// `changes_first`, which is stored before: a reader that sees a change trimmed must also see that it is no
 /// longer available.
+#[derive(Default)]
 pub(crate) struct PartitionShared {
     pub partition: GroupId,
     pub generation: AtomicU32,
@@ -107,10 +108,6 @@ pub struct PartitionReader {
 }
 
 impl PartitionReader {
-    pub(crate) fn new(store: Arc<StoreInner>, shared: Arc<PartitionShared>) -> Self {
-        Self { store, shared }
-    }
-
     /// Runs a read where it does not hold up other tasks.
     ///
     /// # Errors

@@ -5,7 +5,7 @@ mod ownership;
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use evenkeel_protocol::internal::v1 as internal;
 use evenkeel_protocol::internal::v1::{Misrouted, Outcome, Routing, outcome};
@@ -15,12 +15,9 @@ use evenkeel_protocol::v3::BatchOperation;
 use evenkeel_protocol::v3::batch_operation::Operation;
 use evenkeel_protocol::{ClusterVersion, has_bug};
 use openraft::EntryPayload;
-use parking_lot::Mutex;
 use prost::Message;
-use tokio::sync::watch;
 
 use super::change_rows::{ChangeRows, RetainedChanges};
-use super::change_tail::TailSlot;
 use super::checksum::Checksum;
 use super::fences::{self, Fences};
 use super::fingerprint::Fingerprint;
@@ -99,36 +96,21 @@ impl PartitionState {
         }
         let checksum = Checksum::of_row(&row);
         let routing = row.routing(partition, |key| store.database.get(key))?.map(Arc::new);
-        let (applied_sender, _) = watch::channel(row.position());
+        // The rest is published below, before anybody can read it.
         let shared = Arc::new(PartitionShared {
             partition,
             generation: AtomicU32::new(row.generation),
             changes_first: AtomicU64::new(row.changes_first),
-            records_count: AtomicU64::new(row.records_shown()),
-            size_bytes: AtomicU64::new(row.size_bytes()),
-            changes_bytes: AtomicU64::new(row.changes_bytes),
-            clock_ms: AtomicU64::new(row.clock_ms),
-            leader_clock_ms: AtomicU64::new(0),
             earliest_new_deadline: AtomicU64::new(u64::MAX),
-            expiring: AtomicU64::new(row.expiring),
-            routing: Mutex::new(routing.clone()),
-            split: Mutex::new(Arc::new(row.split.clone().unwrap_or_default())),
-            torn_batch: Mutex::new(row.torn_batch.clone()),
-            recoveries: Mutex::new(row.recoveries.clone()),
-            delta: Mutex::default(),
             incarnation: store.incarnation(partition),
-            exported: Mutex::new(row.exported.clone()),
-            checksum: Mutex::new(checksum),
             markers: Arc::downgrade(markers),
-            applied: applied_sender,
-            tail: TailSlot::default(),
-            snapshot_wanted: AtomicBool::new(false),
+            ..PartitionShared::default()
         });
         let requests = load_requests(&store, scope)?;
         let membership = store.read_membership(partition)?;
         let versions = VersionCache::new(store.version_budget.clone(), row.records_count);
-        let reader = PartitionReader::new(Arc::clone(&store), Arc::clone(&shared));
-        let machine = Self {
+        let reader = PartitionReader { store: Arc::clone(&store), shared: Arc::clone(&shared) };
+        let mut machine = Self {
             changes: RetainedChanges::new(&store.options, &row),
             store,
             partition,
@@ -147,6 +129,7 @@ impl PartitionState {
             usable: true,
             in_use,
         };
+        machine.publish();
         Ok((machine, reader))
     }
 
