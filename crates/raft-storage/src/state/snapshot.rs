@@ -97,10 +97,6 @@ impl Snapshot {
         Self { content: Box::new(Content::None) }
     }
 
-    pub(crate) fn from_received(received: ReceivedGeneration) -> Self {
-        Self { content: Box::new(Content::Received(received)) }
-    }
-
     /// While this is held, the partition is not snapshotted again, nor is its log purged of what follows this
     /// snapshot. Drop it once the receiver has installed the snapshot.
     pub fn in_flight(&self) -> Option<Arc<()>> {
@@ -114,8 +110,12 @@ impl Snapshot {
     ///
     /// A received snapshot has none: it can only be installed.
     pub fn chunks(self) -> io::Result<SnapshotChunks> {
+        self.into_view().map(SnapshotChunks::new)
+    }
+
+    fn into_view(self) -> io::Result<SnapshotView> {
         match *self.content {
-            Content::View(view) => Ok(SnapshotChunks::new(view)),
+            Content::View(view) => Ok(view),
             Content::Received(_) => Err(io::Error::other("a received snapshot can only be installed")),
             Content::None => Err(without_content()),
         }
@@ -123,28 +123,17 @@ impl Snapshot {
 
     /// The same bytes, read on a blocking thread a few chunks ahead. Dropping the stream stops the reading.
     pub fn stream(self) -> impl Stream<Item = io::Result<Bytes>> + Send + Unpin + 'static {
-        if let Content::View(SnapshotView { store, .. }) = &*self.content
-            && store.offload == Offload::InPlace
-        {
-            return match self.chunks() {
-                Ok(chunks) => futures::stream::iter(chunks).boxed(),
-                Err(error) => futures::stream::iter([Err(error)]).boxed(),
-            };
+        let view = match self.into_view() {
+            Ok(view) => view,
+            Err(error) => return futures::stream::iter([Err(error)]).boxed(),
+        };
+        if view.store.offload == Offload::InPlace {
+            return futures::stream::iter(SnapshotChunks::new(view)).boxed();
         }
         let (sender, mut receiver) = mpsc::channel(CHUNKS_AHEAD_MAX);
-        tokio::task::spawn_blocking(move || match self.chunks() {
-            Ok(chunks) => {
-                for chunk in chunks {
-                    if sender.blocking_send(chunk).is_err() {
-                        return;
-                    }
-                }
-            }
-            Err(error) => {
-                // Fails if nobody waits for it any more.
-                let _ = sender.blocking_send(Err(error));
-            }
-        });
+        // Sending fails once nobody waits for the chunks any more.
+        let send = move |chunk| sender.blocking_send(chunk).is_ok();
+        tokio::task::spawn_blocking(move || SnapshotChunks::new(view).all(&send));
         futures::stream::poll_fn(move |context| receiver.poll_recv(context)).boxed()
     }
 
@@ -176,7 +165,7 @@ impl SnapshotReceiver {
         // Persist now: while openraft installs it, the replica neither votes nor appends, and a full disk may
         // take forever.
         received.persist().await?;
-        Ok(Snapshot::from_received(received))
+        Ok(Snapshot { content: Box::new(Content::Received(received)) })
     }
 }
 
