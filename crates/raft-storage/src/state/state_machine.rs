@@ -166,30 +166,22 @@ impl PartitionStateMachine {
             return Ok(());
         }
         loop {
-            entries = self.commit_first(entries, respond.clone()).await?;
+            let state = self.state.take().ok_or_else(stopped)?;
+            let (done, committed) = oneshot::channel();
+            let responses = Vec::with_capacity(entries.len());
+            let decoded = VecDeque::with_capacity(entries.len());
+            let apply = ApplyBatch { state, entries, decoded, responses, respond: respond.clone(), done };
+            if !self.store.applier.take(Box::new(apply)).await {
+                return Err(stopped());
+            }
+            let (state, left) = committed.await.map_err(|_| stopped())?;
+            self.state = Some(state);
+            // Those that did not fit into this commit.
+            entries = left?;
             if entries.is_empty() {
                 return Ok(());
             }
         }
-    }
-
-    /// One commit. Returns the entries that did not fit into it.
-    async fn commit_first<A, F>(&mut self, entries: Entries<A>, respond: F) -> io::Result<Entries<A>>
-    where
-        A: Send + 'static,
-        F: Fn(A, Outcome) + Send + 'static,
-    {
-        let state = self.state.take().ok_or_else(stopped)?;
-        let (done, committed) = oneshot::channel();
-        let responses = Vec::with_capacity(entries.len());
-        let decoded = VecDeque::with_capacity(entries.len());
-        let apply = ApplyBatch { state, entries, decoded, responses, respond, done };
-        if !self.store.applier.take(Box::new(apply)).await {
-            return Err(stopped());
-        }
-        let (state, result) = committed.await.map_err(|_| stopped())?;
-        self.state = Some(state);
-        result
     }
 }
 
