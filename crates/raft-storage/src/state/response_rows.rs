@@ -137,23 +137,18 @@ impl ResponseRows {
 
 /// The content of a row: clients with their responses, oldest first.
 pub(crate) fn decode(row: &[u8]) -> impl Iterator<Item = io::Result<(u64, Response)>> + '_ {
-    let mut left = Cursor(row);
-    let mut next = move || {
-        let (client, bytes) = (left.u64_le()?, left.u32_le()? as usize);
-        let (response, rest) =
-            left.0.split_at_checked(bytes).ok_or_else(|| damaged("a response is truncated"))?;
-        left = Cursor(rest);
-        Ok((client, Response::decode(response)?, rest.is_empty()))
-    };
-    let mut ended = row.is_empty();
+    let mut left = row;
     std::iter::from_fn(move || {
-        if std::mem::replace(&mut ended, true) {
-            return None;
-        }
-        Some(next().map(|(client, response, last)| {
-            ended = last;
-            (client, response)
-        }))
+        // Taken, so that nothing follows an error.
+        let mut next = Cursor(std::mem::take(&mut left));
+        (!next.0.is_empty()).then(|| {
+            let (client, bytes) = (next.u64_le()?, next.u32_le()? as usize);
+            let (response, rest) =
+                next.0.split_at_checked(bytes).ok_or_else(|| damaged("a response is truncated"))?;
+            let response = Response::decode(response)?;
+            left = rest;
+            Ok((client, response))
+        })
     })
 }
 
