@@ -126,12 +126,7 @@ impl StagedRecords {
     ) -> io::Result<Result<Written, Outcome>> {
         let operations = match operations.into_iter().map(check_form).collect::<Result<Vec<_>, _>>() {
             Ok(operations) => operations,
-            Err(reason) => {
-                return Ok(Err(Outcome::Malformed(Malformed {
-                    reason: reason.into(),
-                    ..Malformed::default()
-                })));
-            }
+            Err(reason) => return Ok(Err(Outcome::Malformed(malformed(reason)))),
         };
         let count = operations.len();
         let mut written = Written {
@@ -345,12 +340,8 @@ fn effect(
         |value, before| StoredRecord { version: current.version + 1, position: at.position, value, ..before };
     Ok(Ok(match operation {
         Operation::Put(_) | Operation::Increment(_) | Operation::SetTtl(_) if current.is_lock => {
-            let reason = "the record is a key lock, and nothing was written".into();
-            return Ok(Err(Outcome::Malformed(Malformed {
-                reason,
-                locked_operation: Some(index),
-                ..Malformed::default()
-            })));
+            let refusal = malformed("the record is a key lock, and nothing was written");
+            return Ok(Err(Outcome::Malformed(Malformed { locked_operation: Some(index), ..refusal })));
         }
         Operation::Put(put) => Effect::Put(next(put.value, put.ttl_ms.unwrap_or(0))),
         Operation::Lock(lock) => Effect::Put(StoredRecord {
@@ -362,15 +353,11 @@ fn effect(
             let earlier = written.rewritten_bytes;
             written.rewritten_bytes += current.bytes as usize;
             if earlier > 0 && written.rewritten_bytes > REWRITTEN_BYTES_MAX {
-                let reason = format!(
+                let refusal = malformed(format!(
                     "setting a TTL writes the value again, and these exceed {REWRITTEN_BYTES_MAX} bytes together; nothing \
                      was written, so split the batch"
-                );
-                return Ok(Err(Outcome::Malformed(Malformed {
-                    reason,
-                    rewrites_too_large: true,
-                    ..Malformed::default()
-                })));
+                ));
+                return Ok(Err(Outcome::Malformed(Malformed { rewrites_too_large: true, ..refusal })));
             }
             Effect::Put(next(read()?.unwrap_or_default().value, set.ttl_ms.unwrap_or(0)))
         }
@@ -408,16 +395,16 @@ impl Written {
         let record = Record { expires_in_ms, ..stored.into_record(at.partition, key) };
         self.records_bytes += record.encoded_len();
         if self.records_bytes > OUTCOME_RECORDS_BYTES_MAX {
-            let reason = "the gets have found too much, and nothing was written".into();
-            return Err(Outcome::Malformed(Malformed {
-                reason,
-                gets_too_large: true,
-                ..Malformed::default()
-            }));
+            let refusal = malformed("the gets have found too much, and nothing was written");
+            return Err(Outcome::Malformed(Malformed { gets_too_large: true, ..refusal }));
         }
         self.records.push(Record { value: Bytes::copy_from_slice(&record.value), ..record });
         Ok(())
     }
+}
+
+fn malformed(reason: impl Into<String>) -> Malformed {
+    Malformed { reason: reason.into(), ..Malformed::default() }
 }
 
 fn check_form(operation: BatchOperation) -> Result<(Bytes, Operation, Expected), &'static str> {
