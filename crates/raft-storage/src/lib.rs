@@ -18,6 +18,7 @@ mod background_priority;
 pub mod data_dir;
 pub mod disk;
 mod dispatcher;
+mod first_report;
 mod lsm;
 pub mod metric_definitions;
 mod offload;

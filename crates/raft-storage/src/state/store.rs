@@ -29,7 +29,6 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 
 use evenkeel_protocol::ClusterVersion;
 use parking_lot::Mutex;
-use tokio::sync::watch;
 
 use super::applier::Applier;
 use super::generation_cleaner::GenerationCleaner;
@@ -41,6 +40,7 @@ use super::store_inner::{OpenPartitionError, StoreInner, is_open};
 use super::version_cache::MemoryBudget;
 use super::write_behind::WriteBehind;
 use crate::Backlog;
+use crate::first_report::first_report;
 use crate::lsm::database::StateDatabase;
 use crate::lsm::failure::{Damage, FailureReporter};
 use crate::offload::Offload;
@@ -105,13 +105,13 @@ impl StateStore {
     /// Resolves with the reason once the database takes no more writes, and never as long as it does. The
     /// broker must then stop: the WAL has what could not be applied.
     pub fn failure(&self) -> impl Future<Output = String> + Send + 'static {
-        wait_for_some(self.inner.failure.known.subscribe())
+        first_report(self.inner.failure.known.subscribe())
     }
 
     /// Resolves when damage was found, and never if there is none. The next start will be refused because of
     /// it. Until then the broker can continue: only reads of what is damaged fail.
     pub fn damage(&self) -> impl Future<Output = Damage> + Send + 'static {
-        wait_for_some(self.inner.failure.damage.subscribe())
+        first_report(self.inner.failure.damage.subscribe())
     }
 
     /// Whether it still accepts what is applied. If not, [`failure`](Self::failure) resolves now, not only
@@ -212,13 +212,6 @@ impl StateStore {
             self.inner.database.view()?.range(from, to).try_fold(0, |count, row| row.map(|_| count + 1))
         });
         counts.into_iter().sum()
-    }
-}
-
-async fn wait_for_some<T: Clone>(mut reported: watch::Receiver<Option<T>>) -> T {
-    match reported.wait_for(Option::is_some).await.ok().and_then(|known| known.clone()) {
-        Some(known) => known,
-        None => std::future::pending().await,
     }
 }
 

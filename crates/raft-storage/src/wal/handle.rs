@@ -22,6 +22,7 @@ use super::wal_core::WalCore;
 use crate::Syncs;
 use crate::disk::{Disk, RealDisk};
 use crate::dispatcher::Dispatcher;
+use crate::first_report::first_report;
 use crate::metric_definitions::LOG_SEGMENTS;
 use crate::type_config::GroupId;
 
@@ -98,15 +99,7 @@ impl Wal {
 
     /// Resolves when the WAL has failed, and never while it works. The broker must then stop.
     pub fn failure(&self) -> impl Future<Output = Arc<WalFailure>> + Send + 'static {
-        let mut failure = self.handle.wal.failure.subscribe();
-        async move {
-            let known = failure.wait_for(Option::is_some).await.ok().and_then(|known| known.clone());
-            match known {
-                Some(failure) => failure,
-                // Every handle is gone: nothing can fail any more.
-                None => std::future::pending().await,
-            }
-        }
+        first_report(self.handle.wal.failure.subscribe())
     }
 
     /// Whether a batch is waiting for disk space: nothing is lost, and nothing is acknowledged meanwhile.
