@@ -23,11 +23,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::batches::{Batches, Span};
-use super::checkpoint::GroupState;
 use super::entry_codec::log_id;
 use super::error::OpenWalError;
 use super::frame::{self, FrameHeader, Kind, MOVED, Salt};
-use super::group_index::{GroupIndex, Location};
+use super::group_index::{GroupIndex, Inconsistency, Location};
 use super::recovery::{Replay, first_gap, list_segments, read_file, read_header};
 use super::segment;
 use crate::disk::{Disk, DiskFile};
@@ -245,13 +244,10 @@ impl Reader {
             offset += frame::HEADER_BYTES + payload.len();
             match header.kind {
                 Kind::GroupState => {
-                    let state = GroupState::decode(payload).ok()?;
                     named.insert(header.group);
-                    if is_first {
-                        let index = state.into_index(self.replay.frames_max).ok()?;
-                        self.replay.groups.insert(header.group, index);
-                    } else if self.replay.groups.get(&header.group).map(GroupState::of) != Some(state) {
-                        self.affected.insert(header.group);
+                    match self.replay.apply_state(header.group, payload, is_first) {
+                        Err(Inconsistency::Checkpoint) => drop(self.affected.insert(header.group)),
+                        applied => applied.ok()?,
                     }
                 }
                 Kind::CheckpointEnd if header.index == named.len() as u64 => {

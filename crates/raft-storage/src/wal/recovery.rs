@@ -113,7 +113,8 @@ pub(super) fn first_gap(sequences: &[u64]) -> Option<u64> {
 
 fn create_first(disk: &dyn Disk, directory: &Path, salt: Salt) -> Result<Recovered, OpenWalError> {
     let start = segment::encode_start(1, salt, FIRST_BATCH, std::iter::empty());
-    let file = segment::create(disk, directory, 1, &start);
+    let file = segment::prepare(disk, directory, 1, &start);
+    let file = file.and_then(|file| segment::publish(disk, directory, 1).map(|()| file));
     let file = file.map_err(io_error("create the first segment", directory))?;
     let bytes = start.len() as u64;
     let first = RecoveredSegment { sequence: 1, file, bytes, start_bytes: bytes };
@@ -300,30 +301,16 @@ fn read_checkpoint(
     let mut count = 0;
     loop {
         let (header, payload, location) = reading.peek().map_err(|bad| reading.corrupt(bad))?;
-        let inconsistency = match header.kind {
-            Kind::GroupState => match GroupState::decode(payload) {
-                Ok(state) if is_first => match state.into_index(replay.frames_max) {
-                    Ok(index) => {
-                        replay.groups.insert(header.group, index);
-                        None
-                    }
-                    Err(inconsistency) => Some(inconsistency),
-                },
-                Ok(state) => {
-                    let known = replay.groups.get(&header.group).map(GroupState::of);
-                    (known != Some(state)).then_some(Inconsistency::Checkpoint)
-                }
-                Err(inconsistency) => Some(inconsistency),
-            },
+        let applied = match header.kind {
+            Kind::GroupState => replay.apply_state(header.group, payload, is_first),
             Kind::CheckpointEnd if header.index == count && count == replay.groups.len() as u64 => {
                 reading.offset += location.bytes as usize;
                 return Ok(());
             }
-            _ => Some(Inconsistency::MalformedCheckpoint),
+            _ => Err(Inconsistency::MalformedCheckpoint),
         };
-        if let Some(inconsistency) = inconsistency {
-            return Err(reading.corrupt(format!("group {}: {inconsistency}", header.group)));
-        }
+        applied
+            .map_err(|inconsistency| reading.corrupt(format!("group {}: {inconsistency}", header.group)))?;
         count += 1;
         reading.offset += location.bytes as usize;
     }
@@ -339,6 +326,23 @@ impl Replay {
             bytes = bytes.saturating_add(length.map_err(io_error("measure the segment", &path))?);
         }
         Ok(Self { salt: None, groups: BTreeMap::new(), frames_max: bytes / frame::HEADER_BYTES as u64 })
+    }
+
+    /// Adopts a group's state from the first checkpoint. Fails with [`Inconsistency::Checkpoint`] if that of a
+    /// later one is well formed, but differs from what the frames before it say.
+    pub(super) fn apply_state(
+        &mut self,
+        group: GroupId,
+        payload: &[u8],
+        is_first: bool,
+    ) -> Result<(), Inconsistency> {
+        let state = GroupState::decode(payload)?;
+        if is_first {
+            self.groups.insert(group, state.into_index(self.frames_max)?);
+        } else if self.groups.get(&group).map(GroupState::of) != Some(state) {
+            return Err(Inconsistency::Checkpoint);
+        }
+        Ok(())
     }
 
     /// Applies one frame.

@@ -110,18 +110,6 @@ pub fn decode_header(bytes: &[u8]) -> Result<Header, BadHeader> {
     })
 }
 
-/// Creates a segment that begins with `start`. It gets its name only once its start is durable.
-pub fn create(
-    disk: &dyn Disk,
-    directory: &Path,
-    sequence: u64,
-    start: &[u8],
-) -> io::Result<Arc<dyn DiskFile>> {
-    let file = prepare(disk, directory, sequence, start)?;
-    publish(disk, directory, sequence)?;
-    Ok(file)
-}
-
 /// Writes a segment's start durably, under a temporary name. If that fails, nothing relies on the file and
 /// the call can be repeated.
 pub fn prepare(
