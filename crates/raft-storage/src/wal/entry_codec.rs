@@ -51,16 +51,9 @@ pub fn frame_of(group: GroupId, index: u64, payload: &Payload) -> Result<(Kind, 
 
 /// Prepares an entry for the queue; `flags` is 0 or [`frame::MOVED`].
 pub fn encode(group: GroupId, entry: Entry, flags: u16, salt: Salt) -> Result<EncodedEntry, EntryCodecError> {
-    let (kind, body) = frame_of(group, entry.log_id.index, &entry.payload)?;
-    let leader = entry.log_id.committed_leader_id();
-    let header = FrameHeader {
-        kind,
-        flags,
-        group,
-        term: leader.term,
-        node: leader.node_id,
-        index: entry.log_id.index,
-    };
+    let LogId { leader_id, index } = entry.log_id;
+    let (kind, body) = frame_of(group, index, &entry.payload)?;
+    let header = FrameHeader { kind, flags, group, term: leader_id.term, node: leader_id.node_id, index };
     Ok(EncodedEntry { header: header.encode(salt, &body), body, entry })
 }
 

@@ -193,14 +193,10 @@ impl GroupIndex {
 
     /// Payload bytes of the entries after `index`, or of all if `None`. Constant time.
     pub fn bytes_after(&self, index: Option<u64>) -> u64 {
-        let Some(index) = index else { return self.bytes_through_last() - self.bytes_before };
-        match self.range() {
-            Some((first, _)) if index < first => self.bytes_through_last() - self.bytes_before,
-            Some((_, last)) if index < last => {
-                let through = self.slot(index).map_or(self.bytes_before, |slot| slot.bytes_through);
-                self.bytes_through_last() - through
-            }
-            _ => 0,
+        let all = self.bytes_through_last();
+        match index.filter(|index| *index >= self.first) {
+            Some(index) => self.slot(index).map_or(0, |slot| all - slot.bytes_through),
+            None => all - self.bytes_before,
         }
     }
 

@@ -43,13 +43,6 @@ impl Waiter {
     }
 }
 
-/// Live entries of a group in a segment.
-#[derive(Debug, Default, Clone, Copy)]
-struct LiveEntries {
-    frames: u64,
-    bytes: u64,
-}
-
 /// A segment file, and what in it is still needed.
 #[derive(Debug, Default)]
 pub struct Segment {
@@ -60,23 +53,21 @@ pub struct Segment {
     /// Bytes of its header and checkpoint.
     pub start_bytes: u64,
     pub live_bytes: u64,
-    live: BTreeMap<GroupId, LiveEntries>,
+    /// How many live entries each group has here.
+    live: BTreeMap<GroupId, u64>,
 }
 
 impl Segment {
     fn add(&mut self, group: GroupId, frames: u64, bytes: u64) {
-        let live = self.live.entry(group).or_default();
-        live.frames += frames;
-        live.bytes += bytes;
+        *self.live.entry(group).or_default() += frames;
         self.live_bytes += bytes;
     }
 
     fn release(&mut self, group: GroupId, frames: u64, bytes: u64) {
         let Some(live) = self.live.get_mut(&group) else { return };
-        live.frames = live.frames.saturating_sub(frames);
-        live.bytes = live.bytes.saturating_sub(bytes);
+        *live = live.saturating_sub(frames);
         self.live_bytes = self.live_bytes.saturating_sub(bytes);
-        if live.frames == 0 {
+        if *live == 0 {
             self.live.remove(&group);
         }
     }
@@ -88,7 +79,7 @@ impl Segment {
 
     /// Groups with live entries here, and how many.
     pub fn live_groups(&self) -> impl Iterator<Item = (GroupId, u64)> {
-        self.live.iter().map(|(group, live)| (*group, live.frames))
+        self.live.iter().map(|(group, live)| (*group, *live))
     }
 }
 
