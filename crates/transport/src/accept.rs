@@ -18,7 +18,7 @@ use crate::tls::{Material, ReloadableMaterial, tls_problem};
 /// A client that has not finished the handshake after this long is dropped.
 const HANDSHAKE_MS_MAX: u64 = 5_000;
 /// How much a refused connection may still send, and for how long.
-const LINGER_BYTES_MAX: usize = 64 << 10;
+const LINGER_BYTES_MAX: u64 = 64 << 10;
 const LINGER_MS_MAX: u64 = 500;
 /// Refused connections are logged at most this often. A metric counts them all.
 const LOG_INTERVAL_S: u64 = 10;
@@ -124,17 +124,9 @@ impl Acceptor {
 /// Reads what still arrives before closing. A connection that is closed with unread bytes is reset, and the
 /// peer would lose the alert that says why.
 async fn linger(mut stream: TcpStream) {
-    let mut sink = [0; 4096];
-    let mut left = LINGER_BYTES_MAX;
     let read_on = async {
         stream.shutdown().await?;
-        while left > 0 {
-            match stream.read(&mut sink).await? {
-                0 => break,
-                count => left = left.saturating_sub(count),
-            }
-        }
-        Ok::<(), std::io::Error>(())
+        tokio::io::copy(&mut (&mut stream).take(LINGER_BYTES_MAX), &mut tokio::io::sink()).await
     };
     // Whatever the outcome, the connection is closed afterwards.
     let _ = timeout(Duration::from_millis(LINGER_MS_MAX), read_on).await;

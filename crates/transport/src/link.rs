@@ -45,10 +45,7 @@ impl Link {
 
     /// Also reads the certificate that the peer has presented, if any.
     pub(crate) fn tls(stream: TlsStream<TcpStream>, source: Option<SocketAddr>) -> Self {
-        let shown = match &stream {
-            TlsStream::Client(stream) => stream.get_ref().1.peer_certificates(),
-            TlsStream::Server(stream) => stream.get_ref().1.peer_certificates(),
-        };
+        let shown = stream.get_ref().1.peer_certificates();
         let certificate = shown.and_then(|chain| Certificate::parse(chain.first()?).ok());
         let connection = Arc::new(Connection::new(source, certificate));
         Self { io: Either::Right(Box::new(stream)), connection, first_read: None, _permit: None }

@@ -121,10 +121,8 @@ fn server_config(
     alpn: &[u8],
 ) -> Result<Arc<ServerConfig>, rustls::Error> {
     let versions = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
-    let verified = match verifier {
-        Some(verifier) => versions.with_client_cert_verifier(verifier),
-        None => versions.with_no_client_auth(),
-    };
+    let verified =
+        versions.with_client_cert_verifier(verifier.unwrap_or_else(WebPkiClientVerifier::no_client_auth));
     let mut config = verified.with_single_cert(chain.clone(), key.clone_key())?;
     config.alpn_protocols = vec![alpn.to_vec()];
     config.session_storage = Arc::new(NoServerSessionStorage {});
