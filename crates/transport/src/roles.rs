@@ -28,11 +28,7 @@ impl Role {
     }
 
     fn bit(self) -> u8 {
-        match self {
-            Self::Read => 1,
-            Self::Write => 2,
-            Self::Operate => 4,
-        }
+        1 << self as u8
     }
 }
 

@@ -45,6 +45,7 @@ pub fn tls_problem(error: &(dyn Error + 'static)) -> Option<TlsProblem> {
 pub(crate) fn explain(error: &rustls::Error) -> TlsProblem {
     use rustls::Error as E;
     let trust = |sentence: &str| TlsProblem { sentence: sentence.to_owned(), is_about_trust: true };
+    let protocol = |sentence: String| TlsProblem { sentence, is_about_trust: false };
     match error {
         E::AlertReceived(alert) => match alert {
             AlertDescription::CertificateExpired => trust(
@@ -64,10 +65,7 @@ pub(crate) fn explain(error: &rustls::Error) -> TlsProblem {
             | AlertDescription::AccessDenied => trust(
                 "the peer does not accept the certificate presented to it; check it with `evenkeel tls inspect`",
             ),
-            other => TlsProblem {
-                sentence: format!("the peer ended the TLS handshake ({other:?})"),
-                is_about_trust: false,
-            },
+            other => protocol(format!("the peer ended the TLS handshake ({other:?})")),
         },
         E::InvalidCertificate(rejected) => match rejected {
             Rejected::Expired | Rejected::ExpiredContext { .. } => {
@@ -86,11 +84,9 @@ pub(crate) fn explain(error: &rustls::Error) -> TlsProblem {
             other => trust(&format!("the peer's certificate is not accepted ({other})")),
         },
         E::NoCertificatesPresented => trust("no certificate was presented, and this port asks for one"),
-        E::InvalidMessage(InvalidMessage::InvalidContentType) => TlsProblem {
-            sentence: "the peer does not speak TLS on this port; use http:// or no --ca, or enable TLS there"
-                .into(),
-            is_about_trust: false,
-        },
-        other => TlsProblem { sentence: other.to_string(), is_about_trust: false },
+        E::InvalidMessage(InvalidMessage::InvalidContentType) => protocol(
+            "the peer does not speak TLS on this port; use http:// or no --ca, or enable TLS there".into(),
+        ),
+        other => protocol(other.to_string()),
     }
 }
