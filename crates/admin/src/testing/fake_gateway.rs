@@ -225,8 +225,17 @@ impl Records for FakeGateway {
         Ok(Response::new(ListResponse { records, next_page_token, ..Default::default() }))
     }
 
-    async fn batch(&self, _: Request<BatchRequest>) -> Result<Response<BatchResponse>, Status> {
-        Err(Status::unimplemented("batch"))
+    async fn batch(&self, request: Request<BatchRequest>) -> Result<Response<BatchResponse>, Status> {
+        let Ok([BatchOperation { operation: Some(batch_operation::Operation::Put(put)) }]) =
+            <[_; 1]>::try_from(request.into_inner().operations)
+        else {
+            return Err(Status::unimplemented("a batch of anything but one put"));
+        };
+        let BatchPut { key, value, precondition } = put;
+        let PutResponse { partition_id, position, version, revision } =
+            self.write(PutRequest { key, value, precondition, request_id: None })?;
+        let results = vec![BatchResult { version, existed: version > 1 }];
+        Ok(Response::new(BatchResponse { partition_id, position, results, revision }))
     }
 
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Changes>, Status> {

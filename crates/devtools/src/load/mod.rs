@@ -403,7 +403,9 @@ mod tests {
     }
 
     async fn until_acknowledged(load: &Load, writes: u64) {
+        let began = std::time::Instant::now();
         while load.acknowledged() < writes {
+            assert!(began.elapsed() < Duration::from_secs(60), "{} of {writes} writes", load.acknowledged());
             tokio::task::yield_now().await;
         }
     }
