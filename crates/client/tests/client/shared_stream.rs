@@ -143,11 +143,13 @@ async fn a_full_disk_refuses_the_write_at_its_deadline() {
     let disk_full = WriteError {
         code: Code::ResourceExhausted.into(),
         reason: "DISK_FULL".into(),
-        retry_after_ms: Some(60_000),
+        retry_after_ms: Some(5_000),
         ..WriteError::default()
     };
     let gateway = Gateway::with([Behaviour::Refuse(usize::MAX, disk_full)]);
-    let client = Client::connect([gateway.serve().await]).await.unwrap();
+    // It leaves no time for a second attempt.
+    let options = Options { call_timeout: Duration::from_secs(5), ..Options::new([gateway.serve().await]) };
+    let client = Client::connect_with(options).await.unwrap();
     let error = put_together(&client, ONE_STREAMED).await.into_iter().find_map(Result::err).unwrap();
     assert_eq!(error.refusal().unwrap_or_else(|| panic!("{error}")).reason, "DISK_FULL");
 }
