@@ -39,7 +39,7 @@ pub(super) fn as_if_joined(
 
 /// The plan, or what the change still waits for.
 pub(super) fn plan(map: &ClusterMap, head: &ChangeHead, topology: &Topology) -> Result<Plan, String> {
-    let request = &head.request;
+    let request = &ChangeRequest::from(&head.request);
     let facts = facts(topology);
     let awaited = awaited(map, request, &facts);
     if !awaited.is_empty() {

@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use evenkeel_api::changes::ChangeRequest;
 use evenkeel_cluster::Member;
 use evenkeel_cluster::map::{ClusterMap, GroupEntry, MemberState};
 use evenkeel_cluster::placement::{GroupPlan, Plan};
@@ -18,9 +17,7 @@ use crate::jobs::Summary;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct ChangeHead {
     pub(super) id: u64,
-    /// Never has `break_batches`, which `splits` records.
-    #[serde(with = "StoredRequest")]
-    pub(super) request: ChangeRequest,
+    pub(super) request: StoredRequest,
     pub(super) requested_by: String,
     /// RFC 3339. `None` for a plan that is not stored.
     pub(super) started_at: Option<String>,

@@ -21,7 +21,7 @@ pub(super) fn overview(head: &ChangeHead, status: ChangeStatus) -> Change {
         id: head.id,
         status: status.into(),
         summary: summary(head),
-        request: head.request.clone(),
+        request: (&head.request).into(),
         requested_by: head.requested_by.clone(),
         started_at: head.started_at.clone(),
         ended_at: end.map(|end| end.at.clone()),

@@ -131,8 +131,8 @@ impl Changes {
         let (id, take_id) = ledger.next_id().await?;
         let preferred_leaders = progress::preferred_leaders(&next, &plan.applied_to(&next));
         let (head, plan) = from_plan(plan, &next);
-        let request = ChangeRequest { break_batches: false, ..request.clone() };
-        let mut head = ChangeHead { id, request, requested_by: caller.to_owned(), splits, ..head };
+        let mut head =
+            ChangeHead { id, request: request.into(), requested_by: caller.to_owned(), splits, ..head };
         if is_empty {
             head.id -= 1;
             return Ok(progress::at_rest(&head, &plan, ChangeStatus::Unchanged));

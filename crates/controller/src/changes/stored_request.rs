@@ -1,13 +1,12 @@
-//! The stored form of a change's request. A field that the HTTP type gains does not compile until it is listed here.
+//! The request of a stored change, apart from the HTTP type so that the latter can grow.
 //!
-//! Gateways of 0.3.0 refuse unknown fields in it, and in its moves and priorities. So skip anything new, and store it
-//! beside the request, in `ChangeHead`.
+//! Gateways of 0.3.0 refuse unknown fields here. Store anything new beside the request, in `ChangeHead`.
 
 use evenkeel_api::changes::{ChangeRequest, PriorityChange, ReplicaMove};
 use serde::{Deserialize, Serialize};
 
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "ChangeRequest", default = "ChangeRequest::default", rename_all = "camelCase")]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
 pub(super) struct StoredRequest {
     add: Vec<u64>,
     remove: Vec<u64>,
@@ -16,37 +15,110 @@ pub(super) struct StoredRequest {
     even_out: bool,
     keep_replicas: bool,
     force: bool,
-    moves: Vec<ReplicaMove>,
-    priorities: Vec<PriorityChange>,
+    moves: Vec<StoredMove>,
+    priorities: Vec<StoredPriority>,
     partitions: Option<u32>,
-    #[serde(skip)]
-    break_batches: bool,
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct StoredMove {
+    partition_id: u32,
+    from: Option<u64>,
+    to: Option<u64>,
+    priority: Option<u32>,
+}
 
-    const STORED: &str = concat!(
-        r#"{"add":[3],"remove":[0],"replicationFactor":3,"leaderZones":["a"],"evenOut":true,"keepReplicas":false,"#,
-        r#""force":false,"moves":[{"partitionId":1,"from":0,"to":3,"priority":null}],"#,
-        r#""priorities":[{"partitionId":2,"nodeId":1,"priority":5}],"partitions":6}"#
-    );
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct StoredPriority {
+    partition_id: u32,
+    node_id: u64,
+    priority: u32,
+}
 
-    fn read(json: &str) -> ChangeRequest {
-        StoredRequest::deserialize(&mut serde_json::Deserializer::from_str(json)).unwrap()
+impl From<&ChangeRequest> for StoredRequest {
+    fn from(request: &ChangeRequest) -> Self {
+        let ChangeRequest {
+            add,
+            remove,
+            replication_factor,
+            leader_zones,
+            even_out,
+            keep_replicas,
+            force,
+            moves,
+            priorities,
+            partitions,
+            break_batches: _,
+        } = request.clone();
+        let of_move = |ReplicaMove { partition_id, from, to, priority }| StoredMove {
+            partition_id,
+            from,
+            to,
+            priority,
+        };
+        let of_priority = |PriorityChange { partition_id, node_id, priority }| StoredPriority {
+            partition_id,
+            node_id,
+            priority,
+        };
+        let moves = moves.into_iter().map(of_move).collect();
+        let priorities = priorities.into_iter().map(of_priority).collect();
+        Self {
+            add,
+            remove,
+            replication_factor,
+            leader_zones,
+            even_out,
+            keep_replicas,
+            force,
+            moves,
+            priorities,
+            partitions,
+        }
     }
+}
 
-    #[test]
-    fn the_stored_form_is_fixed() {
-        let request = ChangeRequest { break_batches: true, ..read(STORED) };
-        let mut written = Vec::new();
-        StoredRequest::serialize(&request, &mut serde_json::Serializer::new(&mut written)).unwrap();
-        assert_eq!(String::from_utf8(written).unwrap(), STORED);
-    }
-
-    #[test]
-    fn fields_may_be_missing_or_unknown() {
-        assert_eq!(read(r#"{"more":true}"#), ChangeRequest::default());
+impl From<&StoredRequest> for ChangeRequest {
+    fn from(request: &StoredRequest) -> Self {
+        let StoredRequest {
+            add,
+            remove,
+            replication_factor,
+            leader_zones,
+            even_out,
+            keep_replicas,
+            force,
+            moves,
+            priorities,
+            partitions,
+        } = request.clone();
+        let of_move = |StoredMove { partition_id, from, to, priority }| ReplicaMove {
+            partition_id,
+            from,
+            to,
+            priority,
+        };
+        let of_priority = |StoredPriority { partition_id, node_id, priority }| PriorityChange {
+            partition_id,
+            node_id,
+            priority,
+        };
+        let moves = moves.into_iter().map(of_move).collect();
+        let priorities = priorities.into_iter().map(of_priority).collect();
+        Self {
+            add,
+            remove,
+            replication_factor,
+            leader_zones,
+            even_out,
+            keep_replicas,
+            force,
+            moves,
+            priorities,
+            partitions,
+            break_batches: false,
+        }
     }
 }

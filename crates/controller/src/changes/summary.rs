@@ -1,6 +1,6 @@
 //! Puts a request into words. Pure.
 
-use evenkeel_api::changes::{PriorityChange, ReplicaMove};
+use evenkeel_api::changes::{ChangeRequest, PriorityChange, ReplicaMove};
 use evenkeel_cluster::words;
 use evenkeel_input::escape;
 use evenkeel_protocol::{NodeId, PartitionId};
@@ -9,7 +9,7 @@ use super::model::ChangeHead;
 
 /// Such as `add brokers 3, 4`.
 pub(super) fn summary(head: &ChangeHead) -> String {
-    let request = &head.request;
+    let request = ChangeRequest::from(&head.request);
     let brokers = |nodes: &[u64]| words::brokers(nodes.iter().map(|node| NodeId(*node)));
     let mut parts = Vec::new();
     if let Some(splits) = &head.splits {
