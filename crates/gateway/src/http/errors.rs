@@ -6,8 +6,6 @@ use axum::response::{IntoResponse, Response};
 use evenkeel_api::ownership::{EscError, EscErrorDetail};
 use evenkeel_api::problem::Cause;
 
-use super::operation::SharedError;
-
 /// Errors below this path have Cisco ESC's format.
 const ESC_ROOT: &str = "/ESCManager/";
 
@@ -47,6 +45,16 @@ pub(super) fn in_format_of_path(status: StatusCode, uri: &Uri, detail: String, c
         return esc_error(status, detail);
     }
     problem_with(status, uri, detail, cause)
+}
+
+/// An error response that several operations share. The document describes it once, under its name.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SharedError {
+    pub(super) status: u16,
+    pub(super) name: &'static str,
+    pub(super) description: &'static str,
+    /// The name and the description of a header that comes with it.
+    pub(super) header: Option<(&'static str, &'static str)>,
 }
 
 const fn shared(status: u16, name: &'static str, description: &'static str) -> SharedError {

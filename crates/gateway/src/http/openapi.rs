@@ -11,8 +11,8 @@ use utoipa::openapi::{
     Response, ResponseBuilder, Server, ServerBuilder, ServerVariableBuilder, path,
 };
 
-use super::errors::{FORBIDDEN, UNAUTHENTICATED};
-use super::operation::{Operation, Port, SharedError, header, reference, string};
+use super::errors::{FORBIDDEN, SharedError, UNAUTHENTICATED};
+use super::operation::{Operation, Port, header, reference, string};
 
 const SUMMARY: &str = "A replicated key-value store that keeps its leaders balanced";
 const DESCRIPTION: &str = "Every HTTP endpoint of gateways and brokers. Each path names the ports that serve it. \

@@ -13,6 +13,7 @@ use utoipa::openapi::request_body::RequestBodyBuilder;
 use utoipa::openapi::{Content, Header, ObjectBuilder, Ref, RefOr, Required, Response, Schema, Type};
 
 use super::api_error;
+use super::errors::SharedError;
 use super::rules::Rules;
 use super::state::SharedState;
 
@@ -26,16 +27,6 @@ pub(super) enum Port {
 
 /// The monitoring ports of gateways and of brokers.
 pub(super) const MONITORING: &[Port] = &[Port::GatewayMonitoring, Port::BrokerMonitoring];
-
-/// An error response that several operations share. The document describes it once, under its name.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct SharedError {
-    pub(super) status: u16,
-    pub(super) name: &'static str,
-    pub(super) description: &'static str,
-    /// The name and the description of a header that comes with it.
-    pub(super) header: Option<(&'static str, &'static str)>,
-}
 
 /// One method on one path.
 pub(super) struct Operation {
