@@ -212,7 +212,7 @@ impl Ledger {
 
     /// The plan of a job; empty if it has none.
     pub(crate) async fn plan<T: DeserializeOwned>(&self, id: u64) -> Result<Vec<T>, SystemStoreError> {
-        let chunks = self.store.list::<Vec<T>>(&self.key("plan", id)).await?;
+        let chunks = self.store.list::<Vec<T>>(&format!("{}/", self.key("plan", id))).await?;
         Ok(chunks.into_iter().flat_map(|(_, chunk)| chunk.value).collect())
     }
 
