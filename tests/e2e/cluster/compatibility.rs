@@ -34,7 +34,7 @@ use serde_json::{Value, json};
 use tonic::transport::Endpoint;
 
 /// The directories in `tests/fixtures`.
-const RELEASES: [&str; 6] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"];
+const RELEASES: [&str; 7] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"];
 const BROKERS: usize = 3;
 const ALL_RECORDS: &str = "/v1/records?limit=1000";
 
@@ -336,7 +336,15 @@ async fn data_of_0_6_0_opens_doubled_with_its_locks_and_renewals() {
     assert_locks_and_renewals("0.6.0").await;
 }
 
-async fn assert_locks_and_renewals(release: &str) {
+#[tokio::test(flavor = "multi_thread")]
+async fn data_of_0_7_0_opens_with_its_hand_made_priorities() {
+    let cluster = assert_locks_and_renewals("0.7.0").await;
+    let file: Value =
+        std::fs::read_to_string(cluster.data_directory(0).join("map.json")).unwrap().parse().unwrap();
+    assert_eq!(file["map"]["head"]["hand_ranked"], json!([2]));
+}
+
+async fn assert_locks_and_renewals(release: &str) -> Cluster {
     let (cluster, fixture) = assert_map_and_fence(release).await;
     assert!(
         !fixture.key_locks.is_empty() && !fixture.renewed.is_empty() && !fixture.revoked_tokens.is_empty()
@@ -370,6 +378,7 @@ async fn assert_locks_and_renewals(release: &str) {
         file["history"]["boots"][0]["id"].as_u64().unwrap()
     });
     assert_eq!(now, before);
+    cluster
 }
 
 async fn assert_map_and_fence(release: &str) -> (Cluster, Fixture) {
@@ -481,7 +490,9 @@ fn payload_of(PutRequest { key, value, precondition, request_id }: PutRequest) -
 #[tokio::test(flavor = "multi_thread")]
 async fn the_backup_of_every_release_restores() {
     let files = RELEASES.map(|release| (release, "backup.jsonl"));
-    for (release, name) in files.into_iter().chain([("0.5.0", "chain"), ("0.6.0", "chain")]) {
+    for (release, name) in
+        files.into_iter().chain(["0.5.0", "0.6.0", "0.7.0"].map(|release| (release, "chain")))
+    {
         let fixture = Fixture::of(release);
         let cluster = Cluster::start(Spec::new(1, 2)).await;
         let gateway = format!("--gateway=127.0.0.1:{}", cluster.ports.gateways[0][0]);
