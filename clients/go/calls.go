@@ -119,8 +119,14 @@ func (c *cluster) ended(ctx context.Context) error {
 	if err != nil && context.Cause(ctx) == ErrLost {
 		return fmt.Errorf("%w: %w", err, ErrLost)
 	}
+	if opener, ok := context.Cause(ctx).(openerError); ok {
+		return opener.error
+	}
 	return err
 }
+
+// An openerError ends a handle's own context with the error of the call that was opening the handle.
+type openerError struct{ error }
 
 // withTimeout gives ctx the client's timeout, unless it has a deadline.
 func (c *cluster) withTimeout(ctx context.Context) (context.Context, context.CancelFunc) {

@@ -2,6 +2,7 @@ package evenkeel
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"maps"
@@ -16,8 +17,10 @@ import (
 type Mirror struct {
 	store  *Store
 	prefix string
-	cancel context.CancelFunc
+	cancel context.CancelCauseFunc
 	done   chan struct{}
+	// began gets the first outcome of the watch. Later ones are dropped.
+	began chan error
 
 	mu      sync.RWMutex
 	records map[string]Record
@@ -25,18 +28,31 @@ type Mirror struct {
 	err     error
 }
 
-// Mirror returns once it has copied the records with a prefix. The mirror then runs until it or the client is closed.
+// Mirror returns once it has copied the records with a prefix, and a gateway has admitted its watch. The mirror then runs
+// until it or the client is closed.
 func (s *Store) Mirror(ctx context.Context, prefix string) (*Mirror, error) {
-	m := &Mirror{store: s, prefix: prefix, done: make(chan struct{}), changed: make(chan struct{})}
+	m := &Mirror{store: s, prefix: prefix, done: make(chan struct{}), began: make(chan error, 1), changed: make(chan struct{})}
 	watch, err := m.list(ctx)
-	if err == nil {
-		_, err = watch.admit(ctx)
-	}
 	if err != nil {
 		return nil, err
 	}
-	ctx, m.cancel = context.WithCancel(s.cluster.ctx)
+	opening, cancel := s.cluster.withTimeout(ctx)
+	defer cancel()
+	ctx, m.cancel = context.WithCancelCause(s.cluster.ctx)
+	// The stream outlives this call, but only it knows why it has not begun. So it is ended, and asked.
+	detach := context.AfterFunc(opening, func() { m.cancel(openerError{s.cluster.ended(opening)}) })
 	s.cluster.spawn(func() { m.run(ctx, watch) })
+	if err = <-m.began; errors.Is(err, ErrPositionNotAvailable) {
+		// It lists again.
+		err = nil
+	}
+	if !detach() {
+		err = cmp.Or(err, opening.Err())
+	}
+	if err != nil {
+		m.Close()
+		return nil, err
+	}
 	return m, nil
 }
 
@@ -86,7 +102,7 @@ func (m *Mirror) Wait(ctx context.Context, holds func() bool) error {
 
 // Close stops the mirror.
 func (m *Mirror) Close() {
-	m.cancel()
+	m.cancel(nil)
 	<-m.done
 }
 
@@ -119,14 +135,14 @@ func (m *Mirror) list(ctx context.Context) (*Watch, error) {
 		if token = page.Next; len(token) == 0 {
 			m.update(func() { m.records = records })
 			at, err := cursor.parse()
-			return &Watch{cluster: m.store.cluster, prefix: m.prefix, at: at, wasAdmitted: true}, err
+			return &Watch{cluster: m.store.cluster, prefix: m.prefix, at: at}, err
 		}
 	}
 }
 
 func (m *Mirror) run(ctx context.Context, watch *Watch) {
 	defer close(m.done)
-	defer m.cancel()
+	defer m.cancel(nil)
 	for failures := 0; ; failures++ {
 		var err error
 		if watch == nil {
@@ -152,6 +168,10 @@ func (m *Mirror) run(ctx context.Context, watch *Watch) {
 // follow applies each response at once, so that no reader sees half of a batch.
 func (m *Mirror) follow(ctx context.Context, watch *Watch, failures *int) error {
 	for response, err := range watch.responses(ctx) {
+		select {
+		case m.began <- err:
+		default:
+		}
 		if err != nil {
 			return err
 		}

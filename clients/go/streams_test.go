@@ -94,6 +94,24 @@ func TestAWatchFromACursorOpensInAnOutage(t *testing.T) {
 	}
 }
 
+func TestAWatchReportsALimitThatWasReachedAfterItsTrial(t *testing.T) {
+	var hasTried atomic.Bool
+	client := fakeClient(t, allStreams(func(s grpc.ServerStream) error {
+		if hasTried.Swap(true) {
+			return atLimit(s)
+		}
+		return s.SendMsg(&v2.WatchResponse{PartitionId: 1})
+	}), WithTimeout(shortTimeout))
+	watch, err := client.WatchKey(t.Context(), "key")
+	if err != nil {
+		t.Fatal(err)
+	}
+	began := time.Now()
+	if expectLimit(t, "the first read", lastError(watch.Changes(t.Context()))); time.Since(began) >= resumeTimeout {
+		t.Error("a watch that was never admitted has tried to resume")
+	}
+}
+
 func TestAnObserverOutlastsOutagesAndLaterLimits(t *testing.T) {
 	var wasAdmitted atomic.Bool
 	admitOnce := func(s grpc.ServerStream) error {

@@ -70,8 +70,8 @@ func (s *Store) WatchKey(ctx context.Context, key string, opts ...WatchOption) (
 }
 
 // admit fails unless a gateway admits a watch of the same keys from now. It returns the first response.
+// That reserves nothing for the stream of [Watch.Changes].
 func (w *Watch) admit(ctx context.Context) (*v2.WatchResponse, error) {
-	w.wasAdmitted = true
 	return first[v2.WatchResponse](ctx, w.cluster, w.subscription(newPositions("")))
 }
 
@@ -85,7 +85,7 @@ func (w *Watch) openAfter(ctx context.Context, cursor Cursor) (_ *Watch, err err
 	for _, err = range subscribe[v2.WatchResponse](ctx, w.cluster, trial) {
 		break
 	}
-	if w.wasAdmitted = err == nil; errors.Is(err, ErrOverloaded) {
+	if errors.Is(err, ErrOverloaded) {
 		return nil, err
 	}
 	return w, nil

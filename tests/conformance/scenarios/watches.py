@@ -37,6 +37,16 @@ async def a_handle_that_a_limit_refuses_says_so_when_it_is_opened(stage, variant
     await persist(lambda: getattr(client, operation)(**{field: stage.name}))
 
 
+@scenario
+async def a_mirror_opens_only_if_its_own_watch_is_admitted(stage):
+    """A trial would prove nothing: another program may take the last place after it."""
+    client, proxy = await stage.proxied_client(timeout_ms=3 * SHORT_TIMEOUT_MS)
+    # Only a watch from a cursor names the cluster.
+    proxy.inject((await stage.cluster.page(stage.name))["positions"].split("@")[0], overloaded())
+    failure = await client.mirror(prefix=stage.name).fails("refused", "unavailable")
+    assert "at its limit" in failure.message, failure
+
+
 @scenario_for(observer="observe", pool="watch_pool", cursor="watch")
 async def a_handle_that_a_limit_refuses_says_so_by_its_first_read(stage, operation):
     client, proxy = await stage.proxied_client(timeout_ms=3 * SHORT_TIMEOUT_MS)

@@ -2,7 +2,7 @@
 
 import threading
 import time
-from collections.abc import Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from concurrent import futures
 from contextlib import closing, suppress
 from typing import Any, Generic, cast
@@ -207,8 +207,12 @@ class Stream(Handle, Generic[T]):
         return self
 
     def __next__(self) -> T:
+        self._read_until(lambda: self._feed.pending)
+        return self._feed.take()
+
+    def _read_until(self, holds: Callable[[], object]) -> None:
         self._home.check()
-        while self._closed.is_set() or not self._feed.pending:
+        while self._closed.is_set() or not holds():
             if self._closed.is_set():
                 raise StopIteration
             result = self._receive()
@@ -219,7 +223,6 @@ class Stream(Handle, Generic[T]):
                 self._closed.wait(self._feed.broke(result))
                 # A greenlet lives on in a forked child.
                 self._home.check()
-        return self._feed.take()
 
     def _receive(self) -> bytes | Status:
         connections = self._gateways.connections

@@ -43,6 +43,8 @@ class Feed(ABC, Generic[T]):
         self._at_limit: tuple[Status, float] | None = None
         # Once a gateway has admitted it, a limit is an outage like any other.
         self._outlasts_limits = False
+        # Whether a caller waits for the first response. An outage then ends it after the client's timeout.
+        self.is_opening = False
 
     def expect(self) -> float | None:
         """Begins a wait. Returns the seconds after which to give the stream up, unless it may be silent."""
@@ -65,7 +67,7 @@ class Feed(ABC, Generic[T]):
     def received(self, encoded: bytes) -> None:
         self._failures = self._too_old = 0
         self._tls_problems.clear()
-        self._at_limit, self._outlasts_limits = None, True
+        self._at_limit, self._outlasts_limits, self.is_opening = None, True, False
         # Not sooner: small responses of other partitions may precede the one that was too slow.
         self._silences = 0 if now() >= self._opened_at + _SILENCE_SECONDS else self._silences
         self._responses += 1
@@ -97,7 +99,7 @@ class Feed(ABC, Generic[T]):
             if now() >= (self._broken_at if self._timeout else refused_at) + self._calls.timeout:
                 self._failures, self._at_limit = 0, None
                 raise refusal.refusal()
-        timeout = self._timeout or self._resume_timeout
+        timeout = self._timeout or (self._calls.timeout if self.is_opening else self._resume_timeout)
         if now() >= self._broken_at + timeout:
             self._failures = 0
             causes = "; ".join([*self._tls_problems.values(), status.message])

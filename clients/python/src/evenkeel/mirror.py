@@ -5,6 +5,7 @@ import os
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Protocol
 
 from evenkeel import errors
@@ -15,7 +16,7 @@ from evenkeel._handle import Handle
 from evenkeel._operations import Operations
 from evenkeel._process import Home, is_uwsgi_master, need_threads, spawn
 from evenkeel.records import Data, Record
-from evenkeel.watch import Watch, try_watch
+from evenkeel.watch import Watch
 
 # uWSGI's master must fork without threads. There, a read lists again once the contents are this old.
 _UNWATCHED_SECONDS = 1
@@ -87,7 +88,10 @@ class Mirror(Copy, Handle):
         need_threads("mirror")
         records = self._list(prefix)
         if not is_uwsgi_master():
-            try_watch(self._store._gateways, prefix=prefix)
+            self._watch._feed.is_opening = True
+            # If changes are gone already, `_follow` lists again.
+            with suppress(errors.PositionNotAvailable):
+                self._watch._read_until(lambda: not self._watch._feed.is_opening)
         super().__init__(prefix, records)
         if is_uwsgi_master():
             self._current_until = now() + _UNWATCHED_SECONDS

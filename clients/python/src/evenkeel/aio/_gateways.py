@@ -242,8 +242,12 @@ class Stream(Handle, Generic[T]):
         return self
 
     async def __anext__(self) -> T:
+        await self._read_until(lambda: self._feed.pending)
+        return self._feed.take()
+
+    async def _read_until(self, holds: Callable[[], object]) -> None:
         self._home.check()
-        while self._is_closed or not self._feed.pending:
+        while self._is_closed or not holds():
             if self._is_closed:
                 raise StopAsyncIteration
             if self._gateways._closed:
@@ -259,7 +263,6 @@ class Stream(Handle, Generic[T]):
             if reading is self._reading:
                 self._reading = None
                 self._handle(DISCONNECTED if reading.cancelled() else reading.result())
-        return self._feed.take()
 
     def _read(self) -> asyncio.Task[bytes | Status]:
         if self._call is None and (connections := self._gateways.connections()):

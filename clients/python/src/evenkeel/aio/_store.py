@@ -1,7 +1,9 @@
 """The calls on records that clients, grants, locks and sessions have in common, as coroutines."""
 
 from collections.abc import AsyncIterator, Iterable
+from contextlib import suppress
 
+from evenkeel import errors
 from evenkeel._operations import Operations, Selection
 from evenkeel._streams import ChangeFeed, LeaderFeed, StartFeed
 from evenkeel.aio._gateways import Gateways, Stream
@@ -84,8 +86,15 @@ class Reader:
     @opens
     async def mirror(self, prefix: Data = b"") -> Mirror:
         records, feed = await self._gateways.run(self._operations.copy(prefix))
-        await self._try_watch(prefix=prefix)
-        return Mirror(self._gateways, self._operations, prefix, records, feed)
+        watch, feed.is_opening = Watch(self._gateways, feed), True
+        try:
+            # If changes are gone already, the mirror lists again.
+            with suppress(errors.PositionNotAvailable):
+                await watch._read_until(lambda: not feed.is_opening)
+        except BaseException:
+            await watch.close()
+            raise
+        return Mirror(self._gateways, self._operations, prefix, records, watch)
 
     @opens
     async def observe(self, key: Data) -> Stream[Leader | None]:

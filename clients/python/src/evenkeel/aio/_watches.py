@@ -32,11 +32,11 @@ class Mirror(Copy, Handle):
     """As `evenkeel.Mirror`. A task keeps it up to date, and reads need no `await`."""
 
     def __init__(
-        self, gateways: Gateways, operations: Operations, prefix: Data, records: dict[bytes, Record], feed: ChangeFeed
+        self, gateways: Gateways, operations: Operations, prefix: Data, records: dict[bytes, Record], watch: Watch
     ) -> None:
         super().__init__(prefix, records)
         self._gateways, self._operations, self._moved = gateways, operations, asyncio.Event()
-        self._watch = Watch(gateways, feed)
+        self._watch = watch
         self._task = asyncio.create_task(self._follow())
         self._task.add_done_callback(self._ended)
         self._tick()

@@ -33,16 +33,20 @@ final class Replica implements Loop.Resource {
   }
 
   CompletableFuture<Mirror> open(Caller caller) {
-    return list(caller)
-        .thenCompose(cursor -> records.tryWatch(prefix, cursor, caller))
-        .thenApply(
-            cursor -> {
-              loop.hold(this);
-              var mirror = new Mirror(loop, this);
-              owner = new WeakReference<>(mirror);
-              watch(cursor);
-              return mirror;
-            });
+    CompletableFuture<Void> admitted =
+        list(caller)
+            .thenCompose(
+                cursor -> {
+                  loop.hold(this);
+                  return watch(cursor).awaitAdmission(caller);
+                });
+    Futures.on(admitted, done -> {}, this::endWith);
+    return admitted.thenApply(
+        done -> {
+          var mirror = new Mirror(loop, this);
+          owner = new WeakReference<>(mirror);
+          return mirror;
+        });
   }
 
   /** Throws if the contents no longer follow the cluster. */
@@ -102,11 +106,12 @@ final class Replica implements Loop.Resource {
     }
   }
 
-  private void watch(Cursor cursor) {
+  private Subscription<?, Change> watch(Cursor cursor) {
     var changes = new Changes(Selector.prefix(prefix).message, cursor);
     subscription = new Subscription<>(records.gateways(), changes);
     subscription.open();
     follow(subscription, changes);
+    return subscription;
   }
 
   private void follow(Subscription<?, Change> current, Changes changes) {

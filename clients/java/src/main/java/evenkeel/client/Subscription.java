@@ -35,8 +35,8 @@ final class Subscription<M, T> implements Loop.Resource {
   private String loggedProblem = "";
   private Failure lastFailure = Failure.SILENCE;
 
-  /** Whether any stream has responded. From then on, a limit is outlasted like an outage. */
-  private boolean wasAdmitted;
+  /** Done once any stream has responded. From then on, a limit is outlasted like an outage. */
+  private final CompletableFuture<Void> admitted = new CompletableFuture<>();
 
   /** How a limit has refused it before that. Failures at other gateways do not replace it. */
   private @Nullable RefusedException refusal;
@@ -76,6 +76,14 @@ final class Subscription<M, T> implements Loop.Resource {
   void open() {
     reader = new Reader();
     reader.start();
+  }
+
+  /** Fails unless a gateway admits the open stream within the timeout. */
+  CompletableFuture<Void> awaitAdmission(Caller caller) {
+    caller.onCancel(admitted::completeExceptionally);
+    loop.onTimeout(
+        admitted, loop.timeout, () -> admitted.completeExceptionally(failure(loop.timeout)));
+    return admitted;
   }
 
   CompletableFuture<T> next(Caller caller) {
@@ -138,7 +146,7 @@ final class Subscription<M, T> implements Loop.Resource {
               loggedProblem = failure.message();
               loop.warn("a stream cannot connect, and keeps trying: " + failure.message(), null);
             }
-            if (failure.isOverload() && !wasAdmitted && refusal == null) {
+            if (failure.isOverload() && !admitted.isDone() && refusal == null) {
               refusal = failure.refusal();
               loop.schedule(loop.timeout, this::endIfRefused);
             }
@@ -172,6 +180,11 @@ final class Subscription<M, T> implements Loop.Resource {
     }
     loop.drop(this);
     deliver();
+    // A gateway that knows the changes to be gone has admitted the stream.
+    if (end instanceof PositionNotAvailableException) {
+      admitted.complete(null);
+    }
+    admitted.completeExceptionally(cause);
   }
 
   private void failWaiters(EvenkeelException cause) {
@@ -244,13 +257,13 @@ final class Subscription<M, T> implements Loop.Resource {
         loggedProblem = "";
         isDemanding = false;
         hasResponded = true;
-        wasAdmitted = true;
         refusal = null;
         failures = 0;
         tooOld = 0;
         brokenSince = Time.NEVER;
         source.decode(response);
         deliver();
+        admitted.complete(null);
       }
     }
 
