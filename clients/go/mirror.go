@@ -39,11 +39,11 @@ func (s *Store) Mirror(ctx context.Context, prefix string) (*Mirror, error) {
 	opening, cancel := s.cluster.withTimeout(ctx)
 	defer cancel()
 	ctx, m.cancel = context.WithCancelCause(s.cluster.ctx)
-	// The stream outlives this call, but only it knows why it has not begun. So it is ended, and asked.
+	// At the deadline, cancel the stream and wait for its error, which names the gateway's refusal if there was one.
 	detach := context.AfterFunc(opening, func() { m.cancel(openerError{s.cluster.ended(opening)}) })
 	s.cluster.spawn(func() { m.run(ctx, watch) })
 	if err = <-m.began; errors.Is(err, ErrPositionNotAvailable) {
-		// It lists again.
+		// The watch was admitted, and run lists again.
 		err = nil
 	}
 	if !detach() {
