@@ -1,5 +1,8 @@
 //! What it costs to plan for ten thousand partitions, and to find a key's leader among them.
 
+// The planner's test world uses the crate's own name, which the workspace renames for dependents.
+extern crate evenkeel_controller as evenkeel_gateway_controller;
+
 use std::hint::black_box;
 
 use criterion::{BatchSize, Criterion, criterion_group, criterion_main};
