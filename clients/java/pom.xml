@@ -16,9 +16,23 @@
     <maven.compiler.release>17</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <project.build.outputTimestamp>2026-01-01T00:00:00Z</project.build.outputTimestamp>
-    <grpc.version>1.79.0</grpc.version>
-    <protobuf.version>3.25.8</protobuf.version>
+    <grpc.version>1.85.1</grpc.version>
+    <netty.version>4.2.21.Final</netty.version>
+    <protobuf.version>4.36.2</protobuf.version>
   </properties>
+
+  <!-- An application cannot override a relocated copy, so Netty's fixes must not wait for a release of gRPC. -->
+  <dependencyManagement>
+    <dependencies>
+      <dependency>
+        <groupId>io.netty</groupId>
+        <artifactId>netty-bom</artifactId>
+        <version>${netty.version}</version>
+        <type>pom</type>
+        <scope>import</scope>
+      </dependency>
+    </dependencies>
+  </dependencyManagement>
 
   <!-- The jar has relocated copies of these, so an application inherits none and can have any version of its own. -->
   <dependencies>
@@ -49,7 +63,7 @@
     <dependency>
       <groupId>com.google.code.gson</groupId>
       <artifactId>gson</artifactId>
-      <version>2.12.1</version>
+      <version>2.15.0</version>
       <optional>true</optional>
     </dependency>
     <dependency>

@@ -5,7 +5,8 @@ import static java.util.concurrent.CompletableFuture.failedFuture;
 import static java.util.concurrent.TimeUnit.MILLISECONDS;
 
 import io.netty.channel.EventLoop;
-import io.netty.channel.nio.NioEventLoopGroup;
+import io.netty.channel.MultiThreadIoEventLoopGroup;
+import io.netty.channel.nio.NioIoHandler;
 import io.netty.util.concurrent.FastThreadLocalThread;
 import java.util.HashSet;
 import java.util.LinkedHashSet;
@@ -77,7 +78,7 @@ final class Loop {
   Loop(long timeout) {
     this.timeout = timeout;
     ThreadFactory factory = loop -> daemons("evenkeel-loop").newThread(() -> runToEnd(loop));
-    events = new NioEventLoopGroup(1, factory).next();
+    events = new MultiThreadIoEventLoopGroup(1, factory, NioIoHandler.newFactory()).next();
     everySecond(
         () -> resources.stream().filter(Resource::isAbandoned).toList().forEach(Loop::release));
   }
