@@ -13,18 +13,29 @@ from google.protobuf.any_pb2 import Any
 from google.rpc import error_details_pb2, status_pb2
 
 import evenkeel
-from evenkeel import _connections, aio
+from evenkeel import _gateway_choice, _shared_stream, _stream_choice, aio
 from evenkeel.v3 import records_pb2 as v3
 
-pytestmark = pytest.mark.parametrize("package", [evenkeel, aio])
 WRITTEN = v3.WriteResponse(results=[{"version": 1}])
+
+
+def is_empty(request):
+    return not request.operations and not request.HasField("get")
+
+
+def refusals(tags):
+    responses = [{"tag": tag, "error": {"code": 3, "reason": "EMPTY_BATCH"}} for tag in tags]
+    return v3.StreamedResponses(responses=responses).SerializeToString()
 
 
 class Fake(grpc.GenericRpcHandler):
     """`serve` handles the stream, and `call` every other method."""
 
     def __init__(self):
-        self.calls, self.streams, self.streamed = [], [], []
+        self.calls = []
+        self.streams = []
+        self.streamed = []
+        self.withdrawn = []
         self.server = grpc.server(ThreadPoolExecutor(80), [self])
         self.address = f"127.0.0.1:{self.server.add_insecure_port('127.0.0.1:0')}"
         self.server.start()
@@ -42,10 +53,15 @@ class Fake(grpc.GenericRpcHandler):
         return WRITTEN.SerializeToString()
 
     def serve(self, messages, context):
-        context.send_initial_metadata([("date", "today")])
         for message in messages:
-            self.streamed += message.requests
-            yield from self.respond(message.requests, context)
+            empty = [request.tag for request in message.requests if is_empty(request)]
+            requests = [request for request in message.requests if not is_empty(request)]
+            self.withdrawn += [tag for tag in empty if tag]
+            self.streamed += requests
+            if empty:
+                yield refusals(empty)
+            if requests:
+                yield from self.respond(requests, context)
 
     def respond(self, requests, _):
         responses = [{"tag": request.tag, "written": WRITTEN} for request in requests]
@@ -67,13 +83,18 @@ def fake():
     fake.server.stop(0).wait()
 
 
+def share_from(monkeypatch, attempts):
+    monkeypatch.setattr(_stream_choice, "_SHARING_ATTEMPTS", attempts)
+    monkeypatch.setattr(_stream_choice, "_WAITING_ATTEMPTS", attempts)
+
+
 @pytest.fixture
 def always_busy(monkeypatch):
-    monkeypatch.setattr(_connections, "_SHARING_ATTEMPTS", 1)
+    share_from(monkeypatch, 1)
 
 
-@pytest.fixture
-def run(package):
+@pytest.fixture(params=[evenkeel, aio])
+def run(request):
     """Runs `work(call)`, where `call` makes a call of a new client, and returns its result or its error."""
 
     def run(work, *gateways, **options):
@@ -91,7 +112,7 @@ def run(package):
             finally:
                 await call("close")
 
-        client = package.Client(*gateways, **{"timeout": 60, "attempt_timeout": 20, **options})
+        client = request.param.Client(*gateways, **{"timeout": 60, "attempt_timeout": 20, **options})
         return asyncio.run(main())
 
     return run
@@ -107,7 +128,7 @@ def puts(call, count=16):
 
 @pytest.mark.parametrize(("callers", "streams"), [(7, 0), (8, 1)])
 def test_eight_calls_open_a_stream_that_closes_when_idle(run, fake, until, callers, streams):
-    arrived, ended, serve = threading.Barrier(7), threading.Event(), fake.serve
+    arrived, ended, serve = threading.Barrier(callers), threading.Event(), fake.serve
 
     def slow_call(*_):
         arrived.wait(60)
@@ -122,7 +143,7 @@ def test_eight_calls_open_a_stream_that_closes_when_idle(run, fake, until, calle
     fake.serve = lambda messages, context: context.add_callback(ended.set) and serve(messages, context)
     run(work, fake.address)
     assert [headers["evenkeel-optional-stream"] for headers in fake.streams] == ["true"] * streams
-    assert (len(fake.calls), len(fake.streamed)) == (7, streams)
+    assert (len(fake.calls), len(fake.streamed)) == (callers, 0)
 
 
 @pytest.mark.usefixtures("always_busy")
@@ -147,13 +168,51 @@ class TestAlwaysBusy:
         fake.respond = fake.call = lambda _, context: refuse(context, grpc.StatusCode.UNAVAILABLE, "STOPPING")
         assert isinstance(run(put, fake.address, timeout=3), evenkeel.OutcomeUnknown) and len(fake.streamed) == 1
 
-    @pytest.mark.parametrize("accepts", [True, False])
-    def test_a_stuck_stream_gives_way_to_calls(self, run, fake, accepts):
-        fake.respond = lambda *_: ()
-        if not accepts:
-            fake.serve = lambda messages, _: (b"" for _ in messages)
+    def test_a_stream_that_does_not_open_gives_way_to_calls(self, run, fake):
+        fake.serve = lambda messages, _: (b"" for _ in messages if False)
+        assert run(put, fake.address).version == 1
+        assert (len(fake.streams), len(fake.calls)) == (1, 1)
+
+    def test_a_silent_stream_is_replaced_and_fails_no_attempt(self, run, fake):
+        is_stuck = threading.Event()
+        is_replaced = threading.Event()
+
+        def respond_late(requests, context):
+            if not is_stuck.is_set():
+                is_stuck.set()
+                assert is_replaced.wait(60)
+            return Fake.respond(fake, requests, context)
+
+        async def work(call):
+            pending = [asyncio.ensure_future(put(call))]
+            while len(fake.streams) < 2:
+                await asyncio.sleep(0.1)
+                pending.append(asyncio.ensure_future(put(call)))
+            is_replaced.set()
+            return await asyncio.gather(*pending)
+
+        fake.respond = respond_late
+        results = run(work, fake.address)
+        assert {written.version for written in results} == {1}
+        assert len(fake.streamed) + len(fake.calls) == len(results)
+
+    def test_an_attempt_that_times_out_is_withdrawn(self, run, fake):
+        fake.respond = lambda requests, context: Fake.respond(fake, requests, context) if fake.withdrawn else ()
         assert run(put, fake.address, attempt_timeout=2).version == 1
-        assert (len(fake.streamed), len(fake.calls)) == (accepts, 1)
+        assert fake.withdrawn == [fake.streamed[0].tag]
+
+    def test_old_streams_and_connections_are_replaced_without_a_second_attempt(self, run, fake, monkeypatch):
+        async def work(call):
+            results = []
+            while len(fake.streams) < 8:
+                results += await puts(call)
+            return results
+
+        monkeypatch.setattr(_shared_stream, "_AGE_SECONDS", (0.1, 0.1))
+        monkeypatch.setattr(_gateway_choice, "_REVIEW_SECONDS", (0.02, 0.02))
+        results = run(work, fake.address)
+        assert {written.version for written in results} == {1}
+        assert len(fake.streamed) + len(fake.calls) == len(results)
 
     def test_closing_ends_a_sent_write_as_unknown(self, run, fake, until):
         async def work(call):
@@ -206,6 +265,25 @@ class TestAlwaysBusy:
         assert run(work, proxy.address) == list(range(1, 641))
 
 
+@pytest.mark.usefixtures("always_busy")
+def test_a_cancelled_write_is_withdrawn_before_the_next(fake, until):
+    def respond_after_withdrawal(requests, context):
+        return Fake.respond(fake, requests, context) if fake.withdrawn else ()
+
+    async def main():
+        async with aio.Client(fake.address, timeout=60, attempt_timeout=30) as client:
+            cancelled = asyncio.ensure_future(client.put("key", "first"))
+            await asyncio.to_thread(until, lambda: fake.streamed)
+            cancelled.cancel()
+            await asyncio.wait([cancelled])
+            await client.put("key", "second")
+
+    fake.respond = respond_after_withdrawal
+    asyncio.run(main())
+    first, _ = fake.streamed
+    assert fake.withdrawn == [first.tag]
+
+
 def comparable(result, name):
     """Leaves out what differs between two keys with the same history."""
     if isinstance(result, list):
@@ -248,7 +326,7 @@ def test_results_and_errors_are_those_of_single_calls(run, client, name, monkeyp
         async def work(call):
             return [await call(*words) for words in script] + [await call("get", key + "/none", stale=True)]
 
-        monkeypatch.setattr(_connections, "_SHARING_ATTEMPTS", sharing_attempts)
+        share_from(monkeypatch, sharing_attempts)
         return comparable(run(work, fence=fence), key)
 
     finished, finish = [], evenkeel._shared_stream._outcome

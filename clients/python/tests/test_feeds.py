@@ -6,7 +6,7 @@ import evenkeel
 from evenkeel import _streams
 from evenkeel._calls import Calls
 from evenkeel._settings import Settings
-from evenkeel._status import DISCONNECTED, Code, Status
+from evenkeel._status import DISCONNECTED, SILENT, Code, Status
 from evenkeel._streams import ChangeFeed, LeaderFeed, PoolFeed, StartFeed
 
 TIMEOUT = 15
@@ -58,3 +58,14 @@ def test_a_refusal_after_an_outage_gets_the_whole_timeout(outcome):
 
 def test_the_waiter_for_a_lock_outlasts_a_limit(outcome):
     assert outcome("waiter", [AT_LIMIT] * 100) is None
+
+
+def test_a_watch_without_a_stream_names_the_others_and_the_limit(monkeypatch, caplog):
+    monkeypatch.setattr(_streams, "now", lambda: 0)
+    feed = FEEDS["now"](Calls(Settings("127.0.0.1:1", None, None, None), TIMEOUT, 2))
+    feed.open()
+    assert not feed.note_starvation(SILENT, 0) and not feed.note_starvation(AT_LIMIT, 100)
+    assert feed.note_starvation(SILENT, 100) and "100 other watches" in caplog.text
+    monkeypatch.setattr(_streams, "now", lambda: TIMEOUT)
+    with pytest.raises(evenkeel.Unavailable, match="100 other watches.* a proxy may limit the streams"):
+        feed.broke(SILENT)

@@ -115,9 +115,9 @@ def finish(threads):
         thread.join()
 
 def has_stream(connections):
-    return any(one.shared and not one.shared.is_over for one in list(connections._all))
+    return any(not stream.is_over for one in list(connections._all) for stream in one.shared.streams)
 
-evenkeel._connections._SHARING_ATTEMPTS = 1
+evenkeel._stream_choice._SHARING_ATTEMPTS = evenkeel._stream_choice._WAITING_ATTEMPTS = 1
 """
 
 
@@ -143,6 +143,25 @@ while any(thread.is_alive() for thread in threads):
     time.sleep(0.02)
 """
     assert run(BUSY + program, name) == "" and client.get(name).value == b"1600" and client.get(f"{name}/child")
+
+
+@pytest.mark.parametrize("first", ["", INIT_GEVENT])
+def test_forks_among_reviews_lose_and_repeat_no_write(client, name, first):
+    program = """
+evenkeel._gateway_choice._REVIEW_SECONDS = (0.05, 0.05)
+evenkeel._gateway_choice._REVIEWS_PER_REPLACEMENT = 1
+client = evenkeel.Client(timeout=60)
+
+def outlast_a_review():
+    client.increment(name)
+    time.sleep(0.06)
+    client.increment(name)
+
+for _ in range(10):
+    outlast_a_review()
+    in_child(outlast_a_review)
+"""
+    assert run(program, name, first) == "" and client.get(name).value == b"40"
 
 
 def test_a_child_refuses_grpcio_while_the_shared_stream_is_open(name):

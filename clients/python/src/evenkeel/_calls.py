@@ -1,12 +1,11 @@
 """Calls and their retries, without I/O. The blocking and the asyncio client both carry these out."""
 
 import math
-import os
 import random
 import time
 from collections.abc import Callable, Generator
-from concurrent.futures import Future
 from dataclasses import dataclass
+from enum import Enum, auto
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias, TypeVar, cast
 
@@ -14,9 +13,9 @@ import grpc
 from google.protobuf.message import Message
 
 from evenkeel import _tls_problem, errors
-from evenkeel._budget import Budget, too_late_at
+from evenkeel._gateway_choice import GatewayChoice, SearchBackoff
 from evenkeel._settings import Settings
-from evenkeel._status import CLOSED, TOO_LATE, Status
+from evenkeel._status import CLOSED, Status
 from evenkeel.v1.records_pb2 import GetRequest
 from evenkeel.v2.records_pb2 import ListResponse
 from evenkeel.v3.records_pb2 import WriteRequest
@@ -80,11 +79,21 @@ class Wait:
         )
 
 
+class Lane(Enum):
+    """What a connection carries."""
+
+    CALLS = auto()
+    # A proxy may limit the streams of a connection, and watches keep theirs.
+    WATCHES = auto()
+    # Only those of a client whose calls could hold them up.
+    RENEWALS = auto()
+
+
 class Route(NamedTuple):
-    """One of the two connections to a gateway. The spare one carries only the renewals of a busy client."""
+    """One of the connections to a gateway."""
 
     gateway: int
-    is_spare: bool = False
+    lane: Lane = Lane.CALLS
 
 
 @dataclass(eq=False, slots=True)
@@ -97,15 +106,19 @@ class Attempt:
     timeout: float | None
     metadata: tuple[tuple[str, str], ...]
     identity: object
-    is_spare: bool = False
+    lane: Lane = Lane.CALLS
+    # Whether it counts towards opening the shared stream.
+    is_get_or_write: bool = False
     # Whether it ends early if its gateway turns out to be silent.
     is_watched: bool = False
     # Its form on the shared stream, if it may go there. The result is then `None` if it needs a single call after all.
     streamed: GetRequest | WriteRequest | None = None
+    # Whether a watch has had its first response.
+    is_answered: bool = False
 
     @property
     def route(self) -> Route:
-        return Route(self.gateway, self.is_spare)
+        return Route(self.gateway, self.lane)
 
     @property
     def is_long_poll(self) -> bool:
@@ -130,16 +143,8 @@ class Probe:
     timeout: float
 
 
-@dataclass
-class Turn:
-    """A wait for the budget, of at most `timeout` seconds."""
-
-    admitted: Future[None]
-    timeout: float
-
-
-# Yields attempts and probes to make, turns to wait for, and seconds to sleep.
-Steps: TypeAlias = Generator[Attempt | Probe | Turn | float, Any, T]
+# Yields attempts and probes to make, and seconds to sleep.
+Steps: TypeAlias = Generator[Attempt | Probe | float, Any, T]
 
 
 class Calls:
@@ -147,21 +152,13 @@ class Calls:
         if timeout <= 0 or attempt_timeout <= 0:
             raise ValueError("timeout and attempt_timeout must be above 0 seconds")
         self.settings, self.timeout, self._attempt_timeout = settings, timeout, attempt_timeout
-        # Each client has its own order, so that those of a failed gateway spread over the others.
-        self._order = random.sample(range(len(settings.addresses)), len(settings.addresses))
-        # The gateway that responded last, and when.
-        self.preferred, self._responded_at = self._order[0], 0.0
+        self.choice = GatewayChoice(len(settings.addresses))
+        self.search_backoffs = [SearchBackoff() for _ in settings.addresses]
         self._old_until: dict[int, float] = {}
         self._in_flight: set[Attempt] = set()
-        # Set for good once the client has been busy, or has listed or watched. On a slow link, a page or a watch's
-        # backlog would hold up renewals for seconds.
-        self._needs_spare = False
-        # By process id, since the attempts of a parent never end in its child.
-        self._budgets: dict[int, Budget] = {}
-
-    @property
-    def budget(self) -> Budget:
-        return self._budgets.get(pid := os.getpid()) or self._budgets.setdefault(pid, Budget())
+        # Set for good once the client has been busy, or has listed. On a slow link, a page would hold up renewals
+        # for seconds.
+        self._separates_renewals = False
 
     def call(
         self,
@@ -173,7 +170,7 @@ class Calls:
         doubt: Doubt | None = None,
         streamed: GetRequest | WriteRequest | None = None,
     ) -> Steps[Response]:
-        """A write has a `doubt`. A call that has a `streamed` form counts against the budget, as pages do."""
+        """A write has a `doubt`. A get or a write has a `streamed` form."""
         timeout = self.timeout if timeout is None else min(timeout, self.timeout)
         attempt_timeout = min(self._attempt_timeout, timeout / 2)
         encoded = request.SerializeToString()
@@ -203,39 +200,35 @@ class Calls:
         """Returns the encoded response, and when the attempt that got it was sent."""
         deadline = now() + timeout
         first_wait = max(attempt_timeout, min(len(encoded) / BYTES_PER_SECOND_MIN, timeout / 2))
-        gateway, failures, too_old, cause = self.preferred, 0, 0, None
+        first_gateway = self.choice.current
+        gateway = first_gateway
+        gateway_count = len(self.settings.addresses)
+        failures = 0
+        too_old = 0
+        cause = None
         # With a large record, the first attempt waits this long, and does not probe the gateway.
         silence = _LARGE_RECORD_TIMEOUTS * attempt_timeout if pace == "large" else 0
         writes, doubt = doubt is not None, doubt or Doubt()
         tls_problems: dict[int, str] = {}
         while True:
-            budget, result, is_late = self.budget if streamed or pace else None, None, False
-            try:
-                if budget and (turn := budget.enter(doubt, len(encoded), now())):
-                    if not (yield from _await_turn(budget, turn, deadline)):
-                        raise _given_up(TOO_LATE, doubt, f"{method} was not sent again")
-                    # The client may have left a gateway meanwhile.
-                    gateway = gateway if failures else self.preferred
-                sent, earlier = now(), doubt.since
-                # Under load responses are late, and a retry adds to the load. So attempts get longer.
-                wait = max(min(max(first_wait, silence), deadline - sent), 0.001)
-                attempt = self.attempt(gateway, method, encoded, wait)
-                attempt.is_watched = not silence and not attempt.is_long_poll
-                attempt.streamed = streamed if len(encoded) <= LARGE_BYTES else None
-                if pace:
-                    attempt.metadata += (("evenkeel-pace", "start" if silence and pace == "continue" else pace),)
-                if self._needs_spare and method in _RENEWALS:
-                    # A new connection may be refused, so every other round of the gateways uses the usual ones.
-                    attempt.is_spare = failures // len(self._order) % 2 == 0
-                if writes and earlier is None:
-                    doubt.since = sent
-                result = yield from self._await(attempt, sent)
-                is_late = now() > too_late_at(sent, sent + wait)
-            finally:
-                if budget:
-                    budget.leave(doubt, result, now(), is_late=is_late)
+            sent = now()
+            earlier = doubt.since
+            # A response may only be late, and a retry adds to the load. So attempts get longer.
+            wait = max(min(max(first_wait, silence), deadline - sent), 0.001)
+            attempt = self.attempt(gateway, method, encoded, wait)
+            attempt.is_watched = not silence and not attempt.is_long_poll
+            attempt.is_get_or_write = streamed is not None
+            attempt.streamed = streamed if len(encoded) <= LARGE_BYTES else None
+            if pace:
+                attempt.metadata += (("evenkeel-pace", "start" if silence and pace == "continue" else pace),)
+            # A new connection may be refused, so every other round of the gateways uses the usual ones.
+            if self._separates_renewals and method in _RENEWALS and failures // gateway_count % 2 == 0:
+                attempt.lane = Lane.RENEWALS
+            if writes and earlier is None:
+                doubt.since = sent
+            result = yield from self._await(attempt, sent)
             if not isinstance(result, Status):
-                self.preferred, self._responded_at = gateway, now()
+                self.choice.succeeded(gateway, first_gateway, now())
                 return result, sent
             status, address = result, self.settings.addresses[gateway]
             if status is CLOSED or status.did_nothing:
@@ -254,16 +247,18 @@ class Calls:
                 is_too_old = isinstance(refusal, errors.TooOld)
                 too_old += is_too_old
                 # In a rolling upgrade, another gateway may be newer.
-                is_final = not is_too_old or too_old >= len(self.settings.addresses)
+                is_final = not is_too_old or too_old >= gateway_count
                 if is_final and (doubt.since is None or (is_too_old and doubt.has_fallback)):
                     raise refusal
             if problem := (yield from self._tls_problem(status, address, min(attempt_timeout, deadline - now()))):
                 tls_problems[gateway] = f"cannot connect to {address}: {problem}"
                 # A client that has worked before may be in the middle of a rotation.
-                if len(tls_problems) == len(self._order) and not self._responded_at and doubt.since is None:
+                if len(tls_problems) == gateway_count and not self.choice.has_succeeded and doubt.since is None:
                     raise errors.Unavailable(tls_problems[gateway])
-            failures, gateway = failures + 1, self.failed(gateway)
-            untried = failures < len(self.settings.addresses) and not status.is_overload
+            self.choice.failed(gateway, sent, now())
+            gateway = self.choice.following(gateway)
+            failures += 1
+            untried = failures < gateway_count and not status.is_overload
             pause = 0 if untried else max(backoff(failures), status.retry_after or 0)
             if now() + pause >= deadline:
                 causes = [*tls_problems.values(), f"{method} failed for {timeout:g} s, last at {cause[1]}"]
@@ -275,14 +270,14 @@ class Calls:
             return None
         if self.settings.pem:
             return _tls_problem.explain(status.message)
-        if self._responded_at or "Socket closed" not in status.message or timeout <= 0:
+        if self.choice.has_succeeded or "Socket closed" not in status.message or timeout <= 0:
             return None
         return _tls_problem.ONLY_TLS if (yield Probe(address, timeout)) else None
 
     def _await(self, attempt: Attempt, sent: float) -> Steps[bytes | Status]:
         self._in_flight.add(attempt)
         if len(self._in_flight) >= _BUSY_ATTEMPTS:
-            self._needs_spare = True
+            self._separates_renewals = True
         try:
             result: bytes | Status | None = yield attempt
             if result is None:
@@ -290,8 +285,7 @@ class Calls:
                 return cast("bytes | Status", (yield attempt))
         except GeneratorExit:
             # A caller whose own timeout is shorter than the attempt's would stay with a silent gateway for ever.
-            if self._responded_at < sent:
-                self.failed(attempt.gateway)
+            self.choice.failed(attempt.gateway, sent, now())
             raise
         finally:
             self._in_flight.discard(attempt)
@@ -300,8 +294,8 @@ class Calls:
     def attempt(self, gateway: int, method: str, request: bytes, timeout: float | None) -> Attempt:
         self.settings.reload()
         identity = self.settings.identity
-        if method.endswith(("/List", "/Watch")):
-            self._needs_spare = True
+        if method.endswith("/List"):
+            self._separates_renewals = True
         if method in _ALSO_IN_V1 and now() < self._old_until.get(gateway, 0):
             method = method.replace("v2.", "v1.")
         metadata = self.settings.metadata + RECONNECTS + _HEADERS.get(method, ())
@@ -323,24 +317,6 @@ class Calls:
         if is_old := status.is_unknown_method and attempt.path.endswith(_ALSO_IN_V1):
             self._old_until[attempt.gateway] = now() + _UPGRADE_INTERVAL
         return is_old
-
-    def following(self, gateway: int) -> int:
-        return self._order[(self._order.index(gateway) + 1) % len(self._order)]
-
-    def failed(self, gateway: int) -> int:
-        """Stops preferring a gateway. Returns the next one."""
-        if self.preferred == gateway:
-            self.preferred = self.following(gateway)
-        return self.following(gateway)
-
-
-def _await_turn(budget: Budget, turn: Future[None], deadline: float) -> Steps[bool]:
-    """Returns whether it has come in time."""
-    until = too_late_at(now(), deadline)
-    while not turn.done() and now() < until:
-        yield Turn(turn, min(until, budget.lifted_at) - now())
-        budget.wake(now())
-    return now() < until
 
 
 def _given_up(last: Status, doubt: Doubt, what: str) -> errors.EvenkeelError:

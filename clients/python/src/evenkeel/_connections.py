@@ -4,7 +4,6 @@ The blocking and the asyncio client share these coroutines. The first runs each 
 """
 
 import math
-import random
 import threading
 import weakref
 from abc import ABC, abstractmethod
@@ -12,10 +11,13 @@ from collections.abc import Coroutine, Iterator
 from typing import Any, Generic, TypeVar
 
 from evenkeel._calls import BYTES_PER_SECOND_MIN, LARGE_BYTES, RECONNECTS, Attempt, Calls, Route, now
+from evenkeel._gateway_choice import Reviews
 from evenkeel._process import this_process
 from evenkeel._settings import Settings
 from evenkeel._shared_stream import Outcome, SharedStream
 from evenkeel._status import SILENT, UNSENT, Code, Status
+from evenkeel._stream_choice import StreamChoice
+from evenkeel._streams import Feed
 
 _CHECK = "/grpc.health.v1.Health/Check"
 _CHECK_SECONDS = 2
@@ -27,9 +29,9 @@ _SILENCE_SECONDS = 0.4
 _SEARCH_INTERVAL_SECONDS = 1
 # A response is overdue once it has taken this much longer than the last one.
 _OVERDUE_SECONDS = 0.2
-# With so many gets and writes in flight, a client opens the shared stream.
-_SHARING_ATTEMPTS = 8
 _TICK_SECONDS = 0.02
+# How often to look whether a connection that was replaced has finished its work.
+_DRAIN_POLL_SECONDS = 0.5
 # A name may have several addresses, of which the first leads to the same gateway again.
 _SHUFFLE = ("grpc.service_config", '{"loadBalancingConfig": [{"pick_first": {"shuffleAddressList": true}}]}')
 
@@ -48,13 +50,16 @@ class Connection(ABC):
         self.is_closed = self.is_silent = False
         # What is in flight, and whether it will end soon by itself.
         self.uses: dict[Any, bool] = {}
+        # The attempts of calls that have chosen it, even if they have not reached grpcio yet.
+        self.attempts: set[Attempt] = set()
+        # The attempts of watches, until their streams end.
+        self.watches: set[Attempt] = set()
         # The attempts that end early if the gateway is silent, and when each was sent.
         self.watched: dict[Attempt, float] = {}
         # When the gateway was last known to be there. It only grows.
         self.heard_at = self.searched_at = -math.inf
         self.overdue_after = _OVERDUE_SECONDS + 0.1
-        # The latest one. An earlier one, with other credentials, ends once it is idle.
-        self.shared: SharedStream | None = None
+        self.shared = StreamChoice()
         self.watching, self.searching = threading.Lock(), threading.Lock()
 
     @abstractmethod
@@ -65,12 +70,24 @@ class Connection(ABC):
         """Ends what is in flight."""
 
     def begin(self, attempt: Attempt) -> float:
-        """Returns the time. The caller takes the attempt out of `watched` when it ends."""
+        """Returns the time."""
         sent = now()
+        self.attempts.add(attempt)
         if attempt.is_watched:
             self.watched[attempt] = sent
         self._postpone_probe(attempt.request)
         return sent
+
+    def finish(self, attempt: Attempt) -> None:
+        self.attempts.discard(attempt)
+        self.watched.pop(attempt, None)
+
+    def open_watches(self) -> int:
+        return sum(attempt.is_answered for attempt in self.watches.copy())
+
+    def received(self, stream: SharedStream, message: bytes) -> None:
+        self.hear(now())
+        stream.received(message, now())
 
     def messages(self, stream: SharedStream) -> Iterator[bytes]:
         """What is waiting to be sent."""
@@ -111,6 +128,9 @@ class Connections(ABC, Generic[C]):
         self._calls, self.process = calls, this_process()
         self._by_route: dict[Route, C] = {}
         self._all: weakref.WeakSet[C] = weakref.WeakSet()
+        self._gets_and_writes: set[Attempt] = set()
+        self._reviews = Reviews(calls.choice, now())
+        self._is_closed = False
 
     @abstractmethod
     def _start(self, work: Coroutine[None, None, None]) -> object:
@@ -123,32 +143,41 @@ class Connections(ABC, Generic[C]):
     def _open_shared(self, connection: C, attempt: Attempt) -> SharedStream | None:
         """Starts its sender, its receiver and `_tick`. Returns `None` if this process cannot run them."""
 
+    def begin(self, attempt: Attempt) -> tuple[C, float]:
+        """Returns the connection for the attempt of a call, and the time. `finish` must follow."""
+        with self.process.entry:
+            connection = self.to(attempt.route)
+            if gateways := self._reviews.take_due(now()):
+                self._start(self._review(gateways))
+            if attempt.is_get_or_write:
+                self._gets_and_writes.add(attempt)
+            return connection, connection.begin(attempt)
+
+    def finish(self, connection: C, attempt: Attempt) -> None:
+        self._gets_and_writes.discard(attempt)
+        connection.finish(attempt)
+
     def shared(self, connection: C, attempt: Attempt) -> SharedStream | None:
         """The stream for an attempt, or `None` for a single call."""
         if not attempt.streamed:
             return None
-        stream = connection.shared
-        if stream and not stream.is_over and stream.metadata == attempt.metadata:
-            return stream
-        if len(self._calls.budget.in_flight) < _SHARING_ATTEMPTS or (stream and now() < stream.reopen_at):
-            return None
         with self.process.entry:
-            if connection.shared is stream and not connection.is_closed:
-                connection.shared = self._open_shared(connection, attempt)
-        return None if connection.shared is stream else self.shared(connection, attempt)
+            if connection.is_closed:
+                return None
+            in_flight = len(self._gets_and_writes)
+            return connection.shared.choose(attempt, in_flight, now(), lambda: self._open_shared(connection, attempt))
 
     def to(self, route: Route) -> C:
         """A new connection does no I/O until it is used."""
         with self.process.entry:
             known = self._by_route.get(route)
             if not known or known.is_closed or known.pem != self._calls.settings.pem:
-                self._by_route[route] = self._connect(route)
-                if known and not known.is_closed:
-                    self._start(known.close())
+                self._adopt(self._connect(route))
             return self._by_route[route]
 
     async def close(self) -> None:
         with self.process.entry:
+            self._is_closed = True
             connections = list(self._all)
         for connection in connections:
             await connection.close()
@@ -174,6 +203,12 @@ class Connections(ABC, Generic[C]):
             return UNSENT if connection.is_silent else outcome
         return self.ended(connection, outcome, sent)
 
+    def ended_watch(self, connection: C, feed: Feed[Any], result: bytes | Status) -> bytes | Status:
+        if isinstance(result, Status) and feed.note_starvation(result, connection.open_watches()):
+            # A search's checks would get no stream either, and it would close the connection under the other watches.
+            return result
+        return self.ended(connection, result)
+
     def watch(self, connection: C) -> None:
         """Probes the connection whenever a watched attempt is overdue, until there are none."""
         if connection.watched and not connection.watching.locked():
@@ -190,6 +225,42 @@ class Connections(ABC, Generic[C]):
             connection = self._kind(self._calls.settings, route, *options)
             self._all.add(connection)
             return connection
+
+    @property
+    def _is_active(self) -> bool:
+        """Whether background work should go on. Under gevent, it lives on in a forked child."""
+        return not self._is_closed and self.process is this_process()
+
+    def _adopt(self, new: C) -> None:
+        """Gives later attempts to a new connection. The one that it replaces finishes what it has."""
+        with self.process.entry:
+            old = self._by_route.get(new.route)
+            self._by_route[new.route] = new
+            if old and not old.is_closed:
+                self._start(self._drain(old))
+
+    async def _drain(self, old: C) -> None:
+        while self._is_active and not old.is_closed and (old.attempts or old.uses):
+            await self._sleep(_DRAIN_POLL_SECONDS)
+        if self._is_active:
+            await old.close()
+
+    async def _review(self, gateways: list[int]) -> None:
+        """Moves to the first of these gateways that serves on a new connection."""
+        for gateway in gateways:
+            if not self._is_active:
+                return
+            new = self._connect(Route(gateway), _SHUFFLE)
+            is_adopted = False
+            try:
+                if await new.check() == _SERVING and self._is_active:
+                    self._adopt(new)
+                    is_adopted = True
+                    self._calls.choice.return_to(gateway)
+                    return
+            finally:
+                if not is_adopted:
+                    await new.close()
 
     async def _tick(self, connection: C, stream: SharedStream, call: Any) -> None:
         try:
@@ -225,16 +296,16 @@ class Connections(ABC, Generic[C]):
         self._start(old.ping())
         if not await stays_silent():
             return
-        new = self._connect(Route(self._calls.following(old.route.gateway), old.route.is_spare), _SHUFFLE)
+        new = self._connect(Route(self._calls.choice.following(old.route.gateway), old.route.lane), _SHUFFLE)
         try:
             if await new.check() == _SERVING and await stays_silent():
-                old.is_silent, known = True, self._by_route.get(new.route, old)
-                # The calls in flight at the next gateway go on.
-                if known is old or not known.uses:
-                    self._by_route[new.route], new = new, known
-                return await old.close()
+                old.is_silent = True
+                self._adopt(new)
+                await old.close()
+                return
         finally:
-            await new.close()
+            if not old.is_silent:
+                await new.close()
         while await stays_silent():
             pass
 
@@ -247,21 +318,27 @@ class Connections(ABC, Generic[C]):
         if not old.searching.acquire(blocking=False):
             return
         try:
-            pause = 0.25
+            backoff = self._calls.search_backoffs[old.route.gateway]
             while (health := await old.check(_SILENCE_SECONDS)) != _SERVING and not old.is_closed:
-                if await self._replace(old) or (health or await old.check()) != _NOT_SERVING:
+                may_connect = health != _NOT_SERVING or backoff.take_due(now())
+                if may_connect and await self._replace(old):
+                    backoff.reset()
                     return
-                await self._sleep(pause * random.uniform(0.75, 1.25))
-                pause = min(2 * pause, 4)
+                if (health or await old.check()) != _NOT_SERVING:
+                    return
+                await self._sleep(backoff.seconds_left(now()))
         finally:
             old.searching.release()
 
     async def _replace(self, old: C) -> bool:
         new = self._connect(old.route, _SHUFFLE)
+        is_adopted = False
         try:
             if await new.check() != _SERVING or await old.check(_SILENCE_SECONDS) == _SERVING or old.is_closed:
                 return False
-            self._by_route[old.route], new = new, old
+            self._adopt(new)
+            is_adopted = True
             return True
         finally:
-            await new.close()
+            # What is in flight at a gateway that is isolated or silent should be retried at once.
+            await (old if is_adopted else new).close()

@@ -11,7 +11,7 @@ import grpc
 from typing_extensions import Self
 
 from evenkeel import errors
-from evenkeel._calls import Attempt, Calls, Probe, Route, Steps, T, Turn, now
+from evenkeel._calls import Attempt, Calls, Probe, Route, Steps, T, now
 from evenkeel._connections import Connection, Connections
 from evenkeel._handle import Handle
 from evenkeel._process import Holdings, Home, close_channel, is_uwsgi_master, need_threads, spawn, this_process
@@ -71,6 +71,13 @@ class _Connection(Connection):
                 del self.uses[attempt]
             return call
 
+    def watch(self, attempt: Attempt) -> Any:
+        call = self.stream(attempt)
+        self.watches.add(attempt)
+        if not call.add_callback(lambda: self.watches.discard(attempt)):
+            self.watches.discard(attempt)
+        return call
+
     def vacate(self) -> None:
         # Only closing waits until the thread of a stream has left grpcio.
         if self.uses or self._has_streamed:
@@ -113,11 +120,10 @@ class _Connections(Connections[_Connection]):
         def receive() -> None:
             try:
                 with suppress(grpc.RpcError, ValueError):
-                    stream.opened(bool(call.initial_metadata()), now())
                     for message in call:
-                        stream.received(message, now())
+                        connection.received(stream, message)
             finally:
-                stream.end(now())
+                stream.fail(now())
 
         if is_uwsgi_master():
             return None
@@ -128,7 +134,7 @@ class _Connections(Connections[_Connection]):
             spawn("connection", receive)
         except (errors.EvenkeelError, RuntimeError, ValueError):
             # Threads would hang, or the interpreter is exiting, or the channel is closed.
-            stream.end(now())
+            stream.fail(now())
         return stream
 
 
@@ -165,25 +171,22 @@ class Gateways:
                     result = self.send(step)
                 elif isinstance(step, Probe):
                     result = accepts_only_tls(step.address, step.timeout)
-                elif isinstance(step, Turn):
-                    futures.wait([step.admitted], step.timeout)
                 else:
                     time.sleep(step)
 
     def send(self, attempt: Attempt) -> Outcome:
         connections = self.connections
-        connection = connections.to(attempt.route)
-        # Only now, since `close` may have come before there was a connection to close.
-        if self._closed:
-            return CLOSED
-        sent = connection.begin(attempt)
+        connection, sent = connections.begin(attempt)
         try:
+            # Only now, since `close` may have come before there was a connection to close.
+            if self._closed:
+                return CLOSED
             if stream := connections.shared(connection, attempt):
                 return connections.ended_shared(connection, connection.share(stream, attempt, sent), sent)
             connections.watch(connection)
             return connections.ended(connection, connection.call(attempt), None if attempt.is_long_poll else sent)
         finally:
-            connection.watched.pop(attempt, None)
+            connections.finish(connection, attempt)
 
 
 class Stream(Handle, Generic[T]):
@@ -234,7 +237,7 @@ class Stream(Handle, Generic[T]):
         result: bytes | Status
         try:
             if self._call is None:
-                self._call = self._connection.stream(attempt)
+                self._call = self._connection.watch(attempt)
                 # A fork waits for the first response, so that forks in a row cannot starve the stream.
                 self._connection.uses[self] = True
                 # `close` may have come before there was a call to cancel.
@@ -248,4 +251,4 @@ class Stream(Handle, Generic[T]):
             result = DISCONNECTED
         finally:
             self._connection.uses.pop(self, None)
-        return result if self._closed.is_set() else connections.ended(self._connection, result)
+        return result if self._closed.is_set() else connections.ended_watch(self._connection, self._feed, result)

@@ -110,5 +110,4 @@ class Status:
 CLOSED = Status(Code.CANCELLED, "the client is closed")
 DISCONNECTED = Status(Code.UNAVAILABLE, "the connection was closed")
 UNSENT = Status(Code.DEADLINE_EXCEEDED, "the gateway did not take the request in time")
-TOO_LATE = Status(Code.RESOURCE_EXHAUSTED, "too many calls are in flight; send fewer at once", "TOO_MANY_IN_FLIGHT")
 SILENT = Status(Code.DEADLINE_EXCEEDED, "the gateway is silent")

@@ -10,7 +10,7 @@ import grpc
 from google.protobuf.message import Message
 
 from evenkeel import _tls_problem, errors
-from evenkeel._calls import Attempt, Calls, T, backoff, now
+from evenkeel._calls import Attempt, Calls, Lane, T, backoff, now
 from evenkeel._status import CLOSED, SILENT, Status
 from evenkeel.pools import Pool
 from evenkeel.records import Change, Cursor, Leader, Record
@@ -39,6 +39,8 @@ class Feed(ABC, Generic[T]):
         self._failures, self._too_old, self._broken_at = 0, 0, now()
         self._responses, self._silences, self._silent_at = 0, 0, math.inf
         self._tls_problems: dict[int, str] = {}
+        # Says that it got no first response beside other watches, if that has happened since the last response.
+        self._starvation: str | None = None
         # The first refusal at a limit since the last response, and when it came.
         self._at_limit: tuple[Status, float] | None = None
         # Once a gateway has admitted it, a limit is an outage like any other.
@@ -59,13 +61,15 @@ class Feed(ABC, Generic[T]):
     def open(self) -> Attempt:
         self._responses, self._opened_at = 0, now()
         timeout = self._timeout and self._timeout / 2
-        self._attempt = self._calls.attempt(
-            self._calls.preferred, self._method, self._request().SerializeToString(), timeout
-        )
+        request = self._request().SerializeToString()
+        self._attempt = self._calls.attempt(self._calls.choice.current, self._method, request, timeout)
+        self._attempt.lane = Lane.WATCHES
         return self._attempt
 
     def received(self, encoded: bytes) -> None:
         self._failures = self._too_old = 0
+        self._attempt.is_answered = True
+        self._starvation = None
         self._tls_problems.clear()
         self._at_limit, self._outlasts_limits, self.is_opening = None, True, False
         # Not sooner: small responses of other partitions may precede the one that was too slow.
@@ -76,11 +80,28 @@ class Feed(ABC, Generic[T]):
     def take(self) -> T:
         return self.pending.popleft()
 
+    def note_starvation(self, status: Status, open_watches: int) -> bool:
+        """Returns whether the stream got no first response in time while others were open, and logs that."""
+        is_timeout = self._was_given_up(status) or status.code == grpc.StatusCode.DEADLINE_EXCEEDED
+        if not is_timeout or status.reason or self._attempt.is_answered or not open_watches:
+            return False
+        address = self._calls.settings.addresses[self._attempt.gateway]
+        self._starvation = (
+            f"a watch got no response from {address} while {open_watches} other watches of this client are open there; "
+            "a proxy may limit the streams of a connection, so raise its limit or open fewer watches"
+        )
+        _log.warning("%s", self._starvation)
+        return True
+
+    def _was_given_up(self, status: Status) -> bool:
+        """Whether the client itself has ended the stream, after the wait that `expect` began."""
+        return status.code in (grpc.StatusCode.CANCELLED, grpc.StatusCode.UNAVAILABLE) and now() >= self._silent_at
+
     def broke(self, status: Status) -> float:
         """Returns how long to wait before the next `open`, or raises."""
         if status is CLOSED:
             raise errors.Closed(status.message)
-        if status.code in (grpc.StatusCode.CANCELLED, grpc.StatusCode.UNAVAILABLE) and now() >= self._silent_at:
+        if self._was_given_up(status):
             status, self._silences = SILENT, self._silences + 1
         if self._calls.falls_back(self._attempt, status):
             return 0
@@ -102,9 +123,9 @@ class Feed(ABC, Generic[T]):
         timeout = self._timeout or (self._calls.timeout if self.is_opening else self._resume_timeout)
         if now() >= self._broken_at + timeout:
             self._failures = 0
-            causes = "; ".join([*self._tls_problems.values(), status.message])
+            causes = "; ".join(filter(None, [*self._tls_problems.values(), self._starvation, status.message]))
             raise errors.Unavailable(f"the watch could not resume for {timeout:g} s: {causes}")
-        self._calls.failed(self._attempt.gateway)
+        self._calls.choice.leave(self._attempt.gateway)
         self._failures += 1
         return max(backoff(self._failures - 1), status.retry_after or 0)
 
@@ -113,7 +134,7 @@ class Feed(ABC, Generic[T]):
         settings, gateway = self._calls.settings, self._attempt.gateway
         if status.reason or not status.did_nothing or gateway in self._tls_problems:
             return
-        is_new = not self._calls._responded_at
+        is_new = not self._calls.choice.has_succeeded
         guess = _tls_problem.PERHAPS_ONLY_TLS if is_new and "Socket closed" in status.message else None
         if problem := _tls_problem.explain(status.message) if settings.pem else guess:
             cause = self._tls_problems[gateway] = f"cannot connect to {settings.addresses[gateway]}: {problem}"

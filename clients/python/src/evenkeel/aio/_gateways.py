@@ -10,7 +10,7 @@ import grpc
 from typing_extensions import Self
 
 from evenkeel import _gateways, errors
-from evenkeel._calls import Attempt, Calls, Probe, Steps, T, Turn, now
+from evenkeel._calls import Attempt, Calls, Probe, Steps, T, now
 from evenkeel._connections import Connection, Connections
 from evenkeel._process import Home, this_process
 from evenkeel._shared_stream import Outcome, SharedStream, opening
@@ -64,6 +64,12 @@ class _Connection(Connection):
         call.add_done_callback(self.uses.pop)
         return call
 
+    def watch(self, attempt: Attempt) -> Any:
+        call = self.start(self.channel.unary_stream, attempt)
+        self.watches.add(attempt)
+        call.add_done_callback(lambda _: self.watches.discard(attempt))
+        return call
+
     async def send(self, attempt: Attempt) -> bytes | Status:
         if self.is_closed:
             return DISCONNECTED
@@ -90,6 +96,8 @@ class _Connections(Connections[_Connection]):
         self.loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[None]] = set()
         if earlier:
+            # A program whose loops are all brief would otherwise never review its gateway.
+            self._reviews = earlier._reviews
             self._start(earlier.close())
 
     async def close(self) -> None:
@@ -121,19 +129,18 @@ class _Connections(Connections[_Connection]):
         async def receive() -> None:
             try:
                 with suppress(grpc.RpcError):
-                    stream.opened(bool(await call.initial_metadata()), now())
                     async for message in call:
-                        stream.received(message, now())
+                        connection.received(stream, message)
             except asyncio.CancelledError:
                 call.cancel()
-                stream.end(now())
+                stream.fail(now())
                 await asyncio.sleep(_CANCELLATION_SECONDS)
                 raise
 
         call = connection.start(connection.channel.stream_stream, opening(attempt), messages())
         for work in (receive(), self._tick(connection, stream, call)):
             # A task that is cancelled before its first step runs no `finally`.
-            self._start(work).add_done_callback(lambda _: stream.end(now()))
+            self._start(work).add_done_callback(lambda _: stream.fail(now()))
         return stream
 
 
@@ -181,8 +188,6 @@ class Gateways:
                     result = await self._send(step)
                 elif isinstance(step, Probe):
                     result = await asyncio.to_thread(accepts_only_tls, step.address, step.timeout)
-                elif isinstance(step, Turn):
-                    await asyncio.wait([asyncio.wrap_future(step.admitted)], timeout=step.timeout)
                 else:
                     await asyncio.sleep(step)
 
@@ -191,12 +196,11 @@ class Gateways:
             return CLOSED
         if not (connections := self.connections()):
             return await in_thread(lambda: self.blocking.send(attempt), lambda: None)
-        connection = connections.to(attempt.route)
-        if connection.was_abandoned:
-            connection.was_abandoned = False
-            connections.search(connection)
-        sent = connection.begin(attempt)
+        connection, sent = connections.begin(attempt)
         try:
+            if connection.was_abandoned:
+                connection.was_abandoned = False
+                connections.search(connection)
             if stream := connections.shared(connection, attempt):
                 tag = stream.add(attempt, outcome := connections.loop.create_future(), sent)
                 try:
@@ -213,7 +217,7 @@ class Gateways:
             connection.was_abandoned = True
             raise
         finally:
-            connection.watched.pop(attempt, None)
+            connections.finish(connection, attempt)
 
 
 def _check_loop(loop: asyncio.AbstractEventLoop) -> None:
@@ -268,7 +272,7 @@ class Stream(Handle, Generic[T]):
         if self._call is None and (connections := self._gateways.connections()):
             attempt = self._feed.open()
             connection = connections.to(attempt.route)
-            self._call = connection.start(connection.channel.unary_stream, attempt), connections, connection
+            self._call = connection.watch(attempt), connections, connection
         self._call = self._call or _gateways.Stream(self._gateways.blocking, self._feed)
         if not isinstance(self._call, tuple):
             return asyncio.create_task(in_thread(self._call._receive, self._call.close))
@@ -282,7 +286,7 @@ class Stream(Handle, Generic[T]):
 
     def _handle(self, result: bytes | Status) -> None:
         if isinstance(self._call, tuple) and not self._is_closed and self._call[1].loop is asyncio.get_running_loop():
-            result = self._call[1].ended(self._call[2], result)
+            result = self._call[1].ended_watch(self._call[2], self._feed, result)
         if not isinstance(result, Status):
             self._feed.received(result)
         elif not self._is_closed:

@@ -1,0 +1,100 @@
+"""Which gateway a client's calls begin at, and when it reviews that. No I/O and no clock; threads may share it."""
+
+import math
+import random
+
+# A gateway where a call has succeeded so recently still works, whatever happens to another call.
+_RECENT_SECONDS = 0.2
+# The least and the greatest time between two reviews.
+_REVIEW_SECONDS = (10.0, 20.0)
+# A client with one address replaces its connection once in so many reviews.
+_REVIEWS_PER_REPLACEMENT = 20
+# The first and the longest pause between two new connections to the address of an isolated gateway.
+_SEARCH_PAUSE_SECONDS_MIN = 0.25
+_SEARCH_PAUSE_SECONDS_MAX = 4
+
+
+class GatewayChoice:
+    """A gateway is an index into the client's addresses."""
+
+    def __init__(self, count: int) -> None:
+        # Each client has its own order, so that those of a failed gateway spread over the others.
+        self.order = random.sample(range(count), count)
+        self.current = self.order[0]
+        self._succeeded_at: dict[int, float] = {}
+
+    @property
+    def has_succeeded(self) -> bool:
+        return bool(self._succeeded_at)
+
+    def following(self, gateway: int) -> int:
+        return self.order[(self.order.index(gateway) + 1) % len(self.order)]
+
+    def before_current(self) -> list[int]:
+        return self.order[: self.order.index(self.current)]
+
+    def succeeded(self, gateway: int, first: int, now: float) -> None:
+        """`first` is the gateway where the call began."""
+        self._succeeded_at[gateway] = now
+        if gateway != first and self.current == first:
+            self.current = gateway
+
+    def failed(self, gateway: int, sent: float, now: float) -> None:
+        """Stays while other calls succeed there. The failure may concern only one partition."""
+        succeeded_at = self._succeeded_at.get(gateway, -math.inf)
+        if succeeded_at < min(sent, now - _RECENT_SECONDS):
+            self.leave(gateway)
+
+    def leave(self, gateway: int) -> None:
+        if self.current == gateway:
+            self.current = self.following(gateway)
+
+    def return_to(self, gateway: int) -> None:
+        """Failures may have taken the client to an even earlier gateway during the review."""
+        if gateway in self.before_current():
+            self.current = gateway
+
+
+class Reviews:
+    """The schedule of the reviews for one set of connections."""
+
+    def __init__(self, choice: GatewayChoice, now: float) -> None:
+        self._choice = choice
+        self._due_at = now + random.uniform(*_REVIEW_SECONDS)
+        self._count = 0
+
+    def take_due(self, now: float) -> list[int]:
+        """The gateways to try with a new connection, in order. Empty unless a review is due and has work."""
+        if now < self._due_at:
+            return []
+        self._due_at = now + random.uniform(*_REVIEW_SECONDS)
+        self._count += 1
+        if len(self._choice.order) == 1 and self._count % _REVIEWS_PER_REPLACEMENT == 0:
+            return [self._choice.current]
+        return self._choice.before_current()
+
+
+class SearchBackoff:
+    """Paces new connections to the address of an isolated gateway. All of a client's connections there search at once."""
+
+    def __init__(self) -> None:
+        self._pause = _SEARCH_PAUSE_SECONDS_MIN
+        self._next_at = -math.inf
+
+    def take_due(self, now: float) -> bool:
+        """Returns whether to open a connection."""
+        if now < self._next_at:
+            return False
+        # Nobody has asked for a while, so this is another outage.
+        if now > self._next_at + _SEARCH_PAUSE_SECONDS_MAX:
+            self.reset()
+        self._next_at = now + self._pause * random.uniform(0.75, 1.25)
+        self._pause = min(2 * self._pause, _SEARCH_PAUSE_SECONDS_MAX)
+        return True
+
+    def seconds_left(self, now: float) -> float:
+        return max(self._next_at - now, 0)
+
+    def reset(self) -> None:
+        self._pause = _SEARCH_PAUSE_SECONDS_MIN
+        self._next_at = -math.inf
