@@ -4,9 +4,9 @@ import java.util.LinkedHashMap;
 import java.util.Map;
 import java.util.function.Consumer;
 
-/** Queues the attempts of gets, lists and writes while the client is at its {@link Budget}. */
+/** Queues the attempts of gets, lists and writes while the client has too many in flight. */
 final class Admission {
-  /** Leaves some of a connection's 16,384 streams to renewals and watches. */
+  /** Leaves some of a connection's 16,384 streams to renewals, locks and pools. */
   private static final int IN_FLIGHT_MAX = 15_000;
 
   /** With so many calls in flight, a renewal could wait too long behind them. */
@@ -15,17 +15,15 @@ final class Admission {
   private static final String TOO_LATE =
       "the call waited behind this client's others for half of its time; make fewer at once";
 
-  int inFlight;
-
-  /** It stays set, so that the spare connection is ready before the next burst. */
+  /** It stays set, so that the renewals' connection is ready before the next burst. */
   boolean wasBusy;
 
   private final Loop loop;
-  private final Budget budget = new Budget();
 
   /** Oldest first, each with the timer that ends its wait. */
   private final Map<Runnable, Loop.Timer> waiting = new LinkedHashMap<>();
 
+  private int inFlight;
   private boolean isAdmitting;
 
   Admission(Loop loop) {
@@ -36,18 +34,18 @@ final class Admission {
    * Runs {@code begin} in its turn, and {@link #end} must then follow. If it is too late before
    * that, {@code giveUp} runs instead. Cancelling the result ends the wait.
    */
-  Loop.Timer enter(int bytes, long deadline, Runnable begin, Consumer<EvenkeelException> giveUp) {
+  Loop.Timer enter(long deadline, Runnable begin, Consumer<EvenkeelException> giveUp) {
     wasBusy |= inFlight + waiting.size() + 1 >= BUSY_CALLS;
     long now = Time.now();
     if (waiting.isEmpty() && hasCapacity()) {
-      start(bytes, begin);
+      start(begin);
       return Loop.Timer.NONE;
     }
     long tooLate = Time.tooLate(now, deadline);
     Runnable turn =
         () -> {
           if (Time.now() < tooLate) {
-            start(bytes, begin);
+            start(begin);
           } else {
             giveUp.accept(new OverloadedException(TOO_LATE, "TOO_MANY_IN_FLIGHT", Map.of()));
           }
@@ -56,26 +54,17 @@ final class Admission {
     return () -> dequeue(turn);
   }
 
-  /** An attempt was refused for the load, has timed out or is late. It has not ended yet. */
-  void overloaded(Attempt<?> attempt) {
-    if (budget.halve(attempt.began, Time.now())) {
-      loop.schedule(Budget.LIFT_MILLIS, this::admit);
-    }
-  }
-
-  void end(int bytes, boolean hasSucceeded) {
+  void end() {
     inFlight--;
-    budget.end(bytes, hasSucceeded);
     admit();
   }
 
   private boolean hasCapacity() {
-    return inFlight < IN_FLIGHT_MAX && budget.admits(Time.now());
+    return inFlight < IN_FLIGHT_MAX;
   }
 
-  private void start(int bytes, Runnable begin) {
+  private void start(Runnable begin) {
     inFlight++;
-    budget.begin(bytes);
     begin.run();
   }
 

@@ -1,5 +1,7 @@
 package evenkeel.client;
 
+import java.util.ArrayList;
+import java.util.List;
 import java.util.function.BiConsumer;
 import java.util.function.LongConsumer;
 
@@ -29,11 +31,9 @@ final class Attempt<T> {
   /** Learns how long it took, if it succeeds. */
   LongConsumer timed = millis -> {};
 
-  /** Runs when it ends in any way, before its call learns of that. */
-  Runnable ended = () -> {};
-
   private final BiConsumer<Attempt<T>, T> succeeded;
   private final BiConsumer<Attempt<T>, Failure> failed;
+  private final List<Runnable> endListeners = new ArrayList<>(3);
   private boolean isOver;
 
   Attempt(
@@ -69,10 +69,14 @@ final class Attempt<T> {
     return isOver;
   }
 
+  /** The listener runs when it ends in any way, before its call learns of that. */
+  void onEnd(Runnable listener) {
+    endListeners.add(listener);
+  }
+
   void succeed(T response) {
     if (!isOver) {
-      isOver = true;
-      ended.run();
+      end();
       timed.accept(Time.now() - began);
       succeeded.accept(this, response);
     }
@@ -80,8 +84,7 @@ final class Attempt<T> {
 
   void fail(Failure failure) {
     if (!isOver) {
-      isOver = true;
-      ended.run();
+      end();
       failed.accept(this, failure);
     }
   }
@@ -92,8 +95,14 @@ final class Attempt<T> {
   }
 
   void cancel() {
+    if (!isOver) {
+      end();
+      abort.run();
+    }
+  }
+
+  private void end() {
     isOver = true;
-    ended.run();
-    abort.run();
+    endListeners.forEach(Runnable::run);
   }
 }

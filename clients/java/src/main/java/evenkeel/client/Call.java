@@ -37,7 +37,13 @@ final class Call<T> {
   private @Nullable Admission admission;
 
   private long deadline;
+
+  /** The gateway of the first attempt. */
+  private int first;
+
+  /** The gateway of the attempt in flight, or of the next one. */
   private int target;
+
   private @Nullable Attempt<T> attempt;
 
   /** The backoff before the next attempt, or its wait for admission. */
@@ -90,7 +96,7 @@ final class Call<T> {
     return this;
   }
 
-  /** Each of its attempts counts against the client's budget, and may have to wait for it. */
+  /** Each of its attempts counts against the client's bound, and may have to wait. */
   Call<T> admittedBy(Admission queue) {
     admission = queue;
     return this;
@@ -130,14 +136,17 @@ final class Call<T> {
       cancel(Loop.closed());
     }
     if (!result.isDone() && admission != null) {
-      pause = admission.enter(bytes, deadline, this::beginAttempt, this::giveUp);
+      pause = admission.enter(deadline, this::beginAttempt, this::giveUp);
     } else if (!result.isDone()) {
       beginAttempt();
     }
   }
 
   private void beginAttempt() {
-    target = attempt == null ? rotation.preferred : target;
+    if (attempt == null) {
+      first = rotation.current();
+      target = first;
+    }
     // Under load responses are late, and a retry adds to the load. So attempts get longer.
     long limit = Math.min(Math.max(attemptTimeout, silence), deadline - Time.now());
     var next =
@@ -157,26 +166,21 @@ final class Call<T> {
     }
   }
 
-  private void leaveAdmission(boolean hasSucceeded) {
+  private void leaveAdmission() {
     if (admission != null) {
-      admission.end(bytes, hasSucceeded);
+      admission.end();
     }
   }
 
   private void succeeded(Attempt<T> ended, T response) {
     assert ended.isSent() : "a lease counts from when its request was sent";
     note(ended, true);
-    rotation.preferred = target;
-    rotation.respondedAt = Time.now();
+    rotation.succeeded(first, target, Time.now());
     // A gateway ends a long poll with success even if the cluster has no majority.
     if (!isLongPoll) {
       loop.noteSuccess();
     }
-    boolean isLate = Time.now() > Time.tooLate(ended.began, ended.deadline);
-    if (admission != null && isLate) {
-      admission.overloaded(ended);
-    }
-    leaveAdmission(!isLate);
+    leaveAdmission();
     result.complete(response);
   }
 
@@ -189,21 +193,18 @@ final class Call<T> {
     }
     boolean hasTimedOut = failure.code() == Status.Code.DEADLINE_EXCEEDED;
     silence += hasTimedOut ? Time.now() - ended.began : 0;
-    if (admission != null && (hasTimedOut || failure.isShed())) {
-      admission.overloaded(ended);
-    }
     Futures.on(
         credentials.mayRetry(failure, ended.identity, loop),
         mayRetry -> {
           if (!mayRetry && isFinal(failure)) {
             result.completeExceptionally(failure.refusal());
           } else if (!result.isDone()) {
-            retry(failure, ended.address);
+            retry(failure, ended);
           }
         },
         this::cancel);
     // Last, so that the attempts that it admits go to the next gateway.
-    leaveAdmission(false);
+    leaveAdmission();
   }
 
   private boolean isFinal(Failure refusal) {
@@ -214,13 +215,15 @@ final class Call<T> {
     return ++tooOld >= rotation.addresses.size() && (!doubt.exists() || doubt.hasFallback);
   }
 
-  private void retry(Failure failure, Address address) {
-    target = rotation.failed(target);
+  private void retry(Failure failure, Attempt<T> ended) {
+    Address address = ended.address;
+    rotation.failed(target, ended.began, Time.now());
+    target = rotation.after(target);
     if (failure.isAboutTls()) {
       tlsProblems = new HashMap<>(tlsProblems);
       tlsProblems.put(address, failure.message());
       // A client that has worked before may be in the middle of a rotation.
-      if (rotation.respondedAt < 0 && tlsProblems.keySet().containsAll(rotation.addresses)) {
+      if (!rotation.hasEverSucceeded() && tlsProblems.keySet().containsAll(rotation.addresses)) {
         giveUp(new UnavailableException("cannot connect to " + address + ": " + failure.message()));
         return;
       }
@@ -245,10 +248,10 @@ final class Call<T> {
       attempt.cancel();
       note(attempt, true);
       // Callers that give up before the attempt does would stay with a silent gateway for ever.
-      if (!isLongPoll && rotation.respondedAt < attempt.began) {
-        rotation.failed(target);
+      if (!isLongPoll) {
+        rotation.failed(target, attempt.began, Time.now());
       }
-      leaveAdmission(false);
+      leaveAdmission();
     }
     pause.cancel();
     giveUp(cause);

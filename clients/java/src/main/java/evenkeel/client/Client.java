@@ -325,7 +325,7 @@ public final class Client extends Scope implements AutoCloseable {
             api == null
                 ? grpc.stream().map(address -> new Address(address.host(), 8080)).distinct()
                 : split(api).stream().map(url -> address(url, isSecure, 8080, isSecure ? 443 : 80));
-        var rotation = new Rotation(named.toList());
+        var rotation = new Rotation(named.toList(), Time.now());
         return () -> rotation;
       } catch (IllegalArgumentException unusable) {
         if (!Objects.equals(api, variable("API"))) {

@@ -41,9 +41,6 @@ final class Connection {
   private static final int MESSAGE_BYTES_MAX = 64 << 20;
   private static final int CONNECT_MILLIS = 2_000;
 
-  /** Occasional callers keep no stream open. It takes this many requests in flight. */
-  private static final int REQUESTS_FOR_A_STREAM = 8;
-
   /** The shortest interval that grpc-java allows. Watches notice silence sooner by themselves. */
   private static final int PING_SECONDS = 10;
 
@@ -61,13 +58,15 @@ final class Connection {
   final ManagedChannel channel;
   final Search search;
   final Liveness liveness;
+  final SharedStream sharedStream;
   private final Loop loop;
   private final Address address;
   private final @Nullable Tls tls;
   private final long created = Time.now();
-  private @Nullable RequestStream stream;
   private long lastHeard = -1;
   private boolean isSilent;
+  private int attemptsInFlight;
+  private boolean isClosed;
 
   Connection(Loop loop, Address address, @Nullable Tls tls) {
     this.loop = loop;
@@ -89,6 +88,7 @@ final class Connection {
             .build();
     search = new Search(loop, this);
     liveness = new Liveness(loop, this);
+    sharedStream = new SharedStream(loop, this);
   }
 
   Connection another() {
@@ -162,10 +162,34 @@ final class Connection {
     attempt.fail(failure);
   }
 
-  /** Calls in flight finish. */
+  /**
+   * Keeps the channel usable until the attempt ends. It may still need a health check, or a single
+   * call in place of its request on a stream.
+   */
+  void holdFor(Attempt<?> attempt) {
+    attemptsInFlight++;
+    attempt.onEnd(
+        () -> {
+          attemptsInFlight--;
+          shutDownIfUnused();
+        });
+  }
+
+  /** Attempts in flight and watches finish. */
   void close() {
-    channel.shutdown();
+    isClosed = true;
     search.dropCandidate();
+    shutDownIfUnused();
+  }
+
+  boolean isClosed() {
+    return isClosed || channel.isShutdown();
+  }
+
+  private void shutDownIfUnused() {
+    if (isClosed && attemptsInFlight == 0) {
+      channel.shutdown();
+    }
   }
 
   boolean isConnected() {
@@ -209,21 +233,6 @@ final class Connection {
     ClientCall<MessageLite, T> call = channel.newCall(method, options);
     call.start(listener, headers);
     return call;
-  }
-
-  /** Sends a get or a write on the shared stream if it can, and otherwise as a call. */
-  <T> void share(
-      MethodDescriptor<MessageLite, T> method,
-      MessageLite request,
-      Attempt<T> attempt,
-      int inFlight) {
-    if (stream == null || stream.needsSuccessor(attempt.identity)) {
-      stream =
-          inFlight < REQUESTS_FOR_A_STREAM ? null : new RequestStream(loop, this, attempt.identity);
-    }
-    if (stream == null || !stream.offer(method, request, attempt)) {
-      send(method, request, attempt);
-    }
   }
 
   <T> void send(MethodDescriptor<MessageLite, T> method, MessageLite request, Attempt<T> attempt) {

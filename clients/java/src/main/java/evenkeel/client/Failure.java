@@ -36,8 +36,7 @@ record Failure(
           Status.Code.ABORTED,
           Status.Code.CANCELLED);
 
-  static final Failure SILENCE =
-      new Failure(Status.Code.DEADLINE_EXCEEDED, "no response", "", Map.of(), 0);
+  static final Failure SILENCE = silence("no response");
 
   Failure(
       Status.Code code,
@@ -46,6 +45,10 @@ record Failure(
       Map<String, String> metadata,
       long retryAfter) {
     this(code, message, reason, metadata, retryAfter, false);
+  }
+
+  static Failure silence(String message) {
+    return new Failure(Status.Code.DEADLINE_EXCEEDED, message, "", Map.of(), 0);
   }
 
   static Failure broken(String message) {
@@ -131,11 +134,6 @@ record Failure(
 
   boolean isOverload() {
     return code == Status.Code.RESOURCE_EXHAUSTED && !reason.isEmpty();
-  }
-
-  /** Whether the request was refused for the load, and not for a full disk or a missing leader. */
-  boolean isShed() {
-    return reason.equals("BROKER_OVERLOADED") || reason.equals("TOO_MANY_IN_FLIGHT");
   }
 
   boolean isTooOld() {

@@ -17,8 +17,17 @@ import java.util.function.Supplier;
 
 /** A client's way to the cluster: its connections, and the calls on them. */
 final class Gateways {
-  /** One of two connections to a gateway. The spare one carries the renewals of a busy client. */
-  private record Route(Address address, boolean isSpare) {}
+  /** What a connection carries. A proxy may limit its streams, so these do not share one. */
+  private enum Purpose {
+    CALLS,
+    WATCHES,
+
+    /** Only once the client has been busy. */
+    RENEWALS
+  }
+
+  /** One of the connections to a gateway. */
+  private record Route(Address address, Purpose purpose) {}
 
   /** The pause between two checks of a silent connection that has no working successor. */
   private static final long RESERVE_CHECK_MILLIS = 1_000;
@@ -45,10 +54,16 @@ final class Gateways {
    */
   private final Deque<RequestId> idleIds = new ArrayDeque<>();
 
+  /** For each gateway, how many watches have had a response there and have not ended. */
+  private final Map<Address, Integer> openWatches = new HashMap<>();
+
+  /** The attempts of gets and writes, whether on a stream or not. */
+  private int requestsInFlight;
+
   Gateways(Loop loop, Credentials credentials, List<Address> addresses, long attemptTimeout) {
     this.loop = loop;
     this.credentials = credentials;
-    this.rotation = new Rotation(addresses);
+    this.rotation = new Rotation(addresses, Time.now());
     this.admission = new Admission(loop);
     this.attemptTimeout = attemptTimeout;
   }
@@ -64,8 +79,10 @@ final class Gateways {
       BiConsumer<Connection, Attempt<T>> send) {
     Consumer<Attempt<T>> sender =
         attempt -> {
+          review(attempt.began);
           Route route = route(method, attempt);
           Connection connection = connection(route);
+          connection.holdFor(attempt);
           if (!method.equals(Methods.AWAIT_ASSIGNMENT)) {
             watch(route, connection.liveness, attempt, request.getSerializedSize());
           }
@@ -101,14 +118,37 @@ final class Gateways {
       MessageLite request,
       Supplier<MessageLite> identified) {
     BiConsumer<Connection, Attempt<T>> send =
-        (connection, attempt) ->
-            connection.share(method, identified.get(), attempt, admission.inFlight);
+        (connection, attempt) -> {
+          requestsInFlight++;
+          attempt.onEnd(() -> requestsInFlight--);
+          connection.sharedStream.send(
+              new Request<>(method, identified.get(), attempt), requestsInFlight);
+        };
     return call(method, request, send).admittedBy(admission);
+  }
+
+  /**
+   * If a review is due, looks in the background for an earlier gateway that serves. With one
+   * address, it looks for a new connection, which a load balancer may give to another gateway.
+   */
+  void review(long now) {
+    for (int gateway : rotation.review(now)) {
+      var route = new Route(rotation.addresses.get(gateway), Purpose.CALLS);
+      Connection candidate = dial(route);
+      candidate.check(
+          health -> {
+            if (health == Search.SERVING && rotation.returnTo(gateway)) {
+              use(route, candidate);
+            } else {
+              candidate.channel.shutdownNow();
+            }
+          });
+    }
   }
 
   private void watch(Route route, Liveness liveness, Attempt<?> attempt, int bytes) {
     attempt.timed = liveness::succeededAfter;
-    if (bytes > RequestStream.REQUEST_BYTES_MAX) {
+    if (bytes > Request.STREAMED_BYTES_MAX) {
       // On a slow link, a health check would wait behind it.
       liveness.heard(Math.min(attempt.began + bytes / Call.BYTES_PER_MILLI_MIN, attempt.deadline));
     }
@@ -119,8 +159,8 @@ final class Gateways {
   }
 
   private Route next(Route route) {
-    List<Address> order = rotation.addresses;
-    return new Route(order.get((order.indexOf(route.address) + 1) % order.size()), route.isSpare);
+    int next = rotation.after(rotation.addresses.indexOf(route.address));
+    return new Route(rotation.addresses.get(next), route.purpose);
   }
 
   private Connection dial(Route route) {
@@ -133,8 +173,20 @@ final class Gateways {
     return connection;
   }
 
-  Connection connection(Address address) {
-    return connection(new Route(address, false));
+  Connection connectionForWatches(Address address) {
+    return connection(new Route(address, Purpose.WATCHES));
+  }
+
+  int openWatches(Address address) {
+    return openWatches.getOrDefault(address, 0);
+  }
+
+  void watchOpened(Address address) {
+    openWatches.put(address, openWatches(address) + 1);
+  }
+
+  void watchEnded(Address address) {
+    openWatches.put(address, openWatches(address) - 1);
   }
 
   private Connection connection(Route route) {
@@ -197,7 +249,8 @@ final class Gateways {
   private Route route(MethodDescriptor<MessageLite, ?> method, Attempt<?> attempt) {
     boolean isRenewal = method.equals(Methods.RENEW) || method.equals(Methods.HEARTBEAT);
     // A new connection may be refused, so every other round uses the usual ones.
-    return new Route(attempt.address, isRenewal && admission.wasBusy && attempt.round % 2 == 0);
+    boolean goesApart = isRenewal && admission.wasBusy && attempt.round % 2 == 0;
+    return new Route(attempt.address, goesApart ? Purpose.RENEWALS : Purpose.CALLS);
   }
 
   /**

@@ -55,7 +55,7 @@ final class Liveness {
       loop.schedule(STEP_MILLIS_MIN, () -> tick(dialNext, adopt));
     }
     waiting.add(attempt);
-    attempt.ended = () -> waiting.remove(attempt);
+    attempt.onEnd(() -> waiting.remove(attempt));
   }
 
   private void tick(Supplier<Connection> dialNext, Consumer<Connection> adopt) {

@@ -1,216 +1,287 @@
 package evenkeel.client;
 
+import com.google.protobuf.CodedOutputStream;
 import com.google.protobuf.MessageLite;
-import evenkeel.v1.RecordsOuterClass.GetRequest;
 import evenkeel.v3.RecordsOuterClass.StreamedRequest;
 import evenkeel.v3.RecordsOuterClass.StreamedRequests;
 import evenkeel.v3.RecordsOuterClass.StreamedResponse;
 import evenkeel.v3.RecordsOuterClass.StreamedResponses;
-import evenkeel.v3.RecordsOuterClass.WriteRequest;
 import io.grpc.CallOptions;
 import io.grpc.ClientCall;
 import io.grpc.Metadata;
-import io.grpc.MethodDescriptor;
 import io.grpc.Status;
+import java.util.ArrayDeque;
+import java.util.ArrayList;
+import java.util.Deque;
 import java.util.HashMap;
 import java.util.LinkedHashMap;
+import java.util.List;
 import java.util.Map;
-import java.util.function.Predicate;
 
 /**
  * Carries the gets and writes of many callers, at a fraction of the cost of a call each. A request
  * on it is one attempt, which its {@link Call} repeats like any other. So whatever happens to the
  * stream, each caller recovers by itself.
+ *
+ * <p>An empty request has only a tag. The gateway answers it at once with an error, and withdraws
+ * the request that is in flight under that tag. A check is an empty request that withdraws nothing.
  */
 final class RequestStream extends ClientCall.Listener<StreamedResponses> {
-  /** The method and the message are those of the single call that the request replaces. */
-  private record Request<T>(
-      long tag, MethodDescriptor<MessageLite, T> method, MessageLite message, Attempt<T> attempt) {
-    StreamedRequest.Builder encode() {
-      // The gateway's refusal should arrive before the attempt is given up, which would leave it in
-      // doubt. A timeout of 0 would mean none.
-      int timeout = (int) Math.min(Math.max(attempt.left() * 9 / 10, 1), Integer.MAX_VALUE);
-      var encoded = StreamedRequest.newBuilder().setTag(tag).setTimeoutMs(timeout);
-      if (message instanceof WriteRequest write) {
-        encoded.addAllOperations(write.getOperationsList()).setRequestId(write.getRequestId());
-        return write.hasFence() ? encoded.setFence(write.getFence()) : encoded;
-      }
-      return encoded.setGet((GetRequest) message);
-    }
-
-    @SuppressWarnings("unchecked") // The stream responds with the messages of the single calls.
-    void succeed(StreamedResponse response) {
-      attempt.succeed((T) (response.hasFound() ? response.getFound() : response.getWritten()));
-    }
-
-    void sendAsCall(Connection connection) {
-      if (!attempt.isOver()) {
-        connection.send(method, message, attempt);
-      }
-    }
-  }
-
-  /** Others on the stream would have to wait for a larger request. */
-  static final int REQUEST_BYTES_MAX = 64 << 10;
-
   /**
-   * The last request may take a message beyond this. Even so it has fewer operations than the
-   * 200,000 at which the gateway ends the stream, since each takes at least 4 bytes.
+   * Such a message has fewer operations than the 200,000 at which the gateway ends the stream,
+   * since each takes at least 4 bytes.
    */
   private static final int MESSAGE_BYTES_MAX = 512 << 10;
 
-  private static final long TICK_MILLIS = 100;
-  private static final long IDLE_MILLIS = 1_000;
+  /** The tags of requests begin with 1. */
+  private static final long CHECK_TAG = 0;
 
-  /**
-   * After a stream has failed, requests are calls for this long. A proxy may pass no streams, and
-   * gateways before release 0.7.0 refuse this one.
-   */
-  private static final long PENALTY_MILLIS = 5_000;
+  /** A full stream would leave an empty request unread if it had no timeout. */
+  private static final int EMPTY_REQUEST_TIMEOUT_MILLIS = 1_000;
 
+  final Credentials.Identity identity;
   private final Loop loop;
   private final Connection connection;
-  private final Credentials.Identity identity;
+  private final SharedStream owner;
   private final ClientCall<MessageLite, StreamedResponses> call;
+  private final StreamTimer timer;
 
-  /** By tag, oldest first. A request leaves as soon as its attempt is abandoned. */
+  /** The tags of the empty requests with which the next message begins. */
+  private final Deque<Long> emptyRequests = new ArrayDeque<>();
+
+  /** By tag, oldest first. A request leaves as soon as its attempt ends. */
   private final Map<Long, Request<?>> unsent = new LinkedHashMap<>();
 
-  /** By tag. An abandoned request stays until its deadline, which may show a silent stream. */
+  /** By tag. A request leaves as soon as its attempt ends. */
   private final Map<Long, Request<?>> sent = new HashMap<>();
 
   private long lastTag;
-  private long lastResponse = Time.now();
-  private long penaltyEnd;
-  private boolean isAccepted;
+  private boolean isRetired;
   private boolean isOver;
   private boolean isFlushDue;
 
-  RequestStream(Loop loop, Connection connection, Credentials.Identity identity) {
+  RequestStream(
+      Loop loop, Connection connection, SharedStream owner, Credentials.Identity identity) {
     this.loop = loop;
     this.connection = connection;
+    this.owner = owner;
     this.identity = identity;
     call = connection.start(Methods.STREAM, CallOptions.DEFAULT, identity, "", this);
     call.request(1);
-    loop.schedule(TICK_MILLIS, this::tick);
+    timer = new StreamTimer(Time.now());
+    sendEmptyRequest(CHECK_TAG);
+    loop.schedule(StreamTimer.TICK_MILLIS, this::tick);
   }
 
-  /** A stream that is replaced for its credentials finishes its requests, and ends as idle. */
-  boolean needsSuccessor(Credentials.Identity wanted) {
-    return isOver ? Time.now() >= penaltyEnd : !identity.equals(wanted);
+  boolean isOld(long now) {
+    return timer.isOld(now);
   }
 
-  /** Returns false if the request must be a call. */
-  <T> boolean offer(
-      MethodDescriptor<MessageLite, T> method, MessageLite message, Attempt<T> attempt) {
-    if (isOver || message.getSerializedSize() > REQUEST_BYTES_MAX) {
-      return false;
-    }
+  void add(Request<?> request) {
     long tag = ++lastTag;
-    unsent.put(tag, new Request<>(tag, method, message, attempt));
-    attempt.abort = () -> unsent.remove(tag);
-    // The tasks that are queued by then add their requests to the same message.
-    isFlushDue = isFlushDue || loop.execute(this::onReady);
-    return true;
+    unsent.put(tag, request);
+    request.attempt().abort = () -> abandon(tag);
+    flushSoon();
+  }
+
+  /** It takes no more requests, finishes those that it has, and then closes. */
+  void retire() {
+    isRetired = true;
+    owner.retired(this);
   }
 
   @Override
   public void onReady() {
-    isFlushDue = false;
-    while (!unsent.isEmpty() && call.isReady()) {
-      var message = StreamedRequests.newBuilder();
-      for (int size = 0; size < MESSAGE_BYTES_MAX && !unsent.isEmpty(); ) {
-        Request<?> request = unsent.values().iterator().next();
-        unsent.remove(request.tag);
-        if (isTooLate(request)) {
-          connection.fail(request.attempt, Failure.SILENCE);
-        } else {
-          sent.put(request.tag, request);
-          request.attempt.markSent();
-          message.addRequests(request.encode());
-          size += request.message.getSerializedSize();
-        }
-      }
-      call.sendMessage(message.build());
-    }
-  }
-
-  @Override
-  public void onHeaders(Metadata headers) {
-    isAccepted = true;
+    flush();
   }
 
   @Override
   public void onMessage(StreamedResponses message) {
+    if (isOver) {
+      return;
+    }
     connection.heard();
-    lastResponse = Time.now();
     for (StreamedResponse response : message.getResponsesList()) {
+      // The responses to empty requests and to abandoned attempts find nothing.
       Request<?> request = sent.remove(response.getTag());
       if (request != null) {
-        switch (response.getResultCase()) {
-          case FOUND, WRITTEN -> request.succeed(response);
-          case TOO_LARGE -> request.sendAsCall(connection);
-          default -> connection.fail(request.attempt, Failure.of(response.getError()));
-        }
+        deliver(request, response);
       }
+    }
+    boolean wasOpen = timer.isOpen();
+    timer.received(Time.now(), !sent.isEmpty());
+    if (!wasOpen) {
+      owner.opened(this);
+      flushSoon();
     }
     call.request(1);
   }
 
   @Override
   public void onClose(Status status, Metadata trailers) {
-    connection.failed(status.getCode());
-    Failure failure = Failure.of(status, trailers, Methods.STREAM);
-    if (!isAccepted && failure.didNothing()) {
-      sent.values().forEach(request -> request.attempt.sentAt = Time.NEVER);
+    if (!isOver) {
+      connection.failed(status.getCode());
+      // Whatever ended the stream says nothing about a request on it.
+      fail(Failure.broken(Failure.of(status, trailers, Methods.STREAM).message()));
     }
-    // Whatever ended the stream says nothing about a request on it.
-    fail(Failure.broken(failure.message()));
+  }
+
+  private void deliver(Request<?> request, StreamedResponse response) {
+    timer.requestEnded(Time.now());
+    switch (response.getResultCase()) {
+      case FOUND, WRITTEN -> request.succeed(response);
+      case TOO_LARGE -> request.sendAsCall(connection);
+      default -> connection.fail(request.attempt(), Failure.of(response.getError()));
+    }
+  }
+
+  /** Withdraws the request, lest the gateway apply it after the caller's next write. */
+  private void abandon(long tag) {
+    timer.requestEnded(Time.now());
+    unsent.remove(tag);
+    if (sent.remove(tag) != null) {
+      sendEmptyRequest(tag);
+    }
+  }
+
+  private void sendEmptyRequest(long tag) {
+    emptyRequests.add(tag);
+    flushSoon();
+  }
+
+  /** The tasks that are queued by then add their requests to the same message. */
+  private void flushSoon() {
+    if (!isFlushDue) {
+      isFlushDue = loop.execute(this::flush);
+    }
+  }
+
+  private void flush() {
+    isFlushDue = false;
+    while (!isOver && call.isReady()) {
+      StreamedRequests message = nextMessage();
+      if (message.getRequestsCount() == 0) {
+        return;
+      }
+      call.sendMessage(message);
+      timer.sent(Time.now());
+    }
+  }
+
+  private StreamedRequests nextMessage() {
+    var message = new Message();
+    while (!emptyRequests.isEmpty()) {
+      if (!message.tryAdd(emptyRequest(emptyRequests.element()))) {
+        return message.build();
+      }
+      emptyRequests.remove();
+    }
+    // Requests wait until the stream is open, so that its refusal leaves no write in doubt.
+    while (timer.isOpen() && !unsent.isEmpty()) {
+      Map.Entry<Long, Request<?>> oldest = unsent.entrySet().iterator().next();
+      Long tag = oldest.getKey();
+      Request<?> request = oldest.getValue();
+      if (request.isTooLateToSend(Time.now())) {
+        timeOut(request);
+      } else if (message.tryAdd(request.encode(tag))) {
+        unsent.remove(tag);
+        sent.put(tag, request);
+        request.attempt().markSent();
+      } else {
+        break;
+      }
+    }
+    return message.build();
+  }
+
+  private static StreamedRequest emptyRequest(long tag) {
+    return StreamedRequest.newBuilder()
+        .setTag(tag)
+        .setTimeoutMs(EMPTY_REQUEST_TIMEOUT_MILLIS)
+        .build();
   }
 
   private void tick() {
-    long now = Time.now();
-    boolean isQuiet = now - lastResponse >= IDLE_MILLIS;
-    timeOut(unsent, RequestStream::isTooLate);
-    boolean hasTimedOut = timeOut(sent, request -> request.attempt.deadline <= now);
-    if (isQuiet && hasTimedOut) {
-      call.cancel("silent", null);
-      fail(Failure.SILENCE);
-    } else if (isQuiet && sent.isEmpty() && unsent.isEmpty()) {
-      isOver = true;
-      call.cancel("idle", null);
-    } else if (!isOver) {
-      loop.schedule(TICK_MILLIS, this::tick);
-    }
-  }
-
-  private static boolean isTooLate(Request<?> request) {
-    return Time.now() >= Time.tooLate(request.attempt.began, request.attempt.deadline);
-  }
-
-  /** Returns whether any request was late. */
-  private boolean timeOut(Map<Long, Request<?>> requests, Predicate<Request<?>> isLate) {
-    var late = requests.values().stream().filter(isLate).toList();
-    late.forEach(request -> requests.remove(request.tag));
-    late.forEach(request -> connection.fail(request.attempt, Failure.SILENCE));
-    return !late.isEmpty();
-  }
-
-  private void fail(Failure failure) {
     if (isOver) {
       return;
     }
-    isOver = true;
-    penaltyEnd = Time.now() + PENALTY_MILLIS;
-    sent.putAll(unsent);
-    unsent.clear();
-    for (Request<?> request : sent.values()) {
-      if (request.attempt.isSent()) {
-        request.attempt.fail(failure);
-      } else {
-        request.sendAsCall(connection);
+    loop.schedule(StreamTimer.TICK_MILLIS, this::tick);
+    long now = Time.now();
+    switch (timer.tick(now)) {
+      case CHECK -> sendEmptyRequest(CHECK_TAG);
+      case RETIRE -> retire();
+      case FAIL -> {
+        fail(Failure.SILENCE);
+        call.cancel("not opened", null);
+        return;
+      }
+      case NOTHING -> {}
+    }
+    timeOutLateRequests(now);
+    if (sent.isEmpty() && unsent.isEmpty() && (isRetired || timer.isIdle(now))) {
+      close();
+    }
+  }
+
+  private void timeOutLateRequests(long now) {
+    List<Request<?>> late = new ArrayList<>();
+    for (Request<?> request : unsent.values()) {
+      if (request.isTooLateToSend(now)) {
+        late.add(request);
       }
     }
+    for (Request<?> request : sent.values()) {
+      if (now >= request.attempt().deadline) {
+        late.add(request);
+      }
+    }
+    late.forEach(this::timeOut);
+  }
+
+  private void timeOut(Request<?> request) {
+    request.attempt().abort.run();
+    connection.fail(request.attempt(), Failure.SILENCE);
+  }
+
+  /** The gateway drops what it still has of a cancelled stream, so no withdrawal is lost. */
+  private void close() {
+    isOver = true;
+    retire();
+    call.cancel("unused", null);
+  }
+
+  /** Attempts that were sent are in doubt, and the others become single calls. */
+  private void fail(Failure failure) {
+    isOver = true;
+    retire();
+    owner.failed();
+    List<Request<?>> inDoubt = List.copyOf(sent.values());
+    List<Request<?>> waiting = List.copyOf(unsent.values());
     sent.clear();
+    unsent.clear();
+    inDoubt.forEach(request -> request.attempt().fail(failure));
+    waiting.forEach(request -> request.sendAsCall(connection));
+  }
+
+  /** A message that is being filled. */
+  private static final class Message {
+    private final StreamedRequests.Builder requests = StreamedRequests.newBuilder();
+    private int bytes;
+
+    /** Returns false if the request does not fit. */
+    boolean tryAdd(StreamedRequest request) {
+      int size =
+          CodedOutputStream.computeMessageSize(StreamedRequests.REQUESTS_FIELD_NUMBER, request);
+      if (bytes + size > MESSAGE_BYTES_MAX) {
+        return false;
+      }
+      bytes += size;
+      requests.addRequests(request);
+      return true;
+    }
+
+    StreamedRequests build() {
+      return requests.build();
+    }
   }
 }

@@ -67,7 +67,7 @@ final class Search {
     current.check(
         status -> {
           isIsolated = status == NOT_SERVING;
-          if (isIsolated && !current.channel.isShutdown()) {
+          if (isIsolated && !current.isClosed()) {
             tryAnother(pause);
           } else {
             nextStart = Time.now() + INTERVAL_MILLIS;
@@ -80,7 +80,7 @@ final class Search {
     candidate.check(
         status -> {
           hasFound = status == SERVING;
-          if (!hasFound && !current.channel.isShutdown()) {
+          if (!hasFound && !current.isClosed()) {
             dropCandidate();
             loop.schedule(
                 ThreadLocalRandom.current().nextLong(pause * 3 / 4, pause * 5 / 4),

@@ -140,11 +140,9 @@ final class Subscription<M, T> implements Loop.Resource {
               && (!failure.isTooOld() || ++tooOld >= gateways.rotation.addresses.size())) {
             endWith(failure.refusal());
           } else if (end == null) {
-            gateways.rotation.failed(broken.target);
-            if ((failure.isAboutTls() || failure.isOverload())
-                && !failure.message().equals(loggedProblem)) {
-              loggedProblem = failure.message();
-              loop.warn("a stream cannot connect, and keeps trying: " + failure.message(), null);
+            gateways.rotation.leave(broken.target);
+            if (failure.isAboutTls() || failure.isOverload()) {
+              warnOnce(failure);
             }
             if (failure.isOverload() && !admitted.isDone() && refusal == null) {
               refusal = failure.refusal();
@@ -159,6 +157,13 @@ final class Subscription<M, T> implements Loop.Resource {
           }
         },
         this::endWith);
+  }
+
+  private void warnOnce(Failure failure) {
+    if (!failure.message().equals(loggedProblem)) {
+      loggedProblem = failure.message();
+      loop.warn("a stream cannot connect, and keeps trying: " + failure.message(), null);
+    }
   }
 
   /** The request names the last item that was taken, so what is pending would arrive twice. */
@@ -199,16 +204,21 @@ final class Subscription<M, T> implements Loop.Resource {
   }
 
   private EvenkeelException failure(long millis) {
-    String message = source.method.getFullMethodName() + " failed for " + millis + " ms: ";
-    return refusal != null ? refusal : new UnavailableException(message + lastFailure.message());
+    if (refusal != null) {
+      return refusal;
+    }
+    // The caller's time may be shorter than the wait for a first response.
+    Failure cause = reader != null && reader.mayLackStream() ? reader.lackOfStream() : lastFailure;
+    return new UnavailableException(
+        source.method.getFullMethodName() + " failed for " + millis + " ms: " + cause.message());
   }
 
   /** One stream. */
   private final class Reader extends ClientCall.Listener<M> {
-    final int target = gateways.rotation.preferred;
+    final int target = gateways.rotation.current();
     final Credentials.Identity identity = gateways.credentials.current;
-    private final Connection connection =
-        gateways.connection(gateways.rotation.addresses.get(target));
+    private final Address address = gateways.rotation.addresses.get(target);
+    private final Connection connection = gateways.connectionForWatches(address);
     private final ClientCall<MessageLite, M> call =
         connection.start(source.method, CallOptions.DEFAULT, identity, "", this);
     private final long began = Time.now();
@@ -229,18 +239,39 @@ final class Subscription<M, T> implements Loop.Resource {
       call.request(1);
       if (!hasResponded || source.hasHeartbeats()) {
         long since = Time.now();
+        long timeout = hasResponded ? HEARTBEAT_TIMEOUT : gateways.attemptTimeout;
         // A large response may need longer on a slow link.
-        timer =
-            loop.schedule(
-                (hasResponded ? HEARTBEAT_TIMEOUT : gateways.attemptTimeout)
-                    << Math.min(silences, 4),
-                () -> {
-                  silences++;
-                  connection.missedSince(since);
-                  cancel();
-                  broke(this, Failure.SILENCE);
-                });
+        timer = loop.schedule(timeout << Math.min(silences, 4), () -> giveUpAsSilent(since));
       }
+    }
+
+    /** A call beyond a connection's limit of streams waits in gRPC, and gets no error. */
+    boolean mayLackStream() {
+      return !hasResponded && gateways.openWatches(address) > 0;
+    }
+
+    Failure lackOfStream() {
+      int others = gateways.openWatches(address);
+      return Failure.silence(
+          "no response, while this client has "
+              + others
+              + (others == 1 ? " other watch" : " other watches")
+              + " open at "
+              + address
+              + "; a proxy may limit the streams of a connection, so raise its limit or open"
+              + " fewer watches");
+    }
+
+    private void giveUpAsSilent(long since) {
+      Failure failure = Failure.SILENCE;
+      if (mayLackStream()) {
+        failure = lackOfStream();
+        warnOnce(failure);
+      }
+      silences++;
+      connection.missedSince(since);
+      cancel();
+      broke(this, failure);
     }
 
     void cancel() {
@@ -256,7 +287,10 @@ final class Subscription<M, T> implements Loop.Resource {
         silences = Time.now() - began >= HEARTBEAT_TIMEOUT ? 0 : silences;
         loggedProblem = "";
         isDemanding = false;
-        hasResponded = true;
+        if (!hasResponded) {
+          hasResponded = true;
+          gateways.watchOpened(address);
+        }
         refusal = null;
         failures = 0;
         tooOld = 0;
@@ -269,6 +303,9 @@ final class Subscription<M, T> implements Loop.Resource {
 
     @Override
     public void onClose(Status status, Metadata trailers) {
+      if (hasResponded) {
+        gateways.watchEnded(address);
+      }
       connection.failed(status.getCode());
       if (equals(reader)) {
         broke(this, Failure.of(status, trailers, source.method));

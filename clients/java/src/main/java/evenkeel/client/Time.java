@@ -43,6 +43,11 @@ final class Time {
   /** How long to wait after so many failures in a row. */
   static long backoff(int failures) {
     long limit = Math.min(20L << Math.min(failures, 6), 1000);
-    return ThreadLocalRandom.current().nextLong(limit / 2, limit + 1);
+    return between(limit / 2, limit);
+  }
+
+  /** A random duration, so that clients do not act in step. Both bounds are included. */
+  static long between(long min, long max) {
+    return ThreadLocalRandom.current().nextLong(min, max + 1);
   }
 }
