@@ -26,6 +26,7 @@ pub(crate) const ALPN_HTTP1: &[u8] = b"http/1.1";
 
 /// The cryptography for all connections: ring.
 #[must_use]
+#[allow(deprecated, reason = "the workspace's Cargo.toml says why we keep ring")]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
