@@ -25,11 +25,21 @@ pub(crate) fn for_connection(
     permit: Permit,
     connection: Option<&Arc<Connection>>,
 ) -> Result<CallPermit<'_>, Refusal> {
+    for_part_of_connection(permit, connection, usize::MAX)
+}
+
+/// The same for a request of a stream, whose partition has `part` in flight there. Only those count for the reserve, so
+/// that the requests of a slow partition do not keep the others from it.
+pub(crate) fn for_part_of_connection(
+    permit: Permit,
+    connection: Option<&Arc<Connection>>,
+    part: usize,
+) -> Result<CallPermit<'_>, Refusal> {
     let budget = permit.budget();
     let (in_flight_max, available) = (budget.capacity(), budget.available());
     let own = connection.map_or(0, |connection| connection.calls.fetch_add(1, Relaxed) + 1);
     let permit = CallPermit { permit, connection };
-    if available < in_flight_max / RESERVED_SHARE * own.min(FEW_CALLS) / FEW_CALLS {
+    if available < in_flight_max / RESERVED_SHARE * own.min(part).min(FEW_CALLS) / FEW_CALLS {
         Err(Refusal::ShareOfCallsUsed(permit.permit.budget().refuse()))
     } else {
         Ok(permit)
@@ -59,6 +69,9 @@ mod tests {
         };
         let held = [all(Some(&greedy)), all(Some(&light)), all(None)];
         assert_eq!(held.each_ref().map(Vec::len), [960, 12, 52]);
+        drop(held);
+        let held = all(Some(&greedy));
+        assert!(for_part_of_connection(budget.try_acquire(1).unwrap(), Some(&greedy), 1).is_ok());
         drop(held);
         assert_eq!((budget.available(), greedy.calls.load(Relaxed)), (1_024, 0));
     }

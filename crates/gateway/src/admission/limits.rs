@@ -122,10 +122,12 @@ impl Limits {
                 setting: "limits.batch_bytes_max",
             });
         }
-        first.map(|(_, partition)| partition).ok_or_else(|| {
-            Refusal::invalid("EMPTY_BATCH", "operations", "the batch has no operations; give at least one")
-        })
+        first.map(|(_, partition)| partition).ok_or_else(empty_batch)
     }
+}
+
+pub(crate) fn empty_batch() -> Refusal {
+    Refusal::invalid("EMPTY_BATCH", "operations", "the batch has no operations; give at least one")
 }
 
 /// The refusal of a batch whose operation `index` has another partition than its first.

@@ -63,7 +63,7 @@ impl StreamShare {
     }
 
     /// What it may have if all streams want more.
-    fn share(&self) -> usize {
+    pub(crate) fn share(&self) -> usize {
         (self.pool.writes_max / self.pool.busy.load(Relaxed).max(1)).clamp(1, STREAM_WRITES_MAX)
     }
 

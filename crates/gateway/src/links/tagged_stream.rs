@@ -12,8 +12,8 @@
 
 use std::collections::HashMap;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -70,8 +70,8 @@ pub(crate) enum Completion<A> {
 pub(crate) enum Reply<A> {
     /// To the task that waits for it.
     One(oneshot::Sender<Completion<A>>),
-    /// To a client's stream, which numbers the many requests that it has in flight.
-    Numbered(mpsc::UnboundedSender<(u64, Completion<A>)>, u64),
+    /// To a client's stream, which numbers the many requests that it has in flight. It holds `wanted` while it waits.
+    Numbered { replies: mpsc::UnboundedSender<(u64, Completion<A>)>, number: u64, wanted: Weak<()> },
 }
 
 impl<A> Reply<A> {
@@ -79,14 +79,14 @@ impl<A> Reply<A> {
     fn send(self, ended: Completion<A>) {
         match self {
             Self::One(reply) => drop(reply.send(ended)),
-            Self::Numbered(replies, number) => drop(replies.send((number, ended))),
+            Self::Numbered { replies, number, .. } => drop(replies.send((number, ended))),
         }
     }
 
     fn is_closed(&self) -> bool {
         match self {
             Self::One(reply) => reply.is_closed(),
-            Self::Numbered(replies, _) => replies.is_closed(),
+            Self::Numbered { wanted, .. } => wanted.strong_count() == 0,
         }
     }
 }
@@ -422,7 +422,7 @@ mod tests {
         let (completions_tx, mut completions) = mpsc::unbounded_channel();
         let place = stream.queue.try_reserve().unwrap();
         drop(frames);
-        let reply = Unsent(Some(Reply::Numbered(completions_tx, 7)));
+        let reply = Unsent(Some(Reply::Numbered { replies: completions_tx, number: 7, wanted: Weak::new() }));
         let wait = Wait { origin: CLIENT, from: Instant::now(), until: soon() };
         place.send(Queued { tag: 1, wait, cost: 1, request: (write(1, 1), reply) });
         drop(stream);

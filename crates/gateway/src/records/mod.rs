@@ -24,6 +24,7 @@ pub(crate) mod misplaced;
 mod old_backups;
 mod page_pace;
 mod page_token;
+mod partition_loads;
 mod partition_watch;
 pub(crate) mod reads;
 pub(crate) mod repair;

@@ -7,6 +7,9 @@
 //! unary write does, parked and replayed with the same request id, alongside the others. Gets and the rarer kinds of
 //! writes are [calls](super::streamed_calls).
 //!
+//! An empty request withdraws the one in flight under its tag, as a client cancels a call. It is answered at once, so it
+//! also shows a client that its stream works.
+//!
 //! A message carries whatever responses are ready when the connection polls. Backpressure means not reading:
 //! while the [`StreamLoad`] or the calls are at their limit, and while the client reads no responses.
 //! [`crate::admission::unread_streams`] handles a client that never does.
@@ -28,7 +31,8 @@ use evenkeel_protocol::{NodeId, OPTIONAL_STREAM, PartitionId, partition_under, v
 use evenkeel_server::http::MemoryPermit;
 use evenkeel_server::traces::Span;
 use evenkeel_transport::Role;
-use futures::future::BoxFuture;
+use foldhash::HashMap;
+use futures::future::{AbortHandle, Abortable, BoxFuture};
 use futures::stream::FuturesUnordered;
 use futures::{Stream, StreamExt};
 use prost::Message;
@@ -39,16 +43,17 @@ use tonic::{Code, Request, Status};
 
 use super::attempt::{Attempt, Attempted, Shape, applied};
 use super::divided_touches;
+use super::partition_loads::{Claim, PartitionLoads};
 use super::replay::{Replay, RetryReason};
 use super::router::{RESPONSE_GRACE, RESPONSE_USUAL_MAX, Router};
 use super::service::RecordsService;
 use super::stream_load::StreamLoad;
-use super::streamed_calls::{Ended, StreamedCalls, span_of_write};
+use super::streamed_calls::{Call, Ended, StreamedCalls, span_of_write};
 use super::writes::{Delivery, EncodedCommand, Source, Write};
 use crate::admission::budget::Permit;
 use crate::admission::deadlines::{less_margin, too_late};
 use crate::admission::ingress::Turn;
-use crate::admission::limits::check_request_id;
+use crate::admission::limits::{check_request_id, empty_batch};
 use crate::admission::unread_streams::DropIfUnread;
 use crate::limit::{Full, WRITE_STREAMS};
 use crate::links::limiter::Wait;
@@ -76,12 +81,23 @@ struct InFlight {
     seen: SeenLeader,
     /// At the last scan another broker led its partition. The response may still arrive.
     overtaken: bool,
+    /// Dropping this takes the write out of the broker's queue, unless it has left.
+    _wanted: Arc<()>,
+}
+
+/// Where a request is, so that it can be withdrawn.
+enum Place {
+    /// In [`RequestStream::in_flight`], under this number.
+    Queued(u64),
+    /// In a call or a replay.
+    Running(AbortHandle),
 }
 
 /// What is needed to replay a write and to report its result.
 struct Sent {
     tag: u64,
     partition: PartitionId,
+    claim: Claim,
     id: RequestId,
     id_given: bool,
     shape: Shape,
@@ -117,10 +133,14 @@ pub(crate) struct RequestStream<S> {
     completions: mpsc::UnboundedReceiver<(u64, Completion)>,
     completions_tx: mpsc::UnboundedSender<(u64, Completion)>,
     ended: Vec<(u64, Completion)>,
-    replays: FuturesUnordered<BoxFuture<'static, (Sent, Outcome)>>,
+    /// One that was withdrawn has no outcome.
+    replays: FuturesUnordered<BoxFuture<'static, (Sent, Option<Outcome>)>>,
     /// Since when there have always been some.
     replays_since: Instant,
     load: StreamLoad,
+    partition_loads: PartitionLoads,
+    /// Of every request in flight, by tag.
+    places: HashMap<u64, Place>,
     calls: StreamedCalls,
     results: Vec<StreamedResponse>,
     /// Those of `results`.
@@ -199,6 +219,8 @@ where
             ended: Vec::new(),
             replays: FuturesUnordered::new(),
             replays_since: Instant::now(),
+            partition_loads: PartitionLoads::default(),
+            places: HashMap::default(),
             calls: StreamedCalls::new(),
             results: Vec::new(),
             permits: Vec::new(),
@@ -284,11 +306,19 @@ where
             {
                 let is_full = self.is_full();
                 let Some(request) = self.read.next() else { break };
-                let (tag, is_get) = (request.tag, request.get.is_some());
-                let started = if is_full {
+                let tag = request.tag;
+                let is_get = request.get.is_some();
+                if !self.is_bulk_load && is_empty(&request) {
+                    self.withdraw(tag, now);
+                    continue;
+                }
+                let claim = self.claim(&request, &topology);
+                let fits_reserve =
+                    || self.partition_loads.fits_reserve(claim, self.load.share(), topology.partitions_count);
+                let started = if is_full && !fits_reserve() {
                     Err(Refusal::GatewayOverloaded)
                 } else {
-                    self.start(request, &topology, now)
+                    self.start(request, claim, &topology, now)
                 };
                 if let Err(refusal) = started {
                     self.push_result(tag, is_get, Duration::ZERO, Err(refusal));
@@ -322,6 +352,30 @@ where
         }
     }
 
+    /// What a request counts for, by its first key.
+    fn claim(&self, request: &StreamedRequest, topology: &Topology) -> Claim {
+        let key = request.get.as_ref().map(|get| &get.key).or_else(|| request.operations.first()?.key());
+        let key = key.filter(|_| topology.partitions_count > 0);
+        let partition = key.map_or(PartitionId(0), |key| self.router.partitioner(topology.owners())(key));
+        Claim::new(partition, request.encoded_len())
+    }
+
+    /// Answers an empty request. The request that it withdraws gets no response.
+    fn withdraw(&mut self, tag: u64, now: Instant) {
+        match self.places.remove(&tag) {
+            Some(Place::Queued(number)) => {
+                if let Some(write) = self.in_flight.remove(&number) {
+                    self.end_withdrawn(&write.sent, now);
+                }
+            }
+            Some(Place::Running(handle)) => handle.abort(),
+            None => {}
+        }
+        // No metric counts it: it is no request of the application.
+        let result = streamed_response::Result::Error(empty_batch().into());
+        self.results.push(StreamedResponse { tag, result: Some(result) });
+    }
+
     /// The partition of a valid write that needs only a hop to its leader. A call serves any other request, or says what
     /// is wrong with it.
     fn partition_of(&self, request: &StreamedRequest, topology: &Topology) -> Option<PartitionId> {
@@ -336,7 +390,13 @@ where
     }
 
     /// Begins a call, or queues a write for its leader. An error means that nothing was sent.
-    fn start(&mut self, request: StreamedRequest, topology: &Topology, now: Instant) -> Result<(), Refusal> {
+    fn start(
+        &mut self,
+        request: StreamedRequest,
+        claim: Claim,
+        topology: &Topology,
+        now: Instant,
+    ) -> Result<(), Refusal> {
         if self.load.must_refuse(|| request.encoded_len()) {
             return Err(self.router.stream_bytes.refuse().into());
         }
@@ -356,7 +416,10 @@ where
             if is_late {
                 return Err(Refusal::GatewayOverloaded);
             }
-            self.calls.push(request, deadline);
+            let tag = request.tag;
+            let partition_load = self.partition_loads.begin(claim);
+            let handle = self.calls.push(Call { request, deadline, claim, partition_load });
+            self.places.insert(tag, Place::Running(handle));
             return Ok(());
         };
         let StreamedRequest { tag, operations, request_id, .. } = request;
@@ -391,9 +454,11 @@ where
             }
         })?;
         self.load.begin(command.bytes.len());
+        self.partition_loads.begin(claim);
         let sent = Sent {
             tag,
             partition,
+            claim,
             id,
             id_given: request_id.is_some(),
             shape,
@@ -409,14 +474,17 @@ where
         };
         let number = self.next_number;
         self.next_number += 1;
-        let reply = Reply::Numbered(self.completions_tx.clone(), number);
+        let wanted = Arc::new(());
+        let reply =
+            Reply::Numbered { replies: self.completions_tx.clone(), number, wanted: Arc::downgrade(&wanted) };
         let wait = Wait { origin, from: now, until: sent.deadline };
         let is_bulk = self.in_flight.len() >= BULK_WRITES_MIN || self.load.bytes() >= BULK_BYTES_MIN;
         let queued = (self.router.links.get(target)).is_some_and(|link| {
             link.queue_write(partition, sent.command.bytes.clone(), sent.command.cost, is_bulk, wait, reply)
         });
         if queued {
-            self.in_flight.insert(number, InFlight { sent, target, seen, overtaken: false });
+            self.places.insert(tag, Place::Queued(number));
+            self.in_flight.insert(number, InFlight { sent, target, seen, overtaken: false, _wanted: wanted });
         } else {
             self.replay_after(sent, target, seen, RetryReason::NotSent);
         }
@@ -430,9 +498,12 @@ where
         }
         self.load.begin_waiting(sent.command.bytes.len());
         let router = Arc::clone(&self.router);
+        let (handle, withdrawal) = AbortHandle::new_pair();
+        self.places.insert(sent.tag, Place::Running(handle));
         self.replays.push(Box::pin(async move {
             let mut delivery = Delivery::new(sent.partition, &sent.command, sent.deadline, Source::Stream);
-            let outcome = router.send_to_owner(&mut delivery, sent.id, sent.id_given, first).await;
+            let delivered = router.send_to_owner(&mut delivery, sent.id, sent.id_given, first);
+            let outcome = Abortable::new(delivered, withdrawal).await.ok();
             sent.partition = delivery.partition;
             drop(delivery);
             (sent, outcome)
@@ -470,7 +541,10 @@ where
         while self.results.len() < MESSAGE_RESULTS_MAX {
             let Poll::Ready(Some((sent, outcome))) = self.replays.poll_next_unpin(cx) else { break };
             self.load.end_waiting(sent.command.bytes.len());
-            self.end(sent, outcome, now);
+            match outcome {
+                Some(outcome) => self.end(sent, outcome, now),
+                None => self.end_withdrawn(&sent, now),
+            }
         }
     }
 
@@ -478,14 +552,21 @@ where
         let (now, mut bytes) = (Instant::now(), 0);
         while self.results.len() < MESSAGE_RESULTS_MAX
             && bytes < MESSAGE_BYTES_MAX
-            && let Some(Ended { tag, is_get, began, result }) = self.calls.poll_next(cx)
+            && let Some(Ended { tag, is_get, began, claim, result }) = self.calls.poll_next(cx)
         {
+            self.partition_loads.end(claim);
+            let took = now.saturating_duration_since(began);
+            let Some(result) = result else {
+                self.metrics[usize::from(is_get)].record(Code::Cancelled, took);
+                continue;
+            };
+            self.places.remove(&tag);
             let result = result.map(|(response, permit)| {
                 bytes += response.encoded_len();
                 self.permits.extend(permit);
                 response
             });
-            self.push_result(tag, is_get, now.saturating_duration_since(began), result);
+            self.push_result(tag, is_get, took, result);
         }
     }
 
@@ -524,6 +605,8 @@ where
         }
         self.router.outcomes.record(sent.partition, sent.command.bytes.len(), sent.at, &outcome);
         self.load.end(sent.command.bytes.len());
+        self.partition_loads.end(sent.claim);
+        self.places.remove(&sent.tag);
         if !sent.id_given && !matches!(outcome, Err(Refusal::OutcomeUnknown { .. })) {
             self.router.lanes.settle(sent.id);
         }
@@ -533,6 +616,13 @@ where
             .and_then(|applied| sent.shape.response(sent.partition, sent.id, applied, cluster))
             .map(streamed_response::Result::Written);
         self.push_result(sent.tag, false, now.saturating_duration_since(sent.at), written);
+    }
+
+    /// It may still be applied, so a request id of the gateway's own is not used again.
+    fn end_withdrawn(&mut self, sent: &Sent, now: Instant) {
+        self.load.end(sent.command.bytes.len());
+        self.partition_loads.end(sent.claim);
+        self.metrics[0].record(Code::Cancelled, now.saturating_duration_since(sent.at));
     }
 
     fn push_result(
@@ -553,6 +643,11 @@ where
         });
         self.results.push(StreamedResponse { tag, result: Some(result) });
     }
+}
+
+fn is_empty(request: &StreamedRequest) -> bool {
+    let StreamedRequest { operations, request_id, fence, get, .. } = request;
+    operations.is_empty() && request_id.is_none() && fence.is_none() && get.is_none()
 }
 
 impl<S> Drop for RequestStream<S> {
@@ -611,259 +706,5 @@ where
 }
 
 #[cfg(test)]
-mod tests {
-    use evenkeel_cluster::topology::SharedTopology;
-    use evenkeel_protocol::partition_of;
-    use evenkeel_protocol::v1::BatchDelete;
-    use evenkeel_protocol::v2::BatchPut;
-    use evenkeel_protocol::v3::{BatchOperation, batch_operation};
-    use futures::FutureExt;
-    use tokio::sync::watch;
-    use tokio_util::sync::CancellationToken;
-
-    use super::*;
-    use crate::admission::budget::Budget;
-    use crate::admission::stream_shares::{ALWAYS_FREE_SHARE, StreamedWritesPool};
-    use crate::options::Options;
-    use crate::records::reads::tests::led_by;
-    use crate::records::stream_load::{STREAM_BYTES_MAX, STREAM_BYTES_MIN};
-
-    type Inbound = futures::channel::mpsc::UnboundedReceiver<Result<StreamedRequests, Status>>;
-
-    fn results(router: &Arc<Router>, inbound: Inbound) -> RequestStream<Inbound> {
-        let open = Budget::new(WRITE_STREAMS, 1).empty_permit();
-        let service = crate::records::service::tests::service(Arc::clone(router));
-        RequestStream::new(service, inbound, Rights::without_authentication(), Arc::default(), true, open)
-    }
-
-    fn delete(key: u8) -> BatchOperation {
-        let delete = BatchDelete { key: vec![key].into(), precondition: None };
-        BatchOperation { operation: Some(batch_operation::Operation::Delete(delete)) }
-    }
-
-    /// A client's stream to a cluster whose only partition has no leader.
-    struct Leaderless {
-        router: Arc<Router>,
-        client: futures::channel::mpsc::UnboundedSender<Result<StreamedRequests, Status>>,
-        results: RequestStream<Inbound>,
-        _publish: watch::Sender<SharedTopology>,
-    }
-
-    impl Leaderless {
-        fn new() -> Self {
-            let leaderless = Topology { partitions_count: 1, ..Default::default() };
-            let (_publish, topology) = watch::channel(Arc::new(leaderless));
-            let router = Router::unreachable(&[], topology);
-            let (client, inbound) = futures::channel::mpsc::unbounded();
-            Self { results: results(&router, inbound), router, client, _publish }
-        }
-    }
-
-    #[tokio::test]
-    async fn parked_stream_writes_take_no_permits_from_calls() {
-        let Leaderless { router, client, mut results, _publish } = Leaderless::new();
-        let write = |tag| StreamedRequest { tag, operations: vec![delete(1)], ..Default::default() };
-        // More than are allowed to wait.
-        let writes = (0..Options::default().routing.in_flight_max as u64).map(write).collect();
-        client.unbounded_send(Ok(StreamedRequests { requests: writes })).unwrap();
-        assert!(results.next().now_or_never().is_none());
-        assert!(results.replays.len() > 1);
-        assert!(router.admit_waiter(PartitionId(1)).is_ok());
-    }
-
-    #[tokio::test]
-    async fn writes_whose_client_leaves_count_as_cancelled() {
-        let Leaderless { client, mut results, _publish, .. } = Leaderless::new();
-        let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
-        results.metrics[0] = Box::leak(Box::new(MethodMetrics::new("WriteStream")));
-        let write = |tag| StreamedRequest { tag, operations: vec![delete(1)], ..Default::default() };
-        client.unbounded_send(Ok(StreamedRequests { requests: (0..5_000).map(write).collect() })).unwrap();
-        assert!(results.next().now_or_never().is_none());
-        assert!(results.read.len() > 0 && !results.replays.is_empty(), "some wait, and some have not begun");
-        metrics::with_local_recorder(&recorder, || drop(results));
-        let text = recorder.handle().render();
-        assert!(text.contains(r#"requests_total{method="WriteStream",status="CANCELLED"} 5000"#), "{text}");
-    }
-
-    #[tokio::test]
-    async fn excess_leaderless_writes_block_the_stream() {
-        let Leaderless { client, mut results, _publish: publish, .. } = Leaderless::new();
-        let write = |tag| StreamedRequest { tag, operations: vec![delete(1)], ..Default::default() };
-        let writes = (0..Options::default().routing.in_flight_max as u64).map(write).collect();
-        client.unbounded_send(Ok(StreamedRequests { requests: writes })).unwrap();
-        assert!(results.next().now_or_never().is_none(), "none is refused");
-        assert!(results.read.len() > 0);
-        publish.send_replace(led_by(0));
-        assert!(results.next().now_or_never().is_none());
-        assert_eq!(results.read.len(), 0);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_stream_blocks_only_for_a_failover() {
-        let Leaderless { client, mut results, _publish, .. } = Leaderless::new();
-        let write = |tag| StreamedRequest {
-            tag,
-            operations: vec![delete(1)],
-            timeout_ms: 1_000,
-            ..Default::default()
-        };
-        let writes = (0..Options::default().routing.in_flight_max as u64).map(write).collect();
-        client.unbounded_send(Ok(StreamedRequests { requests: writes })).unwrap();
-        let failover = Duration::from_millis(600);
-        assert!(tokio::time::timeout(failover, results.next()).await.is_err(), "none is refused");
-        let refused = results.next().await.unwrap().unwrap().0.responses;
-        assert!(refused.iter().all(|result| result.tag != 0), "those before them wait on");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_parked_write_honours_its_timeout() {
-        let Leaderless { client, mut results, _publish, .. } = Leaderless::new();
-        let write = StreamedRequest { operations: vec![delete(1)], timeout_ms: 2_000, ..Default::default() };
-        client.unbounded_send(Ok(StreamedRequests { requests: vec![write] })).unwrap();
-        let began = Instant::now();
-        let received = results.next().await.unwrap().unwrap().0.responses.remove(0);
-        let Some(streamed_response::Result::Error(error)) = received.result else { panic!("{received:?}") };
-        assert_eq!(error.reason, "NO_LEADER");
-        assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn writes_that_have_waited_too_long_to_be_read_are_refused_at_once() {
-        let Leaderless { client, mut results, _publish, .. } = Leaderless::new();
-        results.turn = Turn::after_waiting(600);
-        let writes = [0, 1_000, 2_000].map(|timeout_ms| StreamedRequest {
-            tag: timeout_ms.into(),
-            operations: vec![delete(1)],
-            timeout_ms,
-            ..Default::default()
-        });
-        client.unbounded_send(Ok(StreamedRequests { requests: writes.into() })).unwrap();
-        let received = results.next().await.unwrap().unwrap().0.responses;
-        let [StreamedResponse { tag: 1_000, result: Some(streamed_response::Result::Error(error)) }] =
-            &received[..]
-        else {
-            panic!("{received:?}")
-        };
-        assert_eq!(error.reason, "TOO_MANY_IN_FLIGHT");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn an_expired_write_is_refused() {
-        let (_publish, topology) = watch::channel(led_by(0));
-        let router = Router::unreachable(&[], topology);
-        let (client, inbound) = futures::channel::mpsc::unbounded();
-        let mut results = results(&router, inbound);
-        // One at a time.
-        results.load = StreamLoad::new(&StreamedWritesPool::new(1), router.stream_bytes.clone());
-        let write =
-            |timeout_ms| StreamedRequest { operations: vec![delete(1)], timeout_ms, ..Default::default() };
-        client.unbounded_send(Ok(StreamedRequests { requests: vec![write(0), write(1_000)] })).unwrap();
-        let received = results.next().await.unwrap().unwrap().0.responses.into_iter();
-        let reasons: Vec<String> = received
-            .map(|received| match received.result {
-                Some(streamed_response::Result::Error(error)) => error.reason,
-                other => panic!("{other:?}"),
-            })
-            .collect();
-        assert_eq!(reasons, ["NO_LEADER", "BROKER_OVERLOADED"]);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn large_parked_writes_block_only_for_a_failover() {
-        let Leaderless { client, mut results, _publish, .. } = Leaderless::new();
-        let large = BatchPut { key: vec![1].into(), value: vec![0; 64 << 10].into(), ..Default::default() };
-        let large = BatchOperation { operation: Some(batch_operation::Operation::Put(large)) };
-        let write =
-            |tag, operation| StreamedRequest { tag, operations: vec![operation], ..Default::default() };
-        let mut writes: Vec<_> = (0..300).map(|tag| write(tag, large.clone())).collect();
-        writes.push(write(300, BatchOperation::default()));
-        client.unbounded_send(Ok(StreamedRequests { requests: writes })).unwrap();
-        let mut responded = Vec::new();
-        while !responded.contains(&300) {
-            let received = results.next().await.unwrap().unwrap();
-            responded.extend(received.0.responses.into_iter().map(|result| result.tag));
-        }
-        assert!(!responded.contains(&0), "those before them wait on");
-    }
-
-    #[tokio::test]
-    async fn a_write_waits_for_its_leader_though_others_keep_the_stream_busy() {
-        let Leaderless { client, mut results, _publish, .. } = Leaderless::new();
-        results.load.begin(STREAM_BYTES_MAX - 1);
-        let write = StreamedRequest { operations: vec![delete(1)], ..Default::default() };
-        client.unbounded_send(Ok(StreamedRequests { requests: vec![write] })).unwrap();
-        assert!(results.next().now_or_never().is_none());
-        assert_eq!(results.replays.len(), 1);
-    }
-
-    #[tokio::test]
-    async fn a_gateway_that_stops_refuses_at_once_what_comes_while_others_wait() {
-        let Leaderless { client, mut results, _publish, .. } = Leaderless::new();
-        let stopping = CancellationToken::new();
-        results.stopping = Box::pin(stopping.clone().cancelled_owned());
-        let send = |tag| {
-            let write = StreamedRequest { tag, operations: vec![delete(1)], ..Default::default() };
-            client.unbounded_send(Ok(StreamedRequests { requests: vec![write] })).unwrap();
-        };
-        send(1);
-        assert!(results.next().now_or_never().is_none());
-        stopping.cancel();
-        send(2);
-        let received = results.next().now_or_never().unwrap().unwrap().unwrap().0.responses.remove(0);
-        let Some(streamed_response::Result::Error(error)) = received.result else { panic!("{received:?}") };
-        assert_eq!((received.tag, error.reason.as_str()), (2, "STOPPING"));
-    }
-
-    #[tokio::test]
-    async fn only_small_writes_use_the_reserve() {
-        let Leaderless { router, client, mut results, _publish } = Leaderless::new();
-        // Why another write is refused, if it is, and how many are in flight then.
-        let mut write_another = |operations| {
-            let write = StreamedRequest { operations: vec![delete(1); operations], ..Default::default() };
-            client.unbounded_send(Ok(StreamedRequests { requests: vec![write] })).unwrap();
-            let received = results
-                .next()
-                .now_or_never()
-                .map(|received| received.unwrap().unwrap().0.responses.remove(0));
-            let refused = received.map(|received| match received.result {
-                Some(streamed_response::Result::Error(error)) => error.reason,
-                other => panic!("{other:?}"),
-            });
-            (refused, results.replays.len())
-        };
-        const LARGE: usize = STREAM_BYTES_MIN;
-        let (budget, refused) = (&router.stream_bytes, Some("BYTES_IN_FLIGHT_FULL".to_owned()));
-        let full = budget.try_acquire(budget.capacity()).unwrap();
-        assert_eq!(write_another(1), (refused.clone(), 0));
-        assert_eq!(router.lanes.take().id().sequence, 2, "nothing was sent: its lane goes on");
-        drop(full);
-        let full = budget.try_acquire(budget.capacity() - budget.capacity() / ALWAYS_FREE_SHARE).unwrap();
-        assert_eq!(write_another(LARGE), (refused, 0));
-        for in_flight in 1..=10 {
-            assert_eq!(write_another(1), (None, in_flight));
-        }
-        assert_eq!(write_another(LARGE), (None, 10), "it waits");
-        drop(full);
-        assert_eq!(write_another(1), (None, 12));
-    }
-
-    #[tokio::test]
-    async fn a_stream_goes_by_the_partitions_that_the_cluster_has_now() {
-        let (publish, topology) = watch::channel(SharedTopology::default());
-        let router = Router::unreachable(&[], topology);
-        let (client, inbound) = futures::channel::mpsc::unbounded();
-        let mut results = results(&router, inbound);
-        let apart = (0..9u8).find(|key| partition_of(&[*key], 2) != partition_of(&[9], 2)).unwrap();
-        for (partitions_count, reason) in [(2, "SEVERAL_PARTITIONS"), (0, "NO_TOPOLOGY")] {
-            publish.send_replace(Arc::new(Topology { partitions_count, ..Default::default() }));
-            let operations = vec![delete(apart), delete(9)];
-            let write = StreamedRequest { tag: 1, operations, ..Default::default() };
-            client.unbounded_send(Ok(StreamedRequests { requests: vec![write] })).unwrap();
-            let received = results.next().await.unwrap().unwrap();
-            let Some(streamed_response::Result::Error(error)) = &received.0.responses[0].result else {
-                panic!("{:?}", received.0)
-            };
-            assert_eq!(error.reason, reason);
-        }
-    }
-}
+#[path = "request_stream_tests.rs"]
+mod tests;

@@ -30,6 +30,11 @@ impl StreamLoad {
         self.bytes
     }
 
+    /// How many writes the stream may have in flight if all streams want more.
+    pub(super) fn share(&self) -> usize {
+        self.share.share()
+    }
+
     pub(super) fn is_idle(&self) -> bool {
         self.share.is_idle()
     }

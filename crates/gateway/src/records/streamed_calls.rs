@@ -14,12 +14,14 @@ use evenkeel_server::http::MemoryPermit;
 use evenkeel_server::traces::{Kind, Span, begin, within};
 use evenkeel_transport::Role;
 use futures::StreamExt;
+use futures::future::{AbortHandle, AbortRegistration, Abortable};
 use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::batch_reads;
+use super::partition_loads::Claim;
 use super::service::RecordsService;
 use crate::admission::calls;
 use crate::admission::stream_shares::STREAM_WRITES_MAX;
@@ -37,18 +39,28 @@ pub(super) fn span_of_write() -> Span {
     begin(|| "evenkeel.v1.Records/WriteStream write".to_owned(), Kind::Server, None)
 }
 
+/// A request that is to be served.
+pub(super) struct Call {
+    pub(super) request: StreamedRequest,
+    pub(super) deadline: Instant,
+    pub(super) claim: Claim,
+    /// What its partition has in flight on the stream.
+    pub(super) partition_load: usize,
+}
+
 /// A request that has ended.
 pub(super) struct Ended {
     pub(super) tag: u64,
     pub(super) is_get: bool,
     pub(super) began: Instant,
-    pub(super) result: Result<(Response, Option<MemoryPermit>), Refusal>,
+    pub(super) claim: Claim,
+    /// `None` if it was withdrawn.
+    pub(super) result: Option<Result<(Response, Option<MemoryPermit>), Refusal>>,
 }
 
 /// The calls of one stream. Dropping it cancels them.
 pub(super) struct StreamedCalls {
-    /// With their deadlines.
-    unstarted: Vec<(StreamedRequest, Instant)>,
+    unstarted: Vec<(Call, AbortRegistration)>,
     tasks: JoinSet<()>,
     /// Holds at most `in_flight`.
     ended: mpsc::UnboundedReceiver<Ended>,
@@ -67,9 +79,12 @@ impl StreamedCalls {
         self.in_flight.iter().sum::<usize>() >= CALLS_MAX
     }
 
-    pub(super) fn push(&mut self, request: StreamedRequest, deadline: Instant) {
-        self.in_flight[usize::from(request.get.is_some())] += 1;
-        self.unstarted.push((request, deadline));
+    /// Returns the handle that withdraws it.
+    pub(super) fn push(&mut self, call: Call) -> AbortHandle {
+        let (handle, withdrawal) = AbortHandle::new_pair();
+        self.in_flight[usize::from(call.request.get.is_some())] += 1;
+        self.unstarted.push((call, withdrawal));
+        handle
     }
 
     /// Starts those that were pushed.
@@ -82,11 +97,13 @@ impl StreamedCalls {
         let (requests, began) = (std::mem::take(&mut self.unstarted), Instant::now());
         self.tasks.spawn(async move {
             let (service, rights, ended) = (&service, &rights, &ended);
-            let run = |(request, deadline): (StreamedRequest, Instant)| async move {
-                let (tag, is_get) = (request.tag, request.get.is_some());
-                let result = serve(service, rights, request, deadline).await;
+            let run = |(call, withdrawal): (Call, AbortRegistration)| async move {
+                let tag = call.request.tag;
+                let is_get = call.request.get.is_some();
+                let claim = call.claim;
+                let result = Abortable::new(serve(service, rights, call), withdrawal).await.ok();
                 // The stream may be gone.
-                let _ = ended.send(Ended { tag, is_get, began, result });
+                let _ = ended.send(Ended { tag, is_get, began, claim, result });
             };
             requests.into_iter().map(run).collect::<FuturesUnordered<_>>().collect::<()>().await;
         });
@@ -102,10 +119,11 @@ impl StreamedCalls {
 async fn serve(
     service: &RecordsService,
     rights: &Rights,
-    StreamedRequest { operations, request_id, fence, get, .. }: StreamedRequest,
-    deadline: Instant,
+    Call { request, deadline, partition_load, .. }: Call,
 ) -> Result<(Response, Option<MemoryPermit>), Refusal> {
-    let _permit = calls::for_connection(service.admit()?, rights.connection.as_ref())?;
+    let StreamedRequest { operations, request_id, fence, get, .. } = request;
+    let _permit =
+        calls::for_part_of_connection(service.admit()?, rights.connection.as_ref(), partition_load)?;
     let mut response = if let Some(get) = get {
         if !operations.is_empty() || fence.is_some() {
             let problem = "a get on a stream has no operations and no fence; send those under another tag";
