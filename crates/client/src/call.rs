@@ -15,12 +15,11 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::{Code, Request, Response, Status};
 
-use crate::attempts::{Attempts, GivenUp};
-use crate::budget::{Budget, Permit, too_late};
+use crate::attempts::{Attempts, GivenUp, too_late};
 use crate::connection::Link;
 use crate::error::{
     ClientError, Retry, did_nothing, is_exhausted, is_from_gateway, is_rejected_unread, is_timeout,
-    retry_advice, suggests_overload, waited_too_long,
+    retry_advice,
 };
 use crate::gateways::{Gateways, Route};
 use crate::lanes::{LANES_MAX, LaneGuard, Lanes};
@@ -30,8 +29,8 @@ use crate::shared_stream::REQUEST_BYTES_MAX;
 
 /// With less time than this left, a call makes no further attempt.
 const ATTEMPT_MIN: Duration = Duration::from_millis(1);
-/// The calls that count against the [`Budget`]. Renewals and the calls of pools must not wait behind them.
-const CALLS_ON_RECORDS: [&str; 6] = ["get", "list", "put", "delete", "batch", "write"];
+/// The calls that may use the shared stream. What leases and pools need must not wait behind them.
+const SHARED_CALLS: [&str; 5] = ["get", "put", "delete", "batch", "write"];
 /// Lowest throughput expected of the path to a gateway, 4 Mbit/s: a large request that takes longer is
 /// considered lost. Two that share a line of 10 Mbit/s get through, and requests of less than 1 MiB are given
 /// up no later because of this.
@@ -49,7 +48,6 @@ pub(crate) struct Core {
     pub(crate) retries: Arc<AtomicU64>,
     pub(crate) is_backup: Arc<AtomicBool>,
     pub(crate) lanes: Arc<Lanes>,
-    pub(crate) budget: Arc<Budget>,
     /// Calls begin as if attempts had timed out for this long: they wait as long, and do not probe the gateway.
     pub(crate) expected_silence: Duration,
     /// When a gateway last refused an attempt at one of its limits, and its message.
@@ -69,7 +67,6 @@ impl Core {
             retries: Arc::default(),
             is_backup: Arc::default(),
             lanes,
-            budget: Arc::default(),
             expected_silence: Duration::ZERO,
             last_limit: Arc::default(),
             cleanups: watch::Sender::new(()),
@@ -167,21 +164,12 @@ impl Core {
     {
         let attempt_timeout = self.options.attempt_timeout;
         let request_bytes = message.encoded_len();
-        let (mut attempts, mut in_doubt) = (Attempts::among(self.gateways.count()), false);
+        let mut attempts = Attempts::among(self.gateways.count());
+        let mut in_doubt = false;
         attempts.silence = self.expected_silence;
         let mut cause = None;
+        let first = *route;
         loop {
-            let mut permit = None;
-            if CALLS_ON_RECORDS.contains(&call) {
-                permit = timeout_at(too_late(Instant::now(), deadline), self.budget.acquire(request_bytes))
-                    .await
-                    .ok();
-                if permit.is_none() {
-                    let last = Some(&waited_too_long());
-                    let given_up = GivenUp { attempts: attempts.count, in_doubt, tls_failure: None, last };
-                    return Err(given_up.error(call, self.options.call_timeout));
-                }
-            }
             let sent = Instant::now();
             let timeout = timeout_of_attempt(
                 attempt_timeout,
@@ -191,16 +179,17 @@ impl Core {
             );
             let mut request = self.request(message.clone(), timeout);
             // A call belongs to the caller's trace, and a backup's to its reserve. A shared stream belongs to neither.
-            let may_share = self.options.share_streams
+            let may_share = SHARED_CALLS.contains(&call)
+                && self.options.share_streams
                 && self.options.traceparent.is_none()
                 && !self.is_backup.load(Relaxed);
-            let sharing_with = permit.as_ref().filter(|_| may_share).map(|permit| permit.others);
+            let pending = self.gateways.pending(*route);
+            let sharing_with = may_share.then_some(pending.others);
             request.extensions_mut().insert(AttemptContext { timeout, sharing_with });
             if attempts.silence > self.expected_silence {
                 request.extensions_mut().insert(AfterTimeout);
             }
             let token = request.metadata().get("authorization").cloned();
-            let pending = self.gateways.pending(*route);
             let liveness = &self.gateways.connection(*route).liveness;
             if request_bytes > REQUEST_BYTES_MAX {
                 // On a slow link, a health check would wait behind it.
@@ -215,23 +204,20 @@ impl Core {
                     Err(Status::deadline_exceeded("the gateway is silent"))
                 }
             };
-            pending.ended();
             let status = match result {
                 Ok(response) => {
-                    self.gateways.responded(*route);
+                    pending.succeeded(first);
                     liveness.succeeded_after(sent.elapsed());
-                    let is_late = Instant::now() > too_late(sent, sent + timeout);
-                    permit.into_iter().for_each(if is_late { Permit::overloaded } else { Permit::succeeded });
                     return Ok(response.into_inner());
                 }
-                Err(status) => status,
+                Err(status) => self.explained(*route, status),
             };
-            permit.into_iter().filter(|_| suggests_overload(&status)).for_each(Permit::overloaded);
             if is_from_gateway(&status) {
                 liveness.heard(Instant::now());
             }
             // A gateway that rejects a call unread does not know the outcome of an earlier attempt. Another one may.
             if self.is_final(&status, token.as_ref()) && !(in_doubt && is_rejected_unread(&status)) {
+                pending.refused();
                 return Err(ClientError::refused(call, &status));
             }
             let problem = self.gateways.tls_failure(*route, &status);
@@ -240,13 +226,13 @@ impl Core {
             if is_exhausted(&status) {
                 *self.last_limit.lock() = Some((sent, status.message().to_owned()));
             } else {
-                self.gateways.failed(*route);
+                self.gateways.search(*route);
             }
             // A call with little time left says nothing about the connection.
             if sent.elapsed() >= timeout.max(attempt_timeout) {
                 self.gateways.silent(*route, attempt_timeout);
             }
-            *route = self.gateways.leave(*route);
+            *route = pending.failed();
             let wait = attempts.failed(&status, sent.elapsed(), rand::random());
             // An attempt that the deadline has cut short says less than the one before.
             if cause.is_none() || !is_timeout(&status) || timeout >= attempt_timeout {
@@ -261,6 +247,16 @@ impl Core {
             self.retries.fetch_add(1, Relaxed);
             sleep(wait).await;
         }
+    }
+
+    /// Names the likely cause if a watch has got no response. gRPC lets it wait for a free stream without a word.
+    fn explained(&self, route: Route, status: Status) -> Status {
+        let is_unanswered = status.code() == Code::DeadlineExceeded && !is_from_gateway(&status);
+        let Some(cause) = self.gateways.lack_of_streams(route).filter(|_| is_unanswered) else {
+            return status;
+        };
+        tracing::warn!("a watch cannot begin, and keeps trying: {cause}");
+        Status::deadline_exceeded(cause)
     }
 
     /// Whether another attempt would be refused as well as the one that sent this token.

@@ -126,11 +126,14 @@ impl Connection {
         self.replace(self.dialer.channel_to_any_address(&self.endpoint));
     }
 
-    /// Calls in flight stay on the old channel.
+    /// Gives later calls a new connection if that leads to a gateway that serves, and returns whether it does.
+    pub(crate) async fn replace_if_serving(&self) -> bool {
+        self.open_serving().await.map(|better| self.replace(better)).is_some()
+    }
+
+    /// Calls in flight stay on the old channel, and requests on its stream.
     fn replace(&self, channel: Channel) {
-        let mut link = self.link.write();
-        link.channel = channel;
-        link.stream.leave_stream();
+        *self.link.write() = Link { channel, stream: Arc::default() };
         self.is_isolated.store(false, Relaxed);
     }
 
@@ -159,7 +162,7 @@ impl Connection {
                 return false;
             }
         }
-        self.open_serving().await.map(|better| self.replace(better)).is_none()
+        !self.replace_if_serving().await
     }
 
     /// A new connection to this address, if it leads to a gateway that serves.

@@ -326,12 +326,6 @@ pub(crate) fn is_exhausted(status: &Status) -> bool {
     status.code() == Code::ResourceExhausted && is_from_gateway(status)
 }
 
-/// Whether the request was refused for the load or has timed out, and did not meet a full disk or a missing leader.
-pub(crate) fn suggests_overload(status: &Status) -> bool {
-    matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled)
-        || matches!(reason(status).as_deref(), Some("BROKER_OVERLOADED" | "TOO_MANY_IN_FLIGHT"))
-}
-
 /// Whether the attempt timed out, at the client, the connection or the gateway.
 pub(crate) fn is_timeout(status: &Status) -> bool {
     matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled)

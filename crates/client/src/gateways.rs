@@ -1,25 +1,22 @@
-//! The connections to all known gateways, and the choice among them.
-//!
-//! A client keeps one gateway, since writes that arrive together share a round of Raft. Each client has its own random
-//! order, so clients spread evenly, also after a gateway has failed.
+//! The connections to all known gateways, and the route of each attempt.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use evenkeel_transport::{ClientTls, is_loopback, tls_problem};
-use futures::future::select_ok;
-use rand::seq::SliceRandom;
+use futures::future::{join_all, select_ok};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tonic::Status;
 use tonic::transport::Endpoint;
 
+use crate::choice::Choice;
 use crate::connection::{Connection, DEAD_AFTER, Leave, Link};
 use crate::error::{ClientError, Retry, connection_broke, has_expired, is_exhausted, retry_advice};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// For this long, a gateway that timed out, disconnected or reached no leader is tried only after all others.
-const AVOID_FOR: Duration = Duration::from_secs(5);
 /// Calls that find out within this time that their connection has outlived its certificate get one new
 /// connection together.
 const EXPIRED_TOGETHER: Duration = Duration::from_millis(100);
@@ -35,21 +32,27 @@ const BUSY_ATTEMPTS: usize = 16;
 #[derive(Debug)]
 pub(crate) struct Gateways {
     addresses: Vec<String>,
-    /// `connections[gateway][i]`. The first of each gateway is its spare connection, which carries only renewals.
-    connections: Vec<Vec<Arc<Connection>>>,
+    connections: Vec<Connections>,
     /// How many attempts are [`Pending`].
     in_flight: AtomicUsize,
     /// Whether [`BUSY_ATTEMPTS`] ever were. It stays set, because attempts that have timed out may still fill the connection.
     was_busy: AtomicBool,
-    /// The gateway at which calls begin.
-    current: AtomicUsize,
-    /// The gateway that is tried after each. They form one cycle.
-    successors: Vec<usize>,
+    /// Each [`OpenWatch`] holds a reference.
+    watches: Arc<()>,
+    choice: Mutex<Choice>,
     next_connection: AtomicUsize,
     round_robin: AtomicUsize,
-    /// Until when each gateway is avoided, in milliseconds since `began`.
-    avoided_until_ms: Vec<AtomicU64>,
     began: Instant,
+}
+
+/// Those to one gateway.
+#[derive(Debug)]
+struct Connections {
+    calls: Vec<Arc<Connection>>,
+    /// A proxy may limit the streams of a connection, and watches keep theirs.
+    watches: Arc<Connection>,
+    /// Only for a busy client.
+    renewals: Arc<Connection>,
 }
 
 /// Where a call is sent. It keeps its connection until an attempt fails, then moves on to the next gateway.
@@ -57,8 +60,33 @@ pub(crate) struct Gateways {
 pub(crate) struct Route {
     pub(crate) gateway: usize,
     connection: usize,
-    /// Set for the renewal of a busy client: how many of its attempts have failed.
-    renewal_failures: Option<usize>,
+    purpose: Purpose,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Purpose {
+    Call,
+    Watch,
+    /// The renewal of a busy client, of which so many attempts have failed.
+    Renewal {
+        failures: usize,
+    },
+}
+
+impl Route {
+    fn retried_at(self, gateway: usize) -> Self {
+        let purpose = match self.purpose {
+            Purpose::Renewal { failures } => Purpose::Renewal { failures: failures + 1 },
+            purpose => purpose,
+        };
+        Self { gateway, purpose, ..self }
+    }
+}
+
+/// Counts a watch of records, leaders, a pool or the topology until it is dropped.
+#[derive(Debug)]
+pub(crate) struct OpenWatch {
+    _counted: Arc<()>,
 }
 
 /// An attempt without a result. A caller whose own timeout is shorter than the attempt's drops it, and must not be
@@ -66,23 +94,49 @@ pub(crate) struct Route {
 pub(crate) struct Pending<'a> {
     gateways: &'a Gateways,
     route: Route,
-    sent_ms: u64,
+    began: Duration,
+    /// How many other attempts were in flight then.
+    pub(crate) others: usize,
+    has_ended: bool,
 }
 
 impl Pending<'_> {
-    pub(crate) fn ended(self) {
-        self.gateways.in_flight.fetch_sub(1, Relaxed);
-        std::mem::forget(self);
+    /// `first` is where its call began.
+    pub(crate) fn succeeded(mut self, first: Route) {
+        self.has_ended = true;
+        let Self { gateways, route, .. } = self;
+        let now = gateways.began.elapsed();
+        gateways.choice.lock().succeeded(first.gateway, route.gateway, now);
+        let connection = gateways.connection(route);
+        connection.last_response_ms.store(now.as_millis() as u64, Relaxed);
+        connection.liveness.heard(tokio::time::Instant::now());
+    }
+
+    /// The request itself was at fault.
+    pub(crate) fn refused(mut self) {
+        self.has_ended = true;
+    }
+
+    /// Returns the route of the next attempt.
+    pub(crate) fn failed(mut self) -> Route {
+        self.has_ended = true;
+        self.leave_unless_others_succeed()
+    }
+
+    fn leave_unless_others_succeed(&self) -> Route {
+        let now = self.gateways.began.elapsed();
+        let mut choice = self.gateways.choice.lock();
+        choice.attempt_failed(self.route.gateway, self.began, now);
+        self.route.retried_at(choice.next(self.route.gateway, now))
     }
 }
 
 impl Drop for Pending<'_> {
     fn drop(&mut self) {
         self.gateways.in_flight.fetch_sub(1, Relaxed);
-        let connection = self.gateways.connection(self.route);
-        connection.search(Leave::IfIsolated);
-        if connection.last_response_ms.load(Relaxed) < self.sent_ms {
-            self.gateways.leave(self.route);
+        if !self.has_ended {
+            self.gateways.connection(self.route).search(Leave::IfIsolated);
+            self.leave_unless_others_succeed();
         }
     }
 }
@@ -105,32 +159,26 @@ impl Gateways {
         let endpoints = endpoints.collect::<Result<Vec<_>, _>>()?;
         let connect = |endpoint: &Endpoint| {
             let connection =
-                |_| Connection::new(tls.map(ClientTls::grpc).unwrap_or_default(), endpoint.clone());
-            (0..=connections_per_gateway.max(1)).map(connection).collect()
+                || Connection::new(tls.map(ClientTls::grpc).unwrap_or_default(), endpoint.clone());
+            let calls = (0..connections_per_gateway.max(1)).map(|_| connection()).collect();
+            Connections { calls, watches: connection(), renewals: connection() }
         };
-        let connections = endpoints.iter().map(connect).collect();
-        let avoided_until_ms = addresses.iter().map(|_| AtomicU64::new(0)).collect();
-        let mut order: Vec<usize> = (0..addresses.len()).collect();
-        order.shuffle(&mut rand::rng());
-        let mut successors = vec![order[0]; order.len()];
-        order.windows(2).for_each(|pair| successors[pair[0]] = pair[1]);
         Ok(Self {
             addresses: addresses.to_vec(),
-            connections,
+            connections: endpoints.iter().map(connect).collect(),
             in_flight: AtomicUsize::new(0),
             was_busy: AtomicBool::new(false),
-            current: AtomicUsize::new(order[0]),
-            successors,
+            watches: Arc::default(),
+            choice: Mutex::new(Choice::among(addresses.len())),
             next_connection: AtomicUsize::new(0),
             round_robin: AtomicUsize::new(0),
-            avoided_until_ms,
             began: Instant::now(),
         })
     }
 
     /// Returns once any gateway accepts a connection, or says why none does.
     pub(crate) async fn probe(&self) -> Result<(), ClientError> {
-        let connections = self.connections.iter().map(|connections| &connections[1]);
+        let connections = self.connections.iter().map(|connections| &connections.calls[0]);
         // There is at least one gateway, as `select_ok` requires.
         let attempts = connections.map(|each| Box::pin(each.dialer.connected(&each.endpoint)));
         select_ok(attempts).await.map(drop).map_err(|error| self.not_connected(&error))
@@ -161,29 +209,72 @@ impl Gateways {
     }
 
     /// Where a call begins.
-    pub(crate) fn first(&self) -> Route {
-        let current = self.current.load(Relaxed);
-        let gateway = self.preferred_from(current);
-        self.switch(current, gateway);
-        Route { gateway, connection: self.next_connection.fetch_add(1, Relaxed), renewal_failures: None }
+    pub(crate) fn first(self: &Arc<Self>) -> Route {
+        let now = self.began.elapsed();
+        let mut choice = self.choice.lock();
+        let gateway = choice.current(now);
+        let candidates = choice.due_for_review(now);
+        drop(choice);
+        if !candidates.is_empty()
+            && let Ok(runtime) = Handle::try_current()
+        {
+            runtime.spawn(Arc::clone(self).review(candidates));
+        }
+        Route { gateway, connection: self.next_connection.fetch_add(1, Relaxed), purpose: Purpose::Call }
     }
 
-    /// Where the renewal of a lease begins. That of a busy client takes the spare connection.
-    pub(crate) fn for_renewal(&self) -> Route {
-        Route { renewal_failures: self.was_busy.load(Relaxed).then_some(0), ..self.first() }
+    /// Returns to the first of these gateways that serves. Otherwise one that has restarted would stay without clients.
+    async fn review(self: Arc<Self>, candidates: Vec<usize>) {
+        for gateway in candidates {
+            let replaced = self.connections[gateway].calls.iter().map(|calls| calls.replace_if_serving());
+            if !join_all(replaced).await.contains(&false) {
+                self.choice.lock().choose(gateway);
+                return;
+            }
+        }
+    }
+
+    /// Where the renewal of a lease begins.
+    pub(crate) fn for_renewal(self: &Arc<Self>) -> Route {
+        let purpose =
+            if self.was_busy.load(Relaxed) { Purpose::Renewal { failures: 0 } } else { Purpose::Call };
+        Route { purpose, ..self.first() }
+    }
+
+    /// Where a watch begins.
+    pub(crate) fn for_watch(self: &Arc<Self>) -> Route {
+        Route { purpose: Purpose::Watch, ..self.first() }
+    }
+
+    pub(crate) fn count_watch(&self) -> OpenWatch {
+        OpenWatch { _counted: Arc::clone(&self.watches) }
+    }
+
+    /// Why an attempt may have got no response, if it was to open one of several watches.
+    pub(crate) fn lack_of_streams(&self, route: Route) -> Option<String> {
+        // This field and the watch itself hold a reference too.
+        let others = Arc::strong_count(&self.watches).saturating_sub(2);
+        (route.purpose == Purpose::Watch && others > 0).then(|| {
+            format!(
+                "no response while {others} other watches are open; a proxy may limit the streams of a connection, so \
+                 raise that limit or watch a prefix"
+            )
+        })
     }
 
     /// Another gateway each time, for a question that each answers from its own view.
     pub(crate) fn round_robin(&self) -> Route {
-        let gateway = self.preferred_from(self.round_robin.fetch_add(1, Relaxed) % self.count());
-        Route { gateway, connection: 0, renewal_failures: None }
+        let start = self.round_robin.fetch_add(1, Relaxed) % self.count();
+        let gateway = self.choice.lock().preferred_from(start, self.began.elapsed());
+        Route { gateway, connection: 0, purpose: Purpose::Call }
     }
 
     /// Makes calls begin elsewhere. Returns the route of the next attempt.
     pub(crate) fn leave(&self, route: Route) -> Route {
-        let gateway = self.preferred_from(self.successors[route.gateway]);
-        self.switch(route.gateway, gateway);
-        Route { gateway, renewal_failures: route.renewal_failures.map(|failures| failures + 1), ..route }
+        let mut choice = self.choice.lock();
+        let next = choice.next(route.gateway, self.began.elapsed());
+        choice.switch(route.gateway, next);
+        route.retried_at(next)
     }
 
     /// Where to resume a stream that has ended. Another gateway may reach a leader that this one does not.
@@ -197,56 +288,30 @@ impl Gateways {
         self.leave(route)
     }
 
-    /// Of many calls that leave a gateway together, only the first moves the client.
-    fn switch(&self, from: usize, to: usize) {
-        if from != to {
-            let _ = self.current.compare_exchange(from, to, Relaxed, Relaxed);
-        }
-    }
-
-    /// The first gateway from `start` on that is not avoided.
-    fn preferred_from(&self, start: usize) -> usize {
-        let now_ms = self.now_ms();
-        let cycle = std::iter::successors(Some(start), |gateway| Some(self.successors[*gateway]));
-        let is_preferred = |gateway: &usize| self.avoided_until_ms[*gateway].load(Relaxed) <= now_ms;
-        cycle.take(self.count()).find(is_preferred).unwrap_or(start)
-    }
-
     pub(crate) fn pending(&self, route: Route) -> Pending<'_> {
-        if self.in_flight.fetch_add(1, Relaxed) + 1 == BUSY_ATTEMPTS {
+        let others = self.in_flight.fetch_add(1, Relaxed);
+        if others + 1 == BUSY_ATTEMPTS {
             self.was_busy.store(true, Relaxed);
         }
-        Pending { gateways: self, route, sent_ms: self.now_ms() }
+        Pending { gateways: self, route, began: self.began.elapsed(), others, has_ended: false }
     }
 
-    fn now_ms(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX)
-    }
-
-    /// Avoids a gateway that did not do what it was asked: another one might. A single address may belong to
-    /// several gateways, as behind a load balancer. Only a new connection can lead to another of them.
+    /// Avoids a gateway at which a watch has failed: another one might serve it.
     pub(crate) fn failed(&self, route: Route) {
-        let until_ms = self.now_ms() + AVOID_FOR.as_millis() as u64;
-        self.avoided_until_ms[route.gateway % self.connections.len()].store(until_ms, Relaxed);
-        self.connection(route).search(if self.count() == 1 { Leave::Anyway } else { Leave::IfIsolated });
+        self.choice.lock().avoid(route.gateway, self.began.elapsed());
+        self.search(route);
     }
 
-    /// Records that a gateway answered.
-    pub(crate) fn responded(&self, route: Route) {
-        self.connection(route).last_response_ms.store(self.now_ms(), Relaxed);
-        self.connection(route).liveness.heard(tokio::time::Instant::now());
-        let avoided = &self.avoided_until_ms[route.gateway % self.connections.len()];
-        if avoided.load(Relaxed) != 0 {
-            avoided.store(0, Relaxed);
-        }
+    /// An address may belong to several gateways, as behind a load balancer. Only a new connection can lead to another
+    /// of them.
+    pub(crate) fn search(&self, route: Route) {
+        self.connection(route).search(if self.count() == 1 { Leave::Anyway } else { Leave::IfIsolated });
     }
 
     /// Returns once the gateway of an attempt that begins now has fallen silent.
     pub(crate) async fn until_silent(&self, route: Route) {
-        let successor = self.successors[route.gateway];
-        let next = Some(self.preferred_from(successor)).filter(|next| *next != route.gateway);
-        let next = self.connection(Route { gateway: next.unwrap_or(successor), ..route });
-        self.connection(route).until_silent(next).await;
+        let next = self.choice.lock().next(route.gateway, self.began.elapsed());
+        self.connection(route).until_silent(self.connection(Route { gateway: next, ..route })).await;
     }
 
     /// Reports that a call had no response for `timeout`. If no other call on that connection had one either,
@@ -259,7 +324,7 @@ impl Gateways {
 
     /// Whether no call on the connection has succeeded for `timeout`. Of many calls that ask together, one gets true.
     fn claim_replacement(&self, route: Route, timeout: Duration) -> bool {
-        let now_ms = self.now_ms();
+        let now_ms = self.began.elapsed().as_millis() as u64;
         let connection = self.connection(route);
         let last_response_ms = connection.last_response_ms.load(Relaxed);
         let is_silent = last_response_ms + timeout.as_millis() as u64 <= now_ms;
@@ -275,11 +340,13 @@ impl Gateways {
     }
 
     pub(crate) fn connection(&self, route: Route) -> &Arc<Connection> {
-        let connections = &self.connections[route.gateway % self.connections.len()];
-        // A new connection may be refused, so every other round of the gateways uses the usual ones.
-        let is_spare =
-            route.renewal_failures.is_some_and(|failures| (failures / self.count()).is_multiple_of(2));
-        &connections[if is_spare { 0 } else { 1 + route.connection % (connections.len() - 1) }]
+        let Connections { calls, watches, renewals } = &self.connections[route.gateway];
+        match route.purpose {
+            Purpose::Watch => watches,
+            // A new connection may be refused, so every other round of the gateways uses the usual ones.
+            Purpose::Renewal { failures } if (failures / self.count()).is_multiple_of(2) => renewals,
+            Purpose::Call | Purpose::Renewal { .. } => &calls[route.connection % calls.len()],
+        }
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -332,49 +399,17 @@ fn connection_detail(error: &tonic::transport::Error) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use super::*;
 
-    fn three() -> Gateways {
-        Gateways::new(&["a:1", "b:2", "c:3"].map(str::to_owned), 2, None, false).unwrap()
-    }
-
     #[tokio::test]
-    async fn calls_keep_a_gateway_and_leave_it_together() {
-        let gateways = three();
-        let (one, other) = (gateways.first(), gateways.first());
-        assert!(one.gateway == other.gateway && one.connection != other.connection);
-        let second = gateways.leave(one);
-        assert_eq!([gateways.leave(other).gateway, gateways.first().gateway], [second.gateway; 2]);
-        let third = gateways.leave(second);
-        gateways.leave(other);
-        gateways.responded(other);
-        assert_eq!(gateways.first().gateway, third.gateway, "late results move nothing");
-        assert_eq!(BTreeSet::from([one, second, third].map(|route| route.gateway)).len(), 3);
+    async fn calls_keep_a_gateway_and_watches_have_their_own_connection() {
+        let addresses = ["a:1", "b:2", "c:3"].map(str::to_owned);
+        let gateways = Arc::new(Gateways::new(&addresses, 2, None, false).unwrap());
+        let routes = [gateways.first(), gateways.first(), gateways.for_watch()];
+        assert!(routes.iter().all(|route| route.gateway == routes[0].gateway));
+        let [one, other, watches] = routes.map(|route| Arc::as_ptr(gateways.connection(route)));
+        assert!(one != other && one != watches && other != watches);
         assert_eq!([(); 4].map(|()| gateways.round_robin().gateway), [0, 1, 2, 0]);
-    }
-
-    #[tokio::test]
-    async fn clients_differ_in_their_gateway_and_its_successor() {
-        let choice =
-            |gateways: Gateways| (gateways.first().gateway, gateways.leave(gateways.first()).gateway);
-        assert_eq!((0..200).map(|_| choice(three())).collect::<BTreeSet<_>>().len(), 6);
-    }
-
-    #[tokio::test]
-    async fn a_failed_gateway_is_avoided_until_it_responds() {
-        let gateways = three();
-        let tried = || BTreeSet::from([(); 3].map(|()| gateways.leave(gateways.first()).gateway));
-        let first = gateways.first();
-        gateways.failed(first);
-        assert!(!tried().contains(&first.gateway));
-        gateways.responded(first);
-        assert!(tried().contains(&first.gateway));
-        for _ in 0..3 {
-            gateways.failed(gateways.first());
-        }
-        assert_eq!(tried().len(), 3, "if all have failed, all are used again");
     }
 
     #[test]

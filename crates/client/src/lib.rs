@@ -27,9 +27,9 @@
 mod attempts;
 mod backups;
 mod batch;
-mod budget;
 mod call;
 mod change_cursor;
+mod choice;
 mod client;
 mod connection;
 mod credentials;
@@ -49,6 +49,7 @@ mod pools;
 mod records_v2;
 mod records_v3;
 mod renewals;
+mod request_stream;
 mod resumption;
 mod rpc;
 mod scope;

@@ -13,7 +13,7 @@ use crate::call::Core;
 use crate::client::Client;
 use crate::connection::Link;
 use crate::error::ClientError;
-use crate::gateways::Route;
+use crate::gateways::{OpenWatch, Route};
 use crate::resumption::Resumption;
 use crate::rpc::{elections, without_deadline};
 use crate::silence::Silence;
@@ -36,6 +36,7 @@ pub struct Observer {
     core: Arc<Core>,
     request: ObserveRequest,
     route: Route,
+    _counted: OpenWatch,
     stream: Option<Streaming<ObserveResponse>>,
     silence: Silence,
     /// What was returned last: the leader's revision, or that there was no leader.
@@ -64,9 +65,15 @@ impl Client {
     }
 
     pub(crate) async fn observer(&self, request: ObserveRequest) -> Result<Observer, ClientError> {
-        let (core, route) = (Arc::clone(&self.core), self.core.gateways.first());
-        let mut observer =
-            Observer { core, request, route, stream: None, silence: Silence::default(), reported: None };
+        let mut observer = Observer {
+            core: Arc::clone(&self.core),
+            request,
+            route: self.core.gateways.for_watch(),
+            _counted: self.core.gateways.count_watch(),
+            stream: None,
+            silence: Silence::default(),
+            reported: None,
+        };
         observer.open().await?;
         Ok(observer)
     }

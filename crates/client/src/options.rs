@@ -11,7 +11,7 @@ use crate::lanes::LANES_MAX;
 /// How a client behaves. Only the gateways have no default.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// `host:port` of each gateway. The client picks one at random, and keeps it until it fails or is overloaded.
+    /// `host:port` of each gateway. The client puts them in a random order, and uses the first that serves.
     pub gateways: Vec<String>,
     /// The CAs to trust, and this client's certificate. Without this, connections are not encrypted.
     /// The files may be replaced at any time.
@@ -34,8 +34,8 @@ pub struct Options {
     /// Limit on writes in flight; further ones wait.
     pub concurrent_writes_max: usize,
     /// Whether to send gets and small writes on one stream per gateway while more than a few of them are
-    /// in flight, or many follow each other closely. That raises their throughput. Otherwise each is a call
-    /// of its own, which a proxy can route to any gateway behind it.
+    /// in flight. That raises their throughput. Otherwise each is a call of its own, which a proxy can route to any
+    /// gateway behind it.
     pub share_streams: bool,
 }
 

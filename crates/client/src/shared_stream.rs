@@ -5,74 +5,81 @@
 //! same request id and tries other gateways as if it had been a call of its own. So whatever happens to a stream, each
 //! caller recovers independently.
 
-use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use evenkeel_protocol::OPTIONAL_STREAM;
 use evenkeel_protocol::v3::streamed_response::Result as Streamed;
-use evenkeel_protocol::v3::{StreamedRequest, StreamedRequests, StreamedResponse, StreamedResponses};
-use evenkeel_protocol::{OPTIONAL_STREAM, could_not_connect};
+use evenkeel_protocol::v3::{StreamedRequests, StreamedResponses};
 use futures::Stream;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
-use prost::Message;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, MissedTickBehavior, interval};
-use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
+use tokio::time::{Instant, sleep};
+use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use crate::budget::too_late;
-use crate::error::{is_from_gateway, status_of_write, waited_too_long};
+use crate::choice::review_interval;
+use crate::error::{status_of_write, waited_too_long};
+use crate::request_stream::{Ending, RequestStream, TICK, Unanswered};
 use crate::rpc::{AttemptContext, new_request, requests};
 use crate::streamable::Streamable;
 
-/// Occasional callers keep no streams open. It takes this many other requests in flight…
-const CALLS_MAX: usize = 8;
-/// …or this many in a row, each within [`GAP_MAX`] of the one before.
-const CALLS_IN_A_ROW_MAX: u32 = 64;
-const GAP_MAX: Duration = Duration::from_millis(250);
+/// With so many attempts in flight, a client opens a stream. Occasional callers keep none open.
+const OPENS_AT: usize = 8;
+/// With so many, they wait for a stream that is opening. A burst of calls could keep the gateway from getting to it.
+const WAITS_AT: usize = 32;
 /// A larger request is sent as a call: others on the stream would have to wait for it.
 pub(crate) const REQUEST_BYTES_MAX: usize = 64 << 10;
-/// Most bytes of requests in one message; the last request may exceed this.
-const MESSAGE_BYTES_MAX: usize = 512 << 10;
-/// A stream without requests for this long is closed.
-const IDLE_MAX: Duration = Duration::from_secs(1);
-/// A stream without a response for this long is given up as soon as one of its requests is.
-const SILENCE_MAX: Duration = Duration::from_secs(1);
-/// After a gateway has refused a stream, requests are calls for this long.
-const REFUSED_FOR: Duration = Duration::from_secs(5);
-/// Where a proxy holds streams back or cuts them, requests are calls for this long.
-const UNARY_FALLBACK: Duration = Duration::from_secs(30);
+/// After a stream has failed, requests are calls for this long. A proxy may pass no streams at all.
+const PAUSE: Duration = Duration::from_secs(5);
 
 /// The outcome of a request; `None` if nothing was done and it should be sent as a call.
 type Outcome = Option<Result<Streamed, Status>>;
+type Caller = oneshot::Sender<Outcome>;
+type Authorization = MetadataValue<Ascii>;
 
 /// The requests that share one connection to a gateway.
 #[derive(Debug, Default)]
-pub(crate) struct SharedStream(Mutex<Current>);
+pub(crate) struct SharedStream(Mutex<Streams>);
 
+/// A stream that is in neither field serves the requests that it has, until it is idle.
 #[derive(Debug, Default)]
-struct Current {
-    stream: Option<Arc<Shared>>,
-    unary_until: Option<Instant>,
-    /// The last request of few callers, and how many came in a row.
-    streak: Option<(Instant, u32)>,
+struct Streams {
+    /// Takes new requests.
+    current: Option<Arc<OneStream>>,
+    /// Replaces `current` once it is open.
+    successor: Option<Arc<OneStream>>,
+    paused_until: Option<Instant>,
 }
 
-impl Current {
-    fn wants_stream(&mut self, is_busy: bool, now: Instant) -> bool {
-        if !is_busy {
-            let earlier =
-                self.streak.filter(|(last, _)| now - *last <= GAP_MAX).map_or(0, |(_, count)| count);
-            self.streak = Some((now, earlier.saturating_add(1)));
-            if earlier < CALLS_IN_A_ROW_MAX {
-                return false;
+impl Streams {
+    /// The stream for an attempt, or `None` for a call. `in_flight` includes that attempt.
+    fn choose(
+        &mut self,
+        token: Option<&Authorization>,
+        in_flight: usize,
+        now: Instant,
+        open: impl FnOnce() -> Arc<OneStream>,
+    ) -> Option<Arc<OneStream>> {
+        if let Some(successor) = self.successor.take_if(|stream| stream.state.lock().is_open()) {
+            self.current = Some(successor);
+        }
+        for slot in [&mut self.current, &mut self.successor] {
+            slot.take_if(|stream| stream.token.as_ref() != token || !stream.state.lock().takes_requests());
+        }
+        let is_due = self.current.as_ref().is_none_or(|current| now >= current.replace_at);
+        if is_due && self.successor.is_none() {
+            if in_flight >= OPENS_AT && self.paused_until.is_none_or(|until| now >= until) {
+                self.successor = Some(open());
+            } else {
+                self.current = None;
             }
         }
-        self.unary_until.is_none_or(|until| now >= until)
+        self.current.as_ref().or(self.successor.as_ref().filter(|_| in_flight >= WAITS_AT)).cloned()
     }
 }
 
@@ -86,10 +93,18 @@ impl SharedStream {
     ) -> Option<Result<M::Response, Status>> {
         let AttemptContext { timeout, sharing_with } = *request.extensions().get()?;
         let others = sharing_with.filter(|_| request.get_ref().encoded_len() <= REQUEST_BYTES_MAX)?;
-        let stream = self.stream(channel, request.metadata(), others >= CALLS_MAX)?;
-        let mut attempt = stream.begin(self, request.get_ref().clone().into_streamed(), timeout)?;
-        let outcome = (&mut attempt.outcome).await;
-        attempt.is_over = true;
+        let token = request.metadata().get("authorization");
+        let now = Instant::now();
+        let stream = self.0.lock().choose(token, others + 1, now, || self.open(channel, token, now))?;
+
+        let (caller, outcome) = oneshot::channel();
+        let streamed = request.get_ref().clone().into_streamed();
+        let tag = stream.state.lock().add(streamed, caller, now, timeout)?;
+        stream.sender.wake();
+        let waiting = AbandonOnDrop { stream: &stream, tag };
+        let outcome = outcome.await;
+        std::mem::forget(waiting);
+
         match outcome.unwrap_or_else(|_| Some(Err(lost())))? {
             Ok(Streamed::TooLarge(_)) => None,
             Ok(Streamed::Error(error)) => Some(Err(status_of_write(error, M::FIELD_PREFIX))),
@@ -98,24 +113,13 @@ impl SharedStream {
         }
     }
 
-    /// The open stream, or a new one. `None` while this gateway is not to be asked for streams.
-    fn stream(
+    fn open(
         self: &Arc<Self>,
         channel: &Channel,
-        metadata: &MetadataMap,
-        is_busy: bool,
-    ) -> Option<Arc<Shared>> {
-        let mut current = self.0.lock();
-        let token = metadata.get("authorization");
-        let is_usable =
-            |stream: &&Arc<Shared>| stream.token.as_ref() == token && !stream.state.lock().is_over;
-        if let Some(open) = current.stream.as_ref().filter(is_usable) {
-            return Some(Arc::clone(open));
-        }
-        if !current.wants_stream(is_busy, Instant::now()) {
-            return None;
-        }
-        let stream = Arc::new(Shared { token: token.cloned(), ..Shared::default() });
+        token: Option<&Authorization>,
+        now: Instant,
+    ) -> Arc<OneStream> {
+        let stream = Arc::new(OneStream::new(token, now));
         let mut request = new_request(Outgoing(Arc::clone(&stream)));
         // The deadline is not copied: it belongs to one call.
         if let Some(token) = token {
@@ -124,170 +128,74 @@ impl SharedStream {
         request.metadata_mut().insert(OPTIONAL_STREAM, MetadataValue::from_static("true"));
         let driver = Driver { shared: Arc::clone(self), stream: Arc::clone(&stream) };
         tokio::spawn(driver.run(channel.clone(), request));
-        current.stream = Some(Arc::clone(&stream));
-        Some(stream)
-    }
-
-    /// Makes the next request open another stream, since the connection was replaced.
-    pub(crate) fn leave_stream(&self) {
-        self.0.lock().stream = None;
-    }
-
-    fn fall_back_to_unary(&self, duration: Duration) {
-        self.0.lock().unary_until = Some(Instant::now() + duration);
+        stream
     }
 }
 
-/// One stream.
-#[derive(Debug, Default)]
-struct Shared {
+#[derive(Debug)]
+struct OneStream {
     /// What it was opened with.
-    token: Option<MetadataValue<Ascii>>,
-    state: Mutex<State>,
+    token: Option<Authorization>,
+    replace_at: Instant,
+    state: Mutex<RequestStream<Caller>>,
     /// Wakes the connection when there is more to send.
     sender: AtomicWaker,
 }
 
-#[derive(Debug, Default)]
-struct State {
-    is_open: bool,
-    /// Whether it accepts no more requests.
-    is_over: bool,
-    /// How many requests have begun so far; also the next one's tag.
-    begun: u64,
-    /// By tag, and only those that somebody is waiting for.
-    in_flight: BTreeMap<u64, InFlight>,
-    /// The first tag that has not been sent.
-    unsent: u64,
-    /// Since when the gateway has owed responses without sending any.
-    silent_since: Option<Instant>,
-}
-
-#[derive(Debug)]
-struct InFlight {
-    /// `None` once it is sent.
-    request: Option<StreamedRequest>,
-    began: Instant,
-    deadline: Instant,
-    response: oneshot::Sender<Outcome>,
-}
-
-/// A caller's wait for a request. If it is dropped before there is a response, the request is not sent, unless it
-/// already was.
-struct Attempt {
-    shared: Arc<SharedStream>,
-    stream: Arc<Shared>,
-    tag: u64,
-    outcome: oneshot::Receiver<Outcome>,
-    is_over: bool,
-}
-
-impl Drop for Attempt {
-    fn drop(&mut self) {
-        // A proxy may hold requests back until they are complete.
-        if !self.is_over && self.stream.forget(self.tag) {
-            self.shared.fall_back_to_unary(UNARY_FALLBACK);
+impl OneStream {
+    fn new(token: Option<&Authorization>, now: Instant) -> Self {
+        Self {
+            token: token.cloned(),
+            replace_at: now + review_interval(),
+            state: Mutex::new(RequestStream::new()),
+            sender: AtomicWaker::new(),
         }
-    }
-}
-
-impl Shared {
-    /// Queues a request. `None` if the stream has ended.
-    fn begin(
-        self: Arc<Self>,
-        shared: &Arc<SharedStream>,
-        request: StreamedRequest,
-        timeout: Duration,
-    ) -> Option<Attempt> {
-        let ((response, outcome), began) = (oneshot::channel(), Instant::now());
-        let mut state = self.state.lock();
-        if state.is_over {
-            return None;
-        }
-        let tag = state.begun;
-        state.begun += 1;
-        state
-            .in_flight
-            .insert(tag, InFlight { request: Some(request), began, deadline: began + timeout, response });
-        drop(state);
-        self.sender.wake();
-        Some(Attempt { shared: Arc::clone(shared), stream: self, tag, outcome, is_over: false })
-    }
-
-    /// Forgets a request that nobody is waiting for any more. Returns whether this shows that the gateway does
-    /// not open the stream.
-    fn forget(&self, tag: u64) -> bool {
-        let mut state = self.state.lock();
-        state.in_flight.remove(&tag);
-        if state.silent_since.is_none_or(|since| since.elapsed() < SILENCE_MAX) {
-            return false;
-        }
-        // Other requests get a new stream. Callers still waiting on this one may have longer timeouts.
-        state.is_over = true;
-        let opens_none = !state.is_open;
-        drop(state);
-        // Lets the sending half end.
-        self.sender.wake();
-        opens_none
     }
 
     /// Completes the requests whose responses a message carries.
-    fn apply_responses(&self, message: StreamedResponses) {
+    fn receive(&self, message: StreamedResponses) {
+        let responses = message.responses.into_iter().map(|response| (response.tag, response.result));
         let mut state = self.state.lock();
-        let take = |StreamedResponse { tag, result }| Some((state.in_flight.remove(&tag)?, result));
-        let settled: Vec<_> = message.responses.into_iter().filter_map(take).collect();
-        state.silent_since = (!state.in_flight.is_empty()).then(Instant::now);
+        let was_open = state.is_open();
+        let awaited = state.receive(responses);
         drop(state);
-        for (request, result) in settled {
+        if !was_open {
+            self.sender.wake();
+        }
+        for (caller, result) in awaited {
             // The caller may have stopped waiting for it.
-            let _ = request.response.send(Some(result.ok_or_else(without_result)));
+            let _ = caller.send(Some(result.ok_or_else(without_result)));
         }
     }
 
-    /// Accepts no more requests, and completes those that are left. Those that were not sent should be sent as
-    /// calls, and so should all of them if there is no `status`.
-    fn end(&self, status: Option<&Status>) {
-        let left = {
-            let mut state = self.state.lock();
-            state.is_over = true;
-            std::mem::take(&mut state.in_flight)
-        };
+    /// Completes the requests that were sent with `status`. The others become calls.
+    fn end(&self, status: &Status) {
+        let Unanswered { sent, unsent } = self.state.lock().end();
         self.sender.wake();
-        for InFlight { request, response, .. } in left.into_values() {
-            let _ = response.send(status.filter(|_| request.is_none()).map(|status| Err(status.clone())));
+        for caller in sent {
+            let _ = caller.send(Some(Err(status.clone())));
+        }
+        for caller in unsent {
+            let _ = caller.send(None);
         }
     }
 }
 
-impl State {
-    /// The next message; `None` if nothing is waiting to be sent.
-    fn next_message(&mut self) -> Option<StreamedRequests> {
-        let (now, mut requests, mut bytes) = (Instant::now(), Vec::new(), 0);
-        while bytes < MESSAGE_BYTES_MAX
-            && let Some((&tag, next)) = self.in_flight.range_mut(self.unsent..).next()
-        {
-            self.unsent = tag + 1;
-            if now > too_late(next.began, next.deadline) {
-                let refuse = |late: InFlight| drop(late.response.send(Some(Err(waited_too_long()))));
-                self.in_flight.remove(&tag).into_iter().for_each(refuse);
-            } else if let Some(request) = next.request.take() {
-                // The gateway should give up first, since only it can tell that nothing was written.
-                let timeout_ms =
-                    u32::try_from(((next.deadline - now) / 10 * 9).as_millis()).unwrap_or(u32::MAX).max(1);
-                bytes += request.encoded_len();
-                requests.push(StreamedRequest { tag, timeout_ms, ..request });
-            }
-        }
-        if requests.is_empty() {
-            return None;
-        }
-        self.silent_since.get_or_insert(now);
-        Some(StreamedRequests { requests })
+/// A caller's wait for a request.
+struct AbandonOnDrop<'a> {
+    stream: &'a OneStream,
+    tag: u64,
+}
+
+impl Drop for AbandonOnDrop<'_> {
+    fn drop(&mut self) {
+        self.stream.state.lock().abandon(self.tag);
+        self.stream.sender.wake();
     }
 }
 
 /// What the stream sends, for its connection to poll.
-struct Outgoing(Arc<Shared>);
+struct Outgoing(Arc<OneStream>);
 
 impl Stream for Outgoing {
     type Item = StreamedRequests;
@@ -295,9 +203,10 @@ impl Stream for Outgoing {
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<StreamedRequests>> {
         self.0.sender.register(cx.waker());
         let mut state = self.0.state.lock();
-        match state.next_message() {
+        let refuse = |caller: Caller| drop(caller.send(Some(Err(waited_too_long()))));
+        match state.next_message(Instant::now(), refuse) {
             Some(message) => Poll::Ready(Some(message)),
-            None if state.is_over => Poll::Ready(None),
+            None if state.is_over() => Poll::Ready(None),
             None => Poll::Pending,
         }
     }
@@ -307,56 +216,45 @@ impl Stream for Outgoing {
 /// other callers.
 struct Driver {
     shared: Arc<SharedStream>,
-    stream: Arc<Shared>,
+    stream: Arc<OneStream>,
 }
 
 impl Drop for Driver {
     fn drop(&mut self) {
-        self.stream.end(Some(&lost()));
+        self.stream.end(&lost());
     }
 }
 
 impl Driver {
     async fn run(self, channel: Channel, request: Request<Outgoing>) {
-        let ended = self.read(channel, request).await;
-        // A proxy may limit the size of a request, and a whole stream is one.
-        if ended.as_ref().is_some_and(|status| !is_from_gateway(status) && !could_not_connect(status)) {
-            self.shared.fall_back_to_unary(UNARY_FALLBACK);
-        }
-        self.stream.end(ended.as_ref());
+        let failure = tokio::select! {
+            biased;
+            ended = self.read(channel, request) => ended.err().unwrap_or_else(lost),
+            ending = self.supervise() => match ending {
+                Ending::Idle => return,
+                Ending::NeverOpened => lost(),
+            },
+        };
+        self.shared.0.lock().paused_until = Some(Instant::now() + PAUSE);
+        self.stream.end(&failure);
     }
 
-    /// How the stream ended; `None` if no request without a response was applied.
-    async fn read(&self, channel: Channel, request: Request<Outgoing>) -> Option<Status> {
-        let mut responses = match requests(channel).stream(request).await {
-            Ok(opened) => opened.into_inner(),
-            // Calls may still work, as stale gets do at an isolated gateway.
-            Err(status) if is_from_gateway(&status) => {
-                self.shared.fall_back_to_unary(REFUSED_FOR);
-                return None;
-            }
-            Err(status) => return Some(status),
-        };
-        self.stream.state.lock().is_open = true;
-        let mut ticker = interval(IDLE_MAX);
-        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut begun = None;
+    async fn read(&self, channel: Channel, request: Request<Outgoing>) -> Result<(), Status> {
+        let mut responses = requests(channel).stream(request).await?.into_inner();
+        while let Some(message) = responses.message().await? {
+            self.stream.receive(message);
+        }
+        Ok(())
+    }
+
+    async fn supervise(&self) -> Ending {
         loop {
-            tokio::select! {
-                message = responses.message() => match message {
-                    Ok(Some(message)) => self.stream.apply_responses(message),
-                    Ok(None) => return Some(lost()),
-                    Err(status) => return Some(status),
-                },
-                _ = ticker.tick() => {
-                    let mut state = self.stream.state.lock();
-                    let is_idle = begun.replace(state.begun) == Some(state.begun);
-                    if state.in_flight.is_empty() && (is_idle || state.is_over) {
-                        state.is_over = true;
-                        return None;
-                    }
-                }
+            sleep(TICK).await;
+            if let Some(ending) = self.stream.state.lock().tick() {
+                return ending;
             }
+            // A check may be due.
+            self.stream.sender.wake();
         }
     }
 }
@@ -373,12 +271,39 @@ fn without_result() -> Status {
 mod tests {
     use super::*;
 
+    /// Later than any stream is replaced.
+    const OLD: Duration = Duration::from_secs(21);
+
+    fn choose(streams: &mut Streams, in_flight: usize, now: Instant) -> Option<*const OneStream> {
+        streams.choose(None, in_flight, now, || Arc::new(OneStream::new(None, now))).as_ref().map(Arc::as_ptr)
+    }
+
+    fn open_successor(streams: &Streams) -> Arc<OneStream> {
+        let successor = streams.successor.clone().unwrap();
+        successor.receive(StreamedResponses::default());
+        successor
+    }
+
     #[test]
-    fn a_lone_caller_gets_a_stream_only_while_it_is_busy() {
-        let (mut current, start) = (Current::default(), Instant::now());
-        let mut wants = |is_busy, gaps: u32| current.wants_stream(is_busy, start + GAP_MAX * gaps);
-        assert_eq!((0..100).find(|gaps| wants(false, *gaps)), Some(CALLS_IN_A_ROW_MAX));
-        assert!(!wants(false, CALLS_IN_A_ROW_MAX + 2));
-        assert!(wants(true, 1_000));
+    fn only_a_burst_waits_for_a_stream_that_is_opening() {
+        let mut streams = Streams::default();
+        let now = Instant::now();
+        assert!(choose(&mut streams, OPENS_AT - 1, now).is_none() && streams.successor.is_none());
+        assert!(choose(&mut streams, WAITS_AT - 1, now).is_none() && streams.successor.is_some());
+        assert!(choose(&mut streams, WAITS_AT, now).is_some());
+        let stream = open_successor(&streams);
+        assert_eq!(choose(&mut streams, 1, now), Some(Arc::as_ptr(&stream)));
+    }
+
+    #[test]
+    fn an_old_stream_serves_until_its_successor_is_open() {
+        let mut streams = Streams::default();
+        let now = Instant::now();
+        choose(&mut streams, OPENS_AT, now);
+        let first = open_successor(&streams);
+        assert_eq!(choose(&mut streams, OPENS_AT, now + OLD), Some(Arc::as_ptr(&first)));
+        let second = open_successor(&streams);
+        assert_eq!(choose(&mut streams, OPENS_AT, now + OLD), Some(Arc::as_ptr(&second)));
+        assert_eq!(choose(&mut streams, 1, now + 2 * OLD), None, "a quiet client opens no successor");
     }
 }

@@ -9,7 +9,7 @@ use tonic::{Request, Response, Status, Streaming};
 use crate::call::Core;
 use crate::connection::Link;
 use crate::error::ClientError;
-use crate::gateways::Route;
+use crate::gateways::{OpenWatch, Route};
 use crate::resumption::Resumption;
 use crate::rpc::without_deadline;
 use crate::silence::{Silence, with_progress};
@@ -25,6 +25,7 @@ pub(crate) struct StateStream<M, T> {
     request: M,
     method: Method<M, T>,
     route: Route,
+    _counted: OpenWatch,
     silence: Silence,
     stream: Option<Streaming<T>>,
 }
@@ -36,9 +37,10 @@ impl<M: Clone + prost::Message, T: Default + PartialEq> StateStream<M, T> {
         request: M,
         method: Method<M, T>,
     ) -> Result<Self, ClientError> {
-        let route = core.gateways.first();
+        let route = core.gateways.for_watch();
+        let _counted = core.gateways.count_watch();
         let mut opened =
-            Self { core, call, request, method, route, silence: Silence::default(), stream: None };
+            Self { core, call, request, method, route, _counted, silence: Silence::default(), stream: None };
         opened.open_stream().await?;
         Ok(opened)
     }

@@ -18,7 +18,7 @@ use crate::call::Core;
 use crate::change_cursor::ChangeCursor;
 use crate::connection::Link;
 use crate::error::{ClientError, lacks_method};
-use crate::gateways::Route;
+use crate::gateways::{OpenWatch, Route};
 use crate::resumption::Resumption;
 use crate::rpc::{like, records, records_v2, records_v3, without_deadline};
 use crate::silence::Silence;
@@ -50,6 +50,8 @@ pub struct Watch {
     cluster: Option<ClusterUuid>,
     /// Where the stream is open, or will be opened next.
     route: Route,
+    /// `None` for the one that only learns the positions for another.
+    _counted: Option<OpenWatch>,
     stream: Option<Changes>,
     silence: Silence,
     requires_ttls: bool,
@@ -83,21 +85,21 @@ impl Changes {
 
 impl Watch {
     fn new(core: Arc<Core>, query: WatchQuery, key: Bytes, route: Route, requires_ttls: bool) -> Self {
-        let (cluster, stream, only_partition, not_begun, unread, inside) = Default::default();
         Self {
             core,
             query,
             key,
-            cluster,
+            cluster: None,
             route,
-            stream,
-            requires_ttls,
-            only_partition,
-            first_count: None,
+            _counted: None,
+            stream: None,
             silence: Silence::default(),
-            not_begun,
-            unread,
-            inside,
+            requires_ttls,
+            only_partition: None,
+            first_count: None,
+            not_begun: BTreeSet::new(),
+            unread: VecDeque::new(),
+            inside: BTreeMap::new(),
         }
     }
 
@@ -108,10 +110,15 @@ impl Watch {
         ChangeCursor { whole, inside }: ChangeCursor,
         requires_ttls: bool,
     ) -> Result<Self, ClientError> {
-        let route = core.gateways.first();
+        let route = core.gateways.for_watch();
+        let _counted = Some(core.gateways.count_watch());
         let query = WatchQuery { after: whole.positions, ..query };
-        let mut watch =
-            Self { cluster: whole.cluster, inside, ..Self::new(core, query, key, route, requires_ttls) };
+        let mut watch = Self {
+            cluster: whole.cluster,
+            inside,
+            _counted,
+            ..Self::new(core, query, key, route, requires_ttls)
+        };
         let mut missing = BTreeSet::new();
         match watch.learn_positions(&mut missing).await {
             // Partitions without a leader must not prevent watching the others.

@@ -10,7 +10,7 @@ use evenkeel_client::v1::records_server::{Records, RecordsServer};
 use evenkeel_client::v1::*;
 use evenkeel_client::v3::streamed_response::Result as Streamed;
 use evenkeel_client::{Client, Options, v3};
-use futures::{Stream, StreamExt};
+use futures::{Stream, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -37,7 +37,7 @@ pub type TopologyScript = Result<Script<TopologyEvent>, Status>;
 pub enum Behaviour {
     /// Answers `answered` writes, reads on, and breaks the stream once it has read `read` writes.
     AnswerAndBreak { answered: usize, read: usize },
-    /// Reads and says nothing.
+    /// Answers its first check, and then nothing.
     Silent,
     /// Answers everything, each message after this delay. Messages do not wait for each other.
     Late(Duration),
@@ -55,7 +55,10 @@ pub struct Gateway {
     pub behaviours: Arc<Mutex<VecDeque<Behaviour>>>,
     pub received: Arc<Mutex<Vec<RequestId>>>,
     pub applied: Arc<Mutex<BTreeSet<(u64, u64)>>>,
+    /// Those with writes.
     pub messages: Arc<Mutex<usize>>,
+    /// The tags of the requests that were withdrawn.
+    pub withdrawn: Arc<Mutex<Vec<u64>>>,
     /// The results of the next puts.
     pub failures: Arc<Mutex<VecDeque<Status>>>,
     pub puts: Arc<Mutex<Vec<PutRequest>>>,
@@ -114,7 +117,7 @@ pub async fn pair(options: impl FnOnce(Options) -> Options) -> (Client, [Gateway
 
 type Stream_<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// It takes every request for a write.
+/// It takes every request for a write, unless it is empty.
 #[tonic::async_trait]
 impl v3::requests_server::Requests for Gateway {
     type StreamStream = Stream_<v3::StreamedResponses>;
@@ -139,10 +142,19 @@ impl v3::requests_server::Requests for Gateway {
         let gateway = self.clone();
         let mut seen = 0;
         let responses = request.into_inner().map(move |message| {
-            let writes = message?.requests;
-            *gateway.messages.lock() += 1;
+            let is_empty = |request: &v3::StreamedRequest| request.request_id.is_none();
+            let (empties, writes): (Vec<_>, Vec<_>) = message?.requests.into_iter().partition(is_empty);
+            *gateway.messages.lock() += usize::from(!writes.is_empty());
+            gateway.withdrawn.lock().extend(empties.iter().map(|empty| empty.tag).filter(|tag| *tag != 0));
             gateway.received.lock().extend(writes.iter().map(|write| write.request_id.unwrap()));
             let mut results = Vec::new();
+            if seen == 0 || !matches!(manner, Some(Behaviour::Silent)) {
+                let answer =
+                    |empty: &v3::StreamedRequest| v3::StreamedResponse { tag: empty.tag, result: None };
+                results.extend(empties.iter().map(answer));
+            }
+            // A stream must open within a second.
+            let delay = if writes.is_empty() { Duration::ZERO } else { delay };
             for write in &writes {
                 seen += 1;
                 let result = match &manner {
@@ -154,17 +166,22 @@ impl v3::requests_server::Requests for Gateway {
                 results.push(v3::StreamedResponse { tag: write.tag, result: Some(result) });
             }
             match &manner {
-                Some(Behaviour::AnswerAndBreak { read, .. }) if seen >= *read && results.is_empty() => {
+                Some(Behaviour::AnswerAndBreak { read, .. })
+                    if seen >= *read && results.len() == empties.len() =>
+                {
                     Err(Status::unavailable("broken on demand"))
                 }
-                _ => Ok(v3::StreamedResponses { responses: results }),
+                _ => Ok((delay, results)),
             }
         });
-        let responses = responses.map(move |response| async move {
+        let responses = responses.map(|response| async move {
+            let (delay, responses) = response?;
             tokio::time::sleep(delay).await;
-            response
+            Ok(v3::StreamedResponses { responses })
         });
-        Ok(Response::new(Box::pin(responses.buffered(at_once))))
+        let is_worth_sending =
+            |message: &v3::StreamedResponses| std::future::ready(!message.responses.is_empty());
+        Ok(Response::new(Box::pin(responses.buffer_unordered(at_once).try_filter(is_worth_sending))))
     }
 }
 

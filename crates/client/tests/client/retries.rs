@@ -187,7 +187,7 @@ async fn a_watch_that_its_gateway_gave_up_goes_on_with_another() {
 }
 
 #[tokio::test]
-async fn an_overloaded_gateway_is_left_for_good() {
+async fn the_client_follows_a_call_that_leaves_an_overloaded_gateway() {
     let (client, gateways) = pair(identity).await;
     let mut details = ErrorDetails::with_error_info("TOO_MANY_IN_FLIGHT", "evenkeel", HashMap::new());
     details.set_retry_info(Some(Duration::ZERO));

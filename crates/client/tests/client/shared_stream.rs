@@ -10,12 +10,22 @@ use tonic::Code;
 
 use crate::fake_gateway::{Behaviour, Gateway, TEST_TIMEOUT};
 
-/// With this many puts at once, the last is the only one on a stream.
-const ONE_STREAMED: usize = 9;
+/// So many puts of a burst are calls, because the stream is not open yet.
+const CALLS: usize = 31;
+const ONE_STREAMED: usize = CALLS + 1;
 
 /// Has a client put `count` records at once.
 async fn put_together(client: &Client, count: usize) -> Vec<Result<PutResponse, ClientError>> {
     join_all((0..count).map(|n| client.put(format!("k{n}"), "v", None))).await
+}
+
+async fn until(holds: impl Fn() -> bool) {
+    let poll = async {
+        while !holds() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::time::timeout(TEST_TIMEOUT, poll).await.unwrap();
 }
 
 #[tokio::test]
@@ -31,12 +41,12 @@ async fn large_puts_are_calls_and_open_no_stream() {
 async fn many_concurrent_puts_share_a_stream() {
     let gateway = Gateway::default();
     let client = Client::connect([gateway.serve().await]).await.unwrap();
-    assert!(put_together(&client, 8).await.iter().all(Result::is_ok));
-    assert_eq!((gateway.puts.lock().len(), *gateway.messages.lock()), (8, 0));
+    assert!(put_together(&client, 7).await.iter().all(Result::is_ok));
+    assert_eq!((gateway.puts.lock().len(), *gateway.messages.lock()), (7, 0));
     assert!(put_together(&client, 200).await.iter().all(Result::is_ok));
     let (calls, messages) = (gateway.puts.lock().len(), *gateway.messages.lock());
-    assert!(calls == 16 && messages < 50, "{calls} calls, {messages} messages");
-    assert_eq!(gateway.applied.lock().len(), 208);
+    assert!(calls == 7 + CALLS && messages < 50, "{calls} calls, {messages} messages");
+    assert_eq!(gateway.applied.lock().len(), 207);
 }
 
 #[tokio::test]
@@ -60,7 +70,7 @@ async fn a_put_on_a_stream_fails_as_one_by_itself_would() {
     };
     let gateway = Gateway::with([Behaviour::Refuse(usize::MAX, refusal())]);
     let client = Client::connect([gateway.serve().await]).await.unwrap();
-    let refused = put_together(&client, 20).await.into_iter().filter_map(Result::err);
+    let refused = put_together(&client, CALLS + 12).await.into_iter().filter_map(Result::err);
     let message: Vec<String> = refused.map(|error| error.to_string()).collect();
     assert_eq!(message, vec!["put: it exists"; 12]);
 }
@@ -69,9 +79,9 @@ async fn a_put_on_a_stream_fails_as_one_by_itself_would() {
 async fn a_silent_stream_falls_back_to_unary_calls() {
     let gateway = Gateway::with([Behaviour::Ignore]);
     let client = Client::connect([gateway.serve().await]).await.unwrap();
-    assert!(put_together(&client, 20).await.iter().all(Result::is_ok));
-    assert!(put_together(&client, 20).await.iter().all(Result::is_ok));
-    assert_eq!(gateway.puts.lock().len(), 40);
+    assert!(put_together(&client, 50).await.iter().all(Result::is_ok));
+    assert!(put_together(&client, 50).await.iter().all(Result::is_ok));
+    assert_eq!(gateway.puts.lock().len(), 100);
 }
 
 #[tokio::test]
@@ -92,17 +102,24 @@ async fn a_put_that_its_caller_has_given_up_is_not_sent_again() {
     };
     let gateway = Gateway::with([Behaviour::Refuse(4, full)]);
     let client = Client::connect([gateway.serve().await]).await.unwrap();
-    let are_refused = async {
-        while gateway.received.lock().len() < 4 {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
+    let are_refused = until(|| gateway.received.lock().len() >= 4);
     tokio::select! {
-        _ = put_together(&client, 12) => panic!("the gateway has refused some"),
+        _ = put_together(&client, CALLS + 4) => panic!("the gateway has refused some"),
         () = are_refused => {}
     }
     tokio::time::sleep(Duration::from_millis(1_500)).await;
     assert_eq!(gateway.received.lock().len(), 4);
+}
+
+#[tokio::test]
+async fn a_put_that_its_caller_has_given_up_is_withdrawn() {
+    let gateway = Gateway::with([Behaviour::Silent]);
+    let client = Client::connect([gateway.serve().await]).await.unwrap();
+    tokio::select! {
+        _ = put_together(&client, ONE_STREAMED) => panic!("the stream is silent"),
+        () = until(|| !gateway.received.lock().is_empty()) => {}
+    }
+    until(|| *gateway.withdrawn.lock() == [1]).await;
 }
 
 #[test]
@@ -133,7 +150,7 @@ async fn slow_puts_complete_under_continuous_load() {
             client.put(format!("later-{nth}"), "v", None).await
         }
     });
-    let (first, more) = futures::join!(put_together(&client, 20), join_all(more));
+    let (first, more) = futures::join!(put_together(&client, 50), join_all(more));
     let failed: Vec<_> = first.into_iter().chain(more).filter_map(Result::err).collect();
     assert!(failed.is_empty(), "{failed:?}");
 }
@@ -171,11 +188,6 @@ async fn a_stream_carries_the_token_and_ends_when_it_is_idle() {
         Client::connect_with(Options { token, ..Options::new([gateway.serve().await]) }).await.unwrap();
     assert!(put_together(&client, ONE_STREAMED).await.iter().all(Result::is_ok));
     assert_eq!(gateway.authorization.lock().as_deref(), Some("Bearer secret"));
-    let has_ended = async {
-        // Each stream holds a reference, and so do this gateway and its three services.
-        while Arc::strong_count(&gateway.messages) > 4 {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(TEST_TIMEOUT, has_ended).await.unwrap();
+    // Each stream holds a reference, and so do this gateway and its three services.
+    until(|| Arc::strong_count(&gateway.messages) <= 4).await;
 }
