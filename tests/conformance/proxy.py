@@ -108,6 +108,7 @@ class Proxy:
         self.is_silent = False
         self.stalled_until = 0
         self.accepted = 0
+        self.first_accepted_at = math.inf
         # Responds to newer methods as a gateway of release 0.4.0 does.
         self.is_old = False
         # Refuses the shared stream as a gateway of release 0.6.0 does, so that a busy client makes single calls.
@@ -142,6 +143,11 @@ class Proxy:
         for connection in self._connections:
             connection.reset(SHARED_STREAM)
 
+    def silence_shared_streams(self):
+        """As when a proxy has sent those to a machine that loses power, and sends new calls to another."""
+        for stream in self.shared_streams():
+            stream.fault = Fault(b"", HOLD, 0)
+
     def is_unimplemented(self, path):
         if self.is_old:
             return not METHODS_OF_0_4.fullmatch(path)
@@ -169,6 +175,7 @@ class Proxy:
 
     async def _serve(self, reader, writer):
         self.accepted += 1
+        self.first_accepted_at = min(self.first_accepted_at, time.monotonic())
         with suppress(OSError):
             far_reader, far_writer = await asyncio.open_connection("127.0.0.1", self.upstream)
             connection = Connection(self, Pipe(self, writer), Pipe(self, far_writer))

@@ -45,10 +45,24 @@ async def a_client_keeps_its_gateway_until_that_fails_or_is_overloaded(stage):
     client = await stage.client(*(proxy.address for proxy in proxies), stateful=True)
     for effect in (overloaded(), DISCONNECT):
         kept = await kept_gateway(stage, client, proxies)
+        # The client would return through a new connection.
+        kept.refuse_connections()
         fault = kept.inject(stage.name, effect, times=1)
         await client.get(key=stage.name)
         fault.end()
         assert await kept_gateway(stage, client, proxies) is not kept
+
+
+@scenario
+async def a_client_returns_to_its_first_gateway(stage):
+    proxies = [await stage.proxy() for _ in range(2)]
+    client = await stage.client(*(proxy.address for proxy in proxies), stateful=True)
+    await client.get(key=stage.name)
+    first = min(proxies, key=lambda proxy: proxy.first_accepted_at)
+    first.down()
+    assert await kept_gateway(stage, client, proxies) is not first
+    await first.up()
+    await until(lambda: kept_gateway(stage, client, proxies), lambda kept: kept is first)
 
 
 @scenario

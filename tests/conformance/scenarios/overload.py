@@ -1,4 +1,4 @@
-"""After a refusal for overload, a client halves the bytes that it has in flight."""
+"""Only a gateway judges load."""
 
 import asyncio
 
@@ -12,24 +12,21 @@ VALUE = "v" * 66_000
 
 
 @heavy_scenario
-async def refusals_for_overload_halve_the_bytes_in_flight(stage):
+async def refusals_for_some_keys_hold_up_no_other(stage):
+    """As for a partition whose broker is overloaded."""
     client, proxy = await stage.proxied_client(stateful=True, **NO_TIMEOUTS)
-    keys = [f"{stage.name}/{number:02}" for number in range(WRITES)]
-    refusal = proxy.inject(stage.name, overloaded())
+    keys = [f"{stage.name}/slow/{number:02}" for number in range(WRITES)]
+    refusal = proxy.inject("/slow/", overloaded())
     puts = [client.put(key=key, value=VALUE) for key in keys]
 
-    async def never_refused():
-        refused = [exchange.request for exchange in proxy.exchanges if exchange.is_replaced]
-        return [key for key in keys if not any(key.encode() in request for request in refused)]
+    async def lacking(has):
+        requests = [exchange.request for exchange in proxy.exchanges if has(exchange)]
+        return [key for key in keys if not any(key.encode() in request for request in requests)]
 
-    await until(never_refused, lambda rest: not rest)
+    await until(lambda: lacking(lambda exchange: exchange.is_replaced), lambda rest: not rest)
     refusal.end()
-    hold = proxy.inject(stage.name, HOLD)
-    await hold.struck.wait()
-    # Each refusal has asked for a pause of a second, so all writes are due again after this.
-    await asyncio.sleep(1.5)
-    in_flight = sum(exchange.fault is hold for exchange in proxy.exchanges)
-    # An attempt may begin just below the budget.
-    assert in_flight <= WRITES // 2 + 1, f"{in_flight} of {WRITES} writes are in flight"
+    hold = proxy.inject("/slow/", HOLD)
+    await until(lambda: lacking(lambda exchange: exchange.fault is hold), lambda rest: not rest)
+    await client.put(key=stage.name, value=VALUE)
     hold.end()
     await asyncio.gather(*puts)

@@ -6,6 +6,7 @@ import re
 import shutil
 from pathlib import Path
 
+from adapter import Failure
 from processes import reserve_port, start, until
 from proxy import DISCONNECT
 from stage import TTL_MS, heavy_scenario, outlast_ttl, scenario_for
@@ -98,6 +99,47 @@ async def the_shipped_reverse_proxy_passes_everything(stage, program):
     assert (await change)["value"] == "v"
     await until(lambda: cluster.http("GET", "/v2/topology", port=api_port), lambda response: response[0] == 200)
     assert (await cluster.next_event("watched", cursor, api_port))[0] == "v"
+
+
+@heavy_scenario
+async def watches_that_fill_a_connection_cost_no_call_and_no_lock(stage):
+    streams, port = 8, reserve_port(stage.cleanup)
+    limited = DEFAULTS["nginx"].replace("location", f"http2_max_concurrent_streams {streams}; location")
+    await run(stage, "nginx", limited.format(port=port, upstream=f"127.0.0.1:{stage.cluster.port}"), port)
+    client = await stage.client(f"127.0.0.1:{port}", stateful=True, timeout_ms=10_000)
+    lock = await client.lock_key(key=f"{stage.name}.lock", ttl_ms=TTL_MS)
+
+    async def follow():
+        watch = await client.watch(key=stage.name)
+        await watch.next()
+
+        async def read_on():
+            while True:
+                await watch.next()
+
+        readers.append(asyncio.create_task(read_on()))
+
+    async def change():
+        """Also keeps the watches' connection from seeming silent."""
+        while True:
+            await client.put(key=stage.name, value="v")
+            await asyncio.sleep(0.1)
+
+    readers, writer = [], asyncio.create_task(change())
+    ttl = asyncio.create_task(outlast_ttl())
+    try:
+        for _ in range(streams):
+            await follow()
+        # A client may also find another connection for it.
+        [result] = await asyncio.gather(asyncio.wait_for(follow(), 90), return_exceptions=True)
+        assert result is None or (isinstance(result, Failure) and "proxy" in result.message), repr(result)
+        await ttl
+        assert not writer.done(), writer.exception()
+        assert not await lock.lost()
+    finally:
+        for task in (writer, ttl, *readers):
+            task.cancel()
+        await asyncio.gather(writer, ttl, *readers, return_exceptions=True)
 
 
 @heavy_scenario

@@ -29,7 +29,7 @@ async def busy_client(stage, refuses_shared_stream=False):
     async def is_settled():
         if callers.done():
             await callers
-        return any(stream.response_bytes or not stream.is_forwarded for stream in proxy.shared_streams())
+        return any(b"missing" in stream.request or not stream.is_forwarded for stream in proxy.shared_streams())
 
     callers = asyncio.gather(*(keep_busy() for _ in range(CALLERS)))
     try:
@@ -83,9 +83,9 @@ async def a_busy_client_sends_its_requests_on_the_shared_stream(stage):
             read_large(client),
         )
     assert methods_with(proxy, prefix) == {SHARED_STREAM}
-    [stream] = proxy.shared_streams()
-    assert stream.request.count(pool.encode()) >= 2, "a write has lost its fence"
-    assert stream.response_bytes < len(large_value), "the large record has come on the stream"
+    streams = proxy.shared_streams()
+    assert sum(stream.request.count(pool.encode()) for stream in streams) >= 2, "a write has lost its fence"
+    assert max(stream.response_bytes for stream in streams) < len(large_value), "the large record has come on a stream"
 
 
 @scenario_for(heavy=True, reset=Proxy.reset_shared_streams, disconnected=Proxy.disconnect)
@@ -116,3 +116,49 @@ async def a_busy_client_makes_calls_at_a_gateway_without_the_shared_stream(stage
         await asyncio.gather(*(write_and_read(client, f"{stage.name}/{number}") for number in range(4)))
     tries_max = proxy.accepted * (1 + (time.monotonic() - began) // PAUSE_SECONDS)
     assert len(proxy.shared_streams()) <= tries_max, "the client asks for the stream again without a pause"
+
+
+@heavy_scenario
+async def a_stream_is_replaced_while_its_callers_go_on(stage):
+    async with busy_client(stage) as (_, proxy):
+
+        async def has_successor():
+            return any(b"missing" in stream.request for stream in proxy.shared_streams()[1:])
+
+        await until(has_successor)
+
+
+@heavy_scenario
+async def a_silent_stream_takes_no_more_requests(stage):
+    """No attempt times out here, and health checks on the stream's connection are answered."""
+    async with busy_client(stage) as (client, proxy):
+        proxy.silence_shared_streams()
+        silent = [stream.fault for stream in proxy.shared_streams()]
+        gets = [client.get(key=stage.name)]
+        while await gets[-1].is_pending_after(0.3):
+            assert len(gets) < 25, "the client stays with the silent stream until that is old"
+            gets.append(client.get(key=stage.name))
+        for fault in silent:
+            fault.end()
+        await asyncio.gather(*gets)
+
+
+@heavy_scenario
+async def a_cancelled_write_on_the_stream_is_not_applied_after_an_outage(stage):
+    # Skips before a cluster is started.
+    await stage.client(stateful=True)
+    await stage.own_cluster()
+    async with busy_client(stage) as (client, proxy):
+        await stage.cluster.kill("broker")
+        put = client.put(key="cancelled", value="v")
+
+        async def was_sent():
+            return methods_with(proxy, "cancelled")
+
+        await until(was_sent)
+        try:
+            await put.cancel()
+        finally:
+            await stage.cluster.start("broker")
+        await client.put(key="later", value="v")
+    assert await stage.cluster.get("cancelled") is None

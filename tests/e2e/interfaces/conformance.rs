@@ -10,11 +10,11 @@ use super::python::run;
 use super::python_client::{python_with_client, repository};
 
 /// The scenarios that cancel a call, which a blocking client cannot.
-const CANCELLING: usize = 10;
+const CANCELLING: usize = 11;
 
 /// The scenarios with a mirror, a session of several puts, a name of several addresses, or a client that is stateful or
 /// closed during a call.
-const BEYOND_THE_COMMAND_LINE: usize = 36;
+const BEYOND_THE_COMMAND_LINE: usize = 41;
 
 /// The suite's options for every client but Rust's. The scenarios behind nginx and haproxy mostly test the proxies'
 /// configurations, so only the campaign repeats them for each client. It also puts two gateways behind one address.
