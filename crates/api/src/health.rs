@@ -90,7 +90,7 @@ pub enum FindingKind {
     /// Brokers disagree on a setting.
     Settings,
     Unbalanced,
-    /// A broker is drained, or ownership is paused.
+    /// A broker is drained or may not lead because its disk is slow, or ownership is paused.
     Maintenance,
     RebalanceStuck,
     /// The last rebalance left partitions whose targets lag.

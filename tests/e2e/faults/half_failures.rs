@@ -79,6 +79,8 @@ async fn a_slow_disk_costs_its_leaderships_unless_all_are_slow() {
     cluster.wait_for("the others to lead", |view| all_led(view) && leads_per_broker(view)[0] == 0).await;
     let (_, refusal) = until_printed(&cluster, "rebalance --target 1=0", "broker 0 has a slow disk").await;
     assert!(!refusal.contains("undrain"), "{refusal}");
+    let verdict = until_found(&cluster, FindingKind::Maintenance, 1).await.verdict;
+    assert!(verdict.contains("broker 0 may not lead while its disk is slow"), "{verdict}");
     std::fs::remove_file(&flags[0]).unwrap();
     until_found(&cluster, FindingKind::SlowDisk, 0).await;
     cluster.rebalance_until_balanced().await;

@@ -12,6 +12,7 @@ use evenkeel_protocol::{NodeId, PartitionId};
 use super::intent::Intent;
 use super::queries::{all_led, replica_of, spread, takes_no_writes};
 use crate::advice::{Action, Advice, Goal, Situation};
+use crate::words::listed;
 use crate::{Balance, LagVerdict, judge_lag};
 
 /// The warning about the leaders that the policy would move, if there are any.
@@ -35,6 +36,17 @@ pub(super) fn finding(topology: &TopologyResponse, balance: &Balance, intent: &I
         ),
     };
     Some(Finding::warning(FindingKind::Unbalanced, what, remedy(topology, balance, intent)))
+}
+
+/// The warning about brokers that have drained themselves. No rebalance gives them a leader, so it advises none yet.
+pub(super) fn slow_brokers(intent: &Intent) -> Option<Finding> {
+    (!intent.slow.is_empty()).then(|| {
+        Finding::warning(
+            FindingKind::Maintenance,
+            format!("broker {} may not lead while its disk is slow", listed(&intent.slow)),
+            "see docs/runbooks/EvenkeelSlowFsync.md, and rebalance once this warning has gone",
+        )
+    })
 }
 
 fn remedy(topology: &TopologyResponse, balance: &Balance, intent: &Intent) -> String {

@@ -30,6 +30,8 @@ pub struct Intent {
     pub keyless: BTreeSet<PartitionId>,
     /// The replicas to which their leaders have no connection. Only a gateway knows them.
     pub cut_off: BTreeSet<(PartitionId, NodeId)>,
+    /// The brokers that give their leaders away because their disks are slow. Only a gateway knows them.
+    pub slow: BTreeSet<NodeId>,
 }
 
 impl Intent {

@@ -82,6 +82,12 @@ fn judge_instant(
         undetermined: topology.undetermined().collect(),
         keyless: splits::keyless(topology),
         cut_off: links::cut_off(topology).collect(),
+        slow: topology
+            .brokers
+            .iter()
+            .filter(|broker| broker.reachable && broker.vitals.storage_lags)
+            .map(|broker| broker.node)
+            .collect(),
         ..operations.intent.clone()
     };
     let mut others = processes::findings(topology, &gateway.vitals, now);

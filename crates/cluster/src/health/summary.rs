@@ -62,6 +62,7 @@ pub(super) fn summarize_with(
         let all = listed(&drained);
         parts.push(format!("drained: broker {all}; `evenkeel undrain {first}` lets it lead again"));
     }
+    parts.extend(imbalance::slow_brokers(intent).map(with_remedy));
     if intent.paused && !parts.iter().any(|part| part.contains("`evenkeel resume`")) {
         parts.push("ownership is paused; `evenkeel resume` allows rebalances again".to_owned());
     }

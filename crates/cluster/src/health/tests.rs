@@ -64,6 +64,15 @@ fn assert_found(kind: FindingKind, state: State, fault: Fault) {
 }
 
 #[test]
+fn a_broker_that_has_drained_itself_shows_as_a_drain_does() {
+    let slow = judged(|topology, _| topology.brokers[1].vitals.storage_lags = true);
+    let drained = judged(|topology, _| topology.brokers[1].drained = true);
+    assert_eq!([&slow, &drained].map(severity), [1, 1]);
+    assert!(slow.verdict.contains("broker 1 may not lead while its disk is slow"), "{}", slow.verdict);
+    assert!(slow.findings().all(|finding| !finding.fix.contains("`evenkeel")), "no command helps: {slow:?}");
+}
+
+#[test]
 fn the_condition_of_every_alert_is_a_finding() {
     assert_eq!(judged(|_, _| ()).findings().count(), 0);
     let rules = include_str!("../../../../dashboards/rules/alerts.yml");
