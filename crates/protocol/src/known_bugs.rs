@@ -49,6 +49,10 @@ known_bugs! {
     ClaimTransfer,
     /// A transfer never reopens the gate that holds writes back.
     KeepGateClosed,
+    /// A rebalance tries a target last that has once failed, however healthy it is by now.
+    PenaltyOutlastsFault,
+    /// A run reports a transfer to the next best replica as if it had planned that.
+    NextBestCountsAsTarget,
     /// A watch that resumes after a position receives nothing.
     DeafWatch,
     /// An empty replica that the map names as its group's only one leads at once.

@@ -42,6 +42,7 @@ pub fn focus(bug: KnownBug) -> Focus {
         | TrustClosedConnection
         | TrustOldCopy
         | LagByWholeLog => Focus::Fixed,
+        PenaltyOutlastsFault | NextBestCountsAsTarget => Focus::HalfFailures,
         RefoundUnasked | TrustDamagedFiles | IgnoreClaims => Focus::Losses,
         LeadEmptyReplica => Focus::SoleMoves,
         RewriteFirstEntry | VoteWhileEmpty | TransferToLearner | ReuseGeneration => Focus::Moves,

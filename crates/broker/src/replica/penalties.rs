@@ -1,7 +1,7 @@
-//! Remembers transfer targets that failed, so that later transfers try the others first. Pure.
+//! Remembers transfer targets that failed, so that a leader that must leave tries the others first. Pure.
 //!
 //! One slow target can use up the whole pause budget of a step-down. If the next step-down kept the same order,
-//! no other target would ever be tried.
+//! no other target would ever be tried. A rebalance ignores penalties, because only its own target gives balance.
 
 use std::iter::repeat_n;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use evenkeel_protocol::NodeId;
 /// How often a run tries a target of an idle partition before the next one: a stall may be brief. Writes wait
 /// for a target only once.
 pub const TRIES_WHILE_IDLE: usize = 2;
-/// How long a penalty lasts. An operator or an automatic round (`rebalance.cool_down`) asks again within it.
+/// How long a penalty lasts. A gateway retries a drain within it.
 pub const PENALTY_DURATION: Duration = Duration::from_secs(3_600);
 
 /// One entry for each failed try.

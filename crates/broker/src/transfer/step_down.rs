@@ -13,7 +13,7 @@ use super::machine::{Attempts, FREEZE_MS_MAX, Limits, Outcome, STOPPING_CATCH_UP
 use super::targets::{self, Policy, ReplicaView};
 use super::{attempt, response};
 use crate::config::{DURATION_MAX, Options};
-use crate::replica::penalties::{PENALTY_DURATION, TRIES_WHILE_IDLE};
+use crate::replica::penalties::TRIES_WHILE_IDLE;
 use crate::replica::{RaftMetrics, Replica};
 use crate::replication::peers::Peers;
 use crate::{clock, metric_definitions as metric};
@@ -183,7 +183,7 @@ impl Transfers {
 
     fn candidates(&self, replica: &Replica, purpose: Purpose) -> Result<Candidates, Refusal> {
         let (partition, views) = (replica.partition(), self.views(replica));
-        let (mut candidates, window) = match purpose {
+        match purpose {
             Purpose::Evacuate => {
                 let mut nodes = targets::successor(partition, replica.node(), &views, &self.policy)?;
                 let deprioritized =
@@ -193,25 +193,19 @@ impl Transfers {
                     (last_resorts.contains(node), self.distance_to(*node) > EVACUATION_DISTANCE_MAX)
                 });
                 let tries = if last_resorts.is_empty() { 1 } else { TRIES_BEFORE_DEPRIORITIZED };
-                (
-                    Candidates { nodes, last_resorts, tries, passed_over: Vec::new() },
-                    EVACUATION_PENALTY_DURATION,
-                )
+                replica.penalties().reorder(&mut nodes, tries, EVACUATION_PENALTY_DURATION, clock::now());
+                Ok(Candidates { nodes, last_resorts, tries, passed_over: Vec::new() })
             }
+            // The planner knows the penalties, and whether any target will do. So its order stands.
             Purpose::Plan(planned) => {
                 let members = planned_members(replica, &planned)?;
                 let among = |nodes: &[NodeId]| targets::among(partition, nodes, &views, &self.policy);
                 let obstacle = |node: &NodeId| among(&[*node]).err().map(|(why, _)| passed_over(*node, why));
                 let passed_over = members.iter().filter_map(obstacle).collect();
                 let nodes = among(&members)?;
-                (
-                    Candidates { nodes, last_resorts: Vec::new(), tries: TRIES_WHILE_IDLE, passed_over },
-                    PENALTY_DURATION,
-                )
+                Ok(Candidates { nodes, last_resorts: Vec::new(), tries: TRIES_WHILE_IDLE, passed_over })
             }
-        };
-        replica.penalties().reorder(&mut candidates.nodes, candidates.tries, window, clock::now());
-        Ok(candidates)
+        }
     }
 
     async fn try_candidates(

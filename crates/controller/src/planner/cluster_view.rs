@@ -95,6 +95,6 @@ pub struct ReplicaState {
     pub lag_entries: Option<u64>,
     /// How many bytes it lags by; `None` while unknown.
     pub lag_bytes: Option<u64>,
-    /// How far its leader has demoted it as a target, after recent failed transfers to it. Usually 0.
+    /// How far a drain demotes it as a target, after recent failed transfers to it. Usually 0.
     pub penalty: u32,
 }

@@ -53,9 +53,8 @@ pub struct PartitionDecision {
     /// Who leads now.
     pub current: Option<NodeId>,
     /// The broker that should lead: the target of a move, the leader that stays, or the blocked target of a
-    /// skipped partition. `None` if no broker in particular. It differs from the first target in two cases. A
-    /// broker with a penalty stays desired, but is tried after the next best. A broker that the request names
-    /// stays desired even if another has to take the partition off a drained broker.
+    /// skipped partition. `None` if no broker in particular. It differs from the first target only if
+    /// the request names a broker, and another has to take the partition off a drained broker.
     pub desired: Option<NodeId>,
     /// How many log entries the desired leader lags by; 0 for the current leader.
     pub lag_entries: Option<u64>,

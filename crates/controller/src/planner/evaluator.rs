@@ -2,6 +2,7 @@
 
 use evenkeel_cluster::Load;
 use evenkeel_protocol::NodeId;
+use evenkeel_protocol::known_bug;
 
 use super::constraints::{Brokers, Constraints, Mobility, Obstacle, obstacle};
 use super::decisions::{Blocker, Decision, Reason};
@@ -107,15 +108,17 @@ impl Evaluator<'_> {
         let reason = self.reason_to_move(constraints, from, to);
         let mut targets = vec![node(to)];
         targets.extend(self.alternatives(constraints, to, headroom).into_iter().map(node));
-        // A stable sort gives the order in which the leader will try them.
-        targets.sort_by_key(|target| constraints.penalty(*target));
+        // Only where any target will do. Otherwise an old failure would keep a healthy cluster unbalanced.
+        if reason == Reason::Drained || known_bug!(PenaltyOutlastsFault) {
+            targets.sort_by_key(|target| constraints.penalty(*target));
+        }
         debug_assert!(
             targets.iter().all(|target| constraints.successors.iter().any(|broker| node(*broker) == *target)),
             "only eligible replicas are targets"
         );
         let first = targets.remove(0);
         // A broker that the request names stays desired. Otherwise any target will do for leaving a drained
-        // broker, and in all other cases the best one is desired, even if its penalty puts it later.
+        // broker, and in all other cases the best one is desired.
         let desired = constraints.named.unwrap_or(if constraints.must_leave { first } else { node(to) });
         (Decision::Move { from: node(from), to: first, alternatives: targets }, Some(desired), reason)
     }

@@ -71,14 +71,11 @@ impl Explanation<'_, '_> {
         let lag = lag_text(target.map_or((None, None), |target| (target.lag_entries, target.lag_bytes)));
         let takes_over = format!("broker {to}, which lags by {lag}, takes over from broker {from}");
         match reason {
-            Reason::Misplaced => match self.preferred().filter(|wanted| *wanted != to) {
-                Some(wanted) => {
-                    format!("broker {wanted} failed a recent transfer; {takes_over}, as the next best")
-                }
-                None => format!(
+            Reason::Misplaced => {
+                format!(
                     "broker {to} has the highest priority, lags by {lag} and takes over from broker {from}"
-                ),
-            },
+                )
+            }
             Reason::Drained => match self.target_obstacle() {
                 Some(obstacle) => {
                     format!(

@@ -20,9 +20,7 @@
 //! - No broker is given more leaderships than the cap, except to drain another.
 //! - A move that evens out counts, records or load has no alternative targets: any other would leave them uneven.
 //! - After a plan is executed, the next one is empty. Current leaders matter only to save moves, so plans
-//!   cannot oscillate. The exception is a partition that went to the next best replica because the best had a
-//!   penalty: it moves once more. The best stays the desired leader throughout, unless the partition had to
-//!   leave a drained broker.
+//!   cannot oscillate.
 
 mod assignment;
 mod cluster_view;

@@ -186,14 +186,15 @@ fn a_lagging_target_does_not_make_the_cluster_balanced() {
 }
 
 #[test]
-fn a_penalized_candidate_comes_last() {
+fn a_penalized_candidate_comes_last_only_in_a_drain() {
     let mut skewed = topology(&[(Some(0), Some(1))]);
     skewed.brokers.push(BrokerView { node: NodeId(2), ..skewed.brokers[1].clone() });
     skewed.partitions[0].replicas.push(NodeId(2));
     for (broker, priority) in skewed.brokers.iter_mut().zip([1, 3, 2]) {
         broker.replicas[0].priority = priority;
     }
-    let candidates = |setbacks: Vec<Setbacks>| {
+    let mut candidates = |drained: bool, setbacks: Vec<Setbacks>| {
+        skewed.brokers[0].drained = drained;
         let follower =
             |node_id| FollowerLag { node_id, entries: Some(0), bytes: Some(0), ..FollowerLag::default() };
         let led = ReplicaStatus {
@@ -206,16 +207,16 @@ fn a_penalized_candidate_comes_last() {
         };
         let mut reports = LeaderReports::default();
         reports.add(&BrokerStatus { node_id: 0, replicas: vec![led], ..BrokerStatus::default() });
-        let planned = replanned(&skewed, &reports, 1);
-        assert_eq!(planned.desired, Some(NodeId(1)), "the primary should lead all the same");
-        planned.candidates
+        replanned(&skewed, &reports, 1).candidates
     };
-    assert_eq!(candidates(vec![]), [NodeId(1), NodeId(2)], "older brokers report no penalties");
-    assert_eq!(candidates(vec![Setbacks { node_id: 1, count: 1 }]), [NodeId(2), NodeId(1)]);
+    let penalties = || vec![Setbacks { node_id: 1, count: 1 }];
+    assert_eq!(candidates(true, vec![]), [NodeId(1), NodeId(2)], "older brokers report no penalties");
+    assert_eq!(candidates(true, penalties()), [NodeId(2), NodeId(1)]);
+    assert_eq!(candidates(false, penalties()), [NodeId(1), NodeId(2)]);
 }
 
 #[test]
-fn a_transfer_to_the_next_best_succeeds_only_if_foreseeable() {
+fn a_transfer_to_the_next_best_succeeds_only_in_a_drain() {
     use PartitionResult::{LeaderChanged, Transferred};
     let planned = PlannedPartition {
         leader: Some(NodeId(3)),
@@ -223,50 +224,21 @@ fn a_transfer_to_the_next_best_succeeds_only_if_foreseeable() {
         candidates: [0, 2, 1].map(NodeId).to_vec(),
         ..planned_of(&topology(&[(Some(0), Some(1))])).remove(0)
     };
-    let (misplaced, unreachable) = (Reason::Misplaced, Reason::PrimaryUnreachable);
-    let failed = StepDown::ReplicationTimedOut;
     let table = [
-        (misplaced, vec![(0, StepDown::Unreachable), (2, StepDown::LagTooHigh)], Transferred, 1, unreachable),
-        (misplaced, vec![(0, StepDown::Unreachable), (2, failed)], LeaderChanged, 2, unreachable),
-        (misplaced, vec![(0, failed), (2, StepDown::Unreachable)], LeaderChanged, 0, misplaced),
+        (Reason::Misplaced, Some(StepDown::Unreachable), LeaderChanged, 0),
+        (Reason::Misplaced, Some(StepDown::LagTooHigh), LeaderChanged, 0),
+        (Reason::Misplaced, Some(StepDown::ReplicationTimedOut), LeaderChanged, 0),
         // Older brokers do not report it.
-        (misplaced, vec![], LeaderChanged, 0, misplaced),
-        (Reason::Drained, vec![(0, failed), (2, failed)], Transferred, 1, Reason::Drained),
+        (Reason::Misplaced, None, LeaderChanged, 0),
+        (Reason::Drained, Some(StepDown::ReplicationTimedOut), Transferred, 1),
     ];
-    for (reason, passed_over, result, desired, reported) in table {
+    for (reason, why, result, desired) in table {
         let planned = PlannedPartition { reason, ..planned.clone() };
-        let passed =
-            passed_over.iter().map(|(node_id, why)| PassedOver { node_id: *node_id, why: *why as i32 });
-        let passed: Vec<PassedOver> = passed.collect();
-        let moved = outcome(Transferred, Some(reason));
-        let outcome = review_transfer(moved, &planned, Some(NodeId(0)), &passed);
-        let expected = (result, Some(NodeId(desired)), Some(reported));
-        assert_eq!((outcome.result, outcome.desired, outcome.reason), expected, "{passed_over:?}");
-        let explains = outcome.detail.contains(&format!("broker {desired} should lead it, but did not"));
+        let passed = Vec::from_iter(why.map(|why| PassedOver { node_id: 0, why: why as i32 }));
+        let outcome = review_transfer(outcome(Transferred, Some(reason)), &planned, &passed);
+        assert_eq!((outcome.result, outcome.desired), (result, Some(NodeId(desired))), "{why:?}");
+        let explains = outcome.detail.contains("broker 0 should lead it, but did not");
         assert_eq!(explains, result == LeaderChanged, "{}", outcome.detail);
-    }
-}
-
-#[test]
-fn a_penalized_preferred_leader_stays_desired() {
-    let planned = PlannedPartition {
-        candidates: [2, 1].map(NodeId).to_vec(),
-        ..planned_of(&topology(&[(Some(0), Some(1))])).remove(0)
-    };
-    let failed = [PassedOver { node_id: 2, why: StepDown::ReplicationTimedOut as i32 }];
-    let table: [(u64, &[PassedOver], PartitionResult); 3] = [
-        (1, &failed, PartitionResult::Transferred),
-        // Elected while its leader was being asked.
-        (1, &[], PartitionResult::Transferred),
-        (2, &[], PartitionResult::LeaderChanged),
-    ];
-    for (to, passed_over, result) in table {
-        let moved = outcome(PartitionResult::Transferred, Some(Reason::Misplaced));
-        let moved = Outcome { to: Some(NodeId(to)), ..moved };
-        let reported = review_transfer(moved, &planned, Some(NodeId(1)), passed_over);
-        assert_eq!((reported.result, reported.desired), (result, Some(NodeId(1))), "{passed_over:?}");
-        let explains = reported.detail.ends_with("broker 1 should lead it, but failed a recent transfer");
-        assert_eq!(explains, to == 2, "{}", reported.detail);
     }
 }
 
@@ -324,7 +296,7 @@ fn a_drain_that_misses_the_named_target_fails() {
         assert_eq!(planned[0].candidates, [NodeId(2)], "{planned:?}");
         let moved = outcome(PartitionResult::Transferred, Some(Reason::Drained));
         let moved = Outcome { to: Some(NodeId(2)), ..moved };
-        let reported = review_transfer(moved, &planned[0], Some(NodeId(2)), &[]);
+        let reported = review_transfer(moved, &planned[0], &[]);
         assert_eq!(
             (reported.result, reported.desired),
             (PartitionResult::LeaderChanged, Some(NodeId(named)))

@@ -89,7 +89,7 @@ impl TransferLeader {
         let from = previous.map_or_else(|| "nobody".to_owned(), |node| format!("broker {node}"));
         let detail = format!("partition {partition} moved from {from} to broker {leader}");
         let moved = Outcome { to: Some(leader), ..self.outcome(PartitionResult::Transferred, detail) };
-        review_transfer(moved, &self.planned, None, &[])
+        review_transfer(moved, &self.planned, &[])
     }
 
     /// Checks that the command may be sent to `leader`.
@@ -106,8 +106,7 @@ impl TransferLeader {
             let kept = self.outcome(PartitionResult::AlreadyLeader, detail);
             return Err(Outcome { reason: Some(Reason::AlreadyLeader), desired: Some(leader), ..kept }.into());
         }
-        // If a candidate leads, plan again too. It may be better than those listed before it, having been
-        // listed late only because of a penalty.
+        // If a candidate leads, plan again too. The plan was made for another leader.
         if is_planned_leader && self.has_valid_candidates(cx) {
             return Ok(());
         }
@@ -148,15 +147,9 @@ impl TransferLeader {
         let Some(to) = outcome.to.filter(|_| result == PartitionResult::Transferred) else {
             return Attempt::Failed(outcome);
         };
-        let preferred = cx.cluster.topology().borrow().partition(partition).and_then(|p| p.preferred_leader);
         let since = match cx.wait_for_successor(partition, epoch).await {
             Some(leader) if leader == to => {
-                return Attempt::Finished(review_transfer(
-                    outcome,
-                    &self.planned,
-                    preferred,
-                    &response.passed_over,
-                ));
+                return Attempt::Finished(review_transfer(outcome, &self.planned, &response.passed_over));
             }
             Some(leader) => format!("broker {leader} leads it now"),
             None => "the topology does not show it as leader".to_owned(),

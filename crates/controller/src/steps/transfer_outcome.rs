@@ -1,8 +1,8 @@
 //! Translates a leader's response to a transfer into an outcome. Pure.
 
-use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1::PassedOver;
 use evenkeel_protocol::internal::v1::step_down_response::Result as StepDown;
+use evenkeel_protocol::known_bug;
 
 use super::outcome::{Outcome, PartitionResult};
 use super::planned::PlannedPartition;
@@ -40,13 +40,11 @@ pub(crate) fn result_of(response: StepDown, planned: Reason) -> (PartitionResult
     }
 }
 
-/// Reviews a completed transfer. The desired leader becomes the one that the planner would have chosen, had
-/// it known which candidates the old leader passed over. If another broker got the partition, the result is
-/// `LeaderChanged`.
+/// Compares a completed transfer with the plan. If another broker than the desired one got the partition, the result
+/// is `LeaderChanged`, and says why the old leader passed the desired one over.
 pub(crate) fn review_transfer(
     mut outcome: Outcome,
     planned: &PlannedPartition,
-    preferred_leader: Option<NodeId>,
     passed_over: &[PassedOver],
 ) -> Outcome {
     debug_assert_eq!(outcome.result, PartitionResult::Transferred);
@@ -58,19 +56,13 @@ pub(crate) fn review_transfer(
             outcome.detail.clone_from(&planned.detail);
         }
     } else {
-        let why =
-            |node: NodeId| passed_over.iter().find(|passed| passed.node_id == node.0).map(PassedOver::why);
-        // The planner avoids lagging and unreachable replicas, but cannot foresee a failed attempt.
-        let foreseeable = |node: NodeId| result_of(why(node)?, Reason::Misplaced).1;
-        // The desired leader is not always the first candidate.
-        let mut by_merit = planned.desired.into_iter().chain(planned.candidates.iter().copied());
-        outcome.desired = by_merit.find(|node| foreseeable(*node).is_none()).or(planned.desired);
-        outcome.reason = preferred_leader.and_then(foreseeable).or(outcome.reason);
+        outcome.desired = if known_bug!(NextBestCountsAsTarget) { outcome.to } else { planned.desired };
         if let Some(desired) = outcome.desired.filter(|desired| outcome.to != Some(*desired)) {
-            let failure = match why(desired) {
-                Some(StepDown::ReplicationTimedOut) => "did not catch up in time",
+            let why = passed_over.iter().find(|passed| passed.node_id == desired.0).map(PassedOver::why);
+            let failure = match why {
+                Some(StepDown::Unreachable) => "did not respond",
+                Some(StepDown::LagTooHigh | StepDown::ReplicationTimedOut) => "did not catch up in time",
                 Some(StepDown::TimeoutNowExhausted) => "did not win its election in time",
-                None if planned.candidates.first() != Some(&desired) => "failed a recent transfer",
                 _ => "did not take over",
             };
             outcome.detail = format!("{}; broker {desired} should lead it, but {failure}", outcome.detail);

@@ -99,9 +99,9 @@ proptest! {
     }
 
     #[test]
-    fn penalties_do_not_affect_even_loads(
+    fn penalties_affect_only_drains(
         mut cluster in clusters(1..7, 0..20),
-        policy in prop_oneof![Just(Policy::EvenCount), Just(Policy::Records)],
+        policy in prop_oneof![Just(Policy::Primary), Just(Policy::EvenCount), Just(Policy::Records)],
         slow in (0_u64..7).prop_map(NodeId),
     ) {
         cluster.brokers.iter_mut().for_each(|broker| broker.ineligible = None);

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use axum::Router;
 use evenkeel_api::health::{Assessment, FindingKind, State};
-use evenkeel_api::rebalance::{Balance, BalanceState};
+use evenkeel_api::rebalance::{Balance, BalanceState, PartitionResult, Run, RunResult};
+use evenkeel_cluster::health::severity;
 use evenkeel_gateway::{InProcess, Options};
 use serde::de::DeserializeOwned;
 use tokio::sync::mpsc;
@@ -22,6 +23,7 @@ use crate::{monitoring, network};
 
 /// By then the verdict must show a fault, and the cluster must have worked around it.
 const NOTICED_WITHIN: Duration = Duration::from_secs(10);
+const STALLS_PERCENT: u64 = 33;
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy, Debug)]
@@ -62,6 +64,10 @@ impl Operator {
         let end = Instant::now() + length;
         self.recover().await?;
         while Instant::now() < end {
+            if self.rng.percent(STALLS_PERCENT) {
+                self.stall_a_target().await?;
+                continue;
+            }
             let fault = self.draw();
             self.shared.lock().event("lasting faults", &format!("{fault:?}"));
             self.faults.send((fault, true)).await?;
@@ -114,6 +120,9 @@ impl Operator {
             Fault::Cut { .. } => has(FindingKind::Relayed),
         };
         ensure!(is_true, "after {NOTICED_WITHIN:?} of {fault:?}, the verdict is {verdict:?}");
+        if severity(&verdict) == 0 {
+            self.check_all_preferred_lead().with_context(|| format!("the verdict is {verdict:?}"))?;
+        }
         ensure!(
             self.is_served().await,
             "after {NOTICED_WITHIN:?} of {fault:?}, requests still fail: {verdict:?}"
@@ -134,9 +143,70 @@ impl Operator {
         .await
     }
 
-    async fn rebalance(&mut self) -> Result<()> {
-        let started = call(self.routes.clone(), "POST", "/cluster/v2/rebalance", Vec::new()).await;
-        ensure!(started.status.is_success(), "the rebalance was refused: {started}");
+    /// The disk of a preferred leader stalls just as a rebalance wants to give it its partition back.
+    async fn stall_a_target(&mut self) -> Result<()> {
+        let id = 1 + self.rng.index(self.shape.partitions as usize) as u32;
+        let founders = self.shape.groups().swap_remove(id as usize);
+        let lowest = founders[founders.len() - 1];
+        self.move_leader(id, lowest).await?;
+
+        let length = self.rng.millis(500, 3_000);
+        let stall = Fault::SlowDisk(founders[0], length);
+        self.shared.lock().event("stalled targets", &format!("{stall:?}"));
+        self.faults.send((stall, true)).await?;
+        let faults = self.faults.clone();
+        let ended = tokio::spawn(async move {
+            sleep(length).await;
+            faults.send((stall, false)).await.is_ok()
+        });
+        let plan = self.start_run(Vec::new()).await?;
+        let (balance, _) = self.await_run().await?;
+        if let Some(plan) = plan {
+            self.check_result(id, &plan, &balance.last_completed_rebalance.context("no run has ended")?)?;
+        }
+        ensure!(ended.await?, "the stall has not ended");
+        self.recover().await?;
+
+        // The same leader is asked again, with whatever it remembers of the stall.
+        self.move_leader(id, lowest).await?;
+        self.rebalance().await
+    }
+
+    /// A run may report success for a partition only if the broker that its plan wanted really leads.
+    fn check_result(&self, id: u32, plan: &Run, run: &Run) -> Result<()> {
+        let [planned, reported] =
+            [plan, run].map(|run| run.partitions.iter().find(|of| of.partition_id == id));
+        let (planned, reported) = planned.zip(reported).context("a run lacks a partition")?;
+        let claims_success = run.result == Some(RunResult::Completed.into())
+            || reported.result == Some(PartitionResult::Transferred.into());
+        let leader = self.leader_of(id);
+        ensure!(
+            !claims_success || leader.is_some_and(|leader| leader.to_string() == planned.desired_leader),
+            "broker {leader:?} leads partition {id}; the plan was {planned:?}, and the run is {run:?}"
+        );
+        Ok(())
+    }
+
+    async fn move_leader(&mut self, id: u32, to: usize) -> Result<()> {
+        let request = serde_json::json!({ "targets": { id.to_string(): to }, "partitions": [id] });
+        self.start_run(request.to_string().into_bytes()).await?;
+        let (balance, _) = self.await_run().await?;
+        ensure!(self.leader_of(id) == Some(to), "partition {id} has not moved to broker {to}: {balance:?}");
+        Ok(())
+    }
+
+    /// Returns the plan, unless nothing has to move.
+    async fn start_run(&self, request: Vec<u8>) -> Result<Option<Run>> {
+        let started = call(self.routes.clone(), "POST", "/cluster/v2/rebalance", request).await;
+        Ok(started
+            .json::<Balance>()
+            .map_err(anyhow::Error::msg)
+            .context("the rebalance was refused")?
+            .running_rebalance)
+    }
+
+    /// Also returns whether every request succeeded meanwhile.
+    async fn await_run(&mut self) -> Result<(Balance, bool)> {
         let mut is_served = true;
         let ended = until("the rebalance to end", async || {
             let poll_at = Instant::now() + 4 * POLL_INTERVAL;
@@ -148,16 +218,30 @@ impl Operator {
             Ok(balance)
         })
         .await?;
+        Ok((ended, is_served))
+    }
+
+    async fn rebalance(&mut self) -> Result<()> {
+        self.start_run(Vec::new()).await?;
+        let (ended, is_served) = self.await_run().await?;
         ensure!(is_served, "a request failed during a rebalance: {ended:?}");
         ensure!(ended.state == BalanceState::Balanced, "one rebalance was not enough: {ended:?}");
-        // Nobody is drained, so the layout says who should lead.
+        self.check_all_preferred_lead().with_context(|| format!("after {ended:?}"))
+    }
+
+    /// Nobody is drained, so the layout says who should lead.
+    fn check_all_preferred_lead(&self) -> Result<()> {
         for (id, founders) in (0..).zip(self.shape.groups()).skip(1) {
-            let replicas = self.shared.lock().replicas_of(id);
-            let leader =
-                replicas.iter().filter_map(|(_, seen)| seen.leads).max().map(|epoch| epoch.node.0 as usize);
-            ensure!(leader == founders.first().copied(), "broker {leader:?} leads partition {id}: {ended:?}");
+            let leader = self.leader_of(id);
+            ensure!(leader == founders.first().copied(), "broker {leader:?} leads partition {id}");
         }
         Ok(())
+    }
+
+    /// By the replicas themselves.
+    fn leader_of(&self, id: u32) -> Option<usize> {
+        let replicas = self.shared.lock().replicas_of(id);
+        replicas.iter().filter_map(|(_, seen)| seen.leads).max().map(|epoch| epoch.node.0 as usize)
     }
 
     async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {

@@ -186,9 +186,9 @@ async fn an_abandoned_transfer_reports_the_void_lease() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failed_target_is_retried_at_once_unless_it_paused_writes() {
+async fn a_failed_target_is_reported_if_it_paused_writes_and_keeps_its_place() {
     // An automatic round leaves the partition alone for ten minutes.
-    for (is_written, again_after_s, second) in [(false, 10, 1), (true, 601, 2)] {
+    for (is_written, again_after_s) in [(false, 10), (true, 601)] {
         let cluster = Cluster::start(3).await;
         let both = [1, 2];
         // Nothing is written to it before it votes.
@@ -209,7 +209,7 @@ async fn a_failed_target_is_retried_at_once_unless_it_paused_writes() {
         cluster.slow_disks([1], Duration::ZERO);
         sleep(Duration::from_secs(again_after_s)).await;
         assert_eq!(cluster.leader_of(|_| true).await.node, NodeId(0));
-        // As the next transfer will see it.
+        // As the planner of a drain will see it.
         let ask = pb::WatchStatusRequest::default();
         let mut metric_sum =
             BrokerClient::new(cluster.channel(0)).watch_status(ask).await.unwrap().into_inner();
@@ -219,37 +219,22 @@ async fn a_failed_target_is_retried_at_once_unless_it_paused_writes() {
             led.setbacks.iter().map(|penalty| (penalty.node_id, penalty.count)).collect();
         assert_eq!(penalties, if is_written { vec![(1, 1)] } else { vec![] });
         let response = cluster.step_down(0, &both).await;
-        assert_eq!((response.result(), response.to), (StepDown::Transferred, Some(second)), "{response:?}");
+        assert_eq!((response.result(), response.to), (StepDown::Transferred, Some(1)), "{response:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_penalty_ends_when_the_target_leads_or_the_leader_stops() {
-    for stops in [false, true] {
-        let cluster = Cluster::start(3).await;
-        for _ in 0..2 {
-            cluster.slow_disks([1], Duration::from_secs(5));
-            let response = cluster.step_down(0, &[1]).await;
-            assert_eq!(response.result(), StepDown::TimeoutNowExhausted, "{response:?}");
-            cluster.slow_disks([1], Duration::ZERO);
-            sleep(Duration::from_secs(10)).await;
-        }
-        if stops {
-            cluster.stop(0..1).await;
-            cluster.leader_of(|epoch| epoch.node == NodeId(1)).await;
-            continue;
-        }
-        let moves: [(usize, &[u64]); 3] = [(0, &[1]), (1, &[0]), (0, &[1, 2])];
-        for (leader, to) in moves {
-            let response = cluster.step_down(leader, to).await;
-            assert_eq!(
-                (response.result(), response.to),
-                (StepDown::Transferred, Some(to[0])),
-                "{response:?}"
-            );
-            cluster.leader_of(|epoch| epoch.node.0 == to[0]).await;
-        }
+async fn old_failures_do_not_count_when_the_leader_stops() {
+    let cluster = Cluster::start(3).await;
+    for _ in 0..2 {
+        cluster.slow_disks([1], Duration::from_secs(5));
+        let response = cluster.step_down(0, &[1]).await;
+        assert_eq!(response.result(), StepDown::TimeoutNowExhausted, "{response:?}");
+        cluster.slow_disks([1], Duration::ZERO);
+        sleep(Duration::from_secs(10)).await;
     }
+    cluster.stop(0..1).await;
+    cluster.leader_of(|epoch| epoch.node == NodeId(1)).await;
 }
 
 #[tokio::test(start_paused = true)]
