@@ -11,6 +11,7 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use evenkeel_api::problem::Reason;
+use evenkeel_cluster::topology::SharedTopology;
 use evenkeel_cluster::{REPLICATION_LAG_BYTES_MAX, RestartRisk, restart_risk};
 use evenkeel_controller::clock::{is_within, timestamp};
 use evenkeel_controller::system_store::{CHANGE_ATTEMPTS_MAX, Expect, Versioned};
@@ -60,7 +61,21 @@ async fn show(State(state): State<SharedState>, Path(node): Path<String>) -> Api
     if let Some(risk) = of_standby(&state, node) {
         return Ok(Json(risk));
     }
-    respond(node, &poll_all(&state).await)
+    let statuses = poll_all(&state).await;
+    await_topology(&state, &statuses).await;
+    respond(node, &statuses)
+}
+
+/// A broker answers a poll as soon as it runs, but the topology shows it only once its link has been retried. Without this
+/// wait, `evenkeel status` could advise starting a broker that has just been reported as recovered.
+async fn await_topology(state: &HttpState, statuses: &[BrokerStatus]) {
+    let shows_all = |topology: &SharedTopology| {
+        let mut brokers = statuses.iter().filter_map(|status| topology.broker(NodeId(status.node_id)));
+        brokers.all(|broker| broker.reachable)
+    };
+    let mut topology = state.topology.clone();
+    // A broker that the gateway rejects never shows.
+    let _ = tokio::time::timeout(STATUS_TIMEOUT, topology.wait_for(shows_all)).await;
 }
 
 async fn reserve(State(state): State<SharedState>, Path(node): Path<String>) -> ApiResult<Json<RestartRisk>> {
