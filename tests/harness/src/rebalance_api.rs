@@ -166,8 +166,8 @@ pub struct Overruns {
 }
 
 impl Overruns {
-    /// A busy moment may fail each partition's transfer once, and this many more.
-    const SPARE: usize = 2;
+    /// A busy moment may fail this many transfers, or those of two partitions in three.
+    const ALLOWED_MIN: usize = 2;
 
     /// Adds a run that has ended, and returns whether it overran. Panics if that has happened too often.
     #[track_caller]
@@ -180,7 +180,7 @@ impl Overruns {
             println!("{count} transfers of {partitions} partitions have overrun");
         }
         assert!(
-            count <= partitions + Self::SPARE,
+            count <= Self::ALLOWED_MIN.max(partitions * 2 / 3),
             "{count} transfers of {partitions} partitions have overrun, which is more than a busy machine explains: {run}"
         );
         overran > 0
