@@ -43,7 +43,7 @@ func (b *batch) send(ctx context.Context) ([]Result, error) {
 
 func (b *batch) call(ctx context.Context) ([]Result, error) {
 	// evenkeel.v3 extends the messages of evenkeel.v2, which older gateways know too.
-	call := &call{method: v2.Records_Write_FullMethodName, isCounted: !b.isForLease}
+	call := &call{method: v2.Records_Write_FullMethodName, isOrdinary: !b.isForLease}
 	if !onlyReads(b.ops) {
 		call.doubt = &b.doubt
 	}

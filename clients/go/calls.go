@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"path"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -33,28 +32,6 @@ const paceStart, paceContinue, paceLarge pace = "start", "continue", "large"
 // An attempt with a large record gets so many attempt timeouts. By default that is enough for 1 MiB at 1 Mbit/s.
 const largeRecordTimeouts = 6
 
-// A ring is the addresses that a call tries in turn. All calls start at the same one until that fails.
-type ring struct {
-	addresses []string
-	preferred atomic.Int32
-	// servedAt is the uptime at which a call last succeeded, or 0.
-	servedAt atomic.Int64
-}
-
-// newRing gives each client its own order, so that those of a failed gateway spread over the others.
-func newRing(addresses []string) *ring {
-	order := slices.Clone(addresses)
-	rand.Shuffle(len(order), func(i, j int) { order[i], order[j] = order[j], order[i] })
-	return &ring{addresses: order}
-}
-
-// failed stops preferring an address, and returns the next.
-func (r *ring) failed(index int32) int32 {
-	next := (index + 1) % int32(len(r.addresses))
-	r.preferred.CompareAndSwap(index, next)
-	return next
-}
-
 // A cluster is what a client shares with everything that it opens.
 type cluster struct {
 	// ctx ends when the client has closed.
@@ -72,8 +49,7 @@ type cluster struct {
 	// attempts counts those of calls that are in flight.
 	attempts atomic.Int32
 	// wasBusy stays set, because writes that have timed out no longer count, and may still fill the connection.
-	wasBusy   atomic.Bool
-	admission admission
+	wasBusy atomic.Bool
 
 	mu         sync.Mutex
 	background sync.WaitGroup
@@ -141,10 +117,6 @@ func backoff(failures int) time.Duration {
 	return limit/2 + rand.N(limit/2)
 }
 
-// tooLate returns how long a request may wait in a queue of this client, if it has so much time left. If it were sent
-// later, it would probably time out with an unknown outcome, and only add to the load.
-func tooLate(left time.Duration) time.Duration { return left / 2 }
-
 // A doubt is what the attempts of one write may have done. It outlives a call that is abandoned.
 type doubt struct {
 	// since is when the first attempt was sent that may have been applied, or 0.
@@ -165,11 +137,11 @@ type call struct {
 	needsOperate bool
 	isLongPoll   bool
 	isRenewal    bool
-	// isCounted marks the application's gets, lists and writes. What leases, pools and elections need is exempt from the
-	// budget, and is never streamed.
-	isCounted bool
-	header    []string
-	size      int
+	purpose      purpose
+	// isOrdinary marks the application's gets, lists and writes. What leases, pools and elections need is never streamed.
+	isOrdinary bool
+	header     []string
+	size       int
 	// pace is set for a list.
 	pace pace
 
@@ -271,7 +243,7 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 	}
 	transfer := min(transferTime(call.size), time.Until(deadline)/2)
 	patience := max(cmp.Or(call.attemptTimeout, c.attemptTimeout), transfer)
-	d, cost := cmp.Or(call.doubt, new(doubt)), call.size+attemptCostMin
+	d := cmp.Or(call.doubt, new(doubt))
 	judge := judge{cluster: c, ring: r, method: call.method, needsOperate: call.needsOperate}
 	var (
 		silence     time.Duration
@@ -283,24 +255,33 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 		// The attempt then waits as long, and does not probe the gateway.
 		silence = largeRecordTimeouts * c.attemptTimeout
 	}
-	for index, failures := r.preferred.Load(), 1; ; index, failures = r.failed(index), failures+1 {
+	if r == c.gateways {
+		c.reviewIfDue()
+	}
+	first := r.preferred.Load()
+	for index, failures := first, 1; ; index, failures = r.next(index), failures+1 {
 		if err := c.ended(ctx); err != nil {
 			return gaveUp(call.method, d, last, lastAt, err)
 		}
-		if call.isCounted && !c.admission.enter(ctx, c.ctx, cost, deadline) {
-			return gaveUp(call.method, d, tooManyInFlight(), r.addresses[index], cmp.Or(c.ended(ctx), context.DeadlineExceeded))
+		a := attempt{
+			route:    route{r.addresses[index], call.purpose},
+			identity: c.credentials.current(),
+			began:    uptime(),
+			// Under load responses are late, and a retry adds to the load. So attempts get longer.
+			timeout: min(max(patience, silence), time.Until(deadline)),
+			call:    call,
 		}
 		// A new connection may be refused, so every other round of the gateways uses the usual ones.
-		isSpare := call.isRenewal && c.wasBusy.Load() && (failures-1)/len(r.addresses)%2 == 0
-		// Under load responses are late, and a retry adds to the load. So attempts get longer.
-		a := attempt{route{r.addresses[index], isSpare}, c.credentials.current(), uptime(), min(max(patience, silence), time.Until(deadline)), "", call}
+		if call.isRenewal && c.wasBusy.Load() && (failures-1)/len(r.addresses)%2 == 0 {
+			a.purpose = forRenewals
+		}
 		// Only once, so that a wrong verdict cannot keep a call from succeeding.
 		if silence == 0 && !call.isLongPoll {
-			a.next = r.addresses[(int(index)+1)%len(r.addresses)]
+			a.next = r.addresses[r.next(index)]
 		}
 		// No lease depends on when a read was sent, so reads save the system call.
 		var sent instant
-		if call.doubt != nil || !call.isCounted {
+		if call.doubt != nil || !call.isOrdinary {
 			sent = now()
 		}
 		if c.attempts.Add(1) == busyAttempts {
@@ -309,9 +290,6 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 		f := send(a)
 		c.attempts.Add(-1)
 		ended := uptime()
-		if call.isCounted {
-			c.admission.leave(a.began, ended, cost, f, ended > a.began+tooLate(a.timeout))
-		}
 		if f == nil || f.sent {
 			call.sent = sent
 		}
@@ -321,6 +299,7 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 		if f == nil {
 			// A gateway ends a long poll with success even if the cluster has no majority.
 			if !call.isLongPoll {
+				r.succeeded(first, index, ended)
 				r.servedAt.Store(int64(ended))
 				c.releaseWaits.Store(0)
 			}
@@ -350,17 +329,17 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 		}
 		if err := c.ended(ctx); err != nil && !errors.Is(err, context.DeadlineExceeded) {
 			// Callers that cancel before the attempt's timeout would stay with a silent gateway for ever.
-			if f.linkWasSilent && !call.isLongPoll {
-				r.failed(index)
+			if !call.isLongPoll {
+				r.failed(index, a.began, ended)
 			}
 			return gaveUp(call.method, d, nil, "", err)
 		}
+		r.failed(index, a.began, ended)
 		var pause time.Duration
 		if failures >= len(r.addresses) || f.isOverload() {
 			pause = max(backoff(failures), f.retryAfter)
 		}
 		if pause >= time.Until(deadline) {
-			r.failed(index)
 			return gaveUp(call.method, d, last, lastAt, context.DeadlineExceeded)
 		}
 		c.sleep(ctx, pause)

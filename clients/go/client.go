@@ -43,7 +43,6 @@ func New(opts ...Option) (*Client, error) {
 		return nil, err
 	}
 	c := &cluster{
-		admission:      admission{head: make(chan struct{}, 1), changed: make(chan struct{}, 1)},
 		gateways:       newRing(cfg.gateways),
 		apis:           newRing(cfg.apis),
 		timeout:        cfg.timeout,

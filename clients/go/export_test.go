@@ -6,8 +6,10 @@ func StreamedRequests(c *Client) (count uint64) {
 	defer c.cluster.links.mu.Unlock()
 	for l := range c.cluster.links.open {
 		l.shared.mu.Lock()
-		if s := l.shared.current; s != nil {
-			count += s.lastTag
+		for _, s := range []*requestStream{l.shared.current, l.shared.successor} {
+			if s != nil {
+				count += s.lastTag
+			}
 		}
 		l.shared.mu.Unlock()
 	}

@@ -23,6 +23,8 @@ type failure struct {
 
 	// isAboutTLS means that message is that of tlsProblem.
 	isAboutTLS bool
+	// mayLackStream means that a watch got no first response while others were open on its connection.
+	mayLackStream bool
 	// The remaining fields are set only if Evenkeel responded, rather than a proxy or the connection.
 	fromEvenkeel bool
 	reason       string
@@ -69,14 +71,6 @@ func failureOfStreamed(e *v1.WriteError) *failure {
 	}
 }
 
-// tooManyInFlight is the client's own refusal, in the form of a gateway's.
-func tooManyInFlight() *failure {
-	return &failure{
-		code: codes.ResourceExhausted, reason: "TOO_MANY_IN_FLIGHT", fromEvenkeel: true,
-		message: "the gateway is too far behind with this client's requests; send fewer at once, or retry later",
-	}
-}
-
 func (f *failure) String() string { return cmp.Or(f.message, f.code.String()) }
 
 func (f *failure) explainTLS(a attempt) {
@@ -100,11 +94,6 @@ func (f *failure) isVerdict() bool {
 }
 
 func (f *failure) isOverload() bool { return f.fromEvenkeel && f.code == codes.ResourceExhausted }
-
-// isShed reports whether the request was refused for the load, and not for a full disk or a missing leader.
-func (f *failure) isShed() bool {
-	return f.reason == "BROKER_OVERLOADED" || f.reason == "TOO_MANY_IN_FLIGHT"
-}
 
 // isSilence reports whether the attempt ran out of time without a response.
 func (f *failure) isSilence() bool { return !f.fromEvenkeel && f.code == codes.DeadlineExceeded }

@@ -24,10 +24,20 @@ const (
 	deadAfter = time.Minute
 )
 
-// A route names one of the two connections to a gateway. The spare one carries only the renewals of a busy client.
+// A purpose is what a connection carries. A proxy may limit the streams of each, and watches keep theirs.
+type purpose int
+
+const (
+	forCalls purpose = iota
+	forWatches
+	// Only a busy client renews on a connection of its own.
+	forRenewals
+)
+
+// A route names one of the connections to a gateway.
 type route struct {
 	address string
-	isSpare bool
+	purpose purpose
 }
 
 // A link is a connection to one gateway. It reconnects by itself when it breaks.
@@ -100,6 +110,13 @@ func (ls *links) release(l *link) {
 	defer ls.mu.Unlock()
 	l.users--
 	ls.closeIfUnused(l)
+}
+
+// others counts the uses of a link besides the caller's.
+func (ls *links) others(l *link) int {
+	ls.mu.Lock()
+	defer ls.mu.Unlock()
+	return l.users - 1
 }
 
 // replace gives a route's later calls this connection. It closes it instead if the client has closed, or if the route's

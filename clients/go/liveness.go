@@ -53,7 +53,7 @@ func (c *cluster) beginWait(l *link, next string) context.Context {
 	if v.silent == nil {
 		silent, declare := context.WithCancel(context.Background())
 		v.silent = silent
-		c.spawn(func() { c.watchLink(l, route{next, l.isSpare}, declare) })
+		c.spawn(func() { c.watchLink(l, route{next, l.purpose}, declare) })
 	}
 	return v.silent
 }

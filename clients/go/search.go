@@ -48,6 +48,25 @@ func (c *cluster) tryAnother(l *link) bool {
 	return conn == nil
 }
 
+// reviewIfDue returns to the first gateway of the client's order that serves, in the background. Otherwise a gateway that
+// has restarted would stay without clients.
+func (c *cluster) reviewIfDue() {
+	candidates := c.gateways.dueForReview(uptime())
+	if len(candidates) == 0 {
+		return
+	}
+	c.spawn(func() {
+		config := c.credentials.current().tls
+		for index, address := range candidates {
+			if conn := c.dialServing(c.ctx, address, config); conn != nil {
+				c.links.replace(route{address, forCalls}, nil, config, conn)
+				c.gateways.preferred.Store(int32(index))
+				return
+			}
+		}
+	})
+}
+
 // dialServing returns a new connection if it leads to a gateway that serves, and otherwise nil.
 func (c *cluster) dialServing(ctx context.Context, address string, config *tls.Config) *grpc.ClientConn {
 	conn, err := dial(address, config, true)

@@ -10,7 +10,6 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 
-	v1 "evenkeel/v1"
 	v3 "evenkeel/v3"
 )
 
@@ -21,11 +20,6 @@ const (
 	burstThreshold = 4 * streamThreshold
 	// A larger request is a call of its own, since others on the stream would wait for it.
 	streamedBytesMax = 64 << 10
-	// A message takes no further request once it has this size.
-	messageBytesMax = 512 << 10
-	// About what a request's tag, timeout and framing add to a message.
-	envelopeBytes = 16
-	streamIdleMax = time.Second
 	// After a stream has failed, requests are calls for this long. A proxy may not pass streams at all.
 	streamPause = 5 * time.Second
 )
@@ -37,35 +31,10 @@ type sharedStream struct {
 	callers atomic.Int32
 
 	mu sync.Mutex
-	// current takes new requests, and may be nil. A stream that was replaced serves those that it has, until it is idle.
-	current   *requestStream
-	notBefore time.Duration
-}
-
-// A requestStream is one call of Requests.Stream.
-type requestStream struct {
-	identity *identity
-	cancel   context.CancelFunc
-	wake     chan struct{}
-
-	// The remaining fields are guarded by sharedStream.mu.
-	isAccepted bool
-	// waiting has the requests whose callers still wait, by tag. Those above takenTag are the queue of the sender, so a
-	// request that is abandoned leaves nothing behind.
-	waiting           map[uint64]*streamedRequest
-	takenTag, lastTag uint64
-	// responses shows whether the stream is stuck, or only one request is slow.
-	responses uint64
-}
-
-type streamedRequest struct {
-	message           v3.StreamedRequest
-	size              int
-	tooLate, deadline time.Duration
-	// sent is guarded by sharedStream.mu.
-	sent bool
-	// done receives nil if the stream has ended.
-	done chan *v3.StreamedResponse
+	// current takes new requests, and successor replaces it once it is open. Both may be nil. A stream that is neither
+	// serves the requests that it has, until it is idle.
+	current, successor *requestStream
+	notBefore          time.Duration
 }
 
 // invokeShared makes a get or a write, with each attempt on the shared stream if it can be. The function result picks
@@ -74,7 +43,7 @@ func invokeShared[M any, P message[M]](ctx context.Context, c *cluster, call *ca
 	call.size = proto.Size(request)
 	err = c.retry(ctx, call, c.gateways, func(a attempt) *failure {
 		return c.onLink(a, func(l *link, silent context.Context) *failure {
-			if call.isCounted && call.size <= streamedBytesMax {
+			if call.isOrdinary && call.size <= streamedBytesMax {
 				l.shared.callers.Add(1)
 				defer l.shared.callers.Add(-1)
 				streamed, f := l.shared.exchange(ctx, silent, c, l, a, request)
@@ -100,11 +69,11 @@ func (w *sharedStream) exchange(ctx, silent context.Context, c *cluster, l *link
 		w.mu.Unlock()
 		return nil, nil
 	}
-	r, responses := s.enqueue(a, request), s.responses
+	r := s.enqueue(a, request)
 	w.mu.Unlock()
 	notify(s.wake)
 
-	timer := time.NewTimer(tooLate(a.timeout))
+	timer := time.NewTimer(r.tooLate - a.began)
 	defer timer.Stop()
 	for waits := true; waits; {
 		select {
@@ -128,84 +97,63 @@ func (w *sharedStream) exchange(ctx, silent context.Context, c *cluster, l *link
 
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	delete(s.waiting, r.message.Tag)
+	s.abandon(r.message.Tag)
+	notify(s.wake)
 	if ctx.Err() == context.Canceled {
 		return nil, &failure{code: codes.Canceled, sent: r.sent}
-	}
-	// A proxy may hold back a stream although it passes calls. A short attempt is no evidence of that.
-	if a.timeout >= time.Second && s.responses == responses && (r.sent || !s.isAccepted) {
-		s.cancel()
-	}
-	if !s.isAccepted && ctx.Err() == nil && silent.Err() == nil {
-		return nil, nil
 	}
 	return nil, &failure{code: codes.DeadlineExceeded, message: errSilent.Error(), sent: r.sent}
 }
 
 // choose returns the stream for an attempt, or nil. It opens one if that is due. The caller holds w.mu.
 func (w *sharedStream) choose(c *cluster, l *link, a attempt) *requestStream {
-	// The attempt may be the one with the outdated credentials.
-	if s := w.current; s != nil && s.identity != a.identity && s.identity != c.credentials.current() {
-		w.current = nil
+	usable := func(s *requestStream) *requestStream {
+		if s == nil || s.isSilent || s.isClosed {
+			return nil
+		}
+		// The attempt may be the one with the outdated credentials.
+		if s.identity != a.identity && s.identity != c.credentials.current() {
+			return nil
+		}
+		return s
 	}
-	if w.current == nil && w.callers.Load() >= streamThreshold && a.began >= w.notBefore {
-		ctx, cancel := context.WithCancel(outgoing(c.ctx, a.identity, "evenkeel-optional-stream", "true"))
-		s := &requestStream{identity: a.identity, cancel: cancel, wake: make(chan struct{}, 1), waiting: map[uint64]*streamedRequest{}}
-		w.current = s
-		c.spawn(func() { w.run(ctx, c, l, s) })
+	if w.successor != nil && w.successor.isOpen {
+		w.current = w.successor
+		w.successor = nil
 	}
-	if w.current == nil || !w.current.isAccepted && w.callers.Load() < burstThreshold {
-		return nil
+	w.current = usable(w.current)
+	w.successor = usable(w.successor)
+
+	callers := w.callers.Load()
+	if w.successor == nil && (w.current == nil || a.began >= w.current.replaceAt) {
+		if callers >= streamThreshold && a.began >= w.notBefore {
+			w.successor = w.open(c, l, a.identity)
+		} else {
+			w.current = nil
+		}
+	}
+	if w.current == nil && callers >= burstThreshold {
+		return w.successor
 	}
 	return w.current
 }
 
-func (s *requestStream) enqueue(a attempt, request proto.Message) *streamedRequest {
-	r := &streamedRequest{size: a.call.size + envelopeBytes, done: make(chan *v3.StreamedResponse, 1)}
-	r.tooLate, r.deadline = a.began+tooLate(a.timeout), a.began+a.timeout
-	switch request := request.(type) {
-	case *v1.GetRequest:
-		r.message.Get = request
-	case *v3.WriteRequest:
-		// A string that is not UTF-8 would end the stream. The only one is the fence's pool, which New and Join have checked.
-		r.message.Operations, r.message.RequestId, r.message.Fence = request.Operations, request.RequestId, request.Fence
-	}
-	s.lastTag++
-	r.message.Tag, s.waiting[s.lastTag] = s.lastTag, r
-	return r
+func (w *sharedStream) open(c *cluster, l *link, id *identity) *requestStream {
+	ctx, cancel := context.WithCancel(outgoing(c.ctx, id, "evenkeel-optional-stream", "true"))
+	s := newRequestStream(id, cancel)
+	notify(s.wake)
+	c.spawn(func() { w.receive(ctx, c, l, s) })
+	c.spawn(func() { w.supervise(ctx, s) })
+	return s
 }
 
-// take returns the requests of the next message, which count as sent from now on.
-func (s *requestStream) take(now time.Duration) (requests []*v3.StreamedRequest) {
-	for size := 0; s.takenTag < s.lastTag && size < messageBytesMax; {
-		s.takenTag++
-		if r := s.waiting[s.takenTag]; r != nil && now < r.tooLate {
-			// The gateway should give up first, since only it can tell that nothing was written.
-			timeout := (r.deadline - now) / 10 * 9
-			r.message.TimeoutMs = uint32(min(max(timeout, time.Millisecond), time.Hour).Milliseconds())
-			r.sent, size = true, size+r.size
-			requests = append(requests, &r.message)
-		}
-	}
-	return requests
-}
-
-// run opens a stream, and hands out its responses until it ends.
-func (w *sharedStream) run(ctx context.Context, c *cluster, l *link, s *requestStream) {
+// receive opens a stream, and hands out its responses until it ends.
+func (w *sharedStream) receive(ctx context.Context, c *cluster, l *link, s *requestStream) {
 	defer w.end(s)
-	watchdog := time.AfterFunc(silenceMax, s.cancel)
-	defer watchdog.Stop()
 	stream, err := v3.NewRequestsClient(l.conn).Stream(ctx)
 	if err != nil {
 		return
 	}
-	// A refusal has no headers. Nothing is sent before them, so a refusal leaves no write in doubt.
-	if header, _ := stream.Header(); header == nil || !watchdog.Stop() {
-		return
-	}
-	w.mu.Lock()
-	s.isAccepted = true
-	w.mu.Unlock()
 	c.spawn(func() { w.send(ctx, s, stream) })
 	for {
 		message, err := stream.Recv()
@@ -213,48 +161,55 @@ func (w *sharedStream) run(ctx context.Context, c *cluster, l *link, s *requestS
 			return
 		}
 		w.mu.Lock()
-		s.responses++
-		for _, response := range message.Responses {
-			if r := s.waiting[response.Tag]; r != nil {
-				delete(s.waiting, response.Tag)
-				r.done <- response
-			}
+		if !s.isOpen {
+			s.replaceAt = uptime() + reviewInterval()
+			notify(s.wake)
 		}
+		s.receive(message.Responses)
 		w.mu.Unlock()
 	}
 }
 
-// send empties the queue, and closes the stream once it is idle.
+// send empties the queue.
 func (w *sharedStream) send(ctx context.Context, s *requestStream, stream v3.Requests_StreamClient) {
-	idle := time.NewTicker(streamIdleMax)
-	defer idle.Stop()
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-idle.C:
-			w.mu.Lock()
-			if len(s.waiting) == 0 {
-				if s.cancel(); w.current == s {
-					w.current = nil
-				}
-			}
-			w.mu.Unlock()
 		case <-s.wake:
-			idle.Reset(streamIdleMax)
-			// Callers that got their responses together can then share a message.
-			runtime.Gosched()
-			w.mu.Lock()
-			requests := s.take(uptime())
-			if s.takenTag < s.lastTag {
-				notify(s.wake)
-			}
-			w.mu.Unlock()
-			// After an error, run still gets the responses that have arrived, and then the end of the stream.
-			if len(requests) > 0 && stream.Send(&v3.StreamedRequests{Requests: requests}) != nil {
-				return
-			}
 		}
+		// Callers that got their responses together can then share a message.
+		runtime.Gosched()
+		w.mu.Lock()
+		requests := s.take(uptime())
+		if s.hasUnsent() {
+			notify(s.wake)
+		}
+		w.mu.Unlock()
+		// After an error, receive still gets the responses that have arrived, and then the end of the stream.
+		if len(requests) > 0 && stream.Send(&v3.StreamedRequests{Requests: requests}) != nil {
+			return
+		}
+	}
+}
+
+// supervise gives a stream its ticks. The sender cannot, because flow control may block it.
+func (w *sharedStream) supervise(ctx context.Context, s *requestStream) {
+	ticker := time.NewTicker(streamTick)
+	defer ticker.Stop()
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-ticker.C:
+		}
+		w.mu.Lock()
+		if s.tick() {
+			s.cancel()
+		} else if s.hasUnsent() {
+			notify(s.wake)
+		}
+		w.mu.Unlock()
 	}
 }
 
@@ -262,9 +217,11 @@ func (w *sharedStream) send(ctx context.Context, s *requestStream, stream v3.Req
 func (w *sharedStream) end(s *requestStream) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if s.cancel(); w.current == s {
-		w.current, w.notBefore = nil, uptime()+streamPause
+	s.cancel()
+	if hasFailed := !s.isClosed; hasFailed {
+		w.notBefore = uptime() + streamPause
 	}
+	s.isClosed = true
 	for _, r := range s.waiting {
 		r.done <- nil
 	}

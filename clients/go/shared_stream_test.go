@@ -1,11 +1,11 @@
 package evenkeel
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"os"
 	"path/filepath"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -17,7 +17,6 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
-	v1 "evenkeel/v1"
 	v2 "evenkeel/v2"
 	v3 "evenkeel/v3"
 )
@@ -45,17 +44,32 @@ func burstClient(t *testing.T, serve func(grpc.ServerStream) error, opts ...Opti
 	return client, writes
 }
 
-// answering accepts a stream, and answers each request with the function's result, unless that is nil.
+func isEmpty(request *v3.StreamedRequest) bool { return request.Get == nil && request.RequestId == nil }
+
+// open answers the check with which a stream begins.
+func open(s grpc.ServerStream) {
+	s.RecvMsg(new(v3.StreamedRequests))
+	s.SendMsg(&v3.StreamedResponses{Responses: []*v3.StreamedResponse{{Tag: checkTag}}})
+}
+
+func sharedOf(client *Client) *sharedStream {
+	return &client.cluster.links.current[route{client.cluster.gateways.addresses[0], forCalls}].shared
+}
+
+// answering answers each empty request, and each other with the function's result, unless that is nil.
 func answering(answer func(context.Context, *v3.StreamedRequest) *v3.StreamedResponse) func(grpc.ServerStream) error {
 	return func(s grpc.ServerStream) error {
-		s.SendHeader(nil)
 		for {
 			message := new(v3.StreamedRequests)
 			if err := s.RecvMsg(message); err != nil {
 				return err
 			}
 			for _, request := range message.Requests {
-				if response := answer(s.Context(), request); response != nil {
+				response := new(v3.StreamedResponse)
+				if !isEmpty(request) {
+					response = answer(s.Context(), request)
+				}
+				if response != nil {
 					response.Tag = request.Tag
 					s.SendMsg(&v3.StreamedResponses{Responses: []*v3.StreamedResponse{response}})
 				}
@@ -111,7 +125,7 @@ func TestAStreamThatIsHeldBackIsGivenUp(t *testing.T) {
 		<-s.Context().Done()
 		ended.Store(true)
 		return nil
-	}, WithTimeout(2*time.Second))
+	}, WithAttemptTimeout(time.Minute), WithTimeout(time.Minute))
 	expectValue(t, client, "key", "call")
 	eventually(t, "the end of the stream", ended.Load)
 }
@@ -131,7 +145,7 @@ func TestLargeRequestsAndResponsesAreCalls(t *testing.T) {
 func TestAWriteWhoseStreamEndsKeepsItsRequestID(t *testing.T) {
 	streamed := make(chan *v3.StreamedRequest, 1)
 	client, writes := burstClient(t, func(s grpc.ServerStream) error {
-		s.SendHeader(nil)
+		open(s)
 		message := new(v3.StreamedRequests)
 		s.RecvMsg(message)
 		streamed <- message.Requests[0]
@@ -149,7 +163,7 @@ func TestAWriteWhoseStreamEndsKeepsItsRequestID(t *testing.T) {
 func TestAWriteWhoseStreamEndsIsInDoubt(t *testing.T) {
 	client := fakeClient(t, handlers{
 		v3.Requests_Stream_FullMethodName: func(s grpc.ServerStream) error {
-			s.SendHeader(nil)
+			open(s)
 			return s.RecvMsg(new(v3.StreamedRequests))
 		},
 	}, WithTimeout(time.Second))
@@ -182,7 +196,7 @@ func TestCancelledRequestsLeaveNothingBehind(t *testing.T) {
 	const callers = 100
 	// The gateway reads nothing, so flow control keeps most requests in the queue.
 	client, _ := burstClient(t, func(s grpc.ServerStream) error {
-		s.SendHeader(nil)
+		open(s)
 		<-s.Context().Done()
 		return nil
 	}, WithAttemptTimeout(time.Minute), WithTimeout(time.Minute))
@@ -197,9 +211,9 @@ func TestCancelledRequestsLeaveNothingBehind(t *testing.T) {
 		})
 	}
 	eventually(t, "all requests", func() bool { return StreamedRequests(client) == callers })
-	w := &client.cluster.links.current[route{address: client.cluster.gateways.addresses[0]}].shared
+	w := sharedOf(client)
 	w.mu.Lock()
-	s := w.current
+	s := cmp.Or(w.current, w.successor)
 	w.mu.Unlock()
 	cancel()
 	all.Wait()
@@ -210,27 +224,30 @@ func TestCancelledRequestsLeaveNothingBehind(t *testing.T) {
 	}
 }
 
-func TestAMessageTakesWhatIsStillWanted(t *testing.T) {
-	const start = time.Hour
-	s := &requestStream{waiting: map[uint64]*streamedRequest{}}
-	add := func(timeout time.Duration, size int) *streamedRequest {
-		return s.enqueue(attempt{began: start, timeout: timeout, call: &call{size: size}}, new(v1.GetRequest))
-	}
-	wanted, late, abandoned := add(3*time.Second, 0), add(2*time.Second, 0), add(time.Minute, 0)
-	delete(s.waiting, abandoned.message.Tag)
-	for range 10 {
-		add(time.Minute, streamedBytesMax)
-	}
-	var counts []int
-	for range 3 {
-		counts = append(counts, len(s.take(start+time.Second)))
-	}
-	if !slices.Equal(counts, []int{9, 2, 0}) || late.sent || abandoned.sent {
-		t.Errorf("messages of %v requests; sent the late one: %t, the abandoned one: %t", counts, late.sent, abandoned.sent)
-	}
-	if wanted.message.TimeoutMs != 1800 {
-		t.Errorf("a timeout of %d ms with 2 s left", wanted.message.TimeoutMs)
-	}
+func TestAnOldStreamServesUntilItsSuccessorIsOpen(t *testing.T) {
+	var streams atomic.Int32
+	mayOpen := make(chan struct{})
+	client, _ := burstClient(t, func(s grpc.ServerStream) error {
+		name := "first"
+		if streams.Add(1) > 1 {
+			name = "second"
+			<-mayOpen
+		}
+		return answering(func(context.Context, *v3.StreamedRequest) *v3.StreamedResponse {
+			return &v3.StreamedResponse{Result: &v3.StreamedResponse_Found{Found: found(name)}}
+		})(s)
+	})
+	expectValue(t, client, "key", "first")
+	w := sharedOf(client)
+	w.mu.Lock()
+	cmp.Or(w.current, w.successor).replaceAt = 0
+	w.mu.Unlock()
+	expectValue(t, client, "key", "first")
+	close(mayOpen)
+	eventually(t, "the successor", func() bool {
+		record, _ := client.Get(t.Context(), "key")
+		return string(record.Value) == "second"
+	})
 }
 
 func TestAFenceThatCannotBeEncodedReachesNoStream(t *testing.T) {

@@ -112,7 +112,7 @@ func (s *Store) Get(ctx context.Context, key string, opts ...ReadOption) (Record
 	request := &v1.GetRequest{Key: []byte(key), Consistency: gather(opts).consistency()}
 	var response *v2.GetResponse
 	err := s.read(ctx, func() (_ int, err error) {
-		call := &call{method: v2.Records_Get_FullMethodName, isCounted: true}
+		call := &call{method: v2.Records_Get_FullMethodName, isOrdinary: true}
 		response, err = invokeShared(ctx, s.cluster, call, request, (*v3.StreamedResponse).GetFound)
 		return int(response.GetPartitionId()), err
 	})
@@ -172,7 +172,7 @@ func (s *Store) page(ctx context.Context, prefix string, token []byte, beginsSca
 		End:         []byte(o.end),
 		KeysOnly:    o.keysOnly,
 	}, new(v2.ListResponse)
-	call := &call{method: v2.Records_List_FullMethodName, attemptTimeout: 2 * s.cluster.attemptTimeout, pace: paceContinue, isCounted: true}
+	call := &call{method: v2.Records_List_FullMethodName, attemptTimeout: 2 * s.cluster.attemptTimeout, pace: paceContinue, isOrdinary: true}
 	if beginsScan {
 		call.pace = paceStart
 	}

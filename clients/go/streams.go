@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"iter"
 	"time"
@@ -59,9 +60,14 @@ func subscribe[M any, P message[M]](ctx context.Context, c *cluster, s subscript
 		err := c.ended(ctx)
 		for err == nil {
 			index := c.gateways.preferred.Load()
-			a = attempt{route: route{address: c.gateways.addresses[index]}, identity: c.credentials.current(), began: uptime(), timeout: c.attemptTimeout << min(failures, 3)}
+			a = attempt{
+				route:    route{c.gateways.addresses[index], forWatches},
+				identity: c.credentials.current(),
+				began:    uptime(),
+				timeout:  c.attemptTimeout << min(failures, 3),
+			}
 			f := c.onLink(a, func(l *link, silent context.Context) *failure {
-				return receive(ctx, silent, l, a, &s, func(response P) bool {
+				return receive(ctx, silent, c, l, a, &s, func(response P) bool {
 					failures, judge.tooOld, last, limit, hasWarned, s.wasAdmitted = 0, 0, nil, nil, false, true
 					// gRPC still delivers what it has buffered.
 					if err := c.ended(ctx); err != nil {
@@ -81,7 +87,7 @@ func subscribe[M any, P message[M]](ctx context.Context, c *cluster, s subscript
 				yield(nil, err)
 				return
 			}
-			if f.explainTLS(a); f.isAboutTLS && !hasWarned || f.isOverload() && limit == nil {
+			if f.explainTLS(a); (f.isAboutTLS || f.mayLackStream) && !hasWarned || f.isOverload() && limit == nil {
 				hasWarned = true
 				c.warnOfStream(a, f)
 			}
@@ -91,7 +97,7 @@ func subscribe[M any, P message[M]](ctx context.Context, c *cluster, s subscript
 			if f.isOverload() {
 				limit, limitedAt = f, cmp.Or(limitedAt, time.Now())
 			}
-			c.gateways.failed(index)
+			c.gateways.leave(index)
 			pause := max(backoff(failures), f.retryAfter)
 			isRefused := limit != nil && !s.wasAdmitted
 			if isRefused {
@@ -121,7 +127,7 @@ func (c *cluster) warnOfStream(a attempt, f *failure) {
 var errSilent = errors.New("the gateway is silent")
 
 // receive makes one attempt. It returns nil if handle has returned false.
-func receive[M any, P message[M]](ctx, silent context.Context, l *link, a attempt, s *subscription, handle func(P) bool) *failure {
+func receive[M any, P message[M]](ctx, silent context.Context, c *cluster, l *link, a attempt, s *subscription, handle func(P) bool) *failure {
 	ctx, cancel := context.WithCancelCause(outgoing(ctx, a.identity, "evenkeel-progress", "true"))
 	defer cancel(nil)
 	watchdog := time.AfterFunc(a.timeout, func() { cancel(errSilent) })
@@ -129,6 +135,7 @@ func receive[M any, P message[M]](ctx, silent context.Context, l *link, a attemp
 	defer context.AfterFunc(silent, func() { cancel(errSilent) })()
 
 	began := time.Now()
+	hasResponded := false
 	stream, err := l.conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, s.method)
 	if err == nil {
 		err = stream.SendMsg(s.request())
@@ -139,6 +146,7 @@ func receive[M any, P message[M]](ctx, silent context.Context, l *link, a attemp
 			break
 		}
 		watchdog.Stop()
+		hasResponded = true
 		l.responded(uptime())
 		// Not sooner: small messages of other partitions may precede the one that was too slow.
 		if time.Since(began) >= silenceMax {
@@ -156,7 +164,13 @@ func receive[M any, P message[M]](ctx, silent context.Context, l *link, a attemp
 	switch {
 	case context.Cause(ctx) == errSilent:
 		s.silences++
-		return &failure{code: codes.DeadlineExceeded, message: errSilent.Error()}
+		f := &failure{code: codes.DeadlineExceeded, message: errSilent.Error()}
+		if others := c.links.others(l); !hasResponded && others > 0 {
+			f.mayLackStream = true
+			f.message = fmt.Sprintf("no response while %d other watches are open; a proxy may limit the streams of a "+
+				"connection, so raise that limit or watch a prefix", others)
+		}
+		return f
 	case err == io.EOF:
 		return &failure{code: codes.Unavailable, message: "the gateway ended the stream"}
 	}
@@ -166,9 +180,9 @@ func receive[M any, P message[M]](ctx, silent context.Context, l *link, a attemp
 // first returns a subscription's first response, as a call would.
 func first[M any, P message[M]](ctx context.Context, c *cluster, s subscription) (response P, err error) {
 	var limit *failure
-	err = c.retry(ctx, &call{method: s.method}, c.gateways, func(a attempt) *failure {
+	err = c.retry(ctx, &call{method: s.method, purpose: forWatches}, c.gateways, func(a attempt) *failure {
 		f := c.onLink(a, func(l *link, silent context.Context) *failure {
-			return receive(ctx, silent, l, a, &s, func(r P) bool { response = r; return false })
+			return receive(ctx, silent, c, l, a, &s, func(r P) bool { response = r; return false })
 		})
 		if f != nil && f.isOverload() && limit == nil {
 			limit = f
