@@ -245,15 +245,17 @@ groups:
           runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelCertificateExpiring.md
 
       # A process that is back within seconds outlasts the `for` of no other alert. A rolling restart is one start, and an
-      # upgrade with its rollback is two.
+      # upgrade with its rollback is two. The kubelet waits up to 5 minutes before it restarts a process that ran for up to
+      # 10, so the starts of a crash loop can be 15 minutes apart.
       - alert: EvenkeelCrashLooping
         expr: >-
-          changes(process_start_time_seconds[10m]) >= 3
+          changes(process_start_time_seconds[1h]) >= 3
+          and changes(process_start_time_seconds[30m]) > 0
           and on (cluster, namespace, instance) last_over_time(evenkeel_build_info[10m])
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} has restarted {{ $value }} times in ten minutes."
+          summary: "{{ $labels.instance }} has restarted {{ $value }} times in an hour."
           description: >-
             {{ $labels.instance }} ({{ $labels.pod }}) keeps ending and being started again. Each time, its connections break
             and the partitions that it leads fail over.

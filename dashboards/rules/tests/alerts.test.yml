@@ -696,9 +696,9 @@ tests:
     interval: 1m
     input_series:
       - series: process_start_time_seconds{cluster="c", namespace="n", pod="b0", instance="i0"}
-        values: 1x4 290 350 stale 470 stale 590x20
+        values: 1x4 290 350 stale 470 stale 590x30
       - series: evenkeel_build_info{cluster="c", namespace="n", pod="b0", instance="i0", component="broker"}
-        values: 1x6 stale 1 stale 1x20
+        values: 1x6 stale 1 stale 1x30
       - series: process_start_time_seconds{cluster="c", namespace="n", pod="b1", instance="i1"}
         values: 1x4 290x1 410x23
       - series: evenkeel_build_info{cluster="c", namespace="n", pod="b1", instance="i1", component="broker"}
@@ -715,12 +715,36 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, cluster: c, namespace: "n", pod: b0, instance: i0 }
             exp_annotations:
-              summary: i0 has restarted 3 times in ten minutes.
-              description: >-
+              summary: i0 has restarted 3 times in an hour.
+              description: &crashing >-
                 i0 (b0) keeps ending and being started again. Each time, its connections break and the partitions that it
                 leads fail over.
-              runbook_url: https://evenkeel.example.net/docs/runbooks/EvenkeelCrashLooping.md
-      - eval_time: 20m
+              runbook_url: &crashing-page https://evenkeel.example.net/docs/runbooks/EvenkeelCrashLooping.md
+      - eval_time: 40m
+        alertname: EvenkeelCrashLooping
+        exp_alerts: []
+
+  - name: a pod that crashes after 9 minutes, and that the kubelet starts again every 15, until it stays up
+    interval: 1m
+    input_series:
+      - series: process_start_time_seconds{cluster="c", namespace="n", pod="b0", instance="i0"}
+        values: 1x8 stale _x5 901x8 stale _x5 1801x8 stale _x5 2701x8 stale _x5 3601x8 stale _x5 4501x30
+      - series: evenkeel_build_info{cluster="c", namespace="n", pod="b0", instance="i0", component="broker"}
+        values: 1x8 stale _x5 1x8 stale _x5 1x8 stale _x5 1x8 stale _x5 1x8 stale _x5 1x30
+    alert_rule_test:
+      # Just before a start, when the fewest are within the hour.
+      - eval_time: 59m
+        alertname: EvenkeelCrashLooping
+        exp_alerts: &still-crashing
+          - exp_labels: { severity: warning, cluster: c, namespace: "n", pod: b0, instance: i0 }
+            exp_annotations:
+              summary: i0 has restarted 3 times in an hour.
+              description: *crashing
+              runbook_url: *crashing-page
+      - eval_time: 74m
+        alertname: EvenkeelCrashLooping
+        exp_alerts: *still-crashing
+      - eval_time: 105m
         alertname: EvenkeelCrashLooping
         exp_alerts: []
 
