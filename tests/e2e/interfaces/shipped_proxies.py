@@ -19,6 +19,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
 from collections import Counter
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
@@ -31,6 +32,7 @@ NAME = "proxy.example.net"
 WATCHES, GRPC_CONNECTIONS = 10_000, 16_384
 # A gateway admits as many as for gRPC, but the proxy's open files must do for both.
 HTTP_CONNECTIONS = 768
+SLOW_HANDSHAKE_SECONDS = 2
 DATA, HEADERS, RESET, SETTINGS, PING, GOAWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
 END_STREAM, END_HEADERS, ACK = 1, 4, 1
 
@@ -198,36 +200,58 @@ async def all_see_a_put(connection, watches):
             seen += data
 
 
+class Ready(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n")
+
+
+@contextmanager
+def fake_gateways(site, handler):
+    """They pass the proxy's checks, and `handler` serves their HTTP port. Its first read performs the TLS handshake."""
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    settings = (site.root / "machine-0/etc/evenkeel/broker.toml").read_text()
+    tls.load_cert_chain(*(re.search(rf'(?m)^{key} = "(.*)"', settings)[1] for key in ("certificate_file", "key_file")))
+    with ExitStack() as cleanup:
+        for host, port in itertools.product(site.hosts, (8080, 9600)):
+            server = cleanup.enter_context(http.server.ThreadingHTTPServer((host, port), handler if port == 8080 else Ready))
+            server.socket = tls.wrap_socket(server.socket, server_side=True, do_handshake_on_connect=False)
+            server.handle_error = lambda *_: None
+            threading.Thread(target=server.serve_forever, args=[0.05], daemon=True).start()
+            cleanup.callback(server.shutdown)
+        yield
+
+
 def a_request_is_repeated_only_if_that_is_safe(site):
     """Gateways that read a request and hang up, as one does that crashes."""
-    received, tls = Counter(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    etc = site.root / "machine-0/etc/evenkeel"
-    settings = (etc / "broker.toml").read_text()
-    tls.load_cert_chain(*(re.search(rf'(?m)^{key} = "(.*)"', settings)[1] for key in ("certificate_file", "key_file")))
+    received = Counter()
 
-    class Crashing(http.server.BaseHTTPRequestHandler):
-        def do_GET(self):
-            self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n")
-
+    class Crashing(Ready):
         def do_PUT(self):
             self.rfile.read(int(self.headers.get("Content-Length", 0)))
             received[self.command] += 1
 
         do_DELETE = do_POST = do_PUT
 
-    with ExitStack() as cleanup:
-        for address in itertools.product(site.hosts, (8080, 9600)):
-            server = cleanup.enter_context(http.server.ThreadingHTTPServer(address, Crashing))
-            server.socket = tls.wrap_socket(server.socket, server_side=True, do_handshake_on_connect=False)
-            server.handle_error = lambda *_: None
-            threading.Thread(target=server.serve_forever, args=[0.05], daemon=True).start()
-            cleanup.callback(server.shutdown)
-        with site.running_proxy():
-            # In the second round every gateway has just failed, and the proxy must still try one.
-            for method, body in 2 * (("PUT", "v"), ("DELETE", None), ("POST", "{}")):
-                assert site.request(site.http(), method, "/v2/records/key", body).status == 502
+    with fake_gateways(site, Crashing), site.running_proxy():
+        # In the second round every gateway has just failed, and the proxy must still try one.
+        for method, body in 2 * (("PUT", "v"), ("DELETE", None), ("POST", "{}")):
+            assert site.request(site.http(), method, "/v2/records/key", body).status == 502
     assert received == {"PUT": 2, "DELETE": 2, "POST": 2}, received
     return "no write that was sent is repeated"
+
+
+def a_slow_handshake_fails_no_request(site):
+    """Gateways that are short of CPU, as when they all get the connections of one that stops."""
+
+    class Slow(Ready):
+        def handle(self):
+            time.sleep(SLOW_HANDSHAKE_SECONDS)
+            super().handle()
+
+    with fake_gateways(site, Slow), site.running_proxy():
+        status = site.request(site.http(), "GET", "/v2/records/key").status
+    assert status == 200, status
+    return f"a request outlasts a TLS handshake of {SLOW_HANDSHAKE_SECONDS} s"
 
 
 def a_rolling_restart_fails_no_request(site):
@@ -338,19 +362,21 @@ def all_connections_are_served(site):
     return f"{count} of a gateway's {GRPC_CONNECTIONS} gRPC connections, and {HTTP_CONNECTIONS} over HTTP, each see a change"
 
 
-CHECKS = [
+SHARED_CHECKS = [
     a_request_is_repeated_only_if_that_is_safe,
     a_rolling_restart_fails_no_request,
     a_client_with_all_watches_still_writes,
     all_connections_are_served,
 ]
+# nginx.conf says why it cannot wait for a slow handshake.
+CHECKS = {"nginx": SHARED_CHECKS, "haproxy": [a_slow_handshake_fails_no_request, *SHARED_CHECKS]}
 
 
 def main(binary, proxy, names):
     files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     assert files_max >= 20_000, f"this test needs 20,000 open files, and `ulimit -Hn` allows {files_max}"
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
-    for check in [globals()[name] for name in names] or CHECKS:
+    for check in [globals()[name] for name in names] or CHECKS[proxy]:
         # Each watched partition reports its progress. That costs the cluster CPU time, and shows nothing about a proxy.
         partitions = 3 if check is a_rolling_restart_fails_no_request else 1
         with tempfile.TemporaryDirectory(prefix="evenkeel-proxy-") as root, Processes(Path(root)) as processes:
