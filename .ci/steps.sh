@@ -181,6 +181,12 @@ install_manual_tools() {
     install_from_conda_forge rclone 'rclone=1'
 }
 
+# k6, with which tests/e2e/interfaces runs examples/k6.js.
+install_k6() {
+    install_from_conda_forge k6 'k6=1'
+    k6 version
+}
+
 # A Python with which tests/e2e/packaging renders and validates the chart.
 install_helm_python() {
     local folder

@@ -10,7 +10,7 @@ cargo="${CARGO:-cargo}"
 declare -A suites=(
     [faults]='faults::'
     [recovery]='recovery::'
-    [interfaces]='interfaces::(camunda_sdk|zeebe_client|openapi|examples|holders|exporting)::
+    [interfaces]='interfaces::(camunda_sdk|zeebe_client|openapi|examples|holders|exporting|k6)::
 interfaces::.*(outside_the_checkout|in_four_languages|in_spring_boot|_installs_|under_every_server)'
     [console]='console::'
     [packaging]='packaging::'

@@ -12,6 +12,7 @@ mod exporting;
 mod go;
 mod holders;
 mod java;
+mod k6;
 mod openapi;
 mod python;
 mod python_client;
