@@ -282,6 +282,57 @@ assert os.waitpid(child, 0)[1] == 0
     assert client.get(name).value == b"2"
 
 
+HIDE = """
+import grpc, sys
+
+class Without:
+    # grpcio keeps its own references, as it would after a rename.
+    def __init__(self, real, name):
+        vars(self).update(real=real, name=name)
+
+    def __getattr__(self, name):
+        if name == self.name:
+            raise AttributeError(name)
+        return getattr(self.real, name)
+
+    def __setattr__(self, name, value):
+        setattr(self.real, name, value)
+
+hidden, cygrpc, connect = {hidden!r}, "grpc._cython.cygrpc", grpc.insecure_channel
+if hidden == cygrpc:
+    del sys.modules[cygrpc]
+else:
+    sys.modules[cygrpc] = Without(sys.modules[cygrpc], hidden)
+    grpc.insecure_channel = lambda *arguments: Without(connect(*arguments), hidden)
+"""
+PRIVATE_NAMES = ["grpc._cython.cygrpc", "g_gevent_activated", "StatusCode", "fork_unregister_channel", "_channel"]
+
+
+@pytest.mark.parametrize("hidden", PRIVATE_NAMES)
+def test_ordinary_programs_need_no_private_name_of_grpcio(client, name, hidden):
+    program = """
+with client.lock(name), client.mirror(name):
+    client.increment(name)
+    in_child(lambda: client.increment(name))
+client.close()
+asyncio.run(evenkeel.aio.Client(timeout=60).increment(name))
+"""
+    assert run(program, name, HIDE.format(hidden=hidden)) == "" and client.get(name).value == b"3"
+
+
+@pytest.mark.parametrize("hidden", PRIVATE_NAMES)
+def test_gevent_is_refused_without_a_private_name_of_grpcio(client, name, hidden):
+    program = """
+try:
+    client.put(name, "v")
+except evenkeel.EvenkeelError as error:
+    print(error)
+client.close()
+"""
+    said = run(program, name, INIT_GEVENT + HIDE.format(hidden=hidden))
+    assert "under gevent" in said and hidden in said and client.get(name) is None
+
+
 def test_readers_of_an_inherited_mirror_share_one_list_in_an_outage(client, proxy, name, monkeypatch):
     with evenkeel.Client(proxy.address, timeout=60) as opener, ThreadPoolExecutor(4) as readers:
         mirror = opener.mirror(name)

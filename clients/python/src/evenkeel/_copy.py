@@ -7,7 +7,7 @@ from typing import Any, overload
 
 from evenkeel import errors
 from evenkeel._calls import T, backoff
-from evenkeel._process import Home
+from evenkeel._home import Home
 from evenkeel.records import Change, Data, Record, to_bytes
 
 _log = logging.getLogger("evenkeel")

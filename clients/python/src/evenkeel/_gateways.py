@@ -13,12 +13,16 @@ from typing_extensions import Self
 from evenkeel import errors
 from evenkeel._calls import Attempt, Calls, Probe, Route, Steps, T, now
 from evenkeel._connections import Connection, Connections
+from evenkeel._grpcio_private import close_channel
 from evenkeel._handle import Handle
-from evenkeel._process import Holdings, Home, close_channel, is_uwsgi_master, need_threads, spawn, this_process
+from evenkeel._holdings import Holdings
+from evenkeel._home import Home
+from evenkeel._process import this_process
 from evenkeel._settings import Settings
 from evenkeel._shared_stream import Outcome, SharedStream, opening
 from evenkeel._status import CLOSED, DISCONNECTED, Status
 from evenkeel._streams import ENDED, Feed
+from evenkeel._threads import is_uwsgi_master, need_threads, spawn
 from evenkeel._tls_problem import accepts_only_tls
 from evenkeel._watchdog import Watchdog
 

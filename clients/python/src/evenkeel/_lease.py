@@ -14,8 +14,9 @@ from google.protobuf.message import Message
 from evenkeel import errors
 from evenkeel._calls import backoff, now
 from evenkeel._gateways import Gateways
+from evenkeel._home import Home
 from evenkeel._membership import Membership, Token
-from evenkeel._process import Home, spawn
+from evenkeel._threads import spawn
 from evenkeel.v1 import pools_pb2 as pb
 from evenkeel.v2 import pools_pb2 as v2
 

@@ -9,10 +9,11 @@ from evenkeel import _renewal, errors
 from evenkeel._calls import Steps, backoff, now
 from evenkeel._gateways import Gateways
 from evenkeel._handle import Handle
+from evenkeel._home import Home, Lost
 from evenkeel._operations import Batch, Operations
-from evenkeel._process import Home, Lost, in_parallel, need_threads, spawn
 from evenkeel._renewal import Action, Held
 from evenkeel._store import Reader
+from evenkeel._threads import in_parallel, need_threads, spawn
 from evenkeel.records import ANY, Condition, Data, Delete, Put, Touch, Written, _TakeLock, to_bytes
 
 _log = logging.getLogger("evenkeel")

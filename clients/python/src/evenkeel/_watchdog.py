@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from evenkeel._process import spawn
+from evenkeel._threads import spawn
 
 _POLL_SECONDS = 0.5
 

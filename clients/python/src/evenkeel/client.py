@@ -8,10 +8,10 @@ from evenkeel._gateways import Gateways, Stream
 from evenkeel._handle import Handle
 from evenkeel._lease import join_request
 from evenkeel._operations import Operations, parse_fence
-from evenkeel._process import spawn
 from evenkeel._scope import Scope
 from evenkeel._settings import File, Settings, Tls
 from evenkeel._streams import PoolFeed
+from evenkeel._threads import spawn
 from evenkeel.lock import Lock
 from evenkeel.member import Load, Member, Unload
 from evenkeel.pools import Pool

@@ -1,8 +1,8 @@
 """The ownership of one shard."""
 
 from evenkeel._gateways import Gateways
+from evenkeel._home import Lost
 from evenkeel._operations import OwnerOperations
-from evenkeel._process import Lost
 from evenkeel._scope import Scope
 from evenkeel.v1 import pools_pb2
 

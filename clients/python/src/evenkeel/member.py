@@ -9,9 +9,11 @@ from typing_extensions import Self
 
 from evenkeel._calls import now
 from evenkeel._gateways import Gateways
+from evenkeel._home import Lost
 from evenkeel._lease import Lease
 from evenkeel._membership import Task, Token
-from evenkeel._process import Lost, need_threads, spawn, this_process
+from evenkeel._process import this_process
+from evenkeel._threads import need_threads, spawn
 from evenkeel.grant import Grant
 from evenkeel.v1 import pools_pb2 as pb
 

@@ -13,8 +13,9 @@ from evenkeel._calls import Wait, now
 from evenkeel._copy import Copy
 from evenkeel._gateways import Gateways
 from evenkeel._handle import Handle
+from evenkeel._home import Home
 from evenkeel._operations import Operations
-from evenkeel._process import Home, is_uwsgi_master, need_threads, spawn
+from evenkeel._threads import is_uwsgi_master, need_threads, spawn
 from evenkeel.records import Data, Record
 from evenkeel.watch import Watch
 

@@ -12,7 +12,8 @@ from typing_extensions import Self
 from evenkeel import _gateways, errors
 from evenkeel._calls import Attempt, Calls, Probe, Steps, T, now
 from evenkeel._connections import Connection, Connections
-from evenkeel._process import Home, this_process
+from evenkeel._home import Home
+from evenkeel._process import this_process
 from evenkeel._shared_stream import Outcome, SharedStream, opening
 from evenkeel._status import CLOSED, DISCONNECTED, Status
 from evenkeel._streams import ENDED, Feed

@@ -11,7 +11,8 @@ from typing import Any, ParamSpec, TypeVar
 from typing_extensions import Self
 
 from evenkeel._calls import T
-from evenkeel._process import Lost, spawn
+from evenkeel._home import Lost
+from evenkeel._threads import spawn
 
 
 class Handle(ABC):

@@ -5,9 +5,9 @@ from collections.abc import Sequence
 import evenkeel
 from evenkeel._calls import Wait
 from evenkeel._lease import join_request
-from evenkeel._process import spawn
 from evenkeel._settings import File, Tls
 from evenkeel._streams import PoolFeed
+from evenkeel._threads import spawn
 from evenkeel.aio._gateways import Gateways, Stream
 from evenkeel.aio._handles import Handle, in_thread, opens
 from evenkeel.aio._leases import Callbacks, Load, Lock, Member, Unload
