@@ -99,6 +99,16 @@ while writer.is_alive():
     assert proxy.requests.count(name.encode()) == 1
 
 
+def test_a_watch_does_not_resume_before_the_fork_is_done(client, name):
+    # Hooks before a fork run in reverse order, so this one follows the client's.
+    slow_hook = "import os, time; os.register_at_fork(before=lambda: time.sleep(0.5))\n"
+    program = """
+with client.mirror(name):
+    in_child(lambda: client.put(name, "child"))
+"""
+    assert run(program, name, slow_hook) == "" and client.get(name).value == b"child"
+
+
 BUSY = """
 def burst(calls=10):
     def count():

@@ -5,7 +5,8 @@ Python's hooks.
 
 grpcio resets itself in a child only if no thread was inside it at the fork. Otherwise the child shares its parent's
 poller, and using it can hang or crash either of them. A child sees that in its copy of the parent's connections, and
-refuses to connect. The hook before a fork guarantees nothing. It only makes that refusal rare.
+refuses to connect. The hook before a fork makes that refusal rare: without it, a parent with an open mirror, watch or
+lock could not fork a child that uses the client.
 """
 
 import os
@@ -26,7 +27,8 @@ from evenkeel._threads import enlarge_gevent_pool, is_uwsgi_master
 from evenkeel.v1.records_pb2 import RequestId
 
 # How long a fork waits for responses, and then for the threads whose calls it has ended.
-_RESPONSE_SECONDS, _DRAIN_SECONDS = 0.5, 2
+_RESPONSE_SECONDS = 0.5
+_DRAIN_SECONDS = 2
 
 
 class Connected(Protocol):
@@ -79,10 +81,13 @@ class Process:
 
     def leave_grpcio(self) -> None:
         """Lets calls finish, and ends streams and long polls. The parent resumes them after the fork."""
+        # Otherwise a watch could resume before the fork.
         self.entry.acquire()
+        # Otherwise forks in a row would end every attempt of a call.
         _wait_while(lambda: any(self._uses()), _RESPONSE_SECONDS)
         for connection in list(self.connections):
             connection.vacate()
+        # The threads whose calls have ended are still inside grpcio.
         _wait_while(self._uses, _DRAIN_SECONDS)
 
     def settle(self) -> None:
