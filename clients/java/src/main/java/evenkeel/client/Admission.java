@@ -35,7 +35,9 @@ final class Admission {
    * that, {@code giveUp} runs instead. Cancelling the result ends the wait.
    */
   Loop.Timer enter(long deadline, Runnable begin, Consumer<EvenkeelException> giveUp) {
-    wasBusy |= inFlight + waiting.size() + 1 >= BUSY_CALLS;
+    if (inFlight + waiting.size() + 1 >= BUSY_CALLS) {
+      wasBusy = true;
+    }
     long now = Time.now();
     if (waiting.isEmpty() && hasCapacity()) {
       start(begin);
@@ -50,7 +52,8 @@ final class Admission {
             giveUp.accept(new OverloadedException(TOO_LATE, "TOO_MANY_IN_FLIGHT", Map.of()));
           }
         };
-    waiting.put(turn, loop.schedule(tooLate - now, () -> dequeue(turn).run()));
+    Loop.Timer timeout = loop.schedule(tooLate - now, () -> take(turn));
+    waiting.put(turn, timeout);
     return () -> dequeue(turn);
   }
 
@@ -73,15 +76,22 @@ final class Admission {
     if (!isAdmitting) {
       isAdmitting = true;
       while (!waiting.isEmpty() && hasCapacity() && !loop.isClosed()) {
-        dequeue(waiting.keySet().iterator().next()).run();
+        Runnable oldest = waiting.keySet().iterator().next();
+        take(oldest);
       }
       isAdmitting = false;
     }
   }
 
-  private Runnable dequeue(Runnable turn) {
-    waiting.getOrDefault(turn, Loop.Timer.NONE).cancel();
-    waiting.remove(turn);
-    return turn;
+  private void take(Runnable turn) {
+    dequeue(turn);
+    turn.run();
+  }
+
+  private void dequeue(Runnable turn) {
+    Loop.Timer timeout = waiting.remove(turn);
+    if (timeout != null) {
+      timeout.cancel();
+    }
   }
 }

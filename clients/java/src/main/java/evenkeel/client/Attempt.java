@@ -4,6 +4,7 @@ import java.util.ArrayList;
 import java.util.List;
 import java.util.function.BiConsumer;
 import java.util.function.LongConsumer;
+import org.jspecify.annotations.Nullable;
 
 /** One request to one gateway. It ends once. */
 final class Attempt<T> {
@@ -23,7 +24,7 @@ final class Attempt<T> {
   volatile long sentAt = Time.NEVER;
 
   /** For a list, how the gateway is to size the page. */
-  String pace = "";
+  @Nullable Pace pace;
 
   /** Set by whoever sends it. */
   Runnable abort = () -> {};

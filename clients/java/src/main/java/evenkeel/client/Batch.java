@@ -97,7 +97,9 @@ final class Batch {
   }
 
   private WriteRequest identified(WriteRequest.Builder request) {
-    id = id == null ? gateways.borrowId(takesLock()) : id;
+    if (id == null) {
+      id = gateways.borrowId(/* isFresh= */ takesLock());
+    }
     return request.setRequestId(id).build();
   }
 

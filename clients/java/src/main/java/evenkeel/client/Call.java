@@ -135,10 +135,13 @@ final class Call<T> {
     if (loop.isClosed()) {
       cancel(Loop.closed());
     }
-    if (!result.isDone() && admission != null) {
-      pause = admission.enter(deadline, this::beginAttempt, this::giveUp);
-    } else if (!result.isDone()) {
+    if (result.isDone()) {
+      return;
+    }
+    if (admission == null) {
       beginAttempt();
+    } else {
+      pause = admission.enter(deadline, this::beginAttempt, this::giveUp);
     }
   }
 
@@ -154,7 +157,7 @@ final class Call<T> {
             rotation.addresses.get(target),
             credentials.current,
             failures / rotation.addresses.size(),
-            silence == 0,
+            /* isBeforeAnyTimeout= */ silence == 0,
             limit,
             this::succeeded,
             this::failed);
@@ -191,8 +194,9 @@ final class Call<T> {
       // leave that open.
       doubt.since = Time.NEVER;
     }
-    boolean hasTimedOut = failure.code() == Status.Code.DEADLINE_EXCEEDED;
-    silence += hasTimedOut ? Time.now() - ended.began : 0;
+    if (failure.code() == Status.Code.DEADLINE_EXCEEDED) {
+      silence += Time.now() - ended.began;
+    }
     Futures.on(
         credentials.mayRetry(failure, ended.identity, loop),
         mayRetry -> {

@@ -219,7 +219,7 @@ final class Connection {
       MethodDescriptor<MessageLite, T> method,
       CallOptions options,
       Credentials.Identity identity,
-      String pace,
+      @Nullable Pace pace,
       ClientCall.Listener<T> listener) {
     Metadata headers = headers();
     if (identity.authorization() != null) {
@@ -227,8 +227,9 @@ final class Connection {
     }
     if (FLAGS.containsKey(method)) {
       headers.put(FLAGS.get(method), "true");
-    } else if (!pace.isEmpty()) {
-      headers.put(PACE, pace);
+    }
+    if (pace != null) {
+      headers.put(PACE, pace.header);
     }
     ClientCall<MessageLite, T> call = channel.newCall(method, options);
     call.start(listener, headers);

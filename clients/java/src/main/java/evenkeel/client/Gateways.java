@@ -93,20 +93,19 @@ final class Gateways {
         .carrying(request.getSerializedSize());
   }
 
-  /**
-   * The pace tells the gateway how to size the page: "start" small, "continue" as the last page got
-   * through, or send one "large" record.
-   */
-  <T> Call<T> list(MethodDescriptor<MessageLite, T> method, MessageLite request, String pace) {
+  <T> Call<T> list(MethodDescriptor<MessageLite, T> method, MessageLite request, Pace pace) {
     BiConsumer<Connection, Attempt<T>> send =
         (connection, attempt) -> {
-          attempt.pace = pace.equals("continue") && !attempt.isBeforeAnyTimeout ? "start" : pace;
+          // After a timeout, the last page says nothing about the link any more.
+          boolean startsAgain = pace == Pace.CONTINUE && !attempt.isBeforeAnyTimeout;
+          attempt.pace = startsAgain ? Pace.START : pace;
           connection.send(method, request, attempt);
         };
-    return call(method, request, send)
-        .admittedBy(admission)
-        .attemptsOf(2 * attemptTimeout)
-        .expectingSilence(pace.equals("large") ? LARGE_RECORD_TIMEOUTS * attemptTimeout : 0);
+    Call<T> call = call(method, request, send).admittedBy(admission).attemptsOf(2 * attemptTimeout);
+    if (pace == Pace.LARGE) {
+      return call.expectingSilence(LARGE_RECORD_TIMEOUTS * attemptTimeout);
+    }
+    return call;
   }
 
   /**
@@ -150,7 +149,8 @@ final class Gateways {
     attempt.timed = liveness::succeededAfter;
     if (bytes > Request.STREAMED_BYTES_MAX) {
       // On a slow link, a health check would wait behind it.
-      liveness.heard(Math.min(attempt.began + bytes / Call.BYTES_PER_MILLI_MIN, attempt.deadline));
+      long uploadedAt = attempt.began + bytes / Call.BYTES_PER_MILLI_MIN;
+      liveness.heard(Math.min(uploadedAt, attempt.deadline));
     }
     // Only once, so that a wrong verdict cannot keep a call from succeeding.
     if (attempt.isBeforeAnyTimeout) {
@@ -259,9 +259,10 @@ final class Gateways {
    */
   RequestId borrowId(boolean isFresh) {
     RequestId last = idleIds.poll();
-    return last == null || isFresh
-        ? RequestId.newBuilder().setClientId(FreshIds.next()).setSequence(1).build()
-        : last.toBuilder().setSequence(last.getSequence() + 1).build();
+    if (last == null || isFresh) {
+      return RequestId.newBuilder().setClientId(FreshIds.next()).setSequence(1).build();
+    }
+    return last.toBuilder().setSequence(last.getSequence() + 1).build();
   }
 
   /** Its write will not be sent again. */

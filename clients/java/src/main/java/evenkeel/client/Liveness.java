@@ -63,7 +63,9 @@ final class Liveness {
       isTicking = false;
       return;
     }
-    long left = Math.max(heardAt, waiting.iterator().next().began) + step - Time.now();
+    Attempt<?> oldest = waiting.iterator().next();
+    long silentSince = Math.max(heardAt, oldest.began);
+    long left = silentSince + step - Time.now();
     if (left <= 0 && !isChecking) {
       isChecking = true;
       connection.check(
@@ -85,17 +87,16 @@ final class Liveness {
     Connection other = dialNext.get();
     // After a stall of this process or of its network, both gateways respond at about the same
     // time. So one more step follows.
-    other.check(
-        health ->
-            loop.schedule(
-                step,
-                () -> {
-                  if (health == Search.SERVING && heardAt == since && !loop.isClosed()) {
-                    adopt.accept(other);
-                    List.copyOf(waiting).forEach(Attempt::timeOut);
-                  } else {
-                    other.channel.shutdownNow();
-                  }
-                }));
+    other.check(health -> loop.schedule(step, () -> decide(since, other, health, adopt)));
+  }
+
+  private void decide(long since, Connection other, int health, Consumer<Connection> adopt) {
+    boolean isStillSilent = heardAt == since;
+    if (health == Search.SERVING && isStillSilent && !loop.isClosed()) {
+      adopt.accept(other);
+      List.copyOf(waiting).forEach(Attempt::timeOut);
+    } else {
+      other.channel.shutdownNow();
+    }
   }
 }

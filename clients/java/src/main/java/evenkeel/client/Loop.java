@@ -70,9 +70,10 @@ final class Loop {
   private final Set<Resource> resources = new LinkedHashSet<>();
   private State state = State.OPEN;
 
-  /** When a call last succeeded, and for how long callers have waited for releases since. */
+  /** When a call last succeeded. */
   private long succeededAt;
 
+  /** For how long callers have waited for releases since then. */
   private long releaseWaits;
 
   Loop(long timeout) {
@@ -307,7 +308,8 @@ final class Loop {
    */
   private void limitWait(CompletableFuture<Void> wait) {
     long began = Time.now();
-    long left = Math.max(timeout - releaseWaits, Math.min(timeout, RELEASE_MILLIS_MIN));
+    long shortest = Math.min(timeout, RELEASE_MILLIS_MIN);
+    long left = Math.max(timeout - releaseWaits, shortest);
     onTimeout(wait, left, () -> wait.complete(null));
     Futures.after(wait, () -> releaseWaits += Time.now() - Math.max(began, succeededAt));
   }

@@ -93,12 +93,12 @@ record RecordCalls(
       return raiseFence(List.of(), gateways.loop.timeout, caller)
           .thenCompose(done -> page(query, beginsScan, caller));
     }
-    String pace = beginsScan ? "start" : "continue";
+    Pace pace = beginsScan ? Pace.START : Pace.CONTINUE;
     return page(query.message, pace, Time.now() + gateways.loop.timeout, caller);
   }
 
   private CompletableFuture<Page> page(
-      ListRequest request, String pace, long deadline, Caller caller) {
+      ListRequest request, Pace pace, long deadline, Caller caller) {
     boolean needsV3 =
         request.getKeysOnly() || !request.getStart().isEmpty() || !request.getEnd().isEmpty();
     return gateways
@@ -107,10 +107,13 @@ record RecordCalls(
         .start(caller)
         .thenApply(RecordCalls::page)
         .thenCompose(
-            page ->
-                page.entries().isEmpty() && page.nextToken().isPresent() && !pace.equals("large")
-                    ? page(request, "large", deadline, caller)
-                    : completedFuture(page));
+            page -> {
+              boolean needsLargePage = page.entries().isEmpty() && page.nextToken().isPresent();
+              if (needsLargePage && pace != Pace.LARGE) {
+                return page(request, Pace.LARGE, deadline, caller);
+              }
+              return completedFuture(page);
+            });
   }
 
   private static Page page(ListResponse found) {

@@ -66,7 +66,7 @@ final class RequestStream extends ClientCall.Listener<StreamedResponses> {
     this.connection = connection;
     this.owner = owner;
     this.identity = identity;
-    call = connection.start(Methods.STREAM, CallOptions.DEFAULT, identity, "", this);
+    call = connection.start(Methods.STREAM, CallOptions.DEFAULT, identity, /* pace= */ null, this);
     call.request(1);
     timer = new StreamTimer(Time.now());
     sendEmptyRequest(CHECK_TAG);

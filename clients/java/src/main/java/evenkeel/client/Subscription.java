@@ -141,22 +141,26 @@ final class Subscription<M, T> implements Loop.Resource {
             endWith(failure.refusal());
           } else if (end == null) {
             gateways.rotation.leave(broken.target);
-            if (failure.isAboutTls() || failure.isOverload()) {
-              warnOnce(failure);
-            }
-            if (failure.isOverload() && !admitted.isDone() && refusal == null) {
-              refusal = failure.refusal();
-              loop.schedule(loop.timeout, this::endIfRefused);
-            }
-            lastFailure = failure;
-            brokenSince = Math.min(brokenSince, Time.now());
-            timer =
-                loop.schedule(
-                    Math.max(Time.backoff(failures++), failure.retryAfter()), this::resume);
-            deliver();
+            resumeLater(failure);
           }
         },
         this::endWith);
+  }
+
+  private void resumeLater(Failure failure) {
+    if (failure.isAboutTls() || failure.isOverload()) {
+      warnOnce(failure);
+    }
+    if (failure.isOverload() && !admitted.isDone() && refusal == null) {
+      refusal = failure.refusal();
+      loop.schedule(loop.timeout, this::endIfRefused);
+    }
+    lastFailure = failure;
+    brokenSince = Math.min(brokenSince, Time.now());
+    long delay = Math.max(Time.backoff(failures), failure.retryAfter());
+    failures++;
+    timer = loop.schedule(delay, this::resume);
+    deliver();
   }
 
   private void warnOnce(Failure failure) {
@@ -220,7 +224,7 @@ final class Subscription<M, T> implements Loop.Resource {
     private final Address address = gateways.rotation.addresses.get(target);
     private final Connection connection = gateways.connectionForWatches(address);
     private final ClientCall<MessageLite, M> call =
-        connection.start(source.method, CallOptions.DEFAULT, identity, "", this);
+        connection.start(source.method, CallOptions.DEFAULT, identity, /* pace= */ null, this);
     private final long began = Time.now();
     private boolean isDemanding;
     private boolean hasResponded;
@@ -284,7 +288,9 @@ final class Subscription<M, T> implements Loop.Resource {
         timer.cancel();
         connection.heard();
         // Not sooner: small responses of other partitions may precede the one that was too slow.
-        silences = Time.now() - began >= HEARTBEAT_TIMEOUT ? 0 : silences;
+        if (Time.now() - began >= HEARTBEAT_TIMEOUT) {
+          silences = 0;
+        }
         loggedProblem = "";
         isDemanding = false;
         if (!hasResponded) {
