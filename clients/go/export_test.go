@@ -24,3 +24,13 @@ func AddCallers(c *Client, count int32) {
 		l.shared.callers.Add(count)
 	}
 }
+
+// OpenCalls counts the calls and watches that are using the client's connections.
+func OpenCalls(c *Client) (count int) {
+	c.cluster.links.mu.Lock()
+	defer c.cluster.links.mu.Unlock()
+	for l := range c.cluster.links.open {
+		count += l.users
+	}
+	return count
+}

@@ -58,12 +58,11 @@ func TestAnAbandonedWatchHoldsNothing(t *testing.T) {
 		ok(t, err)
 		for _, err := range watch.Changes(ctx) {
 			ok(t, err)
-			// gRPC has a goroutine for each open stream.
-			until(t, "one stream", func() bool { return goroutines("grpc.newClientStream") == 1 })
+			until(t, "one stream", func() bool { return evenkeel.OpenCalls(client) == 1 })
 			break
 		}
 	}
-	until(t, "no stream", func() bool { return goroutines("grpc.newClientStream", "\nevenkeel.") == 0 })
+	until(t, "no stream", func() bool { return evenkeel.OpenCalls(client) == 0 && goroutines("\nevenkeel.") == 0 })
 }
 
 func TestCloseReturnsInAnOutage(t *testing.T) {

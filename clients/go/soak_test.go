@@ -101,6 +101,10 @@ func largestAllocator() (function string, objects int64) {
 			if frame, more = frames.Next(); frame.Function == "runtime.acquireSudog" {
 				break
 			}
+			// HTTP/2 keeps the latest headers of each connection, in a table of fixed size.
+			if strings.HasSuffix(frame.Function, "grpcutil.EncodeDuration") {
+				break
+			}
 			if strings.HasPrefix(frame.Function, "evenkeel.") {
 				function, objects = frame.Function, record.InUseObjects()
 			}
