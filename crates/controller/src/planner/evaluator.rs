@@ -2,7 +2,7 @@
 
 use evenkeel_cluster::Load;
 use evenkeel_protocol::NodeId;
-use evenkeel_protocol::known_bug;
+use evenkeel_protocol::has_bug;
 
 use super::constraints::{Brokers, Constraints, Mobility, Obstacle, obstacle};
 use super::decisions::{Blocker, Decision, Reason};
@@ -109,7 +109,7 @@ impl Evaluator<'_> {
         let mut targets = vec![node(to)];
         targets.extend(self.alternatives(constraints, to, headroom).into_iter().map(node));
         // Only where any target will do. Otherwise an old failure would keep a healthy cluster unbalanced.
-        if reason == Reason::Drained || known_bug!(PenaltyOutlastsFault) {
+        if reason == Reason::Drained || has_bug!(PenaltyOutlastsFault) {
             targets.sort_by_key(|target| constraints.penalty(*target));
         }
         debug_assert!(

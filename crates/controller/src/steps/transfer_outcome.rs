@@ -1,8 +1,8 @@
 //! Translates a leader's response to a transfer into an outcome. Pure.
 
+use evenkeel_protocol::has_bug;
 use evenkeel_protocol::internal::v1::PassedOver;
 use evenkeel_protocol::internal::v1::step_down_response::Result as StepDown;
-use evenkeel_protocol::known_bug;
 
 use super::outcome::{Outcome, PartitionResult};
 use super::planned::PlannedPartition;
@@ -56,7 +56,7 @@ pub(crate) fn review_transfer(
             outcome.detail.clone_from(&planned.detail);
         }
     } else {
-        outcome.desired = if known_bug!(NextBestCountsAsTarget) { outcome.to } else { planned.desired };
+        outcome.desired = if has_bug!(NextBestCountsAsTarget) { outcome.to } else { planned.desired };
         if let Some(desired) = outcome.desired.filter(|desired| outcome.to != Some(*desired)) {
             let why = passed_over.iter().find(|passed| passed.node_id == desired.0).map(PassedOver::why);
             let failure = match why {
