@@ -13,9 +13,12 @@ class Proxy:
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
         self._sockets = []
-        self._refuses, self._silent = False, set()
-        # Seconds for which each response is held back, and all that the client has sent.
-        self.delay, self.requests = 0, b""
+        self._refuses = False
+        self._silent = set()
+        # Seconds for which each response is held back.
+        self.delay = 0
+        # All that the client has sent.
+        self.requests = b""
         threading.Thread(target=self._accept, daemon=True).start()
 
     def cut(self):

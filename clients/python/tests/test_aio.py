@@ -88,7 +88,8 @@ def test_a_mirror_raises_while_its_loop_is_stopped(client, name, until):
         except evenkeel.EvenkeelError as error:
             return "event loop has stopped" in str(error)
 
-    shared, loop = evenkeel.aio.Client(timeout=60), asyncio.new_event_loop()
+    shared = evenkeel.aio.Client(timeout=60)
+    loop = asyncio.new_event_loop()
     mirror = loop.run_until_complete(start())
     client.put(name, "v")
     until(raises)

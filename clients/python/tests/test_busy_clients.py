@@ -128,7 +128,9 @@ def puts(call, count=16):
 
 @pytest.mark.parametrize(("callers", "streams"), [(7, 0), (8, 1)])
 def test_eight_calls_open_a_stream_that_closes_when_idle(run, fake, until, callers, streams):
-    arrived, ended, serve = threading.Barrier(callers), threading.Event(), fake.serve
+    arrived = threading.Barrier(callers)
+    ended = threading.Event()
+    serve = fake.serve
 
     def slow_call(*_):
         arrived.wait(60)
@@ -157,7 +159,8 @@ class TestAlwaysBusy:
         assert fake.calls == ["/evenkeel.v1.Records/Batch"] * 32 and len(fake.streams) == 1
 
     def test_a_refused_stream_leaves_no_write_in_doubt(self, run, fake):
-        fake.serve = fake.call = lambda _, context: refuse(context, grpc.StatusCode.UNAUTHENTICATED, "UNKNOWN_TOKEN")
+        fake.call = lambda _, context: refuse(context, grpc.StatusCode.UNAUTHENTICATED, "UNKNOWN_TOKEN")
+        fake.serve = fake.call
         assert {type(error) for error in run(puts, fake.address)} == {evenkeel.Unauthenticated}
 
     def test_a_closed_port_leaves_no_write_in_doubt(self, run, fake):
@@ -165,7 +168,8 @@ class TestAlwaysBusy:
         assert {type(error) for error in run(puts, fake.address, timeout=2)} == {evenkeel.Unavailable}
 
     def test_a_sent_write_is_in_doubt_whatever_ends_the_stream(self, run, fake):
-        fake.respond = fake.call = lambda _, context: refuse(context, grpc.StatusCode.UNAVAILABLE, "STOPPING")
+        fake.call = lambda _, context: refuse(context, grpc.StatusCode.UNAVAILABLE, "STOPPING")
+        fake.respond = fake.call
         assert isinstance(run(put, fake.address, timeout=3), evenkeel.OutcomeUnknown) and len(fake.streamed) == 1
 
     def test_a_stream_that_does_not_open_gives_way_to_calls(self, run, fake):
@@ -231,7 +235,8 @@ class TestAlwaysBusy:
             while fake.streams[-1]["authorization"] != "Bearer second":
                 await put(call)
 
-        (file := tmp_path / "token").write_text("first")
+        file = tmp_path / "token"
+        file.write_text("first")
         run(work, fake.address, token_file=file)
         assert len(fake.streams) == 2 and not fake.calls
 
@@ -329,8 +334,14 @@ def test_results_and_errors_are_those_of_single_calls(run, client, name, monkeyp
         share_from(monkeypatch, sharing_attempts)
         return comparable(run(work, fence=fence), key)
 
-    finished, finish = [], evenkeel._shared_stream._outcome
-    monkeypatch.setattr(evenkeel._shared_stream, "_outcome", lambda one: finished.append(one.tag) or finish(one))
+    finished = []
+    finish = evenkeel._shared_stream._outcome
+
+    def record(response):
+        finished.append(response.tag)
+        return finish(response)
+
+    monkeypatch.setattr(evenkeel._shared_stream, "_outcome", record)
     with client.lock(name, timeout=300) as lock:
         fence = f"{name}/0/{lock.token}" if is_fenced else ""
         assert outcomes(f"{name}/a", 1, fence) == outcomes(f"{name}/b", 100, fence) and len(finished) == 20

@@ -30,7 +30,10 @@ def outcome(monkeypatch):
             monkeypatch.setattr(_streams, "now", lambda second=second: second)
             feed.open()
             try:
-                feed.broke(result) if isinstance(result, Status) else feed.received(result)
+                if isinstance(result, Status):
+                    feed.broke(result)
+                else:
+                    feed.received(result)
             except evenkeel.EvenkeelError as error:
                 return second, getattr(error, "reason", type(error))
         return None

@@ -70,7 +70,8 @@ def test_the_readme_runs():
 
 
 def test_tls_and_tokens(name):
-    folder, gateway = Path(os.environ["SECURED_FOLDER"]), os.environ["SECURED_GATEWAY"]
+    folder = Path(os.environ["SECURED_FOLDER"])
+    gateway = os.environ["SECURED_GATEWAY"]
     tls = evenkeel.Tls(folder / "ca.crt")
     writer, reader = (
         Client(gateway, tls=tls, token=(folder / f"{who}.token").read_text()) for who in ("writer", "reader")
@@ -95,7 +96,8 @@ def test_streams_name_a_wrong_or_missing_ca(name, caplog, until):
 
 
 def test_unusable_credentials_are_named_at_once(tmp_path):
-    ca, bad = Path(os.environ["SECURED_FOLDER"]) / "ca.crt", tmp_path / "unusable"
+    ca = Path(os.environ["SECURED_FOLDER"]) / "ca.crt"
+    bad = tmp_path / "unusable"
     for content, settings in [
         (ca.read_bytes().replace(b"\n", b" "), {"tls": evenkeel.Tls(bad)}),
         (b"no key", {"tls": evenkeel.Tls(ca, ca, bad)}),
@@ -107,7 +109,8 @@ def test_unusable_credentials_are_named_at_once(tmp_path):
 
 
 def test_credentials_come_from_variables_and_are_reloaded(name, tmp_path, monkeypatch, proxy, until):
-    folder, token = Path(os.environ["SECURED_FOLDER"]), tmp_path / "token"
+    folder = Path(os.environ["SECURED_FOLDER"])
+    token = tmp_path / "token"
     token.write_text((folder / "reader.token").read_text())
     monkeypatch.setenv("EVENKEEL_TOKEN_FILE", str(token))
     with monkeypatch.context() as proxied:

@@ -35,7 +35,8 @@ def tick(stream, start, end):
 
 
 def add(stream, now=0, timeout=2, key=b"key"):
-    get, outcome = GetRequest(key=key), Future()
+    get = GetRequest(key=key)
+    outcome = Future()
     stream.add(Attempt(0, "", get.SerializeToString(), timeout, (), None, streamed=get), outcome, now)
     return outcome
 
@@ -75,7 +76,8 @@ def test_each_request_gets_its_own_outcome():
 
 def test_the_queue_keeps_no_abandoned_request():
     stream = new_stream()
-    add(stream), add(stream)
+    add(stream)
+    add(stream)
     stream.abandon(1)
     assert list(stream._queued) == [2] and [request.tag for request in take(stream)] == [2]
 
@@ -191,7 +193,8 @@ def test_the_sender_yields_only_while_callers_are_returning():
     assert not stream.is_filling() and take(stream)
     add(stream)
     assert [stream.is_filling(), stream.is_filling()] == [True, False]
-    add(stream), add(stream)
+    add(stream)
+    add(stream)
     assert not stream.is_filling()
 
 

@@ -42,10 +42,15 @@ def increment_twice(package, proxies, name, between):
 
 @pytest.mark.parametrize("addresses", [1, 2])
 def test_a_call_leaves_a_silent_gateway(package, proxies, name, addresses, monkeypatch):
-    results, send = [], evenkeel._connections.Connections.ended
-    monkeypatch.setattr(
-        evenkeel._connections.Connections, "ended", lambda *given: results.append(send(*given)) or results[-1]
-    )
+    results = []
+    ended = evenkeel._connections.Connections.ended
+
+    def record(*arguments):
+        result = ended(*arguments)
+        results.append(result)
+        return result
+
+    monkeypatch.setattr(evenkeel._connections.Connections, "ended", record)
     assert increment_twice(package, proxies[:addresses], name, Proxy.silence) == 2
     # The probe has ended the attempt, not its timeout.
     assert results[-2] is evenkeel._status.SILENT

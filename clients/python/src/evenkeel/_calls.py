@@ -59,7 +59,8 @@ class Wait:
     """How long a caller waits for a lock; `None` for ever."""
 
     def __init__(self, seconds: float | None) -> None:
-        self._seconds, self._until = seconds, math.inf if seconds is None else now() + seconds
+        self._seconds = seconds
+        self._until = math.inf if seconds is None else now() + seconds
 
     def left(self) -> float | None:
         return None if self._until == math.inf else max(self._until - now(), 0)
@@ -151,7 +152,9 @@ class Calls:
     def __init__(self, settings: Settings, timeout: float, attempt_timeout: float) -> None:
         if timeout <= 0 or attempt_timeout <= 0:
             raise ValueError("timeout and attempt_timeout must be above 0 seconds")
-        self.settings, self.timeout, self._attempt_timeout = settings, timeout, attempt_timeout
+        self.settings = settings
+        self.timeout = timeout
+        self._attempt_timeout = attempt_timeout
         self.choice = GatewayChoice(len(settings.addresses))
         self.search_backoffs = [SearchBackoff() for _ in settings.addresses]
         self._old_until: dict[int, float] = {}
@@ -179,10 +182,12 @@ class Calls:
 
     def page(self, method: str, request: Message, pace: str) -> Steps[ListResponse]:
         """`pace` tells the gateway how to size it: "start" small, or "continue" as the last page got through."""
-        encoded, deadline = request.SerializeToString(), now() + self.timeout
+        encoded = request.SerializeToString()
+        deadline = now() + self.timeout
         attempt_timeout = min(self._attempt_timeout, self.timeout / 2)
         result, _ = yield from self.retry(method, encoded, self.timeout, attempt_timeout, None, pace=pace)
-        if (page := ListResponse.FromString(result)).records or not page.next_page_token:
+        page = ListResponse.FromString(result)
+        if page.records or not page.next_page_token:
             return page
         result, _ = yield from self.retry(method, encoded, deadline - now(), attempt_timeout, None, pace="large")
         return ListResponse.FromString(result)
@@ -208,7 +213,8 @@ class Calls:
         cause = None
         # With a large record, the first attempt waits this long, and does not probe the gateway.
         silence = _LARGE_RECORD_TIMEOUTS * attempt_timeout if pace == "large" else 0
-        writes, doubt = doubt is not None, doubt or Doubt()
+        writes = doubt is not None
+        doubt = doubt or Doubt()
         tls_problems: dict[int, str] = {}
         while True:
             sent = now()
@@ -230,7 +236,8 @@ class Calls:
             if not isinstance(result, Status):
                 self.choice.succeeded(gateway, first_gateway, now())
                 return result, sent
-            status, address = result, self.settings.addresses[gateway]
+            status = result
+            address = self.settings.addresses[gateway]
             if status is CLOSED or status.did_nothing:
                 # A leader that has the request id gives the outcome of an earlier attempt. Other refusals leave it open.
                 doubt.since = None if status.is_verdict else earlier
@@ -238,10 +245,13 @@ class Calls:
                 raise _given_up(status, doubt, f"{method} has ended")
             if self.falls_back(attempt, status):
                 continue
-            if is_timeout := status.code == grpc.StatusCode.DEADLINE_EXCEEDED:
+            is_timeout = status.code == grpc.StatusCode.DEADLINE_EXCEEDED
+            if is_timeout:
                 silence += now() - sent
             # An attempt that the deadline has cut short says less than the one before.
-            cause = cause if cause and is_timeout and deadline - sent < first_wait else (status, address)
+            was_cut_short = is_timeout and deadline - sent < first_wait
+            if not cause or not was_cut_short:
+                cause = status, address
             if not self.may_pass(attempt, status):
                 refusal = self.refusal(attempt, status)
                 is_too_old = isinstance(refusal, errors.TooOld)
@@ -281,7 +291,9 @@ class Calls:
         try:
             result: bytes | Status | None = yield attempt
             if result is None:
-                attempt.streamed, attempt.timeout = None, attempt.timeout and max(sent + attempt.timeout - now(), 0.001)
+                attempt.streamed = None
+                if attempt.timeout:
+                    attempt.timeout = max(sent + attempt.timeout - now(), 0.001)
                 return cast("bytes | Status", (yield attempt))
         except GeneratorExit:
             # A caller whose own timeout is shorter than the attempt's would stay with a silent gateway for ever.
@@ -314,7 +326,8 @@ class Calls:
 
     def falls_back(self, attempt: Attempt, status: Status) -> bool:
         """Whether to repeat the attempt at once, in `evenkeel.v1`."""
-        if is_old := status.is_unknown_method and attempt.path.endswith(_ALSO_IN_V1):
+        is_old = status.is_unknown_method and attempt.path.endswith(_ALSO_IN_V1)
+        if is_old:
             self._old_until[attempt.gateway] = now() + _UPGRADE_INTERVAL
         return is_old
 

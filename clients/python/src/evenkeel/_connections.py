@@ -22,7 +22,8 @@ from evenkeel._streams import Feed
 _CHECK = "/grpc.health.v1.Health/Check"
 _CHECK_SECONDS = 2
 # Its responses, encoded.
-_SERVING, _NOT_SERVING = b"\x08\x01", b"\x08\x02"
+_SERVING = b"\x08\x01"
+_NOT_SERVING = b"\x08\x02"
 # In a search, a connection counts as silent if it leaves two such short checks unanswered, while a new one works.
 _SILENCE_SECONDS = 0.4
 # Failed calls start at most one search in this time.
@@ -41,13 +42,16 @@ class Connection(ABC):
     _api: Any
 
     def __init__(self, settings: Settings, route: Route, *options: tuple[str, str]) -> None:
-        self.route, self.pem = route, settings.pem
-        address, all_options = settings.addresses[route.gateway], [*settings.options, *options]
+        self.route = route
+        self.pem = settings.pem
+        address = settings.addresses[route.gateway]
+        all_options = [*settings.options, *options]
         if credentials := settings.credentials():
             self.channel = self._api.secure_channel(address, credentials, all_options)
         else:
             self.channel = self._api.insecure_channel(address, all_options)
-        self.is_closed = self.is_silent = False
+        self.is_closed = False
+        self.is_silent = False
         # What is in flight, and whether it will end soon by itself.
         self.uses: dict[Any, bool] = {}
         # The attempts of calls that have chosen it, even if they have not reached grpcio yet.
@@ -57,10 +61,12 @@ class Connection(ABC):
         # The attempts that end early if the gateway is silent, and when each was sent.
         self.watched: dict[Attempt, float] = {}
         # When the gateway was last known to be there. It only grows.
-        self.heard_at = self.searched_at = -math.inf
+        self.heard_at = -math.inf
+        self.searched_at = -math.inf
         self.overdue_after = _OVERDUE_SECONDS + 0.1
         self.shared = StreamChoice()
-        self.watching, self.searching = threading.Lock(), threading.Lock()
+        self.watching = threading.Lock()
+        self.searching = threading.Lock()
 
     @abstractmethod
     async def send(self, attempt: Attempt) -> bytes | Status: ...
@@ -125,7 +131,8 @@ class Connections(ABC, Generic[C]):
     _kind: type[C]
 
     def __init__(self, calls: Calls) -> None:
-        self._calls, self.process = calls, this_process()
+        self._calls = calls
+        self.process = this_process()
         self._by_route: dict[Route, C] = {}
         self._all: weakref.WeakSet[C] = weakref.WeakSet()
         self._gets_and_writes: set[Attempt] = set()
@@ -287,7 +294,8 @@ class Connections(ABC, Generic[C]):
 
         A gateway that is slow answers the check. If the client or its network has stalled, both answer together.
         """
-        heard_at, pause = old.heard_at, old.overdue_after
+        heard_at = old.heard_at
+        pause = old.overdue_after
 
         async def stays_silent() -> bool:
             await self._sleep(pause)

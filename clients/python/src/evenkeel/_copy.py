@@ -17,10 +17,13 @@ class Copy(Mapping[Data, Record]):
     """Every iteration is over a snapshot."""
 
     def __init__(self, prefix: Data, records: dict[bytes, Record]) -> None:
-        self._prefix, self._records = prefix, records
+        self._prefix = prefix
+        self._records = records
         self._changed = threading.Condition()
         self._failure: errors.EvenkeelError | None = None
-        self._failures, self._must_list, self._is_closed = 0, False, False
+        self._failures = 0
+        self._must_list = False
+        self._is_closed = False
         # What this thread has last iterated over, so that `dict(mirror)` and `mirror[key]` in a loop find every key.
         self._iterated = threading.local()
         # Last, because it lets the other threads of a forked child read.
@@ -74,7 +77,8 @@ class Copy(Mapping[Data, Record]):
 
     def _replace(self, records: dict[bytes, Record]) -> None:
         with self._changed:
-            self._records, self._must_list = records, False
+            self._records = records
+            self._must_list = False
             self._changed.notify_all()
 
     def _failed(self, error: errors.EvenkeelError) -> float:
@@ -85,7 +89,8 @@ class Copy(Mapping[Data, Record]):
             self._failures += 1
             return backoff(self._failures)
         with self._changed:
-            self._failure, self._is_closed = error, True
+            self._failure = error
+            self._is_closed = True
             self._changed.notify_all()
         return 0
 

@@ -38,7 +38,8 @@ class _Connection(Connection):
 
     def __init__(self, settings: Settings, route: Route, *options: tuple[str, str]) -> None:
         super().__init__(settings, route, *options)
-        self._entry, self._has_streamed = this_process().entry, False
+        self._entry = this_process().entry
+        self._has_streamed = False
         this_process().connections.add(self)
 
     def call(self, attempt: Attempt) -> bytes | Status:
@@ -68,9 +69,10 @@ class _Connection(Connection):
     def stream(self, attempt: Attempt, messages: Iterator[bytes] | None = None) -> Any:
         """A thread of grpcio waits for its responses until it ends, even while nobody reads them."""
         with self._entry:
-            start = (self.channel.stream_stream if messages else self.channel.unary_stream)(attempt.path)
-            call = start(messages or attempt.request, timeout=attempt.timeout, metadata=attempt.metadata)
-            self.uses[attempt], self._has_streamed = False, True
+            method = self.channel.stream_stream if messages else self.channel.unary_stream
+            call = method(attempt.path)(messages or attempt.request, timeout=attempt.timeout, metadata=attempt.metadata)
+            self.uses[attempt] = False
+            self._has_streamed = True
             if not call.add_callback(lambda: self.uses.pop(attempt)):
                 del self.uses[attempt]
             return call
@@ -144,14 +146,16 @@ class _Connections(Connections[_Connection]):
 
 class Gateways:
     def __init__(self, calls: Calls) -> None:
-        self.calls, self.holdings = calls, Holdings()
+        self.calls = calls
+        self.holdings = Holdings()
         self._connections = _Connections(calls)
         self._closed = False
 
     @property
     def connections(self) -> _Connections:
         """A forked child has its own."""
-        if self._connections.process is not (process := this_process()):
+        process = this_process()
+        if self._connections.process is not process:
             with process.entry:
                 if self._connections.process is not process:
                     self._connections = _Connections(self.calls)
@@ -198,10 +202,12 @@ class Stream(Handle, Generic[T]):
 
     def __init__(self, gateways: Gateways, feed: Feed[T]) -> None:
         need_threads("watch")
-        self._gateways, self._feed = gateways, feed
+        self._gateways = gateways
+        self._feed = feed
         self._call: Any = None
         self._closed = threading.Event()
-        self._home, self._watchdog = Home("watch"), Watchdog()
+        self._home = Home("watch")
+        self._watchdog = Watchdog()
 
     def close(self) -> None:
         if self._home.is_here:

@@ -40,7 +40,8 @@ class Holdings:
 
     def release(self, timeout: float) -> None:
         """What takes too long expires instead."""
-        self._is_closed, deadline = True, time.monotonic() + timeout
+        self._is_closed = True
+        deadline = time.monotonic() + timeout
         holdings = self._unreleased()
         for holding in holdings:
             holding._begin_close()

@@ -12,7 +12,8 @@ class Home:
     """The process in which a handle's threads or tasks run."""
 
     def __init__(self, what: str) -> None:
-        self._what, self._pid = what, os.getpid()
+        self._what = what
+        self._pid = os.getpid()
 
     @property
     def is_here(self) -> bool:

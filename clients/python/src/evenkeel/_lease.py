@@ -42,7 +42,9 @@ def join_request(pool: str, shards: int, name: str | None, timeout: float) -> pb
 
 class Lease:
     def __init__(self, gateways: Gateways, join: pb.JoinRequest, unload_time: float) -> None:
-        self._gateways, self._request, self.pool = gateways, join, join.pool
+        self._gateways = gateways
+        self._request = join
+        self.pool = join.pool
         self.home = Home("member")
         self._length = join.timeout_ms / 1000 - unload_time
         self._interval = self._length / 3
@@ -59,7 +61,8 @@ class Lease:
 
     def withdraw(self) -> None:
         """After a `start` without a response. The member may have joined, and would hold its shards until it expires."""
-        deadline, granted = now() + self._request.timeout_ms / 1000, set[Token]()
+        deadline = now() + self._request.timeout_ms / 1000
+        granted = set[Token]()
         with suppress(errors.EvenkeelError):
             while True:
                 assignment, _ = self._heartbeat(granted, set(), True, deadline - now())
@@ -155,7 +158,9 @@ class Lease:
                     self.changed.wait(min(due, state.lease_end) - now())
                 if state.has_ended(now()):
                     return
-                released, declined, leaving = set(state.released), set(state.declined), state.leaving
+                released = set(state.released)
+                declined = set(state.declined)
+                leaving = state.leaving
             try:
                 assignment, sent = self._heartbeat(released, declined, leaving, state.lease_end - now())
             except (errors.MemberGone, *errors._PASSING):
@@ -193,7 +198,8 @@ class Lease:
 
     def _poll(self, member_id: str) -> None:
         """Learns of new assignments between heartbeats. Those also deal with every error."""
-        failures, timeout = 0, _POLL_SECONDS + _ATTEMPT_TIMEOUT_MAX
+        failures = 0
+        timeout = _POLL_SECONDS + _ATTEMPT_TIMEOUT_MAX
         while True:
             with self.changed:
                 if member_id != self.id or self.state.has_ended(now()):

@@ -76,7 +76,9 @@ class Batch:
     ) -> None:
         """A session's renewal or release `is_upkeep`, and must not wait behind other calls."""
         self._is_upkeep = is_upkeep
-        self._calls, self._fence, self.operations = calls, fence, operations
+        self._calls = calls
+        self._fence = fence
+        self.operations = operations
         # An attempt to take a lock has a new id. Processes that were restored from one snapshot have the same idle ids,
         # and even the same process id, so each would take the other's success for its own.
         self._idle_ids = [] if operations and isinstance(operations[0], _TakeLock) else this_process().idle_ids
@@ -96,12 +98,14 @@ class Batch:
                 self.doubt.has_fallback = True
                 return self._results((yield from self._call(timeout)))
             except errors.TooOld:
-                self.operations, self.doubt.has_fallback = [Put(lock.key, lock.value, ABSENT, lock.ttl)], False
+                self.operations = [Put(lock.key, lock.value, ABSENT, lock.ttl)]
+                self.doubt.has_fallback = False
         return self._results((yield from self._call(timeout)))
 
     def _call(self, timeout: float | None) -> Steps[v3.WriteResponse]:
         """Uses the oldest method that has these operations. Later ones encode them alike."""
-        operations, doubt = self.operations, None if _only_reads(self.operations) else self.doubt
+        operations = self.operations
+        doubt = None if _only_reads(self.operations) else self.doubt
         messages = [one._message() for one in operations]
         request = v3.WriteRequest(operations=messages, request_id=self._id, fence=self._fence)
         single: v3.WriteRequest | pools_pb2.FencedWrite = request
@@ -109,7 +113,8 @@ class Batch:
             package = "v3" if any(isinstance(one, Update | SetTtl | Get | _TakeLock) for one in operations) else "v2"
             method = f"{package}.Records/Write"
         elif self._fence:
-            method, plain = "v1.Pools/Write", v1.BatchRequest.FromString(request.SerializeToString()).operations
+            method = "v1.Pools/Write"
+            plain = v1.BatchRequest.FromString(request.SerializeToString()).operations
             single = pools_pb2.FencedWrite(fence=self._fence, operations=plain, request_id=self._id)
         else:
             method = "v1.Records/Batch"
@@ -168,7 +173,8 @@ class Selection:
 
 class Operations:
     def __init__(self, calls: Calls, fence: pools_pb2.Fence | None = None) -> None:
-        self.calls, self.fence = calls, fence
+        self.calls = calls
+        self.fence = fence
         self._guard: Guard | None = None
         # For each lock, whether it is held. Partitions may learn of its end later than its holder.
         self.leases: tuple[Callable[[], bool], ...] = ()
@@ -235,14 +241,16 @@ class Operations:
     def copy(self, prefix: Data) -> Steps[tuple[dict[bytes, Record], ChangeFeed]]:
         """All records with a prefix, and their changes since."""
         page = yield from self.page(Selection(prefix, is_scan=True))
-        feed, records = self._feed(prefix, page.cursor), {record.key: record for record in page.records}
+        feed = self._feed(prefix, page.cursor)
+        records = {record.key: record for record in page.records}
         while page.next_token:
             page = yield from self.page(Selection(prefix), token=page.next_token)
             records.update((record.key, record) for record in page.records)
         return records, feed
 
     def colocate(self, prefix: str, segments: int) -> Steps[None]:
-        rule, timeout = v2.Colocation(prefix=prefix, segments=segments), self.calls.timeout
+        rule = v2.Colocation(prefix=prefix, segments=segments)
+        timeout = self.calls.timeout
         yield from self.calls.retry("v2.Records/Colocate", rule.SerializeToString(), timeout, timeout / 2, Doubt())
 
     def colocations(self) -> Steps[list[Colocation]]:

@@ -104,9 +104,11 @@ _process = Process(None)
 
 def this_process() -> Process:
     global _process
-    if (known := _process).pid != os.getpid():
+    known = _process
+    if known.pid != os.getpid():
         # With `setdefault`, all threads of a child agree on one.
-        known = _process = known.children.setdefault(os.getpid(), Process(known))
+        known = known.children.setdefault(os.getpid(), Process(known))
+        _process = known
     return known
 
 

@@ -51,7 +51,9 @@ def batches(records: Sequence[Held]) -> list[list[Held]]:
 
 def in_a_batch(operations: Operations, action: Action, records: list[Held], timeout: float) -> Steps[list[Held]]:
     """As `in_one_call`, for one of `batches`."""
-    deadline, rest, changed = now() + timeout, list(records), []
+    deadline = now() + timeout
+    rest = list(records)
+    changed = []
     while rest:
         try:
             batch = [action(held.key, held.revision) for held in rest]

@@ -36,7 +36,10 @@ class Session(Reader, Handle):
             raise errors.InvalidArgument(f"ttl={ttl}: give 1 second to 365 days", "BAD_TTL")
         need_threads("session")
         super().__init__(gateways, operations)
-        self._ttl, self._home, self.lost, self._over = ttl, Home("session"), Lost(), Lost()
+        self._ttl = ttl
+        self._home = Home("session")
+        self.lost = Lost()
+        self._over = Lost()
         self._is_old_until = 0.0
         # Guards the fields below, and is notified when a thread that waits for them has something to do.
         self._changed = threading.Condition()
@@ -113,7 +116,8 @@ class Session(Reader, Handle):
 
     def _settle(self, put: Batch) -> None:
         """Repeats a put until it has an outcome, or its record would have expired."""
-        written, failures = None, 0
+        written = None
+        failures = 0
         while written is None and put.doubt.since and (left := put.doubt.since + self._ttl - now()) > 0:
             try:
                 [written] = self._gateways.run(put.send(left))
@@ -128,7 +132,8 @@ class Session(Reader, Handle):
 
     def _end_put(self, put: Batch, written: Written | None) -> None:
         with self._changed:
-            key, sent = self._writing.pop(put), put.doubt.since
+            key = self._writing.pop(put)
+            sent = put.doubt.since
             if not self._in_doubt.get(key, set()) - {put}:
                 self._in_doubt.pop(key, None)
             else:
@@ -190,7 +195,8 @@ class Session(Reader, Handle):
         """Reports each part that has succeeded to `done`. Returns whether another attempt could do more."""
         is_old = now() < self._is_old_until
         split, call = (_renewal.batches, _renewal.in_a_batch) if is_old else (_renewal.messages, _renewal.in_one_call)
-        deadline, failures = now() + timeout, []
+        deadline = now() + timeout
+        failures = []
 
         def send(part: list[Held]) -> None:
             sent = now()
@@ -213,7 +219,8 @@ class Session(Reader, Handle):
     def _begin_close(self) -> None:
         if self._home.is_here:
             with self._changed:
-                was_closed, self._is_closed = self._is_closed, True
+                was_closed = self._is_closed
+                self._is_closed = True
             self.lost.set()
             if not was_closed:
                 spawn("session", self._clean_up)
@@ -222,14 +229,16 @@ class Session(Reader, Handle):
         while True:
             with self._changed:
                 self._changed.wait_for(lambda: self._held or not self._writing)
-                records, self._held = list(self._held.values()), {}
+                records = list(self._held.values())
+                self._held = {}
             if not records:
                 return self._over.set()
             self._release(records)
 
     def _release(self, records: list[Held]) -> None:
         """Tries for as long as they would live."""
-        deadline, failures = now() + self._ttl, 0
+        deadline = now() + self._ttl
+        failures = 0
         while self._apply(Delete, records, deadline - now(), lambda *_: None):
             failures += 1
             if self._gateways._closed or now() + (pause := backoff(failures)) >= deadline:

@@ -66,10 +66,12 @@ class Status:
         return "MESSAGE_TOO_LARGE" if self.code == Code.OUT_OF_RANGE and "length too large" in self.message else ""
 
     def _read_details(self, encoded: bytes) -> None:
-        info, retry = error_details_pb2.ErrorInfo(), error_details_pb2.RetryInfo()
+        info = error_details_pb2.ErrorInfo()
+        retry = error_details_pb2.RetryInfo()
         for detail in status_pb2.Status.FromString(encoded).details:
             if detail.Unpack(info) and info.domain == "evenkeel":
-                self.reason, self.metadata = info.reason, dict(info.metadata)
+                self.reason = info.reason
+                self.metadata = dict(info.metadata)
             elif detail.Unpack(retry):
                 self.retry_after = retry.retry_delay.ToMilliseconds() / 1000
 

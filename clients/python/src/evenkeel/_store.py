@@ -29,7 +29,8 @@ from evenkeel.watch import Watch, try_watch, watched_key
 
 class Reader:
     def __init__(self, gateways: Gateways, operations: Operations) -> None:
-        self._gateways, self._operations = gateways, operations
+        self._gateways = gateways
+        self._operations = operations
 
     def get(self, key: Data, *, stale: bool = False) -> Record | None:
         """Reads a record. A stale read may miss recent writes, and needs no leader."""
@@ -63,7 +64,8 @@ class Reader:
         keys_only: bool = False,
     ) -> Iterator[Record]:
         """Yields the records of all pages, in key order, reading a page at a time."""
-        selection, token = Selection(prefix, start, end, keys_only, is_scan=True), b""
+        selection = Selection(prefix, start, end, keys_only, is_scan=True)
+        token = b""
         while True:
             page = self._gateways.run(self._operations.page(selection, page_size, token, stale))
             yield from page.records
@@ -77,7 +79,8 @@ class Reader:
             if not after:
                 try_watch(self._gateways, prefix=prefix)
             return Watch(self._gateways, feed)
-        key, calls = watched_key(prefix, key), self._gateways.calls
+        key = watched_key(prefix, key)
+        calls = self._gateways.calls
         return Watch(self._gateways, ChangeFeed(calls, after or try_watch(self._gateways, key=key), key=key))
 
     def mirror(self, prefix: Data = b"") -> Mirror:

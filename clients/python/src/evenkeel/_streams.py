@@ -34,10 +34,16 @@ class Feed(ABC, Generic[T]):
     _resume_timeout = 60.0
 
     def __init__(self, calls: Calls, method: str, timeout: float | None = None) -> None:
-        self._calls, self._method, self._timeout = calls, method, timeout
+        self._calls = calls
+        self._method = method
+        self._timeout = timeout
         self.pending: deque[T] = deque()
-        self._failures, self._too_old, self._broken_at = 0, 0, now()
-        self._responses, self._silences, self._silent_at = 0, 0, math.inf
+        self._failures = 0
+        self._too_old = 0
+        self._broken_at = now()
+        self._responses = 0
+        self._silences = 0
+        self._silent_at = math.inf
         self._tls_problems: dict[int, str] = {}
         # Says that it got no first response beside other watches, if that has happened since the last response.
         self._starvation: str | None = None
@@ -59,7 +65,8 @@ class Feed(ABC, Generic[T]):
         return True
 
     def open(self) -> Attempt:
-        self._responses, self._opened_at = 0, now()
+        self._responses = 0
+        self._opened_at = now()
         timeout = self._timeout and self._timeout / 2
         request = self._request().SerializeToString()
         self._attempt = self._calls.attempt(self._calls.choice.current, self._method, request, timeout)
@@ -67,11 +74,14 @@ class Feed(ABC, Generic[T]):
         return self._attempt
 
     def received(self, encoded: bytes) -> None:
-        self._failures = self._too_old = 0
+        self._failures = 0
+        self._too_old = 0
         self._attempt.is_answered = True
         self._starvation = None
         self._tls_problems.clear()
-        self._at_limit, self._outlasts_limits, self.is_opening = None, True, False
+        self._at_limit = None
+        self._outlasts_limits = True
+        self.is_opening = False
         # Not sooner: small responses of other partitions may precede the one that was too slow.
         self._silences = 0 if now() >= self._opened_at + _SILENCE_SECONDS else self._silences
         self._responses += 1
@@ -102,7 +112,8 @@ class Feed(ABC, Generic[T]):
         if status is CLOSED:
             raise errors.Closed(status.message)
         if self._was_given_up(status):
-            status, self._silences = SILENT, self._silences + 1
+            status = SILENT
+            self._silences = self._silences + 1
         if self._calls.falls_back(self._attempt, status):
             return 0
         if not self._calls.may_pass(self._attempt, status):
@@ -118,7 +129,8 @@ class Feed(ABC, Generic[T]):
         if self._at_limit and not self._outlasts_limits:
             refusal, refused_at = self._at_limit
             if now() >= (self._broken_at if self._timeout else refused_at) + self._calls.timeout:
-                self._failures, self._at_limit = 0, None
+                self._failures = 0
+                self._at_limit = None
                 raise refusal.refusal()
         timeout = self._timeout or (self._calls.timeout if self.is_opening else self._resume_timeout)
         if now() >= self._broken_at + timeout:
@@ -131,13 +143,16 @@ class Feed(ABC, Generic[T]):
 
     def _note_tls_problem(self, status: Status) -> None:
         """Logs it once for each gateway. A stream that stands for a call raises when a call would."""
-        settings, gateway = self._calls.settings, self._attempt.gateway
+        settings = self._calls.settings
+        gateway = self._attempt.gateway
         if status.reason or not status.did_nothing or gateway in self._tls_problems:
             return
         is_new = not self._calls.choice.has_succeeded
         guess = _tls_problem.PERHAPS_ONLY_TLS if is_new and "Socket closed" in status.message else None
-        if problem := _tls_problem.explain(status.message) if settings.pem else guess:
-            cause = self._tls_problems[gateway] = f"cannot connect to {settings.addresses[gateway]}: {problem}"
+        problem = _tls_problem.explain(status.message) if settings.pem else guess
+        if problem:
+            cause = f"cannot connect to {settings.addresses[gateway]}: {problem}"
+            self._tls_problems[gateway] = cause
             if self._timeout and is_new and settings.pem and len(self._tls_problems) == len(settings.addresses):
                 raise errors.Unavailable(cause)
             _log.warning("a stream %s", cause)
@@ -152,7 +167,8 @@ class Feed(ABC, Generic[T]):
 class PoolFeed(Feed[Pool]):
     def __init__(self, calls: Calls, pool: str, timeout: float | None = None) -> None:
         super().__init__(calls, "v1.Pools/WatchPool", timeout)
-        self._pool, self._was_notified = pool, False
+        self._pool = pool
+        self._was_notified = False
 
     def _shows_progress(self) -> bool:
         """An older gateway sends no empty messages."""
@@ -176,7 +192,8 @@ class LeaderFeed(Feed[Leader | None]):
 
     def __init__(self, calls: Calls, key: bytes, *, any_record: bool = False) -> None:
         super().__init__(calls, "v3.Elections/Observe")
-        self._key, self._any_record = key, any_record
+        self._key = key
+        self._any_record = any_record
         # That is a lock's waiter, which only its own time limit ends.
         self._outlasts_limits = any_record
         # Empty until the first response.
@@ -199,7 +216,8 @@ class StartFeed(Feed[Cursor]):
 
     def __init__(self, calls: Calls, prefix: bytes, key: bytes) -> None:
         super().__init__(calls, "v3.Records/Watch" if key else "v2.Records/Watch", calls.timeout)
-        self._prefix, self._key = prefix, key
+        self._prefix = prefix
+        self._key = key
 
     def _request(self) -> Message:
         return v3.WatchRequest(prefix=self._prefix, key=self._key)
@@ -212,8 +230,11 @@ class StartFeed(Feed[Cursor]):
 class ChangeFeed(Feed[Change]):
     def __init__(self, calls: Calls, start: Cursor, *, prefix: bytes = b"", key: bytes = b"") -> None:
         super().__init__(calls, "v3.Records/Watch" if key else "v2.Records/Watch")
-        self._prefix, self._key = prefix, key
-        self._cluster, self._positions, self._inside = start.cluster, dict(start.positions), dict(start.inside)
+        self._prefix = prefix
+        self._key = key
+        self._cluster = start.cluster
+        self._positions = dict(start.positions)
+        self._inside = dict(start.inside)
         # The position of the response whose events are pending.
         self._end = 0
 
@@ -223,7 +244,8 @@ class ChangeFeed(Feed[Change]):
 
     def take(self) -> Change:
         change = self.pending.popleft()
-        partition, position = change.record.partition, change.record.position
+        partition = change.record.partition
+        position = change.record.position
         if self.pending and self.pending[0].record.position == position:
             self._reach(partition, position - 1)
             self._inside[partition] = self._inside.get(partition, 0) + 1
@@ -245,7 +267,8 @@ class ChangeFeed(Feed[Change]):
 
     def _decode(self, encoded: bytes) -> None:
         response = v2.WatchResponse.FromString(encoded)
-        self._cluster, self._end = response.cluster_uuid or self._cluster, response.position
+        self._cluster = response.cluster_uuid or self._cluster
+        self._end = response.position
         partition = response.partition_id
         for index, event in enumerate(response.events):
             if index >= self._inside.get(partition, 0) or event.record.position > self._positions[partition] + 1:

@@ -14,7 +14,8 @@ class Watchdog:
     """Waits that follow each other share one thread, which ends soon after the last."""
 
     def __init__(self) -> None:
-        self._lock, self._is_running = threading.Lock(), False
+        self._lock = threading.Lock()
+        self._is_running = False
         self._wait: tuple[float, Callable[[], object]] | None = None
 
     @contextmanager

@@ -75,7 +75,8 @@ class Client(Scope, Handle):
         fit into that time. With `automatic`, the pool rebalances by itself.
         """
         request = join_request(pool, shards, name, timeout)
-        request.info, request.automatic = info, automatic
+        request.info = info
+        request.automatic = automatic
         member = Member(self._gateways, request, load, unload, unload_time, workers)
         member._start(self._gateways.calls.timeout)
         return member

@@ -20,7 +20,9 @@ class Grant(Scope):
         super().__init__(
             gateways, OwnerOperations(gateways.calls, pools_pb2.Fence(pool=pool, shard=shard, token=token))
         )
-        self.pool, self.shard, self.token = pool, shard, token
+        self.pool = pool
+        self.shard = shard
+        self.token = token
         # Whether `unload` may return `False`. It may not once the lease has ended, or the member is leaving.
         self.may_decline = False
         # Set once the shard has to go. A long `load` should look at it. An `unload` that may decline has yet to

@@ -48,9 +48,14 @@ class Member:
         if inspect.iscoroutinefunction(load) or inspect.iscoroutinefunction(unload):
             raise TypeError(_ASYNC)
         need_threads("member or lock")
-        self._gateways, self._load, self._unload, self._workers = gateways, load, unload, workers
+        self._gateways = gateways
+        self._load = load
+        self._unload = unload
+        self._workers = workers
         self._lease = Lease(gateways, join, unload_time)
-        self._changed, self._state, self._home = self._lease.changed, self._lease.state, self._lease.home
+        self._changed = self._lease.changed
+        self._state = self._lease.state
+        self._home = self._lease.home
         self._grants: dict[Token, Grant] = {}
         self._running: set[Task] = set()
         self._over = Lost()
@@ -118,7 +123,8 @@ class Member:
         state = self._state
         with self._changed:
             while not self._lease.stopped and self._home.is_here:
-                has_ended, releases = state.has_ended(now()), len(state.released)
+                has_ended = state.has_ended(now())
+                releases = len(state.released)
                 loads = [task for task in self._running if task.load]
                 if has_ended or state.leaving:
                     for running in self._running:

@@ -49,7 +49,8 @@ class Mirror(Copy, Handle):
         """Waits until `holds(self)` is true. Returns `False` after `timeout` seconds, or once it is closed."""
         wait = Wait(timeout)
         while True:
-            with (changed := self._current()):
+            changed = self._current()
+            with changed:
                 is_over = changed.wait_for(lambda: self._is_closed or holds(self), wait.at_most(_UNWATCHED_SECONDS))
                 if is_over or wait.left() == 0:
                     return bool(holds(self))

@@ -85,7 +85,8 @@ class Exists:
     exists: bool
 
 
-PRESENT, ABSENT = Exists(True), Exists(False)
+PRESENT = Exists(True)
+ABSENT = Exists(False)
 
 
 @dataclass(frozen=True)
@@ -133,7 +134,8 @@ class Put:
     ttl: float | None = None
 
     def _message(self) -> v3.BatchOperation:
-        key, value = to_bytes(self.key), to_bytes(self.value)
+        key = to_bytes(self.key)
+        value = to_bytes(self.value)
         return v3.BatchOperation(
             put=v2.BatchPut(key=key, value=value, precondition=_precondition(self.expect), ttl_ms=_ttl_ms(self.ttl))
         )
@@ -183,7 +185,8 @@ class Increment:
     expect: Condition = ANY
 
     def _message(self) -> v3.BatchOperation:
-        key, condition = to_bytes(self.key), _precondition(self.expect)
+        key = to_bytes(self.key)
+        condition = _precondition(self.expect)
         return v3.BatchOperation(
             increment=v2.BatchIncrement(key=key, by=self.by, precondition=condition, ttl_ms=_ttl_ms(self.ttl))
         )
@@ -198,7 +201,8 @@ class Update:
     expect: Condition = ANY
 
     def _message(self) -> v3.BatchOperation:
-        key, value = to_bytes(self.key), to_bytes(self.value)
+        key = to_bytes(self.key)
+        value = to_bytes(self.value)
         return v3.BatchOperation(update=v3.BatchUpdate(key=key, value=value, precondition=_precondition(self.expect)))
 
 
@@ -211,7 +215,8 @@ class SetTtl:
     expect: Condition = ANY
 
     def _message(self) -> v3.BatchOperation:
-        key, condition = to_bytes(self.key), _precondition(self.expect)
+        key = to_bytes(self.key)
+        condition = _precondition(self.expect)
         return v3.BatchOperation(set_ttl=v3.BatchSetTtl(key=key, precondition=condition, ttl_ms=_ttl_ms(self.ttl)))
 
 
@@ -235,7 +240,8 @@ class _TakeLock:
     ttl: float
 
     def _message(self) -> v3.BatchOperation:
-        key, value = to_bytes(self.key), to_bytes(self.value)
+        key = to_bytes(self.key)
+        value = to_bytes(self.value)
         return v3.BatchOperation(lock=v3.BatchLock(key=key, value=value, ttl_ms=_ttl_ms(self.ttl)))
 
 

@@ -26,7 +26,9 @@ sys.path.append(str(HERE.parents[2] / "conformance"))
 from cluster import Cluster
 from processes import environment, reserve_port, until
 
-WORKERS, VISITORS, FORKS = 3, 4, 1000
+WORKERS = 3
+VISITORS = 4
+FORKS = 1000
 UWSGI = (
     "-c __import__('pyuwsgi').run() --http-socket 127.0.0.1:{port} --master --processes {workers} --enable-threads "
     "--need-app --disable-logging --module application:wsgi"
@@ -52,16 +54,19 @@ class Visitors:
     """They keep the ledger."""
 
     def __init__(self, port):
-        self._port, self.reports = port, []
+        self._port = port
+        self.reports = []
 
     async def visit(self, mode, is_enough):
         """Visits until `is_enough` holds for the reports with this mode."""
-        first, deadline = len(self.reports), time.monotonic() + 600
+        first = len(self.reports)
+        deadline = time.monotonic() + 600
 
         async def visitor():
             while not is_enough(self.reports[first:]):
                 assert time.monotonic() < deadline, f"only {len(self.reports) - first} visits, or too few workers"
-                self.reports.append(report := await asyncio.to_thread(self._request, mode))
+                report = await asyncio.to_thread(self._request, mode)
+                self.reports.append(report)
                 assert report["mode"] == mode, f"a mirror is behind: {report}"
 
         await asyncio.gather(*(visitor() for _ in range(VISITORS)))
@@ -134,11 +139,13 @@ async def exercise(name, cluster, visitors):
     await visitors.visit("second", all_have_served)
     if is_forking:
         # The parent has to advance while it forks.
-        before, forks = int(await until(lambda: cluster.get("parent"))), FORKS - len(visitors.reports)
+        before = int(await until(lambda: cluster.get("parent")))
+        forks = FORKS - len(visitors.reports)
         await visitors.visit("second", lambda reports: len(reports) >= max(forks, FORKS / 2))
         assert int(await cluster.get("parent")) > before
 
-    tickets, counter = sorted(report["ticket"] for report in visitors.reports), int(await cluster.get("tickets"))
+    tickets = sorted(report["ticket"] for report in visitors.reports)
+    counter = int(await cluster.get("tickets"))
     assert tickets == list(range(1, counter + 1)), f"the counter is {counter} after {len(tickets)} increments"
     leaders = {report["pid"] for report in visitors.reports if report["leads"]}
     assert len(leaders) == (0 if is_forking else 1), f"the workers {leaders} lead"
@@ -150,7 +157,8 @@ async def run(name, binary, packages):
     # On a busy machine, a leader may be silent for seconds.
     async with Cluster(binary, partitions=3, tls=True, brokers=3, lease="4s") as cluster, AsyncExitStack() as cleanup:
         await cluster.put("config/mode", "first")
-        visitors = Visitors(port := reserve_port(cleanup))
+        port = reserve_port(cleanup)
+        visitors = Visitors(port)
         start_server(name, port, cluster, cleanup, packages)
         try:
             await until(lambda: is_listening(port))

@@ -31,14 +31,17 @@ import grpc
 
 SECONDS = 40
 
-client, aio_client = evenkeel.Client(timeout=SECONDS), evenkeel.aio.Client(timeout=SECONDS)
+client = evenkeel.Client(timeout=SECONDS)
+aio_client = evenkeel.aio.Client(timeout=SECONDS)
 config = client.mirror("config/")
 assert "config/mode" in config
 with client.lock("migration"):
     client.increment("imports")
 assert client.pool("migration")
-# By process id.
-leaderships, campaigns, aio_mirrors = {}, {}, {}
+# Each by process id.
+leaderships = {}
+campaigns = {}
+aio_mirrors = {}
 
 
 def report(ticket, mirror):
@@ -53,7 +56,8 @@ def report(ticket, mirror):
 
 
 def is_first_visit():
-    return campaigns.setdefault(os.getpid(), visit := object()) is visit
+    visit = object()
+    return campaigns.setdefault(os.getpid(), visit) is visit
 
 
 def visit(mode):
@@ -83,7 +87,8 @@ async def asgi(request, _, send):
         aio_mirrors[os.getpid()] = asyncio.ensure_future(aio_client.mirror("config/"))
         with suppress(evenkeel.LockTimeout):
             leaderships[os.getpid()] = await aio_client.campaign("leader", "a worker", ttl=SECONDS, wait=0)
-    ticket, mirror = await aio_client.increment("tickets"), await aio_mirrors[os.getpid()]
+    ticket = await aio_client.increment("tickets")
+    mirror = await aio_mirrors[os.getpid()]
     await mirror.wait_for(lambda mirror: mirror["config/mode"].value == request["path"][1:].encode(), SECONDS)
     await send({"type": "http.response.start", "status": 200})
     await send({"type": "http.response.body", "body": json.dumps(report(ticket, mirror)).encode()})

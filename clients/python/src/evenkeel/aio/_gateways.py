@@ -4,7 +4,7 @@ import asyncio
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import closing, suppress
-from typing import Any, Generic, cast
+from typing import Any, Generic, NamedTuple, cast
 
 import grpc
 from typing_extensions import Self
@@ -102,13 +102,16 @@ class _Connections(Connections[_Connection]):
             self._start(earlier.close())
 
     async def close(self) -> None:
-        tasks = [task for task in self._tasks if self.loop is asyncio.get_running_loop() and task.cancel()]
+        tasks = list(self._tasks) if self.loop is asyncio.get_running_loop() else []
+        for task in tasks:
+            task.cancel()
         await super().close()
         if tasks:
             await asyncio.wait(tasks)
 
     def _start(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
-        self._tasks.add(task := asyncio.create_task(work))
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
@@ -150,7 +153,8 @@ class Gateways:
     _home: Home | None = None
 
     def __init__(self, blocking: _gateways.Gateways) -> None:
-        self.calls, self.blocking = blocking.calls, blocking
+        self.calls = blocking.calls
+        self.blocking = blocking
         self._connections: _Connections | None = None
         self._thread: threading.Thread | None = None
         self._closed = False
@@ -203,7 +207,8 @@ class Gateways:
                 connection.was_abandoned = False
                 connections.search(connection)
             if stream := connections.shared(connection, attempt):
-                tag = stream.add(attempt, outcome := connections.loop.create_future(), sent)
+                outcome = connections.loop.create_future()
+                tag = stream.add(attempt, outcome, sent)
                 try:
                     return connections.ended_shared(connection, await outcome, sent)
                 finally:
@@ -226,22 +231,35 @@ def _check_loop(loop: asyncio.AbstractEventLoop) -> None:
         raise errors.EvenkeelError("this watch belongs to another event loop; open one in each loop")
 
 
+class _Call(NamedTuple):
+    """A call of `grpc.aio`, and where it runs."""
+
+    call: Any
+    connections: _Connections
+    connection: _Connection
+
+
 class Stream(Handle, Generic[T]):
     """Iterates over a feed, across gateways. A cancelled wait loses nothing."""
 
     def __init__(self, gateways: Gateways, feed: Feed[T]) -> None:
-        self._gateways, self._feed = gateways, feed
-        # A call of `grpc.aio` and where it runs, or else a blocking stream that threads read.
-        self._call: tuple[Any, _Connections, _Connection] | _gateways.Stream[T] | None = None
+        self._gateways = gateways
+        self._feed = feed
+        # Threads read a blocking stream for a loop that cannot use `grpc.aio`.
+        self._call: _Call | _gateways.Stream[T] | None = None
         # Both outlast a wait that is cancelled.
         self._reading: asyncio.Task[bytes | Status] | None = None
         self._reopen_at = 0.0
-        self._is_closed, self._home = False, Home("watch")
+        self._is_closed = False
+        self._home = Home("watch")
 
     async def close(self) -> None:
         self._is_closed = True
         if self._call and self._home.is_here:
-            (self._call[0].cancel if isinstance(self._call, tuple) else self._call.close)()
+            if isinstance(self._call, _Call):
+                self._call.call.cancel()
+            else:
+                self._call.close()
 
     def __aiter__(self) -> Self:
         return self
@@ -260,7 +278,8 @@ class Stream(Handle, Generic[T]):
             if (pause := self._reopen_at - now()) > 0:
                 await asyncio.sleep(min(pause, 1))
                 continue
-            reading = self._reading = self._reading or self._read()
+            self._reading = self._reading or self._read()
+            reading = self._reading
             if not reading.done():
                 _check_loop(reading.get_loop())
                 await asyncio.wait([reading])
@@ -273,9 +292,9 @@ class Stream(Handle, Generic[T]):
         if self._call is None and (connections := self._gateways.connections()):
             attempt = self._feed.open()
             connection = connections.to(attempt.route)
-            self._call = connection.watch(attempt), connections, connection
+            self._call = _Call(connection.watch(attempt), connections, connection)
         self._call = self._call or _gateways.Stream(self._gateways.blocking, self._feed)
-        if not isinstance(self._call, tuple):
+        if not isinstance(self._call, _Call):
             return asyncio.create_task(in_thread(self._call._receive, self._call.close))
         call, connections, _ = self._call
         _check_loop(connections.loop)
@@ -286,8 +305,10 @@ class Stream(Handle, Generic[T]):
         return reading
 
     def _handle(self, result: bytes | Status) -> None:
-        if isinstance(self._call, tuple) and not self._is_closed and self._call[1].loop is asyncio.get_running_loop():
-            result = self._call[1].ended_watch(self._call[2], self._feed, result)
+        if isinstance(self._call, _Call) and not self._is_closed:
+            _, connections, connection = self._call
+            if connections.loop is asyncio.get_running_loop():
+                result = connections.ended_watch(connection, self._feed, result)
         if not isinstance(result, Status):
             self._feed.received(result)
         elif not self._is_closed:

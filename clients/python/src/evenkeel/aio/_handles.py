@@ -65,7 +65,8 @@ class LoopLost(asyncio.Event):
 
     def __init__(self, source: Lost) -> None:
         super().__init__()
-        self._source, loop = source, asyncio.get_running_loop()
+        self._source = source
+        loop = asyncio.get_running_loop()
 
         def forward() -> None:
             # The loop may be closed.

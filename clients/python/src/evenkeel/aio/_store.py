@@ -32,7 +32,8 @@ from evenkeel.watch import watched_key
 
 class Reader:
     def __init__(self, gateways: Gateways, operations: Operations) -> None:
-        self._gateways, self._operations = gateways, operations
+        self._gateways = gateways
+        self._operations = operations
 
     async def get(self, key: Data, *, stale: bool = False) -> Record | None:
         return await self._gateways.run(self._operations.get(key, stale))
@@ -61,7 +62,8 @@ class Reader:
         end: Data = b"",
         keys_only: bool = False,
     ) -> AsyncIterator[Record]:
-        selection, token = Selection(prefix, start, end, keys_only, is_scan=True), b""
+        selection = Selection(prefix, start, end, keys_only, is_scan=True)
+        token = b""
         while True:
             page = await self._gateways.run(self._operations.page(selection, page_size, token, stale))
             for record in page.records:
@@ -76,7 +78,8 @@ class Reader:
             if not after:
                 await self._try_watch(prefix=prefix)
             return Watch(self._gateways, feed)
-        key, calls = watched_key(prefix, key), self._gateways.calls
+        key = watched_key(prefix, key)
+        calls = self._gateways.calls
         return Watch(self._gateways, ChangeFeed(calls, after or await self._try_watch(key=key), key=key))
 
     async def _try_watch(self, *, prefix: Data = b"", key: bytes = b"") -> Cursor:
@@ -86,7 +89,8 @@ class Reader:
     @opens
     async def mirror(self, prefix: Data = b"") -> Mirror:
         records, feed = await self._gateways.run(self._operations.copy(prefix))
-        watch, feed.is_opening = Watch(self._gateways, feed), True
+        watch = Watch(self._gateways, feed)
+        feed.is_opening = True
         try:
             # If changes are gone already, the mirror lists again.
             with suppress(errors.PositionNotAvailable):

@@ -35,7 +35,9 @@ class Mirror(Copy, Handle):
         self, gateways: Gateways, operations: Operations, prefix: Data, records: dict[bytes, Record], watch: Watch
     ) -> None:
         super().__init__(prefix, records)
-        self._gateways, self._operations, self._moved = gateways, operations, asyncio.Event()
+        self._gateways = gateways
+        self._operations = operations
+        self._moved = asyncio.Event()
         self._watch = watch
         self._task = asyncio.create_task(self._follow())
         self._task.add_done_callback(self._ended)

@@ -69,8 +69,10 @@ class Client(Scope, Handle):
         workers: int = 8,
     ) -> Member:
         """The callbacks run on this event loop, and may be async. A load is cancelled if its shard has to go."""
-        request, callbacks = join_request(pool, shards, name, timeout), Callbacks(self._gateways, load, unload)
-        request.info, request.automatic = info, automatic
+        request = join_request(pool, shards, name, timeout)
+        callbacks = Callbacks(self._gateways, load, unload)
+        request.info = info
+        request.automatic = automatic
         member = evenkeel.Member(
             self._blocking._gateways, request, callbacks.load, callbacks.unload, unload_time, workers
         )
