@@ -4,6 +4,7 @@
 //!
 //! Tests that need Python and packages from PyPI run only with `--include-ignored`.
 
+mod availability;
 mod camunda_sdk;
 mod conformance;
 mod examples;

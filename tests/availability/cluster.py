@@ -1,0 +1,196 @@
+"""An installed cluster of five machines, its faults, and the runner's view of it, which depends on no client."""
+
+import asyncio
+import json
+import re
+import signal
+import ssl
+from collections import Counter
+from contextlib import closing
+from http.client import HTTPException, HTTPSConnection
+from pathlib import Path
+
+from network import set_firewall
+from processes import WAIT_SECONDS, kill, require, run, start, tail, until
+
+HOSTS = [f"127.0.1.{node + 1}" for node in range(5)]
+PROXY_HOST = "127.0.1.9"
+GRPC_PORT = 26500
+BROKER_PORT = 26501
+API_PORT = 8080
+MONITORING_PORT = 9600
+# Clients use only these machines' gateways, as the shipped proxies have three.
+GATEWAYS = (0, 1, 2)
+# The other two machines can fail without taking a gateway along. The exposed partitions have a replica on both.
+BACK_MACHINES = (3, 4)
+EXPOSED = (3, 4)
+SHELTERED = (1, 2, 5)
+
+
+class Cluster:
+    def __init__(self, binary, folder):
+        self.folder = folder
+        self.secrets = folder / "prod"
+        self._binary = binary
+        self._brokers = {}
+        self._unpowered = set()
+        self._prefixes = {}
+
+    async def install(self):
+        library = Path(__file__).with_name("slow_syncs.c")
+        compile_ = ["cc", "-Wall", "-Werror", "-shared", "-fPIC", "-o", self.folder / "slow_syncs.so", library]
+        require(await run(compile_, self.folder / "cc.log"), "a C compiler")
+        await self.must("init", self.secrets, "--host", ",".join(HOSTS), "--partitions", len(HOSTS))
+        await self.must("tls", "issue", self.secrets, "proxy", "--role", "read", "--host", PROXY_HOST)
+        for node in range(len(HOSTS)):
+            await self.must("install", self.secrets / f"broker-{node}.tar", "--root", self.folder / f"machine-{node}")
+        self._tls = ssl.create_default_context(cafile=self.secrets / "ca.crt")
+        self._token = (self.secrets / "operator.token").read_text().strip()
+        await self.heal()
+        exposed = [id_ for id_, replicas in (await self.replicas()).items() if set(BACK_MACHINES) <= set(replicas)]
+        require(tuple(exposed) == EXPOSED, f"the partitions {EXPOSED} on the machines {BACK_MACHINES}, not {exposed}")
+        await self._find_prefixes()
+
+    async def close(self):
+        for process in self._brokers.values():
+            await kill(process)
+
+    def key(self, partition, name):
+        return self._prefixes[partition] + name
+
+    async def _find_prefixes(self):
+        await self._persist("POST", "/v2/colocations", json.dumps({"prefix": "k/", "segments": 1}))
+        for number in range(200):
+            written = json.loads(await self._persist("PUT", f"/v2/records/k/{number}/text", "text"))
+            self._prefixes.setdefault(written["partitionId"], f"k/{number}/")
+            if len(self._prefixes) == len(HOSTS):
+                return
+        require(False, "a prefix for each partition")
+
+    # Faults
+
+    async def start(self, node):
+        settings = self.folder / f"machine-{node}/etc/evenkeel/broker.toml"
+        variables = {"LD_PRELOAD": self.folder / "slow_syncs.so", "SLOW_WHILE_THERE_IS": self._slow_flag(node)}
+        command = [self._binary, "broker", "--config", settings, "--limits-threads=1"]
+        self._brokers[node] = await start(command, self._log(node), variables, group=_group(node))
+
+    async def stop(self, node):
+        """As systemd does."""
+        self._brokers[node].terminate()
+        status = await asyncio.wait_for(self._brokers[node].wait(), WAIT_SECONDS)
+        del self._brokers[node]
+        require(status == 0, f"broker {node} to stop cleanly:\n{tail(self._log(node))}")
+
+    async def kill(self, node):
+        await kill(self._brokers.pop(node))
+
+    def pause(self, node):
+        self._brokers[node].send_signal(signal.SIGSTOP)
+
+    def resume(self, node):
+        self._brokers[node].send_signal(signal.SIGCONT)
+
+    def slow_down_disk(self, node):
+        self._slow_flag(node).touch()
+
+    async def cut_power(self, node):
+        """The process dies only in `heal`, because the kernel would tell its peers."""
+        host = HOSTS[node]
+        await set_firewall(f"ip daddr {host} drop", f"ip saddr {host} drop", f"meta skgid {_group(node)} drop")
+        self.pause(node)
+        self._unpowered.add(node)
+
+    async def cut_off_from_peers(self, node):
+        outgoing = f"meta skgid {_group(node)} ip daddr != {HOSTS[node]}"
+        incoming = f"meta skgid != {_group(node)} ip daddr {HOSTS[node]}"
+        await set_firewall(*(f"{packets} tcp dport {BROKER_PORT} drop" for packets in (outgoing, incoming)))
+
+    async def refuse_clients_except_at(self, node):
+        others = ", ".join(HOSTS[other] for other in GATEWAYS if other != node)
+        await set_firewall(f"ip daddr {{ {others} }} tcp dport {GRPC_PORT} reject with tcp reset")
+
+    async def heal(self):
+        """Ends all faults, and waits until the cluster is healthy and balanced."""
+        while self._unpowered:
+            await self.kill(self._unpowered.pop())
+        await set_firewall()
+        for node in range(len(HOSTS)):
+            self._slow_flag(node).unlink(missing_ok=True)
+            if node not in self._brokers:
+                await self.start(node)
+
+        async def is_balanced():
+            for node, process in self._brokers.items():
+                require(process.returncode is None, f"broker {node} to run:\n{tail(self._log(node))}")
+            return await self.succeeds("health") and await self.succeeds("rebalance")
+
+        await until("a healthy and balanced cluster", is_balanced)
+
+    # Observations
+
+    async def succeeds(self, *words):
+        return await run([self._binary, *words], self.folder / "cli.log", {"XDG_CONFIG_HOME": self.folder})
+
+    async def must(self, *words):
+        require(await self.succeeds(*words), f"`evenkeel {words[0]}` to succeed:\n{tail(self.folder / 'cli.log')}")
+
+    async def replicas(self):
+        return {one["partitionId"]: [r["nodeId"] for r in one["replicas"]] for one in await self._partitions()}
+
+    async def leaders(self):
+        return {one["partitionId"]: one["leader"] for one in await self._partitions()}
+
+    async def _partitions(self):
+        return json.loads(await self._persist("GET", "/cluster/v2/partitions"))["partitions"]
+
+    async def values(self, prefix):
+        page = json.loads(await self._persist("GET", f"/v2/records?limit=1000&prefix={prefix}"))
+        require(not page["nextPageToken"], f"one page below {prefix}")
+        return {record["key"]: record["value"] for record in page["records"]}
+
+    async def readiness(self, node):
+        """The status of its gateway's probe, or None if that gets no response within a second."""
+        status, _ = await self._http(node, MONITORING_PORT, "GET", "/actuator/health/gateway", timeout=1)
+        return status
+
+    async def failed_preconditions(self):
+        """How many requests the gateways have refused for that, by (node, whether they came on a stream)."""
+        series = r'(?m)^evenkeel_gateway_requests_total{method="(\w+)",status="FAILED_PRECONDITION"} (\d+)'
+        pages = await asyncio.gather(*(self._persist("GET", "/metrics", None, n, MONITORING_PORT) for n in GATEWAYS))
+        counts = Counter()
+        for node, page in zip(GATEWAYS, pages, strict=True):
+            for method, count in re.findall(series, page):
+                counts[node, method == "WriteStream"] += int(count)
+        return counts
+
+    async def _persist(self, method, path, body=None, node=0, port=API_PORT):
+        async def attempt():
+            status, text = await self._http(node, port, method, path, body)
+            require(status is None or not 400 <= status < 500, f"{method} {path} to succeed: {text}")
+            return status is not None and status < 300 and text
+
+        return await until(f"a response to {method} {path}", attempt)
+
+    async def _http(self, node, port, method, path, body=None, timeout=10):
+        def exchange():
+            try:
+                with closing(HTTPSConnection(HOSTS[node], port, timeout=timeout, context=self._tls)) as connection:
+                    connection.request(method, path, body, {"Authorization": f"Bearer {self._token}"})
+                    response = connection.getresponse()
+                    return response.status, response.read().decode()
+            except (OSError, HTTPException) as error:
+                return None, repr(error)
+
+        return await asyncio.to_thread(exchange)
+
+    def _log(self, node):
+        return self.folder / f"broker-{node}.log"
+
+    def _slow_flag(self, node):
+        return self.folder / f"slow-{node}"
+
+
+def _group(node):
+    """All of a machine's outgoing connections have the source 127.0.0.1, so the firewall tells them by their group."""
+    return 5000 + node

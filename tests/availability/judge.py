@@ -1,0 +1,107 @@
+"""Compares what a busy client has seen with what its control has seen. README.md explains the tolerances."""
+
+from collections import Counter
+from dataclasses import dataclass, field
+from statistics import median
+
+SHORT_DEADLINE = 0.5
+DEFAULT_DEADLINE = 15
+# A client may lose this many times as much as the control, plus the row's grace.
+LOSS_FACTOR = 1.25
+SLOW_FACTOR = 3
+SLOW_MARGIN = 0.2
+SLOW_GRACE = 1
+RECOVERY_SECONDS = 5
+RECOVERY_WINDOW = 2
+OVERWRITES_TOLERATED = 2
+# Signs of a machine that lacks CPU.
+CONTROL_MEDIAN_MAX = 0.2
+LATENESS_MAX = 0.4
+
+
+@dataclass(frozen=True)
+class Call:
+    start: float
+    took: float
+    error: str | None = None
+
+
+@dataclass(frozen=True)
+class Observation:
+    # Those to healthy partitions.
+    calls: list
+    lost_lock: bool = False
+    # Keys at which a cancelled put has replaced the acknowledged one after it.
+    overwritten: int = 0
+    # What is wrong whatever the control has seen.
+    violations: list = field(default_factory=list)
+
+
+@dataclass(frozen=True)
+class Terms:
+    """Times and losses are in seconds. A loss of 1 s is as many calls as the load makes in a second."""
+
+    calls_per_second: float
+    last_fault: float
+    # What a busy client may lose more than the control, if it has a short deadline.
+    grace: float
+    # What the fault may cost the control.
+    outage: float
+
+    def loss(self, calls, is_lost):
+        return sum(map(is_lost, calls)) / self.calls_per_second
+
+
+def has_failed(call):
+    return call.error is not None
+
+
+def starvation(control, terms, lateness):
+    """Why the machine was too busy for a verdict, or None. `lateness` is that of the runner's own timers."""
+    loss = terms.loss(control.calls, has_failed)
+    usual = median(call.took for call in control.calls)
+    if loss > terms.outage:
+        return f"the control failed {loss:.1f} s of calls, where the fault explains {terms.outage} s"
+    if usual > CONTROL_MEDIAN_MAX:
+        return f"the control's median call took {usual:.2f} s"
+    if lateness > LATENESS_MAX:
+        return f"the runner was {lateness:.1f} s late"
+    return None
+
+
+def shortfalls(busy, control, terms, deadline):
+    """Each way in which `busy` has done worse than `control`."""
+    slow = SLOW_FACTOR * median(call.took for call in control.calls) + SLOW_MARGIN
+
+    def is_bad(call):
+        return has_failed(call) or call.took > slow
+
+    found = []
+    # No delay that a busy machine causes explains a failure after the default deadline.
+    grace = terms.grace if deadline == SHORT_DEADLINE else 0
+    ours, theirs = (terms.loss(one.calls, has_failed) for one in (busy, control))
+    if ours > LOSS_FACTOR * theirs + grace:
+        errors = Counter(call.error for call in busy.calls if has_failed(call))
+        found.append(f"failed {ours:.2f} s of calls against {theirs:.2f} s, such as {errors.most_common(1)[0][0]:.200}")
+    ours, theirs = (terms.loss(one.calls, is_bad) for one in (busy, control))
+    if ours > LOSS_FACTOR * theirs + terms.grace + SLOW_GRACE:
+        found.append(f"{ours:.1f} s of calls failed or took over {slow:.2f} s, against {theirs:.1f} s")
+    ours, theirs = (_recovery(one.calls, terms, is_bad) for one in (busy, control))
+    if ours > theirs + RECOVERY_SECONDS:
+        found.append(f"was still in trouble {ours:.0f} s after the fault, against {theirs:.0f} s")
+    if busy.lost_lock and not control.lost_lock:
+        found.append("lost its lock")
+    if busy.overwritten > control.overwritten + OVERWRITES_TOLERATED:
+        found.append(f"{busy.overwritten} cancelled puts overwrote the next put, against {control.overwritten}")
+    return found
+
+
+def _recovery(calls, terms, is_bad):
+    """From the last fault to the last bad call of the last window in which most calls were bad."""
+    windows = {}
+    for call in calls:
+        if call.start >= terms.last_fault:
+            windows.setdefault((call.start - terms.last_fault) // RECOVERY_WINDOW, []).append(call)
+    full = RECOVERY_WINDOW * terms.calls_per_second
+    troubled = [window for window in windows.values() if sum(map(is_bad, window)) > full / 2]
+    return max((call.start - terms.last_fault for window in troubled for call in window if is_bad(call)), default=0)
