@@ -9,8 +9,7 @@ use evenkeel_protocol::gateway_protocol::gateway_server::GatewayServer;
 use evenkeel_protocol::v1::cluster_server::ClusterServer;
 use evenkeel_protocol::v1::pools_server::PoolsServer;
 use evenkeel_protocol::v1::records_server::RecordsServer;
-use evenkeel_protocol::{FILE_DESCRIPTOR_SET, MESSAGE_BYTES_MAX, v2, v3};
-use evenkeel_server::http::MemoryPermit;
+use evenkeel_protocol::{MESSAGE_BYTES_MAX, v2, v3};
 use evenkeel_server::traces::TraceLayer;
 use evenkeel_transport::{Connection, GrpcGuard, Security};
 use futures::future::{Either, ok};
@@ -20,12 +19,12 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
+use tonic::Status;
 use tonic::body::Body;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
 use tonic::transport::server::Connected;
-use tonic::{Request, Status};
 use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::HealthReporter;
 use tonic_reflection::server::Error as ReflectionError;
@@ -35,10 +34,10 @@ use crate::admission::budget::Budget;
 use crate::admission::ingress::{Ingress, Turns};
 use crate::admission::request_bodies::BodyLimiter;
 use crate::admission::usage::Usage;
-use crate::health::{self, HEALTH_NAMES, PublicHealth};
+use crate::health::{self, PublicHealth};
 use crate::http::trace_names;
 use crate::isolation::Isolation;
-use crate::limit::{REFLECTION_STREAMS, REQUEST_BYTES};
+use crate::limit::REQUEST_BYTES;
 use crate::memory::{STREAM_WINDOW_BYTES, WRITE_STREAMS_MAX};
 use crate::reconnects::Reconnects;
 use crate::records::service::RecordsService;
@@ -46,15 +45,11 @@ use crate::refusals::Refusal;
 use crate::request_counts::Count;
 use crate::topology::service::TopologyService;
 use crate::wiring::Wired;
-use crate::{access, grpc_errors};
+use crate::{access, grpc_errors, reflection};
 
-/// Most reflection streams open at once. The rest of a stream is not read while its client reads no
-/// responses.
-const REFLECTION_STREAMS_MAX: usize = 32;
 /// Rarely what holds a client back: even if half of all streams that may wait to be read are on one
 /// connection, everything else on it goes on.
-const CONNECTION_WINDOW_BYTES: u32 =
-    (WRITE_STREAMS_MAX + REFLECTION_STREAMS_MAX + 32) as u32 * (STREAM_WINDOW_BYTES / 2);
+const CONNECTION_WINDOW_BYTES: u32 = (WRITE_STREAMS_MAX + 64) as u32 * (STREAM_WINDOW_BYTES / 2);
 /// h2 counts up to 256 bytes for each small message that waits to be read, and ends a connection when that
 /// adds up to half of its window. One stream alone must not get there.
 const _: () = assert!(256 * STREAM_WINDOW_BYTES < CONNECTION_WINDOW_BYTES / 2);
@@ -69,8 +64,8 @@ const RESET_STREAMS_MAX: usize = 1_024;
 const KEEPALIVE: Duration = Duration::from_secs(10);
 /// How long a connection beyond the limit takes new calls. Its client then connects again, and may find a free place.
 const RESERVE_STAY: Duration = Duration::from_secs(10);
-/// Longest health or reflection request: both name a service or two, and health needs no credentials. Also the
-/// longest compressed topology request, which has no fields.
+/// Longest health request, which names a service and needs no credentials. Also the longest
+/// compressed topology request, which has no fields.
 const SMALL_REQUEST_BYTES_MAX: usize = 4 << 10;
 /// A prefix, and the positions of 1,000 partitions.
 const HISTORY_REQUEST_BYTES_MAX: usize = 32 << 10;
@@ -110,10 +105,10 @@ pub(crate) fn routes(
     let records_v2 = v2::records_server::RecordsServer::new(wired.records_v2())
         .max_decoding_message_size(message_bytes_max)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
-    let streams = router.usage.budget(REFLECTION_STREAMS, REFLECTION_STREAMS_MAX);
     let gatekeeper = RecordsService::gatekeeper(Arc::clone(router));
     let records = BodyLimiter::new(records, bodies.clone(), message_bytes_max).guarded(gatekeeper);
-    Ok(add_reflection(health_routes(health, &router.usage, stopping), &bodies, streams)?
+    let routes = health_routes(health, &router.usage, stopping);
+    Ok(reflection::add_to(routes, &router.usage, &bodies, &wired.records.responses)?
         .add_service(records.around(requests))
         .add_service(records.around(records_v2))
         .add_service(records.around(records_v3))
@@ -226,37 +221,4 @@ fn health_routes(reporter: &HealthReporter, usage: &Usage, stopping: &Cancellati
     );
     let router = Routes::new(InterceptedService::new(service, health::admit)).into_axum_router();
     Routes::from(router.route_layer(from_fn(health::count_errors)))
-}
-
-fn add_reflection(routes: Routes, bodies: &Budget, streams: Budget) -> Result<Routes, ReflectionError> {
-    let v1 = reflection("grpc.reflection.v1.ServerReflection").build_v1()?;
-    let v1 = v1.max_decoding_message_size(SMALL_REQUEST_BYTES_MAX);
-    let v1 = BodyLimiter::new(v1, bodies.clone(), SMALL_REQUEST_BYTES_MAX);
-    // What grpcurl and others used before version 1 existed.
-    let v1alpha = reflection("grpc.reflection.v1alpha.ServerReflection").build_v1alpha()?;
-    let v1alpha = v1alpha.max_decoding_message_size(SMALL_REQUEST_BYTES_MAX);
-    let v1alpha = BodyLimiter::new(v1alpha, bodies.clone(), SMALL_REQUEST_BYTES_MAX);
-    let admit = move |stream| admit_reflection(&streams, stream);
-    Ok(routes
-        .add_service(InterceptedService::new(v1, admit.clone()))
-        .add_service(InterceptedService::new(v1alpha, admit)))
-}
-
-/// Names only what is served here: the descriptors also hold the services that brokers use among themselves.
-fn reflection(itself: &str) -> tonic_reflection::server::Builder<'static> {
-    let builder = tonic_reflection::server::Builder::configure()
-        .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
-        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-        // google.rpc, which tools need to show the details of errors.
-        .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET);
-    let served =
-        HEALTH_NAMES.into_iter().filter(|name| !name.is_empty()).chain(["grpc.health.v1.Health", itself]);
-    served.fold(builder, |builder, name| builder.with_service_name(name))
-}
-
-/// Gives a stream a permit, which it keeps until it has been read to its end.
-fn admit_reflection(streams: &Budget, mut stream: Request<()>) -> Result<Request<()>, Status> {
-    let permit = streams.acquire(1).map_err(|full| Status::resource_exhausted(full.to_string()))?;
-    stream.extensions_mut().insert::<MemoryPermit>(Arc::new(permit));
-    Ok(stream)
 }

@@ -49,6 +49,7 @@ mod progress;
 mod reconnects;
 mod records;
 mod records_json;
+mod reflection;
 mod refusals;
 mod request_counts;
 mod rights;

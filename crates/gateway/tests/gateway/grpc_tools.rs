@@ -10,7 +10,7 @@ use evenkeel_protocol::v1::{
 };
 use evenkeel_transport::ANONYMOUS_REQUESTS_MAX;
 use futures::future::BoxFuture;
-use futures::{FutureExt, StreamExt};
+use futures::{FutureExt, StreamExt, TryStreamExt};
 use http::Request;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
@@ -30,11 +30,12 @@ use tonic_health::pb::health_client::HealthClient;
 use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 use tonic_types::StatusExt;
 
-use crate::harness::{Harness, put, until};
+use crate::harness::{Harness, error_info, put, until};
 
 const SERVICES: [&str; 4] =
     ["evenkeel.v1.Records", "evenkeel.v1.Pools", "evenkeel.v1.Cluster", "gateway_protocol.Gateway"];
 const CHECK: &str = "/grpc.health.v1.Health/Check";
+const LEAST_MEMORY_BYTES: i64 = 500 << 20;
 
 #[tokio::test(start_paused = true)]
 async fn reflection_names_every_service_in_both_versions() {
@@ -232,11 +233,12 @@ async fn health_watches_are_bounded_and_checks_are_not() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn reflection_streams_are_bounded() {
+async fn a_thousand_reflection_streams_get_in_and_no_more_than_the_limit() {
     use tonic_reflection::pb::v1::ServerReflectionRequest;
     use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
-    const BEYOND_ROOM: usize = 100;
-    let harness = Harness::start(1).await;
+    const BEYOND_ROOM: usize = 2_000;
+    let harness =
+        Harness::with_options(1, |options| options.limits.memory_bytes_max = LEAST_MEMORY_BYTES).await;
     let reflection = ServerReflectionClient::new(harness.channel.clone());
     // A client that drops both has left.
     let open_one = async || {
@@ -252,9 +254,37 @@ async fn reflection_streams_are_bounded() {
         assert!(open.len() < BEYOND_ROOM);
     };
     assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
+    assert!(open.len() >= 1_000, "{}", open.len());
+    for (asks, responses) in &mut open {
+        asks.unbounded_send(request_for_records()).unwrap();
+        responses.get_mut().message().await.unwrap().unwrap();
+    }
     open.pop();
     until("a permit for another stream", async || open_one().await.is_ok()).await;
     drop(open);
+    harness.stop().await;
+}
+
+fn request_for_records() -> tonic_reflection::pb::v1::ServerReflectionRequest {
+    let symbol = MessageRequest::FileContainingSymbol(SERVICES[0].to_owned());
+    tonic_reflection::pb::v1::ServerReflectionRequest { message_request: Some(symbol), ..Default::default() }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unread_reflection_responses_end_their_stream_and_no_other() {
+    use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
+    /// Their responses take several times the budget.
+    const REQUESTS: usize = 10_000;
+    let harness =
+        Harness::with_options(1, |options| options.limits.memory_bytes_max = LEAST_MEMORY_BYTES).await;
+    let requests = futures::stream::repeat(request_for_records()).take(REQUESTS);
+    let mut reflection = ServerReflectionClient::new(harness.new_channel());
+    let unread = reflection.server_reflection_info(requests).await.unwrap().into_inner();
+    // The paused clock advances once the gateway has nothing left to do.
+    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    reflected_file(&harness, MessageRequest::FileContainingSymbol(SERVICES[0].to_owned())).await;
+    let refused = unread.try_collect::<Vec<_>>().await.map(|responses| responses.len()).unwrap_err();
+    assert_eq!(error_info(&refused).reason, "ANSWER_BYTES_FULL", "{refused}");
     harness.stop().await;
 }
 
