@@ -18,8 +18,8 @@ pub struct Activity {
     pub failovers: Vec<Failover>,
 }
 
-/// One point in time. Latencies are this gateway's; everything else is of the whole cluster. What is unknown
-/// is null.
+/// One point in time. Latencies and failed requests are this gateway's; everything else is of the whole cluster.
+/// What is unknown is null.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ActivitySample {
@@ -33,6 +33,9 @@ pub struct ActivitySample {
     pub write_p99_ms: Option<f64>,
     /// The same for gets.
     pub read_p99_ms: Option<f64>,
+    /// The requests to this gateway that failed or were abandoned since the previous sample. A missing record and a
+    /// failed precondition do not count.
+    pub failed_requests: u64,
     /// The lag of all followers and learners in log entries. Null if any is unknown.
     pub non_replicated_records: Option<u64>,
     /// What leaders sent to followers since the previous sample.

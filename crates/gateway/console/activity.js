@@ -16,6 +16,7 @@ import { bytes, clock, count, millis, plural, rate } from "./words.js";
  * @property {number | null} readsPerSecond
  * @property {number | null} writeP99Ms
  * @property {number | null} readP99Ms
+ * @property {number} failedRequests
  * @property {number | null} appendBytesPerSecond
  * @property {{nodeId: number, leaders: number, work: number, nonReplicatedRecords: number | null}[]} brokers
  *
@@ -90,6 +91,14 @@ function chartsOf(samples, lowLoad) {
       scope: smoothed,
       format: rate,
       series: [series("writes", "writesPerSecond"), series("reads", "readsPerSecond", 1)],
+    },
+    {
+      id: "chart-failures",
+      title: "Failed requests",
+      scope: "this gateway",
+      format: count,
+      series: [series("in 5 s", "failedRequests")],
+      total: samples.reduce((sum, sample) => sum + sample.failedRequests, 0),
     },
     {
       id: "chart-latency",

@@ -20,6 +20,7 @@ import { clock } from "./words.js";
  * @property {boolean} [logarithmic] so that one peak does not flatten the rest
  * @property {number} [unit] the factor between units on the axis, if it is not 1,000
  * @property {{name: string, value: number}} [threshold]
+ * @property {number} [total] the sum of events in the frame, so that a burst stays in the legend once it is over
  *
  * @typedef {object} Mark
  * @property {"failover" | "rebalance"} kind
@@ -152,7 +153,7 @@ function overlay({ from, to, marks, times, cursor }) {
  * @param {Frame} frame
  * @returns {HTMLElement}
  */
-function legend({ series, stacked, threshold, format }, { cursor, times }) {
+function legend({ series, stacked, threshold, total, format }, { cursor, times }) {
   const entry = (swatch, name, value) =>
     h("li", null, h("span", { class: `sample ${swatch}` }), `${name}: `, h("strong", null, format(value)));
   const shown = series.slice(0, LEGEND_MAX).map(({ name, tone, values, dashed }) => {
@@ -165,6 +166,7 @@ function legend({ series, stacked, threshold, format }, { cursor, times }) {
     shown,
     series.length > LEGEND_MAX && h("li", null, `and ${series.length - LEGEND_MAX} more`),
     threshold && entry("dashed threshold", threshold.name, threshold.value),
+    total !== undefined && h("li", { class: "total" }, "total: ", h("strong", null, format(total))),
   );
 }
 

@@ -1,5 +1,6 @@
 //! Every metric of a gateway, with its help text, and the process's only recorder.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{LazyLock, OnceLock};
 use std::time::Duration;
 
@@ -209,6 +210,13 @@ static METHODS: LazyLock<Vec<MethodMetrics>> = LazyLock::new(|| {
     [OTHER_METHOD].into_iter().chain(named.split(' ')).map(MethodMetrics::new).collect()
 });
 
+static FAILURES: AtomicU64 = AtomicU64::new(0);
+
+/// This process's failed requests so far, for the console. It counts the statuses that the dashboard's panel does.
+pub(crate) fn failures() -> u64 {
+    FAILURES.load(Ordering::Relaxed)
+}
+
 /// One method's requests. Looks up its series only once, since every request passes here.
 pub(crate) struct MethodMetrics {
     method: &'static str,
@@ -252,6 +260,9 @@ impl MethodMetrics {
         let create = || counter!(REQUESTS, "method" => self.method, "status" => code_name(code));
         self.by_code[code as usize].get_or_init(create).increment(1);
         self.failed[code as usize].iter().for_each(|failed| failed.increment(1));
+        if !matches!(code, Code::Ok | Code::NotFound | Code::FailedPrecondition) {
+            FAILURES.fetch_add(1, Ordering::Relaxed);
+        }
     }
 }
 

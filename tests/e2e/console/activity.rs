@@ -1,6 +1,7 @@
 //! The charts, and balancing by load.
 
 use evenkeel_harness::{Cluster, Spec, http};
+use evenkeel_protocol::v1::PutRequest;
 use http::Method;
 
 use super::busy::keep_busy;
@@ -49,6 +50,26 @@ async fn load_is_charted_and_the_charts_survive_a_reload() {
     page.until_true(&format!("moment.getAttribute('aria-valuetext') === {first}")).await;
     let refused = http(Method::GET, &cluster.api("/cluster/v2/activity?seconds=soon")).await.unwrap();
     assert_eq!(refused.status, 400, "{}", refused.text());
+    assert_clean(&page, &origin, is_retried);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium"]
+async fn failed_requests_stay_in_view_once_they_are_over() {
+    let cluster = Cluster::start_balanced(steady(Spec::new(1, 1))).await;
+    let page = Page::open().await;
+    let origin = cluster.api("/");
+    page.go(&origin).await;
+    page.until_contains("#chart-failures", "in 5 s: 0").await;
+    // Those of the cluster's start.
+    let before: u32 = page.until_contains("#chart-failures .total strong", "").await.parse().unwrap();
+    for _ in 0..7 {
+        cluster.records().put(PutRequest::default()).await.unwrap_err();
+        let missing = http(Method::GET, &cluster.api("/v2/records/missing")).await.unwrap();
+        assert_eq!(missing.status, 404, "which is no failure");
+    }
+    let lines = ["in 5 s: 0".to_owned(), format!("total: {}", before + 7)];
+    page.until("#chart-failures .values", "the failures", |text| text.lines().eq(&lines)).await;
     assert_clean(&page, &origin, is_retried);
 }
 

@@ -1,4 +1,4 @@
-//! Turns the topology and this gateway's latencies into a sample.
+//! Turns the topology and this gateway's latencies and failures into a sample.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
@@ -12,17 +12,24 @@ use evenkeel_controller::triggers::automatic::{AppendRate, Rate};
 use evenkeel_protocol::NodeId;
 
 use crate::latency::{Intervals, READS, WRITES};
+use crate::metric_definitions::failures;
 
 /// Remembers the counters of the previous sample.
 pub(super) struct Sampler {
     appends: AppendRate,
     writes: Intervals<'static>,
     reads: Intervals<'static>,
+    failures: u64,
 }
 
 impl Sampler {
     pub(super) fn new() -> Self {
-        Self { appends: AppendRate::default(), writes: Intervals::of(&WRITES), reads: Intervals::of(&READS) }
+        Self {
+            appends: AppendRate::default(),
+            writes: Intervals::of(&WRITES),
+            reads: Intervals::of(&READS),
+            failures: failures(),
+        }
     }
 
     pub(super) fn sample(&mut self, view: &Topology, now: Instant, at: SystemTime) -> ActivitySample {
@@ -33,6 +40,7 @@ impl Sampler {
             Rate::TooSoon | Rate::Unknown | Rate::NoBrokers => None,
         };
         let load = total_load(view);
+        let failures_before = std::mem::replace(&mut self.failures, failures());
         let millis = |took: Duration| took.as_micros() as f64 / 1000.0;
         ActivitySample {
             at: timestamp(at),
@@ -40,6 +48,7 @@ impl Sampler {
             reads_per_second: load.map(|load| load.reads_per_second),
             write_p99_ms: self.writes.next_p99().map(millis),
             read_p99_ms: self.reads.next_p99().map(millis),
+            failed_requests: self.failures - failures_before,
             non_replicated_records: total_lag(view, view.brokers.iter().flat_map(|broker| &broker.replicas)),
             append_bytes_per_second,
             brokers: brokers(view),
