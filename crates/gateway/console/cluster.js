@@ -14,8 +14,8 @@ export const cluster = {
   live: false,
   // {running, last, paused}: the run under way, the last one, and whether ownership is paused (null: nobody can tell).
   operations: { running: null, last: null, paused: null },
-  // Newest first: {since, at, partitionId, from, to, term}. `since` is null, but for what happened while the
-  // page was told nothing: some time between the two.
+  // Newest first: {since, at, partitionId, from, to, term}. `since` is null, unless the change took from then until
+  // `at`, or happened in between while the page was told nothing.
   changes: [],
 };
 
@@ -65,12 +65,23 @@ function take(name, data) {
     const then = before[now.partitionId - 1];
     // Another term without a leader is an election that nobody has won yet.
     if (then && (then.leader !== now.leader || (then.term !== now.term && now.leader !== null))) {
-      cluster.changes.unshift({ since, at: cluster.heardAt, partitionId: now.partitionId, from: then.leader, to: now.leader, term: now.term });
+      recordChange(then.leader, now);
     }
   }
   since = null;
   cluster.changes.length = Math.min(cluster.changes.length, CHANGES_MAX);
   tell("view", name === "snapshot" ? null : data.partitions.map((partition) => partition.partitionId));
+}
+
+// A failover arrives as the loss of a leader and then an election. The election replaces the loss, so that it is one change.
+function recordChange(from, { partitionId, leader, term }) {
+  const change = { since, at: cluster.heardAt, partitionId, from, to: leader, term };
+  const loss = cluster.changes.find((earlier) => earlier.partitionId === partitionId && earlier.to === null);
+  if (loss) {
+    change.from = loss.from;
+    change.since = loss.since ?? loss.at;
+  }
+  cluster.changes = [change, ...cluster.changes.filter((earlier) => earlier !== loss)];
 }
 
 function merged(all, changed, key) {

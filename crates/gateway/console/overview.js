@@ -137,7 +137,7 @@ function inWords(plan) {
 
 function changes() {
   const by = (node) => (node === null ? "none" : brokerLink(node));
-  const time = ({ since, at }) => (since ? `between ${clock(since)} and ${clock(at)}` : clock(at));
+  const time = ({ since, at }) => (since && clock(since) !== clock(at) ? `between ${clock(since)} and ${clock(at)}` : clock(at));
   return table("Leader changes", ["Time", "Partition", "From", "To", { title: "Term", n: true }],
     cluster.changes.slice(0, CHANGES_SHOWN).map((change) => [time(change), partitionLink(change.partitionId), by(change.from), by(change.to), count(change.term)]), "None.");
 }

@@ -106,7 +106,9 @@ async fn a_failover_is_shown_and_the_dialog_rebalances() {
     cluster.kill(1);
     page.until_contains("#verdict", "broker 1 is unreachable").await;
     cluster.wait_until_failed_over(1).await;
-    page.until_contains("section[aria-labelledby=changes]", "broker 1").await;
+    let failed_over = |rows: &str| rows.matches("\tbroker 1\tbroker ").count() == 4;
+    let rows = page.until("section[aria-labelledby=changes] tbody", "four failovers", failed_over).await;
+    assert!(!rows.contains("none"), "a failover is one row: {rows}");
     page.until_contains("#marks", "from broker 1").await;
     linger(45).await;
     page.scheme("dark").await;
