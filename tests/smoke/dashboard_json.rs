@@ -8,6 +8,8 @@ use serde_json::{Value, json};
 const SOURCE: &str = "dashboards/evenkeel.toml";
 const COMMITTED: &str = "dashboards/evenkeel.json";
 const GRID_COLUMNS: u64 = 24;
+/// In a lower panel, a table has room for little more than its header.
+const LEGEND_TABLE_HEIGHT_MIN: u64 = 8;
 /// Red is left for partitions without a leader.
 const BROKER_COLORS: [&str; 8] =
     ["green", "blue", "yellow", "purple", "orange", "super-light-blue", "dark-green", "super-light-purple"];
@@ -213,7 +215,7 @@ fn panel(source: &Panel) -> Value {
     };
     let targets: Vec<Value> = source.queries.iter().enumerate().map(target).collect();
     let (kind, field, options) = match source.kind {
-        Kind::TimeSeries => ("timeseries", series_field(source), series_options()),
+        Kind::TimeSeries => ("timeseries", series_field(source), series_options(source)),
         Kind::Stat => ("stat", stat_field(source), stat_options(source)),
         Kind::Leaders => ("state-timeline", leaders_field(source), leaders_options()),
     };
@@ -282,9 +284,11 @@ fn series_field(source: &Panel) -> Value {
     field
 }
 
-fn series_options() -> Value {
+fn series_options(source: &Panel) -> Value {
+    let [_, height] = source.size;
+    let mode = if height < LEGEND_TABLE_HEIGHT_MIN { "list" } else { "table" };
     json!({
-        "legend": { "displayMode": "table", "placement": "bottom", "calcs": ["lastNotNull", "max"] },
+        "legend": { "displayMode": mode, "placement": "bottom", "calcs": ["lastNotNull", "max"] },
         "tooltip": { "mode": "multi", "sort": "desc" },
     })
 }

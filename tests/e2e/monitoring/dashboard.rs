@@ -10,9 +10,11 @@ use super::read;
 use super::runbooks::documented_queries;
 
 const DASHBOARD: &str = "dashboards/evenkeel.json";
-const ROWS: [&str; 10] = [
-    "Cluster",
+const ROWS: [&str; 12] = [
+    "Overview",
     "Raft",
+    "Cluster",
+    "Replication",
     "Rebalancing",
     "Scaling",
     "Gateway",
@@ -166,6 +168,41 @@ fn panels_do_not_overlap() {
                 assert!(taken.insert((x, y)), "{} stands on another panel", panel["title"]);
             }
         }
+    }
+}
+
+#[test]
+fn a_load_test_is_judged_without_scrolling() {
+    /// Grafana's grid has rows of 38 pixels. So many fit below its menus and variables in a window that is 900 high.
+    const SCREEN_ROWS: u64 = 17;
+    let is_on_screen = |panel: &Panel| {
+        let at = |side: &str| panel.json["gridPos"][side].as_u64().unwrap();
+        at("y") + at("h") <= SCREEN_ROWS
+    };
+    let shown: Vec<String> = panels().into_iter().filter(is_on_screen).map(|panel| panel.title).collect();
+    let needed = [
+        "Verdict",
+        "Non replicated records",
+        "Leaders per broker",
+        "Requests per gateway",
+        "Failed requests",
+        "Write gap",
+    ];
+    for title in needed {
+        assert!(shown.iter().any(|shown| shown == title), "{title} is not among {shown:?}");
+    }
+}
+
+#[test]
+fn the_row_raft_has_the_panels_of_zeebes_manual() {
+    let in_raft: Vec<Panel> = panels().into_iter().filter(|panel| panel.row == "Raft").collect();
+    let named = [
+        ("Non replicated records", "atomix_non_replicated_entries"),
+        ("Leader append data rate", "atomix_append_entries_data_rate_total"),
+    ];
+    for (title, metric) in named {
+        let panel = in_raft.iter().find(|panel| panel.title == title).expect(title);
+        assert_eq!(selectors(&panel.queries[0])[0].metric, metric);
     }
 }
 
