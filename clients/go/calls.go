@@ -175,7 +175,8 @@ func (c *cluster) onLink(a attempt, send func(l *link, silent context.Context) *
 	if err != nil {
 		return &failure{code: codes.Unavailable, message: err.Error()}
 	}
-	before, silent := l.responses.Load(), context.Background()
+	before := l.responses.Load()
+	silent := context.Background()
 	if a.call != nil && a.call.size > streamedBytesMax {
 		// On a slow link, a health check would wait behind it.
 		l.liveness.heard(a.began + min(transferTime(a.call.size), a.timeout))
@@ -305,7 +306,8 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 			}
 			return nil
 		}
-		if f.explainTLS(a); f.isAboutTLS {
+		f.explainTLS(a)
+		if f.isAboutTLS {
 			tlsFailures++
 		} else {
 			tlsFailures = 0

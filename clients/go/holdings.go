@@ -67,7 +67,8 @@ func (hs *holdings) releaseAll(ctx context.Context) error {
 // releaseTimeout bounds a wait for releases. All such waits share the client's timeout until a call succeeds, so a
 // program that closes one handle after another in an outage does not wait that long for each.
 func (c *cluster) releaseTimeout(ctx context.Context) (context.Context, context.CancelFunc) {
-	began, left := uptime(), max(c.timeout-time.Duration(c.releaseWaits.Load()), min(c.timeout, time.Second))
+	began := uptime()
+	left := max(c.timeout-time.Duration(c.releaseWaits.Load()), min(c.timeout, time.Second))
 	if deadline, ok := ctx.Deadline(); ok {
 		left = time.Until(deadline)
 	}

@@ -132,8 +132,10 @@ func (ls *links) replace(r route, expected *link, config *tls.Config, conn *grpc
 }
 
 func (ls *links) install(r route, config *tls.Config, conn *grpc.ClientConn) *link {
-	old, l := ls.current[r], &link{conn: conn, route: r, tls: config, opened: time.Now()}
-	ls.current[r], ls.open[l] = l, struct{}{}
+	old := ls.current[r]
+	l := &link{conn: conn, route: r, tls: config, opened: time.Now()}
+	ls.current[r] = l
+	ls.open[l] = struct{}{}
 	ls.closeIfUnused(old)
 	return l
 }

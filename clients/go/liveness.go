@@ -47,7 +47,8 @@ func (c *cluster) beginWait(l *link, next string) context.Context {
 	v := &l.liveness
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	if v.waiting++; v.waiting == 1 {
+	v.waiting++
+	if v.waiting == 1 {
 		v.waitingSince = uptime()
 	}
 	if v.silent == nil {
@@ -75,7 +76,8 @@ func (c *cluster) watchLink(l *link, next route, declare func()) {
 			declare()
 			return
 		}
-		heardAt, step := v.heardAt, cmp.Or(v.step, probeStepMin+firstResponseTime)
+		heardAt := v.heardAt
+		step := cmp.Or(v.step, probeStepMin+firstResponseTime)
 		left := max(heardAt, v.waitingSince) + step - uptime()
 		v.mu.Unlock()
 		if left > 0 {

@@ -95,7 +95,8 @@ func (op Op) writesRecord() bool {
 
 // message leaves it to the gateway to refuse a TTL that is out of range.
 func (op Op) message() *v3.BatchOperation {
-	key, p := []byte(op.key), cmp.Or(op.conditions...)
+	key := []byte(op.key)
+	p := cmp.Or(op.conditions...)
 	var ttl *uint64
 	if op.ttl != nil {
 		ms := uint64(max(op.ttl.Milliseconds(), 0))

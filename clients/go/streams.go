@@ -68,7 +68,12 @@ func subscribe[M any, P message[M]](ctx context.Context, c *cluster, s subscript
 			}
 			f := c.onLink(a, func(l *link, silent context.Context) *failure {
 				return receive(ctx, silent, c, l, a, &s, func(response P) bool {
-					failures, judge.tooOld, last, limit, hasWarned, s.wasAdmitted = 0, 0, nil, nil, false, true
+					failures = 0
+					judge.tooOld = 0
+					last = nil
+					limit = nil
+					hasWarned = false
+					s.wasAdmitted = true
 					// gRPC still delivers what it has buffered.
 					if err := c.ended(ctx); err != nil {
 						yield(nil, err)
@@ -87,15 +92,18 @@ func subscribe[M any, P message[M]](ctx context.Context, c *cluster, s subscript
 				yield(nil, err)
 				return
 			}
-			if f.explainTLS(a); (f.isAboutTLS || f.mayLackStream) && !hasWarned || f.isOverload() && limit == nil {
+			f.explainTLS(a)
+			if (f.isAboutTLS || f.mayLackStream) && !hasWarned || f.isOverload() && limit == nil {
 				hasWarned = true
 				c.warnOfStream(a, f)
 			}
-			if last = f; failures == 0 {
+			last = f
+			if failures == 0 {
 				brokenAt = time.Now()
 			}
 			if f.isOverload() {
-				limit, limitedAt = f, cmp.Or(limitedAt, time.Now())
+				limit = f
+				limitedAt = cmp.Or(limitedAt, time.Now())
 			}
 			c.gateways.leave(index)
 			pause := max(backoff(failures), f.retryAfter)

@@ -138,7 +138,8 @@ func (w *Watch) subscription(at *positions) subscription {
 func (w *Watch) advance(response *v2.WatchResponse) iter.Seq[Change] {
 	return func(yield func(Change) bool) {
 		at, partition, events := w.at, response.PartitionId, response.Events
-		w.wasAdmitted, at.cluster = true, cmp.Or(response.ClusterUuid, at.cluster)
+		w.wasAdmitted = true
+		at.cluster = cmp.Or(response.ClusterUuid, at.cluster)
 		for seen := at.inside[partition]; seen > 0 && len(events) > 0; seen-- {
 			if events[0].Record.GetPosition() > at.reached[partition]+1 {
 				break

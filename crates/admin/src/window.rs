@@ -52,13 +52,15 @@ pub struct Permit {
 impl Window {
     /// Waits until a record of this size fits, or nothing else is in flight.
     pub async fn admit(&self, record_bytes: usize) -> Permit {
-        let (_next, bytes) = (self.next.lock().await, record_bytes + RECORD_OVERHEAD_BYTES);
+        let _next = self.next.lock().await;
+        let bytes = record_bytes + RECORD_OVERHEAD_BYTES;
         let fits = |state: &State| state.in_flight == 0 || state.in_flight + bytes <= state.size();
         // This fails only without a sender.
         drop(self.state.subscribe().wait_for(fits).await);
         self.state.send_modify(|state| state.in_flight += bytes);
         let state = self.state.borrow();
-        let (done_before, is_large) = (state.done, bytes > state.size().max(pace::BYTES_MIN));
+        let done_before = state.done;
+        let is_large = bytes > state.size().max(pace::BYTES_MIN);
         Permit { state: Arc::clone(&self.state), bytes, began: Instant::now(), done_before, is_large }
     }
 }

@@ -106,7 +106,8 @@ pub async fn capture(
     let begun_at = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
     let mut header = Header::new(begun_at, cluster.brokers.clone(), count, uuid)
         .with_keyspace(cluster.keyspace().await.map_err(undescribed)?);
-    (header.reverts, header.series) = (wanted.reverts, wanted.series.clone());
+    header.reverts = wanted.reverts;
+    header.series = wanted.series.clone();
     let out = BufWriter::with_capacity(BUFFER_BYTES, out);
     let is_whole = wanted.only.is_empty();
     let lists = if !is_whole {

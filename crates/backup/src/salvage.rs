@@ -54,8 +54,9 @@ pub async fn save(
         .map_err(|error| {
             Error::Directory(format!("{error}; set TMPDIR to a directory with space for a copy of the data"))
         })?;
-    let (copies, runtime, shown_name) =
-        (scratch.path().to_owned(), tokio::runtime::Handle::current(), name.clone());
+    let copies = scratch.path().to_owned();
+    let runtime = tokio::runtime::Handle::current();
+    let shown_name = name.clone();
     let work = move || {
         let open = |(index, directory): (usize, &PathBuf)| {
             runtime
@@ -73,7 +74,8 @@ pub async fn save(
 
 /// Saves the replica with the most recent log of each partition.
 fn write(disks: &[SalvagedDisk], out: impl Write) -> io::Result<Summary> {
-    let (data, cluster) = (&disks[0].data, disks[0].data.cluster_identity().uuid);
+    let data = &disks[0].data;
+    let cluster = disks[0].data.cluster_identity().uuid;
     if disks.iter().any(|disk| disk.data.cluster_identity().uuid != cluster) {
         return Err(io::Error::other(
             "not written: the data directories are of different clusters; name those of one",
@@ -108,7 +110,8 @@ fn write(disks: &[SalvagedDisk], out: impl Write) -> io::Result<Summary> {
     // Always in the format of some partitions: a replica may have lagged, so no cluster may record it as its backup.
     let header = Header::new(at.to_string(), brokers, count, cluster).with_keyspace(keyspace.clone());
     let header = header.with_only(holders.keys().copied().collect(), count);
-    let (mut file, progress) = (BackupWriter::begin(out, &header)?, Progress::of_lines("saved"));
+    let mut file = BackupWriter::begin(out, &header)?;
+    let progress = Progress::of_lines("saved");
     let mut ending = Ending { at, ..Ending::default() }.with_keyspace(keyspace);
     for (&id, SalvagedReplica { reader, epoch, position, .. }) in &replicas {
         for record in reader.stored_records()? {

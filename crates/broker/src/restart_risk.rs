@@ -37,7 +37,8 @@ pub struct RiskUnknown {
 /// Judges a restart of this broker. A replica that lags by more than `lag_bytes_max` has not caught up.
 pub async fn own_restart_risk(status: &StatusHub, lag_bytes_max: u64) -> Result<RestartRisk, RiskUnknown> {
     let own = status.now();
-    let (node, mut statuses) = (NodeId(own.node_id), ask_others(&own, status.peers()).await?);
+    let node = NodeId(own.node_id);
+    let mut statuses = ask_others(&own, status.peers()).await?;
     statuses.push(own);
     Ok(evenkeel_cluster::restart_risk_among(node, &statuses, lag_bytes_max, SystemTime::now()))
 }

@@ -55,8 +55,8 @@ pub async fn announce(matches: &ArgMatches, connection: &Connection) -> Result<(
         };
         Ok::<_, Failure>((name, address))
     };
-    let (mut asked, mut names) =
-        (addresses.iter().cloned().map(ask).collect::<FuturesUnordered<_>>(), BTreeMap::new());
+    let mut asked = addresses.iter().cloned().map(ask).collect::<FuturesUnordered<_>>();
+    let mut names = BTreeMap::new();
     while let Ok(Some(found)) =
         timeout(if names.is_empty() { TIMEOUT } else { OTHERS_TIMEOUT }, asked.next()).await
     {

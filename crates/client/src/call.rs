@@ -83,7 +83,8 @@ impl Core {
     /// Polls the gateways until one knows the cluster's partitions.
     pub(crate) async fn found_topology(&self) -> Result<TopologyResponse, ClientError> {
         const POLL_INTERVAL: Duration = Duration::from_millis(50);
-        let (timeout, deadline) = (self.options.call_timeout, self.deadline());
+        let timeout = self.options.call_timeout;
+        let deadline = self.deadline();
         loop {
             let topology = self.topology(deadline).await?;
             if topology.partitions_count > 0 {
@@ -239,7 +240,8 @@ impl Core {
                 cause = Some(status.clone());
             }
             if trusts_none && !in_doubt || Instant::now() + wait + ATTEMPT_MIN >= deadline {
-                let (tls_failure, last) = (attempts.tls_failure(), cause.as_ref());
+                let tls_failure = attempts.tls_failure();
+                let last = cause.as_ref();
                 let given_up = GivenUp { attempts: attempts.count, in_doubt, tls_failure, last };
                 return Err(given_up.error(call, self.options.call_timeout));
             }

@@ -281,7 +281,8 @@ impl Client {
         is_withheld: fn(&T) -> bool,
     ) -> Result<T, ClientError> {
         self.scope.before_list(&self.core, query.partition_id).await?;
-        let (route, deadline) = (&mut self.core.gateways.first(), self.core.deadline());
+        let route = &mut self.core.gateways.first();
+        let deadline = self.core.deadline();
         // A page of one record is the same either way.
         let starts = self.is_scanning && query.page_token.is_empty() || query.page_size == 1;
         let mut asked = if starts { pace::START } else { pace::CONTINUE };
@@ -301,7 +302,8 @@ impl Client {
             if asked == pace::LARGE || !is_withheld(&page) {
                 return Ok(page);
             }
-            (asked, core) = (pace::LARGE, self.for_large_record().core);
+            asked = pace::LARGE;
+            core = self.for_large_record().core;
         }
     }
 

@@ -57,7 +57,8 @@ impl Client {
         // It leaves the client's request ids to the client's own writes.
         let mut core = Core { lanes: Lanes::new(in_flight_max), ..Core::clone(&self.core) };
         // A bulk load is always worth a stream, and is too large for one trace.
-        (core.options.share_streams, core.options.traceparent) = (true, None);
+        core.options.share_streams = true;
+        core.options.traceparent = None;
         Pipeline {
             client: Self { core: Arc::new(core), ..self.clone() },
             permits: Arc::new(Semaphore::new(in_flight_max)),
@@ -77,7 +78,9 @@ impl Pipeline {
         value: impl Into<Bytes>,
         condition: Option<Condition>,
     ) -> Result<PutResponse, ClientError> {
-        let (client, key, value) = (self.client.clone(), key.into(), value.into());
+        let client = self.client.clone();
+        let key = key.into();
+        let value = value.into();
         self.begin(move || async move { client.put(key, value, condition).await }).await.await
     }
 
@@ -91,7 +94,10 @@ impl Pipeline {
         value: impl Into<Bytes>,
         expect: impl Into<Expect>,
     ) -> Result<PutResponse, ClientError> {
-        let (client, key, value, expect) = (self.client.clone(), key.into(), value.into(), expect.into());
+        let client = self.client.clone();
+        let key = key.into();
+        let value = value.into();
+        let expect = expect.into();
         self.begin(move || async move { client.put_if(key, value, expect).await }).await.await
     }
 
@@ -104,7 +110,8 @@ impl Pipeline {
         key: impl Into<Bytes>,
         condition: Option<Condition>,
     ) -> Result<DeleteResponse, ClientError> {
-        let (client, key) = (self.client.clone(), key.into());
+        let client = self.client.clone();
+        let key = key.into();
         self.begin(move || async move { client.delete(key, condition).await }).await.await
     }
 
@@ -117,7 +124,9 @@ impl Pipeline {
         key: impl Into<Bytes>,
         expect: impl Into<Expect>,
     ) -> Result<DeleteResponse, ClientError> {
-        let (client, key, expect) = (self.client.clone(), key.into(), expect.into());
+        let client = self.client.clone();
+        let key = key.into();
+        let expect = expect.into();
         self.begin(move || async move { client.delete_if(key, expect).await }).await.await
     }
 

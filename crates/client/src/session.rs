@@ -159,7 +159,8 @@ impl Session {
             let problem = format!("a session has at most {RECORDS_MAX} records; open another");
             return Err(ClientError::refused("put", &Status::invalid_argument(problem)));
         }
-        let (mut lane, (report, outcome)) = (core.lane("put", deadline).await?, oneshot::channel());
+        let mut lane = core.lane("put", deadline).await?;
+        let (report, outcome) = oneshot::channel();
         if matches!(operation.operation, Some(Kind::Lock(_))) {
             lane.refresh();
         }

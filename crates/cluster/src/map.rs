@@ -292,7 +292,8 @@ impl ClusterMap {
 
     /// Begins a doubling with one child for each partition, in order. A child of a hand-ranked parent is hand-ranked.
     pub fn double(&mut self, children: Vec<GroupEntry>) {
-        let (count, first_count) = (self.partitions_count(), self.first_count());
+        let count = self.partitions_count();
+        let first_count = self.first_count();
         self.groups.extend(children);
         let unfinished = (count + 1..=2 * count).map(PartitionId).collect();
         self.head.growth = Some(Growth { first_count, unfinished, admitted: BTreeSet::new() });

@@ -158,7 +158,8 @@ impl Audit {
 
     /// Records a change that the controller has started by itself.
     pub(crate) async fn started_change(&self, who: &str, change: &Change) {
-        let (target, detail) = (Some(format!("change {}", change.id)), Some(change.summary.clone()));
+        let target = Some(format!("change {}", change.id));
+        let detail = Some(change.summary.clone());
         self.record(Entry { target, detail, ..Entry::started(who, "change") }, STORED_WAIT).await;
     }
 

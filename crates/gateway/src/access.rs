@@ -99,7 +99,8 @@ pub(crate) fn is_bounded(path: &str) -> bool {
 
 /// Whether a call is served on a connection beyond the limit.
 pub(crate) fn may_use_reserve<B>(request: &http::Request<B>) -> bool {
-    let (path, is_backup) = (request.uri().path(), request.headers().contains_key(evenkeel_protocol::BACKUP));
+    let path = request.uri().path();
+    let is_backup = request.headers().contains_key(evenkeel_protocol::BACKUP);
     is_backup || path == "/evenkeel.v3.Records/Renew" || !(is_bounded(path) || stays_open(path))
 }
 

@@ -281,8 +281,8 @@ impl Gateway {
         let stop_monitoring = CancellationToken::new();
         let monitoring = match monitoring {
             Monitoring::Own(listener) => {
-                let (routes, until) =
-                    (monitoring_routes(wired.http.clone()), stop_monitoring.clone().cancelled_owned());
+                let routes = monitoring_routes(wired.http.clone());
+                let until = stop_monitoring.clone().cancelled_owned();
                 Some(control.spawn(serve(listener, names, security, http_need, memory.bodies, routes, until)))
             }
             Monitoring::OfBroker(embedded) => {
@@ -337,7 +337,9 @@ fn serve_api(
     let beyond = checked(beyond, BODY_BYTES_MAX).layer(map_response(reserve::close));
     let within = checked(routes, state.router.memory.bodies);
     let responder = move || {
-        let (permit, within, beyond) = (budget.try_acquire(1), within.clone(), beyond.clone());
+        let permit = budget.try_acquire(1);
+        let within = within.clone();
+        let beyond = beyond.clone();
         move |request| count_request(if permit.is_some() { within.clone() } else { beyond.clone() }, request)
     };
     serve_checked(connections, security.http(), responder, IDLE_LINGER, closing.cancelled_owned())

@@ -45,8 +45,8 @@ pub(crate) struct PoolsService {
 
 impl PoolsService {
     pub(crate) fn new(pools: Pools, records: Arc<RecordsService>, watchers: Watchers) -> Self {
-        let (usage, names) =
-            (pools.usage(), [limit::POOLS, limit::POOL_MEMBERS, limit::POOL_SHARDS, limit::POOL_REQUESTS]);
+        let usage = pools.usage();
+        let names = [limit::POOLS, limit::POOL_MEMBERS, limit::POOL_SHARDS, limit::POOL_REQUESTS];
         let limits = std::array::from_fn(|at| records.router.usage.budget(names[at], usage[at].1));
         Self { pools, records, watchers, limits }
     }
@@ -113,14 +113,17 @@ impl PoolsService {
         let (connection, responses) = (connection_of(&request), self.records.responses.clone());
         rights.check_pool(Role::Read, &request.get_ref().pool)?;
         let watcher = self.watchers.admit()?;
-        let (isolation, topology) = (&self.records.router.isolation, self.records.router.topology.clone());
+        let isolation = &self.records.router.isolation;
+        let topology = self.records.router.topology.clone();
         isolation.admit().await?;
         let changes = or_refusal(self.pools.watch(&request.get_ref().pool)).await?;
         // A message is charged until the connection asks for the next one.
         let pools = stream::try_unfold((changes, watcher, None), move |(mut changes, watcher, sent)| {
             drop(sent);
-            let (connection, responses) = (connection.clone(), responses.clone());
-            let (mut rights, topology) = (rights.clone(), topology.clone());
+            let connection = connection.clone();
+            let responses = responses.clone();
+            let mut rights = rights.clone();
+            let topology = topology.clone();
             async move {
                 let pool = tokio::select! {
                     biased;

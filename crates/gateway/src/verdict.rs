@@ -77,7 +77,8 @@ impl Verdicts {
         };
         let failing = self.outcomes.timeouts().lasting();
         let trends = self.history.lock().observe(topology, clock::now());
-        let (is_shedding, limits) = (self.outcomes.is_shedding(), self.usage.findings());
+        let is_shedding = self.outcomes.is_shedding();
+        let limits = self.usage.findings();
         let observed = Observations { vitals, trends, failing, is_shedding, limits };
         judge(topology, balance, operations, &observed, SystemTime::now())
     }

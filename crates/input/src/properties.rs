@@ -42,7 +42,9 @@ pub struct LineError {
 /// # Errors
 /// At the first line without `=`.
 pub fn line_properties(text: &str) -> Result<Vec<Property>, LineError> {
-    let (mut lines, mut properties, mut document) = ((1..).zip(text.lines().map(str::trim)), Vec::new(), 0);
+    let mut lines = (1..).zip(text.lines().map(str::trim));
+    let mut properties = Vec::new();
+    let mut document = 0;
     while let Some((line, text)) = lines.next() {
         if text.is_empty() || text.starts_with(['#', '!']) {
             document += usize::from(text.get(1..) == Some("---"));
@@ -75,7 +77,9 @@ fn unquoted(value: &str) -> &str {
 /// If the text is not YAML, is nested too deeply, or expands to too much.
 pub fn yaml_properties(text: &str) -> Result<Vec<Property>, LineError> {
     // The library's own loader recurses, and expands aliases, without a limit.
-    let (parser, nodes, anchors) = (Parser::new_from_str(text), Vec::new(), BTreeMap::new());
+    let parser = Parser::new_from_str(text);
+    let nodes = Vec::new();
+    let anchors = BTreeMap::new();
     let mut yaml = Yaml { parser, line: 0, nodes, anchors, bytes: 0, document: 0 };
     let mut properties = Vec::new();
     yaml.read_documents(&mut properties).map_err(|problem| LineError { line: yaml.line, problem })?;
@@ -149,7 +153,8 @@ impl Yaml<'_> {
 
     /// A mapping's own keys win over merged ones, and those of an earlier merge over those of a later one.
     fn read_entries(&mut self, depth: usize) -> Result<Vec<(String, usize)>, String> {
-        let (mut entries, mut merged) = (Vec::new(), Vec::new());
+        let mut entries = Vec::new();
+        let mut merged = Vec::new();
         while let Some(event) = Some(self.next_event()?).filter(|event| *event != Event::MappingEnd) {
             let Event::Scalar(key, ..) = event else { return Err("a key must be plain text".into()) };
             let event = self.next_event()?;

@@ -182,7 +182,9 @@ async fn change_machines(
     if let Some(host) = old {
         folder.inventory.remove(host)?;
         changes.push(format!("{host} is to leave"));
-        folder.inventory.lack_of_machines().into_iter().for_each(note);
+        if let Some(warning) = folder.inventory.lack_of_machines() {
+            note(warning);
+        }
     }
     folder.check_settings()?;
     // A machine whose removal is taken back has its certificate and settings already.
@@ -354,7 +356,9 @@ async fn start_over(args: &InitArgs, folder: &mut Folder) -> Result<String, Erro
         .iter()
         .try_for_each(|(node, text)| folder.write(&format!("settings-{node}.toml"), text, Access::PRIVATE))?;
     certificates::issue_all(folder, args.valid_for)?;
-    folder.inventory.warning_of_unstopped(&[]).into_iter().for_each(note);
+    if let Some(warning) = folder.inventory.warning_of_unstopped(&[]) {
+        note(warning);
+    }
     let kept = archive_to_return_to(folder);
     let former =
         Inventory::parse(&folder.read(&format!("{kept}/{INVENTORY}"))?).map_err(Error::Invalid)?.cluster_id();

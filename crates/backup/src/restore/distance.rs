@@ -35,7 +35,8 @@ pub async fn refuse_gap(
     partitions: Vec<u32>,
     prefix: &Bytes,
 ) -> Result<(), Error> {
-    let (last, at) = (backup.last(), backup.last().at());
+    let last = backup.last();
+    let at = backup.last().at();
     let position = |id: &u32| (*id, last.positions().and_then(|all| all.get(id).copied()).unwrap_or(0));
     let found = histories(client, partitions.iter().map(position).collect(), prefix).await?;
     let positions = found.iter().map(|(id, history)| (*id, history.position)).collect();

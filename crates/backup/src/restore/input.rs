@@ -214,7 +214,8 @@ impl Backup {
 
     fn choose_survivors(&self) -> Result<BTreeSet<u32>, Error> {
         let Some(Part { name, checked, .. }) = self.survivors.as_deref() else { return Ok(BTreeSet::new()) };
-        let (Summary { header, .. }, at) = (&checked.summary, self.last().at());
+        let Summary { header, .. } = &checked.summary;
+        let at = self.last().at();
         let Some(positions) = checked
             .summary
             .positions()
@@ -289,7 +290,8 @@ impl Backup {
     /// Begins another pass.
     pub fn lines(&self) -> impl Iterator<Item = Result<Line, Error>> + Send + use<> {
         let of_survivors = |wanted: bool| {
-            let (survivors, survived) = (self.survivors.clone(), self.survived.clone());
+            let survivors = self.survivors.clone();
+            let survived = self.survived.clone();
             let rules = self.colocations().to_vec();
             move |line: &Result<Line, Error>| match (line, &survivors) {
                 (Ok(line), Some(part)) => {

@@ -86,7 +86,8 @@ impl LostWrites<'_> {
                 backup.last().at()
             )));
         }
-        let (directory, last) = (backup.directory.take().filter(|_| !has_until), backup.last().clone());
+        let directory = backup.directory.take().filter(|_| !has_until);
+        let last = backup.last().clone();
         if let Some(directory) = &directory {
             self.refuse_undoing_a_repair(directory, &last)?;
         }

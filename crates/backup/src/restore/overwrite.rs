@@ -55,7 +55,8 @@ pub async fn announce(client: &Client, prepared: &Prepared, overwrites: bool) ->
     if replaced == 0 && (missing == 0 || !prepared.plan.is_own || !overwrites) {
         return Ok(0);
     }
-    let (example, at) = (example.unwrap_or_default(), prepared.backup.newest().at());
+    let example = example.unwrap_or_default();
+    let at = prepared.backup.newest().at();
     if !overwrites {
         note(format_args!(
             "warning: {replaced} records{example} had other values as of {at}; they stay, unless you give --overwrite"

@@ -96,7 +96,8 @@ impl Parts {
         inventory: &Inventory,
         dialer: Dialer,
     ) -> Result<Self, BrokerError> {
-        let (data, offload) = (&storage.data, storage.offload);
+        let data = &storage.data;
+        let offload = storage.offload;
         let marks = Arc::new(Marks::read(data.clone(), offload)?);
         let identity = LocalIdentity::new(data.clone(), offload, validated.version_max);
         let presence = (offload == Offload::Threads).then(|| Presence::of(data)).transpose();

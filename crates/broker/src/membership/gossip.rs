@@ -193,7 +193,8 @@ impl Gossip {
 
     /// Sends this broker's map to another.
     pub async fn push(&self, peer: &Peer) {
-        let (node, mut client) = (peer.node, peer.membership_client());
+        let node = peer.node;
+        let mut client = peer.membership_client();
         if let Ok(Err(refused)) = timeout(CALL_TIMEOUT, client.put_map(self.maps.current().encode())).await {
             tracing::debug!(peer = %node, reason = refused.message(), "it did not accept the map");
         }

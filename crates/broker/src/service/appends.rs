@@ -134,7 +134,8 @@ impl Receiver {
     async fn run(mut self, mut inbound: Streaming<pb::AppendFrame>) {
         let mut heartbeats = FuturesUnordered::<BoxFuture<'static, pb::AppendResult>>::new();
         let mut pending = PendingHeartbeats::default();
-        let (registry, elector) = (self.service.registry.clone(), self.service.elector.clone());
+        let registry = self.service.registry.clone();
+        let elector = self.service.elector.clone();
         let serve_heartbeat =
             |(request, arrived)| heartbeat(registry.clone(), elector.clone(), request, arrived).boxed();
         loop {

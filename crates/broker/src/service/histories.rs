@@ -20,7 +20,8 @@ pub async fn read(
     let mut histories = HashMap::new();
     for replica in replicas {
         let Some(after) = request.after.get(&replica.partition().0) else { continue };
-        let (reader, prefix) = (replica.reader(), request.prefix.clone());
+        let reader = replica.reader();
+        let prefix = request.prefix.clone();
         // A child has no change before it has its keys.
         let after = Position(reader.split().activated_at.max(*after));
         let position = *reader.applied().borrow();

@@ -113,8 +113,9 @@ impl Topology {
     /// Applies the changes.
     pub fn apply(&mut self, delta: TopologyDelta) {
         let mut before = std::mem::replace(self, delta.cluster);
-        (self.rules, self.system, self.system_replicas) =
-            (before.rules, before.system, before.system_replicas);
+        self.rules = before.rules;
+        self.system = before.system;
+        self.system_replicas = before.system_replicas;
         if self.partitions_count == before.partitions_count {
             self.partitions = before.partitions;
             for now in &mut self.brokers {

@@ -19,7 +19,8 @@ pub(super) fn unfinished(map: &ClusterMap) -> impl Iterator<Item = PartitionId> 
 /// Gives every partition a waiting child on its brokers. `map` has the version that it will be written with.
 pub(super) fn add_children(map: &mut ClusterMap, topology: &Topology) {
     assert!(unfinished(map).next().is_none(), "doublings do not overlap");
-    let (version, first_count) = (map.head.version, map.first_count());
+    let version = map.head.version;
+    let first_count = map.first_count();
     let keys = Some(FirstKeys { first_count, doublings: map.doublings() + 1, waiting: true, is_new: true });
     let founder = |placed: &Placed| {
         (placed.node, topology.any_broker(placed.node).map(|broker| broker.uuid.clone()).unwrap_or_default())

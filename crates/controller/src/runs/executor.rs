@@ -189,7 +189,8 @@ impl<'a> Executor<'a> {
                 shown = waiting;
             }
             self.journal.cancelled.run_until_cancelled(sleep(LAG_POLL_INTERVAL)).await;
-            let (topology, is_halted) = (cx.cluster.view(), self.steps.halt().is_some());
+            let topology = cx.cluster.view();
+            let is_halted = self.steps.halt().is_some();
             let mut due = BTreeSet::new();
             waits.retain(|node, wait| {
                 let is_over = is_halted || wait.is_over(catch_up::lag_of(&topology, *node), Instant::now());

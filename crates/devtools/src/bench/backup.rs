@@ -97,7 +97,8 @@ async fn measure_backups(
     folder: &Path,
 ) -> Result<Measured, Failure> {
     let client = ready_client(cluster, 1).await?;
-    let (load, mut measured) = (Load::start(&client, &args.on.load_plan("bench-"))?, Measured::default());
+    let load = Load::start(&client, &args.on.load_plan("bench-"))?;
+    let mut measured = Measured::default();
     note(format_args!("{} cuts and rebalances under load", args.cuts));
     for _ in 0..args.cuts {
         measure_gaps(cluster, &client, &load, &mut measured).await?;

@@ -399,7 +399,8 @@ async fn open_loop(shared: Arc<Shared>, pace: Pace) {
 
 /// Makes one write, and counts its outcome.
 async fn put(shared: &Shared, number: u64, has_deadline: bool) {
-    let (key, value) = (format!("overload-{}", number % KEYS), random_value(shared.value_bytes));
+    let key = format!("overload-{}", number % KEYS);
+    let value = random_value(shared.value_bytes);
     let sent_at = Instant::now();
     let response = shared.clients[usize::from(has_deadline)].put(key, value, None).await;
     let mut counts = shared.counts.lock();

@@ -29,7 +29,8 @@ pub async fn with_own_records<T>(
     partitions: u32,
     measure: impl AsyncFnOnce(&str) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
-    let (prefix, stopped_early) = (new_prefix(), stopped_early()?);
+    let prefix = new_prefix();
+    let stopped_early = stopped_early()?;
     let measured = tokio::select! {
         measured = Box::pin(measure(&prefix)) => measured,
         failure = stopped_early => Err(failure),

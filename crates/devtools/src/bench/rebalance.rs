@@ -117,7 +117,8 @@ struct Bench {
 
 impl Bench {
     fn new(args: RebalanceBenchArgs, client: Client, api: ClusterApi) -> Self {
-        let (prefix, drained) = (new_prefix(), BTreeSet::new());
+        let prefix = new_prefix();
+        let drained = BTreeSet::new();
         Self { args, client, api, prefix, partitions: 0, drained, has_moved_leaders: false }
     }
 
@@ -220,7 +221,8 @@ impl Bench {
     async fn capacity(&self, partitions: u32) -> Result<(f64, LoadReport), Failure> {
         note(format_args!("measuring capacity for {} s", self.args.capacity_seconds));
         let load = Load::warmed_up(&self.client, &self.load_plan(partitions, None)).await?;
-        let (meter, responded) = (load.meter(), load.responded());
+        let meter = load.meter();
+        let responded = load.responded();
         tokio::time::sleep(Duration::from_secs(self.args.capacity_seconds)).await;
         // Disks may stall for as long as that.
         while load.responded() == responded {

@@ -35,7 +35,9 @@ pub async fn sample<F: Future<Output = Result<(), String>> + Send + 'static>(
     let from = Instant::now() + WARM_UP;
     let mut tasks = JoinSet::new();
     for _ in 0..callers {
-        let (client, request, mut latencies) = (client.clone(), request.clone(), Latencies::default());
+        let client = client.clone();
+        let request = request.clone();
+        let mut latencies = Latencies::default();
         tasks.spawn(async move {
             let (mut failed, mut last_failure) = (0, None);
             loop {
@@ -56,7 +58,9 @@ pub async fn sample<F: Future<Output = Result<(), String>> + Send + 'static>(
             }
         });
     }
-    let (mut latencies, mut failed, mut last_failure) = (Latencies::default(), 0u64, None);
+    let mut latencies = Latencies::default();
+    let mut failed = 0u64;
+    let mut last_failure = None;
     while let Some(ended) = tasks.join_next().await {
         let (own, own_failed, own_failure) =
             ended.map_err(|error| Failure::new(1, format!("a caller stopped: {error}")))?;

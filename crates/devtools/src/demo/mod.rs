@@ -370,7 +370,8 @@ impl Demo {
         load.take_gaps();
         let began = Instant::now();
         let change = change_cluster(cluster, &request, &mut ()).await?;
-        let (took, gap_ms) = (began.elapsed(), load.take_gaps().worst_ms());
+        let took = began.elapsed();
+        let gap_ms = load.take_gaps().worst_ms();
         let map = cluster.api().map().await?;
         print(format_args!(
             "{}\n{}\ndone after {:.2} s; longest write gap of any partition {gap_ms:.1} ms",

@@ -276,7 +276,9 @@ impl Load {
 
     /// Returns a function that gives the time since this call, and the writes acknowledged per second of it.
     pub fn meter(&self) -> impl Fn() -> (Duration, f64) + use<> {
-        let (shared, began, before) = (Arc::clone(&self.shared), Instant::now(), self.acknowledged());
+        let shared = Arc::clone(&self.shared);
+        let began = Instant::now();
+        let before = self.acknowledged();
         move || {
             let elapsed = began.elapsed();
             (elapsed, (shared.acknowledged.load(Relaxed) - before) as f64 / elapsed.as_secs_f64())

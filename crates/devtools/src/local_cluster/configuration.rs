@@ -21,7 +21,8 @@ fn broker_list(plan: &Plan, from: Option<usize>) -> toml::Value {
 pub fn broker_config(plan: &Plan, cluster_id: &str, node: usize, threads: usize) -> String {
     let Plan { partitions, replication_factor, broker_settings, .. } = plan;
     let cluster = if node < plan.founders {
-        let (id, brokers) = (toml::Value::from(cluster_id), broker_list(plan, Some(node)));
+        let id = toml::Value::from(cluster_id);
+        let brokers = broker_list(plan, Some(node));
         // There is no bootstrap delay, for a quick start. Data in a development cluster is expendable.
         format!(
             "id = {id}\nnode_id = {node}\nbrokers = {brokers}\nbootstrap_delay = \"0s\"\n\
@@ -43,7 +44,8 @@ pub fn broker_config(plan: &Plan, cluster_id: &str, node: usize, threads: usize)
 }
 
 pub fn gateway_config(plan: &Plan, threads: usize) -> String {
-    let (Ports { gateway, api, monitoring, .. }, brokers) = (&plan.ports, broker_list(plan, None));
+    let Ports { gateway, api, monitoring, .. } = &plan.ports;
+    let brokers = broker_list(plan, None);
     format!(
         "# Gateway of a cluster started by `evenkeel dev`.\n[cluster]\nbrokers = {brokers}\n\n\
          [network]\nhost = \"{HOST}\"\nport = {gateway}\napi_port = {api}\nmonitoring_port = {monitoring}\n\n\

@@ -114,24 +114,25 @@ pub(crate) struct Ingress<IO> {
 impl<IO: AsyncRead + Unpin> Ingress<IO> {
     /// `closed` is cancelled when this is dropped.
     pub(crate) fn new(io: IO, turns: Turns, closed: CancellationToken) -> Self {
-        let (turn, ahead, waiting, failure) = Default::default();
         Self {
             io,
-            turn,
+            turn: Arc::default(),
             turns,
             allowed: *TURN_BYTES.start(),
             used: 0,
-            waiting,
+            waiting: None,
             is_drained: true,
-            ahead,
+            ahead: VecDeque::new(),
             ahead_bytes: 0,
-            failure,
+            failure: None,
             _open: closed.drop_guard(),
         }
     }
 
     fn read_ahead(&mut self, cx: &mut Context<'_>) {
-        let (now, mut chunk, budget) = (Instant::now(), [0; CHUNK_BYTES], &self.turns.read_ahead);
+        let now = Instant::now();
+        let mut chunk = [0; CHUNK_BYTES];
+        let budget = &self.turns.read_ahead;
         while self.failure.is_none()
             && self.ahead_bytes < budget.available()
             && let Some(mut permit) = budget.try_acquire(CHUNK_BYTES)
@@ -150,7 +151,8 @@ impl<IO: AsyncRead + Unpin> Ingress<IO> {
     }
 
     fn begin_turn(&mut self) {
-        let (calls, waited_ms) = (self.turn.calls.swap(0, Relaxed), self.turn.waited_ms.load(Relaxed));
+        let calls = self.turn.calls.swap(0, Relaxed);
+        let waited_ms = self.turn.waited_ms.load(Relaxed);
         self.allowed = next_turn_bytes(self.allowed, self.used, calls, waited_ms >= BEHIND_MS);
         self.used = 0;
     }
@@ -158,7 +160,8 @@ impl<IO: AsyncRead + Unpin> Ingress<IO> {
     fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         // HTTP/2 starts the calls after it has read them, and then asks for more.
         if self.used >= self.allowed || self.is_drained && self.turn.calls.load(Relaxed) > 1 {
-            let (gate, turn) = (&self.turns.gate, &self.turn);
+            let gate = &self.turns.gate;
+            let turn = &self.turn;
             let waiting =
                 self.waiting.get_or_insert_with(|| tokio::spawn(pay(Arc::clone(gate), Arc::clone(turn))));
             // The task is cancelled only when the runtime stops.
@@ -166,7 +169,8 @@ impl<IO: AsyncRead + Unpin> Ingress<IO> {
                 self.read_ahead(cx);
                 return Poll::Pending;
             }
-            (self.waiting, self.is_drained) = (None, false);
+            self.waiting = None;
+            self.is_drained = false;
             self.begin_turn();
         }
         Poll::Ready(())

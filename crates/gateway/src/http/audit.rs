@@ -66,7 +66,8 @@ pub(super) async fn record(
     request: Request<Body>,
     next: Next,
 ) -> Response {
-    let (uri, audit) = (request.uri().clone(), state.audit.clone());
+    let uri = request.uri().clone();
+    let audit = state.audit.clone();
     let Some(permit) = state.permits.actions.try_acquire(1) else {
         let detail = format!("this action was not started: {}", state.permits.actions.refuse());
         if (request.method(), uri.path()) == (&Method::POST, actuator::REBALANCE_PATH) {

@@ -97,7 +97,8 @@ async fn start(
     extensions: Extensions,
     body: Bytes,
 ) -> ApiResult {
-    let (is_dry, key) = (dry_run(&uri)?, idempotency_key(&headers)?);
+    let is_dry = dry_run(&uri)?;
+    let key = idempotency_key(&headers)?;
     let request = json_body::object::<ChangeRequest>(&body)
         .map_err(|problem| with_valid_count(problem, "partitions", state.topology.borrow().partitions_count))
         .and_then(|request| request.ok_or(r#"body: send what to change, such as {"add":[3]}"#.to_owned()))

@@ -115,7 +115,8 @@ async fn campaign(KeyedCall { state, rights, uri, headers, body }: KeyedCall) ->
     let request_id = checked(&uri, &headers, &body)?;
     let Campaign { key, key_base64, value, value_base64, ttl_ms, wait_ms } =
         required(&body, "key and ttlMs")?;
-    let (key, value) = (bytes("key", key, key_base64)?, bytes("value", value, value_base64)?);
+    let key = bytes("key", key, key_base64)?;
+    let value = bytes("value", value, value_base64)?;
     let request = CampaignRequest { key, value, ttl_ms, wait_ms: wait_ms.unwrap_or(0), request_id };
     let CampaignResponse { lock, token, waited_ms } = match request_id {
         Some(id) => state.records.campaign_once(&rights, request, id).await?,

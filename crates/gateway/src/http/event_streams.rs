@@ -87,7 +87,8 @@ pub(super) async fn respond<F: Future<Output = Response>>(
 
 /// Turns an error response into a stream that ends after its problem.
 async fn as_event(refusal: Response, last_id: Option<HeaderValue>) -> Response {
-    let (status, counted) = (refusal.status().as_u16(), CountedAs::code(code_of(&refusal)));
+    let status = refusal.status().as_u16();
+    let counted = CountedAs::code(code_of(&refusal));
     let body = axum::body::to_bytes(refusal.into_body(), PROBLEM_BYTES_MAX).await.unwrap_or_default();
     let problem = serde_json::from_slice(&body).unwrap_or_else(|_| Problem { status, ..Problem::default() });
     let delay = Duration::from_millis(problem.cause.retry_after_ms.unwrap_or(0)).max(RETRY_MIN);

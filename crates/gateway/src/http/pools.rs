@@ -207,7 +207,8 @@ async fn show(State(state): State<SharedState>, rights: Rights, uri: Uri, header
 
 async fn watch(state: &HttpState, rights: Rights, pool: String, uri: &Uri) -> ApiResult {
     let pools = state.pools.follow(rights, Request::new(WatchPoolRequest { pool })).await?.into_inner();
-    let (instance, counted) = (uri.path().to_owned(), CountedAs::default());
+    let instance = uri.path().to_owned();
+    let counted = CountedAs::default();
     let events = counted.error_of(pools).map(move |pool| {
         let event = match pool {
             Ok(pool) => Event::default().event("pool").json_data(pool),

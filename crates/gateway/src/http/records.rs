@@ -276,8 +276,10 @@ async fn write(KeyedCall { state, rights, uri, headers, body: value }: KeyedCall
     let tags = TagKind::of_path(uri.path());
     let parameters =
         Parameters::of(&uri, if tags == TagKind::Revision { &["ttlMs", "keepTtl"] } else { &[] })?;
-    let (key, precondition) = (key(&uri)?, tags.precondition(&headers)?);
-    let (ttl_ms, keeps_ttl) = (ttl_ms(&parameters, &headers)?, parameters.switch("keepTtl")?);
+    let key = key(&uri)?;
+    let precondition = tags.precondition(&headers)?;
+    let ttl_ms = ttl_ms(&parameters, &headers)?;
+    let keeps_ttl = parameters.switch("keepTtl")?;
     if keeps_ttl && ttl_ms.is_some() {
         return Err(Refusal::invalid("BAD_TTL", "keepTtl", "give keepTtl or a TTL, not both").into());
     }
@@ -330,7 +332,8 @@ fn ttl_ms(parameters: &Parameters, headers: &HeaderMap) -> Result<Option<u64>, R
 
 async fn remove(KeyedCall { state, rights, uri, headers, .. }: KeyedCall) -> ApiResult<Json<Deleted>> {
     Parameters::of(&uri, &[])?;
-    let (key, precondition) = (key(&uri)?, TagKind::of_path(uri.path()).precondition(&headers)?);
+    let key = key(&uri)?;
+    let precondition = TagKind::of_path(uri.path()).precondition(&headers)?;
     let request_id = request_id(&headers, &Method::DELETE, &key, &[], None)?;
     let operations = vec![batch_operation::Operation::Delete(BatchDelete { key, precondition }).into()];
     let request = Request::new(WriteRequest { operations, request_id, fence: pools::fence(&headers)? });

@@ -130,7 +130,8 @@ pub(crate) fn monitoring_routes(state: HttpState) -> Router {
 
 /// `error` formats the errors that no handler produces, such as an unknown path.
 fn router(port: Port, state: HttpState, error: fn(StatusCode, &Uri, String) -> Response) -> Router {
-    let (mut routes, state) = (Router::new(), Arc::new(state));
+    let mut routes = Router::new();
+    let state = Arc::new(state);
     for operation in sections().into_iter().flat_map(|section| section.operations) {
         if let Some(handler) = operation.handler.filter(|_| operation.ports.contains(&port)) {
             // Zeebe's manual ends these paths with a slash.

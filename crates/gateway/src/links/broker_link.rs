@@ -492,7 +492,8 @@ async fn keep_open<X: Rpc, F>(
 ) where
     F: Future<Output = Result<Response<Streaming<X::ResponseFrame>>, Status>>,
 {
-    let (mut failures, mut relay) = (0, link.relay.subscribe());
+    let mut failures = 0;
+    let mut relay = link.relay.subscribe();
     loop {
         let opened = Instant::now();
         let (stream, frames) = tagged_stream::open::<X>();

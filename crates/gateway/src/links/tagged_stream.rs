@@ -151,8 +151,13 @@ pub(crate) struct Frames<X: Rpc> {
 /// A stream that is not connected yet.
 pub(crate) fn open<X: Rpc>() -> (TaggedStream<X>, Frames<X>) {
     let (sender, receiver) = mpsc::channel(QUEUE_MAX);
-    let (replies, responded, profile) = Default::default();
-    let waiting = Arc::new(Mutex::new(Waiting { replies, closed: false, responded, sender: None, profile }));
+    let waiting = Arc::new(Mutex::new(Waiting {
+        replies: HashMap::default(),
+        closed: false,
+        responded: Vec::new(),
+        sender: None,
+        profile: BrokerProfile::default(),
+    }));
     let stream = TaggedStream { queue: sender, waiting: Arc::clone(&waiting), next_tag: AtomicU64::new(1) };
     let (limiter, sweep) = (Limiter::new(Instant::now()), Box::pin(tokio::time::sleep(SWEEP_INTERVAL)));
     (stream, Frames { queue: receiver, received: Vec::new(), limiter, sweep, waiting })
@@ -218,14 +223,18 @@ impl<X: Rpc> TaggedStream<X> {
             let Some(reply) = waiting.replies.remove(&tag) else { continue };
             reply.send(response.map_or(Completion::Unknown, Completion::Responded));
         }
-        waiting.sender.take().into_iter().for_each(Waker::wake);
+        if let Some(sender) = waiting.sender.take() {
+            sender.wake();
+        }
     }
 
     /// Refuses new requests, and ends those in flight as unknown.
     pub(crate) fn close(&self) {
         let mut waiting = self.waiting.lock();
         waiting.closed = true;
-        waiting.sender.take().into_iter().for_each(Waker::wake);
+        if let Some(sender) = waiting.sender.take() {
+            sender.wake();
+        }
         for (_, reply) in waiting.replies.drain() {
             reply.send(Completion::Unknown);
         }

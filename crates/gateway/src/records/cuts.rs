@@ -85,8 +85,8 @@ impl Search<'_> {
     async fn attempt(&mut self, deadline: Instant) -> Result<CutResponse, Refusal> {
         let topology = self.router.topology.borrow().clone();
         let owners = topology.owners();
-        let (leaders, waiting) =
-            (leaders(&topology, &owners, |_| true)?, first_positions(&topology, &owners)?);
+        let leaders = leaders(&topology, &owners, |_| true)?;
+        let waiting = first_positions(&topology, &owners)?;
         let mut found = self.two_rounds(&leaders, 0).await?;
         // A hold pauses writes for nothing unless all leaders take part, and there is time to end it.
         if found.is_none()

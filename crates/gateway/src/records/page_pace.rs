@@ -44,13 +44,15 @@ impl Pace {
 
     /// Drops the records that do not fit, which may be all.
     pub(super) fn cut(self, page: &mut Page, unix_ms: u64) -> SentPage {
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         for size in page.records.iter().map(|record| record.encoded_len() + RECORD_OVERHEAD_BYTES) {
             if bytes + size > self.bytes_max && (count > 0 || !self.allows_large) {
                 page.more = true;
                 break;
             }
-            (count, bytes) = (count + 1, bytes + size);
+            count += 1;
+            bytes += size;
         }
         page.records.truncate(count);
         SentPage { bytes: bytes as u32, unix_ms }

@@ -199,7 +199,8 @@ where
         open: Permit,
     ) -> Self {
         let (completions_tx, completions) = mpsc::unbounded_channel();
-        let (router, stopping) = (Arc::clone(&service.router), service.stopping.clone());
+        let router = Arc::clone(&service.router);
+        let stopping = service.stopping.clone();
         Self {
             isolated: Box::pin(router.isolation.clone().begun()),
             load: StreamLoad::new(&router.streamed, router.stream_bytes.clone()),
@@ -336,7 +337,8 @@ where
                         return;
                     }
                     self.read = message.requests.into_iter();
-                    (self.arrived_at, self.read_at) = (self.turn.arrived_at(), Instant::now());
+                    self.arrived_at = self.turn.arrived_at();
+                    self.read_at = Instant::now();
                 }
                 Poll::Ready(Some(Err(status))) => {
                     self.inbound = None;
@@ -549,7 +551,8 @@ where
     }
 
     fn collect_calls(&mut self, cx: &mut Context<'_>) {
-        let (now, mut bytes) = (Instant::now(), 0);
+        let now = Instant::now();
+        let mut bytes = 0;
         while self.results.len() < MESSAGE_RESULTS_MAX
             && bytes < MESSAGE_BYTES_MAX
             && let Some(Ended { tag, is_get, began, claim, result }) = self.calls.poll_next(cx)
@@ -692,7 +695,8 @@ where
             this.collect_completions(cx);
         }
         if !this.results.is_empty() {
-            let (responses, permits) = (std::mem::take(&mut this.results), std::mem::take(&mut this.permits));
+            let responses = std::mem::take(&mut this.results);
+            let permits = std::mem::take(&mut this.permits);
             let permit = (!permits.is_empty()).then(|| Arc::new(permits) as MemoryPermit);
             return Poll::Ready(Some(Ok((StreamedResponses { responses }, permit))));
         }

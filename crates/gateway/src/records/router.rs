@@ -108,7 +108,8 @@ impl Router {
         let in_flight_max = bound(options.routing.in_flight_max);
         // Whatever is parked is also in flight.
         let parked_bytes_max = bound(options.routing.parked_bytes_max).min(memory.calls);
-        let (usage, shared_bytes) = (Usage::default(), memory.changes / 4);
+        let usage = Usage::default();
+        let shared_bytes = memory.changes / 4;
         Self {
             memory,
             isolation: Isolation::new(topology.clone()),

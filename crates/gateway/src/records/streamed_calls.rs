@@ -93,10 +93,15 @@ impl StreamedCalls {
         if self.unstarted.is_empty() {
             return;
         }
-        let (service, rights, ended) = (Arc::clone(service), rights.clone(), self.ended_tx.clone());
-        let (requests, began) = (std::mem::take(&mut self.unstarted), Instant::now());
+        let service = Arc::clone(service);
+        let rights = rights.clone();
+        let ended = self.ended_tx.clone();
+        let requests = std::mem::take(&mut self.unstarted);
+        let began = Instant::now();
         self.tasks.spawn(async move {
-            let (service, rights, ended) = (&service, &rights, &ended);
+            let service = &service;
+            let rights = &rights;
+            let ended = &ended;
             let run = |(call, withdrawal): (Call, AbortRegistration)| async move {
                 let tag = call.request.tag;
                 let is_get = call.request.get.is_some();
@@ -141,7 +146,9 @@ async fn serve(
             service.apply(rights, WriteRequest { operations, request_id, fence }, deadline).await
         };
         let record = |written: &Result<_, Refusal>, span: &mut Span| {
-            written.as_ref().err().into_iter().for_each(|refusal| span.fail(|| refusal.to_string()));
+            if let Err(refusal) = written {
+                span.fail(|| refusal.to_string());
+            }
         };
         // Boxed because it is large, and would be part of every get.
         let written = Response::Written(Box::pin(within(span_of_write(), write, record)).await?);
@@ -159,8 +166,8 @@ async fn serve(
         && let Some(record) = &mut found.record
     {
         // Slices would keep the broker's whole frame in memory until the client reads this.
-        (record.key, record.value) =
-            (Bytes::copy_from_slice(&record.key), Bytes::copy_from_slice(&record.value));
+        record.key = Bytes::copy_from_slice(&record.key);
+        record.value = Bytes::copy_from_slice(&record.value);
     }
     Ok((response, Some(service.responses.acquire(bytes, rights.connection.clone())?)))
 }

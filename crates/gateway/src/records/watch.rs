@@ -174,7 +174,8 @@ impl Watch {
         // A watch with more partitions than the whole budget takes all of it.
         let is_counted = self.permit.is_some() && self.followed.len() < self.router.watch_feeds.capacity();
         let feed = self.feeds.get(&self.router, partition, self.watched.clone(), is_counted.into())?;
-        let (connection, turn) = (Arc::clone(&self.connection), Arc::clone(&self.turn));
+        let connection = Arc::clone(&self.connection);
+        let turn = Arc::clone(&self.turn);
         let source = Source::Closed { has_reported: false, awaits_keys };
         // Boxed, or the future would have space for it twice.
         let reader = Box::new(Reader { feed, connection, turn, cluster: self.cluster, after, source });

@@ -67,12 +67,14 @@ impl Feeds {
         prefix: Bytes,
         cost: usize,
     ) -> Result<Arc<Feed>, Refusal> {
-        let (mut feeds, key) = (self.0.lock(), (partition, prefix.clone()));
+        let mut feeds = self.0.lock();
+        let key = (partition, prefix.clone());
         if let Some(feed) = feeds.get(&key).and_then(Weak::upgrade) {
             return Ok(feed);
         }
         let _permit = router.watch_feeds.acquire(cost)?;
-        let (router, running) = (Arc::clone(router), Mutex::default());
+        let router = Arc::clone(router);
+        let running = Mutex::default();
         let feed = Arc::new(Feed { router, partition, prefix, running, feeds: self.clone(), _permit });
         feeds.insert(key, Arc::downgrade(&feed));
         Ok(feed)
@@ -81,7 +83,8 @@ impl Feeds {
 
 impl Drop for Feed {
     fn drop(&mut self) {
-        let (mut feeds, key) = (self.feeds.0.lock(), (self.partition, self.prefix.clone()));
+        let mut feeds = self.feeds.0.lock();
+        let key = (self.partition, self.prefix.clone());
         // A new feed may have taken its place already.
         if feeds.get(&key).is_some_and(|feed| feed.strong_count() == 0) {
             feeds.remove(&key);
@@ -100,9 +103,11 @@ impl Feed {
             let updates = sender.subscribe();
             return (floor.load(SeqCst) <= position).then_some(updates);
         }
-        let ((sender, updates), floor) = (broadcast::channel(UPDATES_MAX), Arc::default());
+        let (sender, updates) = broadcast::channel(UPDATES_MAX);
+        let floor = Arc::default();
         *running = Some((sender.downgrade(), Arc::clone(&floor)));
-        let (router, connection) = (&self.router, Arc::new(Connection::new(None, None)));
+        let router = &self.router;
+        let connection = Arc::new(Connection::new(None, None));
         // It begins at the newest change, so a watcher that replays the past does not delay the others.
         let mut watch =
             PartitionWatch::new(router, &connection, self.partition, self.prefix.clone(), None, None);
@@ -120,7 +125,9 @@ async fn publish(
     memory: Budget,
 ) {
     let mut reports = std::pin::pin!(reports.take_until(sender.closed()));
-    let (mut position, mut split, mut sent_split) = (None, None, None);
+    let mut position = None;
+    let mut split = None;
+    let mut sent_split = None;
     while let Some(report) = reports.next().await {
         match report {
             Ok(Report::Split(_, state)) => split = Some(Arc::from(state)),

@@ -80,7 +80,8 @@ impl Reader {
                 continue;
             }
             if let Some(state) = update.split.clone().filter(|_| *split != update.split) {
-                (*split, *pending) = (Some(Arc::clone(&state)), Some(update));
+                *split = Some(Arc::clone(&state));
+                *pending = Some(update);
                 return Ok(Report::Split(self.feed.partition, Box::new(Arc::unwrap_or_clone(state))));
             }
             return Ok(Box::pin(self.copy(&update)).await);
@@ -91,10 +92,12 @@ impl Reader {
 
     /// The part of an update that is new to this watcher. Each connection encodes it anew, which takes memory.
     async fn copy(&mut self, Update { changes, .. }: &Update) -> Report {
-        let (bytes, memory) = (size(changes), &self.feed.router.large_changes);
+        let bytes = size(changes);
+        let memory = &self.feed.router.large_changes;
         let permit =
             if bytes > BYTES_MIN { memory.acquire(bytes as u64, &self.connection).await } else { None };
-        let (after, mut changes) = (self.after.replace(changes.position), changes.clone());
+        let after = self.after.replace(changes.position);
+        let mut changes = changes.clone();
         changes.events.retain(|event| event.record.as_ref().map(|record| record.position) > after);
         Report::Changes((changes, permit))
     }
@@ -106,8 +109,10 @@ impl Reader {
             Source::Closed { has_reported, awaits_keys } => (has_reported, awaits_keys),
             Source::Feed(..) => (true, false),
         };
-        let (router, partition) = (&self.feed.router, self.feed.partition);
-        let (mut _permit, mut turn) = (None, None);
+        let router = &self.feed.router;
+        let partition = self.feed.partition;
+        let mut _permit = None;
+        let mut turn = None;
         // A waiting child would keep the turn for as long as its split takes.
         if self.is_shared() && !awaits_keys {
             _permit = router.watch_feeds.try_acquire_spare();
@@ -119,13 +124,15 @@ impl Reader {
         let prefix = self.feed.prefix.clone();
         let mut watch =
             PartitionWatch::new(router, &self.connection, partition, prefix, self.cluster, self.after);
-        (watch.has_reported, watch.awaits_keys) = (has_reported, awaits_keys);
+        watch.has_reported = has_reported;
+        watch.awaits_keys = awaits_keys;
         Ok(Box::new(OwnWatch { watch, _permit, turn }))
     }
 
     /// A partition without a leader must not keep the turn from the others.
     async fn wait_for_leader(&self) -> Result<(), Refusal> {
-        let (router, partition) = (&self.feed.router, self.feed.partition);
+        let router = &self.feed.router;
+        let partition = self.feed.partition;
         let mut changes = router.leader_changes.clone();
         let led = changes.wait_for(|()| is_readable(&router.topology.borrow(), partition, false));
         let unavailable = |_| Refusal::Unavailable { partition, last: RetryReason::NoLeader.label() };
@@ -135,8 +142,8 @@ impl Reader {
     async fn next_from_leader(&mut self, mut own: Box<OwnWatch>) -> Result<Report, Refusal> {
         let report = own.watch.next().await?;
         if let Report::Changes((changes, _)) = &report {
-            (self.after, self.cluster) =
-                (Some(changes.position), ClusterUuid::from_wire(&changes.cluster_uuid));
+            self.after = Some(changes.position);
+            self.cluster = ClusterUuid::from_wire(&changes.cluster_uuid);
             // Otherwise the watch awaits a child's keys or a large change, and a new one would not know that.
             if own.watch.is_open() || !changes.events.is_empty() {
                 let updates = self.is_shared().then(|| self.feed.subscribe(changes.position)).flatten();

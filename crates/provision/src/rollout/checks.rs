@@ -110,7 +110,8 @@ pub fn conflicts_with_map(
     view: &View,
     folder: &str,
 ) -> Vec<String> {
-    let (Some(map), mut found) = (&view.map, Vec::new()) else { return Vec::new() };
+    let Some(map) = &view.map else { return Vec::new() };
+    let mut found = Vec::new();
     if let Some(next) = next_unlisted(inventory, view) {
         let host = host_of(&next.address);
         found.push(format!(

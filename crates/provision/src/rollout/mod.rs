@@ -52,7 +52,9 @@ pub async fn run(args: &DeployArgs, reader: Reader) -> Result<(), Error> {
     let binaries_before = folder.binaries.clone();
     suggestions::repeat_flags(suggestions::flag("context", &before.name));
     folder.announce();
-    before.warning_of_unstopped(&args.skip).into_iter().for_each(note);
+    if let Some(warning) = before.warning_of_unstopped(&args.skip) {
+        note(warning);
+    }
     let mut skipped =
         args.skip.iter().filter(|host| !before.unstopped.values().any(|former| former == *host));
     skipped.try_for_each(|host| before.node_at(host).map(drop))?;
@@ -62,7 +64,8 @@ pub async fn run(args: &DeployArgs, reader: Reader) -> Result<(), Error> {
     let defers_backups = plan::awaits_restore(&folder.inventory, &survey.reports, &survey.view);
     let mut deployment = Deployment { args, folder, survey, binaries, defers_backups };
     if !deployment.survey.problems.is_empty() {
-        (deployment.folder.inventory, deployment.folder.binaries) = (before.clone(), binaries_before);
+        deployment.folder.inventory = before.clone();
+        deployment.folder.binaries = binaries_before;
         return Err(refuse(&mut deployment).await);
     }
     let Deployment { folder, survey: Survey { reports, view, lasting_faults, .. }, .. } = &deployment;
@@ -143,7 +146,8 @@ async fn survey<'a>(
         // After a revert, the machines are ahead of the folder.
         let last =
             survey.reports.values().map(|report| report.restarts).fold(folder.inventory.restarts, u64::max);
-        (folder.inventory.restarts, folder.inventory.is_restarting) = (last + 1, true);
+        folder.inventory.restarts = last + 1;
+        folder.inventory.is_restarting = true;
     }
     if begins_restart || !adopted.is_empty() {
         survey.refresh_reports(args, folder).await?;
@@ -238,7 +242,8 @@ async fn execute(
             )
         })?;
     }
-    let (inventory, remotes) = (&mut deployment.folder.inventory, &deployment.survey.remotes);
+    let inventory = &mut deployment.folder.inventory;
+    let remotes = &deployment.survey.remotes;
     // A member has taken the place of the former broker there.
     inventory.unstopped.retain(|_, host| remotes.values().all(|remote| remote.host() != host));
     inventory.is_restarting = false;

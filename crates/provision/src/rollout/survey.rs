@@ -23,7 +23,8 @@ use crate::{certificates, context, token_file};
 
 /// Objects if the cluster that was given up serves again, since it has writes that its successor would lack.
 async fn returned_cluster(folder: &Folder) -> Option<String> {
-    let (inventory, port) = (&folder.inventory, folder.ports().ok()?.first()?.api);
+    let inventory = &folder.inventory;
+    let port = folder.ports().ok()?.first()?.api;
     let urls: Vec<_> =
         inventory.former_brokers().iter().map(|(_, host)| format!("https://{host}:{port}")).collect();
     let http = context::connection(folder).ok().filter(|_| !urls.is_empty())?.http().ok()?;
@@ -150,8 +151,11 @@ impl<'a> Survey<'a> {
                 "note: the cluster does not report its members, so the plan could not be checked against them",
             );
         }
-        if self.view.map.is_none() && !inventory.leaving.is_empty() {
-            inventory.lack_of_machines().into_iter().for_each(note);
+        if self.view.map.is_none()
+            && !inventory.leaving.is_empty()
+            && let Some(warning) = inventory.lack_of_machines()
+        {
+            note(warning);
         }
         let found =
             Box::pin(network::check(inventory, &self.remotes, &self.reports, &context::connection(folder)?))

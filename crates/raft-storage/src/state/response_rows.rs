@@ -142,7 +142,8 @@ pub(crate) fn decode(row: &[u8]) -> impl Iterator<Item = io::Result<(u64, Respon
         // Taken, so that nothing follows an error.
         let mut next = Cursor(std::mem::take(&mut left));
         (!next.0.is_empty()).then(|| {
-            let (client, bytes) = (next.u64_le()?, next.u32_le()? as usize);
+            let client = next.u64_le()?;
+            let bytes = next.u32_le()? as usize;
             let (response, rest) =
                 next.0.split_at_checked(bytes).ok_or_else(|| damaged("a response is truncated"))?;
             let response = Response::decode(response)?;

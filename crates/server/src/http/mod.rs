@@ -102,15 +102,19 @@ pub async fn serve_checked<R, F>(
     F: Future<Output = Result<Response, Infallible>> + Send + 'static,
 {
     let mut stopping = std::pin::pin!(stopping);
-    let (graceful, closing) = (GracefulShutdown::new(), watch::Sender::new(false));
+    let graceful = GracefulShutdown::new();
+    let closing = watch::Sender::new(false);
     loop {
         let socket = tokio::select! {
             biased;
             () = &mut stopping => break,
             socket = connections.accept() => socket,
         };
-        let (watcher, acceptor, respond) = (graceful.watcher(), acceptor.clone(), responder());
-        let (closing, source) = (closing.subscribe(), socket.source.ip());
+        let watcher = graceful.watcher();
+        let acceptor = acceptor.clone();
+        let respond = responder();
+        let closing = closing.subscribe();
+        let source = socket.source.ip();
         let task = tokio::spawn(async move {
             // Refusals have been logged by the acceptor.
             if let Ok(link) = socket.admit(&acceptor).await {

@@ -164,7 +164,8 @@ impl AutomaticRebalancer {
 
     async fn round(&self, activity: Activity) -> Result<u64, Skipped> {
         let mut settings = self.rebalancer.defaults();
-        let (policy, cool_down) = (settings.policy, self.config.cool_down);
+        let policy = settings.policy;
+        let cool_down = self.config.cool_down;
         let view = self.rebalancer.view_now(policy).await.map_err(skipped)?;
         let cooling = self.moved_within(cool_down).await?;
         let (plan, loads) = if policy == Policy::Load {

@@ -223,7 +223,8 @@ impl Loads {
             median_and_max(transfer_pauses_ms(cluster, &self.client).await?);
 
         load.begin(Phase::Change);
-        let (meter, mut progress) = (load.meter(), Progress::default());
+        let meter = load.meter();
+        let mut progress = Progress::default();
         let doubling = Box::pin(change_cluster(cluster, &request, &mut progress));
         let (change, peak_resident_bytes) = with_peak_memory(cluster, doubling).await?;
         drop(progress);

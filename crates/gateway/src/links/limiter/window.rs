@@ -147,7 +147,8 @@ impl Window {
 
     /// Frees the slots of stuck requests.
     pub(super) fn free_stuck(&mut self) {
-        let (now, stuck_after) = (self.now, self.allowed() * STUCK_AFTER);
+        let now = self.now;
+        let stuck_after = self.allowed() * STUCK_AFTER;
         self.slots.retain(|_, (_, sent_at)| now < *sent_at + stuck_after);
         self.in_flight = self.slots.values().map(|(cost, _)| cost).sum();
     }

@@ -110,6 +110,18 @@ struct Shared {
     deferred_tables: AtomicUsize,
 }
 
+impl Shared {
+    fn new() -> Self {
+        Self {
+            live_bytes: Default::default(),
+            written: Mutex::new(Instant::now()),
+            failure: Default::default(),
+            lacks_space: Default::default(),
+            deferred_tables: Default::default(),
+        }
+    }
+}
+
 pub(crate) struct Compactor {
     shared: Arc<Shared>,
     table_drops: SyncSender<TableDrop>,
@@ -131,9 +143,7 @@ impl Compactor {
         let (table_drops, drops) = sync_channel(1);
         // An earlier process may have left something to compact.
         let _ = wake.try_send(());
-        let (live_bytes, failure, lacks_space, deferred_tables) = Default::default();
-        let written = Mutex::new(Instant::now());
-        let shared = Arc::new(Shared { live_bytes, written, failure, lacks_space, deferred_tables });
+        let shared = Arc::new(Shared::new());
         let work = Worker {
             shared: shared.clone(),
             overhead: 0,
@@ -256,10 +266,8 @@ mod tests {
     /// The thread reads it during a compaction, when it cannot be woken.
     #[test]
     fn full_memtable_is_noted_at_once() {
-        let written = Mutex::new(Instant::now());
         let throttle = Throttle::new(Arc::new(|| None), 0);
-        let (live_bytes, failure, lacks_space, deferred_tables) = Default::default();
-        let shared = Arc::new(Shared { live_bytes, written, failure, lacks_space, deferred_tables });
+        let shared = Arc::new(Shared::new());
         let table_drops = sync_channel(1).0;
         let compactor = Compactor { shared: shared.clone(), wake: None, table_drops, throttle, thread: None };
         let before = *shared.written.lock();

@@ -364,7 +364,8 @@ impl TreeView {
         read: fn(IterGuardImpl) -> lsm_tree::Result<T>,
     ) -> Box<dyn Iterator<Item = io::Result<T>> + Send> {
         let mut rows = self.tree.range(from..to, self.number.get(), None);
-        let (failure, skip_time) = (self.failure.clone(), self.tree.skip_time.clone());
+        let failure = self.failure.clone();
+        let skip_time = self.tree.skip_time.clone();
         Box::new(std::iter::from_fn(move || {
             let began = Instant::now();
             let row = rows.next();
