@@ -5,9 +5,10 @@ import static java.util.concurrent.CompletableFuture.failedFuture;
 import static java.util.concurrent.TimeUnit.MILLISECONDS;
 
 import io.netty.channel.EventLoop;
-import io.netty.channel.MultiThreadIoEventLoopGroup;
+import io.netty.channel.SingleThreadIoEventLoop;
 import io.netty.channel.nio.NioIoHandler;
 import io.netty.util.concurrent.FastThreadLocalThread;
+import io.netty.util.concurrent.RejectedExecutionHandlers;
 import java.util.HashSet;
 import java.util.LinkedHashSet;
 import java.util.List;
@@ -60,6 +61,12 @@ final class Loop {
   private static final long SHUTDOWN_MILLIS = 2_000;
   private static final long RELEASE_MILLIS_MIN = 1_000;
 
+  /**
+   * How long the loop runs tasks before it turns to its sockets. With Netty's default of a second,
+   * a burst of calls would time out before their connection is made.
+   */
+  private static final long TASKS_MILLIS_MAX = 1;
+
   final long timeout;
   final EventLoop events;
   private final ExecutorService callbacks =
@@ -79,7 +86,14 @@ final class Loop {
   Loop(long timeout) {
     this.timeout = timeout;
     ThreadFactory factory = loop -> daemons("evenkeel-loop").newThread(() -> runToEnd(loop));
-    events = new MultiThreadIoEventLoopGroup(1, factory, NioIoHandler.newFactory()).next();
+    events =
+        new SingleThreadIoEventLoop(
+            /* parent= */ null,
+            factory,
+            NioIoHandler.newFactory(),
+            /* maxPendingTasks= */ Integer.MAX_VALUE,
+            RejectedExecutionHandlers.reject(),
+            TASKS_MILLIS_MAX);
     everySecond(
         () -> resources.stream().filter(Resource::isAbandoned).toList().forEach(Loop::release));
   }
@@ -319,7 +333,7 @@ final class Loop {
     List.copyOf(callers).forEach(caller -> caller.cancel(closed()));
     List.copyOf(resources).forEach(Resource::abort);
     disconnect.run();
-    var unused = events.parent().shutdownGracefully(0, SHUTDOWN_MILLIS, MILLISECONDS);
+    var unused = events.shutdownGracefully(0, SHUTDOWN_MILLIS, MILLISECONDS);
   }
 
   private void runToEnd(Runnable loop) {
