@@ -1,4 +1,7 @@
-//! Once the faults have ended, one `POST /actuator/rebalance` brings every leader home.
+//! Once the faults have ended, one `POST /actuator/rebalance` brings every leader home, and the verdict says no more than
+//! the brokers themselves show.
+
+use std::collections::BTreeSet;
 
 use evenkeel_api::health::FindingKind;
 use evenkeel_api::rebalance::Run;
@@ -45,6 +48,33 @@ pub async fn check(cluster: &mut Cluster, seed: u64) {
             "one rebalance has turned {before:?} into {after:?}: {moved:?}"
         );
     }
+    wait_until("the verdict to agree with the brokers", async || verdict_is_true(&site, machine).await).await;
+}
+
+async fn verdict_is_true(site: &Site, machine: usize) -> Result<(), String> {
+    let verdict = site.health(machine).await?;
+    let partitions = site.topology(machine).await?.partitions;
+    let mut elsewhere = Vec::new();
+    for primary in partitions.iter().filter_map(|partition| partition.primary).collect::<BTreeSet<_>>() {
+        let led = led_by(site, primary as usize).await?;
+        let preferred = partitions.iter().filter(|partition| partition.primary == Some(primary));
+        elsewhere.extend(preferred.map(|partition| partition.partition_id).filter(|id| !led.contains(id)));
+    }
+    if verdict.balanced == elsewhere.is_empty() {
+        Ok(())
+    } else {
+        Err(format!("the preferred leaders of {elsewhere:?} do not lead, and the verdict is {verdict:?}"))
+    }
+}
+
+/// The partitions that a broker leads by its own account.
+async fn led_by(site: &Site, machine: usize) -> Result<BTreeSet<u32>, String> {
+    let url = url(machine, MONITORING_PORT, "/metrics");
+    let response = site.http.send(&Method::GET, &url, None).await.map_err(|error| format!("{error:?}"))?;
+    let text = response.text();
+    let leading = text.lines().filter(|line| line.starts_with("atomix_role{") && line.ends_with(" 3"));
+    let partition = |line: &str| line.split_once("partition=\"")?.1.split_once('"')?.0.parse().ok();
+    Ok(leading.filter(|line| line.contains("\"raft-partition\"")).filter_map(partition).collect())
 }
 
 fn is_home(partition: &Partition) -> bool {
