@@ -1,12 +1,18 @@
 //! Leader changes: the old leader's scope ends, the new one's begins, and watchers are notified at once.
 
-use evenkeel_harness::{Cluster, PARTITIONS, RELAXED_LEASE, Spec, WAIT_TIMEOUT, wait_until};
+use std::collections::BTreeMap;
+
+use evenkeel_harness::{
+    Cluster, PARTITIONS, RELAXED_LEASE, Spec, WAIT_TIMEOUT, all_led, leaders, leads_per_broker, run_of,
+    wait_until,
+};
 use evenkeel_protocol::internal::v1::step_down_response::Result as Code;
 use evenkeel_protocol::internal::v1::{
     BrokerWatchRequest, BrokerWatchResponse, NotLeader, StepDownRequest, broker_watch_response,
 };
 use evenkeel_protocol::v1::topology_event::Event;
 use evenkeel_protocol::v1::{Epoch, LeaderChanged};
+use serde_json::json;
 use tonic::Streaming;
 
 /// An open watch of partition 1 at this broker itself, not through a gateway.
@@ -114,4 +120,27 @@ async fn a_deposed_leader_ends_its_watches_on_resuming() {
     let reported = end_of(watch).await;
     assert!(reported.term > before.term, "{reported:?}");
     assert_ne!(reported.leader, Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_post_shares_out_the_partitions_of_a_broker_that_is_down() {
+    let mut cluster = Cluster::start_balanced(Spec::new(3, 12).broker("raft.lease", RELAXED_LEASE)).await;
+    let orphans = leaders(&cluster.topology().await).into_iter().filter(|(_, leader)| *leader == 0);
+    let all_to_one: BTreeMap<u32, u64> = orphans.map(|(partition, _)| (partition, 1)).collect();
+    cluster.kill(0);
+    cluster.wait_for("a failover", |view| all_led(view) && leads_per_broker(view)[0] == 0).await;
+    // Repeats the set-up until the leaders are as after a failover that broker 2 was too slow for.
+    let api = cluster.rebalance_api(0);
+    wait_until("broker 1 to lead eight", async || {
+        let request = json!({ "targets": all_to_one, "partitions": Vec::from_iter(all_to_one.keys()) });
+        if let Some(id) = run_of(&api.post(&request).await) {
+            api.finished(id).await;
+        }
+        let leads = leads_per_broker(&cluster.topology().await);
+        if leads == [0, 8, 4] { Ok(()) } else { Err(format!("{leads:?}")) }
+    })
+    .await;
+
+    api.finished_despite_overruns(api.start(&json!({})).await).await;
+    cluster.wait_for("even leaders", |view| leads_per_broker(view) == [0, 6, 6]).await;
 }

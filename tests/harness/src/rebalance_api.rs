@@ -119,7 +119,7 @@ impl RebalanceApi {
                 }
                 let Some(id) = run_of(&response) else { return Ok(()) };
                 let run = self.finished(id).await;
-                // After a failed transfer, a run may choose the next best replica first.
+                // If a transfer fails, the next best replica may take the partition.
                 let moved = partitions_where(&run, |partition| partition["result"] == "TRANSFERRED");
                 if overruns.count(&run) || !moved.is_empty() { Err(run.to_string()) } else { Ok(()) }
             })
