@@ -150,7 +150,10 @@ def main(arguments):
         os.nice(-10)
     enter_namespace()
     matrix = Matrix(arguments, tested, beside)
-    asyncio.run(matrix.run())
+    try:
+        asyncio.run(matrix.run())
+    except asyncio.CancelledError:
+        sys.exit("terminated")
     summary, has_passed = report.summary(matrix.findings, deciding_columns=tested.commands)
     print("", report.table(matrix.findings), "", *report.reasons(matrix.findings), summary, sep="\n")
     return int(not has_passed)

@@ -26,6 +26,8 @@ tokio = {{ version = "1", features = ["rt-multi-thread", "time"] }}
 
 [profile.dev]
 debug = false
+# Without it, a TLS handshake takes so long that the control misses deadlines.
+opt-level = 1
 
 [workspace]
 """

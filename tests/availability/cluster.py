@@ -33,7 +33,7 @@ class Cluster:
         self.secrets = folder / "prod"
         self._binary = binary
         self._brokers = {}
-        self._unpowered = set()
+        self._to_restart = set()
         self._prefixes = {}
 
     async def install(self):
@@ -93,13 +93,15 @@ class Cluster:
 
     def slow_down_disk(self, node):
         self._slow_flag(node).touch()
+        # Otherwise it would refuse to lead for a while after its disk has recovered.
+        self._to_restart.add(node)
 
     async def cut_power(self, node):
         """The process dies only in `heal`, because the kernel would tell its peers."""
         host = HOSTS[node]
         await set_firewall(f"ip daddr {host} drop", f"ip saddr {host} drop", f"meta skgid {_group(node)} drop")
         self.pause(node)
-        self._unpowered.add(node)
+        self._to_restart.add(node)
 
     async def cut_off_from_peers(self, node):
         outgoing = f"meta skgid {_group(node)} ip daddr != {HOSTS[node]}"
@@ -112,8 +114,8 @@ class Cluster:
 
     async def heal(self):
         """Ends all faults, and waits until the cluster is healthy and balanced."""
-        while self._unpowered:
-            await self.kill(self._unpowered.pop())
+        while self._to_restart:
+            await self.kill(self._to_restart.pop())
         await set_firewall()
         for node in range(len(HOSTS)):
             self._slow_flag(node).unlink(missing_ok=True)
@@ -123,7 +125,11 @@ class Cluster:
         async def is_balanced():
             for node, process in self._brokers.items():
                 require(process.returncode is None, f"broker {node} to run:\n{tail(self._log(node))}")
-            return await self.succeeds("health") and await self.succeeds("rebalance")
+            if not (await self.succeeds("health") and await self.succeeds("rebalance")):
+                return False
+            # The rows count on who leads.
+            leaders = await self.leaders()
+            return all(leaders[node + 1] == node for node in range(len(HOSTS)))
 
         await until("a healthy and balanced cluster", is_balanced)
 

@@ -62,4 +62,5 @@ def figures(column, deadline, observation, terms):
     took = sorted(call.took * 1000 for call in observation.calls)
     failed = Counter(int((call.start - terms.last_fault) // 1) for call in observation.calls if call.error)
     latencies = f"median {took[len(took) // 2]:.0f} ms, p90 {took[len(took) * 9 // 10]:.0f} ms, max {took[-1]:.0f} ms"
-    return f"  {column:16} {deadline:3} s: {len(took)} calls, {latencies}, failed {dict(sorted(failed.items()))}"
+    losses = f"failed {dict(sorted(failed.items()))}, {observation.overwritten} overwritten"
+    return f"  {column:16} {deadline:3} s: {len(took)} calls, {latencies}, {losses}"

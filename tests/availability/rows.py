@@ -145,7 +145,7 @@ async def no_quorum(trial):
     await observe_sick_partitions(trial, FAULT_SECONDS)
 
 
-@row()
+@row(outage=3)
 async def slow_disk(trial):
     await slow_down_majority(trial)
     await observe_sick_partitions(trial, FAULT_SECONDS)
@@ -259,20 +259,18 @@ async def proxy_ends_streams(trial):
 # The caller
 
 
-@row(grace=1.5, outage=2)
+@row(grace=1.5, outage=4)
 async def caller_gives_up(trial):
-    """Partition 4 has its leader on machine 3. Machine 4 is paused so that the failover outlasts the callers."""
+    """Machine 3 leads partition 4. It hangs before it dies, so that the failover outlasts the callers' patience."""
     keys = 32
     await trial.begin()
-    trial.cluster.pause(4)
-    await trial.cluster.kill(3)
-    await asyncio.sleep(0.1)
+    trial.cluster.pause(3)
     callers = {}
     for column in (CONTROL, *trial.columns):
         service = trial.services[column, DEFAULT_DEADLINE]
         callers[column] = asyncio.gather(*(service.give_up_and_rewrite(4, n, patience_ms=100) for n in range(keys)))
-    await asyncio.sleep(0.7)
-    trial.cluster.resume(4)
+    await asyncio.sleep(0.3)
+    await trial.cluster.kill(3)
     for column, calls in callers.items():
         gave_up = await calls
         require(gave_up.count(False) < keys / 2, f"the callers of {column} to give up, and then to succeed")

@@ -97,6 +97,8 @@ class Service:
         for partition in SHELTERED:
             key = self._key(partition, "ledger")
             self._watches[key] = await self._insist("watch", self.clients[0], itertools.repeat(key))
+
+    async def take_lock(self):
         # An attempt that has failed may hold its key.
         keys = (self._key(SHELTERED[0], "lock", f"-{number}") for number in itertools.count())
         self._lock = await self._insist("lock", self.clients[0], keys, LOCK_TTL_MS)

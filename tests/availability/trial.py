@@ -70,6 +70,8 @@ class Trial:
         # Programs are slow in their first second, and the JVM most of all.
         await asyncio.sleep(1)
         await until("the busy clients to use streams", self._all_use_streams, seconds=20)
+        # Not sooner, so that a lost lock is never due to the programs' start.
+        await asyncio.gather(*(service.take_lock() for service in self.services.values()))
         await set_firewall()
         for service in self.services.values():
             service.lateness = 0
