@@ -67,8 +67,10 @@ class Trial:
         self._cleanup.callback(self._stop_load)
         for place, service in enumerate(self.services.values()):
             self._offers.append(asyncio.create_task(service.offer(phase=place / len(self.services))))
-        # Programs are slow in their first second, and the JVM most of all.
-        await asyncio.sleep(1)
+            # One program at a time, since each is slow at first and makes single calls. All at once, they would take
+            # more TLS handshakes of nginx than it can finish, and it closes the connection of each call that times out.
+            if place % len(DEADLINES) == len(DEADLINES) - 1:
+                await asyncio.sleep(load.interval)
         await until("the busy clients to use streams", self._all_use_streams, seconds=20)
         # Not sooner, so that a lost lock is never due to the programs' start.
         await asyncio.gather(*(service.take_lock() for service in self.services.values()))
