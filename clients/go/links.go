@@ -95,6 +95,15 @@ func (ls *links) retire(l *link) bool {
 	return isDue
 }
 
+// forget gives a route's later calls a new connection.
+func (ls *links) forget(r route) {
+	ls.mu.Lock()
+	defer ls.mu.Unlock()
+	old := ls.current[r]
+	delete(ls.current, r)
+	ls.closeIfUnused(old)
+}
+
 // restore undoes retire, unless the successor has been replaced. The caller has acquired both links.
 func (ls *links) restore(old, successor *link) bool {
 	ls.mu.Lock()

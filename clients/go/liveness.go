@@ -102,6 +102,8 @@ func (c *cluster) probe(l *link, next route, heardAt time.Duration, step time.Du
 	conn := c.dialServing(unanswered, next.address, l.tls)
 	// After a stall of this process or of its network, both gateways respond at about the same time.
 	if conn != nil && c.sleep(unanswered, step) && l.liveness.isUnheardSince(heardAt) {
+		// The watches' connection probably leads to the same machine, and a watch would take long to find that out.
+		c.links.forget(route{l.address, forWatches})
 		c.links.replace(next, nil, l.tls, conn)
 		return true
 	}

@@ -3,6 +3,7 @@ package evenkeel
 import (
 	"math/rand/v2"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 )
@@ -14,6 +15,8 @@ const (
 	reviewIntervalMin = 10 * time.Second
 	// With one address, one review in so many replaces the connection.
 	reviewsPerConnection = 20
+	// After each return that does not last, twice as many intervals pass before the next, up to this.
+	intervalsPerReturnMax = 16
 )
 
 func reviewInterval() time.Duration { return reviewIntervalMin + rand.N(reviewIntervalMin) }
@@ -27,12 +30,21 @@ type ring struct {
 	// servedAt is the latest of those.
 	servedAt atomic.Int64
 	reviewAt atomic.Int64
-	reviews  atomic.Int64
+
+	// mu guards the rest.
+	mu      sync.Mutex
+	reviews int
+	// If the last review has returned, returnedTo is where.
+	hasReturned        bool
+	returnedTo         int32
+	intervalsPerReturn int
+	// returnsFrom is the number of the first review that may return.
+	returnsFrom int
 }
 
 // newRing gives each client its own order, so that those of a failed gateway spread over the others.
 func newRing(addresses []string) *ring {
-	r := &ring{addresses: slices.Clone(addresses), succeededAt: make([]atomic.Int64, len(addresses))}
+	r := &ring{addresses: slices.Clone(addresses), succeededAt: make([]atomic.Int64, len(addresses)), intervalsPerReturn: 1}
 	rand.Shuffle(len(addresses), func(i, j int) { r.addresses[i], r.addresses[j] = r.addresses[j], r.addresses[i] })
 	r.reviewAt.Store(int64(uptime() + reviewInterval()))
 	return r
@@ -65,8 +77,32 @@ func (r *ring) dueForReview(now time.Duration) []string {
 	if int64(now) < at || !r.reviewAt.CompareAndSwap(at, int64(now+reviewInterval())) {
 		return nil
 	}
-	if r.reviews.Add(1)%reviewsPerConnection == 0 && len(r.addresses) == 1 {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.reviews++
+	// A gateway may pass the review and yet fail calls, so each return to it costs some.
+	if r.hasReturned {
+		r.hasReturned = false
+		r.intervalsPerReturn = min(2*r.intervalsPerReturn, intervalsPerReturnMax)
+		if r.returnedTo == r.preferred.Load() {
+			r.intervalsPerReturn = 1
+		}
+		r.returnsFrom = r.reviews - 1 + r.intervalsPerReturn
+	}
+	if r.reviews < r.returnsFrom {
+		return nil
+	}
+	if r.reviews%reviewsPerConnection == 0 && len(r.addresses) == 1 {
 		return r.addresses
 	}
 	return r.addresses[:r.preferred.Load()]
+}
+
+// returnTo prefers an address that has passed a review.
+func (r *ring) returnTo(index int32) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.preferred.Store(index)
+	r.hasReturned = true
+	r.returnedTo = index
 }

@@ -53,6 +53,24 @@ func TestOneAddressGetsANewConnectionEveryFewMinutes(t *testing.T) {
 	}
 }
 
+func TestReturnsThatDoNotLastBecomeRare(t *testing.T) {
+	r := newRing([]string{"a", "b"})
+	r.leave(0)
+	var returns []int
+	for review := 1; review <= 68; review++ {
+		if len(r.dueForReview(uptime()+time.Duration(review)*20*time.Second)) > 0 {
+			returns = append(returns, review)
+			r.returnTo(0)
+		}
+		if review != 63 {
+			r.leave(0)
+		}
+	}
+	if !slices.Equal(returns, []int{1, 3, 7, 15, 31, 47, 63, 65, 67}) {
+		t.Errorf("returns in the reviews %v", returns)
+	}
+}
+
 func TestTheClientReturnsToItsFirstGateway(t *testing.T) {
 	named := func(name string) handlers {
 		return handlers{v2.Records_Get_FullMethodName: func(s grpc.ServerStream) error { return s.SendMsg(found(name)) }}

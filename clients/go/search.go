@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/codes"
 	health "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/emptypb"
 )
 
 const (
@@ -56,15 +57,29 @@ func (c *cluster) reviewIfDue() {
 		return
 	}
 	c.spawn(func() {
-		config := c.credentials.current().tls
+		id := c.credentials.current()
 		for index, address := range candidates {
-			if conn := c.dialServing(c.ctx, address, config); conn != nil {
-				c.links.replace(route{address, forCalls}, nil, config, conn)
-				c.gateways.preferred.Store(int32(index))
-				return
+			conn := c.dialServing(c.ctx, address, id.tls)
+			if conn == nil {
+				continue
 			}
+			if c.refusesCredentials(conn, id) {
+				conn.Close()
+				continue
+			}
+			c.links.replace(route{address, forCalls}, nil, id.tls, conn)
+			c.gateways.returnTo(int32(index))
+			return
 		}
 	})
+}
+
+// refusesCredentials reads the topology, which any valid credentials may. A health check needs none.
+func (c *cluster) refusesCredentials(conn *grpc.ClientConn, id *identity) bool {
+	ctx, cancel := context.WithTimeout(outgoing(c.ctx, id), checkTimeout)
+	defer cancel()
+	err := conn.Invoke(ctx, "/evenkeel.v1.Cluster/Topology", new(emptypb.Empty), new(emptypb.Empty))
+	return status.Code(err) == codes.Unauthenticated
 }
 
 // dialServing returns a new connection if it leads to a gateway that serves, and otherwise nil.

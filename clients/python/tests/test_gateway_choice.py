@@ -51,6 +51,20 @@ def test_a_review_tries_the_earlier_gateways_in_order(choice):
     assert [reviews.take_due(now) for now in (29.9, 40, 49.9)] == [[], [first, second], []]
 
 
+def test_returns_that_do_not_last_become_rare(choice):
+    first = choice.order[0]
+    reviews = Reviews(choice, 0)
+    choice.leave(first)
+    returns = []
+    for review in range(1, 69):
+        if reviews.take_due(20 * review):
+            returns.append(review)
+            reviews.passed(first)
+        if review != 63:
+            choice.leave(first)
+    assert returns == [1, 3, 7, 15, 31, 47, 63, 65, 67]
+
+
 def test_every_twentieth_review_replaces_the_only_address():
     reviews = Reviews(GatewayChoice(1), 0)
     assert [number for number in range(1, 61) if reviews.take_due(20 * number)] == [20, 40, 60]

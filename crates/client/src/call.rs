@@ -58,8 +58,8 @@ pub(crate) struct Core {
 
 impl Core {
     pub(crate) fn new(options: Options) -> Result<Self, ClientError> {
-        let (tls, sends_token) = (options.tls.as_ref(), options.token.is_some());
-        let gateways = Gateways::new(&options.gateways, options.connections_per_gateway, tls, sends_token)?;
+        let (tls, token) = (options.tls.as_ref(), options.token.clone());
+        let gateways = Gateways::new(&options.gateways, options.connections_per_gateway, tls, token)?;
         let lanes = Lanes::new(options.concurrent_writes_max.clamp(1, LANES_MAX));
         Ok(Self {
             options,

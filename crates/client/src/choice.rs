@@ -14,6 +14,8 @@ const WORKS_FOR: Duration = Duration::from_millis(200);
 const REVIEW_INTERVAL_MIN: Duration = Duration::from_secs(10);
 /// With one address, one review in so many replaces the connection.
 const REVIEWS_PER_CONNECTION: u64 = 20;
+/// After each return that does not last, twice as many intervals pass before the next, up to this.
+const INTERVALS_PER_RETURN_MAX: u64 = 16;
 
 /// The time until the next review, and the greatest age of a stream.
 pub(crate) fn review_interval() -> Duration {
@@ -30,6 +32,11 @@ pub(crate) struct Choice {
     succeeded_at: Vec<Option<Duration>>,
     review_at: Duration,
     reviews: u64,
+    /// Where the last review has taken the client.
+    returned_to: Option<usize>,
+    intervals_per_return: u64,
+    /// The number of the first review that may return.
+    returns_from: u64,
 }
 
 impl Choice {
@@ -43,6 +50,9 @@ impl Choice {
             succeeded_at: vec![None; gateways],
             review_at: review_interval(),
             reviews: 0,
+            returned_to: None,
+            intervals_per_return: 1,
+            returns_from: 0,
         }
     }
 
@@ -102,6 +112,15 @@ impl Choice {
         }
         self.review_at = now + review_interval();
         self.reviews += 1;
+        // A gateway may pass the review and yet fail calls, so each return to it costs some.
+        if let Some(gateway) = self.returned_to.take() {
+            let doubled = INTERVALS_PER_RETURN_MAX.min(2 * self.intervals_per_return);
+            self.intervals_per_return = if gateway == self.current { 1 } else { doubled };
+            self.returns_from = self.reviews - 1 + self.intervals_per_return;
+        }
+        if self.reviews < self.returns_from {
+            return Vec::new();
+        }
         if self.order.len() == 1 && self.reviews.is_multiple_of(REVIEWS_PER_CONNECTION) {
             return self.order.clone();
         }
@@ -111,6 +130,7 @@ impl Choice {
     pub(crate) fn choose(&mut self, gateway: usize) {
         self.avoided_until[gateway] = Duration::ZERO;
         self.current = gateway;
+        self.returned_to = Some(gateway);
     }
 }
 
@@ -179,6 +199,24 @@ mod tests {
         choice.switch(first, third);
         assert_eq!(choice.due_for_review(NOW + ms(9_999)), [0; 0]);
         assert_eq!(choice.due_for_review(NOW + ms(20_000)), [first, second]);
+    }
+
+    #[test]
+    fn returns_that_do_not_last_become_rare() {
+        let mut choice = Choice::among(2);
+        let [first, second] = choice.order[..].try_into().unwrap();
+        choice.switch(first, second);
+        let mut returns = Vec::new();
+        for review in 1..=68 {
+            if choice.due_for_review(review * ms(20_000)) == [first] {
+                returns.push(review);
+                choice.choose(first);
+            }
+            if review != 63 {
+                choice.switch(first, second);
+            }
+        }
+        assert_eq!(returns, [1, 3, 7, 15, 31, 47, 63, 65, 67]);
     }
 
     #[test]

@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
 
+use crate::credentials::Token;
 use crate::health::{self, Health};
 use crate::liveness::Liveness;
 use crate::shared_stream::SharedStream;
@@ -126,9 +127,14 @@ impl Connection {
         self.replace(self.dialer.channel_to_any_address(&self.endpoint));
     }
 
-    /// Gives later calls a new connection if that leads to a gateway that serves, and returns whether it does.
-    pub(crate) async fn replace_if_serving(&self) -> bool {
-        self.open_serving().await.map(|better| self.replace(better)).is_some()
+    /// Gives later calls a new connection if that leads to a gateway that serves this client, and returns whether it does.
+    pub(crate) async fn replace_if_accepted(&self, token: Option<&Token>) -> bool {
+        let Some(channel) = self.open_serving().await else { return false };
+        let is_accepted = !health::refuses_credentials(channel.clone(), token).await;
+        if is_accepted {
+            self.replace(channel);
+        }
+        is_accepted
     }
 
     /// Calls in flight stay on the old channel, and requests on its stream.
@@ -162,7 +168,7 @@ impl Connection {
                 return false;
             }
         }
-        !self.replace_if_serving().await
+        self.open_serving().await.map(|better| self.replace(better)).is_none()
     }
 
     /// A new connection to this address, if it leads to a gateway that serves.
@@ -172,12 +178,11 @@ impl Connection {
     }
 
     /// Returns once this gateway is silent, while a new connection to the address of `next` works. That replaces the one
-    /// of `next`, which is `self` if there is only one address.
-    pub(crate) async fn until_silent(&self, next: &Self) {
+    /// of `next`, which is `self` if there is only one address. Of many attempts that wait together, one gets true.
+    pub(crate) async fn until_silent(&self, next: &Self) -> bool {
         let check = || health::check(self.link().channel).map(drop).boxed();
-        if let Some(channel) = self.liveness.until_silent(check, || next.open_serving().boxed()).await {
-            next.replace(channel);
-        }
+        let found = self.liveness.until_silent(check, || next.open_serving().boxed()).await;
+        found.map(|channel| next.replace(channel)).is_some()
     }
 }
 

@@ -13,6 +13,7 @@ use tonic::transport::Endpoint;
 
 use crate::choice::Choice;
 use crate::connection::{Connection, DEAD_AFTER, Leave, Link};
+use crate::credentials::Token;
 use crate::error::{ClientError, Retry, connection_broke, has_expired, is_exhausted, retry_advice};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -33,6 +34,7 @@ const BUSY_ATTEMPTS: usize = 16;
 pub(crate) struct Gateways {
     addresses: Vec<String>,
     connections: Vec<Connections>,
+    token: Option<Token>,
     /// How many attempts are [`Pending`].
     in_flight: AtomicUsize,
     /// Whether [`BUSY_ATTEMPTS`] ever were. It stays set, because attempts that have timed out may still fill the connection.
@@ -147,7 +149,7 @@ impl Gateways {
         addresses: &[String],
         connections_per_gateway: usize,
         tls: Option<&ClientTls>,
-        sends_token: bool,
+        token: Option<Token>,
     ) -> Result<Self, ClientError> {
         if addresses.is_empty() {
             return Err(ClientError::BadAddress {
@@ -155,7 +157,7 @@ impl Gateways {
                 detail: "no gateway given".into(),
             });
         }
-        let endpoints = addresses.iter().map(|address| endpoint(address, tls.is_some(), sends_token));
+        let endpoints = addresses.iter().map(|address| endpoint(address, tls.is_some(), token.is_some()));
         let endpoints = endpoints.collect::<Result<Vec<_>, _>>()?;
         let connect = |endpoint: &Endpoint| {
             let connection =
@@ -166,6 +168,7 @@ impl Gateways {
         Ok(Self {
             addresses: addresses.to_vec(),
             connections: endpoints.iter().map(connect).collect(),
+            token,
             in_flight: AtomicUsize::new(0),
             was_busy: AtomicBool::new(false),
             watches: Arc::default(),
@@ -226,7 +229,8 @@ impl Gateways {
     /// Returns to the first of these gateways that serves. Otherwise one that has restarted would stay without clients.
     async fn review(self: Arc<Self>, candidates: Vec<usize>) {
         for gateway in candidates {
-            let replaced = self.connections[gateway].calls.iter().map(|calls| calls.replace_if_serving());
+            let calls = self.connections[gateway].calls.iter();
+            let replaced = calls.map(|calls| calls.replace_if_accepted(self.token.as_ref()));
             if !join_all(replaced).await.contains(&false) {
                 self.choice.lock().choose(gateway);
                 return;
@@ -311,7 +315,11 @@ impl Gateways {
     /// Returns once the gateway of an attempt that begins now has fallen silent.
     pub(crate) async fn until_silent(&self, route: Route) {
         let next = self.choice.lock().next(route.gateway, self.began.elapsed());
-        self.connection(route).until_silent(self.connection(Route { gateway: next, ..route })).await;
+        let next = self.connection(Route { gateway: next, ..route });
+        if self.connection(route).until_silent(next).await && route.purpose != Purpose::Watch {
+            // It probably leads to the same machine, and a watch would take long to find that out.
+            self.connections[route.gateway].watches.reconnect();
+        }
     }
 
     /// Reports that a call had no response for `timeout`. If no other call on that connection had one either,
@@ -404,7 +412,7 @@ mod tests {
     #[tokio::test]
     async fn calls_keep_a_gateway_and_watches_have_their_own_connection() {
         let addresses = ["a:1", "b:2", "c:3"].map(str::to_owned);
-        let gateways = Arc::new(Gateways::new(&addresses, 2, None, false).unwrap());
+        let gateways = Arc::new(Gateways::new(&addresses, 2, None, None).unwrap());
         let routes = [gateways.first(), gateways.first(), gateways.for_watch()];
         assert!(routes.iter().all(|route| route.gateway == routes[0].gateway));
         let [one, other, watches] = routes.map(|route| Arc::as_ptr(gateways.connection(route)));
@@ -424,13 +432,14 @@ mod tests {
     async fn a_bad_address_is_named() {
         for bad in ["", "localhost", "localhost:", ":26500", "localhost:0", "localhost:99999", "https://a:1"]
         {
-            let error = Gateways::new(&[bad.to_owned()], 1, None, false).unwrap_err();
+            let error = Gateways::new(&[bad.to_owned()], 1, None, None).unwrap_err();
             assert!(matches!(&error, ClientError::BadAddress { address, .. } if address == bad), "{error}");
         }
         for good in ["localhost:1", "http://127.0.0.1:26500/", "[::1]:26500"] {
-            Gateways::new(&[good.to_owned()], 1, None, false).unwrap();
+            Gateways::new(&[good.to_owned()], 1, None, None).unwrap();
         }
-        let sending = |address: &str| Gateways::new(&[address.to_owned()], 1, None, true);
+        let sending =
+            |address: &str| Gateways::new(&[address.to_owned()], 1, None, Token::new("secret").ok());
         assert!(sending("10.0.0.1:1").unwrap_err().to_string().contains("unencrypted"));
         assert!(sending("localhost:1").is_ok() && sending("[::1]:1").is_ok());
     }
@@ -438,7 +447,7 @@ mod tests {
     #[tokio::test]
     async fn an_unreachable_gateway_is_reported_with_its_cause() {
         // Nobody listens on a reserved port of this host.
-        let gateways = Gateways::new(&["127.0.0.1:1".to_owned()], 1, None, false).unwrap();
+        let gateways = Gateways::new(&["127.0.0.1:1".to_owned()], 1, None, None).unwrap();
         let text = gateways.probe().await.unwrap_err().to_string();
         assert!(text.contains("connection refused") && text.contains("--gateway"), "{text}");
     }

@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
+use evenkeel_protocol::v1::TopologyRequest;
 use tonic::Code;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
 use tonic_prost::ProstCodec;
 
-use crate::rpc::new_request;
+use crate::credentials::Token;
+use crate::rpc::{cluster, new_request};
 
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 const SERVING: i32 = 1;
@@ -36,4 +38,14 @@ pub(crate) async fn check(channel: Channel) -> Health {
         Some(Err(status)) if status.code() == Code::Unimplemented => Health::Serving,
         _ => Health::Unknown,
     }
+}
+
+/// A health check does not show that, because it needs no credentials. Any valid ones may read the topology.
+pub(crate) async fn refuses_credentials(channel: Channel, token: Option<&Token>) -> bool {
+    let mut request = new_request(TopologyRequest {});
+    if let Some(token) = token {
+        request.metadata_mut().insert("authorization", token.current_header());
+    }
+    let read = tokio::time::timeout(CHECK_TIMEOUT, cluster(channel).topology(request)).await;
+    matches!(read, Ok(Err(status)) if status.code() == Code::Unauthenticated)
 }

@@ -7,6 +7,7 @@ from processes import until
 from proxy import DISCONNECT, HOLD, grpc_status, http_status, overloaded
 from stage import NO_TIMEOUTS, SHORT_TIMEOUT_MS, heavy_scenario, persist, scenario, scenario_for
 
+UNAUTHENTICATED = 16
 # A bare 12, UNIMPLEMENTED, is how older gateways refuse a method.
 LOSSES = {
     "connection": [DISCONNECT],
@@ -63,6 +64,21 @@ async def a_client_returns_to_its_first_gateway(stage):
     assert await kept_gateway(stage, client, proxies) is not first
     await first.up()
     await until(lambda: kept_gateway(stage, client, proxies), lambda kept: kept is first)
+
+
+@scenario
+async def a_client_stays_away_from_a_gateway_that_refuses_its_credentials(stage):
+    proxies = [await stage.proxy() for _ in range(2)]
+    client = await stage.client(*(proxy.address for proxy in proxies), stateful=True)
+    await client.get(key=stage.name)
+    first = min(proxies, key=lambda proxy: proxy.first_accepted_at)
+    first.down()
+    assert await kept_gateway(stage, client, proxies) is not first
+    refusal = first.inject("Cluster/Topology", grpc_status(UNAUTHENTICATED))
+    await first.up()
+    await until(lambda: kept_gateway(stage, client, proxies), lambda _: refusal.struck.is_set())
+    await asyncio.sleep(0.5)
+    assert await kept_gateway(stage, client, proxies) is not first
 
 
 @scenario

@@ -49,6 +49,7 @@ async def calls_leave_a_silent_machine_before_their_attempts_time_out(stage, add
         began = time.monotonic()
         return await scene.write(), time.monotonic() - began
 
+    await scene.client.watch(key=f"{stage.name}/earlier")
     # After a late response, a client takes its gateway for overloaded, and waits for the timeout.
     kept, _ = await until(timed_write, lambda result: result[1] < 0.5)
     kept.cut_power()
@@ -59,6 +60,10 @@ async def calls_leave_a_silent_machine_before_their_attempts_time_out(stage, add
     results = await asyncio.wait_for(asyncio.gather(scene.client.increment(key=stage.name), *puts), 50)
     assert results[0] == 1
     await scene.write()
+    key = f"{stage.name}/later"
+    await scene.client.watch(key=key)
+    watches = [exchange for exchange in kept.exchanges if "Watch" in exchange.path and key.encode() in exchange.request]
+    assert all(watch.connection.passes_close for watch in watches), "a new watch has tried the silent connection"
 
 
 @scenario

@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Coroutine, Iterator
 from typing import Any, Generic, TypeVar
 
-from evenkeel._calls import BYTES_PER_SECOND_MIN, LARGE_BYTES, RECONNECTS, Attempt, Calls, Route, now
+from evenkeel._calls import BYTES_PER_SECOND_MIN, LARGE_BYTES, RECONNECTS, Attempt, Calls, Lane, Route, now
 from evenkeel._gateway_choice import Reviews
 from evenkeel._process import this_process
 from evenkeel._settings import Settings
@@ -115,6 +115,12 @@ class Connection(ABC):
             # A proxy may pass on only Evenkeel's own services.
             return _SERVING if result.code == Code.UNIMPLEMENTED else None
         return result
+
+    async def is_usable(self) -> bool:
+        """Whether its gateway is neither isolated nor silent. On a slow link, a check waits behind the requests."""
+        asked_at = now()
+        health = await self.check(_SILENCE_SECONDS)
+        return health == _SERVING if health else self.heard_at > asked_at - _SILENCE_SECONDS
 
     async def ping(self) -> None:
         """However the check ends, it ends the probe. So a stall costs one new connection for each timeout."""
@@ -253,21 +259,36 @@ class Connections(ABC, Generic[C]):
             await old.close()
 
     async def _review(self, gateways: list[int]) -> None:
-        """Moves to the first of these gateways that serves on a new connection."""
+        """Moves to the first of these gateways that serves this client on a new connection."""
         for gateway in gateways:
             if not self._is_active:
                 return
             new = self._connect(Route(gateway), _SHUFFLE)
             is_adopted = False
             try:
-                if await new.check() == _SERVING and self._is_active:
+                if await new.check() == _SERVING and not await self._refuses_credentials(new) and self._is_active:
                     self._adopt(new)
                     is_adopted = True
-                    self._calls.choice.return_to(gateway)
+                    self._reviews.passed(gateway)
                     return
             finally:
                 if not is_adopted:
                     await new.close()
+
+    async def _refuses_credentials(self, connection: C) -> bool:
+        """Reads the topology, which any valid credentials may. A health check needs none."""
+        attempt = self._calls.attempt(connection.route.gateway, "v1.Cluster/Topology", b"", _CHECK_SECONDS)
+        result = await connection.send(attempt)
+        return isinstance(result, Status) and result.code == Code.UNAUTHENTICATED
+
+    async def _leave(self, old: C) -> None:
+        """Ends what is in flight at a gateway that is isolated or silent, so that it is retried at once.
+
+        The watches' connection probably leads to the same machine, and a watch would take long to find that out.
+        """
+        await old.close()
+        if old.route.lane != Lane.WATCHES and (watches := self._by_route.get(Route(old.route.gateway, Lane.WATCHES))):
+            await watches.close()
 
     async def _tick(self, connection: C, stream: SharedStream, call: Any) -> None:
         try:
@@ -309,7 +330,7 @@ class Connections(ABC, Generic[C]):
             if await new.check() == _SERVING and await stays_silent():
                 old.is_silent = True
                 self._adopt(new)
-                await old.close()
+                await self._leave(old)
                 return
         finally:
             if not old.is_silent:
@@ -342,11 +363,10 @@ class Connections(ABC, Generic[C]):
         new = self._connect(old.route, _SHUFFLE)
         is_adopted = False
         try:
-            if await new.check() != _SERVING or await old.check(_SILENCE_SECONDS) == _SERVING or old.is_closed:
+            if await new.check() != _SERVING or await old.is_usable() or old.is_closed:
                 return False
             self._adopt(new)
             is_adopted = True
             return True
         finally:
-            # What is in flight at a gateway that is isolated or silent should be retried at once.
-            await (old if is_adopted else new).close()
+            await (self._leave(old) if is_adopted else new.close())

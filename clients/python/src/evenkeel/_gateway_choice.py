@@ -9,6 +9,8 @@ _RECENT_SECONDS = 0.2
 _REVIEW_SECONDS = (10.0, 20.0)
 # A client with one address replaces its connection once in so many reviews.
 _REVIEWS_PER_REPLACEMENT = 20
+# After each return that does not last, twice as many intervals pass before the next, up to this.
+_INTERVALS_PER_RETURN_MAX = 16
 # The first and the longest pause between two new connections to the address of an isolated gateway.
 _SEARCH_PAUSE_SECONDS_MIN = 0.25
 _SEARCH_PAUSE_SECONDS_MAX = 4
@@ -62,6 +64,15 @@ class Reviews:
         self._choice = choice
         self._due_at = now + random.uniform(*_REVIEW_SECONDS)
         self._count = 0
+        # Where the last review has taken the client.
+        self._returned_to: int | None = None
+        self._intervals_per_return = 1
+        # The number of the first review that may return.
+        self._returns_from = 0
+
+    def passed(self, gateway: int) -> None:
+        self._choice.return_to(gateway)
+        self._returned_to = gateway
 
     def take_due(self, now: float) -> list[int]:
         """The gateways to try with a new connection, in order. Empty unless a review is due and has work."""
@@ -69,6 +80,14 @@ class Reviews:
             return []
         self._due_at = now + random.uniform(*_REVIEW_SECONDS)
         self._count += 1
+        # A gateway may pass the review and yet fail calls, so each return to it costs some.
+        if self._returned_to is not None:
+            doubled = min(2 * self._intervals_per_return, _INTERVALS_PER_RETURN_MAX)
+            self._intervals_per_return = 1 if self._returned_to == self._choice.current else doubled
+            self._returns_from = self._count - 1 + self._intervals_per_return
+            self._returned_to = None
+        if self._count < self._returns_from:
+            return []
         if len(self._choice.order) == 1 and self._count % _REVIEWS_PER_REPLACEMENT == 0:
             return [self._choice.current]
         return self._choice.before_current()

@@ -3,6 +3,7 @@ package evenkeel.client;
 import static java.util.concurrent.TimeUnit.MILLISECONDS;
 import static java.util.concurrent.TimeUnit.SECONDS;
 
+import com.google.protobuf.Empty;
 import com.google.protobuf.Int32Value;
 import com.google.protobuf.MessageLite;
 import io.grpc.Attributes;
@@ -19,6 +20,7 @@ import io.netty.channel.ChannelOption;
 import io.netty.channel.socket.nio.NioSocketChannel;
 import java.util.Map;
 import java.util.Objects;
+import java.util.function.Consumer;
 import java.util.function.IntConsumer;
 import org.jspecify.annotations.Nullable;
 
@@ -122,6 +124,33 @@ final class Connection {
     call.request(2);
     call.sendMessage(Int32Value.getDefaultInstance());
     call.halfClose();
+  }
+
+  /**
+   * Reports whether the gateway serves, and does not refuse these credentials. A health check needs
+   * none, so this also reads the topology, which any valid ones may.
+   */
+  void checkFor(Credentials.Identity identity, Consumer<Boolean> report) {
+    var listener =
+        new ClientCall.Listener<Empty>() {
+          @Override
+          public void onClose(Status status, Metadata trailers) {
+            report.accept(status.getCode() != Status.Code.UNAUTHENTICATED);
+          }
+        };
+    check(
+        health -> {
+          if (health != Search.SERVING) {
+            report.accept(false);
+            return;
+          }
+          CallOptions options = CallOptions.DEFAULT.withDeadlineAfter(CONNECT_MILLIS, MILLISECONDS);
+          ClientCall<MessageLite, Empty> call =
+              start(Methods.TOPOLOGY, options, identity, null, listener);
+          call.request(2);
+          call.sendMessage(Empty.getDefaultInstance());
+          call.halfClose();
+        });
   }
 
   private static Metadata.Key<String> header(String name) {

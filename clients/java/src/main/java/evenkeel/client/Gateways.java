@@ -134,9 +134,10 @@ final class Gateways {
     for (int gateway : rotation.review(now)) {
       var route = new Route(rotation.addresses.get(gateway), Purpose.CALLS);
       Connection candidate = dial(route);
-      candidate.check(
-          health -> {
-            if (health == Search.SERVING && rotation.returnTo(gateway)) {
+      candidate.checkFor(
+          credentials.current,
+          isAccepted -> {
+            if (isAccepted && rotation.returnTo(gateway)) {
               use(route, candidate);
             } else {
               candidate.channel.shutdownNow();
@@ -154,7 +155,16 @@ final class Gateways {
     }
     // Only once, so that a wrong verdict cannot keep a call from succeeding.
     if (attempt.isBeforeAnyTimeout) {
-      liveness.watch(attempt, () -> dial(next(route)), other -> use(next(route), other));
+      liveness.watch(attempt, () -> dial(next(route)), other -> leaveSilent(route, other));
+    }
+  }
+
+  private void leaveSilent(Route route, Connection other) {
+    use(next(route), other);
+    // It probably leads to the same machine, and a watch would take long to find that out.
+    Connection watches = connections.remove(new Route(route.address, Purpose.WATCHES));
+    if (watches != null) {
+      watches.close();
     }
   }
 

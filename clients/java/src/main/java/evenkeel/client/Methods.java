@@ -1,5 +1,6 @@
 package evenkeel.client;
 
+import com.google.protobuf.Empty;
 import com.google.protobuf.Int32Value;
 import com.google.protobuf.MessageLite;
 import evenkeel.v1.PoolsOuterClass;
@@ -63,6 +64,10 @@ final class Methods {
           MethodDescriptor.MethodType.BIDI_STREAMING,
           "v3.Requests/Stream",
           StreamedResponses.getDefaultInstance());
+
+  /** Only its status is of interest. */
+  static final MethodDescriptor<MessageLite, Empty> TOPOLOGY =
+      unary("v1.Cluster/Topology", Empty.getDefaultInstance());
 
   /** Its response has the form of an {@code Int32Value}, and its request that of an empty one. */
   static final MethodDescriptor<MessageLite, Int32Value> CHECK_HEALTH =

@@ -20,6 +20,10 @@ final class Rotation {
   /** A client with one address replaces its connection once in so many reviews. */
   private static final int REVIEWS_PER_REPLACEMENT = 20;
 
+  /** After each return that does not last, twice as many intervals pass before the next. */
+  private static final int INTERVALS_PER_RETURN_MAX = 16;
+
+  private static final int NOWHERE = -1;
   private static final long NO_SUCCESS = -Time.NEVER;
 
   final List<Address> addresses;
@@ -30,6 +34,14 @@ final class Rotation {
   private int current;
   private long nextReview;
   private long reviews;
+
+  /** Where the last review has taken the client. */
+  private int returnedTo = NOWHERE;
+
+  private int intervalsPerReturn = 1;
+
+  /** The number of the first review that may return. */
+  private long returnsFrom;
 
   /** Each client has its own order, so that those of a failed gateway spread over the others. */
   Rotation(List<Address> addresses, long now) {
@@ -85,6 +97,16 @@ final class Rotation {
     }
     scheduleReview(now);
     reviews++;
+    // A gateway may pass the review and yet fail calls, so each return to it costs some.
+    if (returnedTo != NOWHERE) {
+      int doubled = Math.min(2 * intervalsPerReturn, INTERVALS_PER_RETURN_MAX);
+      intervalsPerReturn = returnedTo == current ? 1 : doubled;
+      returnsFrom = reviews - 1 + intervalsPerReturn;
+      returnedTo = NOWHERE;
+    }
+    if (reviews < returnsFrom) {
+      return List.of();
+    }
     if (addresses.size() == 1) {
       return reviews % REVIEWS_PER_REPLACEMENT == 0 ? List.of(0) : List.of();
     }
@@ -100,6 +122,7 @@ final class Rotation {
       return false;
     }
     current = gateway;
+    returnedTo = gateway;
     return true;
   }
 

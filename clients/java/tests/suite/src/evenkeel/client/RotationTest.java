@@ -4,6 +4,7 @@ import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
+import java.util.ArrayList;
 import java.util.List;
 import java.util.stream.IntStream;
 import org.junit.jupiter.api.Test;
@@ -82,6 +83,21 @@ class RotationTest {
     assertTrue(rotation.returnTo(0));
     rotation.succeeded(1, 1, 1_000);
     assertEquals(0, rotation.current());
+  }
+
+  @Test
+  void returnsThatDoNotLastBecomeRare() {
+    rotation.leave(0);
+    List<Integer> returns = new ArrayList<>();
+    for (int review = 1; review <= 68; review++) {
+      if (!rotation.review(review * 20_000L).isEmpty() && rotation.returnTo(0)) {
+        returns.add(review);
+      }
+      if (review != 63) {
+        rotation.leave(0);
+      }
+    }
+    assertEquals(List.of(1, 3, 7, 15, 31, 47, 63, 65, 67), returns);
   }
 
   @Test
