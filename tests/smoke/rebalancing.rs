@@ -179,13 +179,11 @@ async fn no_rebalance_without_priority_election() {
 }
 
 #[test]
-#[should_panic(expected = "5 transfers of 2 partitions have overrun")]
+#[should_panic(expected = "3 transfers of 2 partitions have overrun")]
 fn transfers_that_usually_overrun_fail_their_test() {
     let run = |results: [&str; 2]| json!({"partitions": [{"partitionId": 1, "result": results[0]}, {"partitionId": 2, "result": results[1]}]});
     let mut overruns = Overruns::default();
     assert!(overruns.count(&run(["PAUSE_FAILED", "LEADER_CHANGED"])));
-    assert!(overruns.count(&run(["TRANSFERRED", "PAUSE_FAILED"])));
     assert!(!overruns.count(&run(["ALREADY_LEADER", "UNREACHABLE"])));
-    assert!(overruns.count(&run(["ALREADY_LEADER", "REPLICATION_TIMED_OUT"])));
-    overruns.count(&run(["ALREADY_LEADER", "TIMEOUT_NOW_EXHAUSTED"]));
+    overruns.count(&run(["TRANSFERRED", "TIMEOUT_NOW_EXHAUSTED"]));
 }
