@@ -38,9 +38,14 @@ pub fn parse_integer(text: &str) -> Result<i128, Expected> {
 /// others powers of 1,000.
 ///
 /// # Errors
-/// For an unknown unit, or a size that is negative or does not fit 64 bits.
+/// For an unknown unit, a fraction without one, or a size that is negative or does not fit 64 bits.
 pub fn parse_size(text: &str) -> Result<u64, Expected> {
-    let size = text.trim().replace('_', "").parse::<bytesize::ByteSize>().map_err(|_| SIZE)?;
+    let text = text.trim().replace('_', "").replace(char::is_whitespace, " ");
+    // The parser would round it down to bytes, although the unit was probably forgotten.
+    if text.contains('.') && !text.ends_with(char::is_alphabetic) {
+        return Err(SIZE);
+    }
+    let size = text.parse::<bytesize::ByteSize>().map_err(|_| SIZE)?;
     // The parser saturates.
     Some(size.as_u64()).filter(|bytes| *bytes < u64::MAX).ok_or(SIZE)
 }
@@ -137,7 +142,7 @@ mod tests {
 
     #[test]
     fn sizes_take_binary_and_decimal_units() {
-        for text in ["67108864", "67_108_864", "64MiB", "64Mi", "64 mib", "0.0625GiB", "65536KiB"] {
+        for text in ["67108864", "67_108_864", "64MiB", "64Mi", "64\u{a0}mib", "0.0625GiB", "65536KiB"] {
             assert_eq!(parse_size(text), Ok(64 << 20), "{text}");
         }
         assert_eq!(parse_size("64MB"), Ok(64_000_000));
