@@ -78,7 +78,8 @@ async def stale_reads_outlast_the_majority_without_a_new_connection(stage):
 
     before, began = proxy.accepted, time.monotonic()
     assert await write.is_pending_after(OUTAGE_SECONDS)
-    assert proxy.accepted - before <= 8 + (time.monotonic() - began) / 3, "a storm of connections"
+    # The calls' connection and the watches' each search for a better gateway.
+    assert proxy.accepted - before <= 2 * (8 + (time.monotonic() - began) / 3), "a storm of connections"
     proxy.refuse_connections()
     assert await write.is_pending_after(OUTAGE_SECONDS)
     # It is this client's first, so the gateway had no reason to expect one.
