@@ -126,12 +126,15 @@ async fn one_write_is_one_trace_to_every_follower() {
 #[tokio::test(flavor = "multi_thread")]
 async fn each_streamed_write_has_its_own_trace() {
     let (collector, cluster) = traced_cluster(1.0).await;
-    // The first few are calls.
     let client = cluster.client();
-    futures::future::try_join_all((0..12).map(|n| client.put(format!("k{n}"), "1", None))).await.unwrap();
     const NAME: &str = "evenkeel.v1.Records/WriteStream write";
     let of_stream = || collector.spans().into_iter().find(|span| span.name == NAME);
-    wait_until("the write's own span", async || of_stream().map(drop).ok_or("none".to_owned())).await;
+    wait_until("the write's own span", async || {
+        // They are calls until the stream is open.
+        futures::future::try_join_all((0..12).map(|n| client.put(format!("k{n}"), "1", None))).await.unwrap();
+        of_stream().map(drop).ok_or("none".to_owned())
+    })
+    .await;
     let trace = of_stream().unwrap().trace_id;
     let spans = spans(&collector, &trace, 4).await;
     assert!(is_one_write(&spans, "", NAME), "{spans:#?}");
