@@ -131,9 +131,17 @@ evenkeel._stream_choice._SHARING_ATTEMPTS = evenkeel._stream_choice._WAITING_ATT
 """
 
 
-@pytest.mark.parametrize(("first", "fork"), [("", "os.fork"), ("", "fork_without_hooks"), (INIT_GEVENT, "os.fork")])
+@pytest.mark.parametrize(
+    ("first", "fork"), [("", "os.fork"), ("", "fork_once_the_stream_has_closed"), (INIT_GEVENT, "os.fork")]
+)
 def test_both_sides_of_a_fork_use_the_shared_stream(client, name, first, fork):
     program = f"""
+def fork_once_the_stream_has_closed():
+    # The stream's threads in grpcio outlive the client's own, and a child hangs if one is at work during the fork.
+    while threading.active_count() > 1:
+        time.sleep(0.02)
+    return fork_without_hooks()
+
 def work():
     finish(burst())
     assert has_stream(client._gateways.connections)
