@@ -216,7 +216,7 @@ class TestAlwaysBusy:
         monkeypatch.setattr(_gateway_choice, "_REVIEW_SECONDS", (0.02, 0.02))
         results = run(work, fake.address)
         assert {written.version for written in results} == {1}
-        assert len(fake.streamed) + len(fake.calls) == len(results)
+        assert len(fake.streamed) + sum("Topology" not in call for call in fake.calls) == len(results)
 
     def test_closing_ends_a_sent_write_as_unknown(self, run, fake, until):
         async def work(call):
