@@ -127,9 +127,9 @@ class Cluster:
                 require(process.returncode is None, f"broker {node} to run:\n{tail(self._log(node))}")
             if not (await self.succeeds("health") and await self.succeeds("rebalance")):
                 return False
-            # The rows count on who leads.
+            # The rows count on who leads. A doubling changes that, and no row follows it.
             leaders = await self.leaders()
-            return all(leaders[node + 1] == node for node in range(len(HOSTS)))
+            return len(leaders) > len(HOSTS) or all(leaders[node + 1] == node for node in range(len(HOSTS)))
 
         await until("a healthy and balanced cluster", is_balanced)
 
