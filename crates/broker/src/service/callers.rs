@@ -13,7 +13,7 @@ use tonic::{Request, Status};
 use crate::replication::peers::Peers;
 use crate::watermarks::{Caller, Watermarks};
 
-/// A few refusals prove nothing: a broker may just have restarted, or be about to recover.
+/// A few refusals prove nothing: a broker may just have restarted or be about to recover, and an RPC may be late.
 const REFUSALS_BEFORE_ERROR: u32 = 16;
 /// Repeats the error in the log every few minutes.
 const REFUSALS_BETWEEN_ERRORS: u32 = 1_024;
@@ -86,6 +86,12 @@ impl CallerCheck {
         if *count % REFUSALS_BETWEEN_ERRORS == REFUSALS_BEFORE_ERROR {
             tracing::error!(from, "{}", reason.message());
         }
-        if *count < REFUSALS_BEFORE_ERROR { Status::aborted(reason.message()) } else { reason }
+        if *count >= REFUSALS_BEFORE_ERROR {
+            return reason;
+        }
+        Status::aborted(format!(
+            "the identity of broker {} is not confirmed yet, which is usual just after a pause or a restart",
+            caller.node
+        ))
     }
 }
