@@ -21,8 +21,8 @@ pub enum RefusedBecause {
     PriorityElectionDisabled,
     /// The policy needs preferred leaders, and no partition has one.
     #[error(
-        "no partition has a preferred leader; give each a replica with the single highest priority, or choose the \
-         policy even-count"
+        "no partition has a preferred leader; undrain any drained broker, give each partition a replica with the single \
+         highest priority, or choose the policy even-count"
     )]
     NoPrimary,
     /// The policy needs loads, and a leader reports none.

@@ -44,7 +44,7 @@ pub(super) fn slow_brokers(intent: &Intent) -> Option<Finding> {
         Finding::warning(
             FindingKind::Maintenance,
             format!("broker {} may not lead while its disk is slow", listed(&intent.slow)),
-            "see docs/runbooks/EvenkeelSlowFsync.md, and rebalance once this warning has gone",
+            "the first rebalance after the disk has recovered brings its leaders back",
         )
     })
 }
