@@ -33,6 +33,8 @@ type requestStream struct {
 	identity *identity
 	cancel   context.CancelFunc
 	wake     chan struct{}
+	// began is an uptime.
+	began time.Duration
 
 	// The remaining fields are guarded by sharedStream.mu.
 

@@ -20,7 +20,7 @@ const (
 	burstThreshold = 4 * streamThreshold
 	// A larger request is a call of its own, since others on the stream would wait for it.
 	streamedBytesMax = 64 << 10
-	// After a stream has failed, requests are calls for this long. A proxy may not pass streams at all.
+	// If a stream fails, the next begins no sooner than this long after it began. A proxy may not pass streams at all.
 	streamPause = 5 * time.Second
 )
 
@@ -141,6 +141,7 @@ func (w *sharedStream) choose(c *cluster, l *link, a attempt) *requestStream {
 func (w *sharedStream) open(c *cluster, l *link, id *identity) *requestStream {
 	ctx, cancel := context.WithCancel(outgoing(c.ctx, id, "evenkeel-optional-stream", "true"))
 	s := newRequestStream(id, cancel)
+	s.began = uptime()
 	notify(s.wake)
 	c.spawn(func() { w.receive(ctx, c, l, s) })
 	c.spawn(func() { w.supervise(ctx, s) })
@@ -219,7 +220,7 @@ func (w *sharedStream) end(s *requestStream) {
 	defer w.mu.Unlock()
 	s.cancel()
 	if hasFailed := !s.isClosed; hasFailed {
-		w.notBefore = uptime() + streamPause
+		w.notBefore = max(w.notBefore, s.began+streamPause)
 	}
 	s.isClosed = true
 	for _, r := range s.waiting {

@@ -94,7 +94,7 @@ def test_only_what_was_sent_is_in_doubt_when_the_stream_ends():
     sent = add(stream)
     take(stream)
     queued = add(stream)
-    stream.fail(3)
+    stream.fail()
     assert not sent.result(0).did_nothing and queued.result(0) is None and add(stream).result(0) is None
 
 
@@ -239,9 +239,9 @@ def test_other_credentials_retire_a_stream(choice):
     assert choose(choice, 32, metadata=(("authorization", "new"),)) is not old and old.is_retired
 
 
-def test_a_failure_pauses_the_connection(choice):
-    choice.streams[0].fail(3)
-    assert choose(choice, 32, 7.9) is None and choose(choice, 32, 8)
+def test_the_pause_after_a_failure_counts_from_the_streams_beginning(choice):
+    choice.streams[0].fail()
+    assert choose(choice, 32, 4.9) is None and choose(choice, 32, 5)
 
 
 @pytest.mark.parametrize("end", [SharedStream.retire, lambda stream: stream.tick(1)])

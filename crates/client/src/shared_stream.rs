@@ -34,7 +34,7 @@ const OPENS_AT: usize = 8;
 const WAITS_AT: usize = 32;
 /// A larger request is sent as a call: others on the stream would have to wait for it.
 pub(crate) const REQUEST_BYTES_MAX: usize = 64 << 10;
-/// After a stream has failed, requests are calls for this long. A proxy may pass no streams at all.
+/// If a stream fails, the next begins no sooner than this long after it began. A proxy may pass no streams at all.
 const PAUSE: Duration = Duration::from_secs(5);
 
 /// The outcome of a request; `None` if nothing was done and it should be sent as a call.
@@ -227,6 +227,7 @@ impl Drop for Driver {
 
 impl Driver {
     async fn run(self, channel: Channel, request: Request<Outgoing>) {
+        let began = Instant::now();
         let failure = tokio::select! {
             biased;
             ended = self.read(channel, request) => ended.err().unwrap_or_else(lost),
@@ -235,7 +236,9 @@ impl Driver {
                 Ending::NeverOpened => lost(),
             },
         };
-        self.shared.0.lock().paused_until = Some(Instant::now() + PAUSE);
+        let mut streams = self.shared.0.lock();
+        streams.paused_until = streams.paused_until.max(Some(began + PAUSE));
+        drop(streams);
         self.stream.end(&failure);
     }
 

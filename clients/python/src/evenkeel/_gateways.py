@@ -129,7 +129,7 @@ class _Connections(Connections[_Connection]):
                     for message in call:
                         connection.received(stream, message)
             finally:
-                stream.fail(now())
+                stream.fail()
 
         if is_uwsgi_master():
             return None
@@ -140,7 +140,7 @@ class _Connections(Connections[_Connection]):
             spawn("connection", receive)
         except (errors.EvenkeelError, RuntimeError, ValueError):
             # Threads would hang, or the interpreter is exiting, or the channel is closed.
-            stream.fail(now())
+            stream.fail()
         return stream
 
 

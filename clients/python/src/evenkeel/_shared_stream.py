@@ -76,7 +76,8 @@ class SharedStream:
         # It takes no new requests, and closes once it has finished those that it has.
         self.is_retired = False
         self.is_over = False
-        self.failed_at = -math.inf
+        self.has_failed = False
+        self.began = now
         # A signal handler may make a call in a thread that holds it.
         self._lock = threading.RLock()
         # The requests whose attempts still wait, by tag.
@@ -173,11 +174,11 @@ class SharedStream:
             if self._is_done(now):
                 self._close()
 
-    def fail(self, now: float) -> None:
+    def fail(self) -> None:
         """Whatever has ended the stream says nothing about the requests that were sent."""
         with self._lock:
             if not self.is_over:
-                self.failed_at = now
+                self.has_failed = True
                 self._close()
 
     def _close(self) -> None:
@@ -222,7 +223,7 @@ class SharedStream:
         self._silence_counted_at = now
         if not self.is_open:
             if self._silence >= _OPENING_SECONDS:
-                self.fail(now)
+                self.fail()
         elif self._silence >= _RETIRE_SECONDS:
             self.retire()
         elif self._silence >= _CHECK_SECONDS and not self._has_checked_silence:

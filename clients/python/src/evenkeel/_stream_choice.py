@@ -10,7 +10,7 @@ from evenkeel._shared_stream import SharedStream
 _SHARING_ATTEMPTS = 8
 # With so many, they wait for a stream that is opening, because a call for each would delay it.
 _WAITING_ATTEMPTS = 32
-# After a stream has failed, the connection gets no new one for so long. A proxy may pass none.
+# If a stream fails, the next begins no sooner than so long after it began. A proxy may pass none.
 _PAUSE_SECONDS = 5
 
 
@@ -41,7 +41,8 @@ class StreamChoice:
 
     def _forget_ended(self) -> None:
         for stream in [stream for stream in self.streams if stream.is_over]:
-            self._paused_until = max(self._paused_until, stream.failed_at + _PAUSE_SECONDS)
+            if stream.has_failed:
+                self._paused_until = max(self._paused_until, stream.began + _PAUSE_SECONDS)
             self.streams.remove(stream)
 
     def _usable(self, attempt: Attempt) -> tuple[SharedStream | None, SharedStream | None]:

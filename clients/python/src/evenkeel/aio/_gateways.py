@@ -137,14 +137,14 @@ class _Connections(Connections[_Connection]):
                         connection.received(stream, message)
             except asyncio.CancelledError:
                 call.cancel()
-                stream.fail(now())
+                stream.fail()
                 await asyncio.sleep(_CANCELLATION_SECONDS)
                 raise
 
         call = connection.start(connection.channel.stream_stream, opening(attempt), messages())
         for work in (receive(), self._tick(connection, stream, call)):
             # A task that is cancelled before its first step runs no `finally`.
-            self._start(work).add_done_callback(lambda _: stream.fail(now()))
+            self._start(work).add_done_callback(lambda _: stream.fail())
         return stream
 
 

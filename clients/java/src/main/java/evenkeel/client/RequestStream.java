@@ -45,6 +45,7 @@ final class RequestStream extends ClientCall.Listener<StreamedResponses> {
   private final SharedStream owner;
   private final ClientCall<MessageLite, StreamedResponses> call;
   private final StreamTimer timer;
+  private final long began = Time.now();
 
   /** The tags of the empty requests with which the next message begins. */
   private final Deque<Long> emptyRequests = new ArrayDeque<>();
@@ -254,7 +255,7 @@ final class RequestStream extends ClientCall.Listener<StreamedResponses> {
   private void fail(Failure failure) {
     isOver = true;
     retire();
-    owner.failed();
+    owner.failed(began);
     List<Request<?>> inDoubt = List.copyOf(sent.values());
     List<Request<?>> waiting = List.copyOf(unsent.values());
     sent.clear();

@@ -14,8 +14,8 @@ final class SharedStream {
   private static final int REQUESTS_TO_WAIT = 32;
 
   /**
-   * After a stream has failed, none is opened for this long. A proxy may pass no streams, and
-   * gateways before release 0.7.0 refuse this one.
+   * If a stream fails, the next begins no sooner than this long after it began. A proxy may pass no
+   * streams, and gateways before release 0.7.0 refuse this one.
    */
   private static final long PAUSE_MILLIS = 5_000;
 
@@ -75,8 +75,8 @@ final class SharedStream {
     }
   }
 
-  void failed() {
-    pauseEnd = Time.now() + PAUSE_MILLIS;
+  void failed(long streamBegan) {
+    pauseEnd = Math.max(pauseEnd, streamBegan + PAUSE_MILLIS);
   }
 
   private static void retireUnlessFor(
