@@ -12,10 +12,13 @@
 //! | A boolean, size or duration | [`parse_bool`], [`parse_size`], [`parse_duration`] |
 //! | Settings or a request, with those inside | [`Lenient`] |
 
+#[cfg(feature = "properties")]
+mod assignments;
 #[cfg_attr(not(feature = "stream"), allow(dead_code, reason = "only a stream decodes piece by piece"))]
 mod encoding;
 mod error;
 mod escape;
+mod invisible;
 mod lenient;
 mod lines;
 #[cfg(feature = "properties")]
@@ -25,17 +28,24 @@ mod small_file;
 #[cfg(feature = "stream")]
 mod stream;
 mod value;
+#[cfg(feature = "properties")]
+mod yaml;
 
+#[cfg(feature = "properties")]
+pub use assignments::{has_line_properties, line_properties};
 pub use encoding::{decode, utf8};
 pub use encoding_rs::Encoding;
 pub use error::Error;
 pub use escape::{escape, needs_escape};
+pub use invisible::{invisible_cause, invisible_character};
 pub use lenient::Lenient;
 pub use lines::{Line, Lines, filled_lines};
 #[cfg(feature = "properties")]
-pub use properties::{LineError, Property, line_properties, yaml_properties};
+pub use properties::{LineError, Property};
 pub use shell::{shell_command, shell_word};
 pub use small_file::{read_bytes, read_text};
 #[cfg(feature = "stream")]
 pub use stream::Stream;
 pub use value::{Expected, parse_bool, parse_duration, parse_integer, parse_size, same_name, serde_duration};
+#[cfg(feature = "properties")]
+pub use yaml::yaml_properties;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use evenkeel_input::{Lenient, LineError, escape, read_text, shell_word};
+use evenkeel_input::{Lenient, LineError, escape, invisible_cause, read_text, shell_word};
 use serde::de::DeserializeOwned;
 use toml::Value;
 use toml::de::{DeTable, DeValue};
@@ -28,26 +28,24 @@ pub(crate) struct Entry {
 /// # Errors
 /// If the text is not TOML, or does not fit `T`.
 pub fn parse_toml<T: DeserializeOwned>(text: &str) -> Result<T, LineError> {
-    let line_of = |error: &toml::de::Error| {
-        let before = error.span().and_then(|span| text.get(..span.start));
-        1 + before.unwrap_or_default().matches('\n').count()
-    };
     let document = toml::Deserializer::parse(text).map_err(|error| {
-        let line = line_of(&error);
-        let written = text.split('\n').nth(line - 1).unwrap_or_default();
-        // Text that is copied from a web page has them, and they cannot be seen.
-        let problem = match written.chars().find(|c| c.is_whitespace() && !c.is_ascii() || *c == '\u{200b}') {
-            _ if is_yaml(text) => "it seems to be YAML".to_owned(),
-            Some(space) => format!(
-                "it has a no-break or other special space (U+{:04X}), where TOML takes only a plain one",
-                u32::from(space)
-            ),
-            None => escape(error.message()).into_owned(),
+        let line = line_of(text, &error);
+        let failing_line =
+            |text: &str| toml::Deserializer::parse(text).err().map(|error| line_of(text, &error));
+        let (line, problem) = match invisible_cause(text, line, failing_line) {
+            _ if is_yaml(text) => (line, "it seems to be YAML".to_owned()),
+            Some(cause) => cause,
+            None => (line, escape(error.message()).into_owned()),
         };
         LineError { line, problem: format!("not valid TOML: {problem}") }
     })?;
     T::deserialize(Lenient::new(document, is_size))
-        .map_err(|error| LineError { line: line_of(&error), problem: in_our_words(error.message()) })
+        .map_err(|error| LineError { line: line_of(text, &error), problem: in_our_words(error.message()) })
+}
+
+fn line_of(text: &str, error: &toml::de::Error) -> usize {
+    let before = error.span().and_then(|span| text.get(..span.start));
+    1 + before.unwrap_or_default().matches('\n').count()
 }
 
 /// Words serde's error for an unknown field as that for an unknown setting. serde puts each name in backticks.
@@ -148,6 +146,8 @@ mod tests {
                 "[next]\nkeep\u{a0}= 1\n",
                 "line 2: not valid TOML: it has a no-break or other special space (U+00A0)",
             ),
+            ("keep = 1\n\u{feff}[next]", "line 2: not valid TOML: it has an invisible character (U+FEFF)"),
+            ("keep = 1\nkeep = 2 # \u{a0}", "line 2: not valid TOML: duplicate key"),
             ("# backups\nkeep: 7", "line 2: not valid TOML: it seems to be YAML"),
         ] {
             let error = parse_toml::<Job>(text).unwrap_err().to_string();

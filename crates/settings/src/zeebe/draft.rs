@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use evenkeel_input::{Expected, parse_bool, parse_duration, same_name};
+use evenkeel_input::{Expected, invisible_character, parse_bool, parse_duration, same_name};
 use toml::{Table, Value};
 
 use super::names::{Connections, Counterpart, FixedField, Form, counterpart};
@@ -56,7 +56,10 @@ impl Draft {
             (Some(Counterpart::Manual(reason)), _) => reason.to_owned(),
             (Some(found), _) => match self.store(found, value) {
                 Ok(()) => return self.unreadable.retain(|other| *other != found),
-                Err(expected) => return self.take_unreadable(name, expected),
+                Err(expected) => {
+                    let reason = invisible_character(value).unwrap_or_else(|| expected.to_string());
+                    return self.take_unreadable(name, reason);
+                }
             },
             (None, Server::Broker) if counterpart(name, Server::Gateway).is_some() => {
                 "it is a gateway's; convert it with --for gateway".to_owned()

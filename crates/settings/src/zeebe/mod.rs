@@ -60,7 +60,7 @@ impl Conversion {
     }
 }
 
-/// Converts `text`, which is YAML, a ConfigMap around it or `NAME=VALUE` lines, and may be empty. As in Zeebe,
+/// Converts `text`, which is YAML, a ConfigMap around it or lines of variables or properties, and may be empty. As in Zeebe,
 /// variables in `env` override the file, and the names of 8.8 override older ones.
 ///
 /// # Errors
@@ -69,7 +69,7 @@ pub fn convert(text: &str, env: &[(String, String)], server: Server) -> Result<C
     let (properties, is_from_config_map) = source::properties(text, server)?;
     let mut draft = Draft::new(server);
     if is_from_config_map {
-        draft.assume("the pods' variables override the ConfigMap, but were not read; set any ZEEBE_* or CAMUNDA_* ones for this command");
+        draft.assume("the pods' variables override the ConfigMap, but were not read, nor were its other files; set any ZEEBE_* or CAMUNDA_* ones for this command");
     }
     let is_condition = |found: &&Property| {
         found.name.starts_with("spring.config.activate.") || found.name == "spring.profiles"
@@ -94,7 +94,7 @@ pub fn convert(text: &str, env: &[(String, String)], server: Server) -> Result<C
         is_zeebe_variable(name) || name.starts_with("CAMUNDA_") && names::counterpart(name, server).is_some()
     });
     given.extend(variables.map(|(name, value)| (&**name, &**value, (names::is_camundas(name), usize::MAX))));
-    given.retain(|(name, value, _)| !name.is_empty() && !is_service_link(name, value));
+    given.retain(|(name, value, _)| !is_service_link(name, value));
     given.sort_by_key(|(.., source)| *source);
     // Spring takes a whole list from the last source that has any of it.
     let list_of = |name| names::counterpart(name, server)?.list();

@@ -1,6 +1,6 @@
 //! Finds Zeebe's settings in a file, or says what else the file seems to be.
 
-use evenkeel_input::{LineError, Property, line_properties, yaml_properties};
+use evenkeel_input::{LineError, Property, has_line_properties, line_properties, yaml_properties};
 
 use super::Server;
 use super::names::{counterpart, is_of_a_server};
@@ -16,7 +16,7 @@ const COMPOSE: &str =
 
 /// The settings in `text`, and whether they are from a ConfigMap in it.
 pub(super) fn properties(text: &str, server: Server) -> Result<(Vec<Property>, bool), LineError> {
-    let found = if has_assignments(text) { line_properties(text)? } else { yaml_properties(text)? };
+    let found = if has_line_properties(text) { line_properties(text)? } else { yaml_properties(text)? };
     if let Some(manifest) = found.iter().find(|property| property.name == "apiVersion") {
         return Ok((in_config_map(&found, manifest.line, server)?, true));
     }
@@ -51,10 +51,4 @@ fn in_config_map(manifests: &[Property], line: usize, server: Server) -> Result<
     let problem = "it is a Kubernetes manifest, but no ConfigMap in it has an application.yaml with this server's \
                    settings, or none of those has a counterpart; check --for, or pass the pod's variables as NAME=VALUE lines";
     chosen.ok_or_else(|| LineError { line, problem: problem.into() })
-}
-
-/// Whether the first line that sets anything is `NAME=VALUE`, and not YAML's `name: value`.
-fn has_assignments(text: &str) -> bool {
-    let lines = text.lines().filter(|line| !line.trim_start().starts_with(['#', '!']));
-    lines.flat_map(|line| line.matches(['=', ':'])).next() == Some("=")
 }

@@ -300,3 +300,31 @@ fn the_newer_name_of_tls_between_brokers_counts() {
     let conversion = converted("", &[("CAMUNDA_SECURITY_TRANSPORTLAYERSECURITY_CLUSTER_ENABLED", "true")]);
     assert!(conversion.settings.contains_key("tls"));
 }
+
+#[test]
+fn scripts_and_properties_give_all_of_their_settings() {
+    let variables = ["ZEEBE_BROKER_CLUSTER_PARTITIONSCOUNT=6", "ZEEBE_BROKER_CLUSTER_REPLICATIONFACTOR=3"];
+    for text in [
+        format!("export {}", variables.join(" ")),
+        format!("export {}", variables.join(" \\\n  ")),
+        format!("ENV {}", variables.join(" \\\n    ")),
+        variables.join(" "),
+        "zeebe.broker.cluster.partitionsCount=6\nzeebe.broker.cluster.replicationFactor: 3".to_owned(),
+        "zeebe.broker.cluster.partitionsCount: 6\nzeebe.broker.cluster.replicationFactor=3".to_owned(),
+        "zeebe.broker.cluster.partitionsCount:6\nzeebe.broker.cluster.replicationFactor:3".to_owned(),
+    ] {
+        let conversion = converted(&text, &[]);
+        assert_eq!(
+            conversion.settings["cluster"],
+            toml! { partitions = 6 replication_factor = 3 }.into(),
+            "{text}"
+        );
+        assert_eq!(conversion.left_out, [], "{text}");
+    }
+}
+
+#[test]
+fn an_invisible_character_that_spoils_a_value_is_named() {
+    let conversion = converted("zeebe.broker.cluster.partitionsCount: 6\u{200b}", &[]);
+    assert!(conversion.left_out[0].1.contains("U+200B"), "{conversion:?}");
+}
