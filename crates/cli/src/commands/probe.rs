@@ -113,8 +113,11 @@ fn is_hopeless(args: &RestartArgs, risk: &RestartRisk) -> bool {
 
 /// The answer to what was asked, with the remedy.
 fn verdict(args: &RestartArgs, risk: &RestartRisk) -> String {
-    if !awaits_recovery(args, risk) {
+    if !args.recovered {
         return risk.verdict.clone();
+    }
+    if risk.recovered {
+        return format!("broker {} has recovered and caught up; {}", args.broker, risk.verdict);
     }
     // Gateways of release 0.1.0 give no remedy.
     risk.recovery
@@ -222,6 +225,8 @@ mod tests {
             ..RestartRisk::default()
         };
         assert_eq!(to_text(&args, &down), "start broker 1");
+        let back = RestartRisk { recovered: true, ..down.clone() };
+        assert_eq!(to_text(&args, &back), "broker 1 has recovered and caught up; safe to restart");
         let of_two = GroupRisk { reason: Some(RiskReason::TwoReplicas.into()), ..GroupRisk::default() };
         let behind = RestartRisk { safe: false, partitions: vec![of_two], ..down };
         assert!(!is_hopeless(&args, &behind));

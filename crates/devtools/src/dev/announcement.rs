@@ -35,8 +35,9 @@ pub fn announcement(cluster: &LocalCluster, partitions: u32, took: Duration) -> 
     lines.extend(export_lines(&place, &Connection::variables_set(), context.as_deref()));
     let configuration = prometheus::configuration_file(plan);
     lines.push(format!(
-        "To graph its metrics, run `prometheus --config.file {}`.",
-        shell_word(&*configuration.to_string_lossy())
+        "To graph its metrics, run `prometheus --config.file {} --storage.tsdb.path {}`.",
+        shell_word(&*configuration.to_string_lossy()),
+        shell_word(&*configuration.with_file_name("data").to_string_lossy())
     ));
     lines.push("To grow the cluster, run `evenkeel dev add-broker` in another terminal.".into());
     lines.push(format!(
