@@ -7,6 +7,7 @@
 //! `salvage` reads the disk of a stopped broker instead.
 //!
 //! Before a backup or a record is deleted or replaced, `lineage` says how the two states are related.
+//! `precedence` uses that to choose the latest of several.
 
 mod capture;
 mod compression;
@@ -22,6 +23,7 @@ mod lock;
 mod mark;
 mod part;
 mod partial_file;
+mod precedence;
 mod preflight;
 mod progress;
 mod record;

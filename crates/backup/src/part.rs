@@ -8,11 +8,12 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use evenkeel_admin::output::note;
 use evenkeel_input::{Stream, escape};
 use tokio::sync::oneshot;
 
 use crate::error::Error;
-use crate::format::{Checked, FormatError, Line, Time};
+use crate::format::{Checked, FormatError, Line, Summary, Time};
 
 /// Called for each line that is checked, with its key if it is a change.
 pub type OnLine<'a> = &'a mut dyn FnMut(Option<&[u8]>);
@@ -94,6 +95,13 @@ impl Part {
 /// A path as messages show it.
 pub fn shown(path: &Path) -> String {
     escape(&path.to_string_lossy()).into_owned()
+}
+
+/// Repeats what a saved disk says about itself.
+pub fn warn_of_lacking_writes(name: &str, summary: &Summary) {
+    for (partition, why) in summary.may_lack() {
+        note(format_args!("warning: partition {partition} may lack writes in {name}: {}", escape(&why)));
+    }
 }
 
 /// Reads a file to its end. Fails unless it is complete and undamaged.

@@ -13,7 +13,9 @@ use crate::format::Summary;
 
 pub async fn record(client: &Client, Summary { header, counts, .. }: &Summary) -> Result<(), Error> {
     if !header.only.is_empty() {
-        return Err(Error::Conflict("it has only survivors, so it may not restore the whole cluster".into()));
+        return Err(Error::Conflict(
+            "it is a saved disk, or has only some partitions, so it may not restore the whole cluster".into(),
+        ));
     }
     let begun_at = humantime::parse_rfc3339(&header.begun_at).ok();
     let begun_at = begun_at.and_then(|at| at.duration_since(UNIX_EPOCH).ok());

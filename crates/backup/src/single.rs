@@ -118,6 +118,8 @@ impl Single {
                     "file": file.to_string_lossy(), "records": counts.listed, "changes": counts.changes,
                     "recorded": recorded, "deleted": deleted,
                     "consistent": summary.is_consistent(), "at": summary.at(),
+                    "onlyPartitions": (!summary.header.only.is_empty()).then_some(&summary.header.only),
+                    "mayLack": summary.may_lack(),
                 })
             },
         )?;

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::directory::Chain;
 use crate::error::Error;
 use crate::format::Summary;
-use crate::part::{Part, Unchecked, check, shown};
+use crate::part::{Part, Unchecked, check, shown, warn_of_lacking_writes};
 use crate::progress::Progress;
 use crate::record::record;
 use crate::source::{Directory, Walk, refuse_segment};
@@ -44,6 +44,7 @@ async fn verify_file(options: &Verify, connection: &Connection) -> Result<(), Er
         check(&name, file, &mut |_| progress.bar.inc(1))?.summary
     };
     refuse_segment(&name, &summary, "backup verify")?;
+    warn_of_lacking_writes(&name, &summary);
     if options.record {
         record_intact(connection, &name, &summary).await?;
     }
@@ -129,6 +130,7 @@ fn data(name: &str, summary: &Summary, recorded: bool) -> Value {
         "clusterUuid": header.cluster(), "brokers": header.brokers, "partitions": header.partitions,
         "onlyPartitions": (!header.only.is_empty()).then_some(&header.only),
         "recorded": recorded, "consistent": summary.is_consistent(), "at": summary.at(),
+        "mayLack": summary.may_lack(),
     })
 }
 

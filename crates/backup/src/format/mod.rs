@@ -99,6 +99,17 @@ impl Header {
         (1..self.partitions as usize).contains(&self.only.len())
     }
 
+    /// Whether the file has the keys of this partition, which may be one of a later doubling.
+    pub(crate) fn has(&self, partition: u32) -> bool {
+        self.only.is_empty() || self.only.contains(&self.origin().ancestor(partition))
+    }
+
+    /// The partitions whose keys the file does not have.
+    pub(crate) fn missing(&self) -> BTreeSet<u32> {
+        let count = if self.only.is_empty() { 0 } else { self.partitions };
+        (1..=count).filter(|id| !self.has(*id)).collect()
+    }
+
     /// For a backup of `only` these partitions, out of so many.
     pub(crate) fn with_only(self, only: BTreeSet<u32>, partitions: u32) -> Self {
         assert!(!only.is_empty() && self.previous.is_none(), "a chain has all partitions");
@@ -179,6 +190,12 @@ pub struct Ending {
     /// The interval of the continuous backup that wrote the file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub every_ms: Option<u64>,
+    /// In a saved disk, the partitions of which the disk has had more writes, or may have, each with the reason.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub may_lack: BTreeMap<u32, String>,
+    /// In a saved disk, the partitions whose replica had diverged, so that its position says nothing about its records.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub diverged: BTreeSet<u32>,
 }
 
 impl Ending {
@@ -258,6 +275,11 @@ impl Summary {
 
     pub fn token_floor(&self) -> Option<u64> {
         self.header.token_floor.max(self.ending.as_ref().and_then(|ending| ending.token_floor))
+    }
+
+    /// See [`Ending::may_lack`].
+    pub(crate) fn may_lack(&self) -> BTreeMap<u32, String> {
+        self.ending.as_ref().map(|ending| ending.may_lack.clone()).unwrap_or_default()
     }
 
     /// Where the file ends. `None` before release 0.5.0.

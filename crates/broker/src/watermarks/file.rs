@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, SystemTime};
 
 use evenkeel_protocol::NodeId;
+use evenkeel_raft_storage::data_dir::WATERMARKS_FILE as FILE;
 use evenkeel_raft_storage::{DataDirectory, Offload, Wal};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
@@ -15,13 +16,13 @@ use tokio::time::{sleep, timeout};
 use super::Watermarks;
 use super::history::{Entropy, History, Watermark};
 
-const FILE: &str = "watermarks.json";
 /// How often the peers' watermarks are saved, and so how much of their progress a crash loses. A peer's new boot id
 /// is saved at once.
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);
 const SAVE_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// The content of the file. The field names are part of the on-disk format.
+/// The content of the file. The field names are part of the on-disk format, and
+/// [`evenkeel_raft_storage::SalvagedDisk`] reads some of them too.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Content {
     /// The id of the WAL that the batch numbers in `history` refer to.

@@ -30,6 +30,7 @@ mod identity;
 mod presence;
 mod rebuilding;
 mod reserve;
+mod stopped;
 #[cfg(test)]
 mod tests;
 
@@ -50,8 +51,9 @@ pub use self::identity::ClusterIdentity;
 use self::identity::Identity;
 pub use self::presence::Presence;
 pub use self::rebuilding::RecoveringReplicas;
+pub use self::stopped::{Owner, StoppedDirectory};
 use crate::disk::DiskSpace;
-use crate::disk::files::{copy_if_present, has_entries, read_if_present, remove_dir, set_flag, sync_dir};
+use crate::disk::files::{has_entries, read_if_present, remove_dir, set_flag, sync_dir};
 
 const IDENTITY_FILE: &str = "identity.json";
 
@@ -64,6 +66,8 @@ pub const LAYOUT_FILE: &str = "layout.json";
 pub const MAP_FILE: &str = "map.json";
 /// The replicas that the directory holds.
 pub const INVENTORY_FILE: &str = "replicas.json";
+/// How far the directory has come.
+pub const WATERMARKS_FILE: &str = "watermarks.json";
 const DRAINED_FILE: &str = "drained";
 const EXPORTING_PAUSED_FILE: &str = "exporting-paused";
 const EXPORTING_SOFT_PAUSED_FILE: &str = "exporting-soft-paused";
@@ -194,33 +198,6 @@ impl DataDirectory {
             return Err(DataDirectoryError::OtherPartitions { path, found, expected: partitions });
         }
         Ok(Self { path, identity: Mutex::new(identity), space: None, _lock: lock })
-    }
-
-    /// Copies the directory of a stopped broker to `to`, and opens the copy. The original is only read.
-    pub(crate) fn open_copy(from: &Path, to: &Path) -> io::Result<Self> {
-        let identity = std::fs::read(from.join(IDENTITY_FILE)).map_err(|error| {
-            io::Error::other(format!(
-                "{IDENTITY_FILE}: {error}; name a broker's data.directory, as its owner or root"
-            ))
-        })?;
-        let Identity { cluster_id, node_id, partitions, .. } =
-            Identity::parse(from, &identity).map_err(io::Error::other)?;
-        let lock = File::open(from.join(LOCK_FILE)).map(Lock);
-        if lock.as_ref().is_ok_and(|lock| matches!(lock.0.try_lock_shared(), Err(TryLockError::WouldBlock))) {
-            return Err(io::Error::other(
-                "its broker runs; stop it first, as with `systemctl stop evenkeel-broker`",
-            ));
-        }
-        create_private(to)?;
-        for name in [IDENTITY_FILE, MAP_FILE, rebuilding::REBUILDING_FILE, WAL_DIR, STATE_DIR] {
-            copy_if_present(&from.join(name), &to.join(name)).map_err(|error| {
-                io::Error::other(format!(
-                    "copying {name} to {}: {error}; TMPDIR names another place",
-                    to.display()
-                ))
-            })?;
-        }
-        Self::open(to, &cluster_id, node_id, partitions).map_err(io::Error::other)
     }
 
     /// The cluster name and partition count that a directory was created for; `None` for a new one. Changes nothing.

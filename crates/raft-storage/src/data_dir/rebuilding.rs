@@ -13,7 +13,7 @@ use crate::type_config::GroupId;
 /// Version of `rebuilding.json`.
 const REBUILDING_FORMAT: u32 = 1;
 pub(super) const REBUILDING_FILE: &str = "rebuilding.json";
-const UNFINISHED_FILE: &str = "rebuild-unfinished";
+pub(super) const UNFINISHED_FILE: &str = "rebuild-unfinished";
 
 /// Groups whose replicas on this broker are not voters yet. The field names are stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -55,17 +55,3 @@ fn default_if_missing<T: Default>(result: io::Result<T>) -> io::Result<T> {
         result => result,
     }
 }
-
-/// Copies a file, or a directory with all below it. The copy is not durable, and has the default permissions.
-pub(crate) fn copy_if_present(from: &Path, to: &Path) -> io::Result<()> {
-    if from.is_dir() {
-        std::fs::create_dir(to)?;
-        for entry in from.read_dir()? {
-            let name = entry?.file_name();
-            copy_if_present(&from.join(&name), &to.join(name))?;
-        }
-    } else if from.try_exists()? {
-        io::copy(&mut File::open(from)?, &mut File::create(to)?)?;
-    }
-    Ok(())
-}

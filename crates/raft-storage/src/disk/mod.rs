@@ -6,6 +6,7 @@
 pub(crate) mod files;
 pub(crate) mod gradual_release;
 mod journal;
+pub(crate) mod rescue;
 mod space;
 
 use std::fmt::Debug;

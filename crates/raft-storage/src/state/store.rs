@@ -171,6 +171,12 @@ impl StateStore {
         self.inner.applied_at_open.lock().get(&partition).copied().unwrap_or_default()
     }
 
+    /// The partitions for which [`Self::applied_at_open`] is above 0.
+    pub(crate) fn partitions_at_open(&self) -> Vec<GroupId> {
+        let applied = self.inner.applied_at_open.lock();
+        applied.iter().filter(|(_, index)| **index > 0).map(|(partition, _)| *partition).collect()
+    }
+
     /// With `true`, later calls to [persist](Self::persist) do not wait for a full memtable, because the WAL
     /// has to be purged. With `false` they wait again.
     pub fn hurry(&self, expedited: bool) {

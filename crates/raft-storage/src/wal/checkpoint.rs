@@ -91,6 +91,19 @@ impl GroupState {
         })
     }
 
+    pub fn purged(&self) -> Option<LogId> {
+        self.purged
+    }
+
+    /// The end of the log, and whether that is exact. A checkpoint has the leader of the last entry only if that is
+    /// committed. Otherwise the result has an earlier leader.
+    pub fn end(&self) -> (Option<LogId>, bool) {
+        let Some((_, last)) = self.range else { return (self.purged, true) };
+        let known = self.committed.or(self.purged);
+        let leader = known.map_or_else(|| entry_codec::leader_id(0, 0), |known| known.leader_id);
+        (Some(LogId::new(leader, last)), known.is_some_and(|known| known.index == last))
+    }
+
     /// Whether a WAL that can hold this many frames now may once have held all the announced entries.
     fn is_plausible(&self, frames_max: u64) -> bool {
         self.range.is_none_or(|(first, last)| last - first < frames_max.saturating_add(PURGED_SINCE_MAX))

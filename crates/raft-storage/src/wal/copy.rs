@@ -15,7 +15,7 @@ use super::handle::Wal;
 use super::shared::WalOptions;
 use crate::disk::Disk;
 use crate::type_config::GroupId;
-use crate::type_config::raft::{Entry, LogId};
+use crate::type_config::raft::LogId;
 
 /// Payload bytes copied at once.
 const COPY_BYTES_MAX: u64 = 1 << 20;
@@ -92,23 +92,4 @@ fn source(salvaged: &damage::Salvaged, at: u64, slot: &Slot) -> io::Result<Entry
     let file = salvaged.files.get(&slot.location.segment).cloned();
     let file = file.ok_or_else(|| io::Error::other(format!("entry {at} is in no segment")))?;
     Ok(EntrySource::Stored { log_id: LogId::new(slot.leader, at), location: slot.location, file })
-}
-
-/// Calls `take` with the entries after `applied` of each group whose log is undamaged and has them all.
-pub(crate) async fn for_each_intact(
-    disk: &dyn Disk,
-    directory: &Path,
-    applied: impl Fn(GroupId) -> u64,
-    mut take: impl AsyncFnMut(GroupId, &mut dyn Iterator<Item = io::Result<Entry>>) -> io::Result<()>,
-) -> io::Result<()> {
-    let salvaged = damage::salvaged(disk, directory).map_err(io::Error::other)?;
-    for (&group, index) in &salvaged.groups {
-        let applied = applied(group);
-        let read =
-            |(at, slot)| Ok(read_all(vec![source(&salvaged, at, slot)?], group, salvaged.salt)?.remove(0));
-        if index.purged.is_none_or(|purged| purged.index <= applied) {
-            take(group, &mut index.entries().filter(|(at, _)| *at > applied).map(read)).await?;
-        }
-    }
-    Ok(())
 }

@@ -41,6 +41,7 @@
 //! An invalid batch with no later one anywhere is a torn write: it was never acknowledged, and the WAL
 //! continues in its place. Anything else that is invalid is corruption and stops the start (`recovery`).
 //! `damage` finds out which groups are affected; `copy` writes a new WAL without them.
+//! `remains` reads every entry that is left, for a disk that has to be saved.
 //!
 //! # Space
 //!
@@ -75,6 +76,7 @@ mod group_log;
 mod handle;
 mod preallocation;
 pub(crate) mod recovery;
+pub(crate) mod remains;
 mod rewrite;
 pub(crate) mod segment;
 mod shared;
@@ -89,7 +91,6 @@ mod wal_core;
 mod tests;
 
 pub use batches::last_write;
-pub(crate) use copy::for_each_intact;
 pub use copy::{CopyError, copy_without};
 pub use damage::{Affected, affected_groups, is_intact};
 pub use error::{OpenWalError, WalFailure, WalUnavailable};

@@ -5,6 +5,7 @@ mod corruption;
 mod crash;
 mod failure;
 mod forget;
+mod remains;
 mod space;
 mod state_ahead;
 mod votes;
