@@ -34,7 +34,9 @@ pub async fn set(client: &Client, source: &RestoreSource) -> Result<Option<u64>,
     // The paths are too long, which a gateway of release 0.5.0 finds much sooner.
     if begun.as_ref().is_err_and(|error| error.code() == Some(Code::InvalidArgument)) {
         let survivors = source.survivors.as_ref().map(|_| String::new());
-        let short = RestoreSource { path: None, survivors, ..source.clone() };
+        let more_survivors = vec![String::new(); source.more_survivors.len()];
+        let prefer = vec![String::new(); source.prefer.len()];
+        let short = RestoreSource { path: None, survivors, more_survivors, prefer, ..source.clone() };
         begun = client.begin_restore(json!(short).to_string()).await;
     }
     match begun {

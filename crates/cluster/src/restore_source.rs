@@ -19,13 +19,20 @@ pub struct RestoreSource {
     /// The start of the UUID of the cluster that was backed up.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
-    /// The absolute path of `--survivors`.
+    /// The absolute path of the first `--survivors`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub survivors: Option<String>,
+    /// Those of the other `--survivors`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub more_survivors: Vec<String>,
+    /// Those of `--prefer`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub prefer: Vec<String>,
     /// True for `--overwrite`, and false for `--keep-existing`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub overwrite: Option<bool>,
-    /// Whether the cluster knows a later backup. Then the end of this restore does not end the warning of lost writes.
+    /// Whether the cluster knows a later backup, or the files are known to lack writes. Then the end of this restore does
+    /// not end the warning of lost writes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_better: bool,
 }
@@ -41,8 +48,9 @@ impl RestoreSource {
         let path = self.path.as_deref().filter(|path| path.starts_with('/') || *path == "-");
         let at = if self.at.is_empty() { "TIME" } else { &self.at };
         let mut words = vec!["evenkeel", "restore", path.unwrap_or("BACKUP"), "--until", at];
-        if let Some(path) = &self.survivors {
-            words.extend(["--survivors", if path.starts_with('/') { path } else { "FILE" }]);
+        let survivors = self.survivors.iter().chain(&self.more_survivors).map(|path| ("--survivors", path));
+        for (flag, path) in survivors.chain(self.prefer.iter().map(|path| ("--prefer", path))) {
+            words.extend([flag, if path.starts_with('/') { path } else { "FILE" }]);
         }
         words.extend(
             self.overwrite.map(|overwrite| if overwrite { "--overwrite" } else { "--keep-existing" }),
@@ -60,6 +68,10 @@ mod tests {
         for (mark, arguments) in [
             (r#"{"at":"noon","path":"/a b","overwrite":false}"#, "'/a b' --until noon --keep-existing"),
             (r#"{"at":"noon","path":"-","survivors":"/s"}"#, "- --until noon --survivors /s"),
+            (
+                r#"{"at":"noon","path":"/b","survivors":"/s","more_survivors":["-"],"prefer":["/s"]}"#,
+                "/b --until noon --survivors /s --survivors FILE --prefer /s",
+            ),
             (r#"{"checksum":"1a","at":"noon","until":7}"#, "BACKUP --until noon"),
             (r#"{"at":"noon","path":"--abandon"}"#, "BACKUP --until noon"),
             ("monday", "BACKUP --until TIME"),

@@ -13,11 +13,12 @@
 //! share one stream to the cluster.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bytes::Bytes;
 use evenkeel_client::{Client, ClientError, Condition, Operation, Pipeline, Refusal};
 use evenkeel_protocol::v1::Consistency;
 use indicatif::ProgressBar;
@@ -57,6 +58,10 @@ pub struct Tally {
     pub skipped: AtomicU64,
     /// Those of `updated` that have lost their TTL.
     pub made_permanent: AtomicU64,
+    /// Those of `already_there` that were left with another value or TTL.
+    pub left_different: AtomicU64,
+    /// The key of the first of those.
+    pub first_left: OnceLock<Bytes>,
     /// Skipped records whose values are too large for this cluster, by the hash of their key. Each has its place,
     /// and the longest value that another record with that key may have.
     pub too_large: Mutex<HashMap<u128, (Place, usize)>>,
@@ -81,6 +86,12 @@ impl Tally {
     pub fn counts(&self) -> [u64; 5] {
         [&self.written, &self.already_there, &self.updated, &self.replaced_by_later_line, &self.skipped]
             .map(|count| count.load(Relaxed))
+    }
+
+    fn leave_different(&self, key: &Bytes) {
+        self.already_there.fetch_add(1, Relaxed);
+        self.left_different.fetch_add(1, Relaxed);
+        self.first_left.get_or_init(|| key.clone());
     }
 }
 
@@ -231,7 +242,7 @@ impl Writer {
                     return Ok(());
                 }
                 Some(_) if self.shared.existing == Existing::Keep => {
-                    tally.already_there.fetch_add(1, Relaxed);
+                    tally.leave_different(&line.key);
                     return Ok(());
                 }
                 Some(_) if self.shared.existing == Existing::Fail => {
@@ -289,7 +300,7 @@ impl Writer {
                 let Failure { code, message } = error.into();
                 return Err(Failure::new(code, format!("{key:?}: {message}")));
             }
-            tally.already_there.fetch_add(1, Relaxed);
+            tally.leave_different(&line.key);
             bar.suspend(|| note(format_args!("{key:?} is a key lock that is held, and stays as it is")));
             return Ok(());
         }
@@ -326,8 +337,6 @@ fn value_bytes_max(refusal: &Refusal, bytes: usize) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-
     use super::*;
     use crate::testing::FakeGateway;
 

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_client::Client;
-use evenkeel_input::shell_command;
 use evenkeel_protocol::v3::HistoryRequest;
 
+use super::command_line;
 use super::input::Backup;
 use crate::directory;
 use crate::error::Error;
@@ -56,18 +56,8 @@ pub async fn refuse_gap(
          back to the backup's own time, run `{}`",
         humantime::format_duration(Duration::from_secs(until.since(at).as_secs().max(1))),
         closer.map(|closer| format!("The cluster {closer}. ")).unwrap_or_default(),
-        this_command_until(at)
+        command_line::with_until(at)
     )))
-}
-
-/// The command line of this process, with another `--until`.
-pub fn this_command_until(time: Time) -> String {
-    let mut words: Vec<Vec<u8>> = std::env::args_os().map(|word| word.into_encoded_bytes()).collect();
-    words.retain(|word| !word.starts_with(b"--until="));
-    if let Some(flag) = words.windows(2).position(|pair| pair[0] == b"--until") {
-        words.drain(flag..flag + 2);
-    }
-    format!("evenkeel {} --until {time}", shell_command(words.iter().skip(1)))
 }
 
 /// Names the backups that the cluster knows to be closer to the goal than `last`, which was the closest in `searched`.

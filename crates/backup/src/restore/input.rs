@@ -1,22 +1,21 @@
 //! The files that a restore reads, and their first pass.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use evenkeel_admin::output::note;
 use evenkeel_cluster::restore_source::RestoreSource;
-use evenkeel_protocol::partition_under;
 use evenkeel_protocol::v2::Colocation;
 
+use super::survivors::{Combined, Source, Survivors};
 use crate::directory::{CLOCK_SKEW_MAX, compact, segments_after};
 use crate::error::Error;
 use crate::format::{Line, Summary, Time, listed};
 use crate::latest::ChangedKeys;
-use crate::lineage::{Relation, holder_in, objection, relate};
 use crate::mark;
-use crate::part::{OnLine, Part, Unchecked};
+use crate::part::{OnLine, Part, Unchecked, shown, warn_of_lacking_writes};
 use crate::preflight::Plan;
 use crate::progress::Progress;
 use crate::source::{Directory, Loss, refuse_segment};
@@ -41,8 +40,7 @@ pub struct Input {
     pub files: Files,
     /// As it was typed, and what it means.
     pub until: Option<(String, Time)>,
-    /// A later backup of some partitions.
-    pub survivors: Option<Unchecked>,
+    pub survivors: Survivors,
 }
 
 pub enum Files {
@@ -66,11 +64,19 @@ impl Input {
                 return Err(Error::Invalid("--cluster chooses within a directory; name one".into()));
             }
         };
-        let Some(text) = until else { return Ok(Self { files, until: None, survivors: None }) };
+        let Some(text) = until else {
+            return Ok(Self { files, until: None, survivors: Survivors::default() });
+        };
         let now = Time::now();
         let problem = match until::parse(text, now) {
             Ok(time) if time > now.plus(CLOCK_SKEW_MAX) => format!("{time} is in the future; check its zone"),
-            Ok(time) => return Ok(Self { files, until: Some((text.to_owned(), time)), survivors: None }),
+            Ok(time) => {
+                return Ok(Self {
+                    files,
+                    until: Some((text.to_owned(), time)),
+                    survivors: Survivors::default(),
+                });
+            }
             Err(problem) => problem,
         };
         let problem = format!("--until {text:?}: {problem}");
@@ -104,7 +110,7 @@ impl Input {
     }
 
     /// The first pass. If the same command has left this mark, it takes the same files, whatever has been added since.
-    pub fn check(self, mark: Option<&RestoreSource>) -> Result<Backup, Error> {
+    pub fn check(mut self, mark: Option<&RestoreSource>) -> Result<Backup, Error> {
         let until = self.until.as_ref().map(|(typed, time)| (typed.trim(), *time));
         let typed = mark::hash(self.until.as_ref().map(|(typed, _)| typed.as_str()));
         let (progress, mut changed) = (Progress::of_lines("checked"), ChangedKeys::default());
@@ -126,19 +132,23 @@ impl Input {
             parts.first().is_some_and(|full| full.checked.summary.header.previous.is_none()),
             "a restore begins with a full backup"
         );
-        let survivors = self.survivors.map(|file| file.check(on_line).map(Arc::new)).transpose()?;
-        if let Some((part, (_, time))) =
-            survivors.as_ref().zip(until).filter(|(part, (_, time))| part.at() > *time)
-        {
-            note(format_args!(
-                "warning: --until does not apply to {}, which has later writes and deletes; for the state at {time}, leave --survivors out",
-                part.name
-            ));
+        let parts: Arc<[Part]> = parts.into();
+        let name = directory.as_ref().map_or_else(|| parts[0].name.clone(), |it| shown(&it.path));
+        let mut sources = vec![Source { name, parts: Arc::clone(&parts) }];
+        for part in self.survivors.check(on_line)? {
+            if let Some((_, time)) = until.filter(|(_, time)| part.at() > *time) {
+                note(format_args!(
+                    "warning: --until does not apply to {}, which has later writes and deletes; for the state at {time}, leave --survivors out",
+                    part.name
+                ));
+            }
+            sources.push(Source { name: part.name.clone(), parts: Arc::new([part]) });
         }
-        let mut backup =
-            Backup { parts: parts.into(), survivors, survived: BTreeSet::new(), changed, directory };
-        backup.survived = backup.choose_survivors()?;
-        Ok(backup)
+        drop(progress);
+        // Also of a file that gives nothing: what its disk has lost may be later than the others.
+        sources.iter().for_each(|source| warn_of_lacking_writes(&source.name, source.last()));
+        let combined = self.survivors.combine(sources, &changed)?;
+        Ok(Backup { parts, combined, changed, directory })
     }
 }
 
@@ -181,10 +191,8 @@ fn check_file(file: Unchecked, until: Option<(&str, Time)>, on_line: OnLine<'_>)
 pub struct Backup {
     /// At least one, and each continues the one before it.
     pub parts: Arc<[Part]>,
-    /// Partitions or replicas that have survived a loss.
-    pub survivors: Option<Arc<Part>>,
-    /// The partitions of that file that are newer. For their keys it takes the place of `parts`, so its deletes count too.
-    survived: BTreeSet<u32>,
+    /// With the files of `--survivors`.
+    pub combined: Combined,
     pub changed: ChangedKeys,
     /// Where `parts` were found.
     pub directory: Option<Directory>,
@@ -196,70 +204,44 @@ impl Backup {
         &self.parts[self.parts.len() - 1].checked.summary
     }
 
-    /// The survivors, or else the end of the chain.
+    /// The latest file that gives any records.
     pub fn newest(&self) -> &Summary {
-        self.survivors.as_ref().map_or_else(|| self.last(), |part| &part.checked.summary)
+        self.combined.used().map(Source::last).max_by_key(|file| file.at()).unwrap_or_else(|| self.last())
     }
 
-    /// A cluster keeps each rule for good, so the longer list is the later.
-    fn colocations(&self) -> &[Colocation] {
-        std::cmp::max_by_key(self.last().colocations(), self.newest().colocations(), |rules| rules.len())
+    /// Whether all records are of one cut.
+    pub fn is_consistent(&self) -> bool {
+        self.combined.used().count() == 1 && self.newest().is_consistent()
     }
 
     /// Identifies all files. It begins with the checksum of [`Self::last`].
     pub fn checksum(&self) -> String {
-        let survivors = self.survivors.as_ref().map_or("", |part| &part.checked.summary.checksum);
-        format!("{}{survivors}", self.last().checksum)
+        self.combined.checksum()
     }
 
-    fn choose_survivors(&self) -> Result<BTreeSet<u32>, Error> {
-        let Some(Part { name, checked, .. }) = self.survivors.as_deref() else { return Ok(BTreeSet::new()) };
-        let Summary { header, .. } = &checked.summary;
-        let at = self.last().at();
-        let Some(positions) = checked
-            .summary
-            .positions()
-            .filter(|_| header.previous.is_none() && self.last().header.only.is_empty())
-        else {
-            return Err(Error::Invalid(format!(
-                "--survivors {name}: this flag takes a file from `evenkeel backup FILE` with --data-directory or --partition, \
-                 and adds it to a backup of all partitions"
-            )));
-        };
-        let mut relations = relate(self.last(), &checked.summary);
-        relations.retain(|_, relation| *relation != Relation::Descendant);
-        if let Some(why) = objection(&relations) {
-            return Err(Error::Conflict(format!(
-                "{name} does not continue the backup as of {at}, of which this is known: {why}; nothing was written. Either may \
-                 have writes that the other lacks: check both with `evenkeel backup verify FILE`. If this file has all partitions, \
-                 and no loss is left to repair, restore it alone. Otherwise restore the backup, and then this file with \
-                 --overwrite, which brings back the records that were deleted between the two"
-            )));
+    /// What the saved disks say that they may lack, by partition.
+    pub fn may_lack(&self) -> BTreeMap<u32, String> {
+        let mut all = BTreeMap::<u32, Vec<String>>::new();
+        for (partition, why) in self.combined.sources.iter().flat_map(|source| source.last().may_lack()) {
+            all.entry(partition).or_default().push(why);
         }
-        // A child whose keys are still in its parent goes with that. Doublings leave the odd part of a count as it is.
-        let first_count = header.partitions >> header.partitions.trailing_zeros();
-        let is_newer = |id: &u32| {
-            holder_in(positions, *id, first_count).is_none_or(|holder| relations.contains_key(&holder))
-        };
-        let saved = (1..=header.partitions).filter(|id| header.only.is_empty() || header.only.contains(id));
-        let (newer, lagged): (BTreeSet<u32>, _) = saved.partition(is_newer);
-        if !lagged.is_empty() {
-            note(format_args!(
-                "partition {} comes from the backup, which is later than {name}",
-                listed(&lagged)
-            ));
-        }
-        Ok(newer)
+        all.into_iter().map(|(partition, causes)| (partition, causes.join("; "))).collect()
+    }
+
+    /// Whether the files lack a partition, or say that they may lack writes.
+    pub fn is_incomplete(&self) -> bool {
+        !self.combined.missing().is_empty() || !self.may_lack().is_empty()
     }
 
     /// Warns if these files may lack records that the operator expects of a whole restore.
     pub fn warn_if_incomplete(&self) {
         let last = self.last();
-        if last.header.lacks_partitions() {
+        let missing = self.combined.missing();
+        if !missing.is_empty() {
             note(format_args!(
-                "warning: the file has only partition {}, and this deletes nothing that an older backup has restored; \
-                 `evenkeel restore BACKUP --survivors FILE` combines both exactly, in an empty cluster",
-                listed(&last.header.only)
+                "warning: no file has partition {}, and this deletes nothing that an older backup has restored; \
+                 `evenkeel restore BACKUP --survivors FILE` combines a backup with any number of files exactly, in an empty cluster",
+                listed(&missing)
             ));
         }
         if let Some(Ok(Some(Loss { before, partitions, .. }))) =
@@ -278,9 +260,9 @@ impl Backup {
         let applies = |rule: &&Colocation| {
             rule.prefix.as_bytes().starts_with(prefix) || prefix.starts_with(rule.prefix.as_bytes())
         };
-        let parts = || self.parts.iter().chain(self.survivors.as_deref());
+        let parts = || self.combined.sources.iter().flat_map(|source| source.parts.iter());
         Plan {
-            missing: self.colocations().iter().filter(applies).cloned().collect(),
+            missing: self.combined.rules.iter().filter(applies).cloned().collect(),
             token_floor: parts().filter_map(|part| part.checked.summary.token_floor()).max(),
             has_ttls: parts().any(|part| part.checked.has_ttls),
             ..Plan::default()
@@ -289,23 +271,6 @@ impl Backup {
 
     /// Begins another pass.
     pub fn lines(&self) -> impl Iterator<Item = Result<Line, Error>> + Send + use<> {
-        let of_survivors = |wanted: bool| {
-            let survivors = self.survivors.clone();
-            let survived = self.survived.clone();
-            let rules = self.colocations().to_vec();
-            move |line: &Result<Line, Error>| match (line, &survivors) {
-                (Ok(line), Some(part)) => {
-                    survived.contains(
-                        &partition_under(&rules, &line.key, part.checked.summary.header.partitions).0,
-                    ) == wanted
-                }
-                _ => true,
-            }
-        };
-        let parts = Arc::clone(&self.parts);
-        let older = (0..parts.len()).flat_map(move |index| parts[index].lines()).filter(of_survivors(false));
-        older.chain(
-            self.survivors.clone().into_iter().flat_map(|part| part.lines()).filter(of_survivors(true)),
-        )
+        self.combined.lines()
     }
 }

@@ -1,5 +1,7 @@
 //! `evenkeel restore --lost-writes`: gives a cluster back the writes that a backup has, and that it has lost since.
 //!
+//! A saved disk counts as a backup of the partitions that it has.
+//!
 //! A survivor's committed log and a backup are two prefixes of one history. If the survivor's was the longer, nothing
 //! is written. Otherwise the partition gets a [`Repair`]. A directory may have backups between several losses. Each
 //! loss is then repaired from the last backup before it, beginning with the latest.
@@ -14,12 +16,14 @@ use evenkeel_client::Client;
 use evenkeel_cluster::chain::Positions;
 use serde_json::json;
 
-use super::distance::{Goal, closer, this_command_until};
+use super::command_line;
+use super::distance::{Goal, closer};
 use super::input::{Backup, Files, Input, Target};
 use super::overwrite::{GETS_IN_FLIGHT_MAX, replaces};
 use super::prepared::Prepared;
 use super::present::{Present, has_recovered_twice};
 use super::repair::{Counts, Repair};
+use super::survivors::Survivors;
 use crate::directory::digits;
 use crate::error::Error;
 use crate::format::{Summary, Time, listed};
@@ -41,6 +45,8 @@ pub struct LostWrites<'a> {
     pub existing: Existing,
     pub in_flight: usize,
     pub dry_run: bool,
+    /// In a dry run, prints the keys that stay different, and no summary.
+    pub lists: bool,
 }
 
 /// What one backup has given back.
@@ -96,7 +102,7 @@ impl LostWrites<'_> {
         if let (Ok(Some(closer)), false) = (&closer, has_until)
             && !partitions_behind(&backup, &present, |id| self.wants(id))?.is_empty()
         {
-            let accepted = this_command_until(last.at());
+            let accepted = command_line::with_until(last.at());
             return Err(Error::Conflict(format!(
                 "nothing was written, because the cluster {closer}. If it is lost, run `{accepted}`"
             )));
@@ -104,15 +110,16 @@ impl LostWrites<'_> {
         let mut done = vec![Box::pin(self.repair(backup, &present, &[])).await?];
         let mut is_complete = true;
         if let Some(directory) = directory {
-            is_complete = match Box::pin(self.repair_earlier(directory, last, &present, &mut done)).await {
-                Err(error @ (Error::Damaged { .. } | Error::BrokenChain(_))) => {
-                    note(format_args!(
-                        "warning: earlier losses, if there were any, were not repaired: {error}"
-                    ));
-                    false
-                }
-                other => other?,
-            };
+            is_complete =
+                match Box::pin(self.repair_earlier(directory, last.clone(), &present, &mut done)).await {
+                    Err(error @ (Error::Damaged { .. } | Error::BrokenChain(_))) => {
+                        note(format_args!(
+                            "warning: earlier losses, if there were any, were not repaired: {error}"
+                        ));
+                        false
+                    }
+                    other => other?,
+                };
         }
         if !is_complete {
             self.show(&done, output)?;
@@ -123,7 +130,14 @@ impl LostWrites<'_> {
             ));
         }
         closer.iter().flatten().for_each(|closer| note(format_args!("warning: the cluster {closer}")));
-        if !matches!(closer, Ok(None)) || !present.now.recoveries.keys().all(|id| self.wants(*id)) {
+        let mut lost = present.now.recoveries.iter().filter(|(_, all)| !all.is_empty()).map(|(id, _)| *id);
+        let may_lack = last.may_lack();
+        let is_repaired = |id| {
+            self.wants(id)
+                && last.header.has(id)
+                && !may_lack.contains_key(&last.header.origin().ancestor(id))
+        };
+        if !matches!(closer, Ok(None)) || !lost.all(is_repaired) {
             note(
                 "note: once every loss is repaired, end the warning of health with `evenkeel restore --abandon`",
             );
@@ -173,8 +187,12 @@ impl LostWrites<'_> {
         while directory.chains.pop().is_some()
             && let Some(lost) = self.go_back(&mut directory, &later)?
         {
-            let backup = Input { files: Files::Directory(directory.clone()), until: None, survivors: None }
-                .check(None)?;
+            let backup = Input {
+                files: Files::Directory(directory.clone()),
+                until: None,
+                survivors: Survivors::default(),
+            }
+            .check(None)?;
             later = backup.last().clone();
             let (at, unforced) =
                 (backup.last().at(), LostWrites { partitions: &lost, existing: Existing::Fail, ..self });
@@ -222,10 +240,11 @@ impl LostWrites<'_> {
             overwrite,
             in_flight,
             dry_run: self.dry_run,
+            lists: self.lists,
         };
         if overwrite || !knows_deletes && self.existing == Existing::Fail {
             let Counts { written, updated, deleted, kept } =
-                Repair { overwrite: false, dry_run: true, ..repair }.run(&mut changed).await?;
+                Repair { overwrite: false, dry_run: true, lists: false, ..repair }.run(&mut changed).await?;
             if overwrite {
                 note(format_args!(
                     "warning: --overwrite undoes the changes of {kept} keys since the recovery"
@@ -267,12 +286,24 @@ impl LostWrites<'_> {
             "written": sum(|of| of.written), "updated": sum(|of| of.updated), "deleted": sum(|of| of.deleted),
             "kept": sum(|of| of.kept),
         });
-        output.show(|| done.iter().map(line).collect::<Vec<_>>().join("\n"), || data)?;
-        // A backup before an earlier loss always differs in what was written between the two.
-        if let [Repaired { counts: Counts { kept: kept @ 1.., .. }, .. }] = done {
+        let text = done.iter().map(line).collect::<Vec<_>>().join("\n");
+        if self.lists {
+            note(text);
+            return Ok(());
+        }
+        output.show(|| text, || data)?;
+        if let kept @ 1.. = sum(|of| of.kept) {
+            // A backup before an earlier loss always differs in what was written between the two.
+            let way_back = if done.len() == 1 {
+                " If a restore of an older backup has, add --overwrite, which undoes every change since the recovery in \
+                 these partitions, also those of clients"
+            } else {
+                ""
+            };
             note(format_args!(
-                "note: {kept} keys still differ from the backup. That is right if clients have changed them. If a restore \
-                 of an older backup has, add --overwrite, which undoes every change since the recovery in these partitions"
+                "note: {kept} keys still differ from the backup, and `{}` lists them. That is right if clients have \
+                 changed them.{way_back}",
+                command_line::with_diff()
             ));
         }
         Ok(())
@@ -285,21 +316,30 @@ fn partitions_behind(
     present: &Present,
     is_wanted: impl Fn(u32) -> bool,
 ) -> Result<Positions, Error> {
-    const FALLBACK: &str = "nothing was written. In place of --lost-writes, --keep-existing adds the records that are missing, including deleted ones, and --overwrite also replaces those that differ";
+    const FALLBACK: &str = "nothing was written. In place of --lost-writes, --diff lists the records that differ, --keep-existing adds those that are missing, including deleted ones, and --overwrite also replaces those that differ, even where the cluster's are later";
     let last = backup.last();
-    let Some(ending) = last.ending.as_ref().filter(|_| last.header.only.is_empty()) else {
+    let Some(ending) = last.ending.as_ref() else {
         return Err(Error::Conflict(format!(
-            "--lost-writes needs a backup of all partitions, by release 0.5.0 or later; {FALLBACK}"
+            "--lost-writes needs a backup by release 0.5.0 or later; {FALLBACK}"
         )));
     };
     let mut forks = present.forks(last);
     forks.retain(|id, _| is_wanted(*id));
-    if let Some((id, _)) = forks.iter().find(|(_, survivor)| **survivor == Survivor::Unknown) {
+    let with = |is_unknown: bool| -> BTreeSet<u32> {
+        forks.iter().filter(|(_, it)| (**it == Survivor::Unknown) == is_unknown).map(|(id, _)| *id).collect()
+    };
+    let (unknown, known) = (with(true), with(false));
+    if !unknown.is_empty() {
+        let others =
+            (!known.is_empty()).then(|| format!(" --partition {} repairs the others.", listed(&known)));
         return Err(Error::Conflict(format!(
-            "nothing shows that the survivor of partition {id} only lagged behind the backup as of {}. It may have other \
-             writes after a revert to snapshots, be a very old copy, or have recovered under a release before 0.6.0; \
-             {FALLBACK}. To accept the records as they are, run `evenkeel restore --abandon`",
-            last.at()
+            "nothing shows that the survivor of partition {} only lagged behind the backup as of {}. It may have other \
+             writes after a revert to snapshots, be a very old copy, or have recovered under a release before 0.6.0, or \
+             the file may be the disk of a deposed leader or of a diverged replica; {FALLBACK}.{} To accept the records \
+             as they are, run `evenkeel restore --abandon`",
+            listed(&unknown),
+            last.at(),
+            others.unwrap_or_default()
         )));
     }
     if forks.is_empty() {
@@ -314,8 +354,14 @@ fn partitions_behind(
                 listed(&earlier)
             )
         };
+        let missing = last.header.missing();
+        let which = if missing.is_empty() {
+            String::new()
+        } else {
+            format!("the file lacks partition {}, and of the others, ", listed(&missing))
+        };
         return Err(Error::Conflict(format!(
-            "no partition has recovered from a loss since the backup as of {}; nothing was written. {remedy}",
+            "{which}no partition has recovered from a loss since the backup as of {}; nothing was written. {remedy}",
             last.at()
         )));
     }
@@ -344,7 +390,8 @@ mod tests {
             let directory = Directory::open(folder.path(), None).unwrap();
             let last = last_summary(folder.path(), directory.chains.last().unwrap()).unwrap();
             let refused = [Existing::Fail, Existing::ReplaceUnlessLocked].map(|existing| {
-                let lost = LostWrites { client, partitions, existing, in_flight: 1, dry_run: false };
+                let lost =
+                    LostWrites { client, partitions, existing, in_flight: 1, dry_run: false, lists: false };
                 lost.refuse_undoing_a_repair(&directory, &last).is_err()
             });
             assert_eq!(refused, [false, is_refused]);

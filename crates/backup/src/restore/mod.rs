@@ -4,6 +4,8 @@
 //! Before the first write, [`crate::preflight`] checks the cluster and the caller's rights, and the cluster gets a
 //! [`crate::mark`]. [`evenkeel_admin::import::writers`] explains how an interrupted restore is resumed.
 
+mod command_line;
+mod differences;
 mod distance;
 mod input;
 mod lost_writes;
@@ -11,12 +13,14 @@ mod overwrite;
 mod prepared;
 mod present;
 mod repair;
+mod survivors;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::SystemTime;
 
 use bytes::Bytes;
@@ -33,13 +37,14 @@ use serde_json::json;
 use self::distance::{Goal, closer, refuse_gap};
 use self::input::{Backup, Files, Input, Target};
 use self::lost_writes::LostWrites;
+use self::overwrite::Differing;
 use self::prepared::Prepared;
+use self::survivors::Survivors;
 use crate::directory::digits;
 use crate::error::Error;
 use crate::feed::owners;
 use crate::format::listed;
 use crate::mark;
-use crate::part::Unchecked;
 use crate::preflight::{Plan, started_topology};
 use crate::progress::Progress;
 use crate::selection::Only;
@@ -48,8 +53,10 @@ use crate::selection::Only;
 pub struct Restore {
     /// A file, a directory, or `-` for standard input.
     pub file: PathBuf,
-    /// A later backup of some partitions, which takes the place of `file` for their keys.
-    pub survivors: Option<PathBuf>,
+    /// Saved disks, or backups of some partitions. Each partition comes from the latest of these and `file`.
+    pub survivors: Vec<PathBuf>,
+    /// Where the latest is unknown, the first of these that may be it.
+    pub prefer: Vec<PathBuf>,
     /// Applies only the writes that the backup's own cluster has lost. No prefix goes with it.
     pub lost_writes: bool,
     /// The time to restore, as it was typed; `None` for the last cut.
@@ -66,6 +73,8 @@ pub struct Restore {
     pub existing: Existing,
     /// Makes every check, and changes nothing.
     pub dry_run: bool,
+    /// A dry run that prints the records that differ, in place of a summary.
+    pub diff: bool,
     /// A dry run for the empty cluster that will replace this one.
     pub as_if_empty: bool,
     /// Most writes in flight.
@@ -77,54 +86,67 @@ impl Restore {
     /// Writes the records, and prints how many. The same restore continues after an interruption.
     pub async fn run(self, connection: &Connection) -> Result<(), Error> {
         let mut input = Input::open(&self.file, self.cluster.as_deref(), self.until.as_deref())?;
-        input.survivors = self.survivors.as_deref().map(Unchecked::open).transpose()?;
+        input.survivors = Survivors::open(&self.file, &self.survivors, &self.prefer, self.diff)?;
+        let dry_run = self.dry_run || self.diff;
         if self.lost_writes {
-            let client = connection.client_for(self.in_flight).await?;
-            let Self { existing, in_flight, dry_run, .. } = self;
-            let lost =
-                LostWrites { client: &client, partitions: &self.partitions, existing, in_flight, dry_run };
+            let lost = LostWrites {
+                client: &connection.client_for(self.in_flight).await?,
+                partitions: &self.partitions,
+                // With any flag, it lists what the repair leaves without --overwrite.
+                existing: if self.diff { Existing::Keep } else { self.existing },
+                in_flight: self.in_flight,
+                dry_run,
+                lists: self.diff,
+            };
             return Box::pin(lost.run(input, self.output)).await;
         }
+        let mut survivors = self.survivors.iter().map(|path| for_another_shell(path));
         let typed = RestoreSource {
             until: mark::hash(self.until.as_deref()),
             path: Some(for_another_shell(&self.file)),
-            survivors: self.survivors.as_deref().map(for_another_shell),
+            survivors: survivors.next(),
+            more_survivors: survivors.collect(),
+            prefer: self.prefer.iter().map(|path| for_another_shell(path)).collect(),
             overwrite: (self.existing != Existing::Fail).then_some(self.existing != Existing::Keep),
             ..RestoreSource::default()
         };
         let tally = Arc::<Tally>::default();
         let mut restore = Restorer {
-            existing: self.existing,
+            existing: if self.diff { Existing::Keep } else { self.existing },
             prefix: self.prefix,
             only: None,
             writers: self.in_flight,
             tally: &tally,
         };
         if self.as_if_empty {
-            return Box::pin(restore.prepare_as_if_empty(input, connection)).await?.show_dry_run(self.output);
+            let prepared = Box::pin(restore.prepare_as_if_empty(input, connection)).await?;
+            return if self.diff { Ok(()) } else { prepared.show_dry_run(self.output) };
         }
         let client = connection.client_for(self.in_flight).await?;
         restore.only = Only::of(self.partitions, &client).await?;
-        let prepared = Box::pin(restore.prepare(&client, input)).await?;
+        let mut prepared = Box::pin(restore.prepare(&client, input)).await?;
         if let Some(only) = &restore.only {
             let had = self.out_of.map(|count| only.earlier_count(count)).transpose()?;
             only.refuse_unnamed_children(had.unwrap_or(prepared.backup.last().header.partitions))?;
         }
-        if self.dry_run {
+        if self.diff {
+            let (differing, missing) = Box::pin(overwrite::compare(&client, &prepared, true)).await?;
+            note(format_args!(
+                "{} records have other values in the cluster, and {missing} are missing there; nothing was changed",
+                differing.count
+            ));
+            return Ok(());
+        }
+        if dry_run {
+            if self.existing == Existing::Keep {
+                let (differing, _) = Box::pin(overwrite::compare(&client, &prepared, false)).await?;
+                differing.warn(&prepared, self.existing);
+                prepared.differing = Some(differing.count);
+            }
             return prepared.show_dry_run(self.output);
         }
         Box::pin(restore.write(&client, &prepared, typed)).await?;
-        let ([written, there, updated, ..], last) = (tally.counts(), prepared.backup.last());
-        self.output.show(
-            || tally.summary(),
-            || {
-                json!({
-                    "written": written, "alreadyThere": there, "updated": updated,
-                    "consistent": prepared.backup.newest().is_consistent(), "at": last.at(),
-                })
-            },
-        )?;
-        Ok(())
+        restore.show(&prepared, self.output)
     }
 }
 
@@ -228,10 +250,9 @@ impl Restorer<'_> {
             }
             prepared.has_better = !matches!(closer, Ok(None));
         }
-        let overwrites = overwrite::replaces(self.existing);
-        if !is_empty && (overwrites || self.existing == Existing::Keep && prepared.plan.is_own) {
-            prepared.replaces = Some(Box::pin(overwrite::announce(client, &prepared, overwrites)).await?)
-                .filter(|_| overwrites);
+        prepared.has_better |= prepared.plan.is_own && prepared.backup.is_incomplete();
+        if !is_empty && overwrite::replaces(self.existing) {
+            prepared.replaces = Some(Box::pin(overwrite::announce(client, &prepared)).await?);
         }
         Ok(prepared)
     }
@@ -319,7 +340,7 @@ impl Restorer<'_> {
             return Err(error.context("", format!("; so far: {}. {remedy}", self.tally.summary())));
         }
         let [written, there, updated, ..] = self.tally.counts();
-        if written + updated == 0 && there > 0 {
+        if written + updated == 0 && there > 0 && self.tally.first_left.get().is_none() {
             note(format_args!(
                 "the cluster already has all keys of the backup as of {}; for deleted or lost ones, give --until an earlier time",
                 prepared.backup.last().at()
@@ -329,6 +350,28 @@ impl Restorer<'_> {
             Some(id) => mark::clear(client, id).await,
             None => Ok(()),
         }
+    }
+
+    /// Prints what [`Self::write`] has done, and what it has left.
+    fn show(&self, prepared: &Prepared, output: Output) -> Result<(), Error> {
+        let Tally { left_different, first_left, .. } = &**self.tally;
+        let differing = Differing { count: left_different.load(Relaxed), example: first_left.get().cloned() };
+        differing.warn(prepared, self.existing);
+        let [written, there, updated, ..] = self.tally.counts();
+        output.show(
+            || match differing.count {
+                0 => self.tally.summary(),
+                count => format!("{}; {count} of those already there differ", self.tally.summary()),
+            },
+            || {
+                json!({
+                    "written": written, "alreadyThere": there, "updated": updated, "differing": differing.count,
+                    "consistent": prepared.backup.is_consistent(), "at": prepared.backup.last().at(),
+                    "mayLack": prepared.backup.may_lack(),
+                })
+            },
+        )?;
+        Ok(())
     }
 
     async fn write_records(&self, client: &Client, prepared: &Prepared) -> Result<(), Error> {

@@ -21,6 +21,8 @@ pub struct Prepared {
     pub latest: Latest,
     /// How many records of the cluster get another value. `None` unless they were counted for `--overwrite`.
     pub replaces: Option<u64>,
+    /// How many stay with another value. `None` unless they were counted for a dry run of `--keep-existing`.
+    pub differing: Option<u64>,
     /// Whether the cluster may know a later backup of its own.
     pub has_better: bool,
 }
@@ -32,7 +34,7 @@ impl Prepared {
         let progress = Progress::of_lines("sorted");
         let lines = backup.lines().inspect(|_| progress.bar.inc(1));
         let latest = Latest::find(wanted.clone().filter(lines), &backup.changed)?;
-        Ok(Self { backup, plan, wanted, latest, replaces: None, has_better: false })
+        Ok(Self { backup, plan, wanted, latest, replaces: None, differing: None, has_better: false })
     }
 
     /// Begins another pass.
@@ -48,18 +50,16 @@ impl Prepared {
             1 => " and 1 segment".to_owned(),
             count => format!(" and {count} segments"),
         };
-        let survivors = self
-            .backup
-            .survivors
-            .as_ref()
-            .map(|part| format!("\nand from {}: {}", part.name, part.checked.summary.instant()));
+        let survivors = self.backup.combined.sources.iter().skip(1);
+        let survivors: String =
+            survivors.map(|it| format!("\nand from {}: {}", it.name, it.last().instant())).collect();
         format!(
             "{} records from {}{segments}, the backup of {}; {}{}",
             self.latest.count(),
             full.name,
             escape(&header.brokers.join(", ")),
             self.backup.last().instant(),
-            survivors.unwrap_or_default(),
+            survivors,
         )
     }
 
@@ -76,7 +76,8 @@ impl Prepared {
             || {
                 json!({
                     "dryRun": true, "file": self.backup.parts[0].name, "records": records, "colocations": rules,
-                    "consistent": self.backup.newest().is_consistent(), "at": last.at(), "replaces": self.replaces,
+                    "consistent": self.backup.is_consistent(), "at": last.at(), "replaces": self.replaces,
+                    "differing": self.differing, "mayLack": self.backup.may_lack(),
                 })
             },
         )?;

@@ -17,7 +17,8 @@ use crate::error::Error;
 use crate::feed::{Cluster, lost_partition, owners};
 use crate::format::{Ending, Summary};
 use crate::key_set::KeySetBuilder;
-use crate::lineage::{Survivor, forks};
+use crate::lineage::{Relation, Survivor};
+use crate::precedence::{is_diverged, relate_held};
 
 /// A partition that sends nothing for this long has no leader.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
@@ -45,12 +46,15 @@ impl Present {
         Summary::of_state(self.cluster.origin.cluster, self.now.clone())
     }
 
-    /// The serving partitions that have had a loss since this backup.
+    /// The serving partitions whose keys this backup has, and that have had a loss since.
     pub fn forks(&self, backup: &Summary) -> BTreeMap<u32, Survivor> {
-        forks(backup, &self.state())
-            .into_iter()
-            .filter(|(id, _)| !self.owners.is_waiting(PartitionId(*id)))
-            .collect()
+        let fork = |(id, relation)| match relation {
+            _ if self.owners.is_waiting(PartitionId(id)) => None,
+            Relation::Forked(_) if is_diverged(backup, id) => Some((id, Survivor::Unknown)),
+            Relation::Forked(survivor) => Some((id, survivor)),
+            _ => None,
+        };
+        relate_held(backup, &self.state()).into_iter().filter_map(fork).collect()
     }
 
     /// How many recoveries the partition remembers beyond this position.

@@ -16,6 +16,7 @@ use evenkeel_protocol::v1::Consistency;
 use evenkeel_protocol::v2::Record;
 use futures::{StreamExt, TryStreamExt, stream};
 
+use super::differences::{BACKUP, CLUSTER, list as list_side};
 use super::prepared::Prepared;
 use crate::capture::{PAGE_RECORDS_MAX, list};
 use crate::error::Error;
@@ -73,6 +74,8 @@ pub struct Repair<'a> {
     pub overwrite: bool,
     pub in_flight: usize,
     pub dry_run: bool,
+    /// Prints the keys that are kept.
+    pub lists: bool,
 }
 
 impl Repair<'_> {
@@ -106,6 +109,10 @@ impl Repair<'_> {
         Ok(counts)
     }
 
+    fn list_kept(self, side: &str, key: &[u8], value: &[u8], ttl_ms: u64) -> Result<(), Error> {
+        if self.lists { list_side(side, key, value, ttl_ms) } else { Ok(()) }
+    }
+
     /// Whether the backup decides on this record, as it does if the record is from before the loss.
     fn may_replace(self, record: &Record) -> bool {
         self.overwrite
@@ -119,7 +126,11 @@ impl Repair<'_> {
             None if self.overwrite || !is_changed => (Expect::Absent, Outcome::Written),
             Some(record) if record.value == value && record.ttl_ms == ttl_ms => return Ok(Outcome::Same),
             Some(record) if self.may_replace(&record) => (unchanged(&record), Outcome::Updated),
-            _ => return Ok(Outcome::Kept),
+            current => {
+                current.map_or(Ok(()), |it| self.list_kept(CLUSTER, &it.key, &it.value, it.ttl_ms))?;
+                self.list_kept(BACKUP, &key, &value, ttl_ms)?;
+                return Ok(Outcome::Kept);
+            }
         };
         let put = Operation::put(key, value, (ttl_ms > 0).then(|| Duration::from_millis(ttl_ms)));
         self.write(put.only_if(expect), outcome).await
@@ -143,6 +154,7 @@ impl Repair<'_> {
                 if self.may_replace(record) {
                     deletes.push(Operation::delete(record.key.clone()).only_if(unchanged(record)));
                 } else {
+                    self.list_kept(CLUSTER, &record.key, &record.value, record.ttl_ms)?;
                     counts.add(Outcome::Kept);
                 }
             }

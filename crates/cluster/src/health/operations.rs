@@ -111,8 +111,8 @@ impl Operations {
                     "{} recovered from a loss, and may lack writes that a backup has",
                     words::groups(&self.unrestored)
                 ),
-                "once every partition has a leader, run `evenkeel restore BACKUP --lost-writes`; without a backup, \
-                 accept the records as they are with `evenkeel restore --abandon`",
+                "once every partition has a leader, run `evenkeel restore BACKUP --lost-writes` with the latest backup or \
+                 saved disk; without either, accept the records as they are with `evenkeel restore --abandon`",
             );
         }
         for (what, fix) in topology.map.iter().flat_map(|map| zone_risks(map)) {

@@ -56,7 +56,7 @@ pub struct BackupArgs {
     #[arg(long, value_name = "N", value_delimiter = ',', value_parser = partitions, conflicts_with_all = ["directory", "follow"])]
     partition: Vec<RangeInclusive<u32>>,
     /// Save the replicas in this data directory of a stopped broker, without a cluster or a quorum; may be repeated. It
-    /// is only read, and copied to TMPDIR or /var/tmp meanwhile
+    /// is only read, and copied to TMPDIR or /var/tmp meanwhile. A damaged one gives what it can, with a warning
     #[arg(long, value_name = "DIR", conflicts_with_all = ["directory", "follow", "partition"])]
     data_directory: Vec<PathBuf>,
     /// Name of this schedule, if several share the directory; --keep leaves the backups of the others alone

@@ -47,14 +47,21 @@ pub struct RestoreArgs {
     /// the named ones since must be named too [default: as in the full backup]
     #[arg(long, value_name = "COUNT", requires = "partition")]
     out_of: Option<u32>,
-    /// After the loss of a majority or of a partition: apply only the writes and deletes that the backup has and the
-    /// cluster has lost. Changes since the recovery stay, unless you add --overwrite
+    /// After the loss of a majority or of a partition: apply only the writes and deletes that the backup or the saved disk
+    /// has, and the cluster has lost. Changes since the recovery stay, unless you add --overwrite
     #[arg(long, conflicts_with_all = ["prefix", "out_of", "survivors", "as_if_empty", "abandon"])]
     lost_writes: bool,
-    /// Take each partition from this file if it is later there; `evenkeel backup` writes it with --data-directory or
-    /// --partition
+    /// A saved disk, or a backup of some partitions; may be repeated. Each partition comes from the file that has its
+    /// latest state
     #[arg(long, value_name = "FILE", conflicts_with = "abandon")]
-    survivors: Option<PathBuf>,
+    survivors: Vec<PathBuf>,
+    /// Where nothing shows which file is the latest, take this one: the backup, or one of --survivors; may be repeated
+    #[arg(long, value_name = "FILE", requires = "survivors")]
+    prefer: Vec<PathBuf>,
+    /// Change nothing, and print as JSON Lines the records that have other values in the cluster, or in which the files
+    /// disagree
+    #[arg(long, conflicts_with = "abandon")]
+    diff: bool,
     /// Check the file, the cluster and the caller's rights, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -93,6 +100,8 @@ pub async fn run(args: RestoreArgs, connection: &Connection) -> Result<(), Failu
         file,
         until: args.until,
         survivors: args.survivors,
+        prefer: args.prefer,
+        diff: args.diff,
         lost_writes: args.lost_writes,
         cluster: args.cluster,
         prefix,
