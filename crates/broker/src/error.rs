@@ -68,7 +68,7 @@ pub enum BrokerError {
         "data.directory: this directory {}, but most brokers belong to cluster {theirs}; give this broker its own volume, or \
          move the directory aside so that it fetches the cluster's records. Do not delete it: if the others have lost their \
          disks, it may be the only copy. If `evenkeel list` lacks your records, keep it in place, and correct cluster.brokers \
-         or the others' volumes, or see `Recover from an accidental bootstrap` in docs/operations/disaster-recovery.md",
+         or the others' volumes, or see `Recover from an accidental bootstrap` in docs/operations/special-recoveries.md",
         belongs_to(*.ours)
     )]
     OtherCluster { ours: Option<ClusterUuid>, theirs: ClusterUuid },

@@ -1,4 +1,4 @@
-//! The table of losses that `disaster-recovery.md` has a procedure for.
+//! The table of losses that `disaster-recovery.md` and `special-recoveries.md` have a procedure for.
 //!
 //! They would lose acknowledged writes, so one comes at the end of a round, after the workloads and a backup. Then the
 //! commands of the procedure must bring back every write that some disk or backup still held.
@@ -16,7 +16,7 @@ use tokio::time::sleep;
 
 use super::caller::key_in;
 use super::cluster::Cluster;
-use super::recovery::{FILE, PAGE, Recovery, commands, delete, put, with_value};
+use super::recovery::{FILE, PAGE, Recovery, SPECIAL_PAGE, commands, delete, put, with_value};
 use super::remedies::{self, Losses};
 use super::selection;
 use super::shape::Shape;
@@ -24,8 +24,8 @@ use super::workloads::ledger;
 
 const LOST_MAJORITY: &str = "Recover from the loss of a majority";
 const LOST_PARTITION: &str = "Recover a lost partition";
-const LOST_CLUSTER: &str = "Recover from a backup";
-const ONE_DISK: &str = "Recover from one surviving disk";
+const SERVING_PARTITIONS: &str = "Save the partitions that serve";
+const START_OVER: &str = "Start over";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Empty founders that are not pinned bootstrap sooner.
 const LATE: Duration = Duration::from_secs(20);
@@ -83,7 +83,7 @@ static DISASTERS: &[Disaster] = &[
         strike: |cluster, recovery| Box::pin(give_up_cluster(cluster, recovery)),
     },
     Disaster {
-        name: "most machines are gone, and a surviving disk is saved",
+        name: "most machines are gone, and the surviving disks are saved",
         suits: Shape::is_redundant,
         strike: |cluster, recovery| Box::pin(save_disks(cluster, recovery)),
     },
@@ -151,12 +151,19 @@ async fn start_over(cluster: &mut Cluster) {
     cluster.site.cli("health --wait-healthy").await.output().unwrap();
 }
 
+/// The page's restore, with its flag once for each of these saved disks.
+fn restore_with(disks: &[String]) -> String {
+    let example = commands(PAGE, START_OVER, "restore ").remove(0);
+    let (restore, _disk) = example.split_once(" --survivors ").unwrap();
+    [&[restore.to_owned()], disks].concat().join(" --survivors ")
+}
+
 /// The newest backup has a mistake, so the operator asks for the one before it.
 async fn lose_cluster(cluster: &mut Cluster, recovery: &Recovery) {
     recovery.run("delete --prefix last/ --yes").await;
     recovery.fire_schedules(7).await;
     start_over(cluster).await;
-    let restore = commands(PAGE, LOST_CLUSTER, "restore ").remove(0);
+    let restore = restore_with(&[]);
     recovery.fire_schedules(1).await;
     recovery.interrupt(&format!("{restore} --until {}", recovery.backed_up_at)).await;
     recovery.fire_schedules(1).await;
@@ -166,7 +173,7 @@ async fn lose_cluster(cluster: &mut Cluster, recovery: &Recovery) {
 async fn lose_cluster_with_file(cluster: &mut Cluster, recovery: &Recovery) {
     start_over(cluster).await;
     recovery.fire_schedules(1).await;
-    recovery.run(&with_value(&commands(PAGE, LOST_CLUSTER, "restore ")[0], "restore", FILE)).await;
+    recovery.run(&with_value(&restore_with(&[]), "restore", FILE)).await;
 }
 
 /// The partitions on other brokers than that of partition 1 are newer than the backup.
@@ -178,30 +185,45 @@ async fn give_up_cluster(cluster: &mut Cluster, recovery: &mut Recovery) {
     recovery.write(surviving.iter().copied()).await;
     lost.iter().for_each(|broker| cluster.processes[*broker as usize].kill());
     let named = surviving.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
-    for save in commands(PAGE, LOST_CLUSTER, "backup ").iter().filter(|line| line.contains("--partition")) {
-        recovery.run(&with_value(save, "--partition", &named)).await;
-    }
+    let save = commands(SPECIAL_PAGE, SERVING_PARTITIONS, "backup ").remove(0);
+    recovery.run(&with_value(&save, "--partition", &named)).await;
     start_over(cluster).await;
     recovery.fire_schedules(1).await;
-    recovery.interrupt(&commands(PAGE, LOST_CLUSTER, "restore ").pop().unwrap()).await;
+    recovery.interrupt(&commands(SPECIAL_PAGE, SERVING_PARTITIONS, "restore ")[0]).await;
     recovery.continue_restore().await;
 }
 
-/// As many disks survive as have each partition once. They are newer than the backup.
+/// As many disks survive as have each partition once, and they are newer than the backup. Another one has lagged behind
+/// that backup. Each is saved by itself, and the restore is interrupted.
 async fn save_disks(cluster: &mut Cluster, recovery: &mut Recovery) {
-    recovery.write_everywhere().await;
-    wait_until("every replica to have them", async || cluster.site.cli("verify").await.output()).await;
     let map = cluster.map().await;
+    let lagging = holders(&map, 1)[0];
+    cluster.processes[lagging as usize].kill();
+    recovery.write_everywhere().await;
+    recovery.back_up().await;
+    let save = commands(PAGE, START_OVER, "backup ").remove(0);
+    let save_as = |cluster: &Cluster, broker: u64, file: &str| {
+        let directory = cluster.disks[broker as usize].data_directory().display().to_string();
+        with_value(&with_value(&save, "backup", file), "--data-directory", &directory)
+    };
+    let mut files = vec!["last/lagging.jsonl.zst".to_owned()];
+    recovery.run(&save_as(cluster, lagging, &files[0])).await;
+    cluster.start_all();
+    recovery.write_everywhere().await;
+    cluster.wait_until_healthy().await;
+    wait_until("every replica to have them", async || cluster.site.cli("verify").await.output()).await;
     let brokers: BTreeSet<u64> =
         (1..=cluster.shape.last_partitions()).filter_map(|id| holders(&map, id).last().copied()).collect();
     cluster.processes.iter_mut().for_each(Process::kill);
-    let disks: Vec<_> =
-        brokers.iter().map(|id| cluster.disks[*id as usize].data_directory().display().to_string()).collect();
-    let save = commands(PAGE, ONE_DISK, "backup ").remove(0);
-    recovery.run(&with_value(&save, "--data-directory", &disks.join(" --data-directory "))).await;
+    for broker in brokers {
+        let file = format!("last/disk-{broker}.jsonl.zst");
+        recovery.run(&save_as(cluster, broker, &file)).await;
+        files.push(file);
+    }
     start_over(cluster).await;
     recovery.fire_schedules(1).await;
-    recovery.restore_as_in(ONE_DISK).await;
+    recovery.interrupt(&restore_with(&files)).await;
+    recovery.continue_restore().await;
 }
 
 async fn undo_mistake(cluster: &Cluster, recovery: &mut Recovery) {
@@ -211,7 +233,7 @@ async fn undo_mistake(cluster: &Cluster, recovery: &mut Recovery) {
     recovery.back_up().await;
     let until = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
     recovery.run("delete --prefix last/ --yes").await;
-    let undo = commands("docs/operations/backup.md", "Undo a mistake", "restore ").remove(0);
+    let undo = commands(PAGE, "Undo a mistake", "restore ").remove(0);
     let undo = with_value(&undo.replace("'10m ago'", &until), "--prefix", "last/");
     let refused = site.cli(&with_value(&undo, "restore", "last/outdated")).await;
     assert!(

@@ -14,6 +14,7 @@ use super::remedies::command_in;
 use super::site::Site;
 
 pub const PAGE: &str = "docs/operations/disaster-recovery.md";
+pub const SPECIAL_PAGE: &str = "docs/operations/special-recoveries.md";
 const RUNBOOK: &str = "docs/runbooks/EvenkeelRestoreUnfinished.md";
 /// One schedule keeps its backups here, and another replaces this file.
 const DIRECTORY: &str = "last/backup";
@@ -28,7 +29,7 @@ pub fn commands(page: &str, heading: &str, words: &str) -> Vec<String> {
         lines.filter_map(|line| line.trim().strip_prefix("evenkeel ")).filter(|line| line.starts_with(words));
     let ours = |word| match word {
         "/backup" | "/var/backups/evenkeel" => DIRECTORY,
-        "survivors.jsonl.zst" | "survivor.jsonl.zst" => "last/survivors.jsonl.zst",
+        "survivors.jsonl.zst" => "last/survivors.jsonl.zst",
         other => other,
     };
     commands.map(|line| line.split(' ').map(ours).collect::<Vec<_>>().join(" ")).collect()
@@ -112,10 +113,10 @@ impl Recovery {
         .await
     }
 
-    /// Runs the restores of a procedure, for any of the partitions.
+    /// Runs the restores of a special recovery, for any of the partitions.
     pub async fn restore_as_in(&self, heading: &str) {
         let all = format!("1-{}", self.site.shape.last_partitions());
-        for command in commands(PAGE, heading, "restore ") {
+        for command in commands(SPECIAL_PAGE, heading, "restore ") {
             let command =
                 with_value(&with_value(&command, "--partition", &all), "--until", &self.backed_up_at);
             println!("          {command}: {}", self.run(&command).await.trim());

@@ -186,7 +186,7 @@ async fn a_chain_outlasts_failures_undoes_a_delete_and_replaces_its_cluster() {
     client.put("orders/1", "newer", None).await.unwrap();
     continuous.next_cut().await;
     let terminal = Terminal::new(folder.path(), &old, "");
-    let undo = &blocks("backup.md", "Undo a mistake", "sh")[0];
+    let undo = &blocks("disaster-recovery.md", "Undo a mistake", "sh")[0];
     let said = terminal.succeeds(&format!("{} 2>&1", undo.replace("'10m ago'", &until))).await;
     assert!(said.contains(r#"warning: 1 records, such as "orders/1", had other values"#), "{said}");
     let mut expected = before.clone();

@@ -42,12 +42,15 @@ pub fn blocks(page: &str, heading: &str, language: &str) -> Vec<String> {
     code.map(|block| block.trim().to_owned()).collect()
 }
 
-/// The steps that recover from a backup, once a cluster has been started over by hand.
+/// The steps that start over by hand, with a backup and no disk.
 pub fn recovery_steps() -> [String; 5] {
-    let steps = blocks("disaster-recovery.md", "Recover from a backup", "sh");
-    let [_save, check, _deploy, restore, _with_survivors, compare, back_up, wait] =
-        steps.try_into().expect("other steps");
-    [check, wait, restore, compare, back_up]
+    let steps = blocks("disaster-recovery.md", "Start over", "sh");
+    let [_save, _deploy, _with_disk, finish, _returned, wait] = steps.try_into().expect("other steps");
+    let (compare, back_up) = finish.split_once('\n').unwrap();
+    let [check, restore] = ["evenkeel backup verify /backup", "evenkeel restore /backup"];
+    let page = page_text("docs/operations/disaster-recovery.md");
+    assert!([check, restore].iter().all(|command| page.contains(&format!("`{command}`"))), "other commands");
+    [check, &wait, restore, compare, back_up].map(|step| step.trim().to_owned())
 }
 
 /// A shell in a directory, which stands for `/` in `/backup`.

@@ -18,6 +18,7 @@ mod old_copies;
 mod rebuilding;
 mod recipes;
 mod repairing;
+mod saved_disks;
 pub mod shapes;
 mod snapshots;
 mod space;

@@ -1,4 +1,4 @@
-//! The procedures of disaster-recovery.md and backup.md, on clusters with different histories.
+//! The procedures of disaster-recovery.md and special-recoveries.md, on clusters with different histories.
 
 use evenkeel_harness::{READER, evenkeel, holders, leaders, reserve_ports, until_printed, wait_until};
 use serde_json::json;
@@ -102,7 +102,7 @@ async fn recover_a_lost_partition() {
     cluster.lose_disk(node);
     cluster.restart(node);
     until_printed(cluster, "health", "`evenkeel cluster accept-loss --partition 2").await;
-    let steps = blocks(PAGE, "Recover a lost partition", "sh");
+    let steps = blocks("special-recoveries.md", "Recover a lost partition", "sh");
     let [accept, refill] = &steps[..] else { panic!("other steps: {steps:?}") };
     terminal.until_succeeds(&format!("{accept} --yes")).await;
     cluster.wait_for("partition 2 to have a leader again", |view| leaders(view).contains_key(&2)).await;
@@ -128,7 +128,7 @@ async fn recover_from_a_backup() {
     .await;
     members.iter().for_each(|node| cluster.kill(*node));
     let all = addresses(cluster, members);
-    let settings = blocks(PAGE, "Recover from a backup", "ini").remove(0);
+    let settings = blocks(PAGE, "Start over", "ini").remove(0);
     for (id, node) in members.into_iter().enumerate() {
         let variables = settings.lines().map(|line| line.trim().split_once('=').unwrap());
         let broker = &mut cluster.brokers[node];

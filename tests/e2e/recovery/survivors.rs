@@ -14,16 +14,16 @@ use super::identity::copy_over;
 use super::shapes::until_succeeds;
 use crate::cluster::backup::records;
 
-const PAGE: &str = "disaster-recovery.md";
-const SCHEDULE: &str = "mkdir -p /backup && evenkeel backup --directory /backup --keep 1";
+const PAGE: &str = "special-recoveries.md";
+pub const SCHEDULE: &str = "mkdir -p /backup && evenkeel backup --directory /backup --keep 1";
 
 /// What the acknowledged writes add up to.
 #[derive(Default)]
-struct Model(BTreeMap<Bytes, Bytes>);
+pub struct Model(pub BTreeMap<Bytes, Bytes>);
 
 impl Model {
     /// Applies changes such as `a=1 b=` to one of two partitions. An empty value deletes.
-    async fn write(&mut self, cluster: &Cluster, partition: u32, changes: &str) {
+    pub async fn write(&mut self, cluster: &Cluster, partition: u32, changes: &str) {
         let client = cluster.client();
         for (name, value) in changes.split(' ').map(|change| change.split_once('=').unwrap()) {
             let mut keys = (0..).map(|number| Bytes::from(format!("{name}-{number}")));
@@ -40,7 +40,7 @@ impl Model {
 }
 
 /// Leaves only broker 2, and follows the remedies of health.
-async fn lose_majority(cluster: &mut Cluster) {
+pub async fn lose_majority(cluster: &mut Cluster) {
     cluster.kill(2);
     (0..2).for_each(|node| cluster.lose_disk(node));
     cluster.restart(2);
@@ -97,7 +97,7 @@ async fn a_survivor_gets_exactly_the_writes_that_it_lacks() {
 }
 
 /// Waits until health asks for `--lost-writes`, or no longer does.
-async fn until_lost_writes_are_owed(cluster: &Cluster, expected: bool) {
+pub async fn until_lost_writes_are_owed(cluster: &Cluster, expected: bool) {
     wait_until("the warning about lost writes", async || {
         let health = http(Method::GET, &cluster.api("/v1/health")).await?.json().to_string();
         if health.contains("LOST_WRITES") == expected { Ok(()) } else { Err(health) }
@@ -246,7 +246,7 @@ async fn surviving_partitions_are_restored_over_an_older_backup() {
     let mut old = Cluster::start(spec).await;
     old.wait_for_version("0.5").await;
     let (terminal, steps) =
-        (Terminal::new(folder.path(), &old, ""), blocks(PAGE, "Recover from a backup", "sh"));
+        (Terminal::new(folder.path(), &old, ""), blocks(PAGE, "Save the partitions that serve", "sh"));
     for partition in [1, 2] {
         model.write(&old, partition, "a=1 b=1 c=1").await;
     }

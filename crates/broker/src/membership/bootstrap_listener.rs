@@ -69,8 +69,8 @@ impl BootstrapListener {
         }
         let message = format!(
             "broker {node} runs, but no member of a cluster has given it a map; start the brokers that have data, or correct \
-             its cluster.join or cluster.uuid. If all disks are lost, the brokers need new settings: see `Recover from a \
-             backup` in docs/operations/disaster-recovery.md"
+             its cluster.join or cluster.uuid. If all disks are lost, the brokers need new settings: see `Start over` \
+             in docs/operations/disaster-recovery.md"
         );
         unclaimed::refusal(message, true)
     }

@@ -84,7 +84,7 @@ impl ForeignBroker {
         match self.ours {
             _ if self.is_rival => {
                 "the gateway serves neither: set its cluster.uuid to the right one, and see `Recover from an accidental \
-                 bootstrap` in docs/operations/disaster-recovery.md"
+                 bootstrap` in docs/operations/special-recoveries.md"
             }
             // The others may have lost their disks, and then this broker has the only copy.
             Claim::NoUuidYet => {
