@@ -97,6 +97,11 @@ impl FakeCluster {
         self.world.lock()
     }
 
+    /// Another cluster takes over the brokers' addresses.
+    pub(crate) fn replace(&self, seed: ClusterMap) {
+        *self.world() = World::new(seed);
+    }
+
     pub(crate) fn gateway(&self) -> Gateway {
         let (world, topology) = (Arc::clone(&self.world), self.topology.clone());
         let link = Arc::new(Link { world, topology, is_frozen: AtomicBool::new(false) });

@@ -48,12 +48,15 @@ pub(crate) enum NoMap {
 impl MapStore {
     /// The stored map, after importing or restoring it if necessary.
     pub(crate) async fn current(&self, seeds: Seeds) -> Result<StoredMap, NoMap> {
-        let mut attempt = 1;
-        loop {
+        for _ in 0..CHANGE_ATTEMPTS_MAX {
             // Taken before the read. Whatever it shows was committed, so the read must be at least as new.
             let topology = self.cluster.view();
             let own = self.cached(&topology);
-            let stored = self.read().await?;
+            let stored = self.read(topology.cluster_uuid).await?;
+            // The view and the read may be of two clusters.
+            if self.cluster.view().cluster_uuid != topology.cluster_uuid {
+                continue;
+            }
             let cached = newest_cached(&topology, own.as_deref());
             let next = match &stored {
                 Some(stored)
@@ -77,11 +80,8 @@ impl MapStore {
                 Err(error) if error.is_conflict() => {}
                 Err(error) => return Err(error.into()),
             }
-            attempt += 1;
-            if attempt > CHANGE_ATTEMPTS_MAX {
-                return Err(NoMap::NotYet("other gateways are storing it; retry".to_owned()));
-            }
         }
+        Err(NoMap::NotYet("other gateways are storing it; retry".to_owned()))
     }
 
     /// A successor of the newest cached map, for use while the system group is lost.
@@ -217,5 +217,44 @@ mod tests {
         cluster.until("the children are shown", |_| maps.cluster.view().owners().has_grown()).await;
         let stored = maps.current(Seeds::OfAll).await.unwrap().map;
         assert_eq!((&stored.groups, &stored.head.growth), (&grown.groups, &grown.head.growth));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_cluster_that_takes_over_the_addresses_gets_a_map_of_its_own() {
+        let cluster = FakeCluster::start(seed(4, 2, 3));
+        let gateway = cluster.gateway();
+        cluster.until("the first map", World::is_settled).await;
+        let maps = MapStore::new(gateway.cluster());
+        let old = maps.current(Seeds::OfAll).await.unwrap();
+        // The read begins in the old cluster, and the new one answers it.
+        gateway.set_frozen(true);
+        let replace = async {
+            cluster.replace(seed(3, 1, 3));
+            cluster
+                .until("the change", |_| maps.cluster.view().cluster_uuid != old.map.head.cluster_uuid)
+                .await;
+            gateway.set_frozen(false);
+        };
+        let (new, ()) = tokio::join!(maps.current(Seeds::OfAll), replace);
+        let new = new.unwrap().map;
+        assert_eq!((new.head.version, new.head.cluster_uuid), (1, maps.cluster.view().cluster_uuid));
+        // The heads of both clusters have the same version, so a compare-and-set would succeed.
+        maps.write(Some(&old), old.successor(), Batch::default()).await.unwrap_err();
+        assert_eq!(maps.current(Seeds::OfAll).await.unwrap().map, new);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stored_map_of_another_cluster_is_replaced() {
+        let old = FakeCluster::start(seed(4, 120, 3));
+        let _old_gateway = old.gateway();
+        old.until("the old map", World::is_settled).await;
+        let cluster = FakeCluster::start(seed(3, 1, 3));
+        cluster.world().records.clone_from(&old.world().records);
+        let gateway = cluster.gateway();
+        cluster.until("the new map", World::is_settled).await;
+        let map = cluster.world().map();
+        assert_eq!((map.head.cluster_uuid, map.brokers.len()), (gateway.cluster().view().cluster_uuid, 3));
+        let keys = cluster.world().records.keys().filter(|key| key.starts_with(b"map/")).count();
+        assert_eq!(keys, 5, "a head, three brokers and one chunk of groups");
     }
 }

@@ -7,16 +7,20 @@
 //! ```
 //!
 //! Every write changes the head by compare-and-set, in the same batch as the other records that differ.
+//!
+//! Another cluster may take over the brokers' addresses between any two accesses. So each write names the cluster that
+//! it is meant for, and fails if the gateway serves another one by then.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use evenkeel_cluster::map::{ClusterMap, GroupEntry, Head};
 use evenkeel_cluster::topology::Topology;
-use evenkeel_protocol::NodeId;
+use evenkeel_protocol::{ClusterUuid, NodeId};
 use parking_lot::Mutex;
+use serde::de::IgnoredAny;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Unavailable};
 use crate::system_store::{Batch, CHANGE_ATTEMPTS_MAX, Expect, SystemStore, SystemStoreError, Versioned};
 
 const HEAD_KEY: &str = "map/head";
@@ -59,18 +63,29 @@ impl MapStore {
     /// The newest map that this gateway has, unless it is of a cluster that has since been replaced at the same
     /// addresses.
     pub(super) fn cached(&self, topology: &Topology) -> Option<Arc<ClusterMap>> {
-        let is_ours = |map: &Arc<ClusterMap>| {
-            topology.cluster_uuid.is_none_or(|uuid| map.head.cluster_uuid == Some(uuid))
-        };
+        let is_ours = |map: &Arc<ClusterMap>| map.head.cluster_uuid == topology.cluster_uuid;
         let known = [self.last.lock().clone(), topology.map.clone()];
         known.into_iter().flatten().filter(is_ours).max_by_key(|map| map.head.version)
     }
 
     /// One consistent version of the map. If this gateway has that version already, only the head is read.
-    pub(super) async fn read(&self) -> Result<Option<StoredMap>, SystemStoreError> {
+    /// A map of another cluster than `ours` is deleted: releases before 0.8.0 could store one, and no broker accepts it.
+    pub(super) async fn read(
+        &self,
+        ours: Option<ClusterUuid>,
+    ) -> Result<Option<StoredMap>, SystemStoreError> {
         let mut head: Option<Versioned<Head>> = self.store.get(HEAD_KEY).await?;
         for _ in 0..CHANGE_ATTEMPTS_MAX {
             let Some(Versioned { value, version: record_version }) = head else { return Ok(None) };
+            if ours.is_some() && value.cluster_uuid != ours {
+                match self.delete(ours, record_version).await {
+                    Ok(()) => tracing::warn!("the system group had the map of another cluster: deleted it"),
+                    Err(error) if error.is_conflict() => {}
+                    Err(error) => return Err(error),
+                }
+                head = self.store.get(HEAD_KEY).await?;
+                continue;
+            }
             let known = [self.last.lock().clone(), self.cluster.view().map.clone()];
             if let Some(map) = known.into_iter().flatten().find(|map| map.head == value) {
                 return Ok(Some(StoredMap { map, record_version }));
@@ -99,6 +114,32 @@ impl MapStore {
         Ok(ClusterMap { head, brokers, groups })
     }
 
+    /// Deletes all records of the map, if its head still has this version.
+    async fn delete(
+        &self,
+        cluster: Option<ClusterUuid>,
+        record_version: u64,
+    ) -> Result<(), SystemStoreError> {
+        let mut batch = Batch::default();
+        batch.delete(HEAD_KEY, Expect::Version(record_version));
+        for prefix in [BROKERS, GROUPS] {
+            for (key, _) in self.store.list::<IgnoredAny>(prefix).await? {
+                batch.delete(&key, Expect::Anything);
+            }
+        }
+        self.commit_in(cluster, batch).await.map(drop)
+    }
+
+    /// Commits only to this cluster. Once a write has begun, the gateway sends it to no other.
+    async fn commit_in(&self, cluster: Option<ClusterUuid>, batch: Batch) -> Result<u64, SystemStoreError> {
+        if self.cluster.view().cluster_uuid != cluster {
+            return Err(
+                Unavailable::NoLeader("this gateway serves another cluster by now; retry".into()).into()
+            );
+        }
+        self.store.commit(batch).await
+    }
+
     /// Replaces the map if it is still `before`, together with `batch`, and publishes it. Returns what
     /// [`SystemStore::commit`] returns for `batch`.
     pub(crate) async fn write(
@@ -114,7 +155,7 @@ impl MapStore {
         let expect = before.map_or(Expect::Absent, |before| Expect::Version(before.record_version));
         batch.put(HEAD_KEY, &next.head, expect)?;
         put_differences(&mut batch, old, &next)?;
-        let version = self.store.commit(batch).await?;
+        let version = self.commit_in(next.head.cluster_uuid, batch).await?;
         let next = Arc::new(next);
         *self.last.lock() = Some(Arc::clone(&next));
         self.cluster.publish_map(next).await;

@@ -22,6 +22,8 @@ pub(crate) struct Requirements {
     operations_need: ClusterVersion,
     /// The first operation that names each cluster. Two are enough to hold one that is foreign.
     clusters: Vec<(u32, ClusterUuid)>,
+    /// The only cluster that may get the write.
+    only_for: Option<ClusterUuid>,
 }
 
 impl Requirements {
@@ -48,6 +50,11 @@ impl Requirements {
         Self { is_fenced, ..self }
     }
 
+    /// Binds a write to the cluster from whose state it was derived.
+    pub(crate) fn only_for(self, only_for: Option<ClusterUuid>) -> Self {
+        Self { only_for, ..self }
+    }
+
     /// The lowest cluster version that takes the write.
     pub(crate) fn version(&self) -> ClusterVersion {
         let others =
@@ -57,6 +64,9 @@ impl Requirements {
 
     /// Whether the write may be sent to this cluster.
     pub(crate) fn check(&self, topology: &Topology) -> Result<(), Refusal> {
+        if self.only_for.is_some() && self.only_for != topology.cluster_uuid {
+            return Err(Refusal::NoTopology);
+        }
         let version = topology.cluster_version;
         if self.is_fenced && version < ClusterVersion::V0_3 {
             return Err(Refused::ClusterVersionTooLow { version }.into());
@@ -132,5 +142,16 @@ mod tests {
         assert_eq!(check(&[revision_of(ours), Condition::MustExist(true)], &topology), Ok(()));
         let batch = [ours, ours, theirs, ClusterUuid::random()].map(revision_of);
         assert_eq!(check(&batch, &topology), Err(Refusal::ForeignRevision { operation: 2, theirs, ours }));
+    }
+
+    #[test]
+    fn a_bound_write_goes_to_no_other_cluster() {
+        let of = |cluster_uuid| Topology { cluster_uuid, ..Topology::default() };
+        let ours = Some(ClusterUuid::random());
+        let bound = Requirements::of(&[]).only_for(ours);
+        assert_eq!(bound.check(&of(ours)), Ok(()));
+        for other in [None, Some(ClusterUuid::random())] {
+            assert_eq!(bound.check(&of(other)), Err(Refusal::NoTopology));
+        }
     }
 }

@@ -159,7 +159,9 @@ impl Router {
         source: Source,
         origin: Origin,
     ) -> Result<EncodedCommand, Refusal> {
-        let requirements = Requirements::of(&command.operations).fenced(command.fence.is_some());
+        let own_cluster = if partition == SYSTEM_GROUP { self.cluster_uuid() } else { None };
+        let requirements =
+            Requirements::of(&command.operations).fenced(command.fence.is_some()).only_for(own_cluster);
         let encoded = command.encode_to_vec();
         let cost = cost_of_write(command.operations.len(), encoded.len());
         drop(command);
