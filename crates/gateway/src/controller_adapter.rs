@@ -28,6 +28,7 @@ use crate::records::watch::system_changes;
 use crate::records::writes::Write;
 use crate::refusals::Refusal;
 use crate::topology::formats::to_v1;
+use crate::verdict::runs_in_kubernetes;
 
 pub(crate) struct ControllerAdapter {
     pub(crate) router: Arc<Router>,
@@ -56,6 +57,7 @@ impl ControllerAdapter {
         let topology = self.router.topology.borrow().clone();
         let mut situation = Situation::of(&to_v1(&topology), &topology.joint_quorums());
         situation.brokers.undetermined.extend(topology.undetermined());
+        situation.brokers.in_kubernetes = runs_in_kubernetes();
         situation.lacks_system_quorum().then(|| {
             let advice = situation.advice_for(|group| group.id == SYSTEM_GROUP, Goal::Leader);
             format!("it has no majority of its replicas; {advice}")

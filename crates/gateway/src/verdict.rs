@@ -21,6 +21,11 @@ use crate::{clock, metric_definitions};
 
 const INTERVAL: Duration = Duration::from_secs(2);
 
+/// Kubernetes sets this variable in every container. Remedies then name the chart's procedures.
+pub(crate) fn runs_in_kubernetes() -> bool {
+    std::env::var_os("KUBERNETES_SERVICE_HOST").is_some()
+}
+
 /// Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Verdicts {
@@ -79,7 +84,8 @@ impl Verdicts {
         let trends = self.history.lock().observe(topology, clock::now());
         let is_shedding = self.outcomes.is_shedding();
         let limits = self.usage.findings();
-        let observed = Observations { vitals, trends, failing, is_shedding, limits };
+        let in_kubernetes = runs_in_kubernetes();
+        let observed = Observations { vitals, trends, failing, is_shedding, limits, in_kubernetes };
         judge(topology, balance, operations, &observed, SystemTime::now())
     }
 

@@ -14,8 +14,8 @@ use crate::exits::{Watched, tail, watching};
 use crate::waiting::{WAIT_TIMEOUT, wait_until};
 
 /// How the names of the variables begin that the binary reads.
-const OWN_VARIABLES: [&str; 6] =
-    ["EVENKEEL_", "ZEEBE_", "OTEL_", "TRACEPARENT", "NOTIFY_SOCKET", "WATCHDOG_"];
+const OWN_VARIABLES: [&str; 7] =
+    ["EVENKEEL_", "ZEEBE_", "OTEL_", "TRACEPARENT", "NOTIFY_SOCKET", "WATCHDOG_", "KUBERNETES_SERVICE_"];
 /// Does not exist, and not even root can create it. So tests cannot share contexts by accident.
 const NO_CONFIG_HOME: &str = "/proc/self/no-config";
 

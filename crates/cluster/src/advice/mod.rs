@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use evenkeel_protocol::{NodeId, PartitionId, SYSTEM_GROUP};
 
 pub use self::situation::{JointQuorums, Situation};
-pub use self::text::{SAVE_A_SURVIVOR, ranges};
+pub use self::text::{SAVE_A_SURVIVOR, SAVE_A_VOLUME, ranges};
 use crate::group_health::{GroupHealth, ReplicaHealth};
 use crate::lag::LagVerdict;
 
@@ -48,6 +48,8 @@ pub struct Brokers {
     pub undetermined: BTreeSet<NodeId>,
     /// The waiting children among their groups, whose keys the parents still serve.
     pub keyless: BTreeSet<PartitionId>,
+    /// Whether they run in Kubernetes, where a stopped broker has no pod in which to run a command.
+    pub in_kubernetes: bool,
 }
 
 impl Brokers {
@@ -115,6 +117,8 @@ pub struct Advice {
     pub awaits_election: bool,
     /// An old copy to accept, because no replica has anything newer.
     pub keep_copy: Option<KeepCopy>,
+    /// Whether the chart's procedures take the place of `rebuild` and `keep_copy`.
+    pub uses_chart: bool,
     /// Groups of which no replica has the data.
     pub lost: BTreeSet<PartitionId>,
     /// Of the groups without a quorum, the waiting children. No remedy for them loses a record.
@@ -153,6 +157,7 @@ pub fn advise<'a>(
             Goal::Recovery(_) | Goal::Restart(_) | Goal::Drain(_) => {}
         }
     }
+    advice.uses_chart = brokers.in_kubernetes && (advice.rebuild.is_some() || advice.keep_copy.is_some());
     advice
 }
 

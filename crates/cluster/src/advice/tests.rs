@@ -331,7 +331,7 @@ fn each_fault_has_its_own_words() {
             &[Inactive, Inactive, READY],
             "only broker 2 has the data of partition 7; unless the others are just starting, stop broker 0, run `evenkeel broker \
              rebuild --config FILE --partition 7 --rely-on 2`, and start it again; writes that only the lost replicas had are gone, \
-             see docs/operations/disaster-recovery.md",
+             see docs/operations/special-recoveries.md",
         ),
     ];
     for (leader, healths, expected) in table {

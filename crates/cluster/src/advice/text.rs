@@ -10,8 +10,12 @@ use crate::words::listed;
 
 /// The way on that needs no quorum.
 pub const SAVE_A_SURVIVOR: &str = "if most machines are gone for good, stop a surviving broker, save its replicas there with `sudo \
-    \"$(command -v evenkeel)\" backup survivor.jsonl.zst --data-directory /var/lib/evenkeel/broker`, and start over as \
+    \"$(command -v evenkeel)\" backup disk.jsonl.zst --data-directory /var/lib/evenkeel/broker`, and start over as \
     docs/operations/disaster-recovery.md describes";
+
+/// The same in Kubernetes.
+pub const SAVE_A_VOLUME: &str = "if most volumes are gone for good, keep the others, save them with the chart's Jobs \
+    NAME-save-N, and start over as docs/operations/kubernetes.md describes";
 
 /// More partitions than this are written as ranges.
 const SINGLE_PARTITIONS_MAX: usize = 10;
@@ -29,14 +33,18 @@ impl Display for Advice {
         }
         let mut clauses = vec![steps.join(" and ")];
         // One command that stops a broker at a time.
-        let keep_copy = self.keep_copy.as_ref().map(ToString::to_string);
-        clauses.extend(keep_copy.or_else(|| self.rebuild.as_ref().map(ToString::to_string)));
+        clauses.extend(match (&self.keep_copy, &self.rebuild) {
+            (Some(copy), _) if self.uses_chart => Some(copy.with_chart()),
+            (Some(copy), _) => Some(copy.to_string()),
+            (None, Some(rebuild)) if self.uses_chart => Some(rebuild.with_chart()),
+            (None, rebuild) => rebuild.as_ref().map(ToString::to_string),
+        });
         if !self.lost.is_empty() {
             let refill = if self.lost.is_subset(&self.keyless) { "" } else { " and refill it from a backup" };
             clauses.push(format!(
                 "unless the brokers are just starting, no replica has the data of partition {0}: put their disks back, \
                  or give the data up with `evenkeel cluster accept-loss --partition {0}`{refill}, see \
-                 docs/operations/disaster-recovery.md",
+                 docs/operations/special-recoveries.md",
                 ranges(&self.lost)
             ));
         }
@@ -82,6 +90,44 @@ fn step(action: Action, nodes: &BTreeSet<NodeId>) -> String {
     }
 }
 
+/// The chart's way to the data that only these brokers have.
+fn save_volumes(nodes: &[NodeId]) -> String {
+    format!(
+        "keep the volume of broker {}, save it with the chart's Job {}, and start over as docs/operations/kubernetes.md \
+         describes",
+        listed(nodes),
+        listed(nodes.iter().map(|node| format!("NAME-save-{node}")))
+    )
+}
+
+impl Rebuild {
+    fn with_chart(&self) -> String {
+        let Self { brokers, partitions, rely_on } = self;
+        if rely_on.is_empty() {
+            return format!(
+                "replace the volume of broker {} as docs/operations/kubernetes.md describes",
+                listed(brokers)
+            );
+        }
+        format!(
+            "only broker {} has the data of partition {}; unless the others are just starting, {}",
+            listed(rely_on),
+            ranges(partitions),
+            save_volumes(rely_on)
+        )
+    }
+}
+
+impl KeepCopy {
+    fn with_chart(&self) -> String {
+        let partitions = ranges(&self.partitions);
+        format!(
+            "nothing newer than an old copy of partition {partitions} is left; {}",
+            save_volumes(&[self.broker])
+        )
+    }
+}
+
 impl Display for Rebuild {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { brokers, partitions, rely_on } = self;
@@ -106,7 +152,7 @@ impl Display for Rebuild {
         })?;
         if !rely_on.is_empty() {
             f.write_str(
-                "; writes that only the lost replicas had are gone, see docs/operations/disaster-recovery.md",
+                "; writes that only the lost replicas had are gone, see docs/operations/special-recoveries.md",
             )?;
         }
         Ok(())
@@ -120,7 +166,7 @@ impl Display for KeepCopy {
             f,
             "nothing newer than an old copy of partition {partitions} is left; stop broker {broker}, put a newer copy in its \
              place if you have one, or else run `evenkeel broker rebuild --config FILE --partition {partitions} --keep-copy`, and \
-             start it again; writes since the copy are gone, see docs/operations/disaster-recovery.md"
+             start it again; writes since the copy are gone, see docs/operations/special-recoveries.md"
         )
     }
 }

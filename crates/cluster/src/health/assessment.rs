@@ -10,7 +10,7 @@ use super::queries::{
     balance_by_priority, damaged, drained, full, hanging, leaders_per_broker, max_lag, quorum_margin,
     replicas, takes_no_writes,
 };
-use crate::advice::{Action, Goal, JointQuorums, SAVE_A_SURVIVOR, Situation};
+use crate::advice::{Action, Goal, JointQuorums, SAVE_A_SURVIVOR, SAVE_A_VOLUME, Situation};
 use crate::health::summary::{DAMAGED_REMEDY, HANGING_REMEDY, Intent, SYSTEM_GROUP_LOST, summarize_with};
 use crate::health::{findings, imbalance};
 use crate::words::{PARTITIONS_NAMED_MAX, listed, shortened};
@@ -123,7 +123,8 @@ fn availability_problems(
     let remedy = advice.to_string();
     if !lost.is_empty() {
         let awaits_machines = advice.actions.contains_key(&Action::Start);
-        let remedy = if awaits_machines { format!("{remedy}; {SAVE_A_SURVIVOR}") } else { remedy.clone() };
+        let save = if situation.brokers.in_kubernetes { SAVE_A_VOLUME } else { SAVE_A_SURVIVOR };
+        let remedy = if awaits_machines { format!("{remedy}; {save}") } else { remedy.clone() };
         add(FindingKind::Leaderless, format!("{} without a quorum", counted(&lost, topology)), &remedy);
     } else if !leaderless.is_empty() {
         add(FindingKind::Leaderless, format!("{} without leader", counted(&leaderless, topology)), &remedy);

@@ -91,6 +91,11 @@ pub fn quarantined(topology: &TopologyResponse, situation: &Situation) -> impl I
                 shortened(partitions, PARTITIONS_NAMED_MAX)
             ),
             fix: match advice.rebuild {
+                Some(_) if advice.uses_chart => {
+                    format!(
+                        "{advice}; keep the old volume, since it may have writes that the majority has lost"
+                    )
+                }
                 Some(_) => format!(
                     "{advice}; copy its data.directory before the rebuild, since it may have writes that the \
                      majority has lost"

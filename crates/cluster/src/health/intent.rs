@@ -32,6 +32,8 @@ pub struct Intent {
     pub cut_off: BTreeSet<(PartitionId, NodeId)>,
     /// The brokers that give their leaders away because their disks are slow. Only a gateway knows them.
     pub slow: BTreeSet<NodeId>,
+    /// Whether the cluster runs in Kubernetes. Only a gateway knows that.
+    pub in_kubernetes: bool,
 }
 
 impl Intent {
@@ -40,6 +42,7 @@ impl Intent {
         situation.brokers.old_copies.clone_from(&self.old_copies);
         situation.brokers.undetermined.clone_from(&self.undetermined);
         situation.brokers.keyless.clone_from(&self.keyless);
+        situation.brokers.in_kubernetes = self.in_kubernetes;
         situation
     }
 

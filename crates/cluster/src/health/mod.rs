@@ -49,6 +49,8 @@ pub struct Observations {
     pub is_shedding: bool,
     /// One for each of its limits that is reached.
     pub limits: Vec<Finding>,
+    /// Whether it runs in Kubernetes.
+    pub in_kubernetes: bool,
 }
 
 /// Judges the cluster as one gateway sees it. A brief change of leader is no problem if nothing else is wrong.
@@ -88,6 +90,7 @@ fn judge_instant(
             .filter(|broker| broker.reachable && broker.vitals.storage_lags)
             .map(|broker| broker.node)
             .collect(),
+        in_kubernetes: gateway.in_kubernetes,
         ..operations.intent.clone()
     };
     let mut others = processes::findings(topology, &gateway.vitals, now);

@@ -325,6 +325,33 @@ mod tests {
     }
 
     #[test]
+    fn kubernetes_gets_no_command_for_a_stopped_broker() {
+        let intent = Intent { in_kubernetes: true, ..Intent::default() };
+        let said = |topology: &TopologyResponse, intent: &Intent| {
+            let said = format!("{:?}", crate::health::assessment::assess(topology, intent));
+            assert!(!said.contains("broker rebuild") && !said.contains("sudo"), "{said}");
+            said
+        };
+        let mut lost = topology(&[Some(0), None, Some(2)]);
+        (0..2).for_each(|node| lost.brokers[node].replicas[1].role = Role::Inactive.into());
+        assert!(
+            said(&lost, &intent)
+                .contains("the volume of broker 2, save it with the chart's Job NAME-save-2,")
+        );
+        lost.brokers[2].replicas[1].role = Role::Inactive.into();
+        let old_copies = [(evenkeel_protocol::PartitionId(2), evenkeel_protocol::NodeId(1))].into();
+        assert!(said(&lost, &Intent { old_copies, ..intent.clone() }).contains("NAME-save-1,"));
+
+        let mut down = topology(&[None, None, None]);
+        (1..3).for_each(|node| down.brokers[node].reachable = false);
+        assert!(said(&down, &intent).contains("NAME-save-N"));
+
+        let mut diverged = topology(&[Some(0), Some(1), Some(2)]);
+        diverged.brokers[0].quarantined_partitions = vec![2];
+        assert!(said(&diverged, &intent).contains("replace the volume of broker 0"));
+    }
+
+    #[test]
     fn total_outage_shows_only_the_remedy() {
         let mut out = topology(&[None, None, None]);
         (out.brokers[1].reachable, out.brokers[2].reachable) = (false, false);
