@@ -2,7 +2,8 @@
 //!
 //! [`client`] reaches a cluster, and [`rebalance`],
 //! [`changes`] and [`import`] drive long operations. [`output`] prints the results, and a [`failure::Failure`]
-//! ends a command with its exit code. [`polling`] waits for a cluster, and [`atomic_file`] replaces a file.
+//! ends a command with its exit code. [`polling`] waits for a cluster, [`atomic_file`] replaces a file, and
+//! [`toml_text`] keeps the comments in one.
 
 pub mod atomic_file;
 pub mod backup_headroom;
@@ -19,6 +20,7 @@ pub mod restart_risk;
 pub mod status_table;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+pub mod toml_text;
 pub mod window;
 
 /// The gateway that is used if none is named.

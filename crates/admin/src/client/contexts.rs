@@ -14,12 +14,12 @@ use clap::parser::ValueSource;
 use evenkeel_input::{escape, read_text, shell_word};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::GATEWAY_DEFAULT;
 use crate::atomic_file::{self, Mode};
 use crate::client::address::with_default_port;
 use crate::client::connection::Connection;
 use crate::failure::Failure;
 use crate::output::note;
+use crate::{GATEWAY_DEFAULT, toml_text};
 
 /// Size limit of the file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -30,7 +30,9 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 pub struct Context {
     #[serde(skip_serializing_if = "Vec::is_empty", deserialize_with = "addresses")]
     pub gateway: Vec<String>,
+    #[serde(deserialize_with = "api_urls")]
     pub api: Option<String>,
+    #[serde(deserialize_with = "monitoring_urls")]
     pub monitoring: Option<String>,
     pub ca: Option<PathBuf>,
     pub tls_server_name: Option<String>,
@@ -39,21 +41,32 @@ pub struct Context {
     pub token_file: Option<PathBuf>,
 }
 
-/// Reads a list, or one text with commas as `--gateway` takes it.
-fn addresses<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
+/// Reads a list, or one text with commas as the flag of the same name takes it.
+fn list<'de, D: Deserializer<'de>>(deserializer: D, key: &str) -> Result<Vec<String>, D::Error> {
     #[derive(Deserialize)]
-    #[serde(untagged, expecting = "gateway must be \"HOST:PORT\", or a list of those")]
+    #[serde(untagged)]
     enum Written {
         List(Vec<String>),
         Text(String),
     }
-    let addresses = match Written::deserialize(deserializer)? {
-        Written::List(addresses) => addresses,
-        Written::Text(text) => {
-            text.split(',').map(str::trim).filter(|address| !address.is_empty()).map(str::to_owned).collect()
-        }
+    let wrong = |_| serde::de::Error::custom(format!("{key} must be \"HOST:PORT\", or a list of those"));
+    let text = match Written::deserialize(deserializer).map_err(wrong)? {
+        Written::List(addresses) => addresses.join(","),
+        Written::Text(text) => text,
     };
-    Ok(addresses.iter().map(|address| with_default_port(address)).collect())
+    Ok(text.split(',').map(str::trim).filter(|address| !address.is_empty()).map(str::to_owned).collect())
+}
+
+fn addresses<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
+    Ok(list(deserializer, "gateway")?.iter().map(|address| with_default_port(address)).collect())
+}
+
+fn api_urls<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
+    Ok(Some(list(deserializer, "api")?.join(",")).filter(|urls| !urls.is_empty()))
+}
+
+fn monitoring_urls<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
+    Ok(Some(list(deserializer, "monitoring")?.join(",")).filter(|urls| !urls.is_empty()))
 }
 
 impl Context {
@@ -133,11 +146,12 @@ impl Contexts {
         evenkeel_settings::parse_toml(&text).map_err(|error| unusable(&error))
     }
 
-    /// Replaces the file atomically.
+    /// Replaces the file atomically. Its comments stay.
     pub fn write(&self, path: &Path) -> Result<(), Failure> {
         let unwritable =
             |problem: &dyn std::fmt::Display| Failure::failed(format!("{}: {problem}", path.display()));
-        let text = toml::to_string_pretty(self).map_err(|error| unwritable(&error))?;
+        let before = read_text(path, FILE_BYTES_MAX).unwrap_or_default();
+        let text = toml_text::updated(&before, self).map_err(|error| unwritable(&error))?;
         let directory = path.parent().ok_or_else(|| unwritable(&"it has no directory"))?;
         std::fs::create_dir_all(directory).map_err(|error| unwritable(&error))?;
         atomic_file::replace(path, text.as_bytes(), Mode::PRIVATE).map_err(|error| unwritable(&error))
@@ -330,6 +344,23 @@ mod tests {
         assert!(failure.message.contains("limit of 1 MiB"), "{failure}");
         let failure = Contexts::default().find("my prod").unwrap_err();
         assert!(failure.message.contains("`evenkeel context add 'my prod' --gateway"), "{failure}");
+    }
+
+    #[test]
+    fn lists_and_comments_outlast_a_change() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let text = "# mine\ncurrent = \"a\" # for today\n\n[contexts.a] # staging\ngateway = 'a, b'\n\
+                    api = ['a:81', 'b:82']\nmonitoring = ['a:91']\n\n[contexts.b]\n";
+        std::fs::write(file.path(), text).unwrap();
+        let mut contexts = Contexts::read(file.path()).unwrap();
+        assert_eq!(contexts.contexts["a"].connection().apis(), ["http://a:81", "http://b:82"]);
+        assert_eq!(contexts.contexts["a"].monitoring.as_deref(), Some("a:91"));
+        contexts.current = Some("b".into());
+        contexts.write(file.path()).unwrap();
+        assert_eq!(std::fs::read_to_string(file.path()).unwrap(), text.replace("\"a\"", "\"b\""));
+        std::fs::write(file.path(), "[contexts.a]\napi = 8080\n").unwrap();
+        let failure = Contexts::read(file.path()).unwrap_err();
+        assert!(failure.message.contains("line 2: api must be"), "{failure}");
     }
 
     #[test]
