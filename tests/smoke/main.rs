@@ -23,6 +23,7 @@ mod records;
 mod restarting;
 mod rights;
 mod scaling;
+mod settings_reference;
 mod streaming;
 mod verify;
 mod watching;

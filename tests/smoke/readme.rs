@@ -1,10 +1,9 @@
-//! Checks that the commands, settings, links and files named in the documentation exist.
+//! Checks that the commands, links and files named in the documentation exist.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use evenkeel_harness::{evenkeel, manual_paths, page_paths, page_text, parts, repository};
-use evenkeel_settings::Settings;
 
 /// Paths that pages name in a broker's data directory, not in the repository.
 const DATA_DIRECTORY_PATHS: [&str; 7] =
@@ -103,30 +102,6 @@ fn lists(help: &str, command: &str) -> bool {
     let mut listed = listed.take_while(|line| !line.is_empty());
     // Continuation lines are indented further.
     listed.any(|line| line.strip_prefix("  ").and_then(|line| line.split(' ').next()) == Some(command))
-}
-
-#[test]
-fn configuration_reference_matches_the_settings() {
-    let Page { text, .. } = page("docs/reference/configuration.md");
-    let (broker, gateway) = text.split_once("\n## Gateway\n").unwrap();
-    assert_eq!(described(broker), settings::<evenkeel_broker::Options>());
-    assert_eq!(described(gateway), settings::<evenkeel_gateway::Options>());
-}
-
-/// The rows of the page's tables that describe keys.
-fn described(text: &str) -> BTreeSet<String> {
-    let tables = text.split("\n\n").filter(|part| part.trim_start().starts_with("| Key |"));
-    tables.flat_map(str::lines).filter(|line| line.starts_with("| `")).map(str::to_owned).collect()
-}
-
-/// The rows that should be there.
-fn settings<T: Settings>() -> BTreeSet<String> {
-    let defaults = toml::Value::try_from(T::default()).unwrap();
-    let row = |(key, help): &(&str, &str)| {
-        let default = key.split('.').fold(&defaults, |table, name| &table[name]);
-        format!("| `{key}` | `{default}` | {help}. |")
-    };
-    T::DOCS.iter().map(row).collect()
 }
 
 #[test]

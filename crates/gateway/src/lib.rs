@@ -49,6 +49,8 @@ mod progress;
 mod reconnects;
 mod records;
 mod records_json;
+#[cfg(test)]
+mod reference;
 mod reflection;
 mod refusals;
 mod request_counts;

@@ -409,12 +409,11 @@ async fn tutorial_output_matches() {
 async fn readme_quick_start_works() {
     require("curl", "curl");
     let cluster = DevCluster::start().await;
-    let commands = shell_commands("README.md");
-    let second_terminal = commands.iter().skip_while(|command| !command.starts_with("export "));
     // What broker 1 leads by its own metrics, each time that the page looks at the status.
     let mut leaderships = Vec::new();
-    for command in second_terminal {
-        cluster.prepare(command).await.unwrap();
+    for shown in &shown_in("README.md") {
+        let command = shown.command.as_str();
+        cluster.check(shown).await.unwrap_or_else(|failure| panic!("{failure}"));
         // The page sleeps instead, which a busy machine may outlast.
         if command.starts_with("kill ") {
             cluster.until_failed_over().await;
@@ -614,8 +613,8 @@ fn commands_with_a_remote_token_use_tls() {
 #[test]
 fn every_overload_reason_has_a_documented_limit() {
     let (api, limits) = (page_text("docs/reference/grpc-api.md"), page_text("docs/reference/limits.md"));
-    let rows = api.lines().filter(|line| line.starts_with("| `RESOURCE_EXHAUSTED` |"));
-    let reasons: Vec<&str> = rows.flat_map(|row| row.split('|').nth(3).unwrap().trim().split(", ")).collect();
+    let rows = api.lines().filter(|line| line.contains("| `RESOURCE_EXHAUSTED` |"));
+    let reasons: Vec<&str> = rows.flat_map(|row| row.split('|').nth(1).unwrap().trim().split(", ")).collect();
     assert!(reasons.len() > 9, "{reasons:?}");
     for reason in reasons {
         assert!(limits.contains(reason), "{reason} is missing");

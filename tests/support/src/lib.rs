@@ -2,5 +2,6 @@
 
 #[cfg(feature = "collector")]
 pub mod collector;
+pub mod generated;
 pub mod golden;
 pub mod history;

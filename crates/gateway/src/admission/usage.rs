@@ -21,6 +21,12 @@ impl Usage {
         budget
     }
 
+    /// Those that are shown.
+    #[cfg(test)]
+    pub(crate) fn budgets(&self) -> Vec<Budget> {
+        self.0.lock().clone()
+    }
+
     /// Sets the gauges.
     pub(crate) fn export(&self) {
         for budget in self.0.lock().iter() {

@@ -41,7 +41,7 @@ fn retry_after(status: &Status) -> Option<std::time::Duration> {
     status.get_details_retry_info()?.retry_delay
 }
 
-pub(super) fn http_status(status: &Status) -> StatusCode {
+pub(crate) fn http_status(status: &Status) -> StatusCode {
     let reason = status.get_details_error_info().map(|info| info.reason).unwrap_or_default();
     match (status.code(), reason.as_str()) {
         (Code::InvalidArgument, "VALUE_TOO_LARGE") => StatusCode::PAYLOAD_TOO_LARGE,

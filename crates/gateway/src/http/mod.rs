@@ -55,5 +55,9 @@ mod watches;
 mod zeebe_cluster;
 
 pub(crate) use counts::count_request;
+#[cfg(test)]
+pub(crate) use grpc_problem::http_status;
+#[cfg(test)]
+pub(crate) use routes::DOCUMENT;
 pub(crate) use routes::{api_routes, http_need, monitoring_routes};
 pub(crate) use state::{HttpState, Permits};

@@ -28,7 +28,7 @@ use super::{
 const INTENT_POLICY: IntentPolicy =
     IntentPolicy { input: |method, path| rules_of(method, path).0.input, refuse: refuse_unsupported };
 
-static DOCUMENT: LazyLock<String> = LazyLock::new(|| {
+pub(crate) static DOCUMENT: LazyLock<String> = LazyLock::new(|| {
     openapi::document(sections()).to_pretty_json().expect("a document has only string keys")
 });
 static RULES: LazyLock<Vec<(Method, &str, Rules)>> = LazyLock::new(|| {
