@@ -22,7 +22,6 @@ const (
 
 	// A stream counts time in ticks, so a stall of this process does not pass for silence of the gateway.
 	streamTick         = 50 * time.Millisecond
-	ticksBeforeCheck   = 5
 	ticksBeforeRetired = 10
 	ticksToOpenMax     = 20
 	idleTicksMax       = 20
@@ -41,21 +40,21 @@ type requestStream struct {
 	// isOpen means that it has had a response, so requests and responses both get through.
 	isOpen bool
 	// isSilent means that it takes no new requests. It still finishes those that it has.
-	isSilent bool
-	isClosed bool
+	isSilent  bool
+	isClosed  bool
+	hadResult bool
 	// replaceAt is an uptime, and is set once it is open.
 	replaceAt time.Duration
 	// waiting has the requests whose callers still wait, by tag. Those above takenTag are the queue of the sender, so a
 	// request that is abandoned there leaves nothing behind.
 	waiting           map[uint64]*streamedRequest
 	takenTag, lastTag uint64
-	// sent counts the requests in waiting that were sent.
-	sent int
 	// empties has the tags of the empty requests that the next message begins with.
-	empties      []uint64
-	owesResponse bool
-	silentTicks  int
-	idleTicks    int
+	empties []uint64
+	// owesResult means that a request has been sent since the last result. A stream that is not open owes any response.
+	owesResult  bool
+	silentTicks int
+	idleTicks   int
 }
 
 type streamedRequest struct {
@@ -70,12 +69,12 @@ type streamedRequest struct {
 
 func newRequestStream(id *identity, cancel context.CancelFunc) *requestStream {
 	return &requestStream{
-		identity:     id,
-		cancel:       cancel,
-		wake:         make(chan struct{}, 1),
-		waiting:      map[uint64]*streamedRequest{},
-		empties:      []uint64{checkTag},
-		owesResponse: true,
+		identity:   id,
+		cancel:     cancel,
+		wake:       make(chan struct{}, 1),
+		waiting:    map[uint64]*streamedRequest{},
+		empties:    []uint64{checkTag},
+		owesResult: true,
 	}
 }
 
@@ -113,9 +112,6 @@ func (s *requestStream) abandon(tag uint64) {
 func (s *requestStream) remove(tag uint64) *streamedRequest {
 	r := s.waiting[tag]
 	delete(s.waiting, tag)
-	if r != nil && r.sent {
-		s.sent--
-	}
 	return r
 }
 
@@ -141,39 +137,50 @@ func (s *requestStream) take(now time.Duration) (requests []*v3.StreamedRequest)
 		timeout := (r.deadline - now) / 10 * 9
 		r.message.TimeoutMs = uint32(min(max(timeout, time.Millisecond), time.Hour).Milliseconds())
 		r.sent = true
-		s.sent++
+		s.owesResult = true
 		size += r.size
 		requests = append(requests, &r.message)
 	}
-	s.owesResponse = s.owesResponse || len(requests) > 0
 	return requests
 }
 
-// receive hands a message's responses to their callers.
-func (s *requestStream) receive(responses []*v3.StreamedResponse) {
-	for _, response := range responses {
-		if r := s.remove(response.Tag); r != nil {
-			r.done <- response
-		}
+// receive hands a message's responses to their callers. It reports whether one was a result, which is any but an error
+// that asks for a retry. A gateway that is cut off from the cluster still sends those.
+func (s *requestStream) receive(responses []*v3.StreamedResponse) (hasResult bool) {
+	if !s.isOpen {
+		s.isOpen = true
+		s.endSilence()
 	}
-	s.isOpen = true
-	s.owesResponse = s.sent > 0
-	s.silentTicks = 0
+	for _, response := range responses {
+		r := s.remove(response.Tag)
+		if r == nil {
+			continue
+		}
+		if failure := response.GetError(); failure == nil || failure.RetryAfterMs == nil {
+			hasResult = true
+		}
+		r.done <- response
+	}
+	return hasResult
+}
+
+// endSilence is called when any stream of its connection has had a result. The receiver may be nil.
+func (s *requestStream) endSilence() {
+	if s != nil && s.isOpen {
+		s.owesResult = false
+		s.silentTicks = 0
+	}
 }
 
 // tick reports whether the stream is to end, because it is idle or has not opened in time.
 func (s *requestStream) tick() (ends bool) {
-	if s.owesResponse {
+	if s.owesResult {
 		s.silentTicks++
 	}
 	if !s.isOpen {
 		return s.silentTicks >= ticksToOpenMax
 	}
-	switch s.silentTicks {
-	case ticksBeforeCheck:
-		// Its requests may all be waiting for a leader.
-		s.empties = append(s.empties, checkTag)
-	case ticksBeforeRetired:
+	if s.silentTicks >= ticksBeforeRetired {
 		s.isSilent = true
 	}
 	if len(s.waiting) == 0 {

@@ -86,23 +86,42 @@ func TestAWithdrawalPrecedesLaterRequests(t *testing.T) {
 	expectTags(t, s, 1, 2)
 }
 
-func TestAStreamIsSilentOnlyIfItLeavesItsCheckUnanswered(t *testing.T) {
+func TestASlowRequestCostsNoStreamWhileLaterOnesHaveResults(t *testing.T) {
 	s := openedStream()
 	addGet(s, time.Minute, 0)
 	expectTags(t, s, 1)
-	for range 3 {
-		passTicks(s, ticksBeforeRetired-1)
-		expectTags(t, s, checkTag)
-		s.receive([]*v3.StreamedResponse{{Tag: checkTag}})
+	passTicks(s, ticksBeforeRetired-1)
+	s.endSilence()
+	if passTicks(s, 3*ticksBeforeRetired); s.isSilent {
+		t.Error("a request that waits for a leader has cost the stream")
 	}
-	if s.isSilent {
-		t.Fatal("a request that waits for a leader has cost the stream")
+}
+
+func TestImpatientCallersDoNotHideSilence(t *testing.T) {
+	s := openedStream()
+	for tag := uint64(1); tag <= ticksBeforeRetired; tag++ {
+		addGet(s, time.Minute, 0)
+		s.take(streamStart)
+		s.tick()
+		s.abandon(tag)
+		if s.receive([]*v3.StreamedResponse{{Tag: tag}}) {
+			t.Fatal("the response to a withdrawal counts as a result")
+		}
 	}
-	// The caller's deadline plays no part.
-	s.abandon(1)
-	expectTags(t, s, 1)
-	if passTicks(s, ticksBeforeRetired); !s.isSilent {
+	if !s.isSilent {
 		t.Error("the silence of a stream whose callers have left goes unnoticed")
+	}
+}
+
+func TestOnlyAnErrorThatAsksForARetryIsNoResult(t *testing.T) {
+	for retryAfter, want := range map[*uint32]bool{nil: true, new(uint32): false} {
+		s := openedStream()
+		addGet(s, time.Minute, 0)
+		expectTags(t, s, 1)
+		failure := &v3.StreamedResponse_Error{Error: &v1.WriteError{RetryAfterMs: retryAfter}}
+		if got := s.receive([]*v3.StreamedResponse{{Tag: 1, Result: failure}}); got != want {
+			t.Errorf("%v is a result: %t", failure, got)
+		}
 	}
 }
 

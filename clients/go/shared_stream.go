@@ -20,7 +20,8 @@ const (
 	burstThreshold = 4 * streamThreshold
 	// A larger request is a call of its own, since others on the stream would wait for it.
 	streamedBytesMax = 64 << 10
-	// If a stream fails, the next begins no sooner than this long after it began. A proxy may not pass streams at all.
+	// If a stream fails before it has had a result, the next begins no sooner than this long after it began.
+	// A proxy may not pass streams at all.
 	streamPause = 5 * time.Second
 )
 
@@ -166,7 +167,12 @@ func (w *sharedStream) receive(ctx context.Context, c *cluster, l *link, s *requ
 			s.replaceAt = uptime() + reviewInterval()
 			notify(s.wake)
 		}
-		s.receive(message.Responses)
+		// A result of a retired stream counts too. Otherwise no new stream would last where every request is slow.
+		if s.receive(message.Responses) {
+			s.hadResult = true
+			w.current.endSilence()
+			w.successor.endSilence()
+		}
 		w.mu.Unlock()
 	}
 }
@@ -207,8 +213,6 @@ func (w *sharedStream) supervise(ctx context.Context, s *requestStream) {
 		w.mu.Lock()
 		if s.tick() {
 			s.cancel()
-		} else if s.hasUnsent() {
-			notify(s.wake)
 		}
 		w.mu.Unlock()
 	}
@@ -219,7 +223,7 @@ func (w *sharedStream) end(s *requestStream) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	s.cancel()
-	if hasFailed := !s.isClosed; hasFailed {
+	if hasFailed := !s.isClosed; hasFailed && !s.hadResult {
 		w.notBefore = max(w.notBefore, s.began+streamPause)
 	}
 	s.isClosed = true

@@ -120,14 +120,12 @@ def test_an_answered_request_is_not_withdrawn():
     assert not take(stream)
 
 
-def test_a_silent_stream_is_checked_once_and_then_retired():
+def test_a_silent_stream_is_retired_and_finishes_its_requests():
     stream = new_stream()
     waiting = add(stream)
     take(stream)
-    tick(stream, 0, 0.24)
-    assert not take(stream, 0.24)
-    tick(stream, 0.24, 0.49)
-    assert list(take(stream, 0.49)) == [CHECK] and not stream.is_retired
+    tick(stream, 0, 0.49)
+    assert not stream.is_retired
     tick(stream, 0.49, 0.51)
     assert stream.is_retired and add(stream, 0.51).result(0) is None
     tick(stream, 0.51, 1.9)
@@ -137,15 +135,30 @@ def test_a_silent_stream_is_checked_once_and_then_retired():
     assert waiting.result(0) == b"" and stream.is_over
 
 
-def test_a_stream_that_answers_checks_outlasts_a_slow_request():
+def test_a_slow_request_costs_no_stream_while_later_ones_have_results():
     stream = new_stream()
     slow = add(stream)
     take(stream)
-    for start in (0, 0.4, 0.8, 1.2, 1.6):
-        tick(stream, start, start + 0.4)
-        assert CHECK in take(stream, start + 0.4)
-        respond(stream, start + 0.4, tag=0, error={})
+    tick(stream, 0, 0.49)
+    stream.end_silence()
+    tick(stream, 0.49, 2)
     assert slow.result(0) is SILENT and not stream.is_retired
+
+
+@pytest.mark.parametrize(
+    ("response", "is_result"),
+    [
+        ({"tag": 1, "found": {}}, True),
+        ({"tag": 1, "error": {}}, True),
+        ({"tag": 1, "error": {"retry_after_ms": 0}}, False),
+        ({"tag": 2, "error": {}}, False),
+    ],
+)
+def test_a_result_is_awaited_and_asks_for_no_retry(response, is_result):
+    stream = new_stream()
+    add(stream)
+    take(stream)
+    assert stream.received(v3.StreamedResponses(responses=[response]).SerializeToString(), 0) == is_result
 
 
 def test_impatient_callers_do_not_hide_silence():
@@ -242,6 +255,15 @@ def test_other_credentials_retire_a_stream(choice):
 def test_the_pause_after_a_failure_counts_from_the_streams_beginning(choice):
     choice.streams[0].fail()
     assert choose(choice, 32, 4.9) is None and choose(choice, 32, 5)
+
+
+def test_a_stream_that_fails_after_a_result_is_replaced_at_once(choice):
+    [old] = choice.streams
+    add(old)
+    take(old)
+    respond(old, tag=1, found={})
+    old.fail()
+    assert choose(choice, 32, 1) not in (None, old)
 
 
 @pytest.mark.parametrize("end", [SharedStream.retire, lambda stream: stream.tick(1)])

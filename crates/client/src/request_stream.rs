@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use evenkeel_protocol::v3::{StreamedRequest, StreamedRequests};
+use evenkeel_protocol::v3::streamed_response::Result as Streamed;
+use evenkeel_protocol::v3::{StreamedRequest, StreamedRequests, StreamedResponse};
 use prost::Message;
 use tokio::time::Instant;
 
@@ -18,7 +19,6 @@ const EMPTY_TIMEOUT_MS: u32 = 1_000;
 
 /// A stream counts time in ticks, so a stall of this process does not pass for silence of the gateway.
 pub(crate) const TICK: Duration = Duration::from_millis(50);
-const TICKS_BEFORE_CHECK: u32 = 5;
 const TICKS_BEFORE_SILENT: u32 = 10;
 const TICKS_TO_OPEN_MAX: u32 = 20;
 const IDLE_TICKS_MAX: u32 = 20;
@@ -35,7 +35,7 @@ pub(crate) enum Ending {
 pub(crate) struct RequestStream<C> {
     /// Whether it has had a response, so requests and responses both get through.
     is_open: bool,
-    /// Whether it has left a check unanswered. It still finishes the requests that it has.
+    /// Whether it has owed a [result](is_result) for too long. It still finishes the requests that it has.
     is_silent: bool,
     is_over: bool,
     last_tag: u64,
@@ -44,7 +44,8 @@ pub(crate) struct RequestStream<C> {
     sent: BTreeMap<u64, C>,
     /// The tags of the empty requests that the next message begins with.
     empties: VecDeque<u64>,
-    owes_response: bool,
+    /// Whether a request has been sent since the last result. A stream that is not open owes any response.
+    owes_result: bool,
     silent_ticks: u32,
     idle_ticks: u32,
 }
@@ -63,6 +64,11 @@ pub(crate) struct Unanswered<C> {
     pub(crate) unsent: Vec<C>,
 }
 
+/// Whether a response shows that its gateway gets work done. One that is cut off from the cluster still sends errors.
+pub(crate) fn is_result(response: &StreamedResponse) -> bool {
+    !matches!(&response.result, Some(Streamed::Error(error)) if error.retry_after_ms.is_some())
+}
+
 impl<C> RequestStream<C> {
     pub(crate) fn new() -> Self {
         Self {
@@ -73,7 +79,7 @@ impl<C> RequestStream<C> {
             unsent: BTreeMap::new(),
             sent: BTreeMap::new(),
             empties: VecDeque::from([CHECK_TAG]),
-            owes_response: true,
+            owes_result: true,
             silent_ticks: 0,
             idle_ticks: 0,
         }
@@ -127,11 +133,7 @@ impl<C> RequestStream<C> {
             bytes += request.encoded_len();
             requests.push(request);
         }
-        if requests.is_empty() {
-            return None;
-        }
-        self.owes_response = true;
-        Some(StreamedRequests { requests })
+        (!requests.is_empty()).then_some(StreamedRequests { requests })
     }
 
     fn next_request(&mut self, now: Instant, refuse: impl Fn(C)) -> Option<StreamedRequest> {
@@ -149,34 +151,42 @@ impl<C> RequestStream<C> {
             let timeout = (deadline - now) / 10 * 9;
             let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1);
             self.sent.insert(tag, caller);
+            self.owes_result = true;
             return Some(StreamedRequest { tag, timeout_ms, ..request });
         }
         None
     }
 
-    /// Takes a message's responses by their tags, and returns those that somebody is waiting for.
-    pub(crate) fn receive<R>(&mut self, responses: impl Iterator<Item = (u64, R)>) -> Vec<(C, R)> {
-        let awaited =
-            responses.filter_map(|(tag, response)| Some((self.sent.remove(&tag)?, response))).collect();
-        self.is_open = true;
-        self.owes_response = !self.sent.is_empty();
-        self.silent_ticks = 0;
-        awaited
+    /// Takes a message's responses, and returns those that somebody is waiting for.
+    pub(crate) fn receive(&mut self, responses: Vec<StreamedResponse>) -> Vec<(C, StreamedResponse)> {
+        if !self.is_open {
+            self.is_open = true;
+            self.end_silence();
+        }
+        responses
+            .into_iter()
+            .filter_map(|response| Some((self.sent.remove(&response.tag)?, response)))
+            .collect()
+    }
+
+    /// To be called when any stream of its connection has had a result.
+    pub(crate) fn end_silence(&mut self) {
+        if self.is_open {
+            self.owes_result = false;
+            self.silent_ticks = 0;
+        }
     }
 
     /// To be called after each [`TICK`].
     pub(crate) fn tick(&mut self) -> Option<Ending> {
-        if self.owes_response {
+        if self.owes_result {
             self.silent_ticks = self.silent_ticks.saturating_add(1);
         }
         if !self.is_open {
             return (self.silent_ticks >= TICKS_TO_OPEN_MAX).then_some(Ending::NeverOpened);
         }
-        match self.silent_ticks {
-            // Its requests may all be waiting for a leader.
-            TICKS_BEFORE_CHECK => self.empties.push_back(CHECK_TAG),
-            TICKS_BEFORE_SILENT => self.is_silent = true,
-            _ => {}
+        if self.silent_ticks >= TICKS_BEFORE_SILENT {
+            self.is_silent = true;
         }
         if self.unsent.is_empty() && self.sent.is_empty() {
             self.idle_ticks += 1;
@@ -198,6 +208,8 @@ impl<C> RequestStream<C> {
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
+
+    use evenkeel_protocol::v1::WriteError;
 
     use super::*;
 
@@ -222,7 +234,7 @@ mod tests {
 
         /// Returns whether a caller gets the response.
         fn answer(&mut self, tag: u64) -> bool {
-            !self.receive([(tag, ())].into_iter()).is_empty()
+            !self.receive(vec![StreamedResponse { tag, result: None }]).is_empty()
         }
 
         fn ticks(&mut self, count: u32) -> Option<Ending> {
@@ -269,20 +281,37 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_is_silent_only_if_it_leaves_its_check_unanswered() {
+    fn a_slow_request_costs_no_stream_while_later_ones_have_results() {
         let mut stream = RequestStream::opened();
-        let tag = stream.add_one();
+        stream.add_one();
         stream.tags();
-        for _ in 0..3 {
-            stream.ticks(TICKS_BEFORE_SILENT - 1);
-            assert_eq!(stream.tags(), [CHECK_TAG]);
-            stream.answer(CHECK_TAG);
+        stream.ticks(TICKS_BEFORE_SILENT - 1);
+        stream.end_silence();
+        stream.ticks(3 * TICKS_BEFORE_SILENT);
+        assert!(stream.takes_requests());
+    }
+
+    #[test]
+    fn a_stream_without_results_is_silent_although_it_responds_and_its_callers_leave() {
+        let mut stream = RequestStream::opened();
+        for _ in 0..TICKS_BEFORE_SILENT {
+            assert!(stream.takes_requests());
+            let tag = stream.add_one();
+            stream.tags();
+            stream.tick();
+            stream.abandon(tag);
+            stream.answer(tag);
         }
-        assert!(stream.takes_requests(), "a request may wait for a leader");
-        stream.abandon(tag);
-        stream.tags();
-        stream.ticks(TICKS_BEFORE_SILENT);
-        assert!(!stream.takes_requests(), "although its callers have left");
+        assert!(!stream.takes_requests());
+    }
+
+    #[test]
+    fn only_an_error_that_asks_for_a_retry_is_no_result() {
+        let error = |retry_after_ms| Streamed::Error(WriteError { retry_after_ms, ..Default::default() });
+        let cases = [(Streamed::TooLarge(true), true), (error(None), true), (error(Some(0)), false)];
+        for (result, expected) in cases {
+            assert_eq!(is_result(&StreamedResponse { tag: 1, result: Some(result) }), expected);
+        }
     }
 
     #[test]

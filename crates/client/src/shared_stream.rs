@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use evenkeel_protocol::OPTIONAL_STREAM;
 use evenkeel_protocol::v3::streamed_response::Result as Streamed;
-use evenkeel_protocol::v3::{StreamedRequests, StreamedResponses};
+use evenkeel_protocol::v3::{StreamedRequests, StreamedResponse, StreamedResponses};
 use futures::Stream;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
@@ -24,7 +24,7 @@ use tonic::{Request, Status};
 
 use crate::choice::review_interval;
 use crate::error::{status_of_write, waited_too_long};
-use crate::request_stream::{Ending, RequestStream, TICK, Unanswered};
+use crate::request_stream::{Ending, RequestStream, TICK, Unanswered, is_result};
 use crate::rpc::{AttemptContext, new_request, requests};
 use crate::streamable::Streamable;
 
@@ -34,7 +34,8 @@ const OPENS_AT: usize = 8;
 const WAITS_AT: usize = 32;
 /// A larger request is sent as a call: others on the stream would have to wait for it.
 pub(crate) const REQUEST_BYTES_MAX: usize = 64 << 10;
-/// If a stream fails, the next begins no sooner than this long after it began. A proxy may pass no streams at all.
+/// If a stream fails before it has had a result, the next begins no sooner than this long after it began.
+/// A proxy may pass no streams at all.
 const PAUSE: Duration = Duration::from_secs(5);
 
 /// The outcome of a request; `None` if nothing was done and it should be sent as a call.
@@ -80,6 +81,13 @@ impl Streams {
             }
         }
         self.current.as_ref().or(self.successor.as_ref().filter(|_| in_flight >= WAITS_AT)).cloned()
+    }
+
+    /// A result of a retired stream counts too. Otherwise no new stream would last where every request is slow.
+    fn end_silence(&self) {
+        for stream in [&self.current, &self.successor].into_iter().flatten() {
+            stream.state.lock().end_silence();
+        }
     }
 }
 
@@ -152,20 +160,16 @@ impl OneStream {
         }
     }
 
-    /// Completes the requests whose responses a message carries.
-    fn receive(&self, message: StreamedResponses) {
-        let responses = message.responses.into_iter().map(|response| (response.tag, response.result));
+    /// Returns the responses that somebody is waiting for.
+    fn receive(&self, message: StreamedResponses) -> Vec<(Caller, StreamedResponse)> {
         let mut state = self.state.lock();
         let was_open = state.is_open();
-        let awaited = state.receive(responses);
+        let awaited = state.receive(message.responses);
         drop(state);
         if !was_open {
             self.sender.wake();
         }
-        for (caller, result) in awaited {
-            // The caller may have stopped waiting for it.
-            let _ = caller.send(Some(result.ok_or_else(without_result)));
-        }
+        awaited
     }
 
     /// Completes the requests that were sent with `status`. The others become calls.
@@ -228,24 +232,39 @@ impl Drop for Driver {
 impl Driver {
     async fn run(self, channel: Channel, request: Request<Outgoing>) {
         let began = Instant::now();
+        let mut had_result = false;
         let failure = tokio::select! {
             biased;
-            ended = self.read(channel, request) => ended.err().unwrap_or_else(lost),
+            ended = self.read(channel, request, &mut had_result) => ended.err().unwrap_or_else(lost),
             ending = self.supervise() => match ending {
                 Ending::Idle => return,
                 Ending::NeverOpened => lost(),
             },
         };
-        let mut streams = self.shared.0.lock();
-        streams.paused_until = streams.paused_until.max(Some(began + PAUSE));
-        drop(streams);
+        if !had_result {
+            let mut streams = self.shared.0.lock();
+            streams.paused_until = streams.paused_until.max(Some(began + PAUSE));
+        }
         self.stream.end(&failure);
     }
 
-    async fn read(&self, channel: Channel, request: Request<Outgoing>) -> Result<(), Status> {
+    async fn read(
+        &self,
+        channel: Channel,
+        request: Request<Outgoing>,
+        had_result: &mut bool,
+    ) -> Result<(), Status> {
         let mut responses = requests(channel).stream(request).await?.into_inner();
         while let Some(message) = responses.message().await? {
-            self.stream.receive(message);
+            let awaited = self.stream.receive(message);
+            if awaited.iter().any(|(_, response)| is_result(response)) {
+                *had_result = true;
+                self.shared.0.lock().end_silence();
+            }
+            for (caller, response) in awaited {
+                // The caller may have stopped waiting for it.
+                let _ = caller.send(Some(response.result.ok_or_else(without_result)));
+            }
         }
         Ok(())
     }
@@ -256,8 +275,6 @@ impl Driver {
             if let Some(ending) = self.stream.state.lock().tick() {
                 return ending;
             }
-            // A check may be due.
-            self.stream.sender.wake();
         }
     }
 }

@@ -10,7 +10,7 @@ from stage import LONG_TTL_MS, NO_TIMEOUTS, heavy_scenario, scenario, scenario_f
 
 # Twice as many as open a stream.
 CALLERS = 16
-# After a stream has failed, a client opens none on that connection for so long.
+# After a stream was refused, a client opens none on that connection for so long.
 PAUSE_SECONDS = 5
 
 

@@ -93,7 +93,8 @@ class Connection(ABC):
 
     def received(self, stream: SharedStream, message: bytes) -> None:
         self.hear(now())
-        stream.received(message, now())
+        if stream.received(message, now()):
+            self.shared.end_silence()
 
     def messages(self, stream: SharedStream) -> Iterator[bytes]:
         """What is waiting to be sent."""

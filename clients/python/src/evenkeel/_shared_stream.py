@@ -24,8 +24,7 @@ _MESSAGE_BYTES = 512 << 10
 _CHECK_TAG = 0
 # A full stream would leave a request without a timeout unread.
 _EMPTY_TIMEOUT_MS = 1000
-# A stream that has owed a response for so long gets a check, is retired, or fails if it is still opening.
-_CHECK_SECONDS = 0.25
+# A stream that has owed a result for so long is retired, or fails if it is still opening.
 _RETIRE_SECONDS = 0.5
 _OPENING_SECONDS = 1
 # A longer gap between two ticks is a stall of this process, in which a response may have arrived unread.
@@ -77,6 +76,7 @@ class SharedStream:
         self.is_retired = False
         self.is_over = False
         self.has_failed = False
+        self.had_result = False
         self.began = now
         # A signal handler may make a call in a thread that holds it.
         self._lock = threading.RLock()
@@ -84,7 +84,7 @@ class SharedStream:
         self._queued: OrderedDict[int, _Request] = OrderedDict()
         self._sent: dict[int, _Request] = {}
         self._last_tag = _CHECK_TAG
-        # The tags of the checks and withdrawals with which the next message begins.
+        # The tags of the check and the withdrawals with which the next message begins.
         self._empty_tags = [_CHECK_TAG]
         # The length of the queue when `is_filling` was last asked.
         self._length = 0
@@ -92,10 +92,9 @@ class SharedStream:
         self._due = math.inf
         self._old_at = math.inf
         self._used_at = now
-        # For how long it has owed a response, and up to when that is counted. The latter is `None` if it owes none.
+        # For how long it has owed a result, and up to when that is counted. The latter is `None` if it owes none.
         self._silence = 0.0
         self._silence_counted_at: float | None = now
-        self._has_checked_silence = False
         wake()
 
     def is_old(self, now: float) -> bool:
@@ -126,7 +125,8 @@ class SharedStream:
         with self._lock:
             self._queued.pop(tag, None)
             if self._sent.pop(tag, None):
-                self._send_empty(tag)
+                self._empty_tags.append(tag)
+                self._wake()
 
     def is_filling(self) -> bool:
         """Whether the queue has grown since the last question or message, and most callers are still to return."""
@@ -143,25 +143,36 @@ class SharedStream:
                 message.requests.add(tag=self._empty_tags.pop(), timeout_ms=_EMPTY_TIMEOUT_MS)
             if self.is_open:
                 self._fill(message, now)
-            if message.requests and self._silence_counted_at is None:
-                self._silence_counted_at = now
         return message.SerializeToString()
 
-    def received(self, encoded: bytes, now: float) -> None:
+    def received(self, encoded: bytes, now: float) -> bool:
+        """Returns whether it has a result, which is any awaited response but an error that asks for a retry.
+
+        A gateway that is cut off from the cluster still sends those.
+        """
         responses = v3.StreamedResponses.FromString(encoded).responses
+        has_result = False
         with self._lock:
             if not self.is_open:
                 self.is_open = True
                 self._old_at = now + random.uniform(*_AGE_SECONDS)
                 self._used_at = now
+                self.end_silence()
                 self._wake()
             for response in responses:
                 # Nobody waits for the response to an empty request.
                 if request := self._sent.pop(response.tag, None):
+                    has_result = has_result or not response.error.HasField("retry_after_ms")
                     request.finish(_outcome(response))
-            self._silence = 0
-            self._silence_counted_at = now if self._sent else None
-            self._has_checked_silence = False
+            self.had_result = self.had_result or has_result
+        return has_result
+
+    def end_silence(self) -> None:
+        """To be called when any stream of its connection has had a result."""
+        with self._lock:
+            if self.is_open:
+                self._silence = 0
+                self._silence_counted_at = None
 
     def tick(self, now: float) -> None:
         """Does what is due. One regular tick costs less than a timer for each request."""
@@ -197,10 +208,6 @@ class SharedStream:
             return True
         return self.is_open and now >= self._used_at + _IDLE_SECONDS
 
-    def _send_empty(self, tag: int) -> None:
-        self._empty_tags.append(tag)
-        self._wake()
-
     def _fill(self, message: v3.StreamedRequests, now: float) -> None:
         size = 0
         while self._queued:
@@ -215,6 +222,8 @@ class SharedStream:
                 request.due = request.deadline
                 self._sent[tag] = request
                 _append(message, tag, request, now)
+                if self._silence_counted_at is None:
+                    self._silence_counted_at = now
 
     def _judge_silence(self, now: float) -> None:
         if self._silence_counted_at is None or now < self._silence_counted_at:
@@ -226,9 +235,6 @@ class SharedStream:
                 self.fail()
         elif self._silence >= _RETIRE_SECONDS:
             self.retire()
-        elif self._silence >= _CHECK_SECONDS and not self._has_checked_silence:
-            self._has_checked_silence = True
-            self._send_empty(_CHECK_TAG)
 
     def _expire(self, now: float) -> None:
         self._due = math.inf

@@ -10,7 +10,8 @@ from evenkeel._shared_stream import SharedStream
 _SHARING_ATTEMPTS = 8
 # With so many, they wait for a stream that is opening, because a call for each would delay it.
 _WAITING_ATTEMPTS = 32
-# If a stream fails, the next begins no sooner than so long after it began. A proxy may pass none.
+# If a stream fails before it has had a result, the next begins no sooner than so long after it began.
+# A proxy may pass none.
 _PAUSE_SECONDS = 5
 
 
@@ -39,9 +40,14 @@ class StreamChoice:
             return current
         return opening if in_flight >= _WAITING_ATTEMPTS else None
 
+    def end_silence(self) -> None:
+        """A result of a retired stream counts too. Otherwise no new stream would last where every request is slow."""
+        for stream in self.streams.copy():
+            stream.end_silence()
+
     def _forget_ended(self) -> None:
         for stream in [stream for stream in self.streams if stream.is_over]:
-            if stream.has_failed:
+            if stream.has_failed and not stream.had_result:
                 self._paused_until = max(self._paused_until, stream.began + _PAUSE_SECONDS)
             self.streams.remove(stream)
 

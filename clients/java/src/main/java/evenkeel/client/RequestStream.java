@@ -57,6 +57,7 @@ final class RequestStream extends ClientCall.Listener<StreamedResponses> {
   private final Map<Long, Request<?>> sent = new HashMap<>();
 
   private long lastTag;
+  private boolean hadResult;
   private boolean isRetired;
   private boolean isOver;
   private boolean isFlushDue;
@@ -76,6 +77,10 @@ final class RequestStream extends ClientCall.Listener<StreamedResponses> {
 
   boolean isOld(long now) {
     return timer.isOld(now);
+  }
+
+  void endSilence() {
+    timer.endSilence();
   }
 
   void add(Request<?> request) {
@@ -109,9 +114,8 @@ final class RequestStream extends ClientCall.Listener<StreamedResponses> {
         deliver(request, response);
       }
     }
-    boolean wasOpen = timer.isOpen();
-    timer.received(Time.now(), !sent.isEmpty());
-    if (!wasOpen) {
+    if (!timer.isOpen()) {
+      timer.opened(Time.now());
       owner.opened(this);
       flushSoon();
     }
@@ -129,6 +133,11 @@ final class RequestStream extends ClientCall.Listener<StreamedResponses> {
 
   private void deliver(Request<?> request, StreamedResponse response) {
     timer.requestEnded(Time.now());
+    // A gateway that is cut off from the cluster still sends errors that ask for a retry.
+    if (!response.getError().hasRetryAfterMs()) {
+      hadResult = true;
+      owner.hadResult();
+    }
     switch (response.getResultCase()) {
       case FOUND, WRITTEN -> request.succeed(response);
       case TOO_LARGE -> request.sendAsCall(connection);
@@ -165,7 +174,6 @@ final class RequestStream extends ClientCall.Listener<StreamedResponses> {
         return;
       }
       call.sendMessage(message);
-      timer.sent(Time.now());
     }
   }
 
@@ -188,6 +196,7 @@ final class RequestStream extends ClientCall.Listener<StreamedResponses> {
         unsent.remove(tag);
         sent.put(tag, request);
         request.attempt().markSent();
+        timer.sent(Time.now());
       } else {
         break;
       }
@@ -209,7 +218,6 @@ final class RequestStream extends ClientCall.Listener<StreamedResponses> {
     loop.schedule(StreamTimer.TICK_MILLIS, this::tick);
     long now = Time.now();
     switch (timer.tick(now)) {
-      case CHECK -> sendEmptyRequest(CHECK_TAG);
       case RETIRE -> retire();
       case FAIL -> {
         fail(Failure.SILENCE);
@@ -255,7 +263,9 @@ final class RequestStream extends ClientCall.Listener<StreamedResponses> {
   private void fail(Failure failure) {
     isOver = true;
     retire();
-    owner.failed(began);
+    if (!hadResult) {
+      owner.failed(began);
+    }
     List<Request<?>> inDoubt = List.copyOf(sent.values());
     List<Request<?>> waiting = List.copyOf(unsent.values());
     sent.clear();

@@ -14,8 +14,8 @@ final class SharedStream {
   private static final int REQUESTS_TO_WAIT = 32;
 
   /**
-   * If a stream fails, the next begins no sooner than this long after it began. A proxy may pass no
-   * streams, and gateways before release 0.7.0 refuse this one.
+   * If a stream fails before it has had a result, the next begins no sooner than this long after it
+   * began. A proxy may pass no streams, and gateways before release 0.7.0 refuse this one.
    */
   private static final long PAUSE_MILLIS = 5_000;
 
@@ -62,6 +62,16 @@ final class SharedStream {
       }
       current = stream;
       opening = null;
+    }
+  }
+
+  /**
+   * A result of a retired stream counts too. Otherwise no new stream would last where every request
+   * is slow.
+   */
+  void hadResult() {
+    if (current != null) {
+      current.endSilence();
     }
   }
 

@@ -10,7 +10,6 @@ final class StreamTimer {
   /** What the stream has to do. */
   enum Due {
     NOTHING,
-    CHECK,
     RETIRE,
     FAIL
   }
@@ -22,7 +21,6 @@ final class StreamTimer {
   private static final long PAUSE_MILLIS_MAX = 2 * TICK_MILLIS;
 
   private static final long OPENING_MILLIS_MAX = 1_000;
-  private static final long CHECK_AFTER_MILLIS = 250;
   private static final long RETIRE_AFTER_MILLIS = 500;
   private static final long IDLE_MILLIS = 1_000;
   private static final long AGE_MILLIS_MIN = 10_000;
@@ -33,14 +31,11 @@ final class StreamTimer {
   /** The stream's own time at the last tick: how long it has existed, without stalls. */
   private long elapsed;
 
-  /** In the stream's own time. It is {@link Time#NEVER} while no response is owed. */
+  /** In the stream's own time. It is {@link Time#NEVER} while no result is owed. */
   private long owesSince = Time.NEVER;
 
   /** In the stream's own time, when it last had a request. */
   private long usedAt;
-
-  /** Whether the present silence has had its check. */
-  private boolean isChecked;
 
   private boolean isOpen;
   private long oldAt = Time.NEVER;
@@ -63,6 +58,7 @@ final class StreamTimer {
     return isOpen && ownTime(now) - usedAt >= IDLE_MILLIS;
   }
 
+  /** A request has been sent. Empty ones do not count. */
   void sent(long now) {
     owesSince = Math.min(owesSince, ownTime(now));
   }
@@ -72,15 +68,16 @@ final class StreamTimer {
     usedAt = ownTime(now);
   }
 
-  /** A message has arrived. {@code attemptsWait} is whether any that were sent still wait. */
-  void received(long now, boolean attemptsWait) {
-    if (!isOpen) {
-      isOpen = true;
-      usedAt = ownTime(now);
-      oldAt = now + Time.between(AGE_MILLIS_MIN, AGE_MILLIS_MAX);
-    }
-    owesSince = attemptsWait ? ownTime(now) : Time.NEVER;
-    isChecked = false;
+  /** The first message has arrived. */
+  void opened(long now) {
+    isOpen = true;
+    usedAt = ownTime(now);
+    oldAt = now + Time.between(AGE_MILLIS_MIN, AGE_MILLIS_MAX);
+  }
+
+  /** Any stream of its connection has had a result. */
+  void endSilence() {
+    owesSince = Time.NEVER;
   }
 
   Due tick(long now) {
@@ -89,15 +86,7 @@ final class StreamTimer {
     if (!isOpen) {
       return elapsed >= OPENING_MILLIS_MAX ? Due.FAIL : Due.NOTHING;
     }
-    long silence = elapsed - owesSince;
-    if (silence >= RETIRE_AFTER_MILLIS) {
-      return Due.RETIRE;
-    }
-    if (silence >= CHECK_AFTER_MILLIS && !isChecked) {
-      isChecked = true;
-      return Due.CHECK;
-    }
-    return Due.NOTHING;
+    return elapsed - owesSince >= RETIRE_AFTER_MILLIS ? Due.RETIRE : Due.NOTHING;
   }
 
   private long ownTime(long now) {

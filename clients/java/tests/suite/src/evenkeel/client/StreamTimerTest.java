@@ -16,32 +16,31 @@ class StreamTimerTest {
 
   @Test
   void aStreamFailsUnlessItOpensWithinASecond() {
-    timer.sent(now);
     assertEquals(List.of("FAIL at 1000"), runUntil(1_000));
   }
 
   @Test
-  void silenceGetsOneCheckAndThenRetiresTheStream() {
-    timer.received(now, false);
+  void silenceCountsFromTheFirstRequestWithoutAResult() {
+    timer.opened(now);
     runUntil(100);
     timer.sent(now);
-    assertEquals(List.of("CHECK at 350"), runUntil(350));
+    runUntil(350);
     timer.sent(now);
     assertEquals(List.of("RETIRE at 600"), runUntil(600));
   }
 
   @Test
-  void answeredChecksKeepAStreamWhoseAttemptsWait() {
-    timer.received(now, true);
-    for (long check = 250; check <= 2_000; check += 250) {
-      assertEquals(List.of("CHECK at " + check), runUntil(check));
-      timer.received(now, true);
-    }
+  void aSlowRequestCostsNoStreamWhileLaterOnesHaveResults() {
+    timer.opened(now);
+    timer.sent(now);
+    assertEquals(List.of(), runUntil(475));
+    timer.endSilence();
+    assertEquals(List.of(), runUntil(2_000));
   }
 
   @Test
   void aStreamThatOwesNothingIsIdleAndNotSilent() {
-    timer.received(now, false);
+    timer.opened(now);
     runUntil(500);
     timer.requestEnded(now);
     assertEquals(List.of(), runUntil(1_475));
@@ -52,10 +51,10 @@ class StreamTimerTest {
 
   @Test
   void aStallOfTheLoopFailsAndRetiresNothing() {
-    timer.sent(now);
     now += 5_000;
     assertEquals(Due.NOTHING, timer.tick(now));
-    timer.received(now, true);
+    timer.opened(now);
+    timer.sent(now);
     now += 5_000;
     assertEquals(Due.NOTHING, timer.tick(now));
   }
@@ -63,8 +62,7 @@ class StreamTimerTest {
   @Test
   void aStreamIsOldTenToTwentySecondsAfterItOpened() {
     assertFalse(timer.isOld(60_000));
-    timer.received(500, false);
-    timer.received(10_000, false);
+    timer.opened(500);
     assertFalse(timer.isOld(10_499));
     assertTrue(timer.isOld(20_500));
   }
