@@ -11,6 +11,7 @@ use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::PrintArgs;
 use evenkeel_admin::output::note;
 use evenkeel_admin::polling::{EXTRAS_TIMEOUT, with_timeout};
+use evenkeel_admin::toml_text;
 use evenkeel_api::changes::MapBrokerState;
 use evenkeel_input::shell_word;
 use serde_json::json;
@@ -22,7 +23,8 @@ use crate::error::Error;
 use crate::files::{self, Access};
 use crate::folder::{Folder, INVENTORY};
 use crate::inventory::{Inventory, host};
-use crate::{certificates, context, settings_file, ssh_alias};
+use crate::machine::{backups, systemd};
+use crate::{certificates, context, settings_file, ssh_alias, start_over};
 
 /// The keys that are about one machine's addresses, and so do not pass to its replacement.
 const ADDRESS_KEYS: [&str; 3] = ["network.host", "network.advertised_address", "network.host_names"];
@@ -95,6 +97,10 @@ pub async fn run(args: &InitArgs, reader: Reader) -> Result<(), Error> {
     if !is_new {
         folder.announce();
     }
+    if let Some(mode) = args.backup {
+        set_backup_mode(&mut folder.inventory, mode);
+    }
+    check_schedule(&folder.inventory)?;
     let hosts_before = folder.inventory.hosts.clone();
     let mut added = None;
     let mut text =
@@ -105,7 +111,11 @@ pub async fn run(args: &InitArgs, reader: Reader) -> Result<(), Error> {
                     args.directory.display()
                 )
             }
-            _ if args.start_over => start_over(args, &mut folder).await?,
+            _ if args.start_over => {
+                let hosts: Vec<String> =
+                    args.host.iter().map(|name| enter_host(&mut folder.inventory, name)).collect();
+                Box::pin(start_over::describe(&mut folder, &hosts, args.partitions, args.valid_for)).await?
+            }
             (None, None) => "the bundles are up to date".to_owned(),
             (new, old) => {
                 let (node, text) = change_machines(args, &mut folder, new, old).await?;
@@ -113,24 +123,33 @@ pub async fn run(args: &InitArgs, reader: Reader) -> Result<(), Error> {
                 text
             }
         };
-    if let Some(mode) = args.backup {
-        set_backup_mode(&mut folder.inventory, mode);
-    }
     folder.save()?;
     if let Some((_, host)) = folder.inventory.continuous_backup().filter(|_| !args.refresh) {
         text += &format!("; {host} runs the continuous backup");
     }
     context::save(&folder, &hosts_before)?;
-    text += &format!(". Next:\n  evenkeel deploy {}", folder.word());
     let Inventory { name, .. } = &folder.inventory;
-    if args.start_over {
-        text += &format!("\n  evenkeel restore BACKUP --context {name}\n  evenkeel deploy {}", folder.word());
-    }
+    text += &if args.start_over {
+        format!(". Next:\n{}", start_over::next_steps(&folder.word(), name))
+    } else {
+        format!(". Next:\n  evenkeel deploy {}", folder.word())
+    };
     let listed = folder.inventory.members().filter(|(node, _)| added.is_none_or(|added| added == *node));
     let bundles: Vec<_> = listed
         .map(|(node, host)| json!({"nodeId": node, "host": host, "file": folder.bundle_file(node).to_string_lossy()}))
         .collect();
     Ok(args.shown.output.show(|| text, || json!({"context": name, "bundles": bundles}))?)
+}
+
+/// Makes the check of `deploy`, if this machine has systemd too.
+fn check_schedule(inventory: &Inventory) -> Result<(), Error> {
+    let edited = inventory.backup.as_ref().filter(|backup| backup.schedule != Backup::default().schedule);
+    match edited {
+        Some(backup) if systemd::execute("systemd-analyze", &["--version"]).is_ok() => {
+            backups::check_schedule(backup)
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Switches the backups, and keeps their other settings, also while they are off.
@@ -235,8 +254,10 @@ async fn inherit_settings(folder: &Folder, predecessor: u64, node: u64) -> Resul
         inherited.join(", ")
     ));
     keys.extend(own);
+    let before = files::read_if_present(&folder.path.join(&name))?.unwrap_or_default();
+    let text = toml_text::updated(&before, &settings_file::table(&keys)).map_err(std::io::Error::other)?;
     // Settings may have the passwords of exporters.
-    folder.write(&name, settings_file::table(&keys).to_string(), Access::PRIVATE)
+    folder.write(&name, text, Access::PRIVATE)
 }
 
 /// Moves the staged files into place. A directory that exists is kept, since it may be somebody's working directory.
@@ -318,101 +339,4 @@ async fn add(folder: &mut Folder, host: &str) -> Result<u64, Error> {
         }
     }
     folder.inventory.add(host)
-}
-
-/// Makes the folder describe a new, empty cluster. Returns the message, which says how to take that back.
-async fn start_over(args: &InitArgs, folder: &mut Folder) -> Result<String, Error> {
-    let health = ask(folder, async |api| api.health().await).await;
-    if health.is_some_and(|health| health.partitions > 0 && health.leaderless == 0) {
-        return Err(Error::Invalid(format!(
-            "cluster {} serves all its partitions; to give it up anyway, run `evenkeel uninstall` on its machines first",
-            folder.inventory.cluster_id()
-        )));
-    }
-    let before = folder.inventory.clone();
-    let members: Vec<String> = before.members().map(|(_, host)| host.to_owned()).collect();
-    let hosts: Vec<String> = args.host.iter().map(|name| enter_host(&mut folder.inventory, name)).collect();
-    folder.inventory.set_founders(if hosts.is_empty() { &members } else { &hosts })?;
-    folder.inventory.partitions = args.partitions.unwrap_or(before.partitions);
-    folder.inventory.former_ids.push(before.cluster_id());
-    let brokers =
-        before.present().map(|(node, host)| (format!("{}/{node}", before.cluster_id()), host.to_owned()));
-    folder.inventory.unstopped.extend(brokers);
-    // Brokers are numbered anew, so each one's own settings follow its host.
-    let mut own_settings = Vec::new();
-    for (node, host) in folder.inventory.members() {
-        let Ok(earlier) = before.node_at(host) else { continue };
-        own_settings.extend(
-            files::read_if_present(&folder.path.join(format!("settings-{earlier}.toml")))?
-                .map(|text| (node, text)),
-        );
-    }
-    folder.check_settings()?;
-    // Fails now, and not after the certificates are gone.
-    folder.read("ca.key")?;
-    folder.issue_own_tokens()?;
-    archive(folder, before.hosts.len())?;
-    own_settings
-        .iter()
-        .try_for_each(|(node, text)| folder.write(&format!("settings-{node}.toml"), text, Access::PRIVATE))?;
-    certificates::issue_all(folder, args.valid_for)?;
-    if let Some(warning) = folder.inventory.warning_of_unstopped(&[]) {
-        note(warning);
-    }
-    let kept = archive_to_return_to(folder);
-    let former =
-        Inventory::parse(&folder.read(&format!("{kept}/{INVENTORY}"))?).map_err(Error::Invalid)?.cluster_id();
-    let hint =
-        if args.partitions.is_none() { " (if they were doubled, repeat this with --partitions)" } else { "" };
-    Ok(format!(
-        "{} now describes the empty cluster {} with {} partitions{hint}; to return to cluster {former} before you deploy, \
-         copy the files of its {kept} into it",
-        args.directory.display(),
-        folder.inventory.cluster_id(),
-        folder.inventory.partitions
-    ))
-}
-
-/// The subdirectory with the files that the folder had before it got this cluster id.
-fn archive_name(cluster_id: &str) -> String {
-    format!("before-{cluster_id}")
-}
-
-/// Moves the files of the former cluster's brokers into a subdirectory, with a copy of `cluster.toml`. What an interrupted
-/// attempt has put there stays.
-fn archive(folder: &Folder, brokers: usize) -> Result<(), Error> {
-    let kept = archive_name(&folder.inventory.cluster_id());
-    let of_node =
-        |node| [format!("broker-{node}.crt"), format!("broker-{node}.key"), format!("settings-{node}.toml")];
-    let names: Vec<String> = (0..brokers).flat_map(of_node).collect();
-    for name in names.iter().map(String::as_str).chain([INVENTORY]) {
-        if let Some(text) = files::read_if_present(&folder.path.join(name))?
-            .filter(|_| !folder.path.join(&kept).join(name).exists())
-        {
-            folder.write(&format!("{kept}/{name}"), text, Access::PRIVATE)?;
-        }
-    }
-    let bundles = (0..brokers).map(|node| format!("broker-{node}.tar"));
-    names.into_iter().chain(bundles).try_for_each(|name| files::remove(&folder.path.join(name)))
-}
-
-/// The archive of the last cluster that was deployed, or else the oldest. A start over that is repeated before a deployment
-/// archives a cluster that has never existed.
-fn archive_to_return_to(folder: &Folder) -> String {
-    let newest = archive_name(&folder.inventory.cluster_id());
-    let was_deployed = |directory: &String| {
-        folder
-            .read(&format!("{directory}/{INVENTORY}"))
-            .is_ok_and(|text| Inventory::parse(&text).is_ok_and(|found| found.uuid.is_some()))
-    };
-    let mut earlier = folder
-        .inventory
-        .former_ids
-        .iter()
-        .skip(1)
-        .map(|id| archive_name(id))
-        .chain([newest.clone()])
-        .filter(|directory| folder.path.join(directory).join(INVENTORY).exists());
-    let first = earlier.clone().next().unwrap_or(newest);
-    earlier.rfind(was_deployed).unwrap_or(first)
 }

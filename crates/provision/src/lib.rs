@@ -22,9 +22,11 @@ mod machine;
 mod probe;
 mod prometheus;
 pub mod rollout;
+mod serving;
 mod settings_file;
 pub mod shipped;
 mod ssh_alias;
+mod start_over;
 pub mod token_file;
 pub mod uninstall;
 

@@ -36,10 +36,11 @@ async fn one_disk_is_enough_and_the_old_majority_is_stopped() {
     }
     assert!(!site.disk('d').join("etc/evenkeel/broker.toml").exists());
 
-    let [save, start_over, restore] =
-        blocks("disaster-recovery.md", "Recover from one surviving disk", "sh").try_into().unwrap();
+    let [save, start_over, restore, ..] = &blocks("disaster-recovery.md", "Start over", "sh")[..] else {
+        panic!("the page lacks a step")
+    };
     site.on('c', &format!("set -e; cd /var/backups; {save}")).await.unwrap();
-    site.must(&format!("cp {}/var/backups/survivor.jsonl.zst .", site.disk('c').display())).await;
+    site.must(&format!("cp {}/var/backups/disk.jsonl.zst .", site.disk('c').display())).await;
     let warning = format!("may return on {}, {},", site.host('a'), site.host('b'));
     assert_eq!(site.must(&format!("set -e; {start_over}")).await.matches(&warning).count(), 2);
     // A timer's backup of the empty cluster must not pass for a test of the backups.
@@ -81,4 +82,48 @@ async fn a_cluster_that_returns_before_the_deployment_is_kept() {
             .await
             .contains("paid")
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, systemd, sshd and sudo"]
+async fn old_and_new_never_run_together_on_the_same_machines() {
+    let (_slot, mut site) = (slot().await, Site::new());
+    site.boot("ab").await;
+    site.must("evenkeel init prod --host a.example.net,b.example.net --partitions 2").await;
+    site.must("evenkeel deploy prod && evenkeel put order paid").await;
+    site.on('b', "sudo systemctl stop evenkeel-broker").await.unwrap();
+    wait_until("the outage", async || site.run("evenkeel init prod --start-over").await).await;
+
+    site.on('b', "sudo systemctl start evenkeel-broker").await.unwrap();
+    site.must("evenkeel health --wait-healthy").await;
+    site.refuses("evenkeel deploy prod --move-data-aside", "serves all its partitions again").await;
+    assert!(site.must("evenkeel get order").await.contains("paid"));
+
+    // The other broker runs until the deployment stops it.
+    site.on('b', "sudo systemctl stop evenkeel-broker").await.unwrap();
+    wait_until("the outage", async || site.run("evenkeel deploy prod --move-data-aside --dry-run").await)
+        .await;
+    let printed = site.must("evenkeel deploy prod --move-data-aside").await;
+    assert!(printed.contains("] stop broker 0 of cluster \"prod\""), "{printed}");
+    let advice =
+        printed.lines().find(|line| line.starts_with(&site.host('a')) && line.contains("--survivors"));
+    let save = advice.unwrap().split('`').nth(1).unwrap();
+    site.on('a', &format!("cd /var/backups; {save}")).await.unwrap();
+    site.must(&format!("evenkeel restore {}/var/backups/disk.jsonl.zst", site.disk('a').display())).await;
+    assert!(site.must("evenkeel cluster status && evenkeel get order").await.contains("paid"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, systemd, sshd and sudo"]
+async fn no_broker_starts_while_an_old_one_cannot_be_stopped() {
+    let (_slot, mut site) = (slot().await, Site::new());
+    site.boot("ab").await;
+    site.must("evenkeel init prod --host a.example.net --partitions 1 && evenkeel deploy prod").await;
+    // `uninstall` cannot tell whose broker this is.
+    let spoil = "sudo systemctl stop evenkeel-broker && echo '[' | sudo tee -a /etc/evenkeel/broker.toml";
+    site.on('a', spoil).await.unwrap();
+    site.must("evenkeel init prod --start-over --host b.example.net").await;
+    site.refuses("evenkeel deploy prod", "no new broker was started").await;
+    assert!(!site.disk('b').join("etc/evenkeel/broker.toml").exists());
+    site.must("evenkeel deploy prod --skip a.example.net").await;
 }

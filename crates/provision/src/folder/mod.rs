@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use evenkeel_admin::client::address::with_default_port;
 use evenkeel_admin::prometheus_rules::{ALERTS, RECORDING};
+use evenkeel_admin::toml_text;
 use evenkeel_input::shell_word;
 
 use crate::broker::{Ports, Reader};
@@ -287,16 +288,14 @@ impl Folder {
         self.issue_own_tokens()?;
         let (bundles, history) = self.derive()?;
         self.list_untracked_settings();
-        let inventory = toml::to_string(&self.inventory).map_err(std::io::Error::other)?;
+        let before = self.read(INVENTORY).unwrap_or_else(|_| INVENTORY_HEADER.to_owned());
+        let inventory = toml_text::updated(&before, &self.inventory).map_err(std::io::Error::other)?;
         for (holder, token) in std::mem::take(&mut self.issued) {
             self.write(&format!("{holder}.token"), token, Access::PRIVATE)?;
         }
         self.write(bundle::TOKENS, &self.tokens, Access::PUBLIC)?;
-        // An unchanged file keeps its comments.
-        if self.read(INVENTORY).ok().and_then(|text| Inventory::parse(&text).ok()).as_ref()
-            != Some(&self.inventory)
-        {
-            self.write(INVENTORY, format!("{INVENTORY_HEADER}{inventory}"), Access::PUBLIC)?;
+        if Inventory::parse(&before).ok().as_ref() != Some(&self.inventory) {
+            self.write(INVENTORY, inventory, Access::PUBLIC)?;
         }
         if !self.binaries.is_empty() {
             self.write(BINARIES, &self.binaries, Access::PUBLIC)?;

@@ -41,12 +41,17 @@ impl Folder {
 
     /// The ports of every host, by node id.
     pub(crate) fn ports(&self) -> Result<Vec<Ports>, Error> {
-        let of_node = |node| {
-            let mut keys = self.settings_of(node)?;
-            keys.entry("gateway.enable".into()).or_insert(true.into());
-            Ok(self.load(&settings_file::render(&keys), Check::Keys)?.listeners.ports)
-        };
-        (0..self.inventory.hosts.len() as u64).map(of_node).collect()
+        (0..self.inventory.hosts.len())
+            .map(|node| self.ports_with(&format!("settings-{node}.toml")))
+            .collect()
+    }
+
+    /// The ports of a broker whose own settings are in this file.
+    pub(crate) fn ports_with(&self, name: &str) -> Result<Ports, Error> {
+        let mut keys = self.own_settings(SETTINGS)?;
+        keys.extend(self.own_settings(name)?);
+        keys.entry("gateway.enable".into()).or_insert(true.into());
+        Ok(self.load(&settings_file::render(&keys), Check::Keys)?.listeners.ports)
     }
 
     pub(super) fn settings(&self, node: u64, ports: &[Ports]) -> Result<String, Error> {

@@ -14,6 +14,7 @@ use super::user::User;
 use crate::bundle::{BACKUP_TOKEN, CA, CERTIFICATE, CONFIG_DIRECTORY, KEY, PIN, SETTINGS, TOKENS};
 use crate::error::Error;
 use crate::files::{self, Access};
+use crate::start_over;
 
 /// Writes the files, and starts or restarts the broker if it must.
 ///
@@ -46,6 +47,13 @@ pub fn apply(
                 data.cluster,
                 aside.display()
             ));
+            if data.has_map && data.cluster != report.cluster {
+                note(format_args!(
+                    "unless you have saved that data since its broker last ran, run `{}` there, and give the file to \
+                     `evenkeel restore` with --survivors",
+                    start_over::save_command(&aside.to_string_lossy())
+                ));
+            }
         }
     }
     if update.changes_backups || !report.has_data {

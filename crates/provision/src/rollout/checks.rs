@@ -83,7 +83,7 @@ fn foreign_machines(inventory: &Inventory, reports: &Reports, view: &View, folde
             && own != *uuid.get_or_insert(own)
         {
             found.push(format!(
-                "{host}: has data of cluster {own}, not of {}; see docs/operations/disaster-recovery.md. If that is intended, \
+                "{host}: has data of cluster {own}, not of {}; see docs/operations/special-recoveries.md. If that is intended, \
                  set `uuid` in cluster.toml",
                 uuid.unwrap_or(own)
             ));

@@ -78,6 +78,8 @@ pub struct Cluster {
     pub api: ClusterApi,
     /// The URL of each serving broker's monitoring port, which reports its restart risk without a gateway.
     monitoring: BTreeMap<u64, String>,
+    /// The names of the clusters that were given up. Their gateways may still respond at the same addresses.
+    former_ids: Vec<String>,
     timeout: Duration,
 }
 
@@ -119,7 +121,8 @@ impl Cluster {
             monitoring
                 .extend(report.is_serving.then(|| (*node, format!("https://{host}:{}", present.monitoring))));
         }
-        Ok(Self { api: ClusterApi::new(connection.http()?, apis), connection, monitoring, timeout })
+        let api = ClusterApi::new(connection.http()?, apis);
+        Ok(Self { api, connection, monitoring, former_ids: folder.inventory.former_ids.clone(), timeout })
     }
 
     /// The cluster version; `None` if no gateway tells it.
@@ -138,6 +141,12 @@ impl Cluster {
             )
         });
         let (health, map, changes) = asked.await;
+        let name = health.as_ref().ok().and_then(|health| health.cluster_name.as_ref());
+        if let Some(name) = name.filter(|name| self.former_ids.contains(name)) {
+            self.api.fail_over();
+            let failure = format!("a gateway still serves cluster {name}, which was given up");
+            return View { failure: Some(failure), ..View::default() };
+        }
         let failure = health.as_ref().err().or(map.as_ref().err()).or(changes.as_ref().err());
         if failure.is_some() {
             self.api.fail_over();

@@ -39,12 +39,11 @@ use crate::error::Error;
 use crate::folder::Folder;
 use crate::inventory::Inventory;
 use crate::machine::report::BackupState;
+use crate::serving::ELECTION_TIMEOUT;
 
 /// A cluster needs a moment to elect leaders after the last step, so a difference counts once it was seen this often.
 const VERIFY_ATTEMPTS: usize = 3;
 const VERIFY_PAUSE: Duration = Duration::from_secs(2);
-/// Brokers that all run have elected their leaders within this time.
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub async fn run(args: &DeployArgs, reader: Reader) -> Result<(), Error> {
     let mut folder = Folder::open(&args.directory, reader)?;

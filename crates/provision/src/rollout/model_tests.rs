@@ -315,6 +315,7 @@ impl World {
                 nodes.iter().for_each(|node| self.machine(*node).has_backed_up = true);
             }
             Step::ReplaceCa => unreachable!("the model has one CA"),
+            Step::StopFormer(_) => unreachable!("the model has one cluster"),
         }
         Some(())
     }
@@ -552,4 +553,23 @@ fn a_majority_is_lost_if_too_few_machines_have_data() {
         let found = checks::has_lost_majority(&folder.inventory, &reports.collect(), &View::default());
         assert_eq!(found, is_lost, "{factor} {have_data:?}");
     }
+}
+
+#[test]
+fn every_old_broker_stops_before_a_new_one_starts() {
+    let mut inventory = Inventory { former_ids: vec!["prod".into()], ..Inventory::default() };
+    inventory.set_founders(&["a".into(), "b".into(), "d".into()]).unwrap();
+    let old = Report { replaces: Some("an old broker".into()), ..Report::default() };
+    let reports = Reports::from([(0, old.clone()), (1, old), (2, Report::default())]);
+    let steps = plan::steps(&inventory, &reports, &View::default());
+    assert_eq!(steps[..2], [Step::StopFormer(vec![0, 1]), Step::Start(vec![0, 1, 2])]);
+}
+
+#[test]
+fn a_cluster_without_a_map_is_upgraded_before_its_map_is_awaited() {
+    let (mut world, mut folder) = World::founded(3);
+    folder.setting = 9;
+    let (reports, view) = world.survey(&folder).unwrap();
+    let steps = plan::steps(&folder.inventory, &reports, &View { map: None, ..view });
+    assert_eq!(steps[1..5], [Step::Restart(0), Step::Restart(1), Step::Restart(2), Step::Change]);
 }

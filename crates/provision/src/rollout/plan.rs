@@ -15,6 +15,8 @@ use crate::machine::report::{BackupState, Report};
 pub enum Step {
     /// Change the files that need no restart.
     Update(Vec<u64>),
+    /// Stop the brokers of a given-up cluster on these members, so that none of them runs beside a new one.
+    StopFormer(Vec<u64>),
     /// Start the brokers that do not serve, together, since founders wait for each other.
     Start(Vec<u64>),
     /// Restart this broker ahead of its turn if it still [needs that](View::needs_repair) then. The restart may be the
@@ -90,6 +92,8 @@ pub fn steps(inventory: &Inventory, reports: &Reports, view: &View) -> Vec<Step>
         reports.iter().filter(|(_, report)| is_chosen(report)).map(|(node, _)| *node).collect()
     };
     let updated = nodes(|report| report.is_serving && (!report.is_recorded || !report.files.is_empty()));
+    let replaced = nodes(|report| report.replaces.is_some());
+    let stops_former = !replaced.is_empty() && !inventory.former_ids.is_empty();
     let started = nodes(|report| !report.is_serving);
     let restarted = nodes(Report::needs_restart);
     let mut repaired: Vec<u64> = restarted.iter().copied().filter(|node| view.needs_repair(*node)).collect();
@@ -100,6 +104,11 @@ pub fn steps(inventory: &Inventory, reports: &Reports, view: &View) -> Vec<Step>
         || view.changes.is_none()
         || view.membership_change().is_some()
         || membership(inventory, reports, view).is_some();
+    // A cluster that responds and has no map may get one only from its new binary.
+    let restarts_first = view.health.is_some()
+        && view.map.is_none()
+        && inventory.leaving.is_empty()
+        && membership(inventory, reports, view).is_none();
     let moves_leaders = changes || !started.is_empty() || !restarted.is_empty();
     let is_balanced =
         view.health.as_ref().is_some_and(|health| health.balanced || health.paused == Some(true));
@@ -113,11 +122,13 @@ pub fn steps(inventory: &Inventory, reports: &Reports, view: &View) -> Vec<Step>
 
     let mut steps = Vec::new();
     steps.extend((!updated.is_empty()).then_some(Step::Update(updated)));
+    steps.extend(stops_former.then_some(Step::StopFormer(replaced)));
     steps.extend((!started.is_empty()).then_some(Step::Start(started)));
     steps.extend(repaired.into_iter().map(Step::Repair));
-    steps.extend(changes.then_some(Step::Change));
+    steps.extend((changes && !restarts_first).then_some(Step::Change));
     steps.extend(inventory.leaving.iter().copied().map(Step::Uninstall));
     steps.extend(restarted.into_iter().map(Step::Restart));
+    steps.extend(restarts_first.then_some(Step::Change));
     steps.extend(replaces_ca.then_some(Step::ReplaceCa));
     steps.extend(
         (has_all_members && (moves_leaders || !is_balanced || !has_recovered)).then_some(Step::Rebalance),
@@ -173,6 +184,10 @@ pub fn describe(step: &Step, inventory: &Inventory, reports: &Reports, view: &Vi
             changed
                 .map(|node| format!("update {} on {}", reports[node].files.join(", "), host(node)))
                 .collect()
+        }
+        Step::StopFormer(nodes) => {
+            let line = |node| Some(format!("stop {} on {}", reports[node].replaces.as_ref()?, host(node)));
+            nodes.iter().filter_map(line).collect()
         }
         Step::Start(nodes) => {
             let line = |node: &u64| {

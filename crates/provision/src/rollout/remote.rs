@@ -17,7 +17,7 @@ use crate::files::TEXT_BYTES_MAX;
 use crate::folder::BINARIES;
 use crate::machine::report::Report;
 use crate::machine::state::BINARY_CACHE;
-use crate::machine::systemd::{LOCAL_PROGRAM, PACKAGED_PROGRAM};
+use crate::machine::systemd::{LOCAL_PROGRAM, PACKAGED_PROGRAM, UNIT};
 use crate::probe;
 
 /// The exit code of ssh's own failures.
@@ -31,6 +31,8 @@ const AS_ROOT: &str = r#"if [ "$(id -u)" = 0 ]; then exec "$@"; else sudo -n sh 
 const INSPECT: &str = r#"echo "architecture $(uname -m)"; if [ -d /run/systemd/system ]; then echo systemd; fi; ls "$1" 2>/dev/null; true"#;
 /// Takes the directory, the digest of standard input, and that of another binary to keep.
 const RECEIVE: &str = r#"set -e; umask 022; mkdir -p "$1"; cd "$1"; for old in * .new.*; do case $old in "$2"|"$3") ;; *) rm -f "./$old";; esac; done; new=$(mktemp .new.XXXXXX); cat > "$new"; echo "$2  $new" | sha256sum -c >&2; chmod 755 "$new"; sync "$new"; mv "$new" "$2""#;
+/// Takes a unit. A machine that was reinstalled around its data has none.
+const STOP: &str = r#"if systemctl cat "$1" > /dev/null 2>&1; then systemctl disable --now "$1"; fi"#;
 /// A machine that takes longer to answer at all counts as unreachable.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Beyond a command's own waits: for the connection, and for the broker to stop.
@@ -244,6 +246,13 @@ impl<'a> Remote<'a> {
         let output =
             child.stdout.take().ok_or_else(|| std::io::Error::other("ssh has no standard output"))?;
         Ok(Probe { ssh: self.ssh, child, lines: BufReader::new(output.take(TEXT_BYTES_MAX)).lines() })
+    }
+
+    /// Stops the machine's broker, also beyond the next boot. `install` starts and enables it again.
+    pub async fn stop(&self) -> Result<(), Error> {
+        let words = ["sh", "-c", STOP, "sh", UNIT];
+        let stopped = self.ssh.run(&words, tokio::io::empty(), self.ssh.timeout + MARGIN).await;
+        stopped.map(drop).map_err(|error| self.ssh.named(error))
     }
 
     /// Runs `uninstall`, which keeps the data, and refuses if the machine has another broker than this one.

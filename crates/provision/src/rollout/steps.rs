@@ -11,17 +11,18 @@ use futures::future::join_all;
 use super::binaries::Binaries;
 use super::checks;
 use super::cluster::Cluster;
+use super::observed::any_has_data;
 use super::options::{DeployArgs, InstallMode};
 use super::plan::{self, Step};
 use super::remote::Remote;
 use super::restart::Clearance;
 use super::survey::Survey;
 use crate::broker::Ports;
-use crate::bundle::{self, CA};
-use crate::certificates;
+use crate::bundle::{self, CA, DATA_DIRECTORY};
 use crate::error::Error;
 use crate::folder::Folder;
 use crate::uninstall::OTHER_BROKER;
+use crate::{certificates, start_over};
 
 /// Processes reload their credentials within three seconds.
 const RELOAD_TIME: Duration = Duration::from_secs(4);
@@ -46,6 +47,10 @@ impl Deployment<'_> {
     pub async fn perform(&mut self, step: &Step) -> Result<(), Error> {
         match step {
             Step::Update(nodes) => self.update(nodes, InstallMode::NoRestart).await,
+            Step::StopFormer(nodes) => join_all(nodes.iter().map(|node| self.survey.remotes[node].stop()))
+                .await
+                .into_iter()
+                .collect(),
             Step::Start(nodes) => self.install(nodes, InstallMode::Full).await,
             Step::Change => self.change().await,
             Step::Uninstall(node) => self.uninstall(*node).await,
@@ -216,24 +221,37 @@ impl Deployment<'_> {
         Ok(removed.is_ok())
     }
 
-    /// Stops the brokers of clusters that were given up, as far as their machines respond.
+    /// Stops the brokers of given-up clusters on the machines that are no members. Until their successor exists, it fails
+    /// if a machine responds and its broker cannot be stopped.
     pub async fn stop_former_brokers(&mut self) -> Result<(), Error> {
         let former = self.folder.inventory.former_brokers();
         let results = join_all(former.iter().map(|(broker, host)| self.remove_service(broker, host))).await;
+        let is_first = !any_has_data(&self.survey.reports);
+        let mut problems = Vec::new();
         for ((broker, host), result) in former.iter().zip(results) {
-            match &result {
+            self.folder.inventory.unstopped.retain(|other, _| other != broker || result.is_err());
+            let is_skipped = self.folder.inventory.is_among(host, &self.args.skip);
+            let responds = |error: &Error| !error.is_unreachable() || self.survey.former.has_heard(host);
+            match result {
                 Ok(true) => note(format_args!(
                     "{host}: broker {broker} is stopped for good. Its data stays, and may have writes that this cluster lacks; \
-                     see docs/operations/disaster-recovery.md"
+                     save it there with `{}`, and see docs/operations/disaster-recovery.md",
+                    start_over::save_command(DATA_DIRECTORY)
                 )),
                 Ok(false) => {}
+                Err(error) if is_first && !is_skipped && responds(&error) => problems.push(error),
                 Err(error) => {
                     note(format_args!("warning: broker {broker} was not stopped: {}", Escaped(error)))
                 }
             }
-            self.folder.inventory.unstopped.retain(|other, _| other != broker || result.is_err());
         }
-        self.folder.save()
+        self.folder.save()?;
+        if problems.is_empty() {
+            return Ok(());
+        }
+        let effect = "no new broker was started, since an old one may still run there; correct that, or stop it yourself \
+                      and add --skip HOST";
+        Err(Error::Blocked { problems, effect: effect.into() })
     }
 
     /// Uninstalls a decommissioned broker if its machine responds, and records in any case that it has left.

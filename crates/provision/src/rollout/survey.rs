@@ -3,10 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use evenkeel_admin::client::cluster_api::ClusterApi;
 use evenkeel_admin::failure::EXIT_AUTH;
 use evenkeel_admin::output::note;
-use evenkeel_admin::polling::{EXTRAS_TIMEOUT, with_timeout};
 use evenkeel_protocol::ClusterVersion;
 use futures::future::join_all;
 
@@ -19,25 +17,8 @@ use super::{checks, network, plan};
 use crate::error::Error;
 use crate::folder::Folder;
 use crate::inventory::Inventory;
-use crate::{certificates, context, token_file};
-
-/// Objects if the cluster that was given up serves again, since it has writes that its successor would lack.
-async fn returned_cluster(folder: &Folder) -> Option<String> {
-    let inventory = &folder.inventory;
-    let port = folder.ports().ok()?.first()?.api;
-    let urls: Vec<_> =
-        inventory.former_brokers().iter().map(|(_, host)| format!("https://{host}:{port}")).collect();
-    let http = context::connection(folder).ok().filter(|_| !urls.is_empty())?.http().ok()?;
-    let health = with_timeout(EXTRAS_TIMEOUT, ClusterApi::new(http, urls).health()).await.ok()?;
-    let name = health.cluster_name.filter(|name| inventory.former_ids.contains(name))?;
-    (health.partitions > 0 && health.leaderless == 0).then(|| {
-        format!(
-            "cluster {name} serves all its partitions again; to return to it, copy the files that `evenkeel init` has put \
-             aside in {}/before-* back. To give it up anyway, run `evenkeel uninstall` on its machines first",
-            folder.word()
-        )
-    })
-}
+use crate::serving::{TOKEN_HOLDERS, Verdicts};
+use crate::{certificates, context, start_over, token_file};
 
 /// What the machines and the cluster have reported, and what stands in the way of a deployment.
 #[derive(Default)]
@@ -46,6 +27,8 @@ pub struct Survey<'a> {
     pub remotes: BTreeMap<u64, Remote<'a>>,
     pub reports: Reports,
     pub view: View,
+    /// What the gateways of given-up clusters say. They are asked only until their successor exists.
+    pub former: Verdicts,
     /// What forbids the deployment.
     pub problems: Vec<Error>,
     /// What is broken already, and no step repairs. A dry run fails for it. A deployment does what it can, since it may
@@ -134,8 +117,8 @@ impl<'a> Survey<'a> {
         let word = folder.word();
         let mut objections =
             checks::objections(inventory, &self.reports, &self.view, &word, args.allow_downtime);
-        if !any_has_data(&self.reports) {
-            objections.extend(Box::pin(returned_cluster(folder)).await);
+        if !any_has_data(&self.reports) && !inventory.former_ids.is_empty() {
+            objections.extend(Box::pin(self.returned_cluster(folder)).await?);
         }
         if objections.is_empty() && checks::has_lost_majority(inventory, &self.reports, &self.view) {
             self.problems.push(Error::Unreachable(
@@ -175,12 +158,31 @@ impl<'a> Survey<'a> {
         Ok(())
     }
 
-    /// Gets the cluster's view of itself. No gateway knows a new token of the operator yet, so others may have to do.
+    /// Looks at every machine of the clusters that were given up, and objects if one of those serves again.
+    async fn returned_cluster(&mut self, folder: &Folder) -> Result<Option<String>, Error> {
+        let mut apis = start_over::former_apis(folder)?;
+        for (node, report) in &self.reports {
+            let host = self.remotes[node].host();
+            apis.extend(
+                report.present_listeners.iter().map(|own| format!("https://{host}:{}", own.ports.api)),
+            );
+        }
+        self.former = Verdicts::ask(folder, apis).await?;
+        let successor = Some(folder.inventory.cluster_id());
+        self.former.0.retain(|_, health| health.cluster_name != successor);
+        Ok(self.former.serving().map(|health| {
+            format!(
+                "cluster {} serves all its partitions again; to return to it, copy the files that `evenkeel init` has put \
+                 aside in {}/before-* back. To give it up anyway, run `evenkeel uninstall` on its machines first",
+                health.cluster_name.as_ref().unwrap_or(&folder.inventory.name),
+                folder.word()
+            )
+        }))
+    }
+
+    /// Gets the cluster's view of itself.
     async fn observe(&mut self, args: &DeployArgs, folder: &Folder) -> Result<Option<Cluster>, Error> {
-        for holder in ["operator", "backup", "prometheus"]
-            .into_iter()
-            .filter(|holder| folder.token_path(holder).exists())
-        {
+        for holder in TOKEN_HOLDERS.into_iter().filter(|holder| folder.token_path(holder).exists()) {
             // This also finds a token file that cannot be used.
             let cluster = Cluster::with_token_of(holder, folder, &self.reports, args.timeout)?;
             let knows_all = self.reports.len() == folder.inventory.present().count();

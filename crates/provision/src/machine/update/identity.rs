@@ -73,8 +73,8 @@ pub(super) fn identify(
     let data = data.filter(|data| data.has_map);
     if let Some(data) = data.as_ref().filter(|data| data.cluster != cluster && !may_move_data) {
         return Err(Error::Invalid(format!(
-            "{} still has data of cluster {:?}, which may be newer than any backup; recover from it, or keep it in a \
-             subdirectory with --move-data-aside",
+            "{} still has data of cluster {:?}, which may be newer than any backup; stop its broker, save it with \
+             `evenkeel backup disk.jsonl.zst --data-directory DIR`, and add --move-data-aside, which keeps it in a subdirectory",
             directory.display(),
             data.cluster
         )));

@@ -1,0 +1,176 @@
+//! `evenkeel init --start-over`: gives a folder's cluster up, and describes an empty one in its place.
+
+use std::time::Duration;
+
+use evenkeel_admin::output::note;
+use evenkeel_input::shell_word;
+
+use crate::bundle::DATA_DIRECTORY;
+use crate::certificates;
+use crate::error::Error;
+use crate::files::{self, Access};
+use crate::folder::{Folder, INVENTORY};
+use crate::inventory::Inventory;
+use crate::serving::Verdicts;
+
+/// The command that saves a stopped broker's data directory.
+pub fn save_command(directory: &str) -> String {
+    format!(
+        "sudo \"$(command -v evenkeel)\" backup disk.jsonl.zst --data-directory {}",
+        shell_word(directory)
+    )
+}
+
+/// The other steps of `Start over` in the manual. `folder` is the path as a shell takes it.
+pub fn next_steps(folder: &str, context: &str) -> String {
+    let save = save_command(DATA_DIRECTORY);
+    let context = shell_word(context);
+    format!(
+        "1. Stop the clients that write. On each machine whose disk has survived, save its data.directory, and copy the file here:
+  sudo systemctl stop evenkeel-broker
+  {save}
+  sudo chown \"$USER\" disk.jsonl.zst
+2. Start the empty cluster:
+  evenkeel deploy {folder} --move-data-aside
+3. Restore. BACKUP is the directory of your backups, or else a saved disk. Give --survivors once for each saved disk:
+  evenkeel restore BACKUP --survivors disk.jsonl.zst --context {context}
+4. Compare the replicas, take a backup, and test those of the machines:
+  evenkeel verify --context {context}
+  evenkeel backup --directory /backup --keep 7 --context {context}
+  evenkeel deploy {folder}
+`Start over` in docs/operations/disaster-recovery.md explains each step."
+    )
+}
+
+/// The URLs at which the brokers of given-up clusters would serve their API, by the settings that they had.
+pub fn former_apis(folder: &Folder) -> Result<Vec<String>, Error> {
+    let inventory = &folder.inventory;
+    let url = |(broker, host): (&String, &String)| -> Result<String, Error> {
+        let (cluster, node) = broker.rsplit_once('/').unwrap_or_default();
+        let successor = inventory.former_ids.iter().skip_while(|id| *id != cluster).nth(1);
+        let kept = archive_name(successor.unwrap_or(&inventory.cluster_id()));
+        Ok(format!("https://{host}:{}", folder.ports_with(&format!("{kept}/settings-{node}.toml"))?.api))
+    };
+    inventory.unstopped.iter().map(url).collect()
+}
+
+/// Makes the folder describe a new, empty cluster on `hosts`, or else on the same machines. Returns the message, which says
+/// how to take that back.
+pub async fn describe(
+    folder: &mut Folder,
+    hosts: &[String],
+    partitions: Option<u32>,
+    valid_for: Duration,
+) -> Result<String, Error> {
+    if let Some(health) = Verdicts::ask(folder, []).await?.serving() {
+        return Err(Error::Invalid(format!(
+            "cluster {} serves all its partitions; to give it up anyway, run `evenkeel uninstall` on its machines first",
+            health.cluster_name.clone().unwrap_or_else(|| folder.inventory.cluster_id())
+        )));
+    }
+    let before = folder.inventory.clone();
+    let members: Vec<String> = before.members().map(|(_, host)| host.to_owned()).collect();
+    folder.inventory.set_founders(if hosts.is_empty() { &members } else { hosts })?;
+    folder.inventory.partitions = partitions.unwrap_or(before.partitions);
+    folder.inventory.former_ids.push(before.cluster_id());
+    let brokers =
+        before.present().map(|(node, host)| (format!("{}/{node}", before.cluster_id()), host.to_owned()));
+    folder.inventory.unstopped.extend(brokers);
+    // Brokers are numbered anew, so each one's own settings follow its host.
+    let mut own_settings = Vec::new();
+    for (node, host) in folder.inventory.members() {
+        let Ok(earlier) = before.node_at(host) else { continue };
+        own_settings.extend(
+            files::read_if_present(&folder.path.join(format!("settings-{earlier}.toml")))?
+                .map(|text| (node, text)),
+        );
+    }
+    folder.check_settings()?;
+    // Fails now, and not after the certificates are gone.
+    folder.read("ca.key")?;
+    folder.issue_own_tokens()?;
+    archive(folder, before.hosts.len())?;
+    own_settings
+        .iter()
+        .try_for_each(|(node, text)| folder.write(&format!("settings-{node}.toml"), text, Access::PRIVATE))?;
+    certificates::issue_all(folder, valid_for)?;
+    if let Some(warning) = folder.inventory.warning_of_unstopped(&[]) {
+        note(warning);
+    }
+    let kept = archive_to_return_to(folder);
+    let former =
+        Inventory::parse(&folder.read(&format!("{kept}/{INVENTORY}"))?).map_err(Error::Invalid)?.cluster_id();
+    let hint =
+        if partitions.is_none() { " (if they were doubled, repeat this with --partitions)" } else { "" };
+    Ok(format!(
+        "{} now describes the empty cluster {} with {} partitions{hint}; to return to cluster {former} before you deploy, \
+         copy the files of its {kept} into it",
+        folder.word(),
+        folder.inventory.cluster_id(),
+        folder.inventory.partitions
+    ))
+}
+
+/// The subdirectory with the files that the folder had before it got this cluster id.
+fn archive_name(cluster_id: &str) -> String {
+    format!("before-{cluster_id}")
+}
+
+/// Moves the files of the former cluster's brokers into a subdirectory, with a copy of `cluster.toml`. What an interrupted
+/// attempt has put there stays.
+fn archive(folder: &Folder, brokers: usize) -> Result<(), Error> {
+    let kept = archive_name(&folder.inventory.cluster_id());
+    let of_node =
+        |node| [format!("broker-{node}.crt"), format!("broker-{node}.key"), format!("settings-{node}.toml")];
+    let names: Vec<String> = (0..brokers).flat_map(of_node).collect();
+    for name in names.iter().map(String::as_str).chain([INVENTORY]) {
+        if let Some(text) = files::read_if_present(&folder.path.join(name))?
+            .filter(|_| !folder.path.join(&kept).join(name).exists())
+        {
+            folder.write(&format!("{kept}/{name}"), text, Access::PRIVATE)?;
+        }
+    }
+    let bundles = (0..brokers).map(|node| format!("broker-{node}.tar"));
+    names.into_iter().chain(bundles).try_for_each(|name| files::remove(&folder.path.join(name)))
+}
+
+/// The archive of the last cluster that was deployed, or else the oldest. A start over that is repeated before a deployment
+/// archives a cluster that has never existed.
+fn archive_to_return_to(folder: &Folder) -> String {
+    let newest = archive_name(&folder.inventory.cluster_id());
+    let was_deployed = |directory: &String| {
+        folder
+            .read(&format!("{directory}/{INVENTORY}"))
+            .is_ok_and(|text| Inventory::parse(&text).is_ok_and(|found| found.uuid.is_some()))
+    };
+    let mut earlier = folder
+        .inventory
+        .former_ids
+        .iter()
+        .skip(1)
+        .map(|id| archive_name(id))
+        .chain([newest.clone()])
+        .filter(|directory| folder.path.join(directory).join(INVENTORY).exists());
+    let first = earlier.clone().next().unwrap_or(newest);
+    earlier.rfind(was_deployed).unwrap_or(first)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_printed_steps_are_the_manuals() {
+        let page = include_str!("../../../docs/operations/disaster-recovery.md");
+        let section = page.split_once("\n## Start over\n").unwrap().1.split("\n##").next().unwrap();
+        let blocks = section.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap());
+        let lines = blocks.flat_map(|block| block.trim().lines()).map(str::trim);
+        let mut written: Vec<&str> = lines.filter(|line| !line.contains("--start-over")).collect();
+        // The page has the last one in its text.
+        assert!(section.rsplit("```sh").next().unwrap().contains("`evenkeel deploy prod`"));
+        written.push("evenkeel deploy prod");
+        let steps = next_steps("prod", "prod").replace(" --context prod", "").replace("BACKUP", "/backup");
+        let printed: Vec<&str> = steps.lines().filter_map(|line| line.strip_prefix("  ")).collect();
+        assert_eq!(printed, written);
+    }
+}
