@@ -369,7 +369,7 @@ async fn nothing_final_is_inferred() {
         ),
         "evenkeel token add one app --role read 2>&1 | grep 'may still be needed'",
         "sed -i 's/^keep = 7/keep = 90/' one/cluster.toml && evenkeel init one --backup off",
-        "evenkeel init one --backup scheduled && grep -A 2 -Fx '[backup]' one/cluster.toml | grep 'keep = 90'",
+        "evenkeel init one --backup scheduled && grep -A 5 -Fx '[backup]' one/cluster.toml | grep 'keep = 90'",
         &format!("cp tokens one && {install} && grep '^app ' m/etc/evenkeel/tokens"),
         "mv one/app.token old.token && evenkeel token add one app --role write",
         "evenkeel token revoke one app 2> refusal; test $? = 2 && ! grep '^#' one/tokens",
@@ -458,4 +458,18 @@ async fn a_reverted_host_leaves_the_context() {
     ] {
         site.run(line).await.unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn init_keeps_comments_and_refuses_a_schedule_of_cron() {
+    let site = Site::new();
+    site.run("evenkeel init one --host a.example.net").await.unwrap();
+    site.run("sed -i 's/^hosts = .*/& # rack 1/; s/^keep = .*/# for the audit\\n&/' one/cluster.toml")
+        .await
+        .unwrap();
+    let text = site.run("evenkeel init one --add b.example.net && cat one/cluster.toml").await.unwrap();
+    assert!(text.contains(".2\"] # rack 1\n") && text.contains("# for the audit\nkeep = 7\n"), "{text}");
+    site.run("sed -i 's/^schedule = .*/schedule = \"0 2 * * *\"/' one/cluster.toml").await.unwrap();
+    let refusal = site.run("evenkeel init one --refresh").await.unwrap_err();
+    assert!(refusal.contains("not a schedule of cron"), "{refusal}");
 }

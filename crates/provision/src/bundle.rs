@@ -93,9 +93,11 @@ impl Backup {
         let has_only =
             |text: &str, others: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || others.contains(c));
         let Self { schedule, keep, directory, every, .. } = self;
-        if schedule.trim().is_empty() || !has_only(schedule, " *-:,./~_+") {
+        // An event has a weekday, a date, a time and a zone at most. A line of cron has five fields.
+        if !(1..=4).contains(&schedule.split_whitespace().count()) || !has_only(schedule, " *-:,./~_+") {
             return Err(format!(
-                "backup.schedule = {schedule:?}: write a calendar event of systemd, such as \"daily\""
+                "backup.schedule = {schedule:?}: write a calendar event of systemd, such as \"daily\" or \"02:00\", and \
+                 not a schedule of cron"
             ));
         }
         if !directory.starts_with('/') || !has_only(directory, "/-_.") {

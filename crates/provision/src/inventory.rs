@@ -363,6 +363,7 @@ mod tests {
             ("<<<<<<< HEAD", "line 3: "),
             ("[backup]\nkeep = 0", "line 4: backup.keep"),
             ("[backup]\nkeep = 'a week'", "line 4: invalid value"),
+            ("[backup]\nschedule = '0 2 * * *'", "line 4: backup.schedule"),
             ("founders = 2", "line 2: hosts"),
             ("gateways = ['a b']", "line 3: gateways"),
             ("[ssh]\na = '-oproxycommand'", "line 3: ssh"),
