@@ -144,7 +144,8 @@ jobs:
     requests: { cpu: 50m, memory: 64Mi }
     limits: { memory: 1Gi }
 
-# The CronJob or Deployment NAME-backup. NAME-restore and NAME-dry-run are suspended, and only templates for Jobs.
+# The CronJob or Deployment NAME-backup. NAME-restore, NAME-dry-run and NAME-save-N are suspended, and only templates
+# for Jobs. NAME-save-N saves the volume of the stopped broker N to the backup volume, as JOB.jsonl.zst.
 backup:
   enabled: false
   schedule: "0 2 * * *"
@@ -163,6 +164,10 @@ backup:
 restore:
   # A file on the backup volume. Defaults to the newest backup.
   file: ""
+  # Files there that Jobs from NAME-save-N have written. Each partition gets the latest state of these and the backup.
+  disks: []
+  # If it is unknown which of them is later, the restore refuses and offers two paths. This one then wins.
+  prefer: ""
   # The last backup at or before this time, such as 2027-01-05T14:03:00Z.
   until: ""
   # The start of a UUID, if the volume has backups of several lost clusters.

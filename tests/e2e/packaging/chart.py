@@ -128,6 +128,10 @@ VALUES = pathlib.Path(sys.argv[1], "values.yaml").read_text()
 CASES = {
     "defaults": {},
     "backups": {"backup": {"enabled": True}},
+    "starting over": {
+        "backup": {"enabled": True},
+        "restore": {"disks": ["disk-1.jsonl.zst", "disk-2.jsonl.zst"], "prefer": "/backup/"},
+    },
     "following": {
         "backup": {"enabled": True, "follow": True, "every": "30s"},
         "restore": {"until": "2027-01-05T14:03:00Z"},

@@ -62,7 +62,7 @@ fn settings(objects: &[Value]) -> &Value {
 #[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
 fn the_chart_is_valid_for_supported_kubernetes_versions() {
     let cases = rendered(&KUBERNETES_VERSIONS);
-    assert_eq!(cases.len(), 7);
+    assert_eq!(cases.len(), 8);
     assert!(cases["everything"].len() > 10, "{}", cases["everything"].len());
 }
 
@@ -235,9 +235,10 @@ fn values_for_all_pods_reach_each_of_them() {
         components.push(component);
     }
     components.sort_unstable();
+    components.dedup();
     assert_eq!(
         components,
-        ["backup", "bind", "broker", "gateway", "restore", "restore", "scale", "shrink", "test"]
+        ["backup", "bind", "broker", "gateway", "restore", "save", "scale", "shrink", "test"]
     );
 }
 
@@ -268,6 +269,50 @@ fn the_dry_run_has_the_file_and_token_of_the_restore() {
         assert!(restore["env"].to_string().contains(&format!("/security/{token}")), "{restore}");
         assert_eq!((&dry_run["env"], &dry_run["args"][1]), (&restore["env"], &restore["args"][1]));
         assert_eq!(dry_run["args"][2], "--dry-run");
+    }
+}
+
+#[test]
+#[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
+fn each_brokers_volume_can_be_saved_and_restored() {
+    let cases = rendered(&[]);
+    for node in 0..5 {
+        let job = &find(&cases["everything"], "CronJob", &format!("test-evenkeel-save-{node}"))["spec"];
+        assert_eq!(job["suspend"], true);
+        let pod = &job["jobTemplate"]["spec"]["template"]["spec"];
+        let named = |list: &Value, name: &str| {
+            list.as_array().unwrap().iter().find(|entry| entry["name"] == name).unwrap().clone()
+        };
+        let claim = &named(&pod["volumes"], "data")["persistentVolumeClaim"]["claimName"];
+        assert_eq!(*claim, format!("data-test-evenkeel-broker-{node}"));
+        assert_eq!(named(&pod["containers"][0]["volumeMounts"], "data")["readOnly"], true);
+        assert_eq!(pod["containers"][0]["args"][2], "--data-directory=/var/lib/evenkeel/broker");
+        assert_eq!(pod["tolerations"][0]["key"], "dedicated");
+    }
+    for name in ["test-evenkeel-restore", "test-evenkeel-dry-run"] {
+        let job = &find(&cases["starting over"], "CronJob", name)["spec"]["jobTemplate"];
+        assert_eq!(
+            container(job)["args"].as_array().unwrap()[2..5],
+            [
+                "--prefer=/backup/",
+                "--survivors=/backup/disk-1.jsonl.zst",
+                "--survivors=/backup/disk-2.jsonl.zst"
+            ]
+        );
+    }
+}
+
+/// A service mesh would take the ports' names for plain text.
+#[test]
+#[ignore = "needs helm-python-sdk and kubernetes-validate from PyPI"]
+fn ports_with_tls_declare_it() {
+    for (name, objects) in rendered(&[]) {
+        let has_tls = settings(&objects)["broker.toml"].as_str().unwrap().contains("[tls]");
+        let services = objects.iter().filter(|object| object["kind"] == "Service");
+        for port in services.flat_map(|service| service["spec"]["ports"].as_array().unwrap()) {
+            let protocol = if port["name"] == "grpc" { "tls" } else { "https" };
+            assert_eq!(port["appProtocol"].as_str(), has_tls.then_some(protocol), "{name}: {port}");
+        }
     }
 }
 

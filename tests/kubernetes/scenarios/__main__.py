@@ -28,6 +28,7 @@ SCENARIOS = {
     "lost-volume": recovering.lost_volume,
     "stop-start": recovering.stop_start,
     "backup": recovering.backup,
+    "last-volume": recovering.last_volume,
 }
 
 

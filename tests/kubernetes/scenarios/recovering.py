@@ -136,7 +136,8 @@ def backup(release):
     lost = release.gateway().get("/cluster/v2/brokers")["clusterUuid"]
     volume = release.volumes()["data-evenkeel-broker-0"]
     terminal.follow("create job dry-run", "wait job/dry-run")
-    terminal.follow("helm uninstall", "wait job/restore")
+    terminal.run(terminal.manual.recipe("helm uninstall", "helm install").partition("--set 'restore.disks")[0])
+    terminal.follow("create job restore", "logs job/restore")
     assert_kept(release, volume)
     assert "orders/" in release.evenkeel("colocate list")
     assert release.gateway().get("/cluster/v2/brokers")["clusterUuid"] != lost
@@ -144,3 +145,37 @@ def backup(release):
     equal(release.gateway().records(), records)
     release.assert_intact()
     return f"{len(records)} records restored"
+
+
+def last_volume(release):
+    """Loses two volumes of three after a backup, and starts over with the later writes on the third."""
+    terminal = release.terminal
+    release.install("--set backup.enabled=true")
+    release.write_records()
+    terminal.follow("create job backup-now", "wait job/backup-now")
+
+    # Only the volumes have these writes and this delete.
+    deleted, _ = release.acknowledged.popitem()
+    release.gateway("app").call("DELETE", f"/v1/records/{deleted}")
+    release.write_records()
+    release.assert_intact()
+    before = release.volumes()
+    terminal.run(
+        f"{KUBECTL} delete pvc data-evenkeel-broker-0 data-evenkeel-broker-1 --wait=false\n"
+        f"{KUBECTL} delete pod evenkeel-broker-0 evenkeel-broker-1 --now"
+    )
+
+    def assert_advice():
+        said = terminal.run(f"{KUBECTL} exec evenkeel-broker-2 -- /evenkeel health || true")
+        assert "NAME-save-2" in said and "broker rebuild" not in said, said
+
+    eventually(assert_advice)
+    terminal.follow("stopped=true,backup", "--for=delete")
+    terminal.follow("create job disk-2", "delete job disk-2")
+    terminal.follow("helm uninstall", "helm install")
+    terminal.follow("create job restore", "logs job/restore")
+    assert_kept(release, before["data-evenkeel-broker-2"])
+    release.assert_brokers(3)
+    release.assert_intact()
+    equal(release.gateway().records().keys(), release.acknowledged.keys())
+    return f"{len(release.acknowledged)} acknowledged writes, none lost"

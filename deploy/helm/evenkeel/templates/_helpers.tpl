@@ -50,6 +50,14 @@ helm.sh/chart: {{ include "evenkeel.labelValue" (printf "%s-%s" .Chart.Name .Cha
 {{ if .Values.security.insecure }}http{{ else }}https{{ end }}
 {{- end }}
 
+{{/* A port of a Service. A service mesh takes the names grpc and http for plain text, unless appProtocol says otherwise.
+     Takes (list context name port targetPort). */}}
+{{- define "evenkeel.servicePort" -}}
+{{- $name := index . 1 -}}
+{ name: {{ $name }}, port: {{ index . 2 }}, targetPort: {{ last . }}
+{{- if not (first .).Values.security.insecure }}, appProtocol: {{ ternary "tls" "https" (eq $name "grpc") }}{{ end }} }
+{{- end }}
+
 {{/* The domain of the brokers' pods. */}}
 {{- define "evenkeel.brokerDomain" -}}
 {{ include "evenkeel.name" . }}-broker.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}

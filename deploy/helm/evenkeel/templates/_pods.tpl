@@ -92,7 +92,8 @@ httpGet:
 
 {{/* A pod that runs one command. Takes a dict with root, component and args, and optionally:
      account, to use the Kubernetes API; token, to use the cluster; tokenIsOptional; moreKeys, optional files of the
-     Secret; claim, for /backup; env; restartPolicy; beside, a component on whose node it must run. */}}
+     Secret; claim, for /backup; env; restartPolicy; beside, a component on whose node it must run; brokerClaim, a
+     broker's volume to read. */}}
 {{- define "evenkeel.task" -}}
 {{- $pod := include "evenkeel.podValues" (list .root "jobs") | fromYaml }}
 {{- with .beside }}
@@ -101,6 +102,12 @@ httpGet:
 {{- $required := "requiredDuringSchedulingIgnoredDuringExecution" }}
 {{- $terms := append (dig "podAffinity" $required list $pod.affinity) $term }}
 {{- $_ := set $pod "affinity" (mergeOverwrite $pod.affinity (dict "podAffinity" (dict $required $terms))) }}
+{{- end }}
+{{- if .brokerClaim }}
+{{- /* The volume may be on a node that is reserved for brokers. */}}
+{{- $_ := set $pod "tolerations" (concat ($pod.tolerations | default list) (.root.Values.broker.tolerations | default list)) }}
+{{- $jobName := dict "fieldRef" (dict "fieldPath" "metadata.labels['batch.kubernetes.io/job-name']") }}
+{{- $_ := set $pod "extraEnv" (prepend ($pod.extraEnv | default list) (dict "name" "JOB_NAME" "valueFrom" $jobName)) }}
 {{- end }}
 {{- $secured := and .token (not .root.Values.security.insecure) -}}
 metadata:
@@ -132,6 +139,10 @@ spec:
         {{- if .claim }}
         - { name: backup, mountPath: /backup }
         {{- end }}
+        {{- if .brokerClaim }}
+        - { name: data, mountPath: /var/lib/evenkeel, readOnly: true }
+        - { name: scratch, mountPath: /var/tmp }
+        {{- end }}
         {{- with $pod.extraVolumeMounts }}{{ toYaml . | nindent 8 }}{{ end }}
   volumes:
     # In memory, because keys pass through it.
@@ -142,6 +153,11 @@ spec:
     {{- end }}
     {{- with .claim }}
     - { name: backup, persistentVolumeClaim: { claimName: {{ . }} } }
+    {{- end }}
+    {{- with .brokerClaim }}
+    - { name: data, persistentVolumeClaim: { claimName: {{ . }} } }
+    # For a copy of the data, so not in memory.
+    - { name: scratch, emptyDir: {} }
     {{- end }}
     {{- with $pod.extraVolumes }}{{ toYaml . | nindent 4 }}{{ end }}
 {{- end }}

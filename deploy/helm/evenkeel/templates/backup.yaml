@@ -46,14 +46,22 @@ spec:
 {{- end }}
 ---
 {{- $restore := list "restore" (print "/backup/" .Values.restore.file) }}
-{{- range $flag, $value := pick .Values.restore "until" "cluster" }}
+{{- range $flag, $value := pick .Values.restore "until" "cluster" "prefer" }}
 {{- with $value }}{{ $restore = append $restore (printf "--%s=%s" $flag .) }}{{ end }}
 {{- end }}
+{{- range .Values.restore.disks }}{{ $restore = append $restore (print "--survivors=/backup/" .) }}{{ end }}
 # A Job in the release would run again with later upgrades.
 {{ include "evenkeel.manualJob" (list (print $name "-restore") (set $task "args" (ternary (append $restore "--overwrite") $restore .Values.restore.overwrite))) }}
 ---
 # Checks the same file and token while the cluster that is to be replaced still has its data.
 {{ include "evenkeel.manualJob" (list (print $name "-dry-run") (set $task "args" (concat $restore (list "--dry-run" "--as-if-empty")))) }}
+{{- $save := list "backup" "/backup/$(JOB_NAME).jsonl.zst" "--data-directory=/var/lib/evenkeel/broker" }}
+{{- range $node := until (int .Values.broker.replicas) }}
+---
+# Saves the volume of a stopped broker, without a cluster. A file is never replaced, so it has the name of its Job.
+{{- $saving := dict "root" $ "component" "save" "args" $save "claim" $claim "brokerClaim" (printf "data-%s-broker-%d" (include "evenkeel.name" $) $node) }}
+{{ include "evenkeel.manualJob" (list (printf "%s-save-%d" ($name | trunc 43 | trimSuffix "-") $node) $saving) }}
+{{- end }}
 {{- if not $backup.existingClaim }}
 ---
 apiVersion: v1

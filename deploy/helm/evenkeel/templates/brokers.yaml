@@ -210,8 +210,8 @@ spec:
   selector: {{- include "evenkeel.selector" . | nindent 4 }}
     app.kubernetes.io/component: broker
   ports:
-    - { name: grpc, port: 26501, targetPort: grpc }
-    - { name: monitoring, port: 9600, targetPort: monitoring }
+    - {{ include "evenkeel.servicePort" (list . "grpc" 26501 "grpc") }}
+    - {{ include "evenkeel.servicePort" (list . "monitoring" 9600 "monitoring") }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

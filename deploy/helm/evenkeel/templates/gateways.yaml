@@ -103,10 +103,10 @@ spec:
     app.kubernetes.io/component: {{ include "evenkeel.gatewayPods" . }}
   publishNotReadyAddresses: {{ $embedded }}
   ports:
-    - { name: grpc, port: 26500, targetPort: {{ ternary "gateway" "grpc" $embedded }} }
-    - { name: http, port: 8080, targetPort: http }
+    - {{ include "evenkeel.servicePort" (list . "grpc" 26500 (ternary "gateway" "grpc" $embedded)) }}
+    - {{ include "evenkeel.servicePort" (list . "http" 8080 "http") }}
     {{- if $inside }}
-    - { name: monitoring, port: 9600, targetPort: monitoring }
+    - {{ include "evenkeel.servicePort" (list . "monitoring" 9600 "monitoring") }}
     {{- else }}
 ---
 # Probes need connections to this port. If anybody could fill it from outside, healthy gateways would be
@@ -122,7 +122,7 @@ spec:
     app.kubernetes.io/component: {{ include "evenkeel.gatewayPods" . }}
   publishNotReadyAddresses: {{ $embedded }}
   ports:
-    - { name: monitoring, port: 9600, targetPort: monitoring }
+    - {{ include "evenkeel.servicePort" (list . "monitoring" 9600 "monitoring") }}
     {{- end }}
 {{- if not $embedded }}
 ---
