@@ -228,8 +228,7 @@ async fn machines_come_and_go(site: &mut Site) {
 
 async fn prometheus_scrapes_the_members(site: &Site) {
     let [port] = reserve_ports();
-    let line =
-        format!("exec {} --web.listen-address 127.0.0.1:{port} --storage.tsdb.path tsdb", job("Monitor")[0]);
+    let line = format!("exec {} --web.listen-address 127.0.0.1:{port}", job("Monitor")[0]);
     let mut prometheus = site.shell(&line).stderr(Stdio::null()).spawn().unwrap();
     let query =
         format!("curl -s --noproxy '*' 'http://127.0.0.1:{port}/api/v1/query?query=sum(up)' | grep '\"4\"'");
