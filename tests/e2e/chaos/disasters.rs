@@ -208,9 +208,8 @@ async fn save_disks(cluster: &mut Cluster, recovery: &mut Recovery) {
     };
     let mut files = vec!["last/lagging.jsonl.zst".to_owned()];
     recovery.run(&save_as(cluster, lagging, &files[0])).await;
-    cluster.start_all();
+    cluster.start_machine(lagging as usize);
     recovery.write_everywhere().await;
-    cluster.wait_until_healthy().await;
     wait_until("every replica to have them", async || cluster.site.cli("verify").await.output()).await;
     let brokers: BTreeSet<u64> =
         (1..=cluster.shape.last_partitions()).filter_map(|id| holders(&map, id).last().copied()).collect();
