@@ -226,17 +226,30 @@ func (s *Session) keepAlive() {
 			attempts = 0
 			continue
 		}
-		err := s.apply(s.lease, renewing, records, s.renewed)
-		if errors.Is(err, ErrFenced) {
-			s.lease.cancel(ErrLost)
-		} else if err != nil && s.lease.Err() == nil {
-			c.log.Warn("evenkeel: cannot renew a session", "error", err)
+		ended := make(chan struct{})
+		c.spawn(func() {
+			defer close(ended)
+			s.renew(records)
+		})
+		// If a renewal is slow, the next does not wait for it (a hedged request). A proxy may have sent it to a dead gateway.
+		select {
+		case <-ended:
+		case <-time.After(s.ttl / 6):
 		}
 		// Records stay due after a failure, and while they are being rewritten.
-		s.review()
 		attempts++
 		c.sleep(s.lease, min(backoff(attempts), s.lease.left()/4))
 	}
+}
+
+func (s *Session) renew(records []*sessionRecord) {
+	err := s.apply(s.lease, renewing, records, s.renewed)
+	if errors.Is(err, ErrFenced) {
+		s.lease.cancel(ErrLost)
+	} else if err != nil && s.lease.Err() == nil {
+		s.store.cluster.log.Warn("evenkeel: cannot renew a session", "error", err)
+	}
+	s.review()
 }
 
 // review moves the lease's end to when the first record may expire. It returns the records, and the oldest renewal.
@@ -262,7 +275,7 @@ func (s *Session) renewed(records []*sessionRecord, changed map[*sessionRecord]b
 	defer s.mu.Unlock()
 	for _, record := range records {
 		if !changed[record] {
-			record.renewed = sent
+			record.renewed = max(record.renewed, sent)
 		} else if s.puts[record.key] == nil && s.records[record.key] == record {
 			s.lease.cancel(ErrLost)
 		}

@@ -4,7 +4,9 @@ import asyncio
 
 from processes import until
 from proxy import HOLD
-from stage import LONG_TTL_MS, SHORT_TIMEOUT_MS, TTL_MS, outlast_ttl, persist, scenario, scenario_for
+from stage import LONG_TTL_MS, NO_TIMEOUTS, SHORT_TIMEOUT_MS, TTL_MS, outlast_ttl, persist, scenario, scenario_for
+
+RENEW = "/evenkeel.v3.Records/Renew"
 
 
 @scenario_for(current=False, older_gateway=True)
@@ -36,6 +38,21 @@ async def one_call_renews_a_session(stage):
     proxy.exchanges.clear()
     await outlast_ttl()
     assert any(all(key.encode() in exchange.request for key in keys) for exchange in proxy.exchanges)
+
+
+@scenario
+async def a_slow_renewal_does_not_hold_up_the_next(stage):
+    """Renewals begin after 12, 18 and 24 s."""
+    client, proxy = await stage.proxied_client(**NO_TIMEOUTS)
+    session = await client.session(ttl_ms=2 * TTL_MS)
+    await session.put(key=stage.name, value="v")
+    proxy.inject(RENEW, HOLD, times=2)
+
+    async def count_renewals():
+        return sum(exchange.path == RENEW for exchange in proxy.exchanges)
+
+    await until(count_renewals, lambda count: count >= 3)
+    assert not await session.lost()
 
 
 @scenario

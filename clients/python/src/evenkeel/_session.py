@@ -172,15 +172,25 @@ class Session(Reader, Handle):
                     if not self.lost.is_set():
                         self._changed.wait(min(due - now(), left))
                     continue
-            self._apply(Touch, records, left, self._renewed)
+            self._renew(records, left)
             # Records stay due after a failure, and while they are being rewritten.
             attempts += 1
             self.lost.wait(min(backoff(attempts), self._left() / 4))
 
+    def _renew(self, records: list[Held], timeout: float) -> None:
+        """If it is slow, the next does not wait for it (a hedged request). A proxy may have sent it to a dead gateway."""
+        try:
+            renewal = spawn("session", self._apply, Touch, records, timeout, self._renewed)
+        except RuntimeError:
+            # The process can start no thread, as while it exits.
+            self._apply(Touch, records, timeout, self._renewed)
+        else:
+            renewal.join(self._ttl / 6)
+
     def _renewed(self, records: list[Held], changed: list[Held], sent: float) -> None:
         with self._changed:
             for held in set(records) - set(changed):
-                held.renewed = sent
+                held.renewed = max(held.renewed, sent)
             writing = set(self._writing.values())
             if any(held.key not in writing and self._held.get(held.key) is held for held in changed):
                 self.lost.set()

@@ -247,8 +247,19 @@ final class Keeper implements Loop.Resource {
             loop.warn("cannot renew a session's records: " + error.getMessage(), null);
           }
         });
+    // If a renewal is slow, the next does not wait for it (a hedged request). A proxy may have sent
+    // it to a dead gateway.
+    var turn = new CompletableFuture<Void>();
+    loop.onTimeout(turn, ttl / 6, () -> turn.complete(null));
     Futures.after(
         round,
+        () -> {
+          if (!turn.complete(null)) {
+            review();
+          }
+        });
+    Futures.after(
+        turn,
         () -> {
           isRenewing = false;
           review();
@@ -258,7 +269,7 @@ final class Keeper implements Loop.Resource {
   private void renewed(List<Kept> part, Set<Kept> changed, long sent) {
     for (Kept kept : part) {
       if (!changed.contains(kept)) {
-        kept.renewed = sent;
+        kept.renewed = Math.max(kept.renewed, sent);
       } else if (!writing.containsKey(kept.key) && kept.equals(held.get(kept.key))) {
         expiry.end();
       }
