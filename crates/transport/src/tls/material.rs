@@ -1,7 +1,8 @@
 //! Loads certificates and keys into rustls configurations.
 //!
-//! Sessions are never resumed: every connection proves its identity again, so a replaced or expired
-//! certificate takes effect with the next connection.
+//! A listener that takes client certificates resumes no session, so every connection proves its identity again. The others
+//! issue tickets, because a proxy such as nginx needs a new connection for each cancelled call, and cannot keep up with full
+//! handshakes. A ticket's key belongs to one [`Material`], so replaced files take effect with the next connection.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
+use rustls::server::{NoServerSessionStorage, ParsedCertificate, ProducesTickets, WebPkiClientVerifier};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
 use super::certificate::Certificate;
@@ -29,6 +30,11 @@ pub(crate) const ALPN_HTTP1: &[u8] = b"http/1.1";
 #[allow(deprecated, reason = "the workspace's Cargo.toml says why we keep ring")]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
+}
+
+#[allow(deprecated, reason = "the workspace's Cargo.toml says why we keep ring")]
+fn ticketer() -> Result<Arc<dyn ProducesTickets>, rustls::Error> {
+    rustls::crypto::ring::Ticketer::new()
 }
 
 /// Everything derived from the TLS files, all read at the same moment.
@@ -121,13 +127,18 @@ fn server_config(
     key: &PrivateKeyDer<'static>,
     alpn: &[u8],
 ) -> Result<Arc<ServerConfig>, rustls::Error> {
+    let may_resume = verifier.is_none();
     let versions = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
     let verified =
         versions.with_client_cert_verifier(verifier.unwrap_or_else(WebPkiClientVerifier::no_client_auth));
     let mut config = verified.with_single_cert(chain.clone(), key.clone_key())?;
     config.alpn_protocols = vec![alpn.to_vec()];
     config.session_storage = Arc::new(NoServerSessionStorage {});
-    config.send_tls13_tickets = 0;
+    if may_resume {
+        config.ticketer = ticketer()?;
+    } else {
+        config.send_tls13_tickets = 0;
+    }
     Ok(Arc::new(config))
 }
 
@@ -208,6 +219,8 @@ impl Material {
 mod tests {
     use std::os::unix::fs::PermissionsExt;
 
+    use rustls::{ClientConnection, Connection, HandshakeKind, ServerConnection};
+
     use super::*;
     use crate::tls::testing::{Ca, Issued, ca, issue, params, sign, write};
 
@@ -217,6 +230,45 @@ mod tests {
 
     fn problem(files: &TlsFiles, role: ClusterRole) -> String {
         load(files, role).map(|_| ()).unwrap_err().to_string()
+    }
+
+    /// Connects in memory, and reads what the server sends after the handshake.
+    fn handshake(client: &Arc<ClientConfig>, server: &Arc<ServerConfig>) -> HandshakeKind {
+        let name = ServerName::try_from("127.0.0.1").unwrap();
+        let mut sender = Connection::from(ClientConnection::new(Arc::clone(client), name).unwrap());
+        let mut receiver = Connection::from(ServerConnection::new(Arc::clone(server)).unwrap());
+        while sender.wants_write() {
+            let mut bytes = Vec::new();
+            while sender.wants_write() {
+                sender.write_tls(&mut bytes).unwrap();
+            }
+            let mut unread = bytes.as_slice();
+            while !unread.is_empty() {
+                receiver.read_tls(&mut unread).unwrap();
+                receiver.process_new_packets().unwrap();
+            }
+            std::mem::swap(&mut sender, &mut receiver);
+        }
+        sender.handshake_kind().unwrap()
+    }
+
+    #[test]
+    fn sessions_resume_only_without_client_certificates_and_until_a_reload() {
+        let dir = tempfile::tempdir().unwrap();
+        let ours = ca();
+        let files = write(dir.path(), &issue(&ours, "b", &["127.0.0.1"], &["broker"]), &ours);
+        let with_tokens = || Material::load(&files, ClusterRole::Broker, &Checked::default()).unwrap();
+        let first = with_tokens();
+        let mut client = ClientConfig::clone(&first.dial);
+        client.resumption = rustls::client::Resumption::default();
+        let client = Arc::new(client);
+        let resumes = |server: &Arc<ServerConfig>| handshake(&client, server) == HandshakeKind::Resumed;
+
+        assert_eq!([resumes(&first.grpc), resumes(&first.grpc)], [false, true]);
+        assert!(!resumes(&with_tokens().grpc));
+        for server in [&first.peers, &load(&files, ClusterRole::Broker).unwrap().grpc] {
+            assert_eq!([resumes(server), resumes(server)], [false, false]);
+        }
     }
 
     #[test]
