@@ -86,7 +86,9 @@ def shortfalls(busy, control, terms, deadline):
     ours, theirs = (terms.loss(one.calls, is_bad) for one in (busy, control))
     if ours > LOSS_FACTOR * theirs + terms.grace + SLOW_GRACE:
         found.append(f"{ours:.1f} s of calls failed or took over {slow:.2f} s, against {theirs:.1f} s")
-    ours, theirs = (_recovery(one.calls, terms, is_bad) for one in (busy, control))
+    ours = _recovery(busy.calls, terms, is_bad, bad_share=1 / 2)
+    # A control has not recovered while a proxy still sends a third of its calls to the faulty gateway.
+    theirs = _recovery(control.calls, terms, is_bad, bad_share=1 / 4)
     if ours > theirs + RECOVERY_SECONDS:
         found.append(f"was still in trouble {ours:.0f} s after the fault, against {theirs:.0f} s")
     if busy.lost_lock and not control.lost_lock:
@@ -96,12 +98,12 @@ def shortfalls(busy, control, terms, deadline):
     return found
 
 
-def _recovery(calls, terms, is_bad):
-    """From the last fault to the last bad call of the last window in which most calls were bad."""
+def _recovery(calls, terms, is_bad, bad_share):
+    """From the last fault to the last bad call of the last window in which more than that share of the calls were bad."""
     windows = {}
     for call in calls:
         if call.start >= terms.last_fault:
             windows.setdefault((call.start - terms.last_fault) // RECOVERY_WINDOW, []).append(call)
     full = RECOVERY_WINDOW * terms.calls_per_second
-    troubled = [window for window in windows.values() if sum(map(is_bad, window)) > full / 2]
+    troubled = [window for window in windows.values() if sum(map(is_bad, window)) > full * bad_share]
     return max((call.start - terms.last_fault for window in troubled for call in window if is_bad(call)), default=0)

@@ -238,7 +238,8 @@ async def few_streams(trial):
     for number in range(streams_max):
         for service in trial.busy:
             service.open_idle_watch(number)
-        await asyncio.sleep(0.05)
+        # nginx makes a TLS handshake for each.
+        await asyncio.sleep(0.12)
     await asyncio.sleep(1)
     for service in trial.services.values():
         service.is_paused = False

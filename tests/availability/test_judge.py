@@ -44,6 +44,10 @@ class Judging(unittest.TestCase):
         self.assert_finds([], failing(6, 8), failing(2, 4))
         self.assert_finds(["still in trouble"], failing(8, 10), failing(2, 4))
 
+    def test_a_control_that_fails_a_third_of_its_calls_has_not_recovered(self):
+        control = Observation([replace(call, error="cut off") if n % 3 == 0 else call for n, call in enumerate(HEALTHY.calls)])
+        self.assert_finds([], failing(8, 10), control)
+
     def test_a_lock_counts_if_the_control_keeps_its_own(self):
         lost = replace(HEALTHY, lost_lock=True)
         self.assert_finds([], lost, lost)
