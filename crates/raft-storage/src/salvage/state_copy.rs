@@ -7,14 +7,17 @@ use std::path::Path;
 use evenkeel_protocol::ClusterVersion;
 
 use crate::lsm::failure::{is_transient, set_suspect};
-use crate::state::{OpenStoreError, PartitionReader, StateStore};
+use crate::state::{OpenStoreError, PartitionReader, PartitionStateMachine, StateStore};
 use crate::store_options::StoreOptions;
 use crate::type_config::GroupId;
-use crate::type_config::raft::{CommittedLeaderId, LogId};
+use crate::type_config::raft::{CommittedLeaderId, Entry, LogId, Payload};
 use crate::wal::remains::Remains;
 
 /// For the block cache, and for each memtable. Records are read once, in order.
 const BUFFER_BYTES: u64 = 4 << 20;
+
+/// Bytes of commands that are applied at once. Small records take some 30 times as much while they are staged.
+const APPLY_BYTES: usize = 64 << 10;
 
 pub struct StateCopy {
     /// `None` if it does not open at all.
@@ -90,8 +93,7 @@ impl StateCopy {
     ) -> io::Result<Option<Replayed>> {
         let (mut machine, reader) = store.partition(partition).map_err(io::Error::other)?;
         for log in logs {
-            let entries = log.entries_after(partition, applied(&reader)?).map(|entry| Ok((entry?, None)));
-            let result = machine.apply_all(futures::stream::iter(entries), |(), _| {}).await;
+            let result = apply(&mut machine, log.entries_after(partition, applied(&reader)?)).await;
             // The batches before the one that has met the damage are a consistent state.
             if self.unless_damage_explains(result)?.is_none() {
                 break;
@@ -117,6 +119,25 @@ impl StateCopy {
             result => result.map(Some),
         }
     }
+}
+
+async fn apply(
+    machine: &mut PartitionStateMachine,
+    entries: impl Iterator<Item = io::Result<Entry>>,
+) -> io::Result<()> {
+    let mut entries = entries.peekable();
+    while entries.peek().is_some() {
+        let mut bytes = 0;
+        let some = std::iter::from_fn(|| {
+            let entry = if bytes < APPLY_BYTES { entries.next()? } else { return None };
+            if let Ok(Entry { payload: Payload::Normal(command), .. }) = &entry {
+                bytes += command.0.len();
+            }
+            Some(entry.map(|entry| (entry, None)))
+        });
+        machine.apply_all(futures::stream::iter(some), |(), _| {}).await?;
+    }
+    Ok(())
 }
 
 fn applied(reader: &PartitionReader) -> io::Result<Option<LogId>> {

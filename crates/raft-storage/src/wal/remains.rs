@@ -17,11 +17,14 @@ use super::entry_codec::log_id;
 use super::entry_source::{EntrySource, read_all};
 use super::frame::{self, FrameHeader, Kind, MOVED, NO_LOG_ID, Salt};
 use super::group_index::Location;
-use super::recovery::{list_segments, read_file, read_header};
+use super::recovery::{list_segments, read_header};
 use super::segment;
 use crate::disk::{Disk, DiskFile};
 use crate::type_config::GroupId;
 use crate::type_config::raft::{CommittedLeaderId, Entry, LogId};
+
+/// More than a segment has with the default settings. Only the pages that are filled take memory.
+const BUFFER_BYTES: usize = 96 << 20;
 
 /// A batch that a broker has recorded as durable outside its WAL.
 #[derive(Clone, Copy, Debug)]
@@ -93,8 +96,10 @@ impl Remains {
             damage: None,
             next_batch: None,
         };
+        // One buffer for all, because the allocator may keep a freed one while it maps the next.
+        let mut bytes = Vec::with_capacity(BUFFER_BYTES);
         for &sequence in &sequences {
-            let Ok((file, bytes)) = read_file(disk, &segment::path(directory, sequence)) else {
+            let Ok(file) = read_into(disk, &segment::path(directory, sequence), &mut bytes) else {
                 remains.note_break(format!("WAL segment {sequence} is unreadable"));
                 continue;
             };
@@ -154,6 +159,13 @@ impl Remains {
             Some(_) => Rest::Nothing,
         }
     }
+}
+
+fn read_into(disk: &dyn Disk, path: &Path, bytes: &mut Vec<u8>) -> io::Result<Arc<dyn DiskFile>> {
+    let file = disk.open(path)?;
+    bytes.resize(file.length()? as usize, 0);
+    file.read_exact_at(bytes, 0)?;
+    Ok(file)
 }
 
 impl Group {
