@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -23,8 +24,8 @@ use crate::disk::{Disk, DiskFile};
 use crate::type_config::GroupId;
 use crate::type_config::raft::{CommittedLeaderId, Entry, LogId};
 
-/// More than a segment has with the default settings. Only the pages that are filled take memory.
-const BUFFER_BYTES: usize = 96 << 20;
+/// How much of a segment is in memory while its batches are intact. The tests' segments are tiny.
+const WINDOW_BYTES: usize = if cfg!(test) { 512 } else { 8 << 20 };
 
 /// A batch that a broker has recorded as durable outside its WAL.
 #[derive(Clone, Copy, Debug)]
@@ -96,20 +97,22 @@ impl Remains {
             damage: None,
             next_batch: None,
         };
-        // One buffer for all, because the allocator may keep a freed one while it maps the next.
-        let mut bytes = Vec::with_capacity(BUFFER_BYTES);
         for &sequence in &sequences {
-            let Ok(file) = read_into(disk, &segment::path(directory, sequence), &mut bytes) else {
-                remains.note_break(format!("WAL segment {sequence} is unreadable"));
-                continue;
-            };
-            remains.files.insert(sequence, file);
             let first_batch = |sequence| {
                 headers.get(&sequence).filter(|it| Some(it.salt) == salt).map(|header| header.first_batch)
             };
             let until = sequence.checked_add(1).and_then(first_batch);
-            SegmentReader { remains: &mut remains, sequence, bytes: &bytes, wanted_from }
-                .read(first_batch(sequence), until);
+            let read = disk.open(&segment::path(directory, sequence)).and_then(|file| {
+                remains.files.insert(sequence, Arc::clone(&file));
+                SegmentReader { remains: &mut remains, sequence, wanted_from }.read(
+                    &mut Window { file, start: 0, bytes: Vec::new() },
+                    first_batch(sequence),
+                    until,
+                )
+            });
+            if read.is_err() {
+                remains.note_break(format!("WAL segment {sequence} is unreadable"));
+            }
         }
         let is_cut = |it: DurableBatch| it.wal == remains.salt.0 && remains.next_batch <= Some(it.batch);
         if sequences.is_empty() {
@@ -159,13 +162,6 @@ impl Remains {
             Some(_) => Rest::Nothing,
         }
     }
-}
-
-fn read_into(disk: &dyn Disk, path: &Path, bytes: &mut Vec<u8>) -> io::Result<Arc<dyn DiskFile>> {
-    let file = disk.open(path)?;
-    bytes.resize(file.length()? as usize, 0);
-    file.read_exact_at(bytes, 0)?;
-    Ok(file)
 }
 
 impl Group {
@@ -242,40 +238,95 @@ impl Group {
     }
 }
 
+/// A part of a segment in memory.
+struct Window {
+    file: Arc<dyn DiskFile>,
+    /// The offset of `bytes` in the file.
+    start: usize,
+    bytes: Vec<u8>,
+}
+
+impl Window {
+    fn load(&mut self, start: usize, bytes_max: usize) -> io::Result<()> {
+        let left = (self.file.length()? as usize).saturating_sub(start);
+        self.start = start;
+        self.bytes.resize(left.min(bytes_max), 0);
+        self.file.read_exact_at(&mut self.bytes, start as u64)
+    }
+}
+
+/// Where a batch begins in its segment, and its number.
+#[derive(Clone, Copy)]
+struct BatchStart {
+    offset: usize,
+    number: u64,
+}
+
 /// Adds the frames of one segment.
 struct SegmentReader<'a> {
     remains: &'a mut Remains,
     sequence: u64,
-    bytes: &'a [u8],
     wanted_from: &'a dyn Fn(GroupId) -> u64,
 }
 
 impl SegmentReader<'_> {
     /// `first_batch` and `until` are from the headers of this segment and the next, if those are valid.
-    fn read(&mut self, first_batch: Option<u64>, until: Option<u64>) {
+    fn read(&mut self, window: &mut Window, first_batch: Option<u64>, until: Option<u64>) -> io::Result<()> {
         if first_batch.zip(self.remains.next_batch).is_some_and(|(first, expected)| first != expected) {
             self.remains.note_break(format!("the WAL lacks writes before segment {}", self.sequence));
         }
-        let start = first_batch.and_then(|first| Some((self.read_checkpoint()?, first)));
-        let start = start.or_else(|| {
+        window.load(0, WINDOW_BYTES)?;
+        let mut first = first_batch
+            .and_then(|number| Some(BatchStart { offset: self.read_checkpoint(&window.bytes)?, number }));
+        if first.is_none() {
             self.note_damage(0);
-            self.find_batch()
-        });
-        let Some((offset, first)) = start else { return };
-        let mut batches = Batches::new(self.bytes, self.remains.salt, offset, first, until);
+            window.load(0, usize::MAX)?;
+            first = find_batch(&window.bytes, self.remains.salt);
+        }
+        let Some(first) = first else { return Ok(()) };
+        let rest = self.read_intact(window, first, until)?;
+        // Only the whole rest shows whether an invalid batch is damage or the end.
+        window.load(rest.offset, usize::MAX)?;
+        self.read_rest(window, rest.number, until);
+        Ok(())
+    }
+
+    /// Reads batches, a window at a time, and returns the first one that is invalid or exceeds a window.
+    fn read_intact(
+        &mut self,
+        window: &mut Window,
+        mut next: BatchStart,
+        until: Option<u64>,
+    ) -> io::Result<BatchStart> {
+        loop {
+            window.load(next.offset, WINDOW_BYTES)?;
+            let mut batches = Batches::new(&window.bytes, self.remains.salt, 0, next.number, until);
+            while let Some(Span::Frames(frames)) = batches.next() {
+                self.read_frames(window, frames);
+                next = BatchStart { offset: window.start + batches.offset, number: batches.next };
+            }
+            if next.offset == window.start {
+                return Ok(next);
+            }
+        }
+    }
+
+    fn read_rest(&mut self, window: &Window, number: u64, until: Option<u64>) {
+        let mut batches = Batches::new(&window.bytes, self.remains.salt, 0, number, until);
         for span in batches.by_ref() {
             match span {
-                Span::Frames(frames) => self.read_frames(frames.start, frames.end),
+                Span::Frames(frames) => self.read_frames(window, frames),
                 Span::Damaged(damaged) => {
                     // Whole batches may be missing on either side of the valid frames.
-                    self.note_damage(damaged.start);
-                    self.read_frames(damaged.start, damaged.end);
-                    self.note_damage(damaged.start);
+                    let offset = window.start + damaged.start;
+                    self.note_damage(offset);
+                    self.read_frames(window, damaged);
+                    self.note_damage(offset);
                 }
             }
         }
         self.remains.next_batch = Some(batches.next);
-        let tail = self.bytes.get(batches.offset..).unwrap_or_default();
+        let tail = window.bytes.get(batches.offset..).unwrap_or_default();
         let ends_in_header = tail.len() < frame::HEADER_BYTES && tail.iter().any(|byte| *byte != 0);
         if until.is_none() && (batches.torn || ends_in_header) {
             self.remains.note_break(
@@ -290,10 +341,10 @@ impl SegmentReader<'_> {
     }
 
     /// Returns the offset after the checkpoint, or `None` if it is damaged.
-    fn read_checkpoint(&mut self) -> Option<usize> {
+    fn read_checkpoint(&mut self, bytes: &[u8]) -> Option<usize> {
         let mut offset = segment::HEADER_BYTES;
         loop {
-            let (header, payload) = frame::decode(self.bytes.get(offset..)?, self.remains.salt).ok()?;
+            let (header, payload) = frame::decode(bytes.get(offset..)?, self.remains.salt).ok()?;
             offset += frame::HEADER_BYTES + payload.len();
             match header.kind {
                 Kind::GroupState => self.group(header.group).adopt(&GroupState::decode(payload).ok()?),
@@ -303,24 +354,14 @@ impl SegmentReader<'_> {
         }
     }
 
-    /// The offset and the number of the first batch whose own frame is valid.
-    fn find_batch(&self) -> Option<(usize, u64)> {
-        let (bytes, salt) = (self.bytes, self.remains.salt);
-        let mut valid = std::iter::successors(frame::find_valid(bytes, 0, salt), |at| {
-            frame::find_valid(bytes, at + 1, salt)
-        });
-        valid.find_map(|at| {
-            let (header, _) = frame::decode(&bytes[at..], salt).ok()?;
-            (header.kind == Kind::Batch).then_some((at, header.index))
-        })
-    }
-
-    fn read_frames(&mut self, mut offset: usize, end: usize) {
-        let (bytes, salt) = (&self.bytes[..end], self.remains.salt);
-        while offset < end {
-            let Ok((header, payload)) = frame::decode(&bytes[offset..], salt) else {
+    fn read_frames(&mut self, window: &Window, frames: Range<usize>) {
+        let (bytes, salt) = (&window.bytes[..frames.end], self.remains.salt);
+        let mut at = frames.start;
+        while at < frames.end {
+            let offset = window.start + at;
+            let Ok((header, payload)) = frame::decode(&bytes[at..], salt) else {
                 self.note_damage(offset);
-                offset = frame::find_valid(bytes, offset + 1, salt).unwrap_or(end);
+                at = frame::find_valid(bytes, at + 1, salt).unwrap_or(frames.end);
                 continue;
             };
             let length = frame::HEADER_BYTES + payload.len();
@@ -328,7 +369,7 @@ impl SegmentReader<'_> {
                 &header,
                 Location { segment: self.sequence, offset: offset as u64, bytes: length as u32 },
             );
-            offset += length;
+            at += length;
         }
     }
 
@@ -365,4 +406,14 @@ impl SegmentReader<'_> {
             is_end_lost,
         })
     }
+}
+
+/// The first batch of a segment whose own frame is valid.
+fn find_batch(bytes: &[u8], salt: Salt) -> Option<BatchStart> {
+    let mut valid =
+        std::iter::successors(frame::find_valid(bytes, 0, salt), |at| frame::find_valid(bytes, at + 1, salt));
+    valid.find_map(|offset| {
+        let (header, _) = frame::decode(&bytes[offset..], salt).ok()?;
+        (header.kind == Kind::Batch).then_some(BatchStart { offset, number: header.index })
+    })
 }
