@@ -15,7 +15,7 @@ use std::time::Duration;
 use lsm_tree::config::{
     BloomConstructionPolicy, FilterPolicy, FilterPolicyEntry, PinningPolicy, RestartIntervalPolicy,
 };
-use lsm_tree::file::TABLES_FOLDER;
+use lsm_tree::file::{BLOBS_FOLDER, TABLES_FOLDER};
 use lsm_tree::{
     AbstractTree, AnyTree, Cache, Config, DescriptorTable, KvSeparationOptions, SeqNo, SequenceNumberCounter,
     TableId, UserValue, ValueType,
@@ -101,6 +101,8 @@ impl StateTree {
             .with_compaction_filter_factory(Some(Arc::new(ThrottleFilters { throttle, tree: path.clone() })));
         manifest::make_durable(&path)?;
         manifest::check(&path)?;
+        // Without this folder lsm-tree overlooks that its blob files are missing, and panics when it reads one.
+        std::fs::create_dir_all(path.join(BLOBS_FOLDER))?;
         let tree = config.open().map_err(io_error)?;
         seqnos.fetch_max(tree.get_highest_seqno().map_or(1, |highest| highest + 1));
         let views = Views { visible_below: seqnos.get(), open: BTreeMap::new() };
