@@ -296,7 +296,11 @@ async fn only_a_start_over_may_change_the_partitions() {
         "evenkeel init one --host a.example.net --partitions 5",
         "evenkeel init one --start-over --partitions 10 | grep 'with 10 partitions'",
         "tar -xOf one/broker-0.tar broker.toml | grep 'partitions = 10'",
-        "evenkeel init one --start-over | grep 'return to cluster one before.* before-one-2 '",
+        "evenkeel init one --start-over | grep 'return to cluster one before.* before-one-2 .*cluster one-2 .* before-one-3)'",
+        // The way back leads to the folder as it was last, not as it was before an earlier start over.
+        "cp one/before-one-2/* one && evenkeel init one --backup off && cp one/cluster.toml one/broker-0.key .",
+        "evenkeel init one --start-over && cmp cluster.toml one/before-one-2/cluster.toml",
+        "cmp broker-0.key one/before-one-2/broker-0.key",
     ] {
         site.run(line).await.unwrap();
     }

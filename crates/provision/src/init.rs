@@ -124,6 +124,9 @@ pub async fn run(args: &InitArgs, reader: Reader) -> Result<(), Error> {
             }
         };
     folder.save()?;
+    if args.start_over {
+        start_over::finish(&folder)?;
+    }
     if let Some((_, host)) = folder.inventory.continuous_backup().filter(|_| !args.refresh) {
         text += &format!("; {host} runs the continuous backup");
     }

@@ -13,6 +13,9 @@ use crate::folder::{Folder, INVENTORY};
 use crate::inventory::Inventory;
 use crate::serving::Verdicts;
 
+/// Is in an archive until the folder describes the new cluster.
+const UNFINISHED: &str = ".unfinished";
+
 /// The command that saves a stopped broker's data directory.
 pub fn save_command(directory: &str) -> String {
     format!(
@@ -47,8 +50,7 @@ pub fn former_apis(folder: &Folder) -> Result<Vec<String>, Error> {
     let inventory = &folder.inventory;
     let url = |(broker, host): (&String, &String)| -> Result<String, Error> {
         let (cluster, node) = broker.rsplit_once('/').unwrap_or_default();
-        let successor = inventory.former_ids.iter().skip_while(|id| *id != cluster).nth(1);
-        let kept = archive_name(successor.unwrap_or(&inventory.cluster_id()));
+        let kept = archive_of(inventory, cluster);
         Ok(format!("https://{host}:{}", folder.ports_with(&format!("{kept}/settings-{node}.toml"))?.api))
     };
     inventory.unstopped.iter().map(url).collect()
@@ -100,15 +102,34 @@ pub async fn describe(
     let kept = archive_to_return_to(folder);
     let former =
         Inventory::parse(&folder.read(&format!("{kept}/{INVENTORY}"))?).map_err(Error::Invalid)?.cluster_id();
+    let last = before.cluster_id();
+    let by_hand = match former == last {
+        true => String::new(),
+        false => format!(
+            " (if you have installed cluster {last} without `deploy`, its files are in {})",
+            archive_of(&folder.inventory, &last)
+        ),
+    };
     let hint =
         if partitions.is_none() { " (if they were doubled, repeat this with --partitions)" } else { "" };
     Ok(format!(
         "{} now describes the empty cluster {} with {} partitions{hint}; to return to cluster {former} before you deploy, \
-         copy the files of its {kept} into it",
+         copy the files of its {kept} into it{by_hand}",
         folder.word(),
         folder.inventory.cluster_id(),
         folder.inventory.partitions
     ))
+}
+
+/// Call this once the folder is saved after [`describe`].
+pub fn finish(folder: &Folder) -> Result<(), Error> {
+    files::remove(&folder.path.join(archive_name(&folder.inventory.cluster_id())).join(UNFINISHED))
+}
+
+/// The subdirectory with the files of a cluster that was given up.
+pub fn archive_of(inventory: &Inventory, former_id: &str) -> String {
+    let successor = inventory.former_ids.iter().skip_while(|id| *id != former_id).nth(1);
+    archive_name(successor.unwrap_or(&inventory.cluster_id()))
 }
 
 /// The subdirectory with the files that the folder had before it got this cluster id.
@@ -120,12 +141,20 @@ fn archive_name(cluster_id: &str) -> String {
 /// attempt has put there stays.
 fn archive(folder: &Folder, brokers: usize) -> Result<(), Error> {
     let kept = archive_name(&folder.inventory.cluster_id());
+    let path = folder.path.join(&kept);
+    if path.join(INVENTORY).exists() && !path.join(UNFINISHED).exists() {
+        // The operator has returned from that start over, and the folder may have changed since.
+        let mut names = (1..u32::MAX).map(|number| folder.path.join(format!("outdated-{number}-{kept}")));
+        let outdated = names.find(|path| !path.exists()).unwrap_or_default();
+        std::fs::rename(&path, outdated).map_err(|error| files::failed(&path, error))?;
+    }
+    folder.write(&format!("{kept}/{UNFINISHED}"), "", Access::PRIVATE)?;
     let of_node =
         |node| [format!("broker-{node}.crt"), format!("broker-{node}.key"), format!("settings-{node}.toml")];
     let names: Vec<String> = (0..brokers).flat_map(of_node).collect();
     for name in names.iter().map(String::as_str).chain([INVENTORY]) {
-        if let Some(text) = files::read_if_present(&folder.path.join(name))?
-            .filter(|_| !folder.path.join(&kept).join(name).exists())
+        if let Some(text) =
+            files::read_if_present(&folder.path.join(name))?.filter(|_| !path.join(name).exists())
         {
             folder.write(&format!("{kept}/{name}"), text, Access::PRIVATE)?;
         }

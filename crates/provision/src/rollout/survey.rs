@@ -171,11 +171,12 @@ impl<'a> Survey<'a> {
         let successor = Some(folder.inventory.cluster_id());
         self.former.0.retain(|_, health| health.cluster_name != successor);
         Ok(self.former.serving().map(|health| {
+            let name = health.cluster_name.as_ref().unwrap_or(&folder.inventory.name);
             format!(
-                "cluster {} serves all its partitions again; to return to it, copy the files that `evenkeel init` has put \
-                 aside in {}/before-* back. To give it up anyway, run `evenkeel uninstall` on its machines first",
-                health.cluster_name.as_ref().unwrap_or(&folder.inventory.name),
-                folder.word()
+                "cluster {name} serves all its partitions again; to return to it, copy the files that `evenkeel init` has put \
+                 aside in {}/{} back. To give it up anyway, run `evenkeel uninstall` on its machines first",
+                folder.word(),
+                start_over::archive_of(&folder.inventory, name)
             )
         }))
     }
