@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use evenkeel_admin::atomic_file::directory_of;
 use evenkeel_admin::output::note;
 use evenkeel_cluster::map::ClusterMap;
+use evenkeel_cluster::restore_source::RESTORE_KEY;
 use evenkeel_protocol::v2::Keyspace;
 use evenkeel_protocol::{ClusterUuid, partition_under};
 use evenkeel_raft_storage::data_dir::MAP_FILE;
@@ -99,6 +100,8 @@ struct Content<'a> {
     replicas: BTreeMap<u32, &'a SalvagedReplica>,
     /// For each partition of the file, the replica that has its keys.
     holders: BTreeMap<u32, u32>,
+    /// The file's other partitions: those that only a parent still has, as they were at the split.
+    from_parents: BTreeMap<u32, &'a SalvagedReplica>,
     /// How many partitions the cluster began with.
     first_count: u32,
 }
@@ -139,6 +142,10 @@ impl<'a> Content<'a> {
         }
         let moduli = replicas.iter().map(|(id, it)| (*id, modulus(it, first_count))).collect();
         let (count, holders) = holders(&moduli, first_count);
+        let from_parents: BTreeMap<_, _> = (1..=count)
+            .filter(|id| !holders.contains_key(id))
+            .filter_map(|id| Some((id, sealed_parent(disks, &moduli, id, first_count)?)))
+            .collect();
         let routing =
             replicas.values().filter_map(|it| it.reader.routing()).max_by_key(|routing| routing.version);
         let keyspace = Keyspace {
@@ -149,24 +156,28 @@ impl<'a> Content<'a> {
         if ending.at == Time::default() {
             ending.at = Time::now();
         }
+        let unfinished_restore = unfinished_restore(&useful)?;
         for id in 1..=count {
             let saved = holders.get(&id).map(|holder| replicas[holder]);
             let mut causes = saved.map(|it| doubts[&it.partition].clone()).unwrap_or_default();
             causes.extend(disks.iter().filter_map(|disk| loss_on(disk, id, saved)));
+            let parent = from_parents.get(&id).copied();
+            causes.extend(parent.map(|it| format!("it is as it was split from partition {}", it.partition)));
+            causes.extend(unfinished_restore.clone());
             if !causes.is_empty() {
-                ending.may_lack.insert(id, describe(&causes, saved));
+                ending.may_lack.insert(id, describe(&causes, saved.or(parent)));
             }
         }
         let origins = useful.iter().map(|disk| origin(disk)).collect();
         // Always in the format of some partitions: a replica may have lagged, so no cluster may record it as its backup.
         let header = Header::new(ending.at.to_string(), origins, count, cluster)
             .with_keyspace(keyspace)
-            .with_only(holders.keys().copied().collect(), count);
-        Ok(Self { header, ending, replicas, holders, first_count })
+            .with_only(holders.keys().chain(from_parents.keys()).copied().collect(), count);
+        Ok(Self { header, ending, replicas, holders, from_parents, first_count })
     }
 
     fn write(self, out: impl Write) -> io::Result<Summary> {
-        let Self { header, ending, replicas, holders, first_count } = self;
+        let Self { header, ending, replicas, holders, from_parents, first_count } = self;
         let mut file = BackupWriter::begin(out, &header)?;
         let progress = Progress::of_lines("saved");
         for (&id, replica) in &replicas {
@@ -187,8 +198,37 @@ impl<'a> Content<'a> {
                 }
             }
         }
+        for (id, parent) in from_parents {
+            for record in parent.reader.stored_records()? {
+                let record = record?;
+                if partition_under(&header.colocations, &record.key, header.partitions).0 == id {
+                    file.record(&record)?;
+                    progress.bar.inc(1);
+                }
+            }
+        }
         file.end(ending)
     }
+}
+
+/// The state in which the nearest saved ancestor of a lost partition gave away its keys.
+fn sealed_parent<'a>(
+    disks: &'a [SalvagedDisk],
+    saved: &BTreeMap<u32, u32>,
+    partition: u32,
+    first_count: u32,
+) -> Option<&'a SalvagedReplica> {
+    let child = with_parents(partition, first_count).take_while(|id| !saved.contains_key(id)).last()?;
+    let mut parents = disks.iter().flat_map(|disk| &disk.sealed_parents);
+    parents.find(|parent| parent.partition + modulus(parent, first_count) == child)
+}
+
+/// Says so if a disk shows that its cluster was being restored, and so had only a part of its records.
+fn unfinished_restore(disks: &[&SalvagedDisk]) -> io::Result<Option<String>> {
+    let latest = disks.iter().filter_map(|disk| disk.system.as_ref()).max_by_key(|it| *it.applied().borrow());
+    let mark = latest.map(|system| system.get(RESTORE_KEY.as_bytes())).transpose()?.flatten();
+    Ok(mark
+        .map(|_| "a restore into its cluster was unfinished, so keep the files of that restore".to_owned()))
 }
 
 fn map_of(disk: &SalvagedDisk) -> Option<ClusterMap> {

@@ -3,6 +3,9 @@
 use evenkeel_input::shell_command;
 use serde::{Deserialize, Serialize};
 
+/// The key of the system group that exists while a restore is unfinished.
+pub const RESTORE_KEY: &str = "pools/restore";
+
 /// Stored as JSON in the mark of a restore, so the field names are fixed. Release 0.5.0 wrote only the first three.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]

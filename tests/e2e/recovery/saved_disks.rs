@@ -78,6 +78,7 @@ async fn a_damaged_disk_gives_what_it_can_and_says_what_it_lacks() {
         let change = format!("{number}=early-{number}-of-{partition}{padding}");
         model.write(&cluster, partition, &change).await;
     }
+    model.write(&cluster, 2, &format!("large={}", padding.repeat(3))).await;
     cluster.stop(0).await;
     let (whole, copy) = (cluster.data_directory(0), folder.path().join("copy"));
     let damaged = |damage: Damage<'_>| {
@@ -85,11 +86,13 @@ async fn a_damaged_disk_gives_what_it_can_and_says_what_it_lacks() {
         damage(&copy);
     };
 
-    let harmless: [(&str, Damage<'_>); 5] = [
+    let harmless: [(&str, Damage<'_>); 7] = [
         ("nothing", &|_| {}),
         ("a sector of the WAL", &|it| zero_a_sector(&largest_file(&it.join("log")))),
         ("a table", &zero_a_table),
         ("the state database", &|it| remove(it, "state")),
+        ("the folder of tables", &|it| remove(it, "state/tree/tables")),
+        ("the folder of large values", &|it| remove(it, "state/tree/blobs")),
         ("the identity", &|it| remove(it, "identity.json")),
     ];
     for (lost, damage) in harmless {
@@ -133,6 +136,51 @@ async fn a_damaged_disk_gives_what_it_can_and_says_what_it_lacks() {
     assert!(save(&[&copy, &whole]).await.0 == model.0);
     let refused = terminal.fails("evenkeel backup none --data-directory copy").await;
     assert!(refused.contains("the WAL is missing") && !folder.path().join("none").exists(), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_parent_gives_the_records_of_a_lost_child() {
+    let (folder, mut model) = (tempfile::tempdir().unwrap(), Model::default());
+    let mut cluster = Cluster::start(relaxed(1, 2)).await;
+    cluster.wait_for_version("0.5").await;
+    for (number, partition) in (0..40).flat_map(|number| [(number, 1), (number, 2)]) {
+        model.write(&cluster, partition, &format!("{number}=early")).await;
+    }
+    until_succeeds(&cluster, "cluster set-partitions 4 --yes").await;
+    until_succeeds(&cluster, "cluster set-partitions 8 --yes").await;
+    let mut expected = model.0.clone();
+    for number in 0..40 {
+        model.write(&cluster, 1, &format!("{number}=late")).await;
+    }
+    expected.extend(model.0.clone().into_iter().filter(|(key, _)| partition_of(key, 8).0 == 1));
+    cluster.stop(0).await;
+    let (whole, copy) = (cluster.data_directory(0), folder.path().join("copy"));
+    copy_over(&whole, &copy);
+    remove(&copy, "state");
+
+    let (saved, warnings) = save(&[&copy]).await;
+    assert_eq!(saved, expected, "{warnings}");
+    assert!(warnings.contains("partition 7 may lack") && !warnings.contains("partition 1 may lack"));
+    assert!(warnings.contains("as it was split from partition 1"), "{warnings}");
+    let new = Cluster::start(relaxed(1, 3)).await;
+    new.wait_for_version("0.5").await;
+    let terminal = Terminal::new(folder.path(), &new, "");
+    terminal.succeeds("evenkeel backup damaged --data-directory copy 2>&1").await;
+    terminal.succeeds(&format!("evenkeel backup whole --data-directory {}", whole.display())).await;
+    terminal.succeeds("evenkeel restore damaged --survivors whole 2>&1").await;
+    assert_eq!(records(&new.client()).await, model.0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_disk_of_an_unfinished_restore_does_not_pass_for_whole() {
+    let (mut cluster, mut model) = (Cluster::start(relaxed(1, 2)).await, Model::default());
+    cluster.wait_for_version("0.5").await;
+    cluster.client().begin_restore("{}".to_owned()).await.unwrap();
+    model.write(&cluster, 1, "a=1").await;
+    cluster.kill(0);
+    let (saved, warnings) = save(&[&cluster.data_directory(0)]).await;
+    assert_eq!(saved, model.0);
+    assert_eq!(warnings.matches("a restore into its cluster was unfinished").count(), 2, "{warnings}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use evenkeel_cluster::restore_source::RESTORE_KEY;
 use evenkeel_protocol::ClusterVersion;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -12,7 +13,6 @@ use super::changes::Change;
 use super::refused::Refused;
 use super::service::Pools;
 use super::state::Restore;
-use super::store::RESTORE_KEY;
 use crate::system_store::SystemStoreError;
 
 /// For how long after it began a read of the mark serves key locks.

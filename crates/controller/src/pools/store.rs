@@ -14,6 +14,7 @@
 
 use std::sync::Arc;
 
+use evenkeel_cluster::restore_source::RESTORE_KEY;
 use serde::{Deserialize, Serialize};
 
 use super::state::{Delta, Member, MemberRef, Pool, PoolHead, State};
@@ -21,7 +22,6 @@ use super::timers::Beats;
 use crate::system_store::{Batch, CHANGE_ATTEMPTS_MAX, Expect, SystemStore, SystemStoreError, Versioned};
 
 pub(super) const HEAD_KEY: &str = "pools/head";
-pub(super) const RESTORE_KEY: &str = "pools/restore";
 const POOLS: &str = "pools/pool/";
 const MEMBERS: &str = "pools/member/";
 const LOG: &str = "pools/log/";

@@ -2,7 +2,8 @@
 //!
 //! Each partition is judged by itself. Its replica is a state whose records are all readable, continued by as much of
 //! the WAL as follows it without a gap. If the state database is damaged, the WAL alone may rebuild it. What a rebuild
-//! has replaced gives further replicas.
+//! has replaced gives further replicas. The log of a child does not begin with an empty state, so if a child is lost, its
+//! parent gives the records that it had at the split.
 //!
 //! A follower learns that an entry is committed only after the client has. So the whole log is applied, as its next
 //! leader would do. That happens in a copy: the original may yet rejoin its group, and must not have applied an entry
@@ -30,6 +31,10 @@ pub struct SalvagedDisk {
     pub directory: StoppedDirectory,
     /// A partition may have several.
     pub replicas: Vec<SalvagedReplica>,
+    /// For each child that is lost here, its parent as it was at the seal, if the files still give that.
+    pub sealed_parents: Vec<SalvagedReplica>,
+    /// The replica of the system group, if there is a readable one.
+    pub system: Option<PartitionReader>,
     /// The partitions of which the directory had more than it gives, or may have had.
     losses: BTreeMap<GroupId, Loss>,
     /// Set if nothing even shows which partitions it had.
@@ -76,9 +81,18 @@ impl SalvagedDisk {
         let mut copies = Copies { scratch, count: 0 };
         let replaced_logs: Vec<PathBuf> =
             directory.replaced_logs().iter().map(|log| copies.of(log)).collect::<io::Result<_>>()?;
-        let mut disk = Self { directory, replicas: Vec::new(), losses: BTreeMap::new(), total_loss: None };
+        let mut disk = Self {
+            directory,
+            replicas: Vec::new(),
+            sealed_parents: Vec::new(),
+            system: None,
+            losses: BTreeMap::new(),
+            total_loss: None,
+        };
         if around.is_none() {
-            disk.read_present(&mut copies, &replaced_logs).await?;
+            let log = copies.of(&disk.directory.log())?;
+            disk.read_present(&mut copies, &log, &replaced_logs).await?;
+            disk.read_sealed_parents(&mut copies, &log).await?;
         }
         disk.read_replaced(&mut copies, &replaced_logs).await?;
         Ok(disk)
@@ -90,10 +104,14 @@ impl SalvagedDisk {
         loss.through.is_none_or(|through| through > position).then_some(&loss.cause)
     }
 
-    async fn read_present(&mut self, copies: &mut Copies<'_>, replaced_logs: &[PathBuf]) -> io::Result<()> {
-        let log = copies.of(&self.directory.log())?;
+    async fn read_present(
+        &mut self,
+        copies: &mut Copies<'_>,
+        log: &Path,
+        replaced_logs: &[PathBuf],
+    ) -> io::Result<()> {
         let state = StateCopy::open(&copies.of(&self.directory.state())?)?;
-        let mut logs = vec![self.read_log(&log, &|group| state.applied(group))];
+        let mut logs = vec![self.read_log(log, &|group| state.applied(group))];
         if let Some(cause) = self.unproven_end() {
             logs[0].note_break(cause);
         }
@@ -103,6 +121,7 @@ impl SalvagedDisk {
         }
         let partitions = partitions_of(&state, &logs);
         let mut replayed = state.replay(&partitions, &logs).await?;
+        self.system = state.replay_through(SYSTEM_GROUP.0, &logs, u64::MAX).await?.map(|it| it.reader);
         let rest = |replayed: &[Replayed], partition| {
             let reached = replayed.iter().filter(|it| it.partition == partition).map(|it| it.applied).max();
             logs[0].rest(partition, reached)
@@ -110,7 +129,7 @@ impl SalvagedDisk {
         if state.damage.is_some() {
             let mut short = partitions.clone();
             short.retain(|partition| rest(&replayed, *partition) != Rest::Nothing);
-            let whole_log = self.read_log(&log, &|group| if short.contains(&group) { 0 } else { u64::MAX });
+            let whole_log = self.read_log(log, &|group| if short.contains(&group) { 0 } else { u64::MAX });
             replayed.extend(StateCopy::open(&copies.empty()?)?.replay(&short, &[whole_log]).await?);
         }
 
@@ -139,6 +158,43 @@ impl SalvagedDisk {
                 .push(SalvagedReplica { is_diverged, ..replica(replayed, self.directory.path(), caveat) });
         }
         Ok(())
+    }
+
+    /// Replays the parents of lost children once more, from the state database and from nothing, and stops at the seal.
+    async fn read_sealed_parents(&mut self, copies: &mut Copies<'_>, log: &Path) -> io::Result<()> {
+        for mut seals in self.seals_of_lost_children() {
+            for copy in [copies.of(&self.directory.state())?, copies.empty()?] {
+                let state = StateCopy::open(&copy)?;
+                let wanted_from =
+                    |group| if seals.contains_key(&group) { state.applied(group) } else { u64::MAX };
+                let logs = [self.read_log(log, &wanted_from)];
+                for (parent, sealed_at) in seals.clone() {
+                    let replayed = state.replay_through(parent, &logs, sealed_at).await?;
+                    if let Some(sealed) = replayed.filter(|it| it.reader.split().sealed_at == sealed_at) {
+                        self.sealed_parents.push(replica(sealed, self.directory.path(), None));
+                        seals.remove(&parent);
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The position of the seal by parent, with one map for each doubling that has a lost child.
+    fn seals_of_lost_children(&self) -> Vec<BTreeMap<GroupId, u64>> {
+        let is_given =
+            |child| self.replicas.iter().any(|it| it.partition == child && !it.reader.split().is_waiting());
+        let mut by_doubling = BTreeMap::<u32, BTreeMap<GroupId, u64>>::new();
+        for handover in self.replicas.iter().flat_map(|it| it.reader.split().handovers.clone()) {
+            if handover.sealed_at > 0
+                && self.losses.contains_key(&handover.child)
+                && !is_given(handover.child)
+            {
+                let count_before = handover.child.abs_diff(handover.parent);
+                by_doubling.entry(count_before).or_default().insert(handover.parent, handover.sealed_at);
+            }
+        }
+        by_doubling.into_values().collect()
     }
 
     /// A rebuild of some replicas keeps only their WAL, and the two kinds are numbered apart. So each replaced state

@@ -76,13 +76,23 @@ impl StateCopy {
         partitions: &BTreeSet<GroupId>,
         logs: &[Remains],
     ) -> io::Result<Vec<Replayed>> {
-        let Some(store) = &self.store else { return Ok(Vec::new()) };
         let mut all = Vec::new();
         for &partition in partitions {
-            let replayed = self.replay_one(store, partition, logs).await;
-            all.extend(self.unless_damage_explains(replayed)?.flatten());
+            all.extend(self.replay_through(partition, logs, u64::MAX).await?);
         }
         Ok(all)
+    }
+
+    /// Likewise for one partition, and no entry after the index `last`.
+    pub async fn replay_through(
+        &self,
+        partition: GroupId,
+        logs: &[Remains],
+        last: u64,
+    ) -> io::Result<Option<Replayed>> {
+        let Some(store) = &self.store else { return Ok(None) };
+        let replayed = self.replay_one(store, partition, logs, last).await;
+        Ok(self.unless_damage_explains(replayed)?.flatten())
     }
 
     async fn replay_one(
@@ -90,10 +100,13 @@ impl StateCopy {
         store: &StateStore,
         partition: GroupId,
         logs: &[Remains],
+        last: u64,
     ) -> io::Result<Option<Replayed>> {
         let (mut machine, reader) = store.partition(partition).map_err(io::Error::other)?;
         for log in logs {
-            let result = apply(&mut machine, log.entries_after(partition, applied(&reader)?)).await;
+            let entries = log.entries_after(partition, applied(&reader)?);
+            let entries = entries.take_while(|entry| !entry.as_ref().is_ok_and(|it| it.log_id.index > last));
+            let result = apply(&mut machine, entries).await;
             // The batches before the one that has met the damage are a consistent state.
             if self.unless_damage_explains(result)?.is_none() {
                 break;
