@@ -2,17 +2,19 @@ use evenkeel_cluster::topology::SharedTopology;
 use evenkeel_protocol::partition_of;
 use evenkeel_protocol::v1::BatchDelete;
 use evenkeel_protocol::v2::BatchPut;
-use evenkeel_protocol::v3::{BatchOperation, batch_operation};
-use futures::FutureExt;
+use evenkeel_protocol::v3::{StreamedResponse, batch_operation, streamed_response};
+use futures::{FutureExt, StreamExt};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::*;
 use crate::admission::budget::Budget;
 use crate::admission::stream_shares::{ALWAYS_FREE_SHARE, StreamedWritesPool};
+use crate::metric_definitions::MethodMetrics;
 use crate::options::Options;
 use crate::records::reads::tests::led_by;
-use crate::records::stream_load::{STREAM_BYTES_MAX, STREAM_BYTES_MIN};
+use crate::records::router::Router;
+use crate::records::stream_load::{STREAM_BYTES_MAX, STREAM_BYTES_MIN, StreamLoad};
 
 type Inbound = futures::channel::mpsc::UnboundedReceiver<Result<StreamedRequests, Status>>;
 
@@ -53,7 +55,7 @@ async fn parked_stream_writes_take_no_permits_from_calls() {
     let writes = (0..Options::default().routing.in_flight_max as u64).map(write).collect();
     client.unbounded_send(Ok(StreamedRequests { requests: writes })).unwrap();
     assert!(results.next().now_or_never().is_none());
-    assert!(results.replays.len() > 1);
+    assert!(results.writes.replaying() > 1);
     assert!(router.admit_waiter(PartitionId(1)).is_ok());
 }
 
@@ -61,11 +63,14 @@ async fn parked_stream_writes_take_no_permits_from_calls() {
 async fn writes_whose_client_leaves_count_as_cancelled() {
     let Leaderless { client, mut results, _publish, .. } = Leaderless::new();
     let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
-    results.metrics[0] = Box::leak(Box::new(MethodMetrics::new("WriteStream")));
+    results.outbox.metrics[0] = Box::leak(Box::new(MethodMetrics::new("WriteStream")));
     let write = |tag| StreamedRequest { tag, operations: vec![delete(1)], ..Default::default() };
     client.unbounded_send(Ok(StreamedRequests { requests: (0..5_000).map(write).collect() })).unwrap();
     assert!(results.next().now_or_never().is_none());
-    assert!(results.read.len() > 0 && !results.replays.is_empty(), "some wait, and some have not begun");
+    assert!(
+        results.inbox.read.len() > 0 && results.writes.replaying() > 0,
+        "some wait, and some have not begun"
+    );
     metrics::with_local_recorder(&recorder, || drop(results));
     let text = recorder.handle().render();
     assert!(text.contains(r#"requests_total{method="WriteStream",status="CANCELLED"} 5000"#), "{text}");
@@ -78,10 +83,10 @@ async fn excess_leaderless_writes_block_the_stream() {
     let writes = (0..Options::default().routing.in_flight_max as u64).map(write).collect();
     client.unbounded_send(Ok(StreamedRequests { requests: writes })).unwrap();
     assert!(results.next().now_or_never().is_none(), "none is refused");
-    assert!(results.read.len() > 0);
+    assert!(results.inbox.read.len() > 0);
     publish.send_replace(led_by(0));
     assert!(results.next().now_or_never().is_none());
-    assert_eq!(results.read.len(), 0);
+    assert_eq!(results.inbox.read.len(), 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -112,7 +117,7 @@ async fn a_parked_write_honours_its_timeout() {
 #[tokio::test(start_paused = true)]
 async fn writes_that_have_waited_too_long_to_be_read_are_refused_at_once() {
     let Leaderless { client, mut results, _publish, .. } = Leaderless::new();
-    results.turn = Turn::after_waiting(600);
+    results.inbox.turn = Turn::after_waiting(600);
     let writes = [0, 1_000, 2_000].map(|timeout_ms| StreamedRequest {
         tag: timeout_ms.into(),
         operations: vec![delete(1)],
@@ -136,7 +141,7 @@ async fn an_expired_write_is_refused() {
     let (client, inbound) = futures::channel::mpsc::unbounded();
     let mut results = results(&router, inbound);
     // One at a time.
-    results.load = StreamLoad::new(&StreamedWritesPool::new(1), router.stream_bytes.clone());
+    results.writes.load = StreamLoad::new(&StreamedWritesPool::new(1), router.stream_bytes.clone());
     let write =
         |timeout_ms| StreamedRequest { operations: vec![delete(1)], timeout_ms, ..Default::default() };
     client.unbounded_send(Ok(StreamedRequests { requests: vec![write(0), write(1_000)] })).unwrap();
@@ -170,11 +175,11 @@ async fn large_parked_writes_block_only_for_a_failover() {
 #[tokio::test]
 async fn a_write_waits_for_its_leader_though_others_keep_the_stream_busy() {
     let Leaderless { client, mut results, _publish, .. } = Leaderless::new();
-    results.load.begin(STREAM_BYTES_MAX - 1);
+    results.writes.load.begin(STREAM_BYTES_MAX - 1);
     let write = StreamedRequest { operations: vec![delete(1)], ..Default::default() };
     client.unbounded_send(Ok(StreamedRequests { requests: vec![write] })).unwrap();
     assert!(results.next().now_or_never().is_none());
-    assert_eq!(results.replays.len(), 1);
+    assert_eq!(results.writes.replaying(), 1);
 }
 
 #[tokio::test]
@@ -208,7 +213,7 @@ async fn only_small_writes_use_the_reserve() {
             Some(streamed_response::Result::Error(error)) => error.reason,
             other => panic!("{other:?}"),
         });
-        (refused, results.replays.len())
+        (refused, results.writes.replaying())
     };
     const LARGE: usize = STREAM_BYTES_MIN;
     let (budget, refused) = (&router.stream_bytes, Some("BYTES_IN_FLIGHT_FULL".to_owned()));
@@ -249,7 +254,7 @@ async fn a_stream_goes_by_the_partitions_that_the_cluster_has_now() {
 /// A stream of callers to a cluster with two partitions and no leader.
 fn of_callers() -> Leaderless {
     let mut stream = Leaderless::new();
-    stream.results.is_bulk_load = false;
+    stream.results.is_write_stream = false;
     stream._publish.send_replace(Arc::new(Topology { partitions_count: 2, ..Default::default() }));
     stream
 }
@@ -281,10 +286,10 @@ async fn an_empty_request_withdraws_the_one_with_its_tag() {
     assert_eq!(stream.ask(vec![write_with_timeout(1, 0), get, write_with_timeout(3, 0)]).await, []);
     let empties = [0, 1, 2].map(|tag| StreamedRequest { tag, ..Default::default() });
     assert_eq!(stream.ask(empties.into()).await, [0, 1, 2].map(|tag| (tag, "EMPTY_BATCH".to_owned())));
-    assert_eq!((stream.results.replays.len(), stream.results.calls.in_flight), (1, [0, 0]));
+    assert_eq!((stream.results.writes.replaying(), stream.results.calls.in_flight), (1, [0, 0]));
     let last = stream.results.next().await.unwrap().unwrap().0.responses;
     assert_eq!(last.iter().map(|response| response.tag).collect::<Vec<_>>(), [3]);
-    assert!(stream.results.load.is_idle() && stream.results.places.is_empty());
+    assert!(stream.results.writes.load.is_idle() && stream.results.writes.in_flight() == 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -292,9 +297,9 @@ async fn a_stream_that_one_partition_has_filled_takes_the_requests_of_another() 
     let mut stream = of_callers();
     let other = (1..9u8).find(|key| partition_of(&[*key], 2) != partition_of(&[0], 2)).unwrap();
     // As if a slow broker had them.
-    stream.results.load.begin(STREAM_BYTES_MAX);
+    stream.results.writes.load.begin(STREAM_BYTES_MAX);
     stream.results.partition_loads.begin(Claim::new(partition_of(&[0], 2), STREAM_BYTES_MAX));
     let refusals = stream.ask(vec![write_with_timeout(1, 0), write_with_timeout(2, other)]).await;
     assert_eq!(refusals, [(1, "TOO_MANY_IN_FLIGHT".to_owned())]);
-    assert_eq!(stream.results.replays.len(), 1);
+    assert_eq!(stream.results.writes.replaying(), 1);
 }

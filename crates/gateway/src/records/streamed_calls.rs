@@ -13,6 +13,7 @@ use evenkeel_protocol::v3::{StreamedRequest, WriteRequest};
 use evenkeel_server::http::MemoryPermit;
 use evenkeel_server::traces::{Kind, Span, begin, within};
 use evenkeel_transport::Role;
+use foldhash::HashMap;
 use futures::StreamExt;
 use futures::future::{AbortHandle, AbortRegistration, Abortable};
 use futures::stream::FuturesUnordered;
@@ -23,6 +24,7 @@ use tokio::time::Instant;
 use super::batch_reads;
 use super::partition_loads::Claim;
 use super::service::RecordsService;
+use super::stream_outbox::Ended;
 use crate::admission::calls;
 use crate::admission::stream_shares::STREAM_WRITES_MAX;
 use crate::refusals::Refusal;
@@ -48,20 +50,12 @@ pub(super) struct Call {
     pub(super) partition_load: usize,
 }
 
-/// A request that has ended.
-pub(super) struct Ended {
-    pub(super) tag: u64,
-    pub(super) is_get: bool,
-    pub(super) began: Instant,
-    pub(super) claim: Claim,
-    /// `None` if it was withdrawn.
-    pub(super) result: Option<Result<(Response, Option<MemoryPermit>), Refusal>>,
-}
-
 /// The calls of one stream. Dropping it cancels them.
 pub(super) struct StreamedCalls {
     unstarted: Vec<(Call, AbortRegistration)>,
     tasks: JoinSet<()>,
+    /// By tag.
+    withdrawals: HashMap<u64, AbortHandle>,
     /// Holds at most `in_flight`.
     ended: mpsc::UnboundedReceiver<Ended>,
     ended_tx: mpsc::UnboundedSender<Ended>,
@@ -72,19 +66,32 @@ pub(super) struct StreamedCalls {
 impl StreamedCalls {
     pub(super) fn new() -> Self {
         let (ended_tx, ended) = mpsc::unbounded_channel();
-        Self { unstarted: Vec::new(), tasks: JoinSet::new(), ended, ended_tx, in_flight: [0; 2] }
+        Self {
+            unstarted: Vec::new(),
+            tasks: JoinSet::new(),
+            withdrawals: HashMap::default(),
+            ended,
+            ended_tx,
+            in_flight: [0; 2],
+        }
     }
 
     pub(super) fn is_full(&self) -> bool {
         self.in_flight.iter().sum::<usize>() >= CALLS_MAX
     }
 
-    /// Returns the handle that withdraws it.
-    pub(super) fn push(&mut self, call: Call) -> AbortHandle {
+    pub(super) fn push(&mut self, call: Call) {
         let (handle, withdrawal) = AbortHandle::new_pair();
+        self.withdrawals.insert(call.request.tag, handle);
         self.in_flight[usize::from(call.request.get.is_some())] += 1;
         self.unstarted.push((call, withdrawal));
-        handle
+    }
+
+    /// The call with this tag, if there is one, ends without a result.
+    pub(super) fn withdraw(&mut self, tag: u64) {
+        if let Some(handle) = self.withdrawals.remove(&tag) {
+            handle.abort();
+        }
     }
 
     /// Starts those that were pushed.
@@ -117,6 +124,9 @@ impl StreamedCalls {
     pub(super) fn poll_next(&mut self, cx: &mut Context<'_>) -> Option<Ended> {
         let Poll::Ready(Some(ended)) = self.ended.poll_recv(cx) else { return None };
         self.in_flight[usize::from(ended.is_get)] -= 1;
+        if ended.result.is_some() {
+            self.withdrawals.remove(&ended.tag);
+        }
         Some(ended)
     }
 }
