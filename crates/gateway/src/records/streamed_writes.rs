@@ -38,6 +38,9 @@ use crate::links::write_stream::{Completion, Reply};
 use crate::refusals::Refusal;
 use crate::rights::Rights;
 
+/// Half of what an import has in flight, and more than the callers of a busy client have.
+const BULK_WRITES_MIN: usize = 512;
+const BULK_BYTES_MIN: usize = 1 << 20;
 /// How long a stream waits for leaders before it refuses writes that have none. A failover takes less.
 const FAILOVER_WAIT_MAX: Duration = Duration::from_secs(2);
 /// How often to scan the writes in flight for deadlines and replaced leaders.
@@ -336,7 +339,20 @@ impl StreamedWrites {
     }
 }
 
-/// Whether a stream with so much in flight is a bulk load, which brokers slow down first and for seconds.
+/// Whether a stream with so much in flight is a bulk load, which brokers slow down first and for seconds. With less, the
+/// short delays of other writes keep it to a rate that compaction sustains.
 fn is_bulk(writes: usize, bytes: usize) -> bool {
-    writes >= 32 || bytes >= 1 << 20
+    writes >= BULK_WRITES_MIN || bytes >= BULK_BYTES_MIN
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_import_is_a_bulk_load_and_a_busy_client_is_none() {
+        assert!(!is_bulk(256, 256 << 10));
+        assert!(is_bulk(1_000, 100_000));
+        assert!(is_bulk(16, 4 << 20));
+    }
 }
