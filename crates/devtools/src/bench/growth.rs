@@ -2,9 +2,11 @@
 //!
 //! It fills a temporary cluster in steps. After each it reads and overwrites records at random, so that the
 //! measurement leaves their number unchanged. It does so twice: during the compactions that the fill has left, and after.
+//! At last it restarts the brokers in turn, and reads right after the rebalance, when the new leaders' caches are cold.
 
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use bytesize::ByteSize;
 use clap::Args;
 use evenkeel_admin::failure::Failure;
@@ -18,11 +20,15 @@ use serde_json::json;
 
 use crate::bench::own_cluster::{
     LoadedCluster, balance_leaders, brokers_cpu_seconds, fill, filled_key, on_own_cluster, resident_bytes,
+    restart_in_turn,
 };
-use crate::bench::sampler::{Sampled, sample};
+use crate::bench::sampler::{Sampled, sample, sample_after};
 use crate::bench::settling::{bytes_in, settle};
 use crate::load::random_value;
 use crate::local_cluster::LocalCluster;
+
+/// For how long reads are measured after the rebalance.
+const AFTER_REBALANCE: Duration = Duration::from_secs(2);
 
 #[derive(Args, Debug)]
 pub struct GrowthBenchArgs {
@@ -56,6 +62,8 @@ struct Step {
     settled_overwrites: Sampled,
     /// The CPU time of all brokers for each of those. It tells a higher cost from a mere wait for the disk.
     settled_overwrite_cpu_us: f64,
+    /// Right after a rolling restart and a rebalance.
+    rebalanced_reads: Sampled,
     /// Of broker 0, as are the next.
     resident_bytes: u64,
     wal_bytes: u64,
@@ -68,16 +76,16 @@ pub async fn run(mut args: GrowthBenchArgs) -> Result<(), Failure> {
     let measure = async |cluster: &mut LocalCluster| measure(&args, cluster).await;
     let steps = on_own_cluster(args.on.brokers, args.on.partitions, LocalCluster::start, measure).await?;
     args.output.show(|| to_text(&steps), || json!({ "steps": steps }))?;
-    let mut all = steps
-        .iter()
-        .flat_map(|step| [&step.reads, &step.overwrites, &step.settled_reads, &step.settled_overwrites]);
+    let mut all = steps.iter().flat_map(|step| {
+        [&step.reads, &step.overwrites, &step.settled_reads, &step.settled_overwrites, &step.rebalanced_reads]
+    });
     match all.find_map(|sampled| sampled.last_failure.as_ref()) {
         None => Ok(()),
         Some(failure) => Err(Failure::new(1, format!("client requests failed, such as: {failure}"))),
     }
 }
 
-async fn measure(args: &GrowthBenchArgs, cluster: &LocalCluster) -> Result<Vec<Step>, Failure> {
+async fn measure(args: &GrowthBenchArgs, cluster: &mut LocalCluster) -> Result<Vec<Step>, Failure> {
     let client = cluster.client(1)?;
     balance_leaders(cluster, &client).await?;
     let (mut steps, mut filled) = (Vec::new(), 0);
@@ -93,7 +101,19 @@ async fn measure(args: &GrowthBenchArgs, cluster: &LocalCluster) -> Result<Vec<S
         let (settled_reads, settled_overwrites, settled_overwrite_cpu_us) =
             read_and_overwrite(args, cluster, &client, records).await?;
 
+        let resident_bytes = resident_bytes(cluster).await?;
         let directory = cluster.plan.broker_directory(0);
+        let wal_bytes = bytes_in(&directory.join("log"));
+        let state_bytes = bytes_in(&directory.join("state"));
+
+        restart_in_turn(cluster, &client).await?;
+        // Only the brokers that lead now get warm caches.
+        let callers = args.on.clients as usize;
+        let read = move |client| read_any(client, records);
+        sample(&client, callers, Duration::from_secs(args.seconds), read).await?;
+        balance_leaders(cluster, &client).await?;
+        let rebalanced_reads = sample_after(Duration::ZERO, &client, callers, AFTER_REBALANCE, read).await?;
+
         steps.push(Step {
             records,
             streamed_writes_per_s,
@@ -105,9 +125,10 @@ async fn measure(args: &GrowthBenchArgs, cluster: &LocalCluster) -> Result<Vec<S
             settled_reads,
             settled_overwrites,
             settled_overwrite_cpu_us,
-            resident_bytes: resident_bytes(cluster).await?,
-            wal_bytes: bytes_in(&directory.join("log")),
-            state_bytes: bytes_in(&directory.join("state")),
+            rebalanced_reads,
+            resident_bytes,
+            wal_bytes,
+            state_bytes,
         });
     }
     Ok(steps)
@@ -120,17 +141,13 @@ async fn read_and_overwrite(
     client: &Client,
     records: u64,
 ) -> Result<(Sampled, Sampled, f64), Failure> {
-    let (callers, duration) = (args.on.clients as usize, Duration::from_secs(args.seconds));
-    let (any_key, value_bytes) = (move || filled_key(rand::random_range(0..records)), args.on.value_bytes);
-    let reads = sample(client, callers, duration, move |client| async move {
-        let found =
-            client.get(any_key(), Consistency::Linearizable).await.map_err(|error| error.to_string())?;
-        found.map(drop).ok_or_else(|| "a record that was written is missing".to_owned())
-    })
-    .await?;
+    let duration = Duration::from_secs(args.seconds);
+    let callers = args.on.clients as usize;
+    let reads = sample(client, callers, duration, move |client| read_any(client, records)).await?;
+    let value_bytes = args.on.value_bytes;
     let (began, cpu_before) = (Instant::now(), brokers_cpu_seconds(cluster).await?);
     let overwrites = sample(client, callers, duration, move |client| async move {
-        let put = client.put(any_key(), random_value(value_bytes), None).await;
+        let put = client.put(any_key(records), random_value(value_bytes), None).await;
         put.map(drop).map_err(|error| error.to_string())
     })
     .await?;
@@ -139,10 +156,20 @@ async fn read_and_overwrite(
     Ok((reads, overwrites, cpu_us))
 }
 
+async fn read_any(client: Client, records: u64) -> Result<(), String> {
+    let found =
+        client.get(any_key(records), Consistency::Linearizable).await.map_err(|error| error.to_string())?;
+    found.map(drop).ok_or_else(|| "a record that was written is missing".to_owned())
+}
+
+fn any_key(records: u64) -> Bytes {
+    filled_key(rand::random_range(0..records))
+}
+
 /// A heading, and the cell of a step.
 type Column = (&'static str, fn(&Step) -> String);
 
-const COLUMNS: [Column; 15] = [
+const COLUMNS: [Column; 17] = [
     ("RECORDS", |step| step.records.to_string()),
     ("FILL/S", |step| format!("{:.0}", step.streamed_writes_per_s)),
     ("MAX MS", |step| format!("{:.0}", step.fill_longest_wait_ms)),
@@ -153,8 +180,10 @@ const COLUMNS: [Column; 15] = [
     ("P99 MS", |step| format!("{:.1}", step.overwrites.p99_ms)),
     ("SETTLED AFTER", |step| format!("{:.0} s", step.settled_after_s)),
     ("READS/S", |step| step.settled_reads.per_s.to_string()),
+    ("P99 MS", |step| format!("{:.1}", step.settled_reads.p99_ms)),
     ("OVERWRITES/S", |step| step.settled_overwrites.per_s.to_string()),
     ("CPU µS", |step| format!("{:.0}", step.settled_overwrite_cpu_us)),
+    ("REBALANCED P99 MS", |step| format!("{:.1}", step.rebalanced_reads.p99_ms)),
     ("MEMORY", |step| ByteSize(step.resident_bytes).to_string()),
     ("WAL", |step| ByteSize(step.wal_bytes).to_string()),
     ("STATE", |step| ByteSize(step.state_bytes).to_string()),
@@ -167,7 +196,7 @@ fn to_text(steps: &[Step]) -> String {
     }
     right_align(&mut table, &Vec::from_iter(0..COLUMNS.len()));
     format!(
-        "{}\nThe worst 5 s are compared with the minute around them. Reads and overwrites are measured right after the fill,\nand again once compactions have settled. The CPU time is that of all brokers for one overwrite.\nMemory, WAL and state are those of one broker.",
+        "{}\nThe worst 5 s are compared with the minute around them. Reads and overwrites are measured right after the fill,\nand again once compactions have settled. The CPU time is that of all brokers for one overwrite.\nThe last p99 is that of reads in the 2 s after a rolling restart and a rebalance. Memory, WAL and state are those of one broker.",
         table.unwrapped()
     )
 }

@@ -32,7 +32,18 @@ pub async fn sample<F: Future<Output = Result<(), String>> + Send + 'static>(
     duration: Duration,
     request: impl Fn(Client) -> F + Clone + Send + 'static,
 ) -> Result<Sampled, Failure> {
-    let from = Instant::now() + WARM_UP;
+    sample_after(WARM_UP, client, callers, duration, request).await
+}
+
+/// The same, with this warm-up.
+pub async fn sample_after<F: Future<Output = Result<(), String>> + Send + 'static>(
+    warm_up: Duration,
+    client: &Client,
+    callers: usize,
+    duration: Duration,
+    request: impl Fn(Client) -> F + Clone + Send + 'static,
+) -> Result<Sampled, Failure> {
+    let from = Instant::now() + warm_up;
     let mut tasks = JoinSet::new();
     for _ in 0..callers {
         let client = client.clone();
