@@ -30,6 +30,12 @@ impl Unchecked {
     pub fn open(path: &Path) -> Result<Self, Error> {
         if path.as_os_str() != "-" {
             let name = shown(path);
+            if path.is_dir() {
+                return Err(Error::Invalid(format!(
+                    "{name} is a directory, and a file is needed here; `evenkeel backup FILE --data-directory DIR` saves a \
+                     broker's data as one"
+                )));
+            }
             let file = File::open(path).map_err(|error| Error::Invalid(format!("{name}: {error}")))?;
             return Ok(Self { name, file });
         }

@@ -167,6 +167,7 @@ async fn a_parent_gives_the_records_of_a_lost_child() {
     let terminal = Terminal::new(folder.path(), &new, "");
     terminal.succeeds("evenkeel backup damaged --data-directory copy 2>&1").await;
     terminal.succeeds(&format!("evenkeel backup whole --data-directory {}", whole.display())).await;
+    assert!(terminal.fails("evenkeel restore damaged --survivors copy").await.contains("--data-directory"));
     terminal.succeeds("evenkeel restore damaged --survivors whole 2>&1").await;
     assert_eq!(records(&new.client()).await, model.0);
 }
