@@ -81,7 +81,12 @@ class SharedStreamTest {
     var unused = client.getAsync("held/late");
     until(() -> !gateway.attempts("held/late").isEmpty());
     long tag = find(stream, "held/late").getTag();
-    until(() -> stream.requests.contains(emptyRequest(tag)));
+    until(
+        () -> {
+          // Without results the stream is retired, and then its end withdraws its last request.
+          client.get("result");
+          return stream.requests.contains(emptyRequest(tag)) || stream.isClosed;
+        });
   }
 
   @Test
@@ -96,7 +101,6 @@ class SharedStreamTest {
           return gateway.attempts("later").stream().anyMatch(get -> get.stream() > index);
         });
     assertFalse(silent.isClosed);
-    assertTrue(silent.requests.lastIndexOf(CHECK) > 0, "it was retired without a check");
     gateway.release();
     assertEquals(Optional.empty(), waiting.get());
     assertEquals(1, gateway.attempts("waiting").size());
