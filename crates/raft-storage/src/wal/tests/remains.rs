@@ -30,8 +30,9 @@ async fn written() -> Written {
     for group in GROUPS {
         logs.push((group, view(&wal, group).await.entries));
     }
-    let durable = DurableBatch { wal: wal.id(), batch: wal.durable_batch() };
+    // An append is acknowledged a moment before its batch is counted.
     wal.close().await.unwrap();
+    let durable = DurableBatch { wal: wal.id(), batch: wal.durable_batch() };
     assert!(segments(&disk).len() >= 3);
     Written { disk, durable, logs }
 }
