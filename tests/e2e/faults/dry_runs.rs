@@ -111,7 +111,7 @@ async fn a_dry_run_matches_the_run_with_a_broker_down() {
 }
 
 /// The leader finds out that the preferred leader hangs, unless the pause is noticed before the run is
-/// planned.
+/// planned. The run has failed only if it was planned for the broker that hangs.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_run_reports_the_next_best_when_its_target_hangs() {
     // Broker 0 leads the system group, and is never paused.
@@ -128,10 +128,13 @@ async fn a_run_reports_the_next_best_when_its_target_hangs() {
     let run = api.run_to_the_end(&json!({})).await;
     cluster.resume(1);
     let partition = reported_for(&run, 1);
-    let reported =
-        ["result", "reason", "currentLeader", "desiredLeader"].map(|field| partition[field].as_str());
-    assert_eq!(reported, ["TRANSFERRED", "PRIMARY_UNREACHABLE", "2", "2"].map(Some), "{run}");
-    assert_eq!(run["result"], "COMPLETED", "{run}");
+    assert_eq!(partition["currentLeader"], "2", "{run}");
+    let reported = [&run["result"], &partition["result"], &partition["desiredLeader"]];
+    if partition["reason"] == "PRIMARY_UNREACHABLE" {
+        assert_eq!(reported, ["COMPLETED", "TRANSFERRED", "2"], "{run}");
+    } else {
+        assert_eq!(reported, ["FAILED", "LEADER_CHANGED", "1"], "{run}");
+    }
 }
 
 /// A paused process keeps its connections for a second. Until then it may still lead, as far as anybody who

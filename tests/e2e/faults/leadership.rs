@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use evenkeel_harness::{
-    Cluster, PARTITIONS, RELAXED_LEASE, Spec, WAIT_TIMEOUT, all_led, leaders, leads_per_broker, run_of,
-    wait_until,
+    Cluster, PARTITIONS, RELAXED_LEASE, Spec, WAIT_TIMEOUT, leaders, leads_per_broker, run_of, wait_until,
 };
 use evenkeel_protocol::internal::v1::step_down_response::Result as Code;
 use evenkeel_protocol::internal::v1::{
@@ -128,7 +127,7 @@ async fn one_post_shares_out_the_partitions_of_a_broker_that_is_down() {
     let orphans = leaders(&cluster.topology().await).into_iter().filter(|(_, leader)| *leader == 0);
     let all_to_one: BTreeMap<u32, u64> = orphans.map(|(partition, _)| (partition, 1)).collect();
     cluster.kill(0);
-    cluster.wait_for("a failover", |view| all_led(view) && leads_per_broker(view)[0] == 0).await;
+    cluster.wait_for("a failover", |view| leads_per_broker(view)[1..].iter().sum::<usize>() == 12).await;
     // Repeats the set-up until the leaders are as after a failover that broker 2 was too slow for.
     let api = cluster.rebalance_api(0);
     wait_until("broker 1 to lead eight", async || {
