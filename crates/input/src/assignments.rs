@@ -7,8 +7,8 @@ use crate::properties::{LineError, Property, read_naming_invisible};
 
 /// Words that introduce variables.
 const KEYWORDS: [&str; 9] = ["export", "ENV", "env", "declare", "typeset", "readonly", "-x", "-e", "--env"];
-/// What precedes a single variable in a Compose file and in a Windows script.
-const MARKS: [&str; 2] = ["- ", "set "];
+/// What precedes a variable in a Compose file, in a Windows script and in a command that was pasted with its prompt.
+const MARKS: [&str; 3] = ["- ", "set ", "$ "];
 
 const NO_SETTING: &str = "expected NAME=VALUE";
 const STRAY_WORD: &str =
@@ -50,7 +50,7 @@ fn is_only_of_properties(line: &str) -> bool {
 }
 
 fn read(text: &str) -> Result<Vec<Property>, LineError> {
-    let mut lines = (1..).zip(text.lines());
+    let mut lines = (1..).zip(text.lines()).peekable();
     let mut properties = Vec::new();
     let mut document = 0;
     while let Some((line, first)) = lines.next() {
@@ -58,9 +58,11 @@ fn read(text: &str) -> Result<Vec<Property>, LineError> {
             document += usize::from(first.trim().get(1..) == Some("---"));
             continue;
         }
-        let text = continued(first, &mut lines.by_ref().map(|(_, next)| next));
-        let settings = if is_list(text.trim()) { list(&text) } else { single(&text).map(|one| vec![one]) };
-        let settings = settings.map_err(|problem| LineError { line, problem: problem.into() })?;
+        let text = match lines.peek() {
+            Some((_, next)) if ends_with_directory(first, next) => first.to_owned(),
+            _ => continued(first, &mut lines.by_ref().map(|(_, next)| next)),
+        };
+        let settings = settings_of(&text).map_err(|problem| LineError { line, problem: problem.into() })?;
         // Java writes the colon of an address as `\:`.
         let property = |(name, value): (String, String)| Property {
             name,
@@ -86,7 +88,23 @@ fn is_of_name(c: char) -> bool {
 }
 
 fn has_keyword(line: &str) -> bool {
-    line.split_whitespace().next().is_some_and(|word| KEYWORDS.contains(&word))
+    without_mark(line.trim()).split_whitespace().next().is_some_and(|word| KEYWORDS.contains(&word))
+}
+
+fn is_variable(name: &str) -> bool {
+    name.chars().all(|c| c.is_ascii_uppercase() || c.is_ascii_digit() || c == '_')
+}
+
+fn sets_variable(text: &str) -> bool {
+    text.split_once('=').is_some_and(|(name, _)| is_variable(name) && name.contains('_'))
+}
+
+/// Whether the backslash that ends `line` is that of a Windows path. Continuing would make the `next` variable part of it.
+fn ends_with_directory(line: &str, next: &str) -> bool {
+    let before = line.trim_end().strip_suffix('\\');
+    !has_keyword(line)
+        && before.is_some_and(|before| !before.ends_with(char::is_whitespace))
+        && sets_variable(without_mark(next))
 }
 
 /// `first` with the lines that continue it.
@@ -109,19 +127,20 @@ fn without_mark(line: &str) -> &str {
     MARKS.iter().find_map(|mark| line.strip_prefix(mark)).unwrap_or(line).trim_start()
 }
 
-/// Without a keyword, `A=x y` is one variable, as in a `.env` file. Quotes, or a further variable, make it a list.
-fn is_list(line: &str) -> bool {
-    let line = without_mark(line);
-    let is_variable =
-        |name: &str| name.chars().all(|c| c.is_ascii_uppercase() || c.is_ascii_digit() || c == '_');
-    let sets_variable =
-        |word: &str| word.split_once('=').is_some_and(|(name, _)| is_variable(name) && name.contains('_'));
-    let has_more = |value: &str| without_comment(value).split([' ', '\t', ';']).skip(1).any(sets_variable);
-    has_keyword(line)
-        || line.starts_with(['"', '\''])
-        || line.split_once('=').is_some_and(|(name, value)| {
-            is_variable(name) && (value.starts_with(['"', '\'']) || has_more(value))
-        })
+/// Without a keyword, `A=x y` is one variable, as in a `.env` file. A further variable makes it a list.
+fn settings_of(text: &str) -> Result<Vec<(String, String)>, &'static str> {
+    let line = without_mark(text.trim());
+    let value = line.split_once('=').filter(|(name, _)| is_variable(name)).map_or("", |(_, value)| value);
+    let has_more = without_comment(value).split([' ', '\t', ';']).skip(1).any(sets_variable);
+    let whole_line = || single(text).map(|one| vec![one]);
+    if has_keyword(line) || line.starts_with(['"', '\'']) || has_more {
+        list(line)
+    } else if value.starts_with(['"', '\'']) {
+        // Where a shell would not take it, the value keeps all of its text.
+        list(line).or_else(|_| whole_line())
+    } else {
+        whole_line()
+    }
 }
 
 fn single(line: &str) -> Result<(String, String), &'static str> {
@@ -147,9 +166,20 @@ fn unquoted(value: &str) -> &str {
 }
 
 fn list(line: &str) -> Result<Vec<(String, String)>, &'static str> {
-    let words = shell_words(without_mark(line.trim())).ok_or(OPEN_QUOTE)?;
+    let is_name = |name: &str| !name.is_empty() && name.chars().all(is_of_name);
+    match &line.splitn(3, ' ').collect::<Vec<_>>()[..] {
+        // Docker's older form
+        ["ENV", name, value] if is_name(name) => {
+            return Ok(vec![((*name).to_owned(), unquoted(value).to_owned())]);
+        }
+        // It sets nothing.
+        ["export", name] if is_name(name) => return Ok(Vec::new()),
+        _ => {}
+    }
+    let words = shell_words(line).ok_or(OPEN_QUOTE)?;
+    // `A+=x` keeps its plus, so it passes for no known setting.
     let variable = |word: &String| {
-        let split = word.split_once('=').filter(|(name, _)| !name.is_empty() && name.chars().all(is_of_name));
+        let split = word.split_once('=').filter(|(name, _)| is_name(name.strip_suffix('+').unwrap_or(name)));
         split.map(|(name, value)| (name.to_owned(), value.to_owned())).ok_or(STRAY_WORD)
     };
     let words = words.iter().filter(|word| *word != "&&" && !KEYWORDS.contains(&word.as_str()));
@@ -198,6 +228,12 @@ mod tests {
     }
 
     #[test]
+    fn a_windows_path_does_not_swallow_the_next_variable() {
+        let properties = line_properties("Z_A=D:\\data\\\r\nZ_B=1 \\\r\nZ_C=2").unwrap();
+        assert_eq!(shown(&properties), ["1:Z_A=D:\\data\\", "2:Z_B=1", "2:Z_C=2"]);
+    }
+
+    #[test]
     fn lines_lose_exports_quotes_and_comments() {
         let text = "# note\nexport A=\"x # y\"\n\nb.c = 2 # two\nD='='\ne = 'x' # y\n- F=1 2";
         assert_eq!(
@@ -231,6 +267,10 @@ mod tests {
             ("a.b=\"x\",\"y\"", "1:a.b=\"x\",\"y\""),
             ("A=\"x\",\"y\"", "1:A=x,y"),
             ("export A=$((B - 1))${C##*-}", "1:A=$((B - 1))${C##*-}"),
+            ("A=\"top\" secret", "1:A=\"top\" secret"),
+            ("A=\"C:\\zeebe\\\"", "1:A=C:\\zeebe\\"),
+            ("ENV A -Dx=y -Dz", "1:A=-Dx=y -Dz"),
+            ("$ export A+=' x'\nexport A", "1:A+= x"),
             ("a.b: x=y", "1:a.b=x=y"),
             ("a[0]:x:1", "1:a[0]=x:1"),
         ] {
@@ -247,7 +287,6 @@ mod tests {
             ("export", NO_SETTING),
             ("export B=top secret", STRAY_WORD),
             ("Z_B=1 Z_C=2 ./broker", STRAY_WORD),
-            ("B=\"top\" secret", STRAY_WORD),
             ("export B='secret", OPEN_QUOTE),
             ("  b: secret", NESTED),
             ("\u{200b}export B=1", "it has an invisible character (U+200B); delete that"),

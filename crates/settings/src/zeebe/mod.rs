@@ -120,7 +120,8 @@ pub(crate) fn is_zeebe_variable(name: &str) -> bool {
 }
 
 /// Resolves Spring's placeholders in a value, `${NAME}` and `${NAME:default}`. `None` if one is unknown or nested,
-/// or has a shell's default, `${NAME:-default}`, which Spring would read differently.
+/// or has a shell's default, `${NAME:-default}`, which Spring would read differently. Likewise if a shell
+/// would expand `$NAME` or `$(command)` in it.
 fn resolved(mut rest: &str, env: &[(String, String)]) -> Option<String> {
     let mut value = String::new();
     while let Some((before, opened)) = rest.split_once("${") {
@@ -131,5 +132,6 @@ fn resolved(mut rest: &str, env: &[(String, String)]) -> Option<String> {
         rest = after;
     }
     value.push_str(rest);
-    (!value.contains("${")).then(|| value.trim().to_owned())
+    let is_expanded = |after: &str| after.starts_with(|c: char| matches!(c, '{' | '(' | 'A'..='Z'));
+    (!value.split('$').skip(1).any(is_expanded)).then(|| value.trim().to_owned())
 }

@@ -192,6 +192,15 @@ zeebe.broker:
 }
 
 #[test]
+fn what_a_shell_would_expand_is_no_value() {
+    for text in ["$(hostname)", "eu-$NAME"] {
+        let script = format!("export ZEEBE_BROKER_CLUSTER_CLUSTERNAME={text} ZEEBE_BROKER_CLUSTER_NODEID=0");
+        let written = converted(&script, &[]).to_toml();
+        assert!(!written.contains(text) && written.contains("placeholder cannot be resolved"), "{written}");
+    }
+}
+
+#[test]
 fn null_is_not_set() {
     let older = "zeebe.broker.cluster: { clusterName: shop, partitionsCount: 3 }\n";
     for null in ["null", "~", "", "''", "${NAME:}"] {
