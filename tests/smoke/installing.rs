@@ -309,6 +309,25 @@ async fn only_a_start_over_may_change_the_partitions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_start_over_keeps_each_machines_settings_and_names_its_own_cluster() {
+    let site = Site::new();
+    let script = r#"evenkeel init prod --host a.example.net,b.example.net,c.example.net
+        echo 'data.directory = "/srv/all"' >> prod/settings.toml
+        echo 'data.directory = "/srv/b"' > prod/settings-1.toml
+        echo 'data.directory = "/srv/c"' > prod/settings-2.toml
+        evenkeel init prod --start-over --host c.example.net,d.example.net,a.example.net > said 2>&1
+        grep 'lacks b.example.net' said && grep 'data-directory /srv/all' said
+        tar -xOf prod/broker-0.tar broker.toml | grep /srv/c
+        cp prod/before-prod-2/* prod && evenkeel init prod --refresh
+        tar -xOf prod/broker-0.tar broker.toml | grep /srv/all
+        mkdir us && cp -r prod us
+        evenkeel init us/prod --start-over | grep 'restore .* --gateway a.example.net.* --ca us/prod/ca.crt'"#;
+    for line in script.lines() {
+        site.run(line).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs git"]
 async fn copies_in_git_are_reverted_and_merged() {
     let site = Site::new();

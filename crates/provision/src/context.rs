@@ -4,6 +4,7 @@ use evenkeel_admin::client::address::{host_of, with_default_port};
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::client::contexts::{self, Context, Contexts};
 use evenkeel_admin::output::note;
+use evenkeel_input::shell_word;
 
 use crate::broker::Ports;
 use crate::bundle;
@@ -36,6 +37,7 @@ fn derive(folder: &Folder, contexts: &Contexts, gone: &[String]) -> Result<(Cont
                 .iter()
                 .chain(gone)
                 .chain(&folder.bundled_hosts)
+                .chain(inventory.unstopped.values())
                 .any(|host| host == host_of(gateway))
     };
     let added = context.gateway.iter().filter(|gateway| !is_derived(gateway));
@@ -86,6 +88,21 @@ pub fn save(folder: &Folder, gone: &[String]) -> Result<(), Error> {
         contexts::warn_of_overrides();
     }
     if contexts == before { Ok(()) } else { Ok(contexts.write(&file)?) }
+}
+
+/// The flags with which a command reaches the folder's cluster, as a shell takes them.
+pub fn flags(folder: &Folder) -> Result<String, Error> {
+    let (context, is_free) = derive(folder, &Contexts::read(&contexts::file()?)?, &[])?;
+    if is_free {
+        return Ok(format!("--context {}", shell_word(&folder.inventory.name)));
+    }
+    let directory = folder.word();
+    let api = context.api.map(|api| format!(" --api {}", shell_word(&api))).unwrap_or_default();
+    Ok(format!(
+        "--gateway {}{api} --ca {directory}/{} --token-file {directory}/operator.token",
+        shell_word(context.gateway.join(",")),
+        bundle::CA
+    ))
 }
 
 /// Reaches the folder's cluster, whatever context or variables are in effect.

@@ -133,7 +133,14 @@ pub async fn run(args: &InitArgs, reader: Reader) -> Result<(), Error> {
     context::save(&folder, &hosts_before)?;
     let Inventory { name, .. } = &folder.inventory;
     text += &if args.start_over {
-        format!(". Next:\n{}", start_over::next_steps(&folder.word(), name))
+        format!(
+            ". Next:\n{}",
+            start_over::next_steps(
+                &folder.word(),
+                &start_over::data_directory(&folder)?,
+                &context::flags(&folder)?
+            )
+        )
     } else {
         format!(". Next:\n  evenkeel deploy {}", folder.word())
     };

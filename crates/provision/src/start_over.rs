@@ -9,7 +9,7 @@ use crate::bundle::DATA_DIRECTORY;
 use crate::certificates;
 use crate::error::Error;
 use crate::files::{self, Access};
-use crate::folder::{Folder, INVENTORY};
+use crate::folder::{Folder, INVENTORY, SETTINGS};
 use crate::inventory::Inventory;
 use crate::serving::Verdicts;
 
@@ -24,10 +24,15 @@ pub fn save_command(directory: &str) -> String {
     )
 }
 
-/// The other steps of `Start over` in the manual. `folder` is the path as a shell takes it.
-pub fn next_steps(folder: &str, context: &str) -> String {
-    let save = save_command(DATA_DIRECTORY);
-    let context = shell_word(context);
+/// The one that all machines have, unless their own settings name another.
+pub fn data_directory(folder: &Folder) -> Result<String, Error> {
+    let shared = folder.own_settings(SETTINGS)?;
+    Ok(shared.get("data.directory").and_then(|value| value.as_str()).unwrap_or(DATA_DIRECTORY).to_owned())
+}
+
+/// The other steps of `Start over` in the manual. `folder` and the `connection` flags are as a shell takes them.
+pub fn next_steps(folder: &str, data_directory: &str, connection: &str) -> String {
+    let save = save_command(data_directory);
     format!(
         "1. Stop the clients that write. On each machine whose disk has survived, save its data.directory, and copy the file here:
   sudo systemctl stop evenkeel-broker
@@ -36,10 +41,10 @@ pub fn next_steps(folder: &str, context: &str) -> String {
 2. Start the empty cluster:
   evenkeel deploy {folder} --move-data-aside
 3. Restore. BACKUP is the directory of your backups, or else a saved disk. Give --survivors once for each saved disk:
-  evenkeel restore BACKUP --survivors disk.jsonl.zst --context {context}
+  evenkeel restore BACKUP --survivors disk.jsonl.zst {connection}
 4. Compare the replicas, take a backup, and test those of the machines:
-  evenkeel verify --context {context}
-  evenkeel backup --directory /backup --keep 7 --context {context}
+  evenkeel verify {connection}
+  evenkeel backup --directory /backup --keep 7 {connection}
   evenkeel deploy {folder}
 `Start over` in docs/operations/disaster-recovery.md explains each step."
     )
@@ -92,14 +97,30 @@ pub async fn describe(
     folder.read("ca.key")?;
     folder.issue_own_tokens()?;
     archive(folder, before.hosts.len())?;
-    own_settings
-        .iter()
-        .try_for_each(|(node, text)| folder.write(&format!("settings-{node}.toml"), text, Access::PRIVATE))?;
+    let newest = archive_name(&folder.inventory.cluster_id());
+    let kept = archive_to_return_to(folder);
+    for (node, text) in own_settings {
+        let name = format!("settings-{node}.toml");
+        // The way back copies files, and must not leave this one to the machine that had that number before.
+        for archived in [&newest, &kept].map(|archive| format!("{archive}/{name}")) {
+            if !folder.path.join(&archived).exists() {
+                folder.write(&archived, "", Access::PRIVATE)?;
+            }
+        }
+        folder.write(&name, text, Access::PRIVATE)?;
+    }
+    for (node, host) in before.members().filter(|(_, host)| folder.inventory.node_at(host).is_err()) {
+        let archived = format!("{newest}/settings-{node}.toml");
+        if folder.read(&archived).is_ok_and(|text| !text.is_empty()) {
+            note(format_args!(
+                "note: the new cluster lacks {host}, so no machine gets its settings in {archived}"
+            ));
+        }
+    }
     certificates::issue_all(folder, valid_for)?;
     if let Some(warning) = folder.inventory.warning_of_unstopped(&[]) {
         note(warning);
     }
-    let kept = archive_to_return_to(folder);
     let former =
         Inventory::parse(&folder.read(&format!("{kept}/{INVENTORY}"))?).map_err(Error::Invalid)?.cluster_id();
     let last = before.cluster_id();
@@ -198,7 +219,9 @@ mod tests {
         // The page has the last one in its text.
         assert!(section.rsplit("```sh").next().unwrap().contains("`evenkeel deploy prod`"));
         written.push("evenkeel deploy prod");
-        let steps = next_steps("prod", "prod").replace(" --context prod", "").replace("BACKUP", "/backup");
+        let steps = next_steps("prod", DATA_DIRECTORY, "--context prod")
+            .replace(" --context prod", "")
+            .replace("BACKUP", "/backup");
         let printed: Vec<&str> = steps.lines().filter_map(|line| line.strip_prefix("  ")).collect();
         assert_eq!(printed, written);
     }

@@ -22,7 +22,7 @@ use crate::inventory::Inventory;
 use crate::{ca, git, prometheus, token_file};
 
 pub(crate) const INVENTORY: &str = "cluster.toml";
-const SETTINGS: &str = "settings.toml";
+pub(crate) const SETTINGS: &str = "settings.toml";
 const HISTORY: &str = "history";
 pub(crate) const BINARIES: &str = "binaries.sha256";
 /// The files that belong in git and decide what is deployed.
