@@ -154,6 +154,8 @@ impl Contexts {
         let text = toml_text::updated(&before, self).map_err(|error| unwritable(&error))?;
         let directory = path.parent().ok_or_else(|| unwritable(&"it has no directory"))?;
         std::fs::create_dir_all(directory).map_err(|error| unwritable(&error))?;
+        // A link, as into a repository of dotfiles, stays one.
+        let path = &path.canonicalize().unwrap_or_else(|_| path.to_owned());
         atomic_file::replace(path, text.as_bytes(), Mode::PRIVATE).map_err(|error| unwritable(&error))
     }
 
