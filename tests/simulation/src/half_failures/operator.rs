@@ -24,6 +24,8 @@ use crate::{monitoring, network};
 /// By then the verdict must show a fault, and the cluster must have worked around it.
 const NOTICED_WITHIN: Duration = Duration::from_secs(10);
 const STALLS_PERCENT: u64 = 33;
+/// A leader penalises a target only after its second failure, unless writes have waited for it.
+const STALLS_IN_A_ROW: usize = 2;
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy, Debug)]
@@ -143,15 +145,24 @@ impl Operator {
         .await
     }
 
-    /// The disk of a preferred leader stalls just as a rebalance wants to give it its partition back.
+    /// The disk of a preferred leader stalls whenever a rebalance wants to give it its partition back.
     async fn stall_a_target(&mut self) -> Result<()> {
         let id = 1 + self.rng.index(self.shape.partitions as usize) as u32;
         let founders = self.shape.groups().swap_remove(id as usize);
         let lowest = founders[founders.len() - 1];
-        self.move_leader(id, lowest).await?;
+        for _ in 0..STALLS_IN_A_ROW {
+            self.move_leader(id, lowest).await?;
+            self.rebalance_with_stall(id, founders[0]).await?;
+        }
 
+        // The same leader is asked again, with whatever it remembers of the stalls.
+        self.move_leader(id, lowest).await?;
+        self.rebalance().await
+    }
+
+    async fn rebalance_with_stall(&mut self, id: u32, target: usize) -> Result<()> {
         let length = self.rng.millis(500, 3_000);
-        let stall = Fault::SlowDisk(founders[0], length);
+        let stall = Fault::SlowDisk(target, length);
         self.shared.lock().event("stalled targets", &format!("{stall:?}"));
         self.faults.send((stall, true)).await?;
         let faults = self.faults.clone();
@@ -165,11 +176,7 @@ impl Operator {
             self.check_result(id, &plan, &balance.last_completed_rebalance.context("no run has ended")?)?;
         }
         ensure!(ended.await?, "the stall has not ended");
-        self.recover().await?;
-
-        // The same leader is asked again, with whatever it remembers of the stall.
-        self.move_leader(id, lowest).await?;
-        self.rebalance().await
+        self.recover().await
     }
 
     /// A run may report success for a partition only if the broker that its plan wanted really leads.
