@@ -18,8 +18,7 @@ use tonic::{Code, Request, Response, Status};
 use crate::attempts::{Attempts, GivenUp, too_late};
 use crate::connection::Link;
 use crate::error::{
-    ClientError, Retry, did_nothing, is_exhausted, is_from_gateway, is_rejected_unread, is_timeout,
-    retry_advice,
+    ClientError, Retry, did_nothing, is_exhausted, is_from_gateway, is_timeout, is_verdict, retry_advice,
 };
 use crate::gateways::{Gateways, Route};
 use crate::lanes::{LANES_MAX, LaneGuard, Lanes};
@@ -216,8 +215,8 @@ impl Core {
             if is_from_gateway(&status) {
                 liveness.heard(Instant::now());
             }
-            // A gateway that rejects a call unread does not know the outcome of an earlier attempt. Another one may.
-            if self.is_final(&status, token.as_ref()) && !(in_doubt && is_rejected_unread(&status)) {
+            // A refusal promises that nothing was done, so it must speak for the earlier attempts too.
+            if self.is_final(&status, token.as_ref()) && (!in_doubt || is_verdict(&status)) {
                 pending.refused();
                 return Err(ClientError::refused(call, &status));
             }

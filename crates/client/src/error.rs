@@ -236,7 +236,7 @@ impl ClientError {
     /// Whether the write may have been applied. Only reading the record can tell.
     #[must_use]
     pub fn outcome_is_unknown(&self) -> bool {
-        matches!(self, Self::DeadlineExceeded { in_doubt: true, .. })
+        matches!(self, Self::DeadlineExceeded { in_doubt: true, .. }) || self.has_reason("OUTCOME_UNKNOWN")
     }
 }
 
@@ -333,9 +333,17 @@ pub(crate) fn is_timeout(status: &Status) -> bool {
 }
 
 /// Whether a request was refused before its message was read.
-pub(crate) fn is_rejected_unread(status: &Status) -> bool {
+fn is_rejected_unread(status: &Status) -> bool {
     matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied | Code::Unimplemented)
         && is_from_gateway(status)
+}
+
+/// Whether the request itself was judged, so that every attempt had the same result. Any other refusal says nothing
+/// about an earlier attempt.
+pub(crate) fn is_verdict(status: &Status) -> bool {
+    let is_about_request =
+        matches!(status.code(), Code::FailedPrecondition | Code::InvalidArgument | Code::NotFound);
+    reason(status).is_some_and(|reason| is_about_request || reason == "POSITION_NOT_AVAILABLE")
 }
 
 /// Whether a call that ended with this status certainly did nothing.
@@ -361,12 +369,12 @@ pub(crate) fn status_of_write(error: WriteError, prefix: &str) -> Status {
     Status::with_error_details(code.into(), message.replace(prefix, ""), details)
 }
 
-/// The client's own refusal of a request that it has not sent.
+/// The client's own refusal of an attempt that it has not sent. The call goes on.
 pub(crate) fn waited_too_long() -> Status {
     let message =
         "the cluster is overloaded, and other requests of this client were ahead; send fewer at once";
     let mut details = ErrorDetails::with_error_info("TOO_MANY_IN_FLIGHT", ERROR_DOMAIN, []);
-    details.set_retry_info(None);
+    details.set_retry_info(Some(Duration::ZERO));
     Status::with_error_details(Code::ResourceExhausted, message, details)
 }
 
@@ -406,6 +414,7 @@ mod tests {
             (status_with(Code::Unknown, "OUTCOME_UNKNOWN"), Retry::Never),
             (status_with(Code::ResourceExhausted, "SLOW_WATCHER"), Retry::After(None)),
             (status_with(Code::Unauthenticated, "CERTIFICATE_EXPIRED"), Retry::After(None)),
+            (waited_too_long(), Retry::After(Some(Duration::ZERO))),
             (status_with(Code::Unauthenticated, "UNKNOWN_TOKEN"), Retry::Never),
             (status_with(Code::InvalidArgument, "REQUEST_ID_REUSED"), Retry::Never),
             (status_with(Code::Unimplemented, "CLUSTER_VERSION_TOO_LOW"), Retry::Never),

@@ -50,6 +50,41 @@ async fn exhaustion_is_a_refusal_unless_the_write_is_in_doubt() {
     assert!(in_doubt.outcome_is_unknown(), "{in_doubt}");
 }
 
+fn with_reason(code: Code, reason: &str) -> Status {
+    Status::with_error_details(code, "", ErrorDetails::with_error_info(reason, "evenkeel", []))
+}
+
+#[tokio::test]
+async fn only_a_verdict_refuses_a_write_that_is_in_doubt() {
+    let table = [
+        (Code::FailedPrecondition, "PRECONDITION_FAILED", true),
+        (Code::InvalidArgument, "REQUEST_ID_REUSED", true),
+        (Code::ResourceExhausted, "TOO_MANY_IN_FLIGHT", false),
+        (Code::OutOfRange, "MESSAGE_TOO_LARGE", false),
+        (Code::PermissionDenied, "FORBIDDEN", false),
+    ];
+    for (code, reason, is_verdict) in table {
+        let gateway = Gateway::default();
+        let client = Client::connect([gateway.serve().await]).await.unwrap();
+        gateway
+            .failures
+            .lock()
+            .extend([Status::unavailable("the connection broke"), with_reason(code, reason)]);
+        let result = client.put("k", "v", None).await;
+        let refused_for = result.as_ref().err().map(|error| error.refusal().unwrap().reason.as_str());
+        assert_eq!(refused_for, is_verdict.then_some(reason));
+    }
+}
+
+#[tokio::test]
+async fn an_outcome_that_the_gateway_does_not_know_is_unknown() {
+    let gateway = Gateway::default();
+    let client = Client::connect([gateway.serve().await]).await.unwrap();
+    gateway.failures.lock().push_back(with_reason(Code::Unknown, "OUTCOME_UNKNOWN"));
+    let error = client.put("k", "v", None).await.unwrap_err();
+    assert!(error.outcome_is_unknown(), "{error}");
+}
+
 #[tokio::test]
 async fn failover_works_behind_a_load_balancer() {
     let cut_off = Gateway::default();
