@@ -95,7 +95,9 @@ class Matrix:
             findings = [Finding(row, path, column, verdict, str(error) or "timed out") for column in self._columns]
         self.findings += findings
         worst = max(findings, key=lambda finding: report.VERDICTS.index(finding.verdict))
-        print(f"{row}, {path}: {worst.verdict} ({time.monotonic() - began:.0f} s) {worst.reason}", flush=True)
+        print(f"{row}, {path}: {worst.verdict} ({time.monotonic() - began:.0f} s)", flush=True)
+        for reason in report.reasons(findings):
+            print(f"  {reason}", flush=True)
         return has_ended
 
     async def _try(self, row, path, cluster):
