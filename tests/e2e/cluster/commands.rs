@@ -101,7 +101,12 @@ async fn commands_write_read_and_rebalance() {
     until_nothing_to_move(&cluster, &[], "nothing to move").await;
 
     cluster.stop_and_return(0).await;
-    assert!(printed(&run(&cluster, &["status"]).await).contains("1 of 3 leaders are not the preferred ones"));
+    // Until its peers have reconnected, other findings come first, and the lines wrap elsewhere.
+    wait_until("the imbalance to be the first finding", async || {
+        let shown = printed(&run(&cluster, &["status"]).await);
+        if shown.contains("\n1 of 3 leaders are not the preferred ones") { Ok(()) } else { Err(shown) }
+    })
+    .await;
     let status: Value =
         serde_json::from_str(&printed(&run(&cluster, &["status", "--output", "json"]).await)).unwrap();
     assert!(status.is_object());
