@@ -23,6 +23,8 @@ from rows import ROWS
 from trial import CONTROL, DEADLINES, Swamped, Trial
 
 TRIAL_SECONDS_MAX = 240
+# Two cores cannot carry all clients of two releases at once, so each of these groups gets a run of its own.
+COMPARED_TOGETHER = (("rust", "java", "threads"), ("go", "aio"))
 
 
 def parse_arguments():
@@ -49,14 +51,16 @@ def parse_arguments():
 
 
 class Matrix:
-    def __init__(self, arguments, tested, beside):
+    def __init__(self, arguments, clients, tested, beside):
         self._arguments = arguments
-        self._commands = {CONTROL: tested.commands["rust"], **tested.commands}
+        self._commands = {CONTROL: tested.commands["rust"]}
         # The column of the earlier release, for each that is tested.
         self._earlier = {}
-        for client, command in beside.commands.items() if beside else ():
-            self._earlier[client] = f"{client}@{arguments.beside[:8]}"
-            self._commands[self._earlier[client]] = command
+        for client in clients:
+            self._commands[client] = tested.commands[client]
+            if beside:
+                self._earlier[client] = f"{client}@{arguments.beside[:8]}"
+                self._commands[self._earlier[client]] = beside.commands[client]
         self._columns = [column for column in self._commands if column != CONTROL]
         self.findings = []
 
@@ -69,7 +73,6 @@ class Matrix:
                 async with self._new_cluster() as cluster:
                     while waiting and await self._run_row(waiting.pop(0), path, cluster):
                         pass
-        self.findings.sort(key=lambda finding: list(ROWS).index(finding.row))
 
     @asynccontextmanager
     async def _new_cluster(self):
@@ -151,13 +154,17 @@ def main(arguments):
     with suppress(PermissionError):
         os.nice(-10)
     enter_namespace()
-    matrix = Matrix(arguments, tested, beside)
-    try:
-        asyncio.run(matrix.run())
-    except asyncio.CancelledError:
-        sys.exit("terminated")
-    summary, has_passed = report.summary(matrix.findings, deciding_columns=tested.commands)
-    print("", report.table(matrix.findings), "", *report.reasons(matrix.findings), summary, sep="\n")
+    findings = []
+    for clients in COMPARED_TOGETHER if beside else (tested.commands,):
+        matrix = Matrix(arguments, clients, tested, beside)
+        try:
+            asyncio.run(matrix.run())
+        except asyncio.CancelledError:
+            sys.exit("terminated")
+        findings += matrix.findings
+    findings.sort(key=lambda finding: list(ROWS).index(finding.row))
+    summary, has_passed = report.summary(findings, deciding_columns=tested.commands)
+    print("", report.table(findings), "", *report.reasons(findings), summary, sep="\n")
     return int(not has_passed)
 
 
