@@ -18,6 +18,8 @@ CONTROL = "control"
 # Also lets a proxy forget the gateways that have refused it while the clients were gathered.
 CALM_SECONDS = 2
 WATCH_CATCH_UP_SECONDS = 15
+# After a proxy's error, the Rust client of release 0.7.0 makes single calls for 30 s.
+STREAMS_WAIT_SECONDS = 45
 # Only a lack of CPU delays a call so far beyond the short deadline.
 SWAMPED_SECONDS = 3
 
@@ -71,7 +73,7 @@ class Trial:
             # more TLS handshakes of nginx than it can finish, and it closes the connection of each call that times out.
             if place % len(DEADLINES) == len(DEADLINES) - 1:
                 await asyncio.sleep(load.interval)
-        await until("the busy clients to use streams", self._all_use_streams, seconds=20)
+        await until("the busy clients to use streams", self._all_use_streams, STREAMS_WAIT_SECONDS)
         # Not sooner, so that a lost lock is never due to the programs' start.
         await asyncio.gather(*(service.take_lock() for service in self.services.values()))
         await set_firewall()
