@@ -60,11 +60,14 @@ pub async fn drain(site: &Site, random: &mut StdRng) -> Outcome {
     }
 }
 
-/// Ends the drains that this gateway's health warns of, with the commands that it suggests.
+/// Ends the drains that this gateway's health warns of, with the commands that it suggests. A slow disk's drain has none,
+/// because it ends by itself.
 pub async fn undrain_all(site: &Site, machine: usize) -> Outcome {
     for warning in site.health(machine).await?.warnings {
-        if warning.kind == FindingKind::Maintenance {
-            about_member(site, command_in(&warning.fix).unwrap()).await?;
+        if warning.kind == FindingKind::Maintenance
+            && let Some(command) = command_in(&warning.fix)
+        {
+            about_member(site, command).await?;
         }
     }
     Ok(())
