@@ -23,7 +23,7 @@ import grpc
 
 from evenkeel import errors
 from evenkeel._grpcio_private import check_channel, uncounted_channels
-from evenkeel._threads import enlarge_gevent_pool, is_uwsgi_master
+from evenkeel._threads import enlarge_gevent_pool, has_other_threads, is_uwsgi_master
 from evenkeel.v1.records_pb2 import RequestId
 
 # How long a fork waits for responses, and then for the threads whose calls it has ended.
@@ -93,7 +93,7 @@ class Process:
     def settle(self) -> None:
         """Follows the end of a stream or member. uWSGI may fork at any moment, and no hook would wait for its thread."""
         if is_uwsgi_master():
-            _wait_while(self._uses, _RESPONSE_SECONDS)
+            _wait_while(lambda: self._uses() or has_other_threads(), _RESPONSE_SECONDS)
 
     def _uses(self) -> list[bool]:
         return [is_brief for connection in self.connections for is_brief in connection.uses.copy().values()]

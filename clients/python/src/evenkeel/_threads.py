@@ -9,6 +9,7 @@ from evenkeel import errors
 
 Item = TypeVar("Item")
 
+_NAME_PREFIX = "evenkeel-"
 _PARALLEL_MAX = 64
 _GEVENT_THREADS_MAX = 10_000
 
@@ -45,9 +46,15 @@ def need_threads(what: str) -> None:
 
 
 def spawn(name: str, target: Callable[..., object], *args: object) -> threading.Thread:
-    thread = threading.Thread(target=target, args=args, name=f"evenkeel-{name}", daemon=True)
+    thread = threading.Thread(target=target, args=args, name=_NAME_PREFIX + name, daemon=True)
     thread.start()
     return thread
+
+
+def has_other_threads() -> bool:
+    """Whether a thread of `spawn` is alive, apart from the caller's."""
+    own = threading.current_thread()
+    return any(thread is not own and thread.name.startswith(_NAME_PREFIX) for thread in threading.enumerate())
 
 
 def in_parallel(name: str, work: Callable[[Item], object], items: Sequence[Item]) -> None:
