@@ -55,6 +55,29 @@ client.increment(name)
     assert run(program, name) == "" and client.get(name).value == b"4"
 
 
+UWSGI_MASTER = """
+import os, sys, types
+sys.modules["uwsgi"] = types.SimpleNamespace(worker_id=lambda master=os.getpid(): os.getpid() - master, mule_id=int)
+"""
+
+
+@pytest.mark.parametrize(("first", "fork"), [("", "os.fork"), (UWSGI_MASTER, "ctypes.PyDLL(None).fork")])
+@pytest.mark.parametrize("work", ["client.increment(name)", "with client.lock(name), client.observe(name): pass"])
+def test_no_connection_crosses_a_fork(name, first, fork, work):
+    # With an older grpcio, the child would write its pings into other files.
+    program = f"""
+import pathlib
+
+def sockets():
+    return [one.name for one in pathlib.Path("/proc/self/fd").iterdir() if int(one.name) > 2 and one.is_socket()]
+
+{work}
+in_child(lambda: client.increment(name), {fork})
+assert not sockets()
+"""
+    assert run(program, name, first) == ""
+
+
 def test_a_child_refuses_grpcio_that_was_in_use_at_the_fork(client, name):
     program = """
 with client.observe(name) as leaders:
@@ -97,6 +120,22 @@ while writer.is_alive():
     proxy.delay = 0.1
     run(program, name)
     assert proxy.requests.count(name.encode()) == 1
+
+
+def test_forks_in_a_row_fail_no_attempt(client, name):
+    program = """
+client, failures = evenkeel.Client(timeout=120, attempt_timeout=60), []
+client._gateways.calls.choice.failed = lambda *failure: failures.append(failure)
+evenkeel._process._RESPONSE_SECONDS = 60
+sys.setswitchinterval(1e-5)
+writers = [threading.Thread(target=lambda: [client.increment(name) for _ in range(50)]) for _ in range(3)]
+for writer in writers:
+    writer.start()
+while any(writer.is_alive() for writer in writers):
+    in_child(lambda: None)
+assert not failures
+"""
+    assert run(program, name) == "" and client.get(name).value == b"150"
 
 
 def test_a_watch_does_not_resume_before_the_fork_is_done(client, name):

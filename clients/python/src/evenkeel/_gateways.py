@@ -4,7 +4,7 @@ import threading
 import time
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent import futures
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from typing import Any, Generic, cast
 
 import grpc
@@ -39,12 +39,20 @@ class _Connection(Connection):
     def __init__(self, settings: Settings, route: Route, *options: tuple[str, str]) -> None:
         super().__init__(settings, route, *options)
         self._entry = this_process().entry
-        self._has_streamed = False
+        self._has_been_used = False
         this_process().connections.add(self)
 
-    def call(self, attempt: Attempt) -> bytes | Status:
+    def enter(self, attempt: Attempt) -> None:
+        """Precedes `call` or `share`. `finish` must follow."""
         with self._entry:
             self.uses[attempt] = not attempt.is_long_poll
+            self._has_been_used = True
+
+    def finish(self, attempt: Attempt) -> None:
+        super().finish(attempt)
+        this_process().end_use(self, attempt)
+
+    def call(self, attempt: Attempt) -> bytes | Status:
         try:
             send: grpc.UnaryUnaryMultiCallable[bytes, bytes] = self.channel.unary_unary(attempt.path)
             return send(attempt.request, timeout=attempt.timeout, metadata=attempt.metadata)
@@ -52,19 +60,14 @@ class _Connection(Connection):
             return Status.of(error)
         except ValueError:
             return DISCONNECTED
-        finally:
-            del self.uses[attempt]
 
     def share(self, stream: SharedStream, attempt: Attempt, sent: float) -> Outcome:
         outcome: futures.Future[Outcome] = futures.Future()
-        with self._entry:
-            self.uses[attempt] = True
         tag = stream.add(attempt, outcome, sent)
         try:
             return outcome.result()
         finally:
             stream.abandon(tag)
-            del self.uses[attempt]
 
     def stream(self, attempt: Attempt, messages: Iterator[bytes] | None = None) -> Any:
         """A thread of grpcio waits for its responses until it ends, even while nobody reads them."""
@@ -72,7 +75,7 @@ class _Connection(Connection):
             method = self.channel.stream_stream if messages else self.channel.unary_stream
             call = method(attempt.path)(messages or attempt.request, timeout=attempt.timeout, metadata=attempt.metadata)
             self.uses[attempt] = False
-            self._has_streamed = True
+            self._has_been_used = True
             if not call.add_callback(lambda: self.uses.pop(attempt)):
                 del self.uses[attempt]
             return call
@@ -85,12 +88,16 @@ class _Connection(Connection):
         return call
 
     def vacate(self) -> None:
-        # Only closing waits until the thread of a stream has left grpcio.
-        if self.uses or self._has_streamed:
+        # A new connection has no socket yet, and a watch may be about to use it.
+        if self._has_been_used:
             _finish(self.close())
 
     async def send(self, attempt: Attempt) -> bytes | Status:
-        return self.call(attempt)
+        self.enter(attempt)
+        try:
+            return self.call(attempt)
+        finally:
+            self.finish(attempt)
 
     async def close(self) -> None:
         with self._entry:
@@ -184,17 +191,20 @@ class Gateways:
 
     def send(self, attempt: Attempt) -> Outcome:
         connections = self.connections
-        connection, sent = connections.begin(attempt)
-        try:
-            # Only now, since `close` may have come before there was a connection to close.
-            if self._closed:
-                return CLOSED
-            if stream := connections.shared(connection, attempt):
+        with ExitStack() as cleanup:
+            # In one step, so that no fork closes the connection before the attempt is on it.
+            with connections.process.entry:
+                connection, sent = connections.begin(attempt)
+                cleanup.callback(connections.finish, connection, attempt)
+                # Only now, since `close` may have come before there was a connection to close.
+                if self._closed:
+                    return CLOSED
+                stream = connections.shared(connection, attempt)
+                connection.enter(attempt)
+            if stream:
                 return connections.ended_shared(connection, connection.share(stream, attempt, sent), sent)
             connections.watch(connection)
             return connections.ended(connection, connection.call(attempt), None if attempt.is_long_poll else sent)
-        finally:
-            connections.finish(connection, attempt)
 
 
 class Stream(Handle, Generic[T]):

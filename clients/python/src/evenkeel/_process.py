@@ -7,6 +7,9 @@ grpcio resets itself in a child only if no thread was inside it at the fork. Oth
 poller, and using it can hang or crash either of them. A child sees that in its copy of the parent's connections, and
 refuses to connect. The hook before a fork makes that refusal rare: without it, a parent with an open mirror, watch or
 lock could not fork a child that uses the client.
+
+Not even an idle connection may cross a fork. Before version 1.80, grpcio closes its socket in the child, but leaves its
+timers running. They then write pings to whichever file or socket has taken the descriptor's number.
 """
 
 import os
@@ -80,7 +83,7 @@ class Process:
             yield
 
     def leave_grpcio(self) -> None:
-        """Lets calls finish, and ends streams and long polls. The parent resumes them after the fork."""
+        """Lets calls finish, and closes the connections. The parent resumes its streams and long polls after the fork."""
         # Otherwise a watch could resume before the fork.
         self.entry.acquire()
         # Otherwise forks in a row would end every attempt of a call.
@@ -94,6 +97,23 @@ class Process:
         """Follows the end of a stream or member. uWSGI may fork at any moment, and no hook would wait for its thread."""
         if is_uwsgi_master():
             _wait_while(lambda: self._uses() or has_other_threads(), _RESPONSE_SECONDS)
+            with self.entry:
+                self._close_idle()
+
+    def end_use(self, connection: Connected, use: object) -> None:
+        """uWSGI's master keeps no idle connection, because no hook would close it before a fork."""
+        if not is_uwsgi_master():
+            # Without `entry`, whose holder may be waiting for this.
+            connection.uses.pop(use, None)
+            return
+        with self.entry:
+            connection.uses.pop(use, None)
+            self._close_idle()
+
+    def _close_idle(self) -> None:
+        for connection in list(self.connections):
+            if not connection.uses:
+                connection.vacate()
 
     def _uses(self) -> list[bool]:
         return [is_brief for connection in self.connections for is_brief in connection.uses.copy().values()]
