@@ -65,6 +65,12 @@ const HEARD_SINCE: &str = "(async () => {
     return cluster.heardAt > cluster.changes[0].at;
 })()";
 
+/// The page shows whole seconds, so a shorter silence may appear as one time instead of a span.
+const SILENT_FOR_A_SECOND: &str = "(async () => {
+    const { cluster } = await import('/console/cluster.js');
+    return Date.now() - cluster.heardAt >= 1000;
+})()";
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium"]
 async fn a_hung_gateway_is_not_shown_as_live() {
@@ -140,6 +146,7 @@ async fn a_hidden_page_closes_its_stream_until_shown() {
     page.value(RECORD_STATUS).await;
     page.seen(false).await;
     page.until_true("streams === 0").await;
+    page.until_true(SILENT_FOR_A_SECOND).await;
     // The partition's leader is back by then, and nobody can tell since when.
     page.seen(true).await;
     page.until("#verdict", "balanced", |text| text == "Healthy and balanced.").await;
