@@ -4,7 +4,7 @@ go 1.26.0
 
 replace evenkeel => ../../clients/go
 
-require evenkeel v0.8.0
+require evenkeel v0.9.0
 
 require (
 	golang.org/x/net v0.60.0 // indirect

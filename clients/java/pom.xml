@@ -4,7 +4,7 @@
 
   <groupId>evenkeel</groupId>
   <artifactId>evenkeel-client</artifactId>
-  <version>0.8.0</version>
+  <version>0.9.0</version>
   <name>Evenkeel client</name>
   <licenses>
     <license>

@@ -7,7 +7,7 @@
 # machines, see ../README.md.
 
 x-process: &process
-  image: ${EVENKEEL_IMAGE:-evenkeel:0.8.0}
+  image: ${EVENKEEL_IMAGE:-evenkeel:0.9.0}
   restart: unless-stopped
   read_only: true
   tmpfs: [/tmp]

@@ -6,7 +6,7 @@ go 1.26.0
 replace evenkeel => ../../../clients/go
 
 require (
-	evenkeel v0.8.0
+	evenkeel v0.9.0
 	go.etcd.io/etcd/client/v3 v3.7.5
 )
 
