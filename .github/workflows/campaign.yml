@@ -38,7 +38,7 @@ jobs:
     steps:
       - uses: actions/checkout@v6
         with:
-          fetch-depth: 0 # earlier releases are built from the history
+          fetch-depth: 0 # the previous release is built from the history
           persist-credentials: false
       - uses: ./.github/actions/setup
       - run: sudo --preserve-env env "HOME=$HOME" "PATH=$PATH" .ci/campaign ${{ matrix.part }}

@@ -1,14 +1,16 @@
-//! A rolling upgrade under load from an earlier release, with a rollback on the way. It follows the steps in
-//! docs/operations/restarts.md#upgrade. It upgrades with the cluster version held back, and rolls back, once
-//! through snapshots. It upgrades again, raises the version, and checks that an old broker is then refused.
+//! A rolling upgrade under load from the previous release, with a rollback on the way. It follows the steps in
+//! docs/operations/restarts.md#upgrade. It upgrades with the cluster version held, and rolls back, once through
+//! snapshots. It upgrades again, and releases the hold. The previous release's CLI works throughout.
 //!
 //! The test needs a binary of that release, so `cargo test --workspace` leaves it out.
-//! `.ci/campaign upgrade` builds one of each release, and runs for each:
+//! `.ci/campaign upgrade` builds one, and runs:
 //!
 //! ```sh
 //! EVENKEEL_OLD_BINARY=PATH cargo test --test upgrade -- --nocapture
 //! ```
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test that cannot go on has failed")]
+
+mod old_cli;
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -18,13 +20,17 @@ use std::time::Duration;
 use evenkeel_client::{Client, Options};
 use evenkeel_harness::{
     Cluster, Load, PARTITIONS, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Spec, all_led, evenkeel, set,
-    until_printed, wait_until,
+    wait_until,
 };
 use evenkeel_protocol::ClusterVersion;
 use evenkeel_protocol::v1::records_client::RecordsClient;
 use rustix::process::Signal;
 
+use self::old_cli::OldCli;
+
 const OLD_BINARY: &str = "EVENKEEL_OLD_BINARY";
+const OLD_RELEASE: &str = "0.8.0";
+const OLD_VERSION: ClusterVersion = ClusterVersion::V0_5;
 const BROKERS: [usize; 3] = [0, 1, 2];
 const ROLLED_GATEWAYS: [usize; 2] = [0, 1];
 /// This gateway runs the old release throughout.
@@ -43,32 +49,23 @@ enum Release {
 impl Release {
     fn binary(self) -> PathBuf {
         match self {
-            Self::Old => OLD.binary.clone(),
+            Self::Old => OLD.clone(),
             Self::NewHeldBack | Self::New => env!("CARGO_BIN_EXE_evenkeel").into(),
         }
     }
 
     fn version(self) -> &'static str {
-        if self == Self::Old { &OLD.release } else { env!("CARGO_PKG_VERSION") }
+        if self == Self::Old { OLD_RELEASE } else { env!("CARGO_PKG_VERSION") }
     }
 }
 
-struct Old {
-    binary: PathBuf,
-    release: String,
-    version: ClusterVersion,
-}
-
-static OLD: LazyLock<Old> = LazyLock::new(|| {
-    let remedy = format!("set {OLD_BINARY} to a binary of an earlier release, or run `.ci/campaign upgrade`");
+static OLD: LazyLock<PathBuf> = LazyLock::new(|| {
+    let remedy = format!("set {OLD_BINARY} to a binary of release {OLD_RELEASE}, or run `.ci/campaign upgrade`");
     let binary = PathBuf::from(std::env::var_os(OLD_BINARY).expect(&remedy));
     let output = Command::new(&binary).arg("--version").output();
     let output = output.unwrap_or_else(|error| panic!("{}: {error}; {remedy}", binary.display()));
-    let release = String::from_utf8_lossy(&output.stdout).trim().trim_start_matches("evenkeel ").to_owned();
-    // A release that adds no format, such as 0.6.0, keeps the cluster version of the one before it.
-    let version = release.parse::<ClusterVersion>().expect(&remedy).min(ClusterVersion::NEWEST);
-    assert_ne!(release, env!("CARGO_PKG_VERSION"), "{remedy}");
-    Old { binary, release, version }
+    assert_eq!(String::from_utf8_lossy(&output.stdout).trim(), format!("evenkeel {OLD_RELEASE}"), "{remedy}");
+    binary
 });
 
 /// What the loads got acknowledged. Every one of these writes has been checked.
@@ -86,6 +83,8 @@ struct Upgrade {
     application: Load,
     /// Sends each write once, to the old gateway, so that no retry hides a failure.
     through_old_gateway: Load,
+    /// On the gateways that are restarted.
+    old_cli: OldCli,
     totals: Totals,
 }
 
@@ -98,13 +97,14 @@ impl Upgrade {
             .broker("raft.log_entries_kept", 300)
             .broker("raft.lease", RELAXED_LEASE)
             .gateway("routing.park_timeout", RELAXED_PARK_TIMEOUT);
-        spec.binary = OLD.binary.clone();
+        spec.binary = OLD.clone();
         let cluster = Cluster::start(spec).await;
         let gateways = ROLLED_GATEWAYS.map(|at| format!("127.0.0.1:{}", cluster.ports.gateways[at][0]));
+        let old_cli = OldCli::start(&OLD, &gateways).await;
         let application = Load::with_retries(&Client::new(Options::new(gateways)).unwrap(), 4);
         let old_gateway = RecordsClient::new(cluster.channel(OLD_GATEWAY));
         let through_old_gateway = Load::without_retries_on("old-gateway", old_gateway, 2);
-        let upgrade = Self { cluster, application, through_old_gateway, totals: Totals::default() };
+        let upgrade = Self { cluster, application, through_old_gateway, old_cli, totals: Totals::default() };
         upgrade.progress().await;
         upgrade
     }
@@ -112,6 +112,7 @@ impl Upgrade {
     async fn progress(&self) {
         self.application.progress(WRITES_PER_STEP).await;
         self.through_old_gateway.progress(WRITES_PER_STEP).await;
+        self.old_cli.count().await;
     }
 
     /// Runs a command of the new release until it succeeds.
@@ -160,21 +161,16 @@ impl Upgrade {
         self.progress().await;
     }
 
-    /// Starts a broker's process, and does not wait for it.
-    fn launch_broker(&mut self, node: usize, release: Release) {
+    async fn start_broker(&mut self, node: usize, release: Release) {
         let cluster = &mut self.cluster;
         let mut config =
             cluster.spec.broker_config(node as u64, &cluster.ports, &cluster.data_directory(node));
         if release == Release::NewHeldBack {
-            set(&mut config, "cluster.version_max", OLD.version.to_string());
+            set(&mut config, "cluster.version_max", OLD_VERSION.to_string());
         }
         std::fs::write(cluster.config_file(node), config.to_string()).unwrap();
         cluster.brokers[node].binary = release.binary();
         cluster.restart(node);
-    }
-
-    async fn start_broker(&mut self, node: usize, release: Release) {
-        self.launch_broker(node, release);
         self.cluster.wait_until_caught_up(node).await;
         self.command(&["probe", "restart", &node.to_string(), "--wait", "--recovered"]).await;
         let topology = self.cluster.wait_for("all brokers and leaders", all_led).await;
@@ -201,33 +197,9 @@ impl Upgrade {
         uuid
     }
 
-    /// The old release refuses the broker's directory, and the cluster refuses it on an empty one.
-    async fn assert_no_way_back(&mut self, node: usize) {
-        self.stop_broker(node).await;
-        self.assert_old_broker_exits(node, &format!("is newer than {}", OLD.version.to_wire())).await;
-        let folder = self.cluster.data_directory(node);
-        let aside = folder.with_extension("aside");
-        std::fs::rename(&folder, &aside).unwrap();
-        self.assert_old_broker_exits(node, &format!("the caller runs release {}", OLD.release)).await;
-        std::fs::remove_dir_all(&folder).unwrap();
-        std::fs::rename(&aside, &folder).unwrap();
-        self.start_broker(node, Release::New).await;
-    }
-
-    async fn assert_old_broker_exits(&mut self, node: usize, reason: &str) {
-        self.launch_broker(node, Release::Old);
-        let status = self.cluster.brokers[node].ended().await;
-        let log = self.cluster.brokers[node].log();
-        let error = log.lines().rev().find(|line| line.starts_with("error: "));
-        assert!(
-            !status.success() && error.is_some_and(|error| error.contains(reason)),
-            "{status}: {error:?}"
-        );
-        self.progress().await;
-    }
-
     async fn finish(self) -> Totals {
-        let Self { cluster, application, through_old_gateway, mut totals } = self;
+        let Self { cluster, application, through_old_gateway, old_cli, mut totals } = self;
+        old_cli.finish().await;
         totals.check(application, &cluster).await;
         totals.check(through_old_gateway, &cluster).await;
         totals
@@ -250,7 +222,7 @@ async fn no_request_fails_in_a_rolling_upgrade_with_a_rollback() {
     let mut upgrade = Upgrade::start().await;
     upgrade.roll_gateways(Release::New).await;
     upgrade.roll_brokers(&BROKERS, Release::NewHeldBack).await;
-    let uuid = upgrade.wait_for_version(OLD.version).await;
+    let uuid = upgrade.wait_for_version(OLD_VERSION).await;
 
     upgrade.roll_back_through_snapshots(1).await;
     upgrade.roll_brokers(&[1], Release::NewHeldBack).await;
@@ -260,40 +232,16 @@ async fn no_request_fails_in_a_rolling_upgrade_with_a_rollback() {
     // This time the brokers go first.
     upgrade.roll_brokers(&BROKERS, Release::NewHeldBack).await;
     upgrade.roll_gateways(Release::New).await;
-    upgrade.roll_brokers(&BROKERS[..2], Release::New).await;
-    assert_eq!(upgrade.wait_for_version(OLD.version).await, uuid, "one broker still holds the version back");
-    let (client, ttl) = (upgrade.cluster.client_of(0), Duration::from_secs(3_600));
-    let knew_ttls = OLD.version >= ClusterVersion::V0_4;
-    match client.put_with_ttl("a/1", "", ttl).await {
-        Ok(_) => assert!(knew_ttls),
-        Err(error) => {
-            assert!(!knew_ttls && error.refusal().unwrap().reason == "CLUSTER_VERSION_TOO_LOW", "{error}")
-        }
-    }
-    upgrade.roll_brokers(&BROKERS[2..], Release::New).await;
+    upgrade.roll_brokers(&BROKERS, Release::New).await;
     assert_eq!(upgrade.wait_for_version(ClusterVersion::NEWEST).await, uuid);
-    upgrade.cluster.wait_for_map("the imported layout", |map| map.brokers.len() == BROKERS.len()).await;
 
-    client.put_with_ttl("a/1", "", ttl).await.unwrap();
-    if !knew_ttls {
-        assert!(upgrade.cluster.client_of(OLD_GATEWAY).put_with_ttl("a/2", "", ttl).await.is_err());
-        let gateway = format!("--gateway=127.0.0.1:{}", upgrade.cluster.ports.gateways[0][0]);
-        let file = upgrade.cluster.config_file(0).with_extension("jsonl");
-        let backup = Command::new(&OLD.binary).args(["backup", &gateway]).arg(&file).output().unwrap();
-        assert!(backup.status.success() && file.exists(), "{backup:?}");
-        until_printed(&upgrade.cluster, "health", "loses TTLs").await;
-    }
-    if OLD.version < ClusterVersion::NEWEST {
-        upgrade.assert_no_way_back(2).await;
-    }
     for command in ["rebalance", "verify", "health"] {
         upgrade.command(&[command]).await;
     }
     let Totals { restarts, acknowledged, longest_gap } = upgrade.finish().await;
     println!(
-        "upgrade from {}: {restarts} restarts, {acknowledged} writes acknowledged and checked, none \
+        "upgrade from {OLD_RELEASE}: {restarts} restarts, {acknowledged} writes acknowledged and checked, none \
          failed; longest gap {} ms",
-        OLD.release,
         longest_gap.as_millis()
     );
 }

@@ -19,7 +19,7 @@ use crate::config::{ClusterPorts, Spec};
 use crate::http::{HttpResponse, http};
 use crate::metrics::{PARTITIONS, Scrape};
 use crate::ports::reserve_ports;
-use crate::process::{Process, binary};
+use crate::process::Process;
 use crate::rebalance_api::{RebalanceApi, run_of};
 use crate::secured::ADMIN;
 use crate::slots::{Slot, slot};
@@ -49,10 +49,7 @@ impl Cluster {
         cluster.wait_until_started().await;
         for gateway in 0..cluster.gateways.len() {
             cluster.wait_for_gateway(gateway, "all brokers and all leaders", all_led).await;
-            // Release 0.1.0 has none.
-            if cluster.spec.binary == binary() {
-                cluster.wait_for_gateway(gateway, "the cluster's UUID", |t| !t.cluster_uuid.is_empty()).await;
-            }
+            cluster.wait_for_gateway(gateway, "the cluster's UUID", |t| !t.cluster_uuid.is_empty()).await;
         }
         cluster
     }

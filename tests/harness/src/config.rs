@@ -141,10 +141,7 @@ impl Spec {
         if let Some(zone) = self.zones.get(usize::try_from(node).unwrap()) {
             set(&mut config, "cluster.zone", zone.as_str());
         }
-        // Earlier releases lack the setting.
-        if self.binary == binary() {
-            set(&mut config, "cluster.bootstrap_delay", "0s");
-        }
+        set(&mut config, "cluster.bootstrap_delay", "0s");
         for (key, value) in &self.broker_settings {
             set(&mut config, key, value.clone());
         }
