@@ -19,8 +19,7 @@ use std::time::Duration;
 
 use evenkeel_client::{Client, Options};
 use evenkeel_harness::{
-    Cluster, Load, PARTITIONS, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Spec, all_led, evenkeel, set,
-    wait_until,
+    Cluster, Load, PARTITIONS, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Spec, all_led, evenkeel, set, wait_until,
 };
 use evenkeel_protocol::ClusterVersion;
 use evenkeel_protocol::v1::records_client::RecordsClient;
@@ -60,7 +59,8 @@ impl Release {
 }
 
 static OLD: LazyLock<PathBuf> = LazyLock::new(|| {
-    let remedy = format!("set {OLD_BINARY} to a binary of release {OLD_RELEASE}, or run `.ci/campaign upgrade`");
+    let remedy =
+        format!("set {OLD_BINARY} to a binary of release {OLD_RELEASE}, or run `.ci/campaign upgrade`");
     let binary = PathBuf::from(std::env::var_os(OLD_BINARY).expect(&remedy));
     let output = Command::new(&binary).arg("--version").output();
     let output = output.unwrap_or_else(|error| panic!("{}: {error}; {remedy}", binary.display()));

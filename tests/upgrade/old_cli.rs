@@ -51,7 +51,9 @@ impl OldCli {
         let count = self.count.get() + 1;
         self.count.set(count);
         self.run(&["increment", KEY]).await;
-        for read in [&["get", KEY, "--output", "ndjson"][..], &["list", "--prefix", KEY, "--output", "ndjson"]] {
+        for read in
+            [&["get", KEY, "--output", "ndjson"][..], &["list", "--prefix", KEY, "--output", "ndjson"]]
+        {
             assert_eq!(counts(&self.run(read).await), [count], "{read:?}");
         }
     }

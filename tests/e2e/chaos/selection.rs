@@ -10,7 +10,7 @@ pub fn is_aimed_at(name: &str) -> Option<bool> {
     is_listed("CHAOS_FAULTS", name)
 }
 
-/// `CHAOS_WITHOUT` leaves out workloads, actions and checks, such as those that an earlier release lacks.
+/// `CHAOS_WITHOUT` leaves out workloads, actions and checks.
 pub fn includes(name: &str) -> bool {
     is_listed("CHAOS_WITHOUT", name) != Some(true)
 }
@@ -23,6 +23,6 @@ pub fn doubles(seed: u64) -> bool {
     includes(DOUBLING) && (!seed.is_multiple_of(2) || is_set("CHAOS_DOUBLING"))
 }
 
-pub fn is_set(variable: &str) -> bool {
+fn is_set(variable: &str) -> bool {
     std::env::var_os(variable).is_some_and(|value| !value.is_empty())
 }

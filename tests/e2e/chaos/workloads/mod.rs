@@ -7,7 +7,6 @@ mod holders;
 pub mod ledger;
 mod locks;
 mod mirrors;
-mod old_clients;
 mod one_address;
 mod pools;
 pub mod registers;
@@ -29,11 +28,7 @@ pub struct Workload {
 }
 
 pub fn selected() -> impl Iterator<Item = &'static Workload> {
-    let given = OPTIONAL.iter().filter(|(variable, _)| selection::is_set(variable));
-    WORKLOADS
-        .iter()
-        .chain(given.map(|(_, workload)| workload))
-        .filter(|workload| selection::includes(workload.name))
+    WORKLOADS.iter().filter(|workload| selection::includes(workload.name))
 }
 
 static WORKLOADS: &[Workload] = &[
@@ -55,13 +50,4 @@ static WORKLOADS: &[Workload] = &[
     Workload { name: "pool", run: |caller| Box::pin(pools::run(caller)) },
     Workload { name: "token with prefixes", run: |caller| Box::pin(rights::run(caller)) },
     Workload { name: "verdicts", run: |caller| Box::pin(verdicts::run(caller)) },
-];
-
-/// Each runs if its variable names a program.
-static OPTIONAL: &[(&str, Workload)] = &[
-    (old_clients::BINARY, Workload { name: "old watch", run: |caller| Box::pin(old_clients::watch(caller)) }),
-    (
-        old_clients::PYTHON,
-        Workload { name: "old Python", run: |caller| Box::pin(old_clients::python(caller)) },
-    ),
 ];
