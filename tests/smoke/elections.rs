@@ -66,7 +66,7 @@ async fn a_leader_keeps_its_lock_through_writes_until_it_resigns() {
         .into_inner();
     assert_eq!(next_leader(&mut observer).await, ("a".to_owned(), first.token));
 
-    assert_eq!(call(&cluster, Method::PUT, "/v1/records/leader", &[], "x").await["reason"], "KEY_LOCKED");
+    assert_eq!(call(&cluster, Method::PUT, "/v2/records/leader", &[], "x").await["reason"], "KEY_LOCKED");
     let permanent = json!([{"setTtl": {"key": "leader", "permanent": true}}]);
     assert_eq!(batch(&cluster, permanent).await["reason"], "KEY_LOCKED");
     let proclamation = ProclaimRequest { lock: first.lock.clone(), value: "b".into(), request_id: None };

@@ -26,32 +26,34 @@ fn is_problem(answer: &HttpResponse, status: u16, reason: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn records_support_crud_and_preconditions() {
     let cluster = Cluster::start(Spec::new(1, 3)).await;
-    let answer = put(&cluster, "/v1/records/a/b%20c", &[], "first").await;
-    assert_eq!((answer.status, answer.header("etag")), (StatusCode::CREATED, Some("\"1\"")));
-    let read = get(&cluster, "/v1/records/a%2Fb%20c").await;
+    let answer = put(&cluster, "/v2/records/a/b%20c", &[], "first").await;
+    let first = answer.json()["revision"].to_string();
+    assert_eq!((answer.status, answer.header("etag")), (StatusCode::CREATED, Some(&*first)));
+    let read = get(&cluster, "/v2/records/a%2Fb%20c").await;
     assert_eq!(
         (read.status, read.text().as_str(), read.header("etag")),
-        (StatusCode::OK, "first", Some("\"1\""))
+        (StatusCode::OK, "first", Some(&*first))
     );
     assert_eq!(read.header("content-type"), Some("application/octet-stream"));
     assert_eq!(
         read.header("evenkeel-position").map(str::to_owned),
         Some(answer.json()["position"].to_string())
     );
-    assert_eq!(get(&cluster, "/v1/records/a%2Fb%20c?consistency=stale").await.status, StatusCode::OK);
+    assert_eq!(get(&cluster, "/v2/records/a%2Fb%20c?consistency=stale").await.status, StatusCode::OK);
 
     // An empty value is a value, whatever its content type.
-    let empty = put(&cluster, "/v1/records/empty", &[("content-type", "application/json")], "").await;
+    let empty = put(&cluster, "/v2/records/empty", &[("content-type", "application/json")], "").await;
     assert_eq!(empty.status, StatusCode::CREATED);
-    assert_eq!(get(&cluster, "/v1/records/empty").await.body.len(), 0);
+    assert_eq!(get(&cluster, "/v2/records/empty").await.body.len(), 0);
 
-    let path = "/v1/records/a/b%20c";
+    let path = "/v2/records/a/b%20c";
     is_problem(&put(&cluster, path, &[("if-none-match", "*")], "x").await, 412, "PRECONDITION_FAILED");
-    let stale = put(&cluster, path, &[("if-match", "\"7\"")], "x").await;
+    let second = put(&cluster, path, &[("if-match", &first)], "second").await;
+    let revision = &second.json()["revision"];
+    assert_eq!((second.status, second.header("etag")), (StatusCode::OK, Some(&*revision.to_string())));
+    let stale = put(&cluster, path, &[("if-match", &first)], "x").await;
     is_problem(&stale, 412, "PRECONDITION_FAILED");
-    assert_eq!(stale.json()["metadata"]["current_version"], "1");
-    let second = put(&cluster, path, &[("if-match", "\"1\"")], "second").await;
-    assert_eq!((second.status, second.header("etag")), (StatusCode::OK, Some("\"2\"")));
+    assert_eq!(&stale.json()["metadata"]["current_revision"], revision);
 
     // A repeated request with the same key gets the first response, and takes effect once.
     let key = [("idempotency-key", "tuesday")];
@@ -61,7 +63,7 @@ async fn records_support_crud_and_preconditions() {
     assert_eq!(other.json()["version"], 4, "something else is not what was done");
 
     let url = cluster.api(path);
-    let guarded = send(Method::DELETE, &url, &[("if-match", "\"1\"")], String::new()).await.unwrap();
+    let guarded = send(Method::DELETE, &url, &[("if-match", &first)], String::new()).await.unwrap();
     is_problem(&guarded, 412, "PRECONDITION_FAILED");
     assert_eq!(http(Method::DELETE, &url).await.unwrap().json()["existed"], true);
     assert_eq!(http(Method::DELETE, &url).await.unwrap().json()["existed"], false);
@@ -80,46 +82,66 @@ async fn lists_paginate_and_bad_requests_change_nothing() {
     }
     client.put(vec![0xff_u8, 0xfe], vec![0x80_u8], None).await.unwrap();
 
-    let (mut seen, mut path): (Vec<String>, _) = (Vec::new(), "/v1/records?prefix=k/&limit=10".to_owned());
+    let (mut seen, mut path): (Vec<String>, _) = (Vec::new(), "/v2/records?prefix=k/&limit=10".to_owned());
     loop {
         let page = get(&cluster, &path).await.json();
         let records = page["records"].as_array().unwrap();
         assert!(records.len() <= 10);
         seen.extend(records.iter().map(|record| record["key"].as_str().unwrap().to_owned()));
         let Some(token) = page["nextPageToken"].as_str() else { break };
-        path = format!("/v1/records?prefix=k/&limit=10&pageToken={token}");
+        path = format!("/v2/records?prefix=k/&limit=10&pageToken={token}");
     }
     assert_eq!(seen, keys);
-    let other = get(&cluster, "/v1/records?prefix=%FF").await.json();
+    let other = get(&cluster, "/v2/records?prefix=%FF").await.json();
     assert_eq!(
         (&other["records"][0]["keyBase64"], &other["records"][0]["valueBase64"]),
         (&json!("//4="), &json!("gA=="))
     );
 
-    let before = get(&cluster, "/v1/records?limit=1000").await.json();
+    let before = get(&cluster, "/v2/records?limit=1000").await.json();
     for (path, reason) in [
-        ("/v1/records?prefx=k", "BAD_PARAMETER"),
-        ("/v1/records?limit=0", "BAD_PARAMETER"),
-        ("/v1/records?consistency=eventual", "BAD_PARAMETER"),
-        ("/v1/records?pageToken=!", "BAD_PAGE_TOKEN"),
-        ("/v1/records/k?prefix=x", "BAD_PARAMETER"),
+        ("/v2/records?prefx=k", "BAD_PARAMETER"),
+        ("/v2/records?limit=0", "BAD_PARAMETER"),
+        ("/v2/records?consistency=eventual", "BAD_PARAMETER"),
+        ("/v2/records?pageToken=!", "BAD_PAGE_TOKEN"),
+        ("/v2/records/k?prefix=x", "BAD_PARAMETER"),
     ] {
         is_problem(&get(&cluster, path).await, 400, reason);
     }
-    is_problem(&get(&cluster, "/v1/records?partition=4").await, 404, "UNKNOWN_PARTITION");
-    for headers in [("if-match", "3"), ("if-match", "*"), ("if-none-match", "\"3\"")] {
-        is_problem(&put(&cluster, "/v1/records/k/00", &[headers], "x").await, 400, "BAD_PRECONDITION");
+    is_problem(&get(&cluster, "/v2/records?partition=4").await, 404, "UNKNOWN_PARTITION");
+    for headers in [("if-match", "3"), ("if-match", "\"3\""), ("if-none-match", "\"3\"")] {
+        is_problem(&put(&cluster, "/v2/records/k/00", &[headers], "x").await, 400, "BAD_PRECONDITION");
     }
     let long = "k".repeat(5_000);
-    is_problem(&put(&cluster, &format!("/v1/records/{long}"), &[], "x").await, 400, "KEY_TOO_LARGE");
+    is_problem(&put(&cluster, &format!("/v2/records/{long}"), &[], "x").await, 400, "KEY_TOO_LARGE");
     let large = "v".repeat((1 << 20) + 1);
-    is_problem(&put(&cluster, "/v1/records/k/00", &[], &large).await, 413, "VALUE_TOO_LARGE");
-    let huge = put(&cluster, "/v1/records/k/00", &[], &"v".repeat(3 << 20)).await;
+    is_problem(&put(&cluster, "/v2/records/k/00", &[], &large).await, 413, "VALUE_TOO_LARGE");
+    let huge = put(&cluster, "/v2/records/k/00", &[], &"v".repeat(3 << 20)).await;
     assert_eq!(huge.status, StatusCode::PAYLOAD_TOO_LARGE);
-    let wrong = http(Method::POST, &cluster.api("/v1/records/k")).await.unwrap();
+    let wrong = http(Method::POST, &cluster.api("/v2/records/k")).await.unwrap();
     assert_eq!(wrong.status, StatusCode::METHOD_NOT_ALLOWED);
     assert!(wrong.header("allow").is_some_and(|allow| allow.contains("PUT")), "{:?}", wrong.headers);
-    assert_eq!(get(&cluster, "/v1/records?limit=1000").await.json()["records"], before["records"]);
+    assert_eq!(get(&cluster, "/v2/records?limit=1000").await.json()["records"], before["records"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn v1_records_is_not_found_and_names_v2() {
+    let cluster = Cluster::start(Spec::new(1, 1)).await;
+    assert_eq!(put(&cluster, "/v2/records/k", &[], "kept").await.status, StatusCode::CREATED);
+    for (method, path) in [
+        (Method::GET, "/v1/records"),
+        (Method::GET, "/v1/records/k"),
+        (Method::PUT, "/v1/records/k"),
+        (Method::DELETE, "/v1/records/k"),
+    ] {
+        let answer = send(method, &cluster.api(path), &[("if-match", "\"1\"")], String::new()).await.unwrap();
+        assert_eq!(answer.status, StatusCode::NOT_FOUND, "{path}: {}", answer.text());
+        let problem = answer.json();
+        assert!(problem["detail"].as_str().unwrap().contains("/v2/records"), "{problem}");
+        // A program must not conclude that its record has gone.
+        assert_ne!(problem["reason"], "NO_RECORD");
+    }
+    assert_eq!(get(&cluster, "/v2/records/k").await.text(), "kept");
 }
 
 /// One event of a stream: id, name and data.
@@ -187,7 +209,7 @@ impl Events {
 async fn an_http_watch_resumes_and_survives_failover() {
     let mut cluster = Cluster::start_balanced(Spec::new(3, 3)).await;
     let client = cluster.client();
-    let mut events = Events::open(&cluster, "/v1/records?prefix=w/", None).await.unwrap();
+    let mut events = Events::open(&cluster, "/v2/records?prefix=w/", None).await.unwrap();
     let began_at = events.begun().await;
     assert_eq!(began_at.matches(':').count(), 3, "{began_at}");
     client.put("w/1", "a", None).await.unwrap();
@@ -199,7 +221,7 @@ async fn an_http_watch_resumes_and_survives_failover() {
     drop(events);
     client.delete("w/1", None).await.unwrap();
     client.put("w/2", "b", None).await.unwrap();
-    let mut resumed = Events::open(&cluster, "/v1/records?prefix=w/", Some(&id)).await.unwrap();
+    let mut resumed = Events::open(&cluster, "/v2/records?prefix=w/", Some(&id)).await.unwrap();
     let mut missed =
         [resumed.next().await, resumed.next().await].map(|(_, name, data)| (name, data["key"].clone()));
     missed.sort_by(|a, b| a.0.cmp(&b.0));
@@ -217,7 +239,7 @@ async fn an_http_watch_resumes_and_survives_failover() {
         assert!(after.insert(data["key"].to_string()), "{data} came twice");
     }
 
-    let bad = Events::open(&cluster, "/v1/records", Some("nonsense")).await.err();
+    let bad = Events::open(&cluster, "/v2/records", Some("nonsense")).await.err();
     assert_eq!(bad, Some(StatusCode::BAD_REQUEST));
 }
 
@@ -229,7 +251,7 @@ async fn a_watch_before_retained_history_is_gone() {
         client.put(format!("k{i}"), "v", None).await.unwrap();
     }
     wait_until("old changes to be gone", async || {
-        match Events::open(&cluster, "/v1/records", Some("1:1")).await {
+        match Events::open(&cluster, "/v2/records", Some("1:1")).await {
             Err(StatusCode::GONE) => Ok(()),
             other => Err(format!("{:?}", other.err())),
         }

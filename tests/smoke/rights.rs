@@ -47,7 +47,7 @@ async fn a_token_reaches_only_its_prefixes_on_every_path() {
             );
         }
         for (method, path, is_allowed) in [
-            (Method::PUT, "/v1/records/", may_write),
+            (Method::PUT, "/v2/records/", may_write),
             (Method::GET, "/v2/records/", may_read),
             (Method::GET, "/v2/records?prefix=", may_read),
             (Method::GET, "/v2/records?end=z&start=", false),

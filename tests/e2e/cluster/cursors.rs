@@ -156,7 +156,7 @@ async fn cursors_from_before_a_restore_are_out_of_range() {
     assert_out_of_range(&client.list(page_after(token.clone())).await.unwrap_err());
     assert_out_of_range(&client.watch_from(cursor.clone(), WatchQuery::default()).await.unwrap_err());
     assert_eq!(first_event_id(&cluster, &event_id).await, Err(StatusCode::GONE));
-    let url = cluster.api(&format!("/v1/records?pageToken={}", URL_SAFE_NO_PAD.encode(&token)));
+    let url = cluster.api(&format!("/v2/records?pageToken={}", URL_SAFE_NO_PAD.encode(&token)));
     assert_eq!(http(Method::GET, &url).await.unwrap().status, StatusCode::GONE);
     let refused = cli(&cluster, &["watch", "--from", &cursor.to_string()]).await;
     assert_eq!(refused.status.code(), Some(1));

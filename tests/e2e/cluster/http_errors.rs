@@ -123,26 +123,21 @@ async fn an_unsupported_dry_run_changes_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_partial_or_encoded_write_leaves_the_record_alone() {
     let cluster = Cluster::start(Spec::new(1, 1)).await;
-    let ask = async |method: Method, version: &str, headers: &[(&str, &str)], body: &str| {
-        send(method, &cluster.api(&format!("/{version}/records/file")), headers, body.to_owned())
-            .await
-            .unwrap()
+    let ask = async |method: Method, headers: &[(&str, &str)], body: &str| {
+        send(method, &cluster.api("/v2/records/file"), headers, body.to_owned()).await.unwrap()
     };
     // A value is data, whatever it says.
     let value = r#"{"dryRun": true}"#;
-    assert_eq!(ask(Method::PUT, "v2", &[], value).await.status, 201);
+    assert_eq!(ask(Method::PUT, &[], value).await.status, 201);
     let refused = [
-        (Method::PUT, "v1", ("content-range", "bytes 6-9/10"), 400),
-        (Method::PUT, "v2", ("content-range", "bytes 6-9/10"), 400),
-        (Method::DELETE, "v2", ("range", "bytes=6-9"), 400),
-        (Method::PUT, "v2", ("x-http-method-override", "PATCH"), 400),
-        (Method::DELETE, "v1", ("x-dry-run", "true"), 400),
-        (Method::PUT, "v2", ("content-encoding", "gzip"), 415),
+        (Method::PUT, ("content-range", "bytes 6-9/10"), 400),
+        (Method::DELETE, ("range", "bytes=6-9"), 400),
+        (Method::PUT, ("x-http-method-override", "PATCH"), 400),
+        (Method::DELETE, ("x-dry-run", "true"), 400),
+        (Method::PUT, ("content-encoding", "gzip"), 415),
     ];
-    for (method, version, header, status) in refused {
-        assert_problem(&ask(method, version, &[header], "6789").await, status, header.0);
+    for (method, header, status) in refused {
+        assert_problem(&ask(method, &[header], "6789").await, status, header.0);
     }
-    assert_eq!(ask(Method::GET, "v2", &[], "").await.text(), value);
-    // Release 0.1.0 stored such a body as it came.
-    assert_eq!(ask(Method::PUT, "v1", &[("content-encoding", "gzip")], "6789").await.status, 200);
+    assert_eq!(ask(Method::GET, &[], "").await.text(), value);
 }

@@ -92,7 +92,7 @@ async fn an_oversized_value_names_the_real_limit() {
 #[tokio::test(flavor = "multi_thread")]
 async fn binary_keys_can_be_named() {
     let cluster = small_cluster().await;
-    assert!(http(Method::PUT, &cluster.api("/v1/records/%FF%01")).await.unwrap().status.is_success());
+    assert!(http(Method::PUT, &cluster.api("/v2/records/%FF%01")).await.unwrap().status.is_success());
     assert_eq!(printed(&cluster, "evenkeel ls --keys-only").await, "0xff01\n");
     let text = printed(&cluster, "evenkeel delete 0xff01").await;
     assert!(text.contains("no such record") && text.contains("--key-encoding hex"), "{text}");

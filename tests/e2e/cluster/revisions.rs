@@ -103,9 +103,6 @@ async fn v2_uses_the_revision_as_its_etag() {
         assert_eq!((refused.status.as_u16(), &refused.json()["reason"]), (400, &"BAD_PRECONDITION".into()));
     }
     assert_eq!(lock(&cluster, Method::GET, &[("if-none-match", stale)], "").await.text(), "B");
-    let url = cluster.api("/v1/records/lock");
-    let v1 = send(Method::GET, &url, &[("if-none-match", "\"1\"")], String::new()).await.unwrap();
-    assert_eq!((v1.header("etag"), &*v1.text()), (Some("\"1\""), "B"));
 
     let retried = [("if-match", current), ("idempotency-key", "once")];
     let first = lock(&cluster, Method::PUT, &retried, "C").await;

@@ -237,7 +237,7 @@ async fn a_member_needs_only_http_and_bad_requests_change_nothing() {
 
     assert_eq!(write("/v2/records/k", &format!("p/0/{old}")).await.status, 201);
     assert_eq!(write("/v1/fence", &format!("p/0/{new}")).await.json(), json!({"partitionIds": [1, 2]}));
-    let fenced = write("/v1/records/k", &format!("p/0/{old}")).await;
+    let fenced = write("/v2/records/k", &format!("p/0/{old}")).await;
     assert_eq!(
         (&*refusal(&fenced), &fenced.json()["metadata"]["current_token"]),
         ("412 FENCED", &json!(new.to_string()))

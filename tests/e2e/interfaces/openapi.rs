@@ -57,7 +57,7 @@ async fn routes_accept_exactly_the_documented_methods() {
     assert!(checked > 20, "only {checked} routes were found");
     let page = http(Method::GET, &cluster.api("/openapi")).await.unwrap();
     assert_eq!(page.header("content-type"), Some("text/html; charset=utf-8"));
-    assert!(page.text().contains("<code>/v1/records/{key}</code>"));
+    assert!(page.text().contains("<code>/v2/records/{key}</code>"));
     // Lists its endpoints as Spring's actuator does.
     for port in [cluster.monitoring(""), format!("http://127.0.0.1:{}", cluster.ports.brokers[0].1)] {
         let listed = http(Method::GET, &format!("{port}/actuator")).await.unwrap().json();

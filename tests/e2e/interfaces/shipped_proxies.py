@@ -320,8 +320,8 @@ def a_rolling_restart_fails_no_request(site):
         for thread in callers:
             thread.join(WAIT_SECONDS)
         assert not failures, failures
-        for key in grpc_keys:
-            assert site.request(site.http(), "GET", f"/v1/records/{key}").headers["ETag"] == f'"{ledger[key]}"', key
+        records = json.load(site.request(site.http(), "GET", "/v2/records?prefix=grpc-"))["records"]
+        assert {record["key"]: record["version"] for record in records} == {key: ledger[key] for key in grpc_keys}
     return f"a rolling restart failed none of {sum(ledger.values())} requests, and each write applied once"
 
 

@@ -138,7 +138,7 @@ async fn abandon_calls(cluster: &mut Cluster, tally: &mut Tally) -> TcpStream {
     cluster.gateways[0].signal(Signal::STOP);
     cluster.gateways[0].wait_until_stopped();
     let mut over_http = TcpStream::connect(("127.0.0.1", api)).await.unwrap();
-    over_http.write_all(b"DELETE /v1/records/a HTTP/1.1\r\nHost: localhost\r\n\r\n").await.unwrap();
+    over_http.write_all(b"DELETE /v2/records/a HTTP/1.1\r\nHost: localhost\r\n\r\n").await.unwrap();
     drop(over_http);
 
     let path = b"/evenkeel.v1.Records/Delete";
