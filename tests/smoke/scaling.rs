@@ -8,7 +8,9 @@ use evenkeel_harness::{
     Cluster, Load, WAIT_TIMEOUT, exported_lines, file_exporter, holders, http, leads_per_broker, relaxed,
     replicas_per_broker, settled, state_of, wait_until,
 };
-use evenkeel_protocol::v1::{Consistency, PartitionPosition, WatchRequest, WatchResponse};
+use evenkeel_protocol::v1::{Consistency, PartitionPosition};
+use evenkeel_protocol::v2::WatchResponse;
+use evenkeel_protocol::v3::WatchRequest;
 use http::Method;
 use serde_json::json;
 use tonic::Status;
@@ -58,7 +60,7 @@ async fn from_three_to_six_brokers_and_back_no_client_notices() {
     let api = cluster.changes_api(0);
     let after = (1..=6).map(|partition_id| PartitionPosition { partition_id, position: 0 }).collect();
     let request = WatchRequest { prefix: "load-".into(), after, ..Default::default() };
-    let mut changes = cluster.records().watch(request.clone()).await.unwrap().into_inner();
+    let mut changes = cluster.watch(request.clone()).await.unwrap();
     // A watcher that reads nothing would be dropped as slow.
     let (sender, mut live) = tokio::sync::mpsc::unbounded_channel();
     tokio::spawn(async move {
@@ -120,7 +122,7 @@ async fn from_three_to_six_brokers_and_back_no_client_notices() {
     let positions = watch_until(async || live.recv().await.unwrap(), &final_versions).await;
     wait_until_exported(exports.path(), &positions).await;
     // The replicas that have moved twice still have the whole history.
-    let mut replay = cluster.records().watch(request).await.unwrap().into_inner();
+    let mut replay = cluster.watch(request).await.unwrap();
     assert_eq!(watch_until(async || replay.message().await, &final_versions).await, positions);
     let audit = http(Method::GET, &cluster.api("/cluster/v2/audit")).await.unwrap().text();
     assert!(audit.contains(&grown.summary), "{audit}");

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use evenkeel_harness::{Cluster, Load, Spec, WAIT_TIMEOUT};
+use evenkeel_protocol::v1::PartitionPosition;
 use evenkeel_protocol::v1::watch_event::Kind;
-use evenkeel_protocol::v1::{PartitionPosition, WatchRequest};
+use evenkeel_protocol::v3::WatchRequest;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_survives_failover_without_gap_or_duplicate() {
@@ -13,7 +14,7 @@ async fn a_watch_survives_failover_without_gap_or_duplicate() {
     // The bare stream, because the client's own would hide anything that a gateway delivers twice.
     let after = (1..=3).map(|partition_id| PartitionPosition { partition_id, position: 0 }).collect();
     let request = WatchRequest { prefix: "load-".into(), after, ..Default::default() };
-    let mut changes = cluster.records().watch(request).await.unwrap().into_inner();
+    let mut changes = cluster.watch(request).await.unwrap();
     let load = Load::with_retries(&client, 3);
     load.progress(100).await;
     cluster.kill(0);

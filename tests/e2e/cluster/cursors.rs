@@ -9,6 +9,7 @@ use evenkeel_client::{Client, ClientError, Cursor, ListQuery, Watch, WatchQuery}
 use evenkeel_harness::{Cluster, Spec, WAIT_TIMEOUT, cli, http};
 use evenkeel_protocol::v1::watch_event::Kind;
 use evenkeel_protocol::v1::{Consistency, Record};
+use evenkeel_protocol::v3::WatchRequest;
 use http::{Method, StatusCode};
 use http_body_util::{BodyExt, Empty};
 use hyper_util::rt::TokioExecutor;
@@ -173,9 +174,8 @@ async fn a_watch_ends_when_the_cluster_is_replaced() {
     let (mut cluster, old_uuid) = start_at("0.2", Spec::new(1, 1)).await;
     let client = cluster.client();
     // One stays at its gateway, and the client resumes the other.
-    let mut at_gateway =
-        cluster.records().watch(evenkeel_protocol::v1::WatchRequest::default()).await.unwrap();
-    assert_eq!(at_gateway.get_mut().message().await.unwrap().unwrap().cluster_uuid, old_uuid.to_string());
+    let mut at_gateway = cluster.watch(WatchRequest::default()).await.unwrap();
+    assert_eq!(at_gateway.message().await.unwrap().unwrap().cluster_uuid, old_uuid.to_string());
     let mut resumed = client.watch(WatchQuery::default()).await.unwrap();
 
     cluster.kill(0);
@@ -187,7 +187,7 @@ async fn a_watch_ends_when_the_cluster_is_replaced() {
 
     assert_out_of_range(&next_change(&mut resumed).await.unwrap_err());
     // It ends as UNAVAILABLE if the gap was long, and never delivers the new cluster's changes.
-    while let Ok(message) = timeout(WAIT_TIMEOUT, at_gateway.get_mut().message()).await.unwrap() {
+    while let Ok(message) = timeout(WAIT_TIMEOUT, at_gateway.message()).await.unwrap() {
         assert_eq!(message.unwrap().events, []);
     }
 }

@@ -2,10 +2,10 @@
 
 use evenkeel_client::{ClusterUuid, Expect, ListQuery, Revision, WatchQuery};
 use evenkeel_harness::{Cluster, HttpResponse, Spec, cli, send};
-use evenkeel_protocol::v1::{
-    BatchOperation, BatchPut, Consistency, PutRequest, RequestId, StreamedWrite, StreamedWrites,
-    batch_operation, streamed_result,
-};
+use evenkeel_protocol::v1::{Consistency, PutRequest, RequestId};
+use evenkeel_protocol::v2::BatchPut;
+use evenkeel_protocol::v3::requests_client::RequestsClient;
+use evenkeel_protocol::v3::{StreamedRequest, StreamedRequests, batch_operation, streamed_response};
 use http::Method;
 use serde_json::Value;
 use tonic::Code;
@@ -182,13 +182,11 @@ async fn a_reused_request_id_is_not_retried() {
     assert_eq!(unary.get_details_error_info().unwrap().reason, "REQUEST_ID_REUSED");
     assert!(unary.get_details_retry_info().is_none());
 
-    let operation =
-        Some(batch_operation::Operation::Put(BatchPut { key: "b".into(), ..BatchPut::default() }));
-    let write =
-        StreamedWrite { operations: vec![BatchOperation { operation }], request_id, ..Default::default() };
-    let writes = futures::stream::iter([StreamedWrites { writes: vec![write] }]);
-    let mut results = cluster.records().write_stream(writes).await.unwrap().into_inner();
-    let result = results.message().await.unwrap().unwrap().results.remove(0).result;
-    let Some(streamed_result::Result::Error(error)) = result else { panic!("{result:?}") };
+    let put = batch_operation::Operation::Put(BatchPut { key: "b".into(), ..BatchPut::default() });
+    let write = StreamedRequest { operations: vec![put.into()], request_id, ..Default::default() };
+    let writes = futures::stream::iter([StreamedRequests { requests: vec![write] }]);
+    let mut results = RequestsClient::new(cluster.channel(0)).stream(writes).await.unwrap().into_inner();
+    let result = results.message().await.unwrap().unwrap().responses.remove(0).result;
+    let Some(streamed_response::Result::Error(error)) = result else { panic!("{result:?}") };
     assert_eq!((&*error.reason, error.retry_after_ms), ("REQUEST_ID_REUSED", None));
 }

@@ -1,32 +1,28 @@
-//! Writes on streams, with real processes: through killed leaders and gateways, and only for those who may
-//! write.
+//! Only those who may write can write on a request stream.
 
-use evenkeel_client::v1::records_client::RecordsClient;
-use evenkeel_client::v1::{
-    BatchOperation, BatchPut, RequestId, StreamedWrite, StreamedWrites, batch_operation,
-};
+use evenkeel_client::v1::RequestId;
 use evenkeel_harness::{Cluster, READER, Secured, Spec, WRITER, wait_until};
+use evenkeel_protocol::v2::BatchPut;
+use evenkeel_protocol::v3::requests_client::RequestsClient;
+use evenkeel_protocol::v3::{StreamedRequest, StreamedRequests, batch_operation, streamed_response};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Endpoint;
 use tonic::{Code, Request};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_ends_when_its_write_role_is_revoked() {
+async fn a_stream_needs_the_write_role_to_write_and_ends_with_its_token() {
     let secured = Secured::new().await;
     let cluster = Cluster::start(Spec::new(3, 2).secured(&secured)).await;
     let write = |sequence: u64| {
-        let put = BatchPut { key: "k".into(), value: "v".into(), precondition: None };
-        let operation = BatchOperation { operation: Some(batch_operation::Operation::Put(put)) };
-        let request_id = Some(RequestId { client_id: 1, sequence });
-        StreamedWrites {
-            writes: vec![StreamedWrite {
-                tag: sequence,
-                operations: vec![operation],
-                request_id,
-                timeout_ms: 0,
-            }],
-        }
+        let put = BatchPut { key: "k".into(), value: "v".into(), ..BatchPut::default() };
+        let request = StreamedRequest {
+            tag: sequence,
+            operations: vec![batch_operation::Operation::Put(put).into()],
+            request_id: Some(RequestId { client_id: 1, sequence }),
+            ..StreamedRequest::default()
+        };
+        StreamedRequests { requests: vec![request] }
     };
     let open = async |name: &str| {
         let (messages, receiver) = mpsc::channel(1);
@@ -34,13 +30,18 @@ async fn a_stream_ends_when_its_write_role_is_revoked() {
         request.metadata_mut().insert("authorization", secured.token(name).header().clone());
         let dialer = secured.tls(None).grpc();
         let url = format!("{}://127.0.0.1:{}", dialer.scheme(), cluster.ports.gateways[0][0]);
-        let mut records = RecordsClient::new(dialer.channel(&Endpoint::from_shared(url).unwrap()));
-        records.write_stream(request).await.map(|answers| (messages, answers.into_inner()))
+        let mut requests = RequestsClient::new(dialer.channel(&Endpoint::from_shared(url).unwrap()));
+        messages.send(write(1)).await.unwrap();
+        let mut answers = requests.stream(request).await.unwrap().into_inner();
+        let first = answers.message().await.unwrap().unwrap().responses.remove(0);
+        assert_eq!(first.tag, 1);
+        (first.result.unwrap(), messages, answers)
     };
-    assert_eq!(open(READER).await.err().map(|status| status.code()), Some(Code::PermissionDenied));
-    let (messages, mut answers) = open(WRITER).await.unwrap();
-    messages.send(write(1)).await.unwrap();
-    assert_eq!(answers.message().await.unwrap().unwrap().results[0].tag, 1);
+    let (refused, ..) = open(READER).await;
+    let streamed_response::Result::Error(error) = refused else { panic!("{refused:?}") };
+    assert_eq!(Code::from(error.code), Code::PermissionDenied);
+    let (written, messages, mut answers) = open(WRITER).await;
+    assert!(matches!(written, streamed_response::Result::Written(_)), "{written:?}");
     secured.remove_token(WRITER);
     let mut sequence = 1;
     wait_until("the stream of the removed token to end", async || {

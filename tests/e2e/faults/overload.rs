@@ -11,9 +11,9 @@ use evenkeel_harness::{
 use evenkeel_protocol::internal::v1::{BrokerWatchRequest, BrokerWatchResponse, broker_watch_response};
 use evenkeel_protocol::v1::batch_operation::Operation;
 use evenkeel_protocol::v1::records_client::RecordsClient;
-use evenkeel_protocol::v1::{
-    BatchOperation, BatchPut, PartitionPosition, PutRequest, WatchRequest, WatchResponse,
-};
+use evenkeel_protocol::v1::{BatchOperation, BatchPut, PartitionPosition, PutRequest};
+use evenkeel_protocol::v2::WatchResponse;
+use evenkeel_protocol::v3::{self, WatchRequest};
 use evenkeel_protocol::{PartitionId, partition_of};
 use tokio::task::JoinSet;
 use tonic::transport::Endpoint;
@@ -166,7 +166,7 @@ async fn many_watchers_of_a_large_change_keep_memory_bounded() {
     let cluster = Cluster::start(Spec::new(1, 1)).await;
     let mut watches = Vec::new();
     for _ in 0..WATCHES {
-        let mut watch = cluster.records().watch(WatchRequest::default()).await.unwrap().into_inner();
+        let mut watch = cluster.watch(WatchRequest::default()).await.unwrap();
         assert!(watch.message().await.unwrap().unwrap().events.is_empty());
         watches.push(watch);
     }
@@ -210,7 +210,11 @@ async fn slow_watchers_keep_memory_bounded() {
         let endpoint = Endpoint::from_shared(url).unwrap().initial_stream_window_size(16 << 10);
         let after = vec![PartitionPosition { partition_id: 1, position: 0 }];
         let request = WatchRequest { after, ..Default::default() };
-        RecordsClient::new(endpoint.connect_lazy()).watch(request).await.unwrap().into_inner()
+        v3::records_client::RecordsClient::new(endpoint.connect_lazy())
+            .watch(request)
+            .await
+            .unwrap()
+            .into_inner()
     };
     let mut hanging = Vec::new();
     for _ in 0..WATCHES {
@@ -254,7 +258,11 @@ async fn stalled_watchers_do_not_block_another_gateway() {
     let watch = async |gateway| {
         let after = (1..=PARTITIONS).map(|partition_id| PartitionPosition { partition_id, position: 0 });
         let request = WatchRequest { after: after.collect(), ..Default::default() };
-        RecordsClient::new(cluster.channel(gateway)).watch(request).await.unwrap().into_inner()
+        v3::records_client::RecordsClient::new(cluster.channel(gateway))
+            .watch(request)
+            .await
+            .unwrap()
+            .into_inner()
     };
     let mut hanging = Vec::new();
     for _ in 0..HANGING {
@@ -315,7 +323,7 @@ async fn a_stalled_watcher_is_cut_off_and_can_resume() {
     let watch = async |after| {
         let after = vec![PartitionPosition { partition_id: 1, position: after }];
         let request = WatchRequest { prefix: "w-".into(), after, ..Default::default() };
-        cluster.records().watch(request).await.unwrap().into_inner()
+        cluster.watch(request).await.unwrap()
     };
     let mut slow = watch(0).await;
     for number in 0..WRITES {

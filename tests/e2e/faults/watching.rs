@@ -2,7 +2,8 @@
 
 use evenkeel_client::WatchQuery;
 use evenkeel_harness::{Cluster, Load, Spec, WAIT_TIMEOUT, leaders, wait_until};
-use evenkeel_protocol::v1::{PartitionPosition, WatchRequest};
+use evenkeel_protocol::v1::PartitionPosition;
+use evenkeel_protocol::v3::WatchRequest;
 use tonic::Code;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -12,7 +13,7 @@ async fn an_idle_watch_survives_failover_of_a_busy_partition() {
         Cluster::start_balanced(Spec::new(3, 1).broker("data.changes_retained_max", KEPT)).await;
     let client = cluster.client();
     let request = WatchRequest { prefix: "rare-".into(), ..Default::default() };
-    let mut changes = cluster.records().watch(request).await.unwrap().into_inner();
+    let mut changes = cluster.watch(request).await.unwrap();
     let mut next = async || {
         let next = tokio::time::timeout(WAIT_TIMEOUT, changes.message()).await;
         next.expect("word of the partition").unwrap().unwrap()
@@ -100,7 +101,7 @@ async fn a_new_watch_replays_nothing_after_a_restart() {
     let resumed = vec![PartitionPosition { partition_id: 1, position: last }];
     let watch = async |after: Vec<PartitionPosition>| {
         let request = WatchRequest { after, ..Default::default() };
-        let first = async { cluster.records().watch(request).await?.into_inner().message().await };
+        let first = async { cluster.watch(request).await?.message().await };
         match first.await {
             // A request that a recovering cluster refuses: the gateway is isolated until its broker is back.
             Err(status) if status.code() == Code::Unavailable => Err(status.to_string()),

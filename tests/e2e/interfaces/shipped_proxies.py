@@ -35,6 +35,7 @@ HTTP_CONNECTIONS = 768
 SLOW_HANDSHAKE_SECONDS = 2
 DATA, HEADERS, RESET, SETTINGS, PING, GOAWAY, WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
 END_STREAM, END_HEADERS, ACK = 1, 4, 1
+PATHS = {"Put": "/evenkeel.v1.Records/Put", "Watch": "/evenkeel.v3.Records/Watch"}
 
 
 class Site:
@@ -155,7 +156,7 @@ class Grpc:
         """The request's fields are short strings, numbered from 1."""
         assert not self.reading.done(), self.reading.exception()
         headers = {":method": "POST", ":scheme": "https", ":authority": f"{NAME}:26500"}
-        headers |= {":path": f"/evenkeel.v1.Records/{method}", "content-type": "application/grpc", "te": "trailers"}
+        headers |= {":path": PATHS[method], "content-type": "application/grpc", "te": "trailers"}
         headers["authorization"] = self.site.authorization
         block = "".join(f"\0{len(name):c}{name}{len(value):c}{value}" for name, value in headers.items()).encode()
         message = "".join(f"{number << 3 | 2:c}{len(field):c}{field}" for number, field in enumerate(fields, 1)).encode()

@@ -6,9 +6,11 @@ use evenkeel_harness::{
     Cluster, RELAXED_LEASE, Spec, WAIT_TIMEOUT, all_led, file_exporter, raw_http2, reserve_ports, send,
     wait_until,
 };
-use evenkeel_protocol::v1::{
-    BatchOperation, BatchPut, GetRequest, PutRequest, StreamedWrite, StreamedWrites, WatchRequest,
-    batch_operation, streamed_result,
+use evenkeel_protocol::v1::{GetRequest, PutRequest};
+use evenkeel_protocol::v2::BatchPut;
+use evenkeel_protocol::v3::requests_client::RequestsClient;
+use evenkeel_protocol::v3::{
+    StreamedRequest, StreamedRequests, WatchRequest, batch_operation, streamed_response,
 };
 use futures::future::join_all;
 use futures::{StreamExt, stream};
@@ -190,22 +192,24 @@ async fn prometheus_counts_what_callers_saw_through_an_outage() {
 
     let mut tally = Tally::default();
     make_calls(&cluster, &mut tally).await;
-    drop(tally.call("Watch", cluster.records().watch(WatchRequest::default()).await));
-    let watch = cluster.records().watch(WatchRequest::default()).await.unwrap().into_inner();
+    drop(tally.call("Watch", cluster.watch(WatchRequest::default()).await));
+    let watch = cluster.watch(WatchRequest::default()).await.unwrap();
     let mut events = event_stream(&cluster).await;
-    let writes = ["a", "b", ""].map(|key| {
+    let writes = [(1, "a"), (2, "b"), (3, "")].map(|(tag, key)| {
         let put = batch_operation::Operation::Put(BatchPut { key: key.into(), ..Default::default() });
-        StreamedWrite { operations: vec![BatchOperation { operation: Some(put) }], ..Default::default() }
+        StreamedRequest { tag, operations: vec![put.into()], ..Default::default() }
     });
-    let (mut unanswered, writes) = (writes.len(), StreamedWrites { writes: writes.into() });
-    let results = cluster.records().write_stream(stream::iter([writes]).chain(stream::pending())).await;
-    let mut results = results.unwrap().into_inner();
+    let (mut unanswered, writes) = (writes.len(), StreamedRequests { requests: writes.into() });
+    let writes = stream::iter([writes]).chain(stream::pending());
+    let mut results = RequestsClient::new(cluster.channel(0)).stream(writes).await.unwrap().into_inner();
     while unanswered > 0 {
-        for result in results.message().await.unwrap().unwrap().results {
+        for response in results.message().await.unwrap().unwrap().responses {
             unanswered -= 1;
-            match result.result.unwrap() {
-                streamed_result::Result::Written(_) => tally.add("WriteStream", Code::Ok),
-                streamed_result::Result::Error(error) => tally.add("WriteStream", error.code.into()),
+            // Metrics count a write on a stream under this method.
+            match response.result.unwrap() {
+                streamed_response::Result::Written(_) => tally.add("WriteStream", Code::Ok),
+                streamed_response::Result::Error(error) => tally.add("WriteStream", error.code.into()),
+                other => panic!("{other:?} answers no write"),
             }
         }
     }

@@ -9,11 +9,13 @@ use evenkeel_protocol::internal::v1::broker_client::BrokerClient;
 use evenkeel_protocol::internal::v1::{BrokerStatus, StepDownRequest, WatchStatusRequest};
 use evenkeel_protocol::v1::records_client::RecordsClient;
 use evenkeel_protocol::v1::{Role, TopologyResponse};
+use evenkeel_protocol::{v2, v3};
 use flate2::read::GzDecoder;
 use http::Method;
 use rustix::process::Signal;
 use tempfile::TempDir;
 use tonic::transport::{Channel, Endpoint};
+use tonic::{Status, Streaming};
 
 use crate::config::{ClusterPorts, Spec};
 use crate::http::{HttpResponse, http};
@@ -129,6 +131,11 @@ impl Cluster {
     /// The bare service, without a client's retries: every response is the gateway's own.
     pub fn records(&self) -> RecordsClient<Channel> {
         RecordsClient::new(self.channel(0))
+    }
+
+    /// A bare watch on the first gateway, which no client resumes or filters.
+    pub async fn watch(&self, request: v3::WatchRequest) -> Result<Streaming<v2::WatchResponse>, Status> {
+        Ok(v3::records_client::RecordsClient::new(self.channel(0)).watch(request).await?.into_inner())
     }
 
     /// A broker's own service, reached directly and not through a gateway.
