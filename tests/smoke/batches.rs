@@ -74,14 +74,3 @@ async fn a_colocated_group_is_listed_and_watched_while_another_partition_is_down
     assert_eq!(watch.next_change().await.unwrap().record.unwrap().key, "orders/42/b");
     assert!(watch.cursor().positions.keys().eq([&at.partition_id]), "{}", watch.cursor());
 }
-
-#[tokio::test(flavor = "multi_thread")]
-async fn new_operations_are_refused_while_the_version_is_held_back() {
-    let cluster = Cluster::start(Spec::new(1, 2).broker("cluster.version_max", "0.3")).await;
-    cluster.wait_for_version("0.3").await;
-    for line in ["put a 1 --ttl 5s", "touch a", "increment a", "colocate add a/", "lock --key a -- true"] {
-        let (code, said) = command(&cluster, line).await;
-        assert!(code != 0 && said.contains("0.4"), "{line}: {said}");
-    }
-    assert_eq!(batch(&cluster, json!([{"put": {"key": "a", "value": "", "ifAbsent": true}}])).await.0, 200);
-}

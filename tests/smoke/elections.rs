@@ -191,24 +191,3 @@ async fn batches_ranges_sessions_and_watches_need_no_partition() {
     assert_eq!(records.release(session).await.unwrap().into_inner().lost, [3, 20]);
     assert_eq!(get(&cluster, "/v2/records?prefix=k").await["records"].as_array().unwrap().len(), 1);
 }
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_older_cluster_has_locks_and_refuses_the_rest() {
-    let cluster = Cluster::start(Spec::new(1, 2).broker("cluster.version_max", "0.4")).await;
-    cluster.wait_for_version("0.4").await;
-    let won =
-        post(&cluster, "/v2/elections/campaign", json!({"key": "a", "value": "x", "ttlMs": HOUR_MS})).await;
-    let proclamation = json!({"key": "a", "revision": won["revision"], "value": "y"});
-    for refused in [
-        post(&cluster, "/v2/elections/proclaim", proclamation).await,
-        batch(&cluster, json!([{"get": {"key": "a"}}])).await,
-        batch(&cluster, json!([{"setTtl": {"key": "a", "permanent": true}}])).await,
-        call(&cluster, Method::PUT, "/v2/records/a?keepTtl=true", &[], "y").await,
-        get(&cluster, "/v2/records?start=a").await,
-        get(&cluster, "/v2/elections/leader?key=a").await,
-    ] {
-        assert_eq!(refused["reason"], "CLUSTER_VERSION_TOO_LOW", "{refused}");
-    }
-    let session = json!({"records": [{"key": "a", "revision": won["revision"]}]});
-    assert_eq!(post(&cluster, "/v2/sessions/renew", session).await, json!({"lost": []}));
-}

@@ -2,11 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use evenkeel_client::v1::{Consistency, ListRequest};
+use evenkeel_client::v1::Consistency;
 use evenkeel_client::{Client, Operation};
-use evenkeel_harness::{
-    Cluster, Spec, command, exported_lines, file_exporter, http, until_gone, until_printed, wait_until,
-};
+use evenkeel_harness::{Cluster, Spec, command, exported_lines, file_exporter, http, until_gone, wait_until};
 use http::Method;
 use serde_json::json;
 
@@ -59,10 +57,6 @@ async fn a_restore_keeps_ttls_and_rules_and_tokens_rise() {
     client.raise_tokens(1 << 52).await.unwrap();
     assert_eq!(command(&cluster, &format!("backup {file}")).await.0, 0);
     let before = tokens(&client).await;
-    let as_0_3_0 = ListRequest { partition_id: 1, page_size: 1_000, ..ListRequest::default() };
-    assert!(!command(&cluster, "health").await.1.contains("loses TTLs"));
-    cluster.records().list(as_0_3_0).await.unwrap();
-    assert_eq!(until_printed(&cluster, "health", "loses TTLs").await.0, 0);
     drop(cluster);
 
     let cluster = Cluster::start(Spec::new(1, 5)).await;

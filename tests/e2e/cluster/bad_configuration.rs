@@ -61,7 +61,8 @@ async fn bad_broker_settings_name_key_value_and_remedy() {
     type Case<'a> = (&'a [(&'a str, Value)], &'a [&'a str]);
     let fixed_scheme = || ("partitioning.scheme", Value::from("fixed"));
     let full: &[&str] = &["0=3", "1=2", "2=1"];
-    let cases: [Case<'_>; 13] = [
+    let cases: [Case<'_>; 14] = [
+        (&[("cluster.version_max", "0.4".into())], &["cluster.version_max", "0.4", "stop all brokers"]),
         (&[("raft.leese", "1s".into())], &["raft.leese", "did you mean raft.lease?", "config.toml:"]),
         (&[("raft.lease", 5.into())], &["raft.lease", "5", "set something like"]),
         (&[("raft.lease", "soon".into())], &["raft.lease", "soon", "set something like"]),
@@ -275,7 +276,7 @@ fn config_file(cluster: &Cluster, node: usize) -> PathBuf {
 async fn without_a_map_a_changed_layout_is_refused_but_priorities_may_change() {
     let layout: [&[&str]; 2] = [&["0=2", "1=1"], &["1=2", "2=1"]];
     let spec = Spec::new(3, 2).fixed(&layout).broker("raft.stagger", RELAXED_STAGGER);
-    let mut cluster = Cluster::start(spec.broker("cluster.version_max", "0.2")).await;
+    let mut cluster = Cluster::start(spec.other_priorities(2, &[&["0=3", "1=1"], layout[1]])).await;
     cluster.client().put("k", "v", None).await.unwrap();
     let folder = cluster.data_directory(0).display().to_string();
     cluster.kill(0);

@@ -17,7 +17,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 use tonic::Code;
 
-use super::revisions::{restored, start_at};
+use super::revisions::{restored, start_with_uuid};
 
 /// Watches over HTTP, and returns the first event id.
 async fn first_event_id(cluster: &Cluster, after: &str) -> Result<String, StatusCode> {
@@ -71,7 +71,7 @@ fn assert_out_of_range(error: &ClientError) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_paginated_copy_misses_and_revives_nothing() {
-    let (cluster, uuid) = start_at("0.2", Spec::new(3, 4)).await;
+    let (cluster, uuid) = start_with_uuid(Spec::new(3, 4)).await;
     let client = cluster.client();
     fill(&client).await;
     client.put("gone", "before the list", None).await.unwrap();
@@ -122,7 +122,7 @@ async fn a_paginated_copy_misses_and_revives_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn positions_have_one_form_in_http_and_the_cli() {
-    let (cluster, uuid) = start_at("0.2", Spec::new(1, 2)).await;
+    let (cluster, uuid) = start_with_uuid(Spec::new(1, 2)).await;
     let client = cluster.client();
     fill(&client).await;
     let page = http(Method::GET, &cluster.api("/v2/records")).await.unwrap().json();
@@ -142,7 +142,7 @@ async fn positions_have_one_form_in_http_and_the_cli() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cursors_from_before_a_restore_are_out_of_range() {
-    let (cluster, _) = start_at("0.2", Spec::new(1, 1)).await;
+    let cluster = Cluster::start(Spec::new(1, 1)).await;
     let client = cluster.client();
     fill(&client).await;
     let token = client.list(page_after(Bytes::new())).await.unwrap().next_page_token;
@@ -171,7 +171,7 @@ async fn cursors_from_before_a_restore_are_out_of_range() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_ends_when_the_cluster_is_replaced() {
-    let (mut cluster, old_uuid) = start_at("0.2", Spec::new(1, 1)).await;
+    let (mut cluster, old_uuid) = start_with_uuid(Spec::new(1, 1)).await;
     let client = cluster.client();
     // One stays at its gateway, and the client resumes the other.
     let mut at_gateway = cluster.watch(WatchRequest::default()).await.unwrap();
@@ -189,18 +189,5 @@ async fn a_watch_ends_when_the_cluster_is_replaced() {
     // It ends as UNAVAILABLE if the gap was long, and never delivers the new cluster's changes.
     while let Ok(message) = timeout(WAIT_TIMEOUT, at_gateway.message()).await.unwrap() {
         assert_eq!(message.unwrap().events, []);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_held_back_cluster_issues_cursors_of_0_1_0() {
-    let (cluster, _) = start_at("0.1", Spec::new(1, 2)).await;
-    let client = cluster.client();
-    fill(&client).await;
-    assert_eq!(client.list(page_after(Bytes::new())).await.unwrap().next_page_token, "\u{1}k2");
-    let page = http(Method::GET, &cluster.api("/v2/records")).await.unwrap().json();
-    let positions = page["positions"].as_str().unwrap();
-    for id in [positions, &first_event_id(&cluster, positions).await.unwrap()] {
-        assert!(id.starts_with("1:") && id.contains(",2:"), "{id}");
     }
 }

@@ -112,7 +112,7 @@ async fn a_bad_joiner_is_refused_at_once_and_changes_nothing() {
         ),
         ("cluster.id", "another".into(), &["\"another\"", "is named \"story\""]),
         ("network.host", "0.0.0.0".into(), &["network.host", "set network.advertised_address"]),
-        ("cluster.join", vec![gateway].into(), &["a gateway, or a broker of a release before 0.3.0"]),
+        ("cluster.join", vec![gateway].into(), &["it is not a broker", "name a broker's network.port"]),
         (
             "data.directory",
             foreign.display().to_string().into(),
@@ -151,18 +151,6 @@ async fn a_clone_of_a_running_joiner_is_refused() {
     ports.brokers[3] = reserve_ports().into();
     let config = cluster.spec.joiner_config(3, 0, &ports, &clone);
     assert_mentions(&refusal("broker", &config, &[]).await, &["cluster.node_id = 3 is in use", &address]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_below_version_0_3_names_who_holds_it_back() {
-    let cluster = Cluster::start(spec(2, 1, 2).broker("cluster.version_max", "0.2")).await;
-    cluster.wait_for_version("0.2").await;
-    let folder = tempfile::tempdir().unwrap();
-    let mut config = joiner(&cluster, folder.path());
-    assert_mentions(&refusal("broker", &config, &[]).await, &["cluster.version_max", "cluster.join needs"]);
-    set(&mut config, "cluster.version_max", "");
-    let expected = ["the cluster version is 0.2", "without cluster.version_max on broker 0, 1"];
-    assert_mentions(&refusal("broker", &config, &[]).await, &expected);
 }
 
 #[tokio::test(flavor = "multi_thread")]

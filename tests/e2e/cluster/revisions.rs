@@ -11,13 +11,10 @@ use serde_json::Value;
 use tonic::Code;
 use tonic_types::StatusExt;
 
-/// Starts a cluster, and waits until it has its UUID and this cluster version.
-pub async fn start_at(version: &str, spec: Spec) -> (Cluster, ClusterUuid) {
-    let cluster = Cluster::start(spec.broker("cluster.version_max", version)).await;
-    let topology = cluster
-        .wait_for("a cluster UUID", |view| !view.cluster_uuid.is_empty() && view.cluster_version == version)
-        .await;
-    (cluster, topology.cluster_uuid.parse().unwrap())
+pub async fn start_with_uuid(spec: Spec) -> (Cluster, ClusterUuid) {
+    let cluster = Cluster::start(spec).await;
+    let uuid = cluster.topology().await.cluster_uuid.parse().unwrap();
+    (cluster, uuid)
 }
 
 /// Backs a cluster up, ends it, and restores its records into a new one of the same shape.
@@ -28,7 +25,7 @@ pub async fn restored(cluster: Cluster) -> (Cluster, ClusterUuid) {
     assert!(backup.status.success(), "{backup:?}");
     let spec = cluster.spec.clone();
     drop(cluster);
-    let (cluster, uuid) = start_at("0.2", spec).await;
+    let (cluster, uuid) = start_with_uuid(spec).await;
     let restore = cli(&cluster, &["restore", file.to_str().unwrap()]).await;
     assert!(restore.status.success(), "{restore:?}");
     (cluster, uuid)
@@ -40,7 +37,7 @@ async fn lock(cluster: &Cluster, method: Method, headers: &[(&str, &str)], body:
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_revision_does_not_match_a_recreated_record() {
-    let (cluster, uuid) = start_at("0.2", Spec::new(1, 2)).await;
+    let (cluster, uuid) = start_with_uuid(Spec::new(1, 2)).await;
     let client = cluster.client();
     let pipeline = client.pipeline(4);
     let mut watch = client.watch(WatchQuery::default()).await.unwrap();
@@ -79,7 +76,6 @@ async fn a_revision_does_not_match_a_recreated_record() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn v2_uses_the_revision_as_its_etag() {
-    // No wait for the UUID: the first request does that.
     let cluster = Cluster::start(Spec::new(1, 2)).await;
     assert_eq!(lock(&cluster, Method::PUT, &[("if-match", "*")], "A").await.status, 412);
     let mine = lock(&cluster, Method::PUT, &[("if-none-match", "*")], "A").await;
@@ -112,7 +108,7 @@ async fn v2_uses_the_revision_as_its_etag() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_cli_writes_on_a_revision() {
-    let (cluster, _) = start_at("0.2", Spec::new(1, 1)).await;
+    let cluster = Cluster::start(Spec::new(1, 1)).await;
     let revision = async |words: &[&str]| {
         let output = cli(&cluster, &[words, &["--output", "json"]].concat()).await;
         assert!(output.status.success(), "{output:?}");
@@ -131,7 +127,7 @@ async fn the_cli_writes_on_a_revision() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_revision_from_before_a_restore_matches_nothing() {
-    let (cluster, old_uuid) = start_at("0.2", Spec::new(1, 1)).await;
+    let (cluster, old_uuid) = start_with_uuid(Spec::new(1, 1)).await;
     let before = cluster.client().put("lock", "A", None).await.unwrap().revision.unwrap();
     let (cluster, new_uuid) = restored(cluster).await;
     let client = cluster.client();
@@ -153,27 +149,8 @@ async fn a_revision_from_before_a_restore_matches_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_held_back_cluster_refuses_revisions() {
-    let (cluster, _) = start_at("0.1", Spec::new(1, 1)).await;
-    let client = cluster.client();
-    let pipeline = client.pipeline(1);
-    let written = client.put("lock", "A", None).await.unwrap();
-    let (unary, streamed, over_http) = tokio::join!(
-        client.put_if("lock", "B", written.revision.unwrap()),
-        pipeline.put_if("lock", "B", Expect::Present),
-        lock(&cluster, Method::PUT, &[("if-match", "*")], "B"),
-    );
-    for refused in [unary.unwrap_err(), streamed.unwrap_err()] {
-        assert_eq!(refused.refusal().unwrap().reason, "CLUSTER_VERSION_TOO_LOW");
-        assert!(!refused.is_precondition_failed() && refused.to_string().contains("cluster.version_max"));
-    }
-    assert_eq!(over_http.status, 501);
-    assert_eq!(client.put_if("lock", "B", Expect::Version(1)).await.unwrap().version, 2);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_reused_request_id_is_not_retried() {
-    let (cluster, _) = start_at("0.2", Spec::new(1, 1)).await;
+    let cluster = Cluster::start(Spec::new(1, 1)).await;
     let request_id = Some(RequestId { client_id: 7, sequence: 1 });
     let put = |key: &'static str| PutRequest { key: key.into(), request_id, ..PutRequest::default() };
     cluster.records().put(put("a")).await.unwrap();

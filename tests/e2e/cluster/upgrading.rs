@@ -1,4 +1,4 @@
-//! Upgrades: one broker after another under load, and data and peers of a newer version, which are refused.
+//! Data of a newer version, and peers without a common wire version, are refused.
 
 use std::path::Path;
 
@@ -47,17 +47,21 @@ async fn data_of_a_newer_version_is_refused_untouched() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_peer_with_only_newer_versions_is_refused() {
+async fn a_peer_with_only_older_or_newer_versions_is_refused() {
     let cluster = Cluster::start(Spec::new(1, 1)).await;
-    let url = format!("http://127.0.0.1:{}", cluster.ports.brokers[0].0);
-    let newer = Endpoint::from_shared(url).unwrap().user_agent("evenkeel-wire/8-9").unwrap().connect_lazy();
-    let as_gateway =
-        BrokerClient::new(newer.clone()).watch_status(WatchStatusRequest::default()).await.unwrap_err();
-    let as_broker = RaftClient::new(newer).probe(ProbeRequest::default()).await.unwrap_err();
-    for refused in [as_gateway, as_broker] {
-        assert_eq!(refused.code(), Code::FailedPrecondition);
-        for part in ["8 to 9", "1 to 5", "upgrade"] {
-            assert!(refused.message().contains(part), "{part:?} is missing in: {}", refused.message());
+    let broker = Endpoint::from_shared(format!("http://127.0.0.1:{}", cluster.ports.brokers[0].0)).unwrap();
+    for (oldest, newest) in [(1, 4), (8, 9)] {
+        let peer =
+            broker.clone().user_agent(format!("evenkeel-wire/{oldest}-{newest}")).unwrap().connect_lazy();
+        let as_gateway =
+            BrokerClient::new(peer.clone()).watch_status(WatchStatusRequest::default()).await.unwrap_err();
+        let as_broker = RaftClient::new(peer).probe(ProbeRequest::default()).await.unwrap_err();
+        for refused in [as_gateway, as_broker] {
+            assert_eq!(refused.code(), Code::FailedPrecondition);
+            for part in [&*format!("{oldest} to {newest}"), "5 to 5", "stop the one with the older versions"]
+            {
+                assert!(refused.message().contains(part), "{part:?} is missing in: {}", refused.message());
+            }
         }
     }
 }

@@ -9,10 +9,10 @@ use crate::recovery::identity::configure;
 #[tokio::test]
 async fn rebalances_converge_while_priorities_differ() {
     let spec = Spec::new(3, 1).fixed(&[&["0=3", "1=2", "2=1"]]).broker("raft.lease", RELAXED_LEASE);
-    // From cluster version 0.3 on, the map has the priorities.
-    let mut cluster = Cluster::start(spec.broker("cluster.version_max", "0.2")).await;
+    let turned: &[&[&str]] = &[&["2=3", "1=2", "0=1"]];
+    let mut cluster = Cluster::start(spec.other_priorities(0, turned)).await;
     for (node, primary) in [(0, 0), (1, 2)] {
-        configure(&cluster, node, "partitioning.fixed", fixed_partitions(&[&["2=3", "1=2", "0=1"]]));
+        configure(&cluster, node, "partitioning.fixed", fixed_partitions(turned));
         cluster.stop_and_return(node).await;
         for line in ["status", "doctor"] {
             until_printed(&cluster, line, "partitioning (priorities) differs between brokers").await;

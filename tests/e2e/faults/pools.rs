@@ -277,7 +277,7 @@ async fn many_members_keep_their_shards_through_a_rolling_restart() {
         })
         .await;
         cluster.gateways[gateway].restart();
-        cluster.wait_for_gateway(gateway, "the cluster version", |view| view.cluster_version == "0.5").await;
+        cluster.wait_for_gateway(gateway, "the cluster's UUID", |view| !view.cluster_uuid.is_empty()).await;
     }
     let after = http(Method::GET, &pool).await.unwrap().json();
     assert_eq!(members.iter().map(Member::rejoins).sum::<u64>(), 0);
@@ -289,16 +289,4 @@ async fn many_members_keep_their_shards_through_a_rolling_restart() {
         );
     }
     fleet.until_loaded(&[16; MEMBERS]).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn pools_and_fences_wait_for_cluster_version_0_3() {
-    let cluster = Cluster::start(Spec::new(1, 1).broker("cluster.version_max", "0.2")).await;
-    cluster.wait_for_version("0.2").await;
-    let client = cluster.client();
-    let fenced = client.fenced(Fence { pool: POOL.to_owned(), shard: 0, token: 1 });
-    for refused in [client.lock(POOL).await.unwrap_err(), fenced.put("k", "v", None).await.unwrap_err()] {
-        assert_eq!(refused.refusal().unwrap().reason, "CLUSTER_VERSION_TOO_LOW", "{refused}");
-    }
-    assert_eq!(client.get("k", Consistency::Linearizable).await.unwrap(), None);
 }

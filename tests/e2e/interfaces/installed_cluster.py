@@ -42,8 +42,7 @@ def main(binary, command):
 
         def is_ready():
             processes.check()
-            # The touch needs the newest cluster version.
-            steps = ("put ready yes", "touch ready --ttl 1m", "delete ready", "list")
+            steps = ("put ready yes", "delete ready", "list")
             return all(processes.succeeds([binary, *step.split()], variables) for step in steps)
 
         until("the cluster to serve", is_ready)

@@ -301,18 +301,6 @@ async fn pipelines_fail_with_their_backup_and_keep_the_previous_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_below_cluster_version_0_3_succeeds_unrecorded() {
-    let folder = tempfile::tempdir().unwrap();
-    let cluster = Cluster::start(Spec::new(1, 1).broker("cluster.version_max", "0.2")).await;
-    let terminal = Terminal::new(folder.path(), &cluster, READER);
-    let output = terminal.run("evenkeel backup records.jsonl.gz --output json").await;
-    let summary: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-    assert!(output.status.success() && summary["recorded"] == false, "{output:?}");
-    let refused = terminal.fails("evenkeel backup verify records.jsonl.gz --record").await;
-    assert!(refused.contains("is intact") && refused.contains("cluster version 0.3"), "{refused}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_backup_dated_in_the_future_is_not_taken_for_the_newest() {
     let folder = tempfile::tempdir().unwrap();
     let cluster = Cluster::start(Spec::new(1, 1)).await;

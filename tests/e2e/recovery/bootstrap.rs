@@ -139,7 +139,8 @@ pub fn another_broker_1_at(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_duplicate_node_id_is_reported_without_a_map() {
-    let cluster = Cluster::start(Spec::new(3, 1).broker("cluster.version_max", "0.2")).await;
+    let spec = Spec::new(3, 1).fixed(&[&["0=3", "1=2", "2=1"]]);
+    let cluster = Cluster::start(spec.other_priorities(2, &[&["0=4", "1=2", "2=1"]])).await;
     // One peer's refusal makes the duplicate exit, so a peer that stalls may miss it.
     wait_until("both others to notice", async || {
         let folder = tempfile::tempdir().unwrap();

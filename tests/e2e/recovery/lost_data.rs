@@ -1,13 +1,13 @@
 //! Nothing that once had data begins again empty without an operator.
 
 use evenkeel_client::{Cursor, ListQuery, WatchQuery};
-use evenkeel_harness::{Cluster, Spec, command, http, until_printed, wait_until};
+use evenkeel_harness::{Cluster, Spec, command, fixed_partitions, http, until_printed, wait_until};
 use evenkeel_protocol::partition_of;
 use evenkeel_protocol::v1::Consistency;
 use http::Method;
 use tonic::Code;
 
-use super::identity::copy_over;
+use super::identity::{configure, copy_over};
 use super::shapes::{
     Shape, Shaped, bootstrap_anew, keys, restart_gateway, succeeds, until_recovered, until_succeeds, write,
 };
@@ -15,8 +15,10 @@ use super::shapes::{
 const ACCEPT: &str = "cluster accept-loss --partition 2 --yes";
 
 /// Partition 2 is on brokers 3 and 4, and the system group keeps its majority without them.
+const LAYOUT: &[&[&str]] = &[&["0=2", "1=1"], &["3=2", "4=1"]];
+
 fn spec() -> Spec {
-    Spec::new(5, 2).fixed(&[&["0=2", "1=1"], &["3=2", "4=1"]]).gateway("routing.park_timeout", "1s")
+    Spec::new(5, 2).fixed(LAYOUT).gateway("routing.park_timeout", "1s")
 }
 
 fn key_of(partition: u32) -> String {
@@ -124,15 +126,15 @@ async fn a_disk_that_returns_after_its_loss_was_accepted_is_not_erased() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_partition_stays_lost_in_a_cluster_without_a_map() {
-    let mut cluster = Cluster::start(spec().broker("cluster.version_max", "0.2")).await;
+    let mut cluster = Cluster::start(spec().other_priorities(2, &[&["0=3", "1=1"], LAYOUT[1]])).await;
     write(&cluster).await;
     until_succeeds(&cluster, "verify").await;
     lose_partition_2(&mut cluster).await;
-    until_printed(&cluster, ACCEPT, "needs cluster version 0.4").await;
+    until_printed(&cluster, ACCEPT, "the cluster has no map yet").await;
     restart_gateway(&mut cluster);
+    configure(&cluster, 2, "partitioning.fixed", fixed_partitions(LAYOUT));
     for node in 0..5 {
         cluster.kill(node);
-        cluster.brokers[node].set("cluster.version_max", "0.4");
         cluster.restart(node);
     }
     until_printed(&cluster, ACCEPT, "begins again").await;

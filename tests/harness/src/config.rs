@@ -50,6 +50,8 @@ pub struct Spec {
     /// The only broker in the gateways' `cluster.brokers`. By default they know all.
     pub contact: Option<usize>,
     broker_settings: Vec<(String, Value)>,
+    /// By node. They override the settings of all brokers.
+    own_settings: Vec<(u64, String, Value)>,
     gateway_settings: Vec<(String, Value)>,
     pub secured: Option<Secured>,
 }
@@ -68,6 +70,7 @@ impl Spec {
             zones: Vec::new(),
             contact: None,
             broker_settings: Vec::new(),
+            own_settings: Vec::new(),
             gateway_settings: Vec::new(),
             secured: None,
         }
@@ -127,6 +130,13 @@ impl Spec {
         Self { replication_factor: layout[0].len() as u32, ..fixed }
     }
 
+    /// Gives one broker a fixed layout with other priorities than the rest. The cluster then runs without a map, because
+    /// it stores one only once all brokers agree.
+    pub fn other_priorities(mut self, node: u64, layout: &[&[&str]]) -> Self {
+        self.own_settings.push((node, "partitioning.fixed".to_owned(), fixed_partitions(layout)));
+        self
+    }
+
     pub fn broker_config(&self, node: u64, ports: &ClusterPorts, data: &Path) -> Table {
         let (grpc, monitoring) = ports.brokers[usize::try_from(node).unwrap()];
         let mut config = Table::new();
@@ -143,6 +153,9 @@ impl Spec {
         }
         set(&mut config, "cluster.bootstrap_delay", "0s");
         for (key, value) in &self.broker_settings {
+            set(&mut config, key, value.clone());
+        }
+        for (_, key, value) in self.own_settings.iter().filter(|(of, ..)| *of == node) {
             set(&mut config, key, value.clone());
         }
         config
