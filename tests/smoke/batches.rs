@@ -1,7 +1,11 @@
 //! Batches over HTTP, and co-location.
 
+use std::time::Duration;
+
+use evenkeel_client::v1::Consistency;
 use evenkeel_client::{ListQuery, WatchQuery};
-use evenkeel_harness::{Cluster, Spec, command, send};
+use evenkeel_harness::{Cluster, Spec, command, send, wait_until};
+use evenkeel_protocol::partition_of;
 use http::Method;
 use serde_json::{Value, json};
 
@@ -73,4 +77,36 @@ async fn a_colocated_group_is_listed_and_watched_while_another_partition_is_down
     client.put("orders/42/b", "", None).await.unwrap();
     assert_eq!(watch.next_change().await.unwrap().record.unwrap().key, "orders/42/b");
     assert!(watch.cursor().positions.keys().eq([&at.partition_id]), "{}", watch.cursor());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn touches_that_a_doubling_has_parted_are_refused_and_renew_nothing() {
+    const TTL_MS: u64 = 3_600_000;
+    let cluster = Cluster::start(Spec::new(1, 1)).await;
+    let client = cluster.client();
+    let key_in = |id| (0..).map(|n| format!("k{n}")).find(|key| partition_of(key.as_bytes(), 2).0 == id);
+    let keys = [1, 2].map(|id| key_in(id).unwrap());
+    for key in &keys {
+        client.put_with_ttl(key.clone(), "", Duration::from_millis(TTL_MS)).await.unwrap();
+    }
+    cluster.wait_for_map("the map", |_| true).await;
+    cluster.changes_api(0).apply(&json!({"partitions": 2})).await;
+    let age_ms = async |key: &str| {
+        let record = client.get_with_ttl(key.to_owned(), Consistency::Linearizable).await.unwrap().unwrap();
+        TTL_MS.saturating_sub(record.expires_in_ms)
+    };
+    for key in &keys {
+        wait_until("the record to age", async || match age_ms(key).await {
+            2_000.. => Ok(()),
+            age => Err(format!("{age} ms")),
+        })
+        .await;
+    }
+
+    let touches = keys.each_ref().map(|key| json!({"touch": {"key": key}}));
+    let (status, refused) = batch(&cluster, json!(touches)).await;
+    assert_eq!((status, &refused["reason"]), (400, &json!("SEVERAL_PARTITIONS")), "{refused}");
+    for key in &keys {
+        assert!(age_ms(key).await >= 1_500, "{key} was renewed");
+    }
 }
