@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use evenkeel_client::v1::Consistency;
-use evenkeel_client::{Client, Fence, JoinOptions, Member, Unload};
+use evenkeel_client::{Client, JoinOptions, Member, Unload};
 use evenkeel_harness::{Cluster, HttpResponse, Spec, http, send, wait_until};
 use futures::{StreamExt, stream};
 use http::Method;

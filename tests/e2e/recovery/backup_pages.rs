@@ -9,7 +9,6 @@ use evenkeel_harness::{
     ADMIN, Cluster, READER, RELAXED_LEASE, RELAXED_PARK_TIMEOUT, Secured, Spec, WAIT_TIMEOUT, WRITER,
     page_text, parts, shell, wait_until,
 };
-use serde_json::Value;
 
 use super::shapes::{Shape, Shaped};
 use crate::cluster::backup::{fill, records};
