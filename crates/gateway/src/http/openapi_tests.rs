@@ -6,8 +6,8 @@ use serde_json::Value;
 
 use super::{DOCUMENT, PAGE};
 
-/// The document of release 0.1.0, without its descriptions and summaries.
-const RELEASED: &str = include_str!("../../../../tests/fixtures/0.1.0/openapi.json");
+/// The document of release 0.8.0, without its descriptions and summaries.
+const RELEASED: &str = include_str!("../../../../tests/fixtures/0.8.0/openapi.json");
 
 fn operations(document: &Value) -> impl Iterator<Item = (&String, &'static str, &Value)> {
     let all = document["paths"].as_object().unwrap().iter().flat_map(|(path, item)| {
@@ -62,18 +62,15 @@ fn collect(document: &Value, value: &Value, at: &str, facts: &mut BTreeSet<Strin
 }
 
 #[test]
-fn the_document_states_everything_that_release_0_1_0_did() {
+fn the_document_states_everything_that_release_0_8_0_did() {
     let (released, generated) = (facts(RELEASED), facts(&DOCUMENT));
     assert!(released.len() > 5_000, "only {} facts were found", released.len());
-    // The default of `maxConcurrent` depends on the number of partitions, and that of `policy` on the gateway's
-    // setting. So only their descriptions give them.
-    let may_change = |fact: &str| {
-        fact.starts_with(" info version")
-            || fact.contains("maxConcurrent default")
-            || fact.contains("policy default")
-            || fact.contains("servers url = ")
-    };
-    let lost: Vec<_> = released.difference(&generated).filter(|fact| !may_change(fact)).collect();
+    // `/v2/records` has replaced `/v1/records`, whose entity tags could match another record.
+    let may_change = |fact: &str| fact.starts_with(" info version") || fact.starts_with(" paths /v1/records");
+    // No program can miss a response that is never sent: a cluster version below 0.5, or the finding about old backups.
+    let is_never_sent = |fact: &str| fact.contains(" responses 501") || fact.ends_with("= \"BACKUP_LOSSY\"");
+    let lost: Vec<_> =
+        released.difference(&generated).filter(|fact| !may_change(fact) && !is_never_sent(fact)).collect();
     assert!(lost.is_empty(), "{lost:#?}");
 }
 
