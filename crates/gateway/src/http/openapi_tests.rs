@@ -67,8 +67,12 @@ fn the_document_states_everything_that_release_0_8_0_did() {
     assert!(released.len() > 5_000, "only {} facts were found", released.len());
     // `/v2/records` has replaced `/v1/records`, whose entity tags could match another record.
     let may_change = |fact: &str| fact.starts_with(" info version") || fact.starts_with(" paths /v1/records");
-    // No program can miss a response that is never sent: a cluster version below 0.5, or the finding about old backups.
-    let is_never_sent = |fact: &str| fact.contains(" responses 501") || fact.ends_with("= \"BACKUP_LOSSY\"");
+    // No program can miss what is never sent. Only servers and backups of releases that no longer run caused these.
+    let is_never_sent = |fact: &str| {
+        [" responses 501", "enum = \"BACKUP_LOSSY\"", "enum = \"OLD_RELEASE\""]
+            .iter()
+            .any(|gone| fact.contains(gone))
+    };
     let lost: Vec<_> =
         released.difference(&generated).filter(|fact| !may_change(fact) && !is_never_sent(fact)).collect();
     assert!(lost.is_empty(), "{lost:#?}");
