@@ -17,7 +17,7 @@ from api_server import ApiServer, Namespace, output, run, wait_for
 
 ROOT = Path(__file__).resolve().parents[3]
 CHART = "deploy/helm/evenkeel"
-RELEASES = {"0.1.0": "fc40081f", "0.3.0": "b9dc7f99", "0.4.0": "698922fa"}
+RELEASES = {"0.1.0": "fc40081f", "0.3.0": "b9dc7f99", "0.4.0": "698922fa", "0.8.0": "5edb7816"}
 SECRET = "evenkeel-security"
 STATE = "evenkeel-broker-state"
 BINARY, HELM_3, HELM_4 = sys.argv[1:]
@@ -198,6 +198,8 @@ def main():
                 )
             )
             output(run("tar", "--extract", f"--file={archive}", cwd=folder))
+        # Users copy values.yaml, so each of its keys must still be accepted.
+        output(run(HELM_4, "template", ROOT / CHART, "--values", folder / "0.8.0" / CHART / "values.yaml"))
         server, gateway = ApiServer(folder, stack), dev_cluster(folder, stack)
         with ThreadPoolExecutor(3) as pool:
             runs = {
