@@ -67,15 +67,13 @@ build_archive() {
 }
 
 # The build writes generated code beside its sources, so it runs on a copy.
-build_wheels() {
+build_wheel() {
     local pip=("$work/python/bin/python" -m pip --quiet --disable-pip-version-check --no-input)
     mkdir "$work/sources"
     (cd "$root" && cp --recursive --parents proto clients/python "$work/sources")
     python3 -m venv "$work/python"
     "${pip[@]}" wheel --no-deps --wheel-dir "$built" --config-settings name=evenkeel-client \
         "$work/sources/clients/python" >&2
-    # For scripts that install the file of releases before 0.5.0.
-    "${pip[@]}" wheel --no-deps --wheel-dir "$built" "$work/sources/clients/python" >&2
 }
 
 # A copy without earlier builds, whose classes would end up in the jar.
@@ -118,7 +116,7 @@ architecture="$(dpkg-deb --field "$package" Architecture)"
 build_archive
 "$root/deploy/image/archive.py" "$binary" "$built/evenkeel-$version-linux-$architecture.oci.tar" > /dev/null
 helm package "$root/deploy/helm/evenkeel" --destination "$built" > /dev/null
-build_wheels
+build_wheel
 build_jar
 "$root/deploy/go-archive.sh" "$built/evenkeel-client-$version-go.tar.gz"
 (cd "$built" && sha256sum evenkeel* > SHA256SUMS)

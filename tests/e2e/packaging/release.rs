@@ -158,7 +158,7 @@ async fn archive_package_and_wheel_of_a_release_work() {
     let temporary = tempfile::tempdir().unwrap();
     let at = |name: &str| temporary.path().join(name);
     let architecture = run(&mut command("dpkg", ["--print-architecture"])).trim().to_owned();
-    let [archive, package, image, chart, wheel, _, jar, module] = build_release(
+    let [archive, package, image, chart, wheel, jar, module] = build_release(
         &at("dist"),
         [
             format!("evenkeel-{VERSION}-linux-{architecture}.tar.gz"),
@@ -166,7 +166,6 @@ async fn archive_package_and_wheel_of_a_release_work() {
             format!("evenkeel-{VERSION}-linux-{architecture}.oci.tar"),
             format!("evenkeel-{VERSION}.tgz"),
             format!("evenkeel_client-{VERSION}-py3-none-any.whl"),
-            format!("evenkeel-{VERSION}-py3-none-any.whl"),
             format!("evenkeel-client-{VERSION}.jar"),
             format!("evenkeel-client-{VERSION}-go.tar.gz"),
         ],
