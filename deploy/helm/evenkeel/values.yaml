@@ -26,8 +26,8 @@ security:
   # If the cluster has data and that Secret has lost its CA, none is created. To allow it, set this to the revision
   # that the refusal names, or to 1 for `helm template`.
   newCaInRevision: 0
-  # Renders that Secret, empty, where pruning would delete it or Helm 3 needs it to roll back to 0.3.0. If a tool that
-  # replaces objects empties it, the Job or the CronJob refills it from a copy. Turn this off for such a tool.
+  # Renders that Secret, empty, where pruning would delete it. If a tool that replaces objects empties it, the Job or
+  # the CronJob refills it from a copy. Turn this off for such a tool.
   renderSecret: true
   # Your own Secret instead, with ca.crt, broker.crt, broker.key, gateway.crt, gateway.key, tokens and
   # operator.token. serviceMonitor also needs prometheus.token, and a restore restore.tokenKey. Processes pick up

@@ -157,13 +157,13 @@ CASES = {
 }
 REFUSED = {
     "zones from two sources": {"broker": {"zones": ["a"], "zoneLabel": "zone"}},
-    "an image without the chart's commands": {"image": {"tag": "0.1.0"}},
+    "an image before the last release": {"image": {"tag": "0.7.0"}},
+    "a hold that brokers refuse": {"broker": {"settings": {"cluster": {"version_max": "0.4"}}}},
     "a setting that contradicts its value": {
         "broker": {"settings": {"cluster": {"partitions": 7}}}
     },
     "a follower without backups": {"backup": {"follow": True}},
     "cuts too often": {"backup": {"enabled": True, "follow": True, "every": "5s"}},
-    "a follower of an old release": {"backup": {"enabled": True, "follow": True}, "image": {"tag": "0.4.0"}},
     "both": {"security": {"existingSecret": "a", "insecure": True}},
     "misspelt": {**SECURED, "brokers": {"replicas": 3}},
     "misspelt below": {**SECURED, "broker": {"replica": 3}},
@@ -376,15 +376,17 @@ def check_earlier_values(folder, chart):
                 assert render(reused, values) == render(chart, values), values
 
 
-def existing(chart, pods, volumes=3, kind="formed", values=SECURED):
+def existing(chart, pods, volumes=3, kind="formed", values=SECURED, image="evenkeel:0.8.0", release="0.8.0", hold=None):
     """What the chart looks up. Each letter of `pods` is a broker that is Ready, Unready or Terminating. `kind` is a release whose
-    cluster has "formed" or is "new", one of an "earlier" chart, or "none"."""
+    cluster has "formed" or is "new", one of an "earlier" chart, or "none". The chart of `release` has installed it."""
     made = {
         (document["kind"], document["metadata"]["name"]): document
         for _, document in render(chart, values)
     }
     name = "test-evenkeel-broker"
     settings = made["Secret", "test-evenkeel-settings"]["stringData"]["broker.toml"]
+    if hold:
+        settings = settings.replace("\n[cluster]", f"\n[cluster]\nversion_max = {json.dumps(hold)}")
     config = {
         **made["ConfigMap", name]["data"],
         **({"join": "a:1"} if kind == "formed" else {}),
@@ -404,6 +406,7 @@ def existing(chart, pods, volumes=3, kind="formed", values=SECURED):
         }
         return {
             "metadata": metadata,
+            "spec": {"containers": [{"name": "mesh", "image": "proxy:0.2.0"}, {"name": "broker", "image": image}]},
             "status": {"conditions": [{"type": "Ready", "status": str(state != "U")}]},
         }
 
@@ -413,6 +416,7 @@ def existing(chart, pods, volumes=3, kind="formed", values=SECURED):
                 "metadata": {
                     **made["StatefulSet", name]["metadata"],
                     "annotations": annotations,
+                    "labels": made["StatefulSet", name]["metadata"]["labels"] | {"app.kubernetes.io/version": release},
                 }
             }
         ]
@@ -501,6 +505,17 @@ def check_upgrades(folder, chart):
         (existing(chart, "RRRRR", 5, values=five) | {"status": "failed"}, "", "broker.replicas=5"),
         (existing(chart, "RRRRR", 5, values=five) | {"status": "failed"}, "broker.shrinkInRevision=7", ""),
         (existing(chart, "RRR", kind="new") | {"state": {"EVENKEEL_CLUSTER_JOIN": "a:1"}}, "broker.replicas=5", ""),
+        # A rolling upgrade begins at 0.8.0 and cluster version 0.5.
+        (existing(chart, "RRR", hold="0.5"), "", ""),
+        (existing(chart, "RRR", hold="0.4"), "", "stopped=true"),
+        (existing(chart, "RRR", hold=0.4), "", "stopped=true"),
+        (existing(chart, "RRR", image="evenkeel:0.7.0"), "", "stopped=true"),
+        (existing(chart, "TTT", image="evenkeel:0.7.0"), "", "stopped=true"),
+        (existing(chart, "RRR", image="host:5000/evenkeel:v0.7.1@sha256:0a"), "", "stopped=true"),
+        (existing(chart, "RRR", image="evenkeel:0.10.0", release="0.7.0"), "", ""),
+        (existing(chart, "RRR", image="evenkeel:stable", release="0.7.0"), "", "stopped=true"),
+        (existing(chart, "RRR", image="evenkeel:stable"), "", ""),
+        (existing(chart, "", hold="0.4", release="0.7.0"), "", ""),
         # Stopped.
         (existing(chart, "TTT"), insecure, ""),
         (existing(chart, ""), "broker.replicas=5", ""),
@@ -509,7 +524,6 @@ def check_upgrades(folder, chart):
         # Partitions only double.
         (existing(chart, "RRR"), "broker.partitions=24", ""),
         (existing(chart, "RRR", values=doubled), "", "broker.partitions=24"),
-        (existing(chart, "RRR"), "broker.partitions=24,image.tag=0.4.0", "broker.partitions=12"),
         (existing(chart, "RRR", kind="new"), "broker.partitions=24", "broker.partitions=12"),
         # No broker has started with the present values.
         (existing(chart, "UUU", kind="new"), "broker.partitions=24", "stopped=true"),

@@ -18,6 +18,8 @@ from api_server import ApiServer, Namespace, output, run, wait_for
 ROOT = Path(__file__).resolve().parents[3]
 CHART = "deploy/helm/evenkeel"
 RELEASES = {"0.1.0": "fc40081f", "0.3.0": "b9dc7f99", "0.4.0": "698922fa", "0.8.0": "5edb7816"}
+LAST_RELEASE = "0.8.0"
+HOLD = "broker.settings.cluster.version_max"
 SECRET = "evenkeel-security"
 STATE = "evenkeel-broker-state"
 BINARY, HELM_3, HELM_4 = sys.argv[1:]
@@ -29,19 +31,19 @@ class Release(Namespace):
         super().__init__(server, f"{name}-{tool}".replace(".", "-"), BINARY)
         self.helm = TOOLS[tool]
 
-    def try_apply(self, chart, *flags):
+    def try_apply(self, chart, *flags, reuse="--reuse-values"):
         if self.helm:
             # Reading the server's schemas is slow, and earlier charts need no validation.
             flags += ("--install", "--no-hooks", f"--disable-openapi-validation={chart != ROOT / CHART}")
-            return self.call(self.helm, "upgrade", "evenkeel", chart, "--reuse-values", *flags)
+            return self.call(self.helm, "upgrade", "evenkeel", chart, reuse, *flags)
         rendered = output(self.call(HELM_4, "template", "evenkeel", chart, "--no-hooks", *flags))
         # As the manuals of 0.3.0 and 0.4.0 say, this prunes every kind.
         prune = ["--prune", "--selector=app.kubernetes.io/instance=evenkeel"]
         self.kubectl("apply", *prune, "--validate=false", "--openapi-patch=false", "--filename=-", input=rendered)
         return None
 
-    def apply(self, chart, *flags):
-        if done := self.try_apply(chart, *flags):
+    def apply(self, chart, *flags, **options):
+        if done := self.try_apply(chart, *flags, **options):
             output(done)
         self.run_jobs()
 
@@ -54,6 +56,23 @@ class Release(Namespace):
         [template] = self.get("statefulset", "evenkeel-broker")["spec"]["volumeClaimTemplates"]
         names = [{**template["metadata"], "name": f"data-evenkeel-broker-{node}"} for node in range(3)]
         self.create(*({**template, "metadata": metadata} for metadata in names))
+
+    def add_pods(self):
+        """Ready brokers, as the StatefulSet's controller and the kubelet would report them."""
+        pod = self.get("statefulset", "evenkeel-broker")["spec"]["template"]["spec"]
+        containers = [{"name": each["name"], "image": each["image"]} for each in pod["containers"]]
+        spec = {"containers": containers, "serviceAccountName": "pods"}
+        ready = json.dumps({"status": {"conditions": [{"type": "Ready", "status": "True"}]}})
+        self.kubectl("create", "serviceaccount", "pods")
+        for name in (f"evenkeel-broker-{node}" for node in range(3)):
+            self.create({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec})
+            self.kubectl("patch", "pod", name, "--subresource=status", "--patch", ready)
+
+    def assert_refuses(self, advice, *flags, **options):
+        """Rendered manifests bypass the checks of the running cluster."""
+        if self.helm:
+            refused = self.try_apply(ROOT / CHART, *flags, **options)
+            assert refused.returncode and advice in refused.stderr, refused
 
     def assert_runs(self, version):
         """Brokers and gateways have that image, and every file that they need."""
@@ -77,37 +96,60 @@ class Release(Namespace):
         return (end - start).days
 
 
-def upgrade_and_roll_back(server, version, tool):
-    release, old, flags = Release(server, "from-" + version, tool), server.folder / version / CHART, []
-    if version == "0.1.0":
-        flags = ["--set", f"security.existingSecret={SECRET}"]
-        keys = ["ca.crt", "broker.crt", "broker.key", "gateway.crt", "gateway.key", "tokens", "operator.token"]
-        release.kubectl("create", "secret", "generic", SECRET, *(f"--from-literal={key}=own" for key in keys))
-    release.apply(old, *flags)
+def install(release, version, *flags):
+    """Installs an earlier chart. Returns what clients depend on."""
+    release.apply(release.server.folder / version / CHART, *flags)
     release.add_claims()
+    release.add_pods()
     identity = release.identity()
     assert identity[0], "there is no CA"
+    return identity
 
-    release.apply(ROOT / CHART, *flags)
+
+def upgrade_and_roll_back(server, tool):
+    release = Release(server, "rolling", tool)
+    identity = install(release, LAST_RELEASE)
+
+    release.apply(ROOT / CHART)
     release.assert_runs(CURRENT)
     assert release.identity() == identity, "the upgrade has changed the CA or a token"
-    if version != "0.1.0":
-        assert max(release.days_valid("broker.crt"), release.days_valid("gateway.crt")) <= 825
 
     if release.helm:
         output(release.call(release.helm, "rollback", "evenkeel", "1", "--no-hooks"))
         release.run_jobs()
     else:
-        release.apply(old, *flags)
-    release.assert_runs(version)
+        release.apply(server.folder / LAST_RELEASE / CHART)
+    release.assert_runs(LAST_RELEASE)
     assert release.identity() == identity, "the rollback has changed the CA or a token"
 
-    if (version, tool) == ("0.3.0", "helm-3"):
-        # Only here is the Secret in Helm's manifest.
-        refused = release.try_apply(ROOT / CHART, "--force")
-        assert refused.returncode and "security.renderSecret=false" in refused.stderr, refused
-        release.apply(ROOT / CHART, "--force", "--set", "security.renderSecret=false")
-        assert release.identity() == identity, "--force has changed the CA or a token"
+
+def upgrade_while_stopped(server, version, tool):
+    """A rolling upgrade is refused, and the way that the refusal names works. The last release has a hold for that."""
+    release, flags, options = Release(server, "from-" + version, tool), [], {}
+    if version == "0.1.0":
+        flags = ["--set", f"security.existingSecret={SECRET}"]
+        keys = ["ca.crt", "broker.crt", "broker.key", "gateway.crt", "gateway.key", "tokens", "operator.token"]
+        release.kubectl("create", "secret", "generic", SECRET, *(f"--from-literal={key}=own" for key in keys))
+    if version == LAST_RELEASE:
+        identity = install(release, version, "--set", f"{HOLD}=0.4")
+        release.assert_refuses(f"--reset-then-reuse-values instead, and add --set {HOLD}=null")
+        stop_flags, options = ["--set", f"{HOLD}=null"], {"reuse": "--reset-then-reuse-values"}
+    else:
+        identity, stop_flags = install(release, version, *flags), flags
+
+    release.assert_refuses("add --set stopped=true", *stop_flags, **options)
+    release.assert_runs(version)
+    release.apply(ROOT / CHART, *stop_flags, "--set", "stopped=true", **options)
+    assert all(each["spec"]["replicas"] == 0 for each in release.get("statefulsets,deployments")["items"])
+    release.kubectl("delete", "pods", "--all")
+    release.apply(ROOT / CHART, *flags, "--set", "stopped=false")
+
+    release.assert_runs(CURRENT)
+    assert release.get("statefulset", "evenkeel-broker")["spec"]["replicas"] == 3
+    assert "version_max" not in release.secret("evenkeel-settings")["broker.toml"]
+    assert release.identity() == identity, "the upgrade has changed the CA or a token"
+    if version != "0.1.0":
+        assert max(release.days_valid("broker.crt"), release.days_valid("gateway.crt")) <= 825
 
 
 def lose_the_secret(server, tool, gateway):
@@ -199,14 +241,15 @@ def main():
             )
             output(run("tar", "--extract", f"--file={archive}", cwd=folder))
         # Users copy values.yaml, so each of its keys must still be accepted.
-        output(run(HELM_4, "template", ROOT / CHART, "--values", folder / "0.8.0" / CHART / "values.yaml"))
+        output(run(HELM_4, "template", ROOT / CHART, "--values", folder / LAST_RELEASE / CHART / "values.yaml"))
         server, gateway = ApiServer(folder, stack), dev_cluster(folder, stack)
         with ThreadPoolExecutor(3) as pool:
             runs = {
-                f"{version}, {tool}": pool.submit(upgrade_and_roll_back, server, version, tool)
+                f"{version}, {tool}": pool.submit(upgrade_while_stopped, server, version, tool)
                 for version in RELEASES
                 for tool in TOOLS
             }
+            runs |= {f"rolling, {tool}": pool.submit(upgrade_and_roll_back, server, tool) for tool in TOOLS}
             runs |= {
                 f"lost Secret, {tool}": pool.submit(lose_the_secret, server, tool, gateway)
                 for tool in ("helm-4", "rendered")

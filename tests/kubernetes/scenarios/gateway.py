@@ -35,10 +35,10 @@ class Gateway:
         return json.loads(self.call("GET", path))
 
     def records(self):
-        """All records, as {key: (value, version)}. Release 0.1.0 has only /v1."""
+        """All records, as {key: (value, version)}."""
         records, query = {}, {"limit": 1000}
         while True:
-            page = self.get(f"/v1/records?{urllib.parse.urlencode(query)}")
+            page = self.get(f"/v2/records?{urllib.parse.urlencode(query)}")
             records |= {record["key"]: (record["value"], record["version"]) for record in page["records"]}
             if not page["nextPageToken"]:
                 return records

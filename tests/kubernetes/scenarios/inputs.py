@@ -7,7 +7,8 @@ import tempfile
 from pathlib import Path
 
 CHECKOUT = Path(__file__).resolve().parents[3]
-RELEASE_0_1_0 = "fc40081faa8c9737184e3cb4dd5e9611ce00cb8c"
+LAST_RELEASE = "0.8.0"
+LAST_RELEASE_COMMIT = "5edb7816"
 # The name that the manual pushes. The node has the image already, and pulls nothing.
 REPOSITORY = "registry.example.net/evenkeel"
 
@@ -30,8 +31,8 @@ def load_image(program):
         subprocess.run(["ctr", "images", "import", archive.name], check=True, stdout=subprocess.DEVNULL)
 
 
-def check_out_0_1_0(folder):
+def check_out_last_release(folder):
     folder.mkdir()
-    archive = subprocess.check_output(["git", "-C", CHECKOUT, "archive", RELEASE_0_1_0, "deploy", "dashboards"])
+    archive = subprocess.check_output(["git", "-C", CHECKOUT, "archive", LAST_RELEASE_COMMIT, "deploy", "docs"])
     subprocess.run(["tar", "--extract", "--directory", folder], input=archive, check=True)
     return folder

@@ -61,6 +61,6 @@ class Load:
     def _timed(self, method, key, value=None):
         began = time.monotonic()
         try:
-            return self.gateway.call(method, f"/v1/records/{key}", value)
+            return self.gateway.call(method, f"/v2/records/{key}", value)
         finally:
             self.seconds.append(time.monotonic() - began)

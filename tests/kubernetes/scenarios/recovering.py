@@ -156,7 +156,7 @@ def last_volume(release):
 
     # Only the volumes have these writes and this delete.
     deleted, _ = release.acknowledged.popitem()
-    release.gateway("app").call("DELETE", f"/v1/records/{deleted}")
+    release.gateway("app").call("DELETE", f"/v2/records/{deleted}")
     release.write_records()
     release.assert_intact()
     before = release.volumes()

@@ -31,12 +31,12 @@ class Terminal:
         self.environment = {name: value for name, value in os.environ.items() if not name.startswith("EVENKEEL_")}
         self.environment |= {"PATH": f"{folder}/bin:{os.environ['PATH']}", "XDG_CONFIG_HOME": str(folder)}
 
-    def use(self, checkout, binary, page="docs/operations/kubernetes.md"):
+    def use(self, checkout, binary):
         """Switches to the chart, manual and command line of a release."""
         for link, target in {"deploy": checkout / "deploy", "bin/evenkeel": binary}.items():
             (self.folder / link).unlink(missing_ok=True)
             (self.folder / link).symlink_to(target)
-        self.manual = Manual(checkout / page)
+        self.manual = Manual(checkout / "docs/operations/kubernetes.md")
 
     def follow(self, first, last=None):
         """Runs a recipe of the manual. What it exports stays set."""

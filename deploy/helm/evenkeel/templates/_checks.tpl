@@ -1,3 +1,8 @@
+{{/* Not empty for the version of a release before 0.8.0, which this chart neither runs nor upgrades while it runs. */}}
+{{- define "evenkeel.isTooOld" -}}
+{{ if regexMatch "^v?0\\.[1-7]\\." . }}true{{ end }}
+{{- end }}
+
 {{/* Refuses values that cannot work together. */}}
 {{- define "evenkeel.checkValues" -}}
 {{- $broker := .Values.broker }}
@@ -11,14 +16,14 @@
 {{- if gt (list $broker.zones $broker.zoneLabel $cluster.zone | compact | len) 1 }}
 {{- fail "broker.zones, broker.zoneLabel and broker.settings.cluster.zone exclude each other; set only one of them" }}
 {{- end }}
-{{- if regexMatch "^v?0\\.[12]\\.[0-9]+$" (toString .Values.image.tag) }}
-{{- fail (printf "image.tag = %s: this chart runs commands of 0.3.0; add --set image.tag=%s" .Values.image.tag .Chart.AppVersion) }}
+{{- if include "evenkeel.isTooOld" (toString .Values.image.tag) }}
+{{- fail (printf "image.tag = %s: this chart runs release 0.8.0 or later; add --set image.tag=%s" (toString .Values.image.tag) .Chart.AppVersion) }}
+{{- end }}
+{{- if regexMatch "^0\\.[1-4]([^0-9]|$)" (toString $cluster.version_max) }}
+{{- fail (printf "broker.settings.cluster.version_max = %v: brokers need cluster version 0.5; remove the key from your values. Helm keeps it with --reuse-values, so use --reset-then-reuse-values instead, and add --set broker.settings.cluster.version_max=null" $cluster.version_max) }}
 {{- end }}
 {{- if and .Values.backup.follow (not .Values.backup.enabled) }}
 {{- fail "backup.follow needs backups; add --set backup.enabled=true" }}
-{{- end }}
-{{- if and (or .Values.backup.follow .Values.restore.until .Values.restore.cluster) (include "evenkeel.hasOldImage" .) }}
-{{- fail (printf "image.tag = %s: backup.follow, restore.until and restore.cluster need 0.5.0; unset them" .Values.image.tag) }}
 {{- end }}
 {{- /* The checks below and the Jobs go by the values. */}}
 {{- range list (list "id" "clusterId" .Values.clusterId) (list "partitions" "broker.partitions" $broker.partitions) (list "replication_factor" "broker.replicationFactor" $broker.replicationFactor) }}
@@ -39,7 +44,6 @@
 {{- dict
     "hasAccess" (not (empty $sets))
     "hasCa" (dig "data" "ca.crt" "" $secret | empty | not)
-    "helmOwnsSecret" (dig "metadata" "annotations" "meta.helm.sh/release-name" "" $secret | eq .Release.Name)
     "sets" $sets.items
     "pods" (lookup "v1" "Pod" $space "").items
     "claims" (lookup "v1" "PersistentVolumeClaim" $space "").items
@@ -90,9 +94,11 @@
 
 {{- /* The number of brokers so far. Earlier charts have it only in their StatefulSet. */}}
 {{- $size := int $config.replicas }}
+{{- $chartRelease := "" }}
 {{- $selector := include "evenkeel.selector" . | fromYaml }}
 {{- range $existing.sets }}
 {{- if eq .metadata.name $name }}
+{{- $chartRelease = dig "metadata" "labels" "app.kubernetes.io/version" "" . }}
 {{- $size = $size | default (dig "metadata" "annotations" "evenkeel/layout" "" . | regexFind "replicas=[0-9]+" | trimPrefix "replicas=" | int) }}
 {{- else if deepEqual $selector (pick (.metadata.labels | default dict) "app.kubernetes.io/name" "app.kubernetes.io/instance") }}
 {{- fail (printf "fullnameOverride: the volumes belong to the StatefulSet %s, so its name must not change; add --set fullnameOverride=%s" .metadata.name (trimSuffix "-broker" .metadata.name)) }}
@@ -119,6 +125,21 @@
 {{- end }}
 {{- end }}
 
+{{- /* A broker that is terminating counts too, since no new one may start beside it. */}}
+{{- range $pod := $existing.pods }}
+{{- if and (regexMatch (printf "^%s-[0-9]+$" $name) .metadata.name) (not $.Values.stopped) }}
+{{- /* An image whose tag is no version is taken for the release of the chart that has installed it. */}}
+{{- $release := $chartRelease }}
+{{- range $pod.spec.containers }}
+{{- if eq .name "broker" }}{{ $release = regexFind ":v?[0-9]+\\.[0-9]+\\.[0-9]+[^/]*$" .image | trimPrefix ":" | splitList "@" | first | default $release }}{{ end }}
+{{- end }}
+{{- $hold := regexFind "\nversion_max = \"?0\\.[1-4]\\b" $settings | regexFind "0\\.[1-4]" }}
+{{- if or $hold (include "evenkeel.isTooOld" $release) }}
+{{- fail (printf "%s runs release %s%s, and a rolling upgrade needs 0.8.0 or later at cluster version 0.5. Take a backup, which is the only way back, and add --set stopped=true, which stops all brokers and gateways and keeps their volumes. Once their pods are gone, upgrade again with stopped=false. See \"Upgrade from a release before 0.8.0\" in docs/releases.md" .metadata.name $release (empty $hold | ternary "" (print " at cluster version " $hold))) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{- if and (eq (include "evenkeel.security" .) "generated") (not $existing.hasCa) (or $formed $ready (and $volumes (not $config))) (not (include "evenkeel.permitsNewCa" .)) }}
 {{- fail (printf "the Secret %s has no ca.crt, and a new CA would lock out the clients of the existing data; restore the Secret from a copy. If there is none, add --set security.newCaInRevision=%d%s" (include "evenkeel.secretName" .) .Release.Revision (ternary ",stopped=true, and then upgrade again with stopped=false" "" $running)) }}
 {{- end }}
@@ -126,21 +147,20 @@
 {{- /* Values with which no broker has ever started may be corrected. */}}
 {{- if and $settings (or $formed $ready (and $volumes (not $running))) }}
 {{- $before := list }}
-{{- $mayDouble := not (or (include "evenkeel.hasOldImage" .) (dig "settings" "cluster" "version_max" "" $broker | toString | regexMatch "^0\\.[1-4]([^0-9]|$)")) }}
 {{- range list (list "id" "clusterId" .Values.clusterId) (list "partitions" "broker.partitions" (int $broker.partitions)) (list "replication_factor" "broker.replicationFactor" (int $broker.replicationFactor)) }}
 {{- $stored := regexFind (printf "\n%s = [^\n\\[]+" (first .)) $settings | splitList " = " | last | trimAll "\"" }}
-{{- $doubles := and $mayDouble (eq (first .) "partitions") (eq (mul 2 (int $stored)) (int64 $broker.partitions)) }}
+{{- $doubles := and (eq (first .) "partitions") (eq (mul 2 (int $stored)) (int64 $broker.partitions)) }}
 {{- if and (ne $stored (last . | toString)) (not (and $formed (or $doubles (eq (first .) "replication_factor")))) }}
 {{- $before = append $before (printf "%s=%s" (index . 1) $stored) }}
 {{- end }}
 {{- end }}
 {{- with $before }}
-{{- fail (printf "once there is data, clusterId must not change, and broker.partitions can only double. That and another broker.replicationFactor need all brokers to have run this release without cluster.version_max; add --set %s" (join "," .)) }}
+{{- fail (printf "once there is data, clusterId must not change, and broker.partitions can only double. That and another broker.replicationFactor need all brokers to have run this release; add --set %s" (join "," .)) }}
 {{- end }}
 {{- end }}
 
 {{- if and $size (ne $size $wanted) (not $formed) }}
-{{- fail (printf "broker.replicas = %d: the cluster can be scaled only after all its %d brokers have run this release without cluster.version_max, and the scale Job has seen that; add --set broker.replicas=%d, and scale afterwards. If they never will, uninstall the release, which keeps its volumes, and install it again" $wanted $size $size) }}
+{{- fail (printf "broker.replicas = %d: the cluster can be scaled only after all its %d brokers have run this release, and the scale Job has seen that; add --set broker.replicas=%d, and scale afterwards. If they never will, uninstall the release, which keeps its volumes, and install it again" $wanted $size $size) }}
 {{- else if and (lt $wanted $size) (or .Values.stopped (not $running)) }}
 {{- fail (printf "broker.replicas = %d: brokers can be decommissioned only while the cluster runs; add --set broker.replicas=%d, and scale afterwards" $wanted $size) }}
 {{- else if and (lt $wanted $size) (regexMatch "^(failed|pending)" (toString $existing.status)) (ne (int $broker.shrinkInRevision) (int .Release.Revision)) }}

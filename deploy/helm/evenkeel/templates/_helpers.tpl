@@ -87,11 +87,6 @@ helm.sh/chart: {{ include "evenkeel.labelValue" (printf "%s-%s" .Chart.Name .Cha
 {{ .Values.security.existingSecret | default (printf "%s-security" (include "evenkeel.name" .)) }}
 {{- end }}
 
-{{/* Not empty if the image is of a release before 0.5.0, whose Job neither renews nor makes restore_job.token. */}}
-{{- define "evenkeel.hasOldImage" -}}
-{{ if regexMatch "^v?0\\.[34]\\." (toString .Values.image.tag) }}true{{ end }}
-{{- end }}
-
 {{/* The service account of brokers, gateways and backups. */}}
 {{- define "evenkeel.account" -}}
 {{ .Values.serviceAccount.name | default (ternary (include "evenkeel.name" .) "default" .Values.serviceAccount.create) }}

@@ -7,7 +7,7 @@
 {{- $isFollowing := and $backup.follow (not .Values.stopped) }}
 {{- /* The volume may be mounted on only one node. */}}
 {{- $task := dict "root" . "component" "restore" "token" "restore_job.token" "claim" $claim "beside" (ternary "follower" "" $isFollowing) }}
-{{- if or .Values.restore.tokenKey .Values.security.existingSecret (include "evenkeel.hasOldImage" .) }}
+{{- if or .Values.restore.tokenKey .Values.security.existingSecret }}
 {{- $_ := set $task "token" (.Values.restore.tokenKey | default "app.token") }}
 {{- end }}
 {{- $args := list "backup" "--directory=/backup" (printf "--keep=%d" (int $backup.keep)) }}

@@ -25,9 +25,7 @@ spec:
   {{- $args := list "kubernetes" "shrink" $name (printf "--brokers=%d" (int $broker.replicas)) (printf "--replication-factor=%d" (int $broker.replicationFactor)) }}
   {{- /* Before the first upgrade, and in Argo CD before the first sync, the Secret may not exist. */}}
   template: {{- include "evenkeel.task" (dict "root" . "component" "shrink" "args" $args "account" $account "token" "operator.token" "tokenIsOptional" true) | nindent 4 }}
-{{- /* While the cluster version is held back, there is no map to change. */}}
-{{- $held := dig "settings" "cluster" "version_max" "" $broker | toString | regexMatch "^0\\.[12]([^0-9]|$)" }}
-{{- if not (or .Values.stopped $held) }}
+{{- if not .Values.stopped }}
 {{- $account = include "evenkeel.jobAccount" (list . "scale") }}
 {{- if .Values.rbac.create }}
 ---

@@ -3,17 +3,11 @@
 {{- $secret := include "evenkeel.secretName" . }}
 {{- $set := printf "%s-broker" (include "evenkeel.name" .) }}
 {{- $existing := include "evenkeel.existing" . | fromJson }}
-{{- /* The Job below creates the Secret, so Helm neither stores nor replaces a key. It is rendered, empty, for the Job
-       of 0.3, which only fills it, and without access to Kubernetes: the chart of 0.3.0 has rendered it, and pruning
-       deletes what is rendered no more. */}}
-{{- $forOldJob := regexMatch "^v?0\\.3\\." (toString .Values.image.tag) }}
-{{- /* Helm 3 rolls back to the chart of 0.3.0 only from a revision that has the Secret too. */}}
-{{- $held := dig "settings" "cluster" "version_max" "" .Values.broker | toString | regexMatch "^0\\.[123]([^0-9]|$)" }}
-{{- $mayRollBack := and $existing.helmOwnsSecret (or $held (not ($existing.config | default dict).revision)) }}
-{{- $forRollback := and $mayRollBack (hasPrefix "v3." .Capabilities.HelmVersion.Version) }}
-{{- /* A tool that replaces objects would empty it, so the Job keeps a copy that no manifest has. */}}
+{{- /* The Job below creates the Secret, so Helm neither stores nor replaces a key. Without access to Kubernetes it is
+       rendered, empty: earlier charts have rendered it, and pruning deletes what is rendered no more. A tool that
+       replaces objects would empty it, so the Job keeps a copy that no manifest has. */}}
 {{- $hasCopy := and .Values.security.renderSecret (not $existing.hasAccess) }}
-{{- if or $forOldJob $hasCopy (and .Values.security.renderSecret $forRollback) }}
+{{- if $hasCopy }}
 apiVersion: v1
 kind: Secret
 metadata:
@@ -24,12 +18,6 @@ metadata:
     helm.sh/resource-policy: keep
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
     kustomize.toolkit.fluxcd.io/prune: disabled
-{{- if and $forRollback .Values.security.renderSecret }}
-# Never `data`: a rollback would remove all of that.
-stringData:
-  # A patch takes this for the removal of a key. A replacement would delete the CA, and is refused for this name.
-  "with --force, also set security.renderSecret=false": null
-{{- end }}
 {{- end }}
 {{- $account := include "evenkeel.jobAccount" (list . "secret") }}
 {{- if .Values.rbac.create }}
@@ -49,14 +37,13 @@ stringData:
 {{- $gateways := concat (list (include "evenkeel.gatewayHost" .) (print $spaced ".svc") $spaced $service $monitoring) $local .Values.security.extraHosts | uniq }}
 {{- if .Values.gateway.embedded }}{{ $brokers = concat $brokers $gateways | uniq }}{{ end }}
 {{- $args := list "kubernetes" "secret" $secret (join "," $brokers | print "--broker-hosts=") (join "," $gateways | print "--gateway-hosts=") }}
-{{- /* As variables, which earlier images ignore. Apple's systems refuse certificates of more than 825 days. */}}
+{{- /* Apple's systems refuse certificates of more than 825 days. */}}
 {{- $env := dict "EVENKEEL_CLI_KUBERNETES_SECRET_VALID_FOR" "730d" "EVENKEEL_CLI_KUBERNETES_SECRET_STATEFUL_SET" $set }}
 {{- if $hasCopy }}{{ $_ := set $env "EVENKEEL_CLI_KUBERNETES_SECRET_COPY" (print $secret "-copy") }}{{ end }}
 {{- $first := ternary (dict "EVENKEEL_CLI_KUBERNETES_SECRET_NEW_CA" "true") dict (not (empty (include "evenkeel.permitsNewCa" .))) }}
 {{- /* A rendered manifest is always of revision 1. */}}
 {{- $runsFor := ternary (toString .Release.Revision) (toJson .Values) (not (empty $existing.hasAccess)) }}
 {{ include "evenkeel.job" (dict "root" . "component" "secret" "args" $args "env" (merge $first $env) "account" $account "runsFor" $runsFor) }}
-{{- if not (include "evenkeel.hasOldImage" .) }}
 ---
 # Renews the certificates after half of their time, also while the cluster is stopped. It also keeps the copy current.
 apiVersion: batch/v1
@@ -72,5 +59,4 @@ spec:
     spec:
       backoffLimit: 3
       template: {{- include "evenkeel.task" (dict "root" . "component" "renew" "args" (append $args "--renew-only") "env" $env "account" $account) | nindent 8 }}
-{{- end }}
 {{- end }}
