@@ -55,6 +55,12 @@ pub struct Listeners {
     pub ports: Ports,
 }
 
+impl Default for Listeners {
+    fn default() -> Self {
+        Self { host: "0.0.0.0".into(), ports: Ports::DEFAULT }
+    }
+}
+
 /// The settings on which a deployment decides.
 #[derive(Clone, Debug)]
 pub struct Settings {

@@ -36,8 +36,6 @@ pub struct Installed {
     pub state: String,
     /// The first entry of its history, which identifies the folder.
     pub origin: String,
-    /// The length of its history. Only an installer of release 0.5.0 reads it.
-    generation: usize,
     /// Earlier entries with the same content; never `state`. A copy that knows only these has missed a revert.
     superseded: BTreeSet<String>,
     /// The git commit from which it was deployed, if that is known.
@@ -101,7 +99,6 @@ impl Installed {
         Self {
             state: state.clone(),
             origin: bundle.history[0].clone(),
-            generation: bundle.history.len(),
             superseded: superseded.cloned().collect(),
             commit: bundle.commit.clone(),
         }

@@ -6,3 +6,4 @@ mod jobs;
 mod ordinary_machines;
 mod site;
 mod starting_over;
+mod upgrading;

@@ -67,11 +67,6 @@ impl Program {
         self.is_managed && (has_other || service.runs_other_than(&self.source))
     }
 
-    /// Release 0.4 has neither `cluster.pin_file` nor `backup --follow`.
-    pub fn is_of_0_4(&self) -> bool {
-        self.version.starts_with("0.4.")
-    }
-
     /// Lets another release judge the settings too.
     pub fn validate(&self, settings: &Path, variables: &[(String, String)]) -> Result<(), Error> {
         if self.version == OWN_VERSION {

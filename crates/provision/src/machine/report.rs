@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::broker::Listeners;
 use crate::bundle::{CA, CERTIFICATE, KEY, TOKENS};
 
-/// An installer of release 0.5.0 leaves out the newer fields. Their defaults ask for no step.
+/// The installer of another release may leave out fields. Their defaults ask for no step.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Report {
@@ -46,7 +46,7 @@ pub struct Report {
     /// The bundle's token file with this machine's edits, if there are any.
     pub edited_tokens: Option<String>,
     /// Where the broker is to listen.
-    pub listeners: Option<Listeners>,
+    pub listeners: Listeners,
     /// Where it listens by its present settings.
     pub present_listeners: Option<Listeners>,
     pub backup: BackupState,
@@ -83,6 +83,11 @@ impl Report {
 
     /// Whether the broker already listens where it should.
     pub fn listens_as_wanted(&self) -> bool {
-        self.is_serving && self.listeners == self.present_listeners
+        self.is_serving && self.keeps_listeners()
+    }
+
+    /// Whether the broker's present settings have the addresses and ports that it should have.
+    pub fn keeps_listeners(&self) -> bool {
+        self.present_listeners.as_ref() == Some(&self.listeners)
     }
 }

@@ -17,7 +17,7 @@ use evenkeel_api::changes::{Change, ChangeRequest, ChangeStatus};
 use evenkeel_api::rebalance::RebalanceRequest;
 use evenkeel_api::restart_risk::RestartRisk;
 use evenkeel_client::ListQuery;
-use evenkeel_protocol::ClusterVersion;
+use evenkeel_protocol::v1::TopologyResponse;
 use futures::future::join_all;
 use tokio::sync::watch;
 
@@ -107,9 +107,7 @@ impl Cluster {
         };
         for (node, report) in reports {
             let host = &folder.inventory.hosts[*node as usize];
-            for listeners in report
-                .listeners
-                .iter()
+            for listeners in std::iter::once(&report.listeners)
                 .chain(&report.present_listeners)
                 .filter(|listeners| listeners.ports.has_gateway)
             {
@@ -125,10 +123,10 @@ impl Cluster {
         Ok(Self { api, connection, monitoring, former_ids: folder.inventory.former_ids.clone(), timeout })
     }
 
-    /// The cluster version; `None` if no gateway tells it.
-    pub async fn version(&self) -> Option<ClusterVersion> {
+    /// `None` if no gateway reports it.
+    pub async fn topology(&self) -> Option<TopologyResponse> {
         let topology = Box::pin(async { Ok(self.connection.client().await?.topology().await?) });
-        with_timeout(EXTRAS_TIMEOUT, topology).await.ok()?.cluster_version.parse().ok()
+        with_timeout(EXTRAS_TIMEOUT, topology).await.ok()
     }
 
     /// Asks once for the health, the map and the running changes.
@@ -378,7 +376,7 @@ impl Cluster {
             note("rebalancing is paused, so the leaders stay where they are");
             return Ok(());
         }
-        // The policy in effect, which works where the configured one may not. A gateway before 0.6.0 does not name it.
+        // The policy in effect, which works where the configured one may not.
         let health = with_timeout(self.timeout, self.api.health()).await.ok();
         let policy = health.and_then(|health| health.policy?.known());
         let request = RebalanceRequest { policy, ..RebalanceRequest::default() };

@@ -14,6 +14,7 @@ mod network;
 mod observed;
 mod options;
 mod plan;
+mod releases;
 mod remote;
 mod restart;
 mod steps;
@@ -131,6 +132,9 @@ async fn survey<'a>(
     if args.finalize {
         folder.inventory.version_max = None;
     }
+    if let Some(refusal) = releases::refused_hold(&folder.inventory, &folder.word()) {
+        return Err(Error::Invalid(format!("{refusal}; nothing was changed")));
+    }
     let mut survey = Survey::of_machines(args, machines, folder, binaries).await?;
     if survey.problems.is_empty()
         && !survey.reports.values().any(|report| report.is_installed)
@@ -173,15 +177,9 @@ async fn refuse(deployment: &mut Deployment<'_>) -> Error {
     if revokes && !are_down {
         effect += ", so the tokens that you have withdrawn STILL WORK; correct the problem, or leave its machine out with --skip HOST";
     } else if revokes {
-        // An installer of release 0.5.0, which reports no listeners, has no narrower mode.
-        let mode = if reports.values().all(|report| report.listeners.is_some()) {
-            InstallMode::CredentialsOnly
-        } else {
-            InstallMode::NoRestart
-        };
         let revoked = async {
             deployment.folder.save()?;
-            deployment.update(&nodes, mode).await
+            deployment.update(&nodes, InstallMode::CredentialsOnly).await
         };
         effect = match revoked.await {
             Ok(()) => {

@@ -69,20 +69,18 @@ pub async fn check(
     reports: &Reports,
     connection: &Connection,
 ) -> Result<Findings, Error> {
-    // An installer of release 0.5.0 reports no listeners, and cannot take part.
-    let targets = reports.iter().map(|(node, report)| {
-        Some(Target {
+    if reports.values().all(Report::listens_as_wanted) {
+        return Ok(Findings::default());
+    }
+    let mut targets: Vec<Target<'_>> = reports
+        .iter()
+        .map(|(node, report)| Target {
             host: remotes[node].host(),
             report,
-            listeners: report.listeners.as_ref()?,
+            listeners: &report.listeners,
             opened: Vec::new(),
         })
-    });
-    let Some(mut targets) =
-        targets.collect::<Option<Vec<_>>>().filter(|_| !reports.values().all(Report::listens_as_wanted))
-    else {
-        return Ok(Findings::default());
-    };
+        .collect();
     let mut probes = reports.keys().map(|node| remotes[node].probe()).collect::<Result<Vec<_>, _>>()?;
     let opened =
         try_join_all(probes.iter_mut().zip(&targets).map(|(probe, target)| probe.ask(target.listeners)))

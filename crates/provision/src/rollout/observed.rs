@@ -85,12 +85,6 @@ impl View {
         if stops_requests || health.partitions == 0 {
             return Some(format!("the cluster does not serve: {}", health.verdict));
         }
-        if self.map.is_none() {
-            return Some(format!(
-                "{}; if that lasts after a start over with release 0.7.0 or earlier, upgrade with --binary",
-                unknown()
-            ));
-        }
-        self.changes.is_none().then(unknown)
+        (self.map.is_none() || self.changes.is_none()).then(unknown)
     }
 }

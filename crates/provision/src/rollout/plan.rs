@@ -104,11 +104,6 @@ pub fn steps(inventory: &Inventory, reports: &Reports, view: &View) -> Vec<Step>
         || view.changes.is_none()
         || view.membership_change().is_some()
         || membership(inventory, reports, view).is_some();
-    // A cluster that responds and has no map may get one only from its new binary.
-    let restarts_first = view.health.is_some()
-        && view.map.is_none()
-        && inventory.leaving.is_empty()
-        && membership(inventory, reports, view).is_none();
     let moves_leaders = changes || !started.is_empty() || !restarted.is_empty();
     let is_balanced =
         view.health.as_ref().is_some_and(|health| health.balanced || health.paused == Some(true));
@@ -125,10 +120,9 @@ pub fn steps(inventory: &Inventory, reports: &Reports, view: &View) -> Vec<Step>
     steps.extend(stops_former.then_some(Step::StopFormer(replaced)));
     steps.extend((!started.is_empty()).then_some(Step::Start(started)));
     steps.extend(repaired.into_iter().map(Step::Repair));
-    steps.extend((changes && !restarts_first).then_some(Step::Change));
+    steps.extend(changes.then_some(Step::Change));
     steps.extend(inventory.leaving.iter().copied().map(Step::Uninstall));
     steps.extend(restarted.into_iter().map(Step::Restart));
-    steps.extend(restarts_first.then_some(Step::Change));
     steps.extend(replaces_ca.then_some(Step::ReplaceCa));
     steps.extend(
         (has_all_members && (moves_leaders || !is_balanced || !has_recovered)).then_some(Step::Rebalance),

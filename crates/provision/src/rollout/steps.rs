@@ -17,7 +17,6 @@ use super::plan::{self, Step};
 use super::remote::Remote;
 use super::restart::Clearance;
 use super::survey::Survey;
-use crate::broker::Ports;
 use crate::bundle::{self, CA, DATA_DIRECTORY};
 use crate::error::Error;
 use crate::folder::Folder;
@@ -119,10 +118,7 @@ impl Deployment<'_> {
         tokio::time::sleep(RELOAD_TIME).await;
         for node in nodes {
             let host = self.survey.remotes[node].host();
-            let ports = self.survey.reports[node]
-                .listeners
-                .as_ref()
-                .map_or(Ports::DEFAULT, |listeners| listeners.ports);
+            let ports = self.survey.reports[node].listeners.ports;
             let port = if ports.has_gateway { ports.gateway } else { ports.monitoring };
             let file = CertificateChain::from_file(&self.folder.path.join(format!("broker-{node}.crt")));
             let wanted = file.map_err(|error| Error::Invalid(error.to_string()))?;

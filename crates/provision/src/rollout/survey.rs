@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 
 use evenkeel_admin::failure::EXIT_AUTH;
 use evenkeel_admin::output::note;
-use evenkeel_protocol::ClusterVersion;
 use futures::future::join_all;
 
 use super::binaries::Binaries;
 use super::cluster::Cluster;
 use super::observed::{Reports, View, any_has_data};
 use super::options::{DeployArgs, InstallMode};
+use super::releases::{self, may_raise, release_of, version_at_most};
 use super::remote::{Remote, missing_binary};
 use super::{checks, network, plan};
 use crate::error::Error;
@@ -59,6 +59,8 @@ impl<'a> Survey<'a> {
             }
         }
         survey.refresh_reports(args, folder).await?;
+        let refusal = releases::refused_machines(machines, &survey.reports, &folder.word());
+        survey.problems.extend(refusal.map(Error::Invalid));
         // With `--skip`, a new CA waits for a later run.
         survey.problems.extend(certificates::check_new_key(folder).err().filter(|_| args.skip.is_empty()));
         let lacking = survey.remotes.values().filter(|remote| remote.lacks_binary);
@@ -113,6 +115,9 @@ impl<'a> Survey<'a> {
     pub async fn of_cluster(&mut self, args: &DeployArgs, folder: &mut Folder) -> Result<(), Error> {
         let cluster = self.observe(args, folder).await?;
         self.check_versions(cluster.as_ref(), folder).await?;
+        if !self.problems.is_empty() {
+            return Ok(());
+        }
         let inventory = &folder.inventory;
         let word = folder.word();
         let mut objections =
@@ -145,8 +150,7 @@ impl<'a> Survey<'a> {
                 .await?;
         found.warnings.iter().for_each(|warning| note(format_args!("warning: {warning}")));
         // Starting a member as it was makes nothing worse.
-        if self.reports.values().all(|report| report.has_data && report.listeners == report.present_listeners)
-        {
+        if self.reports.values().all(|report| report.has_data && report.keeps_listeners()) {
             self.lasting_faults = found.broken;
         } else {
             objections.extend(found.broken);
@@ -198,16 +202,23 @@ impl<'a> Survey<'a> {
         Ok(None)
     }
 
-    /// Refuses a release that is too old for the cluster, and holds the cluster version if a new one would raise it.
-    async fn check_versions(&self, cluster: Option<&Cluster>, folder: &mut Folder) -> Result<(), Error> {
+    /// Refuses a release that cannot run in the cluster, and holds the cluster version if a new one would raise it.
+    async fn check_versions(&mut self, cluster: Option<&Cluster>, folder: &mut Folder) -> Result<(), Error> {
         let changing: Vec<_> = self.reports.values().filter(|report| report.changes_binary).collect();
         if changing.is_empty() {
             return Ok(());
         }
-        let reported = match cluster.filter(|_| self.view.health.is_some()) {
-            Some(cluster) => cluster.version().await,
+        let topology = match cluster.filter(|_| self.view.health.is_some()) {
+            Some(cluster) => cluster.topology().await,
             None => None,
         };
+        if let Some(refusal) =
+            topology.as_ref().and_then(|found| releases::refused_cluster(found, &folder.word()))
+        {
+            self.problems.push(Error::Invalid(refusal));
+            return Ok(());
+        }
+        let reported = topology.as_ref().and_then(releases::reported_version);
         let Some(current) = reported.or_else(|| version_at_most(&folder.inventory, &self.reports)) else {
             return Ok(());
         };
@@ -244,49 +255,5 @@ impl<'a> Survey<'a> {
             failure.message,
             folder.word()
         ))
-    }
-}
-
-/// `None` for a release after 0.x, which is newer than any of those.
-fn release_of(version: &str) -> Option<ClusterVersion> {
-    version.split('-').next()?.parse().ok()
-}
-
-/// The highest version that a cluster which does not respond can have: it passes neither its hold nor its oldest member.
-fn version_at_most(inventory: &Inventory, reports: &Reports) -> Option<ClusterVersion> {
-    let installed =
-        reports.values().filter(|report| report.has_data).flat_map(|report| &report.installed_version);
-    let lowest = installed.chain(&inventory.version_max).filter_map(|version| release_of(version)).min()?;
-    Some(lowest.min(ClusterVersion::NEWEST))
-}
-
-/// Whether brokers of `release` may raise the cluster version above `current`, which would end the way back.
-///
-/// Not every release has a cluster version of its own. This program knows that only of releases up to its own.
-fn may_raise(release: Option<ClusterVersion>, current: ClusterVersion) -> bool {
-    let own: Option<ClusterVersion> = env!("CARGO_PKG_VERSION").parse().ok();
-    match release {
-        Some(release) if Some(release) <= own => release.min(ClusterVersion::NEWEST) > current,
-        _ => true,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_release_with_a_higher_cluster_version_is_held_back() {
-        let (own, newest) = (env!("CARGO_PKG_VERSION"), ClusterVersion::NEWEST);
-        for (release, current, expected) in [
-            (own, newest, false),
-            (own, ClusterVersion::V0_4, true),
-            ("0.4.0", ClusterVersion::V0_4, false),
-            ("0.5.0", ClusterVersion::V0_4, true),
-            ("0.99.0", newest, true),
-            ("1.0.0", newest, true),
-        ] {
-            assert_eq!(may_raise(release.parse().ok(), current), expected, "{release} at {current}");
-        }
     }
 }

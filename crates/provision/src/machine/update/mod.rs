@@ -68,7 +68,7 @@ impl Update {
     ) -> Result<Self, Error> {
         let program =
             machine.service.as_ref().map_or_else(Program::own, |service| Program::choose(service, binary))?;
-        let new = bundle_settings(machine, &bundle, &program)?;
+        let new = bundle_settings(machine, &bundle)?;
         let current = machine.settings()?;
         // A bundle from before a new CA would otherwise look like another cluster's.
         if bundle.manifest.lineage.history.contains(&machine.record.installed.origin) {
@@ -127,7 +127,7 @@ impl Update {
             wanted,
             pause,
         };
-        update.report.listeners = Some(update.settings.listeners.clone());
+        update.report.listeners = update.settings.listeners.clone();
         update.report.present_listeners = current.map(|current| current.listeners);
         update.report.restarts = update.started.restarts;
         let Some(service) = &machine.service else { return Ok(update) };
@@ -167,7 +167,7 @@ impl Update {
 }
 
 /// The bundle's settings, with their paths below the machine's root.
-fn bundle_settings(machine: &Machine, bundle: &Bundle, program: &Program) -> Result<Keys, Error> {
+fn bundle_settings(machine: &Machine, bundle: &Bundle) -> Result<Keys, Error> {
     let mut keys = settings_file::parse(&bundle.files[SETTINGS], Path::new("the bundle's broker.toml"))?;
     for value in keys.values_mut() {
         if let Some(path) = value
@@ -177,7 +177,6 @@ fn bundle_settings(machine: &Machine, bundle: &Bundle, program: &Program) -> Res
             *value = machine.below_root(path).to_string_lossy().into_owned().into();
         }
     }
-    keys.retain(|key, _| key != "cluster.pin_file" || !program.is_of_0_4());
     Ok(keys)
 }
 

@@ -60,17 +60,12 @@ impl Update {
         problems
     }
 
-    fn wanted_backup_units(&mut self) -> Units {
-        let Self { manifest, credentials, program, report, settings, .. } = self;
+    fn wanted_backup_units(&self) -> Units {
+        let Self { manifest, credentials, program, settings, .. } = self;
         let Some(backup) = &manifest.backup else { return Units::default() };
         let inputs = [Some(&program.version), credentials.get(CA), credentials.get(BACKUP_TOKEN)];
         let inputs = files::digest(inputs.into_iter().flatten().map(String::as_str).collect::<String>());
         let (role, gateways) = if manifest.followed.is_empty() {
-            (Role::Scheduled, &manifest.gateways)
-        } else if program.is_of_0_4() {
-            report
-                .kept
-                .push(format!("scheduled backups, since release {} has no continuous ones", program.version));
             (Role::Scheduled, &manifest.gateways)
         } else {
             (Role::Continuous { inputs: &inputs }, &manifest.followed)
