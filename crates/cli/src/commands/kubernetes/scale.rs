@@ -89,8 +89,8 @@ async fn present_brokers(kubernetes: &Kubernetes, name: &str, size: Size) -> Res
         return Ok(present);
     }
     Err(Failure::unreachable(format!(
-        "broker.replicas = {}: the cluster can be scaled only after all its {present} brokers have run this release \
-         without cluster.version_max; upgrade with broker.replicas={present} first",
+        "broker.replicas = {}: the cluster can be scaled only after all its {present} brokers have run this release; \
+         upgrade with broker.replicas={present} first",
         size.brokers
     )))
 }
@@ -117,7 +117,7 @@ async fn pin(kubernetes: &Kubernetes, api: &ClusterApi, name: &str) -> Result<()
         poll_until(Some(WAIT_MAX), async || record_join(kubernetes, api, name).await, |_| None).await?;
     let tie = async || state::tie_to_claims(kubernetes, name, size.brokers).await;
     match poll_until(Some(RETRY_FOR), tie, |()| None).await {
-        // Earlier charts do not grant this.
+        // Roles that were granted by hand for an earlier chart may lack this.
         Err(failure) if failure.code == EXIT_AUTH => {
             note(format_args!("warning: an uninstall will forget that the cluster exists: {failure}"));
             Ok(())
@@ -220,8 +220,7 @@ async fn spread_over_zones(
 /// Comes last, since a doubling needs every broker updated and running.
 async fn double(kubernetes: &Kubernetes, api: &ClusterApi, name: &str) -> Result<Option<Awaited>, Failure> {
     let config = kubernetes.get(Object::ConfigMap(name)).await?;
-    // Charts before 0.5.0 do not write it.
-    let Ok(wanted) = number(&config, "partitions") else { return Ok(None) };
+    let wanted = number(&config, "partitions")?;
     let Some(request) = plan::doubling(&stored_map(api).await?, wanted) else { return Ok(None) };
     match begin(api, &request).await {
         // The gateway refuses because a recent batch would span two partitions, and only its message says so. This exit

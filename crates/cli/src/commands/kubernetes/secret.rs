@@ -100,7 +100,7 @@ async fn update(args: &SecretArgs, kubernetes: &Kubernetes) -> Result<String, Fa
     for (key, content) in &added {
         secret["data"][key] = BASE64_STANDARD.encode(content).into();
     }
-    // The chart of 0.4.0 does not render the Secret, so a rollback would prune it.
+    // kubectl would prune an object with this annotation once the manifests lack it, as with `renderSecret=false`.
     if let Some(Value::Object(annotations)) = secret.pointer_mut("/metadata/annotations") {
         annotations.remove(LAST_APPLIED);
     }
