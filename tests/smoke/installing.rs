@@ -248,7 +248,6 @@ async fn bundles_follow_the_folder() {
         &format!("{install} && cmp one/ca.crt m/etc/evenkeel/ca.crt && test $(grep -c BEGIN one/ca.crt) = 1"),
         "evenkeel install --root m old.tar 2>&1 | grep 'is older than'",
         "cp one/history reverted && evenkeel install --root m reverted/broker-0.tar 2>&1 | grep 'undo that revert'",
-        "evenkeel token list --role read --out list.token | grep '^list read'",
     ] {
         site.run(line).await.unwrap();
     }

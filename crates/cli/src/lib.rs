@@ -275,10 +275,7 @@ pub fn main() -> ExitCode {
     if let Some(code) = guard::run() {
         return code;
     }
-    let matches = command_line()
-        .try_get_matches()
-        .or_else(|error| token::without_actions(command_line()).try_get_matches().map_err(|_| error))
-        .unwrap_or_else(|error| refuse(as_typed(error)));
+    let matches = command_line().try_get_matches().unwrap_or_else(|error| refuse(as_typed(error)));
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let serves = matches!(cli.command, Command::Broker(_) | Command::Gateway(_));
     let result = runtime::start(threads(&mut cli.command))

@@ -99,16 +99,6 @@ enum TokenRole {
     Operate,
 }
 
-/// The command line of earlier releases, in which `add`, `list` and `revoke` are names of holders.
-pub fn without_actions(root: clap::Command) -> clap::Command {
-    root.mut_subcommand("token", |token| {
-        token.mut_subcommands(|action| {
-            let unreachable = format!("\0{}", action.get_name());
-            action.name(unreachable)
-        })
-    })
-}
-
 pub fn run(args: &TokenArgs) -> Result<(), Failure> {
     match (&args.action, &args.name, &args.out) {
         (Some(Action::Add { directory, name, rights, shown }), ..) => add(directory, name, rights, *shown),

@@ -43,9 +43,6 @@ pub struct RebalanceArgs {
     part: Option<Part>,
     #[command(flatten)]
     params: RunArgs,
-    /// Wait for the run to end (the default)
-    #[arg(long, hide = true, conflicts_with_all = ["no_wait", "dry_run"])]
-    wait: bool,
     /// Start the run, print its id, and exit
     #[arg(long, conflicts_with_all = ["watch", "dry_run"])]
     no_wait: bool,
