@@ -200,15 +200,13 @@ fn with_hints(error: &ClientError) -> String {
     if matches!(error, ClientError::Unreachable { addresses, .. } if addresses == GATEWAY_DEFAULT) {
         message.push_str("; `evenkeel dev` starts a cluster on this machine");
     }
-    let is_no_gateway = match error {
+    let may_be_no_gateway = match error {
         // A server that does not speak gRPC resets every connection. So do some that require TLS.
         ClientError::DeadlineExceeded { last, .. } => last.ends_with("transport error"),
-        // A gateway always gives a reason.
-        error => error
-            .refusal()
-            .is_some_and(|refusal| refusal.code == Code::Unimplemented && refusal.reason.is_empty()),
+        // The client takes this for an older gateway, but a broker's port responds alike.
+        error => error.code() == Some(Code::Unimplemented),
     };
-    if is_no_gateway {
+    if may_be_no_gateway {
         message.push_str(
             "; is that a broker's port, or another program's? name a gateway's gRPC port with --gateway, \
              26500 by default; if it requires TLS, give --ca",
@@ -290,7 +288,9 @@ mod tests {
     }
 
     fn refused(code: Code) -> ClientError {
-        let (message, reason, metadata) = Default::default();
+        let message = String::new();
+        let reason = String::new();
+        let metadata = Default::default();
         ClientError::Refused { call: "put", refusal: Box::new(Refusal { code, message, reason, metadata }) }
     }
 

@@ -96,7 +96,7 @@ pub async fn capture(
     let unwritable = |source| Error::File { name: name.to_owned(), source };
     let mut cluster = Cluster::find(client).await?;
     mark::refuse_known_unfinished(client).await?;
-    let owners = owners(client, cluster.origin.partitions).await?;
+    let owners = owners(client).await?;
     let is_doubling = owners.waiting().next().is_some();
     cluster.origin.partitions = if is_doubling { owners.count() / 2 } else { owners.count() };
     let only = Only::among(wanted.only.clone(), owners.clone())?;
@@ -105,7 +105,7 @@ pub async fn capture(
     let Origin { cluster: uuid, partitions: count } = cluster.origin;
     let begun_at = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
     let mut header = Header::new(begun_at, cluster.brokers.clone(), count, uuid)
-        .with_keyspace(cluster.keyspace().await.map_err(undescribed)?);
+        .with_keyspace(client.keyspace().await.map_err(undescribed)?);
     header.reverts = wanted.reverts;
     header.series = wanted.series.clone();
     let out = BufWriter::with_capacity(BUFFER_BYTES, out);
@@ -134,7 +134,7 @@ pub async fn capture(
     if ending.colocations != header.colocations {
         return Err(Error::Interrupted("a prefix was co-located during the backup; take it again".into()));
     }
-    if !is_whole && owners != crate::feed::owners(client, count).await? {
+    if !is_whole && owners != crate::feed::owners(client).await? {
         return Err(Error::Interrupted("a partition was split during the backup; take it again".into()));
     }
     let recoveries = Box::pin(read_recoveries(cluster, &ending.positions, owners.first_count())).await?;
@@ -227,9 +227,7 @@ impl<W: Write> Backup<'_, W> {
                     cluster.origin.continues_in(origin).map_err(taken_again)?;
                     break cut;
                 }
-                Err(error) if error.code() == Some(Code::Unimplemented) => {
-                    "a gateway or a broker is older than 0.5.0; upgrade them all".to_owned()
-                }
+                Err(error) if error.code() == Some(Code::Unimplemented) => return Err(error.into()),
                 Err(error) if Instant::now() >= gives_up_at => {
                     format!("there was no cut within {CUT_TIMEOUT:?}; see `evenkeel status` ({error})")
                 }

@@ -7,13 +7,12 @@ use bytes::Bytes;
 use evenkeel_client::{Client, ClientError, ClusterUuid, Cursor, Watch, WatchQuery};
 use evenkeel_cluster::Owners;
 use evenkeel_cluster::chain::{Cutter, Origin, Positions};
+use evenkeel_protocol::PartitionId;
 use evenkeel_protocol::v1::TopologyResponse;
-use evenkeel_protocol::v2::{Keyspace, WatchEvent, WatchResponse};
+use evenkeel_protocol::v2::{WatchEvent, WatchResponse};
 use evenkeel_protocol::v3::{HistoryRequest, PartitionHistory};
-use evenkeel_protocol::{ClusterVersion, PartitionId};
 use futures::StreamExt;
 use futures::stream::{self, BoxStream, Fuse};
-use tonic::Code;
 
 use crate::format::{Ending, Time};
 
@@ -95,16 +94,11 @@ pub fn lost_partition(error: &ClientError) -> Option<u32> {
     refusal.metadata.get("partition_id")?.parse().ok()
 }
 
-/// Which partitions serve keys. A gateway too old to say so serves only a cluster that has always had `count`.
-pub async fn owners(client: &Client, count: u32) -> Result<Owners, ClientError> {
-    match Box::pin(client.partition_owners()).await {
-        Ok(found) => {
-            let waiting = found.waiting_partition_ids.into_iter().map(PartitionId);
-            Ok(Owners::new(found.first_partitions_count, found.partitions_count, waiting))
-        }
-        Err(error) if error.code() == Some(Code::Unimplemented) => Ok(Owners::fixed(count)),
-        Err(error) => Err(error),
-    }
+/// Which partitions serve keys.
+pub async fn owners(client: &Client) -> Result<Owners, ClientError> {
+    let found = Box::pin(client.partition_owners()).await?;
+    let waiting = found.waiting_partition_ids.into_iter().map(PartitionId);
+    Ok(Owners::new(found.first_partitions_count, found.partitions_count, waiting))
 }
 
 /// The histories of the keys with this prefix, after a position of each of these partitions.
@@ -123,33 +117,25 @@ pub async fn histories(
 
 /// The cluster that responds now.
 pub struct Cluster {
-    /// Fails rather than lose TTLs, if the cluster may have any.
     pub client: Client,
     pub origin: Origin,
     /// `host:port` of each.
     pub brokers: Vec<String>,
     /// The partitions that are watched; empty for all.
     pub only: Vec<u32>,
-    has_keyspace: bool,
 }
 
 impl Cluster {
     pub async fn find(client: &Client) -> Result<Self, ClientError> {
         client.identify_as_backup();
-        let TopologyResponse { cluster_uuid, cluster_version, partitions_count, brokers, .. } =
+        let TopologyResponse { cluster_uuid, partitions_count, brokers, .. } =
             client.found_topology().await?;
-        let has_keyspace = cluster_version.parse().is_ok_and(|it: ClusterVersion| it >= ClusterVersion::V0_4);
         Ok(Self {
-            client: if has_keyspace { client.requiring_ttls() } else { client.clone() },
+            client: client.clone(),
             origin: Origin { cluster: ClusterUuid::from_wire(&cluster_uuid), partitions: partitions_count },
             brokers: brokers.iter().map(|broker| format!("{}:{}", broker.host, broker.port)).collect(),
             only: Vec::new(),
-            has_keyspace,
         })
-    }
-
-    pub async fn keyspace(&self) -> Result<Keyspace, ClientError> {
-        if self.has_keyspace { self.client.keyspace().await } else { Ok(Keyspace::default()) }
     }
 
     /// Adds what is read after a cut, so that nothing before it is missed: the rules, the tokens and the timelines.
@@ -161,7 +147,7 @@ impl Cluster {
         )
         .await?;
         let timelines = found.into_iter().map(|(id, history)| (id, history.timelines)).collect();
-        Ok(Ending { timelines, ..ending }.with_keyspace(self.keyspace().await?))
+        Ok(Ending { timelines, ..ending }.with_keyspace(self.client.keyspace().await?))
     }
 
     /// For [`Ending::epochs`].

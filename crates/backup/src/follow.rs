@@ -92,7 +92,6 @@ impl Follow {
                 stopping: stopping.subscribe(),
                 is_in_segment: &is_in_segment,
                 has_written: Cell::new(false),
-                was_consistent: Cell::new(true),
                 is_reverted: Cell::new(false),
             };
             writer.run().await
@@ -170,8 +169,6 @@ struct ChainWriter<'a> {
     is_in_segment: &'a Cell<bool>,
     /// Whether this process has completed a file.
     has_written: Cell<bool>,
-    /// Whether the last file ended at a cut.
-    was_consistent: Cell<bool>,
     /// Whether the cluster has forgotten the last chain, and no full backup has counted that yet.
     is_reverted: Cell<bool>,
     reporter: Reporter,
@@ -259,12 +256,19 @@ impl ChainWriter<'_> {
                                 self.is_reverted.set(self.is_from_before_revert(&summary).await);
                                 FORGOTTEN.to_owned()
                             }
-                            Confirmation::Unknown => "the last file has no cut, or the gateway is older than 0.6.0 and cannot confirm it".to_owned(),
+                            Confirmation::Unknown => "the last file has no cut".to_owned(),
                             Confirmation::Remembered => {
                                 note(format_args!("continuing the chain of {}", shown(&path(&chain.full()))));
-                                let mut sizes = chain.links().map(|name| path(name).metadata().map_or(0, |it| it.len()));
+                                let mut sizes =
+                                    chain.links().map(|name| path(name).metadata().map_or(0, |it| it.len()));
                                 let full_bytes = sizes.next().unwrap_or_default();
-                                return Ok(Some(Tip { name, summary, reported, full_bytes, segments_bytes: sizes.sum() }));
+                                return Ok(Some(Tip {
+                                    name,
+                                    summary,
+                                    reported,
+                                    full_bytes,
+                                    segments_bytes: sizes.sum(),
+                                }));
                             }
                         }
                     }
@@ -323,7 +327,6 @@ impl ChainWriter<'_> {
         };
         let tip = self.retrying(attempt).await?;
         self.is_reverted.set(false);
-        self.was_consistent.set(tip.summary.is_consistent());
         self.announce(&tip);
         Ok(tip)
     }
@@ -457,9 +460,6 @@ impl ChainWriter<'_> {
         self.chain_of(&tip.name).map_err(|error| SegmentError::Gap(error.to_string()))?;
         let name = tip.name.next(summary.at(), *compression);
         let segments_bytes = tip.segments_bytes + file.persist(&directory.join(name.file_name()), STEM)?;
-        if self.was_consistent.replace(summary.is_consistent()) && !summary.is_consistent() {
-            note("warning: segments are not of one instant while a gateway or a broker is older than 0.5.0");
-        }
         let reported = self.reporter.report_file(&summary).await.or(tip.reported);
         Ok(Tip { name, summary, reported, segments_bytes, ..*tip })
     }

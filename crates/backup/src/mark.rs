@@ -19,19 +19,19 @@ const END_TIMEOUT: Duration = Duration::from_secs(60);
 /// A backup matters most when the system group does not respond, so it waits only this long for the mark.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// `None` also if the cluster has no marks, or does not show them to this caller.
+/// `None` also if the cluster does not show the mark to this caller.
 pub async fn read(client: &Client) -> Result<Option<RestoreSource>, Error> {
     match client.unfinished_restore().await {
         Ok(text) => Ok(text.as_deref().map(RestoreSource::parse)),
-        Err(error) if is_unsupported(&error) => Ok(None),
+        Err(error) if is_denied(&error) => Ok(None),
         Err(error) => Err(error.into()),
     }
 }
 
-/// Returns the id for [`clear`], or `None` with a warning if the cluster cannot be marked.
+/// Returns the id for [`clear`], or `None` with a warning if this caller may not mark the cluster.
 pub async fn set(client: &Client, source: &RestoreSource) -> Result<Option<u64>, Error> {
     let mut begun = client.begin_restore(json!(source).to_string()).await;
-    // The paths are too long, which a gateway of release 0.5.0 finds much sooner.
+    // The paths are too long.
     if begun.as_ref().is_err_and(|error| error.code() == Some(Code::InvalidArgument)) {
         let survivors = source.survivors.as_ref().map(|_| String::new());
         let more_survivors = vec![String::new(); source.more_survivors.len()];
@@ -41,10 +41,10 @@ pub async fn set(client: &Client, source: &RestoreSource) -> Result<Option<u64>,
     }
     match begun {
         Ok(id) => Ok(Some(id)),
-        Err(error) if is_unsupported(&error) => {
+        Err(error) if is_denied(&error) => {
             note(
-                "warning: the cluster goes on granting shards and locks, because holding them back needs cluster \
-                 version 0.5 and the role write without prefixes; stop the members of pools until the restore ends",
+                "warning: the cluster goes on granting shards and locks, because holding them back needs the \
+                 role write without prefixes; stop the members of pools until the restore ends",
             );
             Ok(None)
         }
@@ -60,8 +60,8 @@ pub fn hash(until: Option<&str>) -> u64 {
     xxh3_64(until.unwrap_or_default().as_bytes())
 }
 
-fn is_unsupported(error: &ClientError) -> bool {
-    matches!(error.code(), Some(Code::Unimplemented | Code::PermissionDenied))
+fn is_denied(error: &ClientError) -> bool {
+    error.code() == Some(Code::PermissionDenied)
 }
 
 /// Ends the restore with this id, once all its records are written.
@@ -82,12 +82,11 @@ pub async fn clear(client: &Client, id: u64) -> Result<(), Error> {
 
 /// Ends health's warning about lost writes, as the end of any restore does. The mark of another restore stays.
 pub async fn report_lost_writes_restored(client: &Client) {
-    match client.end_restore(rand::random_range(1..=u64::MAX)).await {
-        Err(error) if error.code() != Some(Code::Unimplemented) => note(format_args!(
+    if let Err(error) = client.end_restore(rand::random_range(1..=u64::MAX)).await {
+        note(format_args!(
             "warning: the cluster does not know that its lost writes are restored ({error}); tell it with \
              `evenkeel restore --abandon`"
-        )),
-        _ => {}
+        ));
     }
 }
 

@@ -8,8 +8,7 @@ use evenkeel_admin::output::note;
 use evenkeel_admin::output::records::readable;
 use evenkeel_admin::polling::poll_until;
 use evenkeel_client::{Client, ClientError, Condition, ListQuery};
-use evenkeel_protocol::ClusterVersion;
-use evenkeel_protocol::v1::{Broker, TopologyResponse};
+use evenkeel_protocol::v1::TopologyResponse;
 use evenkeel_protocol::v2::Colocation;
 use futures::{TryStreamExt, stream};
 use tonic::Code;
@@ -30,37 +29,14 @@ pub struct Plan {
     pub missing: Vec<Colocation>,
     /// The backup's highest fencing token.
     pub token_floor: Option<u64>,
-    pub has_ttls: bool,
     /// Whether the backup is of the cluster that it is restored into.
     pub is_own: bool,
 }
 
 impl Plan {
-    /// Turns a plan for an empty cluster into one for this cluster. Fails if that cannot take the TTLs or rules.
+    /// Turns a plan for an empty cluster into one for this cluster. Fails if that cannot take the rules.
     pub async fn for_cluster(self, client: &Client, needs_rules: bool) -> Result<Self, Error> {
         let mut plan = self;
-        let needs_0_4 = plan.has_ttls || !plan.missing.is_empty();
-        if !needs_rules && !needs_0_4 && plan.token_floor.is_none() {
-            return Ok(plan);
-        }
-        let topology = client.found_topology().await?;
-        if version(&topology) < ClusterVersion::V0_4 {
-            if needs_0_4 {
-                let remedy = match may_be_starting(&topology) {
-                    true => {
-                        "if the cluster is still starting, wait with `evenkeel health --wait-healthy` and run this again"
-                    }
-                    false => "upgrade every broker, and remove cluster.version_max from their settings",
-                };
-                return Err(Error::Refused(format!(
-                    "the backup has TTLs or co-located prefixes, which need cluster version 0.4; {remedy}"
-                )));
-            }
-            if plan.token_floor.is_some() {
-                note("warning: below cluster version 0.4, tokens may repeat those from before the backup");
-            }
-            return Ok(Self { is_own: plan.is_own, ..Self::default() });
-        }
         if !needs_rules && plan.missing.is_empty() {
             return Ok(plan);
         }
@@ -110,15 +86,11 @@ impl Plan {
             return Err(denied(error, &need));
         }
         // This raises nothing, and needs the right to write every key.
-        let probes = match client.raise_tokens(0).await {
-            Ok(()) => 0,
-            // An old gateway knows no prefixes, so one key stands for all.
-            Err(error) if error.code() == Some(Code::Unimplemented) => 1,
-            Err(error) if error.code() == Some(Code::PermissionDenied) && self.token_floor.is_none() => {
-                usize::MAX
-            }
+        match client.raise_tokens(0).await {
+            Ok(()) => return Ok(()),
+            Err(error) if error.code() == Some(Code::PermissionDenied) && self.token_floor.is_none() => {}
             Err(error) => return Err(denied(error, "this backup needs the role write, without prefixes")),
-        };
+        }
         let probe = |item: Item| async move {
             match client.put(item.key, "", Some(NEVER)).await {
                 Err(error) if !error.is_precondition_failed() => {
@@ -127,29 +99,20 @@ impl Plan {
                 _ => Ok(()),
             }
         };
-        stream::iter(records.take(probes)).try_for_each_concurrent(PROBES_IN_FLIGHT_MAX, probe).await
+        stream::iter(records).try_for_each_concurrent(PROBES_IN_FLIGHT_MAX, probe).await
     }
 }
 
-/// A new cluster leaves the first version only once all its brokers run. Until then it takes no TTL, rule or mark.
+/// Waits for a new cluster to generate its UUID, by which a restore recognises the cluster's own backups.
 pub async fn started_topology(client: &Client) -> Result<TopologyResponse, Error> {
     let topology = async || client.found_topology().await.map_err(Failure::from);
     let awaited = |topology: &TopologyResponse| {
-        may_be_starting(topology).then(|| "the cluster has no version yet, and may be starting".to_owned())
+        topology
+            .cluster_uuid
+            .is_empty()
+            .then(|| "the cluster has no UUID yet, and may be starting".to_owned())
     };
     Ok(poll_until(Some(START_TIMEOUT), topology, awaited).await?)
-}
-
-fn may_be_starting(topology: &TopologyResponse) -> bool {
-    let can_rise =
-        |broker: &Broker| !broker.version.starts_with("0.1.") && broker.cluster_version_max != "0.1";
-    version(topology) == ClusterVersion::V0_1
-        && !topology.brokers.is_empty()
-        && topology.brokers.iter().all(can_rise)
-}
-
-fn version(topology: &TopologyResponse) -> ClusterVersion {
-    topology.cluster_version.parse().unwrap_or_default()
 }
 
 /// A declared rule stays for good, so none is declared if a later one would be refused.

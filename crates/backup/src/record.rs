@@ -6,7 +6,6 @@ use evenkeel_admin::failure::Escaped;
 use evenkeel_admin::output::note;
 use evenkeel_client::Client;
 use evenkeel_protocol::v1::RecordBackupRequest;
-use tonic::Code;
 
 use crate::error::Error;
 use crate::format::Summary;
@@ -21,7 +20,8 @@ pub async fn record(client: &Client, Summary { header, counts, .. }: &Summary) -
     let begun_at = begun_at.and_then(|at| at.duration_since(UNIX_EPOCH).ok());
     let (Some(cluster), Some(begun_at)) = (header.cluster(), begun_at) else {
         return Err(Error::Conflict(
-            "it does not name its cluster: the cluster or the backup is older than 0.3.0".into(),
+            "it does not name its cluster: the cluster had no UUID yet, or the backup is older than 0.3.0"
+                .into(),
         ));
     };
     let request = RecordBackupRequest {
@@ -29,12 +29,7 @@ pub async fn record(client: &Client, Summary { header, counts, .. }: &Summary) -
         begun_at_unix_seconds: begun_at.as_secs(),
         records: counts.listed,
     };
-    client.record_backup(request).await.map_err(|error| match error.refusal() {
-        Some(refusal) if refusal.code == Code::Unimplemented && refusal.reason.is_empty() => {
-            Error::Refused("the gateway is older than 0.3.0, and records no backups; upgrade it".into())
-        }
-        _ => error.into(),
-    })
+    Ok(client.record_backup(request).await?)
 }
 
 /// Returns whether the backup was recorded. It is good either way, and matters most when the cluster is unhealthy.

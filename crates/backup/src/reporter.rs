@@ -12,7 +12,6 @@ use evenkeel_client::{Client, ClientError};
 use evenkeel_protocol::ClusterUuid;
 use evenkeel_protocol::v1::Epoch;
 use evenkeel_protocol::v3::FollowerReport;
-use tonic::Code;
 
 use crate::format::Summary;
 
@@ -39,7 +38,7 @@ impl CutId {
 pub enum Confirmation {
     Remembered,
     Forgotten,
-    /// The gateway is older than 0.6.0.
+    /// There is no cut to ask about.
     Unknown,
 }
 
@@ -73,9 +72,6 @@ impl Reporter {
     async fn report(&self, cut: CutId) -> bool {
         let problem = match tokio::time::timeout(REPORT_TIMEOUT, self.send(cut, self.every)).await {
             Ok(Ok(())) => None,
-            Ok(Err(error)) if error.code() == Some(Code::Unimplemented) => {
-                Some("it is older than 0.5.0".to_owned())
-            }
             Ok(Err(error)) => Some(error.to_string()),
             Err(_) => Some(format!("no response within {REPORT_TIMEOUT:?}")),
         };
@@ -91,9 +87,8 @@ impl Reporter {
     pub async fn confirm(&self, cut: CutId) -> Result<Confirmation, ClientError> {
         // A report without an interval only asks.
         let Err(error) = self.send(cut, Duration::ZERO).await else { return Ok(Confirmation::Remembered) };
-        match error.refusal().map(|refusal| (refusal.code, refusal.reason.as_str())) {
-            Some((_, "UNKNOWN_CUT" | "BACKUP_OF_OTHER_CLUSTER")) => Ok(Confirmation::Forgotten),
-            Some((Code::Unimplemented, _) | (_, "BAD_FOLLOWER")) => Ok(Confirmation::Unknown),
+        match error.refusal().map(|refusal| refusal.reason.as_str()) {
+            Some("UNKNOWN_CUT" | "BACKUP_OF_OTHER_CLUSTER") => Ok(Confirmation::Forgotten),
             _ => Err(error),
         }
     }

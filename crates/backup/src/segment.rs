@@ -11,12 +11,11 @@ use evenkeel_protocol::internal::v1::Routing;
 use evenkeel_protocol::v1::watch_event::Kind;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
-use tonic::Code;
 
-use crate::capture::{BUFFER_BYTES, leaderless, open_watch};
+use crate::capture::{BUFFER_BYTES, leaderless};
 use crate::directory::CLOCK_SKEW_MAX;
 use crate::error::Error;
-use crate::feed::{Changes, Cluster, Feed, apart, lost_partition};
+use crate::feed::{Changes, Cluster, Feed, lost_partition};
 use crate::format::{BackupWriter, Ending, Header, Recoveries, Summary, Time};
 use crate::mark;
 
@@ -248,17 +247,10 @@ impl<'a, W: Write> Segment<'a, W> {
     }
 }
 
-/// One attempt at a cut. Of servers that know none, it takes each partition's position.
+/// One attempt at a cut. It fails during a restore.
 async fn cut(cluster: &Cluster) -> Result<(Origin, Ending), Error> {
     mark::refuse_unfinished(&cluster.client).await?;
-    let cut = match cluster.cut().await {
-        Err(error) if error.code() == Some(Code::Unimplemented) => {
-            let asked_at = Time::now();
-            let watch = open_watch(cluster, Positions::new(), None).await?;
-            (cluster.origin, apart(asked_at, watch.positions().clone()))
-        }
-        cut => cut?,
-    };
+    let cut = cluster.cut().await?;
     mark::refuse_unfinished(&cluster.client).await?;
     Ok(cut)
 }

@@ -26,11 +26,10 @@ impl Only {
         if partitions.is_empty() {
             return Ok(None);
         }
-        let partitions_count = client.topology().await?.partitions_count;
-        if partitions_count == 0 {
+        if client.topology().await?.partitions_count == 0 {
             return Err(Error::Refused("the gateway knows no partition yet; see `evenkeel health`".into()));
         }
-        Self::among(partitions, owners(client, partitions_count).await?).map(Some)
+        Self::among(partitions, owners(client).await?).map(Some)
     }
 
     /// Fails unless the cluster has these partitions, and they have their keys.

@@ -130,7 +130,7 @@ impl Single {
 /// The advice for a cluster in which only some partitions have a leader.
 async fn saving_the_others(client: &Client) -> Option<String> {
     let topology = client.topology().await.ok()?;
-    let owners = owners(client, topology.partitions_count).await.ok()?;
+    let owners = owners(client).await.ok()?;
     let led = topology.partitions.iter().filter(|of| of.leader.is_some()).map(|of| of.partition_id);
     let led: BTreeSet<u32> = led.filter(|id| !owners.is_waiting(PartitionId(*id))).collect();
     (1..topology.partitions.len()).contains(&led.len()).then(|| {

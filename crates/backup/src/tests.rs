@@ -24,9 +24,18 @@ use crate::save::Save;
 const KEYS: u64 = 60;
 
 async fn backup(gateway: &FakeGateway) -> Result<Vec<u8>, Error> {
+    backup_as(&Wanted::default(), &gateway.client().await).await
+}
+
+async fn backup_as(wanted: &Wanted, client: &Client) -> Result<Vec<u8>, Error> {
     let mut file = Vec::new();
-    capture(&gateway.client().await, &Wanted::default(), &mut file, "file", &ProgressBar::hidden()).await?;
+    capture(client, wanted, &mut file, "file", &ProgressBar::hidden()).await?;
     Ok(file)
+}
+
+/// A backup that ends where a new watch finds each partition, and not at a cut.
+fn per_partition() -> Wanted {
+    Wanted { per_partition: true, ..Wanted::default() }
 }
 
 fn stream(file: &[u8]) -> Stream {
@@ -36,7 +45,6 @@ fn stream(file: &[u8]) -> Stream {
 fn restored(file: &[u8]) -> BTreeMap<Bytes, Bytes> {
     let mut changed = ChangedKeys::default();
     let checked = Checked::read(stream(file), |key| changed.extend(key)).unwrap();
-    assert!(!checked.summary.is_consistent(), "this gateway knows no cuts");
     let lines = || checked.lines(stream(file)).map(|line| Ok(line.unwrap()));
     let records = Latest::find(lines(), &changed).unwrap().records(lines());
     records.map(|line| line.map(|line| (line.key, line.value)).unwrap()).collect()
@@ -82,13 +90,12 @@ async fn waits_for_a_leader_only_after_progress() {
     let mut options = Options::new([gateway.serve().await]);
     options.call_timeout = Duration::from_secs(1);
     let client = Client::connect_with(options).await.unwrap();
-    capture(&client, &Wanted::default(), io::sink(), "file", &ProgressBar::hidden()).await.unwrap_err();
+    backup_as(&per_partition(), &client).await.unwrap_err();
     assert_eq!(gateway.leaderless_for.swap(0, Relaxed), 8, "it was asked once");
 
     let leave = |gateway: &FakeGateway| gateway.leaderless_for.store(1, Relaxed);
     *gateway.on_page.lock() = Some(Box::new(leave));
-    let mut file = Vec::new();
-    capture(&client, &Wanted::default(), &mut file, "file", &ProgressBar::hidden()).await.unwrap();
+    let file = backup_as(&per_partition(), &client).await.unwrap();
     assert_eq!(restored(&file), there(&gateway));
 }
 
@@ -96,7 +103,10 @@ async fn waits_for_a_leader_only_after_progress() {
 async fn concurrent_writes_end_up_in_the_backup() {
     for seed in 0..40 {
         let gateway = busy(seed);
-        let file = backup(&gateway).await.unwrap();
+        let wanted = if seed % 2 == 0 { Wanted::default() } else { per_partition() };
+        let file = backup_as(&wanted, &gateway.client().await).await.unwrap();
+        let summary = Checked::read(stream(&file), |_| {}).unwrap().summary;
+        assert_eq!(summary.is_consistent(), !wanted.per_partition, "seed {seed}");
         assert_eq!(restored(&file), there(&gateway), "seed {seed}");
     }
 }

@@ -18,18 +18,18 @@ const CHANGES_PATH: &str = "/cluster/v2/changes";
 impl ClusterApi {
     /// The brokers, and the replicas that they should hold.
     pub async fn map(&self) -> Result<Map, Failure> {
-        self.call_since_0_3(Method::GET, MAP_PATH, None).await
+        self.call(Method::GET, MAP_PATH, None).await
     }
 
     /// What a change would do.
     pub async fn plan_change(&self, request: &ChangeRequest) -> Result<Change, Failure> {
         let path = format!("{CHANGES_PATH}?dryRun=true");
-        self.call_since_0_3(Method::POST, &path, Some(&json!(request))).await
+        self.call(Method::POST, &path, Some(&json!(request))).await
     }
 
     /// Starts a change, unless the cluster is as requested.
     pub async fn start_change(&self, request: &ChangeRequest) -> Result<Change, Failure> {
-        self.call_since_0_3(Method::POST, CHANGES_PATH, Some(&json!(request))).await
+        self.call(Method::POST, CHANGES_PATH, Some(&json!(request))).await
     }
 
     /// Lets lost partitions begin again, empty. A dry run only checks that they are lost.
@@ -39,10 +39,10 @@ impl ClusterApi {
         is_dry: bool,
     ) -> Result<AcceptedLoss, Failure> {
         let path = format!("/cluster/v2/accept-loss?dryRun={is_dry}");
-        self.call_since_0_3(Method::POST, &path, Some(&json!(request))).await
+        self.call(Method::POST, &path, Some(&json!(request))).await
     }
 
-    /// The quorums of the groups that are in joint consensus. Gateways before 0.4.0 report none.
+    /// The quorums of the groups that are in joint consensus.
     pub async fn joint_quorums(&self) -> Result<JointQuorums, Failure> {
         let joint = |group: MapPartition| {
             let [old, new] =
@@ -54,16 +54,16 @@ impl ClusterApi {
 
     /// A change with its moves.
     pub async fn change(&self, id: u64) -> Result<Change, Failure> {
-        self.call_since_0_3(Method::GET, &format!("{CHANGES_PATH}/{id}"), None).await
+        self.call(Method::GET, &format!("{CHANGES_PATH}/{id}"), None).await
     }
 
     /// The recent changes, newest first and without their moves.
     pub async fn changes(&self) -> Result<Vec<Change>, Failure> {
-        Ok(self.call_since_0_3::<ChangeList>(Method::GET, CHANGES_PATH, None).await?.changes)
+        Ok(self.call::<ChangeList>(Method::GET, CHANGES_PATH, None).await?.changes)
     }
 
     /// Asks for a change to be cancelled. It ends once its moves are finished or undone.
     pub async fn cancel_change(&self, id: u64) -> Result<Change, Failure> {
-        self.call_since_0_3(Method::DELETE, &format!("{CHANGES_PATH}/{id}"), None).await
+        self.call(Method::DELETE, &format!("{CHANGES_PATH}/{id}"), None).await
     }
 }

@@ -19,11 +19,11 @@ use evenkeel_api::rebalance::{
 use evenkeel_api::restart_risk::RestartRisk;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use http::Method;
+use http::{Method, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::client::errors::{accepted, lacks_route, reject_proxy_error};
+use crate::client::errors::{accepted, lacks_route, missing_route, reject_proxy_error};
 use crate::client::http::{Http, HttpResponse, join};
 use crate::failure::{EXIT_AUTH, Failure};
 
@@ -116,25 +116,18 @@ impl ClusterApi {
     }
 
     async fn request(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Reply, Failure> {
-        self.send(method, path, body).await?.accepted()
+        let reply = self.send(method, path, body).await?;
+        if lacks_route(&reply.response) { Err(missing_route(&reply.url)) } else { reply.accepted() }
     }
 
-    /// Calls a route that gateways before release 0.3 lack, and reads the response.
-    pub(super) async fn call_since_0_3<T: DeserializeOwned>(
+    /// Calls a route, and reads the response. An empty one is read as `null`.
+    pub(super) async fn call<T: DeserializeOwned>(
         &self,
         method: Method,
         path: &str,
         body: Option<&Value>,
     ) -> Result<T, Failure> {
-        let reply = self.send(method, path, body).await?;
-        if lacks_route(&reply.response) {
-            return Err(Failure::refused(format!(
-                "there is no {}; if that is a gateway's API port, upgrade it to {}",
-                reply.url,
-                evenkeel_protocol::ClusterVersion::NEWEST
-            )));
-        }
-        let reply = reply.accepted()?;
+        let reply = self.request(method, path, body).await?;
         if reply.response.body.is_empty() { reply.parse(&Value::Null) } else { reply.read() }
     }
 
@@ -199,7 +192,7 @@ impl ClusterApi {
         Ok(self.request(Method::DELETE, REBALANCE_PATH, None).await?.read::<Cancelled>()?.was_running)
     }
 
-    /// The gateway's verdict. Gateways before release 0.4 have none.
+    /// The gateway's verdict.
     pub async fn health(&self) -> Result<evenkeel_api::health::Assessment, Failure> {
         self.get("/v1/health").await?.read()
     }
@@ -234,11 +227,11 @@ impl ClusterApi {
     }
 
     /// Like [`Self::restart_risk`], for a caller that stops the broker if that is safe: for a moment, other
-    /// callers then see it as stopping. Falls back to a plain query on older gateways.
+    /// callers then see it as stopping. A caller without the role `operate` gets a plain query.
     pub async fn reserve_restart(&self, node: u64) -> Result<(RestartRisk, Value), Failure> {
         let url = self.url(self.responsive_gateway().await?, &format!("{BROKERS_PATH}/{node}/restart-risk"));
         let response = self.http.send(&Method::POST, &url, None).await?;
-        if matches!(response.status.as_u16(), 403 | 405) {
+        if response.status == StatusCode::FORBIDDEN {
             return self.restart_risk(node).await;
         }
         Reply { url, response }.accepted()?.read_with_json()

@@ -81,8 +81,16 @@ pub fn lacks_route(response: &HttpResponse) -> bool {
     response.status.as_u16() == 404 && !problem.is_ok_and(|problem| problem.cause.reason.is_some())
 }
 
-/// A message that names a command where the gateway's names a route. `None` for other reasons, and if the
-/// gateway does not send the details, as in release 0.1.0.
+/// The failure for a response that [`lacks_route`].
+pub fn missing_route(url: &str) -> Failure {
+    Failure::refused(format!(
+        "there is no {url}; if that is a gateway's API port, the servers are older than this program, which is release \
+         {}: upgrade the servers first",
+        env!("CARGO_PKG_VERSION")
+    ))
+}
+
+/// A message that names a command where the gateway's names a route. `None` for other reasons.
 fn with_command(cause: &Cause) -> Option<String> {
     Some(match cause.reason.as_ref()?.known()? {
         Reason::Paused => "ownership is paused; resume it with `evenkeel resume`".to_owned(),

@@ -6,18 +6,18 @@ use evenkeel_api::misplaced::{
     DropMisplacedRequest, DroppedMisplaced, MisplacedVersion, MoveMisplacedRequest, MovedMisplaced,
 };
 use evenkeel_api::partitions::PartitionList;
-use evenkeel_api::problem::{Problem, Reason};
+use evenkeel_api::problem::Problem;
 use evenkeel_api::records::Record;
 use evenkeel_api::verify::{VerifyLine, VerifyProgress, VerifyResult};
 use futures::StreamExt;
 use futures::future::select_ok;
-use http::{Method, StatusCode};
+use http::Method;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::client::cluster_api::PARTITIONS_PATH;
-use crate::client::errors::describe_foreign_error;
+use crate::client::errors::{describe_foreign_error, lacks_route, missing_route};
 use crate::client::http::{Http, HttpResponse, join};
 use crate::failure::{EXIT_AUTH, Failure};
 
@@ -69,12 +69,6 @@ impl VerifyApi {
         let url = join(&self.base, &format!("{PARTITIONS_PATH}/{partition}/verify"));
         let mut body = match self.http.stream(&Method::POST, &url).await? {
             Ok(body) => body,
-            Err(response) if response.status == StatusCode::NOT_FOUND && !is_unknown_partition(&response) => {
-                return Err(Failure::refused(format!(
-                    "the gateway at {} cannot verify; upgrade it to 0.2",
-                    self.base
-                )));
-            }
             Err(response) => return Err(refusal(&url, &response)),
         };
         let no_result = |why: &dyn std::fmt::Display| {
@@ -129,28 +123,15 @@ impl VerifyApi {
     ) -> Result<T, Failure> {
         let url = join(&self.base, &format!("{PARTITIONS_PATH}/{partition}/misplaced/{step}"));
         let response = self.http.with_timeout(STEP_TIMEOUT).send(&Method::POST, &url, Some(&body)).await?;
-        if response.status == StatusCode::NOT_FOUND && !is_unknown_partition(&response) {
-            return Err(self.too_old_to_repair());
-        }
         let parsed = serde_json::from_slice(&response.body).ok().filter(|_| response.status.is_success());
         parsed.ok_or_else(|| refusal(&url, &response))
     }
-
-    /// The refusal for a gateway that does not know misplaced records.
-    pub fn too_old_to_repair(&self) -> Failure {
-        Failure::refused(format!(
-            "the gateway at {} neither finds nor repairs misplaced records; upgrade it to 0.5",
-            self.base
-        ))
-    }
-}
-
-fn is_unknown_partition(response: &HttpResponse) -> bool {
-    let problem = serde_json::from_slice::<Problem>(&response.body);
-    problem.is_ok_and(|problem| problem.cause.reason == Some(Reason::UnknownPartition.into()))
 }
 
 fn refusal(url: &str, response: &HttpResponse) -> Failure {
+    if lacks_route(response) {
+        return missing_route(url);
+    }
     let problem = serde_json::from_slice::<Problem>(&response.body).ok();
     match (response.status.as_u16(), problem.map(|problem| problem.detail)) {
         (401 | 403, Some(detail)) => Failure::new(EXIT_AUTH, detail),

@@ -14,7 +14,6 @@ pub struct Checked {
     pub summary: Summary,
     /// How many lines there are, without the first and the last.
     pub lines: u64,
-    pub has_ttls: bool,
     /// For each partition that was started over, the line before which nothing counts.
     restarts: HashMap<u32, u64>,
 }
@@ -37,14 +36,14 @@ impl Checked {
     /// If anything in it is not as it was written.
     pub fn read(input: impl BufRead, mut on_line: impl FnMut(Option<&[u8]>)) -> Result<Self, FormatError> {
         let (header, mut entries) = Entries::begin(input)?;
-        let (mut counts, mut lines, mut has_ttls, mut restarts) =
-            (PartitionCounts::default(), 0, false, HashMap::new());
+        let mut counts = PartitionCounts::default();
+        let mut lines = 0;
+        let mut restarts = HashMap::new();
         loop {
             match entries.next_entry()? {
-                (_, Entry::Record { key, ttl_ms, is_change, partition, .. }) => {
+                (_, Entry::Record { key, is_change, partition, .. }) => {
                     let partition = partition.unwrap_or_else(|| header.partition_of(&key));
                     let counts = counts.entry(partition).or_default();
-                    has_ttls |= ttl_ms > 0;
                     counts.changes += u64::from(is_change);
                     counts.listed += u64::from(!is_change);
                     on_line(is_change.then_some(&key[..]));
@@ -61,7 +60,7 @@ impl Checked {
                         ending: ending.map(|ending| *ending),
                         checksum,
                     };
-                    return Ok(Self { summary, lines, has_ttls, restarts });
+                    return Ok(Self { summary, lines, restarts });
                 }
             }
             lines += 1;

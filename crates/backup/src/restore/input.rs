@@ -264,7 +264,6 @@ impl Backup {
         Plan {
             missing: self.combined.rules.iter().filter(applies).cloned().collect(),
             token_floor: parts().filter_map(|part| part.checked.summary.token_floor()).max(),
-            has_ttls: parts().any(|part| part.checked.has_ttls),
             ..Plan::default()
         }
     }

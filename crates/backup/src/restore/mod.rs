@@ -239,7 +239,7 @@ impl Restorer<'_> {
             if let Some(until) = until.filter(|until| *until > backup.last().at() && !is_continued) {
                 let partitions = match &self.only {
                     Some(only) => only.serving().collect(),
-                    None => owners(client, count).await?.serving().map(|id| id.0).collect(),
+                    None => owners(client).await?.serving().map(|id| id.0).collect(),
                 };
                 Box::pin(refuse_gap(client, backup, until, partitions, &self.prefix)).await?;
             }

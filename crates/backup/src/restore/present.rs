@@ -36,7 +36,7 @@ impl Present {
     pub async fn read(client: &Client, only: Vec<u32>) -> Result<Self, Error> {
         let mut cluster = Cluster::find(client).await?;
         cluster.only = only;
-        let owners = owners(client, cluster.origin.partitions).await?;
+        let owners = owners(client).await?;
         let positions = Box::pin(open_watch(&cluster, Positions::new(), None)).await?.positions().clone();
         let recoveries = Box::pin(read_recoveries(&cluster, &positions, owners.first_count())).await?;
         Ok(Self { cluster, owners, now: Ending { positions, recoveries, ..Ending::default() } })

@@ -119,7 +119,6 @@ fn verdict(args: &RestartArgs, risk: &RestartRisk) -> String {
     if risk.recovered {
         return format!("broker {} has recovered and caught up; {}", args.broker, risk.verdict);
     }
-    // Gateways of release 0.1.0 give no remedy.
     risk.recovery
         .clone()
         .unwrap_or_else(|| format!("broker {} has not recovered; see `evenkeel health`", args.broker))

@@ -83,7 +83,7 @@ pub async fn fetch_view_with<T>(
         topology,
         Intent { paused, running, unknown, joint: joint.unwrap_or_default(), ..Intent::default() },
     );
-    // The gateway's own verdict counts, unless it is too old to have one or another gateway sees more.
+    // The gateway's own verdict counts, unless another gateway sees more.
     if let Ok(health) = with_timeout(timeout, api.health()).await
         && health.brokers_reachable >= view.health.brokers_reachable
     {

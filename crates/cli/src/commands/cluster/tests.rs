@@ -135,5 +135,5 @@ async fn a_request_in_doubt_is_repeated_with_its_key() {
 async fn an_older_gateway_is_named_as_the_cause() {
     let connection = Connection::to_api(serve_http(Router::new()).await);
     let failure = run(parse("status").unwrap(), &connection).await.unwrap_err();
-    assert!(failure.is_refusal() && failure.message.contains("upgrade it to 0.5"), "{failure}");
+    assert!(failure.is_refusal() && failure.message.contains("upgrade the servers first"), "{failure}");
 }

@@ -29,8 +29,12 @@ fn routes(leaders: u64) -> Router {
         std::future::ready(axum::Json(brokers_json(json!({"brokers": [broker]}))))
     };
     let run = move || std::future::ready(axum::Json(finished(left.load(Relaxed))));
-    let unknown =
-        || async { (StatusCode::NOT_FOUND, axum::Json(json!({"detail": "broker 9 is not known"}))) };
+    let unknown = || async {
+        (
+            StatusCode::NOT_FOUND,
+            axum::Json(json!({"detail": "broker 9 is not known", "reason": "UNKNOWN_BROKER"})),
+        )
+    };
     Router::new()
         .route("/cluster/v2/brokers", get(brokers))
         .route("/cluster/v2/brokers/1/drain", put(drain).delete(undrain))

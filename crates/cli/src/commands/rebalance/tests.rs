@@ -283,7 +283,9 @@ async fn runs_are_shown_listed_and_cancelled() {
     let balance = json!({"state": "UNBALANCED", "partitions": [], "runningRebalance": null, "lastCompletedRebalance": last});
     let cancel = || async { axum::Json(json!({"wasRunning": false})) };
     let history = || async { axum::Json(json!({"rebalances": [RunSummary::default()]})) };
-    let unknown = || async { (StatusCode::NOT_FOUND, axum::Json(json!({"detail": "run 4 is not known"}))) };
+    let unknown = || async {
+        (StatusCode::NOT_FOUND, axum::Json(json!({"detail": "run 4 is not known", "reason": "UNKNOWN_RUN"})))
+    };
     let routes = Router::new()
         .route("/cluster/v2/rebalance", get(move || async move { axum::Json(balance) }).delete(cancel))
         .route("/cluster/v2/rebalance/history", get(history))

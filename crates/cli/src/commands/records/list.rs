@@ -88,8 +88,8 @@ async fn print_pages(args: &ListArgs, pages: &mut Pages<'_>) -> Result<(), Failu
     let mut cursor = None;
     while let Some(page) = pages.next().await? {
         if args.positions && cursor.is_none() {
-            let missing = "the list has no positions, because a broker or the gateway runs release 0.1; upgrade it, \
-                           or leave out --positions";
+            let missing = "the list has no positions, because the servers are older than this program; upgrade the \
+                           servers first";
             cursor = Some(
                 Cursor::of_positions(&page.cluster_uuid, &page.positions)
                     .ok_or_else(|| Failure::refused(missing))?,

@@ -3,7 +3,6 @@
 use evenkeel_admin::failure::Failure;
 use evenkeel_client::{Client, RangeQuery};
 use evenkeel_protocol::v2::ListResponse;
-use tonic::Code;
 
 const PAGE_RECORDS_MAX: u32 = 1000;
 
@@ -30,14 +29,7 @@ impl<'a> Pages<'a> {
             return Ok(None);
         }
         self.query.list.page_size = remaining.min(PAGE_RECORDS_MAX.into()) as u32;
-        let mut page = match self.client.scanning().list_range(self.query.clone()).await {
-            // An older cluster sends the values too.
-            Err(error) if self.query.keys_only && error.code() == Some(Code::Unimplemented) => {
-                self.query.keys_only = false;
-                self.client.scanning().list_range(self.query.clone()).await?
-            }
-            page => page?,
-        };
+        let mut page = self.client.scanning().list_range(self.query.clone()).await?;
         page.records.truncate(self.query.list.page_size as usize);
         self.listed += page.records.len() as u64;
         self.has_more = !page.next_page_token.is_empty();

@@ -70,7 +70,7 @@ fn joined(starts: Vec<ChangeCursor>) -> Result<ChangeCursor, Failure> {
     Ok(all)
 }
 
-/// The flags that continue after a cursor. Without a cluster they are those that release 0.1.0 reads.
+/// The flags that continue after a cursor. Without a cluster, each names one partition's position.
 fn from_flags(cursor: &ChangeCursor) -> String {
     if cursor.whole.cluster.is_some() || !cursor.inside.is_empty() {
         let text = cursor.to_string();
@@ -188,8 +188,10 @@ mod tests {
             output: Output::Json,
         };
         let failure = follow(args, &gateway.client().await).await.unwrap_err();
-        let remedy = r#"; continue with `evenkeel watch --prefix "bob's/" --output json --from 1=1`"#;
-        assert!(failure.message.ends_with(remedy), "{failure}");
+        let cursor = format!("{}@1:1", FakeGateway::UUID);
+        let remedy =
+            format!(r#"; continue with `evenkeel watch --prefix "bob's/" --output json --from {cursor}`"#);
+        assert!(failure.message.ends_with(&remedy), "{failure}");
     }
 
     #[test]

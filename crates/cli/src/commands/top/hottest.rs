@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 pub struct Loads {
     /// Hottest first, without those whose load is unknown.
     partitions: Vec<(Partition, Load)>,
-    /// Leaders that report no load for some partition, as those of earlier releases do.
+    /// Leaders that report no load for some partition.
     silent: Vec<u64>,
 }
 

@@ -38,14 +38,11 @@ pub async fn run(args: VerifyArgs, connection: &Connection) -> Result<(), Failur
     }
     let api = VerifyApi::connect(connection.http()?, connection.apis()).await?;
     let partitions = chosen(&args.partition, api.partitions_count())?;
-    let (mut results, mut verdicts, mut is_gateway_old) = (Vec::new(), Vec::new(), false);
+    let mut results = Vec::new();
+    let mut verdicts = Vec::new();
     for (done, partition) in partitions.iter().copied().enumerate() {
         let step = format!("partition {partition} ({} of {})", done + 1, partitions.len());
         let (mut verified, mut raw) = verify(&api, partition, &step, args.output).await?;
-        is_gateway_old |= raw.get("misplaced").is_none();
-        if args.repair && is_gateway_old {
-            return Err(api.too_old_to_repair());
-        }
         if args.repair && verified.misplaced.as_ref().is_some_and(|found| found.count > 0) {
             note(format_args!(
                 "repairing partition {partition}: watches, mirrors and exporters see a delete for each misplaced record, so \
@@ -68,9 +65,6 @@ pub async fn run(args: VerifyArgs, connection: &Connection) -> Result<(), Failur
         }
         Output::Table | Output::Wide if problem.is_none() => print("verified: all replicas agree")?,
         _ => {}
-    }
-    if is_gateway_old && args.output.is_human_readable() {
-        note("warning: the gateway does not search for misplaced records; upgrade it to 0.5");
     }
     problem.map_or(Ok(()), |message| Err(Failure::new(EXIT_UNHEALTHY, message)))
 }

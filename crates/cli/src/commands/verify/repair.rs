@@ -110,6 +110,6 @@ mod tests {
     #[tokio::test]
     async fn an_older_gateway_is_named() {
         let failure = run(&gateway(Router::new()).await, 1, Output::Table).await.unwrap_err();
-        assert!(failure.message.ends_with("upgrade it to 0.5"), "{failure}");
+        assert!(failure.message.ends_with("upgrade the servers first"), "{failure}");
     }
 }
