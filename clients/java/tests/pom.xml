@@ -12,6 +12,7 @@
     <module>..</module>
     <module>../examples</module>
     <module>suite</module>
+    <module>frozen</module>
     <module>neighbours</module>
     <module>benchmark</module>
   </modules>

@@ -40,6 +40,13 @@ async fn the_go_client_passes_its_tests() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Go and Python"]
+async fn a_go_program_written_against_0_8_0_runs() {
+    let _slot = slot().await;
+    passes(&mut check("frozen"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Go, Python and git"]
 async fn a_go_program_outside_the_checkout_uses_an_installed_cluster() {
     let _slot = slot().await;

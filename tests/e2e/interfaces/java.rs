@@ -37,6 +37,12 @@ fn the_java_client_passes_its_tests() {
 }
 
 #[test]
+#[ignore = "needs Java 17, Maven and Python"]
+fn a_java_program_written_against_0_8_0_runs() {
+    passes(&mut check("frozen"));
+}
+
+#[test]
 #[ignore = "needs Java 17 and Maven"]
 fn the_java_client_works_beside_camundas_in_spring_boot() {
     passes(&mut check("neighbours"));

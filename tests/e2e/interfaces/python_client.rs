@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-use evenkeel_harness::{Cluster, RELAXED_LEASE, Secured, Spec};
+use evenkeel_harness::{Cluster, RELAXED_LEASE, Secured, Spec, slot};
 use tempfile::TempDir;
 
-use super::python::{python_with, run};
+use super::python::{file, python_with, run};
 
 pub fn repository(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)
@@ -86,6 +86,18 @@ async fn the_python_client_passes_its_tests() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python and PyPI"]
+async fn a_python_program_written_against_0_8_0_runs() {
+    let python = python_with_client();
+    let _slot = slot().await;
+    let mut on_cluster = Command::new(&python);
+    on_cluster.arg("-B").arg(file("installed_cluster.py")).arg(env!("CARGO_BIN_EXE_evenkeel"));
+    if let Err(failure) = run(on_cluster.arg(python).arg(repository("tests/fixtures/0.8.0/program.py"))) {
+        panic!("{failure}");
+    }
+}
+
 #[test]
 #[ignore = "needs Python and PyPI"]
 fn the_source_distribution_installs_alone_with_its_licence() {
@@ -98,7 +110,7 @@ fn the_source_distribution_installs_alone_with_its_licence() {
         .args(["install", "--no-deps", &format!("{name}.tar.gz"), "--target", "."])
         .current_dir(alone.path()))
     .unwrap();
-    for file in [&format!("{name}.dist-info/licenses/LICENSE"), "evenkeel/v2/records_pb2.py"] {
-        assert!(alone.path().join(file).exists(), "{file}");
+    for path in [&format!("{name}.dist-info/licenses/LICENSE"), "evenkeel/v2/records_pb2.py"] {
+        assert!(alone.path().join(path).exists(), "{path}");
     }
 }

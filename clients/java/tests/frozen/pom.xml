@@ -1,0 +1,24 @@
+<?xml version="1.0" encoding="UTF-8"?>
+<project xmlns="http://maven.apache.org/POM/4.0.0">
+  <modelVersion>4.0.0</modelVersion>
+
+  <parent>
+    <groupId>evenkeel</groupId>
+    <artifactId>tests</artifactId>
+    <version>0</version>
+    <relativePath>..</relativePath>
+  </parent>
+  <artifactId>frozen</artifactId>
+
+  <dependencies>
+    <dependency>
+      <groupId>evenkeel</groupId>
+      <artifactId>evenkeel-client</artifactId>
+      <version>${evenkeel.version}</version>
+    </dependency>
+  </dependencies>
+
+  <build>
+    <sourceDirectory>../../../../tests/fixtures/0.8.0</sourceDirectory>
+  </build>
+</project>
