@@ -731,7 +731,7 @@ type Broker struct {
 	StateDamaged bool `protobuf:"varint,10,opt,name=state_damaged,json=stateDamaged,proto3" json:"state_damaged,omitempty"`
 	// Its disk does not respond: the broker can neither vote nor save writes.
 	DiskHangs bool `protobuf:"varint,11,opt,name=disk_hangs,json=diskHangs,proto3" json:"disk_hangs,omitempty"`
-	// The highest cluster version that it agrees to, such as "0.2". Empty while unknown.
+	// The highest cluster version that it agrees to, such as "0.5". Empty while unknown.
 	ClusterVersionMax string `protobuf:"bytes,12,opt,name=cluster_version_max,json=clusterVersionMax,proto3" json:"cluster_version_max,omitempty"`
 	// Why the gateway ignores the process at this broker's address, with the remedy. Empty if it does not.
 	Refused string `protobuf:"bytes,13,opt,name=refused,proto3" json:"refused,omitempty"`
@@ -972,7 +972,7 @@ type TopologyResponse struct {
 	AnyLeader bool `protobuf:"varint,8,opt,name=any_leader,json=anyLeader,proto3" json:"any_leader,omitempty"`
 	// Distinguishes this cluster from others with the same name. Empty until it has one.
 	ClusterUuid string `protobuf:"bytes,9,opt,name=cluster_uuid,json=clusterUuid,proto3" json:"cluster_uuid,omitempty"`
-	// Decides which formats and features are in use, such as "0.2".
+	// Decides which formats and features are in use, such as "0.5".
 	ClusterVersion string          `protobuf:"bytes,10,opt,name=cluster_version,json=clusterVersion,proto3" json:"cluster_version,omitempty"`
 	Disagreements  []*Disagreement `protobuf:"bytes,11,rep,name=disagreements,proto3" json:"disagreements,omitempty"`
 	// Absent while unknown. Its changes cause no event, so a watcher knows it only as of the last snapshot.

@@ -35,7 +35,7 @@ type ClusterClient interface {
 	// reachability. Lag and record counts change all the time and are sent only with snapshots.
 	WatchTopology(ctx context.Context, in *WatchTopologyRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[TopologyEvent], error)
 	// Records that a backup of this cluster is safely stored, for the metric of its age. The latest one is
-	// kept, so a repeated call does no harm. Needs cluster version 0.3.
+	// kept, so a repeated call does no harm.
 	RecordBackup(ctx context.Context, in *RecordBackupRequest, opts ...grpc.CallOption) (*RecordBackupResponse, error)
 }
 
@@ -95,7 +95,7 @@ type ClusterServer interface {
 	// reachability. Lag and record counts change all the time and are sent only with snapshots.
 	WatchTopology(*WatchTopologyRequest, grpc.ServerStreamingServer[TopologyEvent]) error
 	// Records that a backup of this cluster is safely stored, for the metric of its age. The latest one is
-	// kept, so a repeated call does no harm. Needs cluster version 0.3.
+	// kept, so a repeated call does no harm.
 	RecordBackup(context.Context, *RecordBackupRequest) (*RecordBackupResponse, error)
 	mustEmbedUnimplementedClusterServer()
 }

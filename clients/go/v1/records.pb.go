@@ -125,7 +125,7 @@ func (x WatchEvent_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WatchEvent_Kind.Descriptor instead.
 func (WatchEvent_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_evenkeel_v1_records_proto_rawDescGZIP(), []int{25, 0}
+	return file_evenkeel_v1_records_proto_rawDescGZIP(), []int{21, 0}
 }
 
 // Makes a write apply at most once, however often it is retried. A client id has at most one request in
@@ -437,12 +437,12 @@ type Precondition_VersionEquals struct {
 }
 
 type Precondition_RevisionEquals struct {
-	// The record must have exactly this revision. Needs cluster version 0.2.
+	// The record must have exactly this revision.
 	RevisionEquals *Revision `protobuf:"bytes,3,opt,name=revision_equals,json=revisionEquals,proto3,oneof"`
 }
 
 type Precondition_MustExist struct {
-	// The key must exist. Only `true` is accepted. Needs cluster version 0.2.
+	// The key must exist. Only `true` is accepted.
 	MustExist bool `protobuf:"varint,4,opt,name=must_exist,json=mustExist,proto3,oneof"`
 }
 
@@ -1341,124 +1341,7 @@ func (x *BatchResponse) GetRevision() *Revision {
 	return nil
 }
 
-// Like a Batch: one operation, or several on one partition, applied all or none.
-type StreamedWrite struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	// Chosen by the client. Must be unique among its unanswered writes on this stream. The result repeats it.
-	Tag        uint64            `protobuf:"varint,1,opt,name=tag,proto3" json:"tag,omitempty"`
-	Operations []*BatchOperation `protobuf:"bytes,2,rep,name=operations,proto3" json:"operations,omitempty"`
-	// Repeat the same id when sending the write again, whether on this stream, on another one or to another
-	// gateway: the write is then applied only once.
-	RequestId *RequestId `protobuf:"bytes,3,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
-	// How long the client will wait for the response. 0 for as long as the gateway lets writes wait.
-	TimeoutMs     uint32 `protobuf:"varint,4,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *StreamedWrite) Reset() {
-	*x = StreamedWrite{}
-	mi := &file_evenkeel_v1_records_proto_msgTypes[18]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *StreamedWrite) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*StreamedWrite) ProtoMessage() {}
-
-func (x *StreamedWrite) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v1_records_proto_msgTypes[18]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use StreamedWrite.ProtoReflect.Descriptor instead.
-func (*StreamedWrite) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v1_records_proto_rawDescGZIP(), []int{18}
-}
-
-func (x *StreamedWrite) GetTag() uint64 {
-	if x != nil {
-		return x.Tag
-	}
-	return 0
-}
-
-func (x *StreamedWrite) GetOperations() []*BatchOperation {
-	if x != nil {
-		return x.Operations
-	}
-	return nil
-}
-
-func (x *StreamedWrite) GetRequestId() *RequestId {
-	if x != nil {
-		return x.RequestId
-	}
-	return nil
-}
-
-func (x *StreamedWrite) GetTimeoutMs() uint32 {
-	if x != nil {
-		return x.TimeoutMs
-	}
-	return 0
-}
-
-type StreamedWrites struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Writes        []*StreamedWrite       `protobuf:"bytes,1,rep,name=writes,proto3" json:"writes,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *StreamedWrites) Reset() {
-	*x = StreamedWrites{}
-	mi := &file_evenkeel_v1_records_proto_msgTypes[19]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *StreamedWrites) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*StreamedWrites) ProtoMessage() {}
-
-func (x *StreamedWrites) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v1_records_proto_msgTypes[19]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use StreamedWrites.ProtoReflect.Descriptor instead.
-func (*StreamedWrites) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v1_records_proto_rawDescGZIP(), []int{19}
-}
-
-func (x *StreamedWrites) GetWrites() []*StreamedWrite {
-	if x != nil {
-		return x.Writes
-	}
-	return nil
-}
-
-// The error that a unary call would have returned.
+// The error of a request on evenkeel.v3.Requests.Stream: what a unary call would have returned.
 type WriteError struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A google.rpc.Code.
@@ -1476,7 +1359,7 @@ type WriteError struct {
 
 func (x *WriteError) Reset() {
 	*x = WriteError{}
-	mi := &file_evenkeel_v1_records_proto_msgTypes[20]
+	mi := &file_evenkeel_v1_records_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1488,7 +1371,7 @@ func (x *WriteError) String() string {
 func (*WriteError) ProtoMessage() {}
 
 func (x *WriteError) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v1_records_proto_msgTypes[20]
+	mi := &file_evenkeel_v1_records_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1501,7 +1384,7 @@ func (x *WriteError) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WriteError.ProtoReflect.Descriptor instead.
 func (*WriteError) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v1_records_proto_rawDescGZIP(), []int{20}
+	return file_evenkeel_v1_records_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *WriteError) GetCode() int32 {
@@ -1539,140 +1422,6 @@ func (x *WriteError) GetRetryAfterMs() uint32 {
 	return 0
 }
 
-type StreamedResult struct {
-	state protoimpl.MessageState `protogen:"open.v1"`
-	Tag   uint64                 `protobuf:"varint,1,opt,name=tag,proto3" json:"tag,omitempty"`
-	// Types that are valid to be assigned to Result:
-	//
-	//	*StreamedResult_Written
-	//	*StreamedResult_Error
-	Result        isStreamedResult_Result `protobuf_oneof:"result"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *StreamedResult) Reset() {
-	*x = StreamedResult{}
-	mi := &file_evenkeel_v1_records_proto_msgTypes[21]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *StreamedResult) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*StreamedResult) ProtoMessage() {}
-
-func (x *StreamedResult) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v1_records_proto_msgTypes[21]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use StreamedResult.ProtoReflect.Descriptor instead.
-func (*StreamedResult) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v1_records_proto_rawDescGZIP(), []int{21}
-}
-
-func (x *StreamedResult) GetTag() uint64 {
-	if x != nil {
-		return x.Tag
-	}
-	return 0
-}
-
-func (x *StreamedResult) GetResult() isStreamedResult_Result {
-	if x != nil {
-		return x.Result
-	}
-	return nil
-}
-
-func (x *StreamedResult) GetWritten() *BatchResponse {
-	if x != nil {
-		if x, ok := x.Result.(*StreamedResult_Written); ok {
-			return x.Written
-		}
-	}
-	return nil
-}
-
-func (x *StreamedResult) GetError() *WriteError {
-	if x != nil {
-		if x, ok := x.Result.(*StreamedResult_Error); ok {
-			return x.Error
-		}
-	}
-	return nil
-}
-
-type isStreamedResult_Result interface {
-	isStreamedResult_Result()
-}
-
-type StreamedResult_Written struct {
-	Written *BatchResponse `protobuf:"bytes,2,opt,name=written,proto3,oneof"`
-}
-
-type StreamedResult_Error struct {
-	Error *WriteError `protobuf:"bytes,3,opt,name=error,proto3,oneof"`
-}
-
-func (*StreamedResult_Written) isStreamedResult_Result() {}
-
-func (*StreamedResult_Error) isStreamedResult_Result() {}
-
-type StreamedResults struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Results       []*StreamedResult      `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
-}
-
-func (x *StreamedResults) Reset() {
-	*x = StreamedResults{}
-	mi := &file_evenkeel_v1_records_proto_msgTypes[22]
-	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-	ms.StoreMessageInfo(mi)
-}
-
-func (x *StreamedResults) String() string {
-	return protoimpl.X.MessageStringOf(x)
-}
-
-func (*StreamedResults) ProtoMessage() {}
-
-func (x *StreamedResults) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v1_records_proto_msgTypes[22]
-	if x != nil {
-		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
-		if ms.LoadMessageInfo() == nil {
-			ms.StoreMessageInfo(mi)
-		}
-		return ms
-	}
-	return mi.MessageOf(x)
-}
-
-// Deprecated: Use StreamedResults.ProtoReflect.Descriptor instead.
-func (*StreamedResults) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v1_records_proto_rawDescGZIP(), []int{22}
-}
-
-func (x *StreamedResults) GetResults() []*StreamedResult {
-	if x != nil {
-		return x.Results
-	}
-	return nil
-}
-
 type PartitionPosition struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	PartitionId   uint32                 `protobuf:"varint,1,opt,name=partition_id,json=partitionId,proto3" json:"partition_id,omitempty"`
@@ -1683,7 +1432,7 @@ type PartitionPosition struct {
 
 func (x *PartitionPosition) Reset() {
 	*x = PartitionPosition{}
-	mi := &file_evenkeel_v1_records_proto_msgTypes[23]
+	mi := &file_evenkeel_v1_records_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1695,7 +1444,7 @@ func (x *PartitionPosition) String() string {
 func (*PartitionPosition) ProtoMessage() {}
 
 func (x *PartitionPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v1_records_proto_msgTypes[23]
+	mi := &file_evenkeel_v1_records_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1708,7 +1457,7 @@ func (x *PartitionPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PartitionPosition.ProtoReflect.Descriptor instead.
 func (*PartitionPosition) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v1_records_proto_rawDescGZIP(), []int{23}
+	return file_evenkeel_v1_records_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *PartitionPosition) GetPartitionId() uint32 {
@@ -1743,7 +1492,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_evenkeel_v1_records_proto_msgTypes[24]
+	mi := &file_evenkeel_v1_records_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1755,7 +1504,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v1_records_proto_msgTypes[24]
+	mi := &file_evenkeel_v1_records_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1768,7 +1517,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v1_records_proto_rawDescGZIP(), []int{24}
+	return file_evenkeel_v1_records_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *WatchRequest) GetPrefix() []byte {
@@ -1810,7 +1559,7 @@ type WatchEvent struct {
 
 func (x *WatchEvent) Reset() {
 	*x = WatchEvent{}
-	mi := &file_evenkeel_v1_records_proto_msgTypes[25]
+	mi := &file_evenkeel_v1_records_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1822,7 +1571,7 @@ func (x *WatchEvent) String() string {
 func (*WatchEvent) ProtoMessage() {}
 
 func (x *WatchEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v1_records_proto_msgTypes[25]
+	mi := &file_evenkeel_v1_records_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1835,7 +1584,7 @@ func (x *WatchEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchEvent.ProtoReflect.Descriptor instead.
 func (*WatchEvent) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v1_records_proto_rawDescGZIP(), []int{25}
+	return file_evenkeel_v1_records_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *WatchEvent) GetKind() WatchEvent_Kind {
@@ -1852,6 +1601,7 @@ func (x *WatchEvent) GetRecord() *Record {
 	return nil
 }
 
+// An evenkeel.v2.WatchResponse without TTLs. No call returns it, but `Watch::next` of the Rust client does.
 type WatchResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Changes to one partition, in order of position. May be empty, and then only reports the position.
@@ -1867,7 +1617,7 @@ type WatchResponse struct {
 
 func (x *WatchResponse) Reset() {
 	*x = WatchResponse{}
-	mi := &file_evenkeel_v1_records_proto_msgTypes[26]
+	mi := &file_evenkeel_v1_records_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1879,7 +1629,7 @@ func (x *WatchResponse) String() string {
 func (*WatchResponse) ProtoMessage() {}
 
 func (x *WatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_evenkeel_v1_records_proto_msgTypes[26]
+	mi := &file_evenkeel_v1_records_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1892,7 +1642,7 @@ func (x *WatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchResponse.ProtoReflect.Descriptor instead.
 func (*WatchResponse) Descriptor() ([]byte, []int) {
-	return file_evenkeel_v1_records_proto_rawDescGZIP(), []int{26}
+	return file_evenkeel_v1_records_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *WatchResponse) GetPartitionId() uint32 {
@@ -2014,18 +1764,7 @@ const file_evenkeel_v1_records_proto_rawDesc = "" +
 	"\fpartition_id\x18\x01 \x01(\rR\vpartitionId\x12\x1a\n" +
 	"\bposition\x18\x02 \x01(\x04R\bposition\x122\n" +
 	"\aresults\x18\x03 \x03(\v2\x18.evenkeel.v1.BatchResultR\aresults\x121\n" +
-	"\brevision\x18\x04 \x01(\v2\x15.evenkeel.v1.RevisionR\brevision\"\xb4\x01\n" +
-	"\rStreamedWrite\x12\x10\n" +
-	"\x03tag\x18\x01 \x01(\x04R\x03tag\x12;\n" +
-	"\n" +
-	"operations\x18\x02 \x03(\v2\x1b.evenkeel.v1.BatchOperationR\n" +
-	"operations\x125\n" +
-	"\n" +
-	"request_id\x18\x03 \x01(\v2\x16.evenkeel.v1.RequestIdR\trequestId\x12\x1d\n" +
-	"\n" +
-	"timeout_ms\x18\x04 \x01(\rR\ttimeoutMs\"D\n" +
-	"\x0eStreamedWrites\x122\n" +
-	"\x06writes\x18\x01 \x03(\v2\x1a.evenkeel.v1.StreamedWriteR\x06writes\"\x90\x02\n" +
+	"\brevision\x18\x04 \x01(\v2\x15.evenkeel.v1.RevisionR\brevision\"\x90\x02\n" +
 	"\n" +
 	"WriteError\x12\x12\n" +
 	"\x04code\x18\x01 \x01(\x05R\x04code\x12\x18\n" +
@@ -2036,14 +1775,7 @@ const file_evenkeel_v1_records_proto_rawDesc = "" +
 	"\rMetadataEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x11\n" +
-	"\x0f_retry_after_ms\"\x95\x01\n" +
-	"\x0eStreamedResult\x12\x10\n" +
-	"\x03tag\x18\x01 \x01(\x04R\x03tag\x126\n" +
-	"\awritten\x18\x02 \x01(\v2\x1a.evenkeel.v1.BatchResponseH\x00R\awritten\x12/\n" +
-	"\x05error\x18\x03 \x01(\v2\x17.evenkeel.v1.WriteErrorH\x00R\x05errorB\b\n" +
-	"\x06result\"H\n" +
-	"\x0fStreamedResults\x125\n" +
-	"\aresults\x18\x01 \x03(\v2\x1b.evenkeel.v1.StreamedResultR\aresults\"R\n" +
+	"\x0f_retry_after_ms\"R\n" +
 	"\x11PartitionPosition\x12!\n" +
 	"\fpartition_id\x18\x01 \x01(\rR\vpartitionId\x12\x1a\n" +
 	"\bposition\x18\x02 \x01(\x04R\bposition\"\xa4\x01\n" +
@@ -2068,15 +1800,13 @@ const file_evenkeel_v1_records_proto_rawDesc = "" +
 	"\vConsistency\x12\x1b\n" +
 	"\x17CONSISTENCY_UNSPECIFIED\x10\x00\x12\x1c\n" +
 	"\x18CONSISTENCY_LINEARIZABLE\x10\x01\x12\x15\n" +
-	"\x11CONSISTENCY_STALE\x10\x022\xcd\x03\n" +
+	"\x11CONSISTENCY_STALE\x10\x022\xbd\x02\n" +
 	"\aRecords\x128\n" +
 	"\x03Put\x12\x17.evenkeel.v1.PutRequest\x1a\x18.evenkeel.v1.PutResponse\x12A\n" +
 	"\x06Delete\x12\x1a.evenkeel.v1.DeleteRequest\x1a\x1b.evenkeel.v1.DeleteResponse\x128\n" +
 	"\x03Get\x12\x17.evenkeel.v1.GetRequest\x1a\x18.evenkeel.v1.GetResponse\x12;\n" +
 	"\x04List\x12\x18.evenkeel.v1.ListRequest\x1a\x19.evenkeel.v1.ListResponse\x12>\n" +
-	"\x05Batch\x12\x19.evenkeel.v1.BatchRequest\x1a\x1a.evenkeel.v1.BatchResponse\x12L\n" +
-	"\vWriteStream\x12\x1b.evenkeel.v1.StreamedWrites\x1a\x1c.evenkeel.v1.StreamedResults(\x010\x01\x12@\n" +
-	"\x05Watch\x12\x19.evenkeel.v1.WatchRequest\x1a\x1a.evenkeel.v1.WatchResponse0\x01B%\n" +
+	"\x05Batch\x12\x19.evenkeel.v1.BatchRequest\x1a\x1a.evenkeel.v1.BatchResponseB%\n" +
 	"\vevenkeel.v1Z\x16evenkeel/v1;evenkeelv1b\x06proto3"
 
 var (
@@ -2092,7 +1822,7 @@ func file_evenkeel_v1_records_proto_rawDescGZIP() []byte {
 }
 
 var file_evenkeel_v1_records_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_evenkeel_v1_records_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_evenkeel_v1_records_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
 var file_evenkeel_v1_records_proto_goTypes = []any{
 	(Consistency)(0),          // 0: evenkeel.v1.Consistency
 	(WatchEvent_Kind)(0),      // 1: evenkeel.v1.WatchEvent.Kind
@@ -2114,16 +1844,12 @@ var file_evenkeel_v1_records_proto_goTypes = []any{
 	(*BatchRequest)(nil),      // 17: evenkeel.v1.BatchRequest
 	(*BatchResult)(nil),       // 18: evenkeel.v1.BatchResult
 	(*BatchResponse)(nil),     // 19: evenkeel.v1.BatchResponse
-	(*StreamedWrite)(nil),     // 20: evenkeel.v1.StreamedWrite
-	(*StreamedWrites)(nil),    // 21: evenkeel.v1.StreamedWrites
-	(*WriteError)(nil),        // 22: evenkeel.v1.WriteError
-	(*StreamedResult)(nil),    // 23: evenkeel.v1.StreamedResult
-	(*StreamedResults)(nil),   // 24: evenkeel.v1.StreamedResults
-	(*PartitionPosition)(nil), // 25: evenkeel.v1.PartitionPosition
-	(*WatchRequest)(nil),      // 26: evenkeel.v1.WatchRequest
-	(*WatchEvent)(nil),        // 27: evenkeel.v1.WatchEvent
-	(*WatchResponse)(nil),     // 28: evenkeel.v1.WatchResponse
-	nil,                       // 29: evenkeel.v1.WriteError.MetadataEntry
+	(*WriteError)(nil),        // 20: evenkeel.v1.WriteError
+	(*PartitionPosition)(nil), // 21: evenkeel.v1.PartitionPosition
+	(*WatchRequest)(nil),      // 22: evenkeel.v1.WatchRequest
+	(*WatchEvent)(nil),        // 23: evenkeel.v1.WatchEvent
+	(*WatchResponse)(nil),     // 24: evenkeel.v1.WatchResponse
+	nil,                       // 25: evenkeel.v1.WriteError.MetadataEntry
 }
 var file_evenkeel_v1_records_proto_depIdxs = []int32{
 	3,  // 0: evenkeel.v1.Record.revision:type_name -> evenkeel.v1.Revision
@@ -2137,7 +1863,7 @@ var file_evenkeel_v1_records_proto_depIdxs = []int32{
 	4,  // 8: evenkeel.v1.GetResponse.record:type_name -> evenkeel.v1.Record
 	0,  // 9: evenkeel.v1.ListRequest.consistency:type_name -> evenkeel.v1.Consistency
 	4,  // 10: evenkeel.v1.ListResponse.records:type_name -> evenkeel.v1.Record
-	25, // 11: evenkeel.v1.ListResponse.positions:type_name -> evenkeel.v1.PartitionPosition
+	21, // 11: evenkeel.v1.ListResponse.positions:type_name -> evenkeel.v1.PartitionPosition
 	15, // 12: evenkeel.v1.BatchOperation.put:type_name -> evenkeel.v1.BatchPut
 	16, // 13: evenkeel.v1.BatchOperation.delete:type_name -> evenkeel.v1.BatchDelete
 	5,  // 14: evenkeel.v1.BatchPut.precondition:type_name -> evenkeel.v1.Precondition
@@ -2146,36 +1872,26 @@ var file_evenkeel_v1_records_proto_depIdxs = []int32{
 	2,  // 17: evenkeel.v1.BatchRequest.request_id:type_name -> evenkeel.v1.RequestId
 	18, // 18: evenkeel.v1.BatchResponse.results:type_name -> evenkeel.v1.BatchResult
 	3,  // 19: evenkeel.v1.BatchResponse.revision:type_name -> evenkeel.v1.Revision
-	14, // 20: evenkeel.v1.StreamedWrite.operations:type_name -> evenkeel.v1.BatchOperation
-	2,  // 21: evenkeel.v1.StreamedWrite.request_id:type_name -> evenkeel.v1.RequestId
-	20, // 22: evenkeel.v1.StreamedWrites.writes:type_name -> evenkeel.v1.StreamedWrite
-	29, // 23: evenkeel.v1.WriteError.metadata:type_name -> evenkeel.v1.WriteError.MetadataEntry
-	19, // 24: evenkeel.v1.StreamedResult.written:type_name -> evenkeel.v1.BatchResponse
-	22, // 25: evenkeel.v1.StreamedResult.error:type_name -> evenkeel.v1.WriteError
-	23, // 26: evenkeel.v1.StreamedResults.results:type_name -> evenkeel.v1.StreamedResult
-	25, // 27: evenkeel.v1.WatchRequest.after:type_name -> evenkeel.v1.PartitionPosition
-	1,  // 28: evenkeel.v1.WatchEvent.kind:type_name -> evenkeel.v1.WatchEvent.Kind
-	4,  // 29: evenkeel.v1.WatchEvent.record:type_name -> evenkeel.v1.Record
-	27, // 30: evenkeel.v1.WatchResponse.events:type_name -> evenkeel.v1.WatchEvent
-	6,  // 31: evenkeel.v1.Records.Put:input_type -> evenkeel.v1.PutRequest
-	8,  // 32: evenkeel.v1.Records.Delete:input_type -> evenkeel.v1.DeleteRequest
-	10, // 33: evenkeel.v1.Records.Get:input_type -> evenkeel.v1.GetRequest
-	12, // 34: evenkeel.v1.Records.List:input_type -> evenkeel.v1.ListRequest
-	17, // 35: evenkeel.v1.Records.Batch:input_type -> evenkeel.v1.BatchRequest
-	21, // 36: evenkeel.v1.Records.WriteStream:input_type -> evenkeel.v1.StreamedWrites
-	26, // 37: evenkeel.v1.Records.Watch:input_type -> evenkeel.v1.WatchRequest
-	7,  // 38: evenkeel.v1.Records.Put:output_type -> evenkeel.v1.PutResponse
-	9,  // 39: evenkeel.v1.Records.Delete:output_type -> evenkeel.v1.DeleteResponse
-	11, // 40: evenkeel.v1.Records.Get:output_type -> evenkeel.v1.GetResponse
-	13, // 41: evenkeel.v1.Records.List:output_type -> evenkeel.v1.ListResponse
-	19, // 42: evenkeel.v1.Records.Batch:output_type -> evenkeel.v1.BatchResponse
-	24, // 43: evenkeel.v1.Records.WriteStream:output_type -> evenkeel.v1.StreamedResults
-	28, // 44: evenkeel.v1.Records.Watch:output_type -> evenkeel.v1.WatchResponse
-	38, // [38:45] is the sub-list for method output_type
-	31, // [31:38] is the sub-list for method input_type
-	31, // [31:31] is the sub-list for extension type_name
-	31, // [31:31] is the sub-list for extension extendee
-	0,  // [0:31] is the sub-list for field type_name
+	25, // 20: evenkeel.v1.WriteError.metadata:type_name -> evenkeel.v1.WriteError.MetadataEntry
+	21, // 21: evenkeel.v1.WatchRequest.after:type_name -> evenkeel.v1.PartitionPosition
+	1,  // 22: evenkeel.v1.WatchEvent.kind:type_name -> evenkeel.v1.WatchEvent.Kind
+	4,  // 23: evenkeel.v1.WatchEvent.record:type_name -> evenkeel.v1.Record
+	23, // 24: evenkeel.v1.WatchResponse.events:type_name -> evenkeel.v1.WatchEvent
+	6,  // 25: evenkeel.v1.Records.Put:input_type -> evenkeel.v1.PutRequest
+	8,  // 26: evenkeel.v1.Records.Delete:input_type -> evenkeel.v1.DeleteRequest
+	10, // 27: evenkeel.v1.Records.Get:input_type -> evenkeel.v1.GetRequest
+	12, // 28: evenkeel.v1.Records.List:input_type -> evenkeel.v1.ListRequest
+	17, // 29: evenkeel.v1.Records.Batch:input_type -> evenkeel.v1.BatchRequest
+	7,  // 30: evenkeel.v1.Records.Put:output_type -> evenkeel.v1.PutResponse
+	9,  // 31: evenkeel.v1.Records.Delete:output_type -> evenkeel.v1.DeleteResponse
+	11, // 32: evenkeel.v1.Records.Get:output_type -> evenkeel.v1.GetResponse
+	13, // 33: evenkeel.v1.Records.List:output_type -> evenkeel.v1.ListResponse
+	19, // 34: evenkeel.v1.Records.Batch:output_type -> evenkeel.v1.BatchResponse
+	30, // [30:35] is the sub-list for method output_type
+	25, // [25:30] is the sub-list for method input_type
+	25, // [25:25] is the sub-list for extension type_name
+	25, // [25:25] is the sub-list for extension extendee
+	0,  // [0:25] is the sub-list for field type_name
 }
 
 func init() { file_evenkeel_v1_records_proto_init() }
@@ -2193,18 +1909,14 @@ func file_evenkeel_v1_records_proto_init() {
 		(*BatchOperation_Put)(nil),
 		(*BatchOperation_Delete)(nil),
 	}
-	file_evenkeel_v1_records_proto_msgTypes[20].OneofWrappers = []any{}
-	file_evenkeel_v1_records_proto_msgTypes[21].OneofWrappers = []any{
-		(*StreamedResult_Written)(nil),
-		(*StreamedResult_Error)(nil),
-	}
+	file_evenkeel_v1_records_proto_msgTypes[18].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_evenkeel_v1_records_proto_rawDesc), len(file_evenkeel_v1_records_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   28,
+			NumMessages:   24,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -25,13 +25,11 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Records_Put_FullMethodName         = "/evenkeel.v1.Records/Put"
-	Records_Delete_FullMethodName      = "/evenkeel.v1.Records/Delete"
-	Records_Get_FullMethodName         = "/evenkeel.v1.Records/Get"
-	Records_List_FullMethodName        = "/evenkeel.v1.Records/List"
-	Records_Batch_FullMethodName       = "/evenkeel.v1.Records/Batch"
-	Records_WriteStream_FullMethodName = "/evenkeel.v1.Records/WriteStream"
-	Records_Watch_FullMethodName       = "/evenkeel.v1.Records/Watch"
+	Records_Put_FullMethodName    = "/evenkeel.v1.Records/Put"
+	Records_Delete_FullMethodName = "/evenkeel.v1.Records/Delete"
+	Records_Get_FullMethodName    = "/evenkeel.v1.Records/Get"
+	Records_List_FullMethodName   = "/evenkeel.v1.Records/List"
+	Records_Batch_FullMethodName  = "/evenkeel.v1.Records/Batch"
 )
 
 // RecordsClient is the client API for Records service.
@@ -40,19 +38,12 @@ const (
 type RecordsClient interface {
 	Put(ctx context.Context, in *PutRequest, opts ...grpc.CallOption) (*PutResponse, error)
 	Delete(ctx context.Context, in *DeleteRequest, opts ...grpc.CallOption) (*DeleteResponse, error)
+	// Superseded by evenkeel.v2.Records.Get, which also shows the TTL.
 	Get(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*GetResponse, error)
-	// Lists records in key order, from one partition or all of them.
+	// Lists records in key order, from one partition or all of them. Superseded by evenkeel.v3.Records.List.
 	List(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (*ListResponse, error)
-	// Applies several writes to one partition, all or none.
+	// Applies several writes to one partition, all or none. Superseded by evenkeel.v3.Records.Write.
 	Batch(ctx context.Context, in *BatchRequest, opts ...grpc.CallOption) (*BatchResponse, error)
-	// Many writes on one stream. A message may carry any number of them; each gets a response under its tag, in
-	// any order. A write that fails gets its own error, and the stream stays open. Writes whose responses are
-	// outstanding at the same time may be applied in any order: to order two writes, wait for the response to
-	// the first. While a stream has as many writes in flight as the gateway accepts at once, the gateway reads
-	// no more from it.
-	WriteStream(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[StreamedWrites, StreamedResults], error)
-	// Every change after a given position, in order within each partition, exactly once per stream.
-	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error)
 }
 
 type recordsClient struct {
@@ -113,57 +104,18 @@ func (c *recordsClient) Batch(ctx context.Context, in *BatchRequest, opts ...grp
 	return out, nil
 }
 
-func (c *recordsClient) WriteStream(ctx context.Context, opts ...grpc.CallOption) (grpc.BidiStreamingClient[StreamedWrites, StreamedResults], error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Records_ServiceDesc.Streams[0], Records_WriteStream_FullMethodName, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	x := &grpc.GenericClientStream[StreamedWrites, StreamedResults]{ClientStream: stream}
-	return x, nil
-}
-
-// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Records_WriteStreamClient = grpc.BidiStreamingClient[StreamedWrites, StreamedResults]
-
-func (c *recordsClient) Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchResponse], error) {
-	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	stream, err := c.cc.NewStream(ctx, &Records_ServiceDesc.Streams[1], Records_Watch_FullMethodName, cOpts...)
-	if err != nil {
-		return nil, err
-	}
-	x := &grpc.GenericClientStream[WatchRequest, WatchResponse]{ClientStream: stream}
-	if err := x.ClientStream.SendMsg(in); err != nil {
-		return nil, err
-	}
-	if err := x.ClientStream.CloseSend(); err != nil {
-		return nil, err
-	}
-	return x, nil
-}
-
-// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Records_WatchClient = grpc.ServerStreamingClient[WatchResponse]
-
 // RecordsServer is the server API for Records service.
 // All implementations must embed UnimplementedRecordsServer
 // for forward compatibility.
 type RecordsServer interface {
 	Put(context.Context, *PutRequest) (*PutResponse, error)
 	Delete(context.Context, *DeleteRequest) (*DeleteResponse, error)
+	// Superseded by evenkeel.v2.Records.Get, which also shows the TTL.
 	Get(context.Context, *GetRequest) (*GetResponse, error)
-	// Lists records in key order, from one partition or all of them.
+	// Lists records in key order, from one partition or all of them. Superseded by evenkeel.v3.Records.List.
 	List(context.Context, *ListRequest) (*ListResponse, error)
-	// Applies several writes to one partition, all or none.
+	// Applies several writes to one partition, all or none. Superseded by evenkeel.v3.Records.Write.
 	Batch(context.Context, *BatchRequest) (*BatchResponse, error)
-	// Many writes on one stream. A message may carry any number of them; each gets a response under its tag, in
-	// any order. A write that fails gets its own error, and the stream stays open. Writes whose responses are
-	// outstanding at the same time may be applied in any order: to order two writes, wait for the response to
-	// the first. While a stream has as many writes in flight as the gateway accepts at once, the gateway reads
-	// no more from it.
-	WriteStream(grpc.BidiStreamingServer[StreamedWrites, StreamedResults]) error
-	// Every change after a given position, in order within each partition, exactly once per stream.
-	Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error
 	mustEmbedUnimplementedRecordsServer()
 }
 
@@ -188,12 +140,6 @@ func (UnimplementedRecordsServer) List(context.Context, *ListRequest) (*ListResp
 }
 func (UnimplementedRecordsServer) Batch(context.Context, *BatchRequest) (*BatchResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Batch not implemented")
-}
-func (UnimplementedRecordsServer) WriteStream(grpc.BidiStreamingServer[StreamedWrites, StreamedResults]) error {
-	return status.Error(codes.Unimplemented, "method WriteStream not implemented")
-}
-func (UnimplementedRecordsServer) Watch(*WatchRequest, grpc.ServerStreamingServer[WatchResponse]) error {
-	return status.Error(codes.Unimplemented, "method Watch not implemented")
 }
 func (UnimplementedRecordsServer) mustEmbedUnimplementedRecordsServer() {}
 func (UnimplementedRecordsServer) testEmbeddedByValue()                 {}
@@ -306,24 +252,6 @@ func _Records_Batch_Handler(srv interface{}, ctx context.Context, dec func(inter
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Records_WriteStream_Handler(srv interface{}, stream grpc.ServerStream) error {
-	return srv.(RecordsServer).WriteStream(&grpc.GenericServerStream[StreamedWrites, StreamedResults]{ServerStream: stream})
-}
-
-// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Records_WriteStreamServer = grpc.BidiStreamingServer[StreamedWrites, StreamedResults]
-
-func _Records_Watch_Handler(srv interface{}, stream grpc.ServerStream) error {
-	m := new(WatchRequest)
-	if err := stream.RecvMsg(m); err != nil {
-		return err
-	}
-	return srv.(RecordsServer).Watch(m, &grpc.GenericServerStream[WatchRequest, WatchResponse]{ServerStream: stream})
-}
-
-// This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
-type Records_WatchServer = grpc.ServerStreamingServer[WatchResponse]
-
 // Records_ServiceDesc is the grpc.ServiceDesc for Records service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -352,18 +280,6 @@ var Records_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Records_Batch_Handler,
 		},
 	},
-	Streams: []grpc.StreamDesc{
-		{
-			StreamName:    "WriteStream",
-			Handler:       _Records_WriteStream_Handler,
-			ServerStreams: true,
-			ClientStreams: true,
-		},
-		{
-			StreamName:    "Watch",
-			Handler:       _Records_Watch_Handler,
-			ServerStreams: true,
-		},
-	},
+	Streams:  []grpc.StreamDesc{},
 	Metadata: "evenkeel/v1/records.proto",
 }

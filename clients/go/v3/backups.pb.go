@@ -90,7 +90,7 @@ type History struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Empty while it is unknown.
 	ClusterName string `protobuf:"bytes,1,opt,name=cluster_name,json=clusterName,proto3" json:"cluster_name,omitempty"`
-	// Leaves out partitions that serve no key, or whose leader is older than 0.7.0.
+	// Leaves out partitions that serve no key.
 	Partitions map[uint32]*PartitionHistory `protobuf:"bytes,2,rep,name=partitions,proto3" json:"partitions,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The continuous backups, each with its newest cut.
 	Followers []*FollowerReport `protobuf:"bytes,3,rep,name=followers,proto3" json:"followers,omitempty"`
@@ -227,7 +227,7 @@ type BeginRestoreRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Random, and not 0.
 	RestoreId uint64 `protobuf:"varint,1,opt,name=restore_id,json=restoreId,proto3" json:"restore_id,omitempty"`
-	// Identifies what is being restored, in at most 4,096 bytes (256 before 0.6.0).
+	// Identifies what is being restored, in at most 4,096 bytes.
 	Source        string `protobuf:"bytes,2,opt,name=source,proto3" json:"source,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -605,7 +605,7 @@ type FollowerReport struct {
 	// 1 to 256 bytes, the same after a restart. A cluster has at most 16 names.
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	// The time between its cuts. 0 stores nothing, and fails with the reason UNKNOWN_CUT unless the cut below was
-	// reported lately. Releases before 0.6.0 refuse 0 with BAD_FOLLOWER.
+	// reported lately.
 	EveryMs uint64 `protobuf:"varint,3,opt,name=every_ms,json=everyMs,proto3" json:"every_ms,omitempty"`
 	// From evenkeel.v2.CutResponse, of the newest cut that is safely stored. 0 if there is none yet.
 	CutAtUnixMs   uint64 `protobuf:"varint,4,opt,name=cut_at_unix_ms,json=cutAtUnixMs,proto3" json:"cut_at_unix_ms,omitempty"`

@@ -34,7 +34,7 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 type BackupsClient interface {
 	// Marks the cluster as being restored, in place of any earlier mark. Until EndRestore it is unhealthy, and grants no
-	// shard or lock. Members that own shards are evicted. Repeat it until none is owned. Needs cluster version 0.5.
+	// shard or lock. Members that own shards are evicted. Repeat it until none is owned.
 	BeginRestore(ctx context.Context, in *BeginRestoreRequest, opts ...grpc.CallOption) (*BeginRestoreResponse, error)
 	// Removes the mark. Safe to repeat.
 	EndRestore(ctx context.Context, in *EndRestoreRequest, opts ...grpc.CallOption) (*EndRestoreResponse, error)
@@ -120,7 +120,7 @@ func (c *backupsClient) ForgetFollower(ctx context.Context, in *ForgetFollowerRe
 // for forward compatibility.
 type BackupsServer interface {
 	// Marks the cluster as being restored, in place of any earlier mark. Until EndRestore it is unhealthy, and grants no
-	// shard or lock. Members that own shards are evicted. Repeat it until none is owned. Needs cluster version 0.5.
+	// shard or lock. Members that own shards are evicted. Repeat it until none is owned.
 	BeginRestore(context.Context, *BeginRestoreRequest) (*BeginRestoreResponse, error)
 	// Removes the mark. Safe to repeat.
 	EndRestore(context.Context, *EndRestoreRequest) (*EndRestoreResponse, error)
@@ -331,8 +331,6 @@ const (
 // HistoriesClient is the client API for Histories service.
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
-//
-// From release 0.7.0.
 type HistoriesClient interface {
 	// What the cluster knows of its own past. With an empty request it needs no leader, and returns only the name.
 	Get(ctx context.Context, in *HistoryRequest, opts ...grpc.CallOption) (*History, error)
@@ -359,8 +357,6 @@ func (c *historiesClient) Get(ctx context.Context, in *HistoryRequest, opts ...g
 // HistoriesServer is the server API for Histories service.
 // All implementations must embed UnimplementedHistoriesServer
 // for forward compatibility.
-//
-// From release 0.7.0.
 type HistoriesServer interface {
 	// What the cluster knows of its own past. With an empty request it needs no leader, and returns only the name.
 	Get(context.Context, *HistoryRequest) (*History, error)

@@ -27,7 +27,6 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Those that evenkeel.v2 lacks need cluster version 0.5.
 type BatchOperation struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Types that are valid to be assigned to Operation:
@@ -917,7 +916,7 @@ func (x *StreamedResponses) GetResponses() []*StreamedResponse {
 	return nil
 }
 
-// Lists the keys that have the prefix and lie in the range. The last three fields need cluster version 0.5.
+// Lists the keys that have the prefix and lie in the range.
 type ListRequest struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	Prefix      []byte                 `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`

@@ -39,7 +39,9 @@ type RecordsClient interface {
 	//
 	// A batch of only gets without conditions is a linearizable read of up to 4 MiB. In any other, gets may find 64 KiB.
 	Write(ctx context.Context, in *WriteRequest, opts ...grpc.CallOption) (*WriteResponse, error)
+	// Lists records in key order, from one partition or all of them.
 	List(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (*v2.ListResponse, error)
+	// Every change after a given position, in order within each partition, exactly once per stream.
 	Watch(ctx context.Context, in *WatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[v2.WatchResponse], error)
 	// Restarts the TTL of each record that still has its revision, in any partitions. Safe to repeat. After an error, any
 	// of them may have been renewed.
@@ -123,7 +125,9 @@ type RecordsServer interface {
 	//
 	// A batch of only gets without conditions is a linearizable read of up to 4 MiB. In any other, gets may find 64 KiB.
 	Write(context.Context, *WriteRequest) (*WriteResponse, error)
+	// Lists records in key order, from one partition or all of them.
 	List(context.Context, *ListRequest) (*v2.ListResponse, error)
+	// Every change after a given position, in order within each partition, exactly once per stream.
 	Watch(*WatchRequest, grpc.ServerStreamingServer[v2.WatchResponse]) error
 	// Restarts the TTL of each record that still has its revision, in any partitions. Safe to repeat. After an error, any
 	// of them may have been renewed.
@@ -300,8 +304,6 @@ const (
 // RequestsClient is the client API for Requests service.
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
-//
-// Needs a gateway of release 0.7.0. It is a service of its own, so that programs which implement Records still compile.
 type RequestsClient interface {
 	// Many gets and writes on one stream. A message may carry any number of them. Each is served as its own call would be,
 	// and gets a response under its tag, in any order. A request that fails gets its own error, and the stream stays open.
@@ -333,8 +335,6 @@ type Requests_StreamClient = grpc.BidiStreamingClient[StreamedRequests, Streamed
 // RequestsServer is the server API for Requests service.
 // All implementations must embed UnimplementedRequestsServer
 // for forward compatibility.
-//
-// Needs a gateway of release 0.7.0. It is a service of its own, so that programs which implement Records still compile.
 type RequestsServer interface {
 	// Many gets and writes on one stream. A message may carry any number of them. Each is served as its own call would be,
 	// and gets a response under its tag, in any order. A request that fails gets its own error, and the stream stays open.
