@@ -2,11 +2,9 @@ package evenkeel
 
 import (
 	"context"
-	"errors"
 	"fmt"
 
 	v1 "evenkeel/v1"
-	v2 "evenkeel/v2"
 	v3 "evenkeel/v3"
 )
 
@@ -17,12 +15,10 @@ type batch struct {
 	ops     []Op
 	id      *v1.RequestId
 	doubt   doubt
-	// isForLease means that the batch takes a lock, or renews or releases a session's records.
-	isForLease bool
 }
 
 func (s *Store) newBatch(ops []Op) *batch {
-	return &batch{cluster: s.cluster, fence: s.fence, ops: ops, id: s.cluster.requestIDs.borrow(takesLock(ops)), isForLease: takesLock(ops)}
+	return &batch{cluster: s.cluster, fence: s.fence, ops: ops, id: s.cluster.requestIDs.borrow(takesLock(ops))}
 }
 
 func takesLock(ops []Op) bool { return len(ops) == 1 && ops[0].kind == opLock }
@@ -30,20 +26,7 @@ func takesLock(ops []Op) bool { return len(ops) == 1 && ops[0].kind == opLock }
 func (b *batch) finish() { b.cluster.requestIDs.giveBack(b.id) }
 
 func (b *batch) send(ctx context.Context) ([]Result, error) {
-	b.doubt.hasFallback = takesLock(b.ops)
-	results, err := b.call(ctx)
-	if b.doubt.hasFallback && errors.Is(err, ErrTooOld) {
-		// Below cluster version 0.5, a lock is an ordinary record.
-		lock := b.ops[0]
-		b.ops = []Op{OpPut(lock.key, lock.value, IfAbsent(), WithTTL(*lock.ttl))}
-		return b.send(ctx)
-	}
-	return results, err
-}
-
-func (b *batch) call(ctx context.Context) ([]Result, error) {
-	// evenkeel.v3 extends the messages of evenkeel.v2, which older gateways know too.
-	call := &call{method: v2.Records_Write_FullMethodName, isOrdinary: !b.isForLease}
+	call := &call{method: v3.Records_Write_FullMethodName, isOrdinary: !takesLock(b.ops)}
 	if !onlyReads(b.ops) {
 		call.doubt = &b.doubt
 	}
@@ -51,9 +34,6 @@ func (b *batch) call(ctx context.Context) ([]Result, error) {
 	for _, op := range b.ops {
 		if err := op.validate(); err != nil {
 			return nil, err
-		}
-		if op.kind >= opUpdate {
-			call.method = v3.Records_Write_FullMethodName
 		}
 		request.Operations = append(request.Operations, op.message())
 	}

@@ -121,8 +121,6 @@ func backoff(failures int) time.Duration {
 type doubt struct {
 	// since is when the first attempt was sent that may have been applied, or 0.
 	since instant
-	// hasFallback means that the write has an older form, which can be sent under the same request id.
-	hasFallback bool
 }
 
 // A call is one request with all its attempts.
@@ -133,11 +131,10 @@ type call struct {
 	// attemptTimeout replaces the client's.
 	attemptTimeout time.Duration
 	// doubt is nil unless the call writes.
-	doubt        *doubt
-	needsOperate bool
-	isLongPoll   bool
-	isRenewal    bool
-	purpose      purpose
+	doubt      *doubt
+	isLongPoll bool
+	isRenewal  bool
+	purpose    purpose
 	// isOrdinary marks the application's gets, lists and writes. What leases, pools and elections need is never streamed.
 	isOrdinary bool
 	header     []string
@@ -245,7 +242,6 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 	transfer := min(transferTime(call.size), time.Until(deadline)/2)
 	patience := max(cmp.Or(call.attemptTimeout, c.attemptTimeout), transfer)
 	d := cmp.Or(call.doubt, new(doubt))
-	judge := judge{cluster: c, ring: r, method: call.method, needsOperate: call.needsOperate}
 	var (
 		silence     time.Duration
 		last        *failure
@@ -326,8 +322,8 @@ func (c *cluster) retry(ctx context.Context, call *call, r *ring, send func(atte
 		if last == nil || (!f.isSilence() || a.timeout >= patience) && (f.sent || !last.isAboutTLS) {
 			last, lastAt = f, a.address
 		}
-		if err := judge.refusal(a, f); err != nil && (d.since == 0 || d.hasFallback && errors.Is(err, ErrTooOld)) {
-			return err
+		if c.isFinal(a, f) && d.since == 0 {
+			return f.refusal()
 		}
 		if err := c.ended(ctx); err != nil && !errors.Is(err, context.DeadlineExceeded) {
 			// Callers that cancel before the attempt's timeout would stay with a silent gateway for ever.
@@ -359,30 +355,9 @@ func (d *doubt) note(f *failure, sent instant) {
 	}
 }
 
-// A judge tells the failures that end a call or a stream from those that it retries.
-type judge struct {
-	cluster      *cluster
-	ring         *ring
-	method       string
-	needsOperate bool
-	tooOld       int
-}
-
-// refusal returns nil if another attempt may succeed.
-func (j *judge) refusal(a attempt, f *failure) error {
-	switch {
-	case f.isTransient(), f.code == codes.Unauthenticated && j.cluster.credentials.isRotating(a.identity):
-		return nil
-	case f.isUnknownMethod(j.needsOperate), f.reason == "CLUSTER_VERSION_TOO_LOW":
-		// In a rolling upgrade, another gateway may be newer.
-		if j.tooOld++; j.tooOld < len(j.ring.addresses) {
-			return nil
-		}
-		if f.reason != "CLUSTER_VERSION_TOO_LOW" {
-			return refusef("CLUSTER_VERSION_TOO_LOW", "the gateway is too old for %s: upgrade it", j.method[1:])
-		}
-	}
-	return f.refusal()
+// isFinal tells the failures that end a call or a stream from those after which another attempt may succeed.
+func (c *cluster) isFinal(a attempt, f *failure) bool {
+	return !f.isTransient() && (f.code != codes.Unauthenticated || !c.credentials.isRotating(a.identity))
 }
 
 // gaveUp returns the error of a call that has stopped without a result, for the reason why.

@@ -80,7 +80,7 @@ func (c *Client) Colocate(ctx context.Context, prefix string, segments int) erro
 	if err := checkText("BAD_COLOCATION", prefix); err != nil {
 		return err
 	}
-	call := &call{method: v2.Records_Colocate_FullMethodName, doubt: new(doubt), needsOperate: true, attemptTimeout: 4 * c.cluster.attemptTimeout}
+	call := &call{method: v2.Records_Colocate_FullMethodName, doubt: new(doubt), attemptTimeout: 4 * c.cluster.attemptTimeout}
 	return c.cluster.invoke(ctx, call, &v2.Colocation{Prefix: prefix, Segments: uint32(segments)}, new(v2.Keyspace))
 }
 

@@ -32,7 +32,7 @@ var (
 	ErrFenced               = errors.New("evenkeel: fenced")
 	ErrPositionNotAvailable = errors.New("evenkeel: position not available")
 	ErrOverloaded           = errors.New("evenkeel: overloaded")
-	ErrTooOld               = errors.New("evenkeel: cluster version too low")
+	ErrTooOld               = errors.New("evenkeel: the servers are older than the client")
 	ErrUnauthenticated      = errors.New("evenkeel: unauthenticated")
 	ErrPermissionDenied     = errors.New("evenkeel: permission denied")
 )

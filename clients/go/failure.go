@@ -2,7 +2,6 @@ package evenkeel
 
 import (
 	"cmp"
-	"strings"
 	"time"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
@@ -46,12 +45,10 @@ func failureOf(err error, sent bool) *failure {
 			f.retryable, f.retryAfter = true, detail.RetryDelay.AsDuration()
 		}
 	}
-	// Gateways before release 0.5.0 sent these two without details.
-	if f.reason == "" && f.code == codes.Unimplemented && f.message == "" {
-		f.reason = "UNKNOWN_METHOD"
-	}
-	if f.reason == "" && f.code == codes.OutOfRange && strings.Contains(f.message, "length too large") {
-		f.reason = "MESSAGE_TOO_LARGE"
+	// gRPC gives a proxy's HTTP 404 the same code, but with a message.
+	if f.reason == "UNKNOWN_METHOD" || f.reason == "" && f.code == codes.Unimplemented && f.message == "" {
+		f.reason = "CLUSTER_VERSION_TOO_LOW"
+		f.message = "the gateway is older than this client; upgrade the servers first"
 	}
 	f.fromEvenkeel = f.reason != ""
 	return f
@@ -104,12 +101,6 @@ func (f *failure) didNothing() bool {
 		return f.reason != "OUTCOME_UNKNOWN" && f.reason != "BROKER_MISBEHAVED"
 	}
 	return !f.sent
-}
-
-// isUnknownMethod reports whether the gateway is too old for the call. With authentication, a gateway demands its
-// highest role for a method that it does not know.
-func (f *failure) isUnknownMethod(needsOperate bool) bool {
-	return f.reason == "UNKNOWN_METHOD" || !needsOperate && f.metadata["needs"] == "operate"
 }
 
 func (f *failure) refusal() error {

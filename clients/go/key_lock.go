@@ -98,7 +98,7 @@ func (s *Session) contend(ctx context.Context, take Op, wait bool, seenHeld *boo
 	defer cancel()
 	defer context.AfterFunc(s.lease, cancel)()
 	for {
-		result, applied, err := s.put(ctx, take)
+		result, err := s.put(ctx, take)
 		if errors.Is(err, ErrPreconditionFailed) {
 			if *seenHeld = true; !wait {
 				return nil, fmt.Errorf("%w: %q", ErrLocked, take.key)
@@ -119,7 +119,7 @@ func (s *Session) contend(ctx context.Context, take Op, wait bool, seenHeld *boo
 			return nil, fmt.Errorf("%w: the lock %q ran out as it was acquired: try again, or raise its TTL", ErrUnavailable, take.key)
 		}
 		lock := &KeyLock{Store: *s.store, session: s, token: result.Token}
-		lock.guard = &guard{take.key, result.Revision, applied.kind == opLock, s.lease}
+		lock.guard = &guard{take.key, result.Revision, s.lease}
 		return lock, nil
 	}
 }
@@ -130,10 +130,6 @@ func (s *Store) awaitVacancy(ctx context.Context, key string) error {
 	defer cancel()
 	for leader, err := range s.observe(observing, &v3.ObserveRequest{Key: []byte(key), AnyRecord: true}) {
 		switch {
-		case errors.Is(err, ErrTooOld):
-			// A gateway of release 0.4.0 has no observers.
-			s.cluster.sleep(ctx, backoff(4))
-			return s.cluster.ended(ctx)
 		case err != nil && observing.Err() == nil:
 			return err
 		case leader == nil:
@@ -147,8 +143,6 @@ func (s *Store) awaitVacancy(ctx context.Context, key string) error {
 type guard struct {
 	key      string
 	revision Revision
-	// isLock means that the cluster knows the record as a lock, so its revision outlasts an update.
-	isLock bool
 	// lease may end before the record does, as after an outage.
 	lease context.Context
 }
@@ -172,8 +166,6 @@ func (g *guard) batch(ctx context.Context, s *Store, ops []Op) ([]Result, error)
 		case op.key != g.key || !op.writesRecord():
 		case op.kind != opPut && op.kind != opUpdate || op.ttl != nil:
 			return nil, refusef("KEY_LOCKED", "%q is the lock itself: put only a value, without a TTL", g.key)
-		case !g.isLock:
-			return nil, refusef("CLUSTER_VERSION_TOO_LOW", "a lock's value can change only if it was taken at cluster version 0.5")
 		default:
 			guarded[i].kind = opUpdate
 		}
@@ -190,7 +182,7 @@ func (g *guard) batch(ctx context.Context, s *Store, ops []Op) ([]Result, error)
 		index, _ := strconv.Atoi(found[2])
 		refused.Message = found[1] + strconv.Itoa(index-1) + refused.Message[len(found[0]):]
 	}
-	if index, ok := failedOperation(err); ok {
+	if index, err := strconv.Atoi(refused.Metadata["operation"]); err == nil && index >= 0 {
 		if index == 0 {
 			return nil, lockEnded(g.key)
 		}

@@ -28,7 +28,6 @@ const (
 	opCheck
 	opTouch
 	opIncrement
-	// The rest need evenkeel.v3.
 	opUpdate
 	opSetTTL
 	opGet

@@ -96,7 +96,7 @@ func (c *Client) Rebalance(ctx context.Context, opts ...RebalanceOption) (Rebala
 
 // callAPI makes a GET, or with a body a POST that applies at most once.
 func (c *cluster) callAPI(ctx context.Context, path string, body []byte, response any) error {
-	call := &call{method: rebalancePath, needsOperate: true, attemptTimeout: 2 * c.attemptTimeout}
+	call := &call{method: rebalancePath, attemptTimeout: 2 * c.attemptTimeout}
 	method, key := http.MethodGet, rand.Text()
 	if body != nil {
 		method, call.doubt = http.MethodPost, new(doubt)

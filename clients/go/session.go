@@ -33,9 +33,8 @@ type Session struct {
 }
 
 type sessionRecord struct {
-	key       string
-	revision  Revision
-	partition int
+	key      string
+	revision Revision
 	// renewed is when the last successful write or renewal was sent. Session.mu guards it.
 	renewed instant
 }
@@ -85,8 +84,7 @@ func (s *Session) Close(ctx context.Context) error { return s.store.cluster.rele
 func (s *Session) Put(ctx context.Context, key string, value []byte, cond ...Condition) (Result, error) {
 	op := newOp(opPut, key, value, cond)
 	op.ttl = &s.ttl
-	result, _, err := s.put(ctx, op)
-	return result, err
+	return s.put(ctx, op)
 }
 
 // Delete deletes a record, if it is the session's.
@@ -102,7 +100,7 @@ func (s *Session) Delete(ctx context.Context, key string) error {
 	if record == nil {
 		return nil
 	}
-	_, err := s.inBatch(ctx, releasing, []*sessionRecord{record})
+	err := s.inOneCall(ctx, releasing, []*sessionRecord{record}, func([]*sessionRecord, map[*sessionRecord]bool, instant) {})
 	if err != nil && (isTransient(err) || ctx.Err() != nil) {
 		s.store.cluster.spawn(func() { s.release([]*sessionRecord{record}) })
 		return fmt.Errorf("%w: the delete of %q goes on in the background: %w", ErrOutcomeUnknown, key, contextErr(ctx, err))
@@ -127,16 +125,15 @@ func (s *Session) lockSettled(ctx context.Context, key string) error {
 	}
 }
 
-// put also returns the operation that was applied, which may be the older form of op.
-func (s *Session) put(ctx context.Context, op Op) (Result, Op, error) {
+func (s *Session) put(ctx context.Context, op Op) (Result, error) {
 	ctx, cancel := s.store.cluster.withTimeout(ctx)
 	defer cancel()
 	if err := s.lockSettled(ctx, op.key); err != nil {
-		return Result{}, op, err
+		return Result{}, err
 	}
 	if err := s.admit(op.key); err != nil {
 		s.mu.Unlock()
-		return Result{}, op, err
+		return Result{}, err
 	}
 	put := &sessionPut{batch: s.store.newBatch([]Op{op}), done: make(chan struct{})}
 	s.puts[op.key] = put
@@ -149,13 +146,13 @@ func (s *Session) put(ctx context.Context, op Op) (Result, Op, error) {
 		s.lease.endBy(put.inDoubtSince.add(s.ttl))
 		s.mu.Unlock()
 		s.store.cluster.spawn(func() { s.settle(put) })
-		return Result{}, op, err
+		return Result{}, err
 	}
 	s.endPut(put, results)
 	if err != nil {
-		return Result{}, op, err
+		return Result{}, err
 	}
-	return results[0], put.ops[0], nil
+	return results[0], nil
 }
 
 func (s *Session) admit(key string) error {
@@ -191,7 +188,7 @@ func (s *Session) endPut(put *sessionPut, results []Result) {
 			// The earlier revision was still there when it was last renewed.
 			sent = max(sent, earlier.renewed)
 		}
-		s.records[key] = &sessionRecord{key, results[0].Revision, results[0].Partition, sent}
+		s.records[key] = &sessionRecord{key, results[0].Revision, sent}
 		s.lease.endBy(sent.add(s.ttl))
 	}
 	if sent != 0 && sent.add(s.ttl/10).left() < 0 || put.inDoubtSince != 0 {

@@ -32,7 +32,7 @@ func burstClient(t *testing.T, serve func(grpc.ServerStream) error, opts ...Opti
 	client := fakeClient(t, handlers{
 		v3.Requests_Stream_FullMethodName: serve,
 		v2.Records_Get_FullMethodName:     func(s grpc.ServerStream) error { return s.SendMsg(found("call")) },
-		v2.Records_Write_FullMethodName: func(s grpc.ServerStream) error {
+		v3.Records_Write_FullMethodName: func(s grpc.ServerStream) error {
 			request := new(v3.WriteRequest)
 			s.RecvMsg(request)
 			writes <- request

@@ -172,12 +172,9 @@ func (s *Store) page(ctx context.Context, prefix string, token []byte, beginsSca
 		End:         []byte(o.end),
 		KeysOnly:    o.keysOnly,
 	}, new(v2.ListResponse)
-	call := &call{method: v2.Records_List_FullMethodName, attemptTimeout: 2 * s.cluster.attemptTimeout, pace: paceContinue, isOrdinary: true}
+	call := &call{method: v3.Records_List_FullMethodName, attemptTimeout: 2 * s.cluster.attemptTimeout, pace: paceContinue, isOrdinary: true}
 	if beginsScan {
 		call.pace = paceStart
-	}
-	if o.start != "" || o.end != "" || o.keysOnly {
-		call.method = v3.Records_List_FullMethodName
 	}
 	ctx, cancel := s.cluster.withTimeout(ctx)
 	defer cancel()

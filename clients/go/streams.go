@@ -27,7 +27,7 @@ type subscription struct {
 	request func() proto.Message
 	// resumeTimeout is how long the stream may stay broken, or 0 for no limit.
 	resumeTimeout time.Duration
-	// quiet means that the gateway shows progress with empty messages, or not at all if it is older.
+	// quiet means that the gateway shows progress with empty messages.
 	quiet bool
 	// wasAdmitted means that a gateway has served the stream before. Until then, a limit fails it within the client's timeout.
 	wasAdmitted bool
@@ -48,7 +48,6 @@ func subscribe[M any, P message[M]](ctx context.Context, c *cluster, s subscript
 	return func(yield func(P, error) bool) {
 		var (
 			s         = s
-			judge     = judge{cluster: c, ring: c.gateways, method: s.method}
 			failures  int
 			hasWarned bool
 			brokenAt  time.Time
@@ -69,7 +68,6 @@ func subscribe[M any, P message[M]](ctx context.Context, c *cluster, s subscript
 			f := c.onLink(a, func(l *link, silent context.Context) *failure {
 				return receive(ctx, silent, c, l, a, &s, func(response P) bool {
 					failures = 0
-					judge.tooOld = 0
 					last = nil
 					limit = nil
 					hasWarned = false
@@ -88,8 +86,8 @@ func subscribe[M any, P message[M]](ctx context.Context, c *cluster, s subscript
 			if err = c.ended(ctx); err != nil {
 				break
 			}
-			if err = judge.refusal(a, f); err != nil {
-				yield(nil, err)
+			if c.isFinal(a, f) {
+				yield(nil, f.refusal())
 				return
 			}
 			f.explainTLS(a)
@@ -148,7 +146,7 @@ func receive[M any, P message[M]](ctx, silent context.Context, c *cluster, l *li
 	if err == nil {
 		err = stream.SendMsg(s.request())
 	}
-	for showsProgress := !s.quiet; err == nil; {
+	for err == nil {
 		response := P(new(M))
 		if err = stream.RecvMsg(response); err != nil {
 			break
@@ -160,14 +158,11 @@ func receive[M any, P message[M]](ctx, silent context.Context, c *cluster, l *li
 		if time.Since(began) >= silenceMax {
 			s.silences = 0
 		}
-		if s.quiet && proto.Size(response) == 0 {
-			showsProgress = true
-		} else if !handle(response) {
+		isProgress := s.quiet && proto.Size(response) == 0
+		if !isProgress && !handle(response) {
 			return nil
 		}
-		if showsProgress {
-			watchdog.Reset(silenceMax << min(s.silences, 4))
-		}
+		watchdog.Reset(silenceMax << min(s.silences, 4))
 	}
 	switch {
 	case context.Cause(ctx) == errSilent:

@@ -32,7 +32,6 @@ func down(grpc.ServerStream) error { return status.Error(codes.Unavailable, "dow
 
 func allStreams(serve func(grpc.ServerStream) error) handlers {
 	return handlers{
-		v2.Records_Watch_FullMethodName:     serve,
 		v3.Records_Watch_FullMethodName:     serve,
 		v3.Elections_Observe_FullMethodName: serve,
 		v1.Pools_WatchPool_FullMethodName:   serve,
@@ -126,6 +125,23 @@ func TestAnObserverOutlastsOutagesAndLaterLimits(t *testing.T) {
 		time.AfterFunc(3*shortTimeout, cancel)
 		if err := lastError(client.Observe(ctx, "key")); err != context.Canceled {
 			t.Errorf("%s: got %v", what, err)
+		}
+	}
+}
+
+func TestAnOlderGatewayIsNamedWithTheRemedy(t *testing.T) {
+	bare := status.New(codes.Unimplemented, "")
+	detailed, _ := bare.WithDetails(&errdetails.ErrorInfo{Domain: "evenkeel", Reason: "UNKNOWN_METHOD"})
+	for _, refusal := range []*status.Status{bare, detailed} {
+		refuse := func(grpc.ServerStream) error { return refusal.Err() }
+		methods := allStreams(refuse)
+		methods[v3.Records_Write_FullMethodName] = refuse
+		client := fakeClient(t, methods)
+		_, ofCall := client.Put(t.Context(), "key", nil)
+		for _, err := range []error{ofCall, lastError(client.Observe(t.Context(), "key"))} {
+			if !errors.Is(err, ErrTooOld) || err.Error() != "evenkeel: the gateway is older than this client; upgrade the servers first" {
+				t.Errorf("got %v", err)
+			}
 		}
 	}
 }

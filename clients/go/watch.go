@@ -124,10 +124,7 @@ func (w *Watch) responses(ctx context.Context) iter.Seq2[*v2.WatchResponse, erro
 }
 
 func (w *Watch) subscription(at *positions) subscription {
-	s := subscription{method: v2.Records_Watch_FullMethodName, resumeTimeout: resumeTimeout, wasAdmitted: w.wasAdmitted}
-	if w.key != "" {
-		s.method = v3.Records_Watch_FullMethodName
-	}
+	s := subscription{method: v3.Records_Watch_FullMethodName, resumeTimeout: resumeTimeout, wasAdmitted: w.wasAdmitted}
 	s.request = func() proto.Message {
 		return &v3.WatchRequest{Prefix: []byte(w.prefix), Key: []byte(w.key), After: at.messages(), ClusterUuid: at.cluster}
 	}
