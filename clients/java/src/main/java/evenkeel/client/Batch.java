@@ -1,7 +1,5 @@
 package evenkeel.client;
 
-import static java.util.concurrent.CompletableFuture.failedFuture;
-
 import evenkeel.v1.PoolsOuterClass.Fence;
 import evenkeel.v1.RecordsOuterClass.RequestId;
 import evenkeel.v3.RecordsOuterClass.OperationResult;
@@ -22,10 +20,7 @@ final class Batch {
   final Doubt doubt = new Doubt();
   private final Gateways gateways;
   private final @Nullable Fence fence;
-  private List<Operation> operations;
-
-  /** Whether it takes, renews or releases a lease. It is then a single call that never queues. */
-  private final boolean isForLease;
+  private final List<Operation> operations;
 
   /**
    * Borrowed for the first attempt. A partition remembers a limited number of client ids, so writes
@@ -33,11 +28,10 @@ final class Batch {
    */
   private @Nullable RequestId id;
 
-  Batch(Gateways gateways, @Nullable Fence fence, List<Operation> operations, boolean renews) {
+  Batch(Gateways gateways, @Nullable Fence fence, List<Operation> operations) {
     this.gateways = gateways;
     this.fence = fence;
     this.operations = operations;
-    isForLease = renews || takesLock();
   }
 
   CompletableFuture<List<Result>> sendOnce(long timeout, Caller caller) {
@@ -50,26 +44,8 @@ final class Batch {
             .allMatch(one -> one.kind == Operation.Kind.GET || one.kind == Operation.Kind.CHECK);
   }
 
-  boolean takesLock() {
+  private boolean takesLock() {
     return !operations.isEmpty() && operations.get(0).kind == Operation.Kind.LOCK;
-  }
-
-  CompletableFuture<List<Result>> send(long timeout, Caller caller) {
-    doubt.hasFallback = takesLock();
-    if (!takesLock()) {
-      return call(timeout, caller);
-    }
-    long deadline = Time.now() + timeout;
-    return call(timeout, caller)
-        .exceptionallyCompose(
-            error -> {
-              if (!(Futures.cause(error) instanceof TooOldException)) {
-                return failedFuture(error);
-              }
-              // Below cluster version 0.5, a lock is an ordinary record.
-              operations = List.of(operations.get(0).as(Operation.Kind.PUT).ifAbsent());
-              return send(deadline - Time.now(), caller);
-            });
   }
 
   void finish() {
@@ -78,18 +54,17 @@ final class Batch {
     }
   }
 
-  private CompletableFuture<List<Result>> call(long timeout, Caller caller) {
+  CompletableFuture<List<Result>> send(long timeout, Caller caller) {
     var request = WriteRequest.newBuilder();
     operations.forEach(operation -> request.addOperations(operation.message()));
     if (fence != null) {
       request.setFence(fence);
     }
-    var method =
-        operations.stream().anyMatch(Operation::needsV3) ? Methods.WRITE_V3 : Methods.WRITE_V2;
+    // An attempt to take a lock is a single call, so that it never queues.
     Call<WriteResponse> call =
-        isForLease
-            ? gateways.call(method, identified(request))
-            : gateways.request(method, request.build(), () -> identified(request));
+        takesLock()
+            ? gateways.call(Methods.WRITE, identified(request))
+            : gateways.request(Methods.WRITE, request.build(), () -> identified(request));
     return (onlyReads(operations) ? call : call.writing(doubt))
         .within(timeout)
         .start(caller)

@@ -50,7 +50,6 @@ final class Call<T> {
   private Loop.Timer pause = Loop.Timer.NONE;
 
   private int failures;
-  private int tooOld;
 
   /** Where TLS has failed, and why. */
   private Map<Address, String> tlsProblems = Map.of();
@@ -200,7 +199,7 @@ final class Call<T> {
     Futures.on(
         credentials.mayRetry(failure, ended.identity, loop),
         mayRetry -> {
-          if (!mayRetry && isFinal(failure)) {
+          if (!mayRetry && !doubt.exists()) {
             result.completeExceptionally(failure.refusal());
           } else if (!result.isDone()) {
             retry(failure, ended);
@@ -209,14 +208,6 @@ final class Call<T> {
         this::cancel);
     // Last, so that the attempts that it admits go to the next gateway.
     leaveAdmission();
-  }
-
-  private boolean isFinal(Failure refusal) {
-    if (!refusal.isTooOld()) {
-      return !doubt.exists();
-    }
-    // In a rolling upgrade, another gateway may be newer.
-    return ++tooOld >= rotation.addresses.size() && (!doubt.exists() || doubt.hasFallback);
   }
 
   private void retry(Failure failure, Attempt<T> ended) {

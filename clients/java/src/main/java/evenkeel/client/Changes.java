@@ -23,7 +23,7 @@ final class Changes extends Source<WatchResponse, Change> {
   private long end;
 
   Changes(WatchRequest selected, Cursor start) {
-    super(selected.getKey().isEmpty() ? Methods.WATCH_V2 : Methods.WATCH_V3);
+    super(Methods.WATCH);
     this.selected = selected;
     positions = new HashMap<>(start.positions);
     inside = new HashMap<>(start.inside);

@@ -290,7 +290,7 @@ final class Connection {
                   heard();
                   attempt.succeed(response);
                 } else {
-                  fail(attempt, Failure.of(status, trailers, method));
+                  fail(attempt, Failure.of(status, trailers));
                 }
               }
             });

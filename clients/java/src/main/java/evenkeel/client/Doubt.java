@@ -5,9 +5,6 @@ final class Doubt {
   /** When the first attempt was sent that may have been applied. */
   long since = Time.NEVER;
 
-  /** The write has an older form, which can be sent under the same request id. */
-  boolean hasFallback;
-
   boolean exists() {
     return since != Time.NEVER;
   }

@@ -4,7 +4,6 @@ import com.google.protobuf.InvalidProtocolBufferException;
 import evenkeel.rpc.ErrorDetails;
 import evenkeel.v1.RecordsOuterClass.WriteError;
 import io.grpc.Metadata;
-import io.grpc.MethodDescriptor;
 import io.grpc.Status;
 import java.time.Duration;
 import java.util.Map;
@@ -71,7 +70,7 @@ record Failure(
         code, error.getMessage(), error.getReason(), error.getMetadataMap(), retryAfter);
   }
 
-  static Failure of(Status status, Metadata trailers, MethodDescriptor<?, ?> method) {
+  static Failure of(Status status, Metadata trailers) {
     if (status.isOk()) {
       return broken("the gateway ended the call without a response");
     }
@@ -81,24 +80,20 @@ record Failure(
     }
     String message = Objects.requireNonNullElse(status.getDescription(), "");
     Failure failure = withDetails(status.getCode(), message, trailers.get(DETAILS));
-    // Older gateways send no details for a method that they do not know, or demand their highest
-    // role for it.
+    // gRPC gives a proxy's HTTP 404 the same code, but with a message.
     if (failure.reason.equals("UNKNOWN_METHOD")
         || (failure.reason.isEmpty()
             && failure.code == Status.Code.UNIMPLEMENTED
-            && message.isEmpty())
-        || ("operate".equals(failure.metadata.get("needs")) && !method.equals(Methods.COLOCATE))) {
-      String tooOld = "the gateway is too old for " + method.getFullMethodName() + "; upgrade it";
+            && message.isEmpty())) {
+      String tooOld = "the gateway is older than this client; upgrade the servers first";
       return new Failure(Status.Code.UNIMPLEMENTED, tooOld, "CLUSTER_VERSION_TOO_LOW", Map.of(), 0);
     }
     if (!failure.reason.isEmpty()) {
       return failure;
     }
-    boolean isTooLarge =
-        failure.code == Status.Code.OUT_OF_RANGE && message.contains("length too large");
     String described =
         failure.code + " " + message + (status.getCause() == null ? "" : ": " + status.getCause());
-    return new Failure(failure.code, described, isTooLarge ? "MESSAGE_TOO_LARGE" : "", Map.of(), 0);
+    return new Failure(failure.code, described, "", Map.of(), 0);
   }
 
   private static Failure withDetails(Status.Code code, String message, byte @Nullable [] details) {
@@ -134,10 +129,6 @@ record Failure(
 
   boolean isOverload() {
     return code == Status.Code.RESOURCE_EXHAUSTED && !reason.isEmpty();
-  }
-
-  boolean isTooOld() {
-    return reason.equals("CLUSTER_VERSION_TOO_LOW");
   }
 
   /** Whether the request itself was judged, so that every attempt had the same result. */

@@ -8,12 +8,8 @@ import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 import java.util.stream.Stream;
 
-/**
- * A key lock, which each batch through it first checks.
- *
- * @param mayUpdate the cluster knows it as a lock, so its revision outlasts an update
- */
-record Guard(Bytes key, Revision revision, boolean mayUpdate) {
+/** A key lock, which each batch through it first checks. */
+record Guard(Bytes key, Revision revision) {
   /** A gateway names an operation only at the start of a message. What follows may quote keys. */
   private static final Pattern OPERATION =
       Pattern.compile("((?:precondition of )?operation |operations\\[)([1-9]\\d{0,8})");
@@ -65,12 +61,6 @@ record Guard(Bytes key, Revision revision, boolean mayUpdate) {
           "'" + key + "' is the lock itself; put only a value, without a TTL",
           "KEY_LOCKED",
           Map.of());
-    }
-    if (!mayUpdate) {
-      String message =
-          "a lock's value can change only if it was taken at cluster version 0.5; take it again"
-              + " there";
-      throw new TooOldException(message, "CLUSTER_VERSION_TOO_LOW", Map.of());
     }
     return operation.as(Operation.Kind.UPDATE);
   }

@@ -10,7 +10,6 @@ import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.CompletableFuture;
-import java.util.function.BiFunction;
 import java.util.function.LongFunction;
 import org.jspecify.annotations.Nullable;
 
@@ -64,27 +63,20 @@ final class Keeper implements Loop.Resource {
         operation.key,
         Time.now() + loop.timeout,
         caller,
-        left ->
-            write(
-                operation.withTtl(Duration.ofMillis(ttl)),
-                left,
-                caller,
-                (result, batch) -> result));
+        left -> write(operation.withTtl(Duration.ofMillis(ttl)), left, caller));
   }
 
   /** One attempt at a key lock. */
   CompletableFuture<Taken> take(Bytes key, Bytes value, long timeout, Caller caller) {
     Operation lock =
         Operation.put(key, value).withTtl(Duration.ofMillis(ttl)).as(Operation.Kind.LOCK);
-    return write(
-        lock,
-        timeout,
-        caller,
-        (result, batch) ->
-            new Taken(
-                this,
-                new Guard(key, result.revision().orElseThrow(), batch.takesLock()),
-                result.token().orElseThrow()));
+    return write(lock, timeout, caller)
+        .thenApply(
+            result ->
+                new Taken(
+                    this,
+                    new Guard(key, result.revision().orElseThrow()),
+                    result.token().orElseThrow()));
   }
 
   /** A key lock that is held. */
@@ -140,8 +132,7 @@ final class Keeper implements Loop.Resource {
     return turn.thenCompose(settled -> inTurn(key, deadline, caller, write));
   }
 
-  private <T> CompletableFuture<T> write(
-      Operation operation, long timeout, Caller caller, BiFunction<Result, Batch, T> outcome) {
+  private CompletableFuture<Result> write(Operation operation, long timeout, Caller caller) {
     if (expiry.isOver()) {
       throw new FencedException("the session is lost or closed; open another", "FENCED", Map.of());
     }
@@ -153,7 +144,7 @@ final class Keeper implements Loop.Resource {
     var put =
         new Put(
             operation.key,
-            new Batch(records.gateways(), records.fence(), List.of(operation), /* renews= */ false),
+            new Batch(records.gateways(), records.fence(), List.of(operation)),
             new CompletableFuture<>());
     writing.put(put.key, put);
     return put.batch
@@ -168,7 +159,7 @@ final class Keeper implements Loop.Resource {
                 end(put, error == null ? results.get(0) : null);
               }
             })
-        .thenApply(results -> outcome.apply(results.get(0), put.batch));
+        .thenApply(results -> results.get(0));
   }
 
   /** Repeats a put until it has an outcome, or its record would have expired. */

@@ -1,7 +1,6 @@
 package evenkeel.client;
 
 import static java.util.concurrent.CompletableFuture.completedFuture;
-import static java.util.concurrent.CompletableFuture.failedFuture;
 
 import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
@@ -69,13 +68,7 @@ final class KeyAcquisition extends Acquisition<Keeper.Taken> {
         new Subscription<>(records.gateways(), Source.leaders(key, /* anyRecord= */ true));
     leaders.open();
     return untilVacant(leaders, Time.now() + Math.min(left(), OBSERVE_MILLIS))
-        .whenComplete((free, error) -> Loop.release(leaders))
-        // A gateway of release 0.4.0 has no observers.
-        .exceptionallyCompose(
-            error ->
-                Futures.cause(error) instanceof TooOldException
-                    ? loop.sleep(Math.min(Time.backoff(6), left()), self)
-                    : failedFuture(error));
+        .whenComplete((free, error) -> Loop.release(leaders));
   }
 
   private CompletableFuture<Void> untilVacant(

@@ -18,20 +18,13 @@ import evenkeel.v3.RecordsOuterClass.WriteResponse;
 import io.grpc.MethodDescriptor;
 import io.grpc.protobuf.lite.ProtoLiteUtils;
 
-/**
- * The gRPC methods that the client calls. Later packages extend earlier messages, so one request
- * serves both.
- */
+/** The gRPC methods that the client calls. */
 final class Methods {
   static final MethodDescriptor<MessageLite, GetResponse> GET =
       unary("v2.Records/Get", GetResponse.getDefaultInstance());
-  static final MethodDescriptor<MessageLite, WriteResponse> WRITE_V2 =
-      unary("v2.Records/Write", WriteResponse.getDefaultInstance());
-  static final MethodDescriptor<MessageLite, WriteResponse> WRITE_V3 =
+  static final MethodDescriptor<MessageLite, WriteResponse> WRITE =
       unary("v3.Records/Write", WriteResponse.getDefaultInstance());
-  static final MethodDescriptor<MessageLite, ListResponse> LIST_V2 =
-      unary("v2.Records/List", ListResponse.getDefaultInstance());
-  static final MethodDescriptor<MessageLite, ListResponse> LIST_V3 =
+  static final MethodDescriptor<MessageLite, ListResponse> LIST =
       unary("v3.Records/List", ListResponse.getDefaultInstance());
   static final MethodDescriptor<MessageLite, SessionResponse> RENEW =
       unary("v3.Records/Renew", SessionResponse.getDefaultInstance());
@@ -51,9 +44,7 @@ final class Methods {
       unary("v1.Pools/RaiseFence", RaiseFenceResponse.getDefaultInstance());
   static final MethodDescriptor<MessageLite, FailureReported> REPORT_FAILURE =
       unary("v2.Pools/ReportFailure", FailureReported.getDefaultInstance());
-  static final MethodDescriptor<MessageLite, WatchResponse> WATCH_V2 =
-      streaming("v2.Records/Watch", WatchResponse.getDefaultInstance());
-  static final MethodDescriptor<MessageLite, WatchResponse> WATCH_V3 =
+  static final MethodDescriptor<MessageLite, WatchResponse> WATCH =
       streaming("v3.Records/Watch", WatchResponse.getDefaultInstance());
   static final MethodDescriptor<MessageLite, ObserveResponse> OBSERVE =
       streaming("v3.Elections/Observe", ObserveResponse.getDefaultInstance());

@@ -196,10 +196,6 @@ public final class Operation {
     return kind != Kind.DELETE && kind != Kind.CHECK && kind != Kind.TOUCH && kind != Kind.GET;
   }
 
-  boolean needsV3() {
-    return kind == Kind.UPDATE || kind == Kind.SET_TTL || kind == Kind.GET || kind == Kind.LOCK;
-  }
-
   /** The gateway refuses a TTL that is out of range. */
   BatchOperation message() {
     var message = BatchOperation.newBuilder();

@@ -99,10 +99,8 @@ record RecordCalls(
 
   private CompletableFuture<Page> page(
       ListRequest request, Pace pace, long deadline, Caller caller) {
-    boolean needsV3 =
-        request.getKeysOnly() || !request.getStart().isEmpty() || !request.getEnd().isEmpty();
     return gateways
-        .list(needsV3 ? Methods.LIST_V3 : Methods.LIST_V2, request, pace)
+        .list(Methods.LIST, request, pace)
         .within(deadline - Time.now())
         .start(caller)
         .thenApply(RecordCalls::page)
@@ -138,12 +136,7 @@ record RecordCalls(
 
   static Cursor cursorOf(Page page) {
     return page.cursor()
-        .orElseThrow(
-            () ->
-                new TooOldException(
-                    "the list has no positions to watch from; upgrade every broker and gateway",
-                    "CLUSTER_VERSION_TOO_LOW",
-                    Map.of()));
+        .orElseThrow(() -> new UnavailableException("the list has no positions to watch from"));
   }
 
   /** In these partitions, or in all if there are none. */
@@ -168,9 +161,7 @@ record RecordCalls(
   private CompletableFuture<List<Result>> send(List<Operation> operations, Caller caller) {
     checkHeld();
     Supplier<CompletableFuture<List<Result>>> call =
-        () ->
-            new Batch(gateways, fence, operations, /* renews= */ false)
-                .sendOnce(gateways.loop.timeout, caller);
+        () -> new Batch(gateways, fence, operations).sendOnce(gateways.loop.timeout, caller);
     return Batch.onlyReads(operations)
         ? read(call, results -> results.get(0).partition(), caller)
         : call.get();

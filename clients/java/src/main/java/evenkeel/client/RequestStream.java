@@ -127,7 +127,7 @@ final class RequestStream extends ClientCall.Listener<StreamedResponses> {
     if (!isOver) {
       connection.failed(status.getCode());
       // Whatever ended the stream says nothing about a request on it.
-      fail(Failure.broken(Failure.of(status, trailers, Methods.STREAM).message()));
+      fail(Failure.broken(Failure.of(status, trailers).message()));
     }
   }
 

@@ -15,7 +15,7 @@ final class SharedStream {
 
   /**
    * If a stream fails before it has had a result, the next begins no sooner than this long after it
-   * began. A proxy may pass no streams, and gateways before release 0.7.0 refuse this one.
+   * began. A proxy may pass no streams.
    */
   private static final long PAUSE_MILLIS = 5_000;
 

@@ -34,11 +34,6 @@ abstract class Source<M, T> {
     return pending.remove();
   }
 
-  /** Whether the gateway sends something at least every 6 s. */
-  boolean hasHeartbeats() {
-    return true;
-  }
-
   /** A stream that cannot be resumed for this long reports that. */
   long resumeTimeout() {
     return 60_000;
@@ -46,27 +41,17 @@ abstract class Source<M, T> {
 
   static Source<?, Pool> pools(String name) {
     return new Source<PoolsOuterClass.Pool, Pool>(Methods.WATCH_POOL) {
-      /** An older gateway sends no empty messages. */
-      private boolean showsProgress;
-
       @Override
       MessageLite request() {
-        showsProgress = false;
         return WatchPoolRequest.newBuilder().setPool(name).build();
       }
 
       @Override
       void decode(PoolsOuterClass.Pool response) {
-        if (response.getName().isEmpty()) {
-          showsProgress = true;
-        } else {
+        // An empty message only shows progress.
+        if (!response.getName().isEmpty()) {
           pending.add(Pool.of(response));
         }
-      }
-
-      @Override
-      boolean hasHeartbeats() {
-        return showsProgress;
       }
     };
   }
@@ -102,8 +87,7 @@ abstract class Source<M, T> {
 
   /** Where a watch starts in the first partition that responds. */
   static Source<?, Cursor> start(WatchRequest selected) {
-    var watch = selected.getKey().isEmpty() ? Methods.WATCH_V2 : Methods.WATCH_V3;
-    return new Source<WatchResponse, Cursor>(watch) {
+    return new Source<WatchResponse, Cursor>(Methods.WATCH) {
       @Override
       MessageLite request() {
         return selected;

@@ -44,7 +44,6 @@ final class Subscription<M, T> implements Loop.Resource {
   private long brokenSince = Time.NEVER;
   private int failures;
   private int silences;
-  private int tooOld;
 
   Subscription(Gateways gateways, Source<M, T> source) {
     this.gateways = gateways;
@@ -136,8 +135,7 @@ final class Subscription<M, T> implements Loop.Resource {
     Futures.on(
         gateways.credentials.mayRetry(failure, broken.identity, loop),
         mayRetry -> {
-          if (!mayRetry
-              && (!failure.isTooOld() || ++tooOld >= gateways.rotation.addresses.size())) {
+          if (!mayRetry) {
             endWith(failure.refusal());
           } else if (end == null) {
             gateways.rotation.leave(broken.target);
@@ -241,12 +239,10 @@ final class Subscription<M, T> implements Loop.Resource {
       }
       isDemanding = true;
       call.request(1);
-      if (!hasResponded || source.hasHeartbeats()) {
-        long since = Time.now();
-        long timeout = hasResponded ? HEARTBEAT_TIMEOUT : gateways.attemptTimeout;
-        // A large response may need longer on a slow link.
-        timer = loop.schedule(timeout << Math.min(silences, 4), () -> giveUpAsSilent(since));
-      }
+      long since = Time.now();
+      long timeout = hasResponded ? HEARTBEAT_TIMEOUT : gateways.attemptTimeout;
+      // A large response may need longer on a slow link.
+      timer = loop.schedule(timeout << Math.min(silences, 4), () -> giveUpAsSilent(since));
     }
 
     /** A call beyond a connection's limit of streams waits in gRPC, and gets no error. */
@@ -299,7 +295,6 @@ final class Subscription<M, T> implements Loop.Resource {
         }
         refusal = null;
         failures = 0;
-        tooOld = 0;
         brokenSince = Time.NEVER;
         source.decode(response);
         deliver();
@@ -314,7 +309,7 @@ final class Subscription<M, T> implements Loop.Resource {
       }
       connection.failed(status.getCode());
       if (equals(reader)) {
-        broke(this, Failure.of(status, trailers, source.method));
+        broke(this, Failure.of(status, trailers));
       }
     }
   }

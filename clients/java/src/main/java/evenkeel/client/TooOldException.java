@@ -2,7 +2,7 @@ package evenkeel.client;
 
 import java.util.Map;
 
-/** The call needs a newer gateway, or a higher cluster version. */
+/** The servers are older than this client. Upgrade them first. */
 public final class TooOldException extends RefusedException {
   private static final long serialVersionUID = 1;
 

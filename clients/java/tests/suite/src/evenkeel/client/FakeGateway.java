@@ -1,5 +1,6 @@
 package evenkeel.client;
 
+import evenkeel.shaded.com.google.protobuf.Empty;
 import evenkeel.shaded.com.google.protobuf.Int32Value;
 import evenkeel.shaded.com.google.protobuf.MessageLite;
 import evenkeel.shaded.io.grpc.Attributes;
@@ -75,6 +76,8 @@ final class FakeGateway implements AutoCloseable {
                 service(Methods.OBSERVE, ObserveRequest.getDefaultInstance(), this::observe))
             .addService(
                 service(Methods.STREAM, StreamedRequests.getDefaultInstance(), this::openStream))
+            .addService(unknown(Methods.WRITE))
+            .addService(unknown(Methods.WATCH_POOL))
             .build()
             .start();
   }
@@ -96,6 +99,17 @@ final class FakeGateway implements AutoCloseable {
   @Override
   public void close() {
     server.shutdownNow();
+  }
+
+  /** Refuses the method as a gateway does that is older than it. */
+  private static <T> ServerServiceDefinition unknown(MethodDescriptor<MessageLite, T> method) {
+    return service(
+        method,
+        Empty.getDefaultInstance(),
+        call -> {
+          call.close(Status.UNIMPLEMENTED, new Metadata());
+          return new ServerCall.Listener<>() {};
+        });
   }
 
   private synchronized void respond(boolean isHeld, Runnable response) {

@@ -22,6 +22,19 @@ class GatewaysTest {
   private static final Duration NO_TIMEOUT = Duration.ofMinutes(10);
 
   @Test
+  void anOlderGatewayIsNamedWithTheRemedy() throws Exception {
+    try (var gateway = new FakeGateway();
+        Client client = builder(gateway).build()) {
+      String message = "the gateway is older than this client; upgrade the servers first";
+      var ofCall = assertThrows(TooOldException.class, () -> client.put("key", "value"));
+      assertEquals(message, ofCall.getMessage());
+      try (Feed<Pool> pools = client.watchPool("pool")) {
+        assertEquals(message, assertThrows(TooOldException.class, pools::next).getMessage());
+      }
+    }
+  }
+
+  @Test
   void aClientReturnsToItsFirstGateway() throws Exception {
     try (var one = new FakeGateway();
         var other = new FakeGateway();

@@ -5,7 +5,6 @@ import static java.util.Objects.requireNonNull;
 
 import evenkeel.client.Client;
 import evenkeel.client.Query;
-import evenkeel.client.TooOldException;
 import evenkeel.client.UnavailableException;
 import java.io.IOException;
 import java.io.InputStream;
@@ -180,9 +179,8 @@ public final class Cluster implements AutoCloseable {
       throw new AssertionError("a process has exited: " + Files.readString(folder.resolve("log")));
     }
     try {
-      // A range needs the newest cluster version.
       return client.page(Query.all().from("a")).cursor().isPresent();
-    } catch (UnavailableException | TooOldException notYet) {
+    } catch (UnavailableException notYet) {
       return false;
     }
   }
