@@ -45,8 +45,8 @@ pub fn python_with_client() -> PathBuf {
         let (python, sources) = (python_with("requirements-client.txt"), copy_of_sources());
         let build = ["wheel", "--no-deps", "--wheel-dir", "dist", "clients/python"];
         run(pip(&python).args(build).current_dir(sources.path())).unwrap();
-        let wheel = format!("dist/evenkeel-{}-py3-none-any.whl", env!("CARGO_PKG_VERSION"));
-        run(pip(&python).args(["uninstall", "--yes", "evenkeel"])).unwrap();
+        let wheel = format!("dist/evenkeel_client-{}-py3-none-any.whl", env!("CARGO_PKG_VERSION"));
+        run(pip(&python).args(["uninstall", "--yes", "evenkeel-client"])).unwrap();
         run(pip(&python).args(["install", &wheel]).current_dir(sources.path())).unwrap();
         python
     };
