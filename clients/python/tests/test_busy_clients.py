@@ -148,15 +148,25 @@ def test_eight_calls_open_a_stream_that_closes_when_idle(run, fake, until, calle
     assert (len(fake.calls), len(fake.streamed)) == (callers, 0)
 
 
+@pytest.mark.parametrize("reason", ["UNKNOWN_METHOD", None])
+def test_an_older_gateway_is_named_with_the_remedy(fake, reason):
+    code = grpc.StatusCode.UNIMPLEMENTED
+    fake.call = lambda _, context: refuse(context, code, reason) if reason else context.abort(code, "")
+    with evenkeel.Client(fake.address, timeout=60) as client:
+        for call in (lambda: client.put("key", "value"), lambda: next(client.observe("key"))):
+            with pytest.raises(evenkeel.TooOld, match="older than this client; upgrade the servers first"):
+                call()
+
+
 @pytest.mark.usefixtures("always_busy")
 class TestAlwaysBusy:
-    def test_an_older_gateway_gets_single_calls(self, run, fake):
+    def test_a_proxy_that_passes_no_streams_gets_single_calls(self, run, fake):
         async def work(call):
             return [written.version for _ in range(2) for written in await puts(call)]
 
         fake.serve = lambda _, context: context.abort(grpc.StatusCode.UNIMPLEMENTED, "")
         assert run(work, fake.address) == [1] * 32
-        assert fake.calls == ["/evenkeel.v1.Records/Batch"] * 32 and len(fake.streams) == 1
+        assert fake.calls == ["/evenkeel.v3.Records/Write"] * 32 and len(fake.streams) == 1
 
     def test_a_refused_stream_leaves_no_write_in_doubt(self, run, fake):
         fake.call = lambda _, context: refuse(context, grpc.StatusCode.UNAUTHENTICATED, "UNKNOWN_TOKEN")

@@ -3,7 +3,6 @@ from graphlib import TopologicalSorter
 from pathlib import Path
 
 import evenkeel
-import evenkeel.session
 
 PACKAGE = Path(evenkeel.__file__).parent
 
@@ -30,7 +29,3 @@ def test_modules_form_no_cycle():
     assert "evenkeel.client" in graph["evenkeel"]
     # Raises an error that names the cycle.
     TopologicalSorter(graph).prepare()
-
-
-def test_the_session_module_keeps_its_names():
-    assert (evenkeel.session.Session, evenkeel.session.KeyLock) == (evenkeel.Session, evenkeel.KeyLock)

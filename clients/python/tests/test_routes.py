@@ -11,7 +11,7 @@ from evenkeel.v3.records_pb2 import SessionRequest, SessionResponse
 @pytest.mark.parametrize(("method", "lane"), [("Get", Lane.CALLS), ("List", Lane.RENEWALS), ("Watch", Lane.CALLS)])
 def test_renewals_avoid_a_connection_with_lists(method, lane):
     calls = Calls(Settings("127.0.0.1:1", None, None, None), 15, 2)
-    calls.attempt(0, f"v2.Records/{method}", b"", None)
+    calls.attempt(0, f"v3.Records/{method}", b"", None)
     assert next(calls.call("v3.Records/Renew", SessionRequest(), SessionResponse)).lane == lane
 
 

@@ -1,5 +1,6 @@
 """The client of Evenkeel, a replicated key-value store. Start with `Client`, or `evenkeel.aio.Client`."""
 
+from evenkeel._session import Session
 from evenkeel._settings import Tls
 from evenkeel.client import Client
 from evenkeel.errors import (
@@ -48,7 +49,6 @@ from evenkeel.records import (
     Version,
     Written,
 )
-from evenkeel.session import Session
 from evenkeel.watch import Watch
 
 __all__ = [

@@ -31,10 +31,6 @@ BYTES_PER_SECOND_MIN = 512 << 10
 _LARGE_RECORD_TIMEOUTS = 6
 # However short a wait is, the cluster gets this long to say whether a lock is free.
 _RESPONSE_SECONDS_MIN = 2
-# A gateway of release 0.3.0 is asked for `evenkeel.v2` again after this many seconds.
-_UPGRADE_INTERVAL = 30
-# Their responses in `evenkeel.v1` decode as those of `evenkeel.v2`.
-_ALSO_IN_V1 = ("v2.Records/Get", "v2.Records/List", "v2.Records/Watch")
 # Once a client has had so many attempts in flight, a renewal could wait too long behind its next burst.
 _BUSY_ATTEMPTS = 16
 _RENEWALS = ("v3.Records/Renew", "v1.Pools/Heartbeat")
@@ -132,8 +128,6 @@ class Doubt:
 
     # When the first attempt was sent that may have been applied.
     since: float | None = None
-    # The write has an older form, which can be sent under the same request id.
-    has_fallback: bool = False
 
 
 @dataclass
@@ -157,7 +151,6 @@ class Calls:
         self._attempt_timeout = attempt_timeout
         self.choice = GatewayChoice(len(settings.addresses))
         self.search_backoffs = [SearchBackoff() for _ in settings.addresses]
-        self._old_until: dict[int, float] = {}
         self._in_flight: set[Attempt] = set()
         # Set for good once the client has been busy, or has listed. On a slow link, a page would hold up renewals
         # for seconds.
@@ -180,8 +173,9 @@ class Calls:
         result, _ = yield from self.retry(method, encoded, timeout, attempt_timeout, doubt, streamed)
         return response.FromString(result)
 
-    def page(self, method: str, request: Message, pace: str) -> Steps[ListResponse]:
+    def page(self, request: Message, pace: str) -> Steps[ListResponse]:
         """`pace` tells the gateway how to size it: "start" small, or "continue" as the last page got through."""
+        method = "v3.Records/List"
         encoded = request.SerializeToString()
         deadline = now() + self.timeout
         attempt_timeout = min(self._attempt_timeout, self.timeout / 2)
@@ -209,7 +203,6 @@ class Calls:
         gateway = first_gateway
         gateway_count = len(self.settings.addresses)
         failures = 0
-        too_old = 0
         cause = None
         # With a large record, the first attempt waits this long, and does not probe the gateway.
         silence = _LARGE_RECORD_TIMEOUTS * attempt_timeout if pace == "large" else 0
@@ -243,8 +236,6 @@ class Calls:
                 doubt.since = None if status.is_verdict else earlier
             if status is CLOSED:
                 raise _given_up(status, doubt, f"{method} has ended")
-            if self.falls_back(attempt, status):
-                continue
             is_timeout = status.code == grpc.StatusCode.DEADLINE_EXCEEDED
             if is_timeout:
                 silence += now() - sent
@@ -252,14 +243,8 @@ class Calls:
             was_cut_short = is_timeout and deadline - sent < first_wait
             if not cause or not was_cut_short:
                 cause = status, address
-            if not self.may_pass(attempt, status):
-                refusal = self.refusal(attempt, status)
-                is_too_old = isinstance(refusal, errors.TooOld)
-                too_old += is_too_old
-                # In a rolling upgrade, another gateway may be newer.
-                is_final = not is_too_old or too_old >= gateway_count
-                if is_final and (doubt.since is None or (is_too_old and doubt.has_fallback)):
-                    raise refusal
+            if not self.may_pass(attempt, status) and doubt.since is None:
+                raise status.refusal()
             if problem := (yield from self._tls_problem(status, address, min(attempt_timeout, deadline - now()))):
                 tls_problems[gateway] = f"cannot connect to {address}: {problem}"
                 # A client that has worked before may be in the middle of a rotation.
@@ -308,8 +293,6 @@ class Calls:
         identity = self.settings.identity
         if method.endswith("/List"):
             self._separates_renewals = True
-        if method in _ALSO_IN_V1 and now() < self._old_until.get(gateway, 0):
-            method = method.replace("v2.", "v1.")
         metadata = self.settings.metadata + RECONNECTS + _HEADERS.get(method, ())
         return Attempt(gateway, f"/evenkeel.{method}", request, timeout, metadata, identity)
 
@@ -317,19 +300,6 @@ class Calls:
         if status.code == grpc.StatusCode.UNAUTHENTICATED and self.settings.is_rotating(attempt.identity):
             return True
         return status.may_pass
-
-    def refusal(self, attempt: Attempt, status: Status) -> errors.Refused:
-        if status.is_unknown_method and not (attempt.path.endswith("Colocate") and status.reason == "FORBIDDEN"):
-            message = f"the gateway is too old for {attempt.path[1:]}, and nothing was written; upgrade it"
-            return errors.TooOld(message, "CLUSTER_VERSION_TOO_LOW")
-        return status.refusal()
-
-    def falls_back(self, attempt: Attempt, status: Status) -> bool:
-        """Whether to repeat the attempt at once, in `evenkeel.v1`."""
-        is_old = status.is_unknown_method and attempt.path.endswith(_ALSO_IN_V1)
-        if is_old:
-            self._old_until[attempt.gateway] = now() + _UPGRADE_INTERVAL
-        return is_old
 
 
 def _given_up(last: Status, doubt: Doubt, what: str) -> errors.EvenkeelError:

@@ -12,7 +12,6 @@ from evenkeel._calls import Calls, Doubt, Steps, T
 from evenkeel._process import this_process
 from evenkeel._streams import ChangeFeed
 from evenkeel.records import (
-    ABSENT,
     Check,
     Colocation,
     Cursor,
@@ -68,14 +67,8 @@ class Batch:
     """One batch and its request id. Until `finish` it can be sent again, and still applies at most once."""
 
     def __init__(
-        self,
-        calls: Calls,
-        fence: pools_pb2.Fence | None,
-        operations: Sequence[Operation | _TakeLock],
-        is_upkeep: bool = False,
+        self, calls: Calls, fence: pools_pb2.Fence | None, operations: Sequence[Operation | _TakeLock]
     ) -> None:
-        """A session's renewal or release `is_upkeep`, and must not wait behind other calls."""
-        self._is_upkeep = is_upkeep
         self._calls = calls
         self._fence = fence
         self.operations = operations
@@ -93,33 +86,11 @@ class Batch:
         self._idle_ids.append(self._id)
 
     def send(self, timeout: float | None) -> Steps[list[Written]]:
-        if self.operations and isinstance(lock := self.operations[0], _TakeLock):
-            try:
-                self.doubt.has_fallback = True
-                return self._results((yield from self._call(timeout)))
-            except errors.TooOld:
-                self.operations = [Put(lock.key, lock.value, ABSENT, lock.ttl)]
-                self.doubt.has_fallback = False
-        return self._results((yield from self._call(timeout)))
-
-    def _call(self, timeout: float | None) -> Steps[v3.WriteResponse]:
-        """Uses the oldest method that has these operations. Later ones encode them alike."""
-        operations = self.operations
         doubt = None if _only_reads(self.operations) else self.doubt
-        messages = [one._message() for one in operations]
+        messages = [one._message() for one in self.operations]
         request = v3.WriteRequest(operations=messages, request_id=self._id, fence=self._fence)
-        single: v3.WriteRequest | pools_pb2.FencedWrite = request
-        if not all(isinstance(one, Delete) or (isinstance(one, Put) and one.ttl is None) for one in operations):
-            package = "v3" if any(isinstance(one, Update | SetTtl | Get | _TakeLock) for one in operations) else "v2"
-            method = f"{package}.Records/Write"
-        elif self._fence:
-            method = "v1.Pools/Write"
-            plain = v1.BatchRequest.FromString(request.SerializeToString()).operations
-            single = pools_pb2.FencedWrite(fence=self._fence, operations=plain, request_id=self._id)
-        else:
-            method = "v1.Records/Batch"
-        streamed = None if self._is_upkeep else request
-        return self._calls.call(method, single, v3.WriteResponse, timeout, doubt=doubt, streamed=streamed)
+        call = self._calls.call("v3.Records/Write", request, v3.WriteResponse, timeout, doubt=doubt, streamed=request)
+        return self._results((yield from call))
 
     def _results(self, done: v3.WriteResponse) -> list[Written]:
         revision = Revision._of(done.revision) if done.HasField("revision") else None
@@ -144,8 +115,6 @@ class Guard:
 
     key: bytes
     revision: Revision
-    # The cluster knows it as a lock, so its revision outlasts an update.
-    may_update: bool
 
     def protect(self, operation: Operation) -> Operation:
         """No write through a lock takes away its TTL."""
@@ -153,9 +122,6 @@ class Guard:
             return operation
         if isinstance(operation, Increment | SetTtl) or (isinstance(operation, Put) and operation.ttl is not None):
             raise errors.Refused(f"{self.key!r} is the lock itself; put only a value, without a TTL", "KEY_LOCKED")
-        if not self.may_update:
-            message = "a lock's value can change only if it was taken at cluster version 0.5; nothing was written"
-            raise errors.TooOld(message, "CLUSTER_VERSION_TOO_LOW")
         return Update(operation.key, operation.value, operation.expect)
 
 
@@ -191,10 +157,10 @@ class Operations:
     def batch(self, operations: Iterable[Operation], timeout: float | None = None) -> Steps[list[Written]]:
         self.check_held()
         if not (guard := self._guard):
-            return (yield from self.send(list(operations), timeout))
+            return (yield from self._send(list(operations), timeout))
         try:
             return (
-                yield from self.send([Check(guard.key, guard.revision), *map(guard.protect, operations)], timeout)
+                yield from self._send([Check(guard.key, guard.revision), *map(guard.protect, operations)], timeout)
             )[1:]
         except errors.Refused as refused:
             if refused.metadata.get("operation") == "0":
@@ -227,9 +193,8 @@ class Operations:
             page_token=token,
             consistency=_consistency(stale),
         )
-        method = "v3.Records/List" if what.start or what.end or what.keys_only else "v2.Records/List"
         found = yield from self._read(
-            lambda: self.calls.page(method, request, "start" if what.is_scan and not token else "continue"),
+            lambda: self.calls.page(request, "start" if what.is_scan and not token else "continue"),
             lambda found: {at.partition_id for at in found.positions} | {one.partition_id for one in found.records},
         )
         cursor = Cursor._of(found.cluster_uuid, found.positions) if found.positions else None
@@ -257,11 +222,8 @@ class Operations:
         found = yield from self.calls.call("v2.Records/Describe", v2.DescribeRequest(), v2.Keyspace)
         return [Colocation(rule.prefix, rule.segments) for rule in found.colocations]
 
-    def send(
-        self, operations: Sequence[Operation], timeout: float | None, is_upkeep: bool = False
-    ) -> Steps[list[Written]]:
-        """A batch with the fence, whatever has become of the locks."""
-        batch = Batch(self.calls, self.fence, operations, is_upkeep)
+    def _send(self, operations: Sequence[Operation], timeout: float | None) -> Steps[list[Written]]:
+        batch = Batch(self.calls, self.fence, operations)
         try:
             if _only_reads(operations):
                 return (yield from self._read(lambda: batch.send(timeout), lambda found: {found[0].partition}))
@@ -274,7 +236,7 @@ class Operations:
 
     def _feed(self, prefix: Data, cursor: Cursor | None) -> ChangeFeed:
         if cursor is None:
-            raise errors.EvenkeelError("the list has no positions to watch from; upgrade every broker and gateway")
+            raise errors.EvenkeelError("the list has no positions to watch from")
         return ChangeFeed(self.calls, cursor, prefix=to_bytes(prefix))
 
 

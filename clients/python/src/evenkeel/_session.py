@@ -18,8 +18,6 @@ from evenkeel.records import ANY, Condition, Data, Delete, Put, Touch, Written, 
 
 _log = logging.getLogger("evenkeel")
 _RECORDS_MAX = 10_000
-# After a gateway of release 0.4.0 has refused to renew in one call, it is asked again this much later.
-_UPGRADE_SECONDS = 30
 
 
 class Session(Reader, Handle):
@@ -40,7 +38,6 @@ class Session(Reader, Handle):
         self._home = Home("session")
         self.lost = Lost()
         self._over = Lost()
-        self._is_old_until = 0.0
         # Guards the fields below, and is notified when a thread that waits for them has something to do.
         self._changed = threading.Condition()
         self._held: dict[bytes, Held] = {}
@@ -54,7 +51,7 @@ class Session(Reader, Handle):
         spawn("session", self._keep_alive)
 
     def put(self, key: Data, value: Data, *, expect: Condition = ANY) -> Written:
-        return self._gateways.run(self._put(Put(key, value, expect, self._ttl)))[0]
+        return self._gateways.run(self._put(Put(key, value, expect, self._ttl)))
 
     def delete(self, key: Data) -> None:
         """Deletes one of the session's records."""
@@ -81,7 +78,7 @@ class Session(Reader, Handle):
             self.lost.set()
         return max(left, 0)
 
-    def _put(self, operation: Put | _TakeLock, timeout: float | None = None) -> Steps[tuple[Written, Batch]]:
+    def _put(self, operation: Put | _TakeLock, timeout: float | None = None) -> Steps[Written]:
         key = to_bytes(operation.key)
         yield from self._await_settled(key)
         self._operations.check_held()
@@ -103,7 +100,7 @@ class Session(Reader, Handle):
                 spawn("session", self._settle, put)
             raise
         self._end_put(put, written)
-        return written, put
+        return written
 
     def _await_settled(self, key: bytes) -> Steps[None]:
         """Otherwise an abandoned put could overtake the next write of its key."""
@@ -142,9 +139,7 @@ class Session(Reader, Handle):
             if written and not (known and known.revision.position >= written.position):
                 assert written.revision is not None and sent is not None
                 # The earlier revision was still there when it was last renewed.
-                self._held[key] = Held(
-                    key, written.revision, max(sent, known.renewed if known else 0), written.partition
-                )
+                self._held[key] = Held(key, written.revision, max(sent, known.renewed if known else 0))
             if self._is_closed or (sent and now() > sent + self._ttl / 10):
                 self._changed.notify_all()
         put.finish()
@@ -156,7 +151,7 @@ class Session(Reader, Handle):
             held = self._held.pop(key, None)
         if held:
             try:
-                yield from _renewal.in_a_batch(self._operations, Delete, [held], self._gateways.calls.timeout)
+                yield from _renewal.in_one_call(self._operations, Delete, [held], self._gateways.calls.timeout)
             except (GeneratorExit, *errors._PASSING):
                 spawn("session", self._release, [held])
                 raise
@@ -203,25 +198,20 @@ class Session(Reader, Handle):
         done: Callable[[list[Held], list[Held], float], object],
     ) -> bool:
         """Reports each part that has succeeded to `done`. Returns whether another attempt could do more."""
-        is_old = now() < self._is_old_until
-        split, call = (_renewal.batches, _renewal.in_a_batch) if is_old else (_renewal.messages, _renewal.in_one_call)
         deadline = now() + timeout
         failures = []
 
         def send(part: list[Held]) -> None:
             sent = now()
             try:
-                done(part, self._gateways.run(call(self._operations, action, part, deadline - sent)), sent)
+                changed = self._gateways.run(_renewal.in_one_call(self._operations, action, part, deadline - sent))
+                done(part, changed, sent)
             except errors.EvenkeelError as error:
                 failures.append(error)
 
-        in_parallel("session", send, split(records))
-        for failure in failures:
-            if isinstance(failure, errors.TooOld) and not is_old:
-                self._is_old_until = now() + _UPGRADE_SECONDS
-                return self._apply(action, records, deadline - now(), done)
-            if isinstance(failure, errors.Fenced):
-                self.lost.set()
+        in_parallel("session", send, _renewal.messages(records))
+        if any(isinstance(failure, errors.Fenced) for failure in failures):
+            self.lost.set()
         if failures:
             _log.warning("cannot %s a session's records: %s", "renew" if action is Touch else "delete", failures[0])
         return any(isinstance(failure, errors._PASSING) for failure in failures)

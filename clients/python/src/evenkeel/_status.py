@@ -33,6 +33,7 @@ _CODES = {code.value[0]: code for code in Code}
 _TRANSIENT = {Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.ABORTED, Code.CANCELLED}
 # grpcio tells a connection that never opened from one that broke only by its message.
 _NOT_CONNECTED = ("failed to connect to all addresses", "DNS resolution failed", "errors resolving")
+_GATEWAY_IS_OLDER = "the gateway is older than this client; upgrade the servers first"
 
 
 @dataclass
@@ -50,20 +51,16 @@ class Status:
         trailers = dict(iter(cast("Iterable[tuple[str, bytes]]", error.trailing_metadata() or ())))
         with suppress(DecodeError):
             status._read_details(trailers.get("grpc-status-details-bin", b""))
-        if not status.reason:
-            status.reason = status._reason_of_older_gateway()
+        # grpcio gives a proxy's HTTP 404 the same code, but with a message.
+        is_bare = status.code == Code.UNIMPLEMENTED and not status.reason and not status.message
+        if is_bare or status.reason == "UNKNOWN_METHOD":
+            return cls(Code.UNIMPLEMENTED, _GATEWAY_IS_OLDER, "CLUSTER_VERSION_TOO_LOW")
         return status
 
     @classmethod
     def of_streamed(cls, error: WriteError) -> "Status":
         retry_after = error.retry_after_ms / 1000 if error.HasField("retry_after_ms") else None
         return cls(_CODES.get(error.code, Code.UNKNOWN), error.message, error.reason, dict(error.metadata), retry_after)
-
-    def _reason_of_older_gateway(self) -> str:
-        """Gateways before release 0.5.0 sent these two without details. grpcio also reads HTTP's 404 as the first."""
-        if self.code == Code.UNIMPLEMENTED and not self.message:
-            return "UNKNOWN_METHOD"
-        return "MESSAGE_TOO_LARGE" if self.code == Code.OUT_OF_RANGE and "length too large" in self.message else ""
 
     def _read_details(self, encoded: bytes) -> None:
         info = error_details_pb2.ErrorInfo()
@@ -81,11 +78,6 @@ class Status:
         if not self.reason:
             return True
         return self.retry_after is not None or self.code in _TRANSIENT or self.reason == "SLOW_WATCHER"
-
-    @property
-    def is_unknown_method(self) -> bool:
-        """With authentication, a gateway demands its highest role for a method that it does not know."""
-        return self.reason == "UNKNOWN_METHOD" or self.metadata.get("needs") == "operate"
 
     @property
     def is_overload(self) -> bool:

@@ -39,9 +39,7 @@ class Feed(ABC, Generic[T]):
         self._timeout = timeout
         self.pending: deque[T] = deque()
         self._failures = 0
-        self._too_old = 0
         self._broken_at = now()
-        self._responses = 0
         self._silences = 0
         self._silent_at = math.inf
         self._tls_problems: dict[int, str] = {}
@@ -54,18 +52,14 @@ class Feed(ABC, Generic[T]):
         # Whether a caller waits for the first response. An outage then ends it after the client's timeout.
         self.is_opening = False
 
-    def expect(self) -> float | None:
-        """Begins a wait. Returns the seconds after which to give the stream up, unless it may be silent."""
+    def expect(self) -> float:
+        """Begins a wait. Returns the seconds after which to give the stream up."""
         # A large response may need longer on a slow link.
-        limit = _SILENCE_SECONDS * (1 << min(self._silences, 4)) if self._shows_progress() else None
-        self._silent_at = now() + (limit or math.inf)
+        limit = _SILENCE_SECONDS * (1 << min(self._silences, 4))
+        self._silent_at = now() + limit
         return limit
 
-    def _shows_progress(self) -> bool:
-        return True
-
     def open(self) -> Attempt:
-        self._responses = 0
         self._opened_at = now()
         timeout = self._timeout and self._timeout / 2
         request = self._request().SerializeToString()
@@ -75,7 +69,6 @@ class Feed(ABC, Generic[T]):
 
     def received(self, encoded: bytes) -> None:
         self._failures = 0
-        self._too_old = 0
         self._attempt.is_answered = True
         self._starvation = None
         self._tls_problems.clear()
@@ -84,7 +77,6 @@ class Feed(ABC, Generic[T]):
         self.is_opening = False
         # Not sooner: small responses of other partitions may precede the one that was too slow.
         self._silences = 0 if now() >= self._opened_at + _SILENCE_SECONDS else self._silences
-        self._responses += 1
         self._decode(encoded)
 
     def take(self) -> T:
@@ -114,12 +106,8 @@ class Feed(ABC, Generic[T]):
         if self._was_given_up(status):
             status = SILENT
             self._silences = self._silences + 1
-        if self._calls.falls_back(self._attempt, status):
-            return 0
         if not self._calls.may_pass(self._attempt, status):
-            self._too_old += status.is_unknown_method
-            if not status.is_unknown_method or self._too_old >= len(self._calls.settings.addresses):
-                raise self._calls.refusal(self._attempt, status)
+            raise status.refusal()
         self._note_tls_problem(status)
         if status.is_overload and not self._at_limit:
             self._at_limit = status, now()
@@ -168,21 +156,14 @@ class PoolFeed(Feed[Pool]):
     def __init__(self, calls: Calls, pool: str, timeout: float | None = None) -> None:
         super().__init__(calls, "v1.Pools/WatchPool", timeout)
         self._pool = pool
-        self._was_notified = False
-
-    def _shows_progress(self) -> bool:
-        """An older gateway sends no empty messages."""
-        return self._was_notified or not self._responses
 
     def _request(self) -> Message:
-        self._was_notified = False
         return pools_pb2.WatchPoolRequest(pool=self._pool)
 
     def _decode(self, encoded: bytes) -> None:
+        # An empty message only shows progress.
         if encoded:
             self.pending.append(Pool._of(pools_pb2.Pool.FromString(encoded)))
-        else:
-            self._was_notified = True
 
 
 class LeaderFeed(Feed[Leader | None]):
@@ -215,7 +196,7 @@ class StartFeed(Feed[Cursor]):
     """Where a watch starts in the first partition that responds."""
 
     def __init__(self, calls: Calls, prefix: bytes, key: bytes) -> None:
-        super().__init__(calls, "v3.Records/Watch" if key else "v2.Records/Watch", calls.timeout)
+        super().__init__(calls, "v3.Records/Watch", calls.timeout)
         self._prefix = prefix
         self._key = key
 
@@ -229,7 +210,7 @@ class StartFeed(Feed[Cursor]):
 
 class ChangeFeed(Feed[Change]):
     def __init__(self, calls: Calls, start: Cursor, *, prefix: bytes = b"", key: bytes = b"") -> None:
-        super().__init__(calls, "v3.Records/Watch" if key else "v2.Records/Watch")
+        super().__init__(calls, "v3.Records/Watch")
         self._prefix = prefix
         self._key = key
         self._cluster = start.cluster

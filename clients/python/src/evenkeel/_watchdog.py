@@ -19,13 +19,12 @@ class Watchdog:
         self._wait: tuple[float, Callable[[], object]] | None = None
 
     @contextmanager
-    def limit(self, seconds: float | None, interrupt: Callable[[], object]) -> Iterator[None]:
-        if seconds is not None:
-            with self._lock:
-                self._wait = (time.monotonic() + seconds, interrupt)
-                if not self._is_running:
-                    spawn("watchdog", self._run)
-                    self._is_running = True
+    def limit(self, seconds: float, interrupt: Callable[[], object]) -> Iterator[None]:
+        with self._lock:
+            self._wait = (time.monotonic() + seconds, interrupt)
+            if not self._is_running:
+                spawn("watchdog", self._run)
+                self._is_running = True
         try:
             yield
         finally:

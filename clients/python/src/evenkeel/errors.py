@@ -68,7 +68,7 @@ class PositionNotAvailable(Refused):
 
 
 class TooOld(Refused):
-    """The call needs a newer gateway, or a higher cluster version."""
+    """The servers are older than this client. Upgrade them first."""
 
 
 class MemberGone(Refused):

@@ -3,8 +3,6 @@
 import logging
 import threading
 import time
-from contextlib import suppress
-from itertools import count
 from typing import TypeVar
 
 from typing_extensions import Self
@@ -108,7 +106,7 @@ class Contender:
         session.lost.listen(self._stop_observing)
         while not session._is_closed:
             try:
-                written, put = self._gateways.run(session._put(self._take, wait.for_call()))
+                written = self._gateways.run(session._put(self._take, wait.for_call()))
             except errors.PreconditionFailed:
                 if wait.left() == 0:
                     raise wait.timed_out(self._take.key) from None
@@ -121,7 +119,7 @@ class Contender:
             if session._left() < self._take.ttl / 3:
                 raise errors.Unavailable("the lock ran out as it was acquired; try again, or raise its ttl")
             assert written.revision is not None and written.token is not None
-            return kind(session, Guard(self._key, written.revision, put.operations == [self._take]), written.token)
+            return kind(session, Guard(self._key, written.revision), written.token)
         return None
 
     def _stop_observing(self) -> None:
@@ -136,15 +134,8 @@ class Contender:
         timer.daemon = True
         timer.start()
         try:
-            with leaders, suppress(errors.TooOld):
+            with leaders:
                 if not lost.is_set():
                     all(leaders)
-                return
         finally:
             timer.cancel()
-        # A gateway of release 0.4.0 has no observers.
-        for polls in count():
-            if lost.wait(backoff(min(polls, 4))) or wait.left() == 0:
-                return
-            if not self._gateways.run(self._operations.get(self._key, False, wait.for_call())):
-                return

@@ -299,9 +299,8 @@ class Stream(Handle, Generic[T]):
         call, connections, _ = self._call
         _check_loop(connections.loop)
         reading = _receive(call.read())
-        if limit := self._feed.expect():
-            watchdog = connections.loop.call_later(limit, call.cancel)
-            reading.add_done_callback(lambda _: watchdog.cancel())
+        watchdog = connections.loop.call_later(self._feed.expect(), call.cancel)
+        reading.add_done_callback(lambda _: watchdog.cancel())
         return reading
 
     def _handle(self, result: bytes | Status) -> None:

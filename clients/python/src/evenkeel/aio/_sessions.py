@@ -28,7 +28,7 @@ class Session(Reader, Handle):
         self._session, self.lost = session, LoopLost(session.lost)
 
     async def put(self, key: Data, value: Data, *, expect: Condition = ANY) -> Written:
-        return (await self._gateways.run(self._session._put(Put(key, value, expect, self._session._ttl))))[0]
+        return await self._gateways.run(self._session._put(Put(key, value, expect, self._session._ttl)))
 
     async def delete(self, key: Data) -> None:
         await self._gateways.run(self._session._delete(key))
