@@ -7,7 +7,6 @@ encoded again, without compression. Streams then share no state, and one can be 
 import asyncio
 import base64
 import math
-import re
 import time
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -20,9 +19,6 @@ PREFACE_BYTES = 24
 # A gRPC status, and an error code of HTTP/2.
 UNIMPLEMENTED, INTERNAL_ERROR = 12, 2
 SHARED_STREAM = "/evenkeel.v3.Requests/Stream"
-METHODS_OF_0_4 = re.compile(
-    r"/evenkeel\.(v1\.\w+/\w+|v2\.Pools/ReportFailure|v2\.Records/(Write|Get|List|Watch|Colocate|Describe|RaiseTokens))"
-)
 
 # What can happen to a response, besides being replaced by `http_status` or `grpc_status`.
 DISCONNECT, HOLD = "disconnect", "hold"
@@ -109,9 +105,9 @@ class Proxy:
         self.stalled_until = 0
         self.accepted = 0
         self.first_accepted_at = math.inf
-        # Responds to newer methods as a gateway of release 0.4.0 does.
+        # Responds as a gateway does that is older than the client, and knows none of its methods in `evenkeel.v3`.
         self.is_old = False
-        # Refuses the shared stream as a gateway of release 0.6.0 does, so that a busy client makes single calls.
+        # Refuses the shared stream as a proxy that passes no streams does, so that a busy client makes single calls.
         self.refuses_shared_stream = False
         self.exchanges, self.faults, self._connections, self._server = [], [], set(), None
 
@@ -150,7 +146,7 @@ class Proxy:
 
     def is_unimplemented(self, path):
         if self.is_old:
-            return not METHODS_OF_0_4.fullmatch(path)
+            return path.startswith("/evenkeel.v3.")
         return self.refuses_shared_stream and path == SHARED_STREAM
 
     def stall(self, seconds):

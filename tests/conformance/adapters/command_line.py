@@ -16,7 +16,7 @@ REASONS = {
     "FENCED": r"passed on|passed to another owner",
     "PRECONDITION_FAILED": r"the record exists|no such record",
     "NOT_A_NUMBER": r"not a .*number|not an? .*integer",
-    "CLUSTER_VERSION_TOO_LOW": r"needs release|cluster version",
+    "CLUSTER_VERSION_TOO_LOW": r"older than this client",
     "POSITION_NOT_AVAILABLE": r"are from cluster",
     "UNKNOWN_TOKEN": r"token",
     "SHARDS_DIFFER": r"shards",

@@ -8,7 +8,7 @@ from proxy import DISCONNECT, HOLD, grpc_status, http_status, overloaded
 from stage import NO_TIMEOUTS, SHORT_TIMEOUT_MS, heavy_scenario, persist, scenario, scenario_for
 
 UNAUTHENTICATED = 16
-# A bare 12, UNIMPLEMENTED, is how older gateways refuse a method.
+# A bare 12, UNIMPLEMENTED, means that the gateway is older than the client.
 LOSSES = {
     "connection": [DISCONNECT],
     "silence": [HOLD],

@@ -205,19 +205,6 @@ async def a_write_to_its_own_key_keeps_a_lock_as_it_is(stage, take):
     assert await stage.cluster.get(stage.name) is None
 
 
-@scenario
-async def a_key_lock_works_with_an_older_gateway(stage):
-    client, proxy = await stage.proxied_client()
-    proxy.is_old = True
-    first = await key_lock(client, stage.name, TTL_MS)
-    waiter = key_lock(client, stage.name)
-    await outlast_ttl()
-    assert not await first.lost() and await waiter.is_pending_after(0)
-    await first.close()
-    await (await waiter).close()
-    await until(lambda: stage.cluster.get(stage.name), lambda value: value is None)
-
-
 @scenario_for(**RECORD_LOCKS)
 async def what_a_fenced_client_opens_keeps_its_fence(stage, take):
     plain, key = await stage.client(), f"{stage.name}.data"

@@ -70,15 +70,10 @@ async def a_list_takes_a_range_or_only_keys(stage):
 
 
 @scenario
-async def an_older_gateway_refuses_new_calls(stage):
+async def an_older_gateway_is_named_with_the_remedy(stage):
     (client, proxy), key = await stage.proxied_client(), stage.name
     proxy.is_old = True
-    await client.put(key=key, value="a", ttl_ms=LONG_TTL_MS)
-    for call in (
-        client.put(key=key, value="b", keep_ttl=True),
-        client.touch(key=key, ttl_ms=1_000),
-        client.batch(operations=[{"put": {"key": key, "value": "c"}}, {"get": {"key": key}}]),
-        client.list(start=key, end=key + "~"),
-    ):
-        await call.fails("refused", reason="CLUSTER_VERSION_TOO_LOW")
-    assert await client.list(prefix=key) == [{"key": key, "value": "a", "ttl_ms": LONG_TTL_MS}]
+    for call in (client.put(key=key, value="v", ttl_ms=LONG_TTL_MS), client.list(prefix=key)):
+        failure = await call.fails("refused", reason="CLUSTER_VERSION_TOO_LOW")
+        assert "older than this client; upgrade the servers first" in str(failure), failure
+    assert await stage.cluster.get(key) is None

@@ -9,10 +9,9 @@ from stage import LONG_TTL_MS, NO_TIMEOUTS, SHORT_TIMEOUT_MS, TTL_MS, outlast_tt
 RENEW = "/evenkeel.v3.Records/Renew"
 
 
-@scenario_for(current=False, older_gateway=True)
-async def a_session_keeps_its_records_until_it_is_closed(stage, is_old):
+@scenario
+async def a_session_keeps_its_records_until_it_is_closed(stage):
     client, proxy = await stage.proxied_client()
-    proxy.is_old = is_old
     session, keys = await client.session(ttl_ms=TTL_MS // 2), [f"{stage.name}/{number:02}" for number in range(40)]
     for some in (keys[at : at + 5] for at in range(0, len(keys), 5)):
         await asyncio.gather(*(session.put(key=key, value="v") for key in some))
