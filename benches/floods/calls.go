@@ -3,10 +3,17 @@ package main
 import (
 	"context"
 	"fmt"
+	"log/slog"
 	"math/rand/v2"
-	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
 
 	"evenkeel"
+	v1 "evenkeel/v1"
+	v2 "evenkeel/v2"
 )
 
 const (
@@ -16,9 +23,27 @@ const (
 	largeRecords = 100
 )
 
-type call func(context.Context, *evenkeel.Client) error
+// A client also has a connection for generated stubs, because a busy Go client makes no single calls.
+type client struct {
+	*evenkeel.Client
+	stubs *grpc.ClientConn
+}
 
-var calls = map[string]call{"put": put, "put-ttl": putWithTTL, "put-large": putLarge, "get": get, "list": list}
+// newClient returns the nth client. Its stubs use one gateway, and connect when they are first used.
+func newClient(addresses []string, n int) (*client, error) {
+	ours, err := evenkeel.New(evenkeel.WithGateways(addresses...), evenkeel.WithLogger(slog.New(slog.DiscardHandler)))
+	if err != nil {
+		return nil, err
+	}
+	stubs, err := grpc.NewClient(addresses[n%len(addresses)], grpc.WithTransportCredentials(insecure.NewCredentials()))
+	return &client{ours, stubs}, err
+}
+
+type call func(context.Context, *client) error
+
+var calls = map[string]call{
+	"put": put, "put-call": putAsCall, "put-large": putLarge, "get": get, "get-call": getAsCall, "list": list,
+}
 
 // noise is the source of values that do not compress.
 var noise = func() []byte {
@@ -41,28 +66,37 @@ func recordKey(n int) string {
 	return fmt.Sprint(listPrefix(n/recordsPerList), n%recordsPerList)
 }
 
-func put(ctx context.Context, c *evenkeel.Client) error {
+func put(ctx context.Context, c *client) error {
 	_, err := c.Put(ctx, recordKey(rand.N(records)), value(smallBytes))
 	return err
 }
 
-// putWithTTL is a small put that the client of release 0.5.0 does not stream.
-func putWithTTL(ctx context.Context, c *evenkeel.Client) error {
-	_, err := c.Put(ctx, recordKey(rand.N(records)), value(smallBytes), evenkeel.WithTTL(24*time.Hour))
+func putAsCall(ctx context.Context, c *client) error {
+	request := &v1.PutRequest{Key: []byte(recordKey(rand.N(records))), Value: value(smallBytes)}
+	_, err := v1.NewRecordsClient(c.stubs).Put(ctx, request)
+	// Only a refusal at a limit rules out that the put was applied.
+	if err != nil && status.Code(err) != codes.ResourceExhausted {
+		return fmt.Errorf("%w: %w", evenkeel.ErrOutcomeUnknown, err)
+	}
 	return err
 }
 
-func putLarge(ctx context.Context, c *evenkeel.Client) error {
+func putLarge(ctx context.Context, c *client) error {
 	_, err := c.Put(ctx, fmt.Sprint("large/", rand.N(largeRecords)), value(largeBytes))
 	return err
 }
 
-func get(ctx context.Context, c *evenkeel.Client) error {
+func get(ctx context.Context, c *client) error {
 	_, err := c.Get(ctx, recordKey(rand.N(records)))
 	return err
 }
 
-func list(ctx context.Context, c *evenkeel.Client) error {
+func getAsCall(ctx context.Context, c *client) error {
+	_, err := v2.NewRecordsClient(c.stubs).Get(ctx, &v1.GetRequest{Key: []byte(recordKey(rand.N(records)))})
+	return err
+}
+
+func list(ctx context.Context, c *client) error {
 	found := 0
 	for _, err := range c.List(ctx, listPrefix(rand.N(records/recordsPerList))) {
 		if err != nil {

@@ -1,6 +1,4 @@
 // Floods makes the load for the script beside it, and prints its figures as JSON. See README.md.
-//
-// It must also compile with the client of release 0.5.0.
 package main
 
 import (
@@ -11,7 +9,6 @@ import (
 	"flag"
 	"fmt"
 	"log"
-	"log/slog"
 	"math/rand/v2"
 	"os"
 	"slices"
@@ -39,7 +36,7 @@ const (
 
 var (
 	gateways = flag.String("gateways", "", "addresses, separated by commas")
-	callName = flag.String("call", "get", "put, put-ttl, put-large, get or list")
+	callName = flag.String("call", "get", "put, put-call, put-large, get, get-call or list")
 	clients  = flag.Int("clients", 1, "how many clients share the calls")
 	callers  = flag.Int("callers", 1, "calls in flight in a closed loop")
 	rate     = flag.Float64("rate", 1, "calls per second in an open loop")
@@ -51,7 +48,7 @@ type figures map[string]any
 
 func main() {
 	flag.Parse()
-	modes := map[string]func([]*evenkeel.Client) figures{
+	modes := map[string]func([]*client) figures{
 		"fill": fill, "capacity": capacity, "flood": flood, "light": light,
 	}
 	mode := modes[flag.Arg(0)]
@@ -87,23 +84,25 @@ func prepare(count int, step func(ctx context.Context, n int) error) {
 }
 
 // connect returns clients whose connections are open.
-func connect() []*evenkeel.Client {
-	all := make([]*evenkeel.Client, *clients)
+func connect() []*client {
+	all := make([]*client, *clients)
 	prepare(len(all), func(ctx context.Context, n int) (err error) {
-		quiet := evenkeel.WithLogger(slog.New(slog.DiscardHandler))
-		if all[n], err = evenkeel.New(evenkeel.WithGateways(strings.Split(*gateways, ",")...), quiet); err != nil {
+		if all[n], err = newClient(strings.Split(*gateways, ","), n); err != nil {
 			return err
 		}
-		if _, err = all[n].Get(ctx, recordKey(0)); errors.Is(err, evenkeel.ErrNotFound) {
-			return nil
+		if _, err = all[n].Get(ctx, recordKey(0)); err != nil && !errors.Is(err, evenkeel.ErrNotFound) {
+			return err
 		}
-		return err
+		if strings.HasSuffix(*callName, "-call") {
+			return getAsCall(ctx, all[n])
+		}
+		return nil
 	})
 	return all
 }
 
 // settle waits until the cluster has worked off the last flood.
-func settle(c *evenkeel.Client) {
+func settle(c *client) {
 	check(within(setupTimeout, func(ctx context.Context) error {
 		for quick := 0; quick < settledPuts; quick++ {
 			began := time.Now()
@@ -125,7 +124,7 @@ func awaitStart() {
 	check(err)
 }
 
-func fill(all []*evenkeel.Client) figures {
+func fill(all []*client) figures {
 	prepare(records, func(ctx context.Context, n int) error {
 		_, err := all[0].Put(ctx, recordKey(n), value(smallBytes))
 		return err
@@ -134,7 +133,7 @@ func fill(all []*evenkeel.Client) figures {
 }
 
 // capacity measures a closed loop, in which each caller has one call in flight.
-func capacity(all []*evenkeel.Client) figures {
+func capacity(all []*client) figures {
 	settle(all[0])
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
@@ -173,7 +172,7 @@ func openLoop(perSecond float64, call func(n int)) (offered int) {
 	return offered
 }
 
-func flood(all []*evenkeel.Client) figures {
+func flood(all []*client) figures {
 	awaitStart()
 	var acknowledged, unknown atomic.Int64
 	call, end := calls[*callName], time.Now().Add(*length)
@@ -195,7 +194,7 @@ func flood(all []*evenkeel.Client) figures {
 }
 
 // light makes a few puts and gets, and holds key locks. It leaves those to expire.
-func light(all []*evenkeel.Client) figures {
+func light(all []*client) figures {
 	c, name := all[0], rand.Uint64()
 	settle(c)
 	locks := make([]*evenkeel.KeyLock, lightLocks)
