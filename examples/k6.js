@@ -25,7 +25,7 @@ const client = new grpc.Client();
 let isConnected = false;
 
 function call(method, request) {
-  const response = client.invoke(`evenkeel.v1.Records/${method}`, request, { timeout: "15s" });
+  const response = client.invoke(`evenkeel.${method}`, request, { timeout: "15s" });
   if (response.status !== grpc.StatusOK) throw new Error(`${method}: ${response.error.message}`);
 }
 
@@ -37,8 +37,8 @@ export default function () {
       isConnected = true;
     }
     const key = encoding.b64encode(`k6/${__VU}/${__ITER % KEYS_PER_USER}`);
-    call("Put", { key, value: VALUE });
-    call("Get", { key });
+    call("v1.Records/Put", { key, value: VALUE });
+    call("v2.Records/Get", { key });
   } catch (error) {
     failedRequests.add(1);
     console.warn(`${error}`);

@@ -18,7 +18,7 @@ CONTROL = "control"
 # Also lets a proxy forget the gateways that have refused it while the clients were gathered.
 CALM_SECONDS = 2
 WATCH_CATCH_UP_SECONDS = 15
-# After a proxy's error, the Rust client of release 0.7.0 makes single calls for 30 s.
+# After a proxy's error, a client makes single calls for 5 s, and that may happen several times while the load starts.
 STREAMS_WAIT_SECONDS = 45
 # Only a lack of CPU delays a call so far beyond the short deadline.
 SWAMPED_SECONDS = 3
