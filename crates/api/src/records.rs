@@ -1,4 +1,4 @@
-//! Records: `/v1/records` and `/v2/records`.
+//! Records: `/v2/records`.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

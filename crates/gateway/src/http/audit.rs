@@ -172,7 +172,7 @@ mod tests {
         let table: [(Method, &str, Named); 15] = [
             (Method::GET, "/cluster/v2/rebalance", None),
             (Method::POST, "/cluster/v2/rebalance?dryRun=true", None),
-            (Method::PUT, "/v1/records/k", None),
+            (Method::PUT, "/v2/records/k", None),
             (Method::DELETE, "/v2/records/k", None),
             (Method::POST, "/cluster/v2/partitions/0/verify", Some(("verify", Some("partition 0")))),
             (Method::POST, "/cluster/v2/rebalance?dryRun=false", Some(("rebalance", None))),

@@ -69,11 +69,11 @@ mod tests {
     #[test]
     fn a_route_is_counted_as_the_grpc_method_that_does_the_same() {
         let table = [
-            ("GET /v1/records", "List", "Watch"),
+            ("GET /v2/records", "List", "Watch"),
             ("GET /v2/records/a/b", "Get", "Get"),
             ("HEAD /v2/records/a", "Get", "Get"),
             ("PUT /v2/records/pools/p/members", "Put", "Put"),
-            ("DELETE /v1/records/a", "Delete", "Delete"),
+            ("DELETE /v2/records/a", "Delete", "Delete"),
             ("POST /v2/batch", "Batch", "Batch"),
             ("POST /v2/sessions/renew", "Batch", "Batch"),
             ("POST /v2/elections/resign", "Batch", "Batch"),

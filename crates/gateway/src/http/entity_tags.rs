@@ -10,66 +10,38 @@ use crate::refusals::Refusal;
 const IF_MATCH: &str = "If-Match";
 const IF_NONE_MATCH: &str = "If-None-Match";
 
-/// What a record's `ETag` holds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum TagKind {
-    /// At `/v1/records`. Starts again at 1 after a delete.
-    Version,
-    /// At `/v2/records`. Never repeats.
-    Revision,
+/// A record's `ETag` is its revision, which never repeats.
+pub(super) fn etag(revision: Revision) -> Option<HeaderValue> {
+    format!("\"{revision}\"").try_into().ok()
 }
 
-impl TagKind {
-    /// The kind that the records at this path have.
-    pub(super) fn of_path(path: &str) -> Self {
-        if path.starts_with("/v1/") { Self::Version } else { Self::Revision }
-    }
-
-    /// `None` for a revision while the cluster has no UUID.
-    pub(super) fn etag(self, version: u64, revision: Option<Revision>) -> Option<HeaderValue> {
-        let tag = match self {
-            Self::Version => format!("\"{version}\""),
-            Self::Revision => format!("\"{}\"", revision?),
-        };
-        tag.try_into().ok()
-    }
-
-    /// The condition of a write. Brokers evaluate a single one, so lists and weak tags are refused.
-    pub(super) fn precondition(self, headers: &HeaderMap) -> Result<Option<Precondition>, Refusal> {
-        let condition = match (Tags::of(headers, IF_MATCH)?, Tags::of(headers, IF_NONE_MATCH)?) {
-            (None, None) => return Ok(None),
-            (Some(_), Some(_)) => return Err(bad(IF_MATCH, "comes with If-None-Match; give one of them")),
-            (None, Some(Tags::Any)) => Condition::MustNotExist(true),
-            (None, Some(Tags::List(_))) => {
-                return Err(bad(IF_NONE_MATCH, "a write takes only *: the record must not exist"));
-            }
-            (Some(tags), None) => self.if_match(&tags).map_err(|problem| bad(IF_MATCH, problem))?,
-        };
-        Ok(Some(Precondition { condition: Some(condition) }))
-    }
-
-    fn if_match(self, tags: &Tags<'_>) -> Result<Condition, &'static str> {
-        let only = match tags {
-            Tags::Any if self == Self::Revision => return Ok(Condition::MustExist(true)),
-            Tags::List(tags) if tags.len() == 1 && !tags[0].is_weak => Some(tags[0].text),
-            Tags::Any | Tags::List(_) => None,
-        };
-        match (self, only) {
-            (Self::Version, only) => (only.and_then(|text| text.parse().ok()).map(Condition::VersionEquals))
-                .ok_or(
-                    "give one version as GET shows it in ETag, such as \"3\"; revisions are for /v2/records",
-                ),
-            (Self::Revision, None) => Err("a write takes no list and no weak tag; give one ETag, or *"),
-            (Self::Revision, Some(text)) => match text.parse::<Revision>() {
-                Ok(revision) => Ok(Condition::RevisionEquals(revision.into())),
-                Err(_) => Err("not a revision; give an ETag from /v2/records, unchanged"),
-            },
+/// The condition of a write. Brokers evaluate a single one, so lists and weak tags are refused.
+pub(super) fn precondition(headers: &HeaderMap) -> Result<Option<Precondition>, Refusal> {
+    let condition = match (Tags::of(headers, IF_MATCH)?, Tags::of(headers, IF_NONE_MATCH)?) {
+        (None, None) => return Ok(None),
+        (Some(_), Some(_)) => return Err(bad(IF_MATCH, "comes with If-None-Match; give one of them")),
+        (None, Some(Tags::Any)) => Condition::MustNotExist(true),
+        (None, Some(Tags::List(_))) => {
+            return Err(bad(IF_NONE_MATCH, "a write takes only *: the record must not exist"));
         }
+        (Some(tags), None) => if_match(&tags).map_err(|problem| bad(IF_MATCH, problem))?,
+    };
+    Ok(Some(Precondition { condition: Some(condition) }))
+}
+
+fn if_match(tags: &Tags<'_>) -> Result<Condition, &'static str> {
+    let Tags::List(tags) = tags else { return Ok(Condition::MustExist(true)) };
+    let [Tag { is_weak: false, text }] = tags[..] else {
+        return Err("a write takes no list and no weak tag; give one ETag, or *");
+    };
+    match text.parse::<Revision>() {
+        Ok(revision) => Ok(Condition::RevisionEquals(revision.into())),
+        Err(_) => Err("not a revision; give an ETag from /v2/records, unchanged"),
     }
 }
 
 /// The conditions of a `GET` or `HEAD`.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct ReadConditions<'a> {
     if_match: Option<Tags<'a>>,
     if_none_match: Option<Tags<'a>>,
@@ -84,11 +56,7 @@ pub(super) enum ReadOutcome {
 }
 
 impl<'a> ReadConditions<'a> {
-    /// `/v1/records` promises to ignore these headers on reads.
-    pub(super) fn of(kind: TagKind, headers: &'a HeaderMap) -> Result<Self, Refusal> {
-        if kind == TagKind::Version {
-            return Ok(Self::default());
-        }
+    pub(super) fn of(headers: &'a HeaderMap) -> Result<Self, Refusal> {
         Ok(Self { if_match: Tags::of(headers, IF_MATCH)?, if_none_match: Tags::of(headers, IF_NONE_MATCH)? })
     }
 
@@ -172,41 +140,34 @@ mod tests {
         pairs.iter().map(|(name, text)| (name.parse().unwrap(), value(text))).collect()
     }
 
-    fn condition(kind: TagKind, pairs: &[(&str, &str)]) -> Result<Option<Condition>, Refusal> {
-        Ok(kind.precondition(&headers(pairs))?.and_then(|given| given.condition))
+    fn condition(pairs: &[(&str, &str)]) -> Result<Option<Condition>, Refusal> {
+        Ok(precondition(&headers(pairs))?.and_then(|given| given.condition))
     }
 
     #[test]
-    fn writes_take_one_strong_tag_of_their_own_kind() {
-        use TagKind::{Revision, Version};
+    fn writes_take_one_strong_revision() {
+        assert_eq!(condition(&[]), Ok(None));
         let accepted = [
-            (Version, (IF_MATCH, "\"7\""), Condition::VersionEquals(7)),
-            (Version, (IF_NONE_MATCH, "*"), Condition::MustNotExist(true)),
-            (Revision, (IF_MATCH, "\"R\""), Condition::RevisionEquals(revision().into())),
-            (Revision, (IF_MATCH, "*"), Condition::MustExist(true)),
-            (Revision, (IF_NONE_MATCH, "*"), Condition::MustNotExist(true)),
+            ((IF_MATCH, "\"R\""), Condition::RevisionEquals(revision().into())),
+            ((IF_MATCH, "*"), Condition::MustExist(true)),
+            ((IF_NONE_MATCH, "*"), Condition::MustNotExist(true)),
         ];
-        for (kind, header, expected) in accepted {
-            assert_eq!(condition(kind, &[]), Ok(None));
-            assert_eq!(condition(kind, &[header]), Ok(Some(expected)));
+        for (header, expected) in accepted {
+            assert_eq!(condition(&[header]), Ok(Some(expected)));
         }
-        for (kind, value) in [(Version, "*"), (Version, "\"R\""), (Revision, "\"7\"")] {
-            assert!(condition(kind, &[(IF_MATCH, value)]).is_err(), "{kind:?} {value}");
-        }
-        for (kind, bare) in [(Version, "7"), (Revision, "R")] {
-            let tag = format!("\"{bare}\"");
-            let refused: [&[(&str, &str)]; 7] = [
-                &[(IF_MATCH, bare)],
-                &[(IF_MATCH, "")],
-                &[(IF_MATCH, &format!("W/{tag}"))],
-                &[(IF_MATCH, &format!("{tag}, {tag}"))],
-                &[(IF_MATCH, &tag), (IF_MATCH, &tag)],
-                &[(IF_NONE_MATCH, &tag)],
-                &[(IF_MATCH, &tag), (IF_NONE_MATCH, "*")],
-            ];
-            for pairs in refused {
-                assert!(condition(kind, pairs).is_err(), "{pairs:?}");
-            }
+        let tag = "\"R\"";
+        let refused: [&[(&str, &str)]; 8] = [
+            &[(IF_MATCH, "\"7\"")],
+            &[(IF_MATCH, "R")],
+            &[(IF_MATCH, "")],
+            &[(IF_MATCH, &format!("W/{tag}"))],
+            &[(IF_MATCH, &format!("{tag}, {tag}"))],
+            &[(IF_MATCH, tag), (IF_MATCH, tag)],
+            &[(IF_NONE_MATCH, tag)],
+            &[(IF_MATCH, tag), (IF_NONE_MATCH, "*")],
+        ];
+        for pairs in refused {
+            assert!(condition(pairs).is_err(), "{pairs:?}");
         }
     }
 
@@ -226,22 +187,14 @@ mod tests {
         ];
         for (pairs, expected) in table {
             let headers = headers(pairs);
-            let outcome = |kind| ReadConditions::of(kind, &headers).unwrap().evaluate(Some(revision()));
-            assert_eq!(
-                (outcome(TagKind::Revision), outcome(TagKind::Version)),
-                (expected, Full),
-                "{pairs:?}"
-            );
+            let outcome = ReadConditions::of(&headers).unwrap().evaluate(Some(revision()));
+            assert_eq!(outcome, expected, "{pairs:?}");
         }
     }
 
     #[test]
     fn a_record_without_a_revision_matches_no_tag() {
-        assert_eq!(TagKind::Revision.etag(3, None), None);
         let headers = headers(&[(IF_NONE_MATCH, "\"\"")]);
-        assert_eq!(
-            ReadConditions::of(TagKind::Revision, &headers).unwrap().evaluate(None),
-            ReadOutcome::Full
-        );
+        assert_eq!(ReadConditions::of(&headers).unwrap().evaluate(None), ReadOutcome::Full);
     }
 }

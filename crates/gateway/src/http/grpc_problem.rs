@@ -108,7 +108,7 @@ mod tests {
         ];
         for (refusal, code, reason, retries) in table {
             let status = Status::from(refusal);
-            let response = response(&status, &Uri::from_static("/v1/records/k"));
+            let response = response(&status, &Uri::from_static("/v2/records/k"));
             assert_eq!(response.status().as_u16(), code, "{reason}");
             assert_eq!(cause(&status).reason.unwrap().to_string(), reason);
             assert_eq!(response.headers().contains_key(header::RETRY_AFTER), retries, "{reason}");

@@ -100,15 +100,15 @@ mod tests {
     #[test]
     fn unknown_and_repeated_parameters_are_refused() {
         let of = |uri: &str| Parameters::of(&uri.parse().unwrap(), &["prefix", "limit", "consistency"]);
-        let given = of("/v1/records?prefix=a%2Fb+c&limit=5&").unwrap();
+        let given = of("/v2/records?prefix=a%2Fb+c&limit=5&").unwrap();
         assert_eq!((&given.bytes("prefix")[..], given.number("limit", 0)), (&b"a/b c"[..], Ok(5)));
         assert_eq!(given.consistency(), Ok(Consistency::Linearizable));
-        assert_eq!(of("/v1/records?consistency=STALE").unwrap().consistency(), Ok(Consistency::Stale));
-        assert!(of("/v1/records?prefx=a").is_err());
-        assert!(of("/v1/records?limit=1&limit=2").is_err());
+        assert_eq!(of("/v2/records?consistency=STALE").unwrap().consistency(), Ok(Consistency::Stale));
+        assert!(of("/v2/records?prefx=a").is_err());
+        assert!(of("/v2/records?limit=1&limit=2").is_err());
         for wrong in ["limit=0", "limit=-1", "limit=x", "limit="] {
-            assert!(of(&format!("/v1/records?{wrong}")).unwrap().number("limit", 0).is_err(), "{wrong}");
+            assert!(of(&format!("/v2/records?{wrong}")).unwrap().number("limit", 0).is_err(), "{wrong}");
         }
-        assert!(of("/v1/records?consistency=maybe").unwrap().consistency().is_err());
+        assert!(of("/v2/records?consistency=maybe").unwrap().consistency().is_err());
     }
 }

@@ -1,8 +1,7 @@
 //! Records over plain HTTP, for curl and for programs without gRPC: the same service, with the same limits,
 //! roles, metrics and errors.
 //!
-//! A record is its value: the body is raw bytes. Lists and watches are JSON, see `crate::records_json`. `/v1` and
-//! `/v2` differ only in their entity tags, see `entity_tags.rs`.
+//! A record is its value: the body is raw bytes. Lists and watches are JSON, see `crate::records_json`.
 
 use axum::body::Bytes;
 use axum::extract::State;
@@ -24,7 +23,7 @@ use xxhash_rust::xxh3::Xxh3;
 use super::api_error::{ApiError, ApiResult};
 use super::caller::KeyedCall;
 use super::counted_as::CountedAs;
-use super::entity_tags::{ReadConditions, ReadOutcome, TagKind};
+use super::entity_tags::{ReadConditions, ReadOutcome, etag, precondition};
 use super::errors::{
     CONFLICT, DISK_FULL, NOT_FOUND, OUTCOME_UNKNOWN, PARTITION_ERRORS, PRECONDITION_FAILED, TOO_LARGE,
     problem_with,
@@ -41,6 +40,7 @@ use crate::records_json::{page_token, record_json, revision_text, token_text};
 use crate::refusals::Refusal;
 use crate::rights::Rights;
 
+const RECORD_PATH: &str = "/v2/records/{*key}";
 const POSITION: &str = "evenkeel-position";
 const PARTITION: &str = "evenkeel-partition";
 pub(super) const TTL_HEADER: &str = "evenkeel-ttl-ms";
@@ -49,14 +49,10 @@ const OCTET_STREAM: &str = "application/octet-stream";
 const IDEMPOTENCY_KEY_BYTES_MAX: usize = 256;
 
 pub(super) fn operations() -> Vec<Operation> {
-    let (v1, v2) = (TagKind::Version, TagKind::Revision);
-    let in_v1 = "Like /v2/records/{key}, but the ETag is the version, which restarts at 1 after a delete or a restore.";
-    let too_low = "If-Match needs cluster version 0.2, ttlMs 0.4, and keepTtl 0.5 (CLUSTER_VERSION_TOO_LOW); nothing was written";
-    let not_modified = describe_read("/v2/records/{*key}", "readRecordV2", v2)
-        .response(304, "The record has an ETag that If-None-Match names");
+    let not_modified = describe_read().response(304, "The record has an ETag that If-None-Match names");
     let operations = [
-        describe_list("/v2/records", "listRecordsV2"),
-        record_headers(not_modified, v2)
+        describe_list(),
+        record_headers(not_modified)
             .header(
                 "If-None-Match",
                 string(),
@@ -68,7 +64,7 @@ pub(super) fn operations() -> Vec<Operation> {
                 "Respond with 412 unless the record has one of these strong ETags; * for any",
             )
             .problem(412, "The record has no ETag that If-Match names"),
-        describe_write("/v2/records/{*key}", "writeRecordV2", v2)
+        describe_write()
             .query(
                 "ttlMs",
                 integer_from(1_000),
@@ -78,21 +74,24 @@ pub(super) fn operations() -> Vec<Operation> {
             .problem(
                 415,
                 "The body has a Content-Encoding, and would be stored undecoded; nothing was written",
-            )
-            .problem(501, too_low),
-        describe_delete("/v2/records/{*key}", "deleteRecordV2", v2).problem(501, too_low),
-        describe_list("/v1/records", "listRecords"),
-        describe_read("/v1/records/{*key}", "readRecord", v1).description(in_v1),
-        describe_write("/v1/records/{*key}", "writeRecord", v1).description(in_v1),
-        describe_delete("/v1/records/{*key}", "deleteRecord", v1).description(in_v1),
+            ),
+        describe_delete(),
     ];
     operations.map(|operation| operation.keyed().errors(PARTITION_ERRORS)).into()
 }
 
-fn describe_list(path: &'static str, id: &str) -> Operation {
+/// The detail of the 404 for a path of `/v1/records`. `None` for any other path.
+pub(super) fn removed_route(path: &str) -> Option<&'static str> {
+    let rest = path.strip_prefix("/v1/records")?;
+    (rest.is_empty() || rest.starts_with('/')).then_some(
+        "/v1/records is no longer served; use /v2/records, where an ETag is a revision and not a version",
+    )
+}
+
+fn describe_list() -> Operation {
     let limit = integer_from(1).maximum(Some(1_000)).default(Some(100.into()));
-    consistency_parameter(get(path, list_or_watch))
-        .named(id, "Lists records in key order, or watches their changes")
+    consistency_parameter(get("/v2/records", list_or_watch))
+        .named("listRecordsV2", "Lists records in key order, or watches their changes")
         .description(
             "A page is not a snapshot. Keys and values that are not UTF-8 are in keyBase64 and valueBase64. \
              With Accept: text/event-stream, the only query parameters are prefix, key and lastEventId.",
@@ -123,16 +122,15 @@ fn describe_list(path: &'static str, id: &str) -> Operation {
             "The changes after Last-Event-ID are no longer kept, or it or pageToken is from another cluster: \
              list the records again and watch from there",
         )
-        .problem(501, "start, end and keysOnly need cluster version 0.5 (CLUSTER_VERSION_TOO_LOW)")
         .errors(&[NOT_FOUND])
 }
 
-fn describe_read(path: &'static str, id: &str, tags: TagKind) -> Operation {
-    let operation = consistency_parameter(key_parameter(get(path, read)))
-        .named(id, "Reads the value of a record")
+fn describe_read() -> Operation {
+    let operation = consistency_parameter(key_parameter(get(RECORD_PATH, read)))
+        .named("readRecordV2", "Reads the value of a record")
         .response(200, "The value")
         .content(OCTET_STREAM, any_bytes());
-    record_headers(operation, tags)
+    record_headers(operation)
         .response_header("Evenkeel-Ttl-Ms", string(), "Its TTL. Absent if it is permanent")
         .response_header(
             "Evenkeel-Expires-In-Ms",
@@ -142,28 +140,23 @@ fn describe_read(path: &'static str, id: &str, tags: TagKind) -> Operation {
         .errors(&[NOT_FOUND])
 }
 
-fn write_rules(path: &str) -> Rules {
-    // Programs written against release 0.1.0 may rely on a compressed body being stored as it is.
-    Rules::role(Role::Write).input(if path.starts_with("/v1/") {
-        RouteInput::Checked
-    } else {
-        RouteInput::Stored
-    })
+fn write_rules() -> Rules {
+    Rules::role(Role::Write).input(RouteInput::Stored)
 }
 
-fn describe_write(path: &'static str, id: &str, tags: TagKind) -> Operation {
-    let operation = write_parameters(put(path, write, write_rules(path)), tags)
-        .named(id, "Writes a record")
+fn describe_write() -> Operation {
+    let operation = write_parameters(put(RECORD_PATH, write, write_rules()))
+        .named("writeRecordV2", "Writes a record")
         .header("Evenkeel-Ttl-Ms", integer_from(1_000), "The record expires after this many milliseconds")
         .body(OCTET_STREAM, any_bytes(), "The value: any bytes, or none")
         .errors(&[TOO_LARGE]);
-    let operation = record_headers(operation.json::<Written>(200, "The record was replaced"), tags);
-    record_headers(operation.json::<Written>(201, "The record was created"), tags)
+    let operation = record_headers(operation.json::<Written>(200, "The record was replaced"));
+    record_headers(operation.json::<Written>(201, "The record was created"))
 }
 
-fn describe_delete(path: &'static str, id: &str, tags: TagKind) -> Operation {
-    write_parameters(delete(path, remove, write_rules(path)), tags)
-        .named(id, "Deletes a record")
+fn describe_delete() -> Operation {
+    write_parameters(delete(RECORD_PATH, remove, write_rules()))
+        .named("deleteRecordV2", "Deletes a record")
         .json::<Deleted>(200, "The record was deleted, or did not exist")
 }
 
@@ -184,11 +177,8 @@ fn consistency_parameter(operation: Operation) -> Operation {
     )
 }
 
-fn write_parameters(operation: Operation, tags: TagKind) -> Operation {
-    let if_match = match tags {
-        TagKind::Version => "Write only if the record has this version, as ETag shows it: \"3\"",
-        TagKind::Revision => "Write only if the record has this one strong ETag; *: only if it exists",
-    };
+fn write_parameters(operation: Operation) -> Operation {
+    let if_match = "Write only if the record has this one strong ETag; *: only if it exists";
     let key = string().min_length(Some(1)).max_length(Some(IDEMPOTENCY_KEY_BYTES_MAX));
     pools::fence_parameter(key_parameter(operation))
         .header("If-Match", string(), if_match)
@@ -203,46 +193,31 @@ fn write_parameters(operation: Operation, tags: TagKind) -> Operation {
 }
 
 /// Describes the headers that [`add_headers`] sends.
-fn record_headers(operation: Operation, tags: TagKind) -> Operation {
-    let etag = match tags {
-        TagKind::Version => "The version, in quotes",
-        TagKind::Revision => "The revision, in quotes. Absent while the cluster has no UUID",
-    };
+fn record_headers(operation: Operation) -> Operation {
     operation
-        .response_header("ETag", string(), etag)
+        .response_header("ETag", string(), "The revision, in quotes. Absent while the cluster has no UUID")
         .response_header("Evenkeel-Position", string(), "The Raft log index of the write")
         .response_header("Evenkeel-Partition", string(), "The partition of the key")
 }
 
-fn add_headers(
-    headers: &mut HeaderMap,
-    tags: TagKind,
-    tag: Option<HeaderValue>,
-    position: u64,
-    partition: u32,
-) {
-    headers.extend(tag.map(|tag| (header::ETAG, tag)));
+fn add_headers(headers: &mut HeaderMap, revision: Option<Revision>, position: u64, partition: u32) {
+    headers.extend(revision.and_then(etag).map(|tag| (header::ETAG, tag)));
     headers.insert(POSITION, HeaderValue::from(position));
     headers.insert(PARTITION, HeaderValue::from(partition));
-    // Only a revision lets a cache validate its copy.
-    let caching = if tags == TagKind::Revision { "private, no-cache" } else { "no-store" };
-    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static(caching));
+    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("private, no-cache"));
 }
 
-/// The service, once a new cluster can issue this kind of entity tag.
-async fn ready(state: &HttpState, tags: TagKind) -> &RecordsService {
-    if tags == TagKind::Revision {
-        state.records.wait_for_revisions().await;
-    }
+/// The service, once a new cluster can issue revisions.
+async fn ready(state: &HttpState) -> &RecordsService {
+    state.records.wait_for_revisions().await;
     &state.records
 }
 
 async fn read(State(state): State<SharedState>, rights: Rights, uri: Uri, headers: HeaderMap) -> ApiResult {
-    let tags = TagKind::of_path(uri.path());
-    let conditions = ReadConditions::of(tags, &headers)?;
+    let conditions = ReadConditions::of(&headers)?;
     let parameters = Parameters::of(&uri, &["consistency"])?;
     let request = GetRequest { key: key(&uri)?, consistency: parameters.consistency()?.into() };
-    let found = ready(&state, tags).await.get(&rights, Request::new(request)).await?;
+    let found = ready(&state).await.get(&rights, Request::new(request)).await?;
     let (_, found, mut extensions) = found.into_parts();
     let Some(record) = found.record else {
         let detail = "there is no record with this key; write it with PUT".to_owned();
@@ -267,17 +242,14 @@ async fn read(State(state): State<SharedState>, rights: Rights, uri: Uri, header
         response.headers_mut().insert(TTL_HEADER, record.ttl_ms.into());
         response.headers_mut().insert(EXPIRES_IN_HEADER, record.expires_in_ms.into());
     }
-    let tag = tags.etag(record.version, revision);
-    add_headers(response.headers_mut(), tags, tag, record.position, record.partition_id);
+    add_headers(response.headers_mut(), revision, record.position, record.partition_id);
     Ok(response)
 }
 
 async fn write(KeyedCall { state, rights, uri, headers, body: value }: KeyedCall) -> ApiResult {
-    let tags = TagKind::of_path(uri.path());
-    let parameters =
-        Parameters::of(&uri, if tags == TagKind::Revision { &["ttlMs", "keepTtl"] } else { &[] })?;
+    let parameters = Parameters::of(&uri, &["ttlMs", "keepTtl"])?;
     let key = key(&uri)?;
-    let precondition = tags.precondition(&headers)?;
+    let precondition = precondition(&headers)?;
     let ttl_ms = ttl_ms(&parameters, &headers)?;
     let keeps_ttl = parameters.switch("keepTtl")?;
     if keeps_ttl && ttl_ms.is_some() {
@@ -292,7 +264,7 @@ async fn write(KeyedCall { state, rights, uri, headers, body: value }: KeyedCall
     };
     let operations = vec![operation.into()];
     let request = Request::new(WriteRequest { operations, request_id, fence: pools::fence(&headers)? });
-    let written = ready(&state, tags).await.write(&rights, WriteMethod::Single, request).await?;
+    let written = ready(&state).await.write(&rights, WriteMethod::Single, request).await?;
     let version = written.results[0].version;
     let status = if version == 1 { StatusCode::CREATED } else { StatusCode::OK };
     let body = Written {
@@ -303,8 +275,8 @@ async fn write(KeyedCall { state, rights, uri, headers, body: value }: KeyedCall
         token: (written.token > 0).then_some(written.token),
     };
     let mut response = (status, Json(body)).into_response();
-    let tag = tags.etag(version, written.revision.map(Revision::from));
-    add_headers(response.headers_mut(), tags, tag, written.position, written.partition_id);
+    let revision = written.revision.map(Revision::from);
+    add_headers(response.headers_mut(), revision, written.position, written.partition_id);
     Ok(response)
 }
 
@@ -333,7 +305,7 @@ fn ttl_ms(parameters: &Parameters, headers: &HeaderMap) -> Result<Option<u64>, R
 async fn remove(KeyedCall { state, rights, uri, headers, .. }: KeyedCall) -> ApiResult<Json<Deleted>> {
     Parameters::of(&uri, &[])?;
     let key = key(&uri)?;
-    let precondition = TagKind::of_path(uri.path()).precondition(&headers)?;
+    let precondition = precondition(&headers)?;
     let request_id = request_id(&headers, &Method::DELETE, &key, &[], None)?;
     let operations = vec![batch_operation::Operation::Delete(BatchDelete { key, precondition }).into()];
     let request = Request::new(WriteRequest { operations, request_id, fence: pools::fence(&headers)? });
@@ -348,8 +320,7 @@ async fn list_or_watch(
     uri: Uri,
     headers: HeaderMap,
 ) -> ApiResult {
-    let tags = TagKind::of_path(uri.path());
-    let records = ready(&state, tags).await;
+    let records = ready(&state).await;
     if event_streams::are_accepted(&headers) {
         return watches::watch(records, rights, &uri, &headers).await;
     }
@@ -386,7 +357,7 @@ async fn list_or_watch(
     pools::respond(&state, page)
 }
 
-/// Everything after `/vN/records/`, percent-decoded. A key may be any bytes.
+/// Everything after `/v2/records/`, percent-decoded. A key may be any bytes.
 fn key(uri: &Uri) -> Result<Bytes, Refusal> {
     let encoded = uri.path().split_once("/records/").map_or("", |(_, key)| key);
     decoded(encoded, "key")
@@ -434,14 +405,14 @@ mod tests {
     #[test]
     fn the_key_is_the_decoded_rest_of_the_path() {
         for (path, expected) in [
-            ("/v1/records/a", &b"a"[..]),
+            ("/v2/records/a", &b"a"[..]),
             ("/v2/records/records/a", b"records/a"),
-            ("/v1/records/a/b%2Fc", b"a/b/c"),
-            ("/v1/records/%00%ff+%20", b"\x00\xff+ "),
+            ("/v2/records/a/b%2Fc", b"a/b/c"),
+            ("/v2/records/%00%ff+%20", b"\x00\xff+ "),
         ] {
             assert_eq!(key(&path.parse().unwrap()).unwrap(), expected, "{path}");
         }
-        for path in ["/v1/records/%zz", "/v1/records/a%", "/v1/records/a%2", "/v1/records/%%41"] {
+        for path in ["/v2/records/%zz", "/v2/records/a%", "/v2/records/a%2", "/v2/records/%%41"] {
             assert!(key(&path.parse().unwrap()).is_err(), "{path}");
         }
     }

@@ -117,10 +117,14 @@ fn documents() -> Vec<Operation> {
 /// The router of the API port.
 pub(crate) fn api_routes(state: HttpState) -> Router {
     let isolation = state.router.isolation.clone();
-    router(Port::Api, state, |status, uri, detail| in_format_of_path(status, uri, detail, Cause::default()))
-        .layer(from_fn(move |request, next| {
-            super::reconnects::close_if_isolated(isolation.clone(), request, next)
-        }))
+    router(Port::Api, state, api_error).layer(from_fn(move |request, next| {
+        super::reconnects::close_if_isolated(isolation.clone(), request, next)
+    }))
+}
+
+fn api_error(status: StatusCode, uri: &Uri, detail: String) -> Response {
+    let removed = records::removed_route(uri.path()).filter(|_| status == StatusCode::NOT_FOUND);
+    in_format_of_path(status, uri, removed.map_or(detail, str::to_owned), Cause::default())
 }
 
 /// The router of the monitoring port.
@@ -159,6 +163,10 @@ fn rules_of<'a>(method: &Method, path: &'a str) -> (Rules, &'a str) {
 
 /// The role that a request to the API or the monitoring port requires.
 pub(crate) fn http_need(method: &Method, path: &str) -> Need {
+    if records::removed_route(path).is_some() {
+        // An application with any token gets the 404 that names the other route, and not a 403.
+        return Need::Keyed(Role::Read);
+    }
     rules_of(method, path).0.need
 }
 

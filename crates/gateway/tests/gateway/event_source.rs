@@ -43,7 +43,7 @@ async fn a_transient_error_is_an_event_for_browsers_and_a_status_for_others() {
         ("/cluster/v2/topology/events", 64, 503),
         ("/v2/records", 2, 429),
         // The same watchers are still there.
-        ("/v1/records", 0, 429),
+        ("/v2/records", 0, 429),
     ] {
         for _ in 0..streams_max {
             let stream = get(&harness, path, &[EVENTS]).await;

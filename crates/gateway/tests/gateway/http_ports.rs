@@ -402,7 +402,7 @@ async fn error_responses_match_the_openapi_document() {
             assert!(is_described, "{method} {path}: {member} of {status} is not described");
         }
     };
-    fails("GET", "/v1/records?partition=9", 404).await;
+    fails("GET", "/v2/records?partition=9", 404).await;
     // As if another version had written them.
     for key in ["ownership", "drained-brokers", "audit/entry/0999"] {
         harness.cluster.put(0, key, "?");
@@ -546,5 +546,18 @@ async fn pausing_exporters_names_the_unreachable_brokers() {
     let response = http("POST", harness.addresses.monitoring, "/actuator/exporting/pause").await;
     assert_eq!((response.status, response.json()["brokers"].clone()), (502, serde_json::json!([1])));
     assert!(harness.cluster.is_exporting_paused(0) && harness.cluster.is_exporting_paused(2));
+    harness.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_404_of_v1_records_names_v2_records() {
+    let harness = Harness::start(1).await;
+    harness.cluster.put(1, "k", "v");
+    for (method, path) in [("GET", "/v1/records"), ("PUT", "/v1/records/k"), ("DELETE", "/v1/records/k")] {
+        let response = http(method, harness.addresses.api, path).await;
+        assert_eq!(response.status, 404, "{method} {path}");
+        assert!(response.json()["detail"].as_str().unwrap().contains("use /v2/records"), "{method} {path}");
+    }
+    assert_eq!(harness.cluster.version(1, b"k"), Some(1));
     harness.stop().await;
 }

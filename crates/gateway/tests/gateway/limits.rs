@@ -59,18 +59,18 @@ async fn grpc_connections_beyond_the_limit_serve_only_backups_and_operators() {
 async fn http_connections_beyond_the_limit_serve_only_operators() {
     let harness = Harness::on_sockets_with(1, |o| o.limits.connections_max = 1).await;
     let api = harness.addresses.api;
-    let watching = network::request("GET", api, "/v1/records", &[("accept", "text/event-stream")], "").await;
-    let refused = http_with("PUT", api, "/v1/records/a", "1").await;
+    let watching = network::request("GET", api, "/v2/records", &[("accept", "text/event-stream")], "").await;
+    let refused = http_with("PUT", api, "/v2/records/a", "1").await;
     assert_eq!((refused.status, refused.header("connection")), (429, Some("close")));
     assert_eq!(refused.json()["reason"], "TOO_MANY_CONNECTIONS");
     assert_reached(&harness, "`http_connections`", "limits.connections_max").await;
 
     // An EventSource would give up for good at a 429.
     let headers = [("accept", "text/event-stream"), ("cache-control", "no-cache")];
-    assert_eq!(network::request("GET", api, "/v1/records", &headers, "").await.status(), 200);
+    assert_eq!(network::request("GET", api, "/v2/records", &headers, "").await.status(), 200);
 
     drop(watching);
-    until("a free connection", async || http_with("PUT", api, "/v1/records/a", "1").await.status < 300).await;
+    until("a free connection", async || http_with("PUT", api, "/v2/records/a", "1").await.status < 300).await;
     harness.stop().await;
 }
 

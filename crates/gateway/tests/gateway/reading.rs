@@ -119,7 +119,7 @@ async fn unread_large_responses_are_bounded_per_connection() {
     });
     // This record is small enough for a page, but not as JSON.
     harness.cluster.put(1, "zeros", vec![0; 3 << 20]);
-    let over_http = ["/v1/records/large", "/v1/records?prefix=zeros"];
+    let over_http = ["/v2/records/large", "/v2/records?prefix=zeros"];
     let mut others = harness.records().max_decoding_message_size(2 * LARGE_BYTES);
 
     let mut unread = vec![leave_unread(&harness, &large).await];

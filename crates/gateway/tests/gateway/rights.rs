@@ -54,7 +54,7 @@ async fn a_request_without_a_caller_is_refused_unless_authentication_is_off() {
     }
     let mut api = guarded.api();
     for (method, path) in [
-        ("PUT", "/v1/records/k"),
+        ("PUT", "/v2/records/k"),
         ("DELETE", "/v2/records/k"),
         ("GET", "/v2/records/k"),
         ("GET", "/v2/records"),

@@ -77,7 +77,7 @@ async fn an_http_watch_marks_partitions_that_have_not_begun() {
     let harness = Harness::start(2).await;
     harness.cluster.set_manner(harness.cluster.leader(2).unwrap(), Manner::Silent);
     let (begun, has_begun) = tokio::sync::oneshot::channel();
-    let received = http_then("GET", harness.addresses.api, "/v1/records", || begun.send(()).unwrap());
+    let received = http_then("GET", harness.addresses.api, "/v2/records", || begun.send(()).unwrap());
     let stopped = async {
         has_begun.await.unwrap();
         harness.stop().await;
