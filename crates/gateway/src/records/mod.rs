@@ -9,7 +9,6 @@ pub(crate) mod cluster_identity;
 pub(crate) mod colocations;
 mod conditions;
 mod cuts;
-mod divided_touches;
 mod elections;
 mod exemptions;
 mod fences;

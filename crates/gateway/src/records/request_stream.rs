@@ -29,7 +29,6 @@ use tokio::time::Instant;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::{Request, Status};
 
-use super::divided_touches;
 use super::partition_loads::{Claim, PartitionLoads};
 use super::service::RecordsService;
 use super::stream_inbox::Inbox;
@@ -284,7 +283,7 @@ fn is_plain_write(request: &StreamedRequest) -> bool {
     let StreamedRequest { operations, fence: None, get: None, .. } = request else { return false };
     let needs_call =
         |given: &BatchOperation| matches!(given.operation, Some(Operation::Get(_) | Operation::Lock(_)));
-    !operations.iter().any(needs_call) && !divided_touches::is_divisible(operations)
+    !operations.iter().any(needs_call)
 }
 
 impl<S> Drop for RequestStream<S> {

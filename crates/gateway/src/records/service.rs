@@ -25,10 +25,7 @@ use super::old_backups::OldBackups;
 use super::router::Router;
 use super::watch_feed::Feeds;
 use super::writes::Write;
-use super::{
-    batch_reads, batch_routes, divided_touches, fences, list, routing_source, watch, watch_delivery,
-    watch_request,
-};
+use super::{batch_reads, batch_routes, fences, list, routing_source, watch, watch_delivery, watch_request};
 use crate::access;
 use crate::admission::arrivals::Arrivals;
 use crate::admission::budget::{Budget, Permit};
@@ -229,7 +226,6 @@ impl RecordsService {
         check_request_id(request.request_id.as_ref())?;
         let WriteRequest { operations, request_id, fence } =
             self.router.wait_for_partitions(request, deadline).await?;
-        let is_divisible = divided_touches::is_divisible(&operations);
         let check = |admits_parted| {
             let (owners, rules) = (self.router.owners(), self.router.rules());
             batch_routes::check(&self.limits, &owners, rules.declared(), &operations, admits_parted)
@@ -244,7 +240,7 @@ impl RecordsService {
                 // Boxed because it is large and rarely needed.
                 Box::pin(routing_source::refresh(&self.router, deadline)).await?;
                 // With a request id, it may be the retry of a batch that was applied before a split.
-                check(request_id.is_some() || is_divisible)?
+                check(request_id.is_some())?
             }
             checked => checked?,
         };
@@ -263,11 +259,7 @@ impl RecordsService {
         }
         let shape = Shape::of(&operations);
         let write = Write { operations, request_id, fence, origin: rights.origin(), deadline };
-        let (partition, applied) = if is_divisible {
-            Box::pin(divided_touches::write(&self.router, partition, write)).await?
-        } else {
-            self.router.write(partition, write).await?
-        };
+        let (partition, applied) = self.router.write(partition, write).await?;
         shape.response(partition, request_id.unwrap_or_default(), applied, self.router.cluster_uuid())
     }
 

@@ -4,11 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_cluster::map::Refounding;
-use evenkeel_protocol::v1::precondition::Condition;
 use evenkeel_protocol::v1::streamed_result::Result as WriteResult;
-use evenkeel_protocol::v1::{
-    self, Consistency, GetRequest, ListRequest, ListResponse, Precondition, RequestId,
-};
+use evenkeel_protocol::v1::{self, Consistency, GetRequest, ListRequest, ListResponse, RequestId};
 use evenkeel_protocol::v2::records_client::RecordsClient as RecordsV2;
 use evenkeel_protocol::v3::batch_operation::Operation;
 use evenkeel_protocol::v3::records_client::RecordsClient as RecordsV3;
@@ -171,24 +168,14 @@ async fn a_parted_batch_is_refused_unless_it_was_applied() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn parted_touches_are_divided_and_keep_their_indexes() {
-    let (harness, [stays, moves]) = one_partition().await;
-    harness.cluster.put(PARENT, moves.clone(), "second");
+async fn parted_touches_are_refused_like_any_other_batch() {
+    let (harness, keys) = one_partition().await;
     harness.cluster.double();
     idle().await;
-    let touch = |key: &Bytes, version| {
-        let precondition = Some(Precondition { condition: Some(Condition::VersionEquals(version)) });
-        Operation::Touch(v2::BatchKey { key: key.clone(), precondition })
-    };
-    let batch = [touch(&moves, 2), touch(&stays, 1), touch(&moves, 2)];
-    let written = write(&harness, &batch, ID).await.unwrap();
-    assert_eq!(written.results.iter().map(|result| result.version).collect::<Vec<_>>(), [2, 1, 2]);
-    let logs = || [PARENT, CHILD].map(|partition| harness.cluster.position(partition));
-    let before = logs();
-    assert_eq!(write(&harness, &batch, ID).await.unwrap(), written);
-    assert_eq!(logs(), before, "a retry touches nothing");
-    let failed = write(&harness, &[touch(&stays, 1), touch(&moves, 2), touch(&moves, 9)], None).await;
-    assert_eq!(error_info(&failed.unwrap_err()).metadata["operation"], "2");
+    let batch = keys.map(|key| Operation::Touch(v2::BatchKey { key, precondition: None }));
+    for id in [None, ID] {
+        assert_eq!(error_info(&write(&harness, &batch, id).await.unwrap_err()).reason, "SEVERAL_PARTITIONS");
+    }
 }
 
 #[tokio::test(start_paused = true)]
