@@ -3,9 +3,8 @@
 
 use evenkeel_transport::{Need, Role};
 
-/// The calls whose request is a stream.
-pub(crate) const REQUEST_STREAMS: [&str; 2] =
-    ["/evenkeel.v1.Records/WriteStream", "/evenkeel.v3.Requests/Stream"];
+/// The only call whose request is a stream.
+pub(crate) const REQUEST_STREAM: &str = "/evenkeel.v3.Requests/Stream";
 /// A call's path is this, followed by its name in [`METHODS`].
 const PATH_PREFIX: &str = "/evenkeel.";
 
@@ -21,14 +20,12 @@ enum Kind {
 }
 
 /// Every method of the public packages.
-const METHODS: [(&str, Need, Kind); 42] = [
+const METHODS: [(&str, Need, Kind); 40] = [
     ("v1.Records/Put", Need::Keyed(Role::Write), Kind::Bounded),
     ("v1.Records/Get", Need::Keyed(Role::Read), Kind::Bounded),
     ("v1.Records/Delete", Need::Keyed(Role::Write), Kind::Bounded),
     ("v1.Records/Batch", Need::Keyed(Role::Write), Kind::Bounded),
-    ("v1.Records/WriteStream", Need::Keyed(Role::Write), Kind::StaysOpen),
     ("v1.Records/List", Need::Keyed(Role::Read), Kind::Bounded),
-    ("v1.Records/Watch", Need::Keyed(Role::Read), Kind::StaysOpen),
     ("v1.Pools/Join", Need::Keyed(Role::Write), Kind::Plain),
     ("v1.Pools/Heartbeat", Need::Keyed(Role::Write), Kind::Plain),
     ("v2.Pools/ReportFailure", Need::Keyed(Role::Write), Kind::Plain),
@@ -130,11 +127,11 @@ mod tests {
             ("/grpc.health.v1.Health/Check", Need::Nothing),
             ("/evenkeel.v1.Records/Get", READ),
             ("/evenkeel.v1.Records/List", READ),
-            ("/evenkeel.v1.Records/Watch", READ),
+            ("/evenkeel.v3.Records/Watch", READ),
             ("/evenkeel.v1.Records/Put", WRITE),
             ("/evenkeel.v1.Records/Delete", WRITE),
             ("/evenkeel.v1.Records/Batch", WRITE),
-            ("/evenkeel.v1.Records/WriteStream", WRITE),
+            ("/evenkeel.v3.Requests/Stream", READ),
             ("/evenkeel.v1.Pools/WatchPool", READ),
             ("/evenkeel.v1.Pools/Heartbeat", WRITE),
             ("/evenkeel.v1.Pools/RaiseFence", WRITE),

@@ -114,7 +114,7 @@ impl InProcess {
         &self,
         requests: Request<BoxStream<'static, Result<StreamedRequests, Status>>>,
     ) -> Result<BoxStream<'static, Result<StreamedResponses, Status>>, Status> {
-        Ok(self.wired.records.open_stream(requests, false).await?.map_ok(|(message, _)| message).boxed())
+        Ok(self.wired.records.open_stream(requests).await?.map_ok(|(message, _)| message).boxed())
     }
 
     /// The service that members of pools call.

@@ -19,13 +19,13 @@ const FEED_BYTES: usize = 12 << 10;
 /// What a client may have sent on a stream that is not read for a while, and on any other stream within a
 /// round trip. With less, distant clients would give up on long messages.
 pub(crate) const STREAM_WINDOW_BYTES: u32 = 512 << 10;
-/// Most write streams that clients may have open: each may hold an incomplete message.
+/// Most request streams that clients may have open: each may hold an incomplete message.
 pub(crate) const WRITE_STREAMS_MAX: usize = 1_024;
 
 /// The budgets, in bytes except for the last four.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Memory {
-    /// Calls that are incomplete or not yet handled, and the same again for messages on write streams.
+    /// Calls that are incomplete or not yet handled, and the same again for messages on request streams.
     pub(crate) arriving: usize,
     /// Commands of calls in flight: a broker that accepts writes and never responds must not fill the memory.
     pub(crate) calls: usize,

@@ -8,11 +8,10 @@ use evenkeel_api::pools as api;
 use evenkeel_cluster::topology::SharedTopology;
 use evenkeel_controller::pools::{Pools, Refused};
 use evenkeel_protocol::v1::{
-    Assignment, AwaitAssignmentRequest, BatchRequest, BatchResponse, Fence, FencedWrite, Grant,
-    HeartbeatRequest, JoinRequest, Pool, PoolMember, RaiseFenceRequest, RaiseFenceResponse, WatchPoolRequest,
-    pools_server,
+    Assignment, AwaitAssignmentRequest, BatchResponse, Fence, FencedWrite, Grant, HeartbeatRequest,
+    JoinRequest, Pool, PoolMember, RaiseFenceRequest, RaiseFenceResponse, WatchPoolRequest, pools_server,
 };
-use evenkeel_protocol::{CONFIRMS_OFFERS, NotAFence, SYSTEM_GROUP, v2, v3};
+use evenkeel_protocol::{CONFIRMS_OFFERS, NotAFence, SYSTEM_GROUP, v2};
 use evenkeel_transport::{Connection, Role};
 use futures::stream::{self, BoxStream, StreamExt};
 use prost::Message;
@@ -25,7 +24,8 @@ use crate::admission::responses::{connection_of, with_permit};
 use crate::admission::watchers::Watchers;
 use crate::limit;
 use crate::progress::Notifications;
-use crate::records::service::{RecordsService, WriteMethod};
+use crate::records::service::RecordsService;
+use crate::records::superseded;
 use crate::refusals::Refusal;
 use crate::rights::Rights;
 
@@ -214,14 +214,9 @@ impl pools_server::Pools for PoolsService {
     }
 
     async fn write(&self, request: Request<FencedWrite>) -> Result<Response<BatchResponse>, Status> {
-        let rights = self.records.rights(&request)?;
-        let (metadata, extensions, FencedWrite { fence, operations, request_id }) = request.into_parts();
-        let write = v3::WriteRequest {
-            fence: Some(required(fence)?),
-            ..BatchRequest { operations, request_id }.into()
-        };
-        let request = Request::from_parts(metadata, extensions, write);
-        Ok(Response::new(self.records.write(&rights, WriteMethod::Batch, request).await?.into()))
+        self.records.rights(&request)?;
+        required(request.get_ref().fence.clone())?;
+        superseded::v1_fenced_write(&self.records, request).await
     }
 
     async fn raise_fence(

@@ -14,7 +14,7 @@ use hyper::body::Body;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use crate::access::REQUEST_STREAMS;
+use crate::access::REQUEST_STREAM;
 use crate::admission::deadlines::{grpc_timeout, less_margin};
 use crate::metric_definitions::{MethodMetrics, OTHER_METHOD};
 
@@ -46,7 +46,7 @@ impl Count {
     pub(crate) fn of_grpc<B>(request: &Request<B>, arrived: Instant) -> Self {
         let mut count = Self::new(grpc_method(request.uri().path()), arrived);
         count.timeout = grpc_timeout(request.headers()).map(less_margin);
-        if REQUEST_STREAMS.contains(&request.uri().path()) {
+        if request.uri().path() == REQUEST_STREAM {
             // A client that loses an optional stream sends its requests as calls, so no caller sees a failure.
             let is_optional = request.headers().contains_key(OPTIONAL_STREAM);
             count.is_counted = if is_optional { |_| false } else { |code| code != Code::Ok };

@@ -105,7 +105,6 @@ impl Wired {
         background.spawn(leaderships.clone().follow(topology.clone()));
         let activity = ActivityLog::new(options.rebalance.idle_bytes_per_s.unsigned_abs());
         background.spawn(activity.clone().follow(topology.clone()));
-        background.spawn(Arc::clone(&records.old_backups).run(store.clone()));
         let verdicts = Verdicts {
             topology: topology.clone(),
             operations,

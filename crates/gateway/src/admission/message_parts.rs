@@ -66,9 +66,9 @@ impl MessageParts {
 #[cfg(test)]
 mod tests {
     use evenkeel_protocol::v1::{
-        BatchOperation, BatchPut, BatchRequest, PutRequest, RequestId, StreamedWrite, StreamedWrites,
-        batch_operation,
+        BatchOperation, BatchPut, BatchRequest, PutRequest, RequestId, batch_operation,
     };
+    use evenkeel_protocol::v3::{StreamedRequest, StreamedRequests};
     use proptest::prelude::*;
     use prost::Message;
 
@@ -89,11 +89,16 @@ mod tests {
         let put = BatchPut { key: "k".into(), value: vec![0x0a; 300].into(), precondition: None };
         let put = BatchOperation { operation: Some(batch_operation::Operation::Put(put)) };
         let operations = vec![BatchOperation::default(), put, BatchOperation::default()];
-        let write =
-            StreamedWrite { tag: 1 << 40, operations: operations.clone(), request_id, timeout_ms: 2_000 };
+        let write = StreamedRequest {
+            tag: 1 << 40,
+            operations: operations.iter().cloned().map(Into::into).collect(),
+            request_id,
+            timeout_ms: 2_000,
+            ..Default::default()
+        };
         let table = [
             (BatchRequest { operations, request_id }.encode_to_vec(), false, 4),
-            (StreamedWrites { writes: vec![write, StreamedWrite::default()] }.encode_to_vec(), true, 6),
+            (StreamedRequests { requests: vec![write, StreamedRequest::default()] }.encode_to_vec(), true, 6),
             (PutRequest { key: "k".into(), request_id, ..Default::default() }.encode_to_vec(), false, 2),
             // Numbers without an end, and an impossible length.
             (vec![0xff; 100], false, 0),

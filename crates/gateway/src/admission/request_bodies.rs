@@ -373,7 +373,8 @@ impl<B: HttpBody<Data = Bytes, Error = Status> + Unpin> HttpBody for BoundedBody
 
 #[cfg(test)]
 mod tests {
-    use evenkeel_protocol::v1::{BatchOperation, BatchRequest, StreamedWrite, StreamedWrites};
+    use evenkeel_protocol::v1::{BatchOperation, BatchRequest};
+    use evenkeel_protocol::v3::{self, StreamedRequest, StreamedRequests};
     use futures::StreamExt;
     use http_body_util::{BodyExt, StreamBody};
     use prost::Message;
@@ -436,7 +437,7 @@ mod tests {
         const BYTES_MAX: usize = 100;
         let mut limiter = BodyLimiter::new(Echo, Budget::new(REQUEST_BYTES, BYTES_MAX), usize::MAX);
         let mut sent = Vec::new();
-        for path in [access::REQUEST_STREAMS[0], "/evenkeel.v1.Records/Put"] {
+        for path in [access::REQUEST_STREAM, "/evenkeel.v1.Records/Put"] {
             let mut body = received(&mut limiter, path, [vec![0; BYTES_MAX], Vec::new()]);
             assert!(body.frame().await.unwrap().is_ok(), "{path}");
             sent.push(body);
@@ -508,8 +509,8 @@ mod tests {
     #[tokio::test]
     async fn writes_count_for_their_decoded_size() {
         const WRITES: usize = 1_000;
-        let write = StreamedWrite { operations: vec![BatchOperation::default()], ..Default::default() };
-        let message = StreamedWrites { writes: vec![write; WRITES] }.encode_to_vec();
+        let write = StreamedRequest { operations: vec![v3::BatchOperation::default()], ..Default::default() };
+        let message = StreamedRequests { requests: vec![write; WRITES] }.encode_to_vec();
         let message = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
         let counted = message.len() + 2 * WRITES * PART_BYTES;
         let budget = Budget::new(REQUEST_BYTES, counted);
@@ -546,7 +547,7 @@ mod tests {
                 let length = (mebibytes << 20) - MESSAGE_HEADER_BYTES as u32;
                 let mut begun = [&[0][..], &length.to_be_bytes(), &vec![0; length as usize]].concat();
                 let rest = begun.split_off(begun.len() / 8 * 3);
-                received(&mut limiter, access::REQUEST_STREAMS[0], [begun, rest])
+                received(&mut limiter, access::REQUEST_STREAM, [begun, rest])
             });
             let goes_on =
                 |stream: &mut Body| stream.frame().now_or_never().is_some_and(|f| f.unwrap().is_ok());
@@ -575,7 +576,7 @@ mod tests {
         let frames: [Bytes; MESSAGE_BYTES / FRAME_BYTES] = std::array::from_fn(frame);
         let mut limiter = BodyLimiter::new(Echo, Budget::new(REQUEST_BYTES, 8 * MESSAGE_BYTES), usize::MAX);
         let mut streams: Vec<_> =
-            (0..16).map(|_| received(&mut limiter, access::REQUEST_STREAMS[0], frames.clone())).collect();
+            (0..16).map(|_| received(&mut limiter, access::REQUEST_STREAM, frames.clone())).collect();
         while !streams.is_empty() {
             streams.retain_mut(|stream| match stream.frame().now_or_never() {
                 Some(Some(frame)) => frame.map(|_| true).unwrap(),
@@ -620,8 +621,8 @@ mod tests {
         let table = [
             (BATCH, many_parts, 256 << 20, Code::InvalidArgument),
             (BATCH, large.clone(), 1 << 20, Code::ResourceExhausted),
-            (access::REQUEST_STREAMS[0], large.clone(), 1 << 20, Code::ResourceExhausted),
-            (access::REQUEST_STREAMS[0], large[..100].to_vec(), 1 << 20, Code::DeadlineExceeded),
+            (access::REQUEST_STREAM, large.clone(), 1 << 20, Code::ResourceExhausted),
+            (access::REQUEST_STREAM, large[..100].to_vec(), 1 << 20, Code::DeadlineExceeded),
         ];
         for (path, sent, budget, code) in table {
             assert!(sent.len() < budget / 10);
@@ -638,7 +639,7 @@ mod tests {
         let mut limiter =
             BodyLimiter::new(Echo, Budget::new(REQUEST_BYTES, 2 * MESSAGE_BYTES), MESSAGE_BYTES);
         let sent = compressed(&vec![0; MESSAGE_BYTES]).repeat(MESSAGES);
-        let mut stream = compressed_request(&mut limiter, access::REQUEST_STREAMS[0], sent);
+        let mut stream = compressed_request(&mut limiter, access::REQUEST_STREAM, sent);
         let mut bytes = 0;
         while let Ok(frame) = timeout(2 * REQUEST_WAIT_MAX, stream.frame()).await {
             bytes += frame.unwrap().unwrap().into_data().unwrap().len();

@@ -339,7 +339,7 @@ async fn list_or_watch(
         end: parameters.bytes("end"),
         keys_only,
     };
-    let (_, page, _permit) = records.list(&rights, Request::new(request), false).await?.into_parts();
+    let (_, page, _permit) = records.list(&rights, Request::new(request)).await?.into_parts();
     let cluster = uuid_to_issue(ClusterUuid::from_wire(&page.cluster_uuid), &records.topology().borrow());
     let positions = Cursor::of_positions(&page.cluster_uuid, &page.positions)
         .map(|cursor| Cursor { cluster, ..cursor }.to_string());

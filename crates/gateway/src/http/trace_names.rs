@@ -7,5 +7,5 @@ use axum::http::{Extensions, Method, Uri};
 pub(crate) fn grpc(_: &Method, uri: &Uri, _: &Extensions) -> Option<String> {
     let call = uri.path().trim_start_matches('/');
     let is_ours = call.starts_with("evenkeel.v") || call.starts_with("gateway_protocol.");
-    (is_ours && !crate::access::REQUEST_STREAMS.contains(&uri.path())).then(|| call.to_owned())
+    (is_ours && uri.path() != crate::access::REQUEST_STREAM).then(|| call.to_owned())
 }

@@ -17,8 +17,8 @@ use evenkeel_server::http::sender;
 use tonic::{Request, Response, Status};
 
 use super::colocations::Colocations;
-use super::old_backups::OldBackups;
-use super::service::{RecordsService, WatchStream, WriteMethod};
+use super::service::{RecordsService, WatchStream};
+use super::superseded;
 use crate::refusals::Refusal;
 
 /// A cluster whose tokens are ahead of the clock counts up by one. This covers those that followed its backup.
@@ -34,10 +34,7 @@ pub(crate) struct RecordsV2 {
 #[tonic::async_trait]
 impl Records for RecordsV2 {
     async fn write(&self, request: Request<WriteRequest>) -> Result<Response<WriteResponse>, Status> {
-        self.records
-            .write(&self.records.rights(&request)?, WriteMethod::Batch, request.map(Into::into))
-            .await
-            .map(|written| Response::new(written.into()))
+        superseded::v2_write(&self.records, request).await
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
@@ -45,18 +42,13 @@ impl Records for RecordsV2 {
     }
 
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
-        let is_old_backup = OldBackups::is_likely_one(&request);
-        let page = self.records.list(&self.records.rights(&request)?, request.map(Into::into), false).await?;
-        if is_old_backup {
-            OldBackups::refuse_if_grown(&self.records.router)?;
-        }
-        Ok(page)
+        superseded::v2_list(&self.records, request).await
     }
 
     type WatchStream = WatchStream;
 
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<WatchStream>, Status> {
-        self.records.watch(self.records.rights(&request)?, request.map(Into::into)).await
+        superseded::v2_watch(&self.records, request).await
     }
 
     async fn colocate(&self, request: Request<Colocation>) -> Result<Response<Keyspace>, Status> {

@@ -32,7 +32,7 @@ impl Records for RecordsService {
     }
 
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
-        Self::list(self, &self.rights(&request)?, request, false).await
+        Self::list(self, &self.rights(&request)?, request).await
     }
 
     type WatchStream = WatchStream;
@@ -58,7 +58,7 @@ impl Requests for RecordsService {
         &self,
         request: Request<Streaming<StreamedRequests>>,
     ) -> Result<Response<Self::StreamStream>, Status> {
-        let responses = Response::new(self.open_stream(request, false).await?);
+        let responses = Response::new(self.open_stream(request).await?);
         Ok(with_permits(responses, LargeMessage::default()).map(StreamExt::boxed))
     }
 }

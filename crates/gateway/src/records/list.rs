@@ -58,7 +58,7 @@ struct Query {
     deadline: Instant,
 }
 
-/// Builds one page, under a permit of `pages`. Also says whether its partitions have had TTLs or rules.
+/// Builds one page, under a permit of `pages`.
 pub(crate) async fn page(
     router: &Router,
     pages: Pages<'_>,
@@ -66,7 +66,7 @@ pub(crate) async fn page(
     pace_header: &str,
     value_bytes_max: usize,
     deadline: Instant,
-) -> Result<(ListResponse, bool), Refusal> {
+) -> Result<ListResponse, Refusal> {
     let page_size = match usize::try_from(request.page_size) {
         Ok(0) => PAGE_SIZE_DEFAULT,
         Ok(given) => given.min(PAGE_SIZE_MAX),
@@ -125,7 +125,7 @@ async fn page_by(
     pages: Pages<'_>,
     query: &Query,
     owners: Owners,
-) -> Result<(ListResponse, bool), Refusal> {
+) -> Result<ListResponse, Refusal> {
     let Query { ref ask, ref token, page_size, fan_out, deadline, .. } = *query;
     if owners.count() == 0 {
         return Err(Refusal::NoTopology);
@@ -141,7 +141,7 @@ async fn page_by(
     let ask = if scope.is_empty { &BrokerListRequest { stale, ..empty_range() } } else { ask };
     let bytes_max = query.pace.map_or(usize::MAX, |pace| pace.bytes_max);
     let reading = Reading { router, scope: &scope, ask, page_size, bytes_max, fan_out, deadline };
-    let Parts { mut merged, read_at, is_extended } = reading.read().await?;
+    let Parts { mut merged, read_at } = reading.read().await?;
     let sent = query.pace.map(|pace| pace.cut(&mut merged, unix_ms()));
     if let Some(theirs) = cluster {
         // Another cluster may have taken over the brokers' addresses while a partition had no leader.
@@ -154,10 +154,7 @@ async fn page_by(
     } else {
         Vec::new()
     };
-    Ok((
-        response(merged, sent, positions, scope.doublings, cluster.or(view.cluster_uuid), &view),
-        is_extended,
-    ))
+    Ok(response(merged, sent, positions, scope.doublings, cluster.or(view.cluster_uuid), &view))
 }
 
 fn unix_ms() -> u64 {

@@ -50,8 +50,6 @@ pub(super) struct Parts {
     pub(super) merged: Page,
     /// The position of each partition whose broker gave one.
     pub(super) read_at: BTreeMap<u32, u64>,
-    /// Whether a partition has had TTLs or rules of co-location.
-    pub(super) is_extended: bool,
 }
 
 /// Where a part comes from. Each partition of the scope is read from exactly one source.
@@ -83,8 +81,6 @@ impl Reading<'_> {
             let Some(Part { page, read_at, unread }) = asked.try_next().await? else { break };
             sources.extend(unread.into_iter().map(Source::Partition));
             parts.read_at.extend(read_at);
-            parts.is_extended |=
-                page.last_token > 0 || page.routing.as_ref().is_some_and(|routing| !routing.rules.is_empty());
             fresh_bytes += page.encoded_len();
             fresh.push(page);
             // All of them together may hold far more than a page, but each merge goes through a whole one.

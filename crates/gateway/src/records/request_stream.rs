@@ -1,5 +1,4 @@
-//! One client's stream: many requests in flight at once, each with a response under its tag. The `WriteStream` of
-//! `evenkeel.v1` is the same with older messages.
+//! One client's stream: many requests in flight at once, each with a response under its tag.
 //!
 //! All of it is one stream of responses, which the client's connection polls. That poll takes requests from the
 //! [`Inbox`], starts each as a [plain write](super::streamed_writes) or as a [call](super::streamed_calls), and puts what
@@ -45,9 +44,6 @@ use crate::rights::Rights;
 /// The responses to one client's requests. A message comes with the permits of its reads.
 pub(crate) struct RequestStream<S> {
     service: Arc<RecordsService>,
-    /// A write stream is left unread while it is full, and during a failover. But the age of an unread request is unknown,
-    /// so for callers that share a stream the excess is refused, as their calls would be.
-    is_write_stream: bool,
     /// What the client was admitted with. Checked again for each message.
     rights: Rights,
     inbox: Inbox<S>,
@@ -66,11 +62,10 @@ pub(crate) struct RequestStream<S> {
 }
 
 impl RecordsService {
-    /// Admits a stream. `is_write_stream` is as in [`RequestStream`].
+    /// Admits a stream.
     pub(crate) async fn open_stream<S>(
         &self,
         request: Request<S>,
-        is_write_stream: bool,
     ) -> Result<DropIfUnread<RequestStream<S>>, Status>
     where
         S: Stream<Item = Result<StreamedRequests, Status>> + Unpin + Send + 'static,
@@ -88,7 +83,7 @@ impl RecordsService {
         self.router.isolation.admit().await?;
         let service = self.this.upgrade().ok_or(Refusal::Stopping)?;
         let turn = request.extensions().get().cloned().unwrap_or_default();
-        let stream = RequestStream::new(service, request.into_inner(), rights, turn, is_write_stream, open);
+        let stream = RequestStream::new(service, request.into_inner(), rights, turn, open);
         Ok(DropIfUnread::new(stream, self.slow_watcher_timeout))
     }
 }
@@ -99,17 +94,9 @@ where
 {
     /// `open` is held for as long as the stream exists. When the gateway stops, the stream ends once every request
     /// that was read has its response.
-    fn new(
-        service: Arc<RecordsService>,
-        inbound: S,
-        rights: Rights,
-        turn: Arc<Turn>,
-        is_write_stream: bool,
-        open: Permit,
-    ) -> Self {
+    fn new(service: Arc<RecordsService>, inbound: S, rights: Rights, turn: Arc<Turn>, open: Permit) -> Self {
         let router = &service.router;
         Self {
-            is_write_stream,
             rights,
             inbox: Inbox::new(inbound, turn),
             writes: StreamedWrites::new(Arc::clone(router)),
@@ -130,27 +117,10 @@ where
         self.calls.is_full() || self.writes.load.is_full(|| self.inbox.peek().map_or(0, Message::encoded_len))
     }
 
-    /// Whether the next request is left unread for now.
+    /// Whether the next request is left unread for now. One that has a timeout is refused instead, as its call would be,
+    /// because the age of the unread requests behind it would be unknown.
     fn is_blocked(&self) -> bool {
-        let may_wait = self.is_write_stream || self.inbox.peek().is_some_and(|next| next.timeout_ms == 0);
-        may_wait && self.is_full()
-    }
-
-    /// Whether the next write has no leader and may not join those that wait for one. Then it blocks the
-    /// stream: there will be a leader in a moment, unless others have already waited for long.
-    fn awaits_failover(&self, topology: &Topology, now: Instant) -> bool {
-        let Some(next) = self.inbox.peek().filter(|_| self.is_write_stream) else { return false };
-        if self.ending.is_some()
-            || topology.partitions_count == 0
-            || !self.writes.is_full_in_failover(next.timeout_ms, now)
-        {
-            return false;
-        }
-        let first = next.operations.get(..1).unwrap_or_default();
-        self.partition_of(first, topology).is_some_and(|id| {
-            topology.partition(id).is_none_or(|view| view.leader.is_none())
-                || self.writes.is_sealed(topology, id, first)
-        })
+        self.inbox.peek().is_some_and(|next| next.timeout_ms == 0) && self.is_full()
     }
 
     /// Starts what has been read, and reads on, until the stream is full.
@@ -158,18 +128,18 @@ where
         loop {
             let now = Instant::now();
             let topology = Arc::clone(&self.service.router.topology.borrow());
-            while !self.outbox.is_full() && !self.is_blocked() && !self.awaits_failover(&topology, now) {
+            while !self.outbox.is_full() && !self.is_blocked() {
                 let is_full = self.is_full();
                 let Some(request) = self.inbox.read.next() else { break };
                 let tag = request.tag;
                 let is_get = request.get.is_some();
-                if !self.is_write_stream && is_empty(&request) {
+                if is_empty(&request) {
                     self.withdraw(tag, now);
                 } else if let Err(refusal) = self.start(request, is_full, &topology, now) {
                     self.outbox.refuse(tag, is_get, Duration::ZERO, refusal);
                 }
             }
-            if self.inbox.peek().is_some() || self.outbox.is_full() || self.is_blocked() {
+            if self.inbox.peek().is_some() || self.outbox.is_full() {
                 return;
             }
             match self.inbox.poll_message(cx, &mut self.rights) {

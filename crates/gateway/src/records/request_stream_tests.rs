@@ -21,7 +21,7 @@ type Inbound = futures::channel::mpsc::UnboundedReceiver<Result<StreamedRequests
 fn results(router: &Arc<Router>, inbound: Inbound) -> RequestStream<Inbound> {
     let open = Budget::new(WRITE_STREAMS, 1).empty_permit();
     let service = crate::records::service::tests::service(Arc::clone(router));
-    RequestStream::new(service, inbound, Rights::without_authentication(), Arc::default(), true, open)
+    RequestStream::new(service, inbound, Rights::without_authentication(), Arc::default(), open)
 }
 
 fn delete(key: u8) -> BatchOperation {
@@ -54,7 +54,9 @@ async fn parked_stream_writes_take_no_permits_from_calls() {
     // More than are allowed to wait.
     let writes = (0..Options::default().routing.in_flight_max as u64).map(write).collect();
     client.unbounded_send(Ok(StreamedRequests { requests: writes })).unwrap();
-    assert!(results.next().now_or_never().is_none());
+    let refused = results.next().await.unwrap().unwrap().0.responses.remove(0);
+    let Some(streamed_response::Result::Error(error)) = refused.result else { panic!("{refused:?}") };
+    assert_eq!((refused.tag, error.reason.as_str()), (results.writes.replaying() as u64, "NO_LEADER"));
     assert!(results.writes.replaying() > 1);
     assert!(router.admit_waiter(PartitionId(1)).is_ok());
 }
@@ -65,7 +67,11 @@ async fn writes_whose_client_leaves_count_as_cancelled() {
     let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
     results.outbox.metrics[0] = Box::leak(Box::new(MethodMetrics::new("WriteStream")));
     let write = |tag| StreamedRequest { tag, operations: vec![delete(1)], ..Default::default() };
-    client.unbounded_send(Ok(StreamedRequests { requests: (0..5_000).map(write).collect() })).unwrap();
+    client.unbounded_send(Ok(StreamedRequests { requests: (0..100).map(write).collect() })).unwrap();
+    assert!(results.next().now_or_never().is_none());
+    // Fills the stream.
+    results.writes.load.begin(STREAM_BYTES_MAX);
+    client.unbounded_send(Ok(StreamedRequests { requests: (100..5_000).map(write).collect() })).unwrap();
     assert!(results.next().now_or_never().is_none());
     assert!(
         results.inbox.read.len() > 0 && results.writes.replaying() > 0,
@@ -74,32 +80,6 @@ async fn writes_whose_client_leaves_count_as_cancelled() {
     metrics::with_local_recorder(&recorder, || drop(results));
     let text = recorder.handle().render();
     assert!(text.contains(r#"requests_total{method="WriteStream",status="CANCELLED"} 5000"#), "{text}");
-}
-
-#[tokio::test]
-async fn excess_leaderless_writes_block_the_stream() {
-    let Leaderless { client, mut results, _publish: publish, .. } = Leaderless::new();
-    let write = |tag| StreamedRequest { tag, operations: vec![delete(1)], ..Default::default() };
-    let writes = (0..Options::default().routing.in_flight_max as u64).map(write).collect();
-    client.unbounded_send(Ok(StreamedRequests { requests: writes })).unwrap();
-    assert!(results.next().now_or_never().is_none(), "none is refused");
-    assert!(results.inbox.read.len() > 0);
-    publish.send_replace(led_by(0));
-    assert!(results.next().now_or_never().is_none());
-    assert_eq!(results.inbox.read.len(), 0);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_stream_blocks_only_for_a_failover() {
-    let Leaderless { client, mut results, _publish, .. } = Leaderless::new();
-    let write =
-        |tag| StreamedRequest { tag, operations: vec![delete(1)], timeout_ms: 1_000, ..Default::default() };
-    let writes = (0..Options::default().routing.in_flight_max as u64).map(write).collect();
-    client.unbounded_send(Ok(StreamedRequests { requests: writes })).unwrap();
-    let failover = Duration::from_millis(600);
-    assert!(tokio::time::timeout(failover, results.next()).await.is_err(), "none is refused");
-    let refused = results.next().await.unwrap().unwrap().0.responses;
-    assert!(refused.iter().all(|result| result.tag != 0), "those before them wait on");
 }
 
 #[tokio::test(start_paused = true)]
@@ -144,7 +124,9 @@ async fn an_expired_write_is_refused() {
     results.writes.load = StreamLoad::new(&StreamedWritesPool::new(1), router.stream_bytes.clone());
     let write =
         |timeout_ms| StreamedRequest { operations: vec![delete(1)], timeout_ms, ..Default::default() };
-    client.unbounded_send(Ok(StreamedRequests { requests: vec![write(0), write(1_000)] })).unwrap();
+    // The empty request has no timeout, so it is left unread, and the last write expires behind it.
+    let requests = vec![write(0), StreamedRequest::default(), write(1_000)];
+    client.unbounded_send(Ok(StreamedRequests { requests })).unwrap();
     let received = results.next().await.unwrap().unwrap().0.responses.into_iter();
     let reasons: Vec<String> = received
         .map(|received| match received.result {
@@ -152,11 +134,11 @@ async fn an_expired_write_is_refused() {
             other => panic!("{other:?}"),
         })
         .collect();
-    assert_eq!(reasons, ["NO_LEADER", "BROKER_OVERLOADED"]);
+    assert_eq!(reasons, ["NO_LEADER", "EMPTY_BATCH", "BROKER_OVERLOADED"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn large_parked_writes_block_only_for_a_failover() {
+async fn large_parked_writes_do_not_block_the_stream() {
     let Leaderless { client, mut results, _publish, .. } = Leaderless::new();
     let large = BatchPut { key: vec![1].into(), value: vec![0; 64 << 10].into(), ..Default::default() };
     let large = BatchOperation { operation: Some(batch_operation::Operation::Put(large)) };
@@ -251,10 +233,9 @@ async fn a_stream_goes_by_the_partitions_that_the_cluster_has_now() {
     }
 }
 
-/// A stream of callers to a cluster with two partitions and no leader.
-fn of_callers() -> Leaderless {
-    let mut stream = Leaderless::new();
-    stream.results.is_write_stream = false;
+/// A stream to a cluster with two partitions and no leader.
+fn with_two_partitions() -> Leaderless {
+    let stream = Leaderless::new();
     stream._publish.send_replace(Arc::new(Topology { partitions_count: 2, ..Default::default() }));
     stream
 }
@@ -280,7 +261,7 @@ fn write_with_timeout(tag: u64, key: u8) -> StreamedRequest {
 
 #[tokio::test(start_paused = true)]
 async fn an_empty_request_withdraws_the_one_with_its_tag() {
-    let mut stream = of_callers();
+    let mut stream = with_two_partitions();
     let get = evenkeel_protocol::v1::GetRequest { key: "k".into(), ..Default::default() };
     let get = StreamedRequest { tag: 2, get: Some(get), ..Default::default() };
     assert_eq!(stream.ask(vec![write_with_timeout(1, 0), get, write_with_timeout(3, 0)]).await, []);
@@ -294,7 +275,7 @@ async fn an_empty_request_withdraws_the_one_with_its_tag() {
 
 #[tokio::test(start_paused = true)]
 async fn a_stream_that_one_partition_has_filled_takes_the_requests_of_another() {
-    let mut stream = of_callers();
+    let mut stream = with_two_partitions();
     let other = (1..9u8).find(|key| partition_of(&[*key], 2) != partition_of(&[0], 2)).unwrap();
     // As if a slow broker had them.
     stream.results.writes.load.begin(STREAM_BYTES_MAX);

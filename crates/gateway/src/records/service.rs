@@ -21,7 +21,6 @@ use tonic::{Extensions, Request, Response, Status};
 use super::attempt::Shape;
 use super::cluster_identity;
 use super::fences::FenceChecker;
-use super::old_backups::OldBackups;
 use super::router::Router;
 use super::watch_feed::Feeds;
 use super::writes::Write;
@@ -55,7 +54,6 @@ pub(crate) enum WriteMethod {
 pub(crate) struct RecordsService {
     /// For request streams, which outlive the call that opens them.
     pub(super) this: Weak<Self>,
-    pub(crate) old_backups: Arc<OldBackups>,
     pub(crate) router: Arc<Router>,
     pub(crate) authentication: Authentication,
     pub(super) fences: Box<dyn FenceChecker>,
@@ -89,7 +87,6 @@ impl RecordsService {
             router,
             authentication,
             fences,
-            old_backups: Arc::default(),
             limits: options.request_limits(),
             watchers,
             responses,
@@ -304,7 +301,6 @@ impl RecordsService {
         &self,
         rights: &Rights,
         request: Request<ListRequest>,
-        may_be_old_backup: bool,
     ) -> Result<Response<ListResponse>, Status> {
         rights.check(Role::Read, list::common_prefix(request.get_ref()))?;
         let deadline = self.deadline(&request);
@@ -322,12 +318,9 @@ impl RecordsService {
             }
             let request = self.router.wait_for_partitions(request, deadline).await?;
             let value_bytes_max = self.limits.value_bytes_max;
-            let (page, is_extended) =
+            let page =
                 list::page(&self.router, self.pages_for(rights), request, pace, value_bytes_max, deadline)
                     .await?;
-            if may_be_old_backup {
-                self.old_backups.note_page(is_extended);
-            }
             self.note_read(stale, connection.as_ref());
             permit = self.responses.try_acquire(page.encoded_len(), connection)?;
             Ok(page)
@@ -481,7 +474,7 @@ pub(super) mod tests {
         let asked = ListRequest { prefix: "a".into(), page_token: "\u{1}ab".into(), ..Default::default() };
         let list = Bytes::from(asked.encode_to_vec());
         let mut waiting =
-            pin!(service.list(&rights, Request::new(ListRequest::decode(list.clone()).unwrap()), false));
+            pin!(service.list(&rights, Request::new(ListRequest::decode(list.clone()).unwrap())));
         assert!(poll!(&mut waiting).is_pending());
         assert!(list.is_unique());
     }

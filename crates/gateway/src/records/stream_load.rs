@@ -1,4 +1,4 @@
-//! What one write stream has in flight, and when it has to stop reading.
+//! What one request stream has in flight, and when it has to stop reading.
 
 use std::sync::Arc;
 

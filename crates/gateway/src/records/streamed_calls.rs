@@ -38,7 +38,7 @@ const CALLS_MAX: usize = STREAM_WRITES_MAX / 8 * 7;
 
 /// A stream has no end, so each of its writes is a trace by itself.
 pub(super) fn span_of_write() -> Span {
-    begin(|| "evenkeel.v1.Records/WriteStream write".to_owned(), Kind::Server, None)
+    begin(|| "evenkeel.v3.Requests/Stream write".to_owned(), Kind::Server, None)
 }
 
 /// A request that is to be served.

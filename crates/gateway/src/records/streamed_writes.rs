@@ -41,8 +41,6 @@ use crate::rights::Rights;
 /// Half of what an import has in flight, and more than the callers of a busy client have.
 const BULK_WRITES_MIN: usize = 512;
 const BULK_BYTES_MIN: usize = 1 << 20;
-/// How long a stream waits for leaders before it refuses writes that have none. A failover takes less.
-const FAILOVER_WAIT_MAX: Duration = Duration::from_secs(2);
 /// How often to scan the writes in flight for deadlines and replaced leaders.
 const SCAN_INTERVAL: Duration = RESPONSE_GRACE;
 
@@ -100,8 +98,6 @@ pub(super) struct StreamedWrites {
     completions_tx: mpsc::UnboundedSender<(u64, Completion)>,
     /// One that was withdrawn has no outcome.
     replays: FuturesUnordered<BoxFuture<'static, (Sent, Option<Outcome>)>>,
-    /// Since when there have always been some.
-    replays_since: Instant,
     /// By tag.
     places: HashMap<u64, Place>,
     scan: Pin<Box<Sleep>>,
@@ -118,7 +114,6 @@ impl StreamedWrites {
             completions,
             completions_tx,
             replays: FuturesUnordered::new(),
-            replays_since: Instant::now(),
             places: HashMap::default(),
             scan: Box::pin(tokio::time::sleep(SCAN_INTERVAL)),
         }
@@ -132,23 +127,8 @@ impl StreamedWrites {
         self.replays.len()
     }
 
-    /// Whether too many writes wait for leaders, and have not waited for longer than a failover takes. Only a part of
-    /// `timeout_ms` counts, because the rest is for the writes that follow.
-    pub(super) fn is_full_in_failover(&self, timeout_ms: u32, now: Instant) -> bool {
-        let wait_max = match timeout_ms {
-            0 => FAILOVER_WAIT_MAX,
-            given => FAILOVER_WAIT_MAX.min(Duration::from_millis(given.into()) * 2 / 3),
-        };
-        now < self.replays_since + wait_max && self.load.is_full_of_waiting()
-    }
-
     /// Whether a batch would wait for its partition's child, as others wait for a leader.
-    pub(super) fn is_sealed(
-        &self,
-        topology: &Topology,
-        partition: PartitionId,
-        operations: &[BatchOperation],
-    ) -> bool {
+    fn is_sealed(&self, topology: &Topology, partition: PartitionId, operations: &[BatchOperation]) -> bool {
         let split = topology.partition(partition).and_then(|view| view.split.as_ref());
         let moves = |key: &[u8]| {
             partition_under(self.router.rules().declared(), key, topology.partitions_count) != partition
@@ -293,9 +273,6 @@ impl StreamedWrites {
 
     /// Lets a write go on as a unary one does.
     fn replay(&mut self, mut sent: Sent, first: Option<Attempted>) {
-        if self.replays.is_empty() {
-            self.replays_since = Instant::now();
-        }
         self.load.begin_waiting(sent.command.bytes.len());
         let router = Arc::clone(&self.router);
         let (handle, withdrawal) = AbortHandle::new_pair();

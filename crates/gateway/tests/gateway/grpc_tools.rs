@@ -2,12 +2,11 @@
 //! and what an error means.
 
 use bytes::Bytes;
-use evenkeel_protocol::v1::batch_operation::Operation;
 use evenkeel_protocol::v1::cluster_client::ClusterClient;
-use evenkeel_protocol::v1::{
-    BatchOperation, BatchPut, GetRequest, ListRequest, PutRequest, StreamedWrite, StreamedWrites,
-    TopologyRequest,
-};
+use evenkeel_protocol::v1::{GetRequest, ListRequest, PutRequest, TopologyRequest};
+use evenkeel_protocol::v2::BatchPut;
+use evenkeel_protocol::v3::batch_operation::Operation;
+use evenkeel_protocol::v3::{BatchOperation, StreamedRequest, StreamedRequests};
 use evenkeel_transport::ANONYMOUS_REQUESTS_MAX;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, TryStreamExt};
@@ -151,7 +150,11 @@ async fn public_files_name_their_go_and_java_packages() {
         let file = reflected_file(&harness, MessageRequest::FileContainingSymbol(service.to_owned())).await;
         let options = file.options.as_ref().unwrap();
         assert!(options.go_package().contains('/'), "protoc-gen-go requires a path: {service}");
-        assert_eq!(options.java_package(), file.package(), "code generated from 0.1.0 is in this package");
+        assert_eq!(
+            options.java_package(),
+            file.package(),
+            "code that users have generated is in this package"
+        );
     }
     harness.stop().await;
 }
@@ -166,12 +169,13 @@ async fn requests_may_be_compressed_with_gzip() {
     let read = records.get(GetRequest { key: key.clone(), ..Default::default() }).await.unwrap();
     assert_eq!(read.into_inner().record.unwrap().value, value);
 
-    let operation = Operation::Put(BatchPut { key: key.clone(), value, precondition: None });
+    let operation = Operation::Put(BatchPut { key: key.clone(), value, ..Default::default() });
     let operations = vec![BatchOperation { operation: Some(operation) }];
-    let message = |tag| StreamedWrites {
-        writes: vec![StreamedWrite { tag, operations: operations.clone(), ..Default::default() }],
+    let message = |tag| StreamedRequests {
+        requests: vec![StreamedRequest { tag, operations: operations.clone(), ..Default::default() }],
     };
-    let results = records.write_stream(futures::stream::iter([1, 2, 3].map(message))).await.unwrap();
+    let mut requests = harness.requests().send_compressed(Gzip);
+    let results = requests.stream(futures::stream::iter([1, 2, 3].map(message))).await.unwrap();
     results.into_inner().for_each(async |result| drop(result.unwrap())).await;
     assert_eq!(harness.cluster.version(1, &key), Some(4));
 

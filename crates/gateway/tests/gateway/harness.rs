@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_gateway::{Addresses, Gateway, GatewayError, InProcess, Options, install_recorder};
-use evenkeel_protocol::partition_of;
 use evenkeel_protocol::v1::cluster_client::ClusterClient;
 use evenkeel_protocol::v1::records_client::RecordsClient;
 use evenkeel_protocol::v1::{PutRequest, TopologyRequest, TopologyResponse};
+use evenkeel_protocol::v3::requests_client::RequestsClient;
+use evenkeel_protocol::{partition_of, v3};
 use futures::{FutureExt, StreamExt};
 use http_body_util::BodyExt;
 use tokio::sync::oneshot;
@@ -104,6 +105,14 @@ impl Harness {
 
     pub fn records(&self) -> RecordsClient<Channel> {
         RecordsClient::new(self.channel.clone()).max_encoding_message_size(64 << 20)
+    }
+
+    pub fn records_v3(&self) -> v3::records_client::RecordsClient<Channel> {
+        v3::records_client::RecordsClient::new(self.channel.clone())
+    }
+
+    pub fn requests(&self) -> RequestsClient<Channel> {
+        RequestsClient::new(self.channel.clone()).max_encoding_message_size(64 << 20)
     }
 
     /// A separate connection.

@@ -5,12 +5,9 @@ use std::time::Duration;
 
 use evenkeel_protocol::v1::cluster_client::ClusterClient;
 use evenkeel_protocol::v1::pools_client::PoolsClient;
-use evenkeel_protocol::v1::{
-    Consistency, GetRequest, JoinRequest, StreamedWrites, WatchPoolRequest, WatchRequest,
-    WatchTopologyRequest,
-};
-use evenkeel_protocol::v3::ObserveRequest;
+use evenkeel_protocol::v1::{Consistency, GetRequest, JoinRequest, WatchPoolRequest, WatchTopologyRequest};
 use evenkeel_protocol::v3::elections_client::ElectionsClient;
+use evenkeel_protocol::v3::{ObserveRequest, StreamedRequests, WatchRequest};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -56,8 +53,8 @@ async fn open_every_stream(harness: &Harness) -> [Opened; 5] {
     let observed = ObserveRequest { key: "k".into(), any_record: true };
     [
         opened(PoolsClient::new(channel()).watch_pool(WatchPoolRequest { pool: "p".into() }).await),
-        opened(harness.records().watch(WatchRequest::default()).await),
-        opened(harness.records().write_stream(stream::pending::<StreamedWrites>()).await),
+        opened(harness.records_v3().watch(WatchRequest::default()).await),
+        opened(harness.requests().stream(stream::pending::<StreamedRequests>()).await),
         opened(ElectionsClient::new(channel()).observe(observed).await),
         opened(ClusterClient::new(channel()).watch_topology(WatchTopologyRequest {}).await),
     ]
@@ -115,7 +112,7 @@ async fn read_stale(harness: &Harness) {
 }
 
 async fn fail_to_watch(harness: &Harness) {
-    harness.records().watch(WatchRequest::default()).await.unwrap_err();
+    harness.records_v3().watch(WatchRequest::default()).await.unwrap_err();
 }
 
 #[tokio::test(start_paused = true)]
@@ -154,7 +151,7 @@ async fn a_client_that_reconnects_itself_keeps_its_connection() {
     let watch = async || {
         let mut request = tonic::Request::new(WatchRequest::default());
         request.metadata_mut().insert("evenkeel-reconnects", "true".parse().unwrap());
-        assert_retried(&harness.records().watch(request).await.unwrap_err());
+        assert_retried(&harness.records_v3().watch(request).await.unwrap_err());
     };
     assert_eq!(connections_during(&harness, watch).await, 0);
     harness.stop().await;

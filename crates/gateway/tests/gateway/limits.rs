@@ -2,10 +2,10 @@
 
 use evenkeel_protocol::v1::cluster_client::ClusterClient;
 use evenkeel_protocol::v1::pools_client::PoolsClient;
-use evenkeel_protocol::v1::records_client::RecordsClient;
-use evenkeel_protocol::v1::{JoinRequest, TopologyRequest, WatchRequest};
-use evenkeel_protocol::v3::ObserveRequest;
+use evenkeel_protocol::v1::{JoinRequest, TopologyRequest};
 use evenkeel_protocol::v3::elections_client::ElectionsClient;
+use evenkeel_protocol::v3::records_client::RecordsClient;
+use evenkeel_protocol::v3::{ObserveRequest, WatchRequest};
 use tonic::{Code, Request};
 
 use crate::fake_cluster::FakeCluster;
@@ -29,14 +29,14 @@ async fn assert_reached(harness: &Harness, limit: &str, setting: &str) {
 #[tokio::test(start_paused = true)]
 async fn backups_have_a_bounded_reserve_of_watches() {
     let harness = Harness::with_options(2, |o| o.limits.watchers_max = 1).await;
-    let mut open = vec![harness.records().watch(WatchRequest::default()).await.unwrap().into_inner()];
+    let mut open = vec![harness.records_v3().watch(WatchRequest::default()).await.unwrap().into_inner()];
     assert_reached(&harness, "`watches`", "limits.watchers_max").await;
     for _ in 0..8 {
-        let mut changes = harness.records().watch(watch_of_backup()).await.unwrap().into_inner();
+        let mut changes = harness.records_v3().watch(watch_of_backup()).await.unwrap().into_inner();
         assert!(changes.message().await.unwrap().is_some());
         open.push(changes);
     }
-    let refused = harness.records().watch(watch_of_backup()).await.unwrap_err();
+    let refused = harness.records_v3().watch(watch_of_backup()).await.unwrap_err();
     assert_eq!(error_info(&refused).reason, "TOO_MANY_WATCHERS");
     harness.stop().await;
 }
@@ -102,7 +102,7 @@ async fn a_refusal_at_a_limit_of_pools_shows_in_health() {
 #[tokio::test(start_paused = true)]
 async fn a_candidate_learns_of_a_free_lock_at_the_limit_of_watches() {
     let harness = Harness::with_options(1, |o| o.limits.watchers_max = 1).await;
-    let _leaked = harness.records().watch(WatchRequest::default()).await.unwrap();
+    let _leaked = harness.records_v3().watch(WatchRequest::default()).await.unwrap();
     harness.cluster.put(1, "held", "");
     let mut elections = ElectionsClient::new(harness.new_channel());
     let observe = |key: &'static str| ObserveRequest { key: key.into(), any_record: true };

@@ -1,5 +1,5 @@
-//! Request streams: gets and newer writes beside each other, large records, rights, and clients that do not read.
-//! `streaming` tests what they share with the write streams of `evenkeel.v1`.
+//! Request streams: gets and writes beside each other, large records, rights, and clients that do not read.
+//! `streaming` tests the replays and the limits of their writes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

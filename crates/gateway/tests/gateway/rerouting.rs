@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_cluster::map::Refounding;
-use evenkeel_protocol::v1::streamed_result::Result as WriteResult;
-use evenkeel_protocol::v1::{self, Consistency, GetRequest, ListRequest, ListResponse, RequestId};
+use evenkeel_protocol::v1::{Consistency, GetRequest, ListRequest, ListResponse, RequestId};
 use evenkeel_protocol::v2::records_client::RecordsClient as RecordsV2;
 use evenkeel_protocol::v3::batch_operation::Operation;
 use evenkeel_protocol::v3::records_client::RecordsClient as RecordsV3;
+use evenkeel_protocol::v3::streamed_response::Result as WriteResult;
 use evenkeel_protocol::{TOKEN_FLOOR_MAX, v2, v3};
 use tonic::{Response, Status};
 
@@ -57,20 +57,15 @@ async fn stream(
     harness: &Harness,
     keys: &[Bytes],
     request_id: Option<RequestId>,
-) -> Result<v1::BatchResponse, String> {
-    let put = |key: &Bytes| v1::BatchOperation {
-        operation: Some(v1::batch_operation::Operation::Put(v1::BatchPut {
-            key: key.clone(),
-            ..Default::default()
-        })),
-    };
-    let write =
-        v1::StreamedWrite { operations: keys.iter().map(put).collect(), request_id, ..Default::default() };
-    let writes = futures::stream::iter([v1::StreamedWrites { writes: vec![write] }]);
-    let mut results = harness.records().write_stream(writes).await.unwrap().into_inner();
-    match results.message().await.unwrap().unwrap().results.remove(0).result.unwrap() {
+) -> Result<v3::WriteResponse, String> {
+    let operations = keys.iter().map(|key| put_of(key.clone()).into()).collect();
+    let write = v3::StreamedRequest { operations, request_id, ..Default::default() };
+    let requests = futures::stream::iter([v3::StreamedRequests { requests: vec![write] }]);
+    let mut responses = harness.requests().stream(requests).await.unwrap().into_inner();
+    match responses.message().await.unwrap().unwrap().responses.remove(0).result.unwrap() {
         WriteResult::Written(written) => Ok(written),
         WriteResult::Error(error) => Err(error.reason),
+        other => panic!("{other:?}"),
     }
 }
 

@@ -36,7 +36,6 @@ async fn a_request_without_a_caller_is_refused_unless_authentication_is_off() {
         v1.batch(empty()).await.unwrap_err(),
         v1.get(empty()).await.unwrap_err(),
         v1.list(empty()).await.unwrap_err(),
-        v1.watch(empty()).await.err().unwrap(),
         v2.write(empty()).await.unwrap_err(),
         v2.get(empty()).await.unwrap_err(),
         v2.list(empty()).await.unwrap_err(),

@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_protocol::v1::records_client::RecordsClient;
-use evenkeel_protocol::v1::{PutRequest, WatchRequest, WatchResponse};
+use evenkeel_protocol::v1::PutRequest;
+use evenkeel_protocol::v2::WatchResponse;
+use evenkeel_protocol::v3::WatchRequest;
+use evenkeel_protocol::v3::records_client::RecordsClient;
 use tokio::time::{sleep, timeout};
 use tonic::{Status, Streaming};
 

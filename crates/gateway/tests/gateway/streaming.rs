@@ -1,15 +1,16 @@
-//! Write streams: results by tag, errors of individual writes, replays, and how much a stream may have in
+//! Writes on request streams: results by tag, errors of individual writes, replays, and how much a stream may have in
 //! flight.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_protocol::v1::records_client::RecordsClient;
-use evenkeel_protocol::v1::streamed_result::Result as WriteResult;
-use evenkeel_protocol::v1::{
-    BatchDelete, BatchOperation, BatchPut, Precondition, RequestId, StreamedResults, StreamedWrite,
-    StreamedWrites, batch_operation, precondition,
+use evenkeel_protocol::v1::{BatchDelete, Precondition, RequestId, precondition};
+use evenkeel_protocol::v2::BatchPut;
+use evenkeel_protocol::v3::requests_client::RequestsClient;
+use evenkeel_protocol::v3::streamed_response::Result as WriteResult;
+use evenkeel_protocol::v3::{
+    BatchOperation, StreamedRequest, StreamedRequests, StreamedResponses, batch_operation,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -24,23 +25,23 @@ const STREAM_WRITES_MAX: usize = 4_096;
 
 /// A client's stream.
 struct Writes {
-    messages: mpsc::Sender<StreamedWrites>,
-    results: Streaming<StreamedResults>,
+    messages: mpsc::Sender<StreamedRequests>,
+    results: Streaming<StreamedResponses>,
 }
 
 impl Writes {
     async fn open(harness: &Harness) -> Self {
-        Self::open_by(harness.records()).await
+        Self::open_by(harness.requests()).await
     }
 
-    async fn open_by(mut records: RecordsClient<Channel>) -> Self {
+    async fn open_by(mut client: RequestsClient<Channel>) -> Self {
         let (messages, receiver) = mpsc::channel(1);
-        let results = records.write_stream(ReceiverStream::new(receiver)).await.unwrap();
+        let results = client.stream(ReceiverStream::new(receiver)).await.unwrap();
         Self { messages, results: results.into_inner() }
     }
 
-    async fn send(&self, writes: Vec<StreamedWrite>) {
-        self.messages.send(StreamedWrites { writes }).await.unwrap();
+    async fn send(&self, writes: Vec<StreamedRequest>) {
+        self.messages.send(StreamedRequests { requests: writes }).await.unwrap();
     }
 
     /// The next `count` results, by tag.
@@ -49,8 +50,8 @@ impl Writes {
         let all = async {
             while results.len() < count {
                 let message = self.results.message().await.unwrap().expect("a result for each write");
-                assert!(!message.results.is_empty());
-                for result in message.results {
+                assert!(!message.responses.is_empty());
+                for result in message.responses {
                     assert!(results.insert(result.tag, result.result.unwrap()).is_none(), "two results");
                 }
             }
@@ -61,25 +62,26 @@ impl Writes {
 }
 
 fn put(key: &Bytes, value: &'static str) -> BatchOperation {
-    let put = BatchPut { key: key.clone(), value: Bytes::from_static(value.as_bytes()), precondition: None };
+    let put =
+        BatchPut { key: key.clone(), value: Bytes::from_static(value.as_bytes()), ..Default::default() };
     BatchOperation { operation: Some(batch_operation::Operation::Put(put)) }
 }
 
-fn write(tag: u64, operations: Vec<BatchOperation>) -> StreamedWrite {
-    StreamedWrite { tag, operations, ..StreamedWrite::default() }
+fn write(tag: u64, operations: Vec<BatchOperation>) -> StreamedRequest {
+    StreamedRequest { tag, operations, ..StreamedRequest::default() }
 }
 
 fn error(result: &WriteResult) -> (Code, &str) {
     match result {
         WriteResult::Error(error) => (Code::from(error.code), &error.reason),
-        WriteResult::Written(written) => panic!("{written:?}"),
+        other => panic!("{other:?}"),
     }
 }
 
 fn versions(result: &WriteResult) -> Vec<u64> {
     match result {
         WriteResult::Written(written) => written.results.iter().map(|result| result.version).collect(),
-        WriteResult::Error(error) => panic!("{error:?}"),
+        other => panic!("{other:?}"),
     }
 }
 
@@ -125,7 +127,8 @@ async fn a_write_that_cannot_be_has_its_own_error_and_the_stream_goes_on() {
     let mut writes = Writes::open(&harness).await;
     let (key, other) = (harness.key(1, 2), harness.key(2, 2));
     let must_not_exist = Precondition { condition: Some(precondition::Condition::MustNotExist(true)) };
-    let conditional = BatchPut { key: key.clone(), value: Bytes::new(), precondition: Some(must_not_exist) };
+    let conditional =
+        BatchPut { key: key.clone(), value: Bytes::new(), precondition: Some(must_not_exist), ttl_ms: None };
     let conditional = BatchOperation { operation: Some(batch_operation::Operation::Put(conditional)) };
     let without_sequence = Some(RequestId { client_id: 7, sequence: 0 });
     writes.send(vec![write(1, vec![put(&key, "a")])]).await;
@@ -139,7 +142,7 @@ async fn a_write_that_cannot_be_has_its_own_error_and_the_stream_goes_on() {
             write(6, vec![conditional]),
             write(7, vec![BatchOperation { operation: None }]),
             write(8, vec![put(&key, "b")]),
-            StreamedWrite { request_id: without_sequence, ..write(9, vec![put(&key, "c")]) },
+            StreamedRequest { request_id: without_sequence, ..write(9, vec![put(&key, "c")]) },
         ])
         .await;
     let results = writes.results(8).await;
@@ -208,7 +211,7 @@ async fn a_write_sent_again_on_another_stream_is_applied_once() {
     let harness = Harness::start(1).await;
     let key = harness.key(1, 1);
     let request_id = Some(RequestId { client_id: 3, sequence: 1 });
-    let again = || StreamedWrite { request_id, ..write(1, vec![put(&key, "a")]) };
+    let again = || StreamedRequest { request_id, ..write(1, vec![put(&key, "a")]) };
     // The first stream goes away with its write in flight.
     harness.cluster.set_manner(0, Manner::Silent);
     let first = Writes::open(&harness).await;
@@ -240,7 +243,7 @@ async fn a_full_stream_is_not_read() {
     let key = harness.key(1, 1);
     let sending = tokio::spawn(async move {
         for tag in 0..WRITES as u64 {
-            let message = StreamedWrites { writes: vec![write(tag, vec![put(&key, "a")])] };
+            let message = StreamedRequests { requests: vec![write(tag, vec![put(&key, "a")])] };
             if messages.send(message).await.is_err() {
                 break;
             }
@@ -256,7 +259,7 @@ async fn a_full_stream_is_not_read() {
     // arrived first.
     let second = Writes::open(&harness).await;
     let request_id = Some(RequestId { client_id: 1, sequence: 1 });
-    let probe = StreamedWrite { request_id, ..write(1, vec![put(&harness.key(1, 1), "b")]) };
+    let probe = StreamedRequest { request_id, ..write(1, vec![put(&harness.key(1, 1), "b")]) };
     second.send(vec![probe]).await;
     until("the probe to arrive", async || harness.cluster.received().iter().any(|(_, id)| id.client_id == 1))
         .await;
@@ -334,7 +337,7 @@ async fn streams_that_are_not_read_hold_up_nothing_else_on_their_connection() {
     .await;
     harness.cluster.set_manner(0, Manner::Silent);
     let (silent, healthy) = (harness.key(1, 2), harness.key(2, 2));
-    let large = BatchPut { key: silent.clone(), value: vec![0; 1 << 20].into(), precondition: None };
+    let large = BatchPut { key: silent.clone(), value: vec![0; 1 << 20].into(), ..Default::default() };
     let large = BatchOperation { operation: Some(batch_operation::Operation::Put(large)) };
     let mut streams = Vec::new();
     let written = async {
@@ -369,14 +372,14 @@ async fn an_unread_stream_is_dropped_and_frees_its_budget() {
     let silent = harness.key(1, 1);
     // Less than one response needs.
     let channel = harness.channel_with(|endpoint| endpoint.initial_stream_window_size(64));
-    let mut writes = Writes::open_by(RecordsClient::new(channel)).await;
+    let mut writes = Writes::open_by(RequestsClient::new(channel)).await;
     writes.send((0..HELD).map(|tag| write(tag, vec![put(&silent, "a")])).collect()).await;
     until("its writes to arrive", async || harness.cluster.received().len() as u64 == HELD).await;
     let other = Writes::open(&harness).await;
     other.send((0..WRITES_MAX).map(|tag| write(tag, vec![put(&silent, "a")])).collect()).await;
     until("the whole budget for another", async || {
         // A refused write gets its result at once, and nobody reads it.
-        let refused = StreamedWrites { writes: vec![write(HELD, Vec::new())] };
+        let refused = StreamedRequests { requests: vec![write(HELD, Vec::new())] };
         let _ = writes.messages.try_send(refused);
         harness.cluster.received().len() as u64 == HELD + WRITES_MAX
     })
@@ -396,7 +399,7 @@ async fn an_unread_stream_is_dropped_and_frees_its_budget() {
 async fn a_message_of_too_many_writes_ends_the_stream() {
     let harness = Harness::start(1).await;
     let mut writes = Writes::open(&harness).await;
-    writes.send(vec![StreamedWrite::default(); 200_001]).await;
+    writes.send(vec![StreamedRequest::default(); 200_001]).await;
     let final_error = tokio::time::timeout(PATIENCE, writes.results.message()).await.unwrap().unwrap_err();
     let reason = error_info(&final_error).reason;
     assert_eq!((final_error.code(), reason.as_str()), (Code::InvalidArgument, "TOO_MANY_OPERATIONS"));
@@ -404,7 +407,7 @@ async fn a_message_of_too_many_writes_ends_the_stream() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn write_streams_are_bounded_and_finish_on_shutdown() {
+async fn streams_are_bounded_and_finish_on_shutdown() {
     const STREAMS_MAX: usize = 1_024;
     let harness = Harness::start(1).await;
     let key = harness.key(1, 1);
@@ -417,7 +420,7 @@ async fn write_streams_are_bounded_and_finish_on_shutdown() {
         if optional.is_none() {
             request.metadata_mut().insert(evenkeel_protocol::OPTIONAL_STREAM, "true".parse().unwrap());
         }
-        match harness.records().write_stream(request).await {
+        match harness.requests().stream(request).await {
             Err(_) if optional.is_none() => optional = Some(open.len()),
             Ok(results) => open.push(Writes { messages, results: results.into_inner() }),
             Err(refused) => break refused,

@@ -1,8 +1,10 @@
 //! Watches: complete, in order, without duplicates, across leader changes.
 
 use bytes::Bytes;
-use evenkeel_protocol::v1::records_client::RecordsClient;
-use evenkeel_protocol::v1::{PartitionPosition, PutRequest, WatchRequest, WatchResponse};
+use evenkeel_protocol::v1::{PartitionPosition, PutRequest};
+use evenkeel_protocol::v2::WatchResponse;
+use evenkeel_protocol::v3::WatchRequest;
+use evenkeel_protocol::v3::records_client::RecordsClient;
 use tonic::{Code, Streaming};
 
 use crate::fake_cluster::Manner;
@@ -30,7 +32,7 @@ async fn take(changes: &mut Streaming<WatchResponse>, count: usize) -> Vec<(u32,
 async fn a_watch_goes_on_at_the_next_leader_without_gap_or_duplicate() {
     let harness = Harness::start(1).await;
     let mut records = harness.records();
-    let mut changes = records.watch(WatchRequest::default()).await.unwrap().into_inner();
+    let mut changes = harness.records_v3().watch(WatchRequest::default()).await.unwrap().into_inner();
     let begin = next(&mut changes).await;
     assert!(begin.events.is_empty(), "the first message tells where the watch begins");
 
@@ -61,7 +63,7 @@ async fn a_watch_goes_on_at_the_next_leader_without_gap_or_duplicate() {
 async fn a_watch_ends_rather_than_seem_quiet_if_only_this_gateway_does_not_reach_the_leader() {
     let harness = Harness::start(2).await;
     let request = WatchRequest { partition_ids: vec![2], ..WatchRequest::default() };
-    let mut changes = harness.records().watch(request).await.unwrap().into_inner();
+    let mut changes = harness.records_v3().watch(request).await.unwrap().into_inner();
     next(&mut changes).await;
     // The other brokers go on following it.
     let leader = harness.cluster.leader(2).unwrap();
@@ -106,7 +108,7 @@ async fn a_watch_resumes_from_a_position_filters_by_prefix_and_covers_all_partit
         ],
         ..Default::default()
     };
-    let mut changes = records.watch(request).await.unwrap().into_inner();
+    let mut changes = harness.records_v3().watch(request).await.unwrap().into_inner();
     let mut seen = take(&mut changes, 2).await;
     seen.sort();
     assert_eq!((seen[0].clone(), seen[1].0, seen[1].1.clone()), ((1, one, second.position), 2, two));
@@ -128,7 +130,7 @@ async fn a_large_change_is_fetched_from_its_announced_position() {
 
     let after = vec![PartitionPosition { partition_id: 1, position: first }];
     let request = WatchRequest { prefix: "key-".into(), after, ..WatchRequest::default() };
-    let mut changes = records.watch(request).await.unwrap().into_inner();
+    let mut changes = harness.records_v3().watch(request).await.unwrap().into_inner();
     let received = next(&mut changes).await;
     assert_eq!((received.events.len(), received.position), (0, large - 1));
     assert_eq!(take(&mut changes, 1).await, [(1, key.clone(), large)]);
@@ -156,8 +158,12 @@ async fn a_watch_from_before_what_is_kept_names_the_first_available_position() {
     }
     harness.cluster.compact(1, harness.cluster.position(1) - 2);
     let after = vec![PartitionPosition { partition_id: 1, position: 1 }];
-    let mut changes =
-        records.watch(WatchRequest { after, ..WatchRequest::default() }).await.unwrap().into_inner();
+    let mut changes = harness
+        .records_v3()
+        .watch(WatchRequest { after, ..WatchRequest::default() })
+        .await
+        .unwrap()
+        .into_inner();
     let status = tokio::time::timeout(PATIENCE, changes.message()).await.unwrap().unwrap_err();
     assert_eq!(status.code(), Code::OutOfRange);
     assert_eq!(error_info(&status).metadata["first_available_position"], "4");
@@ -167,22 +173,21 @@ async fn a_watch_from_before_what_is_kept_names_the_first_available_position() {
 #[tokio::test(start_paused = true)]
 async fn watches_hold_a_permit_while_open() {
     let harness = Harness::with_options(1, |o| o.limits.watchers_max = 1).await;
-    let mut records = harness.records();
-    let mut changes = records.watch(WatchRequest::default()).await.unwrap().into_inner();
+    let mut changes = harness.records_v3().watch(WatchRequest::default()).await.unwrap().into_inner();
     next(&mut changes).await;
-    let status = records.watch(WatchRequest::default()).await.unwrap_err();
+    let status = harness.records_v3().watch(WatchRequest::default()).await.unwrap_err();
     assert_eq!(error_info(&status).reason, "TOO_MANY_WATCHERS");
     drop(changes);
-    until("a free permit", async || harness.records().watch(WatchRequest::default()).await.is_ok()).await;
+    until("a free permit", async || harness.records_v3().watch(WatchRequest::default()).await.is_ok()).await;
     let unknown = WatchRequest { partition_ids: vec![9], ..WatchRequest::default() };
-    assert!(records.watch(unknown).await.is_err());
+    assert!(harness.records_v3().watch(unknown).await.is_err());
     harness.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_stopping_gateway_ends_watches_so_that_clients_resume_elsewhere() {
     let harness = Harness::start(1).await;
-    let mut changes = harness.records().watch(WatchRequest::default()).await.unwrap().into_inner();
+    let mut changes = harness.records_v3().watch(WatchRequest::default()).await.unwrap().into_inner();
     next(&mut changes).await;
     let stopping = tokio::spawn(harness.stop());
     let status = tokio::time::timeout(PATIENCE, changes.message()).await.unwrap().unwrap_err();

@@ -332,11 +332,7 @@ fn backups() -> Vec<Row> {
             "A partition has no leader, or leaders paused writes for another cut too recently.",
         ),
     ];
-    let too_old = conflict(
-        &["BACKUP_TOO_OLD"],
-        "The list looks like a backup by an old release, and the partitions were doubled. Upgrade the client.",
-    );
-    of_grpc.into_iter().map(Row::grpc_only).chain([too_old]).collect()
+    of_grpc.into_iter().map(Row::grpc_only).collect()
 }
 
 fn operations() -> Vec<Row> {
