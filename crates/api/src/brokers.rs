@@ -13,7 +13,7 @@ pub struct BrokerList {
     pub brokers: Vec<Broker>,
     /// Null until the cluster has one.
     pub cluster_uuid: Option<String>,
-    /// Decides which formats and features are in use, such as `0.2`.
+    /// Decides which formats and features are in use, such as `0.5`.
     #[serde(default)]
     pub cluster_version: String,
     /// Settings that must be the same on all brokers, and are not.

@@ -124,7 +124,6 @@ pub struct ChangeRequest {
     /// undone. The present number continues a doubling that was cancelled.
     pub partitions: Option<u32>,
     /// Doubles even though that parts keys which a recent batch wrote together. Absent in any response.
-    // Releases before 0.5.0 refuse unknown fields, also in `Change::request`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub break_batches: bool,
 }

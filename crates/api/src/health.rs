@@ -98,8 +98,6 @@ pub enum FindingKind {
     ChangeStalled,
     ShardsUnowned,
     BackupOld,
-    /// A backup by release 0.3.0 or earlier may have left out TTLs or rules of co-location.
-    BackupLossy,
     /// A continuous backup has stored no cut for too long.
     BackupBehind,
     /// A restore of the whole cluster is running, or was interrupted.

@@ -6,7 +6,7 @@
 //! A client must be able to read the responses of older and newer gateways:
 //!
 //! - Responses may have unknown fields, and their enums are wrapped in [`Open`].
-//! - A field that release 0.1.0 does not send is an `Option` or has a default.
+//! - A field that the previous release does not send, or that stored JSON may lack, is an `Option` or has a default.
 //! - An `Option` is sent as `null`, unless its description says "Absent".
 //!
 //! Times are in RFC 3339, and durations in ISO 8601.

@@ -27,7 +27,7 @@ pub struct Partition {
     /// An estimate of the bytes that one replica takes.
     #[serde(default)]
     pub size_bytes: u64,
-    /// Null if no replica reports it, as before release 0.3.0.
+    /// Null if no replica reports it.
     pub load: Option<Load>,
     /// Whether it has a leader that the gateway's policy would not move.
     pub balanced: bool,

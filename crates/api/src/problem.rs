@@ -96,7 +96,7 @@ pub enum Reason {
     LastBroker,
     UnknownBroker,
     UnknownPartition,
-    /// The history has no such rebalance. Release 0.1.0 sends no reason in this case.
+    /// The history has no such rebalance.
     UnknownRun,
     /// Another change of the cluster is running.
     ChangeActive,

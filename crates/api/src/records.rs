@@ -56,8 +56,8 @@ pub struct RecordPage {
     /// Null on the last page.
     #[schema(required)]
     pub next_page_token: Option<String>,
-    /// Where the first page was read: send it as `Last-Event-ID` to watch from there. Null if a broker runs
-    /// release 0.1, if a stale list has several pages, and on a later page whose token could not carry it.
+    /// Where the first page was read: send it as `Last-Event-ID` to watch from there. Null if a stale list
+    /// has several pages, and on a later page whose token could not carry it.
     pub positions: Option<String>,
     pub records: Vec<Record>,
 }

@@ -113,7 +113,6 @@ pub struct VerifiedReplica {
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum NotVerified {
     Unreachable,
-    OldRelease,
     Quarantined,
     NoMarker,
     OtherPosition,

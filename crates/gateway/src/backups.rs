@@ -42,7 +42,7 @@ pub(crate) struct BackupsService {
 
 impl BackupsService {
     async fn unfinished_restore(&self) -> Result<Option<Restore>, Refusal> {
-        self.router.require_v0_5(Instant::now() + self.router.park_timeout).await?;
+        self.router.require_uuid(Instant::now() + self.router.park_timeout).await?;
         Ok(self.pools.unfinished_restore().await.map_err(Refused::from)?)
     }
 

@@ -64,8 +64,8 @@ impl Exchange {
     }
 
     /// Returns whether this gateway now knows all that the broker does.
-    async fn is_in_step_with(&self, (node, keeps_revocations): (NodeId, bool)) -> bool {
-        !keeps_revocations || matches!(timeout(CALL_TIMEOUT, self.compare(node)).await, Ok(Ok(())))
+    async fn is_in_step_with(&self, node: NodeId) -> bool {
+        matches!(timeout(CALL_TIMEOUT, self.compare(node)).await, Ok(Ok(())))
     }
 
     async fn compare(&self, node: NodeId) -> Result<(), Status> {
@@ -91,10 +91,9 @@ pub(crate) fn own_address(port: u16) -> String {
     format!("{}:{port}", host.trim())
 }
 
-/// Each with whether it keeps revocations, which releases before 0.5.0 do not.
-fn reachable(topology: &Topology) -> Vec<(NodeId, bool)> {
+fn reachable(topology: &Topology) -> Vec<NodeId> {
     let brokers = topology.brokers.iter().chain(&topology.standby).filter(|broker| broker.reachable);
-    brokers.map(|broker| (broker.node, broker.vitals.credentials.is_some())).collect()
+    brokers.map(|broker| broker.node).collect()
 }
 
 /// Whether some broker has responded, and every other has too or has failed to. The first may have an empty disk.

@@ -8,7 +8,7 @@ use evenkeel_controller::backups::NotRecorded;
 use evenkeel_controller::pools::Refused;
 use evenkeel_protocol::internal::v1::Recovery;
 use evenkeel_protocol::v1::{RequestId, WriteError};
-use evenkeel_protocol::{ClusterUuid, ClusterVersion, ERROR_DOMAIN, NodeId, PartitionId, Revision};
+use evenkeel_protocol::{ClusterUuid, ERROR_DOMAIN, NodeId, PartitionId, Revision};
 use evenkeel_transport::Denied;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
@@ -91,11 +91,6 @@ pub(crate) enum Refusal {
     )]
     ForeignRevision { operation: u32, theirs: ClusterUuid, ours: ClusterUuid },
     #[error(
-        "conditions on a revision or on a record's existence need cluster version 0.2, and the cluster is at {version}; \
-         upgrade every broker and remove cluster.version_max from their settings, or use a condition on the version"
-    )]
-    ClusterVersionTooLow { version: ClusterVersion },
-    #[error(
         "a different write was already applied under this request id, and this one was not; give each write a new \
          sequence, and each process a random client id of its own"
     )]
@@ -138,20 +133,10 @@ pub(crate) enum Refusal {
     )]
     Fenced { current_token: u64 },
     #[error(
-        "TTLs, checks, touches, increments and co-location need cluster version 0.4, and the cluster is at {version}; \
-         upgrade every broker and remove cluster.version_max from their settings"
+        "the cluster is starting and has no UUID yet, and nothing was done; retry, and if that lasts, start all \
+         brokers"
     )]
-    NeedsV0_4 { version: ClusterVersion },
-    #[error(
-        "keeping or setting only a TTL, observing a leader or changing its value, gets in a batch, ranges, lists of keys and marking a restore need cluster \
-         version 0.5, and the cluster is at {version}; upgrade every broker and remove cluster.version_max from their settings"
-    )]
-    NeedsV0_5 { version: ClusterVersion },
-    #[error(
-        "the brokers have yet to agree on a cluster version, and nothing was done; retry, and if that lasts, start \
-         all of them"
-    )]
-    VersionPending,
+    UuidPending,
     #[error(
         "operation {operation}: the record is a key lock, and nothing was written; change its value with a write that \
          keeps the TTL, or delete it to break the lock"
@@ -188,8 +173,6 @@ pub(crate) enum Refusal {
     RoutingUnknown,
     #[error("found no instant at which all partitions could be read: {problem}; retry")]
     NoCut { problem: String },
-    #[error("a cut needs brokers of release 0.5.0, and broker {broker} is older; upgrade it")]
-    BrokerKnowsNoCuts { broker: NodeId },
     #[error(
         "no lock is granted until a restore of the cluster has finished; retry, or see `evenkeel health`"
     )]
@@ -272,7 +255,7 @@ impl Refusal {
             Self::SlowWatcher { .. } => (Code::ResourceExhausted, "SLOW_WATCHER", None),
             Self::ResponsesUnread { .. } => exhausted("ANSWERS_UNTAKEN", RETRY_WHEN_FULL),
             Self::DiskFull { .. } => exhausted("DISK_FULL", RETRY_WHEN_DISK_FULL),
-            Self::NoTopology | Self::VersionPending => unavailable("NO_TOPOLOGY"),
+            Self::NoTopology | Self::UuidPending => unavailable("NO_TOPOLOGY"),
             Self::Isolated | Self::Unavailable { .. } => unavailable("NO_LEADER"),
             Self::ReadTimedOut { .. } => unavailable("NO_ANSWER"),
             // With the client's own id a retry is safe. With ours, a client that retries blindly writes
@@ -285,10 +268,6 @@ impl Refusal {
             Self::RequestIdReused => (Code::InvalidArgument, "REQUEST_ID_REUSED", None),
             Self::PreconditionFailed { .. } | Self::RevisionDiffers { .. } | Self::ForeignRevision { .. } => {
                 (Code::FailedPrecondition, "PRECONDITION_FAILED", None)
-            }
-            // Not FAILED_PRECONDITION, which makes a client read the record and try again forever.
-            Self::NeedsV0_4 { .. } | Self::NeedsV0_5 { .. } | Self::ClusterVersionTooLow { .. } => {
-                (Code::Unimplemented, "CLUSTER_VERSION_TOO_LOW", None)
             }
             Self::UnknownPartition { .. } => (Code::NotFound, "UNKNOWN_PARTITION", None),
             Self::TooLarge { reason, .. } | Self::Invalid { reason, .. } => {
@@ -308,7 +287,6 @@ impl Refusal {
             Self::Misrouted => (Code::Unavailable, "NO_TOPOLOGY", Some(Duration::ZERO)),
             Self::RoutingUnknown => (Code::Unavailable, "NO_TOPOLOGY", Some(Duration::from_millis(100))),
             Self::NoCut { .. } => unavailable("NO_CUT"),
-            Self::BrokerKnowsNoCuts { .. } => (Code::Unimplemented, "CLUSTER_VERSION_TOO_LOW", None),
             Self::Restoring => unavailable("RESTORING"),
             Self::Conflict { reason, .. } => (Code::FailedPrecondition, reason, None),
             Self::Denied(denied) if denied.is_forbidden() => (Code::PermissionDenied, denied.reason(), None),
@@ -372,11 +350,6 @@ impl Refusal {
             Self::NotANumber { operation } | Self::Overflow { operation } | Self::KeyLocked { operation } => {
                 vec![("operation", operation.to_string())]
             }
-            Self::NeedsV0_4 { version }
-            | Self::NeedsV0_5 { version }
-            | Self::ClusterVersionTooLow { version } => {
-                vec![("cluster_version", version.to_string())]
-            }
             Self::UnknownPartition { partition, partitions_count } => vec![
                 ("partition_id", partition.to_string()),
                 ("partitions_count", partitions_count.to_string()),
@@ -399,9 +372,8 @@ impl Refusal {
                 ("first_available_position", first_available_position.to_string()),
             ],
             Self::Fenced { current_token } => vec![("current_token", current_token.to_string())],
-            Self::BrokerKnowsNoCuts { broker } => vec![("broker_id", broker.to_string())],
             Self::NoTopology
-            | Self::VersionPending
+            | Self::UuidPending
             | Self::NoCut { .. }
             | Self::Restoring
             | Self::Pool(_)

@@ -10,7 +10,7 @@ use crate::v2::batch_operation::Operation;
 use crate::v2::{BatchIncrement, BatchKey, BatchOperation, BatchPut};
 use crate::v3::batch_operation::Operation as V3;
 use crate::v3::{BatchLock, BatchSetTtl, BatchUpdate};
-use crate::{ClusterVersion, v3};
+use crate::v3;
 
 /// From a second to 365 days.
 pub const TTL_MS: RangeInclusive<u64> = 1_000..=365 * 86_400_000;
@@ -112,15 +112,6 @@ impl v3::BatchOperation {
             | V3::SetTtl(BatchSetTtl { ttl_ms, .. }) => *ttl_ms,
             V3::Lock(lock) => Some(lock.ttl_ms),
             V3::Delete(_) | V3::Check(_) | V3::Touch(_) | V3::Update(_) | V3::Get(_) => None,
-        }
-    }
-
-    /// The lowest cluster version that supports this operation, ignoring its precondition.
-    pub fn needs(&self) -> ClusterVersion {
-        match &self.operation {
-            Some(V3::Put(BatchPut { ttl_ms: None, .. }) | V3::Delete(_)) => ClusterVersion::V0_1,
-            Some(V3::Put(_) | V3::Check(_) | V3::Touch(_) | V3::Increment(_)) => ClusterVersion::V0_4,
-            Some(V3::Update(_) | V3::SetTtl(_) | V3::Get(_) | V3::Lock(_)) | None => ClusterVersion::V0_5,
         }
     }
 }

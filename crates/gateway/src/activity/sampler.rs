@@ -56,7 +56,7 @@ impl Sampler {
     }
 }
 
-/// `None` without leaders, and if one does not report its load, as before release 0.3.0.
+/// `None` without leaders, and if one does not report its load.
 fn total_load(view: &Topology) -> Option<api::Load> {
     let mut led = view.partitions.iter().filter(|partition| partition.leader.is_some()).peekable();
     led.peek()?;

@@ -26,7 +26,6 @@ use crate::records::service::WriteMethod;
 use crate::refusals::Refusal;
 
 pub(super) fn operations() -> Vec<Operation> {
-    let too_low = "It needs cluster version 0.4, or 0.5 for update, setTtl and get (CLUSTER_VERSION_TOO_LOW); nothing was changed";
     let operations = [
         fence_parameter(post("/v2/batch", apply, Rules::role(Role::Read)))
             .keyed()
@@ -40,7 +39,6 @@ pub(super) fn operations() -> Vec<Operation> {
             .json_body::<Batch>("The operations")
             .json::<BatchApplied>(200, "All were applied")
             .problem(409, "An increment failed (NOT_A_NUMBER, OVERFLOW), or a record is a lock (KEY_LOCKED); nothing was written")
-            .problem(501, too_low)
             .errors(&[PRECONDITION_FAILED, OUTCOME_UNKNOWN, DISK_FULL, TOO_LARGE]),
         get("/v2/colocations", list)
             .named("listColocations", "The prefixes whose keys share partitions")
@@ -50,7 +48,6 @@ pub(super) fn operations() -> Vec<Operation> {
             .json_body::<Colocation>("The rule")
             .json::<Colocations>(200, "It is active")
             .problem(409, "PREFIX_NOT_EMPTY, PREFIX_OVERLAPS, TOO_MANY_COLOCATIONS or SPLIT_UNFINISHED")
-            .problem(501, too_low)
             .errors(&[TOO_LARGE, DISK_FULL]),
     ];
     operations.map(|operation| operation.errors(PARTITION_ERRORS)).into()

@@ -16,7 +16,7 @@ use evenkeel_cluster::advice::ranges;
 use evenkeel_cluster::map::ClusterMap;
 use evenkeel_cluster::topology::Topology;
 use evenkeel_controller::changes::ChangeError;
-use evenkeel_protocol::{ClusterVersion, PartitionId};
+use evenkeel_protocol::PartitionId;
 use tokio::time::timeout;
 
 use super::api_error::{ApiError, ApiResult};
@@ -191,37 +191,15 @@ pub(super) struct NoMap {
 
 impl NoMap {
     fn of(topology: &Topology) -> Self {
-        let unavailable = StatusCode::SERVICE_UNAVAILABLE;
-        let (status, reason, detail) = if !topology.is_reachable() {
-            (
-                unavailable,
-                Reason::NoBroker,
-                "no broker is reachable; start one, or correct cluster.brokers".into(),
-            )
-        } else if let Some(node) = outdated_broker(topology) {
-            let detail = format!(
-                "the cluster has no map before cluster version {}, which broker {node} does not support; upgrade \
-                 every broker, and let the cluster version rise",
-                ClusterVersion::V0_3
-            );
-            (StatusCode::CONFLICT, Reason::NoMap, detail)
-        } else {
+        let (reason, detail) = if topology.is_reachable() {
             let detail = "the cluster has not stored its map yet. That takes every broker, with the same \
                           priorities, and a leader in every group; `evenkeel health` and the gateway's log name what is missing";
-            (unavailable, Reason::NoMap, detail.into())
+            (Reason::NoMap, detail)
+        } else {
+            (Reason::NoBroker, "no broker is reachable; start one, or correct cluster.brokers")
         };
-        Self { status, reason, detail }
+        Self { status: StatusCode::SERVICE_UNAVAILABLE, reason, detail: detail.to_owned() }
     }
-}
-
-/// A broker that keeps the cluster from having a map.
-fn outdated_broker(topology: &Topology) -> Option<u64> {
-    let is_outdated = |version: Option<ClusterVersion>| version.is_some_and(|max| max < ClusterVersion::V0_3);
-    topology
-        .brokers
-        .iter()
-        .find(|broker| is_outdated(broker.integrity.version_max))
-        .map(|broker| broker.node.0)
 }
 
 impl HttpState {

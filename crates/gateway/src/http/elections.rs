@@ -40,7 +40,6 @@ use crate::rights::Rights;
 
 pub(super) fn operations() -> Vec<Operation> {
     let writes = Rules::role(Role::Write);
-    let too_low = "The cluster version is below 0.4 (CLUSTER_VERSION_TOO_LOW)";
     let of_session = |operation: Operation| {
         fence_parameter(operation)
             .problem(412, "The fence is stale (FENCED)")
@@ -57,7 +56,6 @@ pub(super) fn operations() -> Vec<Operation> {
             )
             .json_body::<Campaign>("The candidate")
             .json::<CampaignResult>(200, "Elected or not")
-            .problem(501, too_low)
             .errors(&[OUTCOME_UNKNOWN]),
         post("/v2/elections/proclaim", proclaim, writes)
             .named("proclaim", "Changes the leader's value")
@@ -65,24 +63,21 @@ pub(super) fn operations() -> Vec<Operation> {
             .json_body::<Proclamation>("The lock and its new value")
             .response(200, "It was changed")
             .content("application/json", Content::new(Some(Object::new())))
-            .problem(409, "The lock was taken below cluster version 0.5 (NOT_A_LOCK)")
+            .problem(409, "The record is an ordinary one, such as a restored lock (NOT_A_LOCK)")
             .problem(412, "The lock has gone (FENCED)")
-            .problem(501, "The cluster version is below 0.5 (CLUSTER_VERSION_TOO_LOW)")
             .errors(&[OUTCOME_UNKNOWN]),
         post("/v2/elections/resign", resign, writes)
             .named("resign", "Frees a key lock")
             .json_body::<HeldRecord>("The lock")
             .json::<Resigned>(200, "The caller no longer holds it. Safe to repeat"),
         of_session(post("/v2/sessions/renew", |call| for_session(Action::Renew, call), writes))
-            .named("renewSession", "Restarts the TTLs of records and key locks")
-            .problem(501, too_low),
+            .named("renewSession", "Restarts the TTLs of records and key locks"),
         of_session(post("/v2/sessions/release", |call| for_session(Action::Release, call), writes))
             .named("releaseSession", "Deletes the records that nobody else has changed"),
     ];
     let leader = get("/v2/elections/leader", leader)
         .named("electionLeader", "Who holds a key lock")
         .query("key", string(), "The lock")
-        .problem(501, "The cluster version is below 0.5 (CLUSTER_VERSION_TOO_LOW)")
         .json::<Election>(200, "The leader. With Accept: text/event-stream, a leader event now and after changes. An error event ends the stream.")
         .content("text/event-stream", Content::new(Some(string())));
     let all = changes.into_iter().map(|operation| operation.errors(&[TOO_LARGE, DISK_FULL])).chain([leader]);

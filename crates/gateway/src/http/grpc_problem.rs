@@ -96,12 +96,6 @@ mod tests {
             (Refusal::NoTopology, 503, "NO_TOPOLOGY", true),
             (Refusal::Superseded { last_sequence: 2 }, 409, "SUPERSEDED", false),
             (Refusal::RequestIdReused, 409, "REQUEST_ID_REUSED", false),
-            (
-                Refusal::ClusterVersionTooLow { version: Default::default() },
-                501,
-                "CLUSTER_VERSION_TOO_LOW",
-                false,
-            ),
             (Refusal::OutcomeUnknown { partition, id, id_given: true }, 504, "OUTCOME_UNKNOWN", true),
             (Refusal::OutcomeUnknown { partition, id, id_given: false }, 504, "OUTCOME_UNKNOWN", false),
             (Refusal::BrokerMisbehaved { detail: "x".into() }, 502, "BROKER_MISBEHAVED", false),

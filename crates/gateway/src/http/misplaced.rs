@@ -33,7 +33,6 @@ pub(super) fn operations() -> Vec<Operation> {
     let of_partition = |operation: Operation| {
         operation
             .path_parameter("id", integer_from(1), "The partition that holds the records")
-            .problem(501, "The cluster version is below 0.4")
             .problem(504, "A partition did not respond in time; repeat the request")
             .errors(PARTITION_ERRORS)
             .errors(&[NOT_FOUND, CONFLICT, TOO_LARGE, DISK_FULL])

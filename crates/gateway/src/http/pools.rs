@@ -130,10 +130,7 @@ pub(super) fn operations() -> Vec<Operation> {
             .problem(412, "The shard has passed on (FENCED)")
             .errors(&[NOT_FOUND, TOO_LARGE, DISK_FULL]),
     ];
-    let too_low = "Pools need cluster version 0.3 (CLUSTER_VERSION_TOO_LOW)";
-    operations
-        .map(|operation| operation.problem(501, too_low).errors(&[BAD_REQUEST, OVERLOADED, UNAVAILABLE]))
-        .into()
+    operations.map(|operation| operation.errors(&[BAD_REQUEST, OVERLOADED, UNAVAILABLE])).into()
 }
 
 pub(super) fn fence_parameter(operation: Operation) -> Operation {

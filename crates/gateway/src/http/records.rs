@@ -13,7 +13,7 @@ use evenkeel_api::records::{Deleted, Record, RecordPage, WatchError, Written};
 use evenkeel_protocol::v1::{BatchDelete, GetRequest, RequestId};
 use evenkeel_protocol::v2::BatchPut;
 use evenkeel_protocol::v3::{BatchUpdate, ListRequest, WriteRequest, WriteResponse, batch_operation};
-use evenkeel_protocol::{ClusterUuid, Cursor, Revision};
+use evenkeel_protocol::{Cursor, Revision};
 use evenkeel_server::http::RouteInput;
 use evenkeel_transport::Role;
 use tonic::{Code, Request};
@@ -34,7 +34,6 @@ use super::rules::Rules;
 use super::state::{HttpState, SharedState};
 use super::{event_streams, pools, watches};
 use crate::admission::responses::with_permit_in_bytes;
-use crate::records::cluster_identity::uuid_to_issue;
 use crate::records::service::{RecordsService, WriteMethod};
 use crate::records_json::{page_token, record_json, revision_text, token_text};
 use crate::refusals::Refusal;
@@ -340,9 +339,8 @@ async fn list_or_watch(
         keys_only,
     };
     let (_, page, _permit) = records.list(&rights, Request::new(request)).await?.into_parts();
-    let cluster = uuid_to_issue(ClusterUuid::from_wire(&page.cluster_uuid), &records.topology().borrow());
-    let positions = Cursor::of_positions(&page.cluster_uuid, &page.positions)
-        .map(|cursor| Cursor { cluster, ..cursor }.to_string());
+    let positions =
+        Cursor::of_positions(&page.cluster_uuid, &page.positions).map(|cursor| cursor.to_string());
     let page = RecordPage {
         next_page_token: token_text(&page.next_page_token),
         positions,

@@ -225,7 +225,6 @@ fn add_misplaced(result: &mut VerifyResult, found: Result<Summary, Refusal>) {
 fn not_verified(why: &NotVerified) -> api::NotVerified {
     match why {
         NotVerified::Unreachable => api::NotVerified::Unreachable,
-        NotVerified::OldRelease => api::NotVerified::OldRelease,
         NotVerified::Quarantined => api::NotVerified::Quarantined,
         NotVerified::NoMarker(_) => api::NotVerified::NoMarker,
         NotVerified::OtherPosition => api::NotVerified::OtherPosition,

@@ -22,7 +22,6 @@ use axum::http::{HeaderMap, Uri};
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use evenkeel_api::records::WatchError;
-use evenkeel_cluster::topology::SharedTopology;
 use evenkeel_protocol::v1::watch_event;
 use evenkeel_protocol::v2::{WatchEvent, WatchResponse};
 use evenkeel_protocol::v3::WatchRequest;
@@ -30,7 +29,6 @@ use evenkeel_protocol::{ClusterUuid, Cursor};
 use evenkeel_server::http::{HEADER_BYTES_MAX, LargeMessage, Unsent, in_chunks};
 use futures::{Stream, StreamExt};
 use prost::Message;
-use tokio::sync::watch::Receiver;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Status};
 
@@ -39,7 +37,6 @@ use super::counted_as::CountedAs;
 use super::event_streams::LAST_EVENT_ID;
 use super::grpc_problem;
 use super::query::Parameters;
-use crate::records::cluster_identity::uuid_to_issue;
 use crate::records::service::RecordsService;
 use crate::records_json::{deleted_json, record_json};
 use crate::refusals::Refusal;
@@ -130,7 +127,7 @@ async fn start(
     for partition in &partitions {
         cursor.positions.entry(*partition).or_insert(Cursor::NOT_BEGUN);
     }
-    let mut stream = EventStream { inside, ..EventStream::new(changes, cursor, records.topology().clone()) };
+    let mut stream = EventStream { inside, ..EventStream::new(changes, cursor) };
     stream.wait_for_start(partitions.len()).await?;
     check_length(&stream.cursor)?;
     Ok(stream)
@@ -158,7 +155,6 @@ struct EventStream {
     changes: Option<Changes>,
     cursor: Cursor,
     inside: Inside,
-    topology: Receiver<SharedTopology>,
     /// Received, and not sent yet. Ids may be long, so each is made only when its event is sent.
     queue: VecDeque<Step>,
     /// Whether the cursor has changed since the last id.
@@ -177,14 +173,12 @@ struct Step {
 }
 
 impl EventStream {
-    fn new(changes: Changes, cursor: Cursor, topology: Receiver<SharedTopology>) -> Self {
-        let (inside, queue) = Default::default();
+    fn new(changes: Changes, cursor: Cursor) -> Self {
         Self {
             changes: Some(changes),
             cursor,
-            inside,
-            topology,
-            queue,
+            inside: Inside::default(),
+            queue: VecDeque::new(),
             has_moved: false,
             last_id_at: Instant::now(),
         }
@@ -237,8 +231,7 @@ impl EventStream {
     fn receive(&mut self, message: WatchResponse) {
         let WatchResponse { partition_id: partition, events, position, cluster_uuid } = message;
         if self.cursor.cluster.is_none() {
-            self.cursor.cluster =
-                uuid_to_issue(ClusterUuid::from_wire(&cluster_uuid), &self.topology.borrow());
+            self.cursor.cluster = ClusterUuid::from_wire(&cluster_uuid);
             self.has_moved |= self.cursor.cluster.is_some();
         }
         let position_of =
@@ -324,10 +317,6 @@ mod tests {
     use super::*;
     use crate::records::watch_delivery::deliver;
 
-    fn no_topology() -> Receiver<SharedTopology> {
-        tokio::sync::watch::channel(SharedTopology::default()).1
-    }
-
     fn cursor_over(partitions: u32) -> Cursor {
         let mut cursor = Cursor::default();
         (1..=partitions).for_each(|partition| {
@@ -371,7 +360,7 @@ mod tests {
             ]
         });
         let changes = Box::pin(futures::stream::iter(messages.into_iter().flatten()));
-        let stream = EventStream { inside, ..EventStream::new(changes, cursor, no_topology()) };
+        let stream = EventStream { inside, ..EventStream::new(changes, cursor) };
         let text = response(stream, LargeMessage::default()).into_body().collect().await.unwrap().to_bytes();
         let events =
             std::str::from_utf8(&text).unwrap().split("\n\n").filter(|event| event.contains("data:"));
@@ -391,11 +380,8 @@ mod tests {
 
     #[test]
     fn an_id_names_the_partitions_that_have_not_begun() {
-        let mut stream = EventStream::new(
-            Box::pin(futures::stream::pending()),
-            "1:?,2:?,3:?".parse().unwrap(),
-            no_topology(),
-        );
+        let mut stream =
+            EventStream::new(Box::pin(futures::stream::pending()), "1:?,2:?,3:?".parse().unwrap());
         stream.receive(idle(1, 7));
         stream.receive(message(3, &[4], 1));
         assert_eq!(stream.id(), "1:7,2:?,3:3");
@@ -405,7 +391,7 @@ mod tests {
     async fn the_backlog_is_bounded_while_a_partition_has_no_leader() {
         const MESSAGE_BYTES: usize = 256 << 10;
         let kept = futures::stream::repeat_with(|| Ok(message(1, &[5], MESSAGE_BYTES)));
-        let mut stream = EventStream::new(Box::pin(kept), Cursor::default(), no_topology());
+        let mut stream = EventStream::new(Box::pin(kept), Cursor::default());
         stream.wait_for_start(2).await.unwrap();
         assert_eq!(stream.queue.len(), START_BYTES_MAX / MESSAGE_BYTES);
     }
@@ -417,7 +403,7 @@ mod tests {
         let sent = LargeMessage::default();
         let delivered = deliver(changes, sent.unsent(), TIMEOUT);
         let delivered = Box::pin(delivered.map(|changes| changes.map_err(Status::from)));
-        let stream = EventStream::new(delivered, Cursor::default(), no_topology());
+        let stream = EventStream::new(delivered, Cursor::default());
         let mut body = response(stream, sent).into_body();
         for number in 0..30 {
             let event = body.frame().await.unwrap().unwrap().into_data().unwrap();

@@ -468,7 +468,6 @@ impl BrokerLink {
 fn profile_of(status: &ReportedStatus) -> BrokerProfile {
     let (round_trip_ms, sync_ms) = status.head.vitals.as_ref().map_or((0, 0), |vitals| {
         let round_trip_ms = vitals.peers.iter().map(|peer| peer.round_trip_ms).max().unwrap_or(0);
-        // Brokers before release 0.6.0 report only their own syncs, and only if they are slow.
         (round_trip_ms, vitals.longest_sync_ms.max(vitals.slow_sync_ms))
     });
     BrokerProfile {

@@ -19,16 +19,14 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
-use tokio::time::{Instant, timeout};
-use tonic::{Code, Status};
+use tokio::time::timeout;
+use tonic::Status;
 
 /// An inbox holds this much, and one more message.
 const WINDOW_BYTES: usize = 4 << 10;
 /// Further watches get calls of their own.
 const WATCHES_MAX: usize = 65_536;
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
-/// A broker that does not know the call is asked again after this long. It may have been upgraded.
-const UNSUPPORTED_FOR: Duration = Duration::from_secs(10);
 
 /// Open until it breaks, or neither its link nor a watch holds it.
 pub(crate) struct WatchStream {
@@ -42,12 +40,6 @@ pub(crate) struct SharedWatch {
     tag: u64,
 }
 
-#[derive(Clone, Copy)]
-enum End {
-    Broken,
-    Unsupported { at: Instant },
-}
-
 #[derive(Default)]
 struct State {
     /// Tags are never reused, so a late message for a closed watch cannot reach another watch.
@@ -57,8 +49,8 @@ struct State {
     /// open here or at the broker.
     unsent: BTreeMap<u64, TaggedWatch>,
     sender: Option<Waker>,
-    /// Why the stream has ended. It is never cleared: the link starts a new stream instead.
-    end: Option<End>,
+    /// It is never cleared: the link starts a new stream instead.
+    has_ended: bool,
 }
 
 #[derive(Default)]
@@ -125,7 +117,7 @@ impl State {
         let Some(inbox) = self.inboxes.get_mut(&tag) else { return Poll::Ready(None) };
         if inbox.messages.is_empty() {
             inbox.reader = Some(cx.waker().clone());
-            return if self.end.is_some() { Poll::Ready(None) } else { Poll::Pending };
+            return if self.has_ended { Poll::Ready(None) } else { Poll::Pending };
         }
         let bytes = inbox.messages.get_u32() as usize;
         // An idle watch keeps no buffer.
@@ -143,8 +135,8 @@ impl State {
         Poll::Ready(Some(message.freeze()))
     }
 
-    fn finish(&mut self, end: End) {
-        self.end = Some(end);
+    fn finish(&mut self) {
+        self.has_ended = true;
         wake(&mut self.sender);
         self.inboxes.values_mut().for_each(|inbox| wake(&mut inbox.reader));
     }
@@ -153,7 +145,7 @@ impl State {
 fn requests(state: Arc<Mutex<State>>) -> impl Stream<Item = TaggedWatch> + Send + 'static {
     let batches = stream::poll_fn(move |cx| {
         let mut state = state.lock();
-        if state.end.is_some() {
+        if state.has_ended {
             return Poll::Ready(None);
         }
         if state.unsent.is_empty() {
@@ -185,26 +177,18 @@ impl WatchStream {
         let receiving = runtime.spawn(async move {
             let failure = receive_all(client, &shared).await.err();
             tracing::debug!(?failure, "a stream of watches ended");
-            let is_unknown = failure.is_some_and(|status| status.code() == Code::Unimplemented);
-            shared.lock().finish(if is_unknown {
-                End::Unsupported { at: Instant::now() }
-            } else {
-                End::Broken
-            });
+            shared.lock().finish();
         });
         Arc::new(Self { state, receiving: receiving.abort_handle() })
     }
 
     /// Whether the next watch should start another stream.
     pub(super) fn needs_replacing(&self) -> bool {
-        self.state.lock().end.is_some_and(|end| match end {
-            End::Broken => true,
-            End::Unsupported { at } => at.elapsed() >= UNSUPPORTED_FOR,
-        })
+        self.state.lock().has_ended
     }
 
-    /// Waits until the broker has accepted a watch. `None` if the watch needs a call of its own, because the broker
-    /// is older than release 0.5.0 or the stream is full.
+    /// Waits until the broker has accepted a watch. `None` if the watch needs a call of its own, because the stream
+    /// is full.
     pub(super) async fn open(
         self: Arc<Self>,
         request: BrokerWatchRequest,
@@ -214,17 +198,14 @@ impl WatchStream {
         if watch.message().await?.is_some() {
             return Ok(Some(watch));
         }
-        match watch.stream.state.lock().end {
-            Some(End::Unsupported { .. }) => Ok(None),
-            _ => Err(Status::unavailable("the connection to the broker broke")),
-        }
+        Err(Status::unavailable("the connection to the broker broke"))
     }
 }
 
 impl Drop for WatchStream {
     fn drop(&mut self) {
         self.receiving.abort();
-        self.state.lock().finish(End::Broken);
+        self.state.lock().finish();
     }
 }
 
@@ -282,7 +263,7 @@ mod tests {
             state.receive(1, message.as_bytes()).unwrap();
         }
         assert!(read(&mut state, 2).is_pending());
-        state.finish(End::Broken);
+        state.finish();
         for message in messages {
             assert_eq!(read(&mut state, 1), Poll::Ready(Some(message.into())));
         }

@@ -38,7 +38,8 @@ pub(super) async fn read(
     // Slices would keep the whole message in memory while the partition has no leader.
     let keys: Vec<Bytes> =
         operations.into_iter().filter_map(|get| Some(Bytes::copy_from_slice(get.key()?))).collect();
-    router.require_v0_5(deadline).await?;
+    // The caller needs revisions to write what it has read.
+    router.require_uuid(deadline).await?;
     let (partition, page) = loop {
         let owners = router.owners();
         let route = |owners: &Owners| batch_routes::owner(owners, router.rules().declared(), keys.iter());

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use evenkeel_cluster::topology::{SharedTopology, Topology};
+use evenkeel_cluster::topology::SharedTopology;
 use evenkeel_protocol::v1::{self};
 use evenkeel_protocol::v2::Record;
-use evenkeel_protocol::{ClusterUuid, ClusterVersion, Position, Revision};
+use evenkeel_protocol::{ClusterUuid, Position, Revision};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use crate::refusals::Refusal;
 
-/// A new cluster gets its UUID and version some 100 ms after its first leaders. Requests that need them wait
+/// A new cluster gets its UUID some 100 ms after its first leaders. Requests that need it wait
 /// at most this long.
 const IDENTITY_WAIT_MAX: Duration = Duration::from_secs(3);
 
@@ -25,36 +25,18 @@ pub(crate) fn set_revision(record: &mut Record, cluster: Option<ClusterUuid>) {
     record.revision = revision(cluster, record.position);
 }
 
-/// The UUID to put into a page token or an event id. `None` at cluster version 0.1: gateways of release 0.1.0
-/// cannot read those that have one.
-pub(crate) fn uuid_to_issue(cluster: Option<ClusterUuid>, topology: &Topology) -> Option<ClusterUuid> {
-    cluster.filter(|_| topology.cluster_version >= ClusterVersion::V0_2)
-}
-
-/// Waits briefly until `is_ready`, unless a broker of release 0.1 rules out a UUID and a higher version.
-pub(crate) async fn wait_for_new_cluster(
+/// Waits briefly until the cluster has a UUID. Fails with [`Refusal::UuidPending`] if it still has none.
+pub(crate) async fn wait_for_uuid(
     topology: &watch::Receiver<SharedTopology>,
     deadline: Instant,
-    is_ready: impl Fn(&Topology) -> bool,
-) {
-    let has_old_broker = |view: &Topology| {
-        view.brokers.iter().any(|broker| broker.version.parse() == Ok(ClusterVersion::V0_1))
-    };
-    wait_briefly(topology, deadline, |view| is_ready(view) || has_old_broker(view)).await;
-}
-
-/// The cluster version, once it is `needed` or is known to stay below.
-pub(crate) async fn settled_version(
-    topology: &watch::Receiver<SharedTopology>,
-    needed: ClusterVersion,
-    deadline: Instant,
-) -> Result<ClusterVersion, Refusal> {
-    if topology.borrow().is_version_pending(needed) {
+) -> Result<ClusterUuid, Refusal> {
+    if topology.borrow().cluster_uuid.is_none() {
+        let until = deadline.min(Instant::now() + IDENTITY_WAIT_MAX);
+        let mut topology = topology.clone();
         // Boxed because it is large and rarely needed.
-        Box::pin(wait_briefly(topology, deadline, |view| !view.is_version_pending(needed))).await;
+        let _ = Box::pin(timeout_at(until, topology.wait_for(|view| view.cluster_uuid.is_some()))).await;
     }
-    let view = topology.borrow();
-    if view.is_version_pending(needed) { Err(Refusal::VersionPending) } else { Ok(view.cluster_version) }
+    topology.borrow().cluster_uuid.ok_or(Refusal::UuidPending)
 }
 
 /// Checks that positions or a page token of the cluster `theirs` are valid here.
@@ -63,40 +45,24 @@ pub(crate) async fn check_cluster(
     theirs: ClusterUuid,
     deadline: Instant,
 ) -> Result<(), Refusal> {
-    if topology.borrow().cluster_uuid.is_none() {
-        // Boxed because it is large and rarely needed.
-        Box::pin(wait_briefly(topology, deadline, |view| view.cluster_uuid.is_some())).await;
-    }
-    let view = topology.borrow();
-    match view.cluster_uuid {
+    match wait_for_uuid(topology, deadline).await.ok() {
         Some(ours) if ours == theirs => Ok(()),
         // The gateway does not know yet, and the caller must not discard its copy for that.
-        None if !view.is_reachable() => Err(Refusal::NoTopology),
+        None if !topology.borrow().is_reachable() => Err(Refusal::NoTopology),
         ours => Err(Refusal::ForeignCursor { theirs, ours }),
     }
-}
-
-async fn wait_briefly(
-    topology: &watch::Receiver<SharedTopology>,
-    deadline: Instant,
-    is_over: impl Fn(&Topology) -> bool,
-) {
-    let until = deadline.min(Instant::now() + IDENTITY_WAIT_MAX);
-    let mut topology = topology.clone();
-    // The caller checks the topology afterwards, however the wait ended.
-    let _ = timeout_at(until, topology.wait_for(|view| is_over(view))).await;
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
-    use evenkeel_cluster::topology::BrokerView;
+    use evenkeel_cluster::topology::{BrokerView, Topology};
 
     use super::*;
 
-    fn view(cluster_uuid: Option<ClusterUuid>, release: &str) -> SharedTopology {
-        let brokers = vec![BrokerView { version: release.into(), ..BrokerView::reachable(0) }];
+    fn view(cluster_uuid: Option<ClusterUuid>) -> SharedTopology {
+        let brokers = vec![BrokerView::reachable(0)];
         Arc::new(Topology { cluster_uuid, brokers, ..Topology::default() })
     }
 
@@ -109,56 +75,27 @@ mod tests {
         let (ours, theirs) = (ClusterUuid::random(), ClusterUuid::random());
         let (publish, topology) = watch::channel(SharedTopology::default());
         assert_eq!(check_cluster(&topology, ours, far()).await, Err(Refusal::NoTopology));
-        publish.send_replace(view(None, "0.2.0"));
+        publish.send_replace(view(None));
         let refusal = Refusal::ForeignCursor { theirs, ours: None };
         assert_eq!(check_cluster(&topology, theirs, far()).await, Err(refusal));
 
         let mut waiting = std::pin::pin!(check_cluster(&topology, ours, far()));
         assert!(futures::poll!(&mut waiting).is_pending());
-        publish.send_replace(view(Some(ours), "0.2.0"));
+        publish.send_replace(view(Some(ours)));
         assert_eq!(waiting.await, Ok(()));
         let refusal = Refusal::ForeignCursor { theirs, ours: Some(ours) };
         assert_eq!(check_cluster(&topology, theirs, far()).await, Err(refusal));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_version_that_stays_low_is_too_low() {
-        // The cluster's version, the highest of each broker unless it is down, and whether 0.5 is pending.
-        let table: [(u32, &[Option<u32>], bool); 7] = [
-            (1, &[None, None], true),
-            (1, &[Some(5), None], true),
-            (1, &[Some(5), Some(1)], false),
-            (4, &[Some(5), Some(5)], true),
-            (4, &[Some(5), Some(4)], false),
-            (4, &[Some(5), None], false),
-            (5, &[Some(5), None], false),
-        ];
-        for (version, highest, is_pending) in table {
-            let broker = |max: &Option<u32>| {
-                let mut broker = BrokerView { reachable: max.is_some(), ..BrokerView::reachable(0) };
-                broker.integrity.version_max = max.map(ClusterVersion::from_wire);
-                broker
-            };
-            let (cluster_version, brokers) =
-                (ClusterVersion::from_wire(version), highest.iter().map(broker).collect());
-            let (_publish, topology) =
-                watch::channel(Arc::new(Topology { cluster_version, brokers, ..Topology::default() }));
-            let expected = if is_pending { Err(Refusal::VersionPending) } else { Ok(cluster_version) };
-            assert_eq!(
-                settled_version(&topology, ClusterVersion::V0_5, far()).await,
-                expected,
-                "{version} {highest:?}"
-            );
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn nobody_waits_for_a_uuid_beside_a_broker_of_0_1() {
-        for (release, expected) in [("0.1.0", Duration::ZERO), ("0.2.0", IDENTITY_WAIT_MAX)] {
-            let (_publish, topology) = watch::channel(view(None, release));
+    async fn the_wait_for_a_uuid_is_bounded() {
+        let (_publish, topology) = watch::channel(view(None));
+        for (allowed, expected) in
+            [(10 * IDENTITY_WAIT_MAX, IDENTITY_WAIT_MAX), (IDENTITY_WAIT_MAX / 2, IDENTITY_WAIT_MAX / 2)]
+        {
             let began = Instant::now();
-            wait_for_new_cluster(&topology, far(), |view| view.cluster_uuid.is_some()).await;
-            assert_eq!(began.elapsed(), expected, "{release}");
+            assert_eq!(wait_for_uuid(&topology, began + allowed).await, Err(Refusal::UuidPending));
+            assert_eq!(began.elapsed(), expected);
         }
     }
 }

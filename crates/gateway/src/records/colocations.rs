@@ -21,12 +21,11 @@ use evenkeel_controller::pools::Refused;
 use evenkeel_controller::system_store::{COLOCATIONS_KEY as KEY, SystemStore, SystemStoreError};
 use evenkeel_protocol::internal::v1::{BrokerListRequest, Command, Routing};
 use evenkeel_protocol::v2::{Colocation, Keyspace};
-use evenkeel_protocol::{ClusterVersion, PartitionId, SYSTEM_GROUP, has_bug};
+use evenkeel_protocol::{PartitionId, SYSTEM_GROUP, has_bug};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use super::cluster_identity::settled_version;
 use super::list_parts::read_part;
 use super::router::{KnownRules, Router};
 use super::{exemptions, routing_source};
@@ -78,7 +77,7 @@ impl Colocations {
     /// Returns all rules once this one is active.
     pub(crate) async fn declare(&self, rule: Colocation) -> Result<Vec<Colocation>, Refusal> {
         check(&rule, &[])?;
-        let partitions_count = self.check_version().await?.first_count();
+        let partitions_count = self.wait_for_owners().await?.first_count();
         // Each round loses only to another declaration, or to a record that came and went.
         for _ in 0..RULES_MAX {
             // A prefix that is in use must not be sealed even for a moment.
@@ -114,7 +113,7 @@ impl Colocations {
     /// Follows the system group. After a group has lost its data, it gives the rules back to it.
     pub(crate) async fn run(self) {
         let (mut topology, mut restored, mut repaired) = (self.router.topology.clone(), 0, 0);
-        while topology.wait_for(|view| view.cluster_version >= ClusterVersion::V0_4).await.is_ok() {
+        while topology.wait_for(|view| view.cluster_uuid.is_some()).await.is_ok() {
             let losses = self.losses();
             let is_unknown = matches!(self.router.rules(), KnownRules::Unknown);
             if (is_unknown || losses != restored) && Box::pin(self.restore()).await.is_ok() {
@@ -146,7 +145,7 @@ impl Colocations {
     /// Learns the rules, and gives them to the partitions that have begun again. Other groups may still be lost.
     async fn restore(&self) -> Result<(), Refusal> {
         let routing = self.newest_rules().await?;
-        let partitions_count = self.check_version().await?.count();
+        let partitions_count = self.wait_for_owners().await?.count();
         let refounded = (1..=partitions_count).filter(|id| self.is_refounded(PartitionId(*id)) == Some(true));
         self.send_to(refounded.collect(), Command { routing: Some(Box::new(routing)), ..Command::default() })
             .await
@@ -155,7 +154,7 @@ impl Colocations {
     /// The rules of a group that has kept them, unless this gateway knows newer ones.
     pub(super) async fn newest_rules(&self) -> Result<Routing, Refusal> {
         self.router.learn(self.surviving_rules().await?);
-        let partitions_count = self.check_version().await?.first_count();
+        let partitions_count = self.wait_for_owners().await?.first_count();
         match self.router.rules() {
             KnownRules::Declared(routing) => Ok(Routing::clone(&routing)),
             KnownRules::NoneDeclared => Ok(Routing { partitions_count, ..Routing::default() }),
@@ -165,7 +164,7 @@ impl Colocations {
 
     /// The rules, once every group has them. Refused during a doubling.
     pub(super) async fn agreed_rules(&self) -> Result<Routing, Refusal> {
-        self.check_version().await?;
+        self.wait_for_owners().await?;
         self.check_no_doubling()?;
         self.repair(&self.survey("", Asked::AllLeaders).await?).await?;
         self.settle().await
@@ -246,22 +245,16 @@ impl Colocations {
         Err(Refusal::Conflict { reason: "SPLIT_UNFINISHED", problem })
     }
 
-    /// Checks the cluster version, and returns the owners. Rules carry the initial partition count, which only
+    /// Waits until a new cluster has started, and returns the owners. Rules carry the initial partition count, which only
     /// partitions that have never split use.
-    pub(crate) async fn check_version(&self) -> Result<Owners, Refusal> {
-        let deadline = Instant::now() + TIMEOUT;
-        self.router.partitions_count(deadline).await?;
-        let version = settled_version(&self.router.topology, ClusterVersion::V0_4, deadline).await?;
-        if version < ClusterVersion::V0_4 {
-            Err(Refusal::NeedsV0_4 { version })
-        } else {
-            Ok(self.router.owners())
-        }
+    pub(crate) async fn wait_for_owners(&self) -> Result<Owners, Refusal> {
+        self.router.require_uuid(Instant::now() + TIMEOUT).await?;
+        Ok(self.router.owners())
     }
 
     /// Writes a command that is safe to repeat to every partition.
     pub(crate) async fn broadcast(&self, command: Command) -> Result<(), Refusal> {
-        self.check_version().await?;
+        self.wait_for_owners().await?;
         self.router.send_to_all(&command, IN_FLIGHT_MAX, || Instant::now() + TIMEOUT).await.map(drop)
     }
 

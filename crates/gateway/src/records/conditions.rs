@@ -1,25 +1,19 @@
-//! What the conditions of a write require of the cluster that receives it. Pure.
+//! What a write requires of the cluster that receives it. Pure.
 //!
-//! Brokers compare only the position of a revision, and those of release 0.1.0 know neither revisions nor
-//! `must_exist`. So the gateway checks the cluster's UUID and version before every attempt.
+//! Brokers compare only the position of a revision. So the gateway checks the cluster's UUID before every attempt.
 
-use evenkeel_cluster::topology::Topology;
-use evenkeel_controller::pools::Refused;
 use evenkeel_protocol::v1::precondition::Condition;
 use evenkeel_protocol::v3::BatchOperation;
-use evenkeel_protocol::{ClusterUuid, ClusterVersion, Revision};
+use evenkeel_protocol::v3::batch_operation::Operation;
+use evenkeel_protocol::{ClusterUuid, Revision};
 
 use crate::refusals::Refusal;
 
 /// Outlives the operations, which are dropped once they are encoded.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Requirements {
-    /// Some condition needs cluster version 0.2.
-    needs_v0_2: bool,
-    /// The write has a fence, which brokers before cluster version 0.3 would ignore.
-    is_fenced: bool,
-    /// The version that the operations need. Earlier brokers would ignore a TTL, and each would refuse the rest in its own way.
-    operations_need: ClusterVersion,
+    /// The caller depends on a revision in the response: to renew a record that has a TTL, or to write what it has read.
+    needs_revision: bool,
     /// The first operation that names each cluster. Two are enough to hold one that is foreign.
     clusters: Vec<(u32, ClusterUuid)>,
     /// The only cluster that may get the write.
@@ -30,24 +24,18 @@ impl Requirements {
     pub(crate) fn of(operations: &[BatchOperation]) -> Self {
         let mut requirements = Self::default();
         for (index, operation) in (0..).zip(operations) {
-            requirements.operations_need = requirements.operations_need.max(operation.needs());
-            match operation.precondition().and_then(|given| given.condition) {
-                Some(Condition::RevisionEquals(revision)) => {
-                    requirements.needs_v0_2 = true;
-                    let (clusters, cluster) = (&mut requirements.clusters, Revision::from(revision).cluster);
-                    if clusters.len() < 2 && clusters.iter().all(|(_, named)| *named != cluster) {
-                        clusters.push((index, cluster));
-                    }
+            let is_get = matches!(operation.operation, Some(Operation::Get(_)));
+            requirements.needs_revision |= is_get || operation.ttl_ms().is_some();
+            if let Some(Condition::RevisionEquals(revision)) =
+                operation.precondition().and_then(|given| given.condition)
+            {
+                let (clusters, cluster) = (&mut requirements.clusters, Revision::from(revision).cluster);
+                if clusters.len() < 2 && clusters.iter().all(|(_, named)| *named != cluster) {
+                    clusters.push((index, cluster));
                 }
-                Some(Condition::MustExist(_)) => requirements.needs_v0_2 = true,
-                Some(Condition::MustNotExist(_) | Condition::VersionEquals(_)) | None => {}
             }
         }
         requirements
-    }
-
-    pub(crate) fn fenced(self, is_fenced: bool) -> Self {
-        Self { is_fenced, ..self }
     }
 
     /// Binds a write to the cluster from whose state it was derived.
@@ -55,33 +43,14 @@ impl Requirements {
         Self { only_for, ..self }
     }
 
-    /// The lowest cluster version that takes the write.
-    pub(crate) fn version(&self) -> ClusterVersion {
-        let others =
-            [self.needs_v0_2.then_some(ClusterVersion::V0_2), self.is_fenced.then_some(ClusterVersion::V0_3)];
-        others.into_iter().flatten().fold(self.operations_need, Ord::max)
-    }
-
-    /// Whether the write may be sent to this cluster.
-    pub(crate) fn check(&self, topology: &Topology) -> Result<(), Refusal> {
-        if self.only_for.is_some() && self.only_for != topology.cluster_uuid {
+    /// Whether the write may be sent to the cluster with this UUID. A new cluster has none yet.
+    pub(crate) fn check(&self, cluster: Option<ClusterUuid>) -> Result<(), Refusal> {
+        if self.only_for.is_some() && self.only_for != cluster {
             return Err(Refusal::NoTopology);
         }
-        let version = topology.cluster_version;
-        if self.is_fenced && version < ClusterVersion::V0_3 {
-            return Err(Refused::ClusterVersionTooLow { version }.into());
-        }
-        if version < self.operations_need {
-            return Err(match self.operations_need {
-                ClusterVersion::V0_4 => Refusal::NeedsV0_4 { version },
-                _ => Refusal::NeedsV0_5 { version },
-            });
-        }
-        if !self.needs_v0_2 {
-            return Ok(());
-        }
-        let Some(ours) = topology.cluster_uuid.filter(|_| version >= ClusterVersion::V0_2) else {
-            return Err(Refusal::ClusterVersionTooLow { version });
+        let Some(ours) = cluster else {
+            let needs_uuid = self.needs_revision || !self.clusters.is_empty();
+            return if needs_uuid { Err(Refusal::UuidPending) } else { Ok(()) };
         };
         match self.clusters.iter().find(|(_, named)| *named != ours) {
             Some(&(operation, theirs)) => Err(Refusal::ForeignRevision { operation, theirs, ours }),
@@ -94,17 +63,17 @@ impl Requirements {
 mod tests {
     use evenkeel_protocol::Position;
     use evenkeel_protocol::v1::{BatchDelete, Precondition};
-    use evenkeel_protocol::v3::batch_operation;
+    use evenkeel_protocol::v2::BatchPut;
 
     use super::*;
 
-    fn check(conditions: &[Condition], topology: &Topology) -> Result<(), Refusal> {
+    fn check(conditions: &[Condition], cluster: Option<ClusterUuid>) -> Result<(), Refusal> {
         let delete = |condition: &Condition| {
             let precondition = Some(Precondition { condition: Some(*condition) });
             let delete = BatchDelete { key: "k".into(), precondition };
-            BatchOperation { operation: Some(batch_operation::Operation::Delete(delete)) }
+            BatchOperation { operation: Some(Operation::Delete(delete)) }
         };
-        Requirements::of(&conditions.iter().map(delete).collect::<Vec<_>>()).check(topology)
+        Requirements::of(&conditions.iter().map(delete).collect::<Vec<_>>()).check(cluster)
     }
 
     fn revision_of(cluster: ClusterUuid) -> Condition {
@@ -112,46 +81,31 @@ mod tests {
     }
 
     #[test]
-    fn new_conditions_need_cluster_version_0_2() {
-        let ours = ClusterUuid::random();
-        let held_back = Topology { cluster_uuid: Some(ours), ..Topology::default() };
-        assert_eq!(check(&[Condition::VersionEquals(1), Condition::MustNotExist(true)], &held_back), Ok(()));
-        for condition in [Condition::MustExist(true), revision_of(ours)] {
-            let refusal = Refusal::ClusterVersionTooLow { version: ClusterVersion::V0_1 };
-            assert_eq!(check(&[Condition::VersionEquals(1), condition], &held_back), Err(refusal));
+    fn only_revisions_need_the_uuid() {
+        let plain = [Condition::VersionEquals(1), Condition::MustNotExist(true), Condition::MustExist(true)];
+        assert_eq!(check(&plain, None), Ok(()));
+        assert_eq!(check(&[revision_of(ClusterUuid::random())], None), Err(Refusal::UuidPending));
+        for (ttl_ms, expected) in [(None, Ok(())), (Some(1_000), Err(Refusal::UuidPending))] {
+            let put = Operation::Put(BatchPut { ttl_ms, ..BatchPut::default() });
+            assert_eq!(Requirements::of(&[put.into()]).check(None), expected);
         }
-    }
-
-    #[test]
-    fn a_fence_needs_cluster_version_0_3() {
-        let at = |cluster_version| Topology { cluster_version, ..Topology::default() };
-        let fenced = Requirements::of(&[]).fenced(true);
-        let refusal = Refused::ClusterVersionTooLow { version: ClusterVersion::V0_2 };
-        assert_eq!(fenced.check(&at(ClusterVersion::V0_2)), Err(refusal.into()));
-        assert_eq!(fenced.check(&at(ClusterVersion::V0_3)), Ok(()));
     }
 
     #[test]
     fn the_first_foreign_revision_of_a_batch_is_named() {
         let (ours, theirs) = (ClusterUuid::random(), ClusterUuid::random());
-        let topology = Topology {
-            cluster_uuid: Some(ours),
-            cluster_version: ClusterVersion::V0_2,
-            ..Topology::default()
-        };
-        assert_eq!(check(&[revision_of(ours), Condition::MustExist(true)], &topology), Ok(()));
+        assert_eq!(check(&[revision_of(ours), Condition::MustExist(true)], Some(ours)), Ok(()));
         let batch = [ours, ours, theirs, ClusterUuid::random()].map(revision_of);
-        assert_eq!(check(&batch, &topology), Err(Refusal::ForeignRevision { operation: 2, theirs, ours }));
+        assert_eq!(check(&batch, Some(ours)), Err(Refusal::ForeignRevision { operation: 2, theirs, ours }));
     }
 
     #[test]
     fn a_bound_write_goes_to_no_other_cluster() {
-        let of = |cluster_uuid| Topology { cluster_uuid, ..Topology::default() };
         let ours = Some(ClusterUuid::random());
         let bound = Requirements::of(&[]).only_for(ours);
-        assert_eq!(bound.check(&of(ours)), Ok(()));
+        assert_eq!(bound.check(ours), Ok(()));
         for other in [None, Some(ClusterUuid::random())] {
-            assert_eq!(bound.check(&of(other)), Err(Refusal::NoTopology));
+            assert_eq!(bound.check(other), Err(Refusal::NoTopology));
         }
     }
 }

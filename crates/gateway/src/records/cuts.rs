@@ -19,7 +19,7 @@ use evenkeel_protocol::v3::{HistoryRequest, PartitionHistory};
 use evenkeel_protocol::{ClusterUuid, NodeId, has_bug};
 use futures::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tonic::{Code, Response, Status};
+use tonic::{Response, Status};
 
 use super::router::Router;
 use super::service::RecordsService;
@@ -153,7 +153,6 @@ async fn ask(
     let mut client = link.client();
     match timeout(ROUND_TIMEOUT, client.last_changes(request)).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
-        Ok(Err(status)) if status.code() == Code::Unimplemented => Err(Refusal::BrokerKnowsNoCuts { broker }),
         Ok(Err(status)) => Err(no_cut(format!("broker {broker}: {}", status.message()))),
         Err(_) => Err(no_cut(format!("broker {broker} did not respond"))),
     }

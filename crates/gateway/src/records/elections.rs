@@ -4,10 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_protocol::v1::precondition::Condition;
+use evenkeel_protocol::v1::RequestId;
 use evenkeel_protocol::v1::watch_event::Kind;
-use evenkeel_protocol::v1::{Precondition, RequestId};
-use evenkeel_protocol::v2::{BatchPut, WatchResponse};
+use evenkeel_protocol::v2::WatchResponse;
 use evenkeel_protocol::v3::batch_operation::Operation;
 use evenkeel_protocol::v3::{
     BatchLock, BatchOperation, BatchUpdate, CampaignRequest, CampaignResponse, Held, ObserveRequest,
@@ -120,21 +119,9 @@ impl RecordsService {
         request_id: Option<RequestId>,
         deadline: Instant,
     ) -> Result<Option<WriteResponse>, Refusal> {
-        let operation = match self.router.require_v0_5(deadline).await {
-            Ok(()) => Operation::Lock(lock),
-            // Fall back to a conditional put, which is how clients of release 0.4.0 take a lock.
-            Err(Refusal::NeedsV0_5 { .. }) => {
-                let precondition = Some(Precondition { condition: Some(Condition::MustNotExist(true)) });
-                Operation::Put(BatchPut {
-                    key: lock.key,
-                    value: lock.value,
-                    precondition,
-                    ttl_ms: Some(lock.ttl_ms),
-                })
-            }
-            Err(refusal) => return Err(refusal),
-        };
-        let request = WriteRequest { operations: vec![operation.into()], request_id, fence: None };
+        self.router.require_uuid(deadline).await?;
+        let request =
+            WriteRequest { operations: vec![Operation::Lock(lock).into()], request_id, fence: None };
         match self.apply(rights, request, deadline).await {
             Err(Refusal::PreconditionFailed { .. }) => Ok(None),
             written => written.map(Some),
@@ -169,12 +156,12 @@ impl RecordsService {
             let update = BatchOperation::from(Operation::Update(update));
             self.limits.check_operation(&update, "")?;
             rights.check(Role::Write, &lock.key)?;
-            self.router.require_v0_5(deadline).await?;
+            self.router.require_uuid(deadline).await?;
             // An ordinary record would get a new revision, and its holder would lose it.
             let (_, found) = self.router.get(&lock.key, false, rights.origin(), deadline).await?;
             if found.lock_token == 0 && found.record.is_some_and(|record| record.revision == lock.revision) {
-                let problem = "the record was not taken by a campaign at cluster version 0.5, and nothing was written; \
-                               resign, and campaign again";
+                let problem = "the record is an ordinary one, such as a restored lock, and nothing was written; resign, \
+                               and campaign again";
                 return Err(Refusal::Conflict { reason: "NOT_A_LOCK", problem: problem.to_owned() });
             }
             match self.apply(rights, WriteRequest { operations: vec![update], request_id, fence: None }, deadline).await {
@@ -207,7 +194,7 @@ impl RecordsService {
         self.run_unary(rights.connection.as_ref(), async {
             self.limits.check_key(&key, "key")?;
             rights.check(Role::Read, &key)?;
-            self.router.require_v0_5(Instant::now() + self.router.park_timeout).await?;
+            self.router.require_uuid(Instant::now() + self.router.park_timeout).await?;
             read_leader(&self.router, &ObserveRequest { key: key.clone(), any_record: false }).await
         })
         .await
@@ -246,7 +233,7 @@ impl RecordsService {
             changes => changes?.1,
         };
         if !any_record {
-            self.router.require_v0_5(Instant::now() + self.router.park_timeout).await?;
+            self.router.require_uuid(Instant::now() + self.router.park_timeout).await?;
         }
         let (router, responses) = (Arc::clone(&self.router), self.responses.clone());
         let observer = Observer { router, responses, connection, request, changes, seen: Seen::Nothing };

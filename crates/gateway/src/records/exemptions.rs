@@ -1,7 +1,7 @@
 //! Lets a partition delete keys that its rules of co-location make it refuse. Pure.
 //!
 //! An *exemption* is a rule that hashes a whole key, as if it were not co-located. It precedes the declared rules, and
-//! travels in the command that deletes the key. Brokers of 0.4.0 apply such a command like any other.
+//! travels in the command that deletes the key.
 //!
 //! A version with exemptions is for one partition only. The next version has the same rules without them.
 

@@ -56,8 +56,7 @@ pub(super) async fn raise(
     let of_keys = keys.into_iter().map(|key| partition_of(&key, partitions_count).0);
     let partitions: BTreeSet<u32> = partition_ids.into_iter().chain(of_keys).collect();
     let command = Command { doublings: Some(0), ..command(fence) };
-    // Clients of release 0.3.0 remember where a fence is raised by routing keys themselves, without rules. Others name
-    // the partition in which they have just read a key, and it may have split since.
+    // A rule may route the keys to other partitions, and a named partition may have split since the client read from it.
     if !partitions.is_empty()
         && matches!(router.rules(), KnownRules::NoneDeclared)
         && !router.owners().has_grown()

@@ -28,7 +28,7 @@ use futures::FutureExt;
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
-use super::cluster_identity::{check_cluster, set_revision, uuid_to_issue};
+use super::cluster_identity::{check_cluster, set_revision};
 use super::list_parts::{FAN_OUT_MAX, Parts, Reading};
 use super::list_scope::{ListScope, has_positions};
 use super::page_pace::{Pace, SentPage};
@@ -89,9 +89,6 @@ pub(crate) async fn page(
         let problem =
             format!("the range is reversed: start \"{start}\" sorts after end \"{end}\"; swap them");
         return Err(Refusal::invalid("BAD_RANGE", "start", problem));
-    }
-    if keys_only || !first_key.is_empty() || !before_key.is_empty() {
-        router.require_v0_5(deadline).await?;
     }
     if let Some(theirs) = token.cluster {
         check_cluster(&router.topology, theirs, deadline).await?;
@@ -154,7 +151,7 @@ async fn page_by(
     } else {
         Vec::new()
     };
-    Ok(response(merged, sent, positions, scope.doublings, cluster.or(view.cluster_uuid), &view))
+    Ok(response(merged, sent, positions, scope.doublings, cluster.or(view.cluster_uuid)))
 }
 
 fn unix_ms() -> u64 {
@@ -213,14 +210,12 @@ fn response(
     positions: Vec<PartitionPosition>,
     doublings: u32,
     cluster: Option<ClusterUuid>,
-    topology: &Topology,
 ) -> ListResponse {
     records.iter_mut().for_each(|record| set_revision(record, cluster));
     let next_page_token = match records.last().map(|last| last.key.clone()) {
         _ if !more => Bytes::new(),
         None => LARGE_RECORD_FOLLOWS.into(),
         Some(after_key) => {
-            let cluster = uuid_to_issue(cluster, topology);
             PageToken { after_key, cluster, positions: positions.clone(), doublings, sent }.encode()
         }
     };
@@ -258,14 +253,7 @@ mod tests {
     fn merged(pages: Vec<Page>, page_size: usize, bytes_max: usize) -> ListResponse {
         let by = |at_once: usize| {
             let merged = |merged, fresh: &[Page]| merge(merged, fresh.to_vec(), page_size, bytes_max);
-            response(
-                pages.chunks(at_once).fold(Page::default(), merged),
-                None,
-                Vec::new(),
-                0,
-                None,
-                &Topology::default(),
-            )
+            response(pages.chunks(at_once).fold(Page::default(), merged), None, Vec::new(), 0, None)
         };
         let together = by(pages.len());
         (1..pages.len()).for_each(|at_once| assert_eq!(by(at_once), together, "{at_once} at once"));

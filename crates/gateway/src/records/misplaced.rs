@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use evenkeel_protocol::internal::v1::{BrokerListRequest, Routing};
 use evenkeel_protocol::v2::Record;
-use evenkeel_protocol::{ClusterVersion, PartitionId, SYSTEM_GROUP};
+use evenkeel_protocol::{PartitionId, SYSTEM_GROUP};
 use tokio::time::Instant;
 
 use super::colocations::Colocations;
@@ -47,9 +47,7 @@ pub(crate) async fn summarize(
     on_progress: impl Fn(u64),
 ) -> Result<Summary, Refusal> {
     let mut summary = Summary::default();
-    if partition == SYSTEM_GROUP
-        || colocations.router.topology.borrow().cluster_version < ClusterVersion::V0_4
-    {
+    if partition == SYSTEM_GROUP || colocations.router.cluster_uuid().is_none() {
         return Ok(summary);
     }
     let routing = colocations.newest_rules().await?;
@@ -86,7 +84,7 @@ impl<'a> Scan<'a> {
         routing: Routing,
         after_key: Bytes,
     ) -> Result<Self, Refusal> {
-        colocations.check_version().await?;
+        colocations.wait_for_owners().await?;
         let prefixes = suspect_prefixes(&routing, colocations.is_refounded(partition));
         Ok(Self { colocations, partition, routing, prefixes, after_key, records_read: 0 })
     }

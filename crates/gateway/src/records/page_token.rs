@@ -2,8 +2,8 @@
 //!
 //! | first byte | what follows | issued |
 //! | --- | --- | --- |
-//! | 1 | the last key of the previous page | at cluster version 0.1, since gateways of 0.1.0 read only this |
-//! | 2 | an encoded [`Format2`] | from cluster version 0.2 on |
+//! | 1 | the last key of the previous page | while the cluster has no UUID |
+//! | 2 | an encoded [`Format2`] | otherwise |
 
 use bytes::Bytes;
 use evenkeel_cluster::map::{ClusterMap, GroupEntry, Refounding};

@@ -9,14 +9,14 @@ use evenkeel_cluster::Owners;
 use evenkeel_cluster::topology::{SeenLeader, SharedTopology};
 use evenkeel_protocol::internal::v1::Routing;
 use evenkeel_protocol::v2::Colocation;
-use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId, PartitionId, SYSTEM_GROUP};
+use evenkeel_protocol::{ClusterUuid, NodeId, PartitionId, SYSTEM_GROUP};
 use metrics::Gauge;
 use parking_lot::RwLock;
 use prost::Message;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use super::cluster_identity::settled_version;
+use super::cluster_identity::wait_for_uuid;
 use super::exemptions;
 use super::replay::{Replay, RetryReason};
 use super::request_ids::Lanes;
@@ -147,11 +147,10 @@ impl Router {
         self.topology.borrow().cluster_uuid
     }
 
-    /// Refuses below cluster version 0.5.
-    pub(crate) async fn require_v0_5(&self, deadline: Instant) -> Result<(), Refusal> {
+    /// Waits for the first broker, and then briefly for the UUID of a new cluster.
+    pub(crate) async fn require_uuid(&self, deadline: Instant) -> Result<(), Refusal> {
         self.partitions_count(deadline).await?;
-        let version = settled_version(&self.topology, ClusterVersion::V0_5, deadline).await?;
-        if version < ClusterVersion::V0_5 { Err(Refusal::NeedsV0_5 { version }) } else { Ok(()) }
+        wait_for_uuid(&self.topology, deadline).await.map(drop)
     }
 
     /// Which partition serves which keys, as far as this gateway knows.
@@ -199,13 +198,11 @@ impl Router {
     }
 
     pub(super) fn rules(&self) -> KnownRules {
-        let (cluster, version) = {
-            let view = self.topology.borrow();
-            (view.cluster_uuid, view.cluster_version)
-        };
+        let cluster = self.cluster_uuid();
         match self.routing.read().as_ref().filter(|(of, _)| *of == cluster) {
             Some((_, routing)) if routing.version > 0 => KnownRules::Declared(Arc::clone(routing)),
-            None if version >= ClusterVersion::V0_4 => KnownRules::Unknown,
+            // No rule can be declared before the cluster has its UUID.
+            None if cluster.is_some() => KnownRules::Unknown,
             _ => KnownRules::NoneDeclared,
         }
     }

@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use evenkeel_cluster::map::Refounding;
+use evenkeel_protocol::PartitionId;
 use evenkeel_protocol::internal::v1::{BrokerListRequest, Page, Routing};
-use evenkeel_protocol::{ClusterVersion, PartitionId};
 use tokio::time::Instant;
 
 use super::list::empty_range;
@@ -40,7 +40,7 @@ pub(super) async fn read(router: &Router, deadline: Instant) -> Result<Option<Ro
 
 /// Brings the router's rules up to date, so that a request may be refused by them.
 pub(super) async fn refresh(router: &Router, deadline: Instant) -> Result<(), Refusal> {
-    if router.topology.borrow().cluster_version >= ClusterVersion::V0_4 {
+    if router.cluster_uuid().is_some() {
         router.learn(read(router, deadline).await?.ok_or(Refusal::RoutingUnknown)?);
     }
     Ok(())

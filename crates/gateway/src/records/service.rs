@@ -4,7 +4,6 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_cluster::topology::{SharedTopology, Topology};
 use evenkeel_protocol::v1::{Consistency, Fence, GetRequest, RaiseFenceResponse};
 use evenkeel_protocol::v2::{GetResponse, ListResponse, WatchResponse};
 use evenkeel_protocol::v3::batch_operation::Operation;
@@ -123,16 +122,11 @@ impl RecordsService {
         Ok(self.authentication.rights(request.extensions())?)
     }
 
-    /// Follows the cluster as this gateway sees it.
-    pub(crate) fn topology(&self) -> &tokio::sync::watch::Receiver<SharedTopology> {
-        &self.router.topology
-    }
-
     /// Gives a new cluster a moment to get its UUID, so that responses have revisions.
     pub(crate) async fn wait_for_revisions(&self) {
         let deadline = Instant::now() + self.router.park_timeout;
-        let has_uuid = |view: &Topology| view.cluster_uuid.is_some();
-        cluster_identity::wait_for_new_cluster(&self.router.topology, deadline, has_uuid).await;
+        // Without a UUID the request is served all the same.
+        let _ = cluster_identity::wait_for_uuid(&self.router.topology, deadline).await;
     }
 
     /// A permit for one more call in flight.

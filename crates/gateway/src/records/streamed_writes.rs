@@ -180,8 +180,8 @@ impl StreamedWrites {
         })?;
         self.load.begin(command.bytes.len());
         let sent = Sent { tag, partition, claim, id, id_given, shape, command, at: now, deadline, span };
-        // A replay waits for the cluster version, or refuses the write.
-        match leader.filter(|_| sent.command.requirements.check(topology).is_ok()) {
+        // A replay waits for the cluster's UUID, or refuses the write.
+        match leader.filter(|_| sent.command.requirements.check(topology.cluster_uuid).is_ok()) {
             Some(target) => self.queue(sent, target, seen),
             None => self.replay(sent, None),
         }

@@ -201,7 +201,7 @@ impl WatchOrder {
         let Some(part) = self.parts.get_mut(&partition) else { return Ok(()) };
         part.seals = seals_of(partition, state);
         match (&state.origin, part.parent_after) {
-            // No list or watch issues such a cursor. Clients before release 0.5.0 make it from one that lacks the child.
+            // No list or watch issues such a cursor. It would skip the changes between the two positions.
             (Some(origin), Some(after)) if after < origin.sealed_at => {
                 Err(Refusal::KeysMoved { partition: PartitionId(origin.parent), child: partition })
             }

@@ -7,7 +7,7 @@ use evenkeel_cluster::Owners;
 use evenkeel_cluster::map::Refounding;
 use evenkeel_cluster::topology::SharedTopology;
 use evenkeel_protocol::v3::WatchRequest;
-use evenkeel_protocol::{ClusterUuid, ClusterVersion, Cursor, PartitionId, hash_under};
+use evenkeel_protocol::{ClusterUuid, Cursor, PartitionId, hash_under};
 use tokio::time::{Instant, timeout};
 
 use super::cluster_identity::check_cluster;
@@ -95,9 +95,7 @@ async fn catch_up(router: &Router, request: &WatchRequest) -> Result<(), Refusal
     let in_later_eras =
         request.after.iter().filter(|at| (Refounding::INDEX_STEP..Cursor::NOT_BEGUN).contains(&at.position));
     let resumed = in_later_eras.map(|at| at.partition_id).max().unwrap_or(0);
-    let can_double = router.topology.borrow().cluster_version >= ClusterVersion::V0_5;
-    let named =
-        request.partition_ids.iter().copied().filter(|id| can_double && id.div_ceil(2) <= owners.count());
+    let named = request.partition_ids.iter().copied().filter(|id| id.div_ceil(2) <= owners.count());
     let highest = named.fold(resumed.max(owners.count()), u32::max);
     if highest > owners.first_count() {
         wait_for_map(router, highest).await;

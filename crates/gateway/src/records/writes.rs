@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::attempt::{Attempt, Attempted, applied};
 use super::batch_routes;
-use super::cluster_identity::settled_version;
+use super::cluster_identity::wait_for_uuid;
 use super::conditions::Requirements;
 use super::replay::{Next, Replay, RetryReason};
 use super::router::{Router, is_bounded, sheds};
@@ -160,8 +160,7 @@ impl Router {
         origin: Origin,
     ) -> Result<EncodedCommand, Refusal> {
         let own_cluster = if partition == SYSTEM_GROUP { self.cluster_uuid() } else { None };
-        let requirements =
-            Requirements::of(&command.operations).fenced(command.fence.is_some()).only_for(own_cluster);
+        let requirements = Requirements::of(&command.operations).only_for(own_cluster);
         let encoded = command.encode_to_vec();
         let cost = cost_of_write(command.operations.len(), encoded.len());
         drop(command);
@@ -475,11 +474,12 @@ impl Router {
         requirements: &Requirements,
         deadline: Instant,
     ) -> Result<(), Refusal> {
-        if requirements.check(&self.topology.borrow()).is_ok() {
-            return Ok(());
+        match requirements.check(self.cluster_uuid()) {
+            Err(Refusal::UuidPending) => {
+                requirements.check(Some(wait_for_uuid(&self.topology, deadline).await?))
+            }
+            checked => checked,
         }
-        settled_version(&self.topology, requirements.version(), deadline).await?;
-        requirements.check(&self.topology.borrow())
     }
 
     async fn attempt(
@@ -592,17 +592,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_parked_revision_is_not_replayed_to_another_cluster() {
-        use evenkeel_protocol::ClusterVersion;
         use evenkeel_protocol::v1::{BatchDelete, Precondition, precondition};
         use evenkeel_protocol::v3::batch_operation;
 
         use crate::records::reads::tests::{contacts, led_by};
 
         let (theirs, ours) = (ClusterUuid::random(), ClusterUuid::random());
-        let view = |uuid| {
-            let (cluster_uuid, cluster_version) = (Some(uuid), ClusterVersion::V0_2);
-            Arc::new(Topology { cluster_uuid, cluster_version, ..Topology::clone(&led_by(0)) })
-        };
+        let view = |uuid| Arc::new(Topology { cluster_uuid: Some(uuid), ..Topology::clone(&led_by(0)) });
         let (publish, topology) = watch::channel(view(theirs));
         let router = Router::unreachable(&contacts(), topology);
         let revision = Revision { cluster: theirs, position: Position(7) };

@@ -12,7 +12,6 @@ use evenkeel_protocol::internal::v1::GetMapRequest;
 use evenkeel_protocol::{Backoff, NodeId};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
-use tonic::Code;
 
 use crate::links::broker_links::BrokerLinks;
 
@@ -79,13 +78,6 @@ async fn fetch(
     let Some(link) = links.get(node) else { return Ok(None) };
     let problem = match timeout(CALL_TIMEOUT, link.membership_client().get_map(request)).await {
         Ok(Ok(response)) => return ClusterMap::decode(response.get_ref()).map_err(|error| error.to_string()),
-        Ok(Err(status)) if status.code() == Code::Unimplemented => {
-            return Err(
-                "the cluster has more brokers than cluster.brokers names, and brokers before release 0.3.0 \
-                        do not tell their addresses; list every broker in cluster.brokers"
-                    .into(),
-            );
-        }
         Ok(Err(status)) => status.message().to_owned(),
         Err(_) => format!("no response in {}", humantime::format_duration(CALL_TIMEOUT)),
     };

@@ -86,7 +86,7 @@ async fn open(router: &Router, node: NodeId, request: HashRecordsRequest) -> Res
     .await
 }
 
-/// The command has no operations and no request id, so it changes nothing, on release 0.1.0 either.
+/// The command has no operations and no request id, so it changes nothing.
 async fn write_marker(router: &Router, partition: PartitionId, marker: u64) -> Result<(), Refusal> {
     let marker = Command { verify_marker: marker, ..Command::default() };
     router.send_until_known(partition, marker, Instant::now() + MARKER_TIMEOUT).await.map(drop)
@@ -129,7 +129,6 @@ fn not_verified(status: Status) -> NotVerified {
     match status.code() {
         // Only a status that this side made from a broken connection has a source.
         _ if std::error::Error::source(&status).is_some() => NotVerified::Unreachable,
-        Code::Unimplemented => NotVerified::OldRelease,
         Code::FailedPrecondition => NotVerified::Quarantined,
         Code::DeadlineExceeded => {
             NotVerified::NoMarker("its replica lags; verify again once it has caught up".into())

@@ -20,8 +20,6 @@ pub(crate) struct Hashed {
 pub(crate) enum NotVerified {
     #[error("cannot be reached; follow `evenkeel health`, and verify again")]
     Unreachable,
-    #[error("runs release 0.1, which cannot hash records; upgrade it")]
-    OldRelease,
     #[error("has a quarantined replica")]
     Quarantined,
     #[error("did not get the marker: {0}")]

@@ -24,9 +24,9 @@ async fn cut(harness: &Harness) -> Result<Vec<u64>, Status> {
 
 async fn start_current() -> Harness {
     let cluster = FakeCluster::start(1).await;
-    cluster.set_cluster_version(5);
+    cluster.adopt_uuid();
     let harness = Harness::in_front_of(cluster, |_| ()).await;
-    harness.until_topology(|view| view.cluster_version == "0.5").await;
+    harness.until_topology(|view| !view.cluster_uuid.is_empty()).await;
     harness
 }
 
@@ -53,16 +53,11 @@ async fn a_cut_holds_writes_only_if_they_move() {
 
 #[tokio::test(start_paused = true)]
 async fn nobody_holds_unless_every_leader_can() {
-    let obstacles: [(fn(&FakeCluster), _, _); 3] = [
+    let obstacles: [(fn(&FakeCluster), _, _); 2] = [
         (
             |cluster| cluster.with_cuts(|cuts| cuts.cooldown_ms = 500),
             Code::Unavailable,
             "a tenth of the time",
-        ),
-        (
-            |cluster| cluster.with_cuts(|cuts| cuts.old_broker = Some(1)),
-            Code::Unimplemented,
-            "broker 1 is older",
         ),
         (|cluster| cluster.kill(2), Code::Unavailable, "partition 3 has no leader"),
     ];
@@ -127,11 +122,11 @@ async fn no_lock_slips_through_an_election_of_the_system_group() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_restore_is_not_marked_where_brokers_are_older() {
+async fn a_restore_is_not_marked_before_the_cluster_has_its_uuid() {
     let harness = Harness::start(1).await;
     let begin = BeginRestoreRequest { restore_id: 7, source: String::new() };
     let refused = BackupsClient::new(harness.channel.clone()).begin_restore(begin).await.unwrap_err();
-    assert_eq!(error_info(&refused).reason, "CLUSTER_VERSION_TOO_LOW");
+    assert_eq!(error_info(&refused).reason, "NO_TOPOLOGY");
     harness.stop().await;
 }
 

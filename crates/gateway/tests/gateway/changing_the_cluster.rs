@@ -3,14 +3,14 @@
 use evenkeel_cluster::map::Exporting;
 use serde_json::{Value, json};
 
-use crate::fake_cluster::{FakeCluster, NOT_READY, Release};
+use crate::fake_cluster::{FakeCluster, NOT_READY, Stage};
 use crate::harness::{Harness, HttpAnswer, http, http_with, send, until};
 
 const CHANGES: &str = "/cluster/v2/changes";
 
 async fn with_map() -> Harness {
     let cluster = FakeCluster::start(3).await;
-    cluster.set_release(Release::Current(None));
+    cluster.set_stage(Stage::Running(None));
     let harness = Harness::in_front_of(cluster, |_| ()).await;
     until("the brokers to have the map", async || harness.cluster.map().is_some()).await;
     harness
@@ -192,13 +192,11 @@ async fn zeebes_callers_start_follow_and_cancel_a_change() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn old_brokers_have_no_map_and_say_so() {
+async fn a_starting_cluster_has_no_map_and_says_so() {
     let harness = Harness::start(1).await;
     let problem = api(&harness, "GET", "/cluster/v2/map", "").await.json();
-    assert_eq!((&problem["status"], &problem["reason"]), (&json!(409), &json!("NO_MAP")));
-    assert!(problem["detail"].as_str().unwrap().contains("broker 0"), "{problem}");
-    assert_eq!(api(&harness, "POST", CHANGES, r#"{"replicationFactor": 2}"#).await.status, 409);
-    assert_eq!(zeebe(&harness, "PATCH", "", r#"{"brokers": {"count": 2}}"#).await.status, 400);
+    assert_eq!((&problem["status"], &problem["reason"]), (&json!(503), &json!("NO_MAP")));
+    assert_eq!(api(&harness, "POST", CHANGES, r#"{"replicationFactor": 2}"#).await.status, 503);
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,22 +1,25 @@
 //! A gateway that is given only some brokers, or whose cluster is still starting.
 
+use std::time::Duration;
+
 use evenkeel_cluster::map::{ClusterMap, MemberState};
 use evenkeel_protocol::NodeId;
 use evenkeel_protocol::v1::cluster_client::ClusterClient;
 use evenkeel_protocol::v1::pools_client::PoolsClient;
-use evenkeel_protocol::v1::{JoinRequest, RecordBackupRequest};
+use evenkeel_protocol::v1::{GetRequest, JoinRequest, RecordBackupRequest};
+use evenkeel_protocol::v2::BatchPut;
 use evenkeel_protocol::v3::batch_operation::Operation;
 use evenkeel_protocol::v3::elections_client::ElectionsClient;
-use evenkeel_protocol::v3::records_client::RecordsClient;
-use evenkeel_protocol::v3::{BatchLock, CampaignRequest, WriteRequest};
+use evenkeel_protocol::v3::{CampaignRequest, ListRequest, WriteRequest};
+use tokio::time::{Instant, sleep};
 use tonic::Code;
 
-use crate::fake_cluster::{FakeCluster, Release};
+use crate::fake_cluster::{FakeCluster, Stage};
 use crate::harness::{Harness, http, put, until};
 
-async fn with_one_contact(release: Release) -> Harness {
+async fn with_one_contact(stage: Stage) -> Harness {
     let cluster = FakeCluster::start(3).await;
-    cluster.set_release(release);
+    cluster.set_stage(stage);
     Harness::in_front_of(cluster, |options| options.cluster.brokers.truncate(1)).await
 }
 
@@ -26,12 +29,12 @@ fn edit_map(harness: &Harness, edit: impl FnOnce(&mut ClusterMap)) {
     // Above the version under which the gateway stores the previous edit.
     map.head.version += 10_000;
     edit(&mut map);
-    harness.cluster.set_release(Release::Current(Some(Box::new(map))));
+    harness.cluster.set_stage(Stage::Running(Some(Box::new(map))));
 }
 
 #[tokio::test(start_paused = true)]
 async fn one_contact_is_enough_without_a_map() {
-    let harness = with_one_contact(Release::HeldBack).await;
+    let harness = with_one_contact(Stage::Starting).await;
     for partition in 1..=3 {
         harness.records().put(put(&harness.key(partition, 3), "v")).await.unwrap();
     }
@@ -39,7 +42,7 @@ async fn one_contact_is_enough_without_a_map() {
 
 #[tokio::test(start_paused = true)]
 async fn links_follow_the_map_after_the_contact_has_left() {
-    let harness = with_one_contact(Release::Current(None)).await;
+    let harness = with_one_contact(Stage::Running(None)).await;
     until("the map to be stored", async || harness.cluster.map().is_some()).await;
     harness.cluster.set_leader(0, Some(1));
     harness.cluster.set_leader(1, Some(1));
@@ -67,30 +70,53 @@ async fn links_follow_the_map_after_the_contact_has_left() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_starting_cluster_is_not_taken_for_an_old_one() {
-    for (release, code) in [(Release::Starting, Code::Unavailable), (Release::HeldBack, Code::Unimplemented)]
-    {
-        let harness = with_one_contact(release).await;
-        let channel = || harness.channel.clone();
-        let join = JoinRequest {
-            pool: "p".into(),
-            member_id: "a".repeat(32),
-            name: "m".into(),
-            shards: 1,
-            timeout_ms: 5_000,
-            ..Default::default()
-        };
-        let lock = Operation::Lock(BatchLock { key: "k".into(), ttl_ms: 5_000, ..Default::default() });
-        let write = WriteRequest { operations: vec![lock.into()], ..Default::default() };
-        let campaign = CampaignRequest { key: "k".into(), ttl_ms: 5_000, ..Default::default() };
-        for refused in [
-            PoolsClient::new(channel()).join(join).await.unwrap_err(),
-            RecordsClient::new(channel()).write(write).await.unwrap_err(),
-            ElectionsClient::new(channel()).campaign(campaign).await.unwrap_err(),
-            ClusterClient::new(channel()).record_backup(RecordBackupRequest::default()).await.unwrap_err(),
-        ] {
-            assert!(refused.code() == code && refused.message().contains("cluster version"), "{refused}");
-        }
-        harness.stop().await;
+async fn a_cluster_without_a_uuid_serves_plain_requests_and_has_others_retried() {
+    let harness = with_one_contact(Stage::Starting).await;
+    let key = harness.key(1, 3);
+    let began = Instant::now();
+    harness.records().put(put(&key, "v")).await.unwrap();
+    let found = harness.records().get(GetRequest { key, consistency: 0 }).await.unwrap().into_inner();
+    assert_eq!(found.record.unwrap().value, "v");
+    assert_eq!(
+        harness.records_v3().list(ListRequest::default()).await.unwrap().into_inner().records.len(),
+        1
+    );
+    assert!(began.elapsed() < Duration::from_secs(1), "{:?}", began.elapsed());
+
+    let channel = || harness.channel.clone();
+    let join = JoinRequest {
+        pool: "p".into(),
+        member_id: "a".repeat(32),
+        name: "m".into(),
+        shards: 1,
+        timeout_ms: 5_000,
+        ..Default::default()
+    };
+    let campaign = CampaignRequest { key: "k".into(), ttl_ms: 5_000, ..Default::default() };
+    for refused in [
+        PoolsClient::new(channel()).join(join).await.unwrap_err(),
+        harness.records_v3().write(put_with_ttl()).await.unwrap_err(),
+        ElectionsClient::new(channel()).campaign(campaign).await.unwrap_err(),
+        ClusterClient::new(channel()).record_backup(RecordBackupRequest::default()).await.unwrap_err(),
+    ] {
+        assert_eq!(refused.code(), Code::Unavailable, "{refused}");
     }
+    harness.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_with_a_ttl_waits_for_the_uuid_and_gets_a_revision() {
+    let harness = Harness::start(1).await;
+    let mut records = harness.records_v3();
+    let (written, ()) = tokio::join!(records.write(put_with_ttl()), async {
+        sleep(Duration::from_secs(1)).await;
+        harness.cluster.adopt_uuid();
+    });
+    assert!(written.unwrap().into_inner().revision.is_some());
+    harness.stop().await;
+}
+
+fn put_with_ttl() -> WriteRequest {
+    let put = Operation::Put(BatchPut { key: "k".into(), ttl_ms: Some(5_000), ..Default::default() });
+    WriteRequest { operations: vec![put.into()], ..Default::default() }
 }

@@ -14,7 +14,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_cluster::map::Refounding;
 use evenkeel_protocol::internal::v1::broker_server::{Broker, BrokerServer};
 use evenkeel_protocol::internal::v1::integrity_server::{Integrity, IntegrityServer};
 use evenkeel_protocol::internal::v1::membership_server::MembershipServer;
@@ -29,7 +28,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-pub use self::fake_map::{NOT_READY, Release};
+pub use self::fake_map::{NOT_READY, Stage};
 pub use self::fake_routing::Mishap;
 use crate::network::Network;
 
@@ -93,9 +92,7 @@ struct State {
     nodes: Vec<Node>,
     priority_election: bool,
     cluster_size: u32,
-    release: Release,
-    /// Of the current release.
-    cluster_version: u32,
+    stage: Stage,
     /// Every write received: broker, request id.
     received: Vec<(u64, v1::RequestId)>,
     /// How many gets each broker has answered.
@@ -109,6 +106,7 @@ struct State {
     /// Every watch of a partition that was opened.
     watched: Vec<pb::BrokerWatchRequest>,
     knows_get_streams: bool,
+    accepts_list_streams: bool,
     write_time: Duration,
     merged_lists: crate::fake_lists::Asked,
     hears_of_drains: bool,
@@ -133,8 +131,6 @@ struct State {
 pub struct Cuts {
     /// Partitions change before every read, unless their broker holds them.
     pub are_busy: bool,
-    /// A broker that lacks the call.
-    pub old_broker: Option<u64>,
     /// What broker 0 reports.
     pub cooldown_ms: u32,
     /// Of each broker; 0 for none.
@@ -188,8 +184,7 @@ impl FakeCluster {
             nodes: nodes.collect(),
             priority_election: true,
             cluster_size: BROKERS as u32,
-            release: Release::default(),
-            cluster_version: 3,
+            stage: Stage::default(),
             received: Vec::new(),
             gets: [0; BROKERS as usize],
             looked_up: HashMap::new(),
@@ -197,6 +192,7 @@ impl FakeCluster {
             listed: 0,
             watched: Vec::new(),
             knows_get_streams: true,
+            accepts_list_streams: true,
             write_time: Duration::ZERO,
             merged_lists: Arc::default(),
             hears_of_drains: true,
@@ -245,11 +241,6 @@ impl FakeCluster {
 
     pub fn with_cuts<T>(&self, access: impl FnOnce(&mut Cuts) -> T) -> T {
         access(&mut self.state.lock().cuts)
-    }
-
-    pub fn set_cluster_version(&self, version: u32) {
-        self.state.lock().cluster_version = version;
-        self.set_release(Release::Current(None));
     }
 
     pub fn set_priority_election(&self, on: bool) {
@@ -473,6 +464,11 @@ impl FakeCluster {
     pub fn forget_get_streams(&self) {
         self.state.lock().knows_get_streams = false;
         (0..BROKERS).for_each(|node| self.break_streams(node));
+    }
+
+    /// Has the brokers accept no streams of lists, so that each partition is read by itself.
+    pub fn refuse_list_streams(&self) {
+        self.state.lock().accepts_list_streams = false;
     }
 
     pub fn step_downs(&self) -> Vec<(u64, u32)> {
@@ -848,8 +844,8 @@ impl Broker for FakeBroker {
         request: Request<Streaming<pb::ListFrame>>,
     ) -> Result<Response<Self::ListsStream>, Status> {
         self.cluster.check_alive(self.node)?;
-        if self.cluster.state.lock().cluster_version < 5 {
-            return Err(Status::unimplemented("Lists"));
+        if !self.cluster.state.lock().accepts_list_streams {
+            return Err(Status::unavailable("no stream of lists"));
         }
         let broker = Self { node: self.node, cluster: self.cluster.clone() };
         let count = self.cluster.state.lock().merged_lists.clone();
@@ -898,9 +894,7 @@ impl Broker for FakeBroker {
             records: page,
             more: rest.next().is_some(),
             routing: routing.clone(),
-            // Otherwise left out, as by release 0.1.0.
-            position: Some(*position)
-                .filter(|position| state.cluster_version >= 5 || *position >= Refounding::INDEX_STEP),
+            position: Some(*position),
             ..Default::default()
         };
         state.listed += page.records.len() as u64;
@@ -993,12 +987,14 @@ impl Broker for FakeBroker {
         Ok(Response::new(breakable(stream, self.cluster.streams(self.node))))
     }
 
-    /// As before release 0.5.0, so each watch falls back to a call of its own.
     async fn watches(
         &self,
-        _: Request<Streaming<pb::TaggedWatch>>,
+        request: Request<Streaming<pb::TaggedWatch>>,
     ) -> Result<Response<Self::WatchesStream>, Status> {
-        Err(Status::unimplemented("Watches"))
+        self.cluster.check_alive(self.node)?;
+        let broker = Self { node: self.node, cluster: self.cluster.clone() };
+        let responses = crate::fake_watches::serve(broker, request.into_inner());
+        Ok(Response::new(breakable(responses, self.cluster.streams(self.node))))
     }
 
     async fn watch_status(
@@ -1064,9 +1060,6 @@ impl Broker for FakeBroker {
         let pb::LastChangesRequest { partition_ids, hold, release, .. } = request.into_inner();
         let mut state = self.cluster.state.lock();
         let State { cuts, partitions, .. } = &mut *state;
-        if cuts.old_broker == Some(self.node) {
-            return Err(Status::unimplemented(""));
-        }
         let held = &mut cuts.holds[self.node as usize];
         let moves = u64::from(cuts.are_busy && *held == 0);
         let changes = partition_ids.into_iter().map(|id| {
@@ -1164,7 +1157,8 @@ impl Integrity for FakeBroker {
     ) -> Result<Response<Self::HashRecordsStream>, Status> {
         let pb::HashRecordsRequest { partition_id, marker } = request.into_inner();
         let cluster = self.cluster.clone();
-        let hash = cluster.state.lock().hashes[self.node as usize].ok_or(Status::unimplemented(""))?;
+        let hash =
+            cluster.state.lock().hashes[self.node as usize].ok_or(Status::internal("the disk failed"))?;
         if cluster.quarantined().iter().any(|(node, id, _)| (*node, *id) == (self.node, partition_id)) {
             return Err(Status::failed_precondition("quarantined"));
         }

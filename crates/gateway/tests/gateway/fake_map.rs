@@ -1,4 +1,4 @@
-//! What the fake brokers do at cluster version 0.3: they share one cached map, and never change their members.
+//! The fake brokers' identity and map: they share one cached map, and never change their members.
 
 use evenkeel_cluster::Member;
 use evenkeel_cluster::map::{BrokerEntry, ClusterMap, GroupEntry, Head, MemberState};
@@ -13,24 +13,25 @@ use super::{BROKERS, FakeBroker, FakeCluster, Partition, State};
 const CLUSTER_UUID: &str = "00000000000000000000000000000007";
 pub const NOT_READY: &str = "these brokers never change their members";
 
-/// The release that the brokers run.
+/// How far the cluster has come.
 #[derive(Clone, Debug, Default)]
-pub enum Release {
-    /// They know no map.
+pub enum Stage {
+    /// The brokers have leaders and tell their seed, but have no UUID yet.
     #[default]
-    First,
-    /// They tell their seed, but the cluster version is held back.
-    HeldBack,
-    /// They have leaders, but no UUID or cluster version yet.
     Starting,
-    /// With the map that they have cached.
-    Current(Option<Box<ClusterMap>>),
+    /// They have a UUID, and this is the map that they have cached.
+    Running(Option<Box<ClusterMap>>),
 }
 
 impl FakeCluster {
-    pub fn set_release(&self, release: Release) {
-        self.state.lock().release = release;
+    pub fn set_stage(&self, stage: Stage) {
+        self.state.lock().stage = stage;
         self.publish();
+    }
+
+    /// Ends the bootstrap.
+    pub fn adopt_uuid(&self) {
+        self.set_stage(Stage::Running(None));
     }
 
     /// The brokers' cached map.
@@ -69,17 +70,13 @@ impl FakeCluster {
 
 impl State {
     fn map(&self) -> Option<&ClusterMap> {
-        if let Release::Current(map) = &self.release { map.as_deref() } else { None }
+        if let Stage::Running(map) = &self.stage { map.as_deref() } else { None }
     }
 
-    /// Adds what release 0.3.0 reports.
+    /// Adds the identity, the map and the members.
     pub(super) fn with_map(&self, mut status: pb::BrokerStatus) -> pb::BrokerStatus {
-        if matches!(self.release, Release::Starting) {
-            status.cluster_version_max = 5;
-        }
-        if matches!(self.release, Release::Current(_)) {
-            (status.cluster_version, status.cluster_version_max) =
-                (self.cluster_version, self.cluster_version);
+        (status.cluster_version, status.cluster_version_max) = (5, 5);
+        if matches!(self.stage, Stage::Running(_)) {
             status.cluster_uuid = CLUSTER_UUID.into();
             status.map_version = self.map().map_or(0, |map| map.head.version);
             let members = pb::GroupMembers {
@@ -99,13 +96,10 @@ impl Membership for FakeBroker {
     async fn get_map(&self, request: Request<pb::GetMapRequest>) -> Result<Response<pb::EncodedMap>, Status> {
         self.cluster.check_alive(self.node)?;
         let pb::GetMapRequest { known_version, or_seed } = request.into_inner();
-        let release = self.cluster.state.lock().release.clone();
-        let map = match release {
-            Release::First => return Err(Status::unimplemented("")),
-            Release::Current(Some(map)) => Some(*map).filter(|map| map.head.version > known_version),
-            Release::HeldBack | Release::Starting | Release::Current(None) => {
-                or_seed.then(|| self.cluster.seed())
-            }
+        let stage = self.cluster.state.lock().stage.clone();
+        let map = match stage {
+            Stage::Running(Some(map)) => Some(*map).filter(|map| map.head.version > known_version),
+            Stage::Starting | Stage::Running(None) => or_seed.then(|| self.cluster.seed()),
         };
         Ok(Response::new(map.map(|map| map.encode()).unwrap_or_default()))
     }
@@ -118,7 +112,7 @@ impl Membership for FakeBroker {
         let version = {
             let mut state = self.cluster.state.lock();
             if state.map().is_none_or(|known| known.head.version < map.head.version) {
-                state.release = Release::Current(Some(Box::new(map)));
+                state.stage = Stage::Running(Some(Box::new(map)));
             }
             state.map().unwrap().head.version
         };

@@ -1,10 +1,10 @@
-//! What the fake brokers do at cluster version 0.4: each partition keeps rules of co-location, and refuses keys by them.
+//! Co-location at the fake brokers: each partition keeps its rules, and refuses keys by them.
 
 use evenkeel_cluster::map::Refounding;
 use evenkeel_protocol::internal::v1::{self as pb, outcome};
 use evenkeel_protocol::v2;
 
-use super::{FakeCluster, Partition, Release};
+use super::{FakeCluster, Partition, Stage};
 
 /// Happens once, to the next command that has both rules and operations.
 #[derive(Clone, Copy, Debug)]
@@ -21,10 +21,9 @@ impl FakeCluster {
         let cluster = Self::start(routing.partitions_count).await;
         {
             let mut state = cluster.state.lock();
-            state.cluster_version = 4;
             state.partitions[1..].iter_mut().for_each(|partition| partition.routing = Some(routing.clone()));
         }
-        cluster.set_release(Release::Current(None));
+        cluster.set_stage(Stage::Running(None));
         cluster
     }
 

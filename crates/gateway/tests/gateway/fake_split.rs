@@ -5,7 +5,7 @@ use evenkeel_protocol::internal::v1::split_state::Phase;
 use evenkeel_protocol::internal::v1::{self as pb, refused};
 use evenkeel_protocol::{PartitionId, v2};
 
-use super::{FakeCluster, Partition, Release, State};
+use super::{FakeCluster, Partition, Stage, State};
 
 impl FakeCluster {
     /// Adds a waiting child to every partition, with the same leader. The brokers must have a map.
@@ -42,7 +42,7 @@ impl FakeCluster {
                 map.groups.push(GroupEntry { refounding: Some(refounding), ..group });
             }
         }
-        self.set_release(Release::Current(Some(Box::new(map))));
+        self.set_stage(Stage::Running(Some(Box::new(map))));
     }
 
     /// The parent refuses its child's keys.
@@ -109,7 +109,7 @@ impl FakeCluster {
         let mut map = self.map().unwrap();
         map.head.version += 1;
         map.head.growth.as_mut().unwrap().unfinished.clear();
-        self.set_release(Release::Current(Some(Box::new(map))));
+        self.set_stage(Stage::Running(Some(Box::new(map))));
     }
 
     /// A whole doubling.

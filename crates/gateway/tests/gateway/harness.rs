@@ -64,9 +64,9 @@ impl Harness {
         Self { accepted, ..Self::connect(cluster, Addresses { grpc, api, monitoring }, stop, running).await }
     }
 
-    /// In front of a cluster that can be doubled: it is at version 0.5, and its brokers have a map.
+    /// In front of a cluster that can be doubled: its brokers have a map.
     pub async fn splittable(cluster: FakeCluster) -> Self {
-        cluster.set_cluster_version(5);
+        cluster.adopt_uuid();
         let harness = Self::in_front_of(cluster, |_| ()).await;
         until("a map", async || harness.cluster.map().is_some()).await;
         harness

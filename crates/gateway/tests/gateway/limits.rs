@@ -77,7 +77,7 @@ async fn http_connections_beyond_the_limit_serve_only_operators() {
 #[tokio::test(start_paused = true)]
 async fn a_refusal_at_a_limit_of_pools_shows_in_health() {
     let cluster = FakeCluster::start(1).await;
-    cluster.set_cluster_version(3);
+    cluster.adopt_uuid();
     let harness = Harness::in_front_of(cluster, |_| {}).await;
     let mut pools = PoolsClient::new(harness.new_channel());
     let join = |number: u32| JoinRequest {

@@ -17,6 +17,7 @@ mod esc;
 mod event_source;
 mod fake_cluster;
 mod fake_lists;
+mod fake_watches;
 mod following;
 mod grpc_tools;
 mod harness;

@@ -13,6 +13,7 @@ use tonic::codegen::Service;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use crate::fake_cluster::FakeCluster;
 use crate::harness::{Harness, PATIENCE, error_info, http, put, until};
 
 fn get(key: &Bytes, consistency: Consistency) -> GetRequest {
@@ -144,11 +145,18 @@ async fn unread_large_responses_are_bounded_per_connection() {
     harness.stop().await;
 }
 
+/// A gateway that has to read each partition by itself.
+async fn without_list_streams(partitions: u32) -> Harness {
+    let cluster = FakeCluster::start(partitions).await;
+    cluster.refuse_list_streams();
+    Harness::in_front_of(cluster, |_| ()).await
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_page_of_all_partitions_takes_little_more_from_them_than_it_holds() {
     const PARTITIONS: u32 = 100;
     const PAGE_RECORDS: u64 = 100;
-    let harness = Harness::start(PARTITIONS).await;
+    let harness = without_list_streams(PARTITIONS).await;
     for number in 0..PARTITIONS * 100 {
         harness.cluster.put(number % PARTITIONS + 1, format!("{number:05}"), "v");
     }
@@ -164,7 +172,7 @@ async fn a_page_of_all_partitions_takes_little_more_from_them_than_it_holds() {
 #[tokio::test(start_paused = true)]
 async fn a_page_of_large_records_takes_from_most_partitions_only_what_can_get_into_it() {
     const PARTITIONS: u32 = 40;
-    let harness = Harness::start(PARTITIONS).await;
+    let harness = without_list_streams(PARTITIONS).await;
     let value = Bytes::from(vec![0; 1 << 20]);
     for partition in 1..=PARTITIONS {
         harness.cluster.put(partition, format!("first-{partition:02}"), value.clone());
@@ -279,7 +287,6 @@ async fn existing_zeebe_clients_read_the_topology() {
 #[tokio::test(start_paused = true)]
 async fn a_page_asks_each_broker_once_and_follows_a_leader_that_has_moved() {
     let harness = Harness::start(6).await;
-    harness.cluster.set_cluster_version(5);
     (1..=6).for_each(|partition| harness.cluster.put(partition, partition.to_string(), "v"));
     let list = async || {
         let page = harness.records().list(ListRequest::default()).await.unwrap().into_inner();

@@ -197,11 +197,11 @@ async fn unknown_rules_are_not_taken_for_none() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn older_brokers_have_nothing_to_repair() {
+async fn a_starting_cluster_has_nothing_to_repair() {
     let harness = Harness::start(1).await;
     harness.cluster.set_hashes([Some(1); 3]);
     assert_eq!(verified(&harness).await["misplaced"]["count"], 0);
     let refused = post(&harness, "move", json!({})).await;
-    assert_eq!((refused.status, &refused.json()["reason"]), (501, &json!("CLUSTER_VERSION_TOO_LOW")));
+    assert_eq!((refused.status, &refused.json()["reason"]), (503, &json!("NO_TOPOLOGY")));
     harness.stop().await;
 }

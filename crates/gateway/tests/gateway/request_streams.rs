@@ -70,7 +70,7 @@ async fn outcomes(
 #[tokio::test(start_paused = true)]
 async fn each_request_of_a_message_succeeds_or_fails_alone() {
     let cluster = FakeCluster::start(1).await;
-    cluster.set_cluster_version(5);
+    cluster.adopt_uuid();
     cluster.put(1, "small", "abc");
     cluster.put(1, "large", vec![0; 65 << 10]);
     let harness = Harness::in_front_of(cluster, |_| {}).await;

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use crate::harness::{Harness, http};
 
-/// The last line of the response, once each broker reports this hash. `None` is a broker of release 0.1.0.
+/// The last line of the response, once each broker reports this hash. `None` is a broker that fails to hash.
 async fn verified(harness: &Harness, hashes: [Option<u64>; 3]) -> Value {
     harness.cluster.set_hashes(hashes);
     let response = http("POST", harness.addresses.api, "/cluster/v2/partitions/1/verify").await;
@@ -17,7 +17,7 @@ async fn only_a_replica_that_a_majority_outvotes_is_quarantined() {
     let harness = Harness::start(1).await;
     let disputed = verified(&harness, [Some(1), Some(2), None]).await;
     assert_eq!((&disputed["verdict"], &disputed["groups"]), (&json!("DISPUTED"), &json!([[0], [1]])));
-    assert_eq!(disputed["replicas"][2]["notVerified"], "OLD_RELEASE");
+    assert_eq!(disputed["replicas"][2]["notVerified"], "FAILED");
     assert_eq!(harness.cluster.quarantined(), []);
 
     let diverged = verified(&harness, [Some(1), Some(2), Some(1)]).await;

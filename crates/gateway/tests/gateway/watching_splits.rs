@@ -152,7 +152,7 @@ async fn a_waiting_child_is_announced_and_never_asked() {
 async fn a_watch_that_would_miss_a_childs_changes_ends() {
     let harness = cluster().await;
     let written = double_twice(&harness).await;
-    // Release 0.4.0's client fills in the newest position.
+    // A client has filled in the child's newest position.
     let filled_in = format!("1:0,2:{}", written[&harness.key(2, 4)][2]);
     for (partition_ids, cursor) in [(vec![1], "1:0"), (Vec::new(), filled_in.as_str())] {
         let request = WatchRequest { partition_ids, ..WatchRequest::default() };

@@ -5,7 +5,7 @@ use std::time::Duration;
 use evenkeel_controller::backups::NotRecorded;
 use evenkeel_controller::pools::Refused;
 use evenkeel_protocol::v1::RequestId;
-use evenkeel_protocol::{ClusterVersion, NodeId, PartitionId};
+use evenkeel_protocol::{NodeId, PartitionId};
 use evenkeel_transport::Denied;
 
 use super::Row;
@@ -103,10 +103,6 @@ fn bad_requests() -> Vec<Row> {
             "The request arrived too slowly. Send it again.",
         )
         .grpc_only(),
-        Row::of(
-            [Refusal::ClusterVersionTooLow { version: ClusterVersion::default() }],
-            "The feature needs a higher [cluster version](compatibility.md#cluster-version).",
-        ),
     ]
 }
 
@@ -162,7 +158,7 @@ fn records() -> Vec<Row> {
         ),
         conflict(
             &["NOT_A_LOCK"],
-            "The lock was taken below cluster version 0.5. Resign, and campaign again.",
+            "The record is an ordinary one, such as a restored lock. Resign, and campaign again.",
         ),
         Row::of([Refusal::Superseded { last_sequence: 0 }], "A later write of this client id was applied."),
         Row::of([Refusal::RequestIdReused], "A different write used this request id. Use a new one."),
@@ -202,7 +198,7 @@ fn availability() -> Vec<Row> {
         ),
         Row::of(
             [Refusal::Misrouted, Refusal::RoutingUnknown, Refusal::NoTopology],
-            "The key is changing its partition. Or the gateway has yet to reach a broker, or to learn the cluster version \
+            "The key is changing its partition. Or the gateway has yet to reach a broker, or to learn the cluster's UUID \
              or the co-located prefixes.",
         ),
         Row::of([Refusal::ReadTimedOut { partition: PARTITION }], "The partition did not respond in time."),
@@ -356,7 +352,7 @@ fn operations() -> Vec<Row> {
         Row::of_http(
             &["LOAD_UNKNOWN"],
             "409",
-            "A leader is older than 0.3.0 and reports no load. Upgrade it, or use another policy.",
+            "A leader has reported no load. Retry, or use another policy.",
         ),
         Row::of_http(&["LAST_BROKER"], "409", "After this drain, no broker could lead."),
         Row::of_http(
@@ -380,11 +376,7 @@ fn operations() -> Vec<Row> {
             "The change cannot work now: a broker is down, full or too old, a majority is lost, or a doubling would break \
              batches.",
         ),
-        Row::of_http(
-            &["NO_MAP"],
-            "409 or 503",
-            "A broker does not support cluster version 0.3, or the cluster map is not stored yet.",
-        ),
+        Row::of_http(&["NO_MAP"], "503", "The cluster map is not stored yet."),
         Row::of_http(&["NO_BROKER"], "503", "The gateway reaches no broker that the request needs."),
         Row::of_http(
             &["NOT_KNOWN"],
