@@ -58,6 +58,12 @@ fn is_one_write(spans: &[Span], parent: &str, name: &str) -> bool {
         && leader.ended <= gateway.ended
 }
 
+/// Whether the gateway's span is below the caller's, and one span of a broker's stream below that.
+fn is_one_read(spans: &[Span], name: &str, stream: &str) -> bool {
+    let [gateway] = below(spans, CALLER, name)[..] else { return false };
+    below(spans, &gateway.span_id, stream).len() == 1
+}
+
 /// Does the same in one trace after another until the spans of one are right: a request that nobody answers
 /// for seconds is sent again, and leaves more spans.
 async fn until_right(
@@ -85,7 +91,7 @@ async fn one_write_is_one_trace_to_every_follower() {
     let gateway = format!("127.0.0.1:{}", cluster.ports.gateways[0][0]);
 
     // A caller that does not sample leaves no trace, nor does one that has none.
-    let url = cluster.api("/v1/records/a");
+    let url = cluster.api("/v2/records/a");
     let put = async |headers: &[(&str, &str)]| {
         let response = send(Method::PUT, &url, headers, "1".to_owned()).await.unwrap();
         assert!(response.status.is_success(), "{}", response.text());
@@ -95,7 +101,7 @@ async fn one_write_is_one_trace_to_every_follower() {
     put(&[("traceparent", "no trace")]).await;
 
     let over_http = async |trace: char| put(&[("traceparent", traceparent(trace, "01").as_str())]).await;
-    let is_put = |spans: &[Span]| is_one_write(spans, CALLER, "PUT /v1/records/{*key}");
+    let is_put = |spans: &[Span]| is_one_write(spans, CALLER, "PUT /v2/records/{*key}");
     until_right(&collector, "a1", over_http, 4, is_put).await;
 
     // The command line takes part in the trace that it is run in, and gRPC carries it on.
@@ -111,13 +117,20 @@ async fn one_write_is_one_trace_to_every_follower() {
     until_right(&collector, "b2", over_grpc, 4, is_put).await;
 
     let read = async |trace: char| assert_eq!(command_line(trace, &["get", "b"]).await, b"2");
-    let is_get = |spans: &[Span]| match below(spans, CALLER, "evenkeel.v2.Records/Get")[..] {
-        [asked] => below(spans, &asked.span_id, "evenkeel.internal.v1.Broker/Get").len() == 1,
-        _ => false,
-    };
+    let is_get =
+        |spans: &[Span]| is_one_read(spans, "evenkeel.v2.Records/Get", "evenkeel.internal.v1.Broker/Gets");
     until_right(&collector, "d3", read, 2, is_get).await;
 
-    let known: Vec<String> = "a1b2d3".chars().map(trace_id).collect();
+    // One partition, so one broker is asked.
+    let list = async |trace: char| {
+        let (url, parent) = (cluster.api("/v2/records?partition=1"), traceparent(trace, "01"));
+        let response = send(Method::GET, &url, &[("traceparent", &parent)], String::new()).await.unwrap();
+        assert!(response.status.is_success(), "{}", response.text());
+    };
+    let is_list = |spans: &[Span]| is_one_read(spans, "GET /v2/records", "evenkeel.internal.v1.Broker/Lists");
+    until_right(&collector, "e4", list, 2, is_list).await;
+
+    let known: Vec<String> = "a1b2d3e4".chars().map(trace_id).collect();
     let others: Vec<_> =
         collector.spans().into_iter().filter(|span| !known.contains(&span.trace_id)).collect();
     assert_eq!(others, [], "not sampled");
@@ -127,7 +140,7 @@ async fn one_write_is_one_trace_to_every_follower() {
 async fn each_streamed_write_has_its_own_trace() {
     let (collector, cluster) = traced_cluster(1.0).await;
     let client = cluster.client();
-    const NAME: &str = "evenkeel.v1.Records/WriteStream write";
+    const NAME: &str = "evenkeel.v3.Requests/Stream write";
     let of_stream = || collector.spans().into_iter().find(|span| span.name == NAME);
     wait_until("the write's own span", async || {
         // They are calls until the stream is open.

@@ -12,6 +12,7 @@ use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::internal::v1::broker_get_response::Result as GetResult;
 use evenkeel_protocol::internal::v1::refused::Reason;
 use evenkeel_raft_storage::PartitionReader;
+use evenkeel_server::traces::{Kind, Span, TraceContext, begin};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use prost::Message;
@@ -48,16 +49,15 @@ impl Getter {
     async fn run(self: Arc<Self>, mut inbound: Streaming<pb::GetFrame>) {
         while let Ok(Some(frame)) = inbound.message().await {
             let now = Instant::now();
-            let mut groups: HashMap<(u32, bool), Vec<Get>> = HashMap::new();
-            for pb::TaggedGet { tag, get, wait_ms } in frame.gets {
+            let mut groups: HashMap<(u32, bool), (Vec<Get>, Vec<Span>)> = HashMap::new();
+            for pb::TaggedGet { tag, get, wait_ms, traceparent } in frame.gets {
                 // An empty get is treated as one for an unknown partition.
                 let get = get.unwrap_or_default();
-                groups
-                    .entry((get.partition_id, get.stale))
-                    .or_default()
-                    .push(Get::new(tag, get.key, now, wait_ms));
+                let (gets, spans) = groups.entry((get.partition_id, get.stale)).or_default();
+                gets.push(Get::new(tag, get.key, now, wait_ms));
+                spans.extend(span_of_read("Gets", &traceparent));
             }
-            for ((partition, stale), gets) in groups {
+            for ((partition, stale), (gets, spans)) in groups {
                 let cached = || {
                     let replica = self.registry.get(partition);
                     replica.is_some_and(|replica| are_cached(replica.reader(), &gets))
@@ -65,7 +65,7 @@ impl Getter {
                 // The permits bound the number of tasks. Only the few that read the system group hold none.
                 match self.limits.for_reads(partition, gets.len(), cached) {
                     Ok(permit) => {
-                        drop(tokio::spawn(Arc::clone(&self).respond(partition, stale, gets, permit)))
+                        drop(tokio::spawn(Arc::clone(&self).respond(partition, stale, gets, permit, spans)))
                     }
                     Err(refused) => self.queue.refuse(&gets, &GetResult::Refused(refused)),
                 }
@@ -73,12 +73,14 @@ impl Getter {
         }
     }
 
+    /// The spans of the traced gets end with it.
     async fn respond(
         self: Arc<Self>,
         partition: u32,
         stale: bool,
         mut gets: Vec<Get>,
         _permit: Option<OwnedSemaphorePermit>,
+        _spans: Vec<Span>,
     ) {
         match readable(&self.registry, partition, stale).await {
             Ok(replica) if replica.awaits_routing() => {
@@ -133,6 +135,12 @@ impl Getter {
             }
         }
     }
+}
+
+/// Begins the span of a read that came on the stream `call`, if its frame names a trace.
+pub fn span_of_read(call: &str, traceparent: &str) -> Option<Span> {
+    let parent = TraceContext::parse(traceparent)?;
+    Some(begin(|| format!("evenkeel.internal.v1.Broker/{call}"), Kind::Server, Some(parent)))
 }
 
 /// Whether these are few and all cached, so that they can be read inline.

@@ -41,6 +41,7 @@ pub fn serve(
                 let Ok(slot) = pages.clone().reserve_owned().await else { return };
                 let (registry, limits) = (registry.clone(), limits.clone());
                 tokio::spawn(async move {
+                    let _span = gets::span_of_read("Lists", &list.traceparent);
                     let tag = list.tag;
                     let page = of_partitions(&registry, &limits, list).await.unwrap_or_default();
                     slot.send(Ok(pb::MergedPage { tag, ..page }));

@@ -17,7 +17,7 @@ use evenkeel_protocol::internal::v1::integrity_client::IntegrityClient;
 use evenkeel_protocol::internal::v1::membership_client::MembershipClient;
 use evenkeel_protocol::internal::v1::{
     BrokerGetRequest, BrokerListRequest, Found, GetMapRequest, MergedList, MergedPage, NotLeader, Page,
-    Refused, WatchStatusRequest, Write, broker_get_response, broker_list_response,
+    Refused, TaggedGet, WatchStatusRequest, Write, broker_get_response, broker_list_response,
 };
 use evenkeel_protocol::{
     AgentPrefix, Backoff, Dialer, MESSAGE_BYTES_MAX, NodeId, PartitionId, PrefixedChannel, is_refusal,
@@ -80,6 +80,11 @@ pub(crate) fn traced<T>(message: T) -> Request<T> {
     request
 }
 
+/// The current trace, for a request on a stream. Empty if there is none.
+fn traceparent() -> String {
+    evenkeel_server::traces::current().map(|trace| trace.to_string()).unwrap_or_default()
+}
+
 /// A broker's response to a read.
 pub(crate) enum ReadResponse<T> {
     Value(T),
@@ -87,6 +92,8 @@ pub(crate) enum ReadResponse<T> {
     Refused(Refused),
     /// It was not sent, because the broker is overloaded. A retry should wait at least this long.
     Shed(Duration),
+    /// It was not sent, because the stream is not open or its queue is full.
+    NotSent,
 }
 
 /// The connections to one broker.
@@ -306,8 +313,7 @@ impl BrokerLink {
         })
     }
 
-    /// Gets one record, whose response is awaited until `until`. It goes on the stream that all gets share,
-    /// or in a call of its own if that stream takes none or the current trace has to go along.
+    /// Gets one record, whose response is awaited until `until`.
     pub(crate) async fn get(
         &self,
         request: BrokerGetRequest,
@@ -315,37 +321,28 @@ impl BrokerLink {
         until: Instant,
     ) -> Result<ReadResponse<Found>, Status> {
         use broker_get_response::Result as R;
-        let streamed = match evenkeel_server::traces::current() {
-            None => self.gets.read().as_ref().and_then(|stream| stream.send(request.clone(), origin, until)),
-            Some(_) => None,
-        };
-        let result = match streamed {
-            Some(outstanding) => match outstanding.await {
-                Completion::Responded(result) => Some(result),
-                Completion::Overdue(pause) => return Ok(ReadResponse::Shed(pause)),
-                Completion::NotSent | Completion::Unknown => {
-                    return Err(Status::unavailable("the connection to the broker broke"));
-                }
-            },
-            None => self.client().get(traced(request)).await?.into_inner().result,
-        };
-        match result {
-            Some(R::Found(found)) => Ok(ReadResponse::Value(found)),
-            Some(R::NotLeader(not)) => Ok(ReadResponse::NotLeader(not)),
-            Some(R::Refused(refused)) => Ok(ReadResponse::Refused(refused)),
-            None => Err(Status::internal("an empty response to Get")),
+        let get = TaggedGet { get: Some(request), traceparent: traceparent(), ..TaggedGet::default() };
+        let outstanding = self.gets.read().as_ref().and_then(|stream| stream.send(get, origin, until));
+        let Some(outstanding) = outstanding else { return Ok(ReadResponse::NotSent) };
+        match outstanding.await {
+            Completion::Responded(R::Found(found)) => Ok(ReadResponse::Value(found)),
+            Completion::Responded(R::NotLeader(not)) => Ok(ReadResponse::NotLeader(not)),
+            Completion::Responded(R::Refused(refused)) => Ok(ReadResponse::Refused(refused)),
+            Completion::Overdue(pause) => Ok(ReadResponse::Shed(pause)),
+            Completion::NotSent => Ok(ReadResponse::NotSent),
+            Completion::Unknown => Err(Status::unavailable("the connection to the broker broke")),
         }
     }
 
-    /// Gets one page of several partitions. `None` if the stream is not open or has broken. A broker before release
-    /// 0.6.0 never opens it.
+    /// Gets one page of several partitions. `None` if the stream is not open or has broken.
     pub(crate) async fn list_merged(&self, list: MergedList, until: Instant) -> Option<MergedPage> {
+        let list = MergedList { traceparent: traceparent(), ..list };
         // The permits for pages bound these already.
         let outstanding = self.lists.read().as_ref()?.send(list, Origin::Exempt, until)?;
         if let Completion::Responded(page) = outstanding.await { Some(page) } else { None }
     }
 
-    /// Gets a page of one partition.
+    /// Gets a page of one partition in a call, whose response also says why the broker cannot serve it.
     pub(crate) async fn list(&self, request: BrokerListRequest) -> Result<ReadResponse<Page>, Status> {
         use broker_list_response::Result as R;
         match self.client().list(traced(request)).await?.into_inner().result {

@@ -3,9 +3,7 @@
 
 use std::time::Duration;
 
-use evenkeel_protocol::internal::v1::{
-    BrokerGetRequest, GetFrame, GetResponseFrame, TaggedGet, broker_get_response,
-};
+use evenkeel_protocol::internal::v1::{GetFrame, GetResponseFrame, TaggedGet, broker_get_response};
 
 use super::tagged_stream::{Rpc, TaggedStream};
 
@@ -15,20 +13,21 @@ pub(crate) enum Gets {}
 pub(crate) type GetStream = TaggedStream<Gets>;
 
 impl Rpc for Gets {
-    type Request = BrokerGetRequest;
+    /// Its tag and its wait are set when it is sent.
+    type Request = TaggedGet;
     type Frame = GetFrame;
     type Response = broker_get_response::Result;
     type ResponseFrame = GetResponseFrame;
 
-    fn bytes(get: &BrokerGetRequest) -> usize {
-        get.key.len()
+    fn bytes(tagged: &TaggedGet) -> usize {
+        tagged.get.as_ref().map_or(0, |get| get.key.len()) + tagged.traceparent.len()
     }
 
     fn frame(requests: impl ExactSizeIterator<Item = (u64, Self::Request, Duration)>) -> GetFrame {
         let tagged = |(tag, get, wait): (u64, Self::Request, Duration)| {
             // 0 would mean that no time is given.
             let wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX).max(1);
-            TaggedGet { tag, get: Some(get), wait_ms }
+            TaggedGet { tag, wait_ms, ..get }
         };
         GetFrame { gets: requests.map(tagged).collect() }
     }
@@ -45,7 +44,7 @@ mod tests {
     #[test]
     fn gets_carry_their_remaining_time() {
         let waits = [Duration::ZERO, Duration::from_millis(1_500), Duration::MAX];
-        let frame = Gets::frame(waits.into_iter().map(|wait| (1, BrokerGetRequest::default(), wait)));
+        let frame = Gets::frame(waits.into_iter().map(|wait| (1, TaggedGet::default(), wait)));
         assert_eq!(frame.gets.iter().map(|get| get.wait_ms).collect::<Vec<_>>(), [1, 1_500, u32::MAX]);
     }
 }

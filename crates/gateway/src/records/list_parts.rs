@@ -1,8 +1,7 @@
 //! Reads the parts of one page of a list, and merges them.
 //!
 //! Each broker is asked once, for all the partitions that it leads. Whatever it does not serve is then read
-//! partition by partition, with the retries of any other read. That covers changes of leader, splits, and brokers
-//! before release 0.6.0.
+//! partition by partition, with the retries of any other read. That covers changes of leader and splits.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -97,8 +96,6 @@ impl Reading<'_> {
     /// Groups the partitions by their leaders. A stale list prefers the brokers that it asks anyway.
     fn sources(&self) -> Vec<Source> {
         let (mut by_broker, mut sources) = (BTreeMap::<NodeId, Vec<PartitionId>>::new(), Vec::new());
-        // Only a call can carry a trace.
-        let is_traced = evenkeel_server::traces::current().is_some();
         for &partition in &self.scope.read {
             let broker = if self.ask.stale {
                 let replicas = reachable_replicas(&self.router.topology.borrow(), partition);
@@ -106,7 +103,7 @@ impl Reading<'_> {
             } else {
                 self.router.target(&Replay::default(), partition).0
             };
-            match broker.filter(|_| !is_traced) {
+            match broker {
                 Some(node) => by_broker.entry(node).or_default().push(partition),
                 None => sources.push(Source::Partition(partition)),
             }
@@ -162,8 +159,11 @@ impl Reading<'_> {
             partition_id: id.0,
             doublings: self.scope.owners.doublings(*id),
         };
-        let list =
-            MergedList { tag: 0, range: Some(range), partitions: partitions.iter().map(listed).collect() };
+        let list = MergedList {
+            range: Some(range),
+            partitions: partitions.iter().map(listed).collect(),
+            ..Default::default()
+        };
         let response = async { router.links.get(node)?.list_merged(list, deadline).await };
         let began = Instant::now();
         if self.ask.stale {

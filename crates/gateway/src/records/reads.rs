@@ -166,6 +166,7 @@ fn retry_reason<T>(response: Result<ReadResponse<T>, Status>) -> Result<RetryRea
             Reason::UnknownOutcome | Reason::Storage | Reason::Unspecified => Ok(RetryReason::NoResponse),
         },
         Ok(ReadResponse::Shed(pause)) => Ok(RetryReason::Overloaded(pause)),
+        Ok(ReadResponse::NotSent) => Ok(RetryReason::NotSent),
         Ok(ReadResponse::Value(_)) => Ok(RetryReason::NoResponse),
         Err(status) => retry_reason_of_status(&status),
     }

@@ -105,7 +105,6 @@ struct State {
     listed: u64,
     /// Every watch of a partition that was opened.
     watched: Vec<pb::BrokerWatchRequest>,
-    knows_get_streams: bool,
     accepts_list_streams: bool,
     write_time: Duration,
     merged_lists: crate::fake_lists::Asked,
@@ -191,7 +190,6 @@ impl FakeCluster {
             list_hold: None,
             listed: 0,
             watched: Vec::new(),
-            knows_get_streams: true,
             accepts_list_streams: true,
             write_time: Duration::ZERO,
             merged_lists: Arc::default(),
@@ -458,12 +456,6 @@ impl FakeCluster {
 
     pub fn watched(&self) -> Vec<pb::BrokerWatchRequest> {
         self.state.lock().watched.clone()
-    }
-
-    /// Has the brokers accept no more streams of gets.
-    pub fn forget_get_streams(&self) {
-        self.state.lock().knows_get_streams = false;
-        (0..BROKERS).for_each(|node| self.break_streams(node));
     }
 
     /// Has the brokers accept no streams of lists, so that each partition is read by itself.
@@ -812,12 +804,8 @@ impl Broker for FakeBroker {
         Ok(Response::new(breakable(results, self.cluster.streams(self.node))))
     }
 
-    async fn get(
-        &self,
-        request: Request<pb::BrokerGetRequest>,
-    ) -> Result<Response<pb::BrokerGetResponse>, Status> {
-        self.cluster.check_alive(self.node)?;
-        Ok(Response::new(self.cluster.get(self.node, &request.into_inner())))
+    async fn get(&self, _: Request<pb::BrokerGetRequest>) -> Result<Response<pb::BrokerGetResponse>, Status> {
+        Err(Status::unimplemented("a gateway sends every get on its stream"))
     }
 
     async fn gets(
@@ -825,9 +813,6 @@ impl Broker for FakeBroker {
         request: Request<Streaming<pb::GetFrame>>,
     ) -> Result<Response<Self::GetsStream>, Status> {
         self.cluster.check_alive(self.node)?;
-        if !self.cluster.state.lock().knows_get_streams {
-            return Err(Status::unimplemented("Gets"));
-        }
         let (node, cluster) = (self.node, self.cluster.clone());
         let responses = request.into_inner().map(move |frame| {
             let respond = |asked: pb::TaggedGet| pb::TaggedGetResponse {

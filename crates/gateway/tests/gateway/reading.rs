@@ -13,7 +13,7 @@ use tonic::codegen::Service;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::fake_cluster::FakeCluster;
+use crate::fake_cluster::{BROKERS, FakeCluster};
 use crate::harness::{Harness, PATIENCE, error_info, http, put, until};
 
 fn get(key: &Bytes, consistency: Consistency) -> GetRequest {
@@ -60,12 +60,12 @@ async fn stale_reads_spread_over_replicas_and_others_go_to_the_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn while_no_stream_of_gets_is_open_records_are_read_by_calls() {
+async fn a_get_waits_for_its_stream_to_reopen() {
     let harness = Harness::start(3).await;
     let key = harness.key(2, 3);
     harness.records().put(put(&key, "a")).await.unwrap();
-    harness.cluster.forget_get_streams();
     for consistency in [Consistency::Linearizable, Consistency::Stale] {
+        (0..BROKERS).for_each(|node| harness.cluster.break_streams(node));
         let found = harness.records().get(get(&key, consistency)).await.unwrap().into_inner();
         assert_eq!(found.record.unwrap().value, Bytes::from_static(b"a"));
     }
@@ -112,8 +112,6 @@ async fn unread_large_responses_are_bounded_per_connection() {
     const PARTITIONS: u32 = 100;
     const LARGE_BYTES: usize = 16 << 20;
     let harness = Harness::start(PARTITIONS).await;
-    // One response per message, as from brokers that watch how large it gets.
-    harness.cluster.forget_get_streams();
     let [large, small] = [("large", LARGE_BYTES), ("small", 1)].map(|(key, bytes)| {
         harness.cluster.put(partition_of(key.as_bytes(), PARTITIONS).0, key, vec![0; bytes]);
         get(&Bytes::from_static(key.as_bytes()), Consistency::Linearizable)
