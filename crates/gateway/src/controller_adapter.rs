@@ -24,7 +24,7 @@ use tonic::{Status, Streaming};
 use crate::links::broker_link::BrokerLink;
 use crate::links::limiter::Origin;
 use crate::records::router::Router;
-use crate::records::watch::system_changes;
+use crate::records::watches::system_changes;
 use crate::records::writes::Write;
 use crate::refusals::Refusal;
 use crate::topology::formats::to_v1;

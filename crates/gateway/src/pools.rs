@@ -24,8 +24,8 @@ use crate::admission::responses::{connection_of, with_permit};
 use crate::admission::watchers::Watchers;
 use crate::limit;
 use crate::progress::Notifications;
+use crate::records::grpc::superseded;
 use crate::records::service::RecordsService;
-use crate::records::superseded;
 use crate::refusals::Refusal;
 use crate::rights::Rights;
 

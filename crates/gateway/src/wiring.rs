@@ -27,7 +27,7 @@ use crate::memory::Memory;
 use crate::options::{Options, OptionsError, bound};
 use crate::pools::PoolsService;
 use crate::records::colocations::Colocations;
-use crate::records::grpc_v2::RecordsV2;
+use crate::records::grpc::v2::RecordsV2;
 use crate::records::router::Router;
 use crate::records::service::RecordsService;
 use crate::rights::Authentication;

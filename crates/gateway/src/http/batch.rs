@@ -21,7 +21,7 @@ use super::records::{TTL_HEADER, request_id};
 use super::rules::Rules;
 use super::state::SharedState;
 use crate::batch_json;
-use crate::records::batch_reads;
+use crate::records::reads::batch::is_read;
 use crate::records::service::WriteMethod;
 use crate::refusals::Refusal;
 
@@ -56,7 +56,7 @@ pub(super) fn operations() -> Vec<Operation> {
 async fn apply(KeyedCall { state, rights, uri, headers, body }: KeyedCall) -> ApiResult {
     let operations =
         batch_json::parse(&body).map_err(|problem| Refusal::invalid("BAD_BODY", "body", problem));
-    let is_read = operations.as_deref().is_ok_and(batch_reads::is_read);
+    let is_read = operations.as_deref().is_ok_and(is_read);
     if !is_read {
         rights.require(Role::Write)?;
     }

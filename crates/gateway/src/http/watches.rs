@@ -315,7 +315,7 @@ mod tests {
     use http_body_util::BodyExt;
 
     use super::*;
-    use crate::records::watch_delivery::deliver;
+    use crate::records::watches::delivery::deliver;
 
     fn cursor_over(partitions: u32) -> Cursor {
         let mut cursor = Cursor::default();

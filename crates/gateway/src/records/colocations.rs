@@ -26,7 +26,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use super::list_parts::read_part;
+use super::lists::parts::read_part;
 use super::router::{KnownRules, Router};
 use super::{exemptions, routing_source};
 use crate::refusals::Refusal;

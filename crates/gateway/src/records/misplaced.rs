@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::colocations::Colocations;
 use super::exemptions;
-use super::list_parts::read_served;
+use super::lists::parts::read_served;
 use crate::refusals::Refusal;
 
 /// How long one read or write of a partition may take.

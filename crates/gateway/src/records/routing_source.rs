@@ -10,8 +10,8 @@ use evenkeel_protocol::PartitionId;
 use evenkeel_protocol::internal::v1::{BrokerListRequest, Page, Routing};
 use tokio::time::Instant;
 
-use super::list::empty_range;
-use super::list_parts::read_served;
+use super::lists::empty_range;
+use super::lists::parts::read_served;
 use super::router::Router;
 use crate::refusals::Refusal;
 

@@ -17,13 +17,15 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Extensions, Request, Response, Status};
 
-use super::attempt::Shape;
 use super::cluster_identity;
-use super::fences::FenceChecker;
+use super::reads::batch;
 use super::router::Router;
-use super::watch_feed::Feeds;
+use super::watches::feed::Feeds;
+use super::watches::{self, Watch, delivery};
 use super::writes::Write;
-use super::{batch_reads, batch_routes, fences, list, routing_source, watch, watch_delivery, watch_request};
+use super::writes::attempt::Shape;
+use super::writes::fences::{self, FenceChecker};
+use super::{batch_routes, lists, routing_source};
 use crate::access;
 use crate::admission::arrivals::Arrivals;
 use crate::admission::budget::{Budget, Permit};
@@ -182,7 +184,7 @@ impl RecordsService {
         method: WriteMethod,
         request: Request<WriteRequest>,
     ) -> Result<WriteResponse, Status> {
-        if !batch_reads::is_read(&request.get_ref().operations) {
+        if !batch::is_read(&request.get_ref().operations) {
             rights.require(Role::Write)?;
         }
         self.check_fence(rights, request.get_ref().fence.as_ref()).await?;
@@ -235,15 +237,9 @@ impl RecordsService {
             }
             checked => checked?,
         };
-        if batch_reads::is_read(&operations) {
-            return Box::pin(batch_reads::read(
-                &self.router,
-                self.pages_for(rights),
-                operations,
-                fence,
-                deadline,
-            ))
-            .await;
+        if batch::is_read(&operations) {
+            return Box::pin(batch::read(&self.router, self.pages_for(rights), operations, fence, deadline))
+                .await;
         }
         if operations.iter().any(|operation| matches!(operation.operation, Some(Operation::Lock(_)))) {
             self.fences.check_lock(deadline).await?;
@@ -296,7 +292,7 @@ impl RecordsService {
         rights: &Rights,
         request: Request<ListRequest>,
     ) -> Result<Response<ListResponse>, Status> {
-        rights.check(Role::Read, list::common_prefix(request.get_ref()))?;
+        rights.check(Role::Read, lists::common_prefix(request.get_ref()))?;
         let deadline = self.deadline(&request);
         let connection = connection_of(&request);
         let pace = request.metadata().get(evenkeel_protocol::pace::HEADER).cloned();
@@ -313,7 +309,7 @@ impl RecordsService {
             let request = self.router.wait_for_partitions(request, deadline).await?;
             let value_bytes_max = self.limits.value_bytes_max;
             let page =
-                list::page(&self.router, self.pages_for(rights), request, pace, value_bytes_max, deadline)
+                lists::page(&self.router, self.pages_for(rights), request, pace, value_bytes_max, deadline)
                     .await?;
             self.note_read(stale, connection.as_ref());
             permit = self.responses.try_acquire(page.encoded_len(), connection)?;
@@ -373,7 +369,7 @@ impl RecordsService {
         let message = LargeMessage::default();
         // A stream over HTTP sends events instead of these messages, and passes in the handle that tracks them.
         let unsent = extensions.get().cloned().unwrap_or_else(|| message.unsent());
-        let delivered = watch_delivery::deliver(messages, unsent, self.slow_watcher_timeout);
+        let delivered = delivery::deliver(messages, unsent, self.slow_watcher_timeout);
         let delivered = Box::pin(delivered.map(|item| item.map_err(Status::from)));
         with_permits(Response::new(delivered), message).map(StreamExt::boxed)
     }
@@ -404,8 +400,8 @@ impl RecordsService {
             }
         };
         Box::pin(self.router.isolation.admit()).await?;
-        let checked = Box::pin(watch_request::check(&self.router, request, narrows_new, deadline)).await?;
-        let watch = watch::Watch::open(&self.router, connection, &watched, checked, feeds, counted)?;
+        let checked = Box::pin(watches::request::check(&self.router, request, narrows_new, deadline)).await?;
+        let watch = Watch::open(&self.router, connection, &watched, checked, feeds, counted)?;
         let partitions = watch.partitions();
         // Released with the changes, even if the watcher was cut off and does not read even that.
         let held =

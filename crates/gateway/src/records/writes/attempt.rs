@@ -10,10 +10,10 @@ use evenkeel_protocol::v3::batch_operation::Operation;
 use evenkeel_protocol::v3::{BatchOperation, OperationResult, WriteResponse};
 use evenkeel_protocol::{ClusterUuid, NodeId, OUTCOME_RECORDS_BYTES_MAX, PartitionId, Position, Revision};
 
-use super::cluster_identity::{revision, set_revision};
-use super::replay::RetryReason;
 use crate::links::write_stream::Completion;
 use crate::metric_definitions;
+use crate::records::cluster_identity::{revision, set_revision};
+use crate::records::replay::RetryReason;
 use crate::refusals::Refusal;
 
 /// What a known outcome means for the caller.
@@ -64,14 +64,14 @@ pub(crate) fn applied(
 }
 
 /// Which results of a batch carry more than a version. The outcome lists sums and records without their operations.
-pub(super) struct Shape {
+pub(crate) struct Shape {
     operations: usize,
     increments: Vec<usize>,
     gets: Vec<usize>,
 }
 
 impl Shape {
-    pub(super) fn of(operations: &[BatchOperation]) -> Self {
+    pub(crate) fn of(operations: &[BatchOperation]) -> Self {
         let indexes = |of: fn(&Operation) -> bool| -> Vec<usize> {
             (0..operations.len()).filter(|at| operations[*at].operation.as_ref().is_some_and(of)).collect()
         };
@@ -83,7 +83,7 @@ impl Shape {
     }
 
     /// The response to the applied batch with the request id `id`.
-    pub(super) fn response(
+    pub(crate) fn response(
         self,
         partition: PartitionId,
         id: RequestId,

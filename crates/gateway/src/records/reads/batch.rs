@@ -10,10 +10,12 @@ use evenkeel_protocol::v3::batch_operation::Operation;
 use evenkeel_protocol::v3::{BatchOperation, OperationResult, WriteResponse};
 use tokio::time::Instant;
 
-use super::cluster_identity::set_revision;
-use super::router::Router;
-use super::{batch_routes, fences, list};
+use super::page_permit;
 use crate::admission::pages::Pages;
+use crate::records::batch_routes;
+use crate::records::cluster_identity::set_revision;
+use crate::records::router::Router;
+use crate::records::writes::fences;
 use crate::refusals::Refusal;
 
 /// What clients accept by default. One larger record still passes alone.
@@ -28,7 +30,7 @@ pub(crate) fn is_read(operations: &[BatchOperation]) -> bool {
 }
 
 /// Reads a checked batch under a permit of `pages`. A fence is raised first.
-pub(super) async fn read(
+pub(crate) async fn read(
     router: &Router,
     pages: Pages<'_>,
     operations: Vec<BatchOperation>,
@@ -79,7 +81,7 @@ async fn read_in(
         // The read that follows shows that the partition still has the keys.
         router.send_idempotent(partition, fences::command(fence.clone()), deadline).await?;
     }
-    let _permit = list::acquire_permit(router, pages, &[partition], false, deadline).await?;
+    let _permit = page_permit::acquire(router, pages, &[partition], false, deadline).await?;
     let page = router.read(partition, false, false, deadline, |broker, _| {
         let (partition_id, keys) = (partition.0, keys.to_vec());
         let ask = BrokerListRequest { partition_id, keys, bytes_max: FOUND_BYTES_MAX, ..Default::default() };

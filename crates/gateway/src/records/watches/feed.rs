@@ -1,7 +1,7 @@
 //! Lets the watchers of one prefix share one [`PartitionWatch`] for each partition.
 //!
 //! A *feed* follows the newest changes, and broadcasts them. It waits for no watcher. Each [`Update`] says from which
-//! position on it is complete, so a [watcher](super::watch_reader) that has missed something notices that, and catches
+//! position on it is complete, so a [watcher](super::reader) that has missed something notices that, and catches
 //! up at the leader. An update that the feed cannot pass on is therefore simply sent without its events.
 
 use std::collections::BTreeMap;
@@ -18,10 +18,10 @@ use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
-use super::partition_watch::{PartitionWatch, Report};
-use super::router::Router;
+use super::partition::{PartitionWatch, Report};
 use crate::admission::budget::{Budget, Permit};
 use crate::admission::watch_allowance::size;
+use crate::records::router::Router;
 use crate::refusals::Refusal;
 
 /// A watcher that is further behind than this many updates has to catch up by itself.
@@ -43,7 +43,7 @@ pub(super) type Updates = broadcast::Receiver<Message>;
 
 /// The feeds that have watchers. Clones share them.
 #[derive(Clone, Default)]
-pub(super) struct Feeds(Arc<Mutex<FeedsByKey>>);
+pub(crate) struct Feeds(Arc<Mutex<FeedsByKey>>);
 type FeedsByKey = BTreeMap<(PartitionId, Bytes), Weak<Feed>>;
 
 /// A prefix in one partition. Each of its watchers holds one reference. It runs only while some of them subscribe.

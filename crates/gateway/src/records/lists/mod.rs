@@ -1,4 +1,4 @@
-//! Pages of records in key order over all partitions: [`super::list_parts`] reads and merges them. Within one
+//! Pages of records in key order over all partitions: [`parts`] reads and merges them. Within one
 //! co-located group, only that group's partition is read.
 //!
 //! A page ends before the first key that some partition might still precede, so no key is ever skipped. Pages
@@ -13,31 +13,31 @@
 //! Building a page takes several times its final size, here and in the brokers' connections, so only a few
 //! are built at once.
 
-use std::pin::pin;
+mod pace;
+pub(super) mod parts;
+mod scope;
+mod token;
+
 use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
 use evenkeel_cluster::Owners;
-use evenkeel_cluster::topology::Topology;
 use evenkeel_protocol::internal::v1::{BrokerListRequest, Page};
 use evenkeel_protocol::v1::{Consistency, PartitionPosition};
 use evenkeel_protocol::v2::ListResponse;
 use evenkeel_protocol::v3::ListRequest;
 use evenkeel_protocol::{ClusterUuid, PartitionId};
-use futures::FutureExt;
-use tokio::sync::SemaphorePermit;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
-use super::cluster_identity::{check_cluster, set_revision};
-use super::list_parts::{FAN_OUT_MAX, Parts, Reading};
-use super::list_scope::{ListScope, has_positions};
-use super::page_pace::{Pace, SentPage};
-use super::page_token::PageToken;
-use super::reads::is_readable;
-use super::replay::RetryReason;
-use super::router::Router;
+use self::pace::{Pace, SentPage};
+use self::parts::{FAN_OUT_MAX, Parts, Reading};
+use self::scope::{ListScope, has_positions};
+use self::token::PageToken;
 use crate::admission::pages::Pages;
 use crate::memory::PAGE_BYTES;
+use crate::records::cluster_identity::{check_cluster, set_revision};
+use crate::records::reads::page_permit;
+use crate::records::router::Router;
 use crate::refusals::Refusal;
 
 const PAGE_SIZE_DEFAULT: usize = 100;
@@ -133,7 +133,7 @@ async fn page_by(
         None => ListScope::of_keys(owners, only, token),
     };
     let stale = ask.stale;
-    let _permit = acquire_permit(router, pages, &scope.read, stale, deadline).await?;
+    let _permit = page_permit::acquire(router, pages, &scope.read, stale, deadline).await?;
     let cluster = token.cluster.or_else(|| router.cluster_uuid());
     let ask = if scope.is_empty { &BrokerListRequest { stale, ..empty_range() } } else { ask };
     let bytes_max = query.pace.map_or(usize::MAX, |pace| pace.bytes_max);
@@ -173,37 +173,6 @@ pub(super) fn common_prefix(ListRequest { prefix, start, end, .. }: &ListRequest
     if shared > prefix.len() { &start[..shared] } else { prefix }
 }
 
-/// Waits until every partition has a broker that can be asked, and only then for one of the few permits: a
-/// partition without a leader keeps no permit from others.
-pub(super) async fn acquire_permit<'a>(
-    router: &Router,
-    pages: Pages<'a>,
-    partitions: &[PartitionId],
-    stale: bool,
-    deadline: Instant,
-) -> Result<SemaphorePermit<'a>, Refusal> {
-    let unreadable =
-        |view: &Topology| partitions.iter().copied().find(|partition| !is_readable(view, *partition, stale));
-    let mut topology = router.topology.clone();
-    let mut acquiring = pin!(async {
-        // This fails only if the gateway stops.
-        let _ = topology.wait_for(|view| unreadable(view).is_none()).await;
-        pages.acquire(deadline).await
-    });
-    if let Some(permit) = acquiring.as_mut().now_or_never() {
-        return permit;
-    }
-    let timed_out = || match unreadable(&router.topology.borrow()) {
-        Some(partition) => Refusal::Unavailable { partition, last: RetryReason::NoLeader.label() },
-        None => Refusal::ReadTimedOut { partition: partitions[0] },
-    };
-    // The limit on calls bounds those that wait only for a permit.
-    let leaderless = unreadable(&router.topology.borrow());
-    let _waiting =
-        leaderless.map(|partition| router.admit_waiter(partition)).transpose().map_err(|_| timed_out())?;
-    timeout_at(deadline, acquiring).await.unwrap_or_else(|_| Err(timed_out()))
-}
-
 fn response(
     Page { mut records, more, .. }: Page,
     sent: Option<SentPage>,
@@ -225,7 +194,6 @@ fn response(
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
-    use std::time::Duration;
 
     use evenkeel_protocol::internal::v1::Routing;
     use evenkeel_protocol::v2::{Colocation, Record};
@@ -233,8 +201,7 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
-    use crate::admission::pages::PagePermits;
-    use crate::records::list_parts::merge;
+    use crate::records::lists::parts::merge;
     use crate::records::reads::tests::{contacts, led_by};
 
     fn record(key: &str, value_bytes: usize) -> Record {
@@ -291,38 +258,6 @@ mod tests {
         };
         assert_eq!(keys(&merged(vec![page.clone()], 10, 10)), ["a"]);
         assert_eq!(keys(&merged(vec![page], 10, 53)), ["a", "b"]);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn leaderless_pages_hold_no_permit() {
-        let (publish, topology) = watch::channel(led_by(0));
-        let router = Router::unreachable(&contacts(), topology);
-        let pages = PagePermits::new(1);
-        let partition = PartitionId(1);
-        let next = || {
-            let deadline = Instant::now() + Duration::from_secs(10);
-            acquire_permit(
-                &router,
-                Pages { permits: &pages, connection: None },
-                &[PartitionId(1)],
-                false,
-                deadline,
-            )
-        };
-        let first = next().await.unwrap();
-        assert_eq!(next().await.err(), Some(Refusal::ReadTimedOut { partition }));
-        let mut second = pin!(next());
-        assert!(futures::poll!(&mut second).is_pending());
-        drop(first);
-        drop(second.await.unwrap());
-
-        publish.send_replace(Default::default());
-        let mut leaderless = pin!(next());
-        assert!(futures::poll!(&mut leaderless).is_pending());
-        let free = Pages { permits: &pages, connection: None }.acquire(Instant::now());
-        assert!(futures::FutureExt::now_or_never(free).is_some());
-        let timed_out = Refusal::Unavailable { partition, last: RetryReason::NoLeader.label() };
-        assert_eq!(leaderless.await.err(), Some(timed_out));
     }
 
     #[tokio::test]

@@ -3,6 +3,13 @@
 //! Nothing is buffered here: the client's connection polls this stream, which polls the readers. So a slow client
 //! falls behind the feeds that it shares, and then holds its own streams back through flow control.
 
+pub(crate) mod delivery;
+pub(super) mod feed;
+mod order;
+mod partition;
+mod reader;
+pub(super) mod request;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,13 +22,13 @@ use futures::stream::{self, BoxStream, SelectAll, Stream, StreamExt};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::partition_watch::{Changes, PartitionWatch, Report};
-use super::router::Router;
-use super::watch_feed::Feeds;
-use super::watch_order::{FirstPosition, Scope, WatchOrder, has_begun, partition_among};
-use super::watch_reader::{Reader, Source};
-use super::watch_request::{CheckedWatch, hash_of, wait_for_map};
+use self::feed::Feeds;
+use self::order::{FirstPosition, Scope, WatchOrder, has_begun, partition_among};
+use self::partition::{Changes, PartitionWatch, Report};
+use self::reader::{Reader, Source};
+use self::request::{CheckedWatch, hash_of, wait_for_map};
 use crate::admission::budget::Permit;
+use crate::records::router::Router;
 use crate::refusals::Refusal;
 
 /// A client that has received nothing about a partition for this long is sent its position again. Usually the
@@ -243,7 +250,7 @@ mod tests {
 
     use super::*;
     use crate::records::reads::tests::{contacts, led_by};
-    use crate::records::watch_delivery::deliver;
+    use crate::records::watches::delivery::deliver;
 
     fn connection() -> Arc<Connection> {
         Arc::new(Connection::new(None, None))

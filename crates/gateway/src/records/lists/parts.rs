@@ -16,10 +16,10 @@ use futures::stream::FuturesUnordered;
 use prost::Message;
 use tokio::time::{Instant, timeout_at};
 
-use super::list_scope::ListScope;
-use super::reads::{STALE_ATTEMPT_MAX, reachable_replicas};
-use super::replay::Replay;
-use super::router::Router;
+use super::scope::ListScope;
+use crate::records::reads::{STALE_ATTEMPT_MAX, reachable_replicas};
+use crate::records::replay::Replay;
+use crate::records::router::Router;
 use crate::refusals::Refusal;
 
 /// Keeps a page below the 4 MiB that clients accept by default. One larger record still passes alone.
@@ -195,7 +195,7 @@ impl Reading<'_> {
 }
 
 /// A page of whichever keys a partition serves now, and the owners that it has confirmed. `None` for a waiting child.
-pub(super) async fn read_served(
+pub(crate) async fn read_served(
     router: &Router,
     ask: BrokerListRequest,
     deadline: Instant,

@@ -21,12 +21,12 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::batch_reads;
+use super::outbox::Ended;
 use super::partition_loads::Claim;
-use super::service::RecordsService;
-use super::stream_outbox::Ended;
-use crate::admission::calls;
+use crate::admission::calls::for_part_of_connection;
 use crate::admission::stream_shares::STREAM_WRITES_MAX;
+use crate::records::reads::batch::is_read;
+use crate::records::service::RecordsService;
 use crate::refusals::Refusal;
 use crate::rights::Rights;
 
@@ -137,8 +137,7 @@ async fn serve(
     Call { request, deadline, partition_load, .. }: Call,
 ) -> Result<(Response, Option<MemoryPermit>), Refusal> {
     let StreamedRequest { operations, request_id, fence, get, .. } = request;
-    let _permit =
-        calls::for_part_of_connection(service.admit()?, rights.connection.as_ref(), partition_load)?;
+    let _permit = for_part_of_connection(service.admit()?, rights.connection.as_ref(), partition_load)?;
     let mut response = if let Some(get) = get {
         if !operations.is_empty() || fence.is_some() {
             let problem = "a get on a stream has no operations and no fence; send those under another tag";
@@ -147,7 +146,7 @@ async fn serve(
         rights.check(Role::Read, &get.key)?;
         Response::Found(service.find(rights, get, deadline).await?)
     } else {
-        let is_read = batch_reads::is_read(&operations);
+        let is_read = is_read(&operations);
         if !is_read {
             rights.require(Role::Write)?;
         }

@@ -2,6 +2,10 @@
 //! the same request id until its outcome is known or its deadline passes. Clients see no error while a leader
 //! changes, or while a key changes its partition.
 
+pub(super) mod attempt;
+mod conditions;
+pub(super) mod fences;
+
 use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
@@ -17,17 +21,17 @@ use metrics::Gauge;
 use prost::Message;
 use tokio::time::Instant;
 
-use super::attempt::{Attempt, Attempted, applied};
-use super::batch_routes;
-use super::cluster_identity::wait_for_uuid;
-use super::conditions::Requirements;
-use super::replay::{Next, Replay, RetryReason};
-use super::router::{Router, is_bounded, sheds};
+use self::attempt::{Attempt, Attempted, applied};
+use self::conditions::Requirements;
 use crate::admission::budget::Permit;
 use crate::links::limiter::{Origin, cost_of_write};
 use crate::links::write_stream::Completion;
 use crate::metric_definitions;
 use crate::outcomes::PendingOutcome;
+use crate::records::batch_routes;
+use crate::records::cluster_identity::wait_for_uuid;
+use crate::records::replay::{Next, Replay, RetryReason};
+use crate::records::router::{Router, is_bounded, sheds};
 use crate::refusals::Refusal;
 
 /// How long a write waits for a leader with free disk space.

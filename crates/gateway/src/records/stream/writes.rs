@@ -1,7 +1,7 @@
 //! The writes of a stream that need only a hop to their leader.
 //!
 //! The stream's own poll queues them for the brokers and collects their responses, without a task or a timer for each.
-//! As [calls](super::streamed_calls), imports and puts would lose about a tenth of their rate. After a failed attempt, a
+//! As [calls](super::calls), imports and puts would lose about a tenth of their rate. After a failed attempt, a
 //! write goes on as a unary one does: it is parked and replayed with the same request id, alongside the others.
 
 use std::collections::BTreeMap;
@@ -24,17 +24,17 @@ use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, Sleep};
 
-use super::attempt::{Attempt, Attempted, Shape, applied};
+use super::calls::span_of_write;
+use super::load::StreamLoad;
+use super::outbox::Ended;
 use super::partition_loads::Claim;
-use super::replay::{Replay, RetryReason};
-use super::router::{RESPONSE_GRACE, RESPONSE_USUAL_MAX, Router};
-use super::stream_load::StreamLoad;
-use super::stream_outbox::Ended;
-use super::streamed_calls::span_of_write;
-use super::writes::{Delivery, EncodedCommand, Source, Write};
 use crate::admission::limits::check_request_id;
 use crate::links::limiter::Wait;
 use crate::links::write_stream::{Completion, Reply};
+use crate::records::replay::{Replay, RetryReason};
+use crate::records::router::{RESPONSE_GRACE, RESPONSE_USUAL_MAX, Router};
+use crate::records::writes::attempt::{Attempt, Attempted, Shape, applied};
+use crate::records::writes::{Delivery, EncodedCommand, Source, Write};
 use crate::refusals::Refusal;
 use crate::rights::Rights;
 

@@ -1,4 +1,4 @@
-//! Reads one partition for one watcher: from the [feed](super::watch_feed) that it shares, or else from the leader.
+//! Reads one partition for one watcher: from the [feed](super::feed) that it shares, or else from the leader.
 //!
 //! A reader always begins at the leader, which alone knows the newest position and whether a given one is valid. It
 //! moves to the feed once it has caught up, and back when it has missed an update. Reading from the leader takes much
@@ -15,12 +15,12 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::timeout;
 
-use super::partition_watch::{PartitionWatch, Report, UNWATCHABLE_MAX};
-use super::reads::is_readable;
-use super::replay::RetryReason;
-use super::watch_feed::{Feed, Update, Updates};
+use super::feed::{Feed, Update, Updates};
+use super::partition::{PartitionWatch, Report, UNWATCHABLE_MAX};
 use crate::admission::budget::Permit;
 use crate::admission::watch_allowance::{BYTES_MIN, size};
+use crate::records::reads::is_readable;
+use crate::records::replay::RetryReason;
 use crate::refusals::Refusal;
 
 pub(super) struct Reader {

@@ -14,7 +14,7 @@ use crate::metric_definitions::MethodMetrics;
 use crate::options::Options;
 use crate::records::reads::tests::led_by;
 use crate::records::router::Router;
-use crate::records::stream_load::{STREAM_BYTES_MAX, STREAM_BYTES_MIN, StreamLoad};
+use crate::records::stream::load::{STREAM_BYTES_MAX, STREAM_BYTES_MIN, StreamLoad};
 
 type Inbound = futures::channel::mpsc::UnboundedReceiver<Result<StreamedRequests, Status>>;
 

@@ -6,7 +6,7 @@
 use evenkeel_protocol::PartitionId;
 use foldhash::HashMap;
 
-use super::stream_load::STREAM_BYTES_MAX;
+use super::load::STREAM_BYTES_MAX;
 use crate::admission::stream_shares::{ALWAYS_FREE_SHARE, STREAM_WRITES_MAX};
 
 /// A request counts once for each so many bytes that it has begun. One number then stands for both limits of a stream.

@@ -11,7 +11,7 @@ use evenkeel_protocol::v1::PartitionPosition;
 use evenkeel_protocol::{ClusterUuid, PartitionId};
 use prost::Message;
 
-use super::page_pace::SentPage;
+use super::pace::SentPage;
 use crate::refusals::Refusal;
 
 /// `limits.key_bytes_max` is never more.

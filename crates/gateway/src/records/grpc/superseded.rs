@@ -4,7 +4,7 @@
 use evenkeel_protocol::{v1, v2, v3};
 use tonic::{Request, Response, Status};
 
-use super::service::{RecordsService, WatchStream, WriteMethod};
+use crate::records::service::{RecordsService, WatchStream, WriteMethod};
 
 type Reply<T> = Result<Response<T>, Status>;
 

@@ -26,12 +26,12 @@ use evenkeel_transport::Connection;
 use futures::{Stream, stream};
 use tokio::time::{Instant, timeout};
 
-use super::cluster_identity::{check_cluster, set_revision};
-use super::reads::retry_reason_of_status;
-use super::replay::{Next, Replay, RetryReason};
-use super::router::Router;
 use crate::admission::watch_allowance::WatchAllowance;
 use crate::links::broker_watch::BrokerWatch;
+use crate::records::cluster_identity::{check_cluster, set_revision};
+use crate::records::reads::retry_reason_of_status;
+use crate::records::replay::{Next, Replay, RetryReason};
+use crate::records::router::Router;
 use crate::refusals::Refusal;
 
 /// A watch ends if its partition could not be watched anywhere for this long. The client may resume it.

@@ -10,7 +10,7 @@ use evenkeel_protocol::{PartitionId, SYSTEM_GROUP, partition_of};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use tokio::time::{Instant, timeout_at};
 
-use super::router::{KnownRules, Router};
+use crate::records::router::{KnownRules, Router};
 use crate::refusals::Refusal;
 
 /// Most partitions that one request writes to at once.
@@ -42,7 +42,7 @@ impl FenceChecker for Pools {
 }
 
 /// Raises a fence in the partitions that are named and in those of `keys`, or in all if there are none.
-pub(super) async fn raise(
+pub(crate) async fn raise(
     router: &Router,
     fence: Fence,
     partition_ids: Vec<u32>,
@@ -74,7 +74,7 @@ pub(super) async fn raise(
 }
 
 /// Raises a fence in one partition. Safe to repeat.
-pub(super) fn command(Fence { pool, shard, token }: Fence) -> Command {
+pub(crate) fn command(Fence { pool, shard, token }: Fence) -> Command {
     let trace = evenkeel_server::traces::command::field(evenkeel_server::traces::current()).into();
     Command { fence: Some(internal::Fence { pool, shard, token }), trace, ..Command::default() }
 }

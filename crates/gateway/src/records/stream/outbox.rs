@@ -10,9 +10,9 @@ use tokio::time::Instant;
 use tonic::Code;
 
 use super::partition_loads::Claim;
-use super::router::Router;
 use crate::admission::limits::empty_batch;
 use crate::metric_definitions::MethodMetrics;
+use crate::records::router::Router;
 use crate::refusals::Refusal;
 
 /// Most results in one message.

@@ -10,17 +10,17 @@ use evenkeel_protocol::v3::WatchRequest;
 use evenkeel_protocol::{ClusterUuid, Cursor, PartitionId, hash_under};
 use tokio::time::{Instant, timeout};
 
-use super::cluster_identity::check_cluster;
-use super::router::{KnownRules, Router};
-use super::routing_source;
-use super::watch_order::{Scope, Starts, has_begun, lineage};
+use super::order::{Scope, Starts, has_begun, lineage};
+use crate::records::cluster_identity::check_cluster;
+use crate::records::router::{KnownRules, Router};
+use crate::records::routing_source;
 use crate::refusals::Refusal;
 
 /// How long a watch waits for this gateway to learn what its client or a leader knows already.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A request that has been checked.
-pub(super) struct CheckedWatch {
+pub(crate) struct CheckedWatch {
     pub(super) scope: Scope,
     pub(super) starts: Starts,
     /// The routing view from which `starts` was computed.
@@ -34,7 +34,7 @@ pub(super) struct CheckedWatch {
 /// A resumed watch within one co-located group follows only the group's partition if its cursor names no unrelated
 /// one. Otherwise it could miss the deletes that emptied the prefix before the rule was declared. A new watch is
 /// narrowed only with `narrows_new`, because gRPC clients may wait for a message from every partition.
-pub(super) async fn check(
+pub(crate) async fn check(
     router: &Router,
     request: WatchRequest,
     narrows_new: bool,

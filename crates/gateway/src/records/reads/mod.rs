@@ -1,5 +1,8 @@
 //! Routes a read to the partition's leader, and retries it. A stale read goes to any reachable replica.
 
+pub(crate) mod batch;
+pub(super) mod page_permit;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,12 +15,12 @@ use rand::seq::SliceRandom;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Code, Status};
 
-use super::cluster_identity::set_revision;
-use super::replay::{Next, Replay, RetryReason};
-use super::router::{Router, sheds};
 use crate::links::broker_link::{BrokerLink, ReadResponse};
 use crate::links::limiter::Origin;
 use crate::metric_definitions;
+use crate::records::cluster_identity::set_revision;
+use crate::records::replay::{Next, Replay, RetryReason};
+use crate::records::router::{Router, sheds};
 use crate::refusals::Refusal;
 
 /// Any replica can serve a stale read, so one that has not responded within this time is skipped for another.

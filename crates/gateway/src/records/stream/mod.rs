@@ -1,7 +1,7 @@
 //! One client's stream: many requests in flight at once, each with a response under its tag.
 //!
 //! All of it is one stream of responses, which the client's connection polls. That poll takes requests from the
-//! [`Inbox`], starts each as a [plain write](super::streamed_writes) or as a [call](super::streamed_calls), and puts what
+//! [`Inbox`], starts each as a [plain write](writes) or as a [call](calls), and puts what
 //! has ended into the [`Outbox`].
 //!
 //! An empty request withdraws the one in flight under its tag, as a client cancels a call. It is answered at once, so it
@@ -10,6 +10,13 @@
 //! A message carries whatever responses are ready when the connection polls. Backpressure means not reading:
 //! while the writes or the calls are at their limit, and while the client reads no responses.
 //! [`crate::admission::unread_streams`] handles a client that never does.
+
+mod calls;
+mod inbox;
+mod load;
+mod outbox;
+mod partition_loads;
+mod writes;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -28,16 +35,16 @@ use tokio::time::Instant;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::{Request, Status};
 
-use super::partition_loads::{Claim, PartitionLoads};
-use super::service::RecordsService;
-use super::stream_inbox::Inbox;
-use super::stream_outbox::{Ended, Outbox};
-use super::streamed_calls::{Call, StreamedCalls};
-use super::streamed_writes::{PlainWrite, StreamedWrites};
+use self::calls::{Call, StreamedCalls};
+use self::inbox::Inbox;
+use self::outbox::{Ended, Outbox};
+use self::partition_loads::{Claim, PartitionLoads};
+use self::writes::{PlainWrite, StreamedWrites};
 use crate::admission::budget::Permit;
 use crate::admission::ingress::Turn;
 use crate::admission::unread_streams::DropIfUnread;
 use crate::limit::{Full, WRITE_STREAMS};
+use crate::records::service::RecordsService;
 use crate::refusals::Refusal;
 use crate::rights::Rights;
 
@@ -311,5 +318,4 @@ where
 }
 
 #[cfg(test)]
-#[path = "request_stream_tests.rs"]
 mod tests;

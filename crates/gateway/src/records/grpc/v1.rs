@@ -10,8 +10,8 @@ use evenkeel_protocol::v3::batch_operation::Operation;
 use evenkeel_protocol::v3::{WriteRequest, WriteResponse};
 use tonic::{Request, Response, Status};
 
-use super::service::{RecordsService, WriteMethod};
 use super::superseded;
+use crate::records::service::{RecordsService, WriteMethod};
 
 #[tonic::async_trait]
 impl Records for RecordsService {

@@ -16,9 +16,9 @@ use evenkeel_protocol::{TOKEN_FLOOR_MAX, token_floor};
 use evenkeel_server::http::sender;
 use tonic::{Request, Response, Status};
 
-use super::colocations::Colocations;
-use super::service::{RecordsService, WatchStream};
 use super::superseded;
+use crate::records::colocations::Colocations;
+use crate::records::service::{RecordsService, WatchStream};
 use crate::refusals::Refusal;
 
 /// A cluster whose tokens are ahead of the clock counts up by one. This covers those that followed its backup.

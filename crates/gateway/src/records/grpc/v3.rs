@@ -15,10 +15,10 @@ use futures::stream::BoxStream;
 use prost::Message;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::batch_reads::is_read;
-use super::service::{RecordsService, WatchStream, WriteMethod};
-use super::sessions::Action;
 use crate::admission::responses::{connection_of, with_permit};
+use crate::records::reads::batch::is_read;
+use crate::records::service::{RecordsService, WatchStream, WriteMethod};
+use crate::records::sessions::Action;
 
 #[tonic::async_trait]
 impl Records for RecordsService {

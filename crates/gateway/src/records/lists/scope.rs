@@ -9,7 +9,7 @@ use evenkeel_cluster::map::{ClusterMap, Refounding};
 use evenkeel_protocol::PartitionId;
 use evenkeel_protocol::v1::PartitionPosition;
 
-use super::page_token::PageToken;
+use super::token::PageToken;
 use crate::refusals::Refusal;
 
 pub(super) struct ListScope {
