@@ -75,7 +75,8 @@ pub fn serve(
             let Ok(Some(pb::TaggedWatch { tag, credit_bytes, action })) = request else { return };
             match action {
                 Some(Action::Open(request)) => {
-                    let (credit, granted) = Default::default();
+                    let credit = AtomicI64::new(0);
+                    let granted = Notify::new();
                     let outlet = Arc::new(TaggedOutlet { tag, queue: queue.clone(), credit, granted });
                     let task = start(registry.clone(), Arc::clone(&feeds), &request, Arc::clone(&outlet));
                     watches.insert(tag, (outlet, task));

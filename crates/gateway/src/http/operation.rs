@@ -73,17 +73,16 @@ fn route<T: 'static>(method: Method, handler: impl Handler<T, SharedState>) -> M
 
 impl Operation {
     fn new(method: Method, path: &'static str, handler: Option<MethodRouter<SharedState>>) -> Self {
-        let (request, responses, errors, schemas) = Default::default();
         Self {
             method,
             path,
             ports: &[Port::Api],
             rules: Rules::role(evenkeel_transport::Role::Read),
             handler,
-            request,
-            responses,
-            errors,
-            schemas,
+            request: Default::default(),
+            responses: Default::default(),
+            errors: Default::default(),
+            schemas: Default::default(),
         }
     }
 

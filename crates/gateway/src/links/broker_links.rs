@@ -53,8 +53,12 @@ impl BrokerLinks {
         dialer: &Dialer,
         events: &mpsc::Sender<Event>,
     ) -> Result<Self, OptionsError> {
-        let (by_node, prefix) = Default::default();
-        let links = Self { by_node, prefix, dialer: dialer.clone(), events: events.clone() };
+        let links = Self {
+            by_node: Default::default(),
+            prefix: Default::default(),
+            dialer: dialer.clone(),
+            events: events.clone(),
+        };
         for contact in contacts {
             let mut open = links.open(contact)?;
             open.set_state(MemberState::Active);

@@ -81,8 +81,15 @@ pub(super) struct Limiter<T> {
 
 impl<T> Limiter<T> {
     pub(super) fn new(now: Instant) -> Self {
-        let (exempt, queues, turns, refusals) = Default::default();
-        Self { window: Window::new(now), exempt, queues, turns, virtual_time: 0, queued: 0, refusals }
+        Self {
+            window: Window::new(now),
+            exempt: Default::default(),
+            queues: Default::default(),
+            turns: Default::default(),
+            virtual_time: 0,
+            queued: 0,
+            refusals: Default::default(),
+        }
     }
 
     pub(super) fn queued(&self) -> usize {

@@ -63,14 +63,13 @@ pub(super) struct Window {
 
 impl Window {
     pub(super) fn new(now: Instant) -> Self {
-        let (profile, slots) = Default::default();
         Self {
-            profile,
+            profile: BrokerProfile::default(),
             is_shedding: false,
             quickest: None,
             recent: 0.0,
             now,
-            slots,
+            slots: Default::default(),
             in_flight: 0,
             silent_since: None,
         }
