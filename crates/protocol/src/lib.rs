@@ -39,7 +39,6 @@ pub use operations::{OUTCOME_RECORDS_BYTES_MAX, TTL_MS};
 pub use revision::{NotARevision, Revision};
 pub use routing::{hash_under, partition_of, partition_under};
 pub use split::parent_of;
-pub use v1_conversions::KNOWS_TTLS;
 
 /// The public data and cluster interface, `evenkeel.v1`.
 pub mod v1 {

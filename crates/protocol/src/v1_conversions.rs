@@ -3,10 +3,6 @@
 use crate::v2::batch_operation::Operation;
 use crate::{v1, v2};
 
-/// The header of a list in `evenkeel.v1` by a client that leaves TTLs out on purpose. There and in `evenkeel.v2` it
-/// says that the caller is no old `evenkeel backup`.
-pub const KNOWS_TTLS: &str = "evenkeel-knows-ttls";
-
 fn all<A, B: From<A>>(items: Vec<A>) -> Vec<B> {
     items.into_iter().map(B::from).collect()
 }
