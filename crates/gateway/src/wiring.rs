@@ -27,7 +27,7 @@ use crate::memory::Memory;
 use crate::options::{Options, OptionsError, bound};
 use crate::pools::PoolsService;
 use crate::records::colocations::Colocations;
-use crate::records::grpc_v2::RecordsV2;
+use crate::records::grpc::v2::RecordsV2;
 use crate::records::router::Router;
 use crate::records::service::RecordsService;
 use crate::rights::Authentication;
@@ -105,7 +105,6 @@ impl Wired {
         background.spawn(leaderships.clone().follow(topology.clone()));
         let activity = ActivityLog::new(options.rebalance.idle_bytes_per_s.unsigned_abs());
         background.spawn(activity.clone().follow(topology.clone()));
-        background.spawn(Arc::clone(&records.old_backups).run(store.clone()));
         let verdicts = Verdicts {
             topology: topology.clone(),
             operations,

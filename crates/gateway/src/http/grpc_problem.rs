@@ -96,19 +96,13 @@ mod tests {
             (Refusal::NoTopology, 503, "NO_TOPOLOGY", true),
             (Refusal::Superseded { last_sequence: 2 }, 409, "SUPERSEDED", false),
             (Refusal::RequestIdReused, 409, "REQUEST_ID_REUSED", false),
-            (
-                Refusal::ClusterVersionTooLow { version: Default::default() },
-                501,
-                "CLUSTER_VERSION_TOO_LOW",
-                false,
-            ),
             (Refusal::OutcomeUnknown { partition, id, id_given: true }, 504, "OUTCOME_UNKNOWN", true),
             (Refusal::OutcomeUnknown { partition, id, id_given: false }, 504, "OUTCOME_UNKNOWN", false),
             (Refusal::BrokerMisbehaved { detail: "x".into() }, 502, "BROKER_MISBEHAVED", false),
         ];
         for (refusal, code, reason, retries) in table {
             let status = Status::from(refusal);
-            let response = response(&status, &Uri::from_static("/v1/records/k"));
+            let response = response(&status, &Uri::from_static("/v2/records/k"));
             assert_eq!(response.status().as_u16(), code, "{reason}");
             assert_eq!(cause(&status).reason.unwrap().to_string(), reason);
             assert_eq!(response.headers().contains_key(header::RETRY_AFTER), retries, "{reason}");

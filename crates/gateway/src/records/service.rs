@@ -4,7 +4,6 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_cluster::topology::{SharedTopology, Topology};
 use evenkeel_protocol::v1::{Consistency, Fence, GetRequest, RaiseFenceResponse};
 use evenkeel_protocol::v2::{GetResponse, ListResponse, WatchResponse};
 use evenkeel_protocol::v3::batch_operation::Operation;
@@ -18,17 +17,15 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Extensions, Request, Response, Status};
 
-use super::attempt::Shape;
 use super::cluster_identity;
-use super::fences::FenceChecker;
-use super::old_backups::OldBackups;
+use super::reads::batch;
 use super::router::Router;
-use super::watch_feed::Feeds;
+use super::watches::feed::Feeds;
+use super::watches::{self, Watch, delivery};
 use super::writes::Write;
-use super::{
-    batch_reads, batch_routes, divided_touches, fences, list, routing_source, watch, watch_delivery,
-    watch_request,
-};
+use super::writes::attempt::Shape;
+use super::writes::fences::{self, FenceChecker};
+use super::{batch_routes, lists, routing_source};
 use crate::access;
 use crate::admission::arrivals::Arrivals;
 use crate::admission::budget::{Budget, Permit};
@@ -58,7 +55,6 @@ pub(crate) enum WriteMethod {
 pub(crate) struct RecordsService {
     /// For request streams, which outlive the call that opens them.
     pub(super) this: Weak<Self>,
-    pub(crate) old_backups: Arc<OldBackups>,
     pub(crate) router: Arc<Router>,
     pub(crate) authentication: Authentication,
     pub(super) fences: Box<dyn FenceChecker>,
@@ -92,7 +88,6 @@ impl RecordsService {
             router,
             authentication,
             fences,
-            old_backups: Arc::default(),
             limits: options.request_limits(),
             watchers,
             responses,
@@ -129,16 +124,11 @@ impl RecordsService {
         Ok(self.authentication.rights(request.extensions())?)
     }
 
-    /// Follows the cluster as this gateway sees it.
-    pub(crate) fn topology(&self) -> &tokio::sync::watch::Receiver<SharedTopology> {
-        &self.router.topology
-    }
-
     /// Gives a new cluster a moment to get its UUID, so that responses have revisions.
     pub(crate) async fn wait_for_revisions(&self) {
         let deadline = Instant::now() + self.router.park_timeout;
-        let has_uuid = |view: &Topology| view.cluster_uuid.is_some();
-        cluster_identity::wait_for_new_cluster(&self.router.topology, deadline, has_uuid).await;
+        // Without a UUID the request is served all the same.
+        let _ = cluster_identity::wait_for_uuid(&self.router.topology, deadline).await;
     }
 
     /// A permit for one more call in flight.
@@ -194,7 +184,7 @@ impl RecordsService {
         method: WriteMethod,
         request: Request<WriteRequest>,
     ) -> Result<WriteResponse, Status> {
-        if !batch_reads::is_read(&request.get_ref().operations) {
+        if !batch::is_read(&request.get_ref().operations) {
             rights.require(Role::Write)?;
         }
         self.check_fence(rights, request.get_ref().fence.as_ref()).await?;
@@ -229,7 +219,6 @@ impl RecordsService {
         check_request_id(request.request_id.as_ref())?;
         let WriteRequest { operations, request_id, fence } =
             self.router.wait_for_partitions(request, deadline).await?;
-        let is_divisible = divided_touches::is_divisible(&operations);
         let check = |admits_parted| {
             let (owners, rules) = (self.router.owners(), self.router.rules());
             batch_routes::check(&self.limits, &owners, rules.declared(), &operations, admits_parted)
@@ -244,30 +233,20 @@ impl RecordsService {
                 // Boxed because it is large and rarely needed.
                 Box::pin(routing_source::refresh(&self.router, deadline)).await?;
                 // With a request id, it may be the retry of a batch that was applied before a split.
-                check(request_id.is_some() || is_divisible)?
+                check(request_id.is_some())?
             }
             checked => checked?,
         };
-        if batch_reads::is_read(&operations) {
-            return Box::pin(batch_reads::read(
-                &self.router,
-                self.pages_for(rights),
-                operations,
-                fence,
-                deadline,
-            ))
-            .await;
+        if batch::is_read(&operations) {
+            return Box::pin(batch::read(&self.router, self.pages_for(rights), operations, fence, deadline))
+                .await;
         }
         if operations.iter().any(|operation| matches!(operation.operation, Some(Operation::Lock(_)))) {
             self.fences.check_lock(deadline).await?;
         }
         let shape = Shape::of(&operations);
         let write = Write { operations, request_id, fence, origin: rights.origin(), deadline };
-        let (partition, applied) = if is_divisible {
-            Box::pin(divided_touches::write(&self.router, partition, write)).await?
-        } else {
-            self.router.write(partition, write).await?
-        };
+        let (partition, applied) = self.router.write(partition, write).await?;
         shape.response(partition, request_id.unwrap_or_default(), applied, self.router.cluster_uuid())
     }
 
@@ -312,9 +291,8 @@ impl RecordsService {
         &self,
         rights: &Rights,
         request: Request<ListRequest>,
-        may_be_old_backup: bool,
     ) -> Result<Response<ListResponse>, Status> {
-        rights.check(Role::Read, list::common_prefix(request.get_ref()))?;
+        rights.check(Role::Read, lists::common_prefix(request.get_ref()))?;
         let deadline = self.deadline(&request);
         let connection = connection_of(&request);
         let pace = request.metadata().get(evenkeel_protocol::pace::HEADER).cloned();
@@ -330,12 +308,9 @@ impl RecordsService {
             }
             let request = self.router.wait_for_partitions(request, deadline).await?;
             let value_bytes_max = self.limits.value_bytes_max;
-            let (page, is_extended) =
-                list::page(&self.router, self.pages_for(rights), request, pace, value_bytes_max, deadline)
+            let page =
+                lists::page(&self.router, self.pages_for(rights), request, pace, value_bytes_max, deadline)
                     .await?;
-            if may_be_old_backup {
-                self.old_backups.note_page(is_extended);
-            }
             self.note_read(stale, connection.as_ref());
             permit = self.responses.try_acquire(page.encoded_len(), connection)?;
             Ok(page)
@@ -394,7 +369,7 @@ impl RecordsService {
         let message = LargeMessage::default();
         // A stream over HTTP sends events instead of these messages, and passes in the handle that tracks them.
         let unsent = extensions.get().cloned().unwrap_or_else(|| message.unsent());
-        let delivered = watch_delivery::deliver(messages, unsent, self.slow_watcher_timeout);
+        let delivered = delivery::deliver(messages, unsent, self.slow_watcher_timeout);
         let delivered = Box::pin(delivered.map(|item| item.map_err(Status::from)));
         with_permits(Response::new(delivered), message).map(StreamExt::boxed)
     }
@@ -425,8 +400,8 @@ impl RecordsService {
             }
         };
         Box::pin(self.router.isolation.admit()).await?;
-        let checked = Box::pin(watch_request::check(&self.router, request, narrows_new, deadline)).await?;
-        let watch = watch::Watch::open(&self.router, connection, &watched, checked, feeds, counted)?;
+        let checked = Box::pin(watches::request::check(&self.router, request, narrows_new, deadline)).await?;
+        let watch = Watch::open(&self.router, connection, &watched, checked, feeds, counted)?;
         let partitions = watch.partitions();
         // Released with the changes, even if the watcher was cut off and does not read even that.
         let held =
@@ -489,7 +464,7 @@ pub(super) mod tests {
         let asked = ListRequest { prefix: "a".into(), page_token: "\u{1}ab".into(), ..Default::default() };
         let list = Bytes::from(asked.encode_to_vec());
         let mut waiting =
-            pin!(service.list(&rights, Request::new(ListRequest::decode(list.clone()).unwrap()), false));
+            pin!(service.list(&rights, Request::new(ListRequest::decode(list.clone()).unwrap())));
         assert!(poll!(&mut waiting).is_pending());
         assert!(list.is_unique());
     }

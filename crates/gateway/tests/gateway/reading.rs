@@ -13,6 +13,7 @@ use tonic::codegen::Service;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use crate::fake_cluster::{BROKERS, FakeCluster};
 use crate::harness::{Harness, PATIENCE, error_info, http, put, until};
 
 fn get(key: &Bytes, consistency: Consistency) -> GetRequest {
@@ -59,12 +60,12 @@ async fn stale_reads_spread_over_replicas_and_others_go_to_the_leader() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn while_no_stream_of_gets_is_open_records_are_read_by_calls() {
+async fn a_get_waits_for_its_stream_to_reopen() {
     let harness = Harness::start(3).await;
     let key = harness.key(2, 3);
     harness.records().put(put(&key, "a")).await.unwrap();
-    harness.cluster.forget_get_streams();
     for consistency in [Consistency::Linearizable, Consistency::Stale] {
+        (0..BROKERS).for_each(|node| harness.cluster.break_streams(node));
         let found = harness.records().get(get(&key, consistency)).await.unwrap().into_inner();
         assert_eq!(found.record.unwrap().value, Bytes::from_static(b"a"));
     }
@@ -111,15 +112,13 @@ async fn unread_large_responses_are_bounded_per_connection() {
     const PARTITIONS: u32 = 100;
     const LARGE_BYTES: usize = 16 << 20;
     let harness = Harness::start(PARTITIONS).await;
-    // One response per message, as from brokers that watch how large it gets.
-    harness.cluster.forget_get_streams();
     let [large, small] = [("large", LARGE_BYTES), ("small", 1)].map(|(key, bytes)| {
         harness.cluster.put(partition_of(key.as_bytes(), PARTITIONS).0, key, vec![0; bytes]);
         get(&Bytes::from_static(key.as_bytes()), Consistency::Linearizable)
     });
     // This record is small enough for a page, but not as JSON.
     harness.cluster.put(1, "zeros", vec![0; 3 << 20]);
-    let over_http = ["/v1/records/large", "/v1/records?prefix=zeros"];
+    let over_http = ["/v2/records/large", "/v2/records?prefix=zeros"];
     let mut others = harness.records().max_decoding_message_size(2 * LARGE_BYTES);
 
     let mut unread = vec![leave_unread(&harness, &large).await];
@@ -144,11 +143,18 @@ async fn unread_large_responses_are_bounded_per_connection() {
     harness.stop().await;
 }
 
+/// A gateway that has to read each partition by itself.
+async fn without_list_streams(partitions: u32) -> Harness {
+    let cluster = FakeCluster::start(partitions).await;
+    cluster.refuse_list_streams();
+    Harness::in_front_of(cluster, |_| ()).await
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_page_of_all_partitions_takes_little_more_from_them_than_it_holds() {
     const PARTITIONS: u32 = 100;
     const PAGE_RECORDS: u64 = 100;
-    let harness = Harness::start(PARTITIONS).await;
+    let harness = without_list_streams(PARTITIONS).await;
     for number in 0..PARTITIONS * 100 {
         harness.cluster.put(number % PARTITIONS + 1, format!("{number:05}"), "v");
     }
@@ -164,7 +170,7 @@ async fn a_page_of_all_partitions_takes_little_more_from_them_than_it_holds() {
 #[tokio::test(start_paused = true)]
 async fn a_page_of_large_records_takes_from_most_partitions_only_what_can_get_into_it() {
     const PARTITIONS: u32 = 40;
-    let harness = Harness::start(PARTITIONS).await;
+    let harness = without_list_streams(PARTITIONS).await;
     let value = Bytes::from(vec![0; 1 << 20]);
     for partition in 1..=PARTITIONS {
         harness.cluster.put(partition, format!("first-{partition:02}"), value.clone());
@@ -279,7 +285,6 @@ async fn existing_zeebe_clients_read_the_topology() {
 #[tokio::test(start_paused = true)]
 async fn a_page_asks_each_broker_once_and_follows_a_leader_that_has_moved() {
     let harness = Harness::start(6).await;
-    harness.cluster.set_cluster_version(5);
     (1..=6).for_each(|partition| harness.cluster.put(partition, partition.to_string(), "v"));
     let list = async || {
         let page = harness.records().list(ListRequest::default()).await.unwrap().into_inner();

@@ -1,5 +1,5 @@
-//! Request streams: gets and newer writes beside each other, large records, rights, and clients that do not read.
-//! `streaming` tests what they share with the write streams of `evenkeel.v1`.
+//! Request streams: gets and writes beside each other, large records, rights, and clients that do not read.
+//! `streaming` tests the replays and the limits of their writes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -70,7 +70,7 @@ async fn outcomes(
 #[tokio::test(start_paused = true)]
 async fn each_request_of_a_message_succeeds_or_fails_alone() {
     let cluster = FakeCluster::start(1).await;
-    cluster.set_cluster_version(5);
+    cluster.adopt_uuid();
     cluster.put(1, "small", "abc");
     cluster.put(1, "large", vec![0; 65 << 10]);
     let harness = Harness::in_front_of(cluster, |_| {}).await;

@@ -1,0 +1,80 @@
+//! Checks fences, and raises one in several partitions, by writes without operations.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use evenkeel_controller::pools::Pools;
+use evenkeel_protocol::internal::v1::{self as internal, Command};
+use evenkeel_protocol::v1::{Fence, RaiseFenceResponse};
+use evenkeel_protocol::{PartitionId, SYSTEM_GROUP, partition_of};
+use futures::stream::{self, StreamExt, TryStreamExt};
+use tokio::time::{Instant, timeout_at};
+
+use crate::records::router::{KnownRules, Router};
+use crate::refusals::Refusal;
+
+/// Most partitions that one request writes to at once.
+const IN_FLIGHT_MAX: usize = 64;
+
+/// Knows which fences have been granted, and whether any may be.
+#[tonic::async_trait]
+pub(crate) trait FenceChecker: Send + Sync {
+    /// Refuses a fence that no pool has granted. A partition that stored it would refuse the shard's owner.
+    async fn check(&self, fence: &Fence) -> Result<(), Refusal>;
+
+    /// Refuses a key lock during a restore.
+    async fn check_lock(&self, deadline: Instant) -> Result<(), Refusal>;
+}
+
+#[tonic::async_trait]
+impl FenceChecker for Pools {
+    async fn check(&self, fence: &Fence) -> Result<(), Refusal> {
+        Ok(self.check_fence(fence).await?)
+    }
+
+    async fn check_lock(&self, deadline: Instant) -> Result<(), Refusal> {
+        match timeout_at(deadline, self.is_restoring()).await {
+            Ok(Ok(false)) => Ok(()),
+            Ok(Ok(true)) => Err(Refusal::Restoring),
+            Ok(Err(_)) | Err(_) => Err(Refusal::Unavailable { partition: SYSTEM_GROUP, last: "no_leader" }),
+        }
+    }
+}
+
+/// Raises a fence in the partitions that are named and in those of `keys`, or in all if there are none.
+pub(crate) async fn raise(
+    router: &Router,
+    fence: Fence,
+    partition_ids: Vec<u32>,
+    keys: Vec<Bytes>,
+    deadline: Instant,
+) -> Result<RaiseFenceResponse, Refusal> {
+    let partitions_count = router.partitions_count(deadline).await?;
+    if let Some(&partition) = partition_ids.iter().find(|id| !(1..=partitions_count).contains(*id)) {
+        return Err(Refusal::UnknownPartition { partition, partitions_count });
+    }
+    let of_keys = keys.into_iter().map(|key| partition_of(&key, partitions_count).0);
+    let partitions: BTreeSet<u32> = partition_ids.into_iter().chain(of_keys).collect();
+    let command = Command { doublings: Some(0), ..command(fence) };
+    // A rule may route the keys to other partitions, and a named partition may have split since the client read from it.
+    if !partitions.is_empty()
+        && matches!(router.rules(), KnownRules::NoneDeclared)
+        && !router.owners().has_grown()
+    {
+        let partition_ids: Vec<u32> = partitions.into_iter().collect();
+        let raise = |id| Box::pin(router.send_idempotent(PartitionId(id), command.clone(), deadline));
+        match stream::iter(partition_ids.clone()).map(Ok).try_for_each_concurrent(IN_FLIGHT_MAX, raise).await
+        {
+            Err(Refusal::Misrouted) => {}
+            raised => return raised.map(|()| RaiseFenceResponse { partition_ids, partitions_count }),
+        }
+    }
+    let partitions_count = router.send_to_all(&command, IN_FLIGHT_MAX, || deadline).await?.count();
+    Ok(RaiseFenceResponse { partition_ids: (1..=partitions_count).collect(), partitions_count })
+}
+
+/// Raises a fence in one partition. Safe to repeat.
+pub(crate) fn command(Fence { pool, shard, token }: Fence) -> Command {
+    let trace = evenkeel_server::traces::command::field(evenkeel_server::traces::current()).into();
+    Command { fence: Some(internal::Fence { pool, shard, token }), trace, ..Command::default() }
+}
