@@ -4,6 +4,9 @@
 
 use std::time::Duration;
 
+use jiff::SpanRelativeTo;
+use jiff::fmt::temporal::SpanParser;
+
 /// What a value should have looked like, such as "true or false".
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("expected {0}")]
@@ -56,11 +59,9 @@ pub fn parse_size(text: &str) -> Result<u64, Expected> {
 /// For anything else, including ISO 8601's years and months, which have no fixed length.
 pub fn parse_duration(text: &str) -> Result<Duration, Expected> {
     let text = text.trim();
-    match text.strip_prefix(['P', 'p']) {
-        Some(rest) => iso_8601(&rest.to_ascii_uppercase()),
-        None => humantime::parse_duration(text).ok(),
-    }
-    .ok_or(DURATION)
+    let duration =
+        if text.starts_with(['P', 'p']) { iso_8601(text) } else { humantime::parse_duration(text).ok() };
+    duration.ok_or(DURATION)
 }
 
 /// Whether two names differ only in case and word separators: `ROUND_ROBIN`, `round-robin`, `RoundRobin`.
@@ -71,32 +72,10 @@ pub fn same_name(one: &str, other: &str) -> bool {
     letters(one).eq(letters(other))
 }
 
-/// `nWnDTnHnMnS`. Each part is optional, but at least one must be given.
+/// Only a span can have days and weeks. A day counts as 24 hours.
 fn iso_8601(text: &str) -> Option<Duration> {
-    let (date, time) = match text.split_once('T') {
-        Some((_, "")) => return None,
-        Some(parts) => parts,
-        None if text.is_empty() => return None,
-        None => (text, ""),
-    };
-    let days = seconds_of(date, &[('W', 604_800.0), ('D', 86_400.0)])?;
-    let rest = seconds_of(time, &[('H', 3_600.0), ('M', 60.0), ('S', 1.0)])?;
-    Duration::try_from_secs_f64(days + rest).ok()
-}
-
-/// The sum of numbers with units. Units must come in this order, each at most once.
-fn seconds_of(mut text: &str, units: &[(char, f64)]) -> Option<f64> {
-    let mut sum = 0.0;
-    for (unit, seconds) in units {
-        let Some((number, rest)) = text.split_once(*unit) else { continue };
-        let number = number.replace(',', ".");
-        if !number.split('.').all(|part| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit())) {
-            return None;
-        }
-        sum += number.parse::<f64>().ok()? * seconds;
-        text = rest;
-    }
-    text.is_empty().then_some(sum)
+    let span = SpanParser::new().parse_span(text).ok()?;
+    span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?.try_into().ok()
 }
 
 /// For `#[serde(with = …)]`: reads a duration with [`parse_duration`], and writes it as `1m 30s`.
@@ -161,6 +140,9 @@ mod tests {
             ("PT10S", 10.0),
             ("PT0.5M", 30.0),
             ("PT1H2M3.5S", 3723.5),
+            ("PT36H", 129_600.0),
+            ("PT0S", 0.0),
+            ("P1D", 86_400.0),
             ("P1DT1S", 86_401.0),
             ("P1W", 604_800.0),
             ("pt0,25s", 0.25),
@@ -168,7 +150,10 @@ mod tests {
         for (text, seconds) in table {
             assert_eq!(parse_duration(text), Ok(Duration::from_secs_f64(seconds)), "{text}");
         }
-        for text in ["", "10", "P", "PT", "PT1", "PT1S2M", "P1M", "PT-1S", "PT1e3S", "PT1.2.3S", "PTé1S"] {
+        for text in [
+            "", "10", "P", "PT", "PT1", "PT1S2M", "P1M", "P1Y", "-PT1S", "PT-1S", "PT1e3S", "PT1.2.3S",
+            "PTé1S",
+        ] {
             assert_eq!(parse_duration(text), Err(DURATION), "{text}");
         }
     }
