@@ -35,20 +35,23 @@ pub enum Error {
         /// The first invalid byte.
         byte: u8,
     },
-    /// The text begins as UTF-16, but has half a character in it.
-    #[error("line {line} is not valid UTF-16, although the text begins as UTF-16; save it as UTF-8")]
-    NotUtf16 {
+    /// The text has the byte order mark of UTF-16, but half a character in it.
+    #[error("it is not valid UTF-16, although it begins as UTF-16; save it as UTF-8")]
+    NotUtf16,
+    /// A [`Stream`](crate::Stream) is not in the encoding that its byte order mark or the caller names.
+    #[error("line {line} is not valid {encoding}; save the text as UTF-8")]
+    Malformed {
         /// The line, counted from 1.
         line: u64,
+        /// The name of the encoding.
+        encoding: &'static str,
     },
-    /// The first bytes are those of a format that is not read here.
-    #[error("it is {format}; {remedy}")]
-    Unsupported {
-        /// The format, such as "compressed with xz".
-        format: &'static str,
-        /// How to get readable text from it.
-        remedy: &'static str,
-    },
+    /// There is a zero among the first bytes.
+    #[error(
+        "it is binary, UTF-32, or UTF-16 without a byte order mark; save text as UTF-8, save a workbook as CSV, \
+         and unpack an archive"
+    )]
+    NotText,
 }
 
 /// Recovers an `Error` that travelled through [`io::Read`].

@@ -14,11 +14,13 @@
 
 #[cfg(feature = "properties")]
 mod assignments;
-#[cfg_attr(not(feature = "stream"), allow(dead_code, reason = "only a stream decodes piece by piece"))]
+#[cfg(feature = "stream")]
+mod decoding_reader;
 mod encoding;
 mod error;
 mod escape;
 mod invisible;
+#[cfg(feature = "values")]
 mod lenient;
 mod lines;
 #[cfg(feature = "properties")]
@@ -27,6 +29,7 @@ mod shell;
 mod small_file;
 #[cfg(feature = "stream")]
 mod stream;
+#[cfg(feature = "values")]
 mod value;
 #[cfg(feature = "properties")]
 mod yaml;
@@ -38,6 +41,7 @@ pub use encoding_rs::Encoding;
 pub use error::Error;
 pub use escape::{escape, needs_escape};
 pub use invisible::{invisible_cause, invisible_character};
+#[cfg(feature = "values")]
 pub use lenient::Lenient;
 pub use lines::{Line, Lines, filled_lines};
 #[cfg(feature = "properties")]
@@ -46,6 +50,7 @@ pub use shell::{shell_command, shell_word};
 pub use small_file::{read_bytes, read_text};
 #[cfg(feature = "stream")]
 pub use stream::Stream;
+#[cfg(feature = "values")]
 pub use value::{Expected, parse_bool, parse_duration, parse_integer, parse_size, same_name, serde_duration};
 #[cfg(feature = "properties")]
 pub use yaml::yaml_properties;

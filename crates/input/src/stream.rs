@@ -6,14 +6,15 @@ use encoding_rs::{Encoding, UTF_8};
 use flate2::bufread::MultiGzDecoder;
 
 use crate::Error;
-use crate::encoding::{self, DecodingReader, SIGNATURE_BYTES};
+use crate::decoding_reader::DecodingReader;
+use crate::encoding::{START_BYTES, check_start};
 
 const BUFFER_BYTES: usize = 64 << 10;
 
 type Source = Box<dyn Read + Send>;
 
-/// Text that may be compressed with gzip or zstd, and may be UTF-16. Reading yields UTF-8 without a byte order
-/// mark. The content decides, not the file's name, and nothing is read twice, so pipes work.
+/// Text that may be compressed with gzip or zstd, and is UTF-8 unless a byte order mark says otherwise. Reading yields
+/// UTF-8 without the mark. The content decides, not the file's name, and nothing is read twice, so pipes work.
 ///
 /// Line ends are kept. UTF-8 is not validated here, so that a caller can skip one bad record: pass each record
 /// to [`utf8`](crate::utf8), or use [`Lines`](crate::Lines).
@@ -23,7 +24,7 @@ impl Stream {
     /// Reads the first bytes of `input` to learn its compression and encoding.
     ///
     /// # Errors
-    /// If the input cannot be read, or begins as a format that is not text.
+    /// If the input cannot be read, or does not begin as text.
     pub fn new(input: impl Read + Send + 'static) -> Result<Self, Error> {
         Self::with_encoding(input, None)
     }
@@ -51,15 +52,16 @@ impl Stream {
             });
             start = read_start(&mut input)?;
         }
-        let (encoding, mark) = encoding::detect(&start)?;
-        let encoding = named.filter(|_| mark == 0).unwrap_or(encoding);
+        let (encoding, mark) = Encoding::for_bom(&start).unwrap_or((named.unwrap_or(UTF_8), 0));
         let text = Cursor::new(start.split_off(mark)).chain(input);
-        let text: Source = if encoding == UTF_8 {
+        let mut text: Source = if encoding == UTF_8 {
             Box::new(text)
         } else {
             Box::new(DecodingReader::new(encoding, buffered(text)))
         };
-        Ok(Self(buffered(text)))
+        let start = read_start(&mut text)?;
+        check_start(&start)?;
+        Ok(Self(buffered(Box::new(Cursor::new(start).chain(text)))))
     }
 }
 
@@ -86,7 +88,7 @@ fn buffered<R: Read>(input: R) -> BufReader<R> {
 /// A pipe may deliver the first bytes one at a time, so one `read` is not enough.
 fn read_start(input: &mut Source) -> io::Result<Vec<u8>> {
     let mut start = Vec::new();
-    input.take(SIGNATURE_BYTES as u64).read_to_end(&mut start)?;
+    input.take(START_BYTES as u64).read_to_end(&mut start)?;
     Ok(start)
 }
 

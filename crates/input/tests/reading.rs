@@ -4,18 +4,21 @@
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
 
-use evenkeel_input::{Error, Lines, Stream, decode, filled_lines, read_bytes, read_text};
+use evenkeel_input::{Encoding, Error, Lines, Stream, decode, filled_lines, read_bytes, read_text};
 
 const TEXT: &str = "name = \"Zoë 😀\"\n\n  second\nlast";
 
-/// The text with each line end, with and without a mark, in each encoding.
+fn utf16(text: &str, order: fn(u16) -> [u8; 2]) -> Vec<u8> {
+    text.encode_utf16().flat_map(order).collect()
+}
+
+/// The text with each line end: in UTF-8, and with a byte order mark in each encoding.
 fn encodings(text: &str) -> Vec<Vec<u8>> {
-    let texts = [text.to_owned(), text.replace('\n', "\r\n")];
-    let texts = texts.into_iter().flat_map(|text| [format!("\u{feff}{text}"), text]);
-    let utf16 = |text: &str, order: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(order).collect();
-    texts
-        .flat_map(|text| [utf16(&text, u16::to_le_bytes), utf16(&text, u16::to_be_bytes), text.into()])
-        .collect()
+    let saved = |text: String| {
+        let marked = format!("\u{feff}{text}");
+        [utf16(&marked, u16::to_le_bytes), utf16(&marked, u16::to_be_bytes), marked.into(), text.into()]
+    };
+    [text.to_owned(), text.replace('\n', "\r\n")].into_iter().flat_map(saved).collect()
 }
 
 fn gzip(bytes: &[u8]) -> Vec<u8> {
@@ -55,20 +58,58 @@ fn every_variant_gives_the_clean_text() {
 }
 
 #[test]
-fn other_content_is_named() {
-    for (bytes, expected) in [
-        (&b"a\r\n\xc3\xa4 caf\xe9"[..], "line 2 is not UTF-8: it has the byte 0xE9 in column 6"),
-        (b"\xff\xfea\0\n\0\x00\xd8b\0", "line 2 is not valid UTF-16"),
-        (b"\xff\xfea\0b", "line 1 is not valid UTF-16"),
-        (b"\xff\xfe\0\0a\0\0\0", "it is UTF-32"),
-        (b"PK\x03\x04", "it is a ZIP archive or a workbook"),
-        (b"\xfd7zXZ\0", "it is compressed with xz"),
+fn invalid_bytes_are_an_error() {
+    for (bytes, whole, in_stream) in [
+        (
+            &b"a\r\n\xc3\xa4 caf\xe9"[..],
+            "line 2 is not UTF-8: it has the byte 0xE9 in column 6",
+            "line 2 is not UTF-8",
+        ),
+        (b"\xff\xfea\0\n\0\x00\xd8b\0", "it is not valid UTF-16", "line 2 is not valid UTF-16LE"),
+        (b"\xfe\xff\0a\0", "it is not valid UTF-16", "line 1 is not valid UTF-16BE"),
     ] {
-        for error in [decode(bytes).unwrap_err(), streamed(bytes).unwrap_err()] {
+        for (error, expected) in
+            [(decode(bytes).unwrap_err(), whole), (streamed(bytes).unwrap_err(), in_stream)]
+        {
             assert!(error.to_string().starts_with(expected), "{error}");
         }
     }
-    assert!(decode(&gzip(b"a")).unwrap_err().to_string().starts_with("it is compressed with gzip"));
+}
+
+#[test]
+fn what_is_not_text_is_refused() {
+    for (case, bytes) in [
+        ("UTF-16LE without a mark", &utf16(TEXT, u16::to_le_bytes)[..]),
+        ("UTF-16BE without a mark", &utf16(TEXT, u16::to_be_bytes)),
+        ("UTF-32LE", b"\xff\xfe\0\0a\0\0\0"),
+        ("UTF-32BE", b"\0\0\xfe\xff\0\0\0a"),
+        ("xlsx", b"PK\x03\x04\x14\0\x06\0\x08\0"),
+        ("xls", b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1\0\0"),
+        ("xz", b"\xfd7zXZ\0"),
+    ] {
+        assert!(matches!(decode(bytes), Err(Error::NotText)), "{case}");
+        assert!(matches!(streamed(bytes), Err(Error::NotText)), "{case}");
+    }
+    assert!(matches!(decode(&gzip(b"a")), Err(Error::NotText)));
+}
+
+#[test]
+fn a_named_encoding_applies_unless_there_is_a_mark() {
+    let read = |bytes: &[u8], label: &str| {
+        let named = Encoding::for_label(label.as_bytes());
+        io::read_to_string(Stream::with_encoding(io::Cursor::new(bytes.to_vec()), named)?)
+    };
+    let row = "Zoë;5 €\r\n";
+    for (bytes, label) in [
+        (&b"Zo\xeb;5 \x80\r\n"[..], "windows-1252"),
+        (format!("\u{feff}{row}").as_bytes(), "windows-1252"),
+        (&utf16(&format!("\u{feff}{row}"), u16::to_le_bytes), "windows-1252"),
+        (&utf16(row, u16::to_le_bytes), "utf-16le"),
+    ] {
+        assert_eq!(read(bytes, label).unwrap(), row, "{bytes:?}");
+    }
+    let error = read(b"id,name\r\na1,Ada\r\na2,\x81\r\n", "shift_jis").unwrap_err();
+    assert!(error.to_string().starts_with("line 3 is not valid Shift_JIS"), "{error}");
 }
 
 #[test]

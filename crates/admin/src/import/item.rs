@@ -82,6 +82,9 @@ impl From<evenkeel_input::Error> for ReadError {
                 Scope::GoodData,
                 format_args!("{error}, or name its encoding, such as --encoding windows-1252"),
             ),
+            evenkeel_input::Error::Malformed { .. } => {
+                Self::new(Scope::Input, format_args!("{error}, or name another encoding"))
+            }
             _ => Self::new(Scope::Input, error),
         }
     }

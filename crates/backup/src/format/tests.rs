@@ -258,13 +258,17 @@ fn a_resaved_backup_gives_the_same_records_and_still_shows_a_lost_line() {
 
 /// The lines with random line ends, blank lines, encoding and compression.
 fn resaved(lines: &[&str], random: &mut StdRng) -> Vec<u8> {
-    let mut text = if random.random() { "\u{feff}".to_owned() } else { String::new() };
+    let has_mark: bool = random.random();
+    let mut text = if has_mark { "\u{feff}".to_owned() } else { String::new() };
     for line in lines {
         text.extend([*line, *["\n", "\r\n", "\n\n", " \r\n\t\r\n"].choose(random).unwrap()]);
     }
     let text = if random.random() { text.trim_end() } else { &text };
-    let bytes: Vec<u8> =
-        if random.random() { text.encode_utf16().flat_map(u16::to_le_bytes).collect() } else { text.into() };
+    let bytes: Vec<u8> = if has_mark && random.random() {
+        text.encode_utf16().flat_map(u16::to_le_bytes).collect()
+    } else {
+        text.into()
+    };
     let mut compressed = Vec::new();
     flate2::read::GzEncoder::new(&bytes[..], flate2::Compression::fast())
         .read_to_end(&mut compressed)

@@ -136,8 +136,11 @@ fn bad_request(reason: &'static str, detail: String) -> Unsupported {
 
 /// A JSON object or a form, whatever the content type says: curl calls every body a form.
 fn body_asks_dry_run(body: &[u8]) -> bool {
-    let text = decode(body);
-    let body = text.as_ref().map_or(body, |text| text.as_bytes());
+    // A body that is not text may still ask for one. Without its zeros, that shows in UTF-16 without a mark too.
+    let body: &[u8] = &match decode(body) {
+        Ok(text) => text.into_owned().into_bytes(),
+        Err(_) => body.iter().copied().filter(|byte| *byte != 0).collect(),
+    };
     let Ok(members) = serde_json::from_slice::<Map<String, Value>>(body) else {
         return form_asks_dry_run(body.trim_ascii());
     };
@@ -178,6 +181,7 @@ mod tests {
         let body = "\u{feff}{\"dryRun\": true}";
         let utf_16: Vec<u8> = body.encode_utf16().flat_map(u16::to_be_bytes).collect();
         assert!(body_asks_dry_run(body.as_bytes()) && body_asks_dry_run(&utf_16));
+        assert!(body_asks_dry_run(&utf_16[2..]));
     }
 
     fn reason(

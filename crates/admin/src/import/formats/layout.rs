@@ -16,7 +16,7 @@ const SUBTITLES_MAX: usize = 5;
 /// How a response of etcd begins, without white space.
 const ETCD_START: &[u8] = b"{\"header\":{\"cluster_id\"";
 /// Those who bring a store's snapshot or its plain output need one of these.
-const EXPORTS: &str = "a store's records come from `etcdctl get --prefix '' -w json`, `consul kv export` or `evenkeel list -o json`";
+pub(super) const EXPORTS: &str = "a store's records come from `etcdctl get --prefix '' -w json`, `consul kv export` or `evenkeel list -o json`";
 
 #[derive(Debug)]
 pub enum Layout {

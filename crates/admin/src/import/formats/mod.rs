@@ -57,7 +57,14 @@ impl Reader {
                 format!("--format {format} has its own keys and values; leave out --key and --value");
             return Err(ReadError::new(Scope::Flags, problem));
         }
-        let (layout, input) = detect_layout(Stream::with_encoding(input, selection.encoding)?, selection)?;
+        let text = Stream::with_encoding(input, selection.encoding).map_err(|error| match error {
+            // It may be another store's database or snapshot.
+            evenkeel_input::Error::NotText => {
+                ReadError::new(Scope::Input, format_args!("{error}; {}", layout::EXPORTS))
+            }
+            _ => error.into(),
+        })?;
+        let (layout, input) = detect_layout(text, selection)?;
         let mut remarks = Vec::new();
         let source = match layout {
             Layout::Table { header, titles } => {

@@ -45,7 +45,7 @@ pub struct Selection {
     pub value: Option<String>,
     /// The member of a JSON object whose array holds the records.
     pub records: Option<String>,
-    /// `None` for UTF-8 or UTF-16.
+    /// `None` for UTF-8. A byte order mark overrides it.
     pub encoding: Option<&'static Encoding>,
     /// Whether a quote in a table is an ordinary character.
     pub no_quotes: bool,

@@ -114,7 +114,7 @@ fn an_endless_record_is_refused() {
         assert!(error.message.ends_with("longer than the limit of 33 MiB"), "{error}");
     }
     let zeros = Reader::new(io::repeat(0), &Selection::by_key("id")).err().unwrap();
-    assert!(zeros.message.starts_with("it is binary, not JSON or CSV; "), "{zeros}");
+    assert!(zeros.message.starts_with("it is binary, ") && zeros.message.contains("`etcdctl get"), "{zeros}");
 }
 
 #[test]
@@ -316,10 +316,11 @@ fn as_table(rows: &[[String; 3]], random: &mut StdRng) -> String {
 
 /// The text in a random encoding, perhaps compressed.
 fn saved(text: &str, random: &mut StdRng) -> Vec<u8> {
-    let text = if random.random() { format!("\u{feff}{text}") } else { text.to_owned() };
+    let marked = format!("\u{feff}{text}");
     let bytes: Vec<u8> = match random.random_range(0..4) {
-        0 => text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
-        1 => text.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+        0 => marked.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        1 => marked.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+        2 => marked.into(),
         _ => text.into(),
     };
     if random.random() {
