@@ -1,10 +1,13 @@
 //! Reads settings from YAML.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::str::Chars;
+use std::fmt;
 
-use yaml_rust2::parser::{Event, Parser};
-use yaml_rust2::scanner::TScalarStyle::Plain;
+use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
+use serde_saphyr::budget::BudgetBreach;
+use serde_saphyr::{
+    DuplicateKeyPolicy, Error, Location, MessageFormatter, NonFiniteFloatPolicy, Spanned,
+    UserMessageFormatter,
+};
 
 use crate::invisible::is_invisible;
 use crate::properties::{LineError, Property, read_naming_invisible};
@@ -13,8 +16,8 @@ use crate::properties::{LineError, Property, read_naming_invisible};
 const DEPTH_MAX: usize = 32;
 /// Most bytes of names and values once aliases are expanded. A few lines of aliases can stand for gigabytes.
 const EXPANDED_BYTES_MAX: usize = 4 << 20;
-/// What a node counts towards that limit besides its text.
-const NODE_BYTES: usize = 64;
+/// What a key or a value counts towards that limit besides its text.
+const NODE_BYTES: usize = 32;
 
 /// Lists the scalars of a YAML text in order, with aliases and merge keys expanded. Of two properties with one
 /// name, the later one counts.
@@ -26,151 +29,178 @@ pub fn yaml_properties(text: &str) -> Result<Vec<Property>, LineError> {
 }
 
 fn read(text: &str) -> Result<Vec<Property>, LineError> {
-    // The library's own loader recurses, and expands aliases, without a limit.
-    let parser = Parser::new_from_str(text);
-    let nodes = Vec::new();
-    let anchors = BTreeMap::new();
-    let mut yaml = Yaml { parser, line: 0, nodes, anchors, bytes: 0, document: 0 };
-    let mut properties = Vec::new();
-    yaml.read_documents(&mut properties).map_err(|problem| LineError { line: yaml.line, problem })?;
-    Ok(properties)
+    let options = serde_saphyr::options! {
+        // The limit on nodes also bounds aliases, merges and documents.
+        budget: serde_saphyr::budget! {
+            max_depth: DEPTH_MAX,
+            max_total_scalar_bytes: EXPANDED_BYTES_MAX,
+            max_nodes: EXPANDED_BYTES_MAX / NODE_BYTES,
+            max_documents: usize::MAX,
+            enforce_alias_anchor_ratio: false,
+        },
+        duplicate_keys: DuplicateKeyPolicy::PassThrough,
+        non_finite_float_policy: NonFiniteFloatPolicy::PassThrough,
+        null_as_string: true,
+        skip_null_documents: false,
+        with_snippet: false,
+    };
+    let documents: Vec<Spanned<Node>> =
+        serde_saphyr::from_str_multiple_with_options(text, options).map_err(|error| line_error(&error))?;
+    let mut list = PropertyList { text, properties: Vec::new(), bytes: 0 };
+    for (document, root) in documents.into_iter().enumerate() {
+        list.add(String::new(), root, document)?;
+    }
+    Ok(list.properties)
 }
 
-/// Children are indexes of other nodes, so an alias copies nothing.
-#[derive(Clone)]
-enum Node {
-    Scalar { value: String, line: usize },
-    Sequence(Vec<usize>),
-    Mapping(Vec<(String, usize)>),
+fn line_error(error: &Error) -> LineError {
+    let problem = match (error.budget_breach(), error.original_error()) {
+        (Some(BudgetBreach::Depth { .. }), _) => format!("it is nested more than {DEPTH_MAX} levels deep"),
+        (Some(_), _) => too_large(),
+        (None, Error::RecursiveReferencesRequireWeakTypes { .. }) => "an alias contains itself".to_owned(),
+        (None, cause) => format!("not valid YAML: {}", UserMessageFormatter.format_message(cause)),
+    };
+    LineError { line: error.location().map_or(1, |at| at.line() as usize), problem }
 }
 
-struct Yaml<'a> {
-    parser: Parser<Chars<'a>>,
-    line: usize,
-    nodes: Vec<Node>,
-    anchors: BTreeMap<usize, usize>,
+fn too_large() -> String {
+    format!("its names and values expand to more than {} MiB", EXPANDED_BYTES_MAX >> 20)
+}
+
+/// Flattens documents into properties.
+struct PropertyList<'a> {
+    text: &'a str,
+    properties: Vec<Property>,
+    /// The length of all names so far. Each repeats its parents' keys, which the library's budget counts once.
     bytes: usize,
-    document: usize,
 }
 
-impl Yaml<'_> {
-    fn read_documents(&mut self, properties: &mut Vec<Property>) -> Result<(), String> {
-        loop {
-            match self.next_event()? {
-                Event::StreamEnd => return Ok(()),
-                Event::DocumentEnd => self.document += 1,
-                Event::Nothing | Event::StreamStart | Event::DocumentStart => {}
-                event => {
-                    let root = self.read_node(event, 0)?;
-                    if matches!(&self.nodes[root], Node::Scalar { value, .. } if !value.is_empty()) {
-                        return Err("expected `name: value` or NAME=VALUE".into());
-                    }
-                    self.flatten(root, String::new(), 0, properties)?;
-                }
-            }
+impl<'a> PropertyList<'a> {
+    fn add(&mut self, name: String, node: Spanned<Node>, document: usize) -> Result<(), LineError> {
+        let line = node.defined.line() as usize;
+        let refused = |problem: &str| Err(LineError { line, problem: problem.to_owned() });
+        self.bytes += name.len();
+        if self.bytes > EXPANDED_BYTES_MAX {
+            return refused(&too_large());
         }
-    }
-
-    fn next_event(&mut self) -> Result<Event, String> {
-        let next = self.parser.next_token();
-        self.line = next.as_ref().map_or_else(|error| error.marker().line(), |(_, at)| at.line());
-        next.map(|(event, _)| event).map_err(|error| format!("not valid YAML: {}", error.info()))
-    }
-
-    /// Reads the node that begins with `event`.
-    fn read_node(&mut self, event: Event, depth: usize) -> Result<usize, String> {
-        self.spend(1, depth)?;
-        let (node, anchor) = match event {
-            Event::Scalar(value, style, anchor, _) => {
-                // To YAML, `name:` with a no-break space and a value is one text.
-                if style == Plain && value.split(':').skip(1).any(|after| after.starts_with(is_invisible)) {
-                    return Err("a colon must be followed by a plain space".into());
-                }
-                let is_null = style == Plain && ["null", "Null", "NULL", "~"].contains(&value.as_str());
-                (Node::Scalar { value: if is_null { String::new() } else { value }, line: self.line }, anchor)
+        let child = |key: &str| if name.is_empty() { key.to_owned() } else { format!("{name}.{key}") };
+        let written = self.written_at(node.defined);
+        let value = match node.value {
+            Node::Null => String::new(),
+            Node::NumberOrBool => written.to_owned(),
+            // To YAML, `name:` with a no-break space and a value is one text.
+            Node::Text(value) if is_plain(written, &value) && has_invisible_after_colon(&value) => {
+                return refused("a colon must be followed by a plain space");
             }
-            Event::SequenceStart(anchor, _) => {
-                let mut items = Vec::new();
-                while let Some(event) = Some(self.next_event()?).filter(|event| *event != Event::SequenceEnd)
-                {
-                    items.push(self.read_node(event, depth + 1)?);
-                }
-                (Node::Sequence(items), anchor)
+            Node::Text(value) => value,
+            Node::Sequence(items) => {
+                let mut items = items.into_iter().enumerate();
+                return items
+                    .try_for_each(|(index, item)| self.add(child(&index.to_string()), item, document));
             }
-            Event::MappingStart(anchor, _) => (Node::Mapping(self.read_entries(depth + 1)?), anchor),
-            Event::Alias(anchor) => {
-                return Ok(*self.anchors.get(&anchor).ok_or("an alias contains itself")?);
+            Node::Mapping(entries) => {
+                return entries
+                    .into_iter()
+                    .try_for_each(|(key, value)| self.add(child(&checked(key)?), value, document));
             }
-            _ => return Err("not valid YAML: a value is missing".into()),
         };
-        self.anchors.insert(anchor, self.nodes.len());
-        self.nodes.push(node);
-        Ok(self.nodes.len() - 1)
+        if name.is_empty() && !value.is_empty() {
+            return refused("expected `name: value` or NAME=VALUE");
+        }
+        self.properties.push(Property { name, value, line, document });
+        Ok(())
     }
 
-    /// A mapping's own keys win over merged ones, and those of an earlier merge over those of a later one.
-    fn read_entries(&mut self, depth: usize) -> Result<Vec<(String, usize)>, String> {
-        let mut entries = Vec::new();
-        let mut merged = Vec::new();
-        while let Some(event) = Some(self.next_event()?).filter(|event| *event != Event::MappingEnd) {
-            let Event::Scalar(key, ..) = event else { return Err("a key must be plain text".into()) };
-            // To YAML, an indentation with no-break spaces is a part of the key.
-            if key.starts_with(is_invisible) {
-                return Err("a key must begin with a visible character".into());
-            }
-            let event = self.next_event()?;
-            let value = self.read_node(event, depth)?;
-            match &self.nodes[value] {
-                _ if key != "<<" => entries.push((key, value)),
-                Node::Sequence(items) => merged.extend(items),
-                _ => merged.push(value),
-            }
-            self.spend(merged.len(), depth)?;
-        }
-        let mut keys: BTreeSet<String> = entries.iter().map(|(key, _)| key.clone()).collect();
-        for source in merged {
-            let Node::Mapping(more) = self.nodes[source].clone() else {
-                return Err("<< takes mappings".into());
-            };
-            self.spend(more.iter().map(|(key, _)| NODE_BYTES + key.len()).sum(), depth)?;
-            entries.extend(more.into_iter().filter(|(key, _)| keys.insert(key.clone())));
-        }
-        Ok(entries)
+    fn written_at(&self, location: Location) -> &'a str {
+        let span = location.span();
+        let range = span.byte_offset().zip(span.byte_len());
+        range
+            .and_then(|(start, length)| self.text.get(start as usize..(start + length) as usize))
+            .unwrap_or_default()
+    }
+}
+
+/// Whether a text has neither quotes nor the line ends of a block.
+fn is_plain(written: &str, value: &str) -> bool {
+    !written.starts_with(['"', '\'']) && !value.contains('\n')
+}
+
+fn has_invisible_after_colon(value: &str) -> bool {
+    value.split(':').skip(1).any(|after| after.starts_with(is_invisible))
+}
+
+/// To YAML, an indentation with no-break spaces is a part of the key.
+fn checked(key: Spanned<String>) -> Result<String, LineError> {
+    if key.value.starts_with(is_invisible) {
+        let problem = "a key must begin with a visible character".to_owned();
+        return Err(LineError { line: key.defined.line() as usize, problem });
+    }
+    Ok(key.value)
+}
+
+/// Any YAML value, with the position of each part.
+enum Node {
+    Null,
+    /// Its value is taken from the text, because a cluster may be called `007` or `1.10`.
+    NumberOrBool,
+    Text(String),
+    Sequence(Vec<Spanned<Node>>),
+    Mapping(Vec<(Spanned<String>, Spanned<Node>)>),
+}
+
+impl<'de> Deserialize<'de> for Node {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(NodeVisitor)
+    }
+}
+
+struct NodeVisitor;
+
+impl<'de> Visitor<'de> for NodeVisitor {
+    type Value = Node;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a YAML value")
     }
 
-    fn flatten(
-        &mut self,
-        node: usize,
-        name: String,
-        depth: usize,
-        into: &mut Vec<Property>,
-    ) -> Result<(), String> {
-        self.spend(NODE_BYTES + name.len(), depth)?;
-        let children = match self.nodes[node].clone() {
-            Node::Scalar { value, line } => {
-                self.spend(value.len(), depth)?;
-                into.push(Property { name, value, line, document: self.document });
-                return Ok(());
-            }
-            Node::Sequence(items) => (0..).map(|index: usize| index.to_string()).zip(items).collect(),
-            Node::Mapping(entries) => entries,
-        };
-        let dot = if name.is_empty() { "" } else { "." };
-        children
-            .into_iter()
-            .try_for_each(|(key, child)| self.flatten(child, format!("{name}{dot}{key}"), depth + 1, into))
+    fn visit_unit<E>(self) -> Result<Node, E> {
+        Ok(Node::Null)
     }
 
-    /// Keeps the work within both bounds.
-    fn spend(&mut self, bytes: usize, depth: usize) -> Result<(), String> {
-        self.bytes += bytes;
-        if depth > DEPTH_MAX {
-            Err(format!("it is nested more than {DEPTH_MAX} levels deep"))
-        } else if self.bytes > EXPANDED_BYTES_MAX {
-            Err(format!("its names and values expand to more than {} MiB", EXPANDED_BYTES_MAX >> 20))
-        } else {
-            Ok(())
-        }
+    fn visit_bool<E>(self, _: bool) -> Result<Node, E> {
+        Ok(Node::NumberOrBool)
+    }
+
+    fn visit_i64<E>(self, _: i64) -> Result<Node, E> {
+        Ok(Node::NumberOrBool)
+    }
+
+    fn visit_u64<E>(self, _: u64) -> Result<Node, E> {
+        Ok(Node::NumberOrBool)
+    }
+
+    fn visit_i128<E>(self, _: i128) -> Result<Node, E> {
+        Ok(Node::NumberOrBool)
+    }
+
+    fn visit_u128<E>(self, _: u128) -> Result<Node, E> {
+        Ok(Node::NumberOrBool)
+    }
+
+    fn visit_f64<E>(self, _: f64) -> Result<Node, E> {
+        Ok(Node::NumberOrBool)
+    }
+
+    fn visit_str<E>(self, text: &str) -> Result<Node, E> {
+        Ok(Node::Text(text.to_owned()))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Node, A::Error> {
+        std::iter::from_fn(|| items.next_element().transpose()).collect::<Result<_, _>>().map(Node::Sequence)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Node, A::Error> {
+        std::iter::from_fn(|| entries.next_entry().transpose()).collect::<Result<_, _>>().map(Node::Mapping)
     }
 }
 
@@ -213,6 +243,31 @@ mod tests {
     }
 
     #[test]
+    fn scalars_stay_as_they_are_written() {
+        let huge = "9".repeat(50);
+        let numbers = ["007", "1.10", "0x1F", "1_000", "+1", "1e3", ".inf", "18446744073709551616", &huge];
+        for written in numbers.into_iter().chain(["True", "no", "2026-01-01", "12:30", "${PORT:1}"]) {
+            let text = format!(
+                "größe: &a {written} # 😀\r\n{written}: [*a]\r\nm: &m\r\n  k: *a\r\nn: {{<<: *m}}\r\n"
+            );
+            let expected = ["1:größe".to_owned(), format!("1:{written}.0"), "1:m.k".into(), "1:n.k".into()];
+            assert_eq!(
+                shown(&yaml_properties(&text).unwrap()),
+                expected.map(|name| format!("{name}={written}"))
+            );
+        }
+    }
+
+    #[test]
+    fn tags_blocks_and_repeated_keys_are_read() {
+        let text =
+            "a: {x: 1}\na: {y: !!int 2}\nb: !!str 007\nc: !own d\nnull: |\n  e:\u{a0}f\ng: 'h:\u{a0}i'\n";
+        let expected = ["1:a.x=1", "2:a.y=2", "3:b=007", "4:c=d", "6:null=e:\u{a0}f\n", "7:g=h:\u{a0}i"];
+        assert_eq!(shown(&yaml_properties(text).unwrap()), expected);
+        assert_eq!(yaml_properties("# nothing\n").unwrap(), []);
+    }
+
+    #[test]
     fn yaml_is_bounded_in_depth_and_expansion() {
         let mut doubling = "a0: &a0 [x, x]\n".to_owned();
         for level in 1..60 {
@@ -220,9 +275,15 @@ mod tests {
         }
         for (text, expected) in [
             (doubling, "expand to more than 4 MiB"),
+            (
+                format!("a: &a {}\nb: [{}]", "x".repeat(1 << 20), "*a, ".repeat(5)),
+                "expand to more than 4 MiB",
+            ),
+            (format!("{}: [{}]", "k".repeat(1000), "x, ".repeat(5000)), "expand to more than 4 MiB"),
             ("- ".repeat(100_000), "nested more than 32 levels"),
             ("a: &a [*a]".to_owned(), "an alias contains itself"),
-            ("[a]: b".to_owned(), "a key must be plain text"),
+            ("[a]: b".to_owned(), "line 1: not valid YAML"),
+            ("a: 1\nb: {<<: 1}".to_owned(), "line 2: not valid YAML"),
             ("a: 1\nb: 'open".to_owned(), "line 2: not valid YAML"),
         ] {
             let error = yaml_properties(&text).unwrap_err().to_string();
