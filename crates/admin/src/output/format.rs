@@ -5,7 +5,9 @@ use std::io::IsTerminal;
 
 use clap::{Args, ValueEnum};
 use evenkeel_input::needs_escape;
+use serde::{Serialize, Serializer};
 use serde_json::Value;
+use serde_saphyr::DoubleQuoted;
 
 use crate::failure::Failure;
 use crate::output::{note, print, say, target};
@@ -64,7 +66,7 @@ impl Output {
     /// Prints data that has no table form. The human-readable formats print JSON.
     pub fn print(self, data: Value) -> Result<(), Failure> {
         match (self, data) {
-            (Self::Yaml, data) => print(yaml(&data).trim_end()),
+            (Self::Yaml, data) => print(yaml(&data)?.trim_end()),
             (Self::Ndjson, Value::Array(elements)) => elements.iter().map(json).try_for_each(print),
             (Self::Json, data) if std::io::stdout().is_terminal() => {
                 print(with_unicode_escapes(format!("{data:#}")))
@@ -76,7 +78,7 @@ impl Output {
     /// Prints one document of a stream.
     pub fn print_one_of_many(self, data: Value) -> Result<(), Failure> {
         match self {
-            Self::Yaml => print(format_args!("---\n{}", yaml(&data).trim_end())),
+            Self::Yaml => print(format_args!("---\n{}", yaml(&data)?.trim_end())),
             _ => print(json(&data)),
         }
     }
@@ -86,8 +88,8 @@ fn json(value: &Value) -> String {
     with_unicode_escapes(value.to_string())
 }
 
-/// Escapes what JSON allows in a string, but a terminal acts on or YAML does not read back: DEL, for example,
-/// is invalid in YAML, and NEL becomes a space. Only strings can hold such characters.
+/// Escapes what JSON and YAML allow in a string, but a terminal acts on or a YAML parser does not read back from JSON:
+/// DEL, for example, is invalid in YAML, and NEL becomes a space. Only strings in double quotes may hold such characters.
 fn with_unicode_escapes(document: String) -> String {
     let is_unsafe = |c: char| c != '\n' && (needs_escape(c) || matches!(c, '\u{fffe}' | '\u{ffff}'));
     if !document.contains(is_unsafe) {
@@ -104,63 +106,28 @@ fn with_unicode_escapes(document: String) -> String {
     escaped
 }
 
-/// The value as a YAML document in block style. Strings are quoted as in JSON, which is valid YAML.
-pub fn yaml(value: &Value) -> String {
-    let mut text = String::new();
-    write_yaml(&mut text, value, 0);
-    with_unicode_escapes(text)
+/// The value as a YAML document in block style.
+fn yaml(value: &Value) -> Result<String, Failure> {
+    let options = serde_saphyr::ser_options! { compact_list_indent: false };
+    serde_saphyr::to_string_with_options(&QuotedStrings(value), options)
+        .map(with_unicode_escapes)
+        .map_err(|error| Failure::failed(format!("cannot write YAML: {error}; use --output json")))
 }
 
-fn write_yaml(text: &mut String, value: &Value, depth: usize) {
-    let indent = "  ".repeat(depth);
-    match value {
-        Value::Object(members) if !members.is_empty() => {
-            for (name, member) in members {
-                text.push_str(&format!("{indent}{}:", yaml_key(name)));
-                write_nested(text, member, depth + 1);
+/// Puts each string value in double quotes. So it stays on one line, and can hold escapes.
+struct QuotedStrings<'a>(&'a Value);
+
+impl Serialize for QuotedStrings<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self.0 {
+            Value::String(text) => DoubleQuoted(text).serialize(serializer),
+            Value::Array(elements) => serializer.collect_seq(elements.iter().map(Self)),
+            Value::Object(members) => {
+                serializer.collect_map(members.iter().map(|(name, member)| (name, Self(member))))
             }
+            other => other.serialize(serializer),
         }
-        Value::Array(elements) if !elements.is_empty() => {
-            for element in elements {
-                if is_block(element) {
-                    let mut nested = String::new();
-                    write_yaml(&mut nested, element, depth + 1);
-                    // The first nested line goes beside the dash.
-                    text.push_str(&format!("{indent}- {}", nested.trim_start()));
-                } else {
-                    text.push_str(&format!("{indent}- {element}\n"));
-                }
-            }
-        }
-        other => text.push_str(&format!("{indent}{other}\n")),
     }
-}
-
-fn write_nested(text: &mut String, value: &Value, depth: usize) {
-    if is_block(value) {
-        text.push('\n');
-        write_yaml(text, value, depth);
-    } else {
-        text.push_str(&format!(" {value}\n"));
-    }
-}
-
-/// Whether the value takes up lines of its own.
-fn is_block(value: &Value) -> bool {
-    match value {
-        Value::Object(members) => !members.is_empty(),
-        Value::Array(elements) => !elements.is_empty(),
-        _ => false,
-    }
-}
-
-/// Quotes a key that YAML might take for something other than a string.
-fn yaml_key(name: &str) -> String {
-    const NOT_TEXTS: [&str; 9] = ["true", "false", "null", "yes", "no", "on", "off", "y", "n"];
-    let plain = name.starts_with(|c: char| c.is_ascii_alphabetic())
-        && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_' || c == '-')
-        && !NOT_TEXTS.contains(&name.to_ascii_lowercase().as_str());
-    if plain { name.to_owned() } else { Value::String(name.to_owned()).to_string() }
 }
 
 #[cfg(test)]
@@ -173,11 +140,10 @@ mod tests {
     fn every_character_is_read_back() {
         let text: String = ('\0'..='\u{ffff}').collect();
         let value = json!({"value": text, "a\u{85}": ["\u{7f}"]});
-        let (as_yaml, as_json) = (yaml(&value), json(&value));
+        let as_yaml = yaml(&value).unwrap();
+        let as_json = json(&value);
         assert!(!as_yaml.replace('\n', "").contains(needs_escape) && !as_json.contains(needs_escape));
-        let read = yaml_rust2::YamlLoader::load_from_str(&as_yaml).unwrap();
-        assert!(read[0]["value"].as_str() == Some(text.as_str()));
-        assert_eq!(read[0]["a\u{85}"][0].as_str(), Some("\u{7f}"));
+        assert!(serde_saphyr::from_str::<Value>(&as_yaml).unwrap() == value);
         assert!(as_json.parse::<Value>().unwrap() == value);
     }
 
@@ -206,7 +172,12 @@ lists:
   \"0\": \"1\"
   x: {}
 ";
-        assert_eq!(yaml(&value), expected);
-        assert_eq!(yaml(&json!("text")), "\"text\"\n");
+        assert_eq!(yaml(&value).unwrap(), expected);
+        assert_eq!(yaml(&json!("text")).unwrap(), "\"text\"\n");
+        let value =
+            json!({"key": "007", "long": "a b".repeat(50), "rate": 0.5, "value": "a\u{85}b\u{7f}\n\u{202e}"});
+        let expected =
+            format!("key: \"007\"\nlong: {}\nrate: 0.5\nvalue: \"a\\Nb\\x7F\\n\\u202e\"\n", value["long"]);
+        assert_eq!(yaml(&value).unwrap(), expected);
     }
 }
