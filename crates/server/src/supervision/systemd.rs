@@ -1,5 +1,8 @@
 //! The sd_notify(3) protocol: datagrams of `NAME=VALUE` lines, sent to the socket that systemd names.
 //!
+//! The `sd-notify` crate does not fit. Its version 0.5 cannot reach an abstract socket, and its send blocks while the
+//! supervisor does not read, which would stall a thread of the runtime.
+//!
 //! Watchdog messages depend on actual progress, not just on a timer: see [`Progress`].
 
 use std::ffi::OsString;
