@@ -79,7 +79,6 @@ impl Settings for BrokerSettings {
         "Run a gateway in this process, with the broker's host, TLS, tokens and monitoring port",
     )];
     const TABLE_LISTS: &'static [&'static str] = Options::TABLE_LISTS;
-    const LATER_SECTIONS: &'static [&'static str] = &["gateway"];
 
     fn docs() -> &'static [(&'static str, &'static str)] {
         static ALL: LazyLock<Vec<(&str, &str)>> = LazyLock::new(|| {

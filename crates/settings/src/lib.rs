@@ -44,9 +44,6 @@ pub trait Settings: Serialize + DeserializeOwned + Default {
     /// Keys whose values are lists of tables. In flags and variables these are written as TOML.
     const TABLE_LISTS: &'static [&'static str] = &[];
 
-    /// Sections that an earlier release lacked. An unknown variable of theirs only gets a warning, as it did then.
-    const LATER_SECTIONS: &'static [&'static str] = &[];
-
     /// [`Self::DOCS`], unless the type takes some from other types.
     fn docs() -> &'static [(&'static str, &'static str)] {
         Self::DOCS

@@ -60,7 +60,7 @@ pub fn load_with_warnings<T: Settings>(
     if let Some(path) = file {
         layers.extend(from_file(path, &known)?);
     }
-    layers.extend(from_environment::<T>(&env, &known, &mut warnings)?);
+    layers.extend(from_environment(&env, &known, &mut warnings)?);
     layers.extend(from_flags(matches, &known)?);
 
     let defaults =
@@ -112,16 +112,13 @@ fn from_file<'a>(path: &Path, known: &'a [Key]) -> Result<Vec<Given<'a>>, Settin
         .collect()
 }
 
-fn from_environment<'a, T: Settings>(
+fn from_environment<'a>(
     env: &[(String, String)],
     known: &'a [Key],
     warnings: &mut Vec<Warning>,
 ) -> Result<Vec<Given<'a>>, SettingsError> {
-    let prefixes: BTreeSet<String> = sections(known)
-        .iter()
-        .filter(|section| !T::LATER_SECTIONS.contains(section))
-        .map(|section| variable_of(section) + "_")
-        .collect();
+    let prefixes: BTreeSet<String> =
+        sections(known).iter().map(|section| variable_of(section) + "_").collect();
     let mut layer = Vec::new();
     for (name, raw) in env {
         if !name.starts_with(ENV_PREFIX) && !is_zeebe_variable(name) || is_service_link(name, raw) {

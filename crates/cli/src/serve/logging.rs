@@ -16,18 +16,6 @@ use tracing_subscriber::filter::ParseError;
 /// log every message between processes, which buries Evenkeel's own lines.
 const LOG_DEFAULT: &str = "info,lsm_tree=warn,openraft=error,openraft::raft=off,h2=warn,hyper=warn";
 
-/// Targets of release 0.1.0, and where their code is. A directive for the first also applies to the second.
-const MOVED_TARGETS: &[(&str, &str)] = &[
-    ("evenkeel_security", "evenkeel_transport"),
-    ("evenkeel_http_server", "evenkeel_server::http"),
-    ("evenkeel_process_metrics", "evenkeel_server::process_metrics"),
-    ("evenkeel_supervision", "evenkeel_server::supervision"),
-    ("evenkeel_traces", "evenkeel_server::traces"),
-    ("evenkeel::processes::serve", "evenkeel::serve"),
-    ("evenkeel::processes", "evenkeel::serve"),
-    ("evenkeel::processes", "evenkeel_admin::process"),
-];
-
 /// How long an exiting process waits for the reader of its log.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -56,12 +44,7 @@ pub fn end_log(log: &LogQueue, failure: Option<&Failure>) {
 
 /// Of two directives for one target the later wins, so the user's own come last.
 fn log_filter(directives: &str) -> Result<EnvFilter, ParseError> {
-    let moved = directives.split(',').flat_map(|directive| {
-        MOVED_TARGETS
-            .iter()
-            .filter_map(move |(old, new)| Some(format!("{new}{},", directive.trim().strip_prefix(old)?)))
-    });
-    EnvFilter::try_new(format!("{LOG_DEFAULT},{}{directives}", moved.collect::<String>()))
+    EnvFilter::try_new(format!("{LOG_DEFAULT},{directives}"))
 }
 
 #[cfg(test)]
@@ -87,27 +70,6 @@ mod tests {
                 [
                     enabled!(target: "evenkeel_broker::election", Level::DEBUG),
                     enabled!(target: "h2::codec::framed_write", Level::DEBUG),
-                ]
-            });
-            assert_eq!(logged, expected, "{directives}");
-        }
-    }
-
-    #[test]
-    fn filters_of_the_previous_release_follow_moved_code() {
-        for (directives, expected) in [
-            ("evenkeel=debug", [true, true, true, true]),
-            ("evenkeel_security=debug,evenkeel_http_server", [true, true, false, false]),
-            ("evenkeel_gateway=debug", [false, false, true, false]),
-            ("evenkeel_transport=warn,evenkeel_security=debug", [false; 4]),
-            ("evenkeel::processes::signals=debug", [false, false, false, true]),
-        ] {
-            let logged = with_filter(directives, || {
-                [
-                    enabled!(target: "evenkeel_transport::tls", Level::DEBUG),
-                    enabled!(target: "evenkeel_server::http", Level::DEBUG),
-                    enabled!(target: "evenkeel_gateway_controller::runs", Level::DEBUG),
-                    enabled!(target: "evenkeel_admin::process::signals", Level::DEBUG),
                 ]
             });
             assert_eq!(logged, expected, "{directives}");
