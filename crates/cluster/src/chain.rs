@@ -31,7 +31,7 @@ pub enum Gap {
 /// What positions belong to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin {
-    /// `None` below cluster version 0.2.
+    /// `None` if the cluster had no UUID.
     pub cluster: Option<ClusterUuid>,
     /// A chain keeps the number that it began with.
     pub partitions: u32,

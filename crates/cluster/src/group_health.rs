@@ -183,8 +183,7 @@ struct Group<'a> {
 }
 
 impl Group<'_> {
-    /// Narrows the members to the voters of the leader's membership, or else of the newest. Brokers before
-    /// release 0.3.0 report none, and their members never change.
+    /// Narrows the members to the voters of the leader's membership, or else of the newest.
     fn keep_voters(&mut self) {
         let order = |members: &&GroupMembers| members::log_order(members);
         let committed = self.memberships.iter().filter(|members| members.committed).map(order).max();

@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use evenkeel_protocol::internal::v1::EncodedMap;
-use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId, PartitionId, Priority, SYSTEM_GROUP};
+use evenkeel_protocol::{ClusterUuid, NodeId, PartitionId, Priority, SYSTEM_GROUP};
 use serde::{Deserialize, Serialize};
 
 use crate::Member;
@@ -282,12 +282,6 @@ impl ClusterMap {
     pub fn can_have(&self, count: u32) -> bool {
         let first = self.first_count();
         first > 0 && count.is_multiple_of(first) && (count / first).is_power_of_two()
-    }
-
-    /// The cluster version that a stored map proves.
-    #[must_use]
-    pub fn cluster_version_min(&self) -> ClusterVersion {
-        if self.head.growth.is_some() { ClusterVersion::V0_5 } else { ClusterVersion::V0_3 }
     }
 
     /// Begins a doubling with one child for each partition, in order. A child of a hand-ranked parent is hand-ranked.

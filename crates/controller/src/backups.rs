@@ -9,24 +9,22 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use evenkeel_cluster::advice::ranges;
 use evenkeel_cluster::health::ContinuousBackup;
 use evenkeel_cluster::topology::{SharedTopology, Topology};
+use evenkeel_protocol::ClusterUuid;
 use evenkeel_protocol::v1::RecordBackupRequest;
 use evenkeel_protocol::v3::FollowerReport;
-use evenkeel_protocol::{ClusterUuid, ClusterVersion};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tonic::Code;
 
 use crate::clock::ticker;
-use crate::system_store::{Expect, SystemStore, SystemStoreError};
+use crate::system_store::{SystemStore, SystemStoreError};
 use crate::{lost_writes, metric_definitions};
 
-/// Holds a [`Backup`], from cluster version 0.3.
+/// Holds a [`Backup`].
 const LAST_KEY: &str = "backup/last";
-/// Holds the Unix time of the last backup that may have lost TTLs or rules. Earlier releases ignore it.
-const LOSSY_KEY: &str = "backup/lossy";
-/// Holds [`Reports`]. Releases before 0.5.0 ignore it.
+/// Holds [`Reports`].
 const REPORTS_KEY: &str = "backup/followers";
-/// Holds [`Recent`]. Releases before 0.6.0 ignore it.
+/// Holds [`Recent`].
 const RECENT_KEY: &str = "backup/recent";
 const RECENT_MAX: usize = 256;
 const NAMES_MAX: usize = 16;
@@ -88,18 +86,13 @@ struct Progress {
     every_ms: u64,
     /// The time of its newest cut. It never falls, and is never in the future.
     cut_at_unix_ms: u64,
-    /// The times of its last cuts exactly as they were reported, newest first. Release 0.5.0 drops them.
+    /// The times of its last cuts exactly as they were reported, newest first.
     reported_cuts: Vec<u64>,
 }
 
 /// Why a backup was not recorded, or a continuous backup not forgotten.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotRecorded {
-    #[error(
-        "backups are recorded from cluster version 0.3, and the cluster is at {version}; upgrade every broker and \
-         remove cluster.version_max from their settings"
-    )]
-    ClusterVersionTooLow { version: ClusterVersion },
     #[error("the backup is not of this cluster, whose UUID is {ours}; check the gateway's address")]
     OtherCluster { ours: String },
     #[error("another backup is waiting for the system group to record it; retry later")]
@@ -132,7 +125,6 @@ impl NotRecorded {
     /// The gRPC code, and the stable name of the error.
     pub fn code_and_reason(&self) -> (Code, &'static str) {
         match self {
-            Self::ClusterVersionTooLow { .. } => (Code::Unimplemented, "CLUSTER_VERSION_TOO_LOW"),
             Self::OtherCluster { .. } => (Code::InvalidArgument, "BACKUP_OF_OTHER_CLUSTER"),
             Self::LostWrites { .. } => (Code::FailedPrecondition, "LOST_WRITES"),
             Self::UnknownCut => (Code::NotFound, "UNKNOWN_CUT"),
@@ -168,11 +160,8 @@ pub async fn record(
 }
 
 fn check_cluster(topology: &Topology, cluster_uuid: &str) -> Result<(), NotRecorded> {
-    if topology.is_version_pending(ClusterVersion::V0_3) {
+    if topology.cluster_uuid.is_none() {
         return Err(SystemStoreError::starting().into());
-    }
-    if topology.cluster_version < ClusterVersion::V0_3 {
-        return Err(NotRecorded::ClusterVersionTooLow { version: topology.cluster_version });
     }
     if ClusterUuid::from_wire(cluster_uuid) != topology.cluster_uuid {
         return Err(NotRecorded::OtherCluster { ours: ClusterUuid::to_wire(topology.cluster_uuid) });
@@ -314,17 +303,6 @@ fn replacement(stored: Option<&Backup>, reported: Backup, now: u64) -> Option<Ba
 pub(crate) async fn last_begun_at(store: &SystemStore) -> Result<Option<SystemTime>, SystemStoreError> {
     let last = store.get::<Backup>(LAST_KEY).await?;
     Ok(last.and_then(|last| UNIX_EPOCH.checked_add(Duration::from_secs(last.value.begun_at_unix_seconds))))
-}
-
-/// Records that a backup may have lost TTLs or rules, so that every gateway warns of it.
-pub async fn record_lossy(store: &SystemStore, now: SystemTime) -> Result<(), SystemStoreError> {
-    let seconds = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-    store.put(LOSSY_KEY, &seconds, Expect::Anything).await.map(drop)
-}
-
-pub(crate) async fn last_lossy_at(store: &SystemStore) -> Result<Option<SystemTime>, SystemStoreError> {
-    let last = store.get::<u64>(LOSSY_KEY).await?;
-    Ok(last.and_then(|last| UNIX_EPOCH.checked_add(Duration::from_secs(last.value))))
 }
 
 /// Keeps the metrics current until the topology closes. They are absent until the first read, so that 0 always

@@ -26,7 +26,7 @@ pub enum RefusedBecause {
     )]
     NoPrimary,
     /// The policy needs loads, and a leader reports none.
-    #[error("broker {node} does not report its load; upgrade every broker to 0.3.0, or use another policy")]
+    #[error("broker {node} has not reported its load; retry, or use another policy")]
     LoadUnknown {
         /// The leader's broker.
         node: NodeId,

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 
 use evenkeel_cluster::topology::Topology;
-use evenkeel_protocol::{ClusterVersion, PartitionId};
+use evenkeel_protocol::PartitionId;
 
 use crate::system_store::{SystemStore, SystemStoreError};
 
-/// Holds [`RecoveryIds`]. Releases before 0.6.0 ignore it.
+/// Holds [`RecoveryIds`].
 const KEY: &str = "backup/restored";
 
 type RecoveryIds = BTreeMap<u32, u64>;
@@ -26,8 +26,7 @@ pub(crate) async fn unrestored(
     topology: &Topology,
 ) -> Result<Vec<PartitionId>, SystemStoreError> {
     let mut current = recovery_ids(topology);
-    // Below that version, no restore reports its end.
-    if current.is_empty() || topology.cluster_version < ClusterVersion::V0_5 {
+    if current.is_empty() {
         return Ok(Vec::new());
     }
     let restored: RecoveryIds = store.get(KEY).await?.map(|stored| stored.value).unwrap_or_default();

@@ -26,7 +26,7 @@ evenkeel_protocol::metric_table! {
     counter OWNERSHIP_REBALANCES = "evenkeel_ownership_rebalances_total",
         "Ownership rebalances asked for through ESC's API, by outcome: completed, partial, nothing, refused_*, failed";
     gauge LAST_BACKUP = "evenkeel_backup_last_success_timestamp_seconds",
-        "When the cluster's last successful backup began; 0 if none is recorded, and absent below cluster version 0.3";
+        "When the cluster's last successful backup began; 0 if none is recorded";
     gauge LAST_BACKUP_RECORDS = "evenkeel_backup_last_success_records",
         "Records that the cluster's last successful backup listed";
     gauge MAP_VERSION = "evenkeel_cluster_map_version",

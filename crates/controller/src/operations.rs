@@ -7,7 +7,7 @@ use evenkeel_api::rebalance::{PartitionResult, Run};
 use evenkeel_cluster::health::Operations;
 use evenkeel_cluster::restore_source::RestoreSource;
 use evenkeel_cluster::topology::Topology;
-use evenkeel_protocol::{ClusterVersion, PartitionId};
+use evenkeel_protocol::PartitionId;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
@@ -68,26 +68,21 @@ impl OperationsReader {
 
     /// The reads run side by side, so that one to a distant leader leaves time for the others.
     async fn read_into(&self, found: &mut Operations, topology: &Topology) {
-        let has_changes = topology.cluster_version >= ClusterVersion::V0_3;
         let ownership = async {
             found.intent.paused = self.store.ownership().await.ok()?.paused;
             found.intent.unknown = None;
             Some(())
         };
         let backup = async {
-            has_changes.then_some(())?;
             let last_backup = backups::last_begun_at(&self.store).await.ok()?;
             found.no_backup_since = last_backup.or(found.no_backup_since).or_else(|| Some(SystemTime::now()));
-            found.lossy_backup_at = backups::last_lossy_at(&self.store).await.ok()?;
             Some(())
         };
         let continuous_backups = async {
-            has_changes.then_some(())?;
             found.continuous_backups = backups::continuous_backups(&self.store).await.ok()?;
             Some(())
         };
         let restore = async {
-            (topology.cluster_version >= ClusterVersion::V0_5).then_some(())?;
             let restore = self.pools.unfinished_restore().await.ok()?;
             found.restoring = restore.map(|restore| (restore.since, RestoreSource::parse(&restore.source)));
             Some(())
@@ -97,7 +92,6 @@ impl OperationsReader {
             Some(())
         };
         let change = async {
-            has_changes.then_some(())?;
             let active = self.changes.active_id().await.ok()?;
             found.intent.change = active;
             found.no_change_after =

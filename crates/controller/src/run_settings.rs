@@ -60,10 +60,10 @@ pub struct RunSettings {
     pub(crate) targets: BTreeMap<PartitionId, NodeId>,
     /// How long all steps together may freeze writes.
     pub(crate) pause_budget: Option<Duration>,
-    /// Whether the run only moves leaders off drained brokers. Earlier versions do not store it.
+    /// Whether the run only moves leaders off drained brokers.
     #[serde(default)]
     pub(crate) is_drain: bool,
-    /// Whether an automatic round started the run. Releases before 0.7.0 do not store it.
+    /// Whether an automatic round started the run.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_automatic: bool,
     /// For [`Policy::Load`]; `None` for the default.
@@ -77,8 +77,7 @@ pub struct RunSettings {
     pub(crate) has_own_limits: bool,
 }
 
-/// A gateway before 0.3.0 could read no run at all once one named the policy `load`. So such a run is stored
-/// as `records`, and marked by its tolerance, which those gateways ignore.
+/// In the stored format, a run by `load` has the policy `records`, and is marked by its tolerance.
 impl Serialize for RunSettings {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let (policy, load_tolerance_percent) = match self.policy {

@@ -62,8 +62,7 @@ pub enum SystemStoreError {
 impl SystemStoreError {
     /// For a request that needs a cluster version which is still pending.
     pub(crate) fn starting() -> Self {
-        let problem =
-            "this gateway knows of no leader or cluster version yet; retry, or see `evenkeel health`";
+        let problem = "this gateway knows of no leader or cluster UUID yet; start all brokers and retry, or see `evenkeel health`";
         Unavailable::NoLeader(problem.to_owned()).into()
     }
 
@@ -80,7 +79,7 @@ pub enum Expect {
     Anything,
     /// There must be none.
     Absent,
-    /// There must be one. Needs cluster version 0.2.
+    /// There must be one.
     Present,
     /// It must have this version.
     Version(u64),

@@ -9,31 +9,23 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// The minor number of the oldest release that can take part in the cluster: 2 stands for 0.2.
+/// The minor number of the oldest release that can take part in the cluster: 5 stands for 0.5.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ClusterVersion(u32);
 
 impl ClusterVersion {
-    /// Only what release 0.1.0 reads.
-    pub const V0_1: Self = Self(1);
-    /// Data directory 2, snapshot 2, wire 2, conditions on revisions, and restarts of the running checksum.
-    pub const V0_2: Self = Self(2);
-    /// The cluster map, membership changes and fenced writes: data directory 3 and wire 3.
-    pub const V0_3: Self = Self(3);
-    /// Groups that begin again after an accepted loss, TTLs, increments and co-location: data directory 4,
-    /// snapshot 4 and wire 4.
-    pub const V0_4: Self = Self(4);
-    /// Key locks that the cluster protects, writes that keep or set only a TTL, gets in batches, and ranges: data
-    /// directory 5 and wire 5.
+    /// Data directory 5, snapshot 5 and wire 5.
     pub const V0_5: Self = Self(5);
+    /// The lowest version at which this program runs. A broker raises an older data directory to it.
+    pub const OLDEST: Self = Self::V0_5;
     /// The highest version that this program supports.
     pub const NEWEST: Self = Self::V0_5;
 
-    /// Reads a protobuf field, which release 0.1.0 leaves at 0.
+    /// Reads a protobuf field. No version is below 0.1.
     #[must_use]
-    pub fn from_wire(number: u32) -> Self {
-        Self(number.max(1))
+    pub const fn from_wire(number: u32) -> Self {
+        Self(if number == 0 { 1 } else { number })
     }
 
     /// The inverse of [`Self::from_wire`].
@@ -45,7 +37,7 @@ impl ClusterVersion {
 
 impl Default for ClusterVersion {
     fn default() -> Self {
-        Self::V0_1
+        Self::OLDEST
     }
 }
 
@@ -58,7 +50,7 @@ impl fmt::Display for ClusterVersion {
 impl FromStr for ClusterVersion {
     type Err = String;
 
-    /// Accepts `0.2`, and a release such as `0.2.1`.
+    /// Accepts `0.5`, and a release such as `0.5.1`.
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let numbers: Result<Vec<u32>, _> = text.split('.').map(str::parse).collect();
         match numbers.as_deref() {
@@ -88,8 +80,8 @@ mod tests {
 
     #[test]
     fn parses_versions_and_releases() {
-        assert_eq!("0.1".parse(), Ok(ClusterVersion::V0_1));
-        assert_eq!("0.2.7".parse(), Ok(ClusterVersion::V0_2));
+        assert_eq!("0.1".parse(), Ok(ClusterVersion(1)));
+        assert_eq!("0.5.7".parse(), Ok(ClusterVersion::V0_5));
         for wrong in ["", "2", "0.0", "1.2", "0.2.x", "0.2.0.0"] {
             assert!(wrong.parse::<ClusterVersion>().is_err(), "{wrong}");
         }

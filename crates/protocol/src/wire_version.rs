@@ -2,9 +2,9 @@
 //! version does not match.
 //!
 //! Each side names the oldest and the newest version that it understands in its user agent, as in
-//! `evenkeel-wire/1-1`; a user agent without versions means version 1. Two sides can talk if their ranges
-//! overlap. A change that older programs would misunderstand raises [`NEWEST`]. [`OLDEST`] follows one
-//! release later, so that a cluster can be upgraded broker by broker.
+//! `evenkeel-wire/5-5`. Two sides can talk if their ranges overlap. A change that older programs would
+//! misunderstand raises [`NEWEST`]. [`OLDEST`] follows one release later, so that a cluster can be upgraded
+//! broker by broker.
 //!
 //! The user agent also names the broker that the call is meant for, as in `evenkeel-to/1`, because another
 //! broker may answer at that address: a single replica would then count as two. And it names the
@@ -12,10 +12,10 @@
 
 use tonic::{Request, Status};
 
-use crate::{ClusterVersion, NodeId};
+use crate::NodeId;
 
 /// The oldest version that this program understands.
-pub const OLDEST: u32 = 1;
+pub const OLDEST: u32 = 5;
 /// The newest version that this program understands.
 pub const NEWEST: u32 = 5;
 
@@ -33,29 +33,10 @@ pub const RELAYED: &str = "evenkeel-relayed/1";
 /// Precedes the checksum of a broker's layout.
 pub const LAYOUT: &str = "evenkeel-layout/";
 
-/// The range that a broker names at this cluster version, so that older brokers refuse it.
+/// The product that names this program's range.
 #[must_use]
-pub fn required_by(version: ClusterVersion) -> String {
-    format!("{PRODUCT}{}-{NEWEST}", oldest_at(version))
-}
-
-/// So far, each cluster version has a wire version of the same number.
-fn oldest_at(version: ClusterVersion) -> u32 {
-    version.to_wire().min(NEWEST)
-}
-
-/// Refuses a broker whose release cannot take part at this cluster version.
-///
-/// # Errors
-/// `FAILED_PRECONDITION` with the remedy.
-pub fn check_release<T>(request: &Request<T>, version: ClusterVersion) -> Result<(), Status> {
-    let agent = request.metadata().get("user-agent").and_then(|value| value.to_str().ok());
-    match agent.and_then(version_range) {
-        Some((_, newest)) if newest < oldest_at(version) => Err(Status::failed_precondition(format!(
-            "the cluster version is {version}, and the caller runs release 0.{newest}.0; run {version}.0 or later there"
-        ))),
-        _ => Ok(()),
-    }
+pub fn own_range() -> String {
+    format!("{PRODUCT}{OLDEST}-{NEWEST}")
 }
 
 /// What follows `name` in the request's user agent. The first product of that name counts.
@@ -68,43 +49,37 @@ pub fn product<'a, T>(request: &'a Request<T>, name: &str) -> Option<&'a str> {
 /// The user agent for clients of a broker's internal services.
 #[must_use]
 pub fn user_agent(to: NodeId) -> String {
-    format!("{PRODUCT}{OLDEST}-{NEWEST} {ADDRESSEE}{to}")
+    format!("{} {ADDRESSEE}{to}", own_range())
 }
 
 /// An interceptor for internal services. It refuses callers that speak no version that this program
-/// understands, and callers that mean another broker than `me`. A caller that names no broker is from an
-/// earlier version.
+/// understands, and callers that mean another broker than `me`. The servers of every release name their range, so a
+/// caller without one is a tool such as grpcurl, and passes.
 ///
 /// # Errors
 /// `FAILED_PRECONDITION` with both ranges and the remedy. `UNAVAILABLE` if another broker is meant, because
 /// that one may be reachable later.
 pub fn check(request: Request<()>, me: NodeId) -> Result<Request<()>, Status> {
-    let agent = request.metadata().get("user-agent").and_then(|value| value.to_str().ok());
     let addressee = product(&request, ADDRESSEE);
     if let Some(addressee) = addressee.filter(|addressee| *addressee != me.to_string()) {
         return Err(Status::unavailable(format!(
             "broker {me} answers at the address of broker {addressee}: correct cluster.brokers, DNS or /etc/hosts"
         )));
     }
-    let version_range = agent.map_or(Some((1, 1)), version_range);
-    match version_range {
+    let Some(range) = product(&request, PRODUCT) else { return Ok(request) };
+    match parse_range(range) {
         Some((oldest, newest)) if oldest <= NEWEST && newest >= OLDEST => Ok(request),
         Some((oldest, newest)) => Err(Status::failed_precondition(format!(
-            "the caller speaks wire versions {oldest} to {newest}, this broker {OLDEST} to {NEWEST}: run releases that follow each \
-             other, and upgrade the one with the older versions first"
+            "the caller speaks wire versions {oldest} to {newest}, this broker {OLDEST} to {NEWEST}: stop the one with the older \
+             versions, and start it with the release of the other"
         ))),
         None => Err(Status::invalid_argument(format!(
-            "user agent {:?} does not name the wire versions as {PRODUCT}OLDEST-NEWEST",
-            agent.unwrap_or_default()
+            "the user agent names the wire versions as {range:?}, not as OLDEST-NEWEST"
         ))),
     }
 }
 
-/// The range in a user agent: version 1 if it names none, `None` if it cannot be parsed.
-fn version_range(agent: &str) -> Option<(u32, u32)> {
-    let Some(range) = agent.split_whitespace().find_map(|product| product.strip_prefix(PRODUCT)) else {
-        return Some((1, 1));
-    };
+fn parse_range(range: &str) -> Option<(u32, u32)> {
     let (oldest, newest) = range.split_once('-')?;
     let (oldest, newest) = (oldest.parse().ok()?, newest.parse().ok()?);
     (oldest <= newest).then_some((oldest, newest))
@@ -123,13 +98,16 @@ mod tests {
     #[test]
     fn ranges_that_meet_are_accepted_and_others_refused_with_both() {
         let own = user_agent(NodeId(1));
-        for accepted in [&*own, "evenkeel-wire/1-7", "tonic/0.14", "evenkeel-wire/1-1 tonic/0.14.9"] {
+        for accepted in [&*own, "evenkeel-wire/1-7", "tonic/0.14", "evenkeel-wire/1-5 tonic/0.14.9"] {
             assert!(checked(accepted).is_ok(), "{accepted}");
         }
         assert!(check(Request::new(()), NodeId(1)).is_ok());
-        let refused = checked("evenkeel-wire/8-9 tonic/0.14.9").unwrap_err();
-        assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
-        assert!(refused.message().contains("8 to 9") && refused.message().contains("1 to 5"), "{refused}");
+        for (agent, range) in [("evenkeel-wire/8-9 tonic/0.14.9", "8 to 9"), ("evenkeel-wire/1-4", "1 to 4")]
+        {
+            let refused = checked(agent).unwrap_err();
+            assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
+            assert!(refused.message().contains(range) && refused.message().contains("5 to 5"), "{refused}");
+        }
         for unreadable in
             ["evenkeel-wire/", "evenkeel-wire/2-1", "evenkeel-wire/99999999999-1", "evenkeel-wire/a-b"]
         {

@@ -104,6 +104,9 @@ impl Parts {
         let presence =
             presence.map_err(|source| DataDirectoryError::Io { path: data.path().into(), source })?;
         let watermark_file = Arc::new(record_boot(&storage, &marks, inventory).await?);
+        // After the boot is recorded, because a directory of this version without watermarks counts as an incomplete
+        // copy. Before the replicas replay the WAL, because they write the newer formats.
+        identity.migrate().await.map_err(BrokerError::WriteIdentity)?;
         let peering = Peering::new(&validated, &map, identity.prefix().clone(), dialer)
             .with_watermarks(watermark_file.watermarks.clone());
         let raft = &options.raft;
@@ -137,7 +140,6 @@ impl Parts {
             maps: maps.clone(),
             registry: registry.clone(),
             peers: peers.clone(),
-            store: storage.store.clone(),
             state: GossipState::default(),
         });
         if let Some(claim) = claim.filter(|_| registry.is_blank()) {
@@ -153,7 +155,6 @@ impl Parts {
             relies_on: marks.recovering().await.relies_on.iter().map(|(_, node)| NodeId(*node)).collect(),
             registry: registry.clone(),
             peers: peers.clone(),
-            store: storage.store.clone(),
             status: status.clone(),
             gossip: gossip.clone(),
             state: HandshakeState::default(),

@@ -90,11 +90,7 @@ impl Broker {
         tasks.spawn(ticker.run());
         tasks.spawn(elector.clone().run(registry.clone()));
         tasks.spawn_to_end(status.clone().run(progress, tasks.stop.clone()));
-        let checker = Checker {
-            identity: parts.identity.clone(),
-            status: status.clone(),
-            quarantine: parts.quarantine.clone(),
-        };
+        let checker = Checker { status: status.clone(), quarantine: parts.quarantine.clone() };
         tasks.spawn(checker.run());
         tasks.spawn(parts.peers.move_pace().run());
         tasks.spawn(parts.gossip.clone().run());

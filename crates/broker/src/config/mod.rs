@@ -368,7 +368,7 @@ impl Settings for Options {
         ),
         (
             "cluster.version_max",
-            "Hold the cluster version at this, such as \"0.1\", so that brokers can be rolled back; empty: the newest",
+            "Hold the cluster version at this, such as \"0.5\", so that brokers can be rolled back; empty: the newest",
         ),
         ("network.host", "Address that this broker listens on"),
         (

@@ -101,12 +101,15 @@ impl Options {
             return Ok(ClusterVersion::NEWEST);
         }
         let version: ClusterVersion = text.parse().map_err(|_| {
-            let remedy = format!("set \"{}\" to hold new formats back, or remove it", ClusterVersion::V0_1);
+            let remedy = format!("set \"{}\" to hold new formats back, or remove it", ClusterVersion::OLDEST);
             refuse("cluster.version_max", quoted(text), "is not a cluster version", remedy)
         })?;
-        if version < ClusterVersion::V0_3 && !self.cluster.join.is_empty() {
-            let problem = format!("is below {}, which cluster.join needs", ClusterVersion::V0_3);
-            return Err(refuse("cluster.version_max", quoted(text), problem, "remove it"));
+        if version < ClusterVersion::OLDEST {
+            let problem =
+                format!("is below {}, the oldest cluster version of this release", ClusterVersion::OLDEST);
+            let remedy = "take a backup, stop all brokers, and start them without it; see `Upgrade from a release before \
+                          0.8.0` in docs/releases.md";
+            return Err(refuse("cluster.version_max", quoted(text), problem, remedy));
         }
         Ok(version.min(ClusterVersion::NEWEST))
     }

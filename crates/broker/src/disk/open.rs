@@ -66,8 +66,6 @@ pub async fn open_storage(
             OpenStoreError::Io { source, .. } if is_unreadable(source) => unreadable(&error, &hosted),
             _ => error.into(),
         })?;
-        // Before the WAL is replayed, which would otherwise write the older formats.
-        store.set_cluster_version(data.cluster_identity().version);
         Ok((log, store))
     };
     tokio::task::spawn_blocking(open).await.map_err(|e| BrokerError::Serve(e.to_string()))?

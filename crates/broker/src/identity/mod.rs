@@ -28,11 +28,10 @@ pub fn agent_prefix(data: &DataDirectory) -> AgentPrefix {
 }
 
 fn products(data: &DataDirectory, cluster: &ClusterIdentity) -> String {
-    let member = match cluster.uuid {
+    match cluster.uuid {
         Some(uuid) => format!("{CLUSTER}{uuid}"),
         None => format!("{FOLDER}{}", data.broker_uuid()),
-    };
-    format!("{} {member}", wire_version::required_by(cluster.version))
+    }
 }
 
 /// Cheap handle.
@@ -114,6 +113,16 @@ impl LocalIdentity {
         tokio::spawn(update).await.map_err(io::Error::other)?
     }
 
+    /// Raises a directory of a release before 0.5.0 to the oldest cluster version, so that those releases refuse it.
+    /// Their WAL and state need no conversion. This is one atomic write, so a crash leaves either version.
+    pub async fn migrate(&self) -> io::Result<()> {
+        let found = self.version();
+        if self.update(|cluster| cluster.version = cluster.version.max(ClusterVersion::OLDEST)).await? {
+            tracing::info!("raised the data directory from cluster version {found} to {}", self.version());
+        }
+        Ok(())
+    }
+
     /// Records that this cluster was bootstrapped with another data directory under this node id.
     pub fn note_predecessor(&self, cluster: ClusterUuid) {
         self.0.predecessors.lock().insert(cluster);
@@ -149,17 +158,14 @@ impl LocalIdentity {
         let caller = match (product(CLUSTER), product(FOLDER)) {
             (Some(uuid), _) => Caller::OfCluster(parse(uuid)?),
             (None, Some(folder)) => Caller::WithDataDir(parse(folder)?),
-            (None, None) if product(wire_version::LAYOUT).is_some() => Caller::Legacy,
             // Not a broker.
             (None, None) => return Ok(request),
         };
-        wire_version::check_release(&request, self.version())?;
         rules::admit(&self.0.member.borrow(), caller)?;
         Ok(request)
     }
 
-    /// An interceptor for gateways' calls. Those of release 0.1.0, and those that ask for the status, name
-    /// no cluster.
+    /// An interceptor for gateways' calls. Those that ask for the status name no cluster.
     pub fn check_gateway(&self, request: Request<()>) -> Result<Request<()>, Status> {
         let theirs = wire_version::product(&request, CLUSTER).map(parse).transpose()?;
         match (self.uuid(), theirs) {

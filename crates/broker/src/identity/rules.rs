@@ -44,8 +44,6 @@ impl Member {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     Member(Member),
-    /// It runs release 0.1.0.
-    Legacy,
     /// It has another cluster name or layout.
     OtherLayout,
     Silent,
@@ -57,7 +55,7 @@ pub type Replies = BTreeMap<NodeId, Reply>;
 fn members(replies: &Replies) -> impl Iterator<Item = &Member> {
     replies.values().filter_map(|reply| match reply {
         Reply::Member(member) => Some(member),
-        Reply::Legacy | Reply::OtherLayout | Reply::Silent => None,
+        Reply::OtherLayout | Reply::Silent => None,
     })
 }
 
@@ -88,7 +86,6 @@ pub fn meet(cluster: &mut ClusterIdentity, reply: &Reply) {
             cluster.known_folders.insert(other.node, other.folder);
             cluster.bootstrapping &= other.cluster.bootstrapping;
         }
-        Reply::Legacy => cluster.bootstrapping = false,
         Reply::Member(_) | Reply::OtherLayout | Reply::Silent => {}
     }
 }
@@ -148,7 +145,7 @@ pub fn decide(me: &Member, replies: &Replies, facts: Facts<'_>) -> Action {
         let is_unknown = have_all_replied(replies) && !members(replies).any(|member| member.knows(me));
         return majority.filter(|_| is_unknown).map_or(Action::None, Action::Leave);
     }
-    // An existing cluster waits for every broker: one that is down may still run 0.1.0.
+    // An existing cluster waits for every broker: a directory that nobody has met would stay foreign.
     let is_new = me.cluster.bootstrapping
         && members(replies).all(|member| member.cluster.bootstrapping)
         && is_majority(members(replies).count() + 1, replies);
@@ -177,8 +174,6 @@ pub enum Caller {
     OfCluster(ClusterUuid),
     /// It has no cluster UUID yet.
     WithDataDir(Uuid),
-    /// It runs release 0.1.0.
-    Legacy,
 }
 
 /// Whether `me` serves another broker's call.
@@ -186,17 +181,13 @@ pub enum Caller {
 /// # Errors
 /// `FAILED_PRECONDITION` if an operator has to act. `ABORTED` if the next handshake may settle it.
 pub fn admit(me: &Member, caller: Caller) -> Result<(), Status> {
-    let ClusterIdentity { uuid, version, known_folders, .. } = &me.cluster;
+    let ClusterIdentity { uuid, known_folders, .. } = &me.cluster;
     match (*uuid, caller) {
         (Some(ours), Caller::OfCluster(theirs)) if ours == theirs => Ok(()),
         (Some(ours), Caller::OfCluster(theirs)) => {
             Err(Status::failed_precondition(other_cluster(me.node, ours, theirs)))
         }
         (None, Caller::WithDataDir(folder)) if known_folders.values().any(|known| *known == folder) => Ok(()),
-        (_, Caller::Legacy) if *version == ClusterVersion::V0_1 => Ok(()),
-        (_, Caller::Legacy) => Err(Status::failed_precondition(format!(
-            "the cluster version is {version}, and the caller runs release 0.1.0; run {version}.0 or later there"
-        ))),
         _ => Err(Status::aborted("the two brokers have not agreed on their cluster yet")),
     }
 }
@@ -217,10 +208,11 @@ mod tests {
 
     const X: ClusterUuid = ClusterUuid(Uuid::from_u128(0xA));
     const Y: ClusterUuid = ClusterUuid(Uuid::from_u128(0xB));
-    const OLD: ClusterVersion = ClusterVersion::V0_1;
-    const NEW: ClusterVersion = ClusterVersion::V0_2;
+    // Any two versions will do.
+    const OLD: ClusterVersion = ClusterVersion::from_wire(4);
+    const NEW: ClusterVersion = ClusterVersion::NEWEST;
 
-    /// Letters: `x`, `y` its cluster; `2` version 0.2 is active; `h` holds the version back; `n` a new
+    /// Letters: `x`, `y` its cluster; `2` the newer version is active; `h` holds the version back; `n` a new
     /// directory; `k` knows the directory of broker 0.
     fn member(node: u64, letters: &str) -> Member {
         let has = |letter| letters.contains(letter);
@@ -240,7 +232,6 @@ mod tests {
     fn decided(me: &str, others: &[&str]) -> Action {
         let reply = |(node, letters): (u64, &&str)| match *letters {
             "down" => (NodeId(node), Reply::Silent),
-            "0.1.0" => (NodeId(node), Reply::Legacy),
             letters => (NodeId(node), Reply::Member(member(node, letters))),
         };
         let relies_on = &me.contains('r').then_some(NodeId(1)).into_iter().collect();
@@ -249,11 +240,10 @@ mod tests {
     }
 
     #[test]
-    fn a_uuid_is_proposed_once_no_broker_can_run_0_1_0() {
+    fn a_uuid_is_proposed_once_every_old_directory_has_been_met() {
         assert_eq!(decided("n", &[]), Action::Propose(NEW));
         assert_eq!(decided("", &["k", "k"]), Action::Propose(NEW));
         assert_eq!(decided("", &["k", "kh"]), Action::Propose(OLD));
-        assert_eq!(decided("w", &["k", "0.1.0"]), Action::None);
         assert_eq!(decided("w", &["k", "down"]), Action::None);
         assert_eq!(decided("n", &["kn", "down"]), Action::None);
         assert_eq!(decided("nw", &["kn", "down"]), Action::Propose(NEW));
@@ -291,7 +281,7 @@ mod tests {
     fn the_version_rises_when_all_agree_or_one_has_it() {
         assert_eq!(decided("x", &["x", "x"]), Action::Raise(NEW));
         assert_eq!(decided("xh", &["x2", "down"]), Action::Raise(NEW));
-        for (me, other) in [("xh", "x"), ("x", "xh"), ("x", "down"), ("x", "0.1.0"), ("x", "y2"), ("x", "")] {
+        for (me, other) in [("xh", "x"), ("x", "xh"), ("x", "down"), ("x", "y2"), ("x", "")] {
             assert_eq!(decided(me, &["x", other]), Action::None, "{me} with {other}");
         }
     }
@@ -305,7 +295,6 @@ mod tests {
         };
         assert_eq!(after("n", Reply::Member(member(1, "n"))), (true, 1));
         assert_eq!(after("n", Reply::Member(member(1, ""))), (false, 1));
-        assert_eq!(after("n", Reply::Legacy), (false, 0));
         assert_eq!(after("n", Reply::Member(member(1, "x"))), (true, 0));
         assert_eq!(after("x", Reply::Member(member(1, ""))), (false, 0));
     }
@@ -321,8 +310,6 @@ mod tests {
             ("k", Caller::OfCluster(X), Some(Code::Aborted)),
             ("k", known, None),
             ("k", unknown, Some(Code::Aborted)),
-            ("x", Caller::Legacy, None),
-            ("x2", Caller::Legacy, Some(Code::FailedPrecondition)),
         ];
         for (me, caller, expected) in table {
             let refusal = admit(&member(1, me), caller).err();

@@ -8,15 +8,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use evenkeel_cluster::words::listed;
+use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1 as pb;
-use evenkeel_protocol::{ClusterVersion, NodeId};
 use futures::StreamExt;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::checksums::{point_at, point_from_wire};
 use super::compare::{Comparison, Judgement, compare, judge};
 use super::quarantine::Quarantine;
-use crate::identity::LocalIdentity;
 use crate::metric_definitions as metric;
 use crate::registry::Registry;
 use crate::replica::Replica;
@@ -34,7 +33,6 @@ const RESTARTS_AT_ONCE: usize = 16;
 
 /// Runs the rounds of one broker.
 pub struct Checker {
-    pub identity: LocalIdentity,
     pub status: StatusHub,
     pub quarantine: Quarantine,
 }
@@ -108,9 +106,7 @@ impl Checker {
                 restarts.push(replica.clone());
             }
         }
-        if self.identity.version() >= ClusterVersion::V0_2 {
-            futures::stream::iter(restarts).for_each_concurrent(RESTARTS_AT_ONCE, restart_checksum).await;
-        }
+        futures::stream::iter(restarts).for_each_concurrent(RESTARTS_AT_ONCE, restart_checksum).await;
     }
 
     fn set_disputed(&self, replica: &Replica, others: BTreeSet<NodeId>) {

@@ -56,7 +56,7 @@ impl BootstrapListener {
         let (this, node) = (self.clone(), self.node);
         let service = membership_server::MembershipServer::new(self.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX);
-        // Callers would take the default, UNIMPLEMENTED, for an old release.
+        // A joiner would take the default, UNIMPLEMENTED, for a gateway's port, and give up.
         let refuse = move || std::future::ready(this.refusal().into_http::<axum::body::Body>());
         Routes::from(axum::Router::new().fallback(refuse))
             .add_service(InterceptedService::new(service, move |request| wire_version::check(request, node)))

@@ -9,7 +9,6 @@ use std::time::Duration;
 use evenkeel_cluster::map::ClusterMap;
 use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1 as pb;
-use evenkeel_raft_storage::StateStore;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
@@ -18,7 +17,6 @@ use tonic::Status;
 use crate::disk::layout::has_later_count;
 use crate::disk::map_cache::MapCache;
 use crate::identity::{LocalIdentity, rules};
-use crate::metric_definitions as metric;
 use crate::registry::Registry;
 use crate::replication::peer::Peer;
 use crate::replication::peers::Peers;
@@ -36,7 +34,6 @@ pub struct Gossip {
     pub maps: MapCache,
     pub registry: Registry,
     pub peers: Peers,
-    pub store: StateStore,
     pub state: GossipState,
 }
 
@@ -119,7 +116,7 @@ impl Gossip {
             Some(_) if map.groups.len() < known.current.groups.len() => Err(Status::failed_precondition(
                 format!("the map lacks partitions that broker {} knows of; a gateway restores them", me.node),
             )),
-            Some(_) => self.cache(map).await.map_err(|error| {
+            Some(_) => self.maps.store(map).await.map_err(|error| {
                 tracing::warn!(%error, "the cluster map cannot be cached; check the disk and its free space");
                 Status::unavailable(format!("the data directory cannot be written: {error}"))
             }),
@@ -133,16 +130,6 @@ impl Gossip {
                 Ok(())
             }
         }
-    }
-
-    async fn cache(&self, map: Arc<ClusterMap>) -> std::io::Result<()> {
-        // A map proves this cluster version. It comes first, so that older releases refuse the directory.
-        let proven = map.cluster_version_min();
-        if self.identity.update(move |cluster| cluster.version = cluster.version.max(proven)).await? {
-            self.store.set_cluster_version(self.identity.version());
-            metric::cluster_version(self.identity.version());
-        }
-        self.maps.store(map).await
     }
 
     /// Never returns.

@@ -12,8 +12,7 @@ use evenkeel_protocol::internal::v1::{self as pb, handshake_server};
 use evenkeel_protocol::v1::{Precondition, precondition};
 use evenkeel_protocol::v2::BatchPut;
 use evenkeel_protocol::v3::{BatchOperation, batch_operation};
-use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId, SYSTEM_GROUP, wire_version};
-use evenkeel_raft_storage::StateStore;
+use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId, SYSTEM_GROUP};
 use evenkeel_raft_storage::data_dir::ClusterIdentity;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -21,7 +20,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use super::bootstrap::BOOTSTRAP_TIMEOUT;
 use super::gossip::Gossip;
@@ -63,7 +62,6 @@ pub struct Handshake {
     pub is_pinned: bool,
     pub registry: Registry,
     pub peers: Peers,
-    pub store: StateStore,
     pub status: StatusHub,
     pub gossip: Arc<Gossip>,
     pub state: HandshakeState,
@@ -73,8 +71,6 @@ pub struct Handshake {
 pub struct HandshakeState {
     /// What each broker last reported, in a request or a response.
     last_seen: Mutex<BTreeMap<NodeId, pb::BrokerIdentity>>,
-    /// The brokers that did not agree to cluster version 0.3 when they last responded.
-    holding_back: Mutex<BTreeSet<NodeId>>,
     /// A cluster that has outgrown this broker's, and lists it.
     claimed_by: watch::Sender<Option<ClusterUuid>>,
     news: Notify,
@@ -162,22 +158,11 @@ impl Handshake {
             let uuid = self.identity.uuid();
             agreeing += usize::from(match &reply {
                 Reply::Member(other) => other.cluster.uuid == uuid,
-                Reply::Legacy => self.identity.version() == ClusterVersion::V0_1,
                 Reply::OtherLayout | Reply::Silent => false,
             });
             // Gateways need not wait for a broker that hangs.
             if agreeing >= Quorum::majority_of(size) {
                 self.identity.set_checked();
-            }
-            let agrees_to_maps = match &reply {
-                Reply::Member(other) => Some(other.version_max >= ClusterVersion::V0_3),
-                Reply::Legacy => Some(false),
-                Reply::OtherLayout | Reply::Silent => None,
-            };
-            match agrees_to_maps {
-                Some(true) => self.state.holding_back.lock().retain(|other| *other != node),
-                Some(false) => self.state.holding_back.lock().extend([node]),
-                None => {}
             }
             replies.insert(node, reply);
         }
@@ -188,7 +173,6 @@ impl Handshake {
         let ask = async {
             let reply = match peer.handshake_client().hello(self.own()).await {
                 Ok(theirs) if theirs.get_ref().node_id == peer.node.0 => self.read(theirs.into_inner()),
-                Err(status) if status.code() == Code::Unimplemented => Reply::Legacy,
                 _ => Reply::Silent,
             };
             self.meet(&reply).await.ok().map(|()| reply)
@@ -202,11 +186,6 @@ impl Handshake {
             self.identity.update(move |cluster| rules::meet(cluster, &reply)).await?;
         }
         Ok(())
-    }
-
-    /// The peers that run a release before 0.3.0, or have `cluster.version_max` below it.
-    pub fn holding_version_back(&self) -> Vec<NodeId> {
-        self.state.holding_back.lock().iter().copied().collect()
     }
 
     /// What this broker says about itself.
@@ -359,7 +338,6 @@ impl Handshake {
 
     fn publish(&self) {
         let Member { cluster, version_max, .. } = self.identity.get();
-        self.store.set_cluster_version(cluster.version);
         metric::cluster_version(cluster.version);
         self.status.head_changed();
         self.gossip.wake();
@@ -420,7 +398,6 @@ impl handshake_server::Handshake for Handshake {
         &self,
         request: Request<pb::BrokerIdentity>,
     ) -> Result<Response<pb::BrokerIdentity>, Status> {
-        wire_version::check_release(&request, self.identity.version())?;
         let caller = self.read(request.into_inner());
         let met = self.meet(&caller).await;
         met.map_err(|error| Status::unavailable(format!("the data directory cannot be written: {error}")))?;

@@ -9,8 +9,7 @@ use evenkeel_cluster::map::ClusterMap;
 use evenkeel_protocol::internal::v1::joining_client::JoiningClient;
 use evenkeel_protocol::internal::v1::{EncodedMap, JoinRequest};
 use evenkeel_protocol::{
-    AgentPrefix, ClusterUuid, ClusterVersion, Dialer, MESSAGE_BYTES_MAX, NodeId, PrefixedChannel, is_refusal,
-    wire_version,
+    AgentPrefix, ClusterUuid, Dialer, MESSAGE_BYTES_MAX, NodeId, PrefixedChannel, is_refusal, wire_version,
 };
 use evenkeel_raft_storage::DataDirectory;
 use evenkeel_raft_storage::data_dir::ClusterIdentity;
@@ -119,8 +118,11 @@ impl Seeds {
         let own = data.cluster_identity();
         let map = self.inquire(own.uuid).await?;
         check_directory(data, &map)?;
-        let version = own.version.max(map.cluster_version_min());
-        let adopted = ClusterIdentity { uuid: map.head.cluster_uuid, version, ..ClusterIdentity::default() };
+        let adopted = ClusterIdentity {
+            uuid: map.head.cluster_uuid,
+            version: own.version,
+            ..ClusterIdentity::default()
+        };
         data.set_cluster_identity(adopted)
             .and_then(|()| map_cache::write(data, &map))
             .map_err(BrokerError::WriteMap)?;
@@ -305,7 +307,7 @@ impl Seeds {
 
 fn dial(dialer: &Dialer, address: &BrokerAddress) -> Result<Seed, BrokerError> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .and_then(|endpoint| endpoint.user_agent(wire_version::required_by(ClusterVersion::V0_3)))
+        .and_then(|endpoint| endpoint.user_agent(wire_version::own_range()))
         .map_err(|error| BrokerError::JoinRefused { seed: address.to_string(), reason: error.to_string() })?;
     let channel = dialer.channel(endpoint.connect_timeout(CONNECT_TIMEOUT));
     Ok((address.clone(), AgentPrefix::default().on(channel)))
@@ -351,10 +353,7 @@ async fn call(channel: PrefixedChannel, request: JoinRequest) -> Result<EncodedM
 fn reason_to_give_up(failure: &Status) -> Option<String> {
     match failure.code() {
         _ if !is_refusal(failure) => None,
-        Code::Unimplemented => Some(
-            "it is a gateway, or a broker of a release before 0.3.0; name a broker's network.port, and upgrade all brokers first"
-                .to_owned(),
-        ),
+        Code::Unimplemented => Some("it is not a broker; name a broker's network.port".to_owned()),
         Code::AlreadyExists
         | Code::FailedPrecondition
         | Code::InvalidArgument

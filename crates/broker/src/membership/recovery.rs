@@ -181,7 +181,7 @@ impl Recovery<'_> {
 
 fn to_report(replica: &Replica, response: &pb::StandingResponse, is_late: bool) -> Report {
     let placement = replica.placement();
-    // While a broker is too old to report members, they are still the configured ones.
+    // A log without a membership has the configured members.
     let logged = response.members.as_ref();
     Report {
         vote: response.vote.as_ref().map(wire::vote_from_wire),

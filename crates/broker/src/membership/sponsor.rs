@@ -4,13 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use evenkeel_protocol::internal::v1::{EncodedMap, JoinRequest, joining_server};
-use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId, wire_version};
+use evenkeel_protocol::{ClusterUuid, NodeId};
 use tonic::{Request, Response, Status};
 
 use super::handshake::Handshake;
 use super::peering::Peering;
 use crate::config::{BrokerAddress, is_name};
-use crate::disk::layout::nodes;
 use crate::identity::rules::Member;
 
 /// A broker that takes longer than this to say who it is counts as down.
@@ -25,10 +24,9 @@ pub struct Sponsor {
 #[tonic::async_trait]
 impl joining_server::Joining for Sponsor {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<EncodedMap>, Status> {
-        wire_version::check_release(&request, self.handshake.identity.version())?;
         let (request, Handshake { identity, gossip, status, .. }) = (request.into_inner(), &*self.handshake);
         let (node, map) = (NodeId(request.node_id), gossip.maps.current());
-        check(&request, &identity.get(), map.head.version, &self.handshake.holding_version_back())?;
+        check(&request, &identity.get(), map.head.version)?;
         let listed = map.brokers.get(&node).map(|entry| (entry.uuid.clone(), entry.address.clone()));
         let pending = status.joiners().pending(&map).into_iter().find(|other| other.node_id == node.0);
         let holders = listed.into_iter().chain(pending.map(|other| (other.broker_uuid, other.address)));
@@ -68,9 +66,8 @@ fn in_use(node: NodeId, holder: &str) -> Status {
     ))
 }
 
-/// Everything that needs no other broker. `held_by` are the peers that do not agree to cluster version 0.3. Pure.
-fn check(request: &JoinRequest, me: &Member, map_version: u64, held_by: &[NodeId]) -> Result<(), Status> {
-    const NEEDED: ClusterVersion = ClusterVersion::V0_3;
+/// Everything that needs no other broker. Pure.
+fn check(request: &JoinRequest, me: &Member, map_version: u64) -> Result<(), Status> {
     let is_uuid = |text: &str| text.is_empty() || uuid::Uuid::try_parse(text).is_ok();
     let is_zone = request.zone.is_empty() || is_name(&request.zone);
     let is_address = BrokerAddress::parse(&request.address).is_some();
@@ -87,26 +84,6 @@ fn check(request: &JoinRequest, me: &Member, map_version: u64, held_by: &[NodeId
     }
     if NodeId(request.node_id) == me.node && request.broker_uuid != me.folder.to_string() {
         return Err(in_use(me.node, "that address"));
-    }
-    if ClusterVersion::from_wire(request.cluster_version_max) < NEEDED {
-        return Err(Status::failed_precondition(format!(
-            "joining needs cluster version {NEEDED}; remove cluster.version_max"
-        )));
-    }
-    let version = me.cluster.version;
-    let held_by: Vec<NodeId> =
-        held_by.iter().copied().chain((me.version_max < NEEDED).then_some(me.node)).collect();
-    if version < NEEDED && !held_by.is_empty() {
-        return Err(Status::failed_precondition(format!(
-            "the cluster version is {version}, and joining needs {NEEDED}; run release {NEEDED}.0 or later without \
-             cluster.version_max on broker {}",
-            nodes(held_by.into_iter())
-        )));
-    }
-    if version < NEEDED {
-        return Err(Status::unavailable(format!(
-            "the cluster reaches version {NEEDED} once all its brokers run"
-        )));
     }
     if map_version == 0 {
         return Err(Status::unavailable(
@@ -130,10 +107,9 @@ mod tests {
             request: JoinRequest,
             me: Member,
             map_version: u64,
-            held_by: Vec<NodeId>,
         }
         type Change = fn(&mut Case);
-        let table: [(Change, Code, &str); 8] = [
+        let table: [(Change, Code, &str); 6] = [
             (|_| {}, Code::Ok, ""),
             (|c| c.request.node_id = 0, Code::AlreadyExists, "cluster.node_id = 0 is in use"),
             (|c| c.request.address = "a b:1".into(), Code::InvalidArgument, "malformed"),
@@ -143,16 +119,10 @@ mod tests {
                 Code::FailedPrecondition,
                 "move data.directory aside",
             ),
-            (
-                |c| (c.me.cluster.version, c.held_by) = (ClusterVersion::V0_1, vec![NodeId(2)]),
-                Code::FailedPrecondition,
-                "run release 0.3.0 or later without cluster.version_max on broker 2",
-            ),
-            (|c| c.me.cluster.version = ClusterVersion::V0_2, Code::Unavailable, "once all its brokers run"),
             (|c| c.map_version = 0, Code::Unavailable, "no map yet"),
         ];
         for (change, code, part) in table {
-            let version = ClusterVersion::V0_3;
+            let version = evenkeel_protocol::ClusterVersion::NEWEST;
             let cluster = ClusterIdentity {
                 uuid: Some(ClusterUuid(Uuid::from_u128(1))),
                 version,
@@ -165,11 +135,9 @@ mod tests {
                 ..Default::default()
             };
             let me = Member { node: NodeId(0), folder: Uuid::from_u128(2), cluster, version_max: version };
-            let mut case = Case { request, me, map_version: 1, held_by: Vec::new() };
+            let mut case = Case { request, me, map_version: 1 };
             change(&mut case);
-            let found = check(&case.request, &case.me, case.map_version, &case.held_by)
-                .err()
-                .unwrap_or(Status::ok(""));
+            let found = check(&case.request, &case.me, case.map_version).err().unwrap_or(Status::ok(""));
             assert!(
                 found.code() == code && found.message().contains(part),
                 "{found:?} is not {code:?}: {part}"

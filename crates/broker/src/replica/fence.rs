@@ -6,15 +6,13 @@
 //! leader expect a shorter log.
 //!
 //! If most replicas are lost for good, an operator names the survivors with `--rely-on`. They replace the quorum
-//! and get this replica's vote, once the one with the most up-to-date log has skipped the [`lost_positions`].
+//! and get this replica's vote, once the one with the most up-to-date log has skipped the [lost positions](super::lost_positions).
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use evenkeel_cluster::{Quorum, ReplicaSet};
 use evenkeel_protocol::NodeId;
 use evenkeel_raft_storage::type_config::raft::{LogId, Vote};
-
-use super::lost_positions;
 
 /// Orders votes by leader, whether or not a majority has granted them.
 pub fn vote_order(vote: &Vote) -> (u64, u64) {
@@ -25,14 +23,14 @@ pub fn vote_order(vote: &Vote) -> (u64, u64) {
 #[derive(Clone, Debug)]
 pub struct Report {
     pub vote: Option<Vote>,
-    /// `None` from a broker older than 0.3.0.
+    /// `None` if its log is empty.
     pub last_log_id: Option<LogId>,
     /// The newest membership in its log.
     pub members: ReplicaSet,
     pub is_committed: bool,
     /// It was requested after every election in which the empty replica may have voted had ended.
     pub is_late: bool,
-    /// It runs release 0.5.0 or later, and so can skip lost positions. From 0.6.0 on, false once it has done so.
+    /// False if it has just skipped lost positions.
     pub can_skip: bool,
 }
 
@@ -88,9 +86,7 @@ impl Fence {
         // An intact replica beside the survivors shows that the group serves again.
         let is_serving = self.reports.keys().any(|node| !self.relies_on.contains(node));
         let has_lost_nothing = newest.members.quorum().can_recover(self.node, has_reported);
-        // Only a survivor of release 0.5.0 still offers to skip afterwards.
-        let has_skipped = newest.last_log_id.is_some_and(|last| lost_positions::has_skipped(last, None));
-        newest.can_skip && newest.vote.is_some() && !is_serving && !has_lost_nothing && !has_skipped
+        newest.can_skip && newest.vote.is_some() && !is_serving && !has_lost_nothing
     }
 
     /// Whether an old copy that ends with `last_log_id` is ahead of the only other voter. Then it lacks nothing that
@@ -198,6 +194,7 @@ mod tests {
     use evenkeel_protocol::internal::v1::GroupMembers;
     use evenkeel_raft_storage::type_config::raft::CommittedLeaderId;
 
+    use super::super::lost_positions;
     use super::*;
 
     /// Broker 1 leads in term 4.
@@ -353,17 +350,20 @@ mod tests {
 
         let skipped = lost_positions::skip_from(12, 4, NodeId(1), 0);
         let vote = Vote::new(skipped.leader_id.term + 1, 1);
-        fence.record(NodeId(1), Report { vote: Some(vote), last_log_id: Some(skipped), ..five });
+        fence.record(
+            NodeId(1),
+            Report { vote: Some(vote), last_log_id: Some(skipped), can_skip: false, ..five },
+        );
         assert!(fence.survivor_to_skip().is_none() && fence.may_elect(&vote, Some(skipped)));
         assert!(fence.refusal(&leader()).is_some(), "it has led among the lost positions");
     }
 
     #[test]
-    fn nobody_skips_without_need_or_ability() {
+    fn nobody_skips_without_need() {
         let (two, three) = (report([&[0, 1], &[], &[]]), report([&[0, 1, 2], &[], &[]]));
         let table = [
             ("a majority is lost", &[1][..], three.clone(), true),
-            ("an earlier release", &[1], Report { can_skip: false, ..three.clone() }, false),
+            ("it has just skipped", &[1], Report { can_skip: false, ..three.clone() }, false),
             ("broker 2 has recovered", &[2, 1], three, false),
             ("the other of two has every write", &[1], two, false),
         ];

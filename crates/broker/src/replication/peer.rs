@@ -205,7 +205,7 @@ impl Peer {
         self.disconnect.notify_waiters();
     }
 
-    /// The process that responds at the peer's address, if one has within `period` and runs release 0.5.0 or later.
+    /// The process that responds at the peer's address, if one has within `period`.
     pub fn responding_process(&self, period: Duration) -> Option<u32> {
         let process = *self.process.lock();
         process.filter(|_| self.responded_within(clock::now(), period))
@@ -298,12 +298,12 @@ impl Peer {
         )
     }
 
-    /// How well its storage keeps up; `None` if it is not connected, or runs a release before 0.4.0.
+    /// How well its storage keeps up; `None` if it is not connected.
     pub fn storage(&self) -> Option<pb::StorageLoad> {
         self.storage.lock().filter(|_| self.is_connected())
     }
 
-    /// Records the round trip of a node heartbeat or a probe. Only probes measure a release before 0.4.0.
+    /// Records the round trip of a node heartbeat or a probe.
     pub fn record_round_trip(&self, took: Duration) {
         self.round_trips.lock().record(took);
     }

@@ -90,8 +90,8 @@ impl Positions {
         self.known.insert(follower, Position::Acknowledged(index));
     }
 
-    /// The follower does not have the entry at `conflict`. Its log ends at `end`, which releases before 0.4.0 do not
-    /// report. Returns what it had acknowledged, if it has lost some of that.
+    /// The follower does not have the entry at `conflict`. Its log ends at `end`, if it has said so.
+    /// Returns what it had acknowledged, if it has lost some of that.
     pub fn reject(&mut self, follower: NodeId, conflict: u64, end: Option<u64>) -> Option<u64> {
         let before = match end {
             Some(end) => self.known.insert(follower, Position::Reported(end.min(conflict.saturating_sub(1)))),

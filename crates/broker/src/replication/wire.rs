@@ -144,8 +144,7 @@ fn check_positions(request: &pb::AppendRequest) -> Result<(), WireError> {
     };
     if let Some(commit) = &request.leader_commit {
         in_range(commit)?;
-        // Before 0.4.0, a leader reads the commit index after checking that it still leads, so it may be a newer
-        // leader's. A follower of the old leader would commit whatever it has at that index.
+        // A follower would commit whatever it has at the index of a newer leader's commit.
         if let Some(vote) = &request.vote
             && (commit.term, commit.node_id) > (vote.term, vote.node_id)
         {
@@ -217,16 +216,10 @@ pub fn vote_request_to_wire(
     }
 }
 
-/// Before 0.4.0, the target of a transfer does not name its leader. That is taken to be the voter's `own` vote, if
-/// the terms fit.
-pub fn vote_request_from_wire(
-    request: &pb::VoteRequest,
-    own: Option<Vote>,
-) -> Result<VoteRequest<TypeConfig>, WireError> {
+pub fn vote_request_from_wire(request: &pb::VoteRequest) -> Result<VoteRequest<TypeConfig>, WireError> {
     let vote = request.vote.as_ref().ok_or_else(|| missing(request.group, "vote"))?;
     let mut out = VoteRequest::new(vote_from_wire(vote), request.last_log_id.as_ref().map(log_id_from_wire));
-    let implied = own.filter(|own| request.leadership_transfer && own.leader_id.term < vote.term);
-    out.leadership_transfer_from = request.transfer_from.as_ref().map(vote_from_wire).or(implied);
+    out.leadership_transfer_from = request.transfer_from.as_ref().map(vote_from_wire);
     Ok(out)
 }
 
@@ -280,16 +273,13 @@ mod tests {
     }
 
     #[test]
-    fn a_transfer_survives_the_wire_of_every_release() {
+    fn a_transfer_survives_the_wire() {
         let mut request = VoteRequest::<TypeConfig>::new(Vote::new(7, 2), Some(log_id(6, 1, 40)));
-        let (leader, later) = (Some(Vote::new_committed(6, 1)), Some(Vote::new_committed(7, 0)));
-        let from = |sent, own| vote_request_from_wire(&sent, own).unwrap().leadership_transfer_from;
-        assert_eq!(from(vote_request_to_wire(3, false, &request), leader), None);
-        request.leadership_transfer_from = leader;
-        let sent = vote_request_to_wire(3, false, &request);
-        assert_eq!(from(sent, later), leader);
-        let unnamed = pb::VoteRequest { transfer_from: None, ..sent };
-        assert_eq!((from(unnamed, leader), from(unnamed, later)), (leader, None));
+        for leader in [None, Some(Vote::new_committed(6, 1))] {
+            request.leadership_transfer_from = leader;
+            let received = vote_request_from_wire(&vote_request_to_wire(3, false, &request)).unwrap();
+            assert_eq!(received.leadership_transfer_from, leader);
+        }
     }
 
     #[test]

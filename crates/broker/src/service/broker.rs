@@ -23,7 +23,7 @@ use crate::export::exporter::Exporting;
 use crate::identity::LocalIdentity;
 use crate::registry::Registry;
 use crate::replica::{ReadRefusal, Replica, refused};
-use crate::status::{OldGateways, Published, StatusHub};
+use crate::status::{Published, StatusHub};
 use crate::transfer::step_down::{Purpose, Transfers};
 
 pub struct BrokerService {
@@ -136,7 +136,6 @@ impl broker_server::Broker for BrokerService {
         &self,
         request: Request<pb::WatchStatusRequest>,
     ) -> Result<Response<Self::WatchStatusStream>, Status> {
-        let old_gateway = self.status.old_gateways().register(&request);
         let pb::WatchStatusRequest { probe_ms, partial } = request.into_inner();
         // Gateways route by this status, so publish none before the handshake has confirmed the cluster.
         self.identity.checked().await;
@@ -150,10 +149,6 @@ impl broker_server::Broker for BrokerService {
         }
         let statuses = tokio_stream::wrappers::WatchStream::new(self.status.subscribe());
         let updates = statuses.scan(None::<Arc<Published>>, move |before, status| {
-            // Ending the status stream is enough: a gateway that knows no leader uses none of its other streams.
-            if old_gateway.is_some() && status.head.first_partitions_count > 0 {
-                return futures::future::ready(Some(Err(OldGateways::refusal())));
-            }
             let update = match before {
                 Some(before) if partial => status.since(before),
                 _ => status.whole(),

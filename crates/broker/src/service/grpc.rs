@@ -33,7 +33,6 @@ use crate::membership::sponsor::Sponsor;
 use crate::replication::snapshot_sender::CONCURRENT_SNAPSHOTS_MAX;
 use crate::service::raft_service::RaftService;
 use crate::service::relay::Relay;
-use crate::status::OldGateways;
 use crate::stop::Stop;
 
 /// Requests and watches on one connection: a client's watch takes one stream for each partition that is led
@@ -137,14 +136,8 @@ where
         services;
     let (identity, me) = (handshake.identity.clone(), handshake.identity.get().node);
     let of_brokers = identity.clone();
-    let (status, raft_status) = (handshake.status.clone(), handshake.status.clone());
-    let of_cluster = move |request| {
-        let request = identity.check_gateway(wire_version::check(request, me)?)?;
-        if status.map().head.growth.is_some() && OldGateways::is_caller(&request) {
-            return Err(OldGateways::refusal());
-        }
-        Ok::<_, tonic::Status>(request)
-    };
+    let raft_status = handshake.status.clone();
+    let of_cluster = move |request| identity.check_gateway(wire_version::check(request, me)?);
     let handshake = HandshakeServer::from_arc(handshake);
     let callers = CallerCheck::new(raft.watermarks.clone(), raft.peers.clone(), raft.registry.lease());
     let raft = RaftServer::new(raft)

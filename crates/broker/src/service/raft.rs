@@ -150,8 +150,8 @@ impl raft_server::Raft for RaftService {
         let request = request.into_inner();
         let replica = &self.replica(request.group)?;
         replica.metrics().message_received(if request.pre_vote { "PollRequest" } else { "VoteRequest" });
-        let decoded = wire::vote_request_from_wire(&request, replica.log().vote())
-            .map_err(|e| Status::invalid_argument(e.to_string()))?;
+        let decoded =
+            wire::vote_request_from_wire(&request).map_err(|e| Status::invalid_argument(e.to_string()))?;
         if replica.participation().withholds_vote(&decoded.vote, decoded.last_log_id) {
             return Err(has_no_vote(request.group));
         }
@@ -184,8 +184,7 @@ impl raft_server::Raft for RaftService {
             (false, None) => {}
             (false, Some(until)) => elector.refused(replica.partition(), until),
         }
-        let durable = response.vote_granted && replica.log().durable() >= response.last_log_id;
-        Ok(Response::new(pb::VoteResponse { durable, ..wire::vote_response_to_wire(&response) }))
+        Ok(Response::new(wire::vote_response_to_wire(&response)))
     }
 
     async fn transfer_leader(

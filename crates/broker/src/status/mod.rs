@@ -9,7 +9,6 @@
 mod gateways;
 mod gauges;
 mod joiners;
-mod old_gateways;
 mod published;
 mod replicas;
 
@@ -29,7 +28,6 @@ use tokio::sync::{Notify, watch};
 
 use self::gateways::Gateways;
 pub use self::joiners::{Joiners, is_listed};
-pub use self::old_gateways::OldGateways;
 use self::published::Chunk;
 pub use self::published::Published;
 use crate::config::{self, Options, Validated};
@@ -110,7 +108,6 @@ struct Inner {
     map: Mutex<Arc<ClusterMap>>,
     joiners: Joiners,
     gateways: Gateways,
-    old_gateways: OldGateways,
     changed: Notify,
     /// For changes that can wait for others.
     follower_changed: Notify,
@@ -134,7 +131,6 @@ impl StatusHub {
             map: Mutex::new(map),
             joiners: Joiners::default(),
             gateways: Gateways::default(),
-            old_gateways: OldGateways::default(),
             vitals: Mutex::default(),
             changed,
             follower_changed,
@@ -166,10 +162,6 @@ impl StatusHub {
 
     pub fn gateways(&self) -> &Gateways {
         &self.0.gateways
-    }
-
-    pub fn old_gateways(&self) -> &OldGateways {
-        &self.0.old_gateways
     }
 
     /// Reports a broker to the gateways until the map shows it.
@@ -354,7 +346,7 @@ impl StatusHub {
         let vitals = pb::Vitals {
             differing_gateways: self.0.gateways.differing_from(&credentials, clock::now()),
             credentials: Some(credentials),
-            old_gateways: self.0.old_gateways.addresses(),
+            old_gateways: Vec::new(),
             peers: peers
                 .map(|peer| pb::PeerLink {
                     node_id: peer.node.0,

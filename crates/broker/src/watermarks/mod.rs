@@ -86,7 +86,7 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// Decodes a request's metadata. Returns `None` if there is none, as from a release before 0.5.0.
+    /// Decodes a request's metadata. Returns `None` if there is none, as from a rebuild or a tool.
     pub fn of<T>(request: &Request<T>) -> Result<Option<Self>, Status> {
         let Some(value) = request.metadata().get_bin(CALLER_KEY) else { return Ok(None) };
         let wire = value.to_bytes().ok().and_then(|bytes| pb::Caller::decode(bytes).ok());

@@ -9,12 +9,11 @@ use evenkeel_protocol::{ClusterVersion, NodeId};
 use crate::advice::{Goal, Situation};
 use crate::words::{PARTITIONS_NAMED_MAX, listed, shortened};
 
-/// `cluster UUID, version 0.2`. `None` if the gateway has reached no broker, or runs 0.1.0.
+/// `cluster UUID, version 0.5`. `None` if the gateway has reached no broker.
 pub fn identity(topology: &TopologyResponse) -> Option<String> {
     let TopologyResponse { cluster_uuid, cluster_version, partitions_count, .. } = topology;
     let uuid = if cluster_uuid.is_empty() { "without a UUID yet" } else { cluster_uuid };
-    (!cluster_version.is_empty() && *partitions_count > 0)
-        .then(|| format!("cluster {uuid}, version {cluster_version}"))
+    (*partitions_count > 0).then(|| format!("cluster {uuid}, version {cluster_version}"))
 }
 
 /// Brokers that hold the cluster version below what their release supports.

@@ -24,7 +24,7 @@ pub(super) fn missing(topology: &Topology) -> Vec<Link> {
         groups.any(|group| group.replicas.contains(from) && group.replicas.contains(to))
     };
     let mut links = Vec::new();
-    // Releases before 0.4.0 report no links, and no lease.
+    // A broker that has reported no vitals has no lease, and its links are unknown.
     for from in running().filter(|broker| broker.vitals.lease_ms > 0) {
         let is_silent =
             |to: &NodeId| *to != from.node && from.vitals.peers.iter().all(|peer| peer.node_id != to.0);

@@ -46,8 +46,6 @@ pub struct Operations {
     pub unowned_pools: Vec<String>,
     /// When the last backup began or, if there was none, since when the gateway has known that.
     pub no_backup_since: Option<SystemTime>,
-    /// When a program last read TTLs or co-located keys as the backup of release 0.3.0 does.
-    pub lossy_backup_at: Option<SystemTime>,
     /// By name.
     pub continuous_backups: BTreeMap<String, ContinuousBackup>,
     /// When a restore of the whole cluster began that has not finished, in RFC 3339, and what it restores.
@@ -94,14 +92,6 @@ impl Operations {
                 FindingKind::BackupOld,
                 format!("there has been no backup for {} hours", age.as_secs() / 3600),
                 "see docs/runbooks/EvenkeelBackupTooOld.md",
-            );
-        }
-        if self.lossy_backup_at.is_some_and(|at| now.duration_since(at).unwrap_or_default() < BACKUP_AGE_MAX)
-        {
-            warn(
-                FindingKind::BackupLossy,
-                "a program has listed records as the backup of release 0.3.0 or earlier does, which loses TTLs and co-location".to_owned(),
-                "back up with evenkeel 0.4.0 or later; other programs can send the header evenkeel-knows-ttls. The warning ends after 26 hours",
             );
         }
         if !self.unrestored.is_empty() {

@@ -20,11 +20,8 @@ const ADOPTION_MAX: Duration = Duration::from_secs(10);
 const RIVAL_EXPIRY: Duration = Duration::from_secs(10);
 
 /// What a status says about its broker's cluster.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Claim {
-    /// Release 0.1.0 knows no UUID.
-    #[default]
-    Legacy,
     NoUuidYet,
     Member(ClusterUuid, ClusterVersion),
 }
@@ -33,7 +30,6 @@ impl Claim {
     fn of(status: &BrokerStatus) -> Self {
         match ClusterUuid::from_wire(&status.cluster_uuid) {
             Some(uuid) => Self::Member(uuid, ClusterVersion::from_wire(status.cluster_version)),
-            None if status.cluster_version_max == 0 => Self::Legacy,
             None => Self::NoUuidYet,
         }
     }
@@ -44,19 +40,13 @@ impl Claim {
             (Self::Member(one, first), Self::Member(other, second)) => {
                 (one == other).then_some(Self::Member(one, first.max(second)))
             }
-            (member @ Self::Member(_, version), Self::Legacy)
-            | (Self::Legacy, member @ Self::Member(_, version)) => {
-                (version == ClusterVersion::V0_1).then_some(member)
-            }
             (Self::Member(..), Self::NoUuidYet) | (Self::NoUuidYet, Self::Member(..)) => None,
-            (Self::NoUuidYet, _) | (_, Self::NoUuidYet) => Some(Self::NoUuidYet),
-            (Self::Legacy, Self::Legacy) => Some(Self::Legacy),
+            (Self::NoUuidYet, Self::NoUuidYet) => Some(Self::NoUuidYet),
         }
     }
 
     fn describe(self) -> String {
         match self {
-            Self::Legacy => "a cluster of release 0.1.0".to_owned(),
             Self::NoUuidYet => "a cluster without a UUID".to_owned(),
             Self::Member(uuid, _) => format!("cluster {uuid}"),
         }
@@ -116,7 +106,7 @@ struct Reported {
 #[derive(Debug, Default)]
 pub(super) struct Identity {
     ours: Option<Claim>,
-    /// The brokers of our cluster, with the version of their map. `None` before release 0.4.0.
+    /// The brokers of our cluster, with the version of their map.
     roster: Option<(u64, Roster)>,
     /// A member of a cluster that has outgrown ours, and when it last reported.
     rival: Option<(ForeignBroker, Instant)>,
@@ -130,7 +120,7 @@ impl Identity {
     }
 
     pub(super) fn version(&self) -> ClusterVersion {
-        if let Some(Claim::Member(_, version)) = self.ours { version } else { ClusterVersion::V0_1 }
+        if let Some(Claim::Member(_, version)) = self.ours { version } else { ClusterVersion::OLDEST }
     }
 
     /// Forgets the claims of brokers that are no members any more.
@@ -204,7 +194,7 @@ impl Identity {
 
         let (merged, accepted) = match (ours.merge(claim), ours, claim) {
             (Some(merged), ..) => (merged, Accepted::SameCluster),
-            (None, Claim::NoUuidYet | Claim::Legacy, Claim::Member(..)) if is_same_directory => {
+            (None, Claim::NoUuidYet, Claim::Member(..)) if is_same_directory => {
                 (claim, Accepted::SameCluster)
             }
             (None, Claim::Member(..), Claim::NoUuidYet) if is_same_directory && is_adopting => {
@@ -243,8 +233,8 @@ impl Identity {
 mod tests {
     use super::*;
 
-    /// Each step is a node id and letters: `x`, `y` its cluster, at version 0.2 unless `h`; `o` release
-    /// 0.1.0; `n` another data directory; `l` much later; `f` it knows the founders 0 to 2, `g` also brokers 3 and 4.
+    /// Each step is a node id and letters: `x`, `y` its cluster;
+    /// `n` another data directory; `l` much later; `f` it knows the founders 0 to 2, `g` also brokers 3 and 4.
     /// Returns `.` for accepted, `!` for refused, `*` for
     /// a change of cluster.
     fn outcomes(steps: &str) -> String {
@@ -258,8 +248,6 @@ mod tests {
                 node_id: step[..1].parse().unwrap(),
                 broker_uuid: step.contains('n').to_string(),
                 cluster_uuid: uuid.map_or_else(String::new, |number| format!("{number:032}")),
-                cluster_version: if step.contains('h') { 1 } else { 2 },
-                cluster_version_max: if step.contains('o') { 0 } else { 2 },
                 ..Default::default()
             };
             now += if step.contains('l') { 2 * ADOPTION_MAX } else { Duration::ZERO };
@@ -273,16 +261,14 @@ mod tests {
     }
 
     #[test]
-    fn brokers_are_accepted_throughout_a_bootstrap_an_upgrade_and_a_rollback() {
+    fn brokers_are_accepted_throughout_a_bootstrap() {
         assert_eq!(outcomes("0 1 2 0x 1 2 1x 2x"), "........");
-        assert_eq!(outcomes("0o 1o 2o 0 1 2o 2 1x 0 2x 0x"), "...........");
-        assert_eq!(outcomes("0xh 1xh 2o 1o 0o 0xh"), "......");
     }
 
     #[test]
     fn a_foreign_minority_is_refused() {
-        assert_eq!(outcomes("0x 1x 2x 2yn 2n 2on 2xn"), "...!!!.");
-        assert_eq!(outcomes("0o 1o 2xn"), "..!");
+        assert_eq!(outcomes("0x 1x 2x 2yn 2n 2xn"), "...!!.");
+        assert_eq!(outcomes("0 1 2xn"), "..!");
         assert_eq!(outcomes("0 1 2 0x 1x 2l"), ".....!");
     }
 
@@ -307,9 +293,10 @@ mod tests {
 
     #[test]
     fn the_only_broker_with_data_is_not_told_to_empty_it() {
+        let member = Claim::Member(ClusterUuid::random(), ClusterVersion::NEWEST);
         for (theirs, ours, remedy) in [
-            (Claim::Legacy, Claim::NoUuidYet, "keep its data"),
-            (Claim::NoUuidYet, Claim::Legacy, "it may have their only copy"),
+            (member, Claim::NoUuidYet, "keep its data"),
+            (Claim::NoUuidYet, member, "it may have their only copy"),
         ] {
             let refusal = ForeignBroker { node: NodeId(2), theirs, ours, is_rival: false }.to_string();
             assert!(refusal.contains(remedy) && !refusal.contains("empty"), "{refusal}");

@@ -59,8 +59,8 @@ fn empty(node: u64) -> BrokerStatus {
         node_id: node,
         cluster_id: "c".into(),
         cluster_uuid: UUID.into(),
-        cluster_version: 3,
-        cluster_version_max: 3,
+        cluster_version: 5,
+        cluster_version_max: 5,
         partitions_count: 1,
         cluster_size: 3,
         ..BrokerStatus::default()

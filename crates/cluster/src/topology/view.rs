@@ -154,7 +154,7 @@ pub struct BrokerView {
     pub replicated_bytes_total: u64,
     /// About its machine.
     pub facts: HostFacts,
-    /// What it measures about itself. Empty while it is unreachable, and before release 0.4.0.
+    /// What it measures about itself. Empty while it is unreachable.
     pub vitals: Vitals,
     /// How this gateway reaches it, or why not.
     pub route: Route,
@@ -216,7 +216,7 @@ pub struct PartitionView {
     pub replicas: Vec<NodeId>,
     /// Its quorum during joint consensus. Ask [`Self::quorum`].
     pub joint: Option<Quorum>,
-    /// The newest membership in its leader's log. `None` without a leader, and before release 0.3.0.
+    /// The newest membership in its leader's log. `None` without a leader.
     pub members: Option<GroupMembers>,
     /// Estimated bytes that a copy takes, by its leader; without one, the most that any replica has reported.
     pub size_bytes: u64,
@@ -368,18 +368,6 @@ impl Topology {
         self.partition(id).and_then(|view| view.leader.and(view.epoch))
     }
 
-    /// Whether the cluster is below `needed` only because it is starting, or is about to raise its version. A request
-    /// that needs this version should then be retried rather than refused.
-    #[must_use]
-    pub fn is_version_pending(&self, needed: ClusterVersion) -> bool {
-        let is_old = |broker: &BrokerView| broker.integrity.version_max.is_some_and(|max| max < needed);
-        // An unknown version reads as the first. Any later one rises only while all brokers run.
-        let can_rise = || {
-            self.cluster_version == ClusterVersion::V0_1 || self.brokers.iter().all(|broker| broker.reachable)
-        };
-        self.cluster_version < needed && !self.brokers.iter().any(is_old) && can_rise()
-    }
-
     /// Whether there are partitions, and each has a leader.
     #[must_use]
     pub fn all_led(&self) -> bool {
@@ -471,10 +459,10 @@ impl Topology {
         self.system.as_ref().is_some_and(|group| group.leader.is_some())
     }
 
-    /// Whether the system group has a leader, and may hold the map, pools and the record of backups.
+    /// Whether the system group has a leader, and the cluster the UUID that its map and its backups name.
     #[must_use]
     pub fn is_system_group_ready(&self) -> bool {
-        self.cluster_version >= ClusterVersion::V0_3 && self.has_system_leader()
+        self.cluster_uuid.is_some() && self.has_system_leader()
     }
 
     /// Whether this gateway reaches neither a majority of the brokers nor any partition's leader. Another may do better.

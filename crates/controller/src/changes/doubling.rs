@@ -6,13 +6,13 @@ use evenkeel_cluster::placement::{Doubling, RefusalKind, plan_doubling};
 use evenkeel_cluster::topology::{PartitionView, Topology};
 use evenkeel_cluster::words;
 use evenkeel_input::escape;
+use evenkeel_protocol::PartitionId;
 use evenkeel_protocol::internal::v1::{Routing, TornBatch};
 use evenkeel_protocol::v2::Colocation;
-use evenkeel_protocol::{ClusterVersion, PartitionId};
 use serde::Deserialize;
 
 use super::model::{Split, Splits};
-use super::refusals::{facts, too_old};
+use super::refusals::facts;
 use super::{ChangeError, Changes};
 use crate::leader_poll::{Poll, poll_leaders};
 use crate::moves::leaderless;
@@ -22,15 +22,12 @@ use crate::system_store::COLOCATIONS_KEY;
 const COSTLY_COUNT: u32 = 256;
 
 /// No broker can tell whether such programs exist, so every plan names them.
-const NOTICES: [&str; 3] = [
+const NOTICES: [&str; 2] = [
     "a batch, or a write through a key lock, whose keys share a partition only by chance may then fail with SEVERAL_PARTITIONS; \
      co-located keys stay together; this check cannot find batches that only get records, or only delete exact revisions \
      of records with a TTL",
     "a program that lists or watches a fixed set of partitions misses the keys of the new ones; what it has open during \
      a split ends with POSITION_NOT_AVAILABLE",
-    "of releases before 0.5.0, gateways, the backup command and Rust lists of a whole partition in pages of 1,000 \
-     are refused from then on; their watches from a stored \
-     cursor may get POSITION_NOT_AVAILABLE, and a session that closes may leave its records to expire",
 ];
 
 #[derive(Deserialize)]
@@ -50,9 +47,7 @@ impl Changes {
         let count = doubling.count;
         let stored = self.store().get::<StoredRules>(COLOCATIONS_KEY).await?;
         let routing = stored.map(|stored| stored.value.routing).unwrap_or_default();
-        let refusal = too_old(topology, ClusterVersion::V0_5)
-            .or_else(|| old_gateways(topology))
-            .or_else(|| sealed_prefix(&routing))
+        let refusal = sealed_prefix(&routing)
             .or_else(|| unready_parent(doubling, map, topology))
             .or_else(|| no_space_for_groups(&routing, request, map, topology));
         if let Some(because) = refusal {
@@ -96,20 +91,6 @@ impl Changes {
 
 fn parents(doubling: &Doubling) -> impl Iterator<Item = PartitionId> {
     doubling.children.keys().map(|child| PartitionId(child.0 - doubling.count / 2))
-}
-
-fn old_gateways(topology: &Topology) -> Option<String> {
-    let broker = topology
-        .brokers
-        .iter()
-        .chain(&topology.standby)
-        .find(|broker| !broker.vitals.old_gateways.is_empty())?;
-    Some(format!(
-        "a gateway of a release before 0.5.0 cannot route to new partitions, and broker {} has one connected from {}; \
-         upgrade or stop it",
-        broker.node,
-        escape(&words::listed(&broker.vitals.old_gateways))
-    ))
 }
 
 fn sealed_prefix(routing: &Routing) -> Option<String> {

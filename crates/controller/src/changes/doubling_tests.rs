@@ -41,7 +41,7 @@ async fn two_doublings_end_with_even_leaders() {
     let planned = request(&gateway, r#"{"partitions":6}"#, true, None).await.unwrap();
     let pairs: Vec<_> = planned.splits.iter().map(|split| (split.partition_id, split.child_id)).collect();
     assert_eq!((pairs, cluster.world().map().partitions_count()), (vec![(1, 4), (2, 5), (3, 6)], 3));
-    assert!(planned.warnings.iter().any(|warning| warning.contains("before 0.5.0")));
+    assert!(planned.warnings.iter().any(|warning| warning.contains("SEVERAL_PARTITIONS")));
     let first = ended(&cluster, &gateway, start(&gateway, r#"{"partitions":6}"#).await).await;
     assert!(first.splits.iter().all(|split| split.state == SplitStage::Done && split.pause_ms == Some(1.5)));
     assert_eq!(first.bytes_done, planned.bytes);
@@ -109,12 +109,6 @@ async fn refusals_name_the_cause_and_change_nothing() {
         let rules = json!({"routing": Routing { sealed, ..Routing::default() }});
         gateway.controller.changes.store().put(COLOCATIONS_KEY, &rules, Expect::Anything).await.unwrap();
     };
-    cluster.world().version = ClusterVersion::V0_4;
-    refused_for("needs cluster version 0.5").await;
-    cluster.world().version = ClusterVersion::V0_5;
-    cluster.world().old_gateways = vec!["g:1".into()];
-    refused_for("from g:1; upgrade or stop it").await;
-    cluster.world().old_gateways.clear();
     seal(Some(Colocation { prefix: "o/".into(), segments: 1 })).await;
     refused_for(r#""o/" is sealed"#).await;
     seal(None).await;
@@ -132,10 +126,7 @@ async fn refusals_name_the_cause_and_change_nothing() {
             (change.id, &*change.summary),
             (1, "double the partitions to 4, even if that breaks batches")
         );
-        assert!(
-            json!(change.request).get("breakBatches").is_none(),
-            "earlier releases refuse unknown fields"
-        );
+        assert!(json!(change.request).get("breakBatches").is_none(), "the flag is stored beside the request");
     }
 }
 

@@ -11,10 +11,10 @@ use evenkeel_cluster::map::{ClusterMap, FirstKeys, GroupEntry, Placed, Refoundin
 use evenkeel_cluster::topology::Topology;
 use evenkeel_cluster::words;
 use evenkeel_protocol::v1::Role;
-use evenkeel_protocol::{ClusterVersion, PartitionId, SYSTEM_GROUP};
+use evenkeel_protocol::{PartitionId, SYSTEM_GROUP};
 use tokio::time::timeout;
 
-use super::refusals::too_old;
+use super::refusals::lacks_uuid;
 use super::splits::{Pair, unfinished};
 use super::{ChangeError, Changes};
 use crate::maps::Seeds;
@@ -44,7 +44,7 @@ impl Changes {
             return Err(ChangeError::Refused("no broker is reachable; start them first".to_owned()));
         }
         groups.iter().try_for_each(|id| check_lost(&topology, *id))?;
-        too_old(&topology, ClusterVersion::V0_4).map_or(Ok(()), |why| Err(ChangeError::Refused(why)))?;
+        lacks_uuid(&topology).map_or(Ok(()), |why| Err(ChangeError::Refused(why)))?;
         if !is_dry {
             if groups.contains(&SYSTEM_GROUP) {
                 // Nothing can store this map. Brokers cache it, and the new system group is restored from that.

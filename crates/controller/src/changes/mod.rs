@@ -35,7 +35,6 @@ use std::time::Duration;
 use evenkeel_api::changes::{Change, ChangeList, ChangeStatus};
 use evenkeel_cluster::map::Exporting;
 use evenkeel_cluster::placement::Refusal;
-use evenkeel_protocol::ClusterVersion;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -218,7 +217,7 @@ impl Changes {
     /// # Errors
     /// If the system group is unavailable.
     pub async fn set_exporting(&self, exporting: Exporting) -> Result<bool, ChangeError> {
-        if self.cluster.view().cluster_version < ClusterVersion::V0_3 {
+        if self.cluster.view().cluster_uuid.is_none() {
             return Ok(false);
         }
         let mut attempt = 1;

@@ -4,14 +4,14 @@ use evenkeel_api::changes::ChangeRequest;
 use evenkeel_cluster::placement::{BrokerFacts, Facts};
 use evenkeel_cluster::topology::{BrokerView, PartitionView, Topology};
 use evenkeel_cluster::words;
-use evenkeel_protocol::{ClusterVersion, NodeId};
+use evenkeel_protocol::NodeId;
 
 /// Why no change can be stored now. The system group could not respond to say so.
 pub(super) fn refused_by_topology(topology: &Topology) -> Option<String> {
     if !topology.is_reachable() {
         return Some("no broker can be reached; check cluster.brokers and that the brokers run".to_owned());
     }
-    too_old(topology, ClusterVersion::V0_3).or_else(|| lost_majority(topology, topology.system.as_ref()?))
+    lacks_uuid(topology).or_else(|| lost_majority(topology, topology.system.as_ref()?))
 }
 
 /// The first partition that has lost its majority. No plan is sound until its survivors are known.
@@ -29,36 +29,14 @@ pub(super) fn removes_failed(request: &ChangeRequest, topology: &Topology) -> bo
     request.partitions.is_none() && !request.remove.is_empty() && request.remove.iter().all(has_failed)
 }
 
-pub(super) fn too_old(topology: &Topology, needed: ClusterVersion) -> Option<String> {
-    if topology.cluster_version >= needed {
+/// A map names the cluster's UUID. Directories that have data but no UUID get one only while all brokers run.
+pub(super) fn lacks_uuid(topology: &Topology) -> Option<String> {
+    if topology.cluster_uuid.is_some() {
         return None;
     }
-    let cause = format!(
-        "this change needs cluster version {needed}, and the cluster is at {}",
-        topology.cluster_version
-    );
-    let is_old = |broker: &&BrokerView| broker.integrity.version_max.is_some_and(|max| max < needed);
-    let old = topology.brokers.iter().filter(is_old).map(|broker| {
-        let held_at = broker.integrity.version_max.unwrap_or_default();
-        match broker.version.parse::<ClusterVersion>() {
-            Ok(release) if release > held_at => {
-                format!("broker {} has cluster.version_max = \"{held_at}\"", broker.node)
-            }
-            _ => format!("broker {} runs {}", broker.node, evenkeel_input::escape(&broker.version)),
-        }
-    });
-    let old: Vec<String> = old.collect();
     let down: Vec<NodeId> = topology.brokers.iter().filter(|b| !b.reachable).map(|b| b.node).collect();
-    Some(if !old.is_empty() {
-        format!(
-            "{cause}: {}; run release {needed} on every broker, without cluster.version_max",
-            old.join(", ")
-        )
-    } else if !down.is_empty() {
-        format!("{cause}, which rises only while all brokers run; start {}", words::brokers(down))
-    } else {
-        format!("{cause}, which is about to rise; retry")
-    })
+    let remedy = if down.is_empty() { "retry".to_owned() } else { format!("start {}", words::brokers(down)) };
+    Some(format!("the cluster has no UUID yet; {remedy}"))
 }
 
 fn lost_majority(topology: &Topology, group: &PartitionView) -> Option<String> {
@@ -117,7 +95,7 @@ mod tests {
     fn cluster(change: impl FnOnce(&mut Topology)) -> Option<String> {
         let system = PartitionView { replicas: (0..3).map(NodeId).collect(), ..PartitionView::unknown(0) };
         let mut topology = Topology {
-            cluster_version: ClusterVersion::V0_3,
+            cluster_uuid: Some(evenkeel_protocol::ClusterUuid::random()),
             brokers: (0..3).map(BrokerView::reachable).collect(),
             system: Some(system),
             ..Topology::default()
@@ -136,13 +114,10 @@ mod tests {
                 && lost.contains("start brokers 1, 2,"),
             "{lost}"
         );
-        let old = cluster(|topology| {
-            topology.cluster_version = ClusterVersion::V0_1;
-            for (broker, release) in topology.brokers[1..].iter_mut().zip(["0.1.0", "0.3.0"]) {
-                (broker.version, broker.integrity.version_max) = (release.into(), Some(ClusterVersion::V0_1));
-            }
+        let new = cluster(|topology| {
+            topology.cluster_uuid = None;
+            topology.brokers[2].reachable = false;
         });
-        let old = old.unwrap();
-        assert!(old.contains(r#": broker 1 runs 0.1.0, broker 2 has cluster.version_max = "0.1";"#), "{old}");
+        assert_eq!(new.unwrap(), "the cluster has no UUID yet; start broker 2");
     }
 }

@@ -7,7 +7,7 @@ use evenkeel_api::changes::{Change, ChangeRequest, ChangeStatus};
 use evenkeel_cluster::map::ClusterMap;
 use evenkeel_cluster::topology::{SharedTopology, Topology};
 use evenkeel_cluster::{placement, words};
-use evenkeel_protocol::{ClusterVersion, NodeId};
+use evenkeel_protocol::NodeId;
 use tokio::time::timeout;
 
 use super::model::{ChangeHead, Splits, from_plan};
@@ -66,8 +66,7 @@ impl Changes {
         dry_run: bool,
         caller: &str,
     ) -> Result<Change, ChangeError> {
-        let may_defer = self.cluster.view().cluster_version >= ClusterVersion::V0_4;
-        self.start_with(request, How { dry_run, caller, key: None, may_defer }).await
+        self.start_with(request, How { dry_run, caller, key: None, may_defer: true }).await
     }
 
     async fn start_with(&self, request: &ChangeRequest, how: How<'_>) -> Result<Change, ChangeError> {

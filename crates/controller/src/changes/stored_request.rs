@@ -1,6 +1,4 @@
 //! The request of a stored change, apart from the HTTP type so that the latter can grow.
-//!
-//! Gateways of 0.3.0 refuse unknown fields here. Store anything new beside the request, in `ChangeHead`.
 
 use evenkeel_api::changes::{ChangeRequest, PriorityChange, ReplicaMove};
 use serde::{Deserialize, Serialize};

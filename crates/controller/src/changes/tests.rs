@@ -19,7 +19,6 @@ async fn cluster(
     spares: u64,
 ) -> (FakeCluster, Gateway) {
     let cluster = FakeCluster::start(seed(brokers, partitions, replication_factor));
-    cluster.world().version = ClusterVersion::V0_5;
     (brokers..brokers + spares).for_each(|node| cluster.world().start_broker(node));
     let gateway = cluster.gateway();
     cluster.until("all brokers have the map", World::is_settled).await;

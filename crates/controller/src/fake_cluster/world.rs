@@ -51,8 +51,6 @@ pub(crate) struct World {
     /// The newest map that a gateway has published.
     pub(crate) map: Option<Arc<ClusterMap>>,
     pub(crate) replace_after: Option<Duration>,
-    pub(crate) version: ClusterVersion,
-    pub(crate) old_gateways: Vec<String>,
     /// Unless empty, why no parent copies.
     pub(crate) split_stall: String,
     /// The most pairs that were admitted at a time.
@@ -127,8 +125,6 @@ impl World {
             records: BTreeMap::new(),
             map: None,
             replace_after: None,
-            version: ClusterVersion::V0_3,
-            old_gateways: Vec::new(),
             split_stall: String::new(),
             admitted_max: 0,
             writes: 0,
@@ -382,13 +378,13 @@ impl World {
             node_id: *node,
             broker_uuid: format!("u{node}"),
             address: format!("b{node}:1"),
-            cluster_version_max: self.version.to_wire(),
+            cluster_version_max: ClusterVersion::NEWEST.to_wire(),
             ..JoinRequest::default()
         });
         let system_replica = |node: &NodeId| Some((*node, self.replica_view(map, PartitionId(0), *node)?));
         let mut topology = Topology {
             cluster_uuid: Some(self.uuid),
-            cluster_version: self.version,
+            cluster_version: ClusterVersion::NEWEST,
             cluster_size: brokers.len() as u32,
             partitions_count: map.partitions_count(),
             priority_election: true,
@@ -432,13 +428,12 @@ impl World {
             reachable: broker.is_up,
             map_version: broker.map.as_ref().map_or(0, |map| map.head.version),
             replace_after: self.replace_after,
-            integrity: Integrity { version_max: Some(self.version), ..Integrity::default() },
+            integrity: Integrity { version_max: Some(ClusterVersion::NEWEST), ..Integrity::default() },
             replicas: map.groups().skip(1).filter_map(|(id, _)| self.replica_view(map, id, node)).collect(),
             ..BrokerView::reachable(node.0)
         };
         view.facts.disk_full = broker.disk_full;
         view.facts.disk_free_bytes = broker.disk_free_bytes;
-        view.vitals.old_gateways.clone_from(&self.old_gateways);
         view
     }
 

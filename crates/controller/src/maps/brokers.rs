@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use evenkeel_cluster::map::{BrokerEntry, ClusterMap, MemberState};
 use evenkeel_cluster::topology::Topology;
+use evenkeel_protocol::NodeId;
 use evenkeel_protocol::internal::v1::JoinRequest;
-use evenkeel_protocol::{ClusterVersion, NodeId};
 
 /// Most brokers that may be waiting. Entries are never removed, and every broker caches them all.
 const WAITING_MAX: usize = 1_000;
@@ -53,7 +53,7 @@ fn may_join(joiner: &JoinRequest, map: &ClusterMap, topology: &Topology) -> bool
         || map.head.cluster_uuid.is_some_and(|uuid| uuid.to_string() == joiner.cluster_uuid);
     let holder = topology.any_broker(NodeId(joiner.node_id));
     let is_in_use = holder.is_some_and(|holder| holder.reachable && holder.uuid != joiner.broker_uuid);
-    is_ours && !is_in_use && ClusterVersion::from_wire(joiner.cluster_version_max) >= ClusterVersion::V0_3
+    is_ours && !is_in_use
 }
 
 /// A removed broker stays removed while it keeps its data directory. With a new one, it is a new broker.
@@ -79,7 +79,6 @@ mod tests {
             node_id,
             broker_uuid: uuid.into(),
             address: "new:1".into(),
-            cluster_version_max: 3,
             ..JoinRequest::default()
         };
         let up = |node, uuid: &str, zone: &str| {
@@ -94,7 +93,6 @@ mod tests {
                 vec![JoinRequest { cluster_uuid: "c".into(), ..join(2, "x") }],
                 None,
             ),
-            ("too old", None, vec![JoinRequest { cluster_version_max: 2, ..join(2, "x") }], None),
             ("an id in use", up(0, "u0", ""), vec![join(0, "x")], None),
             ("a new address", up(0, "u0", ""), vec![join(0, "u0")], Some((0, "u0", "new:1", "", Active))),
             ("a member on a new disk", None, vec![join(0, "x")], Some((0, "x", "new:1", "", Active))),

@@ -12,7 +12,7 @@ use evenkeel_cluster::map::ClusterMap;
 use evenkeel_cluster::topology::Topology;
 use evenkeel_cluster::words;
 use evenkeel_protocol::internal::v1::GetMapRequest;
-use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId};
+use evenkeel_protocol::{ClusterUuid, NodeId};
 use futures::future::{join_all, try_join_all};
 
 use super::store::{MapStore, StoredMap};
@@ -128,9 +128,8 @@ impl MapStore {
 
     async fn imported(&self, topology: &Topology, seeds: Seeds) -> Result<ClusterMap, NoMap> {
         let not_yet = |why: String| Err(NoMap::NotYet(why));
-        let Some(uuid) = topology.cluster_uuid.filter(|_| topology.cluster_version >= ClusterVersion::V0_3)
-        else {
-            return not_yet(format!("it gets one at cluster version {}", ClusterVersion::V0_3));
+        let Some(uuid) = topology.cluster_uuid else {
+            return not_yet("it gets one after its UUID, which needs all brokers".to_owned());
         };
         let (up, down): (Vec<_>, Vec<_>) = topology.brokers.iter().partition(|broker| broker.reachable);
         if seeds == Seeds::OfAll && !down.is_empty() {

@@ -16,7 +16,7 @@ const ERROR_CHARS_MAX: usize = 200;
 pub(super) enum Observation {
     /// The member has missed heartbeats or an offer. Its heartbeat has this version.
     Silent(MemberRef, u64),
-    /// It has sent a heartbeat since, perhaps to a gateway of release 0.3.0.
+    /// It has sent a heartbeat since.
     Alive(MemberRef),
     /// It has waited long enough to be tried again.
     Forgiven(MemberRef),

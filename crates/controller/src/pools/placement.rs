@@ -78,7 +78,7 @@ pub(super) fn take_offers(draft: &mut State, name: &str, id: &str) {
     let first_token = draft.last_token + 1;
     let pool = pool_mut(draft, name);
     let mut shards = std::mem::take(&mut member_mut(pool, id).offered);
-    // A gateway of release 0.3.0 knows no offers, and may have granted the shard.
+    // A pool that release 0.3.0 has written may hold an offer of a shard that is granted.
     for owned in pool.members.values().flat_map(|member| member.owns.keys()) {
         shards.remove(owned);
     }

@@ -57,7 +57,7 @@ impl Pools {
     /// Carries out an operator's request. Returns the pool once every ask is answered or has timed out.
     pub async fn intervene(&self, name: &str, intervention: Intervention) -> Result<Pool, Refused> {
         check_member(name, intervention.member_id())?;
-        self.check_version().await?;
+        self.wait_for_uuid().await?;
         let asks = matches!(intervention, Intervention::Drain(_) | Intervention::Move { .. });
         let change = Change::Intervene(name.to_owned(), intervention);
         if asks {

@@ -1,6 +1,5 @@
 //! Why a request about a pool was refused.
 
-use evenkeel_protocol::ClusterVersion;
 use tonic::Code;
 
 use crate::system_store::SystemStoreError;
@@ -60,11 +59,6 @@ pub enum Refused {
     Failover { pool: String, member: String },
     #[error("less than two healthy ESC nodes: pool {pool} has {members}; start another member")]
     TooFewMembers { pool: String, members: usize },
-    #[error(
-        "pools and fences need cluster version 0.3, and the cluster is at {version}; upgrade every broker and remove \
-         cluster.version_max from their settings"
-    )]
-    ClusterVersionTooLow { version: ClusterVersion },
     #[error("too many requests about pools are waiting for the system group; retry later")]
     Busy,
     #[error("the gateway is stopping; connect to another one or wait for it to return")]
@@ -101,7 +95,6 @@ impl Refused {
             Self::Active { .. } => (Code::FailedPrecondition, "ACTIVE"),
             Self::Failover { .. } => (Code::FailedPrecondition, "FAILOVER_IN_PROGRESS"),
             Self::TooFewMembers { .. } => (Code::FailedPrecondition, "TOO_FEW_MEMBERS"),
-            Self::ClusterVersionTooLow { .. } => (Code::Unimplemented, "CLUSTER_VERSION_TOO_LOW"),
             Self::Busy => (Code::ResourceExhausted, "POOLS_BUSY"),
             Self::Stopping => (Code::Unavailable, "STOPPING"),
             Self::Store(_) => (Code::Unavailable, "SYSTEM_GROUP_UNAVAILABLE"),

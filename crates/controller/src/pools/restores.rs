@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use evenkeel_cluster::restore_source::RESTORE_KEY;
-use evenkeel_protocol::ClusterVersion;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::changes::Change;
@@ -49,9 +48,6 @@ impl Pools {
     /// Whether key locks must wait. They outlast an outage of the system group: then the last read decides, however old
     /// it is. A gateway that has never read the mark fails instead.
     pub async fn is_restoring(&self) -> Result<bool, SystemStoreError> {
-        if self.topology.borrow().cluster_version < ClusterVersion::V0_5 {
-            return Ok(false);
-        }
         let arrived = Instant::now();
         let seen = || *self.restore.seen.lock();
         let recent = || seen().filter(|(at, _)| *at + READ_SERVES >= arrived).map(|(_, is_marked)| is_marked);

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use evenkeel_api::pools::Pool;
 use evenkeel_cluster::topology::SharedTopology;
+use evenkeel_protocol::NotAFence;
 use evenkeel_protocol::v1::{Assignment, AwaitAssignmentRequest, Fence, HeartbeatRequest, JoinRequest};
 use evenkeel_protocol::v2::FailureReport;
-use evenkeel_protocol::{ClusterVersion, NotAFence};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -26,8 +26,8 @@ use crate::system_store::{SystemStore, SystemStoreError};
 const AWAIT_MS_MAX: u32 = 60_000;
 /// A watcher gets the whole pool each time, so it gets it no more often than this.
 const WATCH_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a new cluster, or a gateway that has just started, may take to learn the cluster version.
-const VERSION_WAIT_MAX: Duration = Duration::from_millis(1_500);
+/// How long a new cluster, or a gateway that has just started, may take to learn the cluster's UUID.
+const UUID_WAIT_MAX: Duration = Duration::from_millis(1_500);
 
 /// What a gateway has last read about restores.
 #[derive(Default)]
@@ -96,7 +96,7 @@ impl Pools {
     /// Adds a member, and creates its pool if that is new.
     pub async fn join(&self, request: JoinRequest, confirms_offers: bool) -> Result<Assignment, Refused> {
         let request = check_join(request)?;
-        self.check_version().await?;
+        self.wait_for_uuid().await?;
         let (pool, id) = (request.pool.clone(), request.member_id.clone());
         let join = if confirms_offers { Change::JoinConfirming } else { Change::Join };
         self.committer.commit(join(request), None).await?;
@@ -106,7 +106,7 @@ impl Pools {
     /// Takes a member's releases and declines, and renews its membership.
     pub async fn heartbeat(&self, request: HeartbeatRequest) -> Result<Assignment, Refused> {
         check_heartbeat(&request)?;
-        self.check_version().await?;
+        self.wait_for_uuid().await?;
         let (pool, id, is_leaving) = (request.pool.clone(), request.member_id.clone(), request.leaving);
         let has_news = is_leaving
             || !request.released.is_empty()
@@ -132,7 +132,7 @@ impl Pools {
     /// Notes that a member could not load a shard.
     pub async fn report_failure(&self, report: FailureReport) -> Result<(), Refused> {
         check_member(&report.pool, &report.member_id)?;
-        self.check_version().await?;
+        self.wait_for_uuid().await?;
         self.committer.commit(Change::Fail(report), None).await.map(drop)
     }
 
@@ -202,7 +202,7 @@ impl Pools {
     /// Deletes a pool that has no members.
     pub async fn delete(&self, name: &str) -> Result<(), Refused> {
         check_pool(name)?;
-        self.check_version().await?;
+        self.wait_for_uuid().await?;
         self.committer.commit(Change::Delete(name.to_owned()), None).await.map(drop)
     }
 
@@ -250,18 +250,15 @@ impl Pools {
     }
 
     pub(super) async fn current(&self) -> Result<Arc<State>, Refused> {
-        self.check_version().await?;
+        self.wait_for_uuid().await?;
         self.committer.current().await
     }
 
-    pub(super) async fn check_version(&self) -> Result<(), Refused> {
+    /// Waits briefly until the cluster has bootstrapped.
+    pub(super) async fn wait_for_uuid(&self) -> Result<(), Refused> {
         let mut topology = self.topology.clone();
-        let is_settled = |view: &SharedTopology| !view.is_version_pending(ClusterVersion::V0_3);
-        let _ = timeout(VERSION_WAIT_MAX, topology.wait_for(is_settled)).await;
-        let view = topology.borrow();
-        match view.cluster_version {
-            version if version >= ClusterVersion::V0_3 => Ok(()),
-            version if is_settled(&view) => Err(Refused::ClusterVersionTooLow { version }),
+        match timeout(UUID_WAIT_MAX, topology.wait_for(|view| view.cluster_uuid.is_some())).await {
+            Ok(Ok(_)) => Ok(()),
             _ => Err(SystemStoreError::starting().into()),
         }
     }

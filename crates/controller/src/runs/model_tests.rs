@@ -117,14 +117,14 @@ fn a_run_has_the_wire_shape_of_the_cluster_api() {
 }
 
 #[test]
-fn a_run_by_load_is_stored_with_a_policy_that_older_gateways_know() {
+fn a_run_by_load_is_marked_by_its_tolerance() {
     let settings = RunSettings { policy: Policy::Load, ..RunSettings::default() };
     let mut stored = serde_json::to_value(&settings).unwrap();
     assert_eq!(stored["policy"], "records");
     let read = |stored: &serde_json::Value| serde_json::from_value::<RunSettings>(stored.clone()).unwrap();
     assert_eq!(read(&stored).plan_request(), settings.plan_request());
     stored.as_object_mut().unwrap().remove("load_tolerance_percent");
-    assert_eq!(read(&stored).policy, Policy::Records, "as an older gateway reads it");
+    assert_eq!(read(&stored).policy, Policy::Records);
 }
 
 #[test]

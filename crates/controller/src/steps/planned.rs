@@ -11,7 +11,7 @@ use super::outcome::{Outcome, PartitionResult};
 use crate::planner::{Blocker, ClusterView, Decision, PartitionDecision, Plan, PlanRequest, Reason, plan};
 use crate::run_settings::RunSettings;
 
-/// How a target that is too far away is stored. Earlier versions could not read a new [`Reason`].
+/// How a target that is too far away is stored.
 pub(crate) const TOO_FAR: (PartitionResult, Reason) = (PartitionResult::PauseFailed, Reason::BudgetSpent);
 
 /// What a run has to do with one partition. Stored, so the field names are fixed.

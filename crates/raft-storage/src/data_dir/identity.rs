@@ -1,10 +1,7 @@
 //! `identity.json`: which broker of which cluster a data directory belongs to.
 //!
-//! Format 1 is what release 0.1.0 reads; it ignores `cluster`. Format 2 has the same fields, and is written
-//! from cluster version 0.2 on, so that 0.1.0 refuses a directory whose WAL it would misread. Format 3
-//! does the same to 0.2.0 from cluster version 0.3 on: it knows neither forgotten groups nor fences. Format 4 keeps
-//! 0.3.0 out from cluster version 0.4 on: it would begin a lost partition again, empty. Format 5 keeps 0.4.0 out: it
-//! would misread key locks.
+//! All formats have the same fields, except that format 1 may lack `cluster`. The number follows the cluster version,
+//! so that a release refuses a directory whose WAL or state it would misread.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -31,7 +28,7 @@ pub struct ClusterIdentity {
     pub uuid: Option<ClusterUuid>,
     /// Never falls.
     pub version: ClusterVersion,
-    /// The directory was created by release 0.2 or later, and has met only such directories.
+    /// The directory is new, and has met only new directories.
     pub bootstrapping: bool,
     /// The directories of other brokers that this one met while neither had a cluster UUID. They share its
     /// history, so they may take its UUID.
@@ -49,15 +46,19 @@ pub(super) struct Identity {
     pub node_id: u64,
     pub partitions: u32,
     pub broker_uuid: Uuid,
-    #[serde(default)]
+    #[serde(default = "cluster_of_format_1")]
     pub cluster: ClusterIdentity,
+}
+
+fn cluster_of_format_1() -> ClusterIdentity {
+    ClusterIdentity { version: ClusterVersion::from_wire(1), ..ClusterIdentity::default() }
 }
 
 impl Identity {
     /// The identity of a new directory.
     pub(super) fn new(cluster_id: &str, node_id: u64, partitions: u32) -> Self {
         Self {
-            format: 1,
+            format: FORMAT,
             cluster_id: cluster_id.into(),
             node_id,
             partitions,
@@ -82,13 +83,7 @@ impl Identity {
     }
 
     pub(super) fn with_cluster(&self, cluster: ClusterIdentity) -> Self {
-        let format = match cluster.version {
-            version if version >= ClusterVersion::V0_5 => FORMAT,
-            ClusterVersion::V0_4 => 4,
-            ClusterVersion::V0_3 => 3,
-            version if version >= ClusterVersion::V0_2 => 2,
-            _ => 1,
-        };
+        let format = if cluster.version >= ClusterVersion::V0_5 { FORMAT } else { self.format };
         Self { format, cluster, ..self.clone() }
     }
 
@@ -108,30 +103,28 @@ mod tests {
     }
 
     #[test]
-    fn format_follows_the_cluster_version() {
+    fn a_new_directory_has_the_newest_format() {
         let dir = tempfile::tempdir().unwrap();
+        let cluster = DataDirectory::open(dir.path(), "c", 1, 3).unwrap().cluster_identity();
+        assert!(cluster.bootstrapping);
+        assert_eq!((cluster.version, format_in(dir.path())), (ClusterVersion::OLDEST, FORMAT));
+    }
+
+    #[test]
+    fn an_old_directory_keeps_its_format_until_its_version_rises() {
+        let dir = tempfile::tempdir().unwrap();
+        let json = r#"{"format": 1, "cluster_id": "c", "node_id": 1, "partitions": 3,
+            "broker_uuid": "67e55044-10b1-426f-9247-bb680e5fe0c8"}"#;
+        std::fs::write(dir.path().join(IDENTITY_FILE), json).unwrap();
         let open = || DataDirectory::open(dir.path(), "c", 1, 3).unwrap();
         let mut cluster = open().cluster_identity();
-        assert!(cluster.bootstrapping);
+        assert_eq!((cluster.version.to_string().as_str(), cluster.bootstrapping), ("0.1", false));
         cluster.uuid = Some(ClusterUuid::random());
         cluster.known_folders.insert(NodeId(0), Uuid::new_v4());
-        for (version, format) in [
-            (ClusterVersion::V0_1, 1),
-            (ClusterVersion::V0_2, 2),
-            (ClusterVersion::V0_3, 3),
-            (ClusterVersion::V0_4, 4),
-            (ClusterVersion::V0_5, 5),
-        ] {
+        for (version, format) in [(cluster.version, 1), (ClusterVersion::OLDEST, FORMAT)] {
             cluster.version = version;
             open().set_cluster_identity(cluster.clone()).unwrap();
             assert_eq!((open().cluster_identity(), format_in(dir.path())), (cluster.clone(), format));
         }
-    }
-
-    #[test]
-    fn directory_from_0_1_0_is_not_bootstrapping() {
-        let json = br#"{"format": 1, "cluster_id": "c", "node_id": 1, "partitions": 3,
-            "broker_uuid": "67e55044-10b1-426f-9247-bb680e5fe0c8"}"#;
-        assert_eq!(Identity::parse(Path::new("d"), json).unwrap().cluster, ClusterIdentity::default());
     }
 }

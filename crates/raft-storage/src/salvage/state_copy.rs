@@ -4,8 +4,6 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
-use evenkeel_protocol::ClusterVersion;
-
 use crate::lsm::failure::{is_transient, set_suspect};
 use crate::state::{OpenStoreError, PartitionReader, PartitionStateMachine, StateStore};
 use crate::store_options::StoreOptions;
@@ -53,8 +51,6 @@ impl StateCopy {
             copy.damage = Some("the state database is damaged".to_owned());
         }
         if let Some(store) = &copy.store {
-            // No broker will read the copy, so it may have any format.
-            store.set_cluster_version(ClusterVersion::NEWEST);
             // On a full disk the command must fail, not hang.
             store.stop_waiting();
         }

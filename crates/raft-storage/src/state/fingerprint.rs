@@ -20,7 +20,7 @@ impl Fingerprint {
         let hash = operations.iter().fold(0, |earlier, operation| {
             let (kind, value) = match &operation.operation {
                 None => (0, 0),
-                // A campaign is a put below cluster version 0.5, and may be repeated after the version has risen.
+                // Stored fingerprints do not tell a campaign from a put.
                 Some(Operation::Put(_) | Operation::Lock(_)) => (1, xxh3_64(operation.value())),
                 Some(Operation::Delete(_)) => (2, 0),
                 Some(Operation::Check(_)) => (3, 0),

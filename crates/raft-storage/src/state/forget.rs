@@ -18,7 +18,7 @@ const RELEASE_POLL: Duration = Duration::from_millis(5);
 /// Durably removes a group's log, vote and state, and frees their disk space in the background. The group
 /// can then be opened again, empty. Its earlier handles stay dead: they can neither write nor read records.
 ///
-/// Call it after the replica's Raft has stopped, and only in a directory of cluster version 0.3 or later.
+/// Call it after the replica's Raft has stopped.
 /// A crash may remove only the log or only the state. So record the intent first, and call it again at the
 /// next start before the group is opened. Repeating it is harmless.
 ///

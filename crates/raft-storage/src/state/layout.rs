@@ -7,12 +7,12 @@
 //! | `m` partition u32 | JSON of openraft's stored membership; separate: it is large and rarely changes |
 //! | `g` scope | empty; this generation is not (or no longer) live and is to be dropped |
 //! | `r` scope, key | version u64, position u64, value. If the version's top bit is set, TTL u64 and deadline u64 precede the value. If the next bit is set too, a [`Lock`] follows them; only from cluster version 0.5 on |
-//! | `d` scope, deadline u64, key | empty; one for each record with a TTL. Only from cluster version 0.4 on |
-//! | `t` scope, key | position u64, deadline u64: the [renewal](super::renewals) of a large record. Only from cluster version 0.5 on |
-//! | `o` scope | the rules of co-location, an encoded `Routing`. Only from cluster version 0.4 on |
+//! | `d` scope, deadline u64, key | empty; one for each record with a TTL |
+//! | `t` scope, key | position u64, deadline u64: the [renewal](super::renewals) of a large record |
+//! | `o` scope | the rules of co-location, an encoded `Routing` |
 //! | `a` scope, number u64 | responses to requests, each: client id u64, length u32, then sequence u64, position u64, encoded `Outcome` with the write's fingerprint as an extra field |
 //! | `c` scope, position u64 of the last event | event count u32, then each `WatchEvent` length-delimited |
-//! | `e` scope, shard u32, pool | a fence: token u64. Only from cluster version 0.3 on |
+//! | `e` scope, shard u32, pool | a fence: token u64 |
 //!
 //! A *scope* is (partition u32, generation u32). Integers are big-endian in keys, so that they sort, and
 //! little-endian in values.
@@ -293,7 +293,7 @@ pub(crate) struct PartitionRow {
     /// Whether there is a row `o`, which is separate because it is large and rarely changes.
     #[prost(bool, tag = "15")]
     pub has_routing: bool,
-    /// Absent until it takes part in a split, which needs cluster version 0.5.
+    /// Absent until it takes part in a split.
     #[prost(message, optional, tag = "16")]
     pub split: Option<internal::SplitState>,
     /// Only a warning depends on it, so replicas may differ: releases before 0.5.0 drop it.

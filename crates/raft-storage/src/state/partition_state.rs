@@ -7,13 +7,13 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
+use evenkeel_protocol::has_bug;
 use evenkeel_protocol::internal::v1 as internal;
 use evenkeel_protocol::internal::v1::{Misrouted, Outcome, Routing, outcome};
 use evenkeel_protocol::v1::RequestId;
 use evenkeel_protocol::v2::WatchEvent;
 use evenkeel_protocol::v3::BatchOperation;
 use evenkeel_protocol::v3::batch_operation::Operation;
-use evenkeel_protocol::{ClusterVersion, has_bug};
 use openraft::EntryPayload;
 use prost::Message;
 
@@ -414,9 +414,7 @@ impl PartitionState {
             self.earliest_new_deadline = self.earliest_new_deadline.min(head.deadline);
         }
         match change {
-            Change::Renewed(_)
-                if renewals::may_exist(head) && self.store.cluster_version() >= ClusterVersion::V0_5 =>
-            {
+            Change::Renewed(_) if renewals::may_exist(head) => {
                 write.insert(scope.key(Kind::Renewal, key), renewals::encode(head));
                 return Ok(());
             }

@@ -1,6 +1,6 @@
 //! Renews large records without writing their values again.
 //!
-//! From cluster version 0.5 on, a touch of a large record writes a row `t` with the new deadline. That overrides the
+//! A touch of a large record writes a row `t` with the new deadline. That overrides the
 //! deadline in row `r` until the record is written or deleted. Each replica decides this by itself: snapshots and hashes
 //! see only whole records.
 

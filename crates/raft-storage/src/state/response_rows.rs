@@ -221,13 +221,12 @@ mod tests {
     }
 
     #[test]
-    fn release_0_1_0_skips_the_fingerprint() {
+    fn a_response_is_read_with_and_without_its_fingerprint() {
         let outcome = Outcome { outcome: Some(outcome::Outcome::Superseded(Default::default())) };
         for fingerprint in [Some(Fingerprint::of(&[])), None] {
             let response = Response { sequence: 1, position: 2, outcome: outcome.clone(), fingerprint };
             let mut bytes = Vec::new();
             response.encode(&mut bytes);
-            assert_eq!(Outcome::decode(&bytes[16..]).unwrap(), outcome);
             assert_eq!(bytes[16..] == outcome.encode_to_vec(), fingerprint.is_none());
             assert_eq!(Response::decode(&bytes).unwrap(), response);
         }

@@ -17,16 +17,14 @@
 //! | 4 end, last | [`SnapshotEnd`]: counts, and CRC32C of all bytes before this frame |
 //!
 //! Format 1 has no changes for watchers: the receiver's first available change is the one after the sender's
-//! last. Format 2 has all that the sender retains. Release 0.1.0 refuses format 2, so it is sent from cluster
-//! version 0.2 on. Format 3 is format 2 with fences. It is sent exactly if the partition has any, so an older
-//! release refuses the snapshot instead of losing them. Format 4 is sent, likewise, if the partition has had a TTL
-//! or a rule, and format 5 if it has taken part in a split. All formats are always accepted.
+//! last. It is only received. Format 2 has all that the sender retains. Format 3 is format 2 with fences, and is sent
+//! exactly if the partition has any. Format 4 is sent, likewise, if the partition has had a TTL or a rule, and
+//! format 5 if it has taken part in a split. All formats are accepted.
 
 use std::sync::Arc;
 use std::{fmt, io};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use evenkeel_protocol::ClusterVersion;
 use futures::{Stream, StreamExt};
 use prost::Message;
 use tokio::sync::mpsc;
@@ -37,9 +35,9 @@ use super::renewals;
 use super::request_ids::RequestIds;
 use super::response_rows::Response;
 use super::snapshot_frames::{
-    FORMAT_WITH_CHANGES, FORMAT_WITH_CLOCK, FORMAT_WITH_FENCES, FORMAT_WITH_SPLIT, FORMAT_WITHOUT_CHANGES,
-    FRAME_CHANGES, FRAME_CHANGES_LOST, FRAME_END, FRAME_FENCE, FRAME_HEADER, FRAME_RECORD, FRAME_REQUEST,
-    FRAME_ROUTING, SnapshotEnd, SnapshotHeader,
+    FORMAT_WITH_CHANGES, FORMAT_WITH_CLOCK, FORMAT_WITH_FENCES, FORMAT_WITH_SPLIT, FRAME_CHANGES,
+    FRAME_CHANGES_LOST, FRAME_END, FRAME_FENCE, FRAME_HEADER, FRAME_RECORD, FRAME_REQUEST, FRAME_ROUTING,
+    SnapshotEnd, SnapshotHeader,
 };
 use super::snapshot_receiver::{ReceivedGeneration, SnapshotReceiver};
 use super::store_inner::StoreInner;
@@ -208,17 +206,14 @@ impl SnapshotChunks {
         let scope = Scope { partition, generation: row.generation };
         let all = |kind| view.range(&scope.prefix(kind), &scope.end(kind));
         let mut fences = all(Kind::Fence).peekable();
-        // A fence proves cluster version 0.3, even if this broker has not heard of it yet.
         let format = match fences.peek() {
             _ if row.split.is_some() => FORMAT_WITH_SPLIT,
             _ if row.has_routing || row.last_token > 0 || row.expiring > 0 || row.clock_ms > 0 => {
                 FORMAT_WITH_CLOCK
             }
             Some(_) => FORMAT_WITH_FENCES,
-            None if store.cluster_version() >= ClusterVersion::V0_2 => FORMAT_WITH_CHANGES,
-            None => FORMAT_WITHOUT_CHANGES,
+            None => FORMAT_WITH_CHANGES,
         };
-        let has_changes = format >= FORMAT_WITH_CHANGES;
         let changes_from = scope.number_key(Kind::Change, row.changes_first);
         let header = SnapshotHeader {
             format,
@@ -235,7 +230,7 @@ impl SnapshotChunks {
             timelines: row.timelines.clone(),
             split: row.split.clone(),
             torn_batch: row.torn_batch.clone(),
-            changes_first: if has_changes { row.changes_first } else { 0 },
+            changes_first: row.changes_first,
         };
         Self {
             section: Section::Header(Box::new(header)),
@@ -244,7 +239,7 @@ impl SnapshotChunks {
             records_count: row.records_count,
             fences,
             responses: Some(all(Kind::Responses)),
-            changes: has_changes.then(|| view.range(&changes_from, &scope.end(Kind::Change))),
+            changes: Some(view.range(&changes_from, &scope.end(Kind::Change))),
             buffer: BytesMut::with_capacity(CHUNK_BYTES_MAX),
             end: SnapshotEnd::default(),
             _in_flight: in_flight,

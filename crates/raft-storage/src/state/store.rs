@@ -25,9 +25,8 @@ use std::future::Future;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
-use evenkeel_protocol::ClusterVersion;
 use parking_lot::Mutex;
 
 use super::applier::Applier;
@@ -83,7 +82,6 @@ impl StateStore {
             persists_asked: AtomicU64::new(0),
             persists_done: tokio::sync::Mutex::default(),
             expedited: AtomicBool::new(false),
-            cluster_version: AtomicU32::new(ClusterVersion::V0_1.to_wire()),
             generations: Mutex::new(found.generations),
             applied_at_open: Mutex::new(found.applied),
             incarnations: Mutex::default(),
@@ -181,12 +179,6 @@ impl StateStore {
     /// has to be purged. With `false` they wait again.
     pub fn hurry(&self, expedited: bool) {
         self.inner.expedited.store(expedited, Relaxed);
-    }
-
-    /// Allows the formats of this cluster version from now on. The store starts at 0.1
-    /// each time it is opened, and never goes back to a lower version.
-    pub fn set_cluster_version(&self, version: ClusterVersion) {
-        self.inner.cluster_version.fetch_max(version.to_wire(), Relaxed);
     }
 
     /// Durably wipes these partitions. Blocks.

@@ -3,11 +3,11 @@
 use std::collections::HashMap;
 use std::io;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use evenkeel_protocol::{ClusterVersion, has_bug};
+use evenkeel_protocol::has_bug;
 use parking_lot::Mutex;
 use prost::Message;
 
@@ -38,7 +38,6 @@ pub(crate) struct StoreInner {
     /// …and how many of these requests have been served. Locked by the caller that serves them.
     pub(super) persists_done: tokio::sync::Mutex<u64>,
     pub(super) expedited: AtomicBool,
-    pub(super) cluster_version: AtomicU32,
     /// Highest generation of each partition that was ever begun.
     pub(super) generations: Mutex<HashMap<GroupId, u32>>,
     /// Index of the last entry that each partition had applied when the store was opened.
@@ -48,10 +47,6 @@ pub(crate) struct StoreInner {
 }
 
 impl StoreInner {
-    pub(crate) fn cluster_version(&self) -> ClusterVersion {
-        ClusterVersion::from_wire(self.cluster_version.load(Relaxed))
-    }
-
     /// Marks a partition as in use for as long as the result lives.
     pub(super) fn claim(&self, partition: GroupId) -> Result<Arc<()>, OpenPartitionError> {
         let mut open = self.open_partitions.lock();

@@ -37,7 +37,7 @@ pub enum Kind {
     CheckpointEnd = 9,
     /// Start of what is written and synced at once; see [`super::batches`].
     Batch = 10,
-    /// The group is gone, with its vote, positions and entries. Written from cluster version 0.3 on.
+    /// The group is gone, with its vote, positions and entries.
     Forget = 11,
 }
 

@@ -1,11 +1,11 @@
 //! Moves of one replica. The test takes the gateway's part: it writes the map, and asks for the steps.
 
 use evenkeel_cluster::map::{ClusterMap, GroupEntry, Placed};
+use evenkeel_protocol::Priority;
 use evenkeel_protocol::internal::v1::change_members_request::Step;
 use evenkeel_protocol::internal::v1::change_members_response::Result as Changed;
 use evenkeel_protocol::internal::v1::membership_client::MembershipClient;
 use evenkeel_protocol::internal::v1::step_down_response::Result as StepDown;
-use evenkeel_protocol::{ClusterVersion, Priority};
 
 use super::*;
 
@@ -42,12 +42,8 @@ impl Mover {
         };
         let cluster = Cluster::with(brokers, configure).await;
         for node in 0..brokers {
-            let is_agreed = async || {
-                let status = status(&cluster, node).await;
-                (status.cluster_version >= ClusterVersion::V0_3.to_wire() && !status.cluster_uuid.is_empty())
-                    .then_some(())
-            };
-            eventually("the cluster version rises", is_agreed).await;
+            let has_uuid = async || (!status(&cluster, node).await.cluster_uuid.is_empty()).then_some(());
+            eventually("the cluster has a UUID", has_uuid).await;
         }
         let request = pb::GetMapRequest { known_version: 0, or_seed: true };
         let seed = MembershipClient::new(cluster.channel(0)).get_map(request).await.unwrap().into_inner();

@@ -24,8 +24,8 @@ impl NetVote<C> for Box<Client> {
         request: VoteRequest<C>,
         option: RPCOption,
     ) -> Result<VoteResponse<C>, RPCError<C>> {
-        // Voters before 0.4.0 ignore any lease for the target of a transfer. Much later, it might be another
-        // leader's, so such a vote keeps openraft's timeout, which is shorter than a lease.
+        // Writes are paused during a transfer, so its target keeps openraft's timeout, which is shorter than a lease.
+        // The old leader then campaigns again.
         let timeout =
             if request.leadership_transfer_from.is_some() { option.hard_ttl() } else { VOTE_TIMEOUT };
         let (sent_at, candidate) = (Instant::now(), request.vote.leader_id);

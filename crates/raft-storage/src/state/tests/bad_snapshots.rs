@@ -1,6 +1,5 @@
 //! Bytes that never were a snapshot, and real snapshots that were damaged.
 
-use evenkeel_protocol::ClusterVersion;
 use proptest::prelude::*;
 use proptest::sample::Index;
 use proptest::test_runner::{Config, TestRunner};
@@ -12,15 +11,10 @@ use crate::testing::fuzz;
 
 #[test]
 fn receiver_survives_arbitrary_bytes() {
-    [ClusterVersion::V0_1, ClusterVersion::V0_2].into_iter().for_each(receive_bad_bytes);
-}
-
-fn receive_bad_bytes(version: ClusterVersion) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let entered = runtime.enter();
     let store = StateStore::open_simulated(&SimulatedState::new(), small()).unwrap();
     drop(entered);
-    store.set_cluster_version(version);
     let intact = runtime.block_on(async {
         let mut partition = Partition::open(&store, 1);
         partition.apply_entries(vec![membership(1)]).await;

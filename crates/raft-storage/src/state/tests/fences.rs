@@ -1,6 +1,6 @@
 //! Fenced writes.
 
-use evenkeel_protocol::{ClusterVersion, Position};
+use evenkeel_protocol::Position;
 use openraft::storage::RaftStateMachine;
 
 use super::snapshots::{cleaned, moved, receive, sent};
@@ -87,7 +87,6 @@ async fn only_a_snapshot_with_fences_has_format_3() {
         let end = 5 + u32::from_le_bytes(bytes[1..5].try_into().unwrap()) as usize;
         (SnapshotHeader::decode(&bytes[5..end]).unwrap(), end)
     };
-    // The store has not heard of cluster version 0.3 yet.
     let mut fenced = Partition::open(&here, 1);
     fenced.apply(&["^p/0/1 put a x"]).await;
     let mut bytes = sent(&mut fenced).await.1.concat();
@@ -99,7 +98,6 @@ async fn only_a_snapshot_with_fences_has_format_3() {
     let refused = receive(there.snapshot_receiver(1).await.unwrap(), &[bytes.into()]).await.unwrap_err();
     assert!(refused.to_string().contains("has a fence"), "{refused}");
 
-    here.set_cluster_version(ClusterVersion::V0_3);
     let mut plain = Partition::open(&here, 2);
     plain.apply(&["put a x"]).await;
     assert_eq!(header(&sent(&mut plain).await.1.concat()).0.format, 2);

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use evenkeel_protocol::Position;
 use evenkeel_protocol::v2::WatchEvent;
-use evenkeel_protocol::{ClusterVersion, Position};
 use proptest::prelude::*;
 
 use super::*;
@@ -212,13 +212,13 @@ fn command_text(id: Id, ops: &[Op]) -> String {
     id + &ops.collect::<Vec<_>>().join(" ; ")
 }
 
-fn steps(version: ClusterVersion) -> impl Strategy<Value = Vec<Step>> {
-    let has_ttls = version >= ClusterVersion::V0_4;
+/// Without TTLs, a partition stores other rows and sends another format of snapshot.
+fn steps(has_ttls: bool) -> impl Strategy<Value = Vec<Step>> {
     let mut verbs = vec![Verb::Put { ttl_ms: None }, Verb::Put { ttl_ms: None }, Verb::Delete];
     for ttl_ms in [None, Some(1_000), Some(3_000)].into_iter().filter(|_| has_ttls) {
         verbs.extend([Verb::Put { ttl_ms }, Verb::Increment { ttl_ms }, Verb::Touch]);
     }
-    if version >= ClusterVersion::V0_5 {
+    if has_ttls {
         verbs.extend([None, Some(3_000)].map(|ttl_ms| Verb::SetTtl { ttl_ms }));
         verbs.extend([Verb::Update, Verb::Get, Verb::Lock].repeat(2));
     }
@@ -243,7 +243,7 @@ fn steps(version: ClusterVersion) -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..16)
 }
 
-async fn run(stores: [&StateStore; 2], id: GroupId, version: ClusterVersion, steps: Vec<Step>) {
+async fn run(stores: [&StateStore; 2], id: GroupId, steps: Vec<Step>) {
     let [mut here, mut there] = stores;
     let mut partition = Partition::open(here, id);
     let mut model = Model::default();
@@ -265,9 +265,6 @@ async fn run(stores: [&StateStore; 2], id: GroupId, version: ClusterVersion, ste
             Step::Install => {
                 partition = super::snapshots::moved(&mut partition, there, id).await;
                 std::mem::swap(&mut here, &mut there);
-                if version == ClusterVersion::V0_1 {
-                    model.reported.clear();
-                }
             }
         }
         assert_eq!(partition.keys(), model.keys());
@@ -303,12 +300,11 @@ fn page_by_page(partition: &Partition, first: Position) -> Vec<WatchEvent> {
 /// Works for stores on disk and simulated ones; snapshots go from one to the other and back.
 fn does_what_a_plain_map_does(runtime: &tokio::runtime::Runtime, [here, there]: [&StateStore; 2]) {
     let partitions = AtomicU32::new(1);
-    for version in [ClusterVersion::V0_1, ClusterVersion::V0_2, ClusterVersion::V0_4, ClusterVersion::V0_5] {
-        [here, there].iter().for_each(|store| store.set_cluster_version(version));
-        let config = ProptestConfig { cases: 50, failure_persistence: None, ..ProptestConfig::default() };
-        proptest!(config, |(steps in steps(version))| {
+    for has_ttls in [false, true] {
+        let config = ProptestConfig { cases: 100, failure_persistence: None, ..ProptestConfig::default() };
+        proptest!(config, |(steps in steps(has_ttls))| {
             let id = partitions.fetch_add(1, Ordering::Relaxed);
-            runtime.block_on(run([here, there], id, version, steps));
+            runtime.block_on(run([here, there], id, steps));
         });
     }
 }

@@ -1,7 +1,5 @@
 //! The size of a partition, and the progress of a snapshot.
 
-use evenkeel_protocol::ClusterVersion;
-
 use super::snapshots::{moved, sent};
 use super::*;
 use crate::lsm::database::Rows;
@@ -46,7 +44,6 @@ async fn size_of_an_older_release_is_estimated() {
 #[tokio::test]
 async fn received_bytes_grow_to_the_senders_size() {
     let ((_a, here), (_b, there)) = (open_store(small()), open_store(small()));
-    here.set_cluster_version(ClusterVersion::V0_2);
     let mut leader = Partition::open(&here, 1);
     for key in 0..8 {
         leader.apply(&[&format!("put {key} {}", "v".repeat(100_000))]).await;

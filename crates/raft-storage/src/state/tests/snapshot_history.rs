@@ -1,9 +1,9 @@
 //! The change history in snapshots of format 2.
 
+use evenkeel_protocol::Position;
 use evenkeel_protocol::internal::v1::Recovery;
 use evenkeel_protocol::v1::watch_event;
 use evenkeel_protocol::v2::WatchEvent;
-use evenkeel_protocol::{ClusterVersion, Position};
 use openraft::storage::RaftStateMachine;
 
 use super::changes::reported;
@@ -24,12 +24,6 @@ fn fixture_log() -> Vec<raft::Entry> {
     let commands = ["#1.1 put a x", "put b y ; put c z", "del b", "#2.4 put a y v7"];
     let commands = commands.iter().zip(2..).map(|(text, index)| entry(index, parse(text)));
     std::iter::once(membership(1)).chain(commands).collect()
-}
-
-fn store_at_0_2(options: StoreOptions) -> (TempDir, StateStore) {
-    let (dir, store) = open_store(options);
-    store.set_cluster_version(ClusterVersion::V0_2);
-    (dir, store)
 }
 
 async fn install(store: &StateStore, applied: u64, chunks: &[Bytes]) -> Partition {
@@ -54,7 +48,7 @@ async fn a_snapshot_of_release_0_2_0_opens() {
 }
 
 #[tokio::test]
-async fn history_is_sent_from_cluster_version_0_2_on() {
+async fn a_snapshot_carries_the_history() {
     let ((_a, here), (dir, there)) = (open_store(small()), open_store(small()));
     let mut leader = Partition::open(&here, 1);
     leader.apply_entries(fixture_log()).await;
@@ -62,10 +56,6 @@ async fn history_is_sent_from_cluster_version_0_2_on() {
         let length = u32::from_le_bytes(chunks[0][1..5].try_into().unwrap()) as usize;
         SnapshotHeader::decode(&chunks[0][5..5 + length]).unwrap().format
     };
-    assert_eq!(format(sent(&mut leader).await.1), 1);
-    assert_eq!(moved(&mut leader, &there, 1).await.reader.first_available_position(), Position(5));
-
-    here.set_cluster_version(ClusterVersion::V0_2);
     assert_eq!(format(sent(&mut leader).await.1), 2);
     let mut tail = moved(&mut leader, &there, 1).await;
     assert_eq!(tail.reader.first_available_position(), Position(1));
@@ -83,7 +73,7 @@ async fn the_receiver_keeps_what_both_brokers_limits_allow() {
     let bytes = StoreOptions { changes_retained_bytes_max: 4_500, ..small() };
     let command = format!("put k {}", "x".repeat(1_000));
     for (sender, receiver) in [(count(4), small()), (small(), count(4)), (small(), bytes)] {
-        let (_a, here) = store_at_0_2(sender);
+        let (_a, here) = open_store(sender);
         let mut leader = Partition::open(&here, 1);
         for _ in 0..4 {
             leader.apply(&[command.as_str(); 5]).await;
@@ -107,7 +97,7 @@ async fn the_receiver_keeps_what_both_brokers_limits_allow() {
 #[tokio::test]
 async fn received_changes_are_trimmed_by_later_writes() {
     let options = StoreOptions { changes_retained_max: 4, ..small() };
-    let ((_a, here), (_b, there)) = (store_at_0_2(small()), open_store(options));
+    let ((_a, here), (_b, there)) = (open_store(small()), open_store(options));
     let mut leader = Partition::open(&here, 1);
     leader.apply(&["put k 1", "put k 2", "put k 3"]).await;
     let mut tail = moved(&mut leader, &there, 1).await;
@@ -132,7 +122,6 @@ async fn damaged_change_does_not_block_a_snapshot() {
     assert!(damage_blobs(&tree, "damaged") > 0);
 
     let here = StateStore::open(dir.path(), small()).unwrap();
-    here.set_cluster_version(ClusterVersion::V0_2);
     let whole = sent(&mut Partition::open(&here, 1)).await.1.concat();
     let (_b, there) = open_store(small());
     let tail = install(&there, 3, &whole.chunks(7).map(Bytes::copy_from_slice).collect::<Vec<_>>()).await;

@@ -4,8 +4,6 @@ use std::io;
 use std::ops::Range;
 use std::path::Path;
 
-use evenkeel_protocol::ClusterVersion;
-
 use super::markers::{finish, hasher_now};
 use super::snapshots::{cleaned, moved};
 use super::*;
@@ -52,12 +50,11 @@ impl StateView for Counted<Box<dyn StateView>> {
     }
 }
 
-fn counted(version: ClusterVersion) -> (StateStore, Arc<Mutex<Work>>) {
+fn counted() -> (StateStore, Arc<Mutex<Work>>) {
     let work = Arc::<Mutex<Work>>::default();
     let database = Arc::new(Counted(SimulatedState::new().open(), work.clone()));
     let store =
         StateStore::start(database, Offload::InPlace, Path::new("counted"), small(), Arc::default()).unwrap();
-    store.set_cluster_version(version);
     (store, work)
 }
 
@@ -74,7 +71,7 @@ async fn with_records(store: &StateStore, bytes: usize) -> Partition {
 
 #[tokio::test]
 async fn a_list_reads_no_range_beyond_its_prefix() {
-    let (store, work) = counted(ClusterVersion::V0_5);
+    let (store, work) = counted();
     let mut partition = Partition::open(&store, 1);
     partition.apply(&["put a 1 ; put a/1 1 ; put a0 1 ; put b 1"]).await;
     let row = |key: &[u8]| Scope { partition: 1, generation: 0 }.key(Kind::Record, key);
@@ -88,37 +85,35 @@ async fn a_list_reads_no_range_beyond_its_prefix() {
 }
 
 #[tokio::test]
-async fn touches_write_no_values_from_cluster_version_0_5_on() {
+async fn touches_write_no_large_values() {
     let mut hashes = Vec::new();
-    for (version, written) in [(ClusterVersion::V0_4, 300_000..310_000), (ClusterVersion::V0_5, 1..1_000)] {
-        let (store, work) = counted(version);
-        let mut partition = with_records(&store, 100_000).await;
-        work.lock().commits.clear();
-        partition.apply(&["touch 0 ; touch 2 ; touch 3"]).await;
-        store.persist().await.unwrap();
-        let bytes: usize = work.lock().commits.iter().sum();
-        assert!(written.contains(&bytes), "{bytes} at {version}");
+    let (store, work) = counted();
+    let mut partition = with_records(&store, 100_000).await;
+    work.lock().commits.clear();
+    partition.apply(&["touch 0 ; touch 2 ; touch 3"]).await;
+    store.persist().await.unwrap();
+    let bytes: usize = work.lock().commits.iter().sum();
+    assert!((1..1_000).contains(&bytes), "{bytes}");
 
-        // Without the versions in memory.
-        drop(partition);
-        let mut partition = Partition::open(&store, 1);
-        assert_eq!(partition.apply(&["tick 2000 6000 0 1"]).await, ["@7 v1+ v0+"]);
-        let mut copy = moved(&mut partition, &counted(version).0, 1).await;
-        for partition in [&mut partition, &mut copy] {
-            let reader = &partition.reader;
-            let mut found = reader.list_page(b"", b"", b"", 9, usize::MAX).unwrap().records;
-            found.extend(reader.get_many(vec!["2".into()], usize::MAX).unwrap().records);
-            found.extend(reader.get(b"3").unwrap());
-            assert_eq!(found.iter().map(|record| record.expires_in_ms).collect::<Vec<_>>(), [1_000; 5]);
-            hashes.push(finish(hasher_now(partition).await).await);
-        }
+    // Without the versions in memory.
+    drop(partition);
+    let mut partition = Partition::open(&store, 1);
+    assert_eq!(partition.apply(&["tick 2000 6000 0 1"]).await, ["@7 v1+ v0+"]);
+    let mut copy = moved(&mut partition, &counted().0, 1).await;
+    for partition in [&mut partition, &mut copy] {
+        let reader = &partition.reader;
+        let mut found = reader.list_page(b"", b"", b"", 9, usize::MAX).unwrap().records;
+        found.extend(reader.get_many(vec!["2".into()], usize::MAX).unwrap().records);
+        found.extend(reader.get(b"3").unwrap());
+        assert_eq!(found.iter().map(|record| record.expires_in_ms).collect::<Vec<_>>(), [1_000; 5]);
+        hashes.push(finish(hasher_now(partition).await).await);
     }
-    assert!(hashes.iter().all(|hash| *hash == hashes[0]), "{hashes:?}");
+    assert_eq!(hashes[0], hashes[1]);
 }
 
 #[tokio::test]
 async fn a_renewal_goes_with_its_record() {
-    let (store, _) = counted(ClusterVersion::V0_5);
+    let (store, _) = counted();
     let renewals = || store.inner.database.view().unwrap().range(b"t", b"u").count();
     let mut partition = with_records(&store, 2_000).await;
     partition.apply(&["touch 0 ; touch 1 ; touch 2 ; touch 3"]).await;
@@ -133,7 +128,7 @@ async fn a_renewal_goes_with_its_record() {
 
 #[tokio::test]
 async fn setting_ttls_rewrites_a_bounded_amount_at_a_time() {
-    let (store, work) = counted(ClusterVersion::V0_5);
+    let (store, work) = counted();
     let mut partition = with_records(&store, 1 << 20).await;
     let refused = partition.apply(&["ttl 0 ; ttl 1 ; ttl 2 ; ttl 3"]).await.remove(0);
     assert!(refused.ends_with("nothing was written, so split the batch"), "{refused}");
