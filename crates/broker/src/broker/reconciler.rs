@@ -31,7 +31,7 @@ use crate::error::BrokerError;
 use crate::membership::reconcile::{self, Local, Step};
 use crate::membership::removal;
 use crate::replica::lost_positions::SkipRequest;
-use crate::replica::participation::Fence;
+use crate::replica::participation::RecoveryBarrier;
 use crate::watermarks::history::Watermark;
 
 /// After a pass that could not write the data directory, or whose map may be an old copy's.
@@ -453,7 +453,9 @@ impl Reconciler {
         let promoter = parts.promoter();
         new.iter().for_each(|replica| promoter.promote(replica));
         for replica in lost {
-            replica.participation().begin_recovery(Fence::new(parts.validated.node, BTreeSet::new()));
+            replica
+                .participation()
+                .begin_recovery(RecoveryBarrier::new(parts.validated.node, BTreeSet::new()));
             parts.status.changed(replica.partition());
             self.drivers.recover(replica);
         }

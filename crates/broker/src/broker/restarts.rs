@@ -8,7 +8,7 @@ use super::drivers::Drivers;
 use super::parts::Parts;
 use crate::error::BrokerError;
 use crate::replica::Replica;
-use crate::replica::fence::vote_order;
+use crate::replica::barrier::vote_order;
 use crate::replica::lost_positions::SkipRequest;
 use crate::replica::start::Stored;
 use crate::watermarks::history::Watermark;

@@ -7,7 +7,7 @@ use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_raft_storage::type_config::raft::Vote;
 use tokio::time::timeout;
 
-use crate::replica::fence::vote_order;
+use crate::replica::barrier::vote_order;
 use crate::replica::{Replica, lost_positions};
 use crate::replication::peer::Peer;
 use crate::replication::wire;
@@ -45,7 +45,7 @@ pub async fn report(replica: &Replica, request: &pb::StandingRequest) -> pb::Sta
     }
     let confirmed =
         request.confirm && replica.leads().is_some() && replica.confirm_leadership().await.is_ok();
-    // Not a vote that a transfer has only prepared: it may never be given, and would fence off a leader that stays.
+    // Not a vote that a transfer has only prepared: it may never be given, and would shut out a leader that stays.
     let before = replica.log().given_vote().map(|vote| vote_order(&vote));
     let leads = replica.leads().is_some_and(|epoch| before == Some((epoch.term, epoch.node.0)));
     // The leader still counts what that replica acknowledged before it lost its data.

@@ -12,7 +12,7 @@ use crate::disk::open::{check_states_reach_log, hosted};
 use crate::error::BrokerError;
 use crate::registry::Registry;
 use crate::replica::Replica;
-use crate::replica::participation::{Fence, Stage};
+use crate::replica::participation::{RecoveryBarrier, Stage};
 use crate::replica::start::{Host, Stored};
 
 /// Starts replicas and lists them.
@@ -125,11 +125,11 @@ fn initial_stage(stored: &Stored, node: NodeId, marks: &RecoveringReplicas) -> S
         Stage::Undetermined
     } else {
         let relies_on = marks.relies_on.iter().filter(|(of, _)| *of == group).map(|(_, node)| NodeId(*node));
-        let fence = Fence::new(node, relies_on.collect::<BTreeSet<_>>());
+        let barrier = RecoveryBarrier::new(node, relies_on.collect::<BTreeSet<_>>());
         Stage::Recovering(match stored.log.vote() {
-            _ if marks.old_copies.contains(&group) => fence.with_old_copy(),
-            None => fence.awaiting_skip(),
-            Some(_) => fence,
+            _ if marks.old_copies.contains(&group) => barrier.with_old_copy(),
+            None => barrier.awaiting_skip(),
+            Some(_) => barrier,
         })
     }
 }

@@ -1,6 +1,6 @@
 //! Fills a replica that lost its data or that a move adds, by the rules in [`crate::replica::participation`].
 //!
-//! The recovering replica asks the others for their hard state until it knows the fence and a leader's last
+//! The recovering replica asks the others for their hard state until it knows the barrier and a leader's last
 //! entry. It takes full part once it durably holds that entry. Until then, the data directory marks it.
 
 use std::collections::BTreeSet;
@@ -20,7 +20,7 @@ use super::hard_state;
 use crate::disk::marks::Marks;
 use crate::election::elector::Elector;
 use crate::replica::Replica;
-use crate::replica::fence::{Report, vote_order};
+use crate::replica::barrier::{Report, vote_order};
 use crate::replication::network::VOTE_TIMEOUT;
 use crate::replication::peers::Peers;
 use crate::replication::wire;
@@ -155,7 +155,7 @@ impl Recovery<'_> {
         self.goal.filter(|(vote, _)| replica.participation().refusal(replica.partition(), vote).is_none())
     }
 
-    /// Raises the fence by the others' votes, and moves the goal to the newest leader.
+    /// Raises the barrier by the others' votes, and moves the goal to the newest leader.
     async fn collect_hard_states(&mut self) {
         let (replica, peers) = (self.replica, self.peers);
         let is_late = clock::now() >= self.elections_end_at;

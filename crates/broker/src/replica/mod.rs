@@ -11,10 +11,10 @@
 //! - [`participation`] says whether the replica may vote, [`quiescence`] whether it sends heartbeats, and
 //!   [`leader_scope`] ends leader-only services with the leadership.
 
+pub mod barrier;
 pub mod batcher;
 mod check_quorum;
 mod commits;
-pub mod fence;
 mod gate;
 pub mod lag;
 pub mod leader_scope;

@@ -4,8 +4,8 @@
 //! that a move adds is no different: its broker may have held the partition before. While it is *recovering*:
 //!
 //! 1. It does not campaign, and votes only where nobody could be elected without it.
-//! 2. It accepts no leader that it may once have voted against. The [`Fence`] decides both.
-//! 3. It takes full part once it durably holds all that its leader held at some time after the fence.
+//! 2. It accepts no leader that it may once have voted against. The [`RecoveryBarrier`] decides both.
+//! 3. It takes full part once it durably holds all that its leader held at some time after the barrier.
 //!
 //! `docs/internals/storage.md` and `membership.md` beside it argue why this loses nothing.
 
@@ -14,8 +14,8 @@ use evenkeel_protocol::{NodeId, PartitionId};
 use evenkeel_raft_storage::type_config::raft::{LogId, Vote};
 use parking_lot::Mutex;
 
-pub use super::fence::Fence;
-use super::fence::Report;
+pub use super::barrier::RecoveryBarrier;
+use super::barrier::Report;
 
 /// Whether the other replicas for which `is_intact` holds suffice for the one on `node` to recover. Of two
 /// replicas, both took part in every decision, so the other one suffices although it is no quorum.
@@ -28,7 +28,7 @@ pub fn can_recover(set: &ReplicaSet, node: NodeId, is_intact: impl Fn(NodeId) ->
 pub enum Stage {
     /// It found an empty disk, and does not know yet whether the cluster is new.
     Undetermined,
-    Recovering(Fence),
+    Recovering(RecoveryBarrier),
     Voter,
     /// It differs from the majority, and is stopped until an operator rebuilds it.
     Quarantined,
@@ -44,35 +44,35 @@ impl Participation {
     }
 
     /// The replica has turned out to have lost its data.
-    pub fn begin_recovery(&self, fence: Fence) {
+    pub fn begin_recovery(&self, barrier: RecoveryBarrier) {
         let mut stage = self.0.lock();
         assert!(matches!(*stage, Stage::Undetermined | Stage::Quarantined), "recovery begins in {stage:?}");
         if matches!(*stage, Stage::Undetermined) {
-            *stage = Stage::Recovering(fence);
+            *stage = Stage::Recovering(barrier);
         }
     }
 
     /// Records what an intact replica reports.
     pub fn record(&self, node: NodeId, report: Report) {
-        if let Stage::Recovering(fence) = &mut *self.0.lock() {
-            fence.record(node, report);
+        if let Stage::Recovering(barrier) = &mut *self.0.lock() {
+            barrier.record(node, report);
         }
     }
 
     /// Whether it recovers from an old or incomplete copy, and so still has data.
     pub fn has_old_copy(&self) -> bool {
-        matches!(&*self.0.lock(), Stage::Recovering(fence) if fence.has_old_copy())
+        matches!(&*self.0.lock(), Stage::Recovering(barrier) if barrier.has_old_copy())
     }
 
-    /// See [`Fence::survivor_to_skip`].
+    /// See [`RecoveryBarrier::survivor_to_skip`].
     pub fn survivor_to_skip(&self) -> Option<(NodeId, Vote)> {
-        let Stage::Recovering(fence) = &*self.0.lock() else { return None };
-        fence.survivor_to_skip()
+        let Stage::Recovering(barrier) = &*self.0.lock() else { return None };
+        barrier.survivor_to_skip()
     }
 
-    /// See [`Fence::is_ahead_of_other_voter`].
+    /// See [`RecoveryBarrier::is_ahead_of_other_voter`].
     pub fn is_ahead_of_other_voter(&self, last_log_id: Option<LogId>) -> bool {
-        matches!(&*self.0.lock(), Stage::Recovering(fence) if fence.is_ahead_of_other_voter(last_log_id))
+        matches!(&*self.0.lock(), Stage::Recovering(barrier) if barrier.is_ahead_of_other_voter(last_log_id))
     }
 
     /// Makes the replica a voter. Returns `false` if it is quarantined.
@@ -109,7 +109,7 @@ impl Participation {
         match &*self.0.lock() {
             Stage::Voter => false,
             Stage::Undetermined | Stage::Quarantined => true,
-            Stage::Recovering(fence) => !fence.may_elect(candidate, last_log_id),
+            Stage::Recovering(barrier) => !barrier.may_elect(candidate, last_log_id),
         }
     }
 
@@ -118,7 +118,7 @@ impl Participation {
         let reason = match &*self.0.lock() {
             Stage::Voter => None,
             Stage::Undetermined => Some("it may be new, or have lost its disk"),
-            Stage::Recovering(fence) => fence.refusal(leader),
+            Stage::Recovering(barrier) => barrier.refusal(leader),
             Stage::Quarantined => Some("it is quarantined"),
         }?;
         Some(format!("the replica of partition {partition} is not a voter yet: {reason}"))
@@ -129,14 +129,14 @@ impl Participation {
 mod tests {
     use super::*;
 
-    fn fence() -> Fence {
-        Fence::new(NodeId(0), [].into())
+    fn barrier() -> RecoveryBarrier {
+        RecoveryBarrier::new(NodeId(0), [].into())
     }
 
     #[test]
     fn only_an_intact_replica_votes_for_anybody() {
         let withholds = |stage| Participation::new(stage).withholds_vote(&Vote::new(4, 1), None);
-        let stages = [Stage::Undetermined, Stage::Recovering(fence()), Stage::Voter, Stage::Quarantined];
+        let stages = [Stage::Undetermined, Stage::Recovering(barrier()), Stage::Voter, Stage::Quarantined];
         assert_eq!(stages.map(withholds), [true, true, false, true]);
     }
 
@@ -144,7 +144,7 @@ mod tests {
     fn quarantine_is_final() {
         let participation = Participation::new(Stage::Undetermined);
         participation.quarantine();
-        participation.begin_recovery(fence());
+        participation.begin_recovery(barrier());
         assert!(!participation.promote() && participation.is_quarantined());
     }
 }

@@ -8,7 +8,7 @@ use evenkeel_raft_storage::type_config::raft::Vote;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 
-use super::fence::vote_order;
+use super::barrier::vote_order;
 use super::{RaftMetrics, Replica};
 use crate::clock;
 use crate::replication::in_flight::InFlightGuard;

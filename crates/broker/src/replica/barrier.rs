@@ -1,8 +1,8 @@
 //! Which leaders an empty replica accepts, and which candidates it may elect. Pure.
 //!
 //! The replica collects reports from intact ones. The reporter with the most up-to-date log names the group's
-//! members. Once each set of voters among them has reported sufficiently, the members' highest vote is the *fence*.
-//! Leaders below the fence are refused. So are leaders that have not reported, because reporting also makes a
+//! members. Once each set of voters among them has reported sufficiently, the members' highest vote is the *barrier*.
+//! Leaders below the barrier are refused. So are leaders that have not reported, because reporting also makes a
 //! leader expect a shorter log.
 //!
 //! If most replicas are lost for good, an operator names the survivors with `--rely-on`. They replace the quorum
@@ -36,7 +36,7 @@ pub struct Report {
 
 /// What other replicas have reported to an empty one.
 #[derive(Debug)]
-pub struct Fence {
+pub struct RecoveryBarrier {
     node: NodeId,
     /// The survivors that an operator named; otherwise empty.
     relies_on: BTreeSet<NodeId>,
@@ -46,7 +46,7 @@ pub struct Fence {
     has_old_copy: bool,
 }
 
-impl Fence {
+impl RecoveryBarrier {
     pub fn new(node: NodeId, relies_on: BTreeSet<NodeId>) -> Self {
         Self { node, relies_on, reports: BTreeMap::new(), awaits_skip: false, has_old_copy: false }
     }
@@ -114,7 +114,7 @@ impl Fence {
         if !self.reports.contains_key(&NodeId(leader.leader_id.node_id)) {
             return Some("this leader has not reported its vote");
         }
-        self.is_fenced(newest, leader).then_some("a newer leader or candidate is known")
+        self.is_below(newest, leader).then_some("a newer leader or candidate is known")
     }
 
     /// Whether nobody can be elected without this replica, and the candidate holds every committed entry that
@@ -149,7 +149,7 @@ impl Fence {
         newest.members.with_learners().filter_map(|node| self.reports.get(&node)?.vote)
     }
 
-    fn is_fenced(&self, newest: &Report, vote: &Vote) -> bool {
+    fn is_below(&self, newest: &Report, vote: &Vote) -> bool {
         self.votes(newest).any(|known| vote_order(vote) < vote_order(&known))
     }
 
@@ -221,11 +221,11 @@ mod tests {
         }
     }
 
-    /// The fence of broker 0, after these brokers have reported the same.
-    fn fence(reporters: &[u64], report: &Report) -> Fence {
-        let mut fence = Fence::new(NodeId(0), BTreeSet::new());
-        reporters.iter().for_each(|node| fence.record(NodeId(*node), report.clone()));
-        fence
+    /// The barrier of broker 0, after these brokers have reported the same.
+    fn barrier(reporters: &[u64], report: &Report) -> RecoveryBarrier {
+        let mut barrier = RecoveryBarrier::new(NodeId(0), BTreeSet::new());
+        reporters.iter().for_each(|node| barrier.record(NodeId(*node), report.clone()));
+        barrier
     }
 
     #[test]
@@ -249,7 +249,7 @@ mod tests {
         ];
         for (members, reporters, expected) in table {
             let accepts = |is_late| {
-                fence(reporters, &Report { is_late, ..report(members) }).refusal(&leader()).is_none()
+                barrier(reporters, &Report { is_late, ..report(members) }).refusal(&leader()).is_none()
             };
             assert_eq!([false, true].map(accepts), expected, "{members:?} {reporters:?}");
         }
@@ -257,27 +257,27 @@ mod tests {
 
     #[test]
     fn the_most_up_to_date_log_names_the_members() {
-        let mut fence = fence(&[1, 2], &report([&[0, 1, 2], &[], &[]]));
-        fence.record(NodeId(2), Report { last_log_id: entry(20), ..report([&[2, 3, 4], &[], &[0]]) });
-        assert!(fence.refusal(&leader()).is_some(), "brokers 3 and 4 may have elected another");
-        fence.record(NodeId(3), Report { vote: Some(Vote::new(5, 3)), ..report([&[0, 1, 2], &[], &[]]) });
-        assert!(fence.refusal(&leader()).is_some());
-        assert_eq!(fence.refusal(&Vote::new_committed(5, 3)), None);
+        let mut barrier = barrier(&[1, 2], &report([&[0, 1, 2], &[], &[]]));
+        barrier.record(NodeId(2), Report { last_log_id: entry(20), ..report([&[2, 3, 4], &[], &[0]]) });
+        assert!(barrier.refusal(&leader()).is_some(), "brokers 3 and 4 may have elected another");
+        barrier.record(NodeId(3), Report { vote: Some(Vote::new(5, 3)), ..report([&[0, 1, 2], &[], &[]]) });
+        assert!(barrier.refusal(&leader()).is_some());
+        assert_eq!(barrier.refusal(&Vote::new_committed(5, 3)), None);
     }
 
     #[test]
     fn a_leader_below_the_members_votes_is_refused() {
         let three = report([&[0, 1, 2], &[], &[]]);
-        let mut fence = fence(&[1, 2], &three);
-        fence.record(
+        let mut barrier = barrier(&[1, 2], &three);
+        barrier.record(
             NodeId(7),
             Report { vote: Some(Vote::new(9, 7)), last_log_id: entry(2), ..three.clone() },
         );
-        assert_eq!(fence.refusal(&leader()), None, "broker 7 was removed");
+        assert_eq!(barrier.refusal(&leader()), None, "broker 7 was removed");
         // It voted for broker 2 in term 5 before it lost its disk; broker 1 does not know that.
-        fence.record(NodeId(2), Report { vote: Some(Vote::new(5, 2)), ..three.clone() });
-        fence.record(NodeId(2), three);
-        let accepts = |(term, node)| fence.refusal(&Vote::new_committed(term, node)).is_none();
+        barrier.record(NodeId(2), Report { vote: Some(Vote::new(5, 2)), ..three.clone() });
+        barrier.record(NodeId(2), three);
+        let accepts = |(term, node)| barrier.refusal(&Vote::new_committed(term, node)).is_none();
         // Two replicas may lead in one term.
         assert_eq!([(4, 1), (5, 1), (5, 2), (6, 1)].map(accepts), [false, false, true, true]);
     }
@@ -286,7 +286,7 @@ mod tests {
     fn an_uncommitted_removal_needs_late_reports() {
         let accepts = |members| {
             let report = Report { is_committed: false, ..report(members) };
-            fence(&[1, 2], &report).refusal(&leader()).is_none()
+            barrier(&[1, 2], &report).refusal(&leader()).is_none()
         };
         assert!(!accepts([&[0, 1, 2], &[], &[]]) && !accepts([&[1, 2], &[], &[]]));
         assert!(accepts([&[1, 2], &[], &[0]]));
@@ -305,10 +305,10 @@ mod tests {
             ([&[0, 1], &[0, 1, 2], &[]], &[1, 2], true),
         ];
         for (members, reporters, expected) in table {
-            let fence = fence(reporters, &Report { is_late: true, ..report(members) });
-            assert_eq!(fence.may_elect(&Vote::new(5, 1), entry(9)), expected, "{members:?} {reporters:?}");
-            assert!(!fence.may_elect(&Vote::new(5, 1), entry(8)), "the candidate lacks an entry");
-            assert!(!fence.may_elect(&Vote::new(5, 7), entry(9)), "the candidate is no voter");
+            let barrier = barrier(reporters, &Report { is_late: true, ..report(members) });
+            assert_eq!(barrier.may_elect(&Vote::new(5, 1), entry(9)), expected, "{members:?} {reporters:?}");
+            assert!(!barrier.may_elect(&Vote::new(5, 1), entry(8)), "the candidate lacks an entry");
+            assert!(!barrier.may_elect(&Vote::new(5, 7), entry(9)), "the candidate is no voter");
         }
     }
 
@@ -316,9 +316,9 @@ mod tests {
     fn a_candidate_must_match_the_voters_logs_but_not_a_learners() {
         let elects = |members, last| {
             let report = Report { is_late: true, ..report(members) };
-            let mut fence = fence(&[1], &report);
-            fence.record(NodeId(2), Report { last_log_id: entry(14), ..report });
-            fence.may_elect(&Vote::new(5, 1), entry(last))
+            let mut barrier = barrier(&[1], &report);
+            barrier.record(NodeId(2), Report { last_log_id: entry(14), ..report });
+            barrier.may_elect(&Vote::new(5, 1), entry(last))
         };
         assert_eq!([8, 9].map(|last| elects([&[0, 1], &[], &[2]], last)), [false, true]);
         assert_eq!([9, 14].map(|last| elects([&[0, 1], &[1, 2], &[]], last)), [false, true]);
@@ -327,7 +327,7 @@ mod tests {
     #[test]
     fn a_replica_that_may_have_decided_alone_does_not_recover() {
         let elects = |report: Report| {
-            fence(&[1], &Report { is_late: true, ..report.clone() })
+            barrier(&[1], &Report { is_late: true, ..report.clone() })
                 .may_elect(&Vote::new(6, 1), report.last_log_id)
         };
         let (arriving, leaving) = (report([&[1], &[0], &[]]), report([&[0], &[1], &[]]));
@@ -341,21 +341,21 @@ mod tests {
     #[test]
     fn the_most_up_to_date_survivor_skips_before_any_is_helped() {
         let five = report([&[0, 1, 2, 3, 4], &[], &[]]);
-        let mut fence = Fence::new(NodeId(0), [1, 2].map(NodeId).into()).awaiting_skip();
-        fence.record(NodeId(1), Report { last_log_id: entry(12), ..five.clone() });
-        assert_eq!(fence.survivor_to_skip(), None, "broker 2 may have more");
-        fence.record(NodeId(2), five.clone());
-        assert_eq!(fence.survivor_to_skip(), Some((NodeId(1), leader())));
-        assert!(fence.refusal(&leader()).is_some() && !fence.may_elect(&Vote::new(5, 1), entry(12)));
+        let mut barrier = RecoveryBarrier::new(NodeId(0), [1, 2].map(NodeId).into()).awaiting_skip();
+        barrier.record(NodeId(1), Report { last_log_id: entry(12), ..five.clone() });
+        assert_eq!(barrier.survivor_to_skip(), None, "broker 2 may have more");
+        barrier.record(NodeId(2), five.clone());
+        assert_eq!(barrier.survivor_to_skip(), Some((NodeId(1), leader())));
+        assert!(barrier.refusal(&leader()).is_some() && !barrier.may_elect(&Vote::new(5, 1), entry(12)));
 
         let skipped = lost_positions::skip_from(12, 4, NodeId(1), 0);
         let vote = Vote::new(skipped.leader_id.term + 1, 1);
-        fence.record(
+        barrier.record(
             NodeId(1),
             Report { vote: Some(vote), last_log_id: Some(skipped), can_skip: false, ..five },
         );
-        assert!(fence.survivor_to_skip().is_none() && fence.may_elect(&vote, Some(skipped)));
-        assert!(fence.refusal(&leader()).is_some(), "it has led among the lost positions");
+        assert!(barrier.survivor_to_skip().is_none() && barrier.may_elect(&vote, Some(skipped)));
+        assert!(barrier.refusal(&leader()).is_some(), "it has led among the lost positions");
     }
 
     #[test]
@@ -368,31 +368,33 @@ mod tests {
             ("the other of two has every write", &[1], two, false),
         ];
         for (case, reporters, report, expected) in table {
-            let mut fence = Fence::new(NodeId(0), [NodeId(1)].into()).awaiting_skip();
-            reporters.iter().for_each(|node| fence.record(NodeId(*node), report.clone()));
-            assert_eq!(fence.survivor_to_skip().is_some(), expected, "{case}");
-            assert_eq!(fence.may_elect(&Vote::new(5, 1), entry(9)), !expected, "{case}");
+            let mut barrier = RecoveryBarrier::new(NodeId(0), [NodeId(1)].into()).awaiting_skip();
+            reporters.iter().for_each(|node| barrier.record(NodeId(*node), report.clone()));
+            assert_eq!(barrier.survivor_to_skip().is_some(), expected, "{case}");
+            assert_eq!(barrier.may_elect(&Vote::new(5, 1), entry(9)), !expected, "{case}");
         }
     }
 
     #[test]
     fn an_old_copy_that_is_ahead_of_the_other_of_two_has_recovered() {
         let (two, three) = (report([&[0, 1], &[], &[]]), report([&[0, 1, 2], &[], &[]]));
-        let is_ahead = |fence: Fence, last| fence.is_ahead_of_other_voter(entry(last));
-        assert_eq!([9, 10].map(|last| is_ahead(fence(&[1], &two).with_old_copy(), last)), [false, true]);
-        assert!(!is_ahead(fence(&[1], &two), 10) && !is_ahead(fence(&[1, 2], &three).with_old_copy(), 10));
+        let is_ahead = |barrier: RecoveryBarrier, last| barrier.is_ahead_of_other_voter(entry(last));
+        assert_eq!([9, 10].map(|last| is_ahead(barrier(&[1], &two).with_old_copy(), last)), [false, true]);
+        assert!(
+            !is_ahead(barrier(&[1], &two), 10) && !is_ahead(barrier(&[1, 2], &three).with_old_copy(), 10)
+        );
     }
 
     #[test]
     fn named_survivors_replace_the_quorum() {
         let five = report([&[0, 1, 2, 3, 4], &[], &[]]);
-        let mut fence = Fence::new(NodeId(0), [1, 2].map(NodeId).into());
-        assert!(fence.may_elect(&Vote::new(5, 2), None) && !fence.may_elect(&Vote::new(5, 3), None));
+        let mut barrier = RecoveryBarrier::new(NodeId(0), [1, 2].map(NodeId).into());
+        assert!(barrier.may_elect(&Vote::new(5, 2), None) && !barrier.may_elect(&Vote::new(5, 3), None));
         for node in [1, 3] {
-            fence.record(NodeId(node), five.clone());
-            assert!(fence.refusal(&leader()).is_some(), "broker 2 has not reported its vote");
+            barrier.record(NodeId(node), five.clone());
+            assert!(barrier.refusal(&leader()).is_some(), "broker 2 has not reported its vote");
         }
-        fence.record(NodeId(2), five);
-        assert_eq!(fence.refusal(&leader()), None);
+        barrier.record(NodeId(2), five);
+        assert_eq!(barrier.refusal(&leader()), None);
     }
 }
