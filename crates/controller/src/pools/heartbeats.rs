@@ -3,7 +3,7 @@
 
 use tokio::sync::{mpsc, oneshot};
 
-use super::committer::{QUEUE_MAX, submit};
+use super::local_copy::{QUEUE_MAX, submit};
 use super::refused::Refused;
 use super::store::beat_key;
 use crate::metric_definitions;

@@ -4,7 +4,7 @@
 //! modules, from the top:
 //!
 //! - `service`, `rebalance` and `restores` serve requests. `sweeper` acts when time has passed.
-//! - `committer` keeps the copy and commits changes; `heartbeats` writes heartbeats. Each has one write in
+//! - `local_copy` keeps the copy and commits changes; `heartbeats` writes heartbeats. Each has one write in
 //!   flight, however many members there are.
 //! - `store` is the layout in the system group.
 //! - The others are pure. `changes` lists every change.
@@ -12,10 +12,10 @@
 //! `docs/internals/pools.md` gives the safety argument.
 
 mod changes;
-mod committer;
 mod fitness;
 mod heartbeats;
 mod interventions;
+mod local_copy;
 #[cfg(test)]
 mod model_tests;
 mod placement;

@@ -63,7 +63,7 @@ impl Pools {
         if asks {
             self.follow(&*self.commit_unless_paused(change).await?, name).await?;
         } else {
-            self.committer.commit(change, None).await?;
+            self.local_copy.commit(change, None).await?;
         }
         self.get(name).await
     }
@@ -76,7 +76,7 @@ impl Pools {
             return Ok(None);
         }
         let deadline = Instant::now() + ASK_TIMEOUT + WITHDRAWAL_WAIT_MAX;
-        let mut states = self.committer.state.clone();
+        let mut states = self.local_copy.state.clone();
         loop {
             let state = Arc::clone(&states.borrow_and_update());
             progress.observe(state.pool(name)?);
@@ -87,7 +87,7 @@ impl Pools {
                 Ok(()) = states.changed() => {}
                 () = sleep_until(deadline) => {
                     // The copy may be behind, and no count may be reported that is not known.
-                    progress.observe(self.committer.current().await?.pool(name)?);
+                    progress.observe(self.local_copy.current().await?.pool(name)?);
                     return Ok(Some(progress));
                 }
                 () = self.stopping.cancelled() => return Err(Refused::Stopping),
@@ -104,7 +104,7 @@ impl Pools {
         let mut attempt = 1;
         loop {
             let not_paused = self.store.not_paused().await?.ok_or(Refused::Paused)?;
-            match self.committer.commit(change.clone(), Some(not_paused)).await {
+            match self.local_copy.commit(change.clone(), Some(not_paused)).await {
                 Err(Refused::Store(error)) if error.is_conflict() && attempt < CHANGE_ATTEMPTS_MAX => {
                     attempt += 1
                 }

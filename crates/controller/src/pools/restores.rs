@@ -24,14 +24,14 @@ const OUTAGE_AFTER: Duration = Duration::from_millis(4_500);
 impl Pools {
     /// Sets the mark, and evicts all owners. Returns how many shards they still have. Safe to repeat.
     pub async fn begin_restore(&self, restore: Restore) -> Result<u32, Refused> {
-        self.committer.commit(Change::BeginRestore(restore), None).await?;
+        self.local_copy.commit(Change::BeginRestore(restore), None).await?;
         sleep(READS_OUTLIVED).await;
-        Ok(self.committer.cached().pools.values().map(|pool| pool.head.shards - pool.unowned()).sum())
+        Ok(self.local_copy.cached().pools.values().map(|pool| pool.head.shards - pool.unowned()).sum())
     }
 
     /// Removes the mark of this restore, or of any. Returns whether another one's mark stays.
     pub async fn end_restore(&self, id: Option<u64>) -> Result<bool, Refused> {
-        let is_marked = self.committer.commit(Change::EndRestore(id), None).await?.restore.is_some();
+        let is_marked = self.local_copy.commit(Change::EndRestore(id), None).await?.restore.is_some();
         sleep(READS_OUTLIVED).await;
         Ok(is_marked)
     }
@@ -64,7 +64,7 @@ impl Pools {
         let without_leader = async {
             let _ = self.topology.clone().wait_for(|view| !view.has_system_leader()).await;
             sleep_until(seen()?.0 + OUTAGE_AFTER).await;
-            seen().map(|(_, is_marked)| is_marked || self.committer.cached().restore.is_some())
+            seen().map(|(_, is_marked)| is_marked || self.local_copy.cached().restore.is_some())
         };
         tokio::select! {
             biased;

@@ -15,8 +15,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::changes::{Change, MEMBERS_MAX, POOLS_MAX, SHARDS_MAX, is_idle_lock};
-use super::committer::{Committer, QUEUE_MAX};
 use super::heartbeats::Heartbeats;
+use super::local_copy::{LocalCopy, QUEUE_MAX};
 use super::refused::Refused;
 use super::requests::{check_heartbeat, check_join, check_member, check_pool};
 use super::state::State;
@@ -41,7 +41,7 @@ pub(super) struct RestoreCache {
 /// The pools of the cluster. Cheap to clone.
 #[derive(Clone)]
 pub struct Pools {
-    pub(super) committer: Committer,
+    pub(super) local_copy: LocalCopy,
     pub(super) store: SystemStore,
     pub(super) topology: watch::Receiver<SharedTopology>,
     pub(super) stopping: CancellationToken,
@@ -59,7 +59,7 @@ impl Pools {
         topology: watch::Receiver<SharedTopology>,
         stopping: CancellationToken,
     ) -> (Self, impl Future<Output = ()>) {
-        let (committer, commits) = Committer::new(store.clone());
+        let (local_copy, commits) = LocalCopy::new(store.clone());
         let (heartbeats, writes) = Heartbeats::new(store.clone());
         let (overdue, waiters) = (Arc::default(), Arc::new(Semaphore::new(QUEUE_MAX)));
         let work = async move {
@@ -67,7 +67,7 @@ impl Pools {
         };
         (
             Self {
-                committer,
+                local_copy,
                 store,
                 topology,
                 stopping,
@@ -83,7 +83,7 @@ impl Pools {
     /// The use and the capacity of the limits on pools, members, shards and waits for an assignment, in that order.
     #[must_use]
     pub fn usage(&self) -> [(usize, usize); 4] {
-        let state = self.committer.cached();
+        let state = self.local_copy.cached();
         let pools = state.pools.values().filter(|pool| !is_idle_lock(pool));
         [
             (pools.clone().count(), POOLS_MAX),
@@ -99,7 +99,7 @@ impl Pools {
         self.wait_for_uuid().await?;
         let (pool, id) = (request.pool.clone(), request.member_id.clone());
         let join = if confirms_offers { Change::JoinConfirming } else { Change::Join };
-        self.committer.commit(join(request), None).await?;
+        self.local_copy.commit(join(request), None).await?;
         self.renew(&pool, &id).await
     }
 
@@ -112,14 +112,14 @@ impl Pools {
             || !request.released.is_empty()
             || !request.declined.is_empty()
             || self
-                .committer
+                .local_copy
                 .cached()
                 .member(&pool, &id)
                 .is_ok_and(|member| member.silent.is_some() || !member.offered.is_empty());
         let state = if has_news {
-            self.committer.commit(Change::Report(request), None).await?
+            self.local_copy.commit(Change::Report(request), None).await?
         } else {
-            self.committer.current().await?
+            self.local_copy.current().await?
         };
         match state.member(&pool, &id) {
             Ok(member) if member.evicted => Err(Refused::gone(&pool, &id)),
@@ -133,12 +133,12 @@ impl Pools {
     pub async fn report_failure(&self, report: FailureReport) -> Result<(), Refused> {
         check_member(&report.pool, &report.member_id)?;
         self.wait_for_uuid().await?;
-        self.committer.commit(Change::Fail(report), None).await.map(drop)
+        self.local_copy.commit(Change::Fail(report), None).await.map(drop)
     }
 
     async fn renew(&self, pool: &str, id: &str) -> Result<Assignment, Refused> {
         self.heartbeats.write(pool, id).await?;
-        Ok(self.committer.cached().member(pool, id)?.assignment())
+        Ok(self.local_copy.cached().member(pool, id)?.assignment())
     }
 
     /// A member's assignment, once it is newer than the member knows, or once the wait is over.
@@ -152,13 +152,13 @@ impl Pools {
         let _waiter = self.waiters.try_acquire().map_err(|_| Refused::Busy)?;
         let deadline = Instant::now() + Duration::from_millis(wait_ms.into());
         if !self.current().await?.member(&pool, &id)?.offered.is_empty() {
-            self.committer.commit(Change::Confirm { pool: pool.clone(), id: id.clone() }, None).await?;
+            self.local_copy.commit(Change::Confirm { pool: pool.clone(), id: id.clone() }, None).await?;
         }
         loop {
             // Created before the look at the copy, so that no change is missed.
-            let changed = self.committer.signal(&id).notified();
+            let changed = self.local_copy.signal(&id).notified();
             {
-                let state = self.committer.cached();
+                let state = self.local_copy.cached();
                 let member = state.member(&pool, &id)?;
                 if member.evicted {
                     return Err(Refused::gone(&pool, &id));
@@ -192,7 +192,7 @@ impl Pools {
         self.current().await?.pool(name)?;
         Ok(PoolChanges {
             name: name.to_owned(),
-            state: self.committer.state.clone(),
+            state: self.local_copy.state.clone(),
             stopping: self.stopping.clone(),
             delivered: None,
             next_at: Instant::now(),
@@ -203,17 +203,17 @@ impl Pools {
     pub async fn delete(&self, name: &str) -> Result<(), Refused> {
         check_pool(name)?;
         self.wait_for_uuid().await?;
-        self.committer.commit(Change::Delete(name.to_owned()), None).await.map(drop)
+        self.local_copy.commit(Change::Delete(name.to_owned()), None).await.map(drop)
     }
 
     /// The highest token that this gateway has seen.
     pub fn last_token(&self) -> u64 {
-        self.committer.cached().last_token
+        self.local_copy.cached().last_token
     }
 
     /// Makes all future tokens exceed this one.
     pub async fn raise_tokens(&self, floor: u64) -> Result<(), Refused> {
-        self.committer.commit(Change::RaiseTokens(floor), None).await.map(drop)
+        self.local_copy.commit(Change::RaiseTokens(floor), None).await.map(drop)
     }
 
     /// Refuses a fence that no grant has had. A partition would keep it forever, and a token that is too high
@@ -232,7 +232,7 @@ impl Pools {
             );
             Err(Refused::invalid("BAD_FENCE", "fence", problem))
         };
-        if check(&self.committer.cached()).is_ok() {
+        if check(&self.local_copy.cached()).is_ok() {
             return Ok(());
         }
         check(&*self.current().await?)
@@ -240,7 +240,7 @@ impl Pools {
 
     /// The names of the pools whose work is not being done. It reads the copy that the sweeper keeps current, so that health does not queue behind commits.
     pub(crate) fn with_unowned_shards(&self) -> Vec<String> {
-        let state = self.committer.cached();
+        let state = self.local_copy.cached();
         state
             .pools
             .iter()
@@ -251,7 +251,7 @@ impl Pools {
 
     pub(super) async fn current(&self) -> Result<Arc<State>, Refused> {
         self.wait_for_uuid().await?;
-        self.committer.current().await
+        self.local_copy.current().await
     }
 
     /// Waits briefly until the cluster has bootstrapped.

@@ -48,12 +48,12 @@ impl Pools {
 
 /// Catches up as soon as another gateway has committed. Without this, the next sweep would.
 async fn follow_commits(pools: Pools, cluster: Arc<dyn Cluster>) {
-    let mut states = pools.committer.state.clone();
+    let mut states = pools.local_copy.state.clone();
     while states.wait_for(|state| !state.pools.is_empty()).await.is_ok() {
         // Many commits may arrive while the copy catches up with one.
         let mut commits = cluster.changes(HEAD_KEY.into()).ready_chunks(1_024);
         while commits.next().await.is_some() {
-            if pools.committer.current().await.is_ok_and(|state| state.pools.is_empty()) {
+            if pools.local_copy.current().await.is_ok_and(|state| state.pools.is_empty()) {
                 break;
             }
         }
@@ -70,7 +70,7 @@ struct Sweeper {
 
 impl Sweeper {
     async fn run(mut self) {
-        let (mut topology, mut states) = (self.pools.topology.clone(), self.pools.committer.state.clone());
+        let (mut topology, mut states) = (self.pools.topology.clone(), self.pools.local_copy.state.clone());
         while topology.wait_for(|view| view.is_system_group_ready()).await.is_ok() {
             if let Err(error) = self.sweep().await {
                 tracing::debug!("pools were not swept: {error}");
@@ -81,7 +81,7 @@ impl Sweeper {
     }
 
     async fn sweep(&mut self) -> Result<(), Refused> {
-        let state = self.pools.committer.current().await?;
+        let state = self.pools.local_copy.current().await?;
         metric_definitions::pool_gauges(&gauges(&state));
         let beats =
             if state.members_count() == 0 { Beats::new() } else { read_beats(&self.pools.store).await? };
@@ -90,13 +90,13 @@ impl Sweeper {
         *self.pools.overdue.lock() = overdue;
         // First, so that the shards of expired members do not go to silent ones.
         if !observations.is_empty() {
-            self.pools.committer.commit(Change::Observe(observations), None).await?;
+            self.pools.local_copy.commit(Change::Observe(observations), None).await?;
         }
         if !expired.is_empty() {
             self.expire(&state, expired).await?;
         }
         if !unanswered.is_empty() {
-            self.pools.committer.commit(Change::Withdraw(unanswered), None).await?;
+            self.pools.local_copy.commit(Change::Withdraw(unanswered), None).await?;
         }
         for (pool, is_repeated) in rebalances {
             if let Err(refused) = self.rebalance(&pool, is_repeated).await {
@@ -109,7 +109,7 @@ impl Sweeper {
     async fn expire(&self, state: &State, expired: Vec<(MemberRef, u64)>) -> Result<(), Refused> {
         let conditions = still_silent(&expired);
         let members: Vec<_> = expired.into_iter().map(|(member, _)| member).collect();
-        self.pools.committer.commit(Change::Expire(members.clone()), Some(conditions)).await?;
+        self.pools.local_copy.commit(Change::Expire(members.clone()), Some(conditions)).await?;
         metric_definitions::pool_expiries().increment(members.len() as u64);
         for MemberRef { pool, id, .. } in &members {
             let member = state.member(pool, id)?;

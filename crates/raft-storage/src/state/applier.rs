@@ -39,7 +39,7 @@ pub(crate) trait Apply: Send {
 
 /// The thread, or in a simulation the task, and the queue that leads to it.
 pub(crate) struct Applier {
-    inline: Committer,
+    inline: StateWriter,
     queue: Option<mpsc::Sender<Box<dyn Apply>>>,
     thread: Option<JoinHandle<()>>,
 }
@@ -47,14 +47,14 @@ pub(crate) struct Applier {
 impl Applier {
     pub(crate) fn start(database: Arc<dyn StateDatabase>, offload: Offload) -> io::Result<Self> {
         let (queue, mut applies) = mpsc::channel(QUEUE_MAX);
-        let inline = Committer::new(database);
-        let committer = Committer { may_wait: true, ..inline.clone() };
+        let inline = StateWriter::new(database);
+        let writer = StateWriter { may_wait: true, ..inline.clone() };
         let thread = match offload {
             Offload::Threads => {
                 let dispatcher = Dispatcher::new(finish);
                 let run = move || {
                     while let Some(first) = applies.blocking_recv() {
-                        dispatcher.dispatch(committer.commit(first, || applies.try_recv().ok()));
+                        dispatcher.dispatch(writer.commit(first, || applies.try_recv().ok()));
                     }
                 };
                 Some(std::thread::Builder::new().name("state-applier".into()).spawn(run)?)
@@ -62,7 +62,7 @@ impl Applier {
             Offload::InPlace => {
                 tokio::spawn(async move {
                     while let Some(first) = applies.recv().await {
-                        finish(committer.commit(first, || applies.try_recv().ok()));
+                        finish(writer.commit(first, || applies.try_recv().ok()));
                     }
                 });
                 None
@@ -108,14 +108,14 @@ fn finish(committed: Committed) {
 
 /// Stages and commits.
 #[derive(Clone)]
-struct Committer {
+struct StateWriter {
     database: Arc<dyn StateDatabase>,
     may_wait: bool,
     seconds: metrics::Histogram,
     partitions: metrics::Histogram,
 }
 
-impl Committer {
+impl StateWriter {
     fn new(database: Arc<dyn StateDatabase>) -> Self {
         let (seconds, partitions) =
             (metrics::histogram!(APPLY_SECONDS), metrics::histogram!(APPLY_BATCH_PARTITIONS));

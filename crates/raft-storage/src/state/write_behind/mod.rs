@@ -68,7 +68,7 @@ struct Shared {
     flush: Mutex<()>,
     /// Wakes the flusher: enough has accumulated, or the store closes.
     work: Condvar,
-    /// Wakes the committers: a flush has begun, or ended.
+    /// Wakes the writers: a flush has begun, or ended.
     has_capacity: Condvar,
     /// Notified if a flush fails: there will be no other.
     failure: Arc<FailureReporter>,

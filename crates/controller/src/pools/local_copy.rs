@@ -45,13 +45,13 @@ struct Proposal {
 
 /// Access to the copy. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Committer {
+pub(super) struct LocalCopy {
     queue: mpsc::Sender<Request>,
     pub(super) state: watch::Receiver<Arc<State>>,
     signals: Arc<[Notify]>,
 }
 
-impl Committer {
+impl LocalCopy {
     /// The future does the work, and ends when every handle is dropped.
     pub(super) fn new(store: SystemStore) -> (Self, impl Future<Output = ()>) {
         let (queue, requests) = mpsc::channel(QUEUE_MAX);
