@@ -50,26 +50,28 @@ impl Brokers {
         self.find(node).is_some_and(|i| self.states[i].healthy)
     }
 
-    pub(super) fn drained(&self, node: NodeId) -> bool {
+    /// Whether the broker should lead nothing, for any [cause](super::cluster_view::Ineligible).
+    pub(super) fn is_ineligible(&self, node: NodeId) -> bool {
         self.find(node).is_some_and(|i| self.states[i].ineligible.is_some())
     }
 }
 
-/// Why a replica is ineligible.
+/// Why a replica cannot take the leadership now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Obstacle {
     Unreachable,
-    Drained,
+    /// Its broker should lead nothing.
+    Ineligible,
     NotReplicating,
     Lag,
 }
 
 impl Obstacle {
-    /// The reason to report for an ineligible target.
+    /// The reason to report for a target with this obstacle.
     pub(super) fn of_target(self) -> Reason {
         match self {
             Self::Unreachable => Reason::TargetUnreachable,
-            Self::Drained => Reason::Drained,
+            Self::Ineligible => Reason::Drained,
             Self::NotReplicating => Reason::NotReplicating,
             Self::Lag => Reason::TargetLagging,
         }
@@ -77,8 +79,8 @@ impl Obstacle {
 }
 
 pub(super) fn obstacle(replica: &ReplicaState, brokers: &Brokers, lag_bytes_max: u64) -> Option<Obstacle> {
-    if brokers.drained(replica.node) {
-        return Some(Obstacle::Drained);
+    if brokers.is_ineligible(replica.node) {
+        return Some(Obstacle::Ineligible);
     }
     if !replica.reachable || !brokers.healthy(replica.node) {
         return Some(Obstacle::Unreachable);
@@ -108,7 +110,7 @@ pub(super) struct Constraints<'a> {
     pub(super) mobility: Mobility,
     /// The leader's broker, if it is known.
     pub(super) leader: Option<usize>,
-    /// Whether the leader's broker is drained.
+    /// Whether the leader's broker is ineligible.
     pub(super) must_leave: bool,
     /// The eligible followers, highest priority first.
     pub(super) successors: Vec<usize>,
@@ -136,7 +138,7 @@ impl<'a> Constraints<'a> {
             partition,
             mobility: Mobility::Free,
             leader: partition.leader.and_then(|node| brokers.find(node)),
-            must_leave: partition.leader.is_some_and(|node| brokers.drained(node)),
+            must_leave: partition.leader.is_some_and(|node| brokers.is_ineligible(node)),
             successors: eligible.iter().filter_map(|replica| brokers.find(replica.node)).collect(),
             leader_rank,
             outranked: Vec::new(),
@@ -167,7 +169,7 @@ impl<'a> Constraints<'a> {
         }
         if let Some(named) = self.named {
             match self.named(named, brokers, request) {
-                // It has to leave a drained broker, so any eligible target is better than none.
+                // It has to leave an ineligible broker, so any eligible target is better than none.
                 Mobility::Fixed(_) if self.must_leave && !self.successors.is_empty() => {}
                 decided => return decided,
             }
@@ -198,16 +200,17 @@ impl<'a> Constraints<'a> {
             return Mobility::Fixed(Reason::NotMember);
         };
         let obstacle = if self.leader == Some(broker) {
-            brokers.drained(node).then_some(Obstacle::Drained)
+            brokers.is_ineligible(node).then_some(Obstacle::Ineligible)
         } else {
             obstacle(replica, brokers, request.replication_lag_bytes_max)
         };
         obstacle.map_or(Mobility::Pinned(broker), |obstacle| Mobility::Fixed(obstacle.of_target()))
     }
 
-    /// The preferred leader, eligible or not. Replicas on drained brokers do not count.
+    /// The preferred leader, eligible or not. Replicas on ineligible brokers do not count.
     pub(super) fn preferred(&self, brokers: &Brokers) -> Option<&'a ReplicaState> {
-        let candidates = self.partition.replicas.iter().filter(|replica| !brokers.drained(replica.node));
+        let candidates =
+            self.partition.replicas.iter().filter(|replica| !brokers.is_ineligible(replica.node));
         candidates.min_by_key(|replica| rank(replica))
     }
 
@@ -234,9 +237,9 @@ fn rank(replica: &ReplicaState) -> (Reverse<Priority>, NodeId) {
     (Reverse(replica.priority), replica.node)
 }
 
-/// The replicas that share the highest priority. As for the preferred leader, drained brokers do not count.
+/// The replicas that share the highest priority. As for the preferred leader, ineligible brokers do not count.
 pub(super) fn highest_priority(partition: &PartitionState, brokers: &Brokers) -> Vec<NodeId> {
-    let candidates = || partition.replicas.iter().filter(|replica| !brokers.drained(replica.node));
+    let candidates = || partition.replicas.iter().filter(|replica| !brokers.is_ineligible(replica.node));
     let highest = candidates().map(|replica| replica.priority).max();
     let top = candidates().filter(|replica| Some(replica.priority) == highest);
     top.map(|replica| replica.node).collect()

@@ -54,7 +54,7 @@ pub struct PartitionDecision {
     pub current: Option<NodeId>,
     /// The broker that should lead: the target of a move, the leader that stays, or the blocked target of a
     /// skipped partition. `None` if no broker in particular. It differs from the first target only if
-    /// the request names a broker, and another has to take the partition off a drained broker.
+    /// the request names a broker, and another has to take the partition off an ineligible broker.
     pub desired: Option<NodeId>,
     /// How many log entries the desired leader lags by; 0 for the current leader.
     pub lag_entries: Option<u64>,
@@ -88,7 +88,7 @@ impl PartitionDecision {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum Blocker {
-    /// It is down, or drained.
+    /// It is down, or ineligible.
     Unavailable,
     /// It has not responded to its leader.
     NotReplicating,
@@ -154,7 +154,7 @@ pub enum Reason {
     NoCandidate,
     /// Priorities do not decide who leads it.
     PriorityElectionDisabled,
-    /// A drained broker gives it away, or cannot receive it.
+    /// An ineligible broker gives it away, or cannot receive it.
     Drained,
     /// Ownership is paused.
     Paused,

@@ -72,7 +72,7 @@ impl Evaluator<'_> {
             .filter(|_| reason == Reason::NoCandidate)
             .filter_map(|replica| obstacle(replica, self.brokers, self.request.replication_lag_bytes_max));
         let blockers = obstacles.map(|obstacle| match obstacle {
-            Obstacle::Unreachable | Obstacle::Drained => Blocker::Unavailable,
+            Obstacle::Unreachable | Obstacle::Ineligible => Blocker::Unavailable,
             Obstacle::NotReplicating => Blocker::NotReplicating,
             Obstacle::Lag => Blocker::Lagging,
         });
@@ -117,7 +117,7 @@ impl Evaluator<'_> {
             "only eligible replicas are targets"
         );
         let first = targets.remove(0);
-        // A broker that the request names stays desired. Otherwise any target will do for leaving a drained
+        // A broker that the request names stays desired. Otherwise any target will do for leaving an ineligible
         // broker, and in all other cases the best one is desired.
         let desired = constraints.named.unwrap_or(if constraints.must_leave { first } else { node(to) });
         (Decision::Move { from: node(from), to: first, alternatives: targets }, Some(desired), reason)
@@ -159,7 +159,7 @@ impl Evaluator<'_> {
                 _ if constraints.preferred(self.brokers).is_some_and(|r| r.node != node) => {
                     stay(Reason::Capped)
                 }
-                _ if self.drained_preferred(constraints).is_some() => stay(Reason::Drained),
+                _ if self.ineligible_preferred(constraints).is_some() => stay(Reason::Drained),
                 _ => stay(Reason::AlreadyLeader),
             },
             Policy::EvenCount if self.after.leaders[leader] <= self.least_led().saturating_add(1) => {
@@ -224,7 +224,7 @@ impl Evaluator<'_> {
             let obstacle = obstacle(replica, brokers, self.request.replication_lag_bytes_max)?;
             brokers.find(replica.node).zip(Some(obstacle))
         });
-        let transient = blocked.filter(|(to, obstacle)| *obstacle != Obstacle::Drained && improves(*to));
+        let transient = blocked.filter(|(to, obstacle)| *obstacle != Obstacle::Ineligible && improves(*to));
         let (to, obstacle) = transient.min_by_key(|(to, _)| (load(*to), *to))?;
         projected.leaders[leader] -= 1;
         projected.leaders[to] += 1;
@@ -250,11 +250,12 @@ impl Evaluator<'_> {
         self.brokers.sharing().map(|broker| self.after.leaders[broker]).min().unwrap_or(0)
     }
 
-    /// The replica with the highest priority, if its broker is drained and no other has as high a one.
-    pub(super) fn drained_preferred(&self, constraints: &Constraints<'_>) -> Option<NodeId> {
+    /// The replica with the highest priority, if its broker is ineligible and no other has as high a one.
+    pub(super) fn ineligible_preferred(&self, constraints: &Constraints<'_>) -> Option<NodeId> {
         let replicas = constraints.partition.replicas.iter();
-        let preferred = replicas.max_by_key(|of| (of.priority, !self.brokers.drained(of.node), of.node))?;
-        self.brokers.drained(preferred.node).then_some(preferred.node)
+        let preferred =
+            replicas.max_by_key(|of| (of.priority, !self.brokers.is_ineligible(of.node), of.node))?;
+        self.brokers.is_ineligible(preferred.node).then_some(preferred.node)
     }
 
     /// The preferred leader and its obstacle, if it is ineligible and does not lead.
@@ -266,7 +267,7 @@ impl Evaluator<'_> {
         let obstacle = obstacle(wanted, self.brokers, self.request.replication_lag_bytes_max)?;
         let reason = match obstacle {
             Obstacle::Unreachable => Reason::PrimaryUnreachable,
-            Obstacle::Drained => Reason::Drained,
+            Obstacle::Ineligible => Reason::Drained,
             Obstacle::NotReplicating => Reason::NotReplicating,
             Obstacle::Lag => Reason::PrimaryLagging,
         };

@@ -168,7 +168,7 @@ impl Explanation<'_, '_> {
         };
         match reason {
             Reason::Drained => {
-                let preferred = evaluator.drained_preferred(self.constraints).unwrap_or(node);
+                let preferred = evaluator.ineligible_preferred(self.constraints).unwrap_or(node);
                 format!(
                     "its preferred leader, broker {preferred}, {}, and broker {node} is the next best",
                     self.condition(preferred)
@@ -318,7 +318,7 @@ impl Explanation<'_, '_> {
             let (what, best) = match obstacle(replica, self.evaluator.brokers, lag_bytes_max) {
                 None => continue,
                 Some(Obstacle::Unreachable) => ("is unreachable".to_owned(), Remedy::Repair),
-                Some(Obstacle::Drained) => {
+                Some(Obstacle::Ineligible) => {
                     let is_drained = self.cause(Some(node)) == Ineligible::Drained;
                     (
                         self.condition(node).to_owned(),

@@ -91,7 +91,7 @@ impl Fields {
             self.number(match obstacle.filter(|_| !leads) {
                 None => 0,
                 Some(Obstacle::Unreachable) => 1,
-                Some(Obstacle::Drained) => 2,
+                Some(Obstacle::Ineligible) => 2,
                 Some(Obstacle::NotReplicating) => 3,
                 Some(Obstacle::Lag) => 4,
             });

@@ -14,9 +14,9 @@
 //! # Guarantees
 //!
 //! - A move goes to a replica that is reachable and within the lag limit, on a healthy broker that is not
-//!   drained.
+//!   ineligible.
 //! - Counts, records and load are evened out within the best preferred zone that can lead a partition.
-//! - A drained broker keeps a leadership only if nobody can take it over or the request left it out.
+//! - An ineligible broker keeps a leadership only if nobody can take it over or the request left it out.
 //! - No broker is given more leaderships than the cap, except to drain another.
 //! - A move that evens out counts, records or load has no alternative targets: any other would leave them uneven.
 //! - After a plan is executed, the next one is empty. Current leaders matter only to save moves, so plans

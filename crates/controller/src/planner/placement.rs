@@ -106,7 +106,7 @@ fn options(constraints: &Constraints<'_>, policy: Policy) -> Vec<(usize, i64)> {
 }
 
 /// Undoes moves whose target would exceed the cap: the policy's before the named ones, and the highest
-/// partition id first. Moves off a drained broker are kept.
+/// partition id first. Moves off an ineligible broker are kept.
 fn enforce_cap(all_constraints: &[Constraints<'_>], placement: &mut Placement, brokers: usize, cap: u64) {
     if cap == u64::MAX {
         return;
