@@ -198,7 +198,8 @@ impl GroupSafety {
     /// The broker has died. Its next incarnation may have applied less.
     pub fn reset(&mut self, node: usize) {
         let member = &mut self.members[node];
-        (member.reached, member.memberships) = Default::default();
+        member.reached = Default::default();
+        member.memberships = Default::default();
     }
 
     /// Whether the replica may safely lose its durable state, because a majority holds that state without it.

@@ -140,17 +140,16 @@ impl ElectionSchedule {
     pub fn new(times: ElectionTimes, order: Order) -> Self {
         // With a zero interval, a group would be due for ever at the same instant.
         let times = ElectionTimes { retry: times.retry.max(RETRY_MIN), ..times };
-        let (groups, quiesced, heap, waiting, campaigns) = Default::default();
         let campaigns_max = CAMPAIGNS_MAX;
         Self {
             times,
             order,
             is_deprioritized: false,
-            groups,
-            quiesced,
-            heap,
-            waiting,
-            campaigns,
+            groups: Default::default(),
+            quiesced: Default::default(),
+            heap: Default::default(),
+            waiting: Default::default(),
+            campaigns: Default::default(),
             campaigns_max,
         }
     }

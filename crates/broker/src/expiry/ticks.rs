@@ -54,8 +54,14 @@ pub struct Ticks {
 
 impl Ticks {
     pub fn new(replica: Arc<Replica>, free_space: FreeSpace) -> Self {
-        let (next, lag) = Default::default();
-        Self { replica, free_space, clock_ms: 0, next, began: (clock::now(), 0), lag }
+        Self {
+            replica,
+            free_space,
+            clock_ms: 0,
+            next: Default::default(),
+            began: (clock::now(), 0),
+            lag: Default::default(),
+        }
     }
 
     /// Returns when the leadership ends, no record has a TTL, or a tick has failed.

@@ -74,8 +74,12 @@ impl Checker {
         states.retain(|state| peers.iter().any(|peer| Arc::ptr_eq(peer, &state.peer)));
         for peer in peers.iter() {
             if states.iter().all(|state| state.peer.node != peer.node) {
-                let (same_at, durable) = Default::default();
-                states.push(PeerState { peer: peer.clone(), connections: 0, same_at, durable });
+                states.push(PeerState {
+                    peer: peer.clone(),
+                    connections: 0,
+                    same_at: Default::default(),
+                    durable: Default::default(),
+                });
             }
         }
     }

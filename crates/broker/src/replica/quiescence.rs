@@ -111,8 +111,15 @@ struct State {
 
 impl State {
     fn new(requests: u64, now: Instant) -> Self {
-        let (phase, seen, resumed_at, used_at, read_at) = Default::default();
-        Self { phase, seen, active_since: now, resumed_at, used_at, read_at, requests }
+        Self {
+            phase: Default::default(),
+            seen: Default::default(),
+            active_since: now,
+            resumed_at: Default::default(),
+            used_at: Default::default(),
+            read_at: Default::default(),
+            requests,
+        }
     }
 
     fn enter(&mut self, phase: Phase, now: Instant) {
@@ -165,9 +172,15 @@ impl Drop for WriteGuard<'_> {
 
 impl Quiescence {
     pub fn new(now: Instant) -> Self {
-        let (heartbeat_wanted, used, read, writes) = Default::default();
         let state = Mutex::new(State::new(0, now));
-        Self { dirty: AtomicBool::new(true), heartbeat_wanted, used, read, writes, state }
+        Self {
+            dirty: AtomicBool::new(true),
+            heartbeat_wanted: Default::default(),
+            used: Default::default(),
+            read: Default::default(),
+            writes: Default::default(),
+            state,
+        }
     }
 
     /// The replica began or ceased to lead, or may have.

@@ -28,8 +28,13 @@ pub struct Served {
 
 impl Served {
     pub(super) fn new(created: Instant) -> Self {
-        let (reads, writes, bytes, window) = Default::default();
-        Self { created, reads, writes, bytes, window }
+        Self {
+            created,
+            reads: Default::default(),
+            writes: Default::default(),
+            bytes: Default::default(),
+            window: Default::default(),
+        }
     }
 
     pub fn add_reads(&self, count: usize, bytes: usize) {

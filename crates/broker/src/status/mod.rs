@@ -122,8 +122,6 @@ struct Inner {
 
 impl StatusHub {
     pub fn new(identity: Identity, map: Arc<ClusterMap>, registry: Registry, peers: Peers) -> Self {
-        let (changed, follower_changed) = Default::default();
-        let (stopping, drained, disk, state_damaged, stale) = Default::default();
         let hub = Self(Arc::new(Inner {
             registry,
             peers,
@@ -132,13 +130,13 @@ impl StatusHub {
             joiners: Joiners::default(),
             gateways: Gateways::default(),
             vitals: Mutex::default(),
-            changed,
-            follower_changed,
-            stale,
-            stopping,
-            drained,
-            disk,
-            state_damaged,
+            changed: Default::default(),
+            follower_changed: Default::default(),
+            stale: Default::default(),
+            stopping: Default::default(),
+            drained: Default::default(),
+            disk: Default::default(),
+            state_damaged: Default::default(),
             published: watch::Sender::default(),
         }));
         hub.0.published.send_replace(Arc::new(Published { head: hub.head(), ..Published::default() }));

@@ -30,8 +30,12 @@ pub(super) fn as_if_joined(
     let awaited = awaited(map, request, facts);
     let mut map = (1..=AWAITED_MAX).contains(&awaited.len()).then(|| map.clone())?;
     for node in &awaited {
-        let (uuid, address, zone) = Default::default();
-        map.brokers.entry(*node).or_insert(BrokerEntry { uuid, address, zone, state: MemberState::Waiting });
+        map.brokers.entry(*node).or_insert(BrokerEntry {
+            uuid: Default::default(),
+            address: Default::default(),
+            zone: Default::default(),
+            state: MemberState::Waiting,
+        });
     }
     facts.brokers.extend(Facts::reachable(awaited).brokers);
     Some(map)

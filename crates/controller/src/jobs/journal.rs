@@ -82,8 +82,12 @@ impl<H: Summary> Journal<H> {
     /// Starts the writer and its heartbeats. They end when the last handle is dropped.
     pub(crate) fn start(ledger: Ledger, active: Versioned<ActiveJob>) -> Self {
         let (entries, waiting) = mpsc::channel(QUEUE_ENTRIES_MAX);
-        let (cancelled, closed, written_at) = Default::default();
-        let journal = Self { entries, cancelled, closed, written_at };
+        let journal = Self {
+            entries,
+            cancelled: Default::default(),
+            closed: Default::default(),
+            written_at: Default::default(),
+        };
         if active.value.cancel_requested {
             journal.cancelled.cancel();
         }

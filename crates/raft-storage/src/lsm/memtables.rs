@@ -56,9 +56,18 @@ impl Memtables {
     pub(crate) fn new(tree: Arc<StateTree>, bytes_max: u64) -> Self {
         let filter = Arc::new(KeyFilter::new(bytes_max));
         let (newest, filters) = (Mutex::new(filter.clone()), RwLock::new(VecDeque::from([filter])));
-        let (deferred, sealed, changed) = Default::default();
-        let (bytes, deletes, small_tables) = Default::default();
-        Self { tree, deferred, newest, sealed, filters, changed, bytes, deletes, bytes_max, small_tables }
+        Self {
+            tree,
+            deferred: Default::default(),
+            newest,
+            sealed: Default::default(),
+            filters,
+            changed: Default::default(),
+            bytes: Default::default(),
+            deletes: Default::default(),
+            bytes_max,
+            small_tables: Default::default(),
+        }
     }
 
     /// Adds a commit to the active memtable; it is visible when this returns.

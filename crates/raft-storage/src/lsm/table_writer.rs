@@ -65,8 +65,14 @@ impl TableWriter {
         files: Arc<UnfinishedFiles>,
         throttle: Throttle,
     ) -> io::Result<Self> {
-        let (lacks_space, ends_at) = Default::default();
-        let work = Arc::new(Worker { tree, memtables, files, throttle, lacks_space, ends_at });
+        let work = Arc::new(Worker {
+            tree,
+            memtables,
+            files,
+            throttle,
+            lacks_space: Default::default(),
+            ends_at: Default::default(),
+        });
         let run = {
             let work = work.clone();
             move || {

@@ -60,8 +60,15 @@ pub(crate) struct Throttle {
 
 impl Throttle {
     pub(crate) fn new(free_bytes: FreeBytes, free_bytes_min: u64) -> Self {
-        let (expedited, falling_behind, preempted, stopping, borrowed) = Default::default();
-        Self { expedited, falling_behind, preempted, stopping, free_bytes, free_bytes_min, borrowed }
+        Self {
+            expedited: Default::default(),
+            falling_behind: Default::default(),
+            preempted: Default::default(),
+            stopping: Default::default(),
+            free_bytes,
+            free_bytes_min,
+            borrowed: Default::default(),
+        }
     }
 
     pub(crate) fn expedite(&self, expedited: bool) {

@@ -80,8 +80,15 @@ impl LastResponse {
 
 impl RequestIds {
     pub(crate) fn new(clients_max: usize) -> Self {
-        let (clients, by_age, rows, rewriting) = Default::default();
-        Self { clients, by_age, rows, rewriting, clients_max, with_found: BTreeMap::new(), found_bytes: 0 }
+        Self {
+            clients: Default::default(),
+            by_age: Default::default(),
+            rows: Default::default(),
+            rewriting: Default::default(),
+            clients_max,
+            with_found: BTreeMap::new(),
+            found_bytes: 0,
+        }
     }
 
     /// Loads the table from a view of the state database.

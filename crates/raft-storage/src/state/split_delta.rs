@@ -95,8 +95,14 @@ pub(crate) struct Delta {
 
 impl Delta {
     pub(super) fn new(moving: MovingKeys) -> Self {
-        let (records, items) = Default::default();
-        Self { moving, records, items, memory_bytes: 0, rows_bytes: 0, has_overflowed: false }
+        Self {
+            moving,
+            records: Default::default(),
+            items: Default::default(),
+            memory_bytes: 0,
+            rows_bytes: 0,
+            has_overflowed: false,
+        }
     }
 
     pub(super) fn add(&mut self, changed: Changed) {

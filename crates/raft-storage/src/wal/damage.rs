@@ -95,8 +95,13 @@ pub(super) struct Salvaged {
 
 impl Salvaged {
     fn nothing() -> Self {
-        let (groups, files) = Default::default();
-        Self { salt: Salt(0), groups, files, affected: Affected::All, is_intact: false }
+        Self {
+            salt: Salt(0),
+            groups: Default::default(),
+            files: Default::default(),
+            affected: Affected::All,
+            is_intact: false,
+        }
     }
 }
 

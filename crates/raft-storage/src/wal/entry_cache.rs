@@ -44,8 +44,13 @@ pub struct EntryCache {
 impl EntryCache {
     /// An empty cache whose budget never exceeds `bytes_max`.
     pub fn new(bytes_max: u64) -> Self {
-        let (queue, moved) = Default::default();
-        Self { queue, moved, payload_bytes: 0, budget_bytes: BUDGET_BYTES_BASE.min(bytes_max), bytes_max }
+        Self {
+            queue: Default::default(),
+            moved: Default::default(),
+            payload_bytes: 0,
+            budget_bytes: BUDGET_BYTES_BASE.min(bytes_max),
+            bytes_max,
+        }
     }
 
     /// Notes that a new entry's payload is now kept.

@@ -61,9 +61,17 @@ impl Model {
     pub async fn create(user: User, child: u32) -> Result<Self> {
         let mut rng = user.rng(&format!("model {child}"));
         let requests = Requests::new(&mut rng);
-        let (keys, renewed_at, increments) = Default::default();
-        let mut model =
-            Self { user, child, rng, requests, keys, renewed_at, increments, token: 1, rounds: 0 };
+        let mut model = Self {
+            user,
+            child,
+            rng,
+            requests,
+            keys: Default::default(),
+            renewed_at: Default::default(),
+            increments: Default::default(),
+            token: 1,
+            rounds: 0,
+        };
         for number in 0..RECORDS {
             model.put_or_delete(model.record(number)).await?;
         }
