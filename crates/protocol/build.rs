@@ -55,16 +55,5 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // prost derives this only for messages without repeated ones.
         .message_attribute(".evenkeel.internal.v1.SplitState", "#[derive(Eq)]")
         .compile_fds(descriptors)?;
-    give_cut_a_default(&out.join("evenkeel.v2.rs"))
-}
-
-/// Release 0.4.0 exported the server trait of `evenkeel.v2.Records` without `Cut`, and programs that implement it must
-/// still compile. tonic's own defaults would remove the trait's stream type.
-fn give_cut_a_default(generated: &Path) -> Result<(), Box<dyn std::error::Error>> {
-    const RESULT: &str = "tonic::Response<super::CutResponse>, tonic::Status>";
-    let code = std::fs::read_to_string(generated)?;
-    let (before, after) =
-        code.split_once(&format!("{RESULT};")).ok_or("no trait declares Cut as expected")?;
-    let body = r#"{ Err(tonic::Status::unimplemented("Cut")) }"#;
-    Ok(std::fs::write(generated, format!("{before}{RESULT} {body}{after}"))?)
+    Ok(())
 }

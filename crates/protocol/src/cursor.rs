@@ -8,7 +8,7 @@ use crate::ClusterUuid;
 use crate::v1::{ListResponse, PartitionPosition};
 
 /// Its text, `[UUID@]PARTITION:POSITION,…`, is that of an event id of the HTTP API, and may be stored.
-/// Release 0.1.0 issues and reads only the form without a UUID.
+/// Cursors stored by release 0.1.0 have no UUID.
 ///
 /// Inside a batch the text ends in `~PARTITION:COUNT,…`. Parsing drops that, so the batch is delivered again.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -32,8 +32,8 @@ impl Cursor {
     /// position. It is never part of a cursor.
     pub const NEWEST: u64 = u64::MAX - 1;
 
-    /// Where a list was read; pass its first page. `None` if the page has no positions: a broker or gateway
-    /// runs release 0.1, or the list is stale and has several pages.
+    /// Where a list was read; pass its first page. `None` if the page has no positions: the list
+    /// is stale and has several pages.
     #[must_use]
     pub fn of_list(page: &ListResponse) -> Option<Self> {
         Self::of_positions(&page.cluster_uuid, &page.positions)

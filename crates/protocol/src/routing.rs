@@ -72,9 +72,8 @@ impl Routing {
 }
 
 impl Misrouted {
-    /// What a gateway that knows no rules tells its client.
-    pub const REASON: &str =
-        "the key has a co-located prefix, which this gateway cannot route; upgrade it to 0.4.0";
+    /// The detail of the refusal. Gateways route the request again, and do not pass it on.
+    pub const REASON: &str = "the partition does not serve this key";
 }
 
 #[cfg(test)]

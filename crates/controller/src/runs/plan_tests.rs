@@ -210,7 +210,7 @@ fn a_penalized_candidate_comes_last_only_in_a_drain() {
         replanned(&skewed, &reports, 1).candidates
     };
     let penalties = || vec![Setbacks { node_id: 1, count: 1 }];
-    assert_eq!(candidates(true, vec![]), [NodeId(1), NodeId(2)], "older brokers report no penalties");
+    assert_eq!(candidates(true, vec![]), [NodeId(1), NodeId(2)]);
     assert_eq!(candidates(true, penalties()), [NodeId(2), NodeId(1)]);
     assert_eq!(candidates(false, penalties()), [NodeId(1), NodeId(2)]);
 }
@@ -228,7 +228,6 @@ fn a_transfer_to_the_next_best_succeeds_only_in_a_drain() {
         (Reason::Misplaced, Some(StepDown::Unreachable), LeaderChanged, 0),
         (Reason::Misplaced, Some(StepDown::LagTooHigh), LeaderChanged, 0),
         (Reason::Misplaced, Some(StepDown::ReplicationTimedOut), LeaderChanged, 0),
-        // Older brokers do not report it.
         (Reason::Misplaced, None, LeaderChanged, 0),
         (Reason::Drained, Some(StepDown::ReplicationTimedOut), Transferred, 1),
     ];

@@ -281,7 +281,7 @@ impl Process {
             let pools = world.gateways[gateway].pools();
             let response = match call {
                 Call::Join(join) => {
-                    // The first member joins as those of release 0.3.0 do.
+                    // The first member joins without confirming its offers, as generated stubs may.
                     let confirms = if join.automatic { "false" } else { "true" };
                     let mut request = Request::new(join);
                     request.metadata_mut().insert(
