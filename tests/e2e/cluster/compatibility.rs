@@ -1,9 +1,11 @@
-//! What earlier releases stored still opens, and a program written against 0.1.0 still runs.
+//! What earlier releases stored still opens, and a program written against the last one still runs.
 //!
 //! The fixtures, and how they were recorded, are in `tests/fixtures`.
 
-#[path = "../../fixtures/0.1.0/program.rs"]
-mod program_of_0_1_0;
+#[path = "../../fixtures/0.8.0/program.rs"]
+mod program_of_0_8_0;
+
+mod migration;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -206,12 +208,17 @@ fn difference(expected: &Value, found: &Value) -> Option<String> {
     }
 }
 
+/// The fixtures were recorded through `/v1/records`.
+fn current_route(recorded: &str) -> String {
+    recorded.replacen("/v1/records", "/v2/records", 1)
+}
+
 /// Compares records, runs, audit entries, the drain, the pause and a page token with the recording.
 async fn assert_answers(cluster: &Cluster, fixture: &Fixture) {
     for (path, expected) in &fixture.answers {
         // A new gateway needs a moment to read the system group.
         wait_until(&format!("the recorded answer to {path}"), async || {
-            let answer = http(Method::GET, &cluster.api(path)).await?;
+            let answer = http(Method::GET, &cluster.api(&current_route(path))).await?;
             if answer.status != 200 {
                 return Err(answer.text());
             }
@@ -242,7 +249,7 @@ async fn assert_request_ids(cluster: &Cluster, fixture: &Fixture) {
     let HttpWrite { path, value, idempotency_key } = &fixture.idempotent;
     let first = fixture.record(path.strip_prefix("/v1/records/").unwrap());
     let headers = [("idempotency-key", idempotency_key.as_str())];
-    let again = send(Method::PUT, &cluster.api(path), &headers, value.clone()).await.unwrap();
+    let again = send(Method::PUT, &cluster.api(&current_route(path)), &headers, value.clone()).await.unwrap();
     let expected = json!({"position": first.position, "version": first.version});
     assert_eq!(difference(&expected, &again.json()), None);
 }
@@ -296,16 +303,6 @@ async fn assert_replicas_move(cluster: &mut Cluster, fixture: &Fixture) {
     assert_eq!(listed.records.len(), fixture.records().len());
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn data_of_0_1_0_keeps_its_format_while_held_back() {
-    let fixture = Fixture::of("0.1.0");
-    let cluster = Cluster::start(fixture.spec().broker("cluster.version_max", "0.1")).await;
-    // Without the hold, the version would rise together with the UUID's adoption.
-    let uuid = cluster.wait_for_version("0.1").await;
-    assert_whole(&cluster, &fixture).await;
-    assert_eq!(cluster.wait_for_version("0.1").await, uuid);
-    cluster.wait_for_data_format(1).await;
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn data_of_0_2_0_opens_with_its_cluster_uuid() {
@@ -411,7 +408,7 @@ async fn assert_map_and_fence(release: &str) -> (Cluster, Fixture) {
     let moved = cluster.status_of(2).await.unwrap().replicas.swap_remove(1);
     assert!(moved.partition_id == 1 && moved.since > 0 && !moved.recovering && !moved.learner, "{moved:?}");
     let FencedWrite { key, fence } = fixture.fenced.as_ref().unwrap();
-    let url = cluster.api(&format!("/v1/records/{key}"));
+    let url = cluster.api(&format!("/v2/records/{key}"));
     let refused =
         send(Method::PUT, &url, &[("evenkeel-fence", fence.as_str())], "late".to_owned()).await.unwrap();
     assert!(refused.status == 412 && refused.text().contains("FENCED"), "{}", refused.text());
@@ -539,10 +536,10 @@ async fn the_backup_of_every_release_restores() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_program_written_against_0_1_0_runs() {
+async fn a_program_written_against_0_8_0_runs() {
     let cluster = Cluster::start(Spec::new(3, 3)).await;
     let address = format!("127.0.0.1:{}", cluster.ports.gateways[0][0]);
-    let ran = tokio::time::timeout(WAIT_TIMEOUT, Box::pin(program_of_0_1_0::run(&address))).await;
+    let ran = tokio::time::timeout(WAIT_TIMEOUT, Box::pin(program_of_0_8_0::run(&address))).await;
     ran.expect("the program hangs").unwrap();
 }
 

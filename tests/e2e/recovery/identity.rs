@@ -141,21 +141,3 @@ async fn a_gateway_does_not_route_to_a_foreign_broker() {
     let topology = cluster.topology().await;
     assert_eq!((topology.cluster_uuid, topology.partitions[1].leader), (ours, None));
 }
-
-#[tokio::test]
-async fn the_version_rises_once_no_broker_holds_it_back() {
-    let mut cluster = Cluster::start(Spec::new(3, 1).broker("cluster.version_max", "0.1")).await;
-    let uuid = identified(&cluster, "0.1").await;
-    for node in 0..3 {
-        assert_eq!(identity_file(&cluster.data_directory(node)).unwrap()["format"], 1);
-        let holding = (node..3).map(|node| node.to_string()).collect::<Vec<_>>().join(", ");
-        until_printed(&cluster, "doctor", &format!("held at 0.1 by broker {holding}")).await;
-        configure(&cluster, node, "cluster.version_max", "");
-        cluster.stop_and_return(node).await;
-    }
-    assert_eq!(identified(&cluster, "0.5").await, uuid);
-    assert_eq!(identity_file(&cluster.data_directory(0)).unwrap()["format"], 5);
-    for line in ["status", "doctor"] {
-        until_printed(&cluster, line, &format!("cluster {uuid}, version 0.5")).await;
-    }
-}

@@ -3,8 +3,9 @@
 use std::path::Path;
 
 use evenkeel_harness::{Cluster, Spec, WAIT_TIMEOUT, exported_lines, file_exporter, http, wait_until};
-use evenkeel_protocol::internal::v1::WatchStatusRequest;
-use evenkeel_protocol::v1::{PartitionPosition, WatchRequest};
+use evenkeel_protocol::v1::PartitionPosition;
+use evenkeel_protocol::v3::WatchRequest;
+use evenkeel_protocol::v3::records_client::RecordsClient;
 use http::Method;
 use tonic::Status;
 
@@ -23,20 +24,6 @@ async fn write(cluster: &Cluster, count: usize) -> Vec<u64> {
         positions.push(client.put(format!("key-{}", number % 7), "v", None).await.unwrap().position);
     }
     positions
-}
-
-async fn start_at_version_0_2(spec: Spec) -> Cluster {
-    let cluster = Cluster::start_balanced(spec).await;
-    for node in 0..3 {
-        wait_until("cluster version 0.2", async || {
-            let statuses = cluster.broker_service(node).watch_status(WatchStatusRequest::default()).await;
-            let status = statuses.map_err(|status| status.to_string())?.into_inner().message().await;
-            let version = status.ok().flatten().ok_or("no status")?.cluster_version;
-            if version >= 2 { Ok(()) } else { Err(format!("broker {node} is at 0.{version}")) }
-        })
-        .await;
-    }
-    cluster
 }
 
 /// Writes while a broker is down, until it needs a snapshot, then starts it and makes it the leader. Returns
@@ -60,8 +47,8 @@ async fn lead_from_a_snapshot(cluster: &mut Cluster, empty_its_disk: bool) -> Ve
 /// The positions of the changes after `after`, up to `last`.
 async fn watched(cluster: &Cluster, after: u64, last: u64) -> Result<Vec<u64>, Status> {
     let after = vec![PartitionPosition { partition_id: 1, position: after }];
-    let mut changes =
-        cluster.records().watch(WatchRequest { after, ..Default::default() }).await?.into_inner();
+    let mut records = RecordsClient::new(cluster.channel(0));
+    let mut changes = records.watch(WatchRequest { after, ..Default::default() }).await?.into_inner();
     let mut positions = Vec::new();
     while positions.last() < Some(&last) {
         let response = tokio::time::timeout(WAIT_TIMEOUT, changes.message()).await.unwrap()?.unwrap();
@@ -72,7 +59,7 @@ async fn watched(cluster: &Cluster, after: u64, last: u64) -> Result<Vec<u64>, S
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_resumes_at_a_rebuilt_leader() {
-    let mut cluster = start_at_version_0_2(spec()).await;
+    let mut cluster = Cluster::start_balanced(spec()).await;
     let mut positions = write(&cluster, 5).await;
     positions.extend(lead_from_a_snapshot(&mut cluster, true).await);
     positions.extend(write(&cluster, 5).await);
@@ -104,7 +91,7 @@ async fn set_exporting(cluster: &Cluster, action: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_exporter_keeps_its_position_after_a_snapshot() {
     let folder = tempfile::tempdir().unwrap();
-    let mut cluster = start_at_version_0_2(spec().broker("exporters", file_exporter(folder.path()))).await;
+    let mut cluster = Cluster::start_balanced(spec().broker("exporters", file_exporter(folder.path()))).await;
     wait_until_exported(folder.path(), &write(&cluster, 5).await).await;
 
     set_exporting(&cluster, "pause").await;
