@@ -9,7 +9,6 @@
 mod gateways;
 mod gauges;
 mod joiners;
-mod old_gateways;
 mod published;
 mod replicas;
 
@@ -29,7 +28,6 @@ use tokio::sync::{Notify, watch};
 
 use self::gateways::Gateways;
 pub use self::joiners::{Joiners, is_listed};
-pub use self::old_gateways::OldGateways;
 use self::published::Chunk;
 pub use self::published::Published;
 use crate::config::{self, Options, Validated};
@@ -110,7 +108,6 @@ struct Inner {
     map: Mutex<Arc<ClusterMap>>,
     joiners: Joiners,
     gateways: Gateways,
-    old_gateways: OldGateways,
     changed: Notify,
     /// For changes that can wait for others.
     follower_changed: Notify,
@@ -125,8 +122,6 @@ struct Inner {
 
 impl StatusHub {
     pub fn new(identity: Identity, map: Arc<ClusterMap>, registry: Registry, peers: Peers) -> Self {
-        let (changed, follower_changed) = Default::default();
-        let (stopping, drained, disk, state_damaged, stale) = Default::default();
         let hub = Self(Arc::new(Inner {
             registry,
             peers,
@@ -134,15 +129,14 @@ impl StatusHub {
             map: Mutex::new(map),
             joiners: Joiners::default(),
             gateways: Gateways::default(),
-            old_gateways: OldGateways::default(),
             vitals: Mutex::default(),
-            changed,
-            follower_changed,
-            stale,
-            stopping,
-            drained,
-            disk,
-            state_damaged,
+            changed: Default::default(),
+            follower_changed: Default::default(),
+            stale: Default::default(),
+            stopping: Default::default(),
+            drained: Default::default(),
+            disk: Default::default(),
+            state_damaged: Default::default(),
             published: watch::Sender::default(),
         }));
         hub.0.published.send_replace(Arc::new(Published { head: hub.head(), ..Published::default() }));
@@ -166,10 +160,6 @@ impl StatusHub {
 
     pub fn gateways(&self) -> &Gateways {
         &self.0.gateways
-    }
-
-    pub fn old_gateways(&self) -> &OldGateways {
-        &self.0.old_gateways
     }
 
     /// Reports a broker to the gateways until the map shows it.
@@ -354,7 +344,7 @@ impl StatusHub {
         let vitals = pb::Vitals {
             differing_gateways: self.0.gateways.differing_from(&credentials, clock::now()),
             credentials: Some(credentials),
-            old_gateways: self.0.old_gateways.addresses(),
+            old_gateways: Vec::new(),
             peers: peers
                 .map(|peer| pb::PeerLink {
                     node_id: peer.node.0,

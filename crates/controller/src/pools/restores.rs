@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use evenkeel_cluster::restore_source::RESTORE_KEY;
-use evenkeel_protocol::ClusterVersion;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::changes::Change;
@@ -25,14 +24,14 @@ const OUTAGE_AFTER: Duration = Duration::from_millis(4_500);
 impl Pools {
     /// Sets the mark, and evicts all owners. Returns how many shards they still have. Safe to repeat.
     pub async fn begin_restore(&self, restore: Restore) -> Result<u32, Refused> {
-        self.committer.commit(Change::BeginRestore(restore), None).await?;
+        self.local_copy.commit(Change::BeginRestore(restore), None).await?;
         sleep(READS_OUTLIVED).await;
-        Ok(self.committer.cached().pools.values().map(|pool| pool.head.shards - pool.unowned()).sum())
+        Ok(self.local_copy.cached().pools.values().map(|pool| pool.head.shards - pool.unowned()).sum())
     }
 
     /// Removes the mark of this restore, or of any. Returns whether another one's mark stays.
     pub async fn end_restore(&self, id: Option<u64>) -> Result<bool, Refused> {
-        let is_marked = self.committer.commit(Change::EndRestore(id), None).await?.restore.is_some();
+        let is_marked = self.local_copy.commit(Change::EndRestore(id), None).await?.restore.is_some();
         sleep(READS_OUTLIVED).await;
         Ok(is_marked)
     }
@@ -49,9 +48,6 @@ impl Pools {
     /// Whether key locks must wait. They outlast an outage of the system group: then the last read decides, however old
     /// it is. A gateway that has never read the mark fails instead.
     pub async fn is_restoring(&self) -> Result<bool, SystemStoreError> {
-        if self.topology.borrow().cluster_version < ClusterVersion::V0_5 {
-            return Ok(false);
-        }
         let arrived = Instant::now();
         let seen = || *self.restore.seen.lock();
         let recent = || seen().filter(|(at, _)| *at + READ_SERVES >= arrived).map(|(_, is_marked)| is_marked);
@@ -68,7 +64,7 @@ impl Pools {
         let without_leader = async {
             let _ = self.topology.clone().wait_for(|view| !view.has_system_leader()).await;
             sleep_until(seen()?.0 + OUTAGE_AFTER).await;
-            seen().map(|(_, is_marked)| is_marked || self.committer.cached().restore.is_some())
+            seen().map(|(_, is_marked)| is_marked || self.local_copy.cached().restore.is_some())
         };
         tokio::select! {
             biased;
