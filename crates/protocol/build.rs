@@ -1,5 +1,5 @@
 //! Compiles `proto/` with protox, so that no system protoc is needed.
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use prost::Message;
 

@@ -344,7 +344,6 @@ impl StatusHub {
         let vitals = pb::Vitals {
             differing_gateways: self.0.gateways.differing_from(&credentials, clock::now()),
             credentials: Some(credentials),
-            old_gateways: Vec::new(),
             peers: peers
                 .map(|peer| pb::PeerLink {
                     node_id: peer.node.0,
