@@ -108,7 +108,7 @@ groups:
       # The worst current condition. 8 cluster down, 7 requests fail or replicas differ, 6 leaderless partitions,
       # 5 one more failure stops partitions, 4 a broker is down or its disk is full, hung or corrupt, 3 a follower lags,
       # 2 unbalanced, 1 maintenance, 0 healthy and balanced. The gateway that sees the most decides. The conditions
-      # below stand in while no gateway runs, and for gateways before 0.4.0.
+      # below stand in while no gateway runs.
       - record: cluster:evenkeel_verdict:max
         expr: >-
           min by (cluster, namespace) (evenkeel_verdict)
