@@ -1,6 +1,4 @@
 //! The calls that backups and restores make besides reads and writes.
-//!
-//! Servers before release 0.5.0 refuse each of them with `UNIMPLEMENTED`.
 
 use std::time::Duration;
 
@@ -12,7 +10,6 @@ use evenkeel_protocol::v3::{
     GetOwnersRequest, GetOwnersResponse, GetRestoreRequest, History, HistoryRequest,
 };
 use tokio::time::{Instant, sleep};
-use tonic::{Code, Request, Response, Status};
 
 use crate::call::CARRIED_BYTES_PER_S_MIN;
 use crate::client::Client;
@@ -34,8 +31,7 @@ impl Client {
     pub async fn cut(&self) -> Result<CutResponse, ClientError> {
         let send = |link: Link, request| async move { records_v2(link.channel).cut(request).await };
         let (route, deadline) = (&mut self.core.gateways.first(), self.core.deadline());
-        let cut = self.core.call_until(route, deadline, CUT_LIKE_BYTES, "cut", CutRequest {}, send).await;
-        cut.map_err(ClientError::explaining_gateway_before_0_5)
+        self.core.call_until(route, deadline, CUT_LIKE_BYTES, "cut", CutRequest {}, send).await
     }
 
     /// Marks the cluster as being restored from `source`, so that it grants no shard or lock. Returns the restore's id
@@ -52,7 +48,7 @@ impl Client {
         };
         let (began, mut attempts) = (Instant::now(), 0);
         loop {
-            let owned = self.call_v3(CALL, begin.clone(), send).await?.owned_shards;
+            let owned = self.core.call(CALL, begin.clone(), send).await?.owned_shards;
             if owned == 0 {
                 return Ok(begin.restore_id);
             }
@@ -92,7 +88,7 @@ impl Client {
     async fn unmark(&self, restore_id: u64) -> Result<EndRestoreResponse, ClientError> {
         let send =
             |link: Link, request| async move { BackupsClient::new(link.channel).end_restore(request).await };
-        self.call_v3("end restore", EndRestoreRequest { restore_id }, send).await
+        self.core.call("end restore", EndRestoreRequest { restore_id }, send).await
     }
 
     /// The source of the restore that is running or was interrupted, if there is one.
@@ -102,7 +98,7 @@ impl Client {
     pub async fn unfinished_restore(&self) -> Result<Option<String>, ClientError> {
         let send =
             |link: Link, request| async move { BackupsClient::new(link.channel).get_restore(request).await };
-        Ok(self.call_v3("get restore", GetRestoreRequest {}, send).await?.source)
+        Ok(self.core.call("get restore", GetRestoreRequest {}, send).await?.source)
     }
 
     /// Which partitions serve keys. During a doubling, some of the new ones do not yet.
@@ -112,19 +108,16 @@ impl Client {
     pub async fn partition_owners(&self) -> Result<GetOwnersResponse, ClientError> {
         let send =
             |link: Link, request| async move { BackupsClient::new(link.channel).get_owners(request).await };
-        self.call_v3("get owners", GetOwnersRequest {}, send).await
+        self.core.call("get owners", GetOwnersRequest {}, send).await
     }
 
-    /// What the cluster knows of its own past, for at most 1,000 partitions. It is empty before release 0.7.0.
+    /// What the cluster knows of its own past, for at most 1,000 partitions.
     ///
     /// # Errors
     /// `DeadlineExceeded` if a group that the request needs is without a leader for too long.
     pub async fn history(&self, request: HistoryRequest) -> Result<History, ClientError> {
         let send = |link: Link, request| async move { HistoriesClient::new(link.channel).get(request).await };
-        match self.call_v3("get history", request, send).await {
-            Err(error) if error.code() == Some(Code::Unimplemented) => Ok(History::default()),
-            history => history,
-        }
+        self.core.call("get history", request, send).await
     }
 
     /// Tells the cluster how far a continuous backup has come, so that it warns when that falls behind. A report
@@ -136,7 +129,7 @@ impl Client {
         let send = |link: Link, request| async move {
             BackupsClient::new(link.channel).report_follower(request).await
         };
-        self.call_v3("report follower", report, send).await.map(drop)
+        self.core.call("report follower", report, send).await.map(drop)
     }
 
     /// Ends the warnings about a continuous backup that was removed. Needs the role `operate`.
@@ -147,22 +140,6 @@ impl Client {
         let send = |link: Link, request| async move {
             BackupsClient::new(link.channel).forget_follower(request).await
         };
-        match self.core.call("forget follower", ForgetFollowerRequest { name: name.into() }, send).await {
-            // A demand for `operate` says nothing about the gateway's age here.
-            Err(error) if error.code() == Some(Code::Unimplemented) => {
-                Err(error.explaining_gateway_before_0_5())
-            }
-            forgotten => forgotten.map(drop),
-        }
-    }
-
-    /// Makes a call, and explains the refusal of a gateway that is too old for it.
-    async fn call_v3<M: Clone + prost::Message, T, F: Future<Output = Result<Response<T>, Status>>>(
-        &self,
-        call: &'static str,
-        message: M,
-        send: impl Fn(Link, Request<M>) -> F,
-    ) -> Result<T, ClientError> {
-        self.core.call(call, message, send).await.map_err(ClientError::explaining_gateway_before_0_5)
+        self.core.call("forget follower", ForgetFollowerRequest { name: name.into() }, send).await.map(drop)
     }
 }

@@ -302,11 +302,12 @@ fn transfer_time(bytes: usize, remaining: Duration) -> Duration {
 mod tests {
     use std::sync::atomic::AtomicUsize;
 
-    use evenkeel_protocol::v1::{BatchOperation, BatchPut, BatchRequest, GetRequest, batch_operation};
+    use evenkeel_protocol::v1::GetRequest;
+    use evenkeel_protocol::v3::WriteRequest;
     use tonic_types::{ErrorDetails, StatusExt};
 
     use super::*;
-    use crate::Client;
+    use crate::{Client, Operation};
 
     #[test]
     fn attempt_timeouts_grow_with_silence() {
@@ -335,14 +336,13 @@ mod tests {
         /// Half of 10 Mbit/s.
         const CARRIED_BYTES_PER_S: f64 = 625e3;
         let client = Client::new(Options::new(["127.0.0.1:1"])).unwrap();
-        let put = BatchPut { value: vec![0; 4 << 20].into(), ..BatchPut::default() };
-        let operations = vec![BatchOperation { operation: Some(batch_operation::Operation::Put(put)) }];
-        let send = |_, request: Request<BatchRequest>| async move {
+        let operations = vec![Operation::put("k", vec![0; 4 << 20], None).into()];
+        let send = |_, request: Request<WriteRequest>| async move {
             sleep(Duration::from_secs_f64(request.get_ref().encoded_len() as f64 / CARRIED_BYTES_PER_S))
                 .await;
             Ok(Response::new(()))
         };
-        let message = |request_id| BatchRequest { operations, request_id: Some(request_id) };
+        let message = |request_id| WriteRequest { operations, request_id: Some(request_id), fence: None };
         client.core.write("batch", message, send).await.unwrap();
         assert_eq!(client.retries(), 0);
     }

@@ -4,14 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
+use evenkeel_protocol::Cursor;
 use evenkeel_protocol::v1::{
     BatchDelete, BatchOperation, BatchPut, BatchResponse, BatchResult, Consistency, DeleteRequest,
-    DeleteResponse, GetRequest, ListRequest, ListResponse, Precondition, PutRequest, PutResponse, Record,
-    RecordBackupRequest, TopologyResponse, batch_operation,
+    DeleteResponse, ListResponse, Precondition, PutRequest, PutResponse, Record, RecordBackupRequest,
+    TopologyResponse, batch_operation,
 };
-use evenkeel_protocol::{Cursor, KNOWS_TTLS, pace};
-use tonic::metadata::MetadataValue;
-use tonic::{Request, Response, Status};
 
 use crate::call::Core;
 use crate::change_cursor::ChangeCursor;
@@ -19,13 +17,11 @@ use crate::connection::Link;
 use crate::error::ClientError;
 use crate::expect::{Condition, Expect};
 use crate::options::Options;
-use crate::rpc::{AfterTimeout, cluster, records};
+use crate::rpc::{cluster, records};
 use crate::scope::Scope;
 use crate::watch::{Watch, WatchQuery};
 use crate::watch_topology::TopologyWatch;
 
-/// Roughly the size at which gateways cut a page.
-const PAGE_BYTES_MAX: usize = 2 << 20;
 /// An attempt with a large record gets so many attempt timeouts. By default that is enough for 1 MiB at 1 Mbit/s.
 const LARGE_RECORD_TIMEOUTS: u32 = 6;
 
@@ -44,19 +40,6 @@ pub struct ListQuery {
     pub consistency: Consistency,
 }
 
-impl ListQuery {
-    pub(crate) fn into_request(self) -> ListRequest {
-        let Self { prefix, partition_id, page_size, page_token, consistency } = self;
-        ListRequest {
-            prefix,
-            partition_id,
-            page_size: page_size.try_into().unwrap_or(i32::MAX),
-            page_token,
-            consistency: consistency.into(),
-        }
-    }
-}
-
 /// A handle to a cluster; clones share connections and request ids.
 ///
 /// Grants and locks dereference to a client whose writes are refused once they have passed on. So are those of its
@@ -64,7 +47,6 @@ impl ListQuery {
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(crate) core: Arc<Core>,
-    pub(crate) requires_ttls: bool,
     pub(crate) is_scanning: bool,
     pub(crate) scope: Scope,
 }
@@ -98,7 +80,7 @@ impl Client {
     /// `BadAddress`.
     pub fn new(options: Options) -> Result<Self, ClientError> {
         let core = Arc::new(Core::new(options)?);
-        Ok(Self { core, requires_ttls: false, is_scanning: false, scope: Scope::default() })
+        Ok(Self { core, is_scanning: false, scope: Scope::default() })
     }
 
     /// How many retries this client has made, over all its calls. A call that succeeded on a retry did not
@@ -133,8 +115,7 @@ impl Client {
     /// Writes a record if it is as expected, for example if it still has the revision that a read returned.
     ///
     /// # Errors
-    /// As [`Client::put`]; `Refused` with `UNIMPLEMENTED` if the cluster version is too low for the
-    /// condition.
+    /// As [`Client::put`].
     pub async fn put_if(
         &self,
         key: impl Into<Bytes>,
@@ -208,8 +189,8 @@ impl Client {
         call: &'static str,
         operation: batch_operation::Operation,
     ) -> Result<(BatchResponse, BatchResult), ClientError> {
-        let operations = vec![BatchOperation { operation: Some(operation) }];
-        let written = Box::pin(self.scope.batch(&self.core, call, operations)).await?;
+        let operations = vec![BatchOperation { operation: Some(operation) }.into()];
+        let written: BatchResponse = Box::pin(self.scope.write(&self.core, call, operations)).await?.into();
         let result = written.results.first().copied().unwrap_or_default();
         Ok((written, result))
     }
@@ -219,7 +200,8 @@ impl Client {
     /// # Errors
     /// As [`Client::put`]; `INVALID_ARGUMENT` when the keys belong to several partitions.
     pub async fn batch(&self, operations: Vec<BatchOperation>) -> Result<BatchResponse, ClientError> {
-        self.scope.batch(&self.core, "batch", operations).await
+        let operations = operations.into_iter().map(Into::into).collect();
+        self.scope.write(&self.core, "batch", operations).await.map(Into::into)
     }
 
     /// Reads a record; `None` when there is none.
@@ -231,14 +213,7 @@ impl Client {
         key: impl Into<Bytes>,
         consistency: Consistency,
     ) -> Result<Option<Record>, ClientError> {
-        let request = GetRequest { key: key.into(), consistency: consistency.into() };
-        let call = |channel, request| async move { Ok(records(channel).get(request).await?.map(Into::into)) };
-        let send = |link: Link, request| link.send(request, call);
-        let read = || async {
-            let found = self.core.call("get", request.clone(), send).await?;
-            Ok((found.partition_id, found.record.map(Into::into)))
-        };
-        self.scope.get(&self.core, &request.key, read).await
+        Ok(self.get_with_ttl(key, consistency).await?.map(Into::into))
     }
 
     /// Reads one page of records, in key order. [`Cursor::of_list`] says where to watch from afterwards.
@@ -247,9 +222,7 @@ impl Client {
     /// `Refused` for an unknown partition or a bad page token; with `OUT_OF_RANGE` for a token of another
     /// cluster.
     pub async fn list(&self, query: ListQuery) -> Result<ListResponse, ClientError> {
-        let send = |link: Link, request| async move { records(link.channel).list(request).await };
-        let is_withheld = |page: &ListResponse| page.records.is_empty() && !page.next_page_token.is_empty();
-        self.page(&query, query.clone().into_request(), send, is_withheld).await
+        self.list_with_ttls(query).await.map(Into::into)
     }
 
     /// A client for reading all pages of a list. Its first page is small, and later ones grow with what the link
@@ -266,45 +239,6 @@ impl Client {
     pub fn for_large_record(&self) -> Self {
         let expected_silence = self.core.options.attempt_timeout.saturating_mul(LARGE_RECORD_TIMEOUTS);
         Self { core: Arc::new(Core { expected_silence, ..Core::clone(&self.core) }), ..self.clone() }
-    }
-
-    /// Reads a page in any version of the API. `is_withheld` says whether its first record did not fit.
-    pub(crate) async fn page<
-        M: Clone + prost::Message,
-        T,
-        F: Future<Output = Result<Response<T>, Status>>,
-    >(
-        &self,
-        query: &ListQuery,
-        message: M,
-        send: impl Fn(Link, Request<M>) -> F,
-        is_withheld: fn(&T) -> bool,
-    ) -> Result<T, ClientError> {
-        self.scope.before_list(&self.core, query.partition_id).await?;
-        let route = &mut self.core.gateways.first();
-        let deadline = self.core.deadline();
-        // A page of one record is the same either way.
-        let starts = self.is_scanning && query.page_token.is_empty() || query.page_size == 1;
-        let mut asked = if starts { pace::START } else { pace::CONTINUE };
-        let mut core = Arc::clone(&self.core);
-        loop {
-            let send = |link, mut request: Request<M>| {
-                let restarts =
-                    asked == pace::CONTINUE && request.extensions().get::<AfterTimeout>().is_some();
-                let value = MetadataValue::from_static(if restarts { pace::START } else { asked });
-                request.metadata_mut().insert(pace::HEADER, value);
-                request.metadata_mut().insert(KNOWS_TTLS, 1.into());
-                send(link, request)
-            };
-            let page =
-                Box::pin(core.call_until(route, deadline, PAGE_BYTES_MAX, "list", message.clone(), send))
-                    .await?;
-            if asked == pace::LARGE || !is_withheld(&page) {
-                return Ok(page);
-            }
-            asked = pace::LARGE;
-            core = self.for_large_record().core;
-        }
     }
 
     /// Watches changes, from now on or from the given positions. Everything written after this has returned
@@ -342,7 +276,7 @@ impl Client {
         key: Bytes,
         cursor: ChangeCursor,
     ) -> Result<Watch, ClientError> {
-        Box::pin(Watch::open(Arc::clone(&self.core), query, key, cursor, self.requires_ttls)).await
+        Box::pin(Watch::open(Arc::clone(&self.core), query, key, cursor)).await
     }
 
     /// The cluster as a gateway sees it.
@@ -376,7 +310,7 @@ impl Client {
     /// Tells the cluster that a backup of it is safely stored. Gateways export the time of the latest one.
     ///
     /// # Errors
-    /// `Refused` with `INVALID_ARGUMENT` by any other cluster, and with `UNIMPLEMENTED` below cluster version 0.3;
+    /// `Refused` with `INVALID_ARGUMENT` by any other cluster;
     /// `DeadlineExceeded` if the system group is without a leader for too long.
     pub async fn record_backup(&self, backup: RecordBackupRequest) -> Result<(), ClientError> {
         let send = |link: Link, request| async move { cluster(link.channel).record_backup(request).await };

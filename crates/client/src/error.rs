@@ -8,6 +8,8 @@ use evenkeel_protocol::{ERROR_DOMAIN, could_not_connect};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
+const GATEWAY_IS_OLDER: &str = "the gateway is older than this client; upgrade the servers first";
+
 /// Why a call failed, after every retry that could help.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ClientError {
@@ -50,7 +52,7 @@ pub enum ClientError {
         /// How the last attempt failed.
         last: String,
     },
-    /// The cluster refused the request.
+    /// The cluster refused the request. The code `UNIMPLEMENTED` means that the servers are older than this client.
     #[error("{call}: {0}", .refusal.message)]
     Refused {
         /// Which call.
@@ -75,6 +77,9 @@ pub struct Refusal {
 
 impl ClientError {
     pub(crate) fn refused(call: &'static str, status: &Status) -> Self {
+        if lacks_method(status) {
+            return Self::own_refusal(call, Code::Unimplemented, "CLUSTER_VERSION_TOO_LOW", GATEWAY_IS_OLDER);
+        }
         let info = status.get_details_error_info().filter(|info| info.domain == ERROR_DOMAIN);
         let (reason, metadata) = info.map(|info| (info.reason, info.metadata)).unwrap_or_default();
         let message = match status.message() {
@@ -121,35 +126,6 @@ impl ClientError {
     #[must_use]
     pub fn is_fenced(&self) -> bool {
         self.has_reason("FENCED")
-    }
-
-    /// With authentication, a gateway demands its highest role for a method that it does not know.
-    pub(crate) fn is_unknown_method(&self) -> bool {
-        self.refusal().is_some_and(|refusal| {
-            refusal.code == Code::Unimplemented && ["", "UNKNOWN_METHOD"].contains(&refusal.reason.as_str())
-                || refusal.metadata.get("needs").is_some_and(|role| role == "operate")
-        })
-    }
-
-    pub(crate) fn explaining_old_gateway(self) -> Self {
-        let message = "the gateway is older than 0.4.0 and knows no TTLs, so nothing was done; upgrade it";
-        self.explaining_unknown_method("", message)
-    }
-
-    /// For a call of `evenkeel.v3`.
-    pub(crate) fn explaining_gateway_before_0_5(self) -> Self {
-        let message =
-            "this needs release 0.5.0, and the gateway is older, so nothing was done; upgrade the cluster";
-        self.explaining_unknown_method("CLUSTER_VERSION_TOO_LOW", message)
-    }
-
-    fn explaining_unknown_method(self, reason: &str, message: &str) -> Self {
-        match self {
-            Self::Refused { call, .. } if self.is_unknown_method() => {
-                Self::own_refusal(call, Code::Unimplemented, reason, message)
-            }
-            other => other,
-        }
     }
 
     /// The index of the operation whose condition has failed.
@@ -280,18 +256,16 @@ fn reason(status: &Status) -> Option<String> {
 
 /// Whether a status is Evenkeel's word. A proxy may make up any other, even after the request was applied.
 pub(crate) fn is_from_gateway(status: &Status) -> bool {
-    // Gateways before release 0.5.0 give no reason for an unknown method or an oversized message.
-    reason(status).is_some()
-        || match status.code() {
-            Code::Unimplemented => http_status(status).is_none() && !connection_broke(status),
-            Code::OutOfRange => status.message().contains("message length too large"),
-            _ => false,
-        }
+    reason(status).is_some() || lacks_method(status)
 }
 
-/// Whether a gateway is too old for a method.
-pub(crate) fn lacks_method(status: &Status) -> bool {
-    is_from_gateway(status) && ClientError::refused("", status).is_unknown_method()
+/// Whether a gateway does not know the method. tonic gives a proxy's HTTP 404 the same code.
+fn lacks_method(status: &Status) -> bool {
+    status.code() == Code::Unimplemented
+        && reason(status).map_or_else(
+            || http_status(status).is_none() && !connection_broke(status),
+            |reason| reason == "UNKNOWN_METHOD",
+        )
 }
 
 /// The status of a response that was no gRPC. tonic reports it only in its message.

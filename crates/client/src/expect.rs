@@ -1,4 +1,4 @@
-//! Conditions of writes, including those that need cluster version 0.2.
+//! Conditions of writes.
 
 use evenkeel_protocol::Revision;
 use evenkeel_protocol::v1::{self, Precondition, precondition};
@@ -10,11 +10,11 @@ use evenkeel_protocol::v1::{self, Precondition, precondition};
 pub enum Expect {
     /// There is no record with this key.
     Absent,
-    /// There is a record with this key. Needs cluster version 0.2.
+    /// There is a record with this key.
     Present,
     /// The record has this version. Versions start again at 1 after a delete or a restore.
     Version(u64),
-    /// The record has this revision, so nobody has written or deleted it since. Needs cluster version 0.2.
+    /// The record has this revision, so nobody has written or deleted it since.
     Revision(Revision),
 }
 

@@ -5,12 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use evenkeel_protocol::Revision;
-use evenkeel_protocol::v1::Consistency;
 use evenkeel_protocol::v2::WriteResponse;
 use evenkeel_protocol::v3::batch_operation::Operation as Kind;
 use evenkeel_protocol::v3::{BatchLock, BatchOperation, Held, ObserveRequest};
 use tokio::time::{Instant, sleep, timeout};
-use tonic::Code;
 
 use crate::client::Client;
 use crate::error::ClientError;
@@ -20,8 +18,8 @@ use crate::waits::bounded;
 
 /// A waiter tries again after this long, even if it has seen no change.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// How often a waiter polls if it cannot observe the lock.
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a waiter pauses after a failure that may pass.
+const OUTAGE_PAUSE: Duration = Duration::from_millis(200);
 
 /// A lock that was acquired, or a leadership; see [`Client::lock_key`] and [`Client::campaign`]. Dropping it releases
 /// the lock in the background.
@@ -115,26 +113,19 @@ impl Client {
                 return outage.map_or(Ok(None), Err);
             }
             if outage.is_some() {
-                sleep(POLL_INTERVAL).await;
+                sleep(OUTAGE_PAUSE).await;
             } else if let Ok(Err(error)) = timeout(left.min(RETRY_INTERVAL), self.until_free(&key)).await {
                 if !error.may_pass() {
                     return Err(error);
                 }
-                sleep(POLL_INTERVAL).await;
+                sleep(OUTAGE_PAUSE).await;
             }
         }
     }
 
     async fn until_free(&self, key: &Bytes) -> Result<(), ClientError> {
-        match self.observer(ObserveRequest { key: key.clone(), any_record: true }).await {
-            Ok(mut observer) => while observer.next().await?.is_some() {},
-            Err(error) if error.code() == Some(Code::Unimplemented) => {
-                while self.get(key.clone(), Consistency::Linearizable).await?.is_some() {
-                    sleep(POLL_INTERVAL).await;
-                }
-            }
-            Err(error) => return Err(error),
-        }
+        let mut observer = self.observer(ObserveRequest { key: key.clone(), any_record: true }).await?;
+        while observer.next().await?.is_some() {}
         Ok(())
     }
 }
@@ -181,7 +172,7 @@ impl KeyLock {
     /// Changes the leader's value. The token and the TTL stay.
     ///
     /// # Errors
-    /// As [`KeyLock::write`]; `Refused` with `UNIMPLEMENTED` below cluster version 0.5.
+    /// As [`KeyLock::write`].
     pub async fn proclaim(&self, value: impl Into<Bytes>) -> Result<(), ClientError> {
         self.client.update(self.key.clone(), value).await.map(drop)
     }

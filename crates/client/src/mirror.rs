@@ -92,8 +92,7 @@ async fn list_and_watch(client: &Client, prefix: &Bytes) -> Result<(Records, Wat
     let mut query = ListQuery { prefix: prefix.clone(), page_size: PAGE_RECORDS, ..ListQuery::default() };
     let mut page = client.scanning().list(query.clone()).await?;
     let cursor = Cursor::of_list(&page).ok_or_else(|| {
-        let problem = "the list has no positions to watch from; upgrade every broker and gateway";
-        ClientError::refused("mirror", &Status::unimplemented(problem))
+        ClientError::refused("mirror", &Status::internal("the list has no positions to watch from"))
     })?;
     let mut records = Records::new();
     loop {

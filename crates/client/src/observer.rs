@@ -59,7 +59,7 @@ impl Client {
     /// Follows the leader of the election `key`.
     ///
     /// # Errors
-    /// As [`Client::watch`]; `Refused` with `UNIMPLEMENTED` below cluster version 0.5.
+    /// As [`Client::watch`].
     pub async fn observe(&self, key: impl Into<Bytes>) -> Result<Observer, ClientError> {
         self.observer(ObserveRequest { key: key.into(), any_record: false }).await
     }
@@ -120,7 +120,7 @@ impl Observer {
         let request = self.request.clone();
         let opened =
             Box::pin(self.core.call_until(&mut self.route, self.core.deadline(), 0, CALL, request, send));
-        self.stream = Some(opened.await.map_err(ClientError::explaining_gateway_before_0_5)?);
+        self.stream = Some(opened.await?);
         Ok(())
     }
 }

@@ -1,4 +1,4 @@
-//! The calls of `evenkeel.v2.Records`: TTLs, checks, increments and co-location.
+//! The calls with the types of `evenkeel.v2`: TTLs, checks, increments and co-location.
 
 use std::time::Duration;
 
@@ -14,25 +14,20 @@ use crate::client::{Client, ListQuery};
 use crate::connection::Link;
 use crate::error::ClientError;
 use crate::operation::Operation;
+use crate::records_v3::RangeQuery;
 use crate::rpc::records_v2;
-
-/// Whether the first record of a paced page did not fit.
-pub(crate) fn is_withheld(page: &ListResponse) -> bool {
-    page.records.is_empty() && !page.next_page_token.is_empty()
-}
 
 impl Client {
     /// Applies [`Operation`]s to keys of one partition, all or none. Each sees those before it.
     ///
     /// # Errors
-    /// As [`Client::batch`]; `Refused` with `UNIMPLEMENTED` below cluster version 0.4, and with the reason
-    /// `NOT_A_NUMBER` or `OVERFLOW` for an increment.
+    /// As [`Client::batch`]; `Refused` with the reason `NOT_A_NUMBER` or `OVERFLOW` for an increment.
     pub async fn write(
         &self,
         operations: impl IntoIterator<Item = impl Into<BatchOperation>>,
     ) -> Result<WriteResponse, ClientError> {
         let operations = operations.into_iter().map(|operation| operation.into().into()).collect();
-        self.scope.write(&self.core, operations).await.map(Into::into)
+        self.scope.write(&self.core, "write", operations).await.map(Into::into)
     }
 
     /// Writes a record that expires.
@@ -80,10 +75,11 @@ impl Client {
         self.core.is_backup.store(true, std::sync::atomic::Ordering::Relaxed);
     }
 
-    /// A handle whose reads fail at a gateway of release 0.3.0, where they would otherwise show no TTLs.
+    /// The same as a clone, because every gateway shows TTLs. Programs written for release 0.8.0 may call it.
+    #[doc(hidden)]
     #[must_use]
     pub fn requiring_ttls(&self) -> Self {
-        Self { requires_ttls: true, ..self.clone() }
+        self.clone()
     }
 
     /// As [`Client::get`], with the record's TTL.
@@ -103,12 +99,7 @@ impl Client {
             let found = self.core.call("get", request, send).await?;
             Ok((found.partition_id, found.record))
         };
-        match self.scope.get(&self.core, &key, read).await {
-            Err(error) if error.is_unknown_method() && !self.requires_ttls => {
-                Ok(Box::pin(self.get(key, consistency)).await?.map(Into::into))
-            }
-            found => found.map_err(ClientError::explaining_old_gateway),
-        }
+        self.scope.get(&self.core, &key, read).await
     }
 
     /// As [`Client::list`], with the records' TTLs.
@@ -116,13 +107,7 @@ impl Client {
     /// # Errors
     /// As [`Client::list`].
     pub async fn list_with_ttls(&self, query: ListQuery) -> Result<ListResponse, ClientError> {
-        let send = |link: Link, request| async move { records_v2(link.channel).list(request).await };
-        match self.page(&query, query.clone().into_request(), send, is_withheld).await {
-            Err(error) if error.is_unknown_method() && !self.requires_ttls => {
-                self.list(query).await.map(Into::into)
-            }
-            page => page.map_err(ClientError::explaining_old_gateway),
-        }
+        self.list_range(RangeQuery { list: query, ..RangeQuery::default() }).await
     }
 
     /// Declares for good that keys share a partition if they agree in `prefix` and in so many further parts between
@@ -149,10 +134,7 @@ impl Client {
     /// As [`Client::list`].
     pub async fn keyspace(&self) -> Result<Keyspace, ClientError> {
         let send = |link: Link, request| async move { records_v2(link.channel).describe(request).await };
-        self.core
-            .call("describe", DescribeRequest {}, send)
-            .await
-            .map_err(ClientError::explaining_old_gateway)
+        self.core.call("describe", DescribeRequest {}, send).await
     }
 
     /// Makes all future tokens exceed those of the cluster whose [`Client::keyspace`] had this one.
@@ -161,10 +143,6 @@ impl Client {
     /// As [`Client::write`].
     pub async fn raise_tokens(&self, last_token: u64) -> Result<(), ClientError> {
         let send = |link: Link, request| async move { records_v2(link.channel).raise_tokens(request).await };
-        self.core
-            .call("raise_tokens", RaiseTokensRequest { last_token }, send)
-            .await
-            .map(drop)
-            .map_err(ClientError::explaining_old_gateway)
+        self.core.call("raise_tokens", RaiseTokensRequest { last_token }, send).await.map(drop)
     }
 }

@@ -66,8 +66,3 @@ pub(crate) fn without_deadline<M>(mut request: Request<M>) -> Request<M> {
     request.metadata_mut().remove("grpc-timeout");
     request
 }
-
-/// Another message with the same deadline and credentials.
-pub(crate) fn like<M, N>(request: &Request<M>, message: N) -> Request<N> {
-    Request::from_parts(request.metadata().clone(), request.extensions().clone(), message)
-}

@@ -2,24 +2,21 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_protocol::v1::{self, Fence, FencedWrite, RaiseFenceRequest, RequestId};
+use evenkeel_protocol::v1::{self, Fence, RaiseFenceRequest, RequestId};
 use evenkeel_protocol::v2;
 use evenkeel_protocol::v3::batch_operation::Operation as Kind;
 use evenkeel_protocol::v3::{self, BatchUpdate, Held};
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tonic::transport::Channel;
-use tonic::{Code, Request};
+use tonic::Request;
 
 use crate::call::Core;
 use crate::connection::Link;
-use crate::error::{ClientError, is_from_gateway, lacks_method};
-use crate::expect::Expect;
+use crate::error::ClientError;
 use crate::operation::Operation;
-use crate::rpc::{like, pools, records, records_v2, records_v3};
+use crate::rpc::{pools, records_v3};
 
 const LOCK_ENDED: &str = "the lock has expired or passed on; nothing was written";
 
@@ -95,70 +92,40 @@ impl Scope {
         self.grant.as_ref().map(|grant| grant.fence.clone())
     }
 
-    /// Sends a batch by the oldest method that can carry this scope.
-    pub(crate) async fn batch(
-        &self,
-        core: &Core,
-        call: &'static str,
-        operations: Vec<v1::BatchOperation>,
-    ) -> Result<v1::BatchResponse, ClientError> {
-        if !self.locks.is_empty() {
-            let written = self.write(core, operations.into_iter().map(Into::into).collect()).await?;
-            return Ok(written.into());
-        }
-        self.check_lease(call)?;
-        let message =
-            |request_id| FencedWrite { fence: self.fence(), operations, request_id: Some(request_id) };
-        let single = |channel, request: Request<FencedWrite>| async move {
-            if request.get_ref().fence.is_some() {
-                return pools(channel).write(request).await;
-            }
-            let batch =
-                |FencedWrite { operations, request_id, .. }| v1::BatchRequest { operations, request_id };
-            records(channel).batch(request.map(batch)).await
-        };
-        core.write(call, message, |link: Link, request| link.send(request, single)).await
-    }
-
+    /// `call` names the write in errors.
     pub(crate) async fn write(
         &self,
         core: &Core,
+        call: &'static str,
         operations: Vec<v3::BatchOperation>,
     ) -> Result<v3::WriteResponse, ClientError> {
         let deadline = core.deadline();
-        let lane = core.lane("write", deadline).await?;
-        self.check_lease("write")?;
-        self.write_as(core, lane.request_id(), deadline, operations).await
+        let lane = core.lane(call, deadline).await?;
+        self.check_lease(call)?;
+        self.write_as(core, call, lane.request_id(), deadline, operations).await
     }
 
-    /// Sends a write by the oldest method that has its operations.
+    /// Sends a write under a request id that the caller holds.
     pub(crate) async fn write_as(
         &self,
         core: &Core,
+        call: &'static str,
         request_id: RequestId,
         deadline: Instant,
         operations: Vec<v3::BatchOperation>,
     ) -> Result<v3::WriteResponse, ClientError> {
         let operations = self.guarded(operations);
-        let needs_0_5 = operations.iter().any(|operation| to_v2(operation).is_none());
         let request = v3::WriteRequest { operations, request_id: Some(request_id), fence: self.fence() };
         let route = &mut core.gateways.first();
-        match Box::pin(core.call_until(route, deadline, 0, "write", request, send_write)).await {
+        match Box::pin(core.call_until(route, deadline, 0, call, request, send_write)).await {
             Ok(mut written) => {
                 written.results.drain(..self.locks.len().min(written.results.len()));
                 Ok(written)
             }
             Err(error) if error.failed_operation().is_some_and(|index| index < self.locks.len()) => {
-                Err(ClientError::fenced("write", LOCK_ENDED))
+                Err(ClientError::fenced(call, LOCK_ENDED))
             }
-            Err(error) => {
-                let error = error.without_first_operations(self.locks.len());
-                Err(if needs_0_5 {
-                    error.explaining_gateway_before_0_5()
-                } else {
-                    error.explaining_old_gateway()
-                })
-            }
+            Err(error) => Err(error.without_first_operations(self.locks.len())),
         }
     }
 
@@ -225,44 +192,15 @@ impl Scope {
     }
 }
 
-/// One attempt. The fallback is part of it, so that a retry settles an earlier attempt in an older cluster too.
+/// One attempt. One that takes a lock is a single call, so that it does not wait behind others on the shared stream.
 async fn send_write(
     link: Link,
     request: Request<v3::WriteRequest>,
 ) -> Result<tonic::Response<v3::WriteResponse>, tonic::Status> {
     let is_lock = |operation: &v3::BatchOperation| matches!(operation.operation, Some(Kind::Lock(_)));
+    let call = |channel, request| async move { records_v3(channel).write(request).await };
     if request.get_ref().operations.iter().any(is_lock) {
-        return call_write(link.channel, request, true).await;
+        return call(link.channel, request).await;
     }
-    link.send(request, |channel, request| call_write(channel, request, false)).await
-}
-
-async fn call_write(
-    channel: Channel,
-    request: Request<v3::WriteRequest>,
-    takes_lock: bool,
-) -> Result<tonic::Response<v3::WriteResponse>, tonic::Status> {
-    let v3::WriteRequest { operations, request_id, fence } = request.get_ref();
-    let older = operations.iter().map(to_v2).collect::<Option<Vec<_>>>();
-    let Some(operations) = older else { return records_v3(channel).write(request).await };
-    let older =
-        like(&request, v2::WriteRequest { operations, request_id: *request_id, fence: fence.clone() });
-    if takes_lock {
-        match records_v3(channel.clone()).write(request).await {
-            Err(status) if lacks_method(&status) => {}
-            Err(status) if status.code() == Code::Unimplemented && is_from_gateway(&status) => {}
-            written => return written,
-        }
-    }
-    Ok(records_v2(channel).write(older).await?.map(Into::into))
-}
-
-/// `None` if `evenkeel.v2` has nothing like it. There a lock is an ordinary record.
-fn to_v2(operation: &v3::BatchOperation) -> Option<v2::BatchOperation> {
-    match operation.operation.clone() {
-        Some(Kind::Lock(v3::BatchLock { key, value, ttl_ms })) => Some(
-            Operation::put(key, value, Some(Duration::from_millis(ttl_ms))).only_if(Expect::Absent).into(),
-        ),
-        operation => v3::BatchOperation { operation }.try_into().ok(),
-    }
+    link.send(request, call).await
 }

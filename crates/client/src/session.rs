@@ -26,7 +26,7 @@ use crate::error::ClientError;
 use crate::expect::Expect;
 use crate::lanes::LaneGuard;
 use crate::operation::Operation;
-use crate::renewals::{self, Action, Located};
+use crate::renewals::{self, Action};
 use crate::scope::LockSession;
 
 const RECORDS_MAX: usize = 10_000;
@@ -73,14 +73,13 @@ struct Shared {
 pub(crate) struct Kept {
     pub(crate) revision: Revision,
     pub(crate) token: u64,
-    partition: u32,
     /// When the last successful write or renewal was sent.
     renewed: Instant,
 }
 
 impl Kept {
-    fn located(&self, key: &Bytes) -> Located {
-        (Held { key: key.clone(), revision: Some(self.revision) }, self.partition)
+    fn held(&self, key: &Bytes) -> Held {
+        Held { key: key.clone(), revision: Some(self.revision) }
     }
 }
 
@@ -188,7 +187,7 @@ impl Session {
         let Some(kept) = self.shared.records.lock().remove(&turn.key) else { return Ok(()) };
         let deleted = tokio::spawn(async move {
             let turn = turn;
-            renewals::send(&turn.shared.client.core, Action::Release, vec![kept.located(&turn.key)])
+            renewals::send(&turn.shared.client.core, Action::Release, vec![kept.held(&turn.key)])
                 .await
                 .map(drop)
         });
@@ -229,7 +228,8 @@ impl Turn {
         report: oneshot::Sender<Result<v3::WriteResponse, ClientError>>,
     ) {
         let (Client { core, scope, .. }, sent) = (&self.shared.client, Instant::now());
-        let send = |deadline| scope.write_as(core, lane.request_id(), deadline, vec![operation.clone()]);
+        let send =
+            |deadline| scope.write_as(core, "write", lane.request_id(), deadline, vec![operation.clone()]);
         let outcome = send(deadline).await;
         if let Ok(written) = &outcome {
             self.keep(written, sent).await;
@@ -248,11 +248,11 @@ impl Turn {
 
     async fn keep(&self, written: &v3::WriteResponse, sent: Instant) {
         let (revision, token) = (written.revision.unwrap_or_default(), written.token);
-        let mut kept = Kept { revision, token, partition: written.partition_id, renewed: sent };
+        let mut kept = Kept { revision, token, renewed: sent };
         // Any attempt may have applied it. After a slow write, only a renewal shows that the record has not expired.
         let now = Instant::now();
         if now - sent > self.shared.ttl / 3 {
-            let lost = self.shared.send_renewal(vec![kept.located(&self.key)]).await;
+            let lost = self.shared.send_renewal(vec![kept.held(&self.key)]).await;
             if lost.is_ok_and(|lost| lost.is_empty()) {
                 kept.renewed = now;
             }
@@ -321,17 +321,17 @@ impl Shared {
         }
     }
 
-    fn located(&self) -> Vec<Located> {
-        self.records.lock().iter().map(|(key, kept)| kept.located(key)).collect()
+    fn held(&self) -> Vec<Held> {
+        self.records.lock().iter().map(|(key, kept)| kept.held(key)).collect()
     }
 
     /// Returns the records that are gone or have changed.
-    async fn send_renewal(&self, records: Vec<Located>) -> Result<Vec<Held>, ClientError> {
+    async fn send_renewal(&self, records: Vec<Held>) -> Result<Vec<Held>, ClientError> {
         renewals::send(&self.client.core, Action::Renew(&self.client.scope), records).await
     }
 
     async fn renew(&self) {
-        let (sent, asked) = (Instant::now(), self.located());
+        let (sent, asked) = (Instant::now(), self.held());
         let lost: BTreeSet<Bytes> = match self.send_renewal(asked.clone()).await {
             Ok(lost) => lost.into_iter().map(|held| held.key).collect(),
             Err(error) if error.is_fenced() => return self.lost.send_modify(|is_lost| *is_lost = true),
@@ -353,7 +353,7 @@ impl Shared {
     async fn release_all(&self) -> Result<(), ClientError> {
         let (core, mut writing) = (&self.client.core, self.writing.subscribe());
         let is_settled = timeout_at(core.deadline(), writing.wait_for(BTreeSet::is_empty)).await.is_ok();
-        renewals::send(core, Action::Release, self.located()).await?;
+        renewals::send(core, Action::Release, self.held()).await?;
         if is_settled {
             return Ok(());
         }

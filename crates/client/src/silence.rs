@@ -19,8 +19,6 @@ pub(crate) struct Silence {
     doublings: u32,
     /// When the present stream delivered its first message.
     delivers_since: Option<Instant>,
-    /// Whether the present stream has sent an empty message.
-    shows_progress: bool,
 }
 
 impl Silence {
@@ -40,24 +38,18 @@ impl Silence {
         self.note(received.unwrap_or_else(|_| Err(Status::deadline_exceeded("the gateway is silent"))))
     }
 
-    /// The same for a stream that was opened [`with_progress`]. Returns `None` for a notification. An older gateway
-    /// sends none, and may be silent after its first message.
+    /// The same for a stream that was opened [`with_progress`]. Returns `None` for a notification.
     pub(crate) async fn next_or_progress<T: Default + PartialEq>(
         &mut self,
         message: impl Future<Output = Result<Option<T>, Status>>,
     ) -> Result<Option<T>, Status> {
-        let may_be_silent = self.delivers_since.is_some() && !self.shows_progress;
-        let next = if may_be_silent { self.note(message.await) } else { self.next(message).await }?;
-        let is_progress = next == T::default();
-        self.shows_progress |= is_progress;
-        Ok((!is_progress).then_some(next))
+        Ok(Some(self.next(message).await?).filter(|next| *next != T::default()))
     }
 
     fn note<T>(&mut self, received: Result<Option<T>, Status>) -> Result<T, Status> {
         self.waiting_since = None;
         let has_delivered = matches!(received, Ok(Some(_)));
         self.delivers_since = has_delivered.then(|| self.delivers_since.unwrap_or_else(Instant::now));
-        self.shows_progress &= has_delivered;
         received?.ok_or_else(|| Status::unavailable("the gateway ended the stream"))
     }
 }
@@ -91,8 +83,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_stream_that_has_shown_progress_is_given_up() {
-        for (messages, expected) in [(&[7_u8, 0][..], true), (&[7], false), (&[], true)] {
+    async fn a_stream_without_progress_is_given_up() {
+        for messages in [&[7_u8, 0][..], &[7], &[]] {
             let mut silence = Silence::default();
             for message in messages {
                 silence.next_or_progress(ready(Ok(Some(*message)))).await.unwrap();
@@ -100,7 +92,7 @@ mod tests {
             // Neither wait is long enough alone.
             let wait = SILENCE_MAX * 2 / 3;
             assert!(timeout(wait, silence.next_or_progress::<u8>(pending())).await.is_err());
-            assert_eq!(timeout(wait, silence.next_or_progress::<u8>(pending())).await.is_ok(), expected);
+            assert!(timeout(wait, silence.next_or_progress::<u8>(pending())).await.unwrap().is_err());
         }
     }
 }

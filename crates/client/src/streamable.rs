@@ -1,8 +1,7 @@
 //! How the messages of single calls go on the [shared stream](crate::shared_stream).
 
 use evenkeel_protocol::v1::{
-    BatchDelete, BatchRequest, BatchResponse, DeleteRequest, DeleteResponse, FencedWrite, GetRequest,
-    PutRequest, PutResponse,
+    BatchDelete, DeleteRequest, DeleteResponse, GetRequest, PutRequest, PutResponse,
 };
 use evenkeel_protocol::v2::{BatchPut, GetResponse};
 use evenkeel_protocol::v3::batch_operation::Operation;
@@ -77,19 +76,5 @@ impl Streamable for DeleteRequest {
     fn response(streamed: Streamed) -> Option<DeleteResponse> {
         let WriteResponse { partition_id, position, results, .. } = WriteRequest::response(streamed)?;
         Some(DeleteResponse { partition_id, position, existed: results.first()?.existed })
-    }
-}
-
-/// Without a fence, it stands for a [`BatchRequest`].
-impl Streamable for FencedWrite {
-    type Response = BatchResponse;
-
-    fn into_streamed(self) -> StreamedRequest {
-        let Self { fence, operations, request_id } = self;
-        WriteRequest { fence, ..BatchRequest { operations, request_id }.into() }.into_streamed()
-    }
-
-    fn response(streamed: Streamed) -> Option<BatchResponse> {
-        WriteRequest::response(streamed).map(Into::into)
     }
 }

@@ -6,21 +6,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use evenkeel_protocol::v1::WatchRequest;
 use evenkeel_protocol::v2::{WatchEvent, WatchResponse};
+use evenkeel_protocol::v3::WatchRequest;
 use evenkeel_protocol::{
-    ClusterUuid, Cursor, FIRST_PARTITIONS_COUNT, PARTITION_OF_PREFIX, PartitionId, parent_of, v1, v3,
+    ClusterUuid, Cursor, FIRST_PARTITIONS_COUNT, PARTITION_OF_PREFIX, PartitionId, parent_of, v1,
 };
 use tokio::time::Instant;
-use tonic::{Code, Request, Status, Streaming};
+use tonic::{Code, Request, Streaming};
 
 use crate::call::Core;
 use crate::change_cursor::ChangeCursor;
 use crate::connection::Link;
-use crate::error::{ClientError, lacks_method};
+use crate::error::ClientError;
 use crate::gateways::{OpenWatch, Route};
 use crate::resumption::Resumption;
-use crate::rpc::{like, records, records_v2, records_v3, without_deadline};
+use crate::rpc::{records_v3, without_deadline};
 use crate::silence::Silence;
 
 const CALL: &str = "watch";
@@ -52,9 +52,8 @@ pub struct Watch {
     route: Route,
     /// `None` for the one that only learns the positions for another.
     _counted: Option<OpenWatch>,
-    stream: Option<Changes>,
+    stream: Option<Streaming<WatchResponse>>,
     silence: Silence,
-    requires_ttls: bool,
     /// The partition of all keys with the prefix, if the gateway has said that they are co-located.
     only_partition: Option<u32>,
     /// How many partitions the cluster began with, if the gateway has said that it has more.
@@ -67,24 +66,8 @@ pub struct Watch {
     inside: BTreeMap<u32, u64>,
 }
 
-#[derive(Debug)]
-enum Changes {
-    V2(Streaming<WatchResponse>),
-    /// From a gateway of release 0.3.0 or earlier.
-    V1(Streaming<v1::WatchResponse>),
-}
-
-impl Changes {
-    async fn message(&mut self) -> Result<Option<WatchResponse>, Status> {
-        match self {
-            Self::V2(stream) => stream.message().await,
-            Self::V1(stream) => Ok(stream.message().await?.map(Into::into)),
-        }
-    }
-}
-
 impl Watch {
-    fn new(core: Arc<Core>, query: WatchQuery, key: Bytes, route: Route, requires_ttls: bool) -> Self {
+    fn new(core: Arc<Core>, query: WatchQuery, key: Bytes, route: Route) -> Self {
         Self {
             core,
             query,
@@ -94,7 +77,6 @@ impl Watch {
             _counted: None,
             stream: None,
             silence: Silence::default(),
-            requires_ttls,
             only_partition: None,
             first_count: None,
             not_begun: BTreeSet::new(),
@@ -108,17 +90,12 @@ impl Watch {
         query: WatchQuery,
         key: Bytes,
         ChangeCursor { whole, inside }: ChangeCursor,
-        requires_ttls: bool,
     ) -> Result<Self, ClientError> {
         let route = core.gateways.for_watch();
         let _counted = Some(core.gateways.count_watch());
         let query = WatchQuery { after: whole.positions, ..query };
-        let mut watch = Self {
-            cluster: whole.cluster,
-            inside,
-            _counted,
-            ..Self::new(core, query, key, route, requires_ttls)
-        };
+        let mut watch =
+            Self { cluster: whole.cluster, inside, _counted, ..Self::new(core, query, key, route) };
         let mut missing = BTreeSet::new();
         match watch.learn_positions(&mut missing).await {
             // Partitions without a leader must not prevent watching the others.
@@ -167,8 +144,7 @@ impl Watch {
                     .collect(),
                 after: BTreeMap::new(),
             };
-            let mut newest =
-                Self::new(Arc::clone(&self.core), query, self.key.clone(), self.route, self.requires_ttls);
+            let mut newest = Self::new(Arc::clone(&self.core), query, self.key.clone(), self.route);
             newest.cluster = self.cluster;
             newest.stream = Some(newest.open_stream(deadline).await?);
             if let Some(only) = newest.only_partition.filter(|_| self.query.partition_ids.is_empty()) {
@@ -217,44 +193,24 @@ impl Watch {
         Ok(())
     }
 
-    async fn open_stream(&mut self, deadline: Instant) -> Result<Changes, ClientError> {
+    async fn open_stream(&mut self, deadline: Instant) -> Result<Streaming<WatchResponse>, ClientError> {
         let request = WatchRequest {
             prefix: self.query.prefix.clone(),
             partition_ids: self.query.partition_ids.clone(),
             after: self.received().after(),
             cluster_uuid: ClusterUuid::to_wire(self.cluster),
+            key: self.key.clone(),
         };
-        let core = &self.core;
-        let (key, falls_back) = (&self.key, !self.requires_ttls);
         let headers = &parking_lot::Mutex::new([None; 2]);
-        let read_headers = move |opened: tonic::Response<Streaming<WatchResponse>>| {
+        let open = |link: Link, request: Request<WatchRequest>| async move {
+            let opened = records_v3(link.channel).watch(without_deadline(request)).await?;
             let number = |name: &str| opened.metadata().get(name)?.to_str().ok()?.parse::<u32>().ok();
             *headers.lock() = [PARTITION_OF_PREFIX, FIRST_PARTITIONS_COUNT].map(number);
-            opened.map(Changes::V2)
+            Ok(opened)
         };
-        let open = |link: Link, request: Request<WatchRequest>| async move {
-            let request = without_deadline(request);
-            let message = request.get_ref().clone();
-            if !key.is_empty() {
-                let WatchRequest { prefix, partition_ids, after, cluster_uuid } = message;
-                let message =
-                    v3::WatchRequest { prefix, partition_ids, after, cluster_uuid, key: key.clone() };
-                return records_v3(link.channel).watch(like(&request, message)).await.map(read_headers);
-            }
-            match records_v2(link.channel.clone()).watch(like(&request, message)).await {
-                Err(status) if falls_back && lacks_method(&status) => {
-                    Ok(records(link.channel).watch(request).await?.map(Changes::V1))
-                }
-                opened => opened.map(read_headers),
-            }
-        };
-        let opened = Box::pin(core.call_until(&mut self.route, deadline, 0, CALL, request, open)).await;
+        let opened = Box::pin(self.core.call_until(&mut self.route, deadline, 0, CALL, request, open)).await;
         [self.only_partition, self.first_count] = *headers.lock();
-        opened.map_err(if key.is_empty() {
-            ClientError::explaining_old_gateway
-        } else {
-            ClientError::explaining_gateway_before_0_5
-        })
+        opened
     }
 
     /// The next changes of one partition. Resumes by itself if the stream breaks, or was cut because this had

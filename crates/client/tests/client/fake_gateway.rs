@@ -9,7 +9,7 @@ use evenkeel_client::v1::cluster_server::{Cluster, ClusterServer};
 use evenkeel_client::v1::records_server::{Records, RecordsServer};
 use evenkeel_client::v1::*;
 use evenkeel_client::v3::streamed_response::Result as Streamed;
-use evenkeel_client::{Client, Options, v3};
+use evenkeel_client::{Client, Options, v2, v3};
 use futures::{Stream, StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use tokio_stream::wrappers::TcpListenerStream;
@@ -62,9 +62,9 @@ pub struct Gateway {
     /// The results of the next puts.
     pub failures: Arc<Mutex<VecDeque<Status>>>,
     pub puts: Arc<Mutex<Vec<PutRequest>>>,
-    pub watches: Arc<Mutex<Vec<WatchRequest>>>,
+    pub watches: Arc<Mutex<Vec<v3::WatchRequest>>>,
     /// A script for each watch of records, in the order in which they are opened.
-    pub streams: Arc<Mutex<VecDeque<Script<WatchResponse>>>>,
+    pub streams: Arc<Mutex<VecDeque<Script<v2::WatchResponse>>>>,
     /// The same for watches of the topology.
     pub topologies: Arc<Mutex<VecDeque<TopologyScript>>>,
     pub authorization: Arc<Mutex<Option<String>>>,
@@ -79,9 +79,14 @@ impl Gateway {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         // What every gateway accepts.
-        let service = RecordsServer::new(self.clone()).max_decoding_message_size(12 << 20);
+        let request_bytes_max = 12 << 20;
         let server = tonic::transport::Server::builder()
-            .add_service(service)
+            .add_service(RecordsServer::new(self.clone()).max_decoding_message_size(request_bytes_max))
+            .add_service(v2::records_server::RecordsServer::new(self.clone()))
+            .add_service(
+                v3::records_server::RecordsServer::new(self.clone())
+                    .max_decoding_message_size(request_bytes_max),
+            )
             .add_service(v3::requests_server::RequestsServer::new(self.clone()))
             .add_service(ClusterServer::new(self.clone()));
         tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
@@ -187,16 +192,6 @@ impl v3::requests_server::Requests for Gateway {
 
 #[tonic::async_trait]
 impl Records for Gateway {
-    type WatchStream = Stream_<WatchResponse>;
-    type WriteStreamStream = Stream_<StreamedResults>;
-
-    async fn write_stream(
-        &self,
-        _: Request<Streaming<StreamedWrites>>,
-    ) -> Result<Response<Self::WriteStreamStream>, Status> {
-        Err(Status::unimplemented("write_stream"))
-    }
-
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let RequestId { client_id, sequence } = request.get_ref().request_id.unwrap();
         self.puts.lock().push(request.into_inner());
@@ -206,7 +201,58 @@ impl Records for Gateway {
         self.applied.lock().insert((client_id, sequence));
         Ok(Response::new(PutResponse { partition_id: 1, position: 1, version: 1, ..Default::default() }))
     }
-    async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+    async fn delete(&self, _: Request<DeleteRequest>) -> Result<Response<DeleteResponse>, Status> {
+        Err(Status::unimplemented("delete"))
+    }
+    async fn get(&self, _: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
+        Err(Status::unimplemented("get"))
+    }
+    async fn list(&self, _: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
+        Err(Status::unimplemented("list"))
+    }
+    async fn batch(&self, _: Request<BatchRequest>) -> Result<Response<BatchResponse>, Status> {
+        Err(Status::unimplemented("batch"))
+    }
+}
+
+#[tonic::async_trait]
+impl v2::records_server::Records for Gateway {
+    type WatchStream = Stream_<v2::WatchResponse>;
+
+    async fn get(&self, _: Request<GetRequest>) -> Result<Response<v2::GetResponse>, Status> {
+        std::future::pending().await
+    }
+    async fn write(&self, _: Request<v2::WriteRequest>) -> Result<Response<v2::WriteResponse>, Status> {
+        Err(Status::unimplemented("write"))
+    }
+    async fn list(&self, _: Request<ListRequest>) -> Result<Response<v2::ListResponse>, Status> {
+        Err(Status::unimplemented("list"))
+    }
+    async fn watch(&self, _: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        Err(Status::unimplemented("watch"))
+    }
+    async fn colocate(&self, _: Request<v2::Colocation>) -> Result<Response<v2::Keyspace>, Status> {
+        Err(Status::unimplemented("colocate"))
+    }
+    async fn describe(&self, _: Request<v2::DescribeRequest>) -> Result<Response<v2::Keyspace>, Status> {
+        Err(Status::unimplemented("describe"))
+    }
+    async fn raise_tokens(
+        &self,
+        _: Request<v2::RaiseTokensRequest>,
+    ) -> Result<Response<v2::RaiseTokensResponse>, Status> {
+        Err(Status::unimplemented("raise_tokens"))
+    }
+    async fn cut(&self, _: Request<v2::CutRequest>) -> Result<Response<v2::CutResponse>, Status> {
+        Err(Status::unimplemented("cut"))
+    }
+}
+
+#[tonic::async_trait]
+impl v3::records_server::Records for Gateway {
+    type WatchStream = Stream_<v2::WatchResponse>;
+
+    async fn watch(&self, request: Request<v3::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         self.watches.lock().push(request.into_inner());
         let next = self.streams.lock().pop_front();
         Ok(Response::new(match next {
@@ -214,19 +260,21 @@ impl Records for Gateway {
             None => Box::pin(futures::stream::pending()),
         }))
     }
-    async fn delete(&self, _: Request<DeleteRequest>) -> Result<Response<DeleteResponse>, Status> {
-        Err(Status::unimplemented("delete"))
-    }
-    async fn get(&self, _: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
-        std::future::pending().await
-    }
-    async fn list(&self, _: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
+
+    async fn list(&self, _: Request<v3::ListRequest>) -> Result<Response<v2::ListResponse>, Status> {
         tokio::time::sleep(LIST_TIME).await;
-        Ok(Response::new(ListResponse::default()))
+        Ok(Response::new(v2::ListResponse::default()))
     }
-    async fn batch(&self, request: Request<BatchRequest>) -> Result<Response<BatchResponse>, Status> {
-        let results = vec![BatchResult::default(); request.get_ref().operations.len()];
-        Ok(Response::new(BatchResponse { partition_id: 1, position: 1, results, ..Default::default() }))
+
+    async fn write(&self, request: Request<v3::WriteRequest>) -> Result<Response<v3::WriteResponse>, Status> {
+        let results = vec![v3::OperationResult::default(); request.get_ref().operations.len()];
+        Ok(Response::new(v3::WriteResponse { partition_id: 1, position: 1, results, ..Default::default() }))
+    }
+    async fn renew(&self, _: Request<v3::SessionRequest>) -> Result<Response<v3::SessionResponse>, Status> {
+        Err(Status::unimplemented("renew"))
+    }
+    async fn release(&self, _: Request<v3::SessionRequest>) -> Result<Response<v3::SessionResponse>, Status> {
+        Err(Status::unimplemented("release"))
     }
 }
 

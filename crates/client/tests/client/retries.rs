@@ -4,7 +4,8 @@ use std::collections::HashMap;
 use std::convert::identity;
 use std::time::Duration;
 
-use evenkeel_client::v1::*;
+use evenkeel_client::v1::{Consistency, PartitionPosition, RequestId, watch_event};
+use evenkeel_client::v2::{Record, WatchEvent, WatchResponse};
 use evenkeel_client::{Client, ClientError, Condition, ListQuery, Options, WatchQuery};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
@@ -77,6 +78,22 @@ async fn only_a_verdict_refuses_a_write_that_is_in_doubt() {
 }
 
 #[tokio::test]
+async fn an_older_gateway_is_named_with_the_remedy() {
+    for status in [with_reason(Code::Unimplemented, "UNKNOWN_METHOD"), Status::unimplemented("")] {
+        let gateway = Gateway::default();
+        let client = Client::connect([gateway.serve().await]).await.unwrap();
+        gateway.failures.lock().push_back(status.clone());
+        gateway.streams.lock().push_back(vec![Err(status)]);
+        let query = WatchQuery { partition_ids: vec![1], ..WatchQuery::default() };
+        for error in [client.put("k", "v", None).await.unwrap_err(), client.watch(query).await.unwrap_err()] {
+            let refusal = error.refusal().unwrap();
+            assert_eq!(refusal.reason, "CLUSTER_VERSION_TOO_LOW");
+            assert_eq!(refusal.message, "the gateway is older than this client; upgrade the servers first");
+        }
+    }
+}
+
+#[tokio::test]
 async fn an_outcome_that_the_gateway_does_not_know_is_unknown() {
     let gateway = Gateway::default();
     let client = Client::connect([gateway.serve().await]).await.unwrap();
@@ -119,7 +136,7 @@ async fn a_list_gets_a_longer_timeout() {
 
 fn change(position: u64) -> WatchResponse {
     let record = Record { key: "k".into(), position, partition_id: 1, ..Default::default() };
-    let event = WatchEvent { kind: watch_event::Kind::Put.into(), record: Some(record) };
+    let event = WatchEvent { kind: watch_event::Kind::Put.into(), record: Some(record), expired: false };
     WatchResponse { partition_id: 1, events: vec![event], position, ..Default::default() }
 }
 
@@ -263,7 +280,7 @@ async fn a_cursor_inside_a_batch_survives_a_broken_stream() {
     let gateway = Gateway::default();
     let event = |key: &'static str| {
         let record = Record { key: key.into(), position: 5, partition_id: 1, ..Default::default() };
-        WatchEvent { kind: watch_event::Kind::Put.into(), record: Some(record) }
+        WatchEvent { kind: watch_event::Kind::Put.into(), record: Some(record), expired: false }
     };
     let batch = WatchResponse { events: ["a", "b", "c"].map(event).into(), ..change(5) };
     gateway.streams.lock().extend([vec![Err(Status::unavailable("stops"))], vec![Ok(batch), Ok(change(6))]]);
