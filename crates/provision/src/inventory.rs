@@ -192,7 +192,9 @@ impl Inventory {
 
     /// Makes these hosts the founders of a new cluster.
     pub fn set_founders(&mut self, hosts: &[String]) -> Result<(), Error> {
-        (self.hosts, self.leaving, self.left) = Default::default();
+        self.hosts.clear();
+        self.leaving.clear();
+        self.left.clear();
         (self.uuid, self.version_max, self.founders) = (None, None, hosts.len());
         self.replication_factor =
             self.replication_factor.max(broker::REPLICATION_FACTOR).min(hosts.len() as u32);
