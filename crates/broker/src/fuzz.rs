@@ -24,7 +24,7 @@ pub fn messages(bytes: &[u8]) {
         }
     }
     if let Ok(request) = pb::VoteRequest::decode(bytes)
-        && let Ok(converted) = wire::vote_request_from_wire(&request, None)
+        && let Ok(converted) = wire::vote_request_from_wire(&request)
     {
         let _ = wire::vote_request_to_wire(request.group, request.pre_vote, &converted);
     }

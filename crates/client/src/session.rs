@@ -338,7 +338,7 @@ impl Shared {
             Err(error) => return tracing::warn!(%error, "a session was not renewed"),
         };
         let mut records = self.records.lock();
-        for (Held { key, revision }, _) in asked {
+        for Held { key, revision } in asked {
             let Some(kept) = records.get_mut(&key).filter(|kept| Some(kept.revision) == revision) else {
                 continue;
             };

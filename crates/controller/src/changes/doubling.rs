@@ -4,8 +4,6 @@ use evenkeel_api::changes::ChangeRequest;
 use evenkeel_cluster::map::ClusterMap;
 use evenkeel_cluster::placement::{Doubling, RefusalKind, plan_doubling};
 use evenkeel_cluster::topology::{PartitionView, Topology};
-use evenkeel_cluster::words;
-use evenkeel_input::escape;
 use evenkeel_protocol::PartitionId;
 use evenkeel_protocol::internal::v1::{Routing, TornBatch};
 use evenkeel_protocol::v2::Colocation;

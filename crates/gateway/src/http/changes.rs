@@ -206,8 +206,7 @@ impl HttpState {
     /// The newest map that this gateway has seen. It needs no quorum.
     pub(super) async fn stored_map(&self) -> Result<Arc<ClusterMap>, NoMap> {
         let mut topology = self.topology.clone();
-        let is_decided = |view: &Arc<Topology>| view.map.is_some() || outdated_broker(view).is_some();
-        drop(timeout(MAP_WAIT, topology.wait_for(is_decided)).await);
+        drop(timeout(MAP_WAIT, topology.wait_for(|view| view.map.is_some())).await);
         let view = topology.borrow();
         view.map.clone().ok_or_else(|| NoMap::of(&view))
     }

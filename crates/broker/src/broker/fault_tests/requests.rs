@@ -142,6 +142,7 @@ async fn cached_records_are_read_without_a_permit() {
             tag: u64::from(stale),
             get: Some(pb::BrokerGetRequest { partition_id: PARTITION, key: "k".into(), stale }),
             wait_ms: 10_000,
+            ..Default::default()
         };
         let frames = [vec![get(false); READS_MAX], vec![get(true)]].map(|gets| pb::GetFrame { gets });
         let responses = BrokerClient::new(cluster.channel(0)).gets(iter(frames).chain(pending())).await;
