@@ -79,10 +79,10 @@ impl Operation {
             ports: &[Port::Api],
             rules: Rules::role(evenkeel_transport::Role::Read),
             handler,
-            request: Default::default(),
-            responses: Default::default(),
-            errors: Default::default(),
-            schemas: Default::default(),
+            request: path::OperationBuilder::new(),
+            responses: Vec::new(),
+            errors: Vec::new(),
+            schemas: Vec::new(),
         }
     }
 

@@ -54,8 +54,8 @@ impl BrokerLinks {
         events: &mpsc::Sender<Event>,
     ) -> Result<Self, OptionsError> {
         let links = Self {
-            by_node: Default::default(),
-            prefix: Default::default(),
+            by_node: Arc::default(),
+            prefix: AgentPrefix::default(),
             dialer: dialer.clone(),
             events: events.clone(),
         };

@@ -83,12 +83,12 @@ impl<T> Limiter<T> {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             window: Window::new(now),
-            exempt: Default::default(),
-            queues: Default::default(),
-            turns: Default::default(),
+            exempt: VecDeque::new(),
+            queues: BTreeMap::new(),
+            turns: BTreeSet::new(),
             virtual_time: 0,
             queued: 0,
-            refusals: Default::default(),
+            refusals: BTreeMap::new(),
         }
     }
 

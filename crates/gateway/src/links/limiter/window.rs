@@ -69,7 +69,7 @@ impl Window {
             quickest: None,
             recent: 0.0,
             now,
-            slots: Default::default(),
+            slots: BTreeMap::new(),
             in_flight: 0,
             silent_since: None,
         }
