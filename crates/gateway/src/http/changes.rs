@@ -84,8 +84,10 @@ pub(super) fn operations() -> Vec<Operation> {
 }
 
 async fn show_map(State(state): State<SharedState>) -> ApiResult<Json<Map>> {
-    let map =
-        state.stored_map().await.map_err(|none| ApiError::new(none.status, none.detail, none.reason))?;
+    let map = state
+        .stored_map()
+        .await
+        .map_err(|none| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, none.detail, none.reason))?;
     let topology = state.topology.borrow().clone();
     Ok(Json(map_json::map(topology.map.as_ref().unwrap_or(&map), &topology)))
 }
@@ -184,7 +186,6 @@ pub(super) fn is_pending(change: &Change) -> bool {
 
 /// Why there is no map.
 pub(super) struct NoMap {
-    pub(super) status: StatusCode,
     reason: Reason,
     pub(super) detail: String,
 }
@@ -198,7 +199,7 @@ impl NoMap {
         } else {
             (Reason::NoBroker, "no broker is reachable; start one, or correct cluster.brokers")
         };
-        Self { status: StatusCode::SERVICE_UNAVAILABLE, reason, detail: detail.to_owned() }
+        Self { reason, detail: detail.to_owned() }
     }
 }
 
@@ -206,8 +207,7 @@ impl HttpState {
     /// The newest map that this gateway has seen. It needs no quorum.
     pub(super) async fn stored_map(&self) -> Result<Arc<ClusterMap>, NoMap> {
         let mut topology = self.topology.clone();
-        let is_decided = |view: &Arc<Topology>| view.map.is_some() || outdated_broker(view).is_some();
-        drop(timeout(MAP_WAIT, topology.wait_for(is_decided)).await);
+        drop(timeout(MAP_WAIT, topology.wait_for(|view| view.map.is_some())).await);
         let view = topology.borrow();
         view.map.clone().ok_or_else(|| NoMap::of(&view))
     }

@@ -184,8 +184,8 @@ impl From<String> for Failure {
 }
 
 impl From<NoMap> for Failure {
-    fn from(NoMap { status, detail, .. }: NoMap) -> Self {
-        Self(if status.is_client_error() { StatusCode::BAD_REQUEST } else { StatusCode::BAD_GATEWAY }, detail)
+    fn from(NoMap { detail, .. }: NoMap) -> Self {
+        Self(StatusCode::BAD_GATEWAY, detail)
     }
 }
 
