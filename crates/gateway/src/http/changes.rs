@@ -84,8 +84,10 @@ pub(super) fn operations() -> Vec<Operation> {
 }
 
 async fn show_map(State(state): State<SharedState>) -> ApiResult<Json<Map>> {
-    let map =
-        state.stored_map().await.map_err(|none| ApiError::new(none.status, none.detail, none.reason))?;
+    let map = state
+        .stored_map()
+        .await
+        .map_err(|none| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, none.detail, none.reason))?;
     let topology = state.topology.borrow().clone();
     Ok(Json(map_json::map(topology.map.as_ref().unwrap_or(&map), &topology)))
 }
@@ -184,7 +186,6 @@ pub(super) fn is_pending(change: &Change) -> bool {
 
 /// Why there is no map.
 pub(super) struct NoMap {
-    pub(super) status: StatusCode,
     reason: Reason,
     pub(super) detail: String,
 }
@@ -198,7 +199,7 @@ impl NoMap {
         } else {
             (Reason::NoBroker, "no broker is reachable; start one, or correct cluster.brokers")
         };
-        Self { status: StatusCode::SERVICE_UNAVAILABLE, reason, detail: detail.to_owned() }
+        Self { reason, detail: detail.to_owned() }
     }
 }
 
