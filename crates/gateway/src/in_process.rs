@@ -106,6 +106,11 @@ impl InProcess {
         self.wired.records_v2()
     }
 
+    /// The `evenkeel.v3` records service.
+    pub fn records_v3(&self) -> &impl evenkeel_protocol::v3::records_server::Records {
+        &*self.wired.records
+    }
+
     /// Opens a request stream.
     ///
     /// # Errors

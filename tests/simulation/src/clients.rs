@@ -9,7 +9,7 @@ use evenkeel_protocol::partition_of;
 use evenkeel_protocol::v1::records_server::Records;
 use evenkeel_protocol::v1::{
     DeleteRequest, GetRequest, PartitionPosition, Precondition, PutRequest, Record, RequestId, Revision,
-    WatchRequest, precondition, watch_event::Kind,
+    precondition, watch_event::Kind,
 };
 use evenkeel_protocol::v3::batch_operation::Operation;
 use evenkeel_protocol::{v1, v2, v3};
@@ -304,8 +304,9 @@ pub async fn watch(gateway: Arc<InProcess>, shared: Shared, partition: u32) {
     loop {
         let position = shared.lock().ledger(partition).watch_position();
         let after = vec![PartitionPosition { partition_id: partition, position }];
-        let request = WatchRequest { partition_ids: vec![partition], after, ..Default::default() };
-        let opened = gateway.records().watch(tonic::Request::new(request)).await;
+        let request = v3::WatchRequest { partition_ids: vec![partition], after, ..Default::default() };
+        let opened =
+            v3::records_server::Records::watch(gateway.records_v3(), tonic::Request::new(request)).await;
         let ended = match opened {
             Err(status) => Some(status),
             Ok(opened) => {
@@ -334,7 +335,7 @@ pub async fn watch(gateway: Arc<InProcess>, shared: Shared, partition: u32) {
     }
 }
 
-fn change(event: &evenkeel_protocol::v1::WatchEvent) -> Option<Change> {
+fn change(event: &v2::WatchEvent) -> Option<Change> {
     let record = event.record.as_ref()?;
     let value = (event.kind() == Kind::Put).then(|| record.value.to_vec());
     Some(Change { position: record.position, key: record.key.to_vec(), value })
