@@ -38,7 +38,7 @@ use tonic::transport::Endpoint;
 /// The directories in `tests/fixtures`.
 const RELEASES: [&str; 8] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"];
 const BROKERS: usize = 3;
-const ALL_RECORDS: &str = "/v1/records?limit=1000";
+const ALL_RECORDS: &str = "/v2/records?limit=1000";
 
 /// A fixture's `expected.json`: what the release answered before it was killed.
 #[derive(Deserialize)]
@@ -120,8 +120,10 @@ fn change_of(event: WatchEvent) -> Change {
 impl Fixture {
     fn of(release: &str) -> Self {
         let folder = fixtures().join(release);
-        let expected = std::fs::read(folder.join("expected.json")).unwrap();
-        let fixture = Self { folder, ..serde_json::from_slice(&expected).unwrap() };
+        let expected = std::fs::read_to_string(folder.join("expected.json")).unwrap();
+        // Releases up to 0.8.0 were recorded through a route that is gone.
+        let expected = expected.replace("\"/v1/records", "\"/v2/records");
+        let fixture = Self { folder, ..serde_json::from_str(&expected).unwrap() };
         assert!(fixture.records().len() > 100 && fixture.changes.len() > 100, "{release} expects too little");
         fixture
     }
@@ -208,17 +210,12 @@ fn difference(expected: &Value, found: &Value) -> Option<String> {
     }
 }
 
-/// The fixtures were recorded through `/v1/records`.
-fn current_route(recorded: &str) -> String {
-    recorded.replacen("/v1/records", "/v2/records", 1)
-}
-
 /// Compares records, runs, audit entries, the drain, the pause and a page token with the recording.
 async fn assert_answers(cluster: &Cluster, fixture: &Fixture) {
     for (path, expected) in &fixture.answers {
         // A new gateway needs a moment to read the system group.
         wait_until(&format!("the recorded answer to {path}"), async || {
-            let answer = http(Method::GET, &cluster.api(&current_route(path))).await?;
+            let answer = http(Method::GET, &cluster.api(path)).await?;
             if answer.status != 200 {
                 return Err(answer.text());
             }
@@ -247,9 +244,9 @@ async fn assert_request_ids(cluster: &Cluster, fixture: &Fixture) {
     assert_eq!((again.position, again.version), (first.position, first.version));
 
     let HttpWrite { path, value, idempotency_key } = &fixture.idempotent;
-    let first = fixture.record(path.strip_prefix("/v1/records/").unwrap());
+    let first = fixture.record(path.strip_prefix("/v2/records/").unwrap());
     let headers = [("idempotency-key", idempotency_key.as_str())];
-    let again = send(Method::PUT, &cluster.api(&current_route(path)), &headers, value.clone()).await.unwrap();
+    let again = send(Method::PUT, &cluster.api(path), &headers, value.clone()).await.unwrap();
     let expected = json!({"position": first.position, "version": first.version});
     assert_eq!(difference(&expected, &again.json()), None);
 }
@@ -302,7 +299,6 @@ async fn assert_replicas_move(cluster: &mut Cluster, fixture: &Fixture) {
     let listed = cluster.client().list(ListQuery { page_size: 1000, ..Default::default() }).await.unwrap();
     assert_eq!(listed.records.len(), fixture.records().len());
 }
-
 
 #[tokio::test(flavor = "multi_thread")]
 async fn data_of_0_2_0_opens_with_its_cluster_uuid() {
