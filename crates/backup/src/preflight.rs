@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::import::item::Item;
-use evenkeel_admin::output::note;
 use evenkeel_admin::output::records::readable;
 use evenkeel_admin::polling::poll_until;
 use evenkeel_client::{Client, ClientError, Condition, ListQuery};

@@ -8,9 +8,9 @@ use crate::v1::precondition::Condition;
 use crate::v1::{BatchDelete, Precondition};
 use crate::v2::batch_operation::Operation;
 use crate::v2::{BatchIncrement, BatchKey, BatchOperation, BatchPut};
+use crate::v3;
 use crate::v3::batch_operation::Operation as V3;
 use crate::v3::{BatchLock, BatchSetTtl, BatchUpdate};
-use crate::v3;
 
 /// From a second to 365 days.
 pub const TTL_MS: RangeInclusive<u64> = 1_000..=365 * 86_400_000;
