@@ -126,7 +126,7 @@ async fn control_characters_stay_text() {
 
     printed(&cluster, r"printf 'a\302\205b\177' | evenkeel put y -").await;
     let yaml = printed(&cluster, "evenkeel list --output yaml").await;
-    assert!(yaml.contains(r#"value: "a\u0085b\u007f""#), "{yaml:?}");
+    assert!(yaml.contains(r#"value: "a\Nb\x7F""#), "{yaml:?}");
     assert!(is_clean(&printed(&cluster, "evenkeel list").await));
 
     for (words, code) in [("get", 1), ("list --prefix", 0), ("list --limit", 2), ("tls inspect", 2)] {
