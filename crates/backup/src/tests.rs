@@ -228,8 +228,9 @@ async fn the_backup_of_another_cluster_is_never_lost() {
     (0..count).for_each(|number| gateway.change(number.to_string(), Some("restored".into())));
     for _ in 0..2 {
         save(&gateway, None).await.to_file(&path).await.unwrap();
-        let [_, kept] = Vec::from_iter(names(directory.path())).try_into().unwrap();
-        assert!(std::fs::read(directory.path().join(kept)).unwrap() == only_copy);
+        let files =
+            names(directory.path()).into_iter().map(|name| std::fs::read(directory.path().join(name)));
+        assert_eq!(files.filter(|file| file.as_ref().unwrap() == only_copy).count(), 1);
     }
     assert_eq!(restored(&std::fs::read(&path).unwrap()), there(&gateway));
 }

@@ -160,7 +160,7 @@ mod tests {
     use std::sync::atomic::AtomicUsize;
     use std::sync::atomic::Ordering::Relaxed;
 
-    use axum::routing::get;
+    use axum::routing::{get, post};
     use axum::{Json, Router};
     use evenkeel_admin::process::free_ports::free_ports;
     use evenkeel_admin::testing::{risk_json, serve_http};
@@ -246,7 +246,7 @@ mod tests {
             std::future::ready(axum::http::StatusCode::NOT_FOUND)
         };
         let routes =
-            Router::new().route("/cluster/v2/brokers/1/restart-risk", get(response)).fallback(refuse);
+            Router::new().route("/cluster/v2/brokers/1/restart-risk", post(response)).fallback(refuse);
         run(args(for_at_most), &Connection::to_api(serve_http(routes).await)).await.unwrap();
         assert_eq!(others.load(Relaxed), 0, "nothing else is asked of the cluster, least of all a drain");
         count.load(Relaxed)

@@ -187,7 +187,7 @@ fn to_text(args: &RestartArgs, risk: &RestartRisk) -> String {
 
 #[cfg(test)]
 mod tests {
-    use axum::routing::get;
+    use axum::routing::post;
     use axum::{Json, Router};
     use evenkeel_admin::client::http::Http;
     use evenkeel_admin::failure::EXIT_TIMED_OUT;
@@ -206,7 +206,7 @@ mod tests {
                 json!({"safe": false, "recovered": true, "verdict": "not safe", "partitions": partitions}),
             ))
         };
-        let routes = Router::new().route("/cluster/v2/brokers/1/restart-risk", get(never));
+        let routes = Router::new().route("/cluster/v2/brokers/1/restart-risk", post(never));
         let api = ClusterApi::new(Http::default(), vec![serve_http(routes).await]);
         let (timeout, output) = (Duration::from_secs(2), Output::default());
         let args = RestartArgs { broker: 1, wait: true, timeout, recovered: false, output };

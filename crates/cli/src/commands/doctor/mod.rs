@@ -354,7 +354,7 @@ mod tests {
     #[test]
     fn cluster_problems_become_findings() {
         let well = found(topology(&[Some(0), Some(1), Some(2)]), Intent::default());
-        assert_eq!(well, [(Level::Ok, "cluster".into()), (Level::Ok, "balance".into())]);
+        assert_eq!(well, ["cluster", "cluster version", "balance"].map(|step| (Level::Ok, step.into())));
         let mut drained = topology(&[Some(0), Some(0), Some(2)]);
         drained.brokers[1].drained = true;
         // The gateway never names a drained broker as primary.
@@ -364,6 +364,7 @@ mod tests {
             forgotten,
             [
                 (Level::Ok, "cluster".into()),
+                (Level::Ok, "cluster version".into()),
                 (Level::Warning, "ownership".into()),
                 (Level::Warning, "drain".into()),
                 (Level::Ok, "balance".into()),
