@@ -212,17 +212,21 @@ fn difference(expected: &Value, found: &Value) -> Option<String> {
 
 /// Compares records, runs, audit entries, the drain, the pause and a page token with the recording.
 async fn assert_answers(cluster: &Cluster, fixture: &Fixture) {
-    for (path, expected) in &fixture.answers {
-        // A new gateway needs a moment to read the system group.
-        wait_until(&format!("the recorded answer to {path}"), async || {
-            let answer = http(Method::GET, &cluster.api(path)).await?;
-            if answer.status != 200 {
-                return Err(answer.text());
-            }
-            difference(expected, &answer.json()).map_or(Ok(()), Err)
-        })
-        .await;
+    for path in fixture.answers.keys() {
+        assert_answer(cluster, fixture, path).await;
     }
+}
+
+async fn assert_answer(cluster: &Cluster, fixture: &Fixture, path: &str) {
+    // A new gateway needs a moment to read the system group.
+    wait_until(&format!("the recorded answer to {path}"), async || {
+        let answer = http(Method::GET, &cluster.api(path)).await?;
+        if answer.status != 200 {
+            return Err(answer.text());
+        }
+        difference(&fixture.answers[path], &answer.json()).map_or(Ok(()), Err)
+    })
+    .await;
 }
 
 async fn assert_changes(client: &Client, fixture: &Fixture) {

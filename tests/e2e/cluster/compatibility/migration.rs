@@ -10,7 +10,7 @@ use serde_json::Value;
 use tonic::Code;
 use tonic::transport::Endpoint;
 
-use super::{BROKERS, Fixture, assert_answers, assert_whole};
+use super::{ALL_RECORDS, BROKERS, Fixture, assert_answer, assert_whole};
 
 /// Kills the process when it begins the sync that `CRASH_AT_SYNC` counts.
 const CRASH_AT_SYNC: &str = r#"
@@ -117,7 +117,7 @@ async fn a_broker_of_0_1_0_that_comes_late_is_migrated_too() {
     cluster.restart(0);
     cluster.restart(1);
     cluster.gateways[0].restart();
-    assert_answers(&cluster, &fixture).await;
+    assert_answer(&cluster, &fixture, ALL_RECORDS).await;
     cluster.client().put("while/late", "written", None).await.unwrap();
 
     // If it still runs the old release, it is refused.
