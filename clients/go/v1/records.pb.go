@@ -30,8 +30,7 @@ const (
 type Consistency int32
 
 const (
-	// Linearizable: sees every write acknowledged before the read began. If brokers' machines may be paused,
-	// this needs raft.lease_reads = false.
+	// Linearizable: sees every write acknowledged before the read began.
 	Consistency_CONSISTENCY_UNSPECIFIED  Consistency = 0
 	Consistency_CONSISTENCY_LINEARIZABLE Consistency = 1
 	// Served by any replica, possibly behind the leader.

@@ -43,6 +43,10 @@ known_bugs! {
     SkipRequestIds,
     /// A replica that believes it is the leader serves reads without checking that its lease still holds.
     ServeExpiredLease,
+    /// A leader serves reads from its lease although `raft.lease_reads` is off.
+    TrustStoppedClock,
+    /// Any response to a vote check confirms a read, whatever its vote.
+    IgnoreLaterVote,
     /// A restarted broker does not know whom it voted for.
     ForgetVote,
     /// A transfer sends TimeoutNow to a lagging target, and then counts as done.

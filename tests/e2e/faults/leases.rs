@@ -41,7 +41,7 @@ async fn carry(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut open: watch:
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lease_reads_use_the_followers_shorter_lease() {
-    let mut cluster = Cluster::start(Spec::new(3, 1)).await;
+    let mut cluster = Cluster::start(Spec::new(3, 1).broker("raft.lease_reads", true)).await;
     let (open, is_open) = watch::channel(true);
     let mut ways = Vec::new();
     for node in 0..3 {

@@ -224,7 +224,7 @@ impl Default for RaftOptions {
             priority_election: true,
             heartbeat_interval: Duration::from_millis(100),
             lease: Duration::from_millis(500),
-            lease_reads: true,
+            lease_reads: false,
             stagger: Duration::from_millis(50),
             rest_after: Duration::from_secs(1),
             snapshot_after_entries: 50_000,
@@ -431,7 +431,7 @@ impl Settings for Options {
         ("raft.lease", "How long a silent leader is trusted before the first replica campaigns"),
         (
             "raft.lease_reads",
-            "Serve reads without contacting other brokers while the lease is valid; set it to false if machines may be paused",
+            "Serve reads without contacting other brokers while the lease is valid; only for machines that are never paused",
         ),
         ("raft.stagger", "How much longer each replica of lower priority waits before it campaigns"),
         (

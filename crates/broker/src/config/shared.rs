@@ -14,7 +14,6 @@ pub fn of(options: &Options) -> Vec<SharedSetting> {
         ("raft.priority_election", options.raft.priority_election.to_string()),
         ("raft.heartbeat_interval", duration(options.raft.heartbeat_interval)),
         ("raft.lease", duration(options.raft.lease)),
-        ("raft.lease_reads", options.raft.lease_reads.to_string()),
         ("raft.stagger", duration(options.raft.stagger)),
         ("exporters", format!("[{}]", exporters.join(", "))),
     ])

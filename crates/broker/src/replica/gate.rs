@@ -130,7 +130,7 @@ impl Replica {
 
     /// From now on, the leader of `term` confirms every linearizable read with a majority.
     pub fn void_lease(&self, term: u64) {
-        if self.gate.lease_void_in_term.swap(term, Ordering::AcqRel) != term {
+        if self.lease_reads && self.gate.lease_void_in_term.swap(term, Ordering::AcqRel) != term {
             tracing::info!(
                 partition = %self.partition, term,
                 "a transfer was abandoned and its target may still win: until the leader changes, reads ask a majority first"

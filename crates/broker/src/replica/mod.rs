@@ -33,6 +33,7 @@ pub mod spans;
 mod splitting;
 pub mod start;
 pub mod unlogged_time;
+mod vote_check;
 mod votes;
 mod write_latency;
 mod writes;

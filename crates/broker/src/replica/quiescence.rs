@@ -13,10 +13,10 @@
 //! An active leader sends a heartbeat each tick, unless it has sent new entries since the last one. A
 //! quiesced leader sends nothing and has no timer. Its followers trust it as long as its broker's node
 //! heartbeats arrive ([`crate::election::schedule`]), and it stays quiesced as long as the brokers of a majority
-//! respond. Its lease expires, so a request first asks a majority.
+//! respond. Its lease expires, so a write or a lease read first asks a majority.
 //!
 //! Heartbeats save that round trip, and are worth their cost only if more requests are likely. So a partition is
-//! *in use* for a while after a client's write or repeated reads, but not after an election, a tick or a lone read.
+//! *in use* for a while after a client's write or repeated lease reads, but not after an election, a tick or a lone read.
 //!
 //! A partition that is quiesced, or led elsewhere, is ticked only when it is dirty, has sent a message, or a peer has
 //! returned or stopped responding ([`crate::election::ticker`]).

@@ -1,4 +1,7 @@
-//! Confirms leadership before a linearizable read: from the lease, or by asking a majority (ReadIndex).
+//! Confirms leadership before a linearizable read.
+//!
+//! The leader [checks the votes](super::vote_check) of a majority. If that proves nothing, openraft's ReadIndex decides,
+//! and names the leader in its refusal. With `raft.lease_reads`, a valid lease saves both.
 
 use std::time::Duration;
 
@@ -42,7 +45,10 @@ impl Replica {
     /// Returns once this replica may serve a linearizable read from its state machine.
     pub async fn confirm_leadership(&self) -> Result<(), ReadRefusal> {
         self.note_client();
-        self.quiescence.note_read();
+        if self.lease_reads {
+            // Heartbeats keep the lease for further reads.
+            self.quiescence.note_read();
+        }
         let began = clock::now();
         let mut confirmed = std::pin::pin!(self.confirm());
         loop {
@@ -63,9 +69,9 @@ impl Replica {
     }
 
     async fn confirm(&self) -> Result<(), ReadRefusal> {
-        let open = self.gate.try_pass();
-        let term = self.raft.metrics().borrow_watched().current_term;
-        let may_use_lease = self.lease_reads && open.is_some() && !self.gate.is_lease_void(term);
+        let open = (self.lease_reads || has_bug!(TrustStoppedClock)).then(|| self.gate.try_pass()).flatten();
+        let may_use_lease =
+            open.is_some() && !self.gate.is_lease_void(self.raft.metrics().borrow_watched().current_term);
         if self.leads().is_some() && has_bug!(ServeExpiredLease) {
             return Ok(());
         }
@@ -81,7 +87,11 @@ impl Replica {
             return Ok(());
         }
         drop(open);
-        self.confirm_by_quorum().await
+        if !self.confirm_by_votes().await {
+            self.confirm_by_read_index().await?;
+        }
+        self.metrics.read_confirmed();
+        Ok(())
     }
 
     /// The fast path, without a message to openraft. Whatever earlier leaders acknowledged precedes the first
@@ -108,14 +118,12 @@ impl Replica {
         }
     }
 
-    async fn confirm_by_quorum(&self) -> Result<(), ReadRefusal> {
+    async fn confirm_by_read_index(&self) -> Result<(), ReadRefusal> {
         let _awaited = self.replication.heartbeat_waiters.one();
         // A follower does not respond while its WAL blocks it, which may take longer than a lease.
         let by_quorum =
             LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(self.lease * READ_LEASES);
-        self.raft.ensure_linearizable(by_quorum).await.map_err(|error| self.read_refusal(error))?;
-        self.metrics.read_confirmed();
-        Ok(())
+        self.raft.ensure_linearizable(by_quorum).await.map(drop).map_err(|error| self.read_refusal(error))
     }
 
     /// The shortest lease of all voters, after which one may help to elect another leader. Zero until all

@@ -4,7 +4,7 @@
 //! [`network`] implements openraft's network traits. [`progress`] is the flow control of one follower's
 //! stream, [`peer_stream`] multiplexes all streams to one broker, and [`catch_up`] limits the rate for
 //! followers that lag, which [`move_pace`] lowers for moves. [`positions`] remembers how far each follower has come.
-//! See `docs/internals/replication.md`.
+//! [`vote_checks`] batches the confirmations of reads. See `docs/internals/replication.md`.
 
 pub(crate) mod catch_up;
 pub(crate) mod coalesce;
@@ -20,4 +20,5 @@ pub(crate) mod read_lease;
 mod round_trips;
 pub(crate) mod snapshot_sender;
 pub(crate) mod state;
+pub(crate) mod vote_checks;
 pub(crate) mod wire;

@@ -27,6 +27,7 @@ use tonic::{Code, Status, Streaming};
 use super::in_flight::InFlightCounter;
 use super::peer_stream::{AppendStream, Frames, PeerStream};
 use super::progress::SLOWEST_BYTES_PER_S;
+use super::vote_checks::Votes;
 use crate::clock;
 use crate::replication::round_trips::RoundTrips;
 use crate::stop::Stop;
@@ -77,6 +78,7 @@ pub struct Peer {
     ineligible: AtomicBool,
     full: AtomicBool,
     disk_hangs: AtomicBool,
+    checks_votes: AtomicBool,
     writable_peers: Mutex<Vec<u64>>,
     lease_ms: AtomicU32,
     storage: Mutex<Option<pb::StorageLoad>>,
@@ -141,6 +143,7 @@ impl Peer {
             ineligible: AtomicBool::new(false),
             full: AtomicBool::new(false),
             disk_hangs: AtomicBool::new(false),
+            checks_votes: AtomicBool::new(false),
             writable_peers: Mutex::default(),
             lease_ms: AtomicU32::new(LEASE_IRRELEVANT),
         }))
@@ -317,6 +320,17 @@ impl Peer {
         }
     }
 
+    /// Asks for the vote of the peer's replica; `None` if the peer cannot be asked now.
+    pub fn check_vote(&self, group: u32) -> Option<Votes> {
+        let stream = self.stream.lock();
+        stream.as_ref().filter(|_| self.checks_votes.load(Ordering::Relaxed))?.vote_checks.ask(group)
+    }
+
+    /// When the oldest vote check without a response was sent.
+    pub fn vote_check_unanswered_since(&self) -> Option<Instant> {
+        self.stream.lock().as_ref()?.vote_checks.unanswered_since()
+    }
+
     /// Opens a replication stream for one partition, which buffers up to `responses_max` responses.
     pub(super) fn open_stream(&self, responses_max: usize) -> Result<AppendStream, NotConnected> {
         let peer_stream = self.stream.lock().clone();
@@ -382,6 +396,9 @@ impl Peer {
                         on_response(&response);
                         *self.writable_peers.lock() = response.takers;
                     }
+                    if let Some(response) = frame.vote_check {
+                        connection.stream.vote_checks.deliver(response);
+                    }
                     connection.stream.deliver(frame.results);
                 }
                 Ok(None) => {
@@ -435,6 +452,7 @@ impl Peer {
         self.ineligible.store(response.unfit, Ordering::Relaxed);
         self.full.store(response.full, Ordering::Relaxed);
         self.disk_hangs.store(response.disk_hangs, Ordering::Relaxed);
+        self.checks_votes.store(response.checks_votes, Ordering::Relaxed);
         self.lease_ms.store(response.lease_ms, Ordering::Relaxed);
         *self.storage.lock() = response.storage;
         *self.process.lock() = response.process;
@@ -454,6 +472,7 @@ impl Peer {
         self.ineligible.store(false, Ordering::Relaxed);
         self.full.store(false, Ordering::Relaxed);
         self.disk_hangs.store(false, Ordering::Relaxed);
+        self.checks_votes.store(false, Ordering::Relaxed);
         *self.stream.lock() = Some(stream.clone());
         self.connections.fetch_add(1, Ordering::AcqRel);
         self.failures.store(0, Ordering::Relaxed);

@@ -2,7 +2,7 @@
 //!
 //! It consists of two long-lived bidirectional gRPC streams on one HTTP/2 connection. One carries entries, in
 //! frames made of whatever is queued, so that under load many partitions share a system call. The other
-//! carries heartbeats and node heartbeats. They need a stream of their own because a message is useless until
+//! carries heartbeats, node heartbeats and vote checks. They need a stream of their own because a message is useless until
 //! all of it has arrived, and on a slow link a large one takes longer than a lease. HTTP/2 interleaves the
 //! two.
 //!
@@ -21,6 +21,7 @@ use tokio::sync::{Notify, Semaphore, TryAcquireError, mpsc};
 use tokio::time::{Instant, sleep_until};
 
 use super::coalesce::coalesce;
+use super::vote_checks::VoteChecks;
 use super::wire;
 
 /// Requests in each of the connection's queues. A partition adds at most
@@ -52,6 +53,7 @@ pub struct PeerStream {
     /// Notified when a read or write waits for the response to a queued heartbeat.
     flush: Arc<Notify>,
     routes: Arc<Routes>,
+    pub vote_checks: Arc<VoteChecks>,
 }
 
 /// Where the responses of each open replication stream go; `None` once the peer stream is closed. Responses
@@ -81,8 +83,16 @@ impl PeerStream {
             bytes: 0,
         };
         let entries = futures::stream::unfold(entries, EntryFrames::next).boxed();
-        let heartbeat_frames = heartbeat_frames(heartbeats_rx, node_heartbeats_rx, flush.clone()).boxed();
-        let peer_stream = Self { appends, budget, closes, heartbeats, node_heartbeats, flush, routes };
+        let vote_checks = Arc::new(VoteChecks::default());
+        let heartbeat_frames = HeartbeatFrames {
+            heartbeats: heartbeats_rx,
+            node_heartbeats: node_heartbeats_rx,
+            flush: flush.clone(),
+            vote_checks: vote_checks.clone(),
+        };
+        let heartbeat_frames = futures::stream::unfold(heartbeat_frames, HeartbeatFrames::next).boxed();
+        let peer_stream =
+            Self { appends, budget, closes, heartbeats, node_heartbeats, flush, routes, vote_checks };
         (Arc::new(peer_stream), entries, heartbeat_frames)
     }
 
@@ -119,6 +129,7 @@ impl PeerStream {
     /// Wakes everything that waits on the peer stream.
     pub fn close(&self) {
         self.budget.close();
+        self.vote_checks.close();
         // Dropping the senders ends every stream's responses.
         self.routes.lock().take();
     }
@@ -201,6 +212,7 @@ impl AppendStream {
             node_heartbeats: mpsc::channel(1).0,
             flush: Arc::default(),
             routes: Arc::default(),
+            vote_checks: Arc::default(),
         };
         (Self { id: 1, peer_stream: Arc::new(peer_stream), responses }, sent, respond)
     }
@@ -270,7 +282,7 @@ impl EntryFrames {
         {
             self.push(request);
         }
-        Some((pb::AppendFrame { requests: self.take(), pulse: None }, self))
+        Some((pb::AppendFrame { requests: self.take(), ..Default::default() }, self))
     }
 
     fn push(&mut self, request: pb::AppendRequest) {
@@ -293,41 +305,43 @@ impl EntryFrames {
     }
 }
 
-/// Builds frames from heartbeats and node heartbeats. Heartbeats linger unless `flush` is notified.
-fn heartbeat_frames(
+/// Builds frames from heartbeats, node heartbeats and vote checks. Heartbeats linger unless `flush` is notified.
+struct HeartbeatFrames {
     heartbeats: mpsc::Receiver<pb::AppendRequest>,
     node_heartbeats: mpsc::Receiver<pb::Pulse>,
     flush: Arc<Notify>,
-) -> impl Stream<Item = pb::AppendFrame> + Send + 'static {
-    futures::stream::unfold(
-        (heartbeats, node_heartbeats, flush),
-        |(mut heartbeats, mut node_heartbeats, flush)| async move {
-            let mut frame = pb::AppendFrame::default();
-            let mut send_at = None;
-            loop {
-                tokio::select! {
-                    biased;
-                    // The urgent heartbeat may have left with the previous frame.
-                    () = flush.notified() => if !frame.requests.is_empty() || !heartbeats.is_empty() {
-                        break;
-                    },
-                    request = heartbeats.recv(), if frame.requests.len() < FRAME_REQUESTS_MAX => {
-                        frame.requests.push(request?);
-                        send_at.get_or_insert_with(|| Instant::now() + HEARTBEAT_LINGER);
-                    }
-                    pulse = node_heartbeats.recv() => {
-                        frame.pulse = Some(pulse?);
-                        break;
-                    }
-                    () = sleep_until(send_at.unwrap_or_else(Instant::now)), if send_at.is_some() => break,
+    vote_checks: Arc<VoteChecks>,
+}
+
+impl HeartbeatFrames {
+    async fn next(mut self) -> Option<(pb::AppendFrame, Self)> {
+        let mut frame = pb::AppendFrame::default();
+        let mut send_at = None;
+        loop {
+            tokio::select! {
+                biased;
+                () = self.vote_checks.ready() => break,
+                // The urgent heartbeat may have left with the previous frame.
+                () = self.flush.notified() => if !frame.requests.is_empty() || !self.heartbeats.is_empty() {
+                    break;
+                },
+                request = self.heartbeats.recv(), if frame.requests.len() < FRAME_REQUESTS_MAX => {
+                    frame.requests.push(request?);
+                    send_at.get_or_insert_with(|| Instant::now() + HEARTBEAT_LINGER);
                 }
+                pulse = self.node_heartbeats.recv() => {
+                    frame.pulse = Some(pulse?);
+                    break;
+                }
+                () = sleep_until(send_at.unwrap_or_else(Instant::now)), if send_at.is_some() => break,
             }
-            coalesce(&mut heartbeats, &mut frame.requests, FRAME_REQUESTS_MAX).await;
-            // However busy the partitions are, the node heartbeat goes along.
-            frame.pulse = frame.pulse.or_else(|| node_heartbeats.try_recv().ok());
-            Some((frame, (heartbeats, node_heartbeats, flush)))
-        },
-    )
+        }
+        coalesce(&mut self.heartbeats, &mut frame.requests, FRAME_REQUESTS_MAX).await;
+        // However busy the partitions are, the node heartbeat goes along.
+        frame.pulse = frame.pulse.or_else(|| self.node_heartbeats.try_recv().ok());
+        frame.vote_check = self.vote_checks.take();
+        Some((frame, self))
+    }
 }
 
 #[cfg(test)]

@@ -30,6 +30,7 @@ use crate::replica::Replica;
 use crate::replica::spans::FollowerSpans;
 use crate::replication::coalesce::coalesce;
 use crate::replication::network::IN_FLIGHT_REQUESTS_MAX;
+use crate::replication::vote_checks::ROUNDS_IN_FLIGHT_MAX;
 use crate::replication::wire;
 use crate::watermarks::Caller;
 
@@ -47,10 +48,12 @@ pub fn receive(
 ) -> BoxStream<'static, Result<pb::AppendResultFrame, Status>> {
     let (results, results_rx) = mpsc::channel(RESULTS_MAX);
     let (node_heartbeats, node_heartbeats_rx) = mpsc::channel(NODE_HEARTBEATS_MAX);
+    let (vote_checks, vote_checks_rx) = mpsc::channel(ROUNDS_IN_FLIGHT_MAX);
     let receiver = Receiver {
         service: service.clone(),
         results,
         node_heartbeats,
+        vote_checks,
         number: service.newest.begin(),
         caller,
         heard: None,
@@ -58,7 +61,7 @@ pub fn receive(
         streams: HashMap::new(),
     };
     tokio::spawn(receiver.run(inbound));
-    result_frames(results_rx, node_heartbeats_rx)
+    result_frames(results_rx, node_heartbeats_rx, vote_checks_rx)
 }
 
 /// A replication stream that a leader has opened. Dropping it cancels it.
@@ -109,6 +112,7 @@ struct Receiver {
     service: RaftService,
     results: mpsc::Sender<pb::AppendResult>,
     node_heartbeats: mpsc::Sender<pb::PulseAnswer>,
+    vote_checks: mpsc::Sender<pb::VoteCheckResponse>,
     number: StreamNumber,
     caller: Option<Caller>,
     /// The broker at the other end, once it has sent a node heartbeat.
@@ -156,6 +160,9 @@ impl Receiver {
                             return;
                         }
                         self.on_node_heartbeat(pulse);
+                    }
+                    if let Some(check) = frame.vote_check {
+                        self.on_vote_check(check);
                     }
                     for request in frame.requests {
                         if request.heartbeat {
@@ -211,8 +218,16 @@ impl Receiver {
             storage: Some(flow.load()),
             watermark: watermarks.own(),
             process: Some(watermarks.process()),
+            checks_votes: true,
             ..response
         });
+    }
+
+    fn on_vote_check(&self, pb::VoteCheck { round, groups }: pb::VoteCheck) {
+        let registry = &self.service.registry;
+        let votes = groups.into_iter().filter_map(|group| registry.get(group)?.reported_vote()).collect();
+        // The queue has a place for each round that the sender may have in flight.
+        let _ = self.vote_checks.try_send(pb::VoteCheckResponse { round, votes });
     }
 
     /// Completes when the other broker has opened a newer stream.
@@ -417,15 +432,21 @@ fn unavailable(group: u32, stream: u64, reason: String) -> pb::AppendResult {
 fn result_frames(
     results: mpsc::Receiver<pb::AppendResult>,
     node_heartbeats: mpsc::Receiver<pb::PulseAnswer>,
+    vote_checks: mpsc::Receiver<pb::VoteCheckResponse>,
 ) -> BoxStream<'static, Result<pb::AppendResultFrame, Status>> {
-    futures::stream::unfold((results, node_heartbeats), |(mut results, mut node_heartbeats)| async move {
+    futures::stream::unfold((results, node_heartbeats, vote_checks), |mut queues| async move {
+        let (results, node_heartbeats, vote_checks) = &mut queues;
         let mut frame = pb::AppendResultFrame::default();
         tokio::select! {
             first = results.recv() => frame.results.push(first?),
             Some(response) = node_heartbeats.recv() => frame.pulse = Some(response),
+            Some(response) = vote_checks.recv() => frame.vote_check = Some(response),
         }
-        coalesce(&mut results, &mut frame.results, FRAME_RESULTS_MAX).await;
-        Some((Ok(frame), (results, node_heartbeats)))
+        // Reads wait for a vote check, and nothing is gained by holding it back.
+        if frame.vote_check.is_none() {
+            coalesce(results, &mut frame.results, FRAME_RESULTS_MAX).await;
+        }
+        Some((Ok(frame), queues))
     })
     .boxed()
 }

@@ -25,7 +25,7 @@ const RECORDS: usize = 1_024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, strum::IntoStaticStr)]
 #[strum(serialize_all = "lowercase")]
 pub enum Reads {
-    /// Linearizable reads under the leader's lease
+    /// Linearizable reads
     Lease,
     /// From any replica
     Stale,

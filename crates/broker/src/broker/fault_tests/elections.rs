@@ -80,7 +80,7 @@ async fn a_restart_of_the_leaders_broker_unquiesces_followers() {
         let heartbeats = unfold((), |()| async {
             sleep(Duration::from_millis(50)).await;
             let pulse = Some(pb::Pulse { node_id: 0, ..Default::default() });
-            Some((pb::AppendFrame { requests: Vec::new(), pulse }, ()))
+            Some((pb::AppendFrame { pulse, ..Default::default() }, ()))
         });
         let mut follower = RaftClient::new(cluster.channel(node));
         async move {

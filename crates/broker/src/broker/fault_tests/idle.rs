@@ -34,9 +34,11 @@ async fn a_partition_quiesces_without_a_broker_which_returns_and_leads() {
     let before = messages();
     sleep(SECOND * 10).await;
     assert_eq!(messages() - before, 0.0);
-    assert!(matches!(cluster.read(1).await, Some(Get::Found(_))));
-    sleep(SECOND * 2).await;
-    assert_eq!(messages() - before, 1.0, "a lone read costs one heartbeat");
+    for _ in 0..20 {
+        assert!(matches!(cluster.read(1).await, Some(Get::Found(_))));
+        sleep(SECOND / 10).await;
+    }
+    assert_eq!(messages() - before, 0.0, "reads leave it quiesced");
 
     cluster.network.0.lock().cuts.clear();
     sleep(SECOND).await;

@@ -110,7 +110,7 @@ async fn only_lease_reads_succeed_while_no_follower_responds() {
 
 #[tokio::test(start_paused = true)]
 async fn unconfirmed_watches_take_no_read_permits() {
-    let cluster = Cluster::with(3, |options| options.raft.lease_reads = false).await;
+    let cluster = Cluster::start(3).await;
     cluster.write(0).await;
     cluster.stall_links();
     let read = async {
@@ -133,7 +133,7 @@ async fn unconfirmed_watches_take_no_read_permits() {
 
 #[tokio::test(start_paused = true)]
 async fn cached_records_are_read_without_a_permit() {
-    let cluster = Cluster::with(3, |options| options.raft.lease_reads = false).await;
+    let cluster = Cluster::start(3).await;
     cluster.write(0).await;
     cluster.stall_links();
     let read = async {
@@ -230,14 +230,28 @@ async fn a_leader_without_a_quorum_ends_its_watches() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn quorum_reads_wait_for_the_followers_disks() {
-    let cluster = Cluster::with(3, |options| options.raft.lease_reads = false).await;
+async fn reads_do_not_wait_for_the_followers_disks() {
+    let cluster = Cluster::start(3).await;
     cluster.slow_disks([1, 2], Duration::from_millis(400));
     cluster.keep_busy(0, 1, &put());
     sleep(Duration::from_secs(2)).await;
     for _ in 0..20 {
-        let read = cluster.read(0).await;
-        assert!(matches!(read, Some(Get::Found(_))), "{read:?}");
+        let read = timeout(Duration::from_millis(20), cluster.read(0)).await;
+        assert!(matches!(read, Ok(Some(Get::Found(_)))), "{read:?}");
         sleep(Duration::from_millis(37)).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_follower_delays_no_read() {
+    for lost in [1, 2] {
+        let cluster = Cluster::start(3).await;
+        cluster.write(0).await;
+        sleep(Duration::from_millis(300)).await;
+        cluster.cut_off(lost);
+        for _ in 0..3 {
+            let read = timeout(Duration::from_millis(9), cluster.read(0)).await;
+            assert!(matches!(read, Ok(Some(Get::Found(_)))), "broker {lost}: {read:?}");
+        }
     }
 }

@@ -155,7 +155,7 @@ async fn an_abandoned_transfer_reports_the_void_lease() {
     let recorder = PrometheusBuilder::new().build_recorder();
     let _told = metrics::set_default_local_recorder(&recorder);
     let confirmations = || metric_sum(&recorder, "evenkeel_read_confirmations_total") as u64;
-    let cluster = Cluster::start(3).await;
+    let cluster = Cluster::with(3, |options| options.raft.lease_reads = true).await;
     // Broker 1 has each write before a majority does.
     cluster.slow_disks([0, 2], Duration::from_millis(20));
     cluster.keep_full(0, 8, &put());
