@@ -34,7 +34,7 @@ pub struct Checker {
     pub failure: Option<String>,
     /// Whether clients, operators and watchers are to stop once they have finished what they are doing.
     pub quiet: bool,
-    /// Whether clocks stay within what leases allow. Linearizable reads are checked only then.
+    /// Whether linearizable reads are checked. Lease reads are not, if clocks are more wrong than leases allow.
     pub judge_reads: bool,
     /// Whether a response has shown that the gateway knows the cluster's UUID.
     pub gateway_knows_cluster: bool,
@@ -110,7 +110,7 @@ impl Checker {
             now: Duration::ZERO,
             failure: None,
             quiet: false,
-            judge_reads: shape.clocks != Clocks::Wild,
+            judge_reads: !shape.lease_reads || shape.clocks != Clocks::Wild,
             gateway_knows_cluster: false,
             has_foreign_disks: shape.disks == Disks::Foreign,
             counts: BTreeMap::new(),

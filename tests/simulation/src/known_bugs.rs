@@ -35,6 +35,8 @@ pub fn focus(bug: KnownBug) -> Focus {
         AcknowledgeBeforeSync
         | SkipRequestIds
         | ServeExpiredLease
+        | TrustStoppedClock
+        | IgnoreLaterVote
         | ForgetVote
         | ClaimTransfer
         | KeepGateClosed

@@ -48,6 +48,8 @@ pub struct Machine {
     pub drift_ppm: AtomicU64,
     /// By how many milliseconds the clock is to jump forward.
     pub jump_ms: AtomicU64,
+    /// Makes the jump happen at once.
+    pub jump_now: Notify,
     /// Set before the first start, in runs with doublings.
     pub split_tap: OnceLock<Arc<SplitTap>>,
     shape: Shape,
@@ -73,6 +75,7 @@ impl Machine {
             stop: Notify::new(),
             drift_ppm: AtomicU64::new(0),
             jump_ms: AtomicU64::new(0),
+            jump_now: Notify::new(),
             split_tap: OnceLock::new(),
             shape,
         })
@@ -120,6 +123,7 @@ impl Machine {
         options.raft.snapshot_after_entries = self.shape.snapshot_after_entries;
         options.raft.log_entries_kept = self.shape.log_entries_kept;
         options.raft.lease = self.shape.lease;
+        options.raft.lease_reads = self.shape.lease_reads;
         options
     }
 
@@ -193,7 +197,7 @@ impl Machine {
     async fn skew_clock(self: Arc<Self>) {
         let mut ahead = Duration::ZERO;
         loop {
-            tokio::time::sleep(CLOCK_STEP).await;
+            let _ = tokio::time::timeout(CLOCK_STEP, self.jump_now.notified()).await;
             let drift = self.drift_ppm.load(Ordering::Relaxed);
             ahead += CLOCK_STEP.mul_f64(drift as f64 / 1e6);
             ahead += Duration::from_millis(self.jump_ms.swap(0, Ordering::Relaxed));

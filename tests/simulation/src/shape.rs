@@ -29,7 +29,7 @@ pub enum Clocks {
     Right,
     /// Wrong by less than the margin that elections leave beyond the lease.
     Drifting,
-    /// Wrong by any amount. Leases then prove nothing, but everything else must hold.
+    /// Wrong by any amount, and machines are paused. Leases then prove nothing, but everything else must hold.
     Wild,
 }
 
@@ -110,6 +110,8 @@ pub struct Shape {
     pub snapshot_after_entries: u64,
     pub log_entries_kept: u64,
     pub lease: Duration,
+    /// `raft.lease_reads`.
+    pub lease_reads: bool,
     pub clocks: Clocks,
     pub disks: Disks,
     pub changes: Option<Changes>,
@@ -237,6 +239,7 @@ impl Shape {
                 11..17 => Disks::Foreign,
                 _ => Disks::HarmfullyReverted,
             },
+            lease_reads: rng.percent(40),
             changes: None,
             has_pool: false,
             has_losses: false,

@@ -152,7 +152,7 @@ impl Nemesis {
 
     fn strike(&mut self, now: Duration, sim: &mut Sim<'_>, shared: &Shared) {
         let node = self.rng.index(self.machines.len());
-        let kind = self.rng.between(0, 110);
+        let kind = self.rng.between(0, if self.clocks == Clocks::Wild { 130 } else { 110 });
         match kind {
             0..10 => self.reset(node, now, sim, shared),
             10..26 if !self.down[node] => self.crash(node, now, sim, shared),
@@ -210,7 +210,23 @@ impl Nemesis {
             }
             97..104 if !self.down[node] => self.stall(node, now, sim, shared),
             104..110 if self.flipped.is_none() => self.flip(node, now, sim, shared),
+            110..130 if !self.down[node] => self.pause(node, now, sim, shared),
             _ => {}
+        }
+    }
+
+    /// The broker's machine is paused together with its clock. turmoil runs every host in every step, so the clocks
+    /// of the other brokers jump instead. They need some steps for what they would have done meanwhile, during which
+    /// only clients reach the broker.
+    fn pause(&mut self, node: usize, now: Duration, sim: &Sim<'_>, shared: &Shared) {
+        let pause = self.shape.lease + self.rng.millis(300, 3_000);
+        note(shared, "paused machines", &format!("broker {node} and its clock stop for {pause:?}"));
+        let heard_again = now + self.rng.millis(200, 1_000);
+        for other in self.machines.iter().filter(|other| other.node != node) {
+            other.jump_ms.store(pause.as_millis() as u64, Ordering::Relaxed);
+            other.jump_now.notify_one();
+            sim.hold(name(node), name(other.node));
+            self.remedies.push((heard_again, Undo::Release(name(node), name(other.node))));
         }
     }
 
