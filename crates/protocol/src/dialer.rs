@@ -2,7 +2,6 @@
 
 use std::error::Error;
 use std::fmt;
-use std::io;
 use std::sync::Arc;
 
 use tonic::transport::{Channel, Endpoint};
@@ -37,23 +36,11 @@ impl fmt::Debug for Dialer {
     }
 }
 
-/// The connection was accepted but came to nothing: the process listening there does not serve yet, or the
-/// TLS handshake failed.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct NotServed(#[source] pub io::Error);
-
 /// Whether a call failed before anything was sent. If a connection broke later, nobody can tell whether the
 /// other side got the request.
 #[must_use]
 pub fn could_not_connect(status: &tonic::Status) -> bool {
     causes(status).any(|error| error.is::<tonic::ConnectError>())
-}
-
-/// Whether a call failed because nobody accepts connections at the address.
-#[must_use]
-pub fn is_not_listening(status: &tonic::Status) -> bool {
-    could_not_connect(status) && !causes(status).any(|error| error.is::<NotServed>())
 }
 
 /// Whether the peer refused the call, rather than the network failing.

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use evenkeel_protocol::NotServed;
 use http::Uri;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::dns::{GaiAddrs, GaiResolver};
@@ -224,7 +223,7 @@ where
         Box::pin(async move {
             let stream = connected.await.map_err(io::Error::from)??;
             let secured = timeout(connect_timeout, dialer.secure(uri, stream)).await;
-            let link = secured.map_err(io::Error::from).and_then(|link| link).map_err(NotServed)?;
+            let link = secured.map_err(io::Error::from).and_then(|link| link)?;
             Ok(TokioIo::new(WriteCoalescer::client(link)))
         })
     }
@@ -295,7 +294,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_silent_server_times_out_and_is_not_absent() {
+    async fn a_silent_server_times_out() {
         let (_listener, endpoint) = endpoint("https").await;
         let (dir, ca) = (tempfile::tempdir().unwrap(), ca());
         let files = write(dir.path(), &issue(&ca, "a", &["localhost"], &[]), &ca);
@@ -305,6 +304,5 @@ mod tests {
         assert!(began.elapsed() < LOOKUP_TIMEOUT);
         let status = tonic::Status::from_error(failed.into());
         assert!(evenkeel_protocol::could_not_connect(&status), "{status:?}");
-        assert!(!evenkeel_protocol::is_not_listening(&status), "{status:?}");
     }
 }

@@ -27,7 +27,7 @@ const LOST_PARTITION: &str = "Recover a lost partition";
 const SERVING_PARTITIONS: &str = "Save the partitions that serve";
 const START_OVER: &str = "Start over";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Empty founders that are not pinned bootstrap sooner.
+/// How long the founders that have data stay down.
 const LATE: Duration = Duration::from_secs(20);
 /// More entries than a recovery appends.
 const LOST_WRITES: u32 = 50;

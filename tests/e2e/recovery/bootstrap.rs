@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 
 use evenkeel_harness::{
-    Cluster, Process, RELAXED_LEASE, Spec, all_led, http, leaders, reserve_ports, set, until_printed,
-    wait_until,
+    Cluster, Process, RELAXED_LEASE, Spec, http, leaders, reserve_ports, set, until_printed, wait_until,
 };
 use evenkeel_protocol::gateway_protocol as zeebe;
 use evenkeel_protocol::gateway_protocol::gateway_client::GatewayClient;
 use evenkeel_protocol::v1::Consistency;
 use http::Method;
+
+use super::shapes::restart_gateway;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_cluster_starts_balanced() {
@@ -23,14 +24,17 @@ async fn a_new_cluster_starts_balanced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_bootstraps_with_a_broker_down() {
+async fn empty_founders_wait_for_the_one_that_has_the_data() {
     let mut cluster = Cluster::start(Spec::new(3, 2)).await;
-    (0..3).for_each(|node| cluster.kill(node));
-    for node in 0..3 {
-        std::fs::remove_dir_all(cluster.data_directory(node)).unwrap();
-    }
-    cluster.restart(0);
-    cluster.restart(1);
+    let uuid = cluster.wait_for_version("0.5").await;
+    cluster.kill(2);
+    (0..2).for_each(|node| cluster.lose_disk(node));
+    (0..2).for_each(|node| cluster.restart(node));
+    wait_until("the log to name broker 2", async || match cluster.brokers[0].log() {
+        log if log.contains("waiting for broker 2:") => Ok(()),
+        log => Err(log),
+    })
+    .await;
     let readiness = format!("http://127.0.0.1:{}/actuator/health/readiness", cluster.ports.brokers[0].1);
     wait_until("broker 0 to wait for broker 2 alone", async || {
         let reported = http(Method::GET, &readiness).await?.json();
@@ -38,15 +42,14 @@ async fn a_cluster_bootstraps_with_a_broker_down() {
         if *awaited == serde_json::json!([2]) { Ok(()) } else { Err(reported.to_string()) }
     })
     .await;
-    cluster.wait_until_failed_over(2).await;
-    let client = cluster.client();
-    client.put("early", "bird", None).await.unwrap();
+    until_printed(&cluster, "health", "start broker 2, which an empty broker waits for").await;
+    restart_gateway(&mut cluster);
+    until_printed(&cluster, "health", "start broker 2; a cluster bootstraps only with all its founders")
+        .await;
+
     cluster.restart(2);
-    cluster.wait_until_caught_up(2).await;
-    // It counts towards majorities: without broker 0 the records are still there.
-    cluster.wait_for("every partition to be led", all_led).await;
-    cluster.lose_and_return(0).await;
-    assert!(client.get("early", Consistency::Linearizable).await.unwrap().is_some());
+    until_printed(&cluster, "health", "--rely-on 2`").await;
+    assert_eq!(cluster.topology().await.cluster_uuid, uuid);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -151,12 +151,12 @@ async fn recover_from_a_backup() {
 
 on_shapes!(
     recover_from_an_accidental_bootstrap:
-    as_founded => AsFounded, grown_from_one => GrownFromOne, founders_replaced => FoundersReplaced
+    grown_from_one => GrownFromOne, founders_replaced => FoundersReplaced
 );
 async fn recover_from_an_accidental_bootstrap(mut shaped: Shaped) {
     let cluster = &mut shaped.cluster;
     let (founders, with_data): (&[usize], &[usize]) = match shaped.shape {
-        Shape::AsFounded => (&[0, 1], &[2]),
+        Shape::AsFounded => unreachable!("no data is left if all its founders are empty"),
         Shape::GrownFromOne => (&[0], &[1, 2]),
         Shape::FoundersReplaced => (&[0, 1, 2], &[3, 4, 5]),
     };
@@ -164,9 +164,8 @@ async fn recover_from_an_accidental_bootstrap(mut shaped: Shaped) {
     shaped.members.iter().for_each(|node| cluster.kill(*node));
     bootstrap_anew(cluster, founders).await;
     with_data.iter().for_each(|node| cluster.restart(*node));
-    let exiting = if shaped.shape == Shape::AsFounded { with_data } else { founders };
-    exiting.iter().for_each(|node| cluster.brokers[*node].expect_exit());
-    for node in exiting {
+    founders.iter().for_each(|node| cluster.brokers[*node].expect_exit());
+    for node in founders {
         assert_eq!(cluster.brokers[*node].ended().await.code(), Some(2));
         assert!(cluster.brokers[*node].log().lines().last().unwrap().contains(&shaped.uuid));
     }

@@ -449,7 +449,9 @@ impl Reconciler {
             }
         };
         parts.marks.change(unmark).await?;
-        parts.bootstrap.log_founded(new.len());
+        if !new.is_empty() {
+            tracing::info!(replicas = new.len(), "all brokers are new: bootstrapped");
+        }
         let promoter = parts.promoter();
         new.iter().for_each(|replica| promoter.promote(replica));
         for replica in lost {

@@ -84,7 +84,6 @@ pub fn meet(cluster: &mut ClusterIdentity, reply: &Reply) {
         _ if cluster.uuid.is_some() => {}
         Reply::Member(other) if other.cluster.uuid.is_none() => {
             cluster.known_folders.insert(other.node, other.folder);
-            cluster.bootstrapping &= other.cluster.bootstrapping;
         }
         Reply::Member(_) | Reply::OtherLayout | Reply::Silent => {}
     }
@@ -112,8 +111,6 @@ pub enum Action {
 pub struct Facts<'a> {
     /// Its replicas hold no record and have made no promise to other replicas.
     pub is_blank: bool,
-    /// Brokers that are down have had their time to take part in the bootstrap.
-    pub has_waited: bool,
     /// The brokers that an operator named with `--rely-on`.
     pub relies_on: &'a BTreeSet<NodeId>,
 }
@@ -145,15 +142,8 @@ pub fn decide(me: &Member, replies: &Replies, facts: Facts<'_>) -> Action {
         let is_unknown = have_all_replied(replies) && !members(replies).any(|member| member.knows(me));
         return majority.filter(|_| is_unknown).map_or(Action::None, Action::Leave);
     }
-    // An existing cluster waits for every broker: a directory that nobody has met would stay foreign.
-    let is_new = me.cluster.bootstrapping
-        && members(replies).all(|member| member.cluster.bootstrapping)
-        && is_majority(members(replies).count() + 1, replies);
-    if have_all_replied(replies) || is_new && facts.has_waited {
-        Action::Propose(agreed)
-    } else {
-        Action::None
-    }
+    // A broker that is down may have a UUID already. Or it has data, and would stay foreign because nobody has met it.
+    if have_all_replied(replies) { Action::Propose(agreed) } else { Action::None }
 }
 
 /// A new member that joined a foreign cluster would help that cluster to a majority.
@@ -228,27 +218,25 @@ mod tests {
         Member { node: NodeId(node), folder: Uuid::from_u128(node.into()), cluster, version_max }
     }
 
-    /// What broker 0 does. Further letters for it: `b` blank, `w` has waited, `r` relies on broker 1.
+    /// What broker 0 does. Further letters for it: `b` blank, `r` relies on broker 1.
     fn decided(me: &str, others: &[&str]) -> Action {
         let reply = |(node, letters): (u64, &&str)| match *letters {
             "down" => (NodeId(node), Reply::Silent),
             letters => (NodeId(node), Reply::Member(member(node, letters))),
         };
         let relies_on = &me.contains('r').then_some(NodeId(1)).into_iter().collect();
-        let facts = Facts { is_blank: me.contains('b'), has_waited: me.contains('w'), relies_on };
+        let facts = Facts { is_blank: me.contains('b'), relies_on };
         decide(&member(0, me), &(1..).zip(others).map(reply).collect(), facts)
     }
 
     #[test]
-    fn a_uuid_is_proposed_once_every_old_directory_has_been_met() {
+    fn a_uuid_is_proposed_once_every_directory_has_been_met() {
         assert_eq!(decided("n", &[]), Action::Propose(NEW));
         assert_eq!(decided("", &["k", "k"]), Action::Propose(NEW));
         assert_eq!(decided("", &["k", "kh"]), Action::Propose(OLD));
-        assert_eq!(decided("w", &["k", "down"]), Action::None);
+        assert_eq!(decided("", &["k", "down"]), Action::None);
         assert_eq!(decided("n", &["kn", "down"]), Action::None);
-        assert_eq!(decided("nw", &["kn", "down"]), Action::Propose(NEW));
-        assert_eq!(decided("nw", &["k", "down"]), Action::None);
-        assert_eq!(decided("nw", &["down", "down"]), Action::None);
+        assert_eq!(decided("n", &["kn", "kn"]), Action::Propose(NEW));
     }
 
     #[test]
@@ -264,7 +252,7 @@ mod tests {
     fn a_blank_directory_joins_the_most_common_cluster() {
         assert_eq!(decided("nb", &["x", "nb"]), Action::Join(X));
         assert_eq!(decided("nb", &["x", "x", "down"]), Action::Join(X));
-        assert_eq!(decided("nbw", &["x", "down"]), Action::Wait);
+        assert_eq!(decided("nb", &["x", "down"]), Action::Wait);
         assert_eq!(decided("nbr", &["x", "down"]), Action::Join(X));
         assert_eq!(decided("nb", &["x", "y", "y"]), Action::Join(Y));
         assert_eq!(decided("nb", &["x", "y"]), Action::Wait);
@@ -287,16 +275,13 @@ mod tests {
     }
 
     #[test]
-    fn meeting_an_older_directory_ends_the_bootstrap() {
-        let after = |letters, reply| {
+    fn directories_meet_only_while_neither_has_a_uuid() {
+        let known = |letters, others| {
             let mut cluster = member(0, letters).cluster;
-            meet(&mut cluster, &reply);
-            (cluster.bootstrapping, cluster.known_folders.len())
+            meet(&mut cluster, &Reply::Member(member(1, others)));
+            cluster.known_folders.len()
         };
-        assert_eq!(after("n", Reply::Member(member(1, "n"))), (true, 1));
-        assert_eq!(after("n", Reply::Member(member(1, ""))), (false, 1));
-        assert_eq!(after("n", Reply::Member(member(1, "x"))), (true, 0));
-        assert_eq!(after("x", Reply::Member(member(1, ""))), (false, 0));
+        assert_eq!([known("n", "n"), known("n", ""), known("n", "x"), known("x", "")], [1, 1, 0, 0]);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! A new replica may vote at once. One that lost its data must first recover ([`super::recovery`]). The disk
 //! cannot tell them apart, so the broker asks all others in which groups they have hard state, and
-//! [`super::origin`] decides. Until then, the replica is no voter.
+//! [`super::origin`] decides. Until then, the replica is no voter. No timeout gives a broker up.
 //!
 //! For each version of the map only a broker's *first* report counts, and a request carries the sender's own
 //! report. So two new brokers know of each other before either can vote for the other, and no later vote is
@@ -10,7 +10,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use evenkeel_cluster::Quorum;
@@ -33,10 +32,10 @@ use crate::replica::Replica;
 use crate::replication::peer::Peer;
 use crate::replication::peers::Peers;
 
-/// How long to wait for brokers that are down.
-pub const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10);
+/// When the log first names the brokers that are awaited, and how often from then on.
+pub const WARN_AFTER: Duration = Duration::from_secs(5);
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// Whether anything accepts the connection is known well before this.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Collects the other brokers' reports. Cheap handle.
@@ -49,15 +48,14 @@ struct Inner {
     maps: MapCache,
     registry: Registry,
     reports: Mutex<BTreeMap<NodeId, Report>>,
-    has_waited: AtomicBool,
     changed: Notify,
     ask_again: Notify,
 }
 
 impl Bootstrap {
     pub fn new(identity: LocalIdentity, maps: MapCache, registry: Registry) -> Self {
-        let (me, (reports, has_waited, changed, ask_again)) = (identity.get().node, Default::default());
-        Self(Arc::new(Inner { me, identity, maps, registry, reports, has_waited, changed, ask_again }))
+        let (me, (reports, changed, ask_again)) = (identity.get().node, Default::default());
+        Self(Arc::new(Inner { me, identity, maps, registry, reports, changed, ask_again }))
     }
 
     /// Records another broker's report, and returns this broker's.
@@ -90,16 +88,12 @@ impl Bootstrap {
         if known.offered.is_some() || known.current.head.version != map.head.version || !self.is_needed() {
             return (new, lost);
         }
-        // A directory that adopted a UUID without having met anybody is new to a cluster that exists.
-        let cluster = self.0.identity.get().cluster;
-        let is_latecomer = cluster.uuid.is_some() && cluster.known_folders.is_empty();
         let others = map.members().map(|(node, _)| node).filter(|node| *node != self.0.me);
         let reports = self.0.reports.lock().clone();
         let evidence = Evidence {
             me: self.0.me,
             map_version: map.head.version,
-            reports: others.map(|node| (node, reports.get(&node).cloned().unwrap_or_default())).collect(),
-            has_waited: self.0.has_waited.load(Ordering::Relaxed) && !is_latecomer,
+            reports: others.map(|node| (node, reports.get(&node).cloned())).collect(),
             is_replacement: self.0.identity.is_replacement(),
         };
         for replica in self.0.registry.iter().filter(|replica| replica.participation().is_undetermined()) {
@@ -113,39 +107,8 @@ impl Bootstrap {
         (new, lost)
     }
 
-    /// Logs that this many replicas, which are still undetermined, are about to become voters of new groups.
-    pub fn log_founded(&self, replicas: usize) {
-        if replicas == 0 {
-            return;
-        }
-        let down = nodes(self.awaited().into_iter());
-        if down.is_empty() {
-            tracing::info!(replicas, "all brokers are new: bootstrapped");
-        } else {
-            tracing::warn!(
-                replicas,
-                down,
-                "bootstrapped without brokers that are down: if they have records, stop this one now"
-            );
-        }
-    }
-
     /// Asks the peers whenever a replica is undetermined. Returns only when most of them refuse this broker.
     pub async fn run(&self, peers: &Peers) -> BrokerError {
-        let timer = async {
-            tokio::time::sleep(BOOTSTRAP_TIMEOUT).await;
-            self.0.has_waited.store(true, Ordering::Relaxed);
-            self.0.changed.notify_one();
-            // The replicas that can do without the others are voters by then.
-            tokio::time::sleep(BOOTSTRAP_TIMEOUT / 10).await;
-            if self.is_needed() {
-                tracing::warn!(
-                    awaited = nodes(self.awaited().into_iter()),
-                    "nothing is on the disk: these replicas take no part until the awaited brokers say whether the cluster is new, too"
-                );
-            }
-            std::future::pending().await
-        };
         let asking = async {
             loop {
                 tokio::select! {
@@ -156,7 +119,24 @@ impl Bootstrap {
         };
         tokio::select! {
             refused = asking => refused,
-            never = timer => never,
+            never = self.warn_while_waiting() => never,
+        }
+    }
+
+    /// Never returns.
+    async fn warn_while_waiting(&self) -> BrokerError {
+        tokio::time::sleep(WARN_AFTER).await;
+        loop {
+            let awaited = self.awaited();
+            if !awaited.is_empty() {
+                tracing::warn!(
+                    "waiting for broker {}: the data directory is empty, and a cluster bootstraps only once every \
+                     founder has reported that it is empty too; start the founders in cluster.brokers. If this broker \
+                     has had data, mount its disk and restart it",
+                    nodes(awaited.into_iter())
+                );
+            }
+            tokio::time::sleep(WARNING_INTERVAL).await;
         }
     }
 
@@ -181,7 +161,7 @@ impl Bootstrap {
     /// Whether the broker has reported since it has had this broker's map.
     fn has_reported(&self, node: NodeId) -> bool {
         let version = self.0.maps.version();
-        self.0.reports.lock().get(&node).is_some_and(|report| report.map_version() >= Some(version))
+        self.0.reports.lock().get(&node).is_some_and(|report| report.map_version >= version)
     }
 
     fn own_report(&self) -> pb::Introduction {
@@ -206,9 +186,8 @@ impl Bootstrap {
             return;
         }
         let mut reports = self.0.reports.lock();
-        let report = reports.entry(NodeId(node_id)).or_default();
-        if report.map_version() < Some(map_version) {
-            *report = Report::HardState { groups: groups.into_iter().collect(), map_version };
+        if reports.get(&NodeId(node_id)).is_none_or(|known| known.map_version < map_version) {
+            reports.insert(NodeId(node_id), Report { groups: groups.into_iter().collect(), map_version });
             self.0.changed.notify_one();
         }
     }
@@ -230,11 +209,6 @@ impl Bootstrap {
     async fn request_once(&self, peer: &Peer) -> Result<(), BrokerError> {
         let response =
             tokio::time::timeout(REQUEST_TIMEOUT, peer.client().introduce(self.own_report())).await;
-        if let Ok(Err(failure)) = &response
-            && self.0.reports.lock().entry(peer.node).or_default().failed(failure)
-        {
-            self.0.changed.notify_one();
-        }
         match response {
             Ok(Ok(response)) if response.get_ref().node_id == peer.node.0 => {
                 self.record(response.into_inner())
@@ -247,39 +221,5 @@ impl Bootstrap {
             _ => {}
         }
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use evenkeel_protocol::{ClusterVersion, Dialer};
-    use evenkeel_raft_storage::{DataDirectory, Offload};
-    use tokio::net::TcpListener;
-
-    use super::*;
-    use crate::config::Options;
-    use crate::disk::layout::seed;
-
-    #[tokio::test(start_paused = true)]
-    async fn a_broker_that_accepted_a_connection_never_counts_as_down() {
-        let (folder, mut options) = (tempfile::tempdir().unwrap(), Options::default());
-        options.cluster.replication_factor = 1;
-        let data = Arc::new(DataDirectory::open(folder.path(), "c", 0, 12).unwrap());
-        let identity = LocalIdentity::new(data.clone(), Offload::InPlace, ClusterVersion::NEWEST);
-        let maps =
-            MapCache::new(data, Offload::InPlace, seed(&options, &options.validate().unwrap()).unwrap());
-        let bootstrap = Bootstrap::new(identity, maps, Registry::default());
-        let peer = |address| Peer::at(NodeId(1), address, &Dialer::network());
-        // The port is open, and nothing serves yet.
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let starting = peer(listener.local_addr().unwrap().to_string());
-        let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
-        let down = peer(free);
-        for (peer, expected) in
-            [(&down, Report::Down), (&starting, Report::Starting), (&down, Report::Starting)]
-        {
-            bootstrap.request_once(peer).await.unwrap();
-            assert_eq!(bootstrap.0.reports.lock()[&NodeId(1)], expected);
-        }
     }
 }

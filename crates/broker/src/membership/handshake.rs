@@ -22,7 +22,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, Response, Status};
 
-use super::bootstrap::BOOTSTRAP_TIMEOUT;
+use super::bootstrap::WARN_AFTER;
 use super::gossip::Gossip;
 use crate::config::shared;
 use crate::error::BrokerError;
@@ -105,15 +105,14 @@ impl Handshake {
         self.publish();
         loop {
             let replies = self.round().await;
-            let has_waited = started.elapsed() >= BOOTSTRAP_TIMEOUT;
             let me = self.identity.get();
             let facts = Facts {
                 is_blank: me.cluster.uuid.is_none() && self.registry.is_blank(),
-                has_waited,
                 relies_on: &self.relies_on,
             };
             let action = rules::decide(&me, &replies, facts);
-            if action == Action::Wait && has_waited && !std::mem::replace(&mut has_warned, true) {
+            if action == Action::Wait && !has_warned && started.elapsed() >= WARN_AFTER {
+                has_warned = true;
                 warn_undecided(&replies);
             }
             let changed = match self.carry_out(action).await {

@@ -28,7 +28,7 @@ pub struct ClusterIdentity {
     pub uuid: Option<ClusterUuid>,
     /// Never falls.
     pub version: ClusterVersion,
-    /// The directory is new, and has met only new directories.
+    /// The directory is new, and has no cluster UUID yet.
     pub bootstrapping: bool,
     /// The directories of other brokers that this one met while neither had a cluster UUID. They share its
     /// history, so they may take its UUID.
