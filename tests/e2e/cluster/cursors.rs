@@ -6,7 +6,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use evenkeel_client::{Client, ClientError, Cursor, ListQuery, Watch, WatchQuery};
-use evenkeel_harness::{Cluster, Spec, WAIT_TIMEOUT, cli, http};
+use evenkeel_harness::{Cluster, Spec, WAIT_TIMEOUT, cli, http, until_printed};
 use evenkeel_protocol::v1::watch_event::Kind;
 use evenkeel_protocol::v1::{Consistency, Record};
 use evenkeel_protocol::v3::WatchRequest;
@@ -181,13 +181,19 @@ async fn a_watch_ends_when_the_cluster_is_replaced() {
     cluster.kill(0);
     std::fs::remove_dir_all(cluster.data_directory(0)).unwrap();
     cluster.restart(0);
+    // A running gateway does not follow, so this watch never delivers the new cluster's changes.
+    until_printed(&cluster, "health", "If you have started over with a new cluster, restart the gateway")
+        .await;
+    while let Ok(Some(message)) = timeout(WAIT_TIMEOUT, at_gateway.message()).await.unwrap() {
+        assert_eq!(message.events, []);
+    }
+    assert_eq!(cluster.topology().await.cluster_uuid, old_uuid.to_string());
+
+    cluster.gateways[0].kill();
+    cluster.gateways[0].restart();
     let is_new = |uuid: &str| !uuid.is_empty() && uuid != old_uuid.to_string();
     cluster.wait_for("a new cluster", |view| is_new(&view.cluster_uuid)).await;
     fill(&client).await;
 
     assert_out_of_range(&next_change(&mut resumed).await.unwrap_err());
-    // It ends as UNAVAILABLE if the gap was long, and never delivers the new cluster's changes.
-    while let Ok(message) = timeout(WAIT_TIMEOUT, at_gateway.message()).await.unwrap() {
-        assert_eq!(message.unwrap().events, []);
-    }
 }

@@ -21,16 +21,17 @@ pub enum StatusRefused {
     /// The broker is neither configured nor in the map.
     #[error("broker {0} is not in the cluster map; start it with cluster.join")]
     UnknownBroker(NodeId),
-    /// The broker belongs to another cluster than the others do.
+    /// The broker belongs to another cluster than the gateway serves.
     #[error(
-        "broker {node} belongs to cluster {theirs}, the others to {ours}; correct its address in cluster.brokers"
+        "broker {node} belongs to cluster {theirs}, but this gateway serves {ours}; correct its address in \
+         cluster.brokers. If you have started over with a new cluster, restart the gateway"
     )]
     OtherCluster {
         /// The broker.
         node: NodeId,
         /// Its cluster.
         theirs: String,
-        /// The cluster that the others form.
+        /// The cluster that the gateway serves.
         ours: String,
     },
     /// The same, although the two clusters have one name.

@@ -221,7 +221,7 @@ impl ClusterState {
         self.brokers.values().filter(|broker| broker.is_member())
     }
 
-    /// Checks that a status belongs to this cluster. If most brokers belong to another one, switches to that.
+    /// Checks that a status belongs to this cluster. Until that is confirmed, switches to one that more brokers report.
     fn admit(&mut self, status: &ReportedStatus, now: Instant) -> Result<(), StatusRefused> {
         let node = NodeId(status.head.node_id);
         let Some(broker) = self.brokers.get_mut(&node) else {
@@ -254,7 +254,9 @@ impl ClusterState {
         let other_name = self.cluster_id.as_ref().filter(|ours| **ours != status.head.cluster_id);
         // One wrong address must not decide, whichever broker reports first. So brokers that are down count
         // too.
-        if let Some(ours) = other_name.filter(|ours| support(&status.head.cluster_id) <= support(ours)) {
+        let stays =
+            |ours: &String| self.identity.is_confirmed() || support(&status.head.cluster_id) <= support(ours);
+        if let Some(ours) = other_name.filter(|ours| stays(ours)) {
             let (theirs, ours) = (status.head.cluster_id.clone(), ours.clone());
             return Err(StatusRefused::OtherCluster { node, theirs, ours });
         }

@@ -1,9 +1,11 @@
 //! Which cluster this gateway serves, by the UUIDs that brokers report. Pure.
 //!
-//! A gateway stores nothing. It serves the first cluster that it hears of, until most of that cluster's own members
-//! belong to another. Members that are down count with what they last reported: one wrong address or volume must
-//! not decide. Founders never outvote a cluster that has [outgrown](crate::roster) them, and while the gateway
-//! hears of a cluster that has outgrown its own, it serves neither.
+//! A gateway stores nothing. Once most members of a cluster have reported its UUID, that cluster is *confirmed*, and
+//! the gateway serves no other until it restarts. Another one at the same addresses lacks the clients' records.
+//!
+//! Until then it serves the cluster that most brokers have reported, because one wrong address or volume must not
+//! decide. Members that are down count with what they last reported. Founders never outvote a cluster that has
+//! [outgrown](crate::roster) them, and while the gateway hears of a cluster that has outgrown its own, it serves neither.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,6 +13,7 @@ use std::time::{Duration, Instant};
 use evenkeel_protocol::internal::v1::{BrokerStatus, Roster};
 use evenkeel_protocol::{ClusterUuid, ClusterVersion, NodeId};
 
+use crate::Quorum;
 use crate::roster::has_outgrown;
 
 /// When a cluster gets its UUID, its brokers take it one after the other within this time.
@@ -55,7 +58,7 @@ impl Claim {
 
 /// A broker of another cluster responds at a broker's address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("broker {node} belongs to {}, the others to {}; {}", theirs.describe(), ours.describe(), self.remedy())]
+#[error("broker {node} belongs to {}, {}; {}", theirs.describe(), self.contrast(), self.remedy())]
 pub struct ForeignBroker {
     node: NodeId,
     theirs: Claim,
@@ -70,6 +73,13 @@ impl ForeignBroker {
         [self.ours, self.theirs].contains(&Claim::NoUuidYet)
     }
 
+    fn contrast(&self) -> String {
+        match self.ours {
+            Claim::Member(uuid, _) if !self.is_rival => format!("but this gateway serves cluster {uuid}"),
+            ours => format!("the others to {}", ours.describe()),
+        }
+    }
+
     fn remedy(&self) -> &'static str {
         match self.ours {
             _ if self.is_rival => {
@@ -82,7 +92,8 @@ impl ForeignBroker {
             }
             _ => {
                 "correct its address in cluster.brokers, or give it its own volume. Before you move its data.directory \
-                 aside, check that `evenkeel list` shows your records: if not, it may have their only copy"
+                 aside, check that `evenkeel list` shows your records: if not, it may have their only copy. If you have \
+                 started over with a new cluster, restart the gateway"
             }
         }
     }
@@ -92,7 +103,7 @@ impl ForeignBroker {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Accepted {
     SameCluster,
-    /// Most brokers now belong to another cluster, as after a restore.
+    /// Most brokers turn out to belong to another cluster than those that reported first.
     OtherCluster,
 }
 
@@ -106,6 +117,8 @@ struct Reported {
 #[derive(Debug, Default)]
 pub(super) struct Identity {
     ours: Option<Claim>,
+    /// Most members have reported our UUID, so it never changes again.
+    is_confirmed: bool,
     /// The brokers of our cluster, with the version of their map.
     roster: Option<(u64, Roster)>,
     /// A member of a cluster that has outgrown ours, and when it last reported.
@@ -121,6 +134,10 @@ impl Identity {
 
     pub(super) fn version(&self) -> ClusterVersion {
         if let Some(Claim::Member(_, version)) = self.ours { version } else { ClusterVersion::OLDEST }
+    }
+
+    pub(super) fn is_confirmed(&self) -> bool {
+        self.is_confirmed
     }
 
     /// Forgets the claims of brokers that are no members any more.
@@ -165,21 +182,20 @@ impl Identity {
         foreign
     }
 
-    /// Whether the cluster of this status has taken the place of ours.
-    fn is_replaced_by(&self, status: &BrokerStatus, ours: Claim) -> bool {
+    /// How many of our members have last reported this cluster.
+    fn support(&self, claim: Claim) -> usize {
         let members = self.roster.as_ref().map(|(_, roster)| &roster.members);
-        let support = |claim: Claim| {
-            let votes =
-                self.reported.iter().filter(|(node, _)| members.is_none_or(|all| all.contains(&node.0)));
-            votes.filter(|(_, reported)| reported.claim.merge(claim).is_some()).count()
-        };
-        if ours == Claim::NoUuidYet && self.is_outgrown_by(status) {
-            return true;
-        }
+        let votes = self.reported.iter().filter(|(node, _)| members.is_none_or(|all| all.contains(&node.0)));
+        votes.filter(|(_, reported)| reported.claim.merge(claim).is_some()).count()
+    }
+
+    /// Whether to serve the cluster of this status instead of ours.
+    fn is_outvoted_by(&self, status: &BrokerStatus, ours: Claim) -> bool {
         let are_founders = self.rosters(status).is_some_and(|(ours, theirs)| has_outgrown(ours, theirs));
-        match members.filter(|_| are_founders && ours != Claim::NoUuidYet) {
-            Some(members) => support(Claim::of(status)) == members.len(),
-            None => support(Claim::of(status)) > support(ours),
+        match ours {
+            Claim::NoUuidYet if self.is_outgrown_by(status) => true,
+            Claim::Member(..) if self.is_confirmed || are_founders => false,
+            _ => self.support(Claim::of(status)) > self.support(ours),
         }
     }
 
@@ -200,7 +216,7 @@ impl Identity {
             (None, Claim::Member(..), Claim::NoUuidYet) if is_same_directory && is_adopting => {
                 (ours, Accepted::SameCluster)
             }
-            _ if self.is_replaced_by(status, ours) => (claim, Accepted::OtherCluster),
+            _ if self.is_outvoted_by(status, ours) => (claim, Accepted::OtherCluster),
             _ => return Err(self.refuse(status, ours, now)),
         };
         if accepted == Accepted::OtherCluster {
@@ -225,6 +241,9 @@ impl Identity {
             self.reported.values_mut().for_each(|reported| reported.accepted = false);
         }
         self.reported.insert(node, reported(true));
+        let size =
+            self.roster.as_ref().map_or(status.cluster_size as usize, |(_, roster)| roster.members.len());
+        self.is_confirmed |= self.uuid().is_some() && self.support(merged) >= Quorum::majority_of(size);
         Ok(accepted)
     }
 }
@@ -245,6 +264,7 @@ mod tests {
             let status = BrokerStatus {
                 roster: size.map(|size| Roster { members: (0..size).collect(), standby: Vec::new() }),
                 map_version: size.unwrap_or(0),
+                cluster_size: 3,
                 node_id: step[..1].parse().unwrap(),
                 broker_uuid: step.contains('n').to_string(),
                 cluster_uuid: uuid.map_or_else(String::new, |number| format!("{number:032}")),
@@ -273,9 +293,16 @@ mod tests {
     }
 
     #[test]
-    fn the_gateway_follows_the_majority() {
+    fn the_first_broker_to_report_does_not_decide() {
         assert_eq!(outcomes("2y 0x 1x 0x 2y"), ".!*.!");
-        assert_eq!(outcomes("0x 1x 2x 0n 1n 0n 2n 0yn 1yn"), "...!*....");
+        assert_eq!(outcomes("0 1x 2x 0xn"), ".!*.");
+    }
+
+    #[test]
+    fn a_confirmed_cluster_is_never_left() {
+        assert_eq!(outcomes("0x 1x 2x 0n 1n 2n 0yn 1yn 2yn 0ynl"), "...!!!!!!!");
+        assert_eq!(outcomes("0xf 1xf 0ynf 1ynf 2ynf 0xf 2xf"), "..!!!..", "its disks are back");
+        assert_eq!(outcomes("0xf 1xf 0nf 1nf 2xf 0xnf 1xnf"), "..!!...", "empty brokers have joined it");
     }
 
     #[test]

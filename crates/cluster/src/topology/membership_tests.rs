@@ -234,7 +234,7 @@ fn an_announced_address_is_tried_until_the_map_has_another() {
 }
 
 #[test]
-fn the_survivor_of_a_replaced_cluster_is_refused_at_once() {
+fn an_outvoted_broker_is_refused_at_once() {
     let other_uuid = |node| BrokerStatus { cluster_uuid: UUID.replace('1', "2"), ..empty(node) };
     let other_name = |node| BrokerStatus { cluster_id: "d".into(), ..empty(node) };
     for replaced in [[1, 2].map(other_uuid), [1, 2].map(other_name)] {
@@ -245,6 +245,25 @@ fn the_survivor_of_a_replaced_cluster_is_refused_at_once() {
         assert!(
             view.map.is_none() && view.brokers[2].reachable && view.brokers[2].integrity.refused.is_none()
         );
+    }
+}
+
+#[test]
+fn a_cluster_in_place_of_the_confirmed_one_is_refused() {
+    for name in ["c", "d"] {
+        let new = |node| BrokerStatus {
+            cluster_id: name.into(),
+            cluster_uuid: UUID.replace('1', "2"),
+            ..holds(node, (1, 9), &[0, 1, 2], &[])
+        };
+        let mut gateway = Gateway::with(map(1, "aaa", &[0, 1, 2], None));
+        gateway.hears([empty(1)]).takes(Event::Lost(NodeId(0))).takes(Event::Lost(NodeId(1)));
+        let view = &gateway.hears((0..3).map(new)).view;
+        assert_eq!(view.cluster_uuid, ClusterUuid::from_wire(UUID));
+        for broker in &view.brokers {
+            let refusal = broker.integrity.refused.as_deref().unwrap_or_default();
+            assert!(!broker.reachable && refusal.ends_with("restart the gateway"), "{refusal:?}");
+        }
     }
 }
 

@@ -111,7 +111,7 @@ fn name_cluster(prefix: &AgentPrefix, before: Option<ClusterUuid>, now: Option<C
     prefix.set(&now.map_or_else(String::new, |uuid| format!("{}{uuid}", wire_version::CLUSTER)));
     if let Some(before) = before {
         let now = now.map_or_else(|| "a new one".to_owned(), |uuid| uuid.to_string());
-        tracing::warn!("most brokers no longer belong to cluster {before}: this gateway now serves {now}");
+        tracing::warn!("most brokers do not belong to cluster {before}: this gateway now serves {now}");
     }
 }
 
