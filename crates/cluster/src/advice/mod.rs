@@ -115,6 +115,8 @@ pub struct Advice {
     pub rebuild: Option<Rebuild>,
     /// Whether a group that has a quorum has yet to elect a leader.
     pub awaits_election: bool,
+    /// Whether the brokers to start are needed because an empty replica cannot know yet whether the cluster is new.
+    pub awaits_founders: bool,
     /// An old copy to accept, because no replica has anything newer.
     pub keep_copy: Option<KeepCopy>,
     /// Whether the chart's procedures take the place of `rebuild` and `keep_copy`.
@@ -247,6 +249,9 @@ impl Advice {
         };
         let (emptied, absent): (Vec<NodeId>, Vec<NodeId>) =
             group.nodes().filter(|node| !intact.contains(node)).partition(is_emptied);
+        self.awaits_founders |= intact.is_empty()
+            && !brokers.down.is_empty()
+            && emptied.iter().any(|node| brokers.undetermined.contains(node));
         let is_down = |node| action_for(group, node) == Some(Action::Start);
         if absent.iter().any(|node| is_down(*node)) {
             return self.start(absent.into_iter().filter(|node| is_down(*node)));

@@ -395,3 +395,12 @@ fn no_data_is_given_up_while_a_replica_may_be_new() {
     assert_eq!(advice, Advice { actions, ..Advice::default() });
     assert!(advice.may_pass());
 }
+
+#[test]
+fn a_new_cluster_names_the_founder_that_it_waits_for() {
+    use ReplicaHealth::{Inactive, Unreachable};
+    let groups = [group(1, None, &[Inactive, Inactive, Unreachable])];
+    let brokers = Brokers { undetermined: [NodeId(0), NodeId(1)].into(), ..Brokers::of(&groups) };
+    let advice = advise(&groups, &brokers, Goal::Leader);
+    assert_eq!(advice.to_string(), "start broker 2; a cluster bootstraps only with all its founders");
+}

@@ -32,6 +32,9 @@ impl Display for Advice {
             );
         }
         let mut clauses = vec![steps.join(" and ")];
+        if self.awaits_founders {
+            clauses.push("a cluster bootstraps only with all its founders".to_owned());
+        }
         // One command that stops a broker at a time.
         clauses.extend(match (&self.keep_copy, &self.rebuild) {
             (Some(copy), _) if self.uses_chart => Some(copy.with_chart()),

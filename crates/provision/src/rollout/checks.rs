@@ -27,19 +27,30 @@ pub fn objections(
     found.extend(denied_restart(inventory, reports, view, allows_downtime));
     if reports.is_empty() {
         found.push("--skip leaves no machine; name only those that are down".into());
-    } else if found.is_empty() && cannot_form(inventory, reports, view) {
-        found.push(format!(
-            "no cluster responds, these machines have none of its data, and they cannot found it without the others; start those. If \
-             the cluster was never deployed, or is lost, run `evenkeel init {folder} --start-over`"
-        ));
+    } else if found.is_empty() {
+        found.extend(missing_founders(inventory, reports, view, folder));
     }
     found
 }
 
-/// Whether the machines would wait for ever: there is no cluster to join, and bootstrapping one needs most founders.
-fn cannot_form(inventory: &Inventory, reports: &Reports, view: &View) -> bool {
-    let founders = reports.range(..inventory.founders as u64).count();
-    view.map.is_none() && !any_has_data(reports) && founders * 2 <= inventory.founders
+/// Why the machines would wait for ever: there is no cluster to join, and bootstrapping one needs every founder.
+pub fn missing_founders(
+    inventory: &Inventory,
+    reports: &Reports,
+    view: &View,
+    folder: &str,
+) -> Option<String> {
+    let founders = (0..).zip(&inventory.hosts).take(inventory.founders);
+    let missing: Vec<&str> =
+        founders.filter(|(node, _)| !reports.contains_key(node)).map(|(_, host)| host.as_str()).collect();
+    (view.map.is_none() && !any_has_data(reports) && !missing.is_empty()).then(|| {
+        format!(
+            "no cluster responds, these machines have none of its data, and a new one needs every founder; start {}, and \
+             deploy without --skip. If the cluster was never deployed, or is lost, name the machines that you have with \
+             `evenkeel init {folder} --start-over --host HOSTS`",
+            missing.join(", ")
+        )
+    })
 }
 
 /// Whether some group of a deployed cluster would lack a majority even if all surveyed machines ran. An empty broker

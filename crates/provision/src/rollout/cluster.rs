@@ -76,6 +76,8 @@ impl Watcher for Progress {
 pub struct Cluster {
     connection: Connection,
     pub api: ClusterApi,
+    /// The URL of each gateway's API.
+    apis: Vec<String>,
     /// The URL of each serving broker's monitoring port, which reports its restart risk without a gateway.
     monitoring: BTreeMap<u64, String>,
     /// The names of the clusters that were given up. Their gateways may still respond at the same addresses.
@@ -119,8 +121,15 @@ impl Cluster {
             monitoring
                 .extend(report.is_serving.then(|| (*node, format!("https://{host}:{}", present.monitoring))));
         }
-        let api = ClusterApi::new(connection.http()?, apis);
-        Ok(Self { api, connection, monitoring, former_ids: folder.inventory.former_ids.clone(), timeout })
+        let api = ClusterApi::new(connection.http()?, apis.clone());
+        Ok(Self {
+            api,
+            apis,
+            connection,
+            monitoring,
+            former_ids: folder.inventory.former_ids.clone(),
+            timeout,
+        })
     }
 
     /// `None` if no gateway reports it.
@@ -142,7 +151,8 @@ impl Cluster {
         let name = health.as_ref().ok().and_then(|health| health.cluster_name.as_ref());
         if let Some(name) = name.filter(|name| self.former_ids.contains(name)) {
             self.api.fail_over();
-            let failure = format!("a gateway still serves cluster {name}, which was given up");
+            let failure =
+                format!("a gateway still serves cluster {name}, which was given up; restart that gateway");
             return View { failure: Some(failure), ..View::default() };
         }
         let failure = health.as_ref().err().or(map.as_ref().err()).or(changes.as_ref().err());
@@ -238,6 +248,28 @@ impl Cluster {
         self.until(async || match self.state().await {
             view if is_reached(&view) => Ok(view),
             view => Err(Failure::unreachable(view.outage().unwrap_or_default())),
+        })
+        .await
+    }
+
+    /// Waits until no gateway serves a cluster that was given up. A separate gateway does until it is restarted.
+    pub async fn await_no_former_gateway(&self) -> Result<(), Error> {
+        if self.former_ids.is_empty() {
+            return Ok(());
+        }
+        let check = async |url: &String| -> Result<(), Failure> {
+            let api = ClusterApi::new(self.connection.http()?, vec![url.clone()]);
+            let health = Box::pin(with_timeout(EXTRAS_TIMEOUT, api.health())).await;
+            match health.ok().and_then(|health| health.cluster_name) {
+                Some(name) if self.former_ids.contains(&name) => Err(Failure::unreachable(format!(
+                    "the gateway at {url} still serves cluster {name}, which was given up; restart it, with the new \
+                     brokers in its cluster.brokers"
+                ))),
+                _ => Ok(()),
+            }
+        };
+        self.until(async || {
+            join_all(self.apis.iter().map(&check)).await.into_iter().collect::<Result<(), Failure>>()
         })
         .await
     }

@@ -198,6 +198,13 @@ async fn refuse(deployment: &mut Deployment<'_>) -> Error {
             "; bring the machines back. If only their disks are lost, run `sudo systemctl start evenkeel-broker` there, or \
              install their bundles, and follow `evenkeel health`; {SAVE_A_SURVIVOR}"
         );
+    } else if are_down
+        && !survey.reports.is_empty()
+        && folder.inventory.uuid.is_none()
+        && let Some(missing) =
+            checks::missing_founders(&folder.inventory, &survey.reports, &survey.view, &folder.word())
+    {
+        effect += &format!("; {missing}");
     } else if are_down {
         let folder = deployment.folder.word();
         effect += &format!(

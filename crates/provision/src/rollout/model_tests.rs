@@ -510,6 +510,17 @@ fn a_replacement_cannot_join_a_cluster_that_never_was() {
 }
 
 #[test]
+fn a_first_deployment_needs_every_founder() {
+    let mut inventory = Inventory::default();
+    inventory.set_founders(&["a".into(), "b".into(), "c".into()]).unwrap();
+    let mut reports = Reports::from([(0, Report::default()), (2, Report::default())]);
+    let objection = checks::objections(&inventory, &reports, &View::default(), "prod", false).concat();
+    assert!(objection.contains("needs every founder; start b,"), "{objection}");
+    reports.insert(1, Report::default());
+    assert!(checks::objections(&inventory, &reports, &View::default(), "prod", false).is_empty());
+}
+
+#[test]
 fn the_remedies_for_a_reverted_replacement_work_in_their_order() {
     let (mut world, mut folder) = World::founded(3);
     let before = folder.inventory.clone();

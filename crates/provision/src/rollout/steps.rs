@@ -174,6 +174,7 @@ impl Deployment<'_> {
     /// known.
     async fn change(&mut self) -> Result<(), Error> {
         let cluster = self.cluster()?;
+        cluster.await_no_former_gateway().await?;
         let view = cluster.await_map().await?;
         self.record_uuid().await?;
         let inventory = &self.folder.inventory;
