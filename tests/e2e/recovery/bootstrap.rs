@@ -10,7 +10,7 @@ use evenkeel_protocol::gateway_protocol::gateway_client::GatewayClient;
 use evenkeel_protocol::v1::Consistency;
 use http::Method;
 
-use super::shapes::restart_gateway;
+use super::shapes::{restart_gateway, until_recovered, write};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_cluster_starts_balanced() {
@@ -27,6 +27,8 @@ async fn a_new_cluster_starts_balanced() {
 async fn empty_founders_wait_for_the_one_that_has_the_data() {
     let mut cluster = Cluster::start(Spec::new(3, 2)).await;
     let uuid = cluster.wait_for_version("0.5").await;
+    write(&cluster).await;
+    until_recovered(&cluster, &[0, 1, 2]).await;
     cluster.kill(2);
     (0..2).for_each(|node| cluster.lose_disk(node));
     (0..2).for_each(|node| cluster.restart(node));
