@@ -43,8 +43,8 @@ pub async fn set(client: &Client, source: &RestoreSource) -> Result<Option<u64>,
         Ok(id) => Ok(Some(id)),
         Err(error) if is_denied(&error) => {
             note(
-                "warning: the cluster goes on granting shards and locks, because holding them back needs the \
-                 role write without prefixes; stop the members of pools until the restore ends",
+                "warning: the cluster goes on granting shards and locks, and serving records, because holding them back \
+                 needs the role write without prefixes; stop its clients until the restore ends",
             );
             Ok(None)
         }
@@ -94,19 +94,25 @@ pub async fn report_lost_writes_restored(client: &Client) {
 pub async fn abandon(client: &Client, output: Output) -> Result<(), Error> {
     let abandoned = client.abandon_restore().await?;
     let text = match abandoned {
-        true => "the restore is abandoned: its records stay, and the cluster grants shards and locks again",
-        false => "no restore is unfinished; if health has warned of lost writes, they are now given up",
+        true => {
+            "the restore is abandoned: its records stay, and the cluster serves them and grants shards and locks again"
+        }
+        false => {
+            "no restore is unfinished; if health has warned of lost writes, they are now given up, and their partitions serve again"
+        }
     };
     Ok(output.show(|| text, || json!({"abandoned": abandoned}))?)
 }
 
 /// Fails during a restore: a backup would verify, and lack the records that are not written yet.
 pub async fn refuse_unfinished(client: &Client) -> Result<(), Error> {
+    client.identify_as_backup();
     read(client).await?.map_or(Ok(()), |source| Err(unfinished(&source)))
 }
 
 /// As [`refuse_unfinished`], but succeeds if the mark cannot be read.
 pub async fn refuse_known_unfinished(client: &Client) -> Result<(), Error> {
+    client.identify_as_backup();
     match tokio::time::timeout(READ_TIMEOUT, Box::pin(read(client))).await {
         Ok(Ok(Some(source))) => Err(unfinished(&source)),
         _ => Ok(()),

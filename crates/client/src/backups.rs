@@ -24,6 +24,13 @@ const EVICTION_WAIT_MAX: Duration = Duration::from_secs(360);
 const EVICTION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Client {
+    /// Has all handles of this client served while the cluster refuses applications because it lacks records. Call it before
+    /// the first request. It is not for applications.
+    #[doc(hidden)]
+    pub fn identify_as_restore(&self) {
+        self.core.is_restore.store(true, std::sync::atomic::Ordering::Relaxed);
+    }
+
     /// One position of each partition, all current at one instant. Under load, writes pause as in a leader transfer.
     ///
     /// # Errors

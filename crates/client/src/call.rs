@@ -46,6 +46,7 @@ pub(crate) struct Core {
     pub(crate) gateways: Arc<Gateways>,
     pub(crate) retries: Arc<AtomicU64>,
     pub(crate) is_backup: Arc<AtomicBool>,
+    pub(crate) is_restore: Arc<AtomicBool>,
     pub(crate) lanes: Arc<Lanes>,
     /// Calls begin as if attempts had timed out for this long: they wait as long, and do not probe the gateway.
     pub(crate) expected_silence: Duration,
@@ -65,6 +66,7 @@ impl Core {
             gateways: Arc::new(gateways),
             retries: Arc::default(),
             is_backup: Arc::default(),
+            is_restore: Arc::default(),
             lanes,
             expected_silence: Duration::ZERO,
             last_limit: Arc::default(),
@@ -276,6 +278,9 @@ impl Core {
         }
         if self.is_backup.load(Relaxed) {
             request.metadata_mut().insert(evenkeel_protocol::BACKUP, 1.into());
+        }
+        if self.is_restore.load(Relaxed) {
+            request.metadata_mut().insert(evenkeel_protocol::RESTORE, 1.into());
         }
         if let Some(traceparent) = &self.options.traceparent {
             request.metadata_mut().insert("traceparent", traceparent.clone());

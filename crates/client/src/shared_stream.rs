@@ -103,7 +103,9 @@ impl SharedStream {
         let others = sharing_with.filter(|_| request.get_ref().encoded_len() <= REQUEST_BYTES_MAX)?;
         let token = request.metadata().get("authorization");
         let now = Instant::now();
-        let stream = self.0.lock().choose(token, others + 1, now, || self.open(channel, token, now))?;
+        let open =
+            || self.open(channel, token, request.metadata().contains_key(evenkeel_protocol::RESTORE), now);
+        let stream = self.0.lock().choose(token, others + 1, now, open)?;
 
         let (caller, outcome) = oneshot::channel();
         let streamed = request.get_ref().clone().into_streamed();
@@ -125,6 +127,7 @@ impl SharedStream {
         self: &Arc<Self>,
         channel: &Channel,
         token: Option<&Authorization>,
+        is_restore: bool,
         now: Instant,
     ) -> Arc<OneStream> {
         let stream = Arc::new(OneStream::new(token, now));
@@ -132,6 +135,9 @@ impl SharedStream {
         // The deadline is not copied: it belongs to one call.
         if let Some(token) = token {
             request.metadata_mut().insert("authorization", token.clone());
+        }
+        if is_restore {
+            request.metadata_mut().insert(evenkeel_protocol::RESTORE, 1.into());
         }
         request.metadata_mut().insert(OPTIONAL_STREAM, MetadataValue::from_static("true"));
         let driver = Driver { shared: Arc::clone(self), stream: Arc::clone(&stream) };

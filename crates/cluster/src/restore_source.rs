@@ -38,6 +38,12 @@ pub struct RestoreSource {
     /// not end the warning of lost writes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_better: bool,
+    /// Whether the cluster refuses applications' requests for records meanwhile, because it was empty.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub closes: bool,
+    /// Whether the restore has yet to begin, in a cluster that takes the place of a lost one. Nothing else is known then.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_awaited: bool,
 }
 
 impl RestoreSource {
@@ -48,6 +54,9 @@ impl RestoreSource {
 
     /// The command that continues the restore. Whoever may write can store a mark, so no field can become a flag.
     pub fn command(&self) -> String {
+        if self.is_awaited {
+            return "evenkeel restore BACKUP".to_owned();
+        }
         let path = self.path.as_deref().filter(|path| path.starts_with('/') || *path == "-");
         let at = if self.at.is_empty() { "TIME" } else { &self.at };
         let mut words = vec!["evenkeel", "restore", path.unwrap_or("BACKUP"), "--until", at];
@@ -78,6 +87,7 @@ mod tests {
             (r#"{"checksum":"1a","at":"noon","until":7}"#, "BACKUP --until noon"),
             (r#"{"at":"noon","path":"--abandon"}"#, "BACKUP --until noon"),
             ("monday", "BACKUP --until TIME"),
+            (r#"{"is_awaited":true}"#, "BACKUP"),
         ] {
             assert_eq!(RestoreSource::parse(mark).command(), format!("evenkeel restore {arguments}"));
         }

@@ -5,15 +5,21 @@
 
 use std::collections::BTreeMap;
 
-use evenkeel_cluster::topology::Topology;
+use evenkeel_cluster::topology::{PartitionView, Topology};
 use evenkeel_protocol::PartitionId;
 
 use crate::system_store::{SystemStore, SystemStoreError};
 
 /// Holds [`RecoveryIds`].
-const KEY: &str = "backup/restored";
+pub const RESTORED_KEY: &str = "backup/restored";
 
-type RecoveryIds = BTreeMap<u32, u64>;
+/// The id of each partition's last recovery.
+pub type RecoveryIds = BTreeMap<u32, u64>;
+
+/// Whether the partition's last recovery is not among those that an operator has dealt with.
+pub fn is_unrestored(restored: &RecoveryIds, partition: &PartitionView) -> bool {
+    partition.recovery_id != 0 && restored.get(&partition.id.0) != Some(&partition.recovery_id)
+}
 
 fn recovery_ids(topology: &Topology) -> RecoveryIds {
     let recovered = topology.partitions.iter().filter(|partition| partition.recovery_id != 0);
@@ -25,14 +31,13 @@ pub(crate) async fn unrestored(
     store: &SystemStore,
     topology: &Topology,
 ) -> Result<Vec<PartitionId>, SystemStoreError> {
-    let mut current = recovery_ids(topology);
-    if current.is_empty() {
+    if recovery_ids(topology).is_empty() {
         return Ok(Vec::new());
     }
-    let restored: RecoveryIds = store.get(KEY).await?.map(|stored| stored.value).unwrap_or_default();
-    current.retain(|partition, id| restored.get(partition) != Some(id));
+    let restored: RecoveryIds = store.get(RESTORED_KEY).await?.map(|stored| stored.value).unwrap_or_default();
+    let lacking = topology.partitions.iter().filter(|partition| is_unrestored(&restored, partition));
     let owners = topology.owners();
-    Ok(current.into_keys().map(PartitionId).filter(|id| !owners.is_waiting(*id)).collect())
+    Ok(lacking.map(|partition| partition.id).filter(|id| !owners.is_waiting(*id)).collect())
 }
 
 /// Records that an operator has dealt with all recoveries so far. Returns whether any was waiting for that.
@@ -45,5 +50,5 @@ pub async fn acknowledge(store: &SystemStore, topology: &Topology) -> Result<boo
         restored.extend(recovery_ids(topology));
         Some(restored)
     };
-    store.change(KEY, with_current).await.map(|_| true)
+    store.change(RESTORED_KEY, with_current).await.map(|_| true)
 }

@@ -24,9 +24,11 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::{Extensions, Request, Response, Status};
 
+use crate::records::restores::RestoreFollower;
 use crate::records::router::Router;
 use crate::records::service::RecordsService;
 use crate::refusals::Refusal;
+use crate::rights::names_restore;
 
 const SOURCE_BYTES_MAX: usize = 4096;
 
@@ -34,6 +36,7 @@ pub(crate) struct BackupsService {
     pub(crate) router: Arc<Router>,
     pub(crate) records: Arc<RecordsService>,
     pub(crate) pools: Pools,
+    pub(crate) restores: Arc<RestoreFollower>,
     pub(crate) store: SystemStore,
     pub(crate) audit: Audit,
     /// One report is stored at a time, so that callers who may only read cannot flood the system group.
@@ -44,6 +47,16 @@ impl BackupsService {
     async fn unfinished_restore(&self) -> Result<Option<Restore>, Refusal> {
         self.router.require_uuid(Instant::now() + self.router.park_timeout).await?;
         Ok(self.pools.unfinished_restore().await.map_err(Refused::from)?)
+    }
+
+    /// For the calls with which a restore of release 0.8.0 begins.
+    fn note_unnamed_restore<T>(&self, request: &Request<T>) {
+        if !names_restore(request.metadata().as_ref())
+            && let Ok(rights) = self.records.rights(request)
+            && let Some(connection) = rights.connection.as_ref().filter(|_| rights.has_role(Role::Write))
+        {
+            self.router.restore_gate.note_unnamed_restore(connection);
+        }
     }
 
     async fn record(&self, caller: &Extensions, action: &str, target: Option<String>, outcome: &str) {
@@ -76,6 +89,7 @@ impl Backups for BackupsService {
         let is_new = self.unfinished_restore().await?.is_none_or(|known| known.id != id);
         let restore = Restore { id, since: timestamp(SystemTime::now()), source };
         let owned_shards = self.pools.begin_restore(restore).await.map_err(Refusal::from)?;
+        self.restores.refresh().await;
         if is_new {
             self.record(&caller, "restore", None, "started").await;
         }
@@ -93,12 +107,14 @@ impl Backups for BackupsService {
         let was_marked = mark.is_some();
         let keeps_warning =
             mark.is_some_and(|mark| id.is_some() && RestoreSource::parse(&mark.source).has_better);
-        let is_marked = self.pools.end_restore(id).await.map_err(Refusal::from)?;
         let topology = self.router.topology.borrow().clone();
         let had_losses = !keeps_warning
             && lost_writes::acknowledge(&self.store, &topology)
                 .await
                 .map_err(|error| Refusal::from(Refused::from(error)))?;
+        // This comes last, because it waits until other gateways have seen both changes.
+        let is_marked = self.pools.end_restore(id).await.map_err(Refusal::from)?;
+        self.restores.refresh().await;
         if was_marked && !is_marked || had_losses {
             self.record(&caller, if id.is_some() { "restore" } else { "restore-abandon" }, None, "done")
                 .await;
@@ -108,15 +124,20 @@ impl Backups for BackupsService {
 
     async fn get_restore(
         &self,
-        _: Request<GetRestoreRequest>,
+        request: Request<GetRestoreRequest>,
     ) -> Result<Response<GetRestoreResponse>, Status> {
+        self.note_unnamed_restore(&request);
         let _permit = self.router.admit()?;
         Ok(Response::new(GetRestoreResponse {
             source: self.unfinished_restore().await?.map(|restore| restore.source),
         }))
     }
 
-    async fn get_owners(&self, _: Request<GetOwnersRequest>) -> Result<Response<GetOwnersResponse>, Status> {
+    async fn get_owners(
+        &self,
+        request: Request<GetOwnersRequest>,
+    ) -> Result<Response<GetOwnersResponse>, Status> {
+        self.note_unnamed_restore(&request);
         let owners = self.router.owners();
         if owners.count() == 0 {
             return Err(Refusal::NoTopology.into());

@@ -12,6 +12,7 @@
 //! | `credentials` | Exchanges revoked tokens with the brokers |
 //! | `activity` | The last hour, for the console |
 //! | `backups`, `pools`, `records`, `topology` | The gRPC services, routing and replay |
+//! | `restore_gate` | Refuses applications while records await a restore |
 //! | `links` | Connections and streams to brokers |
 //! | `reconnects`, `isolation`, `stale_readers` | Send clients away while the gateway is cut off |
 //! | `request_counts` | Counts each request once |
@@ -54,6 +55,7 @@ mod reference;
 mod reflection;
 mod refusals;
 mod request_counts;
+mod restore_gate;
 mod rights;
 mod stale_readers;
 mod topology;

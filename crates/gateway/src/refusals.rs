@@ -27,6 +27,26 @@ const RETRY_WHEN_LEADERLESS: Duration = Duration::from_millis(500);
 /// The `last` of [`Refusal::Unavailable`] if the partition responded, but did not serve the key.
 pub(crate) const MISROUTED: &str = "misrouted";
 
+/// Why the cluster does not answer for records. Nothing was done.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Lack {
+    #[error(
+        "the cluster was started over, and serves no record until it is restored; retry. An operator restores it with \
+         `evenkeel restore BACKUP`, or lets it begin empty with `evenkeel restore --abandon`"
+    )]
+    RestoreAwaited,
+    #[error(
+        "the cluster is being restored, and serves no record until that has ended; retry. If the restore was interrupted, \
+         `evenkeel health` prints the command that continues it, and `evenkeel restore --abandon` gives it up"
+    )]
+    RestoreUnfinished,
+    #[error(
+        "partition {0} has recovered from a loss, and serves no record until its lost writes are restored; retry. An operator \
+         runs `evenkeel restore BACKUP --lost-writes`, or accepts the records as they are with `evenkeel restore --abandon`"
+    )]
+    LostWrites(PartitionId),
+}
+
 /// Why a request could not be carried out.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Refusal {
@@ -177,6 +197,8 @@ pub(crate) enum Refusal {
         "no lock is granted until a restore of the cluster has finished; retry, or see `evenkeel health`"
     )]
     Restoring,
+    #[error(transparent)]
+    Lacks(Lack),
     /// The cluster's state does not allow it.
     #[error("{problem}")]
     Conflict { reason: &'static str, problem: String },
@@ -287,7 +309,7 @@ impl Refusal {
             Self::Misrouted => (Code::Unavailable, "NO_TOPOLOGY", Some(Duration::ZERO)),
             Self::RoutingUnknown => (Code::Unavailable, "NO_TOPOLOGY", Some(Duration::from_millis(100))),
             Self::NoCut { .. } => unavailable("NO_CUT"),
-            Self::Restoring => unavailable("RESTORING"),
+            Self::Restoring | Self::Lacks(_) => unavailable("RESTORING"),
             Self::Conflict { reason, .. } => (Code::FailedPrecondition, reason, None),
             Self::Denied(denied) if denied.is_forbidden() => (Code::PermissionDenied, denied.reason(), None),
             Self::Denied(denied) => (Code::Unauthenticated, denied.reason(), None),
@@ -376,6 +398,7 @@ impl Refusal {
             | Self::UuidPending
             | Self::NoCut { .. }
             | Self::Restoring
+            | Self::Lacks(_)
             | Self::Pool(_)
             | Self::Misrouted
             | Self::RoutingUnknown

@@ -5,7 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use evenkeel_protocol::v3::BatchOperation;
 use evenkeel_protocol::v3::batch_operation::Operation;
+use evenkeel_protocol::{BACKUP, RESTORE};
 use evenkeel_transport::{Admission, Caller, Connection, Denied, Prefixes, Role, Security};
+use http::HeaderMap;
 use tonic::Extensions;
 
 use crate::links::limiter::Origin;
@@ -51,7 +53,7 @@ impl Authentication {
                 admission: extensions.get().cloned(),
             },
         };
-        Ok(Rights { principal, connection: extensions.get().cloned() })
+        Ok(Rights { principal, connection: extensions.get().cloned(), is_restore: false })
     }
 }
 
@@ -61,6 +63,8 @@ pub(crate) struct Rights {
     principal: Principal,
     /// Where the caller is connected. Under overload, each connection has a right to a fair share.
     pub(crate) connection: Option<Arc<Connection>>,
+    /// Whether the caller is a backup or a restore. That is its own claim, and gives it no right to any key.
+    pub(crate) is_restore: bool,
 }
 
 #[derive(Clone)]
@@ -78,11 +82,12 @@ enum Principal {
 impl Rights {
     #[cfg(test)]
     pub(crate) fn without_authentication() -> Self {
-        Self { principal: Principal::AuthenticationOff, connection: None }
+        Self { principal: Principal::AuthenticationOff, connection: None, is_restore: false }
     }
 
     pub(crate) fn origin(&self) -> Origin {
-        Origin::Connection(self.connection.as_ref().map_or(0, |connection| connection.id))
+        let id = self.connection.as_ref().map_or(0, |connection| connection.id);
+        if self.is_restore { Origin::Restore(id) } else { Origin::Connection(id) }
     }
 
     pub(crate) fn has_role(&self, role: Role) -> bool {
@@ -178,6 +183,11 @@ impl Rights {
             operation.key().map_or(Ok(()), |key| self.check(needs, key))
         })
     }
+}
+
+/// Whether a request with these headers says that it is of a backup or a restore.
+pub(crate) fn names_restore(headers: &HeaderMap) -> bool {
+    headers.contains_key(RESTORE) || headers.contains_key(BACKUP)
 }
 
 fn shown(key: &[u8]) -> impl std::fmt::Display {

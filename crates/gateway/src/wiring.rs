@@ -28,6 +28,7 @@ use crate::options::{Options, OptionsError, bound};
 use crate::pools::PoolsService;
 use crate::records::colocations::Colocations;
 use crate::records::grpc::v2::RecordsV2;
+use crate::records::restores::RestoreFollower;
 use crate::records::router::Router;
 use crate::records::service::RecordsService;
 use crate::rights::Authentication;
@@ -44,6 +45,7 @@ pub(crate) struct Wired {
     pub(crate) watchers: Watchers,
     pub(crate) grpc_connections: Budget,
     pub(crate) router: Arc<Router>,
+    restores: Arc<RestoreFollower>,
     pub(crate) http: HttpState,
     pub(crate) runs: TaskTracker,
     /// Aborted on drop.
@@ -92,6 +94,9 @@ impl Wired {
                 &stopping,
                 &mut background,
             );
+        let restores =
+            Arc::new(RestoreFollower::new(Arc::clone(&router), pools.clone(), options.routing.await_restore));
+        background.spawn(Arc::clone(&restores).run());
         let watchers = Watchers::new(&router.usage, bound(options.limits.watchers_max), memory);
         let records = RecordsService::new(
             options,
@@ -143,7 +148,7 @@ impl Wired {
             progress,
         };
         let grpc_connections = router.usage.budget(GRPC_CONNECTIONS, bound(options.limits.connections_max));
-        Ok(Self { records, watchers, grpc_connections, router, http, runs, background })
+        Ok(Self { records, watchers, grpc_connections, router, restores, http, runs, background })
     }
 
     pub(crate) fn backups(&self) -> BackupsService {
@@ -152,6 +157,7 @@ impl Wired {
             router,
             records,
             pools: pools.pools.clone(),
+            restores: Arc::clone(&self.restores),
             store,
             audit,
             reporting: Semaphore::new(1),

@@ -93,6 +93,9 @@ pub const ERROR_DOMAIN: &str = "evenkeel";
 /// The header of a backup's calls, for which a gateway has a reserve of watches and connections.
 pub const BACKUP: &str = "evenkeel-backup";
 
+/// The header of a restore's calls. Like those of a backup, they are served while the cluster lacks records.
+pub const RESTORE: &str = "evenkeel-restore";
+
 /// The header of a write stream whose client can do without it.
 pub const OPTIONAL_STREAM: &str = "evenkeel-optional-stream";
 

@@ -62,6 +62,13 @@ pub struct Manifest {
     pub gateways: Vec<String>,
 }
 
+impl Manifest {
+    /// Whether the cluster takes the place of one that was given up, and is not known to have begun.
+    pub fn is_unborn_successor(&self) -> bool {
+        !self.former_ids.is_empty() && self.uuid.is_none()
+    }
+}
+
 /// The section `[backup]`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]

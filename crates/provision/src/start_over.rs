@@ -34,11 +34,11 @@ pub fn data_directory(folder: &Folder) -> Result<String, Error> {
 pub fn next_steps(folder: &str, data_directory: &str, connection: &str) -> String {
     let save = save_command(data_directory);
     format!(
-        "1. Stop the clients that write. On each machine whose disk has survived, save its data.directory, and copy the file here:
+        "1. On each machine whose disk has survived, save its data.directory, and copy the file here:
   sudo systemctl stop evenkeel-broker
   {save}
   sudo chown \"$USER\" disk.jsonl.zst
-2. Start the empty cluster:
+2. Start the empty cluster, which serves no record until it is restored:
   evenkeel deploy {folder} --move-data-aside
 3. Restore. BACKUP is the directory of your backups, or else a saved disk. Give --survivors once for each saved disk:
   evenkeel restore BACKUP --survivors disk.jsonl.zst {connection}

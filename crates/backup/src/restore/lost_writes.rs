@@ -139,7 +139,8 @@ impl LostWrites<'_> {
         };
         if !matches!(closer, Ok(None)) || !lost.all(is_repaired) {
             note(
-                "note: once every loss is repaired, end the warning of health with `evenkeel restore --abandon`",
+                "note: the recovered partitions still refuse applications; once every loss is repaired, end that and the \
+                 warning of health with `evenkeel restore --abandon`",
             );
         } else if !self.dry_run {
             Box::pin(mark::report_lost_writes_restored(self.client)).await;

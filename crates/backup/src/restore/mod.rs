@@ -90,7 +90,7 @@ impl Restore {
         let dry_run = self.dry_run || self.diff;
         if self.lost_writes {
             let lost = LostWrites {
-                client: &connection.client_for(self.in_flight).await?,
+                client: &connect(connection, self.in_flight).await?,
                 partitions: &self.partitions,
                 // With any flag, it lists what the repair leaves without --overwrite.
                 existing: if self.diff { Existing::Keep } else { self.existing },
@@ -122,7 +122,7 @@ impl Restore {
             let prepared = Box::pin(restore.prepare_as_if_empty(input, connection)).await?;
             return if self.diff { Ok(()) } else { prepared.show_dry_run(self.output) };
         }
-        let client = connection.client_for(self.in_flight).await?;
+        let client = connect(connection, self.in_flight).await?;
         restore.only = Only::of(self.partitions, &client).await?;
         let mut prepared = Box::pin(restore.prepare(&client, input)).await?;
         if let Some(only) = &restore.only {
@@ -148,6 +148,13 @@ impl Restore {
         Box::pin(restore.write(&client, &prepared, typed)).await?;
         restore.show(&prepared, self.output)
     }
+}
+
+/// A client that is served while applications are refused.
+async fn connect(connection: &Connection, in_flight: usize) -> Result<Client, Error> {
+    let client = connection.client_for(in_flight).await?;
+    client.identify_as_restore();
+    Ok(client)
 }
 
 /// A path as it works from any working directory. Every kind of pipe is `-`.
@@ -181,6 +188,8 @@ impl Restorer<'_> {
         let mark = if self.is_whole() { mark::read(client).await? } else { None };
         let record = self.some_record(client).await;
         let is_empty = matches!(record, Ok(None));
+        let closes = is_empty || mark.as_ref().is_some_and(|mark| mark.closes || mark.is_awaited);
+        let mark = mark.filter(|mark| !mark.is_awaited);
         // With a flag that accepts records, a token with prefixes need not be able to list them.
         let record = if self.existing == Existing::Fail { record? } else { None };
         let state = match (&mark, &record) {
@@ -234,6 +243,7 @@ impl Restorer<'_> {
         }
         let plan = plan.for_cluster(client, self.only.is_some()).await?;
         let mut prepared = self.select(backup, plan, until.is_some())?;
+        prepared.closes = closes;
         prepared.plan.check_rights(client, prepared.records()).await?;
         if let Prepared { backup, plan: Plan { is_own: true, .. }, .. } = &prepared {
             if let Some(until) = until.filter(|until| *until > backup.last().at() && !is_continued) {
@@ -264,7 +274,7 @@ impl Restorer<'_> {
         note(format_args!("{} is intact; checking the rights", backup.parts[0].name));
         let plan = backup.plan(&self.prefix);
         let prepared = self.select(backup, plan, has_until)?;
-        prepared.plan.check_rights(&connection.client().await?, prepared.records()).await?;
+        prepared.plan.check_rights(&connect(connection, 1).await?, prepared.records()).await?;
         Ok(prepared)
     }
 
@@ -317,11 +327,21 @@ impl Restorer<'_> {
             at: last.at().to_string(),
             cluster: Some(digits(last.header.cluster())),
             has_better: prepared.has_better,
+            closes: prepared.closes,
             ..typed
         };
         let id = if self.is_whole() { mark::set(client, &source).await? } else { None };
         if let Err(error) = self.write_records(client, prepared).await {
             let remedy = match id {
+                Some(_) if source.closes => format!(
+                    "Continue it with `{}`. Until then, or until `evenkeel restore --abandon`, the cluster serves no record{}",
+                    source.command(),
+                    if self.existing == Existing::Fail {
+                        ". Add --keep-existing to keep what clients had written before it began"
+                    } else {
+                        ""
+                    }
+                ),
                 Some(_) => format!(
                     "Continue it with `{}`{}. Until then, or until `evenkeel restore --abandon`, the cluster grants no shard or lock",
                     source.command(),

@@ -25,6 +25,8 @@ pub struct Prepared {
     pub differing: Option<u64>,
     /// Whether the cluster may know a later backup of its own.
     pub has_better: bool,
+    /// Whether the cluster has no records of its own, so that it is to refuse applications until the end.
+    pub closes: bool,
 }
 
 impl Prepared {
@@ -34,7 +36,16 @@ impl Prepared {
         let progress = Progress::of_lines("sorted");
         let lines = backup.lines().inspect(|_| progress.bar.inc(1));
         let latest = Latest::find(wanted.clone().filter(lines), &backup.changed)?;
-        Ok(Self { backup, plan, wanted, latest, replaces: None, differing: None, has_better: false })
+        Ok(Self {
+            backup,
+            plan,
+            wanted,
+            latest,
+            replaces: None,
+            differing: None,
+            has_better: false,
+            closes: false,
+        })
     }
 
     /// Begins another pass.

@@ -98,7 +98,7 @@ impl Operations {
             warn(
                 FindingKind::LostWrites,
                 format!(
-                    "{} recovered from a loss, and may lack writes that a backup has",
+                    "{} recovered from a loss, and may lack writes that a backup has; requests for its records are refused",
                     words::groups(&self.unrestored)
                 ),
                 "once every partition has a leader, run `evenkeel restore BACKUP --lost-writes` with the latest backup or \
@@ -112,20 +112,30 @@ impl Operations {
             found.extend(splits::unfinished(topology));
         }
         found.extend(self.continuous_backups.iter().filter_map(|(name, backup)| backup.finding(name, now)));
-        found.extend(self.restoring.as_ref().map(|(since, source)| {
-            Finding::new(
-                FindingKind::Restoring,
-                State::Unhealthy,
-                format!("a restore began at {since} and has not finished; no shard or lock is granted"),
-                format!(
-                    "wait for it; if it was interrupted, continue it with `{}`, or accept the records as they are \
-                     with `evenkeel restore --abandon`",
-                    source.command()
-                ),
-            )
-        }));
+        found.extend(self.restoring.as_ref().map(|(since, source)| restoring(since, source)));
         found
     }
+}
+
+fn restoring(since: &str, source: &RestoreSource) -> Finding {
+    let (what, way_on) = if source.is_awaited {
+        (format!("the cluster has awaited a restore since {since}"), "restore it")
+    } else {
+        (
+            format!("a restore began at {since} and has not finished"),
+            "wait for it; if it was interrupted, continue it",
+        )
+    };
+    let effect = if source.is_awaited || source.closes {
+        "requests for records are refused, and no shard or lock is granted"
+    } else {
+        "no shard or lock is granted"
+    };
+    let fix = format!(
+        "{way_on} with `{}`, or accept the records as they are with `evenkeel restore --abandon`",
+        source.command()
+    );
+    Finding::new(FindingKind::Restoring, State::Unhealthy, format!("{what}; {effect}"), fix)
 }
 
 impl ContinuousBackup {

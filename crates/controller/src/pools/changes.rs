@@ -46,6 +46,8 @@ pub(super) enum Change {
     RaiseTokens(u64),
     /// Stops all grants, and evicts the owners: what they have loaded is about to be replaced.
     BeginRestore(Restore),
+    /// Sets this mark unless there is one.
+    AwaitRestore(Restore),
     /// Ends the restore with this id, or any.
     EndRestore(Option<u64>),
 }
@@ -68,6 +70,8 @@ impl Change {
             Self::RaiseTokens(floor) => draft.last_token = draft.last_token.max(*floor),
             Self::Delete(pool) => delete(draft, pool)?,
             Self::BeginRestore(restore) => begin_restore(draft, restore),
+            Self::AwaitRestore(restore) if draft.restore.is_none() => begin_restore(draft, restore),
+            Self::AwaitRestore(_) => {}
             Self::EndRestore(id) => end_restore(draft, *id),
         }
         Ok(())

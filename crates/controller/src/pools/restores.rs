@@ -3,16 +3,20 @@
 //! It is part of the pools, so no shard is granted after it. Key locks are records in the partitions: a gateway checks
 //! them against a recent read of the mark, and whoever changes the mark waits until all older reads are out of use.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use evenkeel_cluster::restore_source::RESTORE_KEY;
+use evenkeel_cluster::restore_source::{RESTORE_KEY, RestoreSource};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::changes::Change;
 use super::refused::Refused;
 use super::service::Pools;
 use super::state::Restore;
-use crate::system_store::SystemStoreError;
+use crate::clock::timestamp;
+use crate::system_store::{Batch, Expect, SystemStoreError};
+
+/// Exists once the cluster has been marked as awaiting a restore, so that a late gateway does not mark it again.
+const AWAITED_KEY: &str = "backup/awaited";
 
 /// For how long after it began a read of the mark serves key locks.
 const READ_SERVES: Duration = Duration::from_millis(400);
@@ -27,6 +31,19 @@ impl Pools {
         self.local_copy.commit(Change::BeginRestore(restore), None).await?;
         sleep(READS_OUTLIVED).await;
         Ok(self.local_copy.cached().pools.values().map(|pool| pool.head.shards - pool.unowned()).sum())
+    }
+
+    /// Marks a new cluster as awaiting a restore, unless one has begun, or it has had this mark before.
+    pub async fn await_restore(&self) -> Result<(), Refused> {
+        let source =
+            serde_json::json!(RestoreSource { is_awaited: true, ..RestoreSource::default() }).to_string();
+        let restore = Restore { id: u64::MAX, since: timestamp(SystemTime::now()), source };
+        let mut once = Batch::default();
+        once.put(AWAITED_KEY, &(), Expect::Absent)?;
+        match self.local_copy.commit(Change::AwaitRestore(restore), Some(once)).await {
+            Err(Refused::Store(SystemStoreError::Conflict { key, .. })) if key == AWAITED_KEY => Ok(()),
+            committed => committed.map(drop),
+        }
     }
 
     /// Removes the mark of this restore, or of any. Returns whether another one's mark stays.

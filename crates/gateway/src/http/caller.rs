@@ -15,13 +15,15 @@ use super::api_error::{ApiError, ApiResult};
 use super::operation::{Operation, get};
 use super::state::SharedState;
 use crate::refusals::Refusal;
-use crate::rights::Rights;
+use crate::rights::{Rights, names_restore};
 
 impl FromRequestParts<SharedState> for Rights {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, state: &SharedState) -> ApiResult<Self> {
-        Ok(state.records.authentication.rights(&parts.extensions).map_err(Refusal::from)?)
+        let mut rights = state.records.authentication.rights(&parts.extensions).map_err(Refusal::from)?;
+        rights.is_restore = names_restore(&parts.headers);
+        Ok(rights)
     }
 }
 

@@ -52,6 +52,10 @@ impl Settings for Options {
             "routing.in_flight_max",
             "Calls (other than watches) in flight at once; more are refused as overload",
         ),
+        (
+            "routing.await_restore",
+            "A new cluster serves no record until it is restored, or `evenkeel restore --abandon`; no effect on a cluster that has begun",
+        ),
         ("limits.key_bytes_max", "Longest key, in bytes"),
         ("limits.value_bytes_max", "Longest value, in bytes"),
         ("limits.batch_bytes_max", "Keys and values of one batch together, in bytes"),

@@ -113,6 +113,8 @@ pub struct RoutingOptions {
     pub parked_bytes_max: i64,
     /// Most calls (other than watches) in flight at once, and as many writes of all streams together.
     pub in_flight_max: i64,
+    /// Whether a cluster that this gateway sees bootstrap serves no record until it is restored.
+    pub await_restore: bool,
 }
 
 impl Default for RoutingOptions {
@@ -122,6 +124,7 @@ impl Default for RoutingOptions {
             relay: true,
             parked_bytes_max: 64 << 20,
             in_flight_max: 4_096,
+            await_restore: false,
         }
     }
 }

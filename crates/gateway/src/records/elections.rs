@@ -27,6 +27,7 @@ use crate::admission::deadlines::time_allowed;
 use crate::admission::responses::{ResponseBudget, connection_of};
 use crate::links::limiter::Origin;
 use crate::refusals::Refusal;
+use crate::restore_gate::Scope;
 use crate::rights::Rights;
 
 const WAIT_MAX: Duration = Duration::from_secs(60);
@@ -195,7 +196,12 @@ impl RecordsService {
             self.limits.check_key(&key, "key")?;
             rights.check(Role::Read, &key)?;
             self.router.require_uuid(Instant::now() + self.router.park_timeout).await?;
-            read_leader(&self.router, &ObserveRequest { key: key.clone(), any_record: false }).await
+            read_leader(
+                &self.router,
+                rights.origin(),
+                &ObserveRequest { key: key.clone(), any_record: false },
+            )
+            .await
         })
         .await
     }
@@ -219,11 +225,11 @@ impl RecordsService {
         // A slice would keep the whole request in memory.
         let key = Bytes::copy_from_slice(&key);
         let watch = WatchRequest { key: key.clone(), ..WatchRequest::default() };
-        let request = ObserveRequest { key, any_record };
+        let (request, origin) = (ObserveRequest { key, any_record }, rights.origin());
         let changes = match self.changes(rights, watch, false, connection.clone(), None).await {
             // A candidate retries, so at a limit it polls. Other programs' watches then do not keep a free lock from it.
             Err(full @ Refusal::Full(_)) if any_record => {
-                let now = read_leader(&self.router, &request).await?;
+                let now = read_leader(&self.router, origin, &request).await?;
                 return if now.leader.is_none() {
                     Ok(stream::iter([Ok((now, None))]).boxed())
                 } else {
@@ -236,7 +242,8 @@ impl RecordsService {
             self.router.require_uuid(Instant::now() + self.router.park_timeout).await?;
         }
         let (router, responses) = (Arc::clone(&self.router), self.responses.clone());
-        let observer = Observer { router, responses, connection, request, changes, seen: Seen::Nothing };
+        let observer =
+            Observer { router, origin, responses, connection, request, changes, seen: Seen::Nothing };
         let leaders = stream::try_unfold(observer, |mut observer| async move {
             let next = Box::pin(observer.next()).await?;
             Ok(next.map(|next| (next, observer)))
@@ -253,9 +260,14 @@ impl RecordsService {
 }
 
 /// A restore brings a lock back as an ordinary record, which nobody holds.
-async fn read_leader(router: &Router, request: &ObserveRequest) -> Result<ObserveResponse, Refusal> {
-    let (_, found) =
-        router.get(&request.key, false, Origin::Exempt, Instant::now() + router.park_timeout).await?;
+async fn read_leader(
+    router: &Router,
+    origin: Origin,
+    request: &ObserveRequest,
+) -> Result<ObserveResponse, Refusal> {
+    let deadline = Instant::now() + router.park_timeout;
+    let (partition, found) = router.get(&request.key, false, Origin::Exempt, deadline).await?;
+    router.restore_gate.admit(origin, Scope::Partition(partition), deadline).await?;
     let leader = found.record.filter(|_| found.lock_token != 0 || request.any_record);
     Ok(ObserveResponse { leader, token: found.lock_token, unchanged: false })
 }
@@ -293,6 +305,7 @@ impl Seen {
 
 struct Observer {
     router: Arc<Router>,
+    origin: Origin,
     responses: ResponseBudget,
     connection: Option<Arc<Connection>>,
     request: ObserveRequest,
@@ -311,7 +324,7 @@ impl Observer {
         let now = match self.seen.step(last) {
             Step::Unchanged => return Ok(unchanged),
             Step::Vacant => ObserveResponse::default(),
-            Step::Read => read_leader(&self.router, &self.request).await?,
+            Step::Read => read_leader(&self.router, self.origin, &self.request).await?,
         };
         let seen = now.leader.as_ref().map_or(Seen::Vacancy, |leader| Seen::Leader(leader.position));
         if std::mem::replace(&mut self.seen, seen) == seen {

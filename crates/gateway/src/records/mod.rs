@@ -20,6 +20,7 @@ pub(crate) mod reads;
 pub(crate) mod repair;
 mod replay;
 mod request_ids;
+pub(crate) mod restores;
 pub(crate) mod router;
 mod routing_source;
 pub(crate) mod service;

@@ -32,6 +32,7 @@ use crate::metric_definitions;
 use crate::options::{Options, bound};
 use crate::outcomes::Outcomes;
 use crate::refusals::Refusal;
+use crate::restore_gate::RestoreGate;
 
 /// If a response takes longer than this, the gateway also watches for a change of leader, which a dead broker
 /// never reports.
@@ -54,6 +55,7 @@ pub(crate) struct Router {
     pub(crate) links: BrokerLinks,
     pub(crate) outcomes: Arc<Outcomes>,
     pub(crate) isolation: Isolation,
+    pub(crate) restore_gate: RestoreGate,
     pub(super) lanes: Lanes,
     /// Commands of calls in flight, parked or not, and of abandoned calls that are still queued for a broker.
     pub(super) call_bytes: Budget,
@@ -113,6 +115,7 @@ impl Router {
         Self {
             memory,
             isolation: Isolation::new(topology.clone()),
+            restore_gate: RestoreGate::new(topology.clone()),
             outcomes: Arc::new(Outcomes::new(topology.clone())),
             leader_changes: super::leader_changes::signal(topology.clone()),
             topology,

@@ -4,6 +4,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use evenkeel_protocol::PartitionId;
 use evenkeel_protocol::v1::{Consistency, Fence, GetRequest, RaiseFenceResponse};
 use evenkeel_protocol::v2::{GetResponse, ListResponse, WatchResponse};
 use evenkeel_protocol::v3::batch_operation::Operation;
@@ -39,7 +40,8 @@ use crate::admission::watchers::Watchers;
 use crate::limit;
 use crate::options::{Limits, Options};
 use crate::refusals::Refusal;
-use crate::rights::{Authentication, Rights};
+use crate::restore_gate::Scope;
+use crate::rights::{Authentication, Rights, names_restore};
 
 pub(crate) type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
 /// The messages of a stream, the large ones with their permits.
@@ -121,7 +123,26 @@ impl RecordsService {
 
     /// The rights of a gRPC call's caller.
     pub(crate) fn rights<T>(&self, request: &Request<T>) -> Result<Rights, Status> {
-        Ok(self.authentication.rights(request.extensions())?)
+        let mut rights = self.authentication.rights(request.extensions())?;
+        let is_unnamed = |connection| self.router.restore_gate.is_beside_unnamed_restore(connection);
+        rights.is_restore = names_restore(request.metadata().as_ref())
+            || rights.connection.as_deref().is_some_and(is_unnamed);
+        Ok(rights)
+    }
+
+    /// Carries out a read of these records unless they await a restore, before or afterwards: a partition may recover from
+    /// a loss while the read waits for a leader.
+    async fn read_gated<T>(
+        &self,
+        rights: &Rights,
+        scope: Scope,
+        deadline: Instant,
+        read: impl Future<Output = Result<T, Refusal>>,
+    ) -> Result<T, Refusal> {
+        let admit = || self.router.restore_gate.admit(rights.origin(), scope, deadline);
+        admit().await?;
+        let found = read.await?;
+        admit().await.map(|()| found)
     }
 
     /// Gives a new cluster a moment to get its UUID, so that responses have revisions.
@@ -238,8 +259,9 @@ impl RecordsService {
             checked => checked?,
         };
         if batch::is_read(&operations) {
-            return Box::pin(batch::read(&self.router, self.pages_for(rights), operations, fence, deadline))
-                .await;
+            let read =
+                Box::pin(batch::read(&self.router, self.pages_for(rights), operations, fence, deadline));
+            return Box::pin(self.read_gated(rights, Scope::Partition(partition), deadline, read)).await;
         }
         if operations.iter().any(|operation| matches!(operation.operation, Some(Operation::Lock(_)))) {
             self.fences.check_lock(deadline).await?;
@@ -308,9 +330,12 @@ impl RecordsService {
             }
             let request = self.router.wait_for_partitions(request, deadline).await?;
             let value_bytes_max = self.limits.value_bytes_max;
+            let named = Some(PartitionId(request.partition_id)).filter(|_| request.partition_id != 0);
+            let only = named.or_else(|| self.router.partition_of_prefix(lists::common_prefix(&request)));
             let page =
-                lists::page(&self.router, self.pages_for(rights), request, pace, value_bytes_max, deadline)
-                    .await?;
+                lists::page(&self.router, self.pages_for(rights), request, pace, value_bytes_max, deadline);
+            let scope = only.map_or(Scope::AllPartitions, Scope::Partition);
+            let page = self.read_gated(rights, scope, deadline, Box::pin(page)).await?;
             self.note_read(stale, connection.as_ref());
             permit = self.responses.try_acquire(page.encoded_len(), connection)?;
             Ok(page)
@@ -401,13 +426,20 @@ impl RecordsService {
         };
         Box::pin(self.router.isolation.admit()).await?;
         let checked = Box::pin(watches::request::check(&self.router, request, narrows_new, deadline)).await?;
+        self.router.restore_gate.admit(rights.origin(), Scope::Changes, deadline).await?;
+        let router = Arc::clone(&self.router);
         let watch = Watch::open(&self.router, connection, &watched, checked, feeds, counted)?;
         let partitions = watch.partitions();
         // Released with the changes, even if the watcher was cut off and does not read even that.
         let held =
             self.router.isolation.ending(watch.changes(self.stopping.clone()).boxed()).map(move |item| {
                 let _ = &permit;
-                rights.recheck(&watched).and(item)
+                rights.recheck(&watched)?;
+                // A restore that begins ends the watch, which would show a part of the records as all of them.
+                match router.restore_gate.check(rights.origin(), Scope::Changes) {
+                    Err(lacks @ Refusal::Lacks(_)) => Err(lacks),
+                    _ => item,
+                }
             });
         Ok((partitions, held.boxed()))
     }

@@ -16,7 +16,9 @@ use super::router::Router;
 use super::service::RecordsService;
 use super::writes::Write;
 use crate::admission::limits::SEVERAL_PARTITIONS;
+use crate::links::limiter::Origin;
 use crate::refusals::Refusal;
+use crate::restore_gate::Scope;
 use crate::rights::Rights;
 
 const RECORDS_MAX: usize = 10_000;
@@ -79,7 +81,8 @@ impl RecordsService {
                 rights.check_batch(std::slice::from_ref(&operation))?;
                 by_partition.entry(partition).or_default().push((index, operation));
             }
-            let sender = Sender { router: &self.router, fence: request.fence, deadline };
+            let sender =
+                Sender { router: &self.router, origin: rights.origin(), fence: request.fence, deadline };
             let mut batches = Vec::new();
             for (partition, records) in &by_partition {
                 batches.extend(records.chunks(BATCH_MAX).map(|batch| sender.send(*partition, batch)));
@@ -96,6 +99,7 @@ impl RecordsService {
 /// Sends the operations of one request.
 struct Sender<'a> {
     router: &'a Router,
+    origin: Origin,
     fence: Option<Fence>,
     deadline: Instant,
 }
@@ -133,6 +137,8 @@ impl Sender<'_> {
     }
 
     async fn write(&self, partition: PartitionId, operations: Vec<BatchOperation>) -> Result<(), Refusal> {
+        // A renewal would keep a record that a lost write has replaced.
+        self.router.restore_gate.admit(self.origin, Scope::Partition(partition), self.deadline).await?;
         let write = Write { fence: self.fence.clone(), ..Write::own(operations, self.deadline) };
         Box::pin(self.router.write(partition, write)).await.map(drop).map_err(Refusal::repeatable)
     }

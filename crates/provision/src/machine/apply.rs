@@ -8,7 +8,7 @@ use evenkeel_admin::output::note;
 
 use super::directories;
 use super::state::{Data, Machine, PREVIOUS_SETTINGS};
-use super::systemd::{self, DIRECTORIES_DROP_IN, Service, UNIT};
+use super::systemd::{self, AWAIT_RESTORE, DIRECTORIES_DROP_IN, Service, UNIT};
 use super::update::Update;
 use super::user::User;
 use crate::bundle::{BACKUP_TOKEN, CA, CERTIFICATE, CONFIG_DIRECTORY, KEY, PIN, SETTINGS, TOKENS};
@@ -178,10 +178,13 @@ fn write_service(machine: &mut Machine, update: &Update, owner: User) -> Result<
     let extra = &update.extra_directories;
     let drop_in = systemd::unit_path(DIRECTORIES_DROP_IN);
     extra.iter().try_for_each(|directory| directories::prepare(directory, owner, 0o700))?;
-    if extra.is_empty() {
+    let mut text = if extra.is_empty() { String::new() } else { directories::drop_in(extra) };
+    // Every release rewrites this file, so a rollback leaves no setting that it does not know.
+    text.extend(update.manifest.is_unborn_successor().then_some(AWAIT_RESTORE));
+    if text.is_empty() {
         files::remove(&drop_in)?;
     } else {
-        files::write(&drop_in, directories::drop_in(extra), Access::PUBLIC)?;
+        files::write(&drop_in, text, Access::PUBLIC)?;
     }
     systemd::systemctl(&["enable", "--no-reload", UNIT])?;
     systemd::systemctl(&["daemon-reload"])?;

@@ -17,6 +17,9 @@ pub const PACKAGED_PROGRAM: &str = "/usr/bin/evenkeel";
 pub const LOCAL_PROGRAM: &str = "/usr/local/bin/evenkeel";
 /// The drop-in for directories outside `/var/lib/evenkeel`.
 pub const DIRECTORIES_DROP_IN: &str = "evenkeel-broker.service.d/evenkeel-directories.conf";
+/// What that drop-in has besides, at the first start of a cluster that was started over.
+pub const AWAIT_RESTORE: &str = "# Written by `evenkeel install`, after `evenkeel init --start-over`.\n[Service]\n\
+    Environment=EVENKEEL_GATEWAY_ROUTING_AWAIT_RESTORE=true\n";
 const UNITS: &str = "/etc/systemd/system";
 const PACKAGED_UNITS: &str = "/usr/lib/systemd/system";
 /// The unit of release 0.4.0 differs only by this line.

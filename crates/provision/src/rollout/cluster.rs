@@ -185,12 +185,9 @@ impl Cluster {
             join_all(self.monitoring.keys().map(async |node| Some((*node, self.risk(*node).await.ok()?))));
         let (view, risks) = tokio::join!(self.state(), risks);
         let first_page = Box::pin(async {
-            Ok(self
-                .connection
-                .client()
-                .await?
-                .list(ListQuery { page_size: 1, ..ListQuery::default() })
-                .await?)
+            let client = self.connection.client().await?;
+            client.identify_as_restore();
+            Ok(client.list(ListQuery { page_size: 1, ..ListQuery::default() }).await?)
         });
         let is_empty = view.outage().is_none()
             && with_timeout(EXTRAS_TIMEOUT, first_page)

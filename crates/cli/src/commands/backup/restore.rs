@@ -68,8 +68,8 @@ pub struct RestoreArgs {
     /// With --dry-run, check for the empty cluster that will replace this one, with the same tokens
     #[arg(long, requires = "dry_run", conflicts_with = "partition")]
     as_if_empty: bool,
-    /// Give up an interrupted restore, or the writes that a recovery has lost: the records stay, and the cluster grants
-    /// shards and locks again
+    /// Give up an awaited or interrupted restore, or the writes that a recovery has lost: the records stay, and the
+    /// cluster serves them and grants shards and locks again
     #[arg(long, conflicts_with_all = ["file", "until", "prefix", "partition", "dry_run"])]
     abandon: bool,
     /// Most writes in flight; they never exceed 4 MiB together

@@ -43,6 +43,8 @@ pub(crate) enum Origin {
     Exempt,
     /// A client's connection, by its id.
     Connection(u64),
+    /// The same for a backup or a restore, which is served while the cluster lacks records.
+    Restore(u64),
 }
 
 /// Who awaits a response, and during which time.
@@ -103,7 +105,9 @@ impl<T> Limiter<T> {
 
     pub(super) fn push(&mut self, queued: Queued<T>) {
         self.queued += 1;
-        let Origin::Connection(id) = queued.wait.origin else { return self.exempt.push_back(queued) };
+        let (Origin::Connection(id) | Origin::Restore(id)) = queued.wait.origin else {
+            return self.exempt.push_back(queued);
+        };
         let queue = self.queues.entry(id).or_default();
         if queue.is_empty() {
             // Shedding empties the queue of a busy connection too.

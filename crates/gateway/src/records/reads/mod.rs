@@ -22,6 +22,7 @@ use crate::records::cluster_identity::set_revision;
 use crate::records::replay::{Next, Replay, RetryReason};
 use crate::records::router::{Router, sheds};
 use crate::refusals::Refusal;
+use crate::restore_gate::Scope;
 
 /// Any replica can serve a stale read, so one that has not responded within this time is skipped for another.
 /// Only the leader can serve other reads, and asking it again would just add to its load.
@@ -39,6 +40,7 @@ impl Router {
         self.partitions_count(deadline).await?;
         let (partition, mut found) = loop {
             let partition = self.partition_of(key);
+            self.restore_gate.admit(origin, Scope::Partition(partition), deadline).await?;
             let found = self.read(partition, stale, true, deadline, |broker, until| {
                 let ask = BrokerGetRequest { partition_id: partition.0, key: key.clone(), stale };
                 async move { broker.get(ask, origin, until).await }
@@ -48,6 +50,8 @@ impl Router {
                 found => break (partition, found?),
             }
         };
+        // Again, because the partition may have recovered from a loss while the read waited for a leader.
+        self.restore_gate.admit(origin, Scope::Partition(partition), deadline).await?;
         if let Some(record) = &mut found.record {
             set_revision(record, self.cluster_uuid());
         }

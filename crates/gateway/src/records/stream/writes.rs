@@ -36,6 +36,7 @@ use crate::records::router::{RESPONSE_GRACE, RESPONSE_USUAL_MAX, Router};
 use crate::records::writes::attempt::{Attempt, Attempted, Shape, applied};
 use crate::records::writes::{Delivery, EncodedCommand, Source, Write};
 use crate::refusals::Refusal;
+use crate::restore_gate::Scope;
 use crate::rights::Rights;
 
 /// Half of what an import has in flight, and more than the callers of a busy client have.
@@ -180,8 +181,10 @@ impl StreamedWrites {
         })?;
         self.load.begin(command.bytes.len());
         let sent = Sent { tag, partition, claim, id, id_given, shape, command, at: now, deadline, span };
-        // A replay waits for the cluster's UUID, or refuses the write.
-        match leader.filter(|_| sent.command.requirements.check(topology.cluster_uuid).is_ok()) {
+        let may_leave = sent.command.requirements.check(topology.cluster_uuid).is_ok()
+            && self.router.restore_gate.check(origin, Scope::Partition(partition)).is_ok();
+        // A replay waits for what this gateway has yet to learn, or refuses the write.
+        match leader.filter(|_| may_leave) {
             Some(target) => self.queue(sent, target, seen),
             None => self.replay(sent, None),
         }

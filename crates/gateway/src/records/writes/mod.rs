@@ -33,6 +33,7 @@ use crate::records::cluster_identity::wait_for_uuid;
 use crate::records::replay::{Next, Replay, RetryReason};
 use crate::records::router::{Router, is_bounded, sheds};
 use crate::refusals::Refusal;
+use crate::restore_gate::Scope;
 
 /// How long a write waits for a leader with free disk space.
 const DISK_FULL_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -462,7 +463,7 @@ impl Router {
     ) -> Attempted {
         let (target, seen) = self.target(replay, partition);
         let attempt = match target {
-            Some(node) => match self.check_requirements(&command.requirements, deadline).await {
+            Some(node) => match self.check_attempt(partition, command, deadline).await {
                 Ok(()) => self.attempt(node, seen, partition, command, deadline).await,
                 Err(refusal) => Attempt::Refused(refusal),
             },
@@ -471,13 +472,15 @@ impl Router {
         Attempted { target, seen, attempt }
     }
 
-    /// Checked before each attempt: another cluster may take over the brokers' addresses while a write is
-    /// parked.
-    async fn check_requirements(
+    /// Checked before each attempt: while a write is parked, its partition may recover from a loss, and another cluster
+    /// may take over the brokers' addresses.
+    async fn check_attempt(
         &self,
-        requirements: &Requirements,
+        partition: PartitionId,
+        EncodedCommand { requirements, origin, .. }: &EncodedCommand,
         deadline: Instant,
     ) -> Result<(), Refusal> {
+        self.restore_gate.admit(*origin, Scope::Partition(partition), deadline).await?;
         match requirements.check(self.cluster_uuid()) {
             Err(Refusal::UuidPending) => {
                 requirements.check(Some(wait_for_uuid(&self.topology, deadline).await?))

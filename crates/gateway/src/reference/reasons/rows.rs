@@ -10,7 +10,7 @@ use evenkeel_transport::Denied;
 
 use super::Row;
 use crate::limit::{self, Full, Limit};
-use crate::refusals::Refusal;
+use crate::refusals::{Lack, Refusal};
 
 const PARTITION: PartitionId = PartitionId(1);
 
@@ -203,7 +203,10 @@ fn availability() -> Vec<Row> {
         ),
         Row::of([Refusal::ReadTimedOut { partition: PARTITION }], "The partition did not respond in time."),
         Row::of([Refusal::Stopping], "The gateway is stopping. Use another."),
-        Row::of([Refusal::Restoring], "No key lock is granted until a restore has finished."),
+        Row::of(
+            [Refusal::Restoring, Refusal::Lacks(Lack::RestoreAwaited)],
+            "The records await a [restore](../operations/backup.md#restore), or no key lock is granted until one has finished.",
+        ),
         Row::of(
             [NotRecorded::Busy],
             "A request about a pool or a backup may or may not have been applied. Repeat it.",
