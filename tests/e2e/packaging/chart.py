@@ -589,6 +589,21 @@ def check_pinning(folder, chart):
             [config] = [each for _, each in made if (each["kind"], each["metadata"]["name"]) == ("ConfigMap", name)]
             assert config["data"].get("join") == (seeds if joins else None), f"{case}: {config['data']}"
 
+        first = reinstall() | {"hasCa": False}
+        backups = {"metadata": {"name": "test-evenkeel-backup"}}
+        for case, found, restore, awaits in [
+            ("a first install", first, {}, False),
+            ("an install that names a saved disk", first, {"disks": ["disk.jsonl.zst"]}, True),
+            ("an install beside earlier backups", first | {"claims": [backups]}, {}, True),
+            ("an install with the earlier CA", first | {"hasCa": True}, {}, True),
+            ("an install on the earlier volumes", reinstall(0, 1, 2) | {"hasCa": True}, {}, False),
+            ("an upgrade", upgrade(), {"file": "backup.jsonl.zst"}, False),
+        ]:
+            values = {**SECURED, "backup": {"enabled": True}, "restore": restore, "global": {"existing": found}}
+            made = render(stubbed, values)
+            [config] = [each for _, each in made if (each["kind"], each["metadata"]["name"]) == ("ConfigMap", name)]
+            assert ("awaitRestore" in config["data"]) == awaits, f"{case}: {config['data']}"
+
 
 def check_dependency(folder):
     """Another chart can depend on this one, with a condition and global values."""

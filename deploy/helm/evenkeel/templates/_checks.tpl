@@ -77,6 +77,19 @@
 {{- if or (and (not $config) $kept (lt (mul 2 $kept) $wanted)) (and $config.lostClaims $config.join) }}true{{ end }}
 {{- end }}
 
+{{/* Not empty if a new release starts over: it has no broker's claim, and names a backup or follows a release that took some. */}}
+{{- define "evenkeel.startsOver" -}}
+{{- $existing := include "evenkeel.existing" . | fromJson }}
+{{- $name := include "evenkeel.name" . }}
+{{- $isSuccessor := or $existing.hasCa (pick .Values.restore "file" "disks" "until" "cluster" | values | compact) }}
+{{- $hasData := false }}
+{{- range $existing.claims }}
+{{- if eq .metadata.name (printf "%s-backup" ($name | trunc 44 | trimSuffix "-")) }}{{ $isSuccessor = true }}{{ end }}
+{{- if and (regexMatch (printf "^data-%s-broker-[0-9]+$" $name) .metadata.name) (not .metadata.deletionTimestamp) }}{{ $hasData = true }}{{ end }}
+{{- end }}
+{{- if and .Values.backup.enabled $isSuccessor (not $hasData) (not $existing.config) }}true{{ end }}
+{{- end }}
+
 {{/* Refuses an install or upgrade that would stop brokers which the others need, or that the data does not fit.
      Each refusal names a way on. */}}
 {{- define "evenkeel.checkUpgrade" -}}

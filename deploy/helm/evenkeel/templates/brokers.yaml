@@ -104,6 +104,9 @@ spec:
             # Where release 0.3.0 and a reinstall with lost claims keep it, until the scale Job has moved it.
             - name: EVENKEEL_CLUSTER_JOIN
               valueFrom: { configMapKeyRef: { name: {{ $name }}, key: join, optional: true } }
+            # Only after starting over. By reference, so that the next upgrade restarts no broker.
+            - name: EVENKEEL_GATEWAY_ROUTING_AWAIT_RESTORE
+              valueFrom: { configMapKeyRef: { name: {{ $name }}, key: awaitRestore, optional: true } }
             # For commands in this pod, including the preStop hook: the broker itself if no gateway responds.
             - name: EVENKEEL_CLI_PRE_STOP_BROKER_MONITORING
               value: {{ include "evenkeel.scheme" . }}://$(POD_NAME).{{ include "evenkeel.brokerDomain" . }}:9600

@@ -24,6 +24,9 @@ data:
   replicationFactor: {{ int .Values.broker.replicationFactor | quote }}
   revision: {{ quote .Release.Revision }}
   security: {{ include "evenkeel.security" . }}
+  {{- if include "evenkeel.startsOver" . }}
+  awaitRestore: "true"
+  {{- end }}
   {{- if include "evenkeel.hasLostClaims" . }}
   # Until the scale Job has moved it to NAME-broker-state.
   join: {{ regexReplaceAll "[0-9]+=" (include "evenkeel.brokerList" .) "" | quote }}

@@ -49,6 +49,8 @@ spec:
           env:
             - name: EVENKEEL_CLUSTER_BROKERS
               valueFrom: { configMapKeyRef: { name: {{ include "evenkeel.name" . }}-broker, key: brokers } }
+            - name: EVENKEEL_ROUTING_AWAIT_RESTORE
+              valueFrom: { configMapKeyRef: { name: {{ include "evenkeel.name" . }}-broker, key: awaitRestore, optional: true } }
             {{- with $pod.extraEnv }}{{ toYaml . | nindent 12 }}{{ end }}
           ports:
             - { name: grpc, containerPort: 26500 }
