@@ -41,15 +41,15 @@ pub fn blocks(page: &str, heading: &str, language: &str) -> Vec<String> {
     code.map(|block| block.trim().to_owned()).collect()
 }
 
-/// The steps that start over by hand, with a backup and no disk.
+/// The steps that start over by hand, with a backup and no disk, and a wait for gateways that await no restore.
 pub fn recovery_steps() -> [String; 5] {
     let steps = blocks("disaster-recovery.md", "Start over", "sh");
-    let [_save, _deploy, _with_disk, finish, _returned, wait] = steps.try_into().expect("other steps");
+    let [_save, _deploy, _with_disk, finish, _returned] = steps.try_into().expect("other steps");
     let (compare, back_up) = finish.split_once('\n').unwrap();
     let [check, restore] = ["evenkeel backup verify /backup", "evenkeel restore /backup"];
     let page = page_text("docs/operations/disaster-recovery.md");
     assert!([check, restore].iter().all(|command| page.contains(&format!("`{command}`"))), "other commands");
-    [check, &wait, restore, compare, back_up].map(|step| step.trim().to_owned())
+    [check, "evenkeel health --wait-healthy", restore, compare, back_up].map(|step| step.trim().to_owned())
 }
 
 /// A shell in a directory, which stands for `/` in `/backup`.
