@@ -250,6 +250,8 @@ async fn undo_mistake(cluster: &Cluster, recovery: &mut Recovery) {
 /// A backup has some of those writes. The positions of the others are not used again.
 async fn lose_writes(cluster: &mut Cluster, recovery: &mut Recovery) {
     let (client, key) = (cluster.site.client(), key_in(1, "lost"));
+    // It writes before the lost writes are restored.
+    client.identify_as_restore();
     let brokers: Vec<usize> = holders(&cluster.map().await, 1).iter().map(|id| *id as usize).collect();
     let (majority, survivors) = brokers.split_at(brokers.len() / 2 + 1);
     survivors.iter().for_each(|broker| cluster.processes[*broker].kill());
@@ -287,6 +289,10 @@ async fn return_empty(cluster: &mut Cluster) {
     }
     cluster.start_all();
     remedies::follow(cluster, Losses::Accepted).await;
+    wait_until("the lost writes to be given up", async || {
+        cluster.site.cli("restore --abandon").await.output()
+    })
+    .await;
     delete(&cluster.site.client(), KEY).await;
 }
 
@@ -300,6 +306,7 @@ async fn lose_amid_writes(cluster: &mut Cluster, recovery: &Recovery) {
     let write = async {
         for (round, machine) in (0..site.shape.machines()).cycle().enumerate() {
             let client = &site.client_of(machine);
+            client.identify_as_restore();
             let books = 0..COLOCATED_KEYS_PER_PARTITION * site.shape.last_partitions();
             let keys = books.map(|book| format!("{}late-{book}/{round}", ledger::PREFIX));
             let puts = keys.map(|key| async move { client.put(key.clone(), "0", None).await.map(|_| key) });

@@ -121,6 +121,8 @@ impl Recovery {
                 with_value(&with_value(&command, "--partition", &all), "--until", &self.backed_up_at);
             println!("          {command}: {}", self.run(&command).await.trim());
         }
+        // The cluster may know of the round's continuous backup, and wait for that.
+        self.run("restore --abandon").await;
     }
 
     /// Kills a restore into an empty cluster once it has written a record.
@@ -132,6 +134,7 @@ impl Recovery {
         process.environment.push(("XDG_CONFIG_HOME".into(), folder.clone().into()));
         process.restart();
         let client = self.site.client();
+        client.identify_as_restore();
         wait_until("the first restored record", async || {
             let page = client.list(ListQuery { page_size: 1, ..ListQuery::default() }).await;
             page.is_ok_and(|page| !page.records.is_empty()).then_some(()).ok_or_else(|| process.log_tail())

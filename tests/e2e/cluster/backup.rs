@@ -12,6 +12,8 @@ const RECORDS: usize = 3000;
 const VALUE_BYTES: usize = 4000;
 
 pub async fn records(client: &Client) -> BTreeMap<Bytes, Bytes> {
+    // Tests also look at a cluster that refuses applications.
+    client.identify_as_restore();
     let mut query = ListQuery { page_size: 1000, ..Default::default() };
     let mut records = BTreeMap::new();
     loop {

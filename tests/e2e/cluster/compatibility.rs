@@ -578,7 +578,9 @@ async fn a_recovery_of_0_6_0_gets_its_lost_writes() {
     assert!(code == 1 && said.contains("before partition 1-2 lost data"), "{said}");
     let (code, said) = command(&cluster, &format!("{restore} --lost-writes")).await;
     assert!(code == 0 && said.contains("19 updated"), "{said}");
-    for record in cluster.client().list(ListQuery::default()).await.unwrap().records {
+    let client = cluster.client();
+    client.identify_as_restore();
+    for record in client.list(ListQuery::default()).await.unwrap().records {
         assert_eq!(record.value, if record.key == "r/0" { "since" } else { "lost" });
     }
 }

@@ -4,6 +4,8 @@ use evenkeel_harness::{Cluster, RELAXED_LEASE, Spec, evenkeel, wait_until};
 use evenkeel_protocol::v1::{Broker, TopologyResponse};
 use serde_json::Value;
 
+use super::shapes::until_succeeds;
+
 /// Runs a command, and returns its exit code, its standard output and its standard error.
 async fn run(cluster: &Cluster, command: &str) -> (i32, String, String) {
     let gateway = format!("127.0.0.1:{}", cluster.ports.gateways[0][0]);
@@ -55,8 +57,15 @@ async fn carry_out(cluster: &mut Cluster, remedy: &str) {
     }
 }
 
-/// Follows the first remedy of `evenkeel health` until there is none. Returns the remedies.
+/// As [`follow_problems`], for an operator who has no backup, and so gives lost writes up.
 pub async fn follow_health(cluster: &mut Cluster) -> Vec<String> {
+    let followed = follow_problems(cluster).await;
+    until_succeeds(cluster, "restore --abandon").await;
+    followed
+}
+
+/// Follows the first remedy of `evenkeel health` until there is none. Returns the remedies.
+pub async fn follow_problems(cluster: &mut Cluster) -> Vec<String> {
     let mut followed = Vec::new();
     wait_until("health", async || {
         let (code, found, _) = run(cluster, "health --output json").await;
@@ -220,5 +229,6 @@ async fn all_replicas_are_rebuilt_although_only_some_need_the_survivors() {
         cluster.restart(node);
     }
     assert_eq!(run(&cluster, "health --wait-healthy --for 100s").await.0, 0);
+    until_succeeds(&cluster, "restore --abandon").await;
     assert_filled(&cluster).await;
 }

@@ -6,9 +6,10 @@ use std::time::{Duration, SystemTime};
 
 use evenkeel_client::{Client, JoinOptions};
 use evenkeel_harness::{
-    Cluster, Process, WAIT_TIMEOUT, all_led, command, relaxed, require, until_printed, wait_until,
+    Cluster, Process, WAIT_TIMEOUT, all_led, command, http, relaxed, require, until_printed, wait_until,
 };
 use futures::future::select_all;
+use http::Method;
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -258,6 +259,36 @@ async fn a_shipped_chain_restores_as_far_as_it_has_arrived() {
     terminal.succeeds(&format!("{age} && {prune} && diff -r backup copy")).await;
 }
 
+async fn is_closed(cluster: &Cluster, cause: &str) {
+    for (method, path) in [(Method::GET, "/large"), (Method::DELETE, "/large"), (Method::GET, "")] {
+        let refused = http(method, &cluster.api(&format!("/v2/records{path}"))).await.unwrap();
+        assert!(refused.status == 503 && refused.text().contains(cause), "{path}: {}", refused.text());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_that_was_started_over_serves_nothing_before_its_restore() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("backup").display().to_string();
+    let old = empty_cluster().await;
+    old.client().put("stock", "1000", None).await.unwrap();
+    must(&old, &format!("backup {file}")).await;
+    drop(old);
+
+    let mut new = Cluster::start(relaxed(1, 2).gateway("routing.await_restore", "true")).await;
+    is_closed(&new, "was started over").await;
+    until_printed(&new, "health", "has awaited a restore").await;
+    let client = new.client();
+    let restore = format!("restore {file}");
+    let (sum, _) = tokio::join!(Box::pin(client.increment("stock", 1, None)), Box::pin(must(&new, &restore)));
+    assert_eq!(sum.unwrap(), 1001);
+
+    client.delete("stock", None).await.unwrap();
+    new.gateways[0].kill();
+    new.gateways[0].restart();
+    assert!(client.put("stock", "0", None).await.is_ok(), "the setting has closed a cluster that has begun");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_restore_grants_nothing_until_it_is_finished() {
     let folder = tempfile::tempdir().unwrap();
@@ -292,6 +323,7 @@ async fn an_interrupted_restore_grants_nothing_until_it_is_finished() {
     restart(&mut new, 100_000).await;
     let (code, verdict) = until_printed(&new, "health -o json", "RESTORING").await;
     assert!(code != 0 && verdict.contains(r#""healthy":false"#), "{verdict}");
+    is_closed(&new, "is being restored").await;
     for destination in [&file, "-"] {
         is_refused(&new, &format!("backup {destination}"), "a restore of the cluster is unfinished").await;
     }

@@ -54,6 +54,7 @@ async fn each_loss_of_a_partition_needs_an_operator_and_ends_its_cursors() {
     let mut cluster = Cluster::start(spec()).await;
     let (client, folder) = (cluster.client(), tempfile::tempdir().unwrap());
     let backup = folder.path().join("backup.jsonl").display().to_string();
+    client.identify_as_restore();
     for _ in 0..2 {
         write(&cluster).await;
         until_recovered(&cluster, &[0, 1, 2, 3, 4]).await;
@@ -70,12 +71,17 @@ async fn each_loss_of_a_partition_needs_an_operator_and_ends_its_cursors() {
         until_printed(&cluster, ACCEPT, "--partition 2 --keep-existing").await;
         until_printed(&cluster, "audit", "begins again, empty").await;
         assert_eq!(client.get(key_of(2), Consistency::Linearizable).await.unwrap(), None);
+        for (partition, status) in [(1, 200), (2, 503)] {
+            let url = cluster.api(&format!("/v2/records/{}", key_of(partition)));
+            assert_eq!(http(Method::GET, &url).await.unwrap().status, status, "partition {partition}");
+        }
 
         // What was written since the backup stays, in this partition and in the other.
         assert!(client.put(key_of(2), "newer", None).await.unwrap().position > cursor.positions[&2]);
         client.delete(key_of(1), None).await.unwrap();
         until_printed(&cluster, &format!("restore {backup} --partition 2"), "--keep-existing").await;
         succeeds(&cluster, &format!("restore {backup} --partition 2 --keep-existing")).await;
+        succeeds(&cluster, "restore --abandon").await;
         for key in keys() {
             let expected =
                 (key != key_of(1)).then(|| if key == key_of(2) { "newer".to_owned() } else { key.clone() });
@@ -202,11 +208,13 @@ async fn colocated_writes_stay_readable_while_losses_are_accepted_one_by_one() {
             (0..).map(|number| format!("orders/{number}")).filter(|order| hashes_to(order) == partition);
         (orders.map(|order| order + "/total").find(|key| hashes_to(key) == 1).unwrap(), partition)
     });
+    until_succeeds(&cluster, "restore --abandon").await;
     let client = cluster.client();
     for (key, partition) in &keys {
         assert_eq!(client.put(key.clone(), "first", None).await.unwrap().partition_id, *partition);
     }
     until_succeeds(&cluster, ACCEPT).await;
+    until_succeeds(&cluster, "restore --abandon").await;
     write(&cluster).await;
     for (key, _) in keys {
         assert_eq!(client.get(key, Consistency::Linearizable).await.unwrap().unwrap().value, "first");

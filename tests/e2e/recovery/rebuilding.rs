@@ -503,6 +503,8 @@ async fn one_surviving_disk_of_three_restores_the_cluster() {
     for node in [0, 1] {
         wait_until_recovered(&cluster, node, 2).await;
     }
+    // Applications wait for `restore --lost-writes`.
+    client.identify_as_restore();
     let listed = client.list(ListQuery { page_size: 1000, ..Default::default() });
     assert_eq!(listed.await.unwrap().records.len(), 20);
 }

@@ -8,7 +8,7 @@ use evenkeel_protocol::partition_of;
 use evenkeel_protocol::v3::FollowerReport;
 use http::Method;
 
-use super::advice::follow_health;
+use super::advice::follow_problems;
 use super::backup_pages::{Terminal, blocks};
 use super::identity::copy_over;
 use super::shapes::until_succeeds;
@@ -22,9 +22,11 @@ pub const SCHEDULE: &str = "mkdir -p /backup && evenkeel backup --directory /bac
 pub struct Model(pub BTreeMap<Bytes, Bytes>);
 
 impl Model {
-    /// Applies changes such as `a=1 b=` to one of two partitions. An empty value deletes.
+    /// Applies changes such as `a=1 b=` to one of two partitions. An empty value deletes. It also writes before lost writes
+    /// are restored, as a gateway of release 0.8.0 would.
     pub async fn write(&mut self, cluster: &Cluster, partition: u32, changes: &str) {
         let client = cluster.client();
+        client.identify_as_restore();
         for (name, value) in changes.split(' ').map(|change| change.split_once('=').unwrap()) {
             let mut keys = (0..).map(|number| Bytes::from(format!("{name}-{number}")));
             let key = keys.find(|key| partition_of(key, 2).0 == partition).unwrap();
@@ -49,7 +51,7 @@ pub async fn lose_majority(cluster: &mut Cluster) {
         .await;
     (0..2).for_each(|node| cluster.restart(node));
     cluster.wait_for("all brokers", |view| view.brokers.iter().all(|of| of.reachable)).await;
-    follow_health(cluster).await;
+    follow_problems(cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -169,7 +171,11 @@ async fn a_rebuild_holds_although_the_broker_was_replacing_its_empty_replicas() 
     assert_eq!(records(&cluster.client()).await, model.0);
 
     until_lost_writes_are_owed(&cluster, true).await;
+    let list = async || http(Method::GET, &cluster.api("/v2/records")).await.unwrap();
+    let refused = list().await;
+    assert!(refused.status == 503 && refused.text().contains("--lost-writes"), "{}", refused.text());
     until_succeeds(&cluster, "restore --abandon").await;
+    assert_eq!(list().await.status, 200);
     until_lost_writes_are_owed(&cluster, false).await;
 }
 

@@ -182,7 +182,7 @@ impl Client {
                 let asked = if is_streamed {
                     streamed::get(&self.gateway, get).await.map(Into::into)
                 } else {
-                    records.get(tonic::Request::new(get)).await.map(tonic::Response::into_inner)
+                    records.get(streamed::despite_losses(get)).await.map(tonic::Response::into_inner)
                 };
                 asked.map(|v1::GetResponse { record, .. }| {
                     let is_judged = self.shared.lock().judge_reads;
@@ -206,7 +206,7 @@ impl Client {
             Request::Put { value, condition } => {
                 let precondition = condition.map(|condition| self.precondition(name, condition));
                 let put = PutRequest { key, value: value.into(), precondition, request_id };
-                let asked = records.put(tonic::Request::new(put)).await.map(tonic::Response::into_inner);
+                let asked = records.put(streamed::despite_losses(put)).await.map(tonic::Response::into_inner);
                 asked.map(|put| (Reply::Put { version: put.version, position: put.position }, put.revision))
             }
             Request::Delete { condition } if is_streamed => {
@@ -220,7 +220,7 @@ impl Client {
                 let precondition = condition.map(|condition| self.precondition(name, condition));
                 let delete = DeleteRequest { key, precondition, request_id };
                 let asked =
-                    records.delete(tonic::Request::new(delete)).await.map(tonic::Response::into_inner);
+                    records.delete(streamed::despite_losses(delete)).await.map(tonic::Response::into_inner);
                 asked.map(|gone| (Reply::Deleted { existed: gone.existed, position: gone.position }, None))
             }
         };

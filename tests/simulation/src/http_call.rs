@@ -34,6 +34,8 @@ impl std::fmt::Display for Answer {
 pub async fn call(routes: Router, method: &str, path: &str, json: Vec<u8>) -> Answer {
     let request =
         http::Request::builder().method(method).uri(path).header("content-type", "application/json");
+    // No operator restores a partition that has recovered from a loss, and its records are to be checked.
+    let request = request.header(evenkeel_protocol::RESTORE, 1);
     let request = request.body(Body::from(json)).expect("the simulation's methods and paths are valid");
     let Ok(response) = routes.oneshot(request).await;
     let status = response.status();

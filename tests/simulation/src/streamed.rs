@@ -8,6 +8,13 @@ use futures::{StreamExt, stream};
 use tonic::{Request, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
+/// A request that a partition serves after it has recovered from a loss. No operator restores its lost writes here.
+pub fn despite_losses<M>(message: M) -> Request<M> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert(evenkeel_protocol::RESTORE, 1.into());
+    request
+}
+
 pub async fn get(gateway: &InProcess, get: v1::GetRequest) -> Result<v2::GetResponse, Status> {
     match ask(gateway, StreamedRequest { get: Some(get), ..Default::default() }).await? {
         Streamed::Found(found) => Ok(found),
@@ -25,7 +32,7 @@ pub async fn write(gateway: &InProcess, write: WriteRequest) -> Result<WriteResp
 
 async fn ask(gateway: &InProcess, request: StreamedRequest) -> Result<Streamed, Status> {
     let requests = stream::iter([Ok(StreamedRequests { requests: vec![request] })]).boxed();
-    let mut responses = gateway.stream(Request::new(requests)).await?;
+    let mut responses = gateway.stream(despite_losses(requests)).await?;
     let mut message = responses.next().await.expect("every request gets a response")?;
     match message.responses.remove(0).result.expect("a response has a result") {
         Streamed::Error(error) => {

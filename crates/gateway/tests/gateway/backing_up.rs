@@ -2,20 +2,23 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use evenkeel_protocol::v1::{BatchDelete, GetRequest};
 use evenkeel_protocol::v2::CutRequest;
 use evenkeel_protocol::v2::records_client::RecordsClient;
 use evenkeel_protocol::v3::backups_client::BackupsClient;
+use evenkeel_protocol::v3::batch_operation::Operation;
 use evenkeel_protocol::v3::elections_client::ElectionsClient;
+use evenkeel_protocol::v3::streamed_response::Result as Streamed;
 use evenkeel_protocol::v3::{
     BeginRestoreRequest, CampaignRequest, EndRestoreRequest, FollowerReport, ForgetFollowerRequest,
-    GetRestoreRequest,
+    GetRestoreRequest, ListRequest, StreamedRequest, StreamedRequests, WatchRequest,
 };
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
-use tonic::{Code, Status};
+use tonic::{Code, Request, Status};
 
 use crate::fake_cluster::FakeCluster;
-use crate::harness::{Harness, error_info, http};
+use crate::harness::{Harness, error_info, http, put};
 
 async fn cut(harness: &Harness) -> Result<Vec<u64>, Status> {
     let cut = RecordsClient::new(harness.channel.clone()).cut(CutRequest {}).await?.into_inner();
@@ -100,6 +103,63 @@ async fn an_unfinished_restore_stops_locks_at_every_gateway() {
         assert_eq!((ended.was_marked, ended.is_marked), marks, "{restore_id}");
         assert_eq!(findings(&harness, "RESTORING").await.len(), usize::from(marks.1));
     }
+    harness.stop().await;
+}
+
+/// The reasons with which a get, a put, a list, a watch and a write on a stream are refused.
+async fn refusals(harness: &Harness, is_restore: bool) -> [Option<String>; 5] {
+    fn request<M>(message: M, is_restore: bool) -> Request<M> {
+        let mut request = Request::new(message);
+        if is_restore {
+            request.metadata_mut().insert(evenkeel_protocol::RESTORE, 1.into());
+        }
+        request
+    }
+    let reason = |status: Status| error_info(&status).reason;
+    let get = GetRequest { key: "a".into(), ..Default::default() };
+    let delete = Operation::Delete(BatchDelete { key: "a".into(), precondition: None });
+    let requests = vec![StreamedRequest { operations: vec![delete.into()], ..Default::default() }];
+    let requests = request(futures::stream::iter([StreamedRequests { requests }]), is_restore);
+    let mut responses = harness.requests().stream(requests).await.unwrap().into_inner();
+    let streamed = match responses.message().await.unwrap().unwrap().responses.remove(0).result {
+        Some(Streamed::Error(error)) => Some(error.reason),
+        _ => None,
+    };
+    [
+        harness.records().get(request(get, is_restore)).await.err().map(reason),
+        harness.records().put(request(put(&"a".into(), "1"), is_restore)).await.err().map(reason),
+        harness.records_v3().list(request(ListRequest::default(), is_restore)).await.err().map(reason),
+        harness.records_v3().watch(request(WatchRequest::default(), is_restore)).await.err().map(reason),
+        streamed,
+    ]
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_empty_cluster_serves_only_its_restore_even_without_a_system_leader() {
+    let (served, refused) = ([const { None }; 5], [(); 5].map(|()| Some("RESTORING".to_owned())));
+    let harness = start_current().await;
+    for (restore_id, source, expected) in [(6, "{}", &served), (7, r#"{"closes": true}"#, &refused)] {
+        let begin = BeginRestoreRequest { restore_id, source: source.into() };
+        BackupsClient::new(harness.channel.clone()).begin_restore(begin).await.unwrap();
+        assert_eq!(refusals(&harness, false).await, *expected, "{source}");
+    }
+    let cluster = harness.cluster.clone();
+    harness.stop().await;
+
+    let harness = Harness::in_front_of(cluster, |_| ()).await;
+    assert_eq!(refusals(&harness, false).await, refused);
+    harness.cluster.set_leader(0, None);
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(refusals(&harness, false).await, refused);
+    assert_eq!(refusals(&harness, true).await, served);
+    assert_eq!(http("GET", harness.addresses.api, "/v2/records/a").await.status, 503);
+
+    harness.cluster.set_leader(0, Some(1));
+    let abandon = EndRestoreRequest { restore_id: 0 };
+    BackupsClient::new(harness.channel.clone()).end_restore(abandon).await.unwrap();
+    harness.cluster.set_leader(0, None);
+    sleep(Duration::from_secs(10)).await;
+    assert_eq!(refusals(&harness, false).await, served);
     harness.stop().await;
 }
 
