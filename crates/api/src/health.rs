@@ -77,6 +77,10 @@ pub enum FindingKind {
     Trust,
     SlowDisk,
     DiskFilling,
+    /// A broker keeps far more changes than its limit, because an exporter has yet to export them.
+    ExportBacklog,
+    /// Changes were dropped before an exporter had exported them.
+    ExportGap,
     /// Writes are slowed because compaction lags.
     Throttled,
     /// The gateway reaches a broker only through another.

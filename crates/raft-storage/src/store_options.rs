@@ -21,6 +21,8 @@ pub struct StoreOptions {
     pub changes_retained_max: u64,
     /// Bytes of changes that a partition keeps for watchers.
     pub changes_retained_bytes_max: u64,
+    /// The names of this broker's exporters. The two limits above spare what any of them has yet to export.
+    pub exporters: Vec<String>,
     /// Memory for the versions of records, over all partitions.
     pub version_cache_bytes_max: usize,
 }
@@ -34,6 +36,7 @@ impl Default for StoreOptions {
             free_bytes_min: 0,
             changes_retained_max: 100_000,
             changes_retained_bytes_max: 64 * 1024 * 1024,
+            exporters: Vec::new(),
             version_cache_bytes_max: 16 * 1024 * 1024,
         }
     }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::routing::post;
-use evenkeel_harness::{Cluster, RELAXED_LEASE, Secured, Spec, http, wait_until};
+use evenkeel_harness::{Cluster, RELAXED_LEASE, Secured, Spec, http, until_printed, wait_until};
 use evenkeel_server::http::{HostNames, LONG_BODIES_BYTES_MAX};
 use evenkeel_transport::{AuthOptions, ClusterRole, Need, Security, TlsOptions};
 use http::Method;
@@ -328,40 +328,49 @@ async fn a_restart_does_not_export_again() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn expired_history_is_exported_as_a_gap() {
-    for restarts in [false, true] {
-        gap_is_reported(restarts).await;
-    }
-}
-
-async fn gap_is_reported(restarts: bool) {
-    let (received, url) = Received::listen().await;
-    let folder = tempfile::tempdir().unwrap();
+/// A paused cluster whose two exporters have yet to export several times as much as its limits retain.
+async fn with_backlog(folder: &Path, url: &str) -> (Cluster, Acknowledged) {
     let spec = Spec::new(1, 1)
         .broker("data.changes_retained_max", 20)
-        .broker("exporters", exporters(folder.path(), &url));
-    let mut cluster = Cluster::start(spec).await;
-    let client = cluster.client();
+        .broker("data.changes_retained_bytes_max", 1 << 20)
+        .broker("exporters", exporters(folder, url));
+    let cluster = Cluster::start(spec).await;
     // Each of the two exporters has reported where it begins.
     wait_for_position_entry(&cluster, FIRST_OF_LEADER + 1).await;
-    let first = client.put("a", "1", None).await.unwrap();
-    wait_until(
-        "the first write",
-        async || if received.lines().is_empty() { Err(String::new()) } else { Ok(()) },
-    )
-    .await;
-    wait_for_position_entry(&cluster, first.position).await;
     tell(&cluster, "pause", &[]).await;
-    let mut last = 0;
-    for i in 0..100 {
-        last = client.put(format!("k{i}"), "v", None).await.unwrap().position;
+    let (client, mut positions) = (cluster.client(), BTreeSet::new());
+    for i in 0..40 {
+        positions.insert(client.put(format!("k{i}"), "v".repeat(100_000), None).await.unwrap().position);
     }
-    if restarts {
-        cluster.kill(0);
-        cluster.restart(0);
-        cluster.wait_until_balanced().await;
-    }
+    until_printed(&cluster, "health -o json", "EXPORT_BACKLOG").await;
+    (cluster, Acknowledged::from([(1, positions)]))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backlog_outlasts_the_limits_of_retention() {
+    let ((received, url), folder) = (Received::listen().await, tempfile::tempdir().unwrap());
+    let (mut cluster, acknowledged) = with_backlog(folder.path(), &url).await;
+    cluster.kill(0);
+    cluster.restart(0);
+    until_printed(&cluster, "health -o json", "EXPORT_BACKLOG").await;
+    tell(&cluster, "resume", &[]).await;
+    arrived("the backlog", &acknowledged, &received, folder.path()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backlog_without_disk_space_becomes_a_reported_gap() {
+    let ((received, url), folder) = (Received::listen().await, tempfile::tempdir().unwrap());
+    let (mut cluster, acknowledged) = with_backlog(folder.path(), &url).await;
+    let last = *acknowledged[&1].last().unwrap();
+    cluster.kill(0);
+    // From now on the disk counts as nearly full, but still takes the system group's writes.
+    let free = rustix::fs::statvfs(cluster.config_file(0)).map(|disk| disk.f_bavail * disk.f_frsize).unwrap();
+    let mut config: Table = std::fs::read_to_string(cluster.config_file(0)).unwrap().parse().unwrap();
+    let free_bytes_min = i64::try_from((2 * free).min(1 << 40)).unwrap();
+    config["data"].as_table_mut().unwrap().insert("free_bytes_min".to_owned(), free_bytes_min.into());
+    std::fs::write(cluster.config_file(0), config.to_string()).unwrap();
+    cluster.restart(0);
+    until_printed(&cluster, "health -o json", "EXPORT_GAP").await;
     tell(&cluster, "resume", &[]).await;
     wait_until("the newest write", async || {
         if received.lines().iter().any(|line| line["position"] == last) { Ok(()) } else { Err(String::new()) }
@@ -377,6 +386,7 @@ async fn gap_is_reported(restarts: bool) {
         if lost.len() == 2 && lost.iter().all(|lost| *lost > 0.0) { Ok(()) } else { Err(format!("{lost:?}")) }
     })
     .await;
+    until_printed(&cluster, "health -o json", "EXPORT_GAP").await;
 }
 
 fn hook(url: &str, ca_file: Option<String>) -> toml::Value {

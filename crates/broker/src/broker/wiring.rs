@@ -103,7 +103,10 @@ impl Broker {
         tasks.spawn(parts.watermark_file.clone().save_periodically());
         tasks.spawn(parts.drained.clone().persist());
         let (free_space, store) = (parts.free_space.clone(), parts.storage.store.clone());
-        tasks.spawn(Retention::new(options, registry.clone(), store.clone(), free_space.clone()).run());
+        let exporting = parts.exporting.clone();
+        tasks.spawn(
+            Retention::new(options, exporting, status.clone(), store.clone(), free_space.clone()).run(),
+        );
         tasks.spawn(crate::expiry::run(registry.clone(), peers.clone(), free_space.clone()));
         tasks.spawn(crate::split::run(crate::split::Context {
             hook: split_hook,

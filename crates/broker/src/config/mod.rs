@@ -413,10 +413,13 @@ impl Settings for Options {
             "data.state_cache_bytes_max",
             "Maximum memory for blocks of the state database, in bytes; 0: 1/32 of the memory, from 64 MiB to 1 GiB",
         ),
-        ("data.changes_retained_max", "Changes kept per partition for watchers that resume"),
+        (
+            "data.changes_retained_max",
+            "Changes kept per partition for watchers that resume, or more if an exporter needs them",
+        ),
         (
             "data.changes_retained_bytes_max",
-            "Bytes of changes kept by all partitions of this broker; less while disk space is short",
+            "Bytes of changes kept by all partitions of this broker; more if an exporter needs them, and less while disk space is short",
         ),
         (
             "data.changes_retained_for",

@@ -57,7 +57,9 @@ const TRIM_MARGIN_BYTES_MIN: u64 = 128 << 20;
 
 /// Retained changes may use this fraction of the disk, and always enough for watchers that keep up.
 const CHANGES_SHARE: u64 = 8;
-const CHANGES_BYTES_MIN: u64 = 16 << 20;
+pub const CHANGES_BYTES_MIN: u64 = 16 << 20;
+/// An exporter's backlog leaves this fraction of the spare space to compactions, which must free it again.
+const COMPACTION_SHARE: u64 = 8;
 
 /// Twice what a compaction needs to start. With less, deleting a cancelled copy would free nothing.
 const COPY_RESERVE_BYTES_MIN: u64 = 96 << 20;
@@ -135,6 +137,12 @@ fn log_bytes_max(headroom: Headroom, space: Option<DiskSpace>, least: u64, held:
 fn changes_bytes_max(space: Option<DiskSpace>, least: u64, held: u64) -> u64 {
     let Some(space) = space else { return u64::MAX };
     (space.size_bytes / CHANGES_SHARE).min(spare_bytes(space, least, held)).max(CHANGES_BYTES_MIN)
+}
+
+/// The same for changes that exporters still need. They too go before any write is refused. Pure.
+fn backlog_bytes_max(space: Option<DiskSpace>, least: u64, held: u64) -> u64 {
+    let spare = space.map_or(u64::MAX, |space| spare_bytes(space, least, held));
+    spare - spare / COMPACTION_SHARE
 }
 
 /// What a user of `held` bytes may take, and still be trimmed before writes are refused. Pure.
@@ -216,6 +224,11 @@ impl FreeSpace {
             return u64::MAX;
         }
         changes_bytes_max(self.lasting_space().await, self.free_bytes_min, held)
+    }
+
+    /// The budget for retained changes in bytes if exporters need them, given that they take `held`.
+    pub async fn backlog_bytes_max(&self, held: u64) -> u64 {
+        backlog_bytes_max(self.lasting_space().await, self.free_bytes_min, held)
     }
 
     /// The disk's space once compactions have returned what they borrowed.
@@ -429,6 +442,19 @@ mod tests {
         for (headroom, space, least, held, most) in table {
             let case = format!("{headroom:?}, {space:?}, {least} should be free, {held} held");
             assert_eq!(log_bytes_max(headroom, space, least * MIB, held * MIB), most * MIB, "{case}");
+        }
+    }
+
+    #[test]
+    fn a_backlog_may_take_most_of_the_spare_space() {
+        const MIB: u64 = 1 << 20;
+        for (free, held, most) in [(8_528, 0, 7_000), (1_528, 7_000, 7_000), (528, 800, 700), (400, 100, 0)] {
+            let space = Some(DiskSpace { free_bytes: free * MIB, size_bytes: 10_000 * MIB });
+            assert_eq!(
+                backlog_bytes_max(space, 400 * MIB, held * MIB),
+                most * MIB,
+                "{free} free, {held} held"
+            );
         }
     }
 

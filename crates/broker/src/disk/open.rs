@@ -84,6 +84,7 @@ pub fn storage_options(options: &Options, data: &DataDirectory) -> (WalOptions, 
             given => given,
         },
         changes_retained_max: options.data.changes_retained_max,
+        exporters: options.exporters.iter().map(|exporter| exporter.name.clone()).collect(),
         free_bytes_min: options.data.free_bytes_min,
         memtable_bytes: staggered_memtable_bytes(defaults.memtable_bytes, options.cluster.node_id),
         ..defaults

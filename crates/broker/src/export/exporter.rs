@@ -14,12 +14,13 @@ mod handover;
 mod partition;
 mod sink;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use evenkeel_api::actuator::ExporterPhase;
+use evenkeel_protocol::internal::v1 as pb;
 use evenkeel_protocol::{NodeId, PartitionId, Position};
 use evenkeel_raft_storage::{DataDirectory, ExportingPhase, Offload};
 use futures::future::join_all;
@@ -40,6 +41,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Limits one exporter's batches in memory and threads blocked on files, over all partitions. Each exporter
 /// has its own permits, so that a hung receiver blocks no other.
 const EXPORTS_MAX: usize = 16;
+/// How long health reports a gap after the exporter has skipped it.
+const GAP_REPORTED_FOR: Duration = Duration::from_secs(24 * 3600);
 
 /// Cheap handle.
 #[derive(Clone)]
@@ -63,6 +66,8 @@ struct Inner {
     retry_at: Mutex<BTreeMap<String, Instant>>,
     /// The exporters' positions in the partitions led here.
     reached: Mutex<BTreeMap<(PartitionId, String), Position>>,
+    /// When each exporter last skipped changes of a partition here.
+    skipped_at: Mutex<BTreeMap<(PartitionId, String), Instant>>,
 }
 
 /// The reported state of one replica's exporters.
@@ -101,6 +106,7 @@ impl Exporting {
             endpoints: Mutex::default(),
             retry_at: Mutex::default(),
             reached: Mutex::default(),
+            skipped_at: Mutex::default(),
         })))
     }
 
@@ -153,6 +159,21 @@ impl Exporting {
             (true, true, ExportingPhase::Exporting) => Some(ExporterPhase::Exporting),
         };
         ExportReport { phase, exporters }
+    }
+
+    /// The gaps that exporters have lately skipped here, and those that they will find when these replicas lead.
+    pub fn gaps(&self, replicas: &[Arc<Replica>]) -> Vec<pb::ExportGaps> {
+        let mut skipped_at = self.0.skipped_at.lock();
+        skipped_at.retain(|_, at| at.elapsed() < GAP_REPORTED_FOR);
+        let gaps_of = |exporter: &ExporterOptions| {
+            let name = &exporter.name;
+            let skipped = skipped_at.keys().filter(|(_, of)| of == name).map(|(partition, _)| partition.0);
+            let ahead = replicas.iter().filter(|replica| lacks_unexported(replica, name));
+            let partitions: BTreeSet<u32> =
+                ahead.map(|replica| replica.partition().0).chain(skipped).collect();
+            pb::ExportGaps { exporter: name.clone(), partitions: partitions.into_iter().collect() }
+        };
+        self.0.exporters.iter().map(gaps_of).filter(|gaps| !gaps.partitions.is_empty()).collect()
     }
 
     /// Brings the gauges up to date; called for each scrape.
@@ -223,6 +244,13 @@ impl Exporting {
 fn committed(replica: &Replica, exporter: &str) -> Option<Position> {
     let reader = replica.reader();
     reader.exported(exporter).filter(|position| position.0 > 0 || !reader.is_parent_done(exporter))
+}
+
+/// Whether the replica has dropped changes after the exporter's committed position.
+fn lacks_unexported(replica: &Replica, exporter: &str) -> bool {
+    // In this order, because a position is published before the trim that it allows.
+    let first = replica.reader().first_available_position();
+    committed(replica, exporter).is_some_and(|position| position.0 + 1 < first.0)
 }
 
 /// The system group holds no user's records.

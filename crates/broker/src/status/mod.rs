@@ -117,6 +117,7 @@ struct Inner {
     disk: Mutex<(Option<DiskSpace>, Headroom)>,
     state_damaged: AtomicBool,
     vitals: Mutex<pb::Vitals>,
+    exports: Mutex<pb::ExportVitals>,
     published: watch::Sender<Arc<Published>>,
 }
 
@@ -130,6 +131,7 @@ impl StatusHub {
             joiners: Joiners::default(),
             gateways: Gateways::default(),
             vitals: Mutex::default(),
+            exports: Mutex::default(),
             changed: Default::default(),
             follower_changed: Default::default(),
             stale: Default::default(),
@@ -216,6 +218,11 @@ impl StatusHub {
     /// Sent with the next status, too.
     pub fn set_vitals(&self, vitals: pb::Vitals) {
         *self.0.vitals.lock() = vitals;
+    }
+
+    /// Sent with the next status, too.
+    pub fn set_exports(&self, exports: pb::ExportVitals) {
+        *self.0.exports.lock() = exports;
     }
 
     /// Publishes until `stop`. Each round counts as progress for the liveness probe: it visits every replica,
@@ -354,6 +361,7 @@ impl StatusHub {
             lease_ms: lease.as_millis() as u32,
             unusable_file: security.unusable_file().unwrap_or_default(),
             certificates_expire_at: security.certificates_expire_at().and_then(seconds),
+            exports: Some(self.0.exports.lock().clone()),
             ..self.0.vitals.lock().clone()
         };
         let mut base = base.clone();

@@ -5,6 +5,7 @@ pub mod assessment;
 pub mod credentials;
 #[doc(hidden)]
 pub mod example;
+mod exports;
 pub mod findings;
 mod history;
 mod imbalance;
@@ -96,6 +97,7 @@ fn judge_instant(
     let mut others = processes::findings(topology, &gateway.vitals, now);
     others.extend(links::cut(topology, &gateway.trends.cut_links).into_iter().chain(links::slow(topology)));
     others.extend(credentials::findings(topology));
+    others.extend(exports::findings(topology));
     others.extend(outcomes::finding(&gateway.failing));
     others.extend(gateway.is_shedding.then(overload::finding));
     others.extend_from_slice(&gateway.limits);

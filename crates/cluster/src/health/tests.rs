@@ -2,7 +2,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use evenkeel_protocol::internal::v1::split_state::Phase;
-use evenkeel_protocol::internal::v1::{PeerLink, SplitState};
+use evenkeel_protocol::internal::v1::{ExportGaps, ExportVitals, PeerLink, SplitState};
 use evenkeel_protocol::v1::Role;
 use evenkeel_protocol::{Epoch, NodeId, PartitionId};
 
@@ -188,6 +188,17 @@ fn an_isolated_gateway_says_that_it_may_be() {
     });
     assert!(found.verdict.contains("broker 1, 2; if they run, this gateway is cut off"), "{found:?}");
     assert!(!judged(|topology, _| topology.brokers[1].reachable = false).verdict.contains("cut off"));
+}
+
+#[test]
+fn unexported_changes_are_reported() {
+    assert_found(K::ExportBacklog, Healthy, |t, _| {
+        t.brokers[1].vitals.exports = Some(ExportVitals { backlog_bytes: 3 << 30, gaps: Vec::new() });
+    });
+    assert_found(K::ExportGap, Healthy, |t, _| {
+        let gaps = vec![ExportGaps { exporter: "index".into(), partitions: vec![1] }];
+        t.brokers[1].vitals.exports = Some(ExportVitals { backlog_bytes: 0, gaps });
+    });
 }
 
 #[test]

@@ -266,6 +266,8 @@ pub fn warnings(inventory: &Inventory, view: &View) -> Vec<String> {
                 FindingKind::Layout
                     | FindingKind::Certificate
                     | FindingKind::DiskFilling
+                    | FindingKind::ExportBacklog
+                    | FindingKind::ExportGap
                     | FindingKind::BackupBehind
                     | FindingKind::LostWrites
             )

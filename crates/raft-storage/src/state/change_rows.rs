@@ -4,14 +4,19 @@
 //! Retention is limited, and the oldest changes are trimmed. Memory holds the sizes of the rows for that, so
 //! they are read only if an earlier process wrote them: a read blocks the one applier thread on the disk, and
 //! evicts cached blocks. A damaged row is trimmed like any other, so writes do not depend on it.
+//!
+//! The limits spare every change that an exporter has yet to export. The exporters' positions are replicated, so
+//! followers and receivers of snapshots keep the same changes as the leader. Only a [`Trim`] can drop them.
 
 use std::collections::VecDeque;
 use std::io;
 
 use bytes::{Buf, Bytes};
+use evenkeel_protocol::SYSTEM_GROUP;
 use evenkeel_protocol::v2::WatchEvent;
 use prost::Message;
 
+use super::exporter_positions::exported_by_all;
 use super::layout::{Cursor, Kind, PartitionRow, Scope, damaged, number_of_key};
 use crate::lsm::database::{Rows, StateDatabase};
 use crate::store_options::StoreOptions;
@@ -23,6 +28,10 @@ const ROW_SHARE: u64 = 512;
 /// Changes are trimmed a 128th of the limit at a time: most batches need not look for the oldest, and none
 /// looks for long.
 const TRIM_SHARE: u64 = 128;
+/// Runs in memory. The limits need far fewer, but an exporter's backlog may fill the disk.
+const RUNS_MAX: usize = 4_096;
+/// Runs that one batch reads in order to trim them, so that a backlog does not hold up the applier when it goes.
+const READS_MAX: u64 = ROW_SHARE;
 
 /// The most that a row may hold. The events of one position stay together, however large they are.
 #[derive(Clone, Copy, Debug)]
@@ -103,17 +112,20 @@ pub struct Trim {
     pub bytes_max: u64,
     /// Those up to this position go, too.
     pub through: u64,
+    /// Whether changes go although an exporter has yet to export them.
+    pub drops_unexported: bool,
 }
 
 /// The changes that a partition keeps.
 pub(crate) struct RetainedChanges {
     count_max: u64,
     bytes_max: u64,
+    exporters: Vec<String>,
     /// Changes are trimmed once there are more than this.
     untrimmed_max: u64,
     /// What the rows hold, oldest first, combined up to what a single row may hold: several hundred runs.
     runs: VecDeque<Run>,
-    /// Carried out with the next batch.
+    /// Carried out with the next batch, and with further ones if that is too much for one.
     pub(crate) trim: Option<Trim>,
 }
 
@@ -124,7 +136,7 @@ struct Run {
     last: u64,
     events: u64,
     bytes: u64,
-    /// An earlier process wrote them: what each row holds is not known.
+    /// What each row holds is not known: an earlier process wrote them, or they are in the midst of a backlog.
     is_unread: bool,
 }
 
@@ -149,7 +161,8 @@ impl RetainedChanges {
         let last = row.changes_last.unwrap_or(row.position());
         let all = Run { last, events: row.changes_count, bytes: row.changes_bytes, is_unread: true };
         let runs = (all.events > 0).then_some(all).into_iter().collect();
-        Self { count_max, bytes_max, untrimmed_max: count_max, runs, trim: None }
+        let exporters = options.exporters.clone();
+        Self { count_max, bytes_max, exporters, untrimmed_max: count_max, runs, trim: None }
     }
 
     /// The limits of a row, and of a run of rows.
@@ -205,8 +218,14 @@ impl RetainedChanges {
             return Ok(());
         }
         let count_goal = self.count_max - self.count_max / TRIM_SHARE;
-        let Trim { bytes_max, through } =
-            self.trim.take().unwrap_or(Trim { bytes_max: u64::MAX, through: 0 });
+        let trim = self.trim.take();
+        let Trim { bytes_max, through, drops_unexported } =
+            trim.unwrap_or(Trim { bytes_max: u64::MAX, through: 0, drops_unexported: false });
+        let exported = if scope.partition == SYSTEM_GROUP.0 {
+            u64::MAX
+        } else {
+            exported_by_all(&row.exported, &self.exporters)
+        };
         let bytes_goal = bytes_max.min(self.bytes_max - self.bytes_max / TRIM_SHARE);
         // A single write may have as many changes as are kept. They are removed together, and not before
         // there are enough without them: nobody could have read them in time.
@@ -214,14 +233,27 @@ impl RetainedChanges {
         let first = row.changes_first;
         self.untrimmed_max = self.count_max;
         let is_expired = |run: &Run| run.last <= through;
+        let mut reads = 0;
         while (row.changes_count > count_goal
             || row.changes_bytes > bytes_goal
             || self.runs.front().is_some_and(is_expired))
             && let Some(oldest) = self.runs.pop_front()
         {
+            if oldest.is_unread && reads == READS_MAX {
+                self.runs.push_front(oldest);
+                self.trim = trim;
+                break;
+            }
             if oldest.is_unread {
+                reads += 1;
                 self.read(oldest, row.changes_first, scope, database)?;
                 continue;
+            }
+            // The partition's own limits never drop what is unexported, not even along with such a trim.
+            let must_go = drops_unexported && (row.changes_bytes > bytes_max || is_expired(&oldest));
+            if oldest.last > exported && !must_go {
+                self.runs.push_front(oldest);
+                break;
             }
             if !is_expired(&oldest)
                 && row.changes_bytes <= bytes_goal
@@ -236,6 +268,7 @@ impl RetainedChanges {
             row.changes_bytes = row.changes_bytes.saturating_sub(oldest.bytes);
             row.changes_first = oldest.last + 1;
         }
+        self.bound_runs();
         if row.changes_first == first {
             return Ok(());
         }
@@ -252,6 +285,18 @@ impl RetainedChanges {
                 *run = Run { last, events: run.events + events, bytes: run.bytes + bytes, is_unread: false }
             }
             None => self.runs.push_back(Run { last, events, bytes, is_unread: false }),
+        }
+    }
+
+    /// Forgets the sizes of rows in the middle. Those at the front are trimmed next, and those at the back are what
+    /// watchers keep once the backlog has gone.
+    fn bound_runs(&mut self) {
+        let middle = RUNS_MAX / 2;
+        while self.runs.len() > RUNS_MAX
+            && let Some(Run { last, events, bytes, .. }) = self.runs.remove(middle + 1)
+        {
+            let run = &mut self.runs[middle];
+            *run = Run { last, events: run.events + events, bytes: run.bytes + bytes, is_unread: true };
         }
     }
 
@@ -348,6 +393,7 @@ pub(crate) fn decode(mut row: Bytes) -> io::Result<impl Iterator<Item = io::Resu
 
 #[cfg(test)]
 mod tests {
+    use evenkeel_protocol::internal::v1::ExportedPosition;
     use evenkeel_protocol::v2::Record;
 
     use super::*;
@@ -487,6 +533,35 @@ mod tests {
         let database = Damaged { rows: disk.open(), keys: [1, 3], has_values: true };
         write(&database, &options, &mut row, 1_001..=1_010);
         assert!((3..100).contains(&row.changes_first), "{}", row.changes_first);
+    }
+
+    #[test]
+    fn a_backlog_takes_bounded_memory_and_goes_in_steps() {
+        let exporters = vec!["index".to_owned()];
+        let options = StoreOptions { changes_retained_max: 4, exporters, ..StoreOptions::default() };
+        let (disk, mut row) = (SimulatedState::new(), PartitionRow::empty(0));
+        let (database, last) = (disk.open(), RUNS_MAX as u64 + 3 * READS_MAX);
+        let mut kept = RetainedChanges::new(&options, &row);
+        let mut apply = |row: &mut PartitionRow, position: Option<u64>| {
+            let (mut new, mut rows) = (ChangeRows::default(), Rows::default());
+            if let Some(position) = position {
+                kept.stage(&mut new, row, position, events(position, 1));
+            }
+            kept.take(&mut new, row, SCOPE, &database, &mut rows).unwrap();
+            for row in new {
+                rows.insert(SCOPE.number_key(Kind::Change, row.last), row.encode());
+            }
+            database.commit(rows, false).unwrap();
+            assert!(kept.runs.len() <= RUNS_MAX);
+        };
+        (1..=last).for_each(|position| apply(&mut row, Some(position)));
+        assert_eq!(row.changes_count, last);
+        row.exported =
+            vec![ExportedPosition { exporter: "index".into(), position: last, parent_done: false }];
+        apply(&mut row, None);
+        assert!(row.changes_count > READS_MAX);
+        (0..4).for_each(|_| apply(&mut row, None));
+        assert_eq!((row.changes_count, row.changes_first), (4, last - 3));
     }
 
     #[test]

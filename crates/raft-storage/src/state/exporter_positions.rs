@@ -38,6 +38,13 @@ pub(crate) fn advance(
     Ok(())
 }
 
+/// The position up to which all of these exporters have exported. One that has not reported yet needs everything.
+pub(crate) fn exported_by_all(known: &[ExportedPosition], exporters: &[String]) -> u64 {
+    let position =
+        |name: &String| known.iter().find(|known| known.exporter == *name).map_or(0, |known| known.position);
+    exporters.iter().map(position).min().unwrap_or(u64::MAX)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -359,7 +359,7 @@ impl PartitionState {
         let scope = self.scope();
         self.changes.take(&mut batch.changes, &mut self.row, scope, &*self.store.database, write)?;
         // Before the commit, so that no trimmed change is reported as available.
-        self.shared.changes_first.store(self.row.changes_first, Ordering::Release);
+        self.publish_first_change();
         if self.is_copied() {
             let items =
                 self.fences.raised().map(|fence| fence.map(Item::fence)).collect::<io::Result<_>>()?;
@@ -432,6 +432,14 @@ impl PartitionState {
             write.remove(scope.key(Kind::Renewal, key));
         }
         Ok(())
+    }
+
+    /// The exporters' positions go first. Otherwise the trim that they have allowed would look like a gap.
+    fn publish_first_change(&self) {
+        if self.shared.changes_first.load(Ordering::Relaxed) != self.row.changes_first {
+            self.shared.exported.lock().clone_from(&self.row.exported);
+            self.shared.changes_first.store(self.row.changes_first, Ordering::Release);
+        }
     }
 
     /// Publishes to readers what was committed.
@@ -523,7 +531,7 @@ impl PartitionState {
         self.fences = Fences::default();
         self.checksum = checksum;
         self.membership = meta.last_membership.clone();
-        self.shared.changes_first.store(self.row.changes_first, Ordering::Release);
+        self.publish_first_change();
         self.publish_lost_keys();
         self.shared.generation.store(self.row.generation, Ordering::Release);
         self.usable = true;

@@ -60,7 +60,10 @@ impl PartitionStateMachine {
     /// # Errors
     /// When the state database has failed.
     pub async fn begin_with(&mut self, entry: raft::Entry) -> io::Result<()> {
-        self.trim_changes(Trim { bytes_max: 0, through: u64::MAX }).await?;
+        self.trim_changes(Trim { bytes_max: 0, through: u64::MAX, drops_unexported: true }).await?;
+        while self.usable()?.changes.trim.is_some() {
+            self.apply_batch(Vec::new(), |(), _| {}).await?;
+        }
         self.usable()?.skip_changes_through(entry.log_id.index);
         self.apply_batch(vec![(entry, None)], |(), _| {}).await?;
         self.store.persist_now().await

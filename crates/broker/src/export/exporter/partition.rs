@@ -10,8 +10,9 @@
 //! A failed batch is retried with backoff, and nothing overtakes it. If it was too large or too slow for the
 //! receiver, it is resent in smaller batches. A receiver's `Retry-After` holds back every partition.
 //!
-//! An exporter that lags by more than `data.changes_retained_max` skips to the oldest retained change. It
-//! reports the gap in the log, in `evenkeel_exporter_lost_positions_total`, and in a line to the sink.
+//! Replicas keep what it has yet to export while their disks have space ([`crate::retention`]). If that has gone,
+//! it skips to the oldest retained change. It reports the gap in health, in the log, in
+//! `evenkeel_exporter_lost_positions_total`, and in a line to the sink.
 //!
 //! Cost: for each of up to `EXPORTS_MAX` exports of an exporter at once, a batch in memory and, for files, a
 //! blocking thread; and one small log entry per partition, exporter and `POSITION_INTERVAL` while there is
@@ -261,8 +262,9 @@ impl Export<'_> {
         tracing::error!(
             %partition, exporter, after = after.0, first_available = first.0,
             "changes of {lost} positions are not kept any more and will not be exported; unless the partition has lost \
-             writes, raise data.changes_retained_max"
+             writes, the disk had no space for them. Give the receiver a new copy of the records"
         );
+        self.all.skipped_at.lock().insert((partition, exporter.to_owned()), Instant::now());
         metric::export_lost(partition.0, exporter, lost);
     }
 
@@ -450,7 +452,9 @@ mod tests {
                 export.step(&closed).await.unwrap_err();
             }
             let files = export.open().await.unwrap();
+            assert!(fixture.exporting.gaps(&[]).is_empty());
             assert!(export.step(&files).await.unwrap());
+            assert_eq!(fixture.exporting.gaps(&[])[0].partitions, [1]);
             fixture.replica.reader().first_available_position().0 - 2
         };
         let lost = metrics::with_local_recorder(&recorder, || runtime.block_on(scenario));
@@ -458,6 +462,15 @@ mod tests {
         let counted =
             rendered.lines().find(|line| line.starts_with("evenkeel_exporter_lost_positions_total{"));
         assert!(lost > 0 && counted.unwrap().ends_with(&format!(" {lost}")), "{lost}: {rendered}");
+    }
+
+    #[tokio::test]
+    async fn a_gap_is_reported_before_the_exporter_reaches_it() {
+        let fixture = Fixture::new().await;
+        let replicas = std::slice::from_ref(&fixture.replica);
+        assert!(fixture.exporting.gaps(replicas).is_empty(), "a new exporter has missed nothing");
+        fixture.commit_positions([FILES.to_owned()]).await;
+        assert_eq!(fixture.exporting.gaps(replicas)[0].partitions, [1]);
     }
 
     #[tokio::test]

@@ -4,10 +4,10 @@ use evenkeel_protocol::Position;
 use evenkeel_protocol::v1::watch_event::Kind;
 
 use super::*;
-use crate::ChangesError;
 use crate::lsm::database::StateDatabase;
 use crate::lsm::failure::tests::damage_blobs;
 use crate::lsm::tree_database::TreeDatabase;
+use crate::{ChangesError, Trim};
 
 pub(super) fn reported(partition: &Partition, after: u64, prefix: &str, limit: usize) -> (String, u64) {
     let changes = partition.reader.changes(Position(after), prefix.as_bytes(), limit, usize::MAX).unwrap();
@@ -86,6 +86,50 @@ async fn only_the_newest_changes_are_kept() {
         assert_eq!(partition.reader.first_available_position(), Position(7));
         assert_eq!(reported(&partition, 6, "", 99).1, 10);
     }
+}
+
+async fn commit_position(partition: &mut Partition, exporter: &str, position: u64) {
+    let exported =
+        vec![internal::ExportedPosition { exporter: exporter.into(), position, parent_done: false }];
+    let command = internal::Command { exported, ..Default::default() };
+    partition.apply_entries(vec![entry(partition.next, command.encode_to_vec().into())]).await;
+}
+
+#[tokio::test]
+async fn unexported_changes_outlast_the_limits_on_every_replica() {
+    let exporters = vec!["fast".to_owned(), "slow".to_owned()];
+    let options = StoreOptions { changes_retained_max: 4, exporters, ..small() };
+    let (_here, store) = open_store(options.clone());
+    let mut leader = Partition::open(&store, 1);
+    leader.apply(&["put k 1"; 20]).await;
+    commit_position(&mut leader, "removed", 1).await;
+    commit_position(&mut leader, "fast", 20).await;
+    assert_eq!(leader.reader.first_available_position(), Position(1));
+    commit_position(&mut leader, "slow", 5).await;
+
+    let (_there, other) = open_store(options);
+    let follower = super::snapshots::moved(&mut leader, &other, 1).await;
+    for mut replica in [leader, follower] {
+        let sparing = Trim { bytes_max: 0, through: u64::MAX, drops_unexported: false };
+        replica.machine.trim_changes(sparing).await.unwrap();
+        assert_eq!(replica.reader.first_available_position(), Position(6));
+
+        let bytes_max = replica.reader.changes_bytes() - 1;
+        replica.machine.trim_changes(Trim { bytes_max, through: 0, drops_unexported: true }).await.unwrap();
+        assert_eq!(replica.reader.first_available_position(), Position(7));
+
+        commit_position(&mut replica, "slow", 20).await;
+        assert_eq!(replica.reader.first_available_position(), Position(17));
+    }
+}
+
+#[tokio::test]
+async fn the_system_group_keeps_nothing_for_exporters() {
+    let options = StoreOptions { changes_retained_max: 4, exporters: vec!["index".to_owned()], ..small() };
+    let (_folder, store) = open_store(options);
+    let mut group = Partition::open(&store, 0);
+    group.apply(&["put k 1"; 10]).await;
+    assert_eq!(group.reader.first_available_position(), Position(7));
 }
 
 #[tokio::test]
