@@ -18,8 +18,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::data_dir::DataDirectory;
-use crate::disk::RealDisk;
 use crate::disk::files::{has_entries, remove_dir, sync_dir};
+use crate::disk::{RealDisk, private};
 use crate::state::{OpenStoreError, StateStore};
 use crate::store_options::StoreOptions;
 use crate::type_config::GroupId;
@@ -191,7 +191,7 @@ impl Rebuild<'_> {
     async fn write_wal(&self, wipe: &BTreeSet<GroupId>) -> Result<(), RebuildError> {
         let (log, partial) = (self.data.log_directory(), self.data.partial_wal_directory());
         remove_dir(&partial).map_err(self.io())?;
-        std::fs::create_dir_all(&log).map_err(self.io())?;
+        private::create_dir(&log).map_err(self.io())?;
         let options = WalOptions { directory: partial.clone(), ..self.log.clone() };
         let written = match self.is_everything(wipe) {
             true => create_empty_wal(options).await,
@@ -216,7 +216,7 @@ impl Rebuild<'_> {
         let state = self.data.state_directory();
         if self.is_everything(wipe) {
             kept.extend(set_aside(&state).map_err(self.io())?);
-            std::fs::create_dir_all(&state).map_err(self.io())?;
+            private::create_dir(&state).map_err(self.io())?;
             return sync_dir(self.data.path()).map_err(self.io());
         }
         let store = StateStore::open(&state, self.store.clone())?;

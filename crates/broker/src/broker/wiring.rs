@@ -104,6 +104,7 @@ impl Broker {
         tasks.spawn(parts.drained.clone().persist());
         let (free_space, store) = (parts.free_space.clone(), parts.storage.store.clone());
         let exporting = parts.exporting.clone();
+        tasks.spawn(exporting.clone().restrict_files());
         tasks.spawn(
             Retention::new(options, exporting, status.clone(), store.clone(), free_space.clone()).run(),
         );

@@ -5,10 +5,13 @@
 //! A batch is synced before its position counts as exported. A crash may leave a partial line, which is
 //! truncated before the batch is written again. Full files are rotated, and beyond `files_max` the oldest is
 //! removed. If another program removes the current file, a new one is started.
+//!
+//! Only the broker's user can read the files. If `DIRECTORY` has the setgid bit, its group can too, unless the umask
+//! forbids that: the bit is how an operator, or Kubernetes' `fsGroup`, shares a directory.
 
-use std::fs::{DirBuilder, File, OpenOptions};
+use std::fs::{DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use evenkeel_protocol::{NodeId, PartitionId};
@@ -19,11 +22,13 @@ use crate::config::exporters::ExporterOptions;
 const EXTENSION: &str = "jsonl";
 /// How much of a file's end is searched for the last line feed at a time.
 const TAIL_BYTES: u64 = 64 << 10;
+const SETGID: u32 = 0o2000;
 
 /// The files of one partition.
 #[derive(Debug)]
 pub struct JsonLines {
     directory: PathBuf,
+    file_mode: u32,
     file_bytes_max: u64,
     files_max: usize,
     /// The newest file, and its size.
@@ -34,13 +39,17 @@ impl JsonLines {
     /// Continues the newest file, if there is one that is not full.
     pub fn open(options: &ExporterOptions, node: NodeId, partition: PartitionId) -> io::Result<Self> {
         let directory = Path::new(&options.directory);
-        // Only the broker's user may read records. An existing directory keeps its permissions.
+        // One that exists keeps its mode, since it may hold other programs' files.
         DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-        let directory = directory.join(format!("broker-{node}")).join(format!("partition-{partition}"));
-        std::fs::create_dir_all(&directory)?;
+        let allowed = allowed_bits(directory)?;
+        let of_broker = directory.join(format!("broker-{node}"));
+        let directory = of_broker.join(format!("partition-{partition}"));
+        DirBuilder::new().recursive(true).mode(allowed & 0o750).create(&directory)?;
+        restrict(&of_broker, allowed)?;
         let files_max = usize::try_from(options.files_max).unwrap_or(usize::MAX);
         let file_bytes_max = options.file_bytes_max;
-        let mut this = Self { directory, file_bytes_max, files_max, current: None };
+        let mut this =
+            Self { directory, file_mode: allowed & 0o640, file_bytes_max, files_max, current: None };
         if let Some(newest) = this.files()?.pop() {
             let mut file = OpenOptions::new().read(true).append(true).open(newest)?;
             let whole = end_of_last_line(&mut file)?;
@@ -73,7 +82,7 @@ impl JsonLines {
         let number = newest.map_or(batch.first.0, |newest| batch.first.0.max(newest.saturating_add(1)));
         let path = self.directory.join(file_name(number));
         // Append mode: if another program truncates the file, writing continues at its new end.
-        let file = OpenOptions::new().append(true).create_new(true).open(path)?;
+        let file = OpenOptions::new().append(true).create_new(true).mode(self.file_mode).open(path)?;
         File::open(&self.directory)?.sync_all()?;
         self.current = Some((file, 0));
         let files = self.files()?;
@@ -95,6 +104,41 @@ impl JsonLines {
         }
         files.sort();
         Ok(files)
+    }
+}
+
+/// Closes the directories that an earlier release has left open, also those of brokers that export nothing now.
+pub fn restrict_existing(directory: &Path) -> io::Result<()> {
+    if !directory.exists() {
+        return Ok(());
+    }
+    let allowed = allowed_bits(directory)?;
+    let is_of_broker =
+        |name: &str| name.strip_prefix("broker-").is_some_and(|node| node.parse::<u64>().is_ok());
+    let entries = directory.read_dir()?.flatten();
+    let of_brokers = entries.filter(|entry| entry.file_name().to_str().is_some_and(is_of_broker));
+    let results: Vec<_> = of_brokers.map(|entry| restrict(&entry.path(), allowed)).collect();
+    results.into_iter().collect()
+}
+
+/// The most that the modes below an exporter's directory may allow.
+fn allowed_bits(directory: &Path) -> io::Result<u32> {
+    Ok(if directory.metadata()?.mode() & SETGID == 0 { 0o700 } else { SETGID | 0o770 })
+}
+
+/// Takes away the permissions that are not allowed. That may fail only if the records are not open to all anyway.
+fn restrict(of_broker: &Path, allowed: u32) -> io::Result<()> {
+    let mode = of_broker.metadata()?.mode();
+    if mode & 0o077 & !allowed == 0 {
+        return Ok(());
+    }
+    let is_open_to_all = |path: &Path| path.metadata().is_ok_and(|found| found.mode() & 0o001 != 0);
+    match std::fs::set_permissions(of_broker, Permissions::from_mode(mode & allowed)) {
+        Err(error) if of_broker.ancestors().take(2).all(is_open_to_all) => Err(io::Error::other(format!(
+            "every user can read {}, and its mode cannot be changed: {error}; run `chmod o-rwx` on it",
+            of_broker.display()
+        ))),
+        _ => Ok(()),
     }
 }
 
@@ -185,9 +229,35 @@ mod tests {
         }
     }
 
+    fn set_mode(path: &Path, mode: u32) {
+        std::fs::create_dir_all(path).unwrap();
+        std::fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
+    }
+
+    fn mode_of(path: &Path) -> u32 {
+        path.metadata().unwrap().mode() & 0o777
+    }
+
+    #[test]
+    fn only_a_setgid_directory_shares_the_files_with_its_group() {
+        for (mode, expected) in [(0o755, 0o700), (0o2755, 0o750)] {
+            let directory = tempfile::tempdir().unwrap();
+            let (own, former) = (directory.path().join("broker-0"), directory.path().join("broker-7"));
+            set_mode(&own, 0o755);
+            set_mode(&former, 0o755);
+            set_mode(directory.path(), mode);
+            let mut files =
+                JsonLines::open(&options(directory.path(), 1, 1), NodeId(0), PartitionId(1)).unwrap();
+            files.add(&batch(1)).unwrap();
+            assert_eq!(mode_of(&own), expected);
+            assert_eq!(mode_of(&own.join("partition-1").join(file_name(1))) & !expected, 0);
+            restrict_existing(directory.path()).unwrap();
+            assert_eq!(mode_of(&former), expected);
+        }
+    }
+
     #[test]
     fn a_new_directory_is_private_and_an_existing_one_is_unchanged() {
-        use std::os::unix::fs::PermissionsExt;
         let directory = tempfile::tempdir().unwrap();
         let (new, old) = (directory.path().join("new"), directory.path().join("old"));
         std::fs::create_dir(&old).unwrap();

@@ -96,7 +96,9 @@ async fn run_demo(args: DemoArgs) -> Result<(), Failure> {
     let (directory, temporary) = match &args.data_dir {
         Some(directory) => (new_directory(directory)?, None),
         None => {
-            let directory = tempfile::Builder::new().prefix("evenkeel-demo-").tempdir()?;
+            let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
+            let directory =
+                tempfile::Builder::new().prefix("evenkeel-demo-").permissions(private).tempdir()?;
             (directory.path().to_owned(), Some(directory))
         }
     };

@@ -207,7 +207,8 @@ pub fn plan(args: &DevArgs) -> Result<Plan, Failure> {
     let data_dir = match &args.data_dir {
         Some(directory) => create_directory(directory)?,
         None => {
-            let directory = tempfile::Builder::new().prefix("evenkeel-dev-").tempdir();
+            let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
+            let directory = tempfile::Builder::new().prefix("evenkeel-dev-").permissions(private).tempdir();
             directory
                 .map_err(|error| {
                     Failure::new(1, format!("temporary directory: {error}; give one with --data-dir"))

@@ -5,6 +5,7 @@
 //! and stops.
 
 use std::fs::OpenOptions;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -50,7 +51,7 @@ impl ChildProcess {
     /// Starts the command with its output appended to `log`. `stop_flag` is added to the arguments: it tells
     /// the child to stop when its standard input ends.
     pub fn start(command: &CommandLine, stop_flag: &str, log: &Path) -> anyhow::Result<Self> {
-        let open = OpenOptions::new().create(true).append(true).open(log);
+        let open = OpenOptions::new().create(true).append(true).mode(0o600).open(log);
         let output = open.with_context(|| format!("log file {}", log.display()))?;
         let errors = output.try_clone().with_context(|| format!("log file {}", log.display()))?;
         let mut process = Command::new(&command.program);

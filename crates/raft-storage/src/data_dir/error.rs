@@ -48,6 +48,13 @@ pub enum DataDirectoryError {
     IdentityDamaged { path: PathBuf, source: serde_json::Error },
     #[error("data directory {path}: {source}; {}", remedy(.source))]
     Io { path: PathBuf, source: io::Error },
+    /// A directory with records is open to all users, and this one cannot change that.
+    #[error(
+        "{}: every user can read the records in it, and its mode cannot be changed: {source}; give it to the broker's user, \
+         or run `chmod o-rwx` on it or on the data directory",
+        path.display()
+    )]
+    Exposed { path: PathBuf, source: io::Error },
 }
 
 /// What the user can do to make an unusable directory usable.

@@ -27,6 +27,7 @@
 mod checked_json;
 mod error;
 mod identity;
+mod permissions;
 mod presence;
 mod rebuilding;
 mod reserve;
@@ -34,9 +35,8 @@ mod stopped;
 #[cfg(test)]
 mod tests;
 
-use std::fs::{DirBuilder, File, TryLockError};
+use std::fs::{File, TryLockError};
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use evenkeel_protocol::NodeId;
@@ -52,8 +52,8 @@ use self::identity::Identity;
 pub use self::presence::Presence;
 pub use self::rebuilding::RecoveringReplicas;
 pub use self::stopped::{Owner, StoppedDirectory};
-use crate::disk::DiskSpace;
 use crate::disk::files::{has_entries, read_if_present, remove_dir, set_flag, sync_dir};
+use crate::disk::{DiskSpace, private};
 
 const IDENTITY_FILE: &str = "identity.json";
 
@@ -87,20 +87,6 @@ pub enum ExportingPhase {
     SoftPaused,
     /// They export nothing.
     Paused,
-}
-
-/// Records are private to the user that runs the broker. An existing directory keeps the permissions its
-/// owner gave it.
-fn create_private(dir: &Path) -> io::Result<()> {
-    if dir.is_dir() {
-        return Ok(());
-    }
-    let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
-    if let Some(parent) = parent {
-        std::fs::create_dir_all(parent)?;
-    }
-    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    sync_dir(parent.unwrap_or(Path::new(".")))
 }
 
 /// A broker's data directory, locked until this is dropped.
@@ -141,7 +127,7 @@ impl DataDirectory {
         }
         remove_dir(&this.partial_wal_directory()).map_err(io)?;
         for dir in [WAL_DIR, STATE_DIR] {
-            std::fs::create_dir_all(path.join(dir)).map_err(io)?;
+            private::create_dir(&path.join(dir)).map_err(io)?;
         }
         sync_dir(&path).map_err(io)?;
         for name in [IDENTITY_FILE, LAYOUT_FILE, MAP_FILE, INVENTORY_FILE, rebuilding::REBUILDING_FILE] {
@@ -163,13 +149,8 @@ impl DataDirectory {
     ) -> Result<Self, DataDirectoryError> {
         let path = path.as_ref().to_path_buf();
         let io = |source| DataDirectoryError::Io { path: path.clone(), source };
-        create_private(&path).map_err(io)?;
-        let lock = File::options()
-            .create(true)
-            .truncate(false)
-            .write(true)
-            .open(path.join(LOCK_FILE))
-            .map_err(io)?;
+        permissions::create(&path).map_err(io)?;
+        let lock = private::writing().open(path.join(LOCK_FILE)).map_err(io)?;
         match lock.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => return Err(DataDirectoryError::Locked { path }),
@@ -197,6 +178,7 @@ impl DataDirectory {
             let found = identity.partitions;
             return Err(DataDirectoryError::OtherPartitions { path, found, expected: partitions });
         }
+        permissions::restrict_data(&path)?;
         Ok(Self { path, identity: Mutex::new(identity), space: None, _lock: lock })
     }
 

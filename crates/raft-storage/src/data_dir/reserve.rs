@@ -11,7 +11,7 @@ pub(super) fn keep(path: &Path, bytes: u64) -> io::Result<()> {
     if bytes == 0 {
         return remove_file(path);
     }
-    let file = File::options().create(true).truncate(false).write(true).open(path)?;
+    let file = crate::disk::private::writing().open(path)?;
     let before = file.metadata()?.len();
     let kept = rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes);
     if kept.is_err() {

@@ -26,6 +26,26 @@ fn only_a_new_directory_is_made_private() {
 }
 
 #[test]
+fn records_are_private_in_a_directory_that_is_open_to_all() {
+    use std::os::unix::fs::PermissionsExt;
+    let dir = tempfile::tempdir().unwrap();
+    let mode = |name: &str| dir.path().join(name).metadata().unwrap().permissions().mode() & 0o777;
+    let open_to_all = |name: &str| {
+        std::fs::create_dir_all(dir.path().join(name)).unwrap();
+        std::fs::set_permissions(dir.path().join(name), PermissionsExt::from_mode(0o755)).unwrap();
+    };
+    open_to_all(".");
+    drop(DataDirectory::open(dir.path(), "c", 1, 12).unwrap());
+    assert_eq!(["log", "state", "identity.json", "lock"].map(mode), [0o700, 0o700, 0o600, 0o600]);
+
+    let ours = ["log", "state", "log.replaced-1", "state.replaced-2", "replaced-1/log"];
+    let others = ["backups", "log.of-another-program"];
+    ours.into_iter().chain(others).for_each(open_to_all);
+    drop(DataDirectory::open(dir.path(), "c", 1, 12).unwrap());
+    assert_eq!((ours.map(mode), others.map(mode)), ([0o700; 5], [0o755; 2]));
+}
+
+#[test]
 fn drained_flag_survives_restarts() {
     let dir = tempfile::tempdir().unwrap();
     let open = || DataDirectory::open(dir.path(), "c", 1, 12).unwrap();

@@ -4,10 +4,12 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 
+use super::private;
+
 /// Writes the file under a temporary name, syncs and renames it, so that it appears complete or not at all.
 pub(crate) fn write_atomically(dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
     let unfinished = dir.join(format!("{name}.new"));
-    let mut file = File::create(&unfinished)?;
+    let mut file = private::writing().truncate(true).open(&unfinished)?;
     file.write_all(content)?;
     file.sync_all()?;
     std::fs::rename(&unfinished, dir.join(name))?;
@@ -18,7 +20,7 @@ pub(crate) fn write_atomically(dir: &Path, name: &str, content: &[u8]) -> io::Re
 pub(crate) fn set_flag(dir: &Path, name: &str, set: bool) -> io::Result<()> {
     let path = dir.join(name);
     if set {
-        File::create(path)?;
+        private::writing().truncate(true).open(path)?;
     } else {
         remove_file(&path)?;
     }

@@ -6,6 +6,7 @@
 pub(crate) mod files;
 pub(crate) mod gradual_release;
 mod journal;
+pub(crate) mod private;
 pub(crate) mod rescue;
 mod space;
 
@@ -107,7 +108,7 @@ impl Disk for RealDisk {
         if directory.is_dir() {
             return Ok(());
         }
-        std::fs::create_dir_all(directory)?;
+        private::create_dir(directory)?;
         match directory.parent() {
             Some(parent) if !parent.as_os_str().is_empty() => self.sync_directory(parent),
             _ => Ok(()),
@@ -126,7 +127,7 @@ impl Disk for RealDisk {
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-        let open = || OpenOptions::new().read(true).write(true).create(true).truncate(true).open(path);
+        let open = || private::writing().read(true).truncate(true).open(path);
         Ok(Arc::new(wait_for_fd(open)?))
     }
 

@@ -1,7 +1,9 @@
 //! The support bundle. It holds no records, keys or tokens: only the admin API's documents, the gateway's
 //! metrics, and the variables that are set. Anything that still looks like a secret is redacted.
 
+use std::fs::{File, Permissions};
 use std::io::Write;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 use evenkeel_admin::client::cluster_api::ClusterApi;
@@ -59,8 +61,18 @@ pub async fn write(
     let secrets = secrets(connection);
     let archive = packed(files.iter().map(|(file, text)| (file.as_str(), scrubbed(text, &secrets))));
     let archive = archive.map_err(|error| Failure::failed(format!("the archive: {error}")))?;
-    std::fs::write(path, archive)
+    write_private(path, &archive)
         .map_err(|error| Failure::failed(format!("--bundle {}: {error}; name another file", path.display())))
+}
+
+/// The audit log and the topology are not for every user of the machine. The path may also be a pipe or a device.
+fn write_private(path: &Path, content: &[u8]) -> std::io::Result<()> {
+    let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+    if file.metadata()?.is_file() {
+        // For a file that existed. Some file systems have no modes.
+        let _ = file.set_permissions(Permissions::from_mode(0o600));
+    }
+    file.write_all(content)
 }
 
 fn program() -> Value {
@@ -210,6 +222,14 @@ mod tests {
         );
         let expected = "EVENKEEL_EXPORTERS=(removed)\nEVENKEEL_GATEWAY=a:1\nEVENKEEL_TOKEN_FILE=(removed)\n";
         assert_eq!(variables, expected);
+    }
+
+    #[test]
+    fn the_archive_is_private_although_its_file_was_not() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::set_permissions(&file, Permissions::from_mode(0o644)).unwrap();
+        write_private(file.path(), b"archive").unwrap();
+        assert_eq!(file.path().metadata().unwrap().permissions().mode() & 0o777, 0o600);
     }
 
     #[test]

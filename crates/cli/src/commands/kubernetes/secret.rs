@@ -184,7 +184,9 @@ fn missing(present: &Files, args: &SecretArgs, now: SystemTime) -> Result<Files,
 }
 
 fn missing_certificates(present: &Files, args: &SecretArgs, now: SystemTime) -> Result<Files, Failure> {
-    let directory = tempfile::tempdir()?;
+    // It gets the CA's key.
+    let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
+    let directory = tempfile::Builder::new().permissions(private).tempdir()?;
     let mut written = Vec::new();
     let ca = if present.contains_key("ca.crt") {
         for key in ["ca.crt", "ca.key", "broker.crt", "gateway.crt"] {
