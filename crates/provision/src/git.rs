@@ -50,6 +50,11 @@ pub fn tracks(folder: &Path, pattern: &str) -> bool {
     output(folder, &["ls-files", "--", pattern]).is_some_and(|files| !files.is_empty())
 }
 
+/// Whether `git add` leaves this file out: it is ignored, and not tracked.
+pub fn ignores(folder: &Path, file: &str) -> bool {
+    output(folder, &["check-ignore", "--quiet", "--", file]).is_some()
+}
+
 /// The files with this pattern that git does not track, whether they are ignored or new.
 pub fn untracked(folder: &Path, pattern: &str) -> Vec<String> {
     lines(folder, &["--glob-pathspecs", "ls-files", "--others", "--", pattern])

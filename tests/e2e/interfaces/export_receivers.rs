@@ -117,6 +117,14 @@ async fn credentials_come_from_files_are_reread_and_are_never_shown() {
     let printed = String::from_utf8(printed.stdout).unwrap();
     assert!(printed.contains("headers_file") && !printed.contains("s3cret"), "{printed}");
 
+    let in_url = r#"[{ name = "hook", kind = "http", url = "http://me:s3cret@127.0.0.1:1/?key=s3cret" }]"#;
+    for format in ["table", "json"] {
+        let printed =
+            evenkeel(["config", "print", "broker", "--exporters", in_url, "--output", format]).await;
+        let printed = String::from_utf8(printed.stdout).unwrap();
+        assert!(printed.contains("@127.0.0.1:1/") && !printed.contains("s3cret"), "{printed}");
+    }
+
     write_secret(&headers, "key-s3cret");
     let refused = evenkeel(["config", "validate", "broker", "--config", &config]).await;
     let error = String::from_utf8(refused.stderr).unwrap();

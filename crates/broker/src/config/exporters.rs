@@ -20,6 +20,8 @@ const FILE_BYTES_MIN: u64 = 4_096;
 const FILE_BYTES_MAX: u64 = 1 << 40;
 const BATCH_RECORDS_MAX: usize = 10_000;
 const BATCH_BYTES_MAX: usize = 16 << 20;
+/// Stands for the parts of a URL that are not shown.
+const REMOVED: &str = "(removed)";
 
 /// One exporter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,6 +64,14 @@ pub struct ExporterOptions {
 }
 
 impl ExporterOptions {
+    /// Removes all of the URL but its scheme, host and port, since a user, a path or a query may be secret. Settings
+    /// from which something was removed are invalid, so they cannot be used by mistake.
+    pub fn redact(&mut self) {
+        if !self.url.is_empty() {
+            self.url = redacted(&self.url).unwrap_or_else(|| REMOVED.to_owned());
+        }
+    }
+
     /// Reads `ca_file`, and returns a dialer that trusts it.
     pub(crate) fn dialer(&self) -> Result<Dialer, ClientTlsError> {
         match self.ca_file.as_str() {
@@ -80,6 +90,21 @@ impl ExporterOptions {
             .parse::<Uri>()
             .is_ok_and(|url| url.authority().is_some_and(|host| host.as_str().contains('@')))
     }
+}
+
+/// `None` if the host cannot be told from the rest.
+fn redacted(url: &str) -> Option<String> {
+    let (scheme, rest) = url.split_once("://").filter(|(scheme, _)| ["http", "https"].contains(scheme))?;
+    let (authority, target) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+    // A password with an unescaped slash ends the authority early.
+    if target.contains('@') {
+        return None;
+    }
+    let address = authority
+        .rsplit_once('@')
+        .map_or_else(|| authority.to_owned(), |(_, host)| format!("{REMOVED}@{host}"));
+    let target = if ["", "/"].contains(&target) { target.to_owned() } else { format!("/{REMOVED}") };
+    Some(format!("{scheme}://{address}{target}"))
 }
 
 /// Where an exporter's records go.
@@ -183,6 +208,10 @@ fn check_one(exporter: &ExporterOptions) -> Result<(), OptionsError> {
         ExporterKind::Http if !exporter.directory.is_empty() => {
             return Err(refuse("http", of("has a directory"), "remove it, or set kind to \"json-lines\""));
         }
+        ExporterKind::Http if exporter.url.contains(REMOVED) => {
+            let problem = of("has a url that `evenkeel config print` has shortened");
+            return Err(refuse("http", problem, "write the whole URL"));
+        }
         // The URL is not shown: it may have a password in it.
         ExporterKind::Http => {
             let uri: Option<Uri> = exporter.url.parse().ok();
@@ -234,6 +263,27 @@ mod tests {
     fn parsed(text: &str) -> Result<(), String> {
         let options: crate::config::Options = toml::from_str(text).map_err(|error| error.to_string())?;
         check(&options.exporters).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_redacted_url_has_no_secret_and_cannot_be_used() {
+        for (url, expected) in [
+            ("https://host:8443/", "https://host:8443/"),
+            ("http://[::1]", "http://[::1]"),
+            ("https://me:s3cret@host/", "https://(removed)@host/"),
+            ("https://me:s3@cret@host:1", "https://(removed)@host:1"),
+            ("https://host/hooks/s3cret", "https://host/(removed)"),
+            ("https://host?key=s3cret", "https://host/(removed)"),
+            ("https://me:s3/cret@host/", "(removed)"),
+            ("me:s3cret@host", "(removed)"),
+        ] {
+            let mut exporter: ExporterOptions =
+                toml::from_str(&format!("name = 'a'\nkind = 'http'\nurl = '{url}'")).unwrap();
+            exporter.redact();
+            assert_eq!(exporter.url, expected);
+            let is_refused = check_one(&exporter).is_err_and(|error| error.to_string().contains("shortened"));
+            assert_eq!(is_refused, url != expected, "{url}");
+        }
     }
 
     #[test]

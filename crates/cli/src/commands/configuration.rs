@@ -8,6 +8,7 @@ use clap::{Args, Subcommand};
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::note;
+use evenkeel_broker::config::exporters::ExporterOptions;
 use evenkeel_input::read_text;
 use evenkeel_settings::zeebe::{self, Conversion};
 use evenkeel_settings::{FILE_BYTES_MAX, Settings, SettingsArgs, environment, render};
@@ -70,7 +71,11 @@ impl<T: Settings> Sources<T> {
 
 pub fn run(action: &Action) -> Result<(), Failure> {
     match action {
-        Action::Print(Server::Broker(sources)) => rendered(&sources.load()?, sources.output),
+        Action::Print(Server::Broker(sources)) => {
+            let mut settings = sources.load()?;
+            settings.exporters.iter_mut().for_each(ExporterOptions::redact);
+            rendered(&settings, sources.output)
+        }
         Action::Print(Server::Gateway(sources)) => rendered(&sources.load()?, sources.output),
         Action::Validate(Server::Broker(sources)) => {
             report_validation("broker", sources.load()?.check(), sources.output)

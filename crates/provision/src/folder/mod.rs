@@ -1,5 +1,6 @@
 //! The folder of `evenkeel init`, which describes a cluster. Saving it rewrites all that is derived from it.
 
+mod exporter_urls;
 mod settings;
 mod tokens;
 

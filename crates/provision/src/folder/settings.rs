@@ -1,6 +1,6 @@
 //! The settings of a folder's brokers: those that follow from `cluster.toml`, with the operator's over them.
 
-use super::{Folder, INVENTORY, SETTINGS, SOURCES};
+use super::{Folder, INVENTORY, SETTINGS, SOURCES, exporter_urls};
 use crate::broker::{Check, Ports, Settings};
 use crate::error::Error;
 use crate::settings_file::{self, Keys, MEMBERSHIP};
@@ -57,6 +57,8 @@ impl Folder {
     pub(super) fn settings(&self, node: u64, ports: &[Ports]) -> Result<String, Error> {
         let mut keys = self.inventory.settings(node, ports);
         keys.extend(self.settings_of(node)?);
+        exporter_urls::check_not_committed(&self.given)?;
+        exporter_urls::insert(&self.given, &mut keys)?;
         let text = settings_file::render(&keys);
         self.load(&text, Check::Values)?;
         Ok(text)
