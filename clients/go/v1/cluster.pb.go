@@ -976,9 +976,13 @@ type TopologyResponse struct {
 	ClusterVersion string          `protobuf:"bytes,10,opt,name=cluster_version,json=clusterVersion,proto3" json:"cluster_version,omitempty"`
 	Disagreements  []*Disagreement `protobuf:"bytes,11,rep,name=disagreements,proto3" json:"disagreements,omitempty"`
 	// Absent while unknown. Its changes cause no event, so a watcher knows it only as of the last snapshot.
-	SystemGroup   *SystemGroup `protobuf:"bytes,12,opt,name=system_group,json=systemGroup,proto3" json:"system_group,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	SystemGroup *SystemGroup `protobuf:"bytes,12,opt,name=system_group,json=systemGroup,proto3" json:"system_group,omitempty"`
+	// The ports on which this gateway serves the HTTP API and monitoring. A proxy may offer them at other ones. 0 in
+	// the snapshots of a watch.
+	ApiPort        uint32 `protobuf:"varint,13,opt,name=api_port,json=apiPort,proto3" json:"api_port,omitempty"`
+	MonitoringPort uint32 `protobuf:"varint,14,opt,name=monitoring_port,json=monitoringPort,proto3" json:"monitoring_port,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *TopologyResponse) Reset() {
@@ -1093,6 +1097,20 @@ func (x *TopologyResponse) GetSystemGroup() *SystemGroup {
 		return x.SystemGroup
 	}
 	return nil
+}
+
+func (x *TopologyResponse) GetApiPort() uint32 {
+	if x != nil {
+		return x.ApiPort
+	}
+	return 0
+}
+
+func (x *TopologyResponse) GetMonitoringPort() uint32 {
+	if x != nil {
+		return x.MonitoringPort
+	}
+	return 0
 }
 
 // The Raft group that stores rebalances, drains and the audit log. Without a quorum, those are refused.
@@ -1336,7 +1354,7 @@ const file_evenkeel_v1_cluster_proto_rawDesc = "" +
 	"\x05epoch\x18\x05 \x01(\v2\x12.evenkeel.v1.EpochR\x05epochB\t\n" +
 	"\a_leaderB\n" +
 	"\n" +
-	"\b_primary\"\xb5\x04\n" +
+	"\b_primary\"\xf9\x04\n" +
 	"\x10TopologyResponse\x12-\n" +
 	"\abrokers\x18\x01 \x03(\v2\x13.evenkeel.v1.BrokerR\abrokers\x126\n" +
 	"\n" +
@@ -1353,7 +1371,9 @@ const file_evenkeel_v1_cluster_proto_rawDesc = "" +
 	"\x0fcluster_version\x18\n" +
 	" \x01(\tR\x0eclusterVersion\x12?\n" +
 	"\rdisagreements\x18\v \x03(\v2\x19.evenkeel.v1.DisagreementR\rdisagreements\x12;\n" +
-	"\fsystem_group\x18\f \x01(\v2\x18.evenkeel.v1.SystemGroupR\vsystemGroup\"z\n" +
+	"\fsystem_group\x18\f \x01(\v2\x18.evenkeel.v1.SystemGroupR\vsystemGroup\x12\x19\n" +
+	"\bapi_port\x18\r \x01(\rR\aapiPort\x12'\n" +
+	"\x0fmonitoring_port\x18\x0e \x01(\rR\x0emonitoringPort\"z\n" +
 	"\vSystemGroup\x12\x1b\n" +
 	"\x06leader\x18\x01 \x01(\x04H\x00R\x06leader\x88\x01\x01\x12\x1a\n" +
 	"\breplicas\x18\x02 \x03(\x04R\breplicas\x12'\n" +

@@ -308,12 +308,13 @@ fn threads(command: &mut Command) -> usize {
 }
 
 async fn run(cli: Cli, matches: &ArgMatches) -> Result<(), Failure> {
+    let connection = cli.connection.with_sources(matches);
     // Only commands that talk to a cluster use the context.
     if !matches.subcommand_name().is_some_and(suggestions::uses_a_cluster) {
-        return run_command(cli.command, &cli.connection).await;
+        return run_command(cli.command, &connection).await;
     }
     suggestions::repeat_flags(Connection::typed_flags(matches));
-    let connection = cli.connection.with_context(matches).map_err(|failure| match &cli.command {
+    let connection = connection.with_context(matches).map_err(|failure| match &cli.command {
         Command::Check(args) => args.refused(failure),
         _ => failure,
     })?;

@@ -5,12 +5,13 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::ArgMatches;
+use evenkeel_admin::client::cluster_api::ClusterApi;
 use evenkeel_admin::client::connection::Connection;
-use evenkeel_admin::failure::Failure;
+use evenkeel_admin::failure::{EXIT_USAGE, Failure};
 use evenkeel_admin::output::target;
 use evenkeel_protocol::v3::HistoryRequest;
-use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use tokio::time::timeout;
 
 /// After this long, the address stands for the name.
@@ -42,36 +43,73 @@ fn port_of(matches: &ArgMatches, is_terminal: bool) -> Option<Port> {
     }
 }
 
-/// Asks every gateway, because the command may use any. Fails if they name different clusters.
+/// What one gateway says about its cluster. The name and the UUID are empty if it does not tell them.
+struct Identity {
+    address: String,
+    name: String,
+    uuid: String,
+}
+
+async fn ask_grpc(connection: &Connection, address: &str, wants_uuid: bool) -> Result<Identity, Failure> {
+    let client = Connection { gateway: vec![address.to_owned()], ..connection.clone() }.client().await?;
+    let uuid = async { if wants_uuid { client.topology().await.ok() } else { None } };
+    let (history, topology) = tokio::join!(client.history(HistoryRequest::default()), uuid);
+    let uuid = topology.map(|topology| topology.cluster_uuid).unwrap_or_default();
+    Ok(Identity { address: address.to_owned(), name: history?.cluster_name, uuid })
+}
+
+async fn ask_http(api: ClusterApi, wants_uuid: bool) -> Result<Identity, Failure> {
+    let address = api.base().await?;
+    let uuid = async { if wants_uuid { api.cluster_uuid().await.ok() } else { None } };
+    let (health, uuid) = tokio::join!(api.health(), uuid);
+    Ok(Identity { address, name: health?.cluster_name.unwrap_or_default(), uuid: uuid.unwrap_or_default() })
+}
+
+/// Asks every gateway, because the command may use any. Fails if they belong to different clusters.
 pub async fn announce(matches: &ArgMatches, connection: &Connection) -> Result<(), Failure> {
     let Some(port) = port_of(matches, std::io::stderr().is_terminal()) else { return Ok(()) };
-    let addresses = if port == Port::Grpc { connection.gateway.clone() } else { connection.apis() };
-    let ask = |address: String| async move {
-        let one =
-            Connection { gateway: vec![address.clone()], api: Some(address.clone()), ..connection.clone() };
-        let name = match port {
-            Port::Grpc => one.client().await?.history(HistoryRequest::default()).await?.cluster_name,
-            Port::Http => one.cluster_api()?.health().await?.cluster_name.unwrap_or_default(),
-        };
-        Ok::<_, Failure>((name, address))
-    };
-    let mut asked = addresses.iter().cloned().map(ask).collect::<FuturesUnordered<_>>();
-    let mut names = BTreeMap::new();
-    while let Ok(Some(found)) =
-        timeout(if names.is_empty() { TIMEOUT } else { OTHERS_TIMEOUT }, asked.next()).await
+    let mut asked = FuturesUnordered::new();
+    if port == Port::Grpc {
+        for address in &connection.gateway {
+            asked.push(ask_grpc(connection, address, connection.gateway.len() > 1).boxed_local());
+        }
+    } else {
+        let apis = connection.cluster_api()?.of_each_gateway();
+        let are_several = apis.len() > 1;
+        asked.extend(apis.into_iter().map(|api| ask_http(api, are_several).boxed_local()));
+    }
+    let mut found = Vec::new();
+    while let Ok(Some(response)) =
+        timeout(if found.is_empty() { TIMEOUT } else { OTHERS_TIMEOUT }, asked.next()).await
     {
-        names.extend(found.ok().filter(|(name, _)| !name.is_empty()));
+        match response {
+            Ok(identity) => found.push(identity),
+            // One API is another cluster's, and the command would fail over to the next.
+            Err(failure) if port == Port::Http && failure.code == EXIT_USAGE => return Err(failure),
+            Err(_) => {}
+        }
     }
-    if names.len() > 1 {
-        let found: Vec<_> =
-            names.iter().map(|(name, address)| format!("{address} is of cluster {name}")).collect();
-        return Err(Failure::usage(format!(
-            "{}; nothing was changed. Name only one cluster's gateways, with --gateway and --api or in the context",
-            found.join(", and ")
-        )));
-    }
-    target::announce(names.keys().next().map(String::as_str), &addresses, connection.context.as_deref());
+    refuse_several(found.iter().map(|one| (&one.name, &one.address)))?;
+    refuse_several(found.iter().map(|one| (&one.uuid, &one.address)))?;
+    let name = found.iter().map(|one| one.name.as_str()).find(|name| !name.is_empty());
+    let uses_named_api = port == Port::Http && connection.api.is_some();
+    let addresses = if uses_named_api { connection.apis() } else { connection.gateway.clone() };
+    target::announce(name, &addresses, connection.context.as_deref());
     Ok(())
+}
+
+/// Takes a name or UUID with each address.
+fn refuse_several<'a>(clusters: impl Iterator<Item = (&'a String, &'a String)>) -> Result<(), Failure> {
+    let clusters: BTreeMap<_, _> = clusters.filter(|(cluster, _)| !cluster.is_empty()).collect();
+    if clusters.len() < 2 {
+        return Ok(());
+    }
+    let found: Vec<_> =
+        clusters.iter().map(|(cluster, address)| format!("{address} is of cluster {cluster}")).collect();
+    Err(Failure::usage(format!(
+        "{}; nothing was changed. Name only one cluster's gateways, with --gateway and --api or in the context",
+        found.join(", and ")
+    )))
 }
 
 #[cfg(test)]

@@ -27,6 +27,7 @@ use crate::limit::HTTP_CONNECTIONS;
 use crate::memory::Memory;
 use crate::metric_definitions::{self, RecorderError, install_recorder, run_upkeep};
 use crate::options::{Options, OptionsError, bound};
+use crate::topology::service::HttpPorts;
 use crate::wiring::Wired;
 
 /// How long requests in flight may take once the gateway has been asked to stop.
@@ -261,7 +262,9 @@ impl Gateway {
         let may_serve = stopping.child_token();
         wired.background.spawn_on(exchange.task(may_serve.clone()), &control);
 
-        let routes = grpc_server::routes(&wired, &health, options.message_bytes_max(), &stopping)?;
+        let http_ports = HttpPorts { api: addresses.api.port(), monitoring: addresses.monitoring.port() };
+        let routes =
+            grpc_server::routes(&wired, &health, http_ports, options.message_bytes_max(), &stopping)?;
         let connections_max = bound(options.limits.connections_max);
         let connections = Connections::new(grpc, connections_max + RESERVED_CONNECTIONS)
             .http2(security.grpc(), stopping.clone().cancelled_owned());

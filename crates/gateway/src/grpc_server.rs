@@ -43,7 +43,7 @@ use crate::reconnects::Reconnects;
 use crate::records::service::RecordsService;
 use crate::refusals::Refusal;
 use crate::request_counts::Count;
-use crate::topology::service::TopologyService;
+use crate::topology::service::{HttpPorts, TopologyService};
 use crate::wiring::Wired;
 use crate::{access, grpc_errors, reflection};
 
@@ -74,6 +74,7 @@ const HISTORY_REQUEST_BYTES_MAX: usize = 32 << 10;
 pub(crate) fn routes(
     wired: &Wired,
     health: &HealthReporter,
+    http_ports: HttpPorts,
     message_bytes_max: usize,
     stopping: &CancellationToken,
 ) -> Result<Routes, ReflectionError> {
@@ -81,6 +82,7 @@ pub(crate) fn routes(
     let bodies = router.usage.budget(REQUEST_BYTES, router.memory.arriving);
     let topology = || TopologyService {
         topology: router.topology.clone(),
+        http_ports,
         store: wired.http.store.clone(),
         recording: Semaphore::new(1),
         responses: records.responses.clone(),

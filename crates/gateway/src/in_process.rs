@@ -81,7 +81,7 @@ impl InProcess {
         let HttpState { topology, leaving, stopping, .. } = wired.http.clone();
         let health = HealthReporter::new();
         wired.background.spawn(report_health(health.clone(), topology, leaving.clone(), stopping.clone()));
-        let routes = grpc_server::routes(&wired, &health, message_bytes_max, &stopping)?;
+        let routes = grpc_server::routes(&wired, &health, Default::default(), message_bytes_max, &stopping)?;
         let mut serving = JoinSet::new();
         serving.spawn(grpc_server::serve(
             routes,

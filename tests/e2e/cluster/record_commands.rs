@@ -164,6 +164,30 @@ async fn a_prefix_is_counted_and_deleted() {
     assert!(cluster.client().get("c/000000", Consistency::Linearizable).await.unwrap().is_some());
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_named_gateway_decides_the_cluster() {
+    let (named, other) = tokio::join!(small_cluster(), small_cluster());
+    let is_paused = async |cluster: &Cluster| {
+        let ownership = http(Method::GET, &cluster.api("/ESCManager/internal/ownership")).await;
+        ownership.unwrap().json()["paused"] == true
+    };
+    let (grpc, api, others_api) = (gateway(&named), named.api(""), other.api(""));
+    // Each of these runs with the other cluster's variables.
+    for line in [
+        format!("EVENKEEL_GATEWAY={grpc} evenkeel pause"),
+        format!("evenkeel pause --gateway {grpc} --api {others_api}"),
+        format!("evenkeel put k v --api {api}"),
+    ] {
+        let (_, reported) = ends(&other, &line, 2).await;
+        assert!(reported.contains("belongs to the cluster"), "{line}: {reported}");
+    }
+    printed(&other, &format!("evenkeel pause --gateway {grpc}")).await;
+    assert_eq!((is_paused(&named).await, is_paused(&other).await), (true, false));
+    printed(&other, &format!("env -u EVENKEEL_API evenkeel resume --gateway {grpc}")).await;
+    assert!(!is_paused(&named).await);
+    ends(&other, "evenkeel get k", 1).await;
+}
+
 /// Lists this many records as a table, and returns the command's peak memory in KiB shortly before its end.
 fn peak_kib_of_list(cluster: &Cluster, records: usize) -> u64 {
     // These rows overfill the pipe, so the process still runs when it is measured.

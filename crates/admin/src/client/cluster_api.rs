@@ -25,7 +25,9 @@ use serde_json::{Value, json};
 
 use crate::client::errors::{accepted, lacks_route, missing_route, reject_proxy_error};
 use crate::client::http::{Http, HttpResponse, join};
+use crate::client::ports::{Endpoint, Locator};
 use crate::failure::{EXIT_AUTH, Failure};
+use crate::polling::with_timeout;
 
 /// The console, which every gateway serves without authentication.
 const PAGE_PATH: &str = "/";
@@ -42,7 +44,9 @@ const OWNERSHIP_PATH: &str = "/ESCManager/internal/ownership";
 #[derive(Clone, Debug)]
 pub struct ClusterApi {
     http: Http,
-    bases: Arc<[String]>,
+    bases: Arc<[Endpoint]>,
+    /// Absent if the URLs are used as they are.
+    locator: Option<Arc<Locator>>,
     /// Index of the current gateway, modulo their number.
     index: Arc<AtomicUsize>,
 }
@@ -50,12 +54,50 @@ pub struct ClusterApi {
 impl ClusterApi {
     /// `bases` are the URLs of the gateways' API ports, at least one.
     pub fn new(http: Http, bases: Vec<String>) -> Self {
-        Self { http, bases: bases.into(), index: Arc::default() }
+        Self {
+            http,
+            bases: bases.into_iter().map(Endpoint::at).collect(),
+            locator: None,
+            index: Arc::default(),
+        }
     }
 
-    fn url(&self, index: usize, path: &str) -> String {
-        let base = self.bases.get(index % self.bases.len().max(1)).map_or("", String::as_str);
-        join(base, path)
+    /// Each port is located and checked when it is first needed, so that a command can wait for its gateways.
+    pub(super) fn locating(locator: Locator, bases: Vec<Endpoint>) -> Self {
+        let http = locator.http.clone();
+        Self { http, bases: bases.into(), locator: Some(Arc::new(locator)), index: Arc::default() }
+    }
+
+    /// A client of each gateway alone.
+    pub fn of_each_gateway(&self) -> Vec<Self> {
+        let alone =
+            |base: &Endpoint| Self { bases: [base.clone()].into(), index: Arc::default(), ..self.clone() };
+        self.bases.iter().map(alone).collect()
+    }
+
+    /// The URL of the current gateway's API.
+    pub async fn base(&self) -> Result<String, Failure> {
+        self.base_at(self.index.load(Relaxed)).await
+    }
+
+    /// Locates one gateway's API, so that the next request need not.
+    pub async fn locate(&self) -> Result<(), Failure> {
+        if self.locator.is_some() {
+            self.base_at(self.responsive_gateway().await?).await?;
+        }
+        Ok(())
+    }
+
+    async fn base_at(&self, index: usize) -> Result<String, Failure> {
+        match (self.bases.get(index % self.bases.len().max(1)), &self.locator) {
+            (Some(base), Some(locator)) => locator.url(base).await,
+            (Some(base), None) => Ok(base.presumed()),
+            (None, _) => Err(Failure::usage("no gateway is named; give --gateway or --api")),
+        }
+    }
+
+    async fn url(&self, index: usize, path: &str) -> Result<String, Failure> {
+        Ok(join(&self.base_at(index).await?, path))
     }
 
     /// Switches to the next gateway.
@@ -82,7 +124,7 @@ impl ClusterApi {
             return Ok(index);
         }
         let probe = |index| async move {
-            let url = self.url(index, PAGE_PATH);
+            let url = self.url(index, PAGE_PATH).await?;
             self.http
                 .send(&Method::HEAD, &url, None)
                 .await
@@ -110,7 +152,7 @@ impl ClusterApi {
 
     /// Sends a request to a responsive gateway. The reply may be an error.
     async fn send(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Reply, Failure> {
-        let url = self.url(self.responsive_gateway().await?, path);
+        let url = self.url(self.responsive_gateway().await?, path).await?;
         let response = reject_proxy_error(&method, &url, self.http.send(&method, &url, body).await?)?;
         Ok(Reply { url, response })
     }
@@ -204,11 +246,21 @@ impl ClusterApi {
         }
         let http = &self.http.with_timeout(timeout);
         let ask = |index: usize| async move {
-            let url = self.url(index, "/v1/health");
+            let base = with_timeout(2 * timeout, self.base_at(index)).await.ok()?;
+            let url = join(&base, "/v1/health");
             let reply = Reply { response: http.get(&url).await.ok()?, url };
-            Some((self.bases[index].clone(), reply.accepted().ok()?.read().ok()?))
+            Some((base, reply.accepted().ok()?.read().ok()?))
         };
-        futures::future::join_all((0..self.bases.len()).map(ask)).await.into_iter().flatten().collect()
+        let verdicts = futures::future::join_all((0..self.bases.len()).map(ask)).await;
+        let mut verdicts: Vec<(String, _)> = verdicts.into_iter().flatten().collect();
+        verdicts.dedup_by(|one, other| one.0 == other.0);
+        verdicts
+    }
+
+    /// Empty while the gateway does not know it.
+    pub async fn cluster_uuid(&self) -> Result<String, Failure> {
+        let uuid = self.get("/v2/topology").await?.field("clusterId")?;
+        Ok(uuid.as_ref().and_then(Value::as_str).unwrap_or_default().to_owned())
     }
 
     /// Every broker.
@@ -229,7 +281,8 @@ impl ClusterApi {
     /// Like [`Self::restart_risk`], for a caller that stops the broker if that is safe: for a moment, other
     /// callers then see it as stopping. A caller without the role `operate` gets a plain query.
     pub async fn reserve_restart(&self, node: u64) -> Result<(RestartRisk, Value), Failure> {
-        let url = self.url(self.responsive_gateway().await?, &format!("{BROKERS_PATH}/{node}/restart-risk"));
+        let path = format!("{BROKERS_PATH}/{node}/restart-risk");
+        let url = self.url(self.responsive_gateway().await?, &path).await?;
         let response = self.http.send(&Method::POST, &url, None).await?;
         if response.status == StatusCode::FORBIDDEN {
             return self.restart_risk(node).await;

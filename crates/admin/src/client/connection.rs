@@ -7,18 +7,16 @@ use std::path::{Path, PathBuf};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args};
 use evenkeel_client::{Client, ClientTls, Options, Token};
+use futures::future::select_ok;
 use tokio::runtime::Handle;
 
 use crate::GATEWAY_DEFAULT;
 use crate::client::address::{host_of, with_default_port};
 use crate::client::cluster_api::ClusterApi;
 use crate::client::http::{Http, traceparent};
+use crate::client::ports::{Check, Endpoint, Found, Locator, Port, Source, Sources};
 use crate::failure::Failure;
 use crate::output::suggestions::flag;
-
-/// Default ports of a gateway's API and metrics.
-const API_PORT: u16 = 8080;
-const MONITORING_PORT: u16 = 9600;
 
 #[derive(Args, Clone, Debug)]
 #[cfg_attr(any(test, feature = "testing"), derive(Default))]
@@ -36,10 +34,10 @@ pub struct Connection {
         value_parser = |address: &str| Ok::<_, Infallible>(with_default_port(address))
     )]
     pub gateway: Vec<String>,
-    /// Gateway's HTTP API; separate several with commas for failover [default: port 8080 on each gateway's host, with failover]
+    /// Gateway's HTTP API; separate several with commas for failover [default: that of each gateway]
     #[arg(long, global = true, env = "EVENKEEL_API", value_name = "URL")]
     pub api: Option<String>,
-    /// Gateway's monitoring port [default: port 9600 on the first gateway's host]
+    /// Gateway's monitoring port [default: that of the first gateway]
     #[arg(long, global = true, env = "EVENKEEL_MONITORING", value_name = "URL")]
     pub monitoring: Option<String>,
     /// Use TLS, and trust gateway certificates issued by this CA (PEM)
@@ -67,9 +65,25 @@ pub struct Connection {
     /// File with a bearer token, which may be replaced at any time; must not be world-readable
     #[arg(long, global = true, env = "EVENKEEL_TOKEN_FILE", value_name = "FILE")]
     pub token_file: Option<PathBuf>,
+    #[arg(skip)]
+    pub sources: Sources,
+    #[arg(skip)]
+    pub found: Found,
 }
 
 impl Connection {
+    /// Records which addresses were typed, and which come from variables.
+    #[must_use]
+    pub fn with_sources(self, matches: &ArgMatches) -> Self {
+        let of = |id: &str| match matches.value_source(id) {
+            Some(ValueSource::CommandLine) => Source::Flag,
+            Some(ValueSource::EnvVariable) => Source::Variable,
+            _ => Source::Default,
+        };
+        let sources = Sources { gateway: of("gateway"), api: of("api"), monitoring: of("monitoring") };
+        Self { sources, ..self }
+    }
+
     /// The names of these options' environment variables that are set.
     pub fn variables_set() -> Vec<String> {
         let options = Self::augment_args(clap::Command::new("evenkeel"));
@@ -118,10 +132,25 @@ impl Connection {
     /// it opens at most one connection per thread: on one thread, 256 callers achieved a tenth more writes
     /// with one connection than with eight.
     pub async fn client_for(&self, concurrency: usize) -> Result<Client, Failure> {
-        Ok(Client::connect_with(self.options_for(concurrency)?).await?)
+        let client = Client::connect_with(self.options_for(concurrency)?).await?;
+        self.check_gateway().await?;
+        Ok(client)
     }
 
-    /// The options for [`Self::client_for`].
+    /// If the API's source outranks the gateway's, fails unless the gateway belongs to the API's cluster.
+    pub async fn check_gateway(&self) -> Result<(), Failure> {
+        if self.api.is_none() || self.sources.api <= self.sources.gateway {
+            return Ok(());
+        }
+        let mut checks = Vec::new();
+        for endpoint in self.endpoints(Port::Api) {
+            let (locator, endpoint) = (self.locator()?, Endpoint { check: Check::SameCluster, ..endpoint });
+            checks.push(Box::pin(async move { locator.url(&endpoint).await }));
+        }
+        select_ok(checks).await.map(drop)
+    }
+
+    /// The options for [`Self::client_for`]. Call [`Self::check_gateway`] before you use them.
     pub fn options_for(&self, concurrency: usize) -> Result<Options, Failure> {
         let threads = Handle::current().metrics().num_workers();
         let mut options = Options::new(self.gateway.clone());
@@ -132,41 +161,60 @@ impl Connection {
         Ok(options)
     }
 
-    /// The URL of the first gateway's HTTP API.
+    /// Where the first gateway's HTTP API is presumed to be. Requests go through [`Self::cluster_api`].
     pub fn api(&self) -> String {
-        self.api.as_ref().map_or_else(|| self.beside_first(API_PORT), |api| self.first_url(api))
+        self.apis().into_iter().next().unwrap_or_default()
     }
 
-    /// The URLs of all gateways' HTTP APIs, or those that are named.
+    /// Where all gateways' HTTP APIs are presumed to be.
     pub fn apis(&self) -> Vec<String> {
-        if let Some(named) = &self.api {
-            return named.split(',').map(|api| self.url(api.trim())).collect();
-        }
-        let mut apis: Vec<String> =
-            self.gateway.iter().map(|gateway| self.beside(gateway, API_PORT)).collect();
+        let mut apis: Vec<String> = self.endpoints(Port::Api).iter().map(Endpoint::presumed).collect();
         apis.dedup();
         apis
     }
 
-    /// The URL of the gateway's monitoring port.
+    /// Where the first gateway's monitoring port is presumed to be. Requests go to [`Self::locate`]'s URL.
     pub fn monitoring(&self) -> String {
-        self.monitoring
-            .as_ref()
-            .map_or_else(|| self.beside_first(MONITORING_PORT), |named| self.first_url(named))
+        self.endpoints(Port::Monitoring).first().map(Endpoint::presumed).unwrap_or_default()
     }
 
-    fn first_url(&self, addresses: &str) -> String {
-        self.url(addresses.split_once(',').map_or(addresses, |(first, _)| first))
+    /// The URL of this port of the first gateway, or the first that is named. Fails if it is another cluster's.
+    pub async fn locate(&self, port: Port) -> Result<String, Failure> {
+        let endpoint = self.endpoints(port).into_iter().next();
+        let endpoint = endpoint.ok_or_else(|| Failure::usage("no gateway is named; give --gateway"))?;
+        match endpoint.check {
+            Check::Nothing => Ok(endpoint.presumed()),
+            _ => self.locator()?.url(&endpoint).await,
+        }
     }
 
-    fn beside_first(&self, port: u16) -> String {
-        self.beside(self.gateway.first().map_or("127.0.0.1", String::as_str), port)
+    /// One for each named URL. If those are missing, or rank below the gateways, one for each gateway.
+    fn endpoints(&self, port: Port) -> Vec<Endpoint> {
+        let (list, source) = match port {
+            Port::Api => (&self.api, self.sources.api),
+            Port::Monitoring => (&self.monitoring, self.sources.monitoring),
+        };
+        let named: Vec<String> =
+            list.iter().flat_map(|list| list.split(',')).map(|address| self.url(address.trim())).collect();
+        let source = if named.is_empty() { Source::Default } else { source };
+        let check = Check::of(port, source, self.sources.gateway);
+        if !named.is_empty() && source >= self.sources.gateway {
+            let at = |url| Endpoint { port, gateways: self.gateway.clone(), check, ..Endpoint::at(url) };
+            return named.into_iter().map(at).collect();
+        }
+        let mut named = named.into_iter();
+        let beside = |gateway: &String| Endpoint {
+            port,
+            named: named.next(),
+            host: Some(self.url(host_of(gateway))),
+            gateways: vec![gateway.clone()],
+            check,
+        };
+        self.gateway.iter().map(beside).collect()
     }
 
-    /// The URL of another port of a gateway. Naming a gateway selects its cluster, whichever port the command
-    /// uses.
-    fn beside(&self, gateway: &str, port: u16) -> String {
-        self.url(&format!("{}:{port}", host_of(gateway)))
+    fn locator(&self) -> Result<Locator, Failure> {
+        Ok(Locator { http: self.http()?, options: self.options_for(1)?, found: self.found.clone() })
     }
 
     /// An address, which may be a URL already.
@@ -185,7 +233,10 @@ impl Connection {
 
     /// A client of the gateways' admin API.
     pub fn cluster_api(&self) -> Result<ClusterApi, Failure> {
-        Ok(ClusterApi::new(self.http()?, self.apis()))
+        if self.sources.gateway == Source::Program {
+            return Ok(ClusterApi::new(self.http()?, self.apis()));
+        }
+        Ok(ClusterApi::locating(self.locator()?, self.endpoints(Port::Api)))
     }
 
     /// Connects to an API alone, without credentials.

@@ -17,6 +17,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use crate::atomic_file::{self, Mode};
 use crate::client::address::with_default_port;
 use crate::client::connection::Connection;
+use crate::client::ports::{Found, Source, Sources};
 use crate::failure::Failure;
 use crate::output::note;
 use crate::{GATEWAY_DEFAULT, toml_text};
@@ -105,6 +106,8 @@ impl Context {
             key: self.cert_key.clone(),
             token_file: self.token_file.clone(),
             context: None,
+            sources: Sources::default(),
+            found: Found::default(),
         }
     }
 }
@@ -201,16 +204,21 @@ impl Connection {
         if gateway_is_given && !is_its_own && !is_typed {
             return false;
         }
+        let source = if is_typed { Source::NamedContext } else { Source::CurrentContext };
         if !gateway_is_given {
             self.gateway.clone_from(&context.gateway);
+            self.sources.gateway = source;
             if self.gateway.is_empty() {
+                self.sources.gateway = Source::Default;
                 self.gateway.push(GATEWAY_DEFAULT.to_owned());
             }
         }
-        for (id, own, named) in
-            [("api", &mut self.api, &context.api), ("monitoring", &mut self.monitoring, &context.monitoring)]
-        {
+        for (id, own, own_source, named) in [
+            ("api", &mut self.api, &mut self.sources.api, &context.api),
+            ("monitoring", &mut self.monitoring, &mut self.sources.monitoring, &context.monitoring),
+        ] {
             if !is_given(id) {
+                *own_source = source;
                 // The gateway that is given may not be the context's.
                 *own = match named {
                     Some(named) if gateway_is_given => context.addresses_beside(named, &self.gateway),
@@ -284,6 +292,7 @@ mod tests {
         assert_eq!(connection.monitoring(), "https://prod:9600");
         assert_eq!(connection.token_file.as_deref(), Some(Path::new("/token")));
         let mut connection = Connection { api: Some("http://mine:1".into()), ..local() };
+        connection.sources.api = Source::Flag;
         connection.fill_from(&context, false, |id| id == "api");
         assert_eq!(connection.api(), "http://mine:1");
         let own = Connection { gateway: vec!["prod:26500".into()], ..local() };

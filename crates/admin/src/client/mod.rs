@@ -9,4 +9,5 @@ mod errors;
 pub mod http;
 pub mod metrics_text;
 mod pools_api;
+pub mod ports;
 pub mod verify_api;

@@ -16,7 +16,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use crate::client::cluster_api::PARTITIONS_PATH;
+use crate::client::cluster_api::{ClusterApi, PARTITIONS_PATH};
 use crate::client::errors::{describe_foreign_error, lacks_route, missing_route};
 use crate::client::http::{Http, HttpResponse, join};
 use crate::failure::{EXIT_AUTH, Failure};
@@ -36,16 +36,18 @@ pub struct VerifyApi {
 }
 
 impl VerifyApi {
-    /// Chooses the first of these API ports that names the partitions.
-    pub async fn connect(http: Http, bases: Vec<String>) -> Result<Self, Failure> {
-        if bases.is_empty() {
+    /// Chooses the first gateway that names the partitions.
+    pub async fn connect(http: Http, api: &ClusterApi) -> Result<Self, Failure> {
+        let gateways = api.of_each_gateway();
+        if gateways.is_empty() {
             return Err(Failure::usage("no gateway is named; give --gateway or --api"));
         }
-        let attempts = bases.into_iter().map(|base| Box::pin(Self::connect_to(http.clone(), base)));
+        let attempts = gateways.into_iter().map(|one| Box::pin(Self::connect_to(http.clone(), one)));
         select_ok(attempts).await.map(|(api, _)| api)
     }
 
-    async fn connect_to(http: Http, base: String) -> Result<Self, Failure> {
+    async fn connect_to(http: Http, gateway: ClusterApi) -> Result<Self, Failure> {
+        let base = gateway.base().await?;
         let url = join(&base, PARTITIONS_PATH);
         let response = http.get(&url).await?;
         let list = serde_json::from_slice::<PartitionList>(&response.body).ok();

@@ -109,10 +109,12 @@ fn context_of(connection: &Connection) -> Result<Context, Failure> {
         let whole = path.as_ref().map(std::path::absolute).transpose();
         whole.map_err(|error| Failure::usage(format!("{path:?}: {error}")))
     };
+    let sources = connection.sources;
     Ok(Context {
         gateway: connection.gateway.clone(),
-        api: connection.api.clone(),
-        monitoring: connection.monitoring.clone(),
+        // Beside a gateway that was typed, a variable may be left over from another cluster.
+        api: connection.api.clone().filter(|_| sources.api >= sources.gateway),
+        monitoring: connection.monitoring.clone().filter(|_| sources.monitoring >= sources.gateway),
         ca: absolute(&connection.ca)?,
         tls_server_name: connection.tls_server_name.clone(),
         cert: absolute(&connection.cert)?,

@@ -14,6 +14,7 @@ use clap::{ArgMatches, Args};
 use evenkeel_admin::GATEWAY_DEFAULT;
 use evenkeel_admin::client::cluster_api::ClusterApi;
 use evenkeel_admin::client::connection::Connection;
+use evenkeel_admin::client::ports::Source;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::note;
 use evenkeel_admin::polling::{parse_timeout, poll_until};
@@ -88,6 +89,7 @@ impl Target {
         connection.ca = connection.ca.or(own_ca.map(PathBuf::from));
         if connection.api.is_none() && connection.gateway == [GATEWAY_DEFAULT] {
             connection.api = gateway.map(|gateway| format!("{scheme}://{host}:{}", gateway.network.api_port));
+            connection.sources.api = Source::Flag;
         }
         let monitoring = format!("{scheme}://{host}:{}", options.network.monitoring_port);
         Ok(Self { node: args.broker.unwrap_or(validated.node.0), monitoring, connection })

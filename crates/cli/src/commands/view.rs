@@ -17,6 +17,8 @@ use evenkeel_protocol::v1::{Role, TopologyResponse};
 /// Timeout for the [`Intent`] while a partition has no leader. The system group, which stores it, may have
 /// none either, and a user is watching the brokers come back.
 const INTENT_TIMEOUT_IN_OUTAGE: Duration = Duration::from_millis(500);
+/// Finding the API takes several round trips, which that timeout does not allow for.
+const LOCATE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a follower's lag may be unknown, and how often to poll for it.
 const LAG_TIMEOUT: Duration = Duration::from_secs(2);
 const LAG_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -58,6 +60,10 @@ pub async fn fetch_view_with<T>(
     };
     let is_led = topology.partitions_count > 0 && topology.partitions.iter().all(|of| of.leader.is_some());
     let timeout = if is_led { EXTRAS_TIMEOUT } else { INTENT_TIMEOUT_IN_OUTAGE };
+    if !is_led {
+        // The calls below report a failure.
+        let _ = with_timeout(LOCATE_TIMEOUT, Box::pin(api.locate())).await;
+    }
     let joint = async {
         let mut replicas = topology.brokers.iter().flat_map(|broker| &broker.replicas);
         let is_any_inactive = replicas.any(|replica| replica.role() == Role::Inactive)

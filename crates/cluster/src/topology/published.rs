@@ -58,6 +58,8 @@ pub fn to_v1(topology: &Topology) -> v1::TopologyResponse {
         cluster_uuid: ClusterUuid::to_wire(topology.cluster_uuid),
         cluster_version: topology.cluster_version.to_string(),
         disagreements: topology.disagreements.clone(),
+        api_port: 0,
+        monitoring_port: 0,
         system_group: topology.system.as_ref().map(|group| v1::SystemGroup {
             leader: group.leader.map(|node| node.0),
             replicas: group.replicas.iter().map(|node| node.0).collect(),

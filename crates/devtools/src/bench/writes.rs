@@ -70,6 +70,7 @@ pub async fn bench_writes(args: WriteArgs, connection: &Connection) -> Result<()
         return reads::run(plan, args.skew, &connection.client_for(clients).await?, args.output).await;
     }
     // One stream is worth many calls.
+    connection.check_gateway().await?;
     let mut options = connection.options_for(if args.streamed { 1 } else { clients })?;
     options.share_streams = !args.calls;
     let client = Client::connect_with(options).await?;

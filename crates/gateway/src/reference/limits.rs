@@ -41,7 +41,14 @@ fn budgets() -> Vec<Budget> {
         &Handle::current(),
     )
     .unwrap();
-    grpc_server::routes(&wired, &HealthReporter::new(), options.message_bytes_max(), &stopping).unwrap();
+    grpc_server::routes(
+        &wired,
+        &HealthReporter::new(),
+        Default::default(),
+        options.message_bytes_max(),
+        &stopping,
+    )
+    .unwrap();
     // Its listener adds this one, and lowers it to fit the machine's limit of open files.
     wired.router.usage.budget(HTTP_CONNECTIONS, options.limits.connections_max.try_into().unwrap());
     wired.router.usage.budgets()

@@ -22,9 +22,17 @@ use crate::isolation::Isolation;
 use crate::progress::Notifications;
 use crate::refusals::Refusal;
 
+/// Where the gateway serves HTTP; 0 if it does not.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct HttpPorts {
+    pub(crate) api: u16,
+    pub(crate) monitoring: u16,
+}
+
 /// Serves the published topology, without ever waiting, and records backups.
 pub(crate) struct TopologyService {
     pub(crate) topology: watch::Receiver<SharedTopology>,
+    pub(crate) http_ports: HttpPorts,
     pub(crate) store: SystemStore,
     /// One backup is recorded at a time, so that callers who may only read cannot flood the system group.
     pub(crate) recording: Semaphore,
@@ -65,7 +73,11 @@ impl Cluster for TopologyService {
         &self,
         request: Request<v1::TopologyRequest>,
     ) -> Result<Response<v1::TopologyResponse>, Status> {
-        self.show(&request, |topology| formats::to_v1(topology))
+        self.show(&request, |topology| v1::TopologyResponse {
+            api_port: self.http_ports.api.into(),
+            monitoring_port: self.http_ports.monitoring.into(),
+            ..formats::to_v1(topology)
+        })
     }
 
     async fn watch_topology(

@@ -9,6 +9,7 @@ use std::path::Path;
 use evenkeel_admin::client::cluster_api::ClusterApi;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::client::http::{Http, join};
+use evenkeel_admin::client::ports::Port;
 use evenkeel_admin::failure::Failure;
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -54,7 +55,8 @@ pub async fn write(
         files.push(("status.json".to_owned(), format!("{:#}", status_json(topology, health))));
         brokers.extend(topology.brokers.iter().map(|broker| broker.node_id));
     }
-    let (api, http, monitoring) = (connection.cluster_api()?, connection.http()?, connection.monitoring());
+    let (api, http) = (connection.cluster_api()?, connection.http()?);
+    let monitoring = connection.locate(Port::Monitoring).await;
     let from_monitoring = MONITORING_DOCUMENTS.map(|(file, path)| fetched(&http, &monitoring, file, path));
     let (documents, monitoring_documents) = tokio::join!(from_api(&api, &brokers), join_all(from_monitoring));
     files.extend(documents.into_iter().chain(monitoring_documents));
@@ -97,7 +99,11 @@ async fn from_api(api: &ClusterApi, brokers: &[u64]) -> Vec<(String, String)> {
     join_all(asked).await
 }
 
-async fn fetched(http: &Http, base: &str, file: &str, path: &str) -> (String, String) {
+async fn fetched(http: &Http, base: &Result<String, Failure>, file: &str, path: &str) -> (String, String) {
+    let base = match base {
+        Ok(base) => base,
+        Err(failure) => return (file.to_owned(), format!("unavailable: {failure}")),
+    };
     let text = match http.get(&join(base, path)).await {
         Ok(response) if response.status.is_success() => response.text(),
         Ok(response) => format!("unavailable: {}\n{}", response.status, response.text()),

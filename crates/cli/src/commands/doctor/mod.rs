@@ -14,6 +14,7 @@ use evenkeel_admin::client::address::host_of;
 use evenkeel_admin::client::cluster_api::ClusterApi;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::client::http::join;
+use evenkeel_admin::client::ports::Port;
 use evenkeel_admin::failure::{EXIT_UNHEALTHY, Failure};
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::tables::table;
@@ -138,8 +139,8 @@ async fn decommissioned_gateways(connection: &Connection) -> Vec<String> {
 
 async fn examine(connection: &Connection) -> Result<(Vec<Finding>, Option<ClusterView>), Failure> {
     let ports = [
-        ("API", connection.api(), "/v2/topology", "--api"),
-        ("monitoring", connection.monitoring(), "/actuator/health/liveness", "--monitoring"),
+        ("API", Port::Api, "/v2/topology", "--api"),
+        ("monitoring", Port::Monitoring, "/actuator/health/liveness", "--monitoring"),
     ];
     let certificates = async {
         match connection.ca {
@@ -150,7 +151,7 @@ async fn examine(connection: &Connection) -> Result<(Vec<Finding>, Option<Cluste
     // Concurrently, so that several hung ports cost one timeout.
     let (topologies, ports, certificates, view) = tokio::join!(
         join_all(connection.gateway.iter().map(|address| topology_of(connection, address))),
-        join_all(ports.map(|(name, base, path, flag)| http_port(connection, name, base, path, flag))),
+        join_all(ports.map(|(name, port, path, flag)| http_port(connection, name, port, path, flag))),
         certificates,
         Box::pin(fetch_settled_view(connection)),
     );
@@ -218,13 +219,18 @@ fn gateway(
 async fn http_port(
     connection: &Connection,
     name: &str,
-    base: String,
+    port: Port,
     path: &str,
     flag: &str,
 ) -> Result<Finding, Failure> {
-    let step = format!("{name} {base}");
+    let http = connection.http()?;
     let name_port = format!("name the gateway's port with {flag}");
-    let status = match connection.http()?.get(&join(&base, path)).await {
+    let base = match connection.locate(port).await {
+        Ok(base) => base,
+        Err(failure) => return Ok(Finding::failed(name.to_owned(), Level::Wrong, &failure, name_port)),
+    };
+    let step = format!("{name} {base}");
+    let status = match http.get(&join(&base, path)).await {
         Ok(response) => response.status,
         Err(failure) => return Ok(Finding::failed(step, Level::Wrong, &failure, name_port)),
     };

@@ -37,6 +37,7 @@ impl WaitArgs {
 
     pub async fn client(&self, connection: &Connection) -> Result<Client, Failure> {
         if self.await_gateway {
+            connection.check_gateway().await?;
             Ok(Client::new(connection.options_for(1)?)?)
         } else {
             connection.client().await

@@ -9,6 +9,7 @@ use clap::Args;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::client::http::{Http, join};
 use evenkeel_admin::client::metrics_text::samples;
+use evenkeel_admin::client::ports::Port;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::tables::{right_align, table};
@@ -70,7 +71,9 @@ type Traffic = Result<(Option<BTreeMap<String, f64>>, f64), String>;
 
 /// Scrapes the gateway's counters. An error is only a message, since the rest of the frame is still useful.
 async fn scrape(connection: &Connection, http: &Http) -> Result<Scrape, String> {
-    let url = join(&connection.monitoring(), "/actuator/prometheus");
+    let base = connection.locate(Port::Monitoring).await;
+    let url =
+        join(&base.map_err(|failure| format!("{failure}; no rates are shown"))?, "/actuator/prometheus");
     let problem = match with_timeout(EXTRAS_TIMEOUT, http.get(&url)).await {
         Ok(response) if response.status.is_success() => return Ok(parse_scrape(&response.text())),
         Ok(response) => format!("{url} returned {}", response.status),

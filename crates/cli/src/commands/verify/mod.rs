@@ -36,7 +36,7 @@ pub async fn run(args: VerifyArgs, connection: &Connection) -> Result<(), Failur
             "--repair prints each record before it drops it, so it cannot print one document; use --output ndjson",
         ));
     }
-    let api = VerifyApi::connect(connection.http()?, connection.apis()).await?;
+    let api = VerifyApi::connect(connection.http()?, &connection.cluster_api()?).await?;
     let partitions = chosen(&args.partition, api.partitions_count())?;
     let mut results = Vec::new();
     let mut verdicts = Vec::new();

@@ -70,6 +70,7 @@ mod tests {
 
     use axum::routing::{get, post};
     use axum::{Json, Router};
+    use evenkeel_admin::client::cluster_api::ClusterApi;
     use evenkeel_admin::client::http::Http;
     use evenkeel_admin::testing::serve_http;
     use evenkeel_api::partitions::PartitionList;
@@ -80,7 +81,7 @@ mod tests {
     async fn gateway(routes: Router) -> VerifyApi {
         let list = || async { Json(PartitionList { partitions: vec![Default::default()] }) };
         let url = serve_http(routes.route("/cluster/v2/partitions", get(list))).await;
-        VerifyApi::connect(Http::default(), vec![url]).await.unwrap()
+        VerifyApi::connect(Http::default(), &ClusterApi::new(Http::default(), vec![url])).await.unwrap()
     }
 
     #[tokio::test]
