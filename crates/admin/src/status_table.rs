@@ -45,6 +45,11 @@ pub fn status_table(topology: &TopologyResponse) -> String {
     if topology.partitions.len() > PARTITIONS_SHOWN_MAX {
         return summary(topology);
     }
+    unabridged_table(topology)
+}
+
+/// The most detailed view of all partitions that fits 100 columns.
+pub fn unabridged_table(topology: &TopologyResponse) -> String {
     let mut matrices = [true, false].into_iter().map(|with_addresses| matrix(topology, with_addresses));
     let fitting = matrices.find(|matrix| matrix.width() <= COLUMNS_MAX);
     fitting.unwrap_or_else(|| by_partition(topology, &topology.partitions)).within(COLUMNS_MAX)

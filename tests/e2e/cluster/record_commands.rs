@@ -188,6 +188,22 @@ async fn the_named_gateway_decides_the_cluster() {
     ends(&other, "evenkeel get k", 1).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_terminal_gets_a_shortened_list() {
+    let cluster = small_cluster().await;
+    fill(&cluster, "a/", 1_250).await;
+    for flags in ["--keys-only", "-o json", "-o table"] {
+        let listed = printed(&cluster, &format!("evenkeel list {flags}")).await;
+        assert_eq!(listed.matches("a/0").count(), 1_250, "{flags}");
+    }
+    let (_terminal, name) = open_terminal();
+    let (_, reported) = ends(&cluster, &format!("evenkeel list --keys-only > {name}"), 0).await;
+    assert!(reported.contains("the first 100;"), "{reported}");
+    let long = "x".repeat(2_000);
+    cluster.client().put("long", long.clone(), None).await.unwrap();
+    assert!(printed(&cluster, "evenkeel list").await.contains(&long));
+}
+
 /// Lists this many records as a table, and returns the command's peak memory in KiB shortly before its end.
 fn peak_kib_of_list(cluster: &Cluster, records: usize) -> u64 {
     // These rows overfill the pipe, so the process still runs when it is measured.

@@ -82,7 +82,10 @@ fn replicas_table(map: &Map) -> Table {
 
 /// A change or a plan: its splits and moves, its new priorities, its warnings, and where it stands.
 pub fn change_text(change: &Change, output: Output) -> String {
-    let rows_max = if output == Output::Wide { usize::MAX } else { ROWS_MAX };
+    text_within(change, output, if output.is_abridged() { ROWS_MAX } else { usize::MAX })
+}
+
+fn text_within(change: &Change, output: Output, rows_max: usize) -> String {
     let mut lines = Vec::new();
     if !change.splits.is_empty() {
         lines.push(splits_table(change, rows_max).to_string());
@@ -306,7 +309,7 @@ dry run: add broker 3 would make 2 copies of about 2.0 MiB; nothing was changed"
         let mut running = change(ChangeStatus::Running, 60);
         running.stalled = Some("broker 3 is down".into());
         running.moves[59].stalled = Some("its disk is full".into());
-        let text = change_text(&running, Output::Table);
+        let text = text_within(&running, Output::Table, ROWS_MAX);
         assert!(text.contains("its disk is full") && text.contains("\n10 more; --output wide"), "{text}");
         assert!(text.ends_with("0 of 60 copies, 0 B of 60.0 MiB; stalled: broker 3 is down"), "{text}");
         assert!(!change_text(&running, Output::Wide).contains("more;"));

@@ -42,6 +42,11 @@ impl Output {
         matches!(self, Self::Table | Self::Wide)
     }
 
+    /// Whether rows and values may be left out to fit a screen. A file or a pipe gets all of them.
+    pub fn is_abridged(self) -> bool {
+        self == Self::Table && std::io::stdout().is_terminal()
+    }
+
     /// Prints `text` or `data`, whichever this format calls for.
     pub fn show<T: Display>(
         self,

@@ -8,6 +8,8 @@ use evenkeel_protocol::v1::{self};
 use evenkeel_protocol::v2::Record;
 use serde_json::{Map, Value, json};
 
+use crate::output::format::Output;
+
 /// Longest part of a value that a table shows.
 const VALUE_CHARS_MAX: usize = 60;
 
@@ -26,6 +28,11 @@ pub fn shortened(bytes: &[u8]) -> String {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text,
     }
+}
+
+/// A value in a table or a line of this format.
+pub fn shown_value(bytes: &[u8], output: Output) -> String {
+    if output.is_abridged() { shortened(bytes) } else { readable(bytes) }
 }
 
 fn hex(bytes: &[u8]) -> String {

@@ -1,5 +1,7 @@
 //! `evenkeel audit`: the audit log, newest first.
 
+use std::io::IsTerminal;
+
 use clap::Args;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
@@ -7,18 +9,23 @@ use evenkeel_admin::output::format::Output;
 use evenkeel_admin::output::tables::{Table, or_dash, table};
 use evenkeel_api::audit::AuditEntry;
 
+const LIMIT_ON_TERMINAL: u32 = 50;
+/// As many as the cluster keeps.
+const LIMIT_MAX: u32 = 1_000;
+
 #[derive(Args, Debug)]
 pub struct AuditArgs {
-    /// Number of entries to show, newest first; the cluster keeps 1,000
-    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=1_000))]
-    limit: u32,
+    /// Number of entries to show, newest first; the cluster keeps 1,000 [default: all, or 50 on a terminal]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=i64::from(LIMIT_MAX)))]
+    limit: Option<u32>,
     /// Output format
     #[arg(long, value_enum, default_value_t)]
     output: Output,
 }
 
 pub async fn run(args: AuditArgs, connection: &Connection) -> Result<(), Failure> {
-    let (entries, raw) = connection.cluster_api()?.audit(args.limit).await?;
+    let default = if std::io::stdout().is_terminal() { LIMIT_ON_TERMINAL } else { LIMIT_MAX };
+    let (entries, raw) = connection.cluster_api()?.audit(args.limit.unwrap_or(default)).await?;
     args.output.show(|| if args.output == Output::Wide { wide(&entries) } else { shown(&entries) }, || raw)
 }
 

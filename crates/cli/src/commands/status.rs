@@ -7,7 +7,7 @@ use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
 use evenkeel_admin::polling::parse_interval;
-use evenkeel_admin::status_table::{status_table, wide_table, wrap_summary};
+use evenkeel_admin::status_table::{status_table, unabridged_table, wide_table, wrap_summary};
 use evenkeel_api::health::{Assessment, FindingKind};
 use evenkeel_cluster::health::assessment::assess;
 use evenkeel_cluster::health::findings;
@@ -48,7 +48,8 @@ fn frame(
 ) -> Frame {
     let table = match output {
         Output::Wide => wide_table(topology).to_string(),
-        _ => status_table(topology),
+        _ if output.is_abridged() => status_table(topology),
+        _ => unabridged_table(topology),
     };
     let label = cluster_label(health.cluster_name.as_deref(), connection);
     // A token with prefixes cannot read the name, and the label then says where the cluster is.

@@ -126,7 +126,7 @@ fn pool_text(pool: &Pool, output: Output) -> String {
             member.owns.len().to_string(),
             ranges(
                 member.owns.iter().map(|grant| grant.shard),
-                if is_wide { usize::MAX } else { RANGES_MAX },
+                if output.is_abridged() { RANGES_MAX } else { usize::MAX },
             ),
             member.member_id.clone(),
             format!("{} ms", member.timeout_ms),

@@ -1,12 +1,13 @@
 //! `evenkeel list`: records in key order. Each page is printed as it arrives, so memory stays flat.
 
 use std::ffi::OsString;
+use std::io::IsTerminal;
 
 use clap::Args;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
-use evenkeel_admin::output::records::{insert_bytes, readable, record_json, shortened};
+use evenkeel_admin::output::records::{insert_bytes, readable, record_json, shown_value};
 use evenkeel_admin::output::tables::LongTable;
 use evenkeel_admin::output::{is_read, note, print};
 use evenkeel_client::{Cursor, ListQuery, RangeQuery};
@@ -17,7 +18,9 @@ use serde_json::{Map, Value, json};
 use super::keys::KeyEncodingArgs;
 use super::pages::Pages;
 
-const LIMIT_DEFAULT: u64 = 100;
+const LIMIT_ON_TERMINAL: u64 = 100;
+/// A longer value gets a part of the table to itself, so that other rows are not padded to its width.
+const ALIGNED_VALUE_BYTES_MAX: usize = 1024;
 
 #[derive(Args, Debug)]
 pub struct ListArgs {
@@ -32,7 +35,7 @@ pub struct ListArgs {
     end: Option<OsString>,
     #[command(flatten)]
     keys: KeyEncodingArgs,
-    /// At most this many records [default: 100; with --count, all]
+    /// At most this many records [default: all, or 100 if they are printed on a terminal]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
     /// Only this partition
@@ -66,7 +69,8 @@ pub async fn run(args: ListArgs, connection: &Connection) -> Result<(), Failure>
     let keys_only = args.keys_only || args.count;
     let query = RangeQuery { start: bound(&args.start)?, end: bound(&args.end)?, keys_only, list };
     let client = connection.client().await?;
-    let limit = args.limit.unwrap_or(if args.count { u64::MAX } else { LIMIT_DEFAULT });
+    let is_limited = !args.count && std::io::stdout().is_terminal();
+    let limit = args.limit.unwrap_or(if is_limited { LIMIT_ON_TERMINAL } else { u64::MAX });
     let mut pages = Pages::new(&client, query, limit);
     if args.count {
         let count = pages.count().await?;
@@ -102,7 +106,12 @@ async fn print_pages(args: &ListArgs, pages: &mut Pages<'_>) -> Result<(), Failu
                 print(records.map(|record| readable(&record.key)).collect::<Vec<_>>().join("\n"))?;
             }
             Output::Table | Output::Wide => {
-                print(table.part(records.map(|record| row(record, args.output))))?
+                let is_abridged = args.output.is_abridged();
+                let is_aligned =
+                    |record: &Record| is_abridged || record.value.len() <= ALIGNED_VALUE_BYTES_MAX;
+                for part in page.records.chunk_by(|one, next| is_aligned(one) && is_aligned(next)) {
+                    print(table.part(part.iter().map(|record| row(record, args.output))))?;
+                }
             }
             data => records.try_for_each(|record| data.print_one_of_many(to_json(record, args.keys_only)))?,
         }
@@ -119,7 +128,7 @@ async fn print_pages(args: &ListArgs, pages: &mut Pages<'_>) -> Result<(), Failu
 }
 
 fn row(record: &Record, output: Output) -> [String; 4] {
-    let value = if output == Output::Wide { readable(&record.value) } else { shortened(&record.value) };
+    let value = shown_value(&record.value, output);
     [readable(&record.key), value, record.version.to_string(), record.partition_id.to_string()]
 }
 

@@ -9,7 +9,7 @@ use clap::Args;
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::PrintArgs;
-use evenkeel_admin::output::records::shortened;
+use evenkeel_admin::output::records::shown_value;
 use evenkeel_admin::output::tables::table;
 use evenkeel_admin::polling::parse_duration_in;
 use evenkeel_client::{Batch, Operation};
@@ -117,7 +117,7 @@ pub async fn batch(
     };
     let mut rows = table(["operation", "existed", "version", "value"]);
     for (index, result) in written.results.iter().enumerate() {
-        let found = result.record.as_ref().map(|record| shortened(&record.value));
+        let found = result.record.as_ref().map(|record| shown_value(&record.value, shown.output));
         rows.add_row([
             index.to_string(),
             result.existed.to_string(),

@@ -6,7 +6,7 @@ use clap::{Args, ValueEnum};
 use evenkeel_admin::client::connection::Connection;
 use evenkeel_admin::failure::Failure;
 use evenkeel_admin::output::format::Output;
-use evenkeel_admin::output::records::{readable, record_json, shortened};
+use evenkeel_admin::output::records::{readable, record_json, shown_value};
 use evenkeel_admin::output::suggestions::flag;
 use evenkeel_admin::output::{is_read, note, print};
 use evenkeel_admin::process::signals::stop_requested;
@@ -143,7 +143,7 @@ fn show(output: Output, change: WatchEvent, cursor: Option<ChangeCursor>) -> Res
     let deleted = kind == i32::from(Kind::Delete);
     if output.is_human_readable() {
         let cursor = cursor.map(|cursor| format!("\ncursor {cursor}")).unwrap_or_default();
-        return print(line(deleted, &record) + if expired { " (expired)" } else { "" } + &cursor);
+        return print(line(deleted, &record, output) + if expired { " (expired)" } else { "" } + &cursor);
     }
     let mut object = record_json(&record);
     object.insert("event".into(), json!(if deleted { "delete" } else { "put" }));
@@ -158,11 +158,15 @@ fn show(output: Output, change: WatchEvent, cursor: Option<ChangeCursor>) -> Res
     output.print_one_of_many(Value::Object(object))
 }
 
-fn line(deleted: bool, record: &Record) -> String {
+fn line(deleted: bool, record: &Record, output: Output) -> String {
     let (partition, position, key) = (record.partition_id, record.position, readable(&record.key));
     match deleted {
         true => format!("{partition}={position} delete {key}"),
-        false => format!("{partition}={position} put {key} v{} {}", record.version, shortened(&record.value)),
+        false => format!(
+            "{partition}={position} put {key} v{} {}",
+            record.version,
+            shown_value(&record.value, output)
+        ),
     }
 }
 
