@@ -408,8 +408,10 @@ mod tests {
                 }
                 let variable = arg.get_env().and_then(|name| name.to_str()).unwrap_or_default().to_owned();
                 assert!(variable.starts_with("EVENKEEL_"), "{path} --{id}: {variable:?}");
-                let shared =
-                    matches!(variable.as_str(), "EVENKEEL_OUTPUT" | "EVENKEEL_CONFIG" | "EVENKEEL_FENCE");
+                let shared = matches!(
+                    variable.as_str(),
+                    "EVENKEEL_OUTPUT" | "EVENKEEL_CONFIG" | "EVENKEEL_FENCE" | "EVENKEEL_LOCK"
+                );
                 let before = named.insert(variable.clone(), format!("{path} --{id}"));
                 assert!(shared || before.is_none(), "{variable}: {path} --{id} and {before:?}");
             }

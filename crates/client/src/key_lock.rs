@@ -78,6 +78,15 @@ impl Client {
         Self { scope: self.scope.clone().with_lock(lock), ..self.clone() }
     }
 
+    /// For the commands of a job under `evenkeel lock --key`: as [`Client::holding`] for each write that the lock can
+    /// guard. Other writes are sent without it, once it has been found held.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn in_job_under(&self, key: impl Into<Bytes>, revision: Revision) -> Self {
+        let lock = Held { key: key.into(), revision: Some(revision.into()) };
+        Self { scope: self.scope.clone().with_job_lock(lock), ..self.clone() }
+    }
+
     async fn acquire_key(
         &self,
         key: Bytes,

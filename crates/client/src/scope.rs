@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use evenkeel_protocol::v1::{self, Fence, RaiseFenceRequest, RequestId};
@@ -10,7 +12,7 @@ use evenkeel_protocol::v3::batch_operation::Operation as Kind;
 use evenkeel_protocol::v3::{self, BatchUpdate, Held};
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tonic::Request;
+use tonic::{Code, Request};
 
 use crate::call::Core;
 use crate::connection::Link;
@@ -29,6 +31,15 @@ pub(crate) struct Scope {
     locks: Vec<Held>,
     /// For those of the key locks that this process holds.
     sessions: Vec<Arc<dyn LockSession>>,
+    job_lock: Option<Arc<JobLock>>,
+}
+
+/// The key lock under which this process runs. Unlike the others, it does not confine writes to its partition.
+#[derive(Debug)]
+struct JobLock {
+    lock: Held,
+    /// It was found held before the first write that it cannot guard.
+    was_checked: AtomicBool,
 }
 
 /// The lease of a pool's lock. Partitions learn of its end only from the next holder.
@@ -84,8 +95,12 @@ impl Scope {
         self
     }
 
+    pub(crate) fn with_job_lock(self, lock: Held) -> Self {
+        Self { job_lock: Some(Arc::new(JobLock { lock, was_checked: AtomicBool::new(false) })), ..self }
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
-        self.grant.is_none() && self.locks.is_empty()
+        self.grant.is_none() && self.locks.is_empty() && self.job_lock.is_none()
     }
 
     pub(crate) fn fence(&self) -> Option<Fence> {
@@ -116,23 +131,37 @@ impl Scope {
     ) -> Result<v3::WriteResponse, ClientError> {
         let operations = self.guarded(operations);
         let request = v3::WriteRequest { operations, request_id: Some(request_id), fence: self.fence() };
-        let route = &mut core.gateways.first();
-        match Box::pin(core.call_until(route, deadline, 0, call, request, send_write)).await {
-            Ok(mut written) => {
-                written.results.drain(..self.locks.len().min(written.results.len()));
-                Ok(written)
+        let send = move |request: v3::WriteRequest| async move {
+            let route = &mut core.gateways.first();
+            Box::pin(core.call_until(route, deadline, 0, call, request, send_write)).await
+        };
+        if let Some(job) = &self.job_lock {
+            // Only the gateway knows where keys are. It applies nothing of a batch that it refuses.
+            let mut checked = request.clone();
+            checked.operations.insert(0, check(&job.lock));
+            match send(checked).await {
+                Err(error) if cannot_guard(&error) => {}
+                outcome => return without_checks(call, outcome, self.locks.len() + 1),
             }
-            Err(error) if error.failed_operation().is_some_and(|index| index < self.locks.len()) => {
-                Err(ClientError::fenced(call, LOCK_ENDED))
+            if !job.was_checked.load(Relaxed) {
+                match send(v3::WriteRequest { operations: vec![check(&job.lock)], ..Default::default() })
+                    .await
+                {
+                    Err(error) if cannot_guard(&error) => {}
+                    Err(error) if error.is_precondition_failed() => {
+                        return Err(ClientError::fenced(call, LOCK_ENDED));
+                    }
+                    Err(error) => return Err(error),
+                    Ok(_) => {}
+                }
+                job.was_checked.store(true, Relaxed);
             }
-            Err(error) => Err(error.without_first_operations(self.locks.len())),
         }
+        without_checks(call, send(request).await, self.locks.len())
     }
 
     /// Checks the locks first. A put to one of them changes only its value.
     fn guarded(&self, operations: Vec<v3::BatchOperation>) -> Vec<v3::BatchOperation> {
-        let check =
-            |lock: &Held| Operation::check(lock.key.clone(), lock.revision.unwrap_or_default()).into();
         let keep_locks = |operation: v3::BatchOperation| match operation.operation {
             Some(Kind::Put(v2::BatchPut { key, value, precondition, .. }))
                 if self.locks.iter().any(|lock| lock.key == key) =>
@@ -189,6 +218,40 @@ impl Scope {
         let response = Box::pin(core.call("raise_fence", request, send)).await?;
         Arc::make_mut(&mut grant.raised.lock()).extend(response.partition_ids.into_iter().chain(all));
         Ok(())
+    }
+}
+
+fn check(lock: &Held) -> v3::BatchOperation {
+    Operation::check(lock.key.clone(), lock.revision.unwrap_or_default()).into()
+}
+
+/// Whether a batch may have been refused only because it begins with the check of a lock: it then spans partitions or
+/// is too large, the caller may not read the lock, or the lock is another cluster's.
+fn cannot_guard(error: &ClientError) -> bool {
+    let is_foreign = error.failed_operation() == Some(0)
+        && error.refusal().is_some_and(|refusal| refusal.metadata.contains_key("cluster_uuid"));
+    is_foreign
+        || error.code() == Some(Code::PermissionDenied)
+        || ["SEVERAL_PARTITIONS", "TOO_MANY_OPERATIONS", "BATCH_TOO_LARGE"]
+            .iter()
+            .any(|reason| error.has_reason(reason))
+}
+
+/// The outcome as the caller sees it, who knows nothing of the `checks` with which the batch began.
+fn without_checks(
+    call: &'static str,
+    outcome: Result<v3::WriteResponse, ClientError>,
+    checks: usize,
+) -> Result<v3::WriteResponse, ClientError> {
+    match outcome {
+        Ok(mut written) => {
+            written.results.drain(..checks.min(written.results.len()));
+            Ok(written)
+        }
+        Err(error) if error.failed_operation().is_some_and(|index| index < checks) => {
+            Err(ClientError::fenced(call, LOCK_ENDED))
+        }
+        Err(error) => Err(error.without_first_operations(checks)),
     }
 }
 

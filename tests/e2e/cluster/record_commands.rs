@@ -204,6 +204,29 @@ async fn only_a_terminal_gets_a_shortened_list() {
     assert!(printed(&cluster, "evenkeel list").await.contains(&long));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_lock_guards_its_jobs_writes() {
+    let cluster = Cluster::start_balanced(Spec::new(1, 2)).await;
+    let partition = |key: &str| evenkeel_protocol::partition_of(key.as_bytes(), 2);
+    let [beside, elsewhere] = [true, false].map(|is_beside| {
+        let mut keys = (0..).map(|number| format!("k{number}"));
+        keys.find(|key| (partition(key) == partition("lock")) == is_beside).unwrap()
+    });
+    for holder in ["lock --key lock", "elect lock me"] {
+        let job = format!(
+            "evenkeel put {beside} held >&2 && evenkeel put {elsewhere} held >&2 && echo $EVENKEEL_LOCK"
+        );
+        let lock = printed(&cluster, &format!("evenkeel {holder} --timeout 2m -- sh -c '{job}'")).await;
+        for key in [&beside, &elsewhere] {
+            // As a job that has outlived its lock.
+            let late = format!("EVENKEEL_LOCK={} evenkeel put {key} late", lock.trim());
+            let (_, reported) = ends(&cluster, &late, 1).await;
+            assert!(reported.contains("passed on"), "{holder}, {key}: {reported}");
+            assert_eq!(printed(&cluster, &format!("evenkeel get {key}")).await, "held");
+        }
+    }
+}
+
 /// Lists this many records as a table, and returns the command's peak memory in KiB shortly before its end.
 fn peak_kib_of_list(cluster: &Cluster, records: usize) -> u64 {
     // These rows overfill the pipe, so the process still runs when it is measured.

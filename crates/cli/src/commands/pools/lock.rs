@@ -17,17 +17,14 @@ use super::member::TOKEN_VARIABLE;
 use super::waiting::{WaitArgs, acquire, warn_if_permanent};
 use crate::commands::pools::member::{Launcher, MemberArgs};
 use crate::commands::pools::pool_name;
-use crate::commands::records::fence::{FenceArgs, HeldLock};
-
-/// Names a key lock for `--holding`.
-const LOCK_VARIABLE: &str = "EVENKEEL_LOCK";
+use crate::commands::records::fence::{FenceArgs, HeldLock, LOCK_VARIABLE};
 
 #[derive(Args, Debug)]
 pub struct LockArgs {
     /// Name of the lock, which is a pool with one shard
     #[arg(value_parser = pool_name, required_unless_present = "key")]
     name: Option<String>,
-    /// Lock this record instead, for any number of names; the command's writes are fenced only with --holding
+    /// Lock this record instead, for any number of names; it fences the command's writes in the record's partition
     #[arg(long, conflicts_with = "name", value_name = "KEY")]
     key: Option<String>,
     #[command(flatten)]

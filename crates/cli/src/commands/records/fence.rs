@@ -8,16 +8,21 @@ use evenkeel_client::{Client, Fence, Revision};
 
 /// `lock` and `pools run` set it for their commands.
 pub const FENCE_VARIABLE: &str = "EVENKEEL_FENCE";
+/// `lock --key` and `elect` set it for their commands.
+pub const LOCK_VARIABLE: &str = "EVENKEEL_LOCK";
 
 #[derive(Args, Debug, Default)]
 pub struct FenceArgs {
     /// Only if this grant of a pool or lock has not passed on; `lock` and `pools run` set the variable
     #[arg(long, env = FENCE_VARIABLE, value_name = "POOL/SHARD/TOKEN")]
     fence: Option<Fence>,
-    /// Only if this key lock or leadership has not passed on, and only in its partition; `lock --key` and `elect` put it
-    /// into EVENKEEL_LOCK
+    /// Only if this key lock or leadership has not passed on, and only in its partition; under `lock --key` and
+    /// `elect`, writes are guarded without this
     #[arg(long, value_name = "KEY@REVISION")]
     holding: Option<HeldLock>,
+    /// The key lock under which this command runs
+    #[arg(long, env = LOCK_VARIABLE, hide = true, value_name = "KEY@REVISION")]
+    job_lock: Option<HeldLock>,
 }
 
 impl FenceArgs {
@@ -25,6 +30,11 @@ impl FenceArgs {
     pub fn on(&self, mut client: Client) -> Client {
         if let Some(fence) = &self.fence {
             client = Client::clone(&client.fenced(fence.clone()));
+        }
+        // `--holding` of the same key says more.
+        let is_named = |lock: &HeldLock| self.holding.as_ref().is_some_and(|named| named.key == lock.key);
+        if let Some(lock) = self.job_lock.as_ref().filter(|lock| !is_named(lock)) {
+            client = client.in_job_under(lock.key.clone(), lock.revision);
         }
         match &self.holding {
             Some(lock) => client.holding(lock.key.clone(), lock.revision),
