@@ -2,11 +2,4 @@ package evenkeel
 
 import "golang.org/x/sys/unix"
 
-// now includes the time for which the machine was suspended, as a lease needs. Go's monotonic clock does not.
-func now() instant {
-	var t unix.Timespec
-	if err := unix.ClockGettime(unix.CLOCK_BOOTTIME, &t); err != nil {
-		panic("evenkeel: cannot read the clock: " + err.Error())
-	}
-	return instant(t.Nano())
-}
+const leaseClock = unix.CLOCK_BOOTTIME

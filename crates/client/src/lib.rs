@@ -39,6 +39,7 @@ mod gateways;
 mod health;
 mod key_lock;
 mod lanes;
+mod lease_clock;
 mod liveness;
 mod mirror;
 mod observer;

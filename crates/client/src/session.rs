@@ -25,6 +25,7 @@ use crate::client::Client;
 use crate::error::ClientError;
 use crate::expect::Expect;
 use crate::lanes::LaneGuard;
+use crate::lease_clock;
 use crate::operation::Operation;
 use crate::renewals::{self, Action};
 use crate::scope::LockSession;
@@ -73,8 +74,8 @@ struct Shared {
 pub(crate) struct Kept {
     pub(crate) revision: Revision,
     pub(crate) token: u64,
-    /// When the last successful write or renewal was sent.
-    renewed: Instant,
+    /// When the last successful write or renewal was sent, on the [`lease_clock`].
+    renewed: Duration,
 }
 
 impl Kept {
@@ -227,7 +228,7 @@ impl Turn {
         operation: v3::BatchOperation,
         report: oneshot::Sender<Result<v3::WriteResponse, ClientError>>,
     ) {
-        let (Client { core, scope, .. }, sent) = (&self.shared.client, Instant::now());
+        let (Client { core, scope, .. }, sent) = (&self.shared.client, lease_clock::now());
         let send =
             |deadline| scope.write_as(core, "write", lane.request_id(), deadline, vec![operation.clone()]);
         let outcome = send(deadline).await;
@@ -246,12 +247,12 @@ impl Turn {
         }
     }
 
-    async fn keep(&self, written: &v3::WriteResponse, sent: Instant) {
+    async fn keep(&self, written: &v3::WriteResponse, sent: Duration) {
         let (revision, token) = (written.revision.unwrap_or_default(), written.token);
         let mut kept = Kept { revision, token, renewed: sent };
         // Any attempt may have applied it. After a slow write, only a renewal shows that the record has not expired.
-        let now = Instant::now();
-        if now - sent > self.shared.ttl / 3 {
+        let now = lease_clock::now();
+        if now.saturating_sub(sent) > self.shared.ttl / 3 {
             let lost = self.shared.send_renewal(vec![kept.held(&self.key)]).await;
             if lost.is_ok_and(|lost| lost.is_empty()) {
                 kept.renewed = now;
@@ -290,7 +291,8 @@ impl Shared {
 
     fn lease_left(&self) -> Duration {
         let oldest = self.records.lock().values().map(|kept| kept.renewed).min();
-        let left = self.ttl.saturating_sub(oldest.map_or(Duration::ZERO, |renewed| renewed.elapsed()));
+        let age = oldest.map_or(Duration::ZERO, |renewed| lease_clock::now().saturating_sub(renewed));
+        let left = self.ttl.saturating_sub(age);
         if left.is_zero() {
             self.lost.send_replace(true);
         }
@@ -302,12 +304,13 @@ impl Shared {
         let (due_at, mut in_flight) = (self.ttl / 3 * 2, FuturesUnordered::new());
         let gateways = &self.client.core.gateways;
         let mut route = gateways.first();
-        while let left = self.lease_left()
+        while let (now, left) = (lease_clock::now(), self.lease_left())
             && !left.is_zero()
         {
             let pause = if in_flight.is_empty() { RETRY_PAUSE } else { self.ttl / 6 };
+            let wait = left.saturating_sub(due_at).max(pause).min(left);
             tokio::select! {
-                () = sleep(left.saturating_sub(due_at).max(pause).min(left)) => {
+                () = lease_clock::sleep_until(now.saturating_add(wait)) => {
                     if self.lease_left() <= due_at {
                         if !in_flight.is_empty() {
                             gateways.leave(route);
@@ -331,7 +334,7 @@ impl Shared {
     }
 
     async fn renew(&self) {
-        let (sent, asked) = (Instant::now(), self.held());
+        let (sent, asked) = (lease_clock::now(), self.held());
         let lost: BTreeSet<Bytes> = match self.send_renewal(asked.clone()).await {
             Ok(lost) => lost.into_iter().map(|held| held.key).collect(),
             Err(error) if error.is_fenced() => return self.lost.send_modify(|is_lost| *is_lost = true),

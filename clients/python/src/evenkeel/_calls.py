@@ -2,6 +2,7 @@
 
 import math
 import random
+import sys
 import time
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
@@ -40,10 +41,11 @@ _HEADERS = {
     "v1.Pools/Join": (("evenkeel-confirms-offers", "true"),),
     "v1.Pools/WatchPool": (("evenkeel-progress", "true"),),
 }
-# Monotonic seconds. On Linux they include the time that the machine was suspended, as a lease needs.
-now: Callable[[], float] = (
-    partial(time.clock_gettime, time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic
-)
+_CLOCK = getattr(time, "CLOCK_MONOTONIC" if sys.platform == "darwin" else "CLOCK_BOOTTIME", None)
+# Monotonic seconds. They include the time that the machine was suspended, as a lease needs.
+now: Callable[[], float] = time.monotonic if _CLOCK is None else partial(time.clock_gettime, _CLOCK)
+# Timers stop during a suspend, so a thread that waits for the end of a lease reads the clock this often.
+LEASE_POLL_SECONDS = 1
 
 
 def backoff(failures: int) -> float:

@@ -25,15 +25,23 @@ class Home:
 
 
 class Lost(threading.Event):
-    """Says that something is no longer held. A forked child holds nothing."""
+    """Says that something is no longer held. A forked child holds nothing.
 
-    def __init__(self) -> None:
+    `has_ended` reads the lease's clock. After a pause or a suspend, the thread that sets this is late.
+    """
+
+    def __init__(self, has_ended: Callable[[], bool] = lambda: False) -> None:
         super().__init__()
+        self._has_ended = has_ended
         self._pid = os.getpid()
         self._listeners: list[Callable[[], object]] = []
 
     def is_set(self) -> bool:
-        return self._pid != os.getpid() or super().is_set()
+        if self._pid != os.getpid() or super().is_set():
+            return True
+        if has_ended := self._has_ended():
+            self.set()
+        return has_ended
 
     def wait(self, timeout: float | None = None) -> bool:
         return self.is_set() or super().wait(timeout)

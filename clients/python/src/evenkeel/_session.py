@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 
 from evenkeel import _renewal, errors
-from evenkeel._calls import Steps, backoff, now
+from evenkeel._calls import LEASE_POLL_SECONDS, Steps, backoff, now
 from evenkeel._gateways import Gateways
 from evenkeel._handle import Handle
 from evenkeel._home import Home, Lost
@@ -36,7 +36,7 @@ class Session(Reader, Handle):
         super().__init__(gateways, operations)
         self._ttl = ttl
         self._home = Home("session")
-        self.lost = Lost()
+        self.lost = Lost(lambda: self._end() <= now())
         self._over = Lost()
         # Guards the fields below, and is notified when a thread that waits for them has something to do.
         self._changed = threading.Condition()
@@ -71,12 +71,15 @@ class Session(Reader, Handle):
         """Seconds until a record may expire."""
         if self.lost.is_set():
             return 0
+        if (left := self._end() - now()) <= 0:
+            self.lost.set()
+        return max(left, 0)
+
+    def _end(self) -> float:
         with self._changed:
             times = [held.renewed for held in self._held.values()]
             times += [since for some in self._in_doubt.values() for put in some if (since := put.doubt.since)]
-        if (left := min(times, default=now()) + self._ttl - now()) <= 0:
-            self.lost.set()
-        return max(left, 0)
+        return min(times, default=now()) + self._ttl
 
     def _put(self, operation: Put | _TakeLock, timeout: float | None = None) -> Steps[Written]:
         key = to_bytes(operation.key)
@@ -165,7 +168,7 @@ class Session(Reader, Handle):
                 if now() < due:
                     attempts = 0
                     if not self.lost.is_set():
-                        self._changed.wait(min(due - now(), left))
+                        self._changed.wait(min(due - now(), left, LEASE_POLL_SECONDS))
                     continue
             self._renew(records, left)
             # Records stay due after a failure, and while they are being rewritten.
@@ -180,7 +183,9 @@ class Session(Reader, Handle):
             # The process can start no thread, as while it exits.
             self._apply(Touch, records, timeout, self._renewed)
         else:
-            renewal.join(self._ttl / 6)
+            until = now() + self._ttl / 6
+            while renewal.is_alive() and not self.lost.is_set() and (wait := until - now()) > 0:
+                renewal.join(min(wait, LEASE_POLL_SECONDS))
 
     def _renewed(self, records: list[Held], changed: list[Held], sent: float) -> None:
         with self._changed:

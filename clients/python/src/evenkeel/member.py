@@ -7,7 +7,7 @@ from contextvars import ContextVar
 
 from typing_extensions import Self
 
-from evenkeel._calls import now
+from evenkeel._calls import LEASE_POLL_SECONDS, now
 from evenkeel._gateways import Gateways
 from evenkeel._home import Lost
 from evenkeel._lease import Lease
@@ -134,10 +134,11 @@ class Member:
                 if len(state.released) > releases:
                     self._changed.notify_all()
                 if not task:
-                    self._changed.wait(None if has_ended else min(state.lease_end - now(), 1))
+                    self._changed.wait(None if has_ended else min(state.lease_end - now(), LEASE_POLL_SECONDS))
                     continue
                 if task.load:
                     self._grants[task.grant] = Grant(self._gateways, self._lease.pool, *task.grant)
+                    self._grants[task.grant].lost = Lost(lambda: now() >= state.lease_end)
                 elif not task.may_decline:
                     self._grants[task.grant].lost.set()
                 self._running.add(task)

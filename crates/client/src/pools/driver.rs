@@ -16,7 +16,7 @@ use futures::future::{BoxFuture, Fuse};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
@@ -28,6 +28,7 @@ use crate::client::Client;
 use crate::connection::Link;
 use crate::error::ClientError;
 use crate::lanes::fresh_id;
+use crate::lease_clock;
 use crate::rpc::{pools, without_deadline};
 
 /// How long one request waits for a new assignment.
@@ -39,8 +40,8 @@ const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) type Load = Box<dyn Fn(FencedClient) -> BoxFuture<'static, ()> + Send + Sync>;
 pub(super) type Unloader = Box<dyn Fn(FencedClient, Unload) -> BoxFuture<'static, bool> + Send + Sync>;
 
-/// When the attempt that succeeded was sent, and its response.
-type Renewal = Result<(Instant, Assignment), ClientError>;
+/// When the attempt that succeeded was sent, on the [`lease_clock`], and its response.
+type Renewal = Result<(Duration, Assignment), ClientError>;
 
 pub(super) struct Callbacks {
     pub(super) load: Load,
@@ -88,10 +89,9 @@ impl Driver {
         callbacks: Callbacks,
         rejoins_as_owner: bool,
     ) -> Result<Self, ClientError> {
-        let began = Instant::now();
         request.member_id = new_member_id();
         let (sent, assignment) = send_join(&client.core, request.clone()).await?;
-        let membership = Membership::joined(lease, sent - began, &assignment);
+        let membership = Membership::joined(lease, sent, &assignment);
         let state = State {
             member_id: request.member_id.clone(),
             membership,
@@ -104,7 +104,7 @@ impl Driver {
             request,
             lease,
             callbacks: Arc::new(callbacks),
-            shared: Arc::new(Shared { state: Mutex::new(state), changed: Notify::new(), began }),
+            shared: Arc::new(Shared { state: Mutex::new(state), changed: Notify::new() }),
             rejoins_as_owner,
             shards: BTreeMap::new(),
             calls: JoinSet::new(),
@@ -152,7 +152,7 @@ impl Driver {
         };
         let mut state = self.shared.state.lock();
         state.member_id.clone_from(&self.request.member_id);
-        state.membership = Membership::joined(self.lease, sent - self.shared.began, &assignment);
+        state.membership = Membership::joined(self.lease, sent, &assignment);
         if state.is_leaving {
             state.membership.leave();
         }
@@ -170,7 +170,7 @@ impl Driver {
         loop {
             let failures = std::mem::take(&mut shared.state.lock().failures);
             failures.into_iter().for_each(|(grant, error)| self.report_failure(grant, error));
-            let actions = shared.state.lock().membership.poll(shared.began.elapsed());
+            let actions = shared.state.lock().membership.poll(lease_clock::now());
             for action in actions {
                 match action {
                     Action::Load(grant) => self.load(grant),
@@ -187,15 +187,15 @@ impl Driver {
                 if state.membership.is_over() || is_late {
                     return last_error.filter(|_| !state.membership.is_removed()).map_or(Ok(()), Err);
                 }
-                state.membership.wake_at().map(|at| shared.began + at)
+                state.membership.wake_at()
             };
             tokio::select! {
                 renewal = &mut heartbeat => {
                     let membership = &mut shared.state.lock().membership;
                     match &renewal {
-                        Ok((sent, assignment)) => membership.renewed(*sent - shared.began, assignment),
+                        Ok((sent, assignment)) => membership.renewed(*sent, assignment),
                         Err(error) if error.has_reason("MEMBER_GONE") => membership.gone(),
-                        Err(_) => membership.not_renewed(shared.began.elapsed()),
+                        Err(_) => membership.not_renewed(lease_clock::now()),
                     }
                     last_error = renewal.err();
                 }
@@ -213,7 +213,7 @@ impl Driver {
                     }
                 }
                 () = shared.changed.notified() => {}
-                () = sleep_until(wake_at.unwrap_or_else(Instant::now)), if wake_at.is_some() => {}
+                () = lease_clock::sleep_until(wake_at.unwrap_or_default()), if wake_at.is_some() => {}
             }
         }
     }
@@ -348,7 +348,7 @@ impl Driver {
         let allowed = if leaving { least } else { least.max(spare) };
         Box::pin(async move {
             let send = |link: Link, request| async move {
-                let sent = Instant::now();
+                let sent = lease_clock::now();
                 Ok(pools(link.channel).heartbeat(request).await?.map(|assignment| (sent, assignment)))
             };
             let route = &mut core.gateways.for_renewal();
@@ -392,7 +392,7 @@ impl Driver {
 async fn send_join(core: &Core, request: JoinRequest) -> Renewal {
     let send = |link: Link, mut request: tonic::Request<JoinRequest>| async move {
         request.metadata_mut().insert(CONFIRMS_OFFERS, MetadataValue::from_static("true"));
-        let sent = Instant::now();
+        let sent = lease_clock::now();
         Ok(pools(link.channel).join(request).await?.map(|assignment| (sent, assignment)))
     };
     core.call("join", request, send).await

@@ -18,6 +18,7 @@ use super::shared::Shared;
 use crate::call::{Cleanup, Core};
 use crate::client::Client;
 use crate::error::ClientError;
+use crate::lease_clock;
 
 const LOADS_MAX_DEFAULT: NonZeroU16 = NonZeroU16::new(64).unwrap();
 
@@ -193,7 +194,7 @@ impl Member {
     #[must_use]
     pub fn owned(&self) -> Vec<Grant> {
         let membership = &self.shared.state.lock().membership;
-        let has_lease = membership.has_lease(self.shared.began.elapsed());
+        let has_lease = membership.has_lease(lease_clock::now());
         membership.held().filter(|_| has_lease).collect()
     }
 

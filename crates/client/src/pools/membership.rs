@@ -1,7 +1,7 @@
 //! A member's side of the pool protocol, for one member id. It has no clock and does no I/O.
 //!
 //! [`Client::join`](crate::Client::join) runs it for you. Times are durations since any fixed moment of the
-//! member's monotonic clock. Report each event, then call [`Membership::poll`] and carry out its actions.
+//! member's monotonic clock, which must run while the machine is suspended. Report each event, then call [`Membership::poll`] and carry out its actions.
 //!
 //! It keeps three of the rules that give a shard one owner:
 //!

@@ -5,9 +5,9 @@ use std::time::Duration;
 use evenkeel_protocol::v1::Grant;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::Instant;
 
 use super::membership::Membership;
+use crate::lease_clock;
 use crate::scope::Lease;
 
 #[derive(Debug)]
@@ -15,8 +15,6 @@ pub(super) struct Shared {
     pub(super) state: Mutex<State>,
     /// Wakes the driver after the handle has changed the state.
     pub(super) changed: Notify,
-    /// The origin of the membership's times.
-    pub(super) began: Instant,
 }
 
 #[derive(Debug)]
@@ -31,12 +29,12 @@ pub(super) struct State {
 
 impl Shared {
     pub(super) fn has_lease(&self) -> bool {
-        self.state.lock().membership.has_lease(self.began.elapsed())
+        self.state.lock().membership.has_lease(lease_clock::now())
     }
 
     /// Zero unless the grant is held.
     pub(super) fn lease_left(&self, grant: Grant) -> Duration {
-        self.state.lock().membership.lease_left(grant, self.began.elapsed())
+        self.state.lock().membership.lease_left(grant, lease_clock::now())
     }
 
     pub(super) fn fail(&self, grant: Grant, error: String) {

@@ -7,6 +7,9 @@ import java.util.concurrent.CompletableFuture;
  * late.
  */
 final class Expiry {
+  /** Timers stop while the machine is suspended, so the clock is read this often. */
+  private static final long POLL_MILLIS = 1000;
+
   /** Completes on the loop. */
   final CompletableFuture<Void> ended = new CompletableFuture<>();
 
@@ -38,7 +41,7 @@ final class Expiry {
     if (isOver()) {
       ended.complete(null);
     } else {
-      timer = loop.schedule(left(), this::end);
+      timer = loop.schedule(Math.min(left(), POLL_MILLIS), () -> moveTo(instant));
     }
   }
 

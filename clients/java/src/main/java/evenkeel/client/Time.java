@@ -5,17 +5,17 @@ import static java.util.concurrent.TimeUnit.MILLISECONDS;
 import java.time.Duration;
 import java.util.concurrent.ThreadLocalRandom;
 
-/** Inside the client, all instants and durations are monotonic milliseconds. */
+/** Inside the client, all instants and durations are milliseconds of the {@link LeaseClock}. */
 final class Time {
   /** Later than any instant, and small enough to add to one. */
   static final long NEVER = Long.MAX_VALUE >> 22;
 
-  private static final long ORIGIN = System.nanoTime();
+  private static final LeaseClock CLOCK = LeaseClock.ofSystem();
 
   private Time() {}
 
   static long now() {
-    return (System.nanoTime() - ORIGIN) / 1_000_000;
+    return CLOCK.now();
   }
 
   /** Clamps to the range from 0 to {@link #NEVER}. */

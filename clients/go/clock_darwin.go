@@ -1,0 +1,5 @@
+package evenkeel
+
+import "golang.org/x/sys/unix"
+
+const leaseClock = unix.CLOCK_MONOTONIC
