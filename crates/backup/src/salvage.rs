@@ -36,7 +36,7 @@ pub async fn save(
     compression: Option<Compression>,
 ) -> Result<Summary, Error> {
     let name = file.map_or_else(|| "standard output".to_owned(), shown);
-    if file.is_some_and(Path::exists) {
+    if file.is_some_and(|file| file.symlink_metadata().is_ok()) {
         return Err(Error::Conflict(format!(
             "{name} exists, and may have writes that these replicas lack; name a new file"
         )));
@@ -80,7 +80,10 @@ pub async fn save(
         written.and_then(|summary| encoder.finish().map(|()| summary)).map_err(unwritable(&shown_name))
     };
     let summary = unless_stopped(&name, async { in_background(work).await? }).await?;
-    partial.zip(file).map_or(Ok(()), |(partial, file)| partial.commit(file)).map_err(unwritable(&name))?;
+    partial
+        .zip(file)
+        .map_or(Ok(()), |(partial, file)| partial.commit_new(file))
+        .map_err(unwritable(&name))?;
     let missing = summary.header.missing();
     if !missing.is_empty() {
         note(format_args!(

@@ -43,6 +43,7 @@ impl Exit for ProvisionError {
             Self::Incomplete(_) => EXIT_TRANSFERS_FAILED,
             Self::File { .. }
             | Self::Locked(_)
+            | Self::Edited(_)
             | Self::Crypto(_)
             | Self::Program(_)
             | Self::Differs(_)

@@ -68,7 +68,10 @@ impl<'a> Ca<'a> {
         let key = KeyPair::generate().map_err(|error| internal(&error))?;
         let pem = key.serialize_pem();
         let certificate = CertifiedIssuer::self_signed(params, key).map_err(|error| internal(&error))?.pem();
-        this.write(CA_KEY, &pem, 0o600)?;
+        // Of two commands that have found no CA, only one gets past this.
+        let key_file = directory.join(CA_KEY);
+        atomic_file::create(&key_file, pem.as_bytes(), Mode::PRIVATE)
+            .map_err(|error| this.failed(&key_file, &error))?;
         this.write(CA_CERTIFICATE, &certificate, 0o644)?;
         Ok(this)
     }
@@ -95,6 +98,10 @@ impl<'a> Ca<'a> {
     pub fn issue(&self, spec: &CertificateSpec<'_>, replace: bool) -> Result<PathBuf, Error> {
         let CertificateSpec { name, hosts, roles, valid_for } = spec;
         check_name(name)?;
+        // Two commands at once could leave the key of one beside the certificate of the other.
+        let ca_certificate = self.directory.join(CA_CERTIFICATE);
+        let _lock =
+            atomic_file::lock(&ca_certificate).map_err(|error| self.failed(&ca_certificate, &error))?;
         let [certificate_file, key_file] = self.files(name);
         if !replace && (certificate_file.exists() || key_file.exists()) {
             return Err(Error::Invalid(format!(

@@ -71,23 +71,28 @@ fn derive(folder: &Folder, contexts: &Contexts, gone: &[String]) -> Result<(Cont
 
 /// Writes the context. `gone` are hosts that the folder no longer lists.
 pub fn save(folder: &Folder, gone: &[String]) -> Result<(), Error> {
-    let file = contexts::file()?;
     let name = &folder.inventory.name;
-    let before = Contexts::read(&file)?;
-    let (context, is_free) = derive(folder, &before, gone)?;
+    let (is_free, became_current) = Contexts::edit(&contexts::file()?, |contexts| {
+        let (context, is_free) = derive(folder, contexts, gone)?;
+        let is_first = contexts.contexts.is_empty();
+        if is_free {
+            contexts.contexts.insert(name.clone(), context);
+        }
+        if is_first {
+            contexts.current = Some(name.clone());
+        }
+        Ok::<_, Error>((is_free, is_first))
+    })?;
     if !is_free {
         note(format_args!("note: the context {name} belongs to another directory, and is left as it is"));
-        return Ok(());
     }
-    let mut contexts = before.clone();
-    if contexts.contexts.insert(name.clone(), context).is_none() && contexts.contexts.len() == 1 {
-        contexts.current = Some(name.clone());
+    if became_current {
         note(format_args!(
             "note: {name} is now the current context, so commands without --context or --gateway go to that cluster"
         ));
         contexts::warn_of_overrides();
     }
-    if contexts == before { Ok(()) } else { Ok(contexts.write(&file)?) }
+    Ok(())
 }
 
 /// The flags with which a command reaches the folder's cluster, as a shell takes them.

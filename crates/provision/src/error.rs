@@ -17,6 +17,9 @@ pub enum Error {
     /// Another command holds the lock of a folder or a machine.
     #[error("{}: another command is using it; wait for that, or interrupt it", .0.display())]
     Locked(PathBuf),
+    /// Somebody has changed a file after this command read it.
+    #[error("{}: was changed while this command ran, and keeps that change; run the command again", .0.display())]
+    Edited(PathBuf),
     /// A key, a certificate or a token cannot be generated.
     #[error("{0}")]
     Crypto(String),

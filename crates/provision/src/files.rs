@@ -1,12 +1,13 @@
-//! Reads, compares, locks and atomically replaces the files of a folder or a machine.
+//! Reads, compares, locks, edits and atomically replaces the files of a folder or a machine.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use evenkeel_admin::atomic_file::{self, Mode};
+use evenkeel_admin::atomic_file::{self, AtomicFile, Mode};
 use evenkeel_input::read_text;
 use ring::digest::{Context, SHA256};
 
@@ -32,6 +33,10 @@ impl Access {
     pub fn of(path: &Path) -> Option<Self> {
         let found = path.metadata().ok()?;
         Some(Self { mode: found.mode() & 0o777, user: Some(found.uid()), group: Some(found.gid()) })
+    }
+
+    fn exactly(self) -> Mode {
+        Mode::Exact { bits: self.mode, user: self.user, group: self.group }
     }
 }
 
@@ -62,20 +67,71 @@ pub fn has_content(path: &Path, content: &[u8]) -> bool {
 
 /// Replaces a file atomically, unless it has this content already.
 pub fn write(path: &Path, content: impl AsRef<[u8]>, access: Access) -> Result<(), Error> {
-    if has_content(path, content.as_ref()) { Ok(()) } else { replace(path, content.as_ref(), access) }
+    if has_content(path, content.as_ref()) {
+        return Ok(());
+    }
+    fs::create_dir_all(atomic_file::directory_of(path))
+        .and_then(|()| atomic_file::replace(path, content.as_ref(), access.exactly()))
+        .map_err(|error| failed(path, error))
 }
 
+/// Changes a file that people edit too. `change` gets its present text, which is empty if there is no file.
+pub fn edit(
+    path: &Path,
+    access: Access,
+    mut change: impl FnMut(&str) -> Result<String, Error>,
+) -> Result<(), Error> {
+    let changed = || change(&read_if_present(path)?.unwrap_or_default()).map(Some);
+    atomic_file::edit(path, access.exactly(), changed).map_err(|error| failed(path, error))?
+}
+
+/// What the files that people edit held when a command began. The command works from that for a long time, so it must not
+/// write its result over a later edit.
+pub struct Originals(BTreeMap<PathBuf, Option<Vec<u8>>>);
+
+impl Originals {
+    /// Call it before the files are read.
+    pub fn of(paths: impl IntoIterator<Item = PathBuf>) -> Self {
+        Self(paths.into_iter().map(|path| (path.clone(), Self::content(&path))).collect())
+    }
+
+    /// Whoever needs a file reports that it cannot be read.
+    fn content(path: &Path) -> Option<Vec<u8>> {
+        atomic_file::content_of(path).ok().flatten()
+    }
+
+    /// Fails if somebody else has changed one of the files.
+    pub fn check(&self) -> Result<(), Error> {
+        match self.0.iter().find(|(path, original)| Self::content(path) != **original) {
+            Some((path, _)) => Err(Error::Edited(path.clone())),
+            None => Ok(()),
+        }
+    }
+
+    /// As [`write()`], but only while [`Self::check`] passes.
+    pub fn write(&mut self, path: &Path, text: &str, access: Access) -> Result<(), Error> {
+        atomic_file::edit(path, access.exactly(), || self.check().map(|()| Some(text.to_owned())))
+            .map_err(|error| failed(path, error))??;
+        if let Some(original) = self.0.get_mut(path) {
+            *original = Some(text.into());
+        }
+        Ok(())
+    }
+}
+
+/// Copies a program. It replaces a link at `to`, whose target may be a package's file or another version.
 pub fn copy(from: &Path, to: &Path, access: Access) -> Result<(), Error> {
     if are_same(from, to) {
         return Ok(());
     }
-    replace(to, File::open(from).map_err(|error| failed(from, error))?, access)
-}
-
-fn replace(path: &Path, content: impl Read, Access { mode, user, group }: Access) -> Result<(), Error> {
-    fs::create_dir_all(atomic_file::directory_of(path))
-        .and_then(|()| atomic_file::replace(path, content, Mode::Exact { bits: mode, user, group }))
-        .map_err(|error| failed(path, error))
+    let mut source = File::open(from).map_err(|error| failed(from, error))?;
+    let directory = atomic_file::directory_of(to);
+    let copied = fs::create_dir_all(directory).and_then(|()| {
+        let file = AtomicFile::create(directory, ".tmp", "", access.exactly())?;
+        io::copy(&mut source, &mut file.as_file())?;
+        file.commit(to)
+    });
+    copied.map_err(|error| failed(to, error))
 }
 
 /// Removes a file or a whole directory, if it exists.
@@ -147,6 +203,26 @@ pub fn lock(path: &Path, timeout: Duration) -> Result<File, Error> {
                 std::thread::sleep(LOCK_POLL_INTERVAL)
             }
             Err(TryLockError::WouldBlock) => return Err(Error::Locked(path.to_owned())),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_does_not_write_over_a_later_edit() {
+        let directory = tempfile::tempdir().unwrap();
+        let [tokens, absent] = ["tokens", "absent"].map(|name| directory.path().join(name));
+        for edited in [&tokens, &absent] {
+            let mut originals = Originals::of([tokens.clone(), absent.clone()]);
+            originals.write(&tokens, "first", Access::PUBLIC).unwrap();
+            originals.write(&tokens, "second", Access::PUBLIC).unwrap();
+            fs::write(edited, "by hand").unwrap();
+            let refusal = originals.write(edited, "third", Access::PUBLIC).unwrap_err();
+            assert!(matches!(&refusal, Error::Edited(path) if path == edited), "{refusal}");
+            assert_eq!(fs::read_to_string(edited).unwrap(), "by hand");
         }
     }
 }

@@ -20,7 +20,7 @@ use crate::broker::{self, Reader};
 use crate::bundle::{self, Backup};
 use crate::ca::{self, Ca};
 use crate::error::Error;
-use crate::files::{self, Access};
+use crate::files::Access;
 use crate::folder::{Folder, INVENTORY};
 use crate::inventory::{Inventory, host};
 use crate::machine::{backups, systemd};
@@ -263,11 +263,12 @@ async fn inherit_settings(folder: &Folder, predecessor: u64, node: u64) -> Resul
         "note: {name} takes over {} from broker {predecessor}; edit it if the new machine differs",
         inherited.join(", ")
     ));
-    keys.extend(own);
-    let before = files::read_if_present(&folder.path.join(&name))?.unwrap_or_default();
-    let text = toml_text::updated(&before, &settings_file::table(&keys)).map_err(std::io::Error::other)?;
     // Settings may have the passwords of exporters.
-    folder.write(&name, text, Access::PRIVATE)
+    folder.edit(&name, Access::PRIVATE, |before| {
+        let mut keys = keys.clone();
+        keys.extend(folder.own_settings(&name)?);
+        Ok(toml_text::updated(before, &settings_file::table(&keys)).map_err(std::io::Error::other)?)
+    })
 }
 
 /// Moves the staged files into place. A directory that exists is kept, since it may be somebody's working directory.
@@ -325,11 +326,11 @@ fn create(args: &InitArgs, directory: &Path, contexts: &Contexts, reader: Reader
     folder.save()?;
     publish(staged.path(), directory).map_err(unwritable)?;
     // A deleted folder of this name may have left its context, with other machines.
-    let mut contexts = contexts.clone();
-    match contexts.contexts.remove(&folder.inventory.name) {
-        Some(_) => Ok(contexts.write(&contexts::file()?)?),
-        None => Ok(()),
-    }
+    let ca = Some(directory.join(bundle::CA));
+    Contexts::edit(&contexts::file()?, |contexts| {
+        contexts.contexts.retain(|name, context| *name != folder.inventory.name || context.ca != ca);
+        Ok(())
+    })
 }
 
 /// `None` if the folder's cluster does not respond.

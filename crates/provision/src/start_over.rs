@@ -1,7 +1,9 @@
 //! `evenkeel init --start-over`: gives a folder's cluster up, and describes an empty one in its place.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
+use evenkeel_admin::atomic_file::target_of;
 use evenkeel_admin::output::note;
 use evenkeel_input::shell_word;
 
@@ -85,18 +87,24 @@ pub async fn describe(
     folder.inventory.unstopped.extend(brokers);
     // Brokers are numbered anew, so each one's own settings follow its host.
     let mut own_settings = Vec::new();
+    let mut links = Vec::new();
     for (node, host) in folder.inventory.members() {
         let Ok(earlier) = before.node_at(host) else { continue };
-        own_settings.extend(
-            files::read_if_present(&folder.path.join(format!("settings-{earlier}.toml")))?
-                .map(|text| (node, text)),
-        );
+        let path = folder.path.join(format!("settings-{earlier}.toml"));
+        own_settings.extend(files::read_if_present(&path)?.map(|text| (node, text)));
+        if path.is_symlink() && node != earlier {
+            return Err(Error::Invalid(format!(
+                "{}: is a link, and {host} becomes broker {node}; put a copy in its place, and link settings-{node}.toml afterwards",
+                path.display()
+            )));
+        }
+        links.extend(path.is_symlink().then_some(path));
     }
     folder.check_settings()?;
     // Fails now, and not after the certificates are gone.
     folder.read("ca.key")?;
     folder.issue_own_tokens()?;
-    archive(folder, before.hosts.len())?;
+    archive(folder, before.hosts.len(), &links)?;
     let newest = archive_name(&folder.inventory.cluster_id());
     let kept = archive_to_return_to(folder);
     for (node, text) in own_settings {
@@ -159,8 +167,8 @@ fn archive_name(cluster_id: &str) -> String {
 }
 
 /// Moves the files of the former cluster's brokers into a subdirectory, with a copy of `cluster.toml`. What an interrupted
-/// attempt has put there stays.
-fn archive(folder: &Folder, brokers: usize) -> Result<(), Error> {
+/// attempt has put there stays. So do `links`, which lead to settings that the new cluster uses too.
+fn archive(folder: &Folder, brokers: usize, links: &[PathBuf]) -> Result<(), Error> {
     let kept = archive_name(&folder.inventory.cluster_id());
     let path = folder.path.join(&kept);
     if path.join(INVENTORY).exists() && !path.join(UNFINISHED).exists() {
@@ -181,7 +189,16 @@ fn archive(folder: &Folder, brokers: usize) -> Result<(), Error> {
         }
     }
     let bundles = (0..brokers).map(|node| format!("broker-{node}.tar"));
-    names.into_iter().chain(bundles).try_for_each(|name| files::remove(&folder.path.join(name)))
+    for name in names.into_iter().chain(bundles) {
+        let path = folder.path.join(&name);
+        if !name.ends_with(".toml") {
+            // A link, as into a store of secrets, stays and gets the new broker's file.
+            files::remove(&target_of(&path).map_err(|error| files::failed(&path, error))?)?;
+        } else if !links.contains(&path) {
+            files::remove(&path)?;
+        }
+    }
+    Ok(())
 }
 
 /// The archive of the last cluster that was deployed, or else the oldest. A start over that is repeated before a deployment

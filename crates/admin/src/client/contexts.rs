@@ -149,17 +149,27 @@ impl Contexts {
         evenkeel_settings::parse_toml(&text).map_err(|error| unusable(&error))
     }
 
-    /// Replaces the file atomically. Its comments stay.
-    pub fn write(&self, path: &Path) -> Result<(), Failure> {
+    /// Applies `change` to the file as it is now, and returns its result. The file's comments stay. `change` runs again if
+    /// somebody else has changed the file meanwhile.
+    pub fn edit<T: Default, E: From<Failure>>(
+        path: &Path,
+        mut change: impl FnMut(&mut Self) -> Result<T, E>,
+    ) -> Result<T, E> {
         let unwritable =
             |problem: &dyn std::fmt::Display| Failure::failed(format!("{}: {problem}", path.display()));
-        let before = read_text(path, FILE_BYTES_MAX).unwrap_or_default();
-        let text = toml_text::updated(&before, self).map_err(|error| unwritable(&error))?;
-        let directory = path.parent().ok_or_else(|| unwritable(&"it has no directory"))?;
-        std::fs::create_dir_all(directory).map_err(|error| unwritable(&error))?;
-        // A link, as into a repository of dotfiles, stays one.
-        let path = &path.canonicalize().unwrap_or_else(|_| path.to_owned());
-        atomic_file::replace(path, text.as_bytes(), Mode::PRIVATE).map_err(|error| unwritable(&error))
+        let mut outcome = T::default();
+        let edited = atomic_file::edit(path, Mode::PRIVATE, || -> Result<_, E> {
+            let before = Self::read(path)?;
+            let mut after = before.clone();
+            outcome = change(&mut after)?;
+            if after == before {
+                return Ok(None);
+            }
+            let text = read_text(path, FILE_BYTES_MAX).unwrap_or_default();
+            Ok(Some(toml_text::updated(&text, &after).map_err(|error| unwritable(&error))?))
+        });
+        edited.map_err(|error| unwritable(&error))??;
+        Ok(outcome)
     }
 
     /// The context with this name, or an error with the remedy.
@@ -322,6 +332,30 @@ mod tests {
         assert_eq!(connection.gateway, ["127.0.0.1:26500"]);
     }
 
+    fn write(wanted: &Contexts, path: &Path) {
+        let change = |contexts: &mut Contexts| {
+            contexts.clone_from(wanted);
+            Ok::<_, Failure>(())
+        };
+        Contexts::edit(path, change).unwrap();
+    }
+
+    #[test]
+    fn simultaneous_additions_are_all_in_the_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = &directory.path().join("evenkeel/contexts.toml");
+        std::thread::scope(|scope| {
+            for name in ["a", "b", "c", "d"] {
+                let add = move |contexts: &mut Contexts| {
+                    let context = Context { gateway: vec!["a:1".into()], ..Context::default() };
+                    Ok::<_, Failure>(contexts.contexts.insert(name.into(), context))
+                };
+                scope.spawn(move || Contexts::edit(path, add).unwrap());
+            }
+        });
+        assert_eq!(Contexts::read(path).unwrap().contexts.len(), 4);
+    }
+
     #[test]
     fn file_round_trips_and_rejects_unknown_keys() {
         let directory = tempfile::tempdir().unwrap();
@@ -329,7 +363,7 @@ mod tests {
         assert_eq!(Contexts::read(&path).unwrap(), Contexts::default());
         let context = Context { gateway: vec!["a:1".into()], ..Context::default() };
         let contexts = Contexts { current: Some("prod".into()), contexts: [("prod".into(), context)].into() };
-        contexts.write(&path).unwrap();
+        write(&contexts, &path);
         assert_eq!(Contexts::read(&path).unwrap(), contexts);
         assert_eq!(contexts.find("prdo").unwrap_err().code, 2);
         std::fs::write(&path, "[contexts.a]\ngatewya = []\n").unwrap();
@@ -367,7 +401,7 @@ mod tests {
         assert_eq!(contexts.contexts["a"].connection().apis(), ["http://a:81", "http://b:82"]);
         assert_eq!(contexts.contexts["a"].monitoring.as_deref(), Some("a:91"));
         contexts.current = Some("b".into());
-        contexts.write(file.path()).unwrap();
+        write(&contexts, file.path());
         assert_eq!(std::fs::read_to_string(file.path()).unwrap(), text.replace("\"a\"", "\"b\""));
         std::fs::write(file.path(), "[contexts.a]\napi = 8080\n").unwrap();
         let failure = Contexts::read(file.path()).unwrap_err();

@@ -47,13 +47,14 @@ pub struct AddArgs {
 
 pub fn run(action: &Action, connection: &Connection) -> Result<(), Failure> {
     let path = file()?;
-    let mut contexts = Contexts::read(&path)?;
     match action {
-        Action::Add(args) => add(args, connection, contexts, &path),
+        Action::Add(args) => add(args, connection, &path),
         Action::Use(NamedArgs { name, shown }) => {
-            contexts.find(name)?;
-            contexts.current = Some(name.clone());
-            contexts.write(&path)?;
+            Contexts::edit(&path, |contexts| {
+                contexts.find(name)?;
+                contexts.current = Some(name.clone());
+                Ok::<_, Failure>(())
+            })?;
             shown.output.show(
                 || format!("commands use {name} from now on; see `evenkeel status`"),
                 || json!({"name": name, "used": true}),
@@ -61,12 +62,17 @@ pub fn run(action: &Action, connection: &Connection) -> Result<(), Failure> {
             warn_of_overrides();
             Ok(())
         }
-        Action::List(args) => args.output.show(|| listed(&contexts), || to_json(&contexts)),
+        Action::List(args) => {
+            let contexts = Contexts::read(&path)?;
+            args.output.show(|| listed(&contexts), || to_json(&contexts))
+        }
         Action::Remove(NamedArgs { name, shown }) => {
-            contexts.find(name)?;
-            contexts.contexts.remove(name);
-            contexts.current = contexts.current.filter(|current| current != name);
-            contexts.write(&path)?;
+            Contexts::edit(&path, |contexts| {
+                contexts.find(name)?;
+                contexts.contexts.remove(name);
+                contexts.current.take_if(|current| *current == *name);
+                Ok::<_, Failure>(())
+            })?;
             shown.output.show(
                 || format!("context {name} is removed; `evenkeel context list` shows the others"),
                 || json!({"name": name, "removed": true}),
@@ -75,19 +81,20 @@ pub fn run(action: &Action, connection: &Connection) -> Result<(), Failure> {
     }
 }
 
-fn add(args: &AddArgs, connection: &Connection, mut contexts: Contexts, path: &Path) -> Result<(), Failure> {
+fn add(args: &AddArgs, connection: &Connection, path: &Path) -> Result<(), Failure> {
     let name = &args.name;
-    if contexts.contexts.contains_key(name) && !args.replace {
-        return Err(Failure::usage(format!(
-            "there is a context {name:?} already; overwrite it with --replace"
-        )));
-    }
-    contexts.contexts.insert(name.clone(), context_of(connection)?);
-    if args.chosen || contexts.contexts.len() == 1 {
-        contexts.current = Some(name.clone());
-    }
-    contexts.write(path)?;
-    let used = contexts.current.as_ref() == Some(name);
+    let used = Contexts::edit(path, |contexts| {
+        if contexts.contexts.contains_key(name) && !args.replace {
+            return Err(Failure::usage(format!(
+                "there is a context {name:?} already; overwrite it with --replace"
+            )));
+        }
+        contexts.contexts.insert(name.clone(), context_of(connection)?);
+        if args.chosen || contexts.contexts.len() == 1 {
+            contexts.current = Some(name.clone());
+        }
+        Ok(contexts.current.as_ref() == Some(name))
+    })?;
     let next = if used {
         "commands use it from now on".to_owned()
     } else {

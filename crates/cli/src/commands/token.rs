@@ -117,7 +117,7 @@ fn create(name: &str, rights: &Rights, out: &Path, shown: PrintArgs) -> Result<(
     }
     // Without a newline: the Prometheus Operator uses a Secret's value as it is, and no header may contain
     // one.
-    atomic_file::replace(out, token.as_bytes(), Mode::PRIVATE)
+    atomic_file::create(out, token.as_bytes(), Mode::PRIVATE)
         .map_err(|error| Failure::usage(format!("--out {file}: {error}; name a file that can be written")))?;
     shown.output.show(
         // The comment remains when the last token is removed: servers reject an empty file.

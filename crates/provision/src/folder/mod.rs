@@ -17,7 +17,7 @@ use evenkeel_input::shell_word;
 use crate::broker::{Ports, Reader};
 use crate::bundle::{self, Bundle, Manifest};
 use crate::error::Error;
-use crate::files::{self, Access};
+use crate::files::{self, Access, Originals};
 use crate::history::{self, CONTENT_DIGITS, Lineage};
 use crate::inventory::Inventory;
 use crate::{ca, git, prometheus, token_file};
@@ -50,6 +50,8 @@ pub struct Folder {
     pub(crate) bundled_hosts: Vec<String>,
     /// New tokens that are not in their files yet, by holder.
     issued: BTreeMap<String, String>,
+    /// The files that [`Self::save`] writes from the fields above.
+    originals: Originals,
     reader: Reader,
     _lock: File,
 }
@@ -78,9 +80,13 @@ pub fn read(folder: &Path, name: &str) -> Result<String, Error> {
 impl Folder {
     pub(crate) fn new(path: &Path, inventory: Inventory, reader: Reader) -> Result<Self, Error> {
         let _lock = files::lock(path, LOCK_TIMEOUT)?;
+        let absolute = std::path::absolute(path)?;
         Ok(Self {
             given: path.into(),
-            path: std::path::absolute(path)?,
+            originals: Originals::of(
+                [INVENTORY, bundle::TOKENS, BINARIES, HISTORY].map(|name| absolute.join(name)),
+            ),
+            path: absolute,
             inventory,
             tokens: String::new(),
             binaries: String::new(),
@@ -197,9 +203,30 @@ impl Folder {
     }
 
     /// Under sudo, files stay those of the folder's owner.
-    pub(crate) fn write(&self, name: &str, content: impl AsRef<[u8]>, access: Access) -> Result<(), Error> {
+    fn owned(&self, access: Access) -> Access {
         let owner = Access::of(&self.path).filter(|_| rustix::process::geteuid().is_root());
-        files::write(&self.path.join(name), content, Access { mode: access.mode, ..owner.unwrap_or(access) })
+        Access { mode: access.mode, ..owner.unwrap_or(access) }
+    }
+
+    /// For content that does not depend on what the file holds.
+    pub(crate) fn write(&self, name: &str, content: impl AsRef<[u8]>, access: Access) -> Result<(), Error> {
+        files::write(&self.path.join(name), content, self.owned(access))
+    }
+
+    /// See [`files::edit`].
+    pub(crate) fn edit(
+        &self,
+        name: &str,
+        access: Access,
+        change: impl FnMut(&str) -> Result<String, Error>,
+    ) -> Result<(), Error> {
+        files::edit(&self.path.join(name), self.owned(access), change)
+    }
+
+    /// Writes one of the files that were read when the folder was opened.
+    fn write_back(&mut self, name: &str, text: String) -> Result<(), Error> {
+        let access = self.owned(Access::PUBLIC);
+        self.originals.write(&self.path.join(name), &text, access)
     }
 
     /// The members' bundles, as [`Self::save`] would write them.
@@ -284,8 +311,9 @@ impl Folder {
             && !git::are_committed(&self.path, &[&SOURCES[..], &[HISTORY]].concat())
     }
 
-    /// Writes nothing unless all bundles can be derived.
+    /// Writes nothing unless all bundles can be derived, and nobody has edited what the fields were read from.
     pub fn save(&mut self) -> Result<(), Error> {
+        self.originals.check()?;
         self.issue_own_tokens()?;
         let (bundles, history) = self.derive()?;
         self.list_untracked_settings();
@@ -294,12 +322,12 @@ impl Folder {
         for (holder, token) in std::mem::take(&mut self.issued) {
             self.write(&format!("{holder}.token"), token, Access::PRIVATE)?;
         }
-        self.write(bundle::TOKENS, &self.tokens, Access::PUBLIC)?;
+        self.write_back(bundle::TOKENS, self.tokens.clone())?;
         if Inventory::parse(&before).ok().as_ref() != Some(&self.inventory) {
-            self.write(INVENTORY, inventory, Access::PUBLIC)?;
+            self.write_back(INVENTORY, inventory)?;
         }
         if !self.binaries.is_empty() {
-            self.write(BINARIES, &self.binaries, Access::PUBLIC)?;
+            self.write_back(BINARIES, self.binaries.clone())?;
         }
         // A team that commits its keys, perhaps encrypted, must not lose the next ones.
         if !self.path.join(".gitignore").exists() && !git::tracks(&self.path, "*.key") {
@@ -311,7 +339,7 @@ impl Folder {
             }
         }
         assert!(history.starts_with(&self.history), "a copy never forgets a state that it has seen");
-        self.write(HISTORY, history.join("\n") + "\n", Access::PUBLIC)?;
+        self.write_back(HISTORY, history.join("\n") + "\n")?;
         self.history = history;
         for node in 0..self.inventory.hosts.len() as u64 {
             match bundles.get(&node) {

@@ -122,7 +122,7 @@ fn write_credentials(machine: &mut Machine, update: &Update, owner: Option<User>
         (BACKUP_TOKEN, secret),
     ] {
         if let Some(text) = update.credentials.get(name) {
-            files::write(&machine.file(name), text, access)?;
+            machine.write(name, text, access)?;
             set_owner(machine, name, access)?;
         }
     }
@@ -149,7 +149,6 @@ fn set_owner(machine: &Machine, name: &str, Access { mode, user, group }: Access
 }
 
 fn write_settings(machine: &mut Machine, update: &Update, owner: Option<User>) -> Result<(), Error> {
-    let path = machine.file(SETTINGS);
     // It may have the passwords of exporters.
     let access = secret(owner);
     if let Some(before) = machine
@@ -158,7 +157,7 @@ fn write_settings(machine: &mut Machine, update: &Update, owner: Option<User>) -
     {
         files::write(&machine.file(PREVIOUS_SETTINGS), before, access)?;
     }
-    files::write(&path, &update.settings_text, access)?;
+    machine.write(SETTINGS, &update.settings_text, access)?;
     set_owner(machine, SETTINGS, access)?;
     machine.record.settings.clone_from(&update.bundle_settings);
     machine.save_record()

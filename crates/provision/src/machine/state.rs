@@ -10,9 +10,9 @@ use serde_json::Value;
 
 use super::systemd::{self, Service};
 use crate::broker::{Check, Reader, Settings};
-use crate::bundle::{CONFIG_DIRECTORY, DATA_DIRECTORY, SETTINGS};
+use crate::bundle::{CA, CONFIG_DIRECTORY, DATA_DIRECTORY, SETTINGS, TOKENS};
 use crate::error::Error;
-use crate::files::{self, Access};
+use crate::files::{self, Access, Originals};
 use crate::history::Installed;
 use crate::settings_file;
 
@@ -94,6 +94,8 @@ pub struct Machine {
     pub record: Record,
     /// The contents of `broker.env`, which override the settings.
     pub variables: Vec<(String, String)>,
+    /// The files that an installation merges with the bundle's.
+    originals: Originals,
     reader: Reader,
     _lock: Option<File>,
 }
@@ -113,8 +115,17 @@ impl Machine {
             }
         };
         let root = std::path::absolute(root.unwrap_or(Path::new("/")))?;
-        let mut machine =
-            Self { root, service, record: Record::default(), variables: Vec::new(), reader, _lock };
+        let directory = root.join(CONFIG_DIRECTORY.trim_start_matches('/'));
+        let originals = Originals::of([SETTINGS, TOKENS, CA].map(|name| directory.join(name)));
+        let mut machine = Self {
+            root,
+            service,
+            record: Record::default(),
+            variables: Vec::new(),
+            originals,
+            reader,
+            _lock,
+        };
         if let Some(text) = machine.read(RECORD)? {
             machine.record = serde_json::from_str(&text).map_err(|error| {
                 Error::Invalid(format!("{}: {error}; delete it", machine.file(RECORD).display()))
@@ -151,6 +162,12 @@ impl Machine {
 
     pub fn read(&self, name: &str) -> Result<Option<String>, Error> {
         files::read_if_present(&self.file(name))
+    }
+
+    /// Writes a file beside the settings, unless somebody has edited what it was merged from.
+    pub fn write(&mut self, name: &str, text: &str, access: Access) -> Result<(), Error> {
+        let path = self.file(name);
+        self.originals.write(&path, text, access)
     }
 
     /// The settings as the broker would read them now; `None` without a file.
