@@ -4,7 +4,8 @@
 //! written between the pages. A change of a key that is not listed yet is left out. Changes that arrive while
 //! a page is being fetched wait until that page is written. Once everything is listed, a gateway finds a *cut*:
 //! one position per partition, all current at one instant. Changes are written up to exactly those positions.
-//! Without a cut, a new watch reports how far each partition has come, each at its own moment.
+//! Without a cut, a new watch reports how far each partition has come, each at its own moment. Unless that was asked for,
+//! the file then says why, and [`crate::no_cut`] deals with it.
 //!
 //! Why a key's last line then shows its state at the position that its partition has reached, whatever was
 //! written meanwhile: consider the key's last change up to that position. Either it was made before the page
@@ -57,8 +58,8 @@ pub const PAGE_RECORDS_MAX: u32 = 1000;
 const ATTEMPTS_MAX: u32 = 4;
 /// How long to wait for leaders once giving up would lose progress.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long to ask for a cut, before a backup does without.
-const CUT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to ask for a cut, before a backup ends its file without one.
+const CUT_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 60 });
 /// Changes are written for this long between two calls for a cut.
 const CUT_PAUSE: Duration = Duration::from_secs(1);
 /// Most attempts at a partition whose changes keep getting lost.
@@ -121,6 +122,7 @@ pub async fn capture(
     let mut backup = Backup {
         cluster,
         per_partition: wanted.per_partition || !is_whole,
+        missed_cut: None,
         routing: Routing { partitions_count: count, rules: header.colocations.clone(), ..Routing::default() },
         misplaced: 0,
         partitions: lists.into_iter().map(|id| (id, Partition::default())).collect(),
@@ -185,6 +187,8 @@ impl Listed {
 struct Backup<'a, W: Write> {
     cluster: &'a Cluster,
     per_partition: bool,
+    /// For [`Ending::missed_cut`].
+    missed_cut: Option<String>,
     routing: Routing,
     /// How many misplaced records were listed.
     misplaced: u64,
@@ -215,12 +219,12 @@ impl<W: Write> Backup<'_, W> {
     async fn find_goal(&mut self) -> Result<Option<Ending>, Error> {
         let (cluster, gives_up_at) = (self.cluster, Instant::now() + CUT_TIMEOUT);
         let goal = loop {
-            if self.per_partition {
+            if self.per_partition || self.missed_cut.is_some() {
                 let epochs = self.feed.holding(Box::pin(cluster.epochs())).await?;
                 let asked_at = Time::now();
                 let opened = Box::pin(open_watch(cluster, Positions::new(), self.leader_timeout()));
                 let positions = self.feed.holding(opened).await?.positions().clone();
-                break Ending { epochs, ..apart(asked_at, positions) };
+                break Ending { epochs, missed_cut: self.missed_cut.clone(), ..apart(asked_at, positions) };
             }
             let obstacle = match self.feed.holding(Box::pin(cluster.cut())).await {
                 Ok((origin, cut)) => {
@@ -239,8 +243,7 @@ impl<W: Write> Backup<'_, W> {
                     continue;
                 }
             };
-            self.bar.suspend(|| note(format_args!("warning: the backup is not of one instant: {obstacle}")));
-            self.per_partition = true;
+            self.missed_cut = Some(obstacle);
         };
         if goal.positions.keys().any(|id| self.listing_of(*id).is_none()) {
             return Box::pin(self.start_over(ALL)).await.map(|()| None);

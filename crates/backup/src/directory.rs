@@ -54,7 +54,7 @@ impl Name {
     }
 
     /// `None` for anything that [`Name::file_name`] does not return.
-    fn parse(text: &str) -> Option<Self> {
+    pub fn parse(text: &str) -> Option<Self> {
         let parts: Vec<&str> = text.split_once('.')?.0.split('-').collect();
         let (chain, cluster, number, time) = match parts[..] {
             [STEM, time] => (time, "", 0, time),

@@ -37,7 +37,7 @@ use crate::retention::delete_expired;
 use crate::save::{Save, unwritable, wait_for_a_free_name};
 use crate::segment::{Retries, Segment, SegmentError};
 use crate::source::Walk;
-use crate::{mark, reverts};
+use crate::{mark, no_cut, reverts};
 
 const CHAIN_AGE_MAX: Duration = Duration::from_secs(86_400);
 /// Fewer bytes of segments never outgrow a full backup. Otherwise `--keep` would leave a small cluster minutes.
@@ -320,8 +320,12 @@ impl ChainWriter<'_> {
                 .await?;
             mark::refuse_unfinished(&self.save.client).await?;
             let name = directory::free_name(directory, &summary, compression).map_err(unwritable(&place))?;
-            let full_bytes =
-                file.persist(&directory.join(name.file_name()), STEM).map_err(unwritable(&place))?;
+            let path = no_cut::place_in(directory, &name, &summary);
+            let full_bytes = file.persist(&path, STEM).map_err(unwritable(&place))?;
+            if let Err(error) = no_cut::refuse(&summary, Some(&path)) {
+                self.delete_without_cut(summary).await?;
+                return Err(error);
+            }
             let reported = self.reporter.report_file(&summary).await;
             Ok::<_, Error>(Tip { name, summary, reported, full_bytes, segments_bytes: 0 })
         };
@@ -389,14 +393,25 @@ impl ChainWriter<'_> {
         let deleted = in_background(move || {
             keep.map(|keep| delete_expired(&directory, &last, &end, keep, series.as_deref()))
         });
-        for file in deleted.await?.unwrap_or_default() {
+        self.show_deleted(&deleted.await?.unwrap_or_default());
+        record_or_warn(&self.save.client, &full.checked.summary).await;
+        self.delete_without_cut(full.checked.summary.clone()).await
+    }
+
+    /// Deletes the failed attempts that this full backup supersedes.
+    async fn delete_without_cut(&self, new: Summary) -> Result<(), Error> {
+        let directory = self.options.directory.clone();
+        self.show_deleted(&in_background(move || no_cut::delete_superseded(&directory, &new)).await?);
+        Ok(())
+    }
+
+    fn show_deleted(&self, files: &[PathBuf]) {
+        for file in files {
             self.show(
-                &format!("deleted {}", shown(&file)),
+                &format!("deleted {}", shown(file)),
                 json!({"kind": "deleted", "file": file.to_string_lossy()}),
             );
         }
-        record_or_warn(&self.save.client, &full.checked.summary).await;
-        Ok(())
     }
 
     /// Fails unless the directory has every file up to this one.

@@ -21,6 +21,7 @@ pub mod latest;
 mod lineage;
 mod lock;
 mod mark;
+mod no_cut;
 mod part;
 mod partial_file;
 mod precedence;

@@ -9,8 +9,11 @@ use evenkeel_protocol::v1::RecordBackupRequest;
 
 use crate::error::Error;
 use crate::format::Summary;
+use crate::no_cut;
 
-pub async fn record(client: &Client, Summary { header, counts, .. }: &Summary) -> Result<(), Error> {
+pub async fn record(client: &Client, summary: &Summary) -> Result<(), Error> {
+    let Summary { header, counts, .. } = summary;
+    no_cut::refuse(summary, None)?;
     if !header.only.is_empty() {
         return Err(Error::Conflict(
             "it is a saved disk, or has only some partitions, so it may not restore the whole cluster".into(),

@@ -1,10 +1,10 @@
-//! Takes a backup to standard output, to a file or to a directory. One that fails changes no existing file.
+//! Takes a backup to standard output, to a file or to a directory. One that fails changes no existing backup.
 
 use std::io::{self, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use evenkeel_admin::atomic_file::{AtomicFile, directory_of};
+use evenkeel_admin::atomic_file::{AtomicFile, directory_of, target_of};
 use evenkeel_admin::backup_headroom::SparingWriter;
 use evenkeel_admin::output::note;
 use evenkeel_admin::process::signals::stop_requested;
@@ -19,7 +19,7 @@ use crate::feed::Cluster;
 use crate::format::{Summary, Time};
 use crate::lineage::{Relation, relate, still_needed};
 use crate::part::{Part, check, in_background, shown};
-use crate::{partial_file, reverts};
+use crate::{no_cut, partial_file, reverts};
 
 pub struct Save {
     pub client: Client,
@@ -42,12 +42,12 @@ impl Save {
         self.write(io::stdout(), "standard output", self.compression.unwrap_or(Compression::None), 0).await
     }
 
-    /// Writes next to the file, and replaces it once the backup is complete and on disk.
-    pub async fn to_file(&self, file: &Path) -> Result<Summary, Error> {
+    /// Writes next to the file, and replaces it once the backup is complete and on disk. Returns where the backup is: one
+    /// that has missed its cut replaces no other.
+    pub async fn to_file(&self, file: &Path) -> Result<(PathBuf, Summary), Error> {
         let name = shown(file);
-        // If it is a link, its target is replaced.
-        let path = std::fs::canonicalize(file).unwrap_or_else(|_| file.to_owned());
-        let is_other = path.exists() && !path.is_file() || name.ends_with('/');
+        let is_other = file.exists() && !file.is_file() || name.ends_with('/');
+        let path = if is_other { file.to_owned() } else { target_of(file).map_err(unwritable(&name))? };
         let (Some(stem), false) = (path.file_name(), is_other) else {
             return Err(Error::Invalid(format!(
                 "{name}: no file; name one, - for standard output, or a directory with --directory"
@@ -60,16 +60,18 @@ impl Save {
         let directory = directory_of(&path);
         let partial =
             partial_file::create(directory, &stem.to_string_lossy()).map_err(not_created(directory, file))?;
-        let summary = unless_stopped(&name, async {
+        let saved = unless_stopped(&name, async {
             let reverts = reverts::count_after(&self.client, reverts::header_of(&path)).await;
             let summary =
                 self.write(SparingWriter::for_single(partial.as_file()), &name, compression, reverts).await?;
-            protect(&path, &summary).await?;
-            Ok(summary)
+            let goes_aside = summary.missed_cut().is_some() && reverts::header_of(&path).is_some();
+            let place = if goes_aside { no_cut::beside(&path) } else { path.clone() };
+            protect(&place, &summary).await?;
+            Ok((place, summary))
         });
-        let summary = Box::pin(summary).await?;
-        partial.commit(&path).map_err(unwritable(&name))?;
-        Ok(summary)
+        let (place, summary) = Box::pin(saved).await?;
+        partial.commit(&place).map_err(unwritable(&name))?;
+        Ok((if place == path { file.to_owned() } else { place }, summary))
     }
 
     /// Adds a file to the directory. It is read back first, because older backups are deleted for it.
@@ -85,7 +87,7 @@ impl Save {
         });
         let summary = Box::pin(summary).await?;
         let name = directory::free_name(path, &summary, compression).map_err(unwritable(&shown))?;
-        partial.commit(&path.join(name.file_name())).map_err(unwritable(&shown))?;
+        partial.commit(&no_cut::place_in(path, &name, &summary)).map_err(unwritable(&shown))?;
         Ok((name, summary))
     }
 
@@ -164,10 +166,7 @@ async fn read_back(partial: &AtomicFile, directory: &str) -> Result<Summary, Err
 }
 
 /// Turns SIGINT and SIGTERM into a failure, so that the partial file is removed.
-pub async fn unless_stopped(
-    name: &str,
-    work: impl Future<Output = Result<Summary, Error>>,
-) -> Result<Summary, Error> {
+pub async fn unless_stopped<T>(name: &str, work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
     let stop = stop_requested()?;
     tokio::select! {
         done = work => done,

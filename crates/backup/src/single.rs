@@ -20,8 +20,8 @@ use crate::format::{Summary, listed};
 use crate::part::shown;
 use crate::record::record_or_warn;
 use crate::retention::delete_expired;
-use crate::salvage;
 use crate::save::Save;
+use crate::{no_cut, salvage};
 
 /// One backup. Without a file or a directory, it goes to standard output.
 pub struct Single {
@@ -72,19 +72,24 @@ impl Single {
         }
     }
 
-    async fn take(self, save: &Save) -> Result<(), Error> {
+    pub(crate) async fn take(self, save: &Save) -> Result<(), Error> {
         let is_whole = self.partitions.is_empty();
         assert!(is_whole || self.directory.is_none(), "every backup in a directory has all partitions");
         let (summary, file, in_directory) = match (self.file.clone(), self.directory.clone()) {
-            (Some(file), _) => (save.to_file(&file).await?, file, None),
+            (Some(file), _) => {
+                let (file, summary) = save.to_file(&file).await?;
+                (summary, file, None)
+            }
             (None, Some(directory)) => {
                 let (name, summary) = save.to_directory(&directory).await?;
-                (summary, directory.join(name.file_name()), Some((directory, name)))
+                let file = no_cut::place_in(&directory, &name, &summary);
+                (summary, file, Some((directory, name)))
             }
             (None, None) => {
                 // The reader may still fail to store it, so it is no successful backup yet.
                 let summary = save.to_standard_output().await?;
                 note(summary.counts);
+                no_cut::refuse(&summary, None)?;
                 if is_whole {
                     note(
                         "once it is stored, have the cluster record it with `evenkeel backup verify FILE --record`",
@@ -94,15 +99,18 @@ impl Single {
                 return Ok(());
             }
         };
+        let outcome = no_cut::refuse(&summary, Some(&file));
         // At once, because the next backup takes a file without a record for a sign of a revert.
-        let recorded = is_whole && record_or_warn(&save.client, &summary).await;
-        let deleted = in_directory
-            .zip(self.keep)
-            .map(|((directory, name), keep)| {
-                delete_expired(&directory, &name, &summary, keep, self.series.as_deref())
-            })
-            .unwrap_or_default();
-        self.show(&file, &summary, recorded, &deleted)
+        let recorded = outcome.is_ok() && is_whole && record_or_warn(&save.client, &summary).await;
+        let mut deleted = Vec::new();
+        if let Some((directory, name)) = in_directory {
+            deleted = no_cut::delete_superseded(&directory, &summary);
+            if let Some(keep) = self.keep.filter(|_| outcome.is_ok()) {
+                deleted.extend(delete_expired(&directory, &name, &summary, keep, self.series.as_deref()));
+            }
+        }
+        self.show(&file, &summary, recorded, &deleted)?;
+        outcome
     }
 
     fn show(&self, file: &Path, summary: &Summary, recorded: bool, deleted: &[PathBuf]) -> Result<(), Error> {

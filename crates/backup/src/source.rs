@@ -11,6 +11,7 @@ use crate::directory::{self, CLOCK_SKEW_MAX, Chain, Name, UUID_DIGITS, digits};
 use crate::error::Error;
 use crate::format::{Summary, Time, listed};
 use crate::lineage::{Survivor, forks};
+use crate::no_cut;
 use crate::part::{OnLine, Part, shown};
 use crate::reverts::header_of;
 
@@ -155,6 +156,7 @@ impl Directory {
     pub fn open(path: &Path, cluster: Option<&str>) -> Result<Self, Error> {
         let chains =
             directory::list(path).map_err(|error| Error::Invalid(format!("{}: {error}", shown(path))))?;
+        no_cut::mention_newer(path, &chains);
         let mut directory = Self { path: path.to_owned(), chains };
         if directory.chains.is_empty() {
             return Err(directory

@@ -3,11 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
+use std::num::NonZeroUsize;
 use std::path::Path;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use evenkeel_admin::output::format::Output;
 use evenkeel_admin::testing::FakeGateway;
 use evenkeel_client::{Client, Options};
 use evenkeel_input::Stream;
@@ -19,7 +21,10 @@ use crate::compression::Compression;
 use crate::error::Error;
 use crate::format::Checked;
 use crate::latest::{ChangedKeys, Latest};
+use crate::record::record;
 use crate::save::Save;
+use crate::single::Single;
+use crate::{directory, no_cut};
 
 const KEYS: u64 = 60;
 
@@ -200,7 +205,7 @@ async fn compression_follows_the_extension_and_shows_every_truncation() {
     let directory = tempfile::tempdir().unwrap();
     for (name, flag, signature) in table {
         let (gateway, path) = (busy(0), directory.path().join(name));
-        let summary = save(&gateway, flag).await.to_file(&path).await.unwrap();
+        let (_, summary) = save(&gateway, flag).await.to_file(&path).await.unwrap();
         let file = std::fs::read(&path).unwrap();
         assert!(file.starts_with(signature), "{name}");
         assert_eq!(restored(&file), there(&gateway), "{name}");
@@ -233,4 +238,57 @@ async fn the_backup_of_another_cluster_is_never_lost() {
         assert_eq!(files.filter(|file| file.as_ref().unwrap() == only_copy).count(), 1);
     }
     assert_eq!(restored(&std::fs::read(&path).unwrap()), there(&gateway));
+}
+
+fn single() -> Single {
+    Single {
+        file: None,
+        directory: None,
+        keep: None,
+        series: None,
+        data_directories: Vec::new(),
+        compression: None,
+        per_partition: false,
+        partitions: BTreeSet::new(),
+        output: Output::Table,
+    }
+}
+
+#[tokio::test]
+async fn a_backup_without_its_cut_fails_and_replaces_no_other() {
+    let directory = tempfile::tempdir().unwrap();
+    let (gateway, path) = (FakeGateway::default(), directory.path().join("backup.jsonl"));
+    gateway.has_no_cut.store(true, Relaxed);
+    let save = save(&gateway, None).await;
+    for (value, kept) in [("first", path.clone()), ("second", no_cut::beside(&path))] {
+        gateway.change("key", Some(value.into()));
+        let failure =
+            Box::pin(Single { file: Some(path.clone()), ..single() }.take(&save)).await.unwrap_err();
+        assert!(failure.to_string().contains(&format!("is kept as {}", kept.display())), "{failure}");
+        assert_eq!(restored(&std::fs::read(kept).unwrap()), there(&gateway));
+    }
+    let file = std::fs::read(&path).unwrap();
+    assert_eq!(restored(&file)[&b"key"[..]], "first");
+    let summary = Checked::read(stream(&file), |_| {}).unwrap().summary;
+    let refusal = record(&save.client, &summary).await.unwrap_err();
+    assert!(refusal.to_string().contains("not of one instant"), "{refusal}");
+}
+
+#[tokio::test]
+async fn backups_without_their_cut_neither_expire_others_nor_pile_up() {
+    let folder = tempfile::tempdir().unwrap();
+    let (gateway, path) = (FakeGateway::default(), folder.path());
+    gateway.change("key", Some("value".into()));
+    let save = save(&gateway, None).await;
+    let (good, _) = save.to_directory(path).await.unwrap();
+    gateway.has_no_cut.store(true, Relaxed);
+    for _ in 0..2 {
+        let single = Single { directory: Some(path.into()), keep: Some(NonZeroUsize::MIN), ..single() };
+        Box::pin(single.take(&save)).await.unwrap_err();
+        let chains = directory::list(path).unwrap();
+        assert_eq!((chains.len(), chains[0].last(), names(path).len()), (1, &good, 2));
+    }
+    gateway.has_no_cut.store(false, Relaxed);
+    let (_, summary) = save.to_directory(path).await.unwrap();
+    assert_eq!(no_cut::delete_superseded(path, &summary).len(), 1);
 }

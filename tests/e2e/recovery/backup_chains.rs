@@ -60,7 +60,7 @@ async fn a_backup_under_load_with_a_distant_broker_is_not_torn() {
         for number in 0..BACKUPS {
             // The writers' gateway may have stalled.
             client.put(format!("before/{number}"), "", None).await.unwrap();
-            // A stalled machine may leave a backup without a cut, which it then says.
+            // A stalled machine may leave a backup without a cut, which then fails.
             until_printed(&old, &format!("backup {}", file(number)), "consistent: true").await;
         }
     };

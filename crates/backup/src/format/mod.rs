@@ -165,6 +165,9 @@ impl Header {
 pub struct Ending {
     /// Whether the positions are a cut: all were current at one instant.
     pub consistent: bool,
+    /// Why there is no cut, although one was asked for. Such a backup has failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub missed_cut: Option<String>,
     /// Every write that was acknowledged before this time is included.
     pub asked_at: Time,
     /// No write that began after this time is included.
@@ -260,6 +263,11 @@ impl Summary {
 
     pub fn is_consistent(&self) -> bool {
         self.ending.as_ref().is_some_and(|ending| ending.consistent)
+    }
+
+    /// See [`Ending::missed_cut`].
+    pub(crate) fn missed_cut(&self) -> Option<&str> {
+        self.ending.as_ref()?.missed_cut.as_deref()
     }
 
     /// The time that it restores. Without an ending, only its beginning is known.

@@ -5,8 +5,8 @@ mod services;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use bytes::Bytes;
 use evenkeel_client::Client;
@@ -44,6 +44,8 @@ pub struct FakeGateway {
     pub partitions: Arc<Mutex<Vec<Partition>>>,
     /// This many watches that ask for a position get no response.
     pub leaderless_for: Arc<AtomicU64>,
+    /// Whether requests for a cut are refused.
+    pub has_no_cut: Arc<AtomicBool>,
     /// Watches that have reached this position are refused.
     pub refused_from: Arc<AtomicU64>,
     /// Unless 0, resumed watches announce partition 2 at this position, as during a doubling.

@@ -126,6 +126,9 @@ impl v2::records_server::Records for FakeGateway {
     }
 
     async fn cut(&self, _: Request<v2::CutRequest>) -> Reply<v2::CutResponse> {
+        if self.has_no_cut.load(Relaxed) {
+            return Err(Status::failed_precondition("no cut on demand"));
+        }
         let position = self.changes.borrow().len() as u64;
         let positions = vec![v1::PartitionPosition { partition_id: 1, position }];
         Ok(Response::new(v2::CutResponse { positions, cluster_uuid: Self::UUID.into(), at_unix_ms: 1 }))
