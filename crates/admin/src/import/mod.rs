@@ -4,7 +4,9 @@
 //! written, and the last record of each key. Only that one is imported, so duplicate keys do not overwrite each
 //! other on every rerun. If `--skip-bad` skips it as too large for the cluster, the file is read again for the
 //! previous one. Standard input and pipes can be read only once, so there duplicate keys are written in order.
+//! A key may have several values only with `--keep-last`; `duplicates` refuses them otherwise.
 
+mod duplicates;
 pub mod external_sort;
 pub mod formats;
 pub mod item;
@@ -57,8 +59,7 @@ impl Job {
             Reader::new(file.take(metadata.len()), &self.selection)
         };
         let unreadable = |error: ReadError| failure(&name, &error, "");
-        let survey =
-            from_start().map_err(Rejection::from).and_then(|items| Survey::take(items, self.skip_bad));
+        let survey = from_start().map_err(Rejection::from).and_then(|items| self.survey(items));
         let survey = survey.map_err(|rejection| rejected(&name, &rejection))?;
         self.bar.set_length(survey.records);
         let (tally, bar) = (Arc::clone(&self.tally), self.bar.clone());
@@ -91,7 +92,8 @@ impl Job {
         input: impl Read + Send + 'static,
     ) -> Result<(), Failure> {
         let reader = Reader::new(input, &self.selection).map_err(|error| failure(name, &error, ""))?;
-        self.write(client, name, self.reported(reader)).await?;
+        let items = duplicates::checked(self.reported(reader), self.selection.keep_last);
+        self.write(client, name, items).await?;
         self.conclude(name)
     }
 
@@ -107,12 +109,15 @@ impl Job {
         let items = self
             .reported(reader)
             .inspect(|item| first.extend(item.iter().take(shown - first.len()).cloned()));
-        let records =
-            Survey::take(items, self.skip_bad).map_err(|rejection| rejected(name, &rejection))?.records;
+        let records = self.survey(items).map_err(|rejection| rejected(name, &rejection))?.records;
         if records == 0 {
             self.conclude(name)?;
         }
         Ok((records, first))
+    }
+
+    fn survey(&self, items: impl Iterator<Item = Result<Item, ReadError>>) -> Result<Survey, Rejection> {
+        Survey::take(duplicates::checked(items, self.selection.keep_last), self.skip_bad)
     }
 
     /// Prints the reader's remarks. With `--skip-bad`, also reports and drops the bad records.
@@ -214,7 +219,7 @@ mod tests {
 
     fn job(skip_bad: bool) -> Job {
         Job {
-            selection: Selection::by_key("id"),
+            selection: Selection { keep_last: true, ..Selection::by_key("id") },
             skip_bad,
             writers: 4,
             bar: ProgressBar::hidden(),
@@ -279,6 +284,21 @@ mod tests {
         }
         assert_eq!(versions(&gateway), [1, 1]);
         assert_eq!(gateway.records.lock()[&b"1"[..]].value, "{\"id\":1,\"v\":\"new\"}");
+    }
+
+    #[tokio::test]
+    async fn a_second_value_of_a_key_is_not_written_without_the_flag() {
+        let gateway = FakeGateway::default();
+        let client = gateway.client().await;
+        let text = "id,v\n1,old\n1,new\n";
+        let job = Job { selection: Selection::by_key("id"), ..job(true) };
+        let from_file = job.file(&client, file(text).path()).await.unwrap_err();
+        assert!(gateway.records.lock().is_empty());
+        let from_pipe = job.stream(&client, "input", text.as_bytes()).await.unwrap_err();
+        assert_eq!(versions(&gateway), [1]);
+        for failure in [from_file, from_pipe, job.preview("input", text.as_bytes(), 1).unwrap_err()] {
+            assert!(failure.message.contains("--keep-last"), "{failure}");
+        }
     }
 
     #[tokio::test]

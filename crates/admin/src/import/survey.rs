@@ -114,7 +114,7 @@ fn replaced_indexes(keys: Sorter) -> io::Result<Sorted> {
     replaced.finish()
 }
 
-fn no_space(error: io::Error) -> ReadError {
+pub(super) fn no_space(error: io::Error) -> ReadError {
     let folder = std::env::temp_dir();
     let problem =
         format!("cannot sort its keys in {}: {error}; set TMPDIR to another folder", folder.display());

@@ -231,7 +231,13 @@ impl Demo {
         };
         self.step(format_args!("import {}", file.display()))?;
         let job = Job {
-            selection: Selection::by_key(&key),
+            // The demo has no flags for these, and its records only serve as a load.
+            selection: Selection {
+                keep_last: true,
+                trim_keys: true,
+                permanent: true,
+                ..Selection::by_key(&key)
+            },
             skip_bad: false,
             writers: 32,
             bar: ProgressBar::hidden(),

@@ -14,6 +14,9 @@ use crate::import::item::json_problem;
 /// How many levels of nested fields an error lists.
 const LEVELS_SHOWN_MAX: usize = 3;
 
+/// The flags with which Consul's clients mark a lock and a semaphore. `consul kv export` shows no other sign of a session.
+const CONSUL_SESSION_FLAGS: [u64; 2] = [0x2ddc_cbc0_58a5_0c18, 0xe0f6_9a2b_aa41_4de0];
+
 /// A key and a value, or what is wrong with the object.
 type Pair = Result<(Bytes, Bytes), String>;
 
@@ -123,10 +126,20 @@ impl<'a> Object<'a> {
         let is_set = |name| self.find(name).is_some_and(|given| !["null", "0", "\"\""].contains(&given));
         match format {
             Some(Format::Etcd) => is_set("lease"),
-            Some(Format::Consul) => is_set("Session"),
+            Some(Format::Consul) => is_set("Session") || CONSUL_SESSION_FLAGS.contains(&self.consul_flags()),
             Some(Format::Evenkeel) => is_set("ttlMs"),
             _ => is_set("ttlMs") && self.origin() == Some(Format::Evenkeel),
         }
+    }
+
+    /// Whether an application has stored a number beside this value in Consul.
+    pub fn has_own_consul_flags(&self) -> bool {
+        let flags = self.consul_flags();
+        flags != 0 && !CONSUL_SESSION_FLAGS.contains(&flags)
+    }
+
+    fn consul_flags(&self) -> u64 {
+        self.find("flags").or_else(|| self.find("Flags")).and_then(|flags| flags.parse().ok()).unwrap_or(0)
     }
 
     fn string(&self, name: &str) -> Result<String, String> {

@@ -2,6 +2,9 @@
 //!
 //! `layout` tells JSON from tables. `json_values` and `rows` split the input, and `json_fields` and `table`
 //! take a key and a value from each part. `doubts` notices what parses, but is probably wrong.
+//!
+//! A remark only reports a reading that has no sensible alternative. Whatever would drop or change a record on a guess is
+//! an error that names the flag which decides it.
 
 mod cursor;
 mod doubts;
@@ -25,6 +28,7 @@ use self::layout::Layout;
 pub use self::selection::{Format, Selection};
 use self::table::Table;
 use crate::import::item::{Item, ReadError, Scope};
+use crate::output::records::shortened;
 
 /// A table's header, or the first JSON object, must be within this many bytes and lines.
 const HEAD_BYTES_MAX: usize = 1 << 20;
@@ -88,7 +92,7 @@ impl Reader {
                     values: JsonValues::new(input, &selection),
                     selection,
                     is_first: true,
-                    has_seen_expiry: false,
+                    has_seen_ttl: false,
                 }))
             }
         };
@@ -137,7 +141,7 @@ struct Json {
     values: JsonValues<Input>,
     selection: Selection,
     is_first: bool,
-    has_seen_expiry: bool,
+    has_seen_ttl: bool,
 }
 
 impl Json {
@@ -147,7 +151,7 @@ impl Json {
             let object = Object::parse(text).map_err(bad)?;
             let is_first = std::mem::take(&mut self.is_first);
             if is_first {
-                remarks.extend(recognise(&object, &mut self.selection)?);
+                recognise(&object, &mut self.selection)?;
             }
             let doubted = self.selection.key.as_deref().filter(|_| !self.selection.as_written);
             if let Some(key) = doubted.and_then(|key| object.find(key)).filter(|key| is_float_key(key)) {
@@ -172,7 +176,8 @@ impl Json {
             };
             let ttl_ms =
                 if self.selection.format == Some(Format::Evenkeel) { object.ttl_ms() } else { Ok(0) };
-            let is_first_expiry = !self.has_seen_expiry && object.expires(self.selection.format);
+            let expires = object.expires(self.selection.format);
+            let loses_flags = self.selection.format == Some(Format::Consul) && object.has_own_consul_flags();
             if let Some(name) = wrapped
                 && self.values.is_alone()?
             {
@@ -186,15 +191,27 @@ impl Json {
                 return Err(bad("its key is empty".to_owned()));
             }
             let ttl_ms = ttl_ms.map_err(bad)?;
-            if is_first_expiry {
-                self.has_seen_expiry = true;
-                remarks.push(match self.selection.format {
-                    Some(Format::Evenkeel) => format!("{place}: records keep their TTLs, which start anew"),
-                    Some(Format::Etcd | Format::Consul) => {
-                        format!("{place}: records with a lease or session become permanent")
-                    }
-                    _ => format!("{place}: records with a TTL become permanent; without --key they keep it"),
-                });
+            if expires && ttl_ms == 0 && !self.selection.permanent {
+                let (cause, keeping) = match self.selection.format {
+                    Some(Format::Etcd) => ("has a lease", ""),
+                    Some(Format::Consul) => ("belongs to a session", ""),
+                    _ => ("has a TTL", "leave out --key and --format to keep TTLs, "),
+                };
+                let problem = format!(
+                    "the key {} {cause}, and would never expire here; {keeping}pass --skip-bad to leave such keys out, or --permanent to keep them for ever",
+                    shortened(&key)
+                );
+                return Err(ReadError::at(Scope::GoodData, place, problem));
+            }
+            if loses_flags && !self.selection.as_written {
+                let problem = format!(
+                    "the key {} would lose its flags, which records do not have; {AS_WRITTEN}",
+                    shortened(&key)
+                );
+                return Err(ReadError::at(Scope::Flags, place, problem));
+            }
+            if ttl_ms > 0 && !std::mem::replace(&mut self.has_seen_ttl, true) {
+                remarks.push(format!("{place}: records keep their TTLs, which start anew"));
             }
             return Ok(Some(Item { ttl_ms, place, key, value }));
         }
@@ -202,17 +219,17 @@ impl Json {
     }
 }
 
-/// Completes `selection` from the first object. Returns a remark if the flags look like a mistake.
-fn recognise(first: &Object<'_>, selection: &mut Selection) -> Result<Option<String>, ReadError> {
+/// Completes `selection` from the first object. Fails if the flags look like a mistake.
+fn recognise(first: &Object<'_>, selection: &mut Selection) -> Result<(), ReadError> {
     if first.begins_a_backup() {
         return Err(ReadError::new(Scope::Input, "it is a backup; load it with `evenkeel restore FILE`"));
     }
-    let Some(origin) = first.origin() else { return Ok(None) };
+    let Some(origin) = first.origin() else { return Ok(()) };
     match (origin, &selection.key) {
         _ if selection.format.is_some_and(|format| format.is_export() && format != origin) => {
             Err(ReadError::new(Scope::Flags, format!("it is an export of {origin}; leave out --format")))
         }
-        _ if selection.format.is_some() => Ok(None),
+        _ if selection.format.is_some() => Ok(()),
         // Its records are inside this object, and are only streamed if the format is known beforehand.
         (Format::Etcd, key)
             if first.find("kvs").is_some()
@@ -225,11 +242,14 @@ fn recognise(first: &Object<'_>, selection: &mut Selection) -> Result<Option<Str
         }
         (_, None) => {
             selection.format = Some(origin);
-            Ok(None)
+            Ok(())
         }
-        (Format::Evenkeel, Some(_)) if selection.value.is_some() => Ok(None),
-        (_, Some(_)) => Ok(Some(format!(
-            "this looks like an export of {origin}, but is read as plain JSON; without --key, its own keys and values are decoded"
-        ))),
+        (Format::Evenkeel, Some(_)) if selection.value.is_some() => Ok(()),
+        (_, Some(_)) => Err(ReadError::new(
+            Scope::Flags,
+            format!(
+                "it looks like an export of {origin}; leave out --key to decode its own keys and values, or pass --format json to read it as plain JSON"
+            ),
+        )),
     }
 }

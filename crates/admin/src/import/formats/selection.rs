@@ -51,6 +51,12 @@ pub struct Selection {
     pub no_quotes: bool,
     /// Whether keys are left as they are, and doubtful records accepted.
     pub as_written: bool,
+    /// Whether spaces and `="…"` around a table's keys are removed.
+    pub trim_keys: bool,
+    /// Whether a record that would expire in its own store is imported although it cannot keep that.
+    pub permanent: bool,
+    /// Whether a key may have several values, of which the last counts.
+    pub keep_last: bool,
 }
 
 impl Selection {

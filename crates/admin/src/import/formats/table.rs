@@ -1,7 +1,7 @@
 //! Reads CSV and TSV as spreadsheets save them. Each row becomes a JSON object of strings, so that `007` and
 //! `1,5` stay as they were written.
 
-use std::collections::HashSet;
+use std::collections::{HashSet, VecDeque};
 use std::io::BufRead;
 
 use bytes::Bytes;
@@ -22,12 +22,16 @@ pub struct Header {
     pub names: Vec<String>,
     /// Whether a space follows every separator.
     is_padded: bool,
+    /// For each column, whether spaces surround its name.
+    has_spaces: Vec<bool>,
 }
 
 impl Header {
     pub fn new(line: u64, separator: u8, cells: &StringRecord) -> Self {
         let is_padded = cells.len() > 1 && cells.iter().skip(1).all(|cell| cell.starts_with(' '));
-        Self { line, separator, names: cells.iter().map(|cell| cell.trim().to_owned()).collect(), is_padded }
+        let names = cells.iter().map(|cell| cell.trim().to_owned()).collect();
+        let has_spaces = cells.iter().map(|cell| cell.trim() != cell).collect();
+        Self { line, separator, names, is_padded, has_spaces }
     }
 
     /// In any letter case, unless a column has exactly this name.
@@ -47,6 +51,11 @@ impl Header {
         self.named().count()
     }
 
+    /// Whether this row above `header` could be a record, or the real header. A title is one cell above a wider table.
+    fn may_be_more_than_a_title(&self, header: &Self, key: &str) -> bool {
+        self.width() > 1 || header.width() == 1 || self.column(key).is_some()
+    }
+
     /// The names, for a message.
     pub fn column_list(&self) -> String {
         name_list(self.named())
@@ -57,10 +66,12 @@ pub struct Table<R> {
     rows: Rows<R>,
     columns: Columns,
     titles: Vec<Header>,
+    /// The lines of the doubtful titles that have not been reported yet.
+    doubtful_titles: VecDeque<u64>,
     /// `None` with `--as-written`.
     doubts: Option<Doubts>,
     is_first: bool,
-    has_cleaned_a_key: bool,
+    trims_keys: bool,
 }
 
 impl<R: BufRead> Table<R> {
@@ -73,7 +84,15 @@ impl<R: BufRead> Table<R> {
     ) -> Result<Self, ReadError> {
         let refuse = |problem: String| ReadError::at(Scope::Input, Place::line(header.line), problem);
 
-        let find = |name| {
+        let find = |name: &str| {
+            let alike: HashSet<_> =
+                header.named().filter(|known| known.to_lowercase() == name.to_lowercase()).collect();
+            if alike.len() > 1 && !alike.iter().any(|known| *known == name) {
+                return Err(refuse(format!(
+                    "several columns match {name:?}; write the name in the letter case of one: {}",
+                    header.column_list()
+                )));
+            }
             let missing = || refuse(format!("no column {name:?}; it has {}", header.column_list()));
             header.column(name).ok_or_else(missing)
         };
@@ -92,11 +111,28 @@ impl<R: BufRead> Table<R> {
         rows.is_padded = header.is_padded;
         let doubts =
             (!selection.as_written).then(|| Doubts::new(header.names.clone(), key, header.separator));
+        let doubtful = titles.iter().filter(|row| row.may_be_more_than_a_title(&header, &header.names[key]));
+        let doubtful_titles = doubtful.map(|row| row.line).collect();
         let columns = Columns { header, key, value, is_aligned: false };
-        Ok(Self { rows, columns, titles, doubts, is_first: true, has_cleaned_a_key: false })
+        Ok(Self {
+            rows,
+            columns,
+            titles,
+            doubtful_titles,
+            doubts,
+            is_first: true,
+            trims_keys: selection.trim_keys,
+        })
     }
 
     pub fn next_item(&mut self, remarks: &mut Vec<String>) -> Result<Option<Item>, ReadError> {
+        if let Some(line) = self.doubtful_titles.pop_front() {
+            let problem = format!(
+                "it is above line {}, which is taken for the header, but may be a record or the real header; correct the file, or pass --skip-bad if it is a title",
+                self.columns.header.line
+            );
+            return Err(ReadError::at(Scope::GoodData, Place::line(line), problem));
+        }
         while let Some((place, cells)) = self.rows.next_row()? {
             if std::mem::take(&mut self.is_first) && self.doubts.is_some() && filled(cells).all(is_rule) {
                 self.columns.is_aligned = true;
@@ -112,11 +148,16 @@ impl<R: BufRead> Table<R> {
                 doubts.check(place.line, cells).map_err(|(scope, doubt)| {
                     ReadError::at(scope, place, format_args!("{doubt}; {AS_WRITTEN}"))
                 })?;
-                if cleaned(key) != key && !std::mem::replace(&mut self.has_cleaned_a_key, true) {
-                    remarks.push(format!(
-                        "{place}: spaces and =\"…\" around keys are dropped; --as-written keeps them"
-                    ));
+                // Spaces that the header has too only align the column.
+                if self.columns.header.has_spaces[self.columns.key] {
+                    key = key.trim();
                 }
+                if cleaned(key) != key && !self.trims_keys {
+                    let problem = "its key has spaces or =\"…\" around it; pass --trim-keys to remove them, or --as-written to keep them";
+                    return Err(ReadError::at(Scope::Flags, place, problem));
+                }
+            }
+            if self.trims_keys {
                 key = cleaned(key);
             }
             return Ok(Some(Item { ttl_ms: 0, place, key: Bytes::copy_from_slice(key.as_bytes()), value }));

@@ -171,8 +171,15 @@ fn exports_give_their_own_keys_and_values() {
         as_format(r#"{"event":"delete","key":"a","value":""}"#, Format::Evenkeel)[0].starts_with("Record ")
     );
     assert!(read(&etcd)[0].starts_with("Flags it is an export of etcd; --format etcd"));
-    assert!(remark(own, "key").unwrap().contains("an export of evenkeel"));
-    assert!(remark(consul, "key").unwrap().contains("an export of consul"));
+    for (text, store) in [(own, "evenkeel"), (consul, "consul")] {
+        let refusal = read_with(text, &Selection::by_key("key")).concat();
+        assert!(
+            refusal.contains(&format!("an export of {store}")) && refusal.contains("--format json"),
+            "{refusal}"
+        );
+        let as_json = Selection { format: Some(Format::Json), ..Selection::by_key("key") };
+        assert!(read_with(text, &as_json)[0].starts_with("/a={"));
+    }
 }
 
 #[test]
@@ -182,7 +189,7 @@ fn base64_of_other_stores_is_decoded_or_named() {
     let only_kvs = r#"[{"key":"YS8=","mod_revision":2},{"key":"YS9i","mod_revision":3,"value":"Z3JlZW4="}]"#;
     for (text, key, store) in [(over_http, "Key", "consul"), (only_kvs, "key", "etcd")] {
         assert_eq!(read_with(text, &Selection::default()), ["a/=", "a/b=green"]);
-        assert!(remark(text, key).unwrap().contains(store));
+        assert!(read_with(text, &Selection::by_key(key)).concat().contains(&format!("export of {store}")));
     }
     let without_flags = r#"[{"key":"a/b","value":"Z3JlZW4="}]"#;
     assert!(read_with(without_flags, &Selection::default())[0].contains("--format consul"));
@@ -390,22 +397,56 @@ fn damaged_input_ends_without_a_panic() {
 #[test]
 fn the_evident_reading_is_taken() {
     for text in [
-        "By,id,\n,,\nid,n,x\na,1,\nb,2,\n",
-        "id\nid;n\na;1\nb;2\n",
-        "Report,id\nid,n,x\na,1,\nb,2,\n",
-        "Report,id\nas of today\nid,n\na,1\nb,2\n",
-        "id\nas of today\nid;n\na;1\nb;2\n",
         "ID,N,x\na,1,id\nb,2,\n",
         "sep=;\nid;n\na;1\nsep=;\nid;n\nb;2\n",
         "Stock,\nid,n\na,1\nStock,\nid,n\nb,2\n",
         "| id | n |\n|:---|--:|\n| a  | 1 |\n| b  | 2 |\n",
-        "n,id\n1, a\u{a0}\n2,=\"b\"\n",
+        "id  , n\na   , 1\nb   , 2\n",
         "id,x,n,x\na,,1,\nb,,2,\n",
         "id,n\na,1,\nb,2,\n",
     ] {
         assert_eq!(read_with(text, &field("id", "n")), ["a=1", "b=2"], "{text}");
     }
-    assert!(remark("id,n\na ,1\n", "id").unwrap().contains("spaces"));
+}
+
+#[test]
+fn a_row_above_the_header_is_bad_unless_it_can_only_be_a_title() {
+    for text in [
+        "By,id,\n,,\nid,n,x\na,1,\nb,2,\n",
+        "id\nid;n\na;1\nb;2\n",
+        "Report,id\nid,n,x\na,1,\nb,2,\n",
+        "Report,id\nas of today\nid,n\na,1\nb,2\n",
+        "id\nas of today\nid;n\na;1\nb;2\n",
+        "c,3\nid,n\na,1\nb,2\n",
+    ] {
+        let found = read_with(text, &field("id", "n"));
+        assert!(
+            found[0].starts_with("GoodData line 1: ") && found[0].contains("--skip-bad"),
+            "{text}: {found:?}"
+        );
+        assert_eq!(found[1..], ["a=1", "b=2"], "{text}");
+    }
+    assert!(read("a\nid\nz\n")[0].starts_with("GoodData line 1: "));
+}
+
+#[test]
+fn a_key_is_trimmed_or_kept_only_on_request() {
+    for key in [" a\u{a0}", "a ", "=\"a\""] {
+        let text = format!("n,id\n1,{key}\n");
+        let refusal = read_with(&text, &field("id", "n")).concat();
+        assert!(refusal.starts_with("Flags line 2: ") && refusal.contains("--trim-keys"), "{refusal}");
+        assert_eq!(read_with(&text, &Selection { trim_keys: true, ..field("id", "n") }), ["a=1"]);
+        assert_eq!(
+            read_with(&text, &Selection { as_written: true, ..field("id", "n") }),
+            [format!("{key}=1")]
+        );
+    }
+}
+
+#[test]
+fn letter_case_chooses_among_columns() {
+    assert!(read("ID,Id\na,b\n")[0].contains("several columns match"));
+    assert_eq!(read_with("ID,Id\na,b\n", &field("Id", "ID")), ["b=a"]);
 }
 
 #[test]
@@ -452,29 +493,27 @@ fn a_title_with_the_keys_name_yields_only_to_a_better_header() {
         ("id,kind,size\nb,id,1\na,x,2\n", "b"),
         ("id,n\nb,x\nid,n,size\na,x,1\n", "b"),
     ] {
-        assert!(read(text)[0].starts_with(&format!("{first_key}=")), "{text}: {:?}", read(text));
+        let first = read(text).into_iter().find(|found| !found.starts_with("GoodData line 1: ")).unwrap();
+        assert!(first.starts_with(&format!("{first_key}=")), "{text}: {first}");
     }
 }
 
 #[test]
-fn a_ttl_is_kept_or_its_loss_is_reported() {
+fn a_record_that_expires_becomes_permanent_only_on_request() {
     let own = r#"{"key":"a","partitionId":1,"ttlMs":5000,"value":"1","version":1}"#;
     let etcd = r#"{"header":{"cluster_id":1},"kvs":[{"key":"YQ==","value":"MQ==","lease":7}]}"#;
-    for (text, selection, ttl_ms, said) in [
-        (own, Selection::default(), 5_000, "keep their TTLs"),
-        (own, field("key", "value"), 0, "become permanent"),
-        (etcd, Selection::default(), 0, "become permanent"),
-        (
-            r#"[{"Key":"a","Flags":0,"Value":null,"Session":"7"}]"#,
-            Selection::default(),
-            0,
-            "become permanent",
-        ),
+    for (text, selection) in [
+        (own, field("key", "value")),
+        (etcd, Selection::default()),
+        (r#"[{"Key":"a","Flags":0,"Value":"MQ==","Session":"7"}]"#, Selection::default()),
+        (r#"[{"key":"a","flags":3304740253564472344,"value":"MQ=="}]"#, Selection::default()),
     ] {
-        let mut reader = Reader::new(text.as_bytes(), &selection).unwrap();
-        assert_eq!(reader.next().unwrap().unwrap().ttl_ms, ttl_ms);
-        assert!(reader.take_remark().unwrap().contains(said), "{text}");
+        let refusal = read_with(text, &selection).concat();
+        assert!(refusal.starts_with("GoodData ") && refusal.contains("--permanent"), "{refusal}");
+        assert_eq!(read_with(text, &Selection { permanent: true, ..selection }), ["a=1"]);
     }
+    let mut reader = Reader::new(own.as_bytes(), &Selection::default()).unwrap();
+    assert_eq!(reader.next().unwrap().unwrap().ttl_ms, 5_000);
     assert!(read_with(own.replace("5000", "5"), &Selection::default())[0].contains("ttlMs"));
 }
 
@@ -501,4 +540,11 @@ fn an_export_is_not_read_as_that_of_another_store() {
     let selection = Selection { format: Some(Format::Evenkeel), ..Selection::default() };
     let refusal = read_with(r#"[{"key":"a","flags":0,"value":"aGk="}]"#, &selection).concat();
     assert!(refusal.starts_with("Flags ") && refusal.contains("leave out --format"), "{refusal}");
+}
+
+#[test]
+fn consuls_flags_are_dropped_only_on_request() {
+    let text = r#"[{"key":"a","flags":42,"value":"MQ=="}]"#;
+    assert!(read_with(text, &Selection::default())[0].ends_with("--as-written"));
+    assert_eq!(read_with(text, &Selection { as_written: true, ..Selection::default() }), ["a=1"]);
 }

@@ -43,13 +43,23 @@ pub struct ImportArgs {
     /// Read the quotes in a table as text
     #[arg(long)]
     no_quotes: bool,
-    /// Keep spaces around keys, and accept partial exports and rows that look like totals, notes or mistakes
+    /// Keep spaces around keys, and accept partial exports, the loss of Consul's flags, and rows that look like totals,
+    /// notes or mistakes
     #[arg(long)]
     as_written: bool,
+    /// Remove spaces and ="…" around the keys in a table
+    #[arg(long)]
+    trim_keys: bool,
+    /// If a key has several values, import the last
+    #[arg(long)]
+    keep_last: bool,
+    /// Import keys that have a lease or a session as records that never expire
+    #[arg(long)]
+    permanent: bool,
     /// Check the file and show how its first records are read; needs no cluster
     #[arg(long)]
     dry_run: bool,
-    /// Skip records that are invalid or too large for this cluster, instead of stopping at the first
+    /// Skip records that are invalid, leased or too large for this cluster, instead of stopping at the first
     #[arg(long)]
     skip_bad: bool,
     /// Most writes in flight; they never exceed 4 MiB together
@@ -73,6 +83,9 @@ pub async fn run(args: ImportArgs, connection: &Connection) -> Result<(), Failur
             encoding: args.encoding,
             no_quotes: args.no_quotes,
             as_written: args.as_written,
+            trim_keys: args.trim_keys,
+            permanent: args.permanent,
+            keep_last: args.keep_last,
         },
         skip_bad: args.skip_bad,
         writers: usize::from(args.in_flight),
