@@ -113,6 +113,7 @@ mod tests {
     use super::*;
     use crate::http::http_need;
 
+    const METRICS: Need = Need::Role(Role::Metrics);
     const READ: Need = Need::Role(Role::Read);
     const WRITE: Need = Need::Role(Role::Write);
     const OPERATE: Need = Need::Role(Role::Operate);
@@ -190,7 +191,8 @@ mod tests {
             (&get, "/actuator/health/readiness", Need::Nothing),
             (&post, "/actuator/health", OPERATE),
             (&get, "/actuator/healthy", READ),
-            (&get, "/actuator/prometheus", READ),
+            (&get, "/actuator/prometheus", METRICS),
+            (&get, "/metrics", METRICS),
             (&get, "/", Need::Nothing),
             (&get, "/console/console.css", Need::Nothing),
             (&get, "/console", READ),

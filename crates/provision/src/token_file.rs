@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use evenkeel_input::needs_escape;
-use evenkeel_transport::{Tokens, hashed};
+use evenkeel_transport::{METRICS_ONLY, Tokens, hashed};
 use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::error::Error;
@@ -12,6 +12,11 @@ use crate::files::hex;
 pub const TOKEN_BYTES: usize = 32;
 /// A token's id is the start of its hash.
 const ID_DIGITS: usize = 8;
+/// The holder of the token that `evenkeel init` and the Helm chart make for scrapes.
+pub const PROMETHEUS: &str = "prometheus";
+/// The role that a line writes as [`READ`] with [`METRICS_ONLY`].
+pub const METRICS: &str = "metrics";
+const READ: &str = "read";
 
 /// A token's line.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,10 +31,11 @@ pub struct Entry<'a> {
 impl<'a> Entry<'a> {
     fn parse(line: &'a str) -> Option<Self> {
         let line = line.trim();
-        let mut words =
-            line.trim_start_matches('#').split_whitespace().take_while(|word| !word.starts_with('#'));
+        let all = line.trim_start_matches('#').split_whitespace();
+        let is_marked = all.clone().find(|word| word.starts_with('#')) == Some(METRICS_ONLY);
+        let mut words = all.take_while(|word| !word.starts_with('#'));
         let name = words.next()?;
-        let roles = words.next()?;
+        let roles = words.next().map(|roles| if is_marked { METRICS } else { roles })?;
         let hash = words.next()?;
         let is_revoked = line.starts_with('#');
         let is_hash = hash.strip_prefix("sha256:").is_some_and(|digits| digits.len() == 64);
@@ -46,8 +52,16 @@ impl<'a> Entry<'a> {
         format!("{} ({})", self.name, self.id())
     }
 
+    /// As release 0.8.0 reads the line.
+    fn unmarked(&self) -> Self {
+        Self { roles: if self.roles == METRICS { READ } else { self.roles }, ..self.clone() }
+    }
+
     fn line(&self) -> String {
-        let words = [&[self.name, self.roles, self.hash][..], &self.prefixes[..]].concat().join(" ");
+        let mut words = vec![self.name, self.unmarked().roles, self.hash];
+        words.extend(self.prefixes.iter().copied());
+        words.extend((self.roles == METRICS).then_some(METRICS_ONLY));
+        let words = words.join(" ");
         if self.is_revoked { format!("# {words}") } else { words }
     }
 }
@@ -59,7 +73,7 @@ pub fn generate(name: &str, roles: &str) -> Result<(String, String), Error> {
         .fill(&mut bytes)
         .map_err(|_| Error::Crypto("the system's random number generator failed".into()))?;
     let token = hex(&bytes);
-    let line = format!("{name} {roles} {}", hashed(&token));
+    let line = Entry { name, roles, hash: &hashed(&token), prefixes: Vec::new(), is_revoked: false }.line();
     // A line that servers accept may still be a comment, or give the token another name.
     let is_named = |tokens: Tokens| tokens.find(token.as_bytes()).is_some_and(|caller| caller.name == name);
     if name.contains(needs_escape) || !line.parse().is_ok_and(is_named) {
@@ -113,9 +127,9 @@ pub fn check(text: &str) -> Result<(), String> {
     }
     text.parse::<Tokens>().map_err(|error| error.to_string())?;
     let live = by_hash(text);
-    match entries(text)
-        .find(|entry| entry.is_revoked && live[entry.hash] == Entry { is_revoked: false, ..entry.clone() })
-    {
+    match entries(text).find(|entry| {
+        entry.is_revoked && live[entry.hash].unmarked() == Entry { is_revoked: false, ..entry.unmarked() }
+    }) {
         Some(entry) => Err(format!(
             "has the token {} both with # and without; delete the line without # to revoke it, or the other to keep it",
             entry.label()
@@ -144,8 +158,10 @@ pub fn merge(base: &str, local: &str, new: &str) -> String {
         let Some(entry) = Entry::parse(line).filter(|entry| !entry.is_revoked) else {
             return line.to_owned();
         };
+        // A missing mark is no edit: release 0.8.0 records a bundle with one as installed, and keeps its own file.
+        let is_edited = |own: &Entry<'_>| *own != entry && *own != entry.unmarked();
         match local.get(entry.hash) {
-            Some(own) if own.is_revoked || *own != entry && base.get(entry.hash) == Some(&entry) => {
+            Some(own) if own.is_revoked || is_edited(own) && base.get(entry.hash) == Some(&entry) => {
                 own.line()
             }
             _ => line.to_owned(),

@@ -29,8 +29,8 @@ mod write_coalescing;
 
 pub use accept::{AcceptError, Acceptor};
 pub use auth::{
-    ANONYMOUS_REQUESTS_MAX, Admission, Caller, Connection, Denied, GrpcGuard, Guard, Need, Prefixes,
-    TOKEN_BYTES_MIN, Token, TokenHistory, Tokens, TokensError, hashed,
+    ANONYMOUS_REQUESTS_MAX, Admission, Caller, Connection, Denied, GrpcGuard, Guard, METRICS_ONLY, Need,
+    Prefixes, TOKEN_BYTES_MIN, Token, TokenHistory, Tokens, TokensError, hashed,
 };
 pub use dial::{Dialer, UNSENT_BYTES_MAX};
 pub use files::{UnreadableFile, read_secret};

@@ -242,7 +242,7 @@ mod tests {
                 a.client_certificates = true;
                 a.certificate_roles = vec!["ops".into()];
             }),
-            ("auth.certificate_roles = \"ops=root\": \"root\" is not a role; use read", |_, a| {
+            ("auth.certificate_roles = \"ops=root\": \"root\" is not a role; use metrics", |_, a| {
                 a.client_certificates = true;
                 a.certificate_roles = vec!["ops=root".into()];
             }),

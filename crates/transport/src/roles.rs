@@ -12,10 +12,12 @@ pub enum Role {
     Write,
     /// Move leaderships, drain, pause; see the audit.
     Operate,
+    /// See metrics, and nothing else. Every other role includes it.
+    Metrics,
 }
 
 impl Role {
-    const ALL: [Self; 3] = [Self::Read, Self::Write, Self::Operate];
+    const ALL: [Self; 4] = [Self::Read, Self::Write, Self::Operate, Self::Metrics];
 
     /// The name used in files.
     #[must_use]
@@ -24,6 +26,7 @@ impl Role {
             Self::Read => "read",
             Self::Write => "write",
             Self::Operate => "operate",
+            Self::Metrics => "metrics",
         }
     }
 
@@ -40,7 +43,7 @@ impl fmt::Display for Role {
 
 /// The text is not the name of a role.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not a role; use read, write or operate, separated by commas")]
+#[error("{0:?} is not a role; use metrics, read, write or operate, separated by commas")]
 pub struct NoSuchRole(String);
 
 impl FromStr for Role {
@@ -51,7 +54,7 @@ impl FromStr for Role {
     }
 }
 
-/// A set of roles. Anyone who may write or operate may also read.
+/// A set of roles. Anyone who may write or operate may also read, and any role may see metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Roles(u8);
 
@@ -59,7 +62,8 @@ impl Roles {
     /// Adds a role.
     #[must_use]
     pub fn with(self, role: Role) -> Self {
-        Self(self.0 | role.bit() | Role::Read.bit())
+        let implied = if role == Role::Metrics { 0 } else { Role::Read.bit() | Role::Metrics.bit() };
+        Self(self.0 | role.bit() | implied)
     }
 
     /// Whether the role is in the set.
@@ -83,8 +87,9 @@ impl Roles {
 
 impl fmt::Display for Roles {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names: Vec<&str> =
-            Role::ALL.into_iter().filter(|role| self.include(*role)).map(Role::name).collect();
+        let is_shown =
+            |role: &Role| self.include(*role) && !(*role == Role::Metrics && self.include(Role::Read));
+        let names: Vec<&str> = Role::ALL.into_iter().filter(is_shown).map(Role::name).collect();
         f.write_str(if names.is_empty() { "none" } else { "" })?;
         f.write_str(&names.join(","))
     }
@@ -124,16 +129,28 @@ mod tests {
 
     #[test]
     fn roles_round_trip_and_imply_read() {
-        for (text, shown) in
-            [("read", "read"), ("write", "read,write"), ("operate, write", "read,write,operate")]
-        {
+        for (text, shown) in [
+            ("read", "read"),
+            ("write", "read,write"),
+            ("operate, write", "read,write,operate"),
+            ("metrics", "metrics"),
+            ("metrics,read", "read"),
+        ] {
             assert_eq!(text.parse::<Roles>().unwrap().to_string(), shown);
         }
         assert!(!"write".parse::<Roles>().unwrap().include(Role::Operate));
         assert!(!"operate".parse::<Roles>().unwrap().include(Role::Write));
+        assert!("read".parse::<Roles>().unwrap().include(Role::Metrics));
+        assert!(!"metrics".parse::<Roles>().unwrap().include(Role::Read));
         assert_eq!(Roles::default().to_string(), "none");
         for wrong in ["", "admin", "read,,write", "Read"] {
-            assert!(wrong.parse::<Roles>().unwrap_err().to_string().contains("use read, write or operate"));
+            assert!(
+                wrong
+                    .parse::<Roles>()
+                    .unwrap_err()
+                    .to_string()
+                    .contains("use metrics, read, write or operate")
+            );
         }
     }
 }

@@ -401,7 +401,7 @@ impl Settings for Options {
         ("auth.client_certificates", "Identify callers by certificates issued by the CA in tls.ca_file"),
         (
             "auth.certificate_roles",
-            "NAME=ROLES for certificates that name no role; ROLES are read, write or operate, separated by commas",
+            "NAME=ROLES for certificates that name no role; ROLES are metrics, read, write or operate, separated by commas",
         ),
         ("data.directory", "Directory for the WAL and the state database; one per broker"),
         (

@@ -32,6 +32,7 @@ use crate::stop::Stop;
 use crate::transfer::pauses;
 
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
+const METRICS_PATHS: [&str; 2] = ["/actuator/prometheus", "/metrics"];
 /// The paths below `/actuator`.
 const ACTUATOR: [&str; 6] =
     ["health", "prometheus", "partitions", "restart-risk", "exporting/pause", "exporting/resume"];
@@ -128,6 +129,7 @@ impl MonitoringPort {
 fn need(method: &Method, path: &str) -> Need {
     match *method {
         Method::GET | Method::HEAD if path.starts_with("/actuator/health") => Need::Nothing,
+        Method::GET | Method::HEAD if METRICS_PATHS.contains(&path) => Need::Role(Role::Metrics),
         Method::GET | Method::HEAD => Need::Role(Role::Read),
         _ => Need::Role(Role::Operate),
     }

@@ -94,6 +94,8 @@ enum CertificateRole {
     Broker,
     /// A gateway of the cluster
     Gateway,
+    /// A client that may only scrape metrics
+    Metrics,
     /// A client that may read
     Read,
     /// A client that may write records

@@ -42,7 +42,7 @@ pub struct TokenArgs {
 
 #[derive(Args, Debug)]
 struct Rights {
-    /// Roles of the holder; write and operate include read
+    /// Roles of the holder; write and operate include read, and read includes metrics
     #[arg(long = "role", required = true, value_delimiter = ',', value_enum)]
     roles: Vec<TokenRole>,
     /// Limit the token to keys and pools that begin with this; may be repeated
@@ -91,6 +91,8 @@ enum Action {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, strum::IntoStaticStr)]
 #[strum(serialize_all = "lowercase")]
 enum TokenRole {
+    /// Scrape metrics, and nothing else
+    Metrics,
     /// Read records, topology, runs and metrics
     Read,
     /// Write records
@@ -205,7 +207,7 @@ fn revoke(directory: &Path, which: &str, shown: PrintArgs) -> Result<(), Failure
     let scrapes_with = std::fs::read_to_string(folder.token_path("prometheus")).unwrap_or_default();
     if token_file::find(&folder.tokens, &scrapes_with).is_some_and(|entry| is_chosen(&entry)) {
         note(format_args!(
-            "note: Prometheus needs a new token; run `evenkeel token add {word} prometheus --role read`, and copy its directory again"
+            "note: Prometheus needs a new token; run `evenkeel token add {word} prometheus --role metrics`, and copy its directory again"
         ));
     }
     let news: String = replaced
@@ -250,7 +252,10 @@ fn ambiguous(folder: &Folder, name: &str, live: &[Entry<'_>]) -> Failure {
 
 impl Rights {
     fn role_names(&self) -> Vec<&'static str> {
-        self.roles.iter().map(Into::into).collect()
+        // Every other role includes `metrics`, and release 0.8.0 cannot read a line that names it.
+        let others = self.roles.iter().filter(|role| **role != TokenRole::Metrics);
+        let names: Vec<&'static str> = others.map(Into::into).collect();
+        if names.is_empty() { vec![token_file::METRICS] } else { names }
     }
 }
 
@@ -263,6 +268,11 @@ fn make(name: &str, args: &Rights) -> Result<(String, String), Failure> {
         .map(|prefix| (role, prefix))
         .chain(args.read_prefix.iter().map(|prefix| (Role::Read, prefix)));
     let prefixes = Prefixes(prefixes.map(|(role, prefix)| (role, prefix.clone().into())).collect());
+    if !prefixes.0.is_empty() && args.role_names() == [token_file::METRICS] {
+        return Err(Failure::usage(
+            "the role metrics reads no keys; leave out the prefixes, or give the role read",
+        ));
+    }
     let line = format!("{line} {prefixes}").trim_end().to_owned();
     line.parse::<Tokens>().map_err(|error| Failure::usage(format!("--prefix: {}", error.problem)))?;
     Ok((token, line))
@@ -282,10 +292,22 @@ mod tests {
     fn file_holds_only_the_token() {
         let directory = tempfile::tempdir().unwrap();
         let out = directory.path().join("prometheus.token");
-        create("prometheus", &rights(&[TokenRole::Read]), &out, PrintArgs::default()).unwrap();
+        create("prometheus", &rights(&[TokenRole::Metrics]), &out, PrintArgs::default()).unwrap();
         let written = std::fs::read_to_string(out).unwrap();
         assert_eq!(written.len(), 2 * TOKEN_BYTES, "{written:?}");
         assert!(written.bytes().all(|byte| byte.is_ascii_hexdigit()), "{written:?}");
+    }
+
+    #[test]
+    fn the_role_metrics_is_written_as_release_0_8_0_can_read_it() {
+        let (token, line) = make("scraper", &rights(&[TokenRole::Metrics])).unwrap();
+        assert!(line.starts_with("scraper read sha256:") && line.ends_with(" #only=metrics"), "{line}");
+        let tokens: Tokens = line.parse().unwrap();
+        assert_eq!(tokens.find(token.as_bytes()).unwrap().roles.to_string(), "metrics");
+        let (_, line) = make("app", &rights(&[TokenRole::Metrics, TokenRole::Write])).unwrap();
+        assert!(line.starts_with("app write sha256:") && !line.contains('#'), "{line}");
+        let limited = Rights { prefix: vec!["a/".into()], ..rights(&[TokenRole::Metrics]) };
+        assert_eq!(make("scraper", &limited).unwrap_err().code, 2);
     }
 
     #[test]

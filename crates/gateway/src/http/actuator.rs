@@ -28,7 +28,7 @@ const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 pub(super) fn operations() -> Vec<Operation> {
     let metrics = |path, id| {
         get(path, prometheus)
-            .under(Rules::UNTRACED)
+            .under(Rules::METRICS)
             .on(MONITORING)
             .named(id, "Metrics for Prometheus")
             .text("text/plain", "Version 0.0.4 of the text format")

@@ -73,9 +73,21 @@ fn the_document_states_everything_that_release_0_8_0_did() {
             .iter()
             .any(|gone| fact.contains(gone))
     };
-    let lost: Vec<_> =
-        released.difference(&generated).filter(|fact| !may_change(fact) && !is_never_sent(fact)).collect();
+    // The role `read` includes `metrics`.
+    let needs_less = |fact: &str| generated.contains(&fact.replace("role = \"read\"", "role = \"metrics\""));
+    let lost: Vec<_> = released
+        .difference(&generated)
+        .filter(|fact| !may_change(fact) && !is_never_sent(fact) && !needs_less(fact))
+        .collect();
     assert!(lost.is_empty(), "{lost:#?}");
+}
+
+#[test]
+fn the_role_metrics_opens_nothing_else() {
+    let document: Value = serde_json::from_str(&DOCUMENT).unwrap();
+    let opened = operations(&document).filter(|(.., operation)| operation["x-evenkeel-role"] == "metrics");
+    let paths: BTreeSet<&str> = opened.map(|(path, ..)| path.as_str()).collect();
+    assert_eq!(Vec::from_iter(paths), ["/actuator/prometheus", "/metrics"]);
 }
 
 #[test]

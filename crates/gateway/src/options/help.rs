@@ -43,7 +43,7 @@ impl Settings for Options {
         ("auth.client_certificates", "Identify callers by certificates issued by the CA in tls.ca_file"),
         (
             "auth.certificate_roles",
-            "NAME=ROLES for certificates that name no role; ROLES are read, write or operate, separated by commas",
+            "NAME=ROLES for certificates that name no role; ROLES are metrics, read, write or operate, separated by commas",
         ),
         ("routing.park_timeout", "How long a request may wait for a leader or a response before it fails"),
         ("routing.relay", "Reach a broker through another one while the direct connection fails"),

@@ -14,4 +14,4 @@ pub use grpc_guard::{Admission, GrpcGuard};
 pub use guard::{Guard, Need};
 pub use history::TokenHistory;
 pub use prefixes::Prefixes;
-pub use tokens::{TOKEN_BYTES_MIN, Token, Tokens, TokensError, hashed};
+pub use tokens::{METRICS_ONLY, TOKEN_BYTES_MIN, Token, Tokens, TokensError, hashed};

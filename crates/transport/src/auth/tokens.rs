@@ -4,6 +4,9 @@
 //! [`Prefixes`] may follow. A word that begins with `#` starts a comment. A token's line that is commented out
 //! revokes the token, unless another line lists it.
 //!
+//! Release 0.8.0 does not start with a file that names the role `metrics`. So that role is written as `read`, with
+//! [`METRICS_ONLY`] as the first word of the line's comment. Both releases then let the token scrape.
+//!
 //! Tokens are long and random, so a plain hash is as good as a slow one. Every comparison takes the same
 //! time, whatever matches.
 
@@ -22,6 +25,8 @@ use crate::short_hash::short_hash;
 
 /// Shorter tokens could be guessed.
 pub const TOKEN_BYTES_MIN: usize = 16;
+/// Narrows a line's role from `read` to `metrics`.
+pub const METRICS_ONLY: &str = "#only=metrics";
 /// Anything longer is not one of our tokens.
 const TOKEN_BYTES_MAX: usize = 1_024;
 /// Each token costs a comparison per connection.
@@ -44,7 +49,9 @@ pub struct Token {
 
 impl Token {
     fn new(caller: Caller, hash: Hash) -> Self {
-        let roles = [Role::Read, Role::Write, Role::Operate].map(|role| u8::from(caller.roles.include(role)));
+        // `metrics` counts as `read`. Otherwise the same file would differ between this release and 0.8.0.
+        let roles =
+            [Role::Metrics, Role::Write, Role::Operate].map(|role| u8::from(caller.roles.include(role)));
         let rights = short_hash([&hash[..], &roles[..], caller.prefixes.to_string().as_bytes()]);
         Self { caller: Arc::new(caller), hash, id: short_hash([hash]), rights }
     }
@@ -139,12 +146,20 @@ impl FromStr for Tokens {
                 return Err(wrong(format!("the name is longer than {NAME_BYTES_MAX} bytes; shorten it")));
             }
             // If the words are in the wrong order, the second one could be a token as well.
-            let roles: Roles = roles.parse().map_err(|_| {
+            let mut roles: Roles = roles.parse().map_err(|_| {
                 wrong(
-                    "the second word is not a list of roles; use read, write or operate, separated by commas"
+                    "the second word is not a list of roles; use metrics, read, write or operate, separated by commas"
                         .into(),
                 )
             })?;
+            if line.split_whitespace().nth(words.len()) == Some(METRICS_ONLY) {
+                if roles.include(Role::Write) || roles.include(Role::Operate) || !prefixes.is_empty() {
+                    return Err(wrong(format!(
+                        "{METRICS_ONLY} needs the role read, and no prefixes; remove it to give the token more"
+                    )));
+                }
+                roles = Roles::default().with(Role::Metrics);
+            }
             let hash = parse_hash(hash).ok_or_else(|| {
                 wrong(
                     "the third word is not sha256: and 64 hexadecimal digits; make one with `evenkeel token`"
@@ -234,6 +249,25 @@ mod tests {
         for (token, role) in [(old, Role::Read), (new, Role::Write)] {
             let caller = tokens.find(token.as_bytes()).unwrap();
             assert!(caller.name == "app" && caller.roles.include(role), "{caller:?}");
+        }
+    }
+
+    #[test]
+    fn a_marked_reader_has_only_the_role_metrics() {
+        let token = |roles: &str, rest: &str| {
+            let tokens = format!("prometheus {roles} {} {rest}", hashed("a")).parse::<Tokens>();
+            tokens.map(|tokens| tokens.listed[0].clone())
+        };
+        let (marked, reader) =
+            (token("read", "#only=metrics # lab").unwrap(), token("read", "# lab").unwrap());
+        assert_eq!([marked.caller.roles.to_string(), reader.caller.roles.to_string()], ["metrics", "read"]);
+        assert_eq!(marked.rights, reader.rights, "release 0.8.0 takes the first for the second");
+        assert_eq!(token("metrics", "").unwrap().caller, marked.caller);
+        for (roles, rest) in [("write", "#only=metrics"), ("read", "read=a/ #only=metrics")] {
+            assert!(
+                token(roles, rest).is_err_and(|error| error.problem.contains("remove it")),
+                "{roles} {rest}"
+            );
         }
     }
 

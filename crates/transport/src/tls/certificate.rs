@@ -1,7 +1,7 @@
 //! The contents of a certificate: subject, validity and roles.
 //!
 //! A role is a URI among the subject's alternative names, `urn:evenkeel:role:ROLE`: `broker` or `gateway` for
-//! processes of the cluster, and `read`, `write` or `operate` for callers.
+//! processes of the cluster, and `metrics`, `read`, `write` or `operate` for callers.
 
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
