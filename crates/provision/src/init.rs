@@ -29,7 +29,7 @@ use crate::{certificates, context, settings_file, ssh_alias, start_over};
 /// The keys that are about one machine's addresses, and so do not pass to its replacement.
 const ADDRESS_KEYS: [&str; 3] = ["network.host", "network.advertised_address", "network.host_names"];
 /// The holders and roles of a new folder's tokens, besides those that the folder issues for its own use.
-const TOKENS: [(&str, &str); 2] = [("app", "write"), ("prometheus", "read")];
+const TOKENS: [(&str, &str); 2] = [("app", "write"), ("prometheus", "metrics")];
 
 #[derive(Args, Debug)]
 #[command(group(ArgGroup::new("change").args(["add", "replace", "remove", "refresh"]).conflicts_with_all(["host", "partitions", "start_over"])))]

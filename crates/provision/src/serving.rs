@@ -19,7 +19,7 @@ pub const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The tokens with which to read a cluster's state. No gateway knows a new token of the operator yet, so the others may
 /// have to do.
-pub const TOKEN_HOLDERS: [&str; 3] = ["operator", "backup", "prometheus"];
+pub const TOKEN_HOLDERS: [&str; 3] = ["operator", "backup", "app"];
 
 /// The verdicts of the gateways that respond, by the URL of their API.
 #[derive(Debug, Default)]

@@ -116,6 +116,19 @@ pub fn revoke(text: &str, is_chosen: impl Fn(&Entry<'_>) -> bool) -> String {
     text.lines().map(edit).collect()
 }
 
+/// Gives Prometheus's tokens the role `metrics` where they have `read`, as releases up to 0.8.0 made them. `None` if there
+/// is no such token.
+pub fn narrow_prometheus(text: &str) -> Option<String> {
+    let is_wide = |entry: &Entry<'_>| {
+        entry.name == PROMETHEUS && entry.roles == READ && entry.prefixes.is_empty() && !entry.is_revoked
+    };
+    let edit = |line: &str| match Entry::parse(line).filter(is_wide) {
+        Some(entry) => line.replacen(entry.hash, &format!("{} {METRICS_ONLY}", entry.hash), 1) + "\n",
+        None => format!("{line}\n"),
+    };
+    entries(text).any(|entry| is_wide(&entry)).then(|| text.lines().map(edit).collect())
+}
+
 /// Fails unless servers accept the text, and it is clear what it means. A merge that keeps both sides can leave a line both
 /// with `#` and without, and servers would then ignore the revocation.
 pub fn check(text: &str) -> Result<(), String> {
@@ -245,6 +258,29 @@ mod tests {
             let merged = merge(&base, &local, &file(new));
             assert_eq!(without_deleted(&base, &local, &merged).0, file(expected), "{base}\n{local}\n{new}");
         }
+    }
+
+    #[test]
+    fn only_the_token_of_prometheus_is_narrowed() {
+        let (hash, others) = (hashed("p"), file("A b #c"));
+        let wide = format!("{others}prometheus read {hash} # lab\n");
+        let narrow = narrow_prometheus(&wide).unwrap();
+        assert_eq!(narrow, format!("{others}prometheus read {hash} #only=metrics # lab\n"));
+        assert_eq!(find(&narrow, "p").unwrap().roles, METRICS);
+        assert!(!are_equivalent(&wide, &narrow));
+        for kept in [narrow, format!("prometheus write {hash}"), format!("# prometheus read {hash}")] {
+            assert_eq!(narrow_prometheus(&kept), None, "{kept}");
+        }
+    }
+
+    #[test]
+    fn a_narrowed_token_survives_a_merge_and_cancels_no_revocation() {
+        let wide = format!("prometheus read {}\n", hashed("p"));
+        let narrow = narrow_prometheus(&wide).unwrap();
+        assert_eq!(merge(&wide, &wide, &narrow), narrow);
+        assert_eq!(merge(&narrow, &wide, &narrow), narrow, "after release 0.8.0 has installed the bundle");
+        assert_eq!(merge(&wide, &narrow, &wide), narrow);
+        assert!(check(&format!("# {wide}{narrow}")).unwrap_err().contains("both with # and without"));
     }
 
     #[test]

@@ -116,6 +116,7 @@ impl Folder {
         folder.binaries = files::read_if_present(&path.join(BINARIES))?.unwrap_or_default();
         folder.check_untracked_settings()?;
         folder.load_history()?;
+        folder.narrow_prometheus_token();
         let bundles = files::names_in(path)
             .into_iter()
             .filter(|name| name.starts_with("broker-") && name.ends_with(".tar"));

@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use evenkeel_admin::output::note;
+
 use super::Folder;
 use crate::error::Error;
 use crate::token_file::{self, Entry};
@@ -17,6 +19,18 @@ impl Folder {
         match self.issued.get(holder) {
             Some(token) => Ok(Some(token.clone())),
             None => files::read_if_present(&self.token_path(holder)),
+        }
+    }
+
+    /// This goes by the line's name and not by `prometheus.token`, so that all copies of the folder derive the same bundles.
+    pub(super) fn narrow_prometheus_token(&mut self) {
+        if let Some(narrowed) = token_file::narrow_prometheus(&self.tokens) {
+            self.tokens = narrowed;
+            note(format_args!(
+                "note: from the next deployment on, the token prometheus reads only metrics; if anything but Prometheus uses it, \
+                 give that its own with `evenkeel token add {} NAME --role read`",
+                self.word()
+            ));
         }
     }
 
@@ -69,7 +83,7 @@ impl Folder {
             let file = self.token_path(holder);
             let list = self.given.join(bundle::TOKENS);
             match token.as_ref().map(|token| token_file::find(&self.tokens, token)) {
-                Some(Some(entry)) if !entry.is_revoked && (!entry.prefixes.is_empty() || holder == "operator" && !entry.roles.contains("operate")) => {
+                Some(Some(entry)) if !entry.is_revoked && (!entry.prefixes.is_empty() || entry.roles == token_file::METRICS || holder == "operator" && !entry.roles.contains("operate")) => {
                     problems.push(format!("{}: the token {} has too few rights for its job; give it {roles}, and no prefixes", list.display(), entry.label()));
                 }
                 Some(Some(entry)) if !entry.is_revoked => {}

@@ -25,7 +25,7 @@ use crate::exit_codes::Exit;
 
 /// Each token's name and roles.
 const TOKENS: [(&str, &str); 4] =
-    [("operator", "operate"), ("app", "write"), ("prometheus", "read"), ("restore_job", "write,operate")];
+    [("operator", "operate"), ("app", "write"), ("prometheus", "metrics"), ("restore_job", "write,operate")];
 /// `kubectl apply --prune` deletes only objects with this annotation.
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 /// A new certificate is backdated, so it is valid for slightly longer than was asked. This much more is no reason to
@@ -238,9 +238,12 @@ fn needs_renewal(certificate: &Certificate, valid_for: Duration, now: SystemTime
         || certificate.not_after > certificate.not_before + valid_for + VALIDITY_SLACK
 }
 
-/// A new token revokes earlier ones of its name. Other lines of `tokens` stay.
+/// A new token revokes earlier ones of its name. Other lines of `tokens` stay, but Prometheus's is narrowed to metrics.
 fn missing_tokens(present: &Files) -> Result<Files, Failure> {
     let listed = present.get("tokens").map(|content| String::from_utf8_lossy(content));
+    let narrowed = listed.as_deref().and_then(token_file::narrow_prometheus);
+    let is_narrowed = narrowed.is_some();
+    let listed = narrowed.or(listed.map(String::from));
     let mut lines: Vec<String> = listed.iter().flat_map(|text| text.lines()).map(str::to_owned).collect();
     let mut files = Files::new();
     for (name, role) in TOKENS {
@@ -255,7 +258,7 @@ fn missing_tokens(present: &Files) -> Result<Files, Failure> {
             files.insert(key, token.into_bytes());
         }
     }
-    if !files.is_empty() {
+    if is_narrowed || !files.is_empty() {
         files.insert("tokens".to_owned(), (lines.join("\n") + "\n").into_bytes());
     }
     Ok(files)
@@ -357,6 +360,17 @@ mod tests {
             assert_eq!([result.is_ok(), secret["data"]["ca.key"].is_string()], [is_created; 2], "{case}");
             assert!(!is_created || secret["metadata"]["annotations"] == json!({"a": "b"}), "{case}");
         }
+    }
+
+    #[test]
+    fn an_upgrade_narrows_the_token_of_prometheus_and_keeps_it() {
+        let new = missing_tokens(&Files::new()).unwrap();
+        let text = std::str::from_utf8(&new["tokens"]).unwrap();
+        let tokens: Tokens = text.parse().unwrap();
+        assert_eq!(tokens.find(&new["prometheus.token"]).unwrap().roles.to_string(), "metrics");
+        let mut old = new.clone();
+        old.insert("tokens".into(), text.replace(" #only=metrics", "").into_bytes());
+        assert_eq!(missing_tokens(&old).unwrap(), Files::from([("tokens".into(), new["tokens"].clone())]));
     }
 
     #[test]
